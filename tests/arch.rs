@@ -128,6 +128,8 @@ const IO_FREE: &[&str] = &[
     "actors/src/planner/policy",
     "actors/src/rate_limit/quota",
     "actors/src/transfer/format.rs",
+    "actors/src/reconciler/plan.rs",
+    "actors/src/worker/adapters/table.rs",
     "actors/src/worker/state.rs",
     "cluster/common/balance",
     "cluster/common/codec",

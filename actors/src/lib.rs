@@ -5,19 +5,23 @@
 //!   select a worker.
 //! - [`planner`] makes autoscaling decisions, and [`rate_limit`] enforces per-tenant token limits.
 //! - [`client`] routes a request, streams its output and handles failover and migration.
+//! - [`desired_state`] holds adapters and weight updates, and [`reconciler`] applies them.
 //! - [`catalog`] lists the models and workers in the cluster.
 #![forbid(unsafe_code)]
 
 pub mod catalog;
 pub mod client;
+pub mod desired_state;
 mod engine_handle;
 mod handle_slot;
 pub mod indexer;
 pub mod kv_cache_stats;
 pub mod planner;
 pub mod rate_limit;
+pub mod reconciler;
 pub mod router;
 pub mod supervision_tree;
+mod task_actor;
 #[cfg(test)]
 mod test_harness;
 #[cfg(test)]

@@ -76,6 +76,7 @@ impl TestModel {
             eos_ids: Vec::new(),
             hash_seed: HashSeed::new(parts),
             processing: Default::default(),
+            weights: Default::default(),
         };
 
         Self {

@@ -551,7 +551,9 @@ mod tests {
     fn rows_with_card(card: &CardState) -> Vec<InstanceRow> {
         instance_rows(
             &snapshot(),
-            &build_catalog(&snapshot(), &Catalog::default(), |_| card.clone()),
+            &build_catalog(&snapshot(), Default::default(), &Catalog::default(), |_| {
+                card.clone()
+            }),
         )
     }
 
@@ -582,6 +584,7 @@ mod tests {
             eos_ids: Vec::new(),
             hash_seed: HashSeed(0),
             processing: Default::default(),
+            weights: Default::default(),
         };
         let limits = EngineLimits {
             max_num_seqs: 16,

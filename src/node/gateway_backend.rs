@@ -1,6 +1,5 @@
 //! Adapts the cluster client to the gateway's [`Backend`] trait.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -50,13 +49,19 @@ impl Backend for ClusterBackend {
 
     fn adapters(&self, model: &ModelId) -> Vec<String> {
         let catalog = self.client.catalog();
-        let versions = catalog.live_versions(model);
-        let names: BTreeSet<_> = versions.flat_map(|(_, model)| model.adapters()).collect();
-        names.into_iter().map(str::to_owned).collect()
+        catalog
+            .adapters(model)
+            .into_iter()
+            .map(str::to_owned)
+            .collect()
     }
 
     fn adapter_parents(&self, adapter: &str) -> Vec<ModelId> {
         let catalog = self.client.catalog();
+        if let Some(registered) = catalog.desired.adapter(adapter) {
+            return vec![registered.model.clone()];
+        }
+
         let parents = catalog.adapter_parents.get(adapter);
         parents.into_iter().flatten().cloned().collect()
     }

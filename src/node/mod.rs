@@ -438,6 +438,8 @@ impl Node {
             partitioning: config.partition_config(),
             planner: planner_options(config, mesh).await?,
             expects_peers: !config.seeds.is_empty(),
+            desired_state_file: Some(data_dir.dir.join("desired-state.json")),
+            adapter_files: None,
         };
 
         let actors = timed_step("actors", supervision_tree::Node::start(mesh, options)).await?;

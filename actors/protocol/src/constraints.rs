@@ -7,6 +7,8 @@ use serde::{Deserialize, Serialize};
 use starling_ids::WorkerId;
 pub use starling_ids::{LabelSelector, SelectorError};
 
+use crate::adapters::{ADAPTER_SLOTS_LABEL, is_on_demand};
+
 /// A worker's node labels merged with its instance labels.
 pub type Labels = BTreeMap<String, String>;
 
@@ -19,10 +21,12 @@ pub const TAINT_LABEL_PREFIX: &str = "taint.";
 /// Marks a worker whose engine lacks the endpoint that takes media with token IDs.
 pub const NO_TOKEN_MEDIA_LABEL: &str = "no-token-media";
 
-/// Iterates over the names and digests of the LoRA adapters that `labels` advertise.
+/// Iterates over the names and digests of the LoRA adapters that `labels` advertise, except for
+/// those loaded on demand.
 pub fn advertised_adapters(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
     labels.iter().filter_map(|(key, digest)| {
-        Some((key.strip_prefix(ADAPTER_LABEL_PREFIX)?, digest.as_str()))
+        let name = key.strip_prefix(ADAPTER_LABEL_PREFIX)?;
+        (!is_on_demand(name)).then_some((name, digest.as_str()))
     })
 }
 
@@ -101,11 +105,15 @@ impl RoutingConstraints {
         self.revision.is_none() || labels.get(REVISION_LABEL) == self.revision.as_ref()
     }
 
-    /// Returns whether `labels` advertise the required adapter, if any.
+    /// Returns whether a worker with `labels` has or can load the required adapter, if any.
     pub fn matches_adapter(&self, labels: &Labels) -> bool {
         let Some(adapter) = &self.adapter else {
             return true;
         };
+        if is_on_demand(adapter) {
+            return labels.contains_key(ADAPTER_SLOTS_LABEL);
+        }
+
         let required_digest = self.adapter_digest.as_deref();
         advertised_adapters(labels).any(|(name, digest)| {
             name == adapter && required_digest.is_none_or(|required| required == digest)

@@ -94,6 +94,11 @@ pub const OP_CLEAR_QUARANTINE: &str = "router/clear-quarantine";
 /// planner.
 pub const OP_PLAN: &str = "planner/plan";
 
+/// Replicates the desired state.
+pub fn desired_state(operation: &str) -> EndpointName {
+    endpoint_name(&format!("starling/desired-state/{operation}"))
+}
+
 /// Worker operation: returns KV cache statistics for each worker and tier.
 pub const OP_CACHES: &str = "worker/caches";
 

@@ -16,11 +16,13 @@
 //! `CONTRIBUTING.md`. This crate does no I/O.
 #![forbid(unsafe_code)]
 
+pub mod adapters;
 pub mod aliases;
 pub mod cache_miss;
 pub mod constraints;
 pub mod decision;
 pub mod decision_trace;
+pub mod desired_state;
 pub mod disagg;
 pub mod endpoints;
 pub mod extra_params;
@@ -43,4 +45,5 @@ pub mod session;
 pub mod structured_output;
 pub mod tokenizer;
 pub mod version_selection;
+pub mod weights;
 pub mod worker_events;

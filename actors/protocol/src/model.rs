@@ -10,6 +10,7 @@ use starling_kv::hash::HashSeed;
 use twox_hash::XxHash3_128;
 
 use crate::pass_through::ProcessingMode;
+use crate::weights::WeightsTag;
 
 /// The LoRA adapters of an engine: each name with a digest that identifies its weights.
 pub type LoraAdapters = BTreeMap<String, String>;
@@ -38,6 +39,9 @@ pub struct ModelCard {
     pub hash_seed: HashSeed,
     /// Which component renders prompts and parses output.
     pub processing: ProcessingMode,
+    /// The weight update that the engine has applied.
+    #[serde(default)]
+    pub weights: WeightsTag,
 }
 
 /// The [`ModelCard::architecture`] of a model that a Python generator serves.
@@ -98,13 +102,15 @@ impl ModelVersion {
             eos_ids,
             hash_seed,
             processing,
+            weights,
         } = card;
 
         let numbers = [context_length, vocab_size, block_size]
             .into_iter()
             .chain(eos_ids);
         let numbers: Vec<u8> = numbers.flat_map(|number| number.to_le_bytes()).collect();
-        let digest = hash_fields([
+        let tag = (*weights != WeightsTag::default()).then(|| weights.to_string());
+        let fields = [
             id.as_str().as_bytes(),
             architecture.as_bytes(),
             checkpoint.as_bytes(),
@@ -112,7 +118,8 @@ impl ModelVersion {
             &hash_seed.0.to_le_bytes(),
             &numbers,
             &[*processing as u8],
-        ]);
+        ];
+        let digest = hash_fields(fields.into_iter().chain(tag.as_deref().map(str::as_bytes)));
 
         Self((digest >> 80) as u64)
     }

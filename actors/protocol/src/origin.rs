@@ -21,6 +21,7 @@ pub struct ResponseOrigin(Arc<Mutex<OriginState>>);
 #[derive(Debug, Default)]
 struct OriginState {
     weights: Option<WeightsId>,
+    registered_digest: Option<String>,
     is_committed: bool,
     was_paused: bool,
 }
@@ -29,6 +30,20 @@ impl ResponseOrigin {
     /// Returns the weights of the output or, before any, of the last worker to accept a sub-request.
     pub fn weights(&self) -> Option<WeightsId> {
         self.lock().weights.clone()
+    }
+
+    /// Returns the digest of the response's on-demand adapter: the first `current` that was passed,
+    /// unless the response had begun before.
+    pub fn pin_registered_adapter(&self, current: Option<&String>) -> Option<String> {
+        let mut state = self.lock();
+        if state.registered_digest.is_none() && current.is_some() {
+            let begun = state
+                .weights
+                .as_ref()
+                .and_then(|weights| weights.adapter_digest.as_ref());
+            state.registered_digest = begun.or(current).cloned();
+        }
+        state.registered_digest.clone()
     }
 
     /// Records that a worker with `weights` has accepted a sub-request.

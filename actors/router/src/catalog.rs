@@ -3,11 +3,14 @@
 //! Model listing, indexing and routing share this view. A worker is included once it is routable
 //! and its model card has been fetched. Workers are grouped by model version.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use starling_ids::{Incarnation, ModelId, NodeId, WorkerId};
+use starling_protocol::adapters::{ADAPTER_SLOTS_LABEL, split_versioned, versioned_name};
 use starling_protocol::constraints::{Labels, RoutingConstraints, advertised_adapters};
+use starling_protocol::desired_state::DesiredState;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::model::{
     EngineLimits, ModelCard, ModelVersion, ServedModel, VersionedModel,
@@ -64,6 +67,8 @@ impl CatalogWorker {
         let adapters: BTreeSet<_> = advertised_adapters(&self.labels).collect();
         !self.suspect
             && self.role == worker.role
+            && (self.labels.contains_key(ADAPTER_SLOTS_LABEL)
+                || !worker.labels.contains_key(ADAPTER_SLOTS_LABEL))
             && RoutingConstraints::default().allows(&self.id, &self.labels)
             && advertised_adapters(&worker.labels).all(|adapter| adapters.contains(&adapter))
     }
@@ -159,12 +164,16 @@ impl CatalogModel {
 
     /// Returns the digest of the adapter that `constraints` require. If eligible workers have
     /// different weights under that name, `key` selects a digest in proportion to its workers.
-    pub fn select_adapter_digest(
-        &self,
-        constraints: &RoutingConstraints,
+    pub fn select_adapter_digest<'a>(
+        &'a self,
+        constraints: &'a RoutingConstraints,
         key: u64,
-    ) -> Option<&str> {
+    ) -> Option<&'a str> {
         let adapter = constraints.adapter.as_deref()?;
+        if let Some((_, digest)) = split_versioned(adapter) {
+            return Some(digest);
+        }
+
         let mut workers: Vec<_> = self
             .workers
             .iter()
@@ -210,6 +219,8 @@ pub struct Catalog {
     /// LoRA adapters advertised by any worker, routable or not, with their base models. A model that
     /// has recently lost all its workers keeps its adapters.
     pub adapter_parents: BTreeMap<String, BTreeSet<ModelId>>,
+    /// The registered adapters and the weight updates.
+    pub desired: Arc<DesiredState>,
     /// Models with a serving worker that should become routable within seconds, once this node has
     /// a connection to it, its discovery record and its model card.
     pub pending_models: BTreeSet<ModelId>,
@@ -254,6 +265,24 @@ impl Catalog {
         self.versions(name).chain(self.paused_versions(name))
     }
 
+    /// Returns the LoRA adapters of a model that are registered, or that a live worker has.
+    pub fn adapters(&self, model: &ModelId) -> BTreeSet<&str> {
+        let registered = self
+            .desired
+            .registered_adapters()
+            .filter(|(_, adapter)| adapter.model == *model);
+        let loaded = self
+            .live_versions(model)
+            .flat_map(|(_, version)| version.adapters());
+        registered.map(|(name, _)| name).chain(loaded).collect()
+    }
+
+    /// Returns the digest of the adapter that is registered for `model` as `name`.
+    pub fn registered_digest(&self, model: &ModelId, name: &str) -> Option<&String> {
+        let adapter = self.desired.adapter(name)?;
+        (adapter.model == *model).then_some(&adapter.digest)
+    }
+
     /// Iterates over the [paused](Self::paused) workers.
     pub fn paused_workers(&self) -> impl Iterator<Item = &CatalogWorker> {
         self.paused.values().flat_map(|model| &model.workers)
@@ -272,6 +301,13 @@ impl Catalog {
         name: &ModelId,
         constraints: &RoutingConstraints,
     ) -> Vec<ServedModel> {
+        let mut constraints = Cow::Borrowed(constraints);
+        if let Some(adapter) = &constraints.adapter
+            && let Some(digest) = self.registered_digest(name, adapter)
+        {
+            constraints.to_mut().adapter = Some(versioned_name(adapter, digest));
+        }
+
         let is_eligible = |worker: &CatalogWorker| constraints.allows(&worker.id, &worker.labels);
         let mut versions: Vec<_> = self
             .versions(name)

@@ -103,7 +103,10 @@ impl AliasTable {
             let availability = |model: &&ModelId| Availability::of(model, catalog);
             return models.iter().min_by_key(availability);
         }
-        if catalog.adapter_parents.contains_key(name.as_str()) || is_recent(name) {
+        if catalog.adapter_parents.contains_key(name.as_str())
+            || catalog.desired.adapter(name.as_str()).is_some()
+            || is_recent(name)
+        {
             return None;
         }
 

@@ -3,6 +3,7 @@
 //! A worker is included once it is [routable](NodeView::routable) and its model card has been
 //! fetched.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use starling_cluster::blobs::BlobDigest;
@@ -11,9 +12,11 @@ use starling_cluster::discovery::{
 };
 use starling_ids::{ModelId, WorkerId};
 use starling_protocol::constraints::{Labels, advertised_adapters};
+use starling_protocol::desired_state::DesiredState;
 use starling_protocol::endpoints;
-use starling_protocol::model::{Capabilities, ModelVersion, VersionedModel};
+use starling_protocol::model::{Capabilities, ModelCard, ModelVersion, VersionedModel};
 use starling_protocol::phase::WorkerPhase;
+use starling_protocol::weights::FINISHING_LABEL;
 use starling_router::catalog::{
     Catalog, CatalogEngine, CatalogModel, CatalogWorker, EPOCH_LABEL, IN_PROCESS_LABEL,
     MODEL_VERSION_LABEL, ON_DEMAND_LABEL_PREFIX, PARTITIONS_LABEL_PREFIX,
@@ -35,10 +38,14 @@ pub enum CardState {
 /// is being fetched, its card in the `previous` catalog stands in.
 pub fn build_catalog(
     snapshot: &Snapshot,
+    desired: Arc<DesiredState>,
     previous: &Catalog,
     cards: impl Fn(BlobDigest) -> CardState,
 ) -> Catalog {
-    let mut catalog = Catalog::default();
+    let mut catalog = Catalog {
+        desired,
+        ..Catalog::default()
+    };
     for (view, instance) in snapshot.instances(InstanceKind::Worker) {
         add_worker(&mut catalog, previous, view, instance, &cards);
         add_engine(&mut catalog, previous, view, instance);
@@ -188,14 +195,29 @@ fn add_worker(
     };
 
     let card = &capabilities.card;
-    let key = VersionedModel::from_card(card);
-    let models = if is_draining {
-        &mut catalog.draining
+    // A worker that has just joined may not know of the update yet.
+    let update = catalog.desired.weights.get(&card.id);
+    is_paused |= update.is_some_and(|update| !update.accepts(card.weights));
+
+    if is_draining {
+        insert_worker(&mut catalog.draining, card, instance, worker);
     } else if is_paused {
-        &mut catalog.paused
+        if instance.labels.contains_key(FINISHING_LABEL) {
+            insert_worker(&mut catalog.draining, card, instance, worker.clone());
+        }
+        insert_worker(&mut catalog.paused, card, instance, worker);
     } else {
-        &mut catalog.models
-    };
+        insert_worker(&mut catalog.models, card, instance, worker);
+    }
+}
+
+fn insert_worker(
+    models: &mut BTreeMap<VersionedModel, CatalogModel>,
+    card: &ModelCard,
+    instance: &Instance,
+    worker: CatalogWorker,
+) {
+    let key = VersionedModel::from_card(card);
     let model = models.entry(key).or_insert_with(|| CatalogModel {
         card: card.clone(),
         bundle: None,

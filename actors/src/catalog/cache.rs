@@ -15,6 +15,7 @@ use starling_cluster::discovery::Snapshot;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::TaskOwner;
 use starling_ids::ModelId;
+use starling_protocol::desired_state::DesiredState;
 use starling_router::catalog::Catalog;
 use starling_router::recent_models::RecentModels;
 use tokio::sync::watch;
@@ -23,6 +24,7 @@ use tokio::time::{Instant, timeout_at};
 use super::alias_table::AliasTable;
 use super::builder::build_catalog;
 use super::model_cards::ModelCardCache;
+use crate::desired_state::DesiredStore;
 
 /// How long a request waits for temporarily unreachable workers. Long enough to reconnect to their
 /// node or for gossip to declare it dead.
@@ -36,6 +38,7 @@ const FETCH_RETRY_DELAY: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub struct CatalogCache {
     mesh: Mesh,
+    desired: Arc<DesiredStore>,
     cards: ModelCardCache,
     cached: ArcSwapOption<CachedCatalog>,
     /// Generation counter, incremented on each directory change and completed card fetch.
@@ -58,6 +61,7 @@ impl CatalogCache {
     pub fn new(mesh: &Mesh) -> Arc<Self> {
         let cache = Arc::new(Self {
             mesh: mesh.clone(),
+            desired: mesh.extension(),
             cards: ModelCardCache::default(),
             cached: ArcSwapOption::empty(),
             changes: watch::Sender::new(0),
@@ -65,7 +69,7 @@ impl CatalogCache {
             recent_models: Mutex::default(),
             tasks: TaskOwner::isolated(MAX_CONCURRENT_FETCHES + 1),
         });
-        let watcher = watch_directory(Arc::downgrade(&cache), mesh.watch());
+        let watcher = watch_directory(Arc::downgrade(&cache), mesh.watch(), cache.desired.watch());
         if !cache.tasks.spawner().spawn(watcher) {
             tracing::error!("failed to spawn the directory watcher");
         }
@@ -94,9 +98,11 @@ impl CatalogCache {
     fn with_current<T>(self: &Arc<Self>, read: impl FnOnce(&CachedCatalog) -> T) -> T {
         let generation = *self.changes.borrow();
         let snapshot = self.mesh.snapshot();
+        let desired = self.desired.get();
         if let Some(cached) = self.cached.load().as_ref()
             && cached.generation == generation
             && Arc::ptr_eq(&cached.snapshot, &snapshot)
+            && Arc::ptr_eq(&cached.catalog.desired, &desired)
         {
             return read(cached);
         }
@@ -107,7 +113,18 @@ impl CatalogCache {
             .map(|cached| cached.catalog.clone())
             .unwrap_or_default();
         let blobs = self.mesh.blobs();
-        let mut catalog = build_catalog(&snapshot, &known, |digest| self.cards.get(&blobs, digest));
+        let mut catalog = if known.announced.is_empty() && self.desired.is_catching_up(&snapshot) {
+            // A new node would refuse the registered adapters, and route to workers with old weights.
+            Catalog {
+                desired,
+                is_syncing: true,
+                ..Catalog::default()
+            }
+        } else {
+            build_catalog(&snapshot, desired, &known, |digest| {
+                self.cards.get(&blobs, digest)
+            })
+        };
         for digest in &catalog.missing_cards {
             self.spawn_fetch(BlobDigest(*digest));
         }
@@ -216,14 +233,23 @@ impl CatalogCache {
 
 /// Rebuilds the catalog on every directory change, so that cards are fetched before requests need
 /// them.
-async fn watch_directory(cache: Weak<CatalogCache>, mut snapshots: watch::Receiver<Arc<Snapshot>>) {
+async fn watch_directory(
+    cache: Weak<CatalogCache>,
+    mut snapshots: watch::Receiver<Arc<Snapshot>>,
+    mut desired: watch::Receiver<Arc<DesiredState>>,
+) {
     while let Some(strong) = cache.upgrade() {
         strong.invalidate();
         // Catch panics, because no supervisor restarts this task. Continuing is safe: each catalog
         // is built from scratch.
         drop(catch_unwind(AssertUnwindSafe(|| strong.catalog())));
         drop(strong);
-        if snapshots.changed().await.is_err() {
+        let changed = tokio::select! {
+            biased;
+            changed = snapshots.changed() => changed,
+            changed = desired.changed() => changed,
+        };
+        if changed.is_err() {
             return;
         }
     }

@@ -1,10 +1,10 @@
 //! Starts a request: selects a model version, charges the rate limit and dispatches it to a worker.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use starling_cluster::transport::stream::Context;
 use starling_ids::{ModelId, RequestId};
+use starling_protocol::adapters::{is_on_demand, versioned_name};
 use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, RoutingConstraints};
 use starling_protocol::generate::{GenerateError, NO_DEADLINE};
 use starling_protocol::model::{ModelCard, ServedModel, VersionedModel};
@@ -55,6 +55,7 @@ pub(super) async fn generate(
         require_token_media(&client.catalog_cache.catalog(), &mut route_request)?;
     }
 
+    let may_load_adapter = call.spec.adapter.as_deref().is_some_and(is_on_demand);
     let is_pass_through = call.spec.pass_through.is_some();
     if is_pass_through {
         // The routing key is not made of tokens, so it must never reach an engine.
@@ -89,7 +90,7 @@ pub(super) async fn generate(
     let awaits_blocks = call.part.precedes_choices && attempt.source.is_some();
     let stream = GenerateStream::new(attempt, dispatcher, charge);
     // Only the engine can validate these requests, and its rejection must precede HTTP 200.
-    let awaits_validation = is_pass_through || has_media;
+    let awaits_validation = is_pass_through || has_media || may_load_adapter;
     if awaits_blocks || awaits_validation {
         return stream.wait_for_output().await;
     }
@@ -100,6 +101,8 @@ pub(super) async fn generate(
 /// prompt. Pins the request to that version and to one digest of its adapter.
 fn pin_version(client: &ClientState, call: &mut GenerateCall) -> Result<ModelCard, GenerateError> {
     let catalog = client.catalog_cache.catalog();
+
+    let is_registered = pin_registered_adapter(&catalog, call);
 
     // All sub-requests of an API request use the same weights.
     if let Some(weights) = call.origin.weights() {
@@ -136,7 +139,9 @@ fn pin_version(client: &ClientState, call: &mut GenerateCall) -> Result<ModelCar
         });
     };
 
-    if let Some(adapter) = &spec.adapter {
+    if let Some(adapter) = &spec.adapter
+        && !is_registered
+    {
         check_adapter(&catalog, name, adapter)?;
     }
 
@@ -160,13 +165,27 @@ fn pin_version(client: &ClientState, call: &mut GenerateCall) -> Result<ModelCar
     Ok(card)
 }
 
+/// Renames a registered adapter to `NAME@DIGEST`, and returns whether the request has one.
+fn pin_registered_adapter(catalog: &Catalog, call: &mut GenerateCall) -> bool {
+    let Some(name) = &mut call.spec.adapter else {
+        return false;
+    };
+    let current = catalog.registered_digest(&call.spec.model, name);
+    let Some(digest) = call.origin.pin_registered_adapter(current) else {
+        return false;
+    };
+
+    *name = versioned_name(name, &digest);
+    true
+}
+
 /// Checks that a routable or paused worker of `model` has `adapter`.
 fn check_adapter(catalog: &Catalog, model: &ModelId, adapter: &str) -> Result<(), GenerateError> {
     let mut workers = catalog
         .live_versions(model)
         .flat_map(|(_, version)| &version.workers);
     let label = format!("{ADAPTER_LABEL_PREFIX}{adapter}");
-    if workers.any(|worker| worker.labels.contains_key(&label)) {
+    if !is_on_demand(adapter) && workers.any(|worker| worker.labels.contains_key(&label)) {
         return Ok(());
     }
     let parents = catalog.adapter_parents.get(adapter);
@@ -174,10 +193,7 @@ fn check_adapter(catalog: &Catalog, model: &ModelId, adapter: &str) -> Result<()
         let reason = format!("adapter `{adapter}` has no available worker");
         return Err(GenerateError::Unavailable(reason));
     }
-    let available: BTreeSet<&str> = catalog
-        .versions(model)
-        .flat_map(|(_, version)| version.adapters())
-        .collect();
+    let available = catalog.adapters(model);
     Err(GenerateError::UnknownAdapter {
         model: model.clone(),
         adapter: adapter.to_owned(),

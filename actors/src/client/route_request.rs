@@ -7,6 +7,7 @@ use std::borrow::Cow;
 
 use starling_ids::RequestId;
 use starling_kv::hash::{HashSeed, block_hash, block_hashes};
+use starling_protocol::adapters::is_on_demand;
 use starling_protocol::constraints::{NO_TOKEN_MEDIA_LABEL, REVISION_LABEL, RoutingConstraints};
 use starling_protocol::generate::{GenerateError, GenerateSpec};
 use starling_protocol::model::{ModelCard, ModelVersion, PYTHON_ARCHITECTURE, VersionedModel};
@@ -135,7 +136,11 @@ pub(super) fn refine_kind(request: &mut RouteRequest, catalog: &Catalog) {
 
     let kind = &mut request.kind;
     kind.has_sampler_state = kind.has_sampler_state && !all_have(RESUMES_OUTPUT_LABEL);
-    kind.has_unshared_adapter = request.constraints.adapter.is_some()
+    kind.has_unshared_adapter = request
+        .constraints
+        .adapter
+        .as_deref()
+        .is_some_and(|name| !is_on_demand(name))
         && !all_have(REVISION_LABEL)
         && all_have(KV_CONNECTOR_LABEL);
 }

@@ -4,6 +4,7 @@ use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::model::{ModelCard, VersionedModel};
 use starling_protocol::origin::WeightsId;
 use starling_protocol::version_selection;
+use starling_protocol::weights::FINISHING_LABEL;
 use starling_router::catalog::{Catalog, CatalogModel};
 
 /// A request's model version and adapter digest.
@@ -46,14 +47,13 @@ impl WeightsPin<'_> {
         if routable.is_some_and(|model| model.can_serve() || !is_paused()) {
             return PinStatus::Routable;
         }
-        if self.is_continuation
-            && !is_paused()
-            && catalog
-                .draining
-                .get(self.model)
-                .filter(is_eligible)
-                .is_some()
-        {
+        // A worker that is finishing counts as paused too, but will not resume with these weights.
+        let is_last_chance = |model: &CatalogModel| {
+            let mut workers = model.workers.iter();
+            !is_paused() || workers.any(|worker| worker.labels.contains_key(FINISHING_LABEL))
+        };
+        let draining = catalog.draining.get(self.model).filter(is_eligible);
+        if self.is_continuation && draining.is_some_and(is_last_chance) {
             return PinStatus::Draining;
         }
 
@@ -107,6 +107,7 @@ impl WeightsPin<'_> {
         let expected = ModelCard {
             checkpoint: model.card.checkpoint.clone(),
             hash_seed: model.card.hash_seed,
+            weights: model.card.weights,
             ..self.card.clone()
         };
         model.card == expected && model.has_eligible_worker(constraints)

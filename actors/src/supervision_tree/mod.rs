@@ -1,9 +1,12 @@
 //! Builds a node's supervision tree of inference actors.
 //!
 //! ```text
+//! desired-state           supervisor
+//! └─ desired-state/replica  this node's copy of the registered adapters and weight updates
 //! workers                 supervisor, on worker nodes
 //! ├─ workers/transfer     the TCP server for KV transfers
 //! ├─ workers/transfer-0-R KV copies on rank R of an external engine, or in the pool (R = pool-0)
+//! ├─ workers/reconciler   changes the engine's adapters and weights
 //! ├─ workers/0            one engine per worker
 //! └─ workers/N
 //! router                  supervisor, on router nodes
@@ -20,6 +23,7 @@ mod dynamic_workers;
 #[cfg(test)]
 mod tests;
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -41,13 +45,17 @@ use thiserror::Error;
 use crate::catalog::cache::CatalogCache;
 use crate::catalog::model_cards;
 use crate::client::ClusterClient;
+use crate::desired_state::DesiredStore;
 use crate::indexer::handle::IndexHandle;
 use crate::indexer::{Indexer, IndexerArgs};
 use crate::planner::{Planner, PlannerOptions, PlannerShared};
 use crate::rate_limit;
 use crate::rate_limit::actor::QuotaActor;
+use crate::reconciler::{self, ControlledEngine, Operator};
 use crate::router::{RouterShard, ShardConfig, ShardHandle};
+use crate::task_actor::supervise;
 use crate::transfer::{TransferAgent, TransferAgentHandle};
+use crate::worker::adapters::AdapterFiles;
 use crate::worker::admin::register_admin_ops;
 use crate::worker::config::{EngineOptions, WorkerConfig};
 use crate::worker::context::WorkerContext;
@@ -78,6 +86,10 @@ pub struct NodeOptions {
     /// Whether the node is joining an existing cluster. If so, its router shard builds its KV index
     /// before receiving traffic.
     pub expects_peers: bool,
+    /// The file that keeps the desired state across restarts.
+    pub desired_state_file: Option<PathBuf>,
+    /// Provides registered adapters. With `None`, the workers ignore the desired state.
+    pub adapter_files: Option<Arc<dyn AdapterFiles>>,
 }
 
 /// Why a node failed to start.
@@ -92,6 +104,9 @@ pub enum NodeError {
     /// The model's tokenizer could not be published as a blob.
     #[error("failed to publish the tokenizer bundle; see the log for details")]
     Bundle,
+    /// The saved desired state is unreadable.
+    #[error("{0}; delete the file to take the adapters and weight updates from the other nodes")]
+    DesiredState(std::io::Error),
 }
 
 /// The inference actors of one node. They keep running after a drop; call [`Node::stop`] to stop
@@ -99,6 +114,7 @@ pub enum NodeError {
 pub struct Node {
     mesh: Mesh,
     client: ClusterClient,
+    operator: Operator,
     workers: Vec<Arc<WorkerContext>>,
     dynamic_workers: DynamicWorkers,
     shard: Option<Arc<ShardHandle>>,
@@ -116,16 +132,28 @@ impl Node {
     /// Starts the configured actors under the mesh's root supervisor. Use [`Node::ready`] to wait
     /// for the engines.
     pub async fn start(mesh: &Mesh, options: NodeOptions) -> Result<Self, NodeError> {
+        let store = DesiredStore::open(mesh, options.desired_state_file.clone())
+            .map_err(NodeError::DesiredState)?;
         let catalog_cache = CatalogCache::new(mesh);
         let index = options.router.then(Arc::<IndexHandle>::default);
         let mut node = Self {
             mesh: mesh.clone(),
             client: ClusterClient::new(catalog_cache.clone(), index.clone()),
+            operator: Operator::new(catalog_cache.clone()),
             workers: Vec::new(),
             dynamic_workers: DynamicWorkers::new(mesh),
             shard: None,
             supervisors: Vec::new(),
         };
+
+        let supervisor = node
+            .add_supervisor("desired-state", RestartPolicy::default())
+            .await?;
+        let member = mesh.clone();
+        supervise(&supervisor, "replica", move || {
+            store.clone().replicate(member.clone())
+        })
+        .await?;
 
         if let Some(worker_config) = &options.worker {
             node.start_workers(worker_config, &options).await?;
@@ -151,6 +179,11 @@ impl Node {
     /// Returns this node's inference client.
     pub fn client(&self) -> &ClusterClient {
         &self.client
+    }
+
+    /// Returns the handle that changes the desired state.
+    pub fn operator(&self) -> &Operator {
+        &self.operator
     }
 
     /// Returns the workers that started with the node.
@@ -267,7 +300,15 @@ impl Node {
                     ..options.engine.clone()
                 },
             );
-            self.workers.push(shared.clone());
+            self.workers.push(shared);
+        }
+
+        let files = options.adapter_files.clone();
+        if let Some(engine) = files.and_then(|files| ControlledEngine::new(&self.workers, files)) {
+            reconciler::start(&supervisor, engine).await?;
+        }
+
+        for (index, shared) in self.workers.clone().into_iter().enumerate() {
             register_endpoints(&shared);
             let factory = move || (Worker, shared.clone());
             let name = index.to_string();

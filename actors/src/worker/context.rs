@@ -1,7 +1,7 @@
 //! What survives a worker actor's restarts: identity, model, [`WorkerState`] and the discovery
 //! record.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -12,6 +12,7 @@ use starling_engine::LoadedModel;
 use starling_engine::simulated::faults::{FaultSwitch, InjectedFault};
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::offload::OffloadOptions;
+use starling_protocol::adapters::split_versioned;
 use starling_protocol::aliases::{ALIASES_LABEL, ModelAliases};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
@@ -22,6 +23,7 @@ use starling_router::catalog::{
 };
 use tokio::sync::{Semaphore, watch};
 
+use super::adapters::{AdapterError, AdapterLease, AdapterSlots};
 use super::admin_endpoints::SCALE_DOWN_LABEL;
 use super::config::{EngineOptions, WorkerConfig};
 use super::prefetch::budget::HandoverBudget;
@@ -29,6 +31,7 @@ use super::prefetch::recent_prompts::{RecentPrompts, RunningPrompt};
 use super::state::{DrainStage, StateEvent, VersionedCapabilities, WorkerState};
 use crate::catalog::instance_registration::{deregister_instance, replace_instance};
 use crate::catalog::model_cards;
+use crate::desired_state::DesiredStore;
 use crate::engine_handle::handle::EngineHandle;
 use crate::handle_slot::HandleSlot;
 use crate::kv_cache_stats;
@@ -65,6 +68,8 @@ pub struct WorkerContext {
     pub(super) kv_events_disabled: bool,
     pub(super) allow_fault_injection: bool,
     aliases: ModelAliases,
+    /// Set if the engine has a reconciler.
+    pub(crate) adapter_slots: OnceLock<Arc<AdapterSlots>>,
     /// Fault injection; `None` unless the engine is simulated.
     pub(super) faults: Option<FaultSwitch>,
     /// When a request last ended.
@@ -136,6 +141,7 @@ impl WorkerContext {
             kv_events_disabled: options.kv_events_disabled,
             allow_fault_injection: options.allow_fault_injection,
             aliases: options.aliases,
+            adapter_slots: OnceLock::new(),
             faults,
             last_request_at: Mutex::default(),
             engine_handle: Arc::default(),
@@ -169,7 +175,7 @@ impl WorkerContext {
         self.state().is_preparing()
     }
 
-    pub(super) fn watch_state(&self) -> watch::Receiver<Arc<WorkerState>> {
+    pub(crate) fn watch_state(&self) -> watch::Receiver<Arc<WorkerState>> {
         self.state.subscribe()
     }
 
@@ -275,7 +281,7 @@ impl WorkerContext {
     }
 
     /// Returns how much longer an idle worker must expect the next part of a response.
-    pub(super) fn continuation_window(&self) -> Option<Duration> {
+    pub(crate) fn continuation_window(&self) -> Option<Duration> {
         let idle_time = (*self.last_request_at.lock())?.elapsed();
         (idle_time < CONTINUATION_DELAY).then(|| CONTINUATION_DELAY - idle_time)
     }
@@ -382,6 +388,7 @@ impl WorkerContext {
 pub(crate) struct InFlightGuard {
     worker: Arc<WorkerContext>,
     prompt: Option<RunningPrompt>,
+    adapter: Arc<OnceLock<AdapterLease>>,
 }
 
 impl InFlightGuard {
@@ -390,7 +397,34 @@ impl InFlightGuard {
         Self {
             worker: worker.clone(),
             prompt: None,
+            adapter: Arc::default(),
         }
+    }
+
+    /// Keeps the request's on-demand adapter loaded. If the request must wait for that, returns the
+    /// future to await before it is submitted.
+    pub(super) fn lease_adapter(
+        &self,
+        spec: &GenerateSpec,
+    ) -> Option<impl Future<Output = Result<(), AdapterError>> + use<>> {
+        let versioned = spec.adapter.clone()?;
+        let (name, _) = split_versioned(&versioned)?;
+        let slots = self.worker.adapter_slots.get()?.clone();
+        if let Some(lease) = slots.try_acquire(&versioned)
+            && self.worker.state().adapters().contains_key(&versioned)
+        {
+            self.adapter.get_or_init(|| lease);
+            return None;
+        }
+
+        let desired = self.worker.mesh.extension::<DesiredStore>().get();
+        let registered = desired.adapter(name).cloned();
+        let held = self.adapter.clone();
+        Some(async move {
+            let lease = slots.acquire(&versioned, registered).await?;
+            held.get_or_init(|| lease);
+            Ok(())
+        })
     }
 
     /// Remembers the request's prompt, so that its blocks can be given to peers.

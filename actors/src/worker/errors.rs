@@ -2,9 +2,11 @@
 
 use starling_cluster::transport::stream::RpcError;
 use starling_engine::SubmitError;
+use starling_engine::control::ControlError;
 use starling_protocol::generate::STRUCTURED_OUTPUT_PARAM;
-use starling_protocol::routing::INTERRUPTED_PARAM;
+use starling_protocol::routing::{ENGINE_PARAM, INTERRUPTED_PARAM};
 
+use super::adapters::AdapterError;
 use super::context::WorkerContext;
 
 /// Retry delay suggested to clients on overload.
@@ -25,6 +27,24 @@ pub(super) fn admission_error(error: &SubmitError) -> RpcError {
         SubmitError::Unavailable(_)
         | SubmitError::UnsupportedTransfer(_)
         | SubmitError::MigrationMismatch { .. } => RpcError::unavailable(error.to_string()),
+    }
+}
+
+/// None of these errors counts as a failure of the worker, and each is retried on another.
+pub(super) fn adapter_error(error: AdapterError) -> RpcError {
+    match error {
+        AdapterError::Engine(ControlError::Rejected(reason)) => invalid(
+            format!("the LoRA adapter cannot be loaded: {reason}"),
+            ENGINE_PARAM,
+        ),
+        AdapterError::Engine(ControlError::Unavailable(_)) => {
+            interrupted("the engine did not load the LoRA adapter")
+        }
+        // The cause names paths and nodes, which clients must not see.
+        AdapterError::Files(_) => {
+            overloaded("the LoRA adapter's files are unavailable; register it again")
+        }
+        AdapterError::Timeout => overloaded("timed out waiting for the LoRA adapter to load"),
     }
 }
 

@@ -7,6 +7,7 @@
 //! A restart loses the KV cache and fails open streams with a typed error. Indexers then
 //! resubscribe and receive a new snapshot.
 
+pub mod adapters;
 pub(crate) mod admin;
 pub mod admin_endpoints;
 mod calibration;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use starling_cluster::discovery::{Lifecycle, MAX_LABEL_BYTES};
 use starling_engine::{ConnectorStatus, EngineIdentity, UnavailableError};
+use starling_protocol::adapters::{ADAPTER_SLOTS_LABEL, is_on_demand};
 use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, Labels, NO_TOKEN_MEDIA_LABEL};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::generate::GenerateSpec;
@@ -12,6 +13,9 @@ use starling_protocol::model::{Capabilities, LoraAdapters, ModelVersion};
 use starling_protocol::phase::{
     CONFIGURATION_LABEL, KV_CONNECTOR_LABEL, PHASE_LABEL, PHASE_REASON_LABEL, RESUMES_OUTPUT_LABEL,
     WEIGHTS_EPOCH_LABEL, WorkerPhase,
+};
+use starling_protocol::weights::{
+    FINISHING_LABEL, PAUSE_TICKET_LABEL, RECONCILE_ERROR_LABEL, WEIGHTS_TAG_LABEL, WeightsTag,
 };
 use starling_router::catalog::{EPOCH_LABEL, MODEL_VERSION_LABEL};
 
@@ -49,6 +53,29 @@ pub(crate) struct EngineReport {
     pub(crate) connector: Option<ConnectorStatus>,
 }
 
+/// Why the reconciler keeps new requests from a worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+pub(crate) enum Hold {
+    #[display("the worker is finishing its responses before a weight update")]
+    Finishing,
+    #[display("the engine is loading weights")]
+    Updating,
+    #[display("the engine lacks the model's current weights")]
+    Stale,
+    #[display("a trainer is sending weights")]
+    Paused,
+    #[display("the engine shares its devices, and wakes for a request")]
+    Asleep,
+}
+
+/// What the reconciler publishes through a worker.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct ReconcileStatus {
+    pub(crate) hold: Option<Hold>,
+    pub(crate) ticket: Option<u64>,
+    pub(crate) error: Option<String>,
+}
+
 /// An input of [`WorkerState::apply`].
 #[derive(Debug)]
 pub(crate) enum StateEvent {
@@ -57,6 +84,7 @@ pub(crate) enum StateEvent {
     ActorStarted,
     ActorStopped,
     Engine(EngineReport),
+    Reconciled(ReconcileStatus),
     /// Calibration and cache warm-up have ended.
     WarmedUp,
     SetRole(WorkerRole),
@@ -99,6 +127,8 @@ pub(crate) struct WorkerState {
     capabilities: Option<Arc<VersionedCapabilities>>,
     identity: EngineIdentity,
     connector: Option<ConnectorStatus>,
+    /// `None` if the engine has no reconciler.
+    reconciled: Option<ReconcileStatus>,
     pub(crate) role: WorkerRole,
     drain: Option<DrainStage>,
     pub(crate) is_scaling_down: bool,
@@ -118,6 +148,7 @@ impl WorkerState {
                 ..EngineIdentity::default()
             },
             connector: None,
+            reconciled: None,
             role,
             drain: None,
             is_scaling_down: false,
@@ -135,6 +166,7 @@ impl WorkerState {
             }
             StateEvent::ActorStopped => self.engine = EngineStatus::Starting,
             StateEvent::Engine(report) => self.apply_report(report),
+            StateEvent::Reconciled(status) => self.reconciled = Some(status),
             StateEvent::WarmedUp if self.is_warming_up() => self.engine = EngineStatus::Ready,
             StateEvent::WarmedUp => {}
             StateEvent::SetRole(role) => self.role = role,
@@ -188,11 +220,20 @@ impl WorkerState {
             _ if self.is_draining() => WorkerPhase::Draining,
             WorkerPhase::Down => WorkerPhase::Down,
             _ if self.is_suspended => WorkerPhase::Draining,
-            phase => phase,
+            phase => match self.hold() {
+                Some(Hold::Finishing | Hold::Updating | Hold::Stale) => WorkerPhase::Updating,
+                Some(Hold::Paused) => WorkerPhase::Paused,
+                Some(Hold::Asleep) => WorkerPhase::Asleep,
+                None => phase,
+            },
         }
     }
 
-    fn engine_phase(&self) -> WorkerPhase {
+    fn hold(&self) -> Option<Hold> {
+        self.reconciled.as_ref()?.hold
+    }
+
+    pub(crate) fn engine_phase(&self) -> WorkerPhase {
         match self.engine {
             EngineStatus::Starting | EngineStatus::WarmingUp => WorkerPhase::Down,
             EngineStatus::Ready => WorkerPhase::Serving,
@@ -202,6 +243,10 @@ impl WorkerState {
 
     /// Explains a phase other than serving.
     pub(crate) fn reason(&self) -> Option<String> {
+        if let Some(hold) = self.hold().filter(|_| self.phase().is_deliberate()) {
+            return Some(hold.to_string());
+        }
+
         let reason = match (self.drain, &self.engine) {
             (Some(DrainStage::Reversible), _) => "until `starling workers drain --undo`",
             (Some(_), _) if self.is_scaling_down => "the planner is removing the worker",
@@ -256,7 +301,11 @@ impl WorkerState {
 
     /// Returns whether the worker is draining, and can still run the rest of a response.
     pub(crate) fn admits_continuations(&self) -> bool {
-        self.lifecycle() == Lifecycle::Draining && self.is_engine_available() && !self.is_suspended
+        let is_finishing = match self.hold() {
+            Some(hold) => hold == Hold::Finishing && self.drain < Some(DrainStage::Drained),
+            None => self.lifecycle() == Lifecycle::Draining,
+        };
+        is_finishing && self.is_engine_available() && !self.is_suspended
     }
 
     /// Returns whether running requests should migrate to other workers.
@@ -266,6 +315,18 @@ impl WorkerState {
 
     pub(crate) fn version(&self) -> Option<ModelVersion> {
         self.capabilities().map(|current| current.version)
+    }
+
+    pub(crate) fn weights_tag(&self) -> WeightsTag {
+        self.capabilities()
+            .map(|current| current.card.weights)
+            .unwrap_or_default()
+    }
+
+    pub(crate) fn num_adapter_slots(&self) -> u32 {
+        self.reconciled
+            .as_ref()
+            .map_or(0, |_| self.identity.num_adapter_slots)
     }
 
     pub(crate) fn adapters(&self) -> &LoraAdapters {
@@ -287,11 +348,12 @@ impl WorkerState {
             && spec
                 .version
                 .is_none_or(|version| version == current.version)
-            && has_adapter(
-                &self.identity,
-                spec.adapter.as_ref(),
-                spec.adapter_digest.as_ref(),
-            );
+            && (spec.adapter.as_deref().is_some_and(is_on_demand)
+                || has_adapter(
+                    &self.identity,
+                    spec.adapter.as_ref(),
+                    spec.adapter_digest.as_ref(),
+                ));
         is_served.then(|| current.clone())
     }
 
@@ -302,7 +364,23 @@ impl WorkerState {
             self.connector,
             Some(ConnectorStatus::Qualified | ConnectorStatus::SelfChecked)
         );
+        let status = self.reconciled.clone().unwrap_or_default();
+        let tag = self
+            .reconciled
+            .is_some()
+            .then(|| self.weights_tag().to_string());
+        let is_finishing = status.hold == Some(Hold::Finishing);
+        let slots = self.num_adapter_slots();
+
         let values = [
+            (WEIGHTS_TAG_LABEL, tag),
+            (FINISHING_LABEL, is_finishing.then(|| "yes".to_owned())),
+            (
+                PAUSE_TICKET_LABEL,
+                status.ticket.as_ref().map(u64::to_string),
+            ),
+            (RECONCILE_ERROR_LABEL, status.error),
+            (ADAPTER_SLOTS_LABEL, (slots > 0).then(|| slots.to_string())),
             ("role", Some(self.role.to_string())),
             (EPOCH_LABEL, Some(self.epoch.to_string())),
             (PHASE_LABEL, Some(self.phase().to_string())),

@@ -160,6 +160,7 @@ fn build_capabilities(
             bundle_digest,
             eos_ids: metadata.eos_ids.clone(),
             processing: Default::default(),
+            weights: Default::default(),
         },
         layout_digest: None,
         limits: EngineLimits {

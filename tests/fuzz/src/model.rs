@@ -24,6 +24,7 @@ pub fn card() -> ModelCard {
         eos_ids: vec![EOS],
         hash_seed: HashSeed(0),
         processing: Default::default(),
+        weights: Default::default(),
     }
 }
 

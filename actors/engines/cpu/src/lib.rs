@@ -115,6 +115,7 @@ impl EmbeddedModel {
             bundle_digest,
             processing: Default::default(),
             eos_ids: parsed.metadata.eos_ids,
+            weights: Default::default(),
         };
 
         tracing::info!(model = %card.id, kernels = kernels.name, threads = pool.num_threads(), "model loaded");

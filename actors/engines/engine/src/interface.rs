@@ -127,6 +127,8 @@ pub struct EngineIdentity {
     pub configuration: String,
     /// All of the engine's LoRA adapters.
     pub adapters: LoraAdapters,
+    /// How many adapters the engine can load on demand, counting those that it has loaded so.
+    pub num_adapter_slots: u32,
     /// Whether the server is known to lack the endpoint that takes media with token IDs.
     pub lacks_token_media: bool,
 }

@@ -9,6 +9,7 @@
 #![deny(unsafe_code)]
 
 pub mod backend;
+pub mod control;
 pub mod core;
 mod error;
 pub mod identity;

@@ -1,6 +1,7 @@
 //! Model loading options, and the loaded model shared by all workers of a process.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use starling_ids::ModelId;
 use starling_kv::layout::KvLayout;
@@ -9,6 +10,7 @@ use starling_protocol::model::{EngineLimits, ModelCard};
 use starling_protocol::structured_output::StructuredOutput;
 use starling_protocol::tokenizer::TokenizerBundle;
 
+use crate::control::EngineControl;
 use crate::error::SubmitError;
 use crate::identity::IdentityOptions;
 use crate::interface::Engine;
@@ -70,6 +72,11 @@ pub trait LoadedModel: Send + Sync {
     fn create_worker_engine(&self, _index: u16) -> Box<dyn Engine> {
         self.create_engine()
     }
+    /// Returns `None` unless the engines' adapters and weights can be changed while they run.
+    fn control(&self) -> Option<Arc<dyn EngineControl>> {
+        None
+    }
+
     /// Returns how the engines handle a cache salt.
     fn cache_isolation(&self) -> CacheIsolation {
         CacheIsolation::Salted

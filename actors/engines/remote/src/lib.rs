@@ -166,6 +166,7 @@ impl RemoteModel {
                 bundle_digest,
                 eos_ids: metadata.eos_ids,
                 processing: server.processing,
+                weights: Default::default(),
             },
             bundle: metadata.bundle,
             limits: options.limits(blocks),

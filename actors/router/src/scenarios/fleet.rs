@@ -658,6 +658,7 @@ impl Fleet {
                 eos_ids: Vec::new(),
                 hash_seed: HashSeed(0),
                 processing: Default::default(),
+                weights: Default::default(),
             },
             bundle: None,
             workers: alive.map(describe).collect(),

@@ -22,6 +22,7 @@ fn capabilities(model: &str, block_size: u32) -> Capabilities {
             eos_ids: vec![0],
             hash_seed: HashSeed(1),
             processing: Default::default(),
+            weights: Default::default(),
         },
         layout_digest: Some(1),
         limits: EngineLimits {
@@ -60,6 +61,7 @@ fn digest(capabilities: &Capabilities) -> BlobDigest {
 fn catalog_with_cards(nodes: Vec<NodeView>, cards: &[&Capabilities]) -> Catalog {
     build_catalog(
         &Snapshot { nodes },
+        Default::default(),
         &Catalog::default(),
         |requested| match cards.iter().find(|card| digest(card) == requested) {
             Some(card) => CardState::Loaded(Arc::new((*card).clone())),

@@ -32,11 +32,13 @@ use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::{CancelGuard, EngineHandle};
 use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, EngineRequest, RequestOutput};
 use crate::transfer::KvPoolHandle;
+use crate::worker::adapters::AdapterError;
 use crate::worker::context::{InFlightGuard, WorkerContext};
 use crate::worker::disagg::native::NativeDecode;
 use crate::worker::disagg::remote_prefill;
 use crate::worker::errors::{
-    WEIGHTS_CHANGED, admission_error, check_admitting, interrupted, invalid, overloaded, restarting,
+    WEIGHTS_CHANGED, adapter_error, admission_error, check_admitting, interrupted, invalid,
+    overloaded, restarting,
 };
 use crate::worker::migration::inbound;
 use crate::worker::remote_kv::RemoteKvRequest;
@@ -175,6 +177,7 @@ async fn admit(
         && kv.is_some()
         && worker.model.transfer_support(&request.spec).blocks;
     let plan = AdmissionPlan::select(worker, &request, kv)?;
+    let loading = in_flight.lease_adapter(&request.spec);
     let is_moved = matches!(plan, AdmissionPlan::Migrate(..));
     in_flight.record_prompt(&request.spec, is_moved);
 
@@ -195,9 +198,21 @@ async fn admit(
         outbox: sender.clone(),
     };
 
+    let failures = sender.clone();
+    let must_wait = loading.is_some();
+    let defer = |task| {
+        defer_admission(
+            &engine,
+            match loading {
+                Some(loading) => run_with_adapter(loading, task, failures).boxed(),
+                None => task,
+            },
+        )
+    };
+
     let admission = match plan {
         AdmissionPlan::Migrate(source, kv) => {
-            defer_admission(&engine, inbound::run(remote(kv, spec), source).boxed())?
+            defer(inbound::run(remote(kv, spec), source).boxed())?
         }
         AdmissionPlan::NativeDecode(source, support) => {
             let decode = NativeDecode {
@@ -210,21 +225,25 @@ async fn admit(
             };
             let (engine_request, admission) =
                 EngineRequest::new(key, seed, choice_inputs(&spec), spec, context, sender);
-            defer_admission(&engine, decode.run(engine_request, admission).boxed())?
+            defer(decode.run(engine_request, admission).boxed())?
         }
         AdmissionPlan::Pull(source, kv) => {
             if !source.compute {
                 spans.start_prefill();
             }
             let task = remote_prefill::run(remote(kv, spec), source);
-            defer_admission(&engine, task.boxed())?
+            defer(task.boxed())?
         }
         AdmissionPlan::Local => {
             spans.start_prefill();
             let choices = choice_inputs(&spec);
             let (engine_request, admission) =
                 EngineRequest::new(key, seed, choices, spec, context, sender);
-            submit(&engine, engine_request, admission).await?
+            if must_wait {
+                defer(submit_accepted(engine.clone(), engine_request, admission).boxed())?
+            } else {
+                submit(&engine, engine_request, admission).await?
+            }
         }
     };
 
@@ -274,6 +293,35 @@ async fn submit(
         Ok(Err(_)) => Err(restarting()),
         // The engine is in a long step. Accept now, or the client would count the worker as failed.
         Err(_) => defer_admission(engine, forward_late_rejection(admission, outbox).boxed()),
+    }
+}
+
+/// Like [`submit`], for a request whose stream has been accepted.
+async fn submit_accepted(
+    engine: Arc<EngineHandle>,
+    request: EngineRequest,
+    admission: AdmissionReceiver,
+) {
+    let outbox = request.outbox.clone();
+    if let Err(error) = submit(&engine, request, admission).await {
+        outbox.try_send(RequestOutput::Fail(error)).ok();
+    }
+}
+
+/// Runs `task` once the request's adapter is loaded, unless the request ends before.
+async fn run_with_adapter(
+    loading: impl Future<Output = Result<(), AdapterError>>,
+    task: BoxFuture<'static, ()>,
+    outbox: mpsc::Sender<RequestOutput>,
+) {
+    let loaded = tokio::select! {
+        biased;
+        () = outbox.closed() => return,
+        loaded = loading => loaded,
+    };
+    match loaded {
+        Ok(()) => task.await,
+        Err(error) => drop(outbox.try_send(RequestOutput::Fail(adapter_error(error)))),
     }
 }
 

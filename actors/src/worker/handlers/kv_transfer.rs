@@ -18,7 +18,7 @@ use crate::transfer::{
     TransferRequest, pool,
 };
 use crate::worker::context::{InFlightGuard, WorkerContext};
-use crate::worker::errors::{check_admitting, overloaded};
+use crate::worker::errors::{adapter_error, check_admitting, overloaded};
 use crate::worker::structured_output::compile_grammar;
 
 pub(crate) enum KvTransferHandler {
@@ -96,7 +96,7 @@ impl ServedCache {
         let mut in_flight =
             (query.purpose != Purpose::Pull).then(|| InFlightGuard::new(&self.worker));
 
-        let (transfer, source) = match self.admit(request, context).await {
+        let (transfer, source) = match self.admit(request, context, in_flight.as_ref()).await {
             Ok(admitted) => admitted,
             Err(error) => {
                 let outcome = error.kind.label();
@@ -118,6 +118,7 @@ impl ServedCache {
         &self,
         request: &BlocksRequest,
         context: &Context,
+        in_flight: Option<&InFlightGuard>,
     ) -> Result<(OutboundTransfer, BlockSource), RpcError> {
         let BlockQuery { purpose, spec, .. } = &request.query;
         let is_valid = match purpose {
@@ -134,6 +135,9 @@ impl ServedCache {
 
         if *purpose == Purpose::Prefill {
             check_admitting(&self.worker)?;
+            if let Some(loading) = in_flight.and_then(|guard| guard.lease_adapter(spec)) {
+                loading.await.map_err(adapter_error)?;
+            }
             compile_grammar(&self.worker, spec.structured_output.as_ref()).await?;
         }
 

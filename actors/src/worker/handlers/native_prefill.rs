@@ -20,7 +20,7 @@ use crate::engine_handle::handle::CancelGuard;
 use crate::engine_handle::request::{EngineRequest, RequestOutput};
 use crate::worker::context::{InFlightGuard, WorkerContext};
 use crate::worker::disagg::native::{PrefillRequest, TicketFrame};
-use crate::worker::errors::restarting;
+use crate::worker::errors::{adapter_error, restarting};
 use crate::worker::remote_kv::{send_command, wait_for_admission};
 
 pub(crate) struct NativePrefillHandler(pub(crate) Arc<WorkerContext>);
@@ -85,8 +85,12 @@ async fn prefill(
     })?;
 
     // Counted before validation, so that a concurrent drain either waits or rejects the request.
-    let _in_flight = InFlightGuard::new(worker);
+    let in_flight = InFlightGuard::new(worker);
     let (engine, capabilities) = validate_request(worker, &request)?;
+
+    if let Some(loading) = in_flight.lease_adapter(&request.spec) {
+        loading.await.map_err(adapter_error)?;
+    }
 
     let spec = request.spec;
     let mut choices = choice_inputs(&spec);

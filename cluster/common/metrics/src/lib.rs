@@ -117,6 +117,8 @@ metrics! {
     EngineNativeRecomputes Counter "starling_engine_native_recomputes_total" "Prompts recomputed because natively transferred KV blocks were late or unusable, by `reason`."
     EngineEventsLost Counter "starling_engine_events_lost_total" "KV cache events lost from the remote engine, by `reason`."
     EngineEventBlocksSkipped Counter "starling_engine_event_blocks_skipped_total" "Blocks, or events of an unknown type, skipped in the remote engine's KV events, by `reason`."
+    AdapterLoadSeconds Histogram "starling_adapter_load_seconds" "Time for an engine to load a LoRA adapter on demand."
+    ReconcileFailures Counter "starling_reconcile_failures_total" "Failed attempts to change an engine, by `kind`: `adapter`, or `engine` for weights and sleep."
     EngineChanges Counter "starling_engine_changes_total" "Changes made to a running engine, by `kind`: `weights`, `adapter`, `pause` or `sleep`."
     KvConnectorUp Gauge "starling_kv_connector_up" "1 if the vLLM KV connector of `worker` is registered and has passed its self-check, and 0 otherwise."
     KvConnectorSelfChecks Counter "starling_kv_connector_self_checks_total" "Self-checks of the vLLM KV connector, by `outcome`."

@@ -56,6 +56,7 @@ fn engine(backend: DenseBackend) -> CoreEngine<DenseBackend> {
         eos_ids: vec![40],
         hash_seed: HashSeed(1),
         processing: Default::default(),
+        weights: Default::default(),
     };
     let limits = EngineLimits {
         max_num_seqs: 4,

@@ -118,6 +118,7 @@ impl SimulatedModel {
             bundle_digest,
             eos_ids: metadata.eos_ids,
             processing: Default::default(),
+            weights: Default::default(),
         };
 
         Ok(Self {

@@ -73,6 +73,7 @@ impl ServerState {
             weights_epoch: format!("{:012x}", hash_fields([&self.weights]) >> 80),
             configuration: self.configuration.clone(),
             lacks_token_media: self.lacks_token_media,
+            num_adapter_slots: 0,
             adapters: adapters
                 .map(|(name, adapter)| (name.clone(), adapter.digest.clone()))
                 .collect(),

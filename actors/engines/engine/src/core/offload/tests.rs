@@ -131,6 +131,7 @@ fn engine(kv_blocks: u32, options: &OffloadOptions) -> CoreEngine<VerifyingBacke
         eos_ids: vec![],
         hash_seed: HashSeed(1),
         processing: Default::default(),
+        weights: Default::default(),
     };
     let limits = EngineLimits {
         max_num_seqs: 64,

@@ -32,6 +32,7 @@ fn capabilities(limits: EngineLimits) -> Capabilities {
         eos_ids: vec![EOS],
         hash_seed: HashSeed(1),
         processing: Default::default(),
+        weights: Default::default(),
     };
     Capabilities {
         card,

@@ -1,0 +1,159 @@
+//! Weight updates, and the labels in which workers publish their progress.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use derive_more::Display;
+use serde::{Deserialize, Serialize};
+use starling_ids::NodeId;
+
+/// The worker label that holds its [`WeightsTag`]. Absent if the worker takes no part in updates.
+pub const WEIGHTS_TAG_LABEL: &str = "weights-tag";
+/// The worker label that identifies its current pause for a trainer.
+pub const PAUSE_TICKET_LABEL: &str = "pause-ticket";
+/// The worker label that says why it cannot reach its desired state.
+pub const RECONCILE_ERROR_LABEL: &str = "reconcile-error";
+/// The worker label that is present while it finishes its responses before an update.
+pub const FINISHING_LABEL: &str = "finishing";
+
+/// Names a set of weights. The engine stores the tag as its `weight_version`, so the tag outlives
+/// the node and is lost with the weights. The default stands for the weights at start-up.
+#[derive(
+    Debug, Display, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize,
+)]
+#[display("starling-{version}-{id:x}")]
+pub struct WeightsTag {
+    /// The number that clients see.
+    pub version: u64,
+    /// Tells apart the updates that used the same number.
+    pub id: u64,
+}
+
+impl WeightsTag {
+    /// Marks an engine from before its weights change until they are complete.
+    pub const UNKNOWN: Self = Self { version: 0, id: 1 };
+
+    /// Parses the displayed form.
+    pub fn parse(text: &str) -> Option<Self> {
+        let (version, id) = text.strip_prefix("starling-")?.split_once('-')?;
+        Some(Self {
+            version: version.parse().ok()?,
+            id: u64::from_str_radix(id, 16).ok()?,
+        })
+    }
+}
+
+/// Where a worker gets a set of weights.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum WeightsSource {
+    /// The model with which its engine was started.
+    #[default]
+    Startup,
+    /// A directory that every worker can read.
+    Checkpoint {
+        /// Absolute path.
+        path: PathBuf,
+        /// Content digest when the update began. A worker refuses other contents.
+        digest: String,
+    },
+    /// A trainer sent the tensors, so no other worker can get them.
+    Trainer,
+}
+
+impl WeightsSource {
+    /// Returns the directory of a checkpoint.
+    pub fn path(&self) -> Option<PathBuf> {
+        match self {
+            Self::Checkpoint { path, .. } => Some(path.clone()),
+            Self::Startup | Self::Trainer => None,
+        }
+    }
+}
+
+/// A set of weights.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Weights {
+    /// What engines with these weights report.
+    pub tag: WeightsTag,
+    /// How to load them.
+    pub source: WeightsSource,
+}
+
+/// How far an update is. It only moves to later variants.
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display,
+)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum UpdateStage {
+    /// The workers finish their requests and pause for a trainer.
+    Pausing,
+    /// The trainer sends tensors to the workers with a ticket.
+    Paused,
+    /// The workers switch to the target.
+    Loading,
+    /// The workers return to the previous weights.
+    Failed,
+    /// Only workers with the target may serve.
+    Complete,
+}
+
+/// The latest weight update of a model. Of two values, the greater one is the more recent.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct WeightUpdate {
+    /// When the update began, in microseconds since the Unix epoch. Greater than its predecessor's.
+    pub id: u64,
+    /// How far the update is.
+    pub stage: UpdateStage,
+    /// Why the update failed.
+    pub error: Option<String>,
+    /// The target of the last complete update.
+    pub previous: Weights,
+    /// The new weights.
+    pub target: Weights,
+    /// Whether the engines switch one after another, in the order of their nodes' names.
+    pub is_rolling: bool,
+    /// Limits a worker's wait for its running requests, and its pause for a trainer.
+    pub timeout_secs: u32,
+    /// The pauses that the trainer knows of. An engine that has restarted since has no such ticket.
+    pub tickets: BTreeMap<NodeId, u64>,
+}
+
+impl WeightUpdate {
+    /// Returns whether the update has neither completed nor failed.
+    pub fn is_running(&self) -> bool {
+        self.stage < UpdateStage::Failed
+    }
+
+    /// Returns the weights that the workers should have at this stage.
+    pub fn desired(&self) -> &Weights {
+        match self.stage {
+            UpdateStage::Loading | UpdateStage::Complete => &self.target,
+            UpdateStage::Pausing | UpdateStage::Paused | UpdateStage::Failed => &self.previous,
+        }
+    }
+
+    /// Returns whether a worker with the weights `tag` may serve.
+    pub fn accepts(&self, tag: WeightsTag) -> bool {
+        tag == self.target.tag || (tag == self.previous.tag && self.stage != UpdateStage::Complete)
+    }
+
+    /// Returns the update at `stage`.
+    #[must_use]
+    pub fn at_stage(&self, stage: UpdateStage) -> Self {
+        Self {
+            stage,
+            ..self.clone()
+        }
+    }
+
+    /// Returns the update after it has failed.
+    #[must_use]
+    pub fn failed(&self, error: String) -> Self {
+        Self {
+            error: Some(error),
+            ..self.at_stage(UpdateStage::Failed)
+        }
+    }
+}

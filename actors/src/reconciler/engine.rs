@@ -1,0 +1,143 @@
+//! The engine that a node's workers share.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use itertools::Itertools;
+use starling_cluster::mesh::Mesh;
+use starling_engine::control::{ControlError, EngineAction, EngineControl};
+use starling_ids::ModelId;
+use starling_protocol::phase::WorkerPhase;
+use starling_protocol::weights::WeightsTag;
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, timeout};
+
+use crate::desired_state::DesiredStore;
+use crate::worker::adapters::{AdapterFiles, AdapterSlots};
+use crate::worker::context::WorkerContext;
+use crate::worker::state::WorkerState;
+
+/// Limits an action that reads all weights.
+pub(super) const WEIGHTS_TIMEOUT: Duration = Duration::from_secs(1_800);
+const ACTION_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// A pause for a trainer, during which the engine has not restarted.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TrainerPause {
+    pub(super) update: u64,
+    pub(super) ticket: u64,
+    pub(super) since: Instant,
+}
+
+/// A node's engine, with one worker per data-parallel rank.
+#[derive(derive_more::Debug)]
+#[debug("ControlledEngine({model})")]
+pub struct ControlledEngine {
+    pub(super) mesh: Mesh,
+    pub(super) model: ModelId,
+    pub(super) store: Arc<DesiredStore>,
+    /// Never empty.
+    pub(super) workers: Vec<Arc<WorkerContext>>,
+    pub(super) adapters: Arc<AdapterSlots>,
+    control: Arc<dyn EngineControl>,
+    /// Locked during every change to the engine, so that no two overlap.
+    pub(super) pause: Mutex<Option<TrainerPause>>,
+    /// Whether the engine should be asleep. `None` leaves that to the operator.
+    pub(super) should_sleep: watch::Sender<Option<bool>>,
+}
+
+impl ControlledEngine {
+    /// Returns `None` if the engine of `workers` cannot be changed.
+    pub(crate) fn new(
+        workers: &[Arc<WorkerContext>],
+        files: Arc<dyn AdapterFiles>,
+    ) -> Option<Arc<Self>> {
+        let first = workers.first()?;
+        let control = first.model.control()?;
+        let adapters = AdapterSlots::new(files);
+        for worker in workers {
+            worker.adapter_slots.get_or_init(|| adapters.clone());
+        }
+
+        Some(Arc::new(Self {
+            mesh: first.mesh.clone(),
+            model: first.model.card().id.clone(),
+            store: first.mesh.extension(),
+            workers: workers.to_vec(),
+            adapters,
+            control,
+            pause: Mutex::default(),
+            should_sleep: watch::Sender::new(None),
+        }))
+    }
+
+    /// Returns the engine's own phase, which is `Updating` while its ranks disagree.
+    pub(super) fn phase(&self) -> WorkerPhase {
+        let phases = self
+            .states()
+            .map(|state| state.engine_phase())
+            .collect_vec();
+        if phases.contains(&WorkerPhase::Down) {
+            return WorkerPhase::Down;
+        }
+        phases
+            .into_iter()
+            .all_equal_value()
+            .unwrap_or(WorkerPhase::Updating)
+    }
+
+    pub(super) fn tag(&self) -> WeightsTag {
+        let mut tags = self.states().map(|state| state.weights_tag());
+        tags.all_equal_value().unwrap_or(WeightsTag::UNKNOWN)
+    }
+
+    pub(super) fn states(&self) -> impl Iterator<Item = Arc<WorkerState>> {
+        self.workers.iter().map(|worker| worker.state())
+    }
+
+    /// Performs `action`, and waits until all workers show its effect.
+    pub(super) async fn perform(&self, action: EngineAction) -> Result<String, ControlError> {
+        let limit = match action {
+            EngineAction::LoadAdapter { .. }
+            | EngineAction::UnloadAdapter(_)
+            | EngineAction::Pause => ACTION_TIMEOUT,
+            _ => WEIGHTS_TIMEOUT,
+        };
+        let perform = async {
+            let result = self.control.perform(action.clone()).await?;
+            join_all(self.workers.iter().map(|worker| confirm(worker, &action))).await;
+
+            if !self.states().all(|state| shows_effect(&state, &action)) {
+                return Err(ControlError::Unavailable("the engine went down".to_owned()));
+            }
+            Ok(result)
+        };
+
+        let expired =
+            |_| ControlError::Unavailable(format!("the engine did not finish within {limit:?}"));
+        timeout(limit, perform).await.map_err(expired)?
+    }
+}
+
+async fn confirm(worker: &WorkerContext, action: &EngineAction) {
+    let is_settled = |state: &Arc<WorkerState>| {
+        shows_effect(state, action) || state.engine_phase() == WorkerPhase::Down
+    };
+    // The sender lives in `worker`, so waiting cannot fail.
+    worker.watch_state().wait_for(is_settled).await.ok();
+}
+
+fn shows_effect(state: &WorkerState, action: &EngineAction) -> bool {
+    match action {
+        EngineAction::LoadAdapter { name, .. } => state.adapters().contains_key(name),
+        EngineAction::UnloadAdapter(name) => !state.adapters().contains_key(name),
+        EngineAction::DeclareWeights(tag) => state.weights_tag() == *tag,
+        EngineAction::Pause => state.engine_phase().is_deliberate(),
+        EngineAction::Sleep => state.engine_phase() == WorkerPhase::Asleep,
+        EngineAction::Resume | EngineAction::Wake => state.is_engine_available(),
+        EngineAction::CheckWeights(_)
+        | EngineAction::LoadWeights(_)
+        | EngineAction::Forward { .. } => true,
+    }
+}

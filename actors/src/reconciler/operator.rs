@@ -1,0 +1,444 @@
+//! Checks an operator's commands against the workers, and writes them to the desired state.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use futures::future::{join_all, try_join_all};
+use itertools::Itertools;
+use rand::seq::SliceRandom;
+use serde::{Deserialize, Serialize};
+use starling_cluster::mesh::Mesh;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_ids::{ModelId, NodeId};
+use starling_protocol::adapters::{ADAPTER_SLOTS_LABEL, RegisteredAdapter, versioned_name};
+use starling_protocol::desired_state::{AdapterEntry, DesiredState, MAX_ADAPTERS};
+use starling_protocol::weights::{UpdateStage, WeightUpdate, Weights, WeightsSource, WeightsTag};
+use starling_router::catalog::CatalogWorker;
+use tokio::time::{Instant, sleep};
+
+use super::plan::WorkerProgress;
+use super::rpc::EngineCall;
+use crate::catalog::cache::CatalogCache;
+use crate::desired_state::DesiredStore;
+
+const DEFAULT_TIMEOUT_SECS: u32 = 600;
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How many workers are asked to try an adapter, if the first are unavailable.
+const MAX_TRIALS: usize = 3;
+
+/// How to run a weight update.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct UpdateOptions {
+    /// The number of the new weights. The default is one more than the last update's.
+    pub version: Option<u64>,
+    /// Whether all workers switch together. Requests wait meanwhile.
+    pub all_at_once: bool,
+    /// See [`WeightUpdate::timeout_secs`]. The default is 600.
+    pub timeout_secs: Option<u32>,
+}
+
+/// A model's latest update and its workers.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UpdateStatus {
+    /// `None` before the first update.
+    pub update: Option<WeightUpdate>,
+    /// Whether the update has ended, and no worker is still catching up or rolling back.
+    pub is_settled: bool,
+    /// Sorted by node.
+    pub workers: Vec<WorkerProgress>,
+}
+
+/// Changes the desired state. Any node can do so.
+#[derive(Debug, Clone)]
+pub struct Operator {
+    mesh: Mesh,
+    catalog: Arc<CatalogCache>,
+    store: Arc<DesiredStore>,
+}
+
+impl Operator {
+    pub(crate) fn new(catalog: Arc<CatalogCache>) -> Self {
+        Self {
+            mesh: catalog.mesh().clone(),
+            store: catalog.mesh().extension(),
+            catalog,
+        }
+    }
+
+    /// Registers or replaces an adapter. If a worker of its model is serving, it must load the
+    /// adapter first.
+    pub async fn register_adapter(
+        &self,
+        name: &str,
+        adapter: RegisteredAdapter,
+    ) -> Result<(), RpcError> {
+        let invalid = |error| RpcError::invalid(format!("`name`: {error}"));
+        ModelId::new(&versioned_name(name, &adapter.digest)).map_err(invalid)?;
+        if self
+            .catalog
+            .is_known_model(&ModelId::new(name).map_err(invalid)?)
+            || name.contains(['@', ':'])
+        {
+            return Err(RpcError::invalid(
+                "`name` must not be that of a model, or contain `@` or `:`",
+            ));
+        }
+        if !self.catalog.is_known_model(&adapter.model) {
+            return Err(RpcError::not_found(format!(
+                "`model`: no worker serves `{}`",
+                adapter.model
+            )));
+        }
+        let state = self.store.get();
+        if state.adapter(name).is_none() && state.registered_adapters().count() >= MAX_ADAPTERS {
+            return Err(RpcError::invalid(format!(
+                "{MAX_ADAPTERS} adapters are registered; remove some"
+            )));
+        }
+
+        self.try_adapter(name, &adapter).await?;
+        self.write_adapter(name, Some(adapter)).await
+    }
+
+    /// Removes an adapter. Its running requests finish.
+    pub async fn remove_adapter(&self, name: &str) -> Result<(), RpcError> {
+        if self.store.get().adapter(name).is_none() {
+            return Err(RpcError::not_found(format!(
+                "no adapter is registered as `{name}`"
+            )));
+        }
+        self.write_adapter(name, None).await
+    }
+
+    async fn try_adapter(&self, name: &str, adapter: &RegisteredAdapter) -> Result<(), RpcError> {
+        let catalog = self.catalog.catalog();
+        let mut workers = catalog
+            .versions(&adapter.model)
+            .flat_map(|(_, model)| &model.workers)
+            .collect_vec();
+        if workers.is_empty() {
+            return Ok(());
+        }
+        workers.retain(|worker| worker.labels.contains_key(ADAPTER_SLOTS_LABEL));
+        workers.shuffle(&mut rand::rng());
+
+        let mut failure = RpcError::invalid(format!(
+            "no worker of `{}` can load adapters; start its engines on loopback with --enable-lora and a free slot",
+            adapter.model
+        ));
+        for worker in workers.into_iter().take(MAX_TRIALS) {
+            let call = EngineCall::TryAdapter(name.to_owned(), adapter.clone());
+            match call.send(&self.mesh, &worker.id.node).await {
+                Err(error) if error.kind != RpcErrorKind::Invalid => failure = error,
+                result => return result.map(drop),
+            }
+        }
+        Err(failure)
+    }
+
+    async fn write_adapter(
+        &self,
+        name: &str,
+        adapter: Option<RegisteredAdapter>,
+    ) -> Result<(), RpcError> {
+        tracing::info!(name, ?adapter, "adapter registration changed");
+        let written_at = timestamp_after(
+            self.store
+                .get()
+                .adapters
+                .get(name)
+                .map(|entry| entry.written_at),
+        );
+
+        let mut change = DesiredState::default();
+        change.adapters.insert(
+            name.to_owned(),
+            AdapterEntry {
+                written_at,
+                adapter,
+            },
+        );
+        self.store.write(&self.mesh, change).await
+    }
+
+    /// Returns the progress of a model's latest update.
+    pub fn status(&self, model: &ModelId) -> UpdateStatus {
+        let update = self.store.get().weights.get(model).cloned();
+        let workers = WorkerProgress::list(&self.mesh.current_snapshot(), model);
+        let is_settled = update.as_ref().is_none_or(|update| {
+            !update.is_running() && !workers.iter().any(|worker| worker.is_pending(update))
+        });
+        UpdateStatus {
+            update,
+            is_settled,
+            workers,
+        }
+    }
+
+    /// Starts to move a model to `checkpoint`, once all its workers have checked it. `None` returns
+    /// to the weights of the engines' start, as version 0. Returns [`WeightUpdate::id`].
+    pub async fn update(
+        &self,
+        model: &ModelId,
+        checkpoint: Option<PathBuf>,
+        options: &UpdateOptions,
+    ) -> Result<u64, RpcError> {
+        let source = match checkpoint {
+            Some(path) => self.check_checkpoint(model, path).await?,
+            None => WeightsSource::Startup,
+        };
+        self.begin(model, source, options).await
+    }
+
+    /// Pauses a model's workers for a trainer, and waits for them. Returns [`WeightUpdate::id`].
+    pub async fn pause(&self, model: &ModelId, options: &UpdateOptions) -> Result<u64, RpcError> {
+        self.engine_nodes(model)?;
+        let id = self.begin(model, WeightsSource::Trainer, options).await?;
+        let started_at = Instant::now();
+
+        loop {
+            let mut update = self.require_stage(model, Some(id), UpdateStage::Pausing)?;
+            let workers = self
+                .status(model)
+                .workers
+                .into_iter()
+                .filter(WorkerProgress::is_present);
+            let tickets: Option<BTreeMap<_, _>> = workers
+                .map(|worker| Some((worker.worker.node, worker.ticket?)))
+                .collect();
+
+            if let Some(tickets) = tickets.filter(|tickets| !tickets.is_empty()) {
+                update.tickets = tickets;
+                return self
+                    .write(model, update.at_stage(UpdateStage::Paused))
+                    .await;
+            }
+            if started_at.elapsed().as_secs() > update.timeout_secs.into() {
+                self.write(
+                    model,
+                    update.failed("the workers did not pause in time".to_owned()),
+                )
+                .await?;
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Posts JSON to `route` of paused engines at the same time, and returns their responses.
+    /// `body_for` gives each node's body, or `None` to skip it. A failure ends the update.
+    pub async fn forward(
+        &self,
+        model: &ModelId,
+        id: Option<u64>,
+        route: &str,
+        body_for: impl Fn(&NodeId) -> Option<String>,
+    ) -> Result<BTreeMap<NodeId, String>, RpcError> {
+        let update = self.require_stage(model, id, UpdateStage::Paused)?;
+        let mut calls = Vec::new();
+        for (node, &ticket) in &update.tickets {
+            if let Some(body) = body_for(node) {
+                let call = EngineCall::Forward {
+                    ticket,
+                    route: route.to_owned(),
+                    body,
+                };
+                calls.push(async move { Ok((node.clone(), call.send(&self.mesh, node).await?)) });
+            }
+        }
+
+        let responses: Result<_, RpcError> = join_all(calls).await.into_iter().collect();
+        if let Err(error) = &responses {
+            self.write(model, update.failed(error.message.clone()))
+                .await?;
+        }
+        responses
+    }
+
+    /// Starts to serve a trainer's tensors. Other workers catch up from `checkpoint`, which must
+    /// hold the same weights. Returns [`WeightUpdate::id`].
+    pub async fn commit(
+        &self,
+        model: &ModelId,
+        id: Option<u64>,
+        checkpoint: Option<PathBuf>,
+    ) -> Result<u64, RpcError> {
+        let mut update = self.require_stage(model, id, UpdateStage::Paused)?;
+        if let Some(path) = checkpoint {
+            update.target.source = self.check_checkpoint(model, path).await?;
+        }
+        self.write(model, update.at_stage(UpdateStage::Loading))
+            .await
+    }
+
+    /// Ends a running update, so that the workers roll back. Returns [`WeightUpdate::id`].
+    pub async fn abort(&self, model: &ModelId, id: Option<u64>) -> Result<u64, RpcError> {
+        let update = self.find_update(model, id)?;
+        if update.stage == UpdateStage::Complete {
+            return Err(RpcError::invalid(
+                "the update is complete; start another to undo it",
+            ));
+        }
+        if update.is_running() {
+            self.write(model, update.failed("aborted".to_owned()))
+                .await?;
+        }
+        Ok(update.id)
+    }
+
+    async fn begin(
+        &self,
+        model: &ModelId,
+        source: WeightsSource,
+        options: &UpdateOptions,
+    ) -> Result<u64, RpcError> {
+        self.store.pull(&self.mesh).await?;
+        let last = self.store.get().weights.get(model).cloned();
+        if last.as_ref().is_some_and(WeightUpdate::is_running) {
+            return Err(RpcError::invalid(format!(
+                "`{model}` is being updated; wait, or abort that update"
+            )));
+        }
+        if last.is_none() && source == WeightsSource::Startup {
+            return Err(RpcError::not_found(format!(
+                "`{model}` has never been updated"
+            )));
+        }
+
+        let id = timestamp_after(last.as_ref().map(|last| last.id));
+        let previous = last
+            .as_ref()
+            .map(|last| last.desired().clone())
+            .unwrap_or_default();
+        // Responses may have named the version of a failed update too.
+        let last_version = last
+            .map_or(0, |last| last.target.tag.version)
+            .max(previous.tag.version);
+        let version = options.version.unwrap_or(last_version.saturating_add(1));
+        let tag = match source {
+            WeightsSource::Startup => WeightsTag::default(),
+            _ if version > last_version => WeightsTag { version, id },
+            _ => {
+                return Err(RpcError::invalid(format!(
+                    "`version` must be greater than {last_version}"
+                )));
+            }
+        };
+
+        let is_trainer = source == WeightsSource::Trainer;
+        let update = WeightUpdate {
+            id,
+            stage: if is_trainer {
+                UpdateStage::Pausing
+            } else {
+                UpdateStage::Loading
+            },
+            error: None,
+            previous,
+            target: Weights { tag, source },
+            is_rolling: !options.all_at_once
+                && !is_trainer
+                && !self.has_single_phase_workers(model),
+            timeout_secs: options.timeout_secs.unwrap_or(DEFAULT_TIMEOUT_SECS),
+            tickets: BTreeMap::new(),
+        };
+        self.write(model, update).await
+    }
+
+    /// Such workers cannot serve while their partners have other weights.
+    fn has_single_phase_workers(&self, model: &ModelId) -> bool {
+        let catalog = self.catalog.catalog();
+        let mut workers = catalog
+            .live_versions(model)
+            .flat_map(|(_, model)| &model.workers);
+        workers.any(CatalogWorker::is_single_phase)
+    }
+
+    async fn check_checkpoint(
+        &self,
+        model: &ModelId,
+        path: PathBuf,
+    ) -> Result<WeightsSource, RpcError> {
+        if !path.is_absolute() {
+            return Err(RpcError::invalid(
+                "`checkpoint` must be an absolute path that every worker can read",
+            ));
+        }
+
+        let nodes = self.engine_nodes(model)?;
+        let check = |node| EngineCall::CheckWeights(Some(path.clone())).send(&self.mesh, node);
+        let digests = try_join_all(nodes.iter().map(check)).await?;
+        let digest = digests.into_iter().all_equal_value().map_err(|_| {
+            RpcError::invalid(
+                "the workers see different files at `checkpoint`; wait for the copy to finish",
+            )
+        })?;
+        Ok(WeightsSource::Checkpoint { path, digest })
+    }
+
+    fn engine_nodes(&self, model: &ModelId) -> Result<Vec<NodeId>, RpcError> {
+        let mut workers = self.status(model).workers;
+        workers.retain(WorkerProgress::is_present);
+        if workers.is_empty() {
+            return Err(RpcError::not_found(format!(
+                "`{model}` has no running worker"
+            )));
+        }
+        if let Some(WorkerProgress { worker, engine, .. }) =
+            workers.iter().find(|worker| worker.tag.is_none())
+        {
+            return Err(RpcError::invalid(format!(
+                "{worker} cannot update the weights of its engine ({engine}); use vLLM or SGLang"
+            )));
+        }
+        Ok(workers
+            .into_iter()
+            .map(|progress| progress.worker.node)
+            .dedup()
+            .collect())
+    }
+
+    fn find_update(&self, model: &ModelId, id: Option<u64>) -> Result<WeightUpdate, RpcError> {
+        let update = self.store.get().weights.get(model).cloned();
+        let update = update.filter(|update| id.is_none_or(|id| id == update.id));
+        update.ok_or_else(|| {
+            RpcError::not_found(format!(
+                "`{model}` has no such update; another may have replaced it"
+            ))
+        })
+    }
+
+    fn require_stage(
+        &self,
+        model: &ModelId,
+        id: Option<u64>,
+        stage: UpdateStage,
+    ) -> Result<WeightUpdate, RpcError> {
+        let update = self.find_update(model, id)?;
+        match &update.error {
+            _ if update.stage == stage => Ok(update),
+            Some(error) => Err(RpcError::invalid(format!("the update failed: {error}"))),
+            None => Err(RpcError::invalid(format!(
+                "the update is {}, not {stage}",
+                update.stage
+            ))),
+        }
+    }
+
+    async fn write(&self, model: &ModelId, update: WeightUpdate) -> Result<u64, RpcError> {
+        let id = update.id;
+        self.store.write_update(&self.mesh, model, update).await?;
+        Ok(id)
+    }
+}
+
+/// Returns the time in microseconds, but later than `previous` even if the clocks disagree.
+fn timestamp_after(previous: Option<u64>) -> u64 {
+    let now = SystemTime::UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .as_micros() as u64;
+    now.max(previous.map_or(0, |previous| previous + 1))
+}

@@ -1,0 +1,98 @@
+//! What the node that runs an operator's command asks of an engine's node.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use serde::{Deserialize, Serialize};
+use starling_cluster::mesh::Mesh;
+use starling_cluster::transport::stream::RpcError;
+use starling_engine::control::{ControlError, EngineAction};
+use starling_ids::NodeId;
+use starling_protocol::adapters::{RegisteredAdapter, versioned_name};
+use starling_protocol::endpoints;
+use starling_protocol::weights::WeightsTag;
+use starling_sdk::Endpoint;
+
+use super::engine::{ControlledEngine, WEIGHTS_TIMEOUT};
+use crate::worker::adapters::AdapterError;
+
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) enum EngineCall {
+    /// Loads an adapter before it is registered under this name.
+    TryAdapter(String, RegisteredAdapter),
+    /// See [`EngineAction::CheckWeights`].
+    CheckWeights(Option<PathBuf>),
+    /// See [`EngineAction::Forward`].
+    Forward {
+        ticket: u64,
+        route: String,
+        body: String,
+    },
+}
+
+impl EngineCall {
+    pub(super) async fn send(self, mesh: &Mesh, node: &NodeId) -> Result<String, RpcError> {
+        let client = endpoint(mesh)
+            .client()
+            .on_node(node)
+            .deadline(WEIGHTS_TIMEOUT);
+        client.unary(&self).await.map_err(|error| {
+            let error = RpcError::from(error);
+            RpcError::new(error.kind, format!("{node}: {}", error.message))
+        })
+    }
+
+    async fn execute(self, engine: &ControlledEngine) -> Result<String, ControlError> {
+        match self {
+            Self::TryAdapter(name, adapter) => {
+                let name = versioned_name(&name, &adapter.digest);
+                match engine.adapters.acquire(&name, Some(adapter)).await {
+                    Ok(_) => Ok(String::new()),
+                    Err(AdapterError::Engine(error)) => Err(error),
+                    Err(error) => Err(ControlError::Unavailable(error.to_string())),
+                }
+            }
+            Self::CheckWeights(path) => engine.perform(EngineAction::CheckWeights(path)).await,
+            Self::Forward {
+                ticket,
+                route,
+                body,
+            } => {
+                // A call that fails or is canceled leaves no ticket, so its tensors are never committed.
+                let mut pause = engine.pause.lock().await;
+                let ended = || ControlError::Unavailable("the engine's pause has ended".to_owned());
+                let taken = pause
+                    .take_if(|pause| pause.ticket == ticket)
+                    .ok_or_else(ended)?;
+
+                if engine.tag() != WeightsTag::UNKNOWN {
+                    engine
+                        .perform(EngineAction::DeclareWeights(WeightsTag::UNKNOWN))
+                        .await?;
+                }
+                let response = engine
+                    .perform(EngineAction::Forward { route, body })
+                    .await?;
+                *pause = Some(taken);
+                Ok(response)
+            }
+        }
+    }
+}
+
+pub(super) fn serve(engine: &Arc<ControlledEngine>) {
+    let engine = engine.clone();
+    endpoint(&engine.mesh).serve_unlisted(move |call: EngineCall| {
+        let engine = engine.clone();
+        async move {
+            call.execute(&engine).await.map_err(|error| match error {
+                ControlError::Rejected(reason) => RpcError::invalid(reason),
+                ControlError::Unavailable(reason) => RpcError::unavailable(reason),
+            })
+        }
+    });
+}
+
+fn endpoint(mesh: &Mesh) -> Endpoint<EngineCall, String> {
+    Endpoint::new(mesh, endpoints::worker_command("engine"))
+}

@@ -1,0 +1,338 @@
+//! Makes the changes for which an engine must be idle: new weights, a trainer's pause, and sleep.
+
+use std::time::Duration;
+
+use starling_engine::control::{ControlError, EngineAction};
+use starling_metrics::Metric;
+use starling_protocol::phase::WorkerPhase;
+use starling_protocol::weights::{UpdateStage, WeightUpdate, Weights, WeightsSource, WeightsTag};
+use tokio::time::{Instant, sleep};
+
+use super::engine::{ControlledEngine, TrainerPause};
+use super::plan::{self, LocalEngine, Step, WorkerProgress};
+use crate::worker::state::{Hold, ReconcileStatus, StateEvent};
+
+/// How often the loop looks at requests and peers during a change.
+const ACTIVE_INTERVAL: Duration = Duration::from_millis(50);
+const IDLE_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+
+/// Progress towards one stage of one update.
+#[derive(Default)]
+struct Attempt {
+    stage: Option<(u64, UpdateStage)>,
+    is_source_checked: bool,
+    draining_since: Option<Instant>,
+    failure: Option<(Instant, String)>,
+}
+
+struct WeightsReconciler<'a> {
+    engine: &'a ControlledEngine,
+    attempt: Attempt,
+    hold: Option<Hold>,
+    ticket: Option<u64>,
+    /// Whether this loop, or one before a restart, may have paused the engine.
+    may_have_paused: bool,
+}
+
+pub(super) async fn run(engine: &ControlledEngine) {
+    let mut desired = engine.store.watch();
+    let mut state = engine.workers[0].watch_state();
+    let mut should_sleep = engine.should_sleep.subscribe();
+    let mut reconciler = WeightsReconciler {
+        engine,
+        attempt: Attempt::default(),
+        hold: None,
+        ticket: None,
+        may_have_paused: engine.store.get().weights.contains_key(&engine.model),
+    };
+
+    loop {
+        let update = desired
+            .borrow_and_update()
+            .weights
+            .get(&engine.model)
+            .cloned();
+        if let Err(error) = reconciler.reconcile(update.as_ref()).await {
+            reconciler.record_failure(update.as_ref(), &error).await;
+        }
+
+        let is_active = reconciler.attempt.draining_since.is_some()
+            || update.as_ref().is_some_and(WeightUpdate::is_running);
+        // The senders live in `engine`, so waiting cannot fail.
+        tokio::select! {
+            biased;
+            _ = desired.changed() => {}
+            _ = state.changed() => {}
+            _ = should_sleep.changed() => {}
+            () = sleep(if is_active { ACTIVE_INTERVAL } else { IDLE_INTERVAL }) => {}
+        }
+    }
+}
+
+impl WeightsReconciler<'_> {
+    async fn reconcile(&mut self, update: Option<&WeightUpdate>) -> Result<(), ControlError> {
+        let engine = self.engine;
+        let stage = update.map(|update| (update.id, update.stage));
+        if self.attempt.stage != stage {
+            self.attempt = Attempt {
+                stage,
+                ..Attempt::default()
+            };
+        }
+
+        let is_down = engine.phase() == WorkerPhase::Down;
+        let is_over = |pause: &mut TrainerPause| {
+            is_down || update.is_none_or(|update| update.id != pause.update)
+        };
+        let mut pause = engine.pause.lock().await;
+        pause.take_if(is_over);
+        self.ticket = pause.map(|pause| pause.ticket);
+        drop(pause);
+
+        let is_stale = update.is_some_and(|update| is_down || !update.accepts(engine.tag()));
+        let is_backing_off = self
+            .attempt
+            .failure
+            .iter()
+            .any(|(at, _)| at.elapsed() < RETRY_DELAY);
+        if is_down || is_backing_off {
+            self.publish(is_stale.then_some(Hold::Stale));
+            return Ok(());
+        }
+        if self.ticket.is_none() && self.follow_sleep().await? {
+            return Ok(());
+        }
+
+        match update {
+            Some(update) => self.follow_update(update).await,
+            None => self.serve().await,
+        }
+    }
+
+    /// Returns whether the engine is asleep, or on its way there.
+    async fn follow_sleep(&mut self) -> Result<bool, ControlError> {
+        let engine = self.engine;
+        let is_asleep = engine.phase() == WorkerPhase::Asleep;
+        let should_sleep = engine.should_sleep.borrow().unwrap_or(is_asleep);
+
+        if should_sleep && !is_asleep {
+            self.publish(Some(Hold::Asleep));
+            self.attempt.draining_since.get_or_insert_with(Instant::now);
+            if self.is_idle() {
+                let _guard = engine.pause.lock().await;
+                engine.perform(EngineAction::Sleep).await?;
+                self.attempt.draining_since = None;
+            }
+        } else if is_asleep && !should_sleep {
+            let _guard = engine.pause.lock().await;
+            engine.perform(EngineAction::Wake).await?;
+        }
+        Ok(should_sleep)
+    }
+
+    async fn follow_update(&mut self, update: &WeightUpdate) -> Result<(), ControlError> {
+        let engine = self.engine;
+        let list_workers = || WorkerProgress::list(&engine.mesh.current_snapshot(), &engine.model);
+        let local = LocalEngine {
+            node: engine.mesh.node(),
+            tag: engine.tag(),
+            ticket: self.ticket,
+        };
+
+        let step = local.next_step(update, &list_workers());
+        if step != Step::Pause && self.ticket.take().is_some() {
+            // Waits for a trainer's call, which may have changed the tag or failed.
+            let is_intact = engine.pause.lock().await.take().is_some();
+            if step != Step::Commit || !is_intact {
+                self.publish(Some(Hold::Updating));
+                return Ok(());
+            }
+        }
+
+        match step {
+            Step::Serve => self.serve().await?,
+            Step::Pause => self.pause_for_trainer(update).await?,
+            Step::Commit => drop(
+                engine
+                    .perform(EngineAction::DeclareWeights(update.target.tag))
+                    .await?,
+            ),
+            Step::Load => self.load(update).await?,
+            Step::StayOut => self.publish(Some(Hold::Stale)),
+        }
+
+        if let Some(concluded) = plan::conclude(update, &list_workers()) {
+            self.write(concluded).await;
+        }
+        Ok(())
+    }
+
+    async fn serve(&mut self) -> Result<(), ControlError> {
+        if self.may_have_paused && self.engine.phase() != WorkerPhase::Serving {
+            self.engine.perform(EngineAction::Resume).await?;
+        }
+
+        self.may_have_paused = false;
+        self.attempt.draining_since = None;
+        self.attempt.failure = None;
+        self.publish(None);
+        Ok(())
+    }
+
+    async fn pause_for_trainer(&mut self, update: &WeightUpdate) -> Result<(), ControlError> {
+        let engine = self.engine;
+        let mut pause = engine.pause.lock().await;
+        if let Some(pause) = *pause {
+            return check_deadline(pause.since, update, "the trainer did not commit");
+        }
+        if !self.drain(update)? {
+            return Ok(());
+        }
+
+        self.may_have_paused = true;
+        engine.perform(EngineAction::Pause).await?;
+
+        let ticket = rand::random();
+        *pause = Some(TrainerPause {
+            update: update.id,
+            ticket,
+            since: Instant::now(),
+        });
+        self.ticket = Some(ticket);
+        self.publish(Some(Hold::Paused));
+        Ok(())
+    }
+
+    async fn load(&mut self, update: &WeightUpdate) -> Result<(), ControlError> {
+        let engine = self.engine;
+        let weights = update.desired();
+        if !self.attempt.is_source_checked {
+            // An engine whose weights are still good serves meanwhile, and also if the check fails.
+            self.publish((!update.accepts(engine.tag())).then_some(Hold::Stale));
+            self.check_source(weights).await?;
+            self.attempt.is_source_checked = true;
+        }
+        if !self.drain(update)? {
+            return Ok(());
+        }
+
+        let _guard = engine.pause.lock().await;
+        self.may_have_paused = true;
+        self.attempt.is_source_checked = false;
+        engine.perform(EngineAction::Pause).await?;
+        engine
+            .perform(EngineAction::DeclareWeights(WeightsTag::UNKNOWN))
+            .await?;
+        engine
+            .perform(EngineAction::LoadWeights(weights.source.path()))
+            .await?;
+
+        // The files may have changed while the engine read them.
+        self.check_source(weights).await?;
+        if engine.tag() != WeightsTag::UNKNOWN {
+            return Err(ControlError::Unavailable("the engine restarted".to_owned()));
+        }
+        engine
+            .perform(EngineAction::DeclareWeights(weights.tag))
+            .await?;
+        Ok(())
+    }
+
+    async fn check_source(&self, weights: &Weights) -> Result<(), ControlError> {
+        let found = self
+            .engine
+            .perform(EngineAction::CheckWeights(weights.source.path()))
+            .await?;
+        match &weights.source {
+            WeightsSource::Checkpoint { path, digest } if *digest != found => {
+                Err(ControlError::Rejected(format!(
+                    "{} no longer holds version {}; give each checkpoint its own directory",
+                    path.display(),
+                    weights.tag.version
+                )))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Admits no new responses. Returns whether the running ones have ended.
+    fn drain(&mut self, update: &WeightUpdate) -> Result<bool, ControlError> {
+        if self.hold.is_none() {
+            self.publish(Some(Hold::Finishing));
+        }
+
+        let mut workers = self.engine.workers.iter();
+        if self.is_idle() && workers.all(|worker| worker.continuation_window().is_none()) {
+            self.publish(Some(Hold::Updating));
+            // A continuation may have been admitted just before that.
+            if self.is_idle() {
+                self.attempt.draining_since = None;
+                return Ok(true);
+            }
+        }
+
+        let since = *self.attempt.draining_since.get_or_insert_with(Instant::now);
+        check_deadline(since, update, "the running requests did not end").map(|()| false)
+    }
+
+    fn is_idle(&self) -> bool {
+        self.engine
+            .workers
+            .iter()
+            .all(|worker| worker.num_in_flight() == 0)
+    }
+
+    async fn record_failure(&mut self, update: Option<&WeightUpdate>, error: &ControlError) {
+        tracing::warn!(%error, "failed to bring the engine to its desired state");
+        metrics::counter!(Metric::ReconcileFailures.name(), "kind" => "engine").increment(1);
+        self.attempt.draining_since = None;
+
+        if let Some(update) = update.filter(|update| update.is_running()) {
+            let node = self.engine.mesh.node();
+            self.write(update.failed(format!("{node}: {error}"))).await;
+        } else {
+            self.attempt.failure = Some((Instant::now(), error.to_string()));
+            self.publish(self.hold);
+        }
+    }
+
+    async fn write(&self, update: WeightUpdate) {
+        let ControlledEngine {
+            mesh, model, store, ..
+        } = self.engine;
+        // The store has logged the error, and the change is in effect.
+        store.write_update(mesh, model, update).await.ok();
+    }
+
+    fn publish(&mut self, hold: Option<Hold>) {
+        self.hold = hold;
+        let error = self
+            .attempt
+            .failure
+            .as_ref()
+            .map(|(_, error)| error.clone());
+        let status = ReconcileStatus {
+            hold,
+            ticket: self.ticket,
+            error,
+        };
+        for worker in &self.engine.workers {
+            worker.apply(StateEvent::Reconciled(status.clone()));
+        }
+    }
+}
+
+fn check_deadline(
+    since: Instant,
+    update: &WeightUpdate,
+    problem: &str,
+) -> Result<(), ControlError> {
+    let limit = Duration::from_secs(update.timeout_secs.into());
+    if since.elapsed() < limit {
+        return Ok(());
+    }
+    Err(ControlError::Unavailable(format!(
+        "{problem} within the update's timeout ({limit:?})"
+    )))
+}

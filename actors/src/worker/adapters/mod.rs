@@ -1,0 +1,186 @@
+//! Lets requests wait for an on-demand adapter, and keeps it loaded while they run.
+
+mod table;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures::future::BoxFuture;
+use parking_lot::Mutex;
+use starling_engine::control::{ControlError, EngineAction};
+use starling_protocol::adapters::{RegisteredAdapter, split_versioned};
+use tokio::sync::{Notify, oneshot};
+use tokio::time::timeout;
+
+pub(crate) use self::table::LoadedAdapters;
+use self::table::{SlotChange, SlotTable};
+
+/// Limits the wait for the files, a slot and the load together.
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a rejected adapter is not tried again, since each attempt may evict another.
+const REJECTION_TTL: Duration = Duration::from_secs(30);
+
+/// Provides the files of registered adapters.
+pub trait AdapterFiles: Send + Sync {
+    /// Returns a local directory whose contents have `digest` and never change. `registered` says
+    /// where to look, and has another digest if the adapter has been replaced since.
+    ///
+    /// Concurrent calls share one download, which continues if they are dropped.
+    fn fetch(
+        &self,
+        digest: String,
+        registered: Option<RegisteredAdapter>,
+    ) -> BoxFuture<'_, Result<PathBuf, ControlError>>;
+}
+
+/// Why a request did not get its adapter.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum AdapterError {
+    #[error("failed to fetch its files: {0}")]
+    Files(ControlError),
+    #[error(transparent)]
+    Engine(ControlError),
+    #[error("timed out after {ACQUIRE_TIMEOUT:?}")]
+    Timeout,
+}
+
+struct Waiter {
+    name: String,
+    path: PathBuf,
+    since: Instant,
+    reply: oneshot::Sender<Result<AdapterLease, ControlError>>,
+}
+
+/// The adapter slots of one engine.
+#[derive(derive_more::Debug)]
+#[debug("AdapterSlots")]
+pub(crate) struct AdapterSlots {
+    files: Arc<dyn AdapterFiles>,
+    table: Mutex<SlotTable>,
+    /// In order of arrival. Bounded by the workers' tasks.
+    waiters: Mutex<VecDeque<Waiter>>,
+    rejected: Mutex<BTreeMap<String, (Instant, ControlError)>>,
+    /// Signals that [`Self::next_action`] may have something to do.
+    pub(crate) changed: Notify,
+}
+
+impl AdapterSlots {
+    pub(crate) fn new(files: Arc<dyn AdapterFiles>) -> Arc<Self> {
+        Arc::new(Self {
+            files,
+            table: Mutex::default(),
+            waiters: Mutex::default(),
+            rejected: Mutex::default(),
+            changed: Notify::new(),
+        })
+    }
+
+    /// Leases an adapter that is loaded.
+    pub(super) fn try_acquire(self: &Arc<Self>, name: &str) -> Option<AdapterLease> {
+        let is_acquired = self.table.lock().try_acquire(name, Instant::now());
+        is_acquired.then(|| AdapterLease {
+            slots: self.clone(),
+            name: name.to_owned(),
+        })
+    }
+
+    /// Waits until the adapter `NAME@DIGEST` is loaded.
+    pub(crate) async fn acquire(
+        &self,
+        name: &str,
+        registered: Option<RegisteredAdapter>,
+    ) -> Result<AdapterLease, AdapterError> {
+        if let Some((_, error)) = self.rejected.lock().get(name) {
+            return Err(AdapterError::Engine(error.clone()));
+        }
+
+        let acquire = async {
+            let (_, digest) = split_versioned(name).unwrap_or_default();
+            let fetched = self.files.fetch(digest.to_owned(), registered).await;
+            let (reply, response) = oneshot::channel();
+            self.waiters.lock().push_back(Waiter {
+                name: name.to_owned(),
+                path: fetched.map_err(AdapterError::Files)?,
+                since: Instant::now(),
+                reply,
+            });
+            self.changed.notify_one();
+
+            let stopped = |_| {
+                Err(ControlError::Unavailable(
+                    "the engine is not serving".to_owned(),
+                ))
+            };
+            response
+                .await
+                .unwrap_or_else(stopped)
+                .map_err(AdapterError::Engine)
+        };
+        timeout(ACQUIRE_TIMEOUT, acquire)
+            .await
+            .map_err(|_| AdapterError::Timeout)?
+    }
+
+    /// Leases the loaded adapters to their waiting requests, and returns the next load or unload.
+    pub(crate) fn next_action(self: &Arc<Self>, loaded: &LoadedAdapters) -> Option<EngineAction> {
+        self.rejected
+            .lock()
+            .retain(|_, (at, _)| at.elapsed() < REJECTION_TTL);
+        self.answer(|name| self.try_acquire(loaded.names.get(name)?).map(Ok));
+
+        let waiters = self.waiters.lock();
+        let wanted = waiters
+            .iter()
+            .find(|waiter| !loaded.names.contains(&waiter.name));
+        let since = wanted.map(|waiter| waiter.since);
+        match self.table.lock().plan(loaded, since, Instant::now())? {
+            SlotChange::Unload(name) => Some(EngineAction::UnloadAdapter(name)),
+            SlotChange::Load => wanted.map(|waiter| EngineAction::LoadAdapter {
+                name: waiter.name.clone(),
+                path: waiter.path.clone(),
+            }),
+        }
+    }
+
+    /// Fails the requests that wait for the adapter `failed`.
+    pub(crate) fn record_failure(&self, failed: &str, error: &ControlError) {
+        if matches!(error, ControlError::Rejected(_)) {
+            self.rejected
+                .lock()
+                .insert(failed.to_owned(), (Instant::now(), error.clone()));
+        }
+        self.answer(|name| (name == failed).then(|| Err(error.clone())));
+    }
+
+    /// Sends all waiting requests to other workers.
+    pub(crate) fn interrupt(&self) {
+        self.waiters.lock().clear();
+    }
+
+    fn answer(&self, result_for: impl Fn(&str) -> Option<Result<AdapterLease, ControlError>>) {
+        let mut waiters = self.waiters.lock();
+        for waiter in std::mem::take(&mut *waiters) {
+            match result_for(&waiter.name) {
+                Some(result) => drop(waiter.reply.send(result)),
+                None if waiter.reply.is_closed() => {}
+                None => waiters.push_back(waiter),
+            }
+        }
+    }
+}
+
+/// Keeps an adapter loaded until dropped.
+#[derive(Debug)]
+pub(crate) struct AdapterLease {
+    slots: Arc<AdapterSlots>,
+    name: String,
+}
+
+impl Drop for AdapterLease {
+    fn drop(&mut self) {
+        self.slots.table.lock().release(&self.name, Instant::now());
+        self.slots.changed.notify_one();
+    }
+}
