@@ -336,6 +336,7 @@
 //! repository describes the request path.
 #![forbid(unsafe_code)]
 
+mod adapter_files;
 pub mod admin;
 pub mod cli;
 pub mod config;

@@ -60,7 +60,7 @@ use starling_cluster::security::{KeyFileError, KeyRing};
 use starling_cluster::supervision::{RestartPolicy, SupervisorError};
 use starling_engine::{LoadError, LoadedModel};
 use starling_gateway::{GatewayConfig, Limits};
-use starling_hub::HubError;
+use starling_hub::{Hub, HubError};
 use starling_kv::offload::{DiskOptions, OffloadOptions, create_private_dir};
 use starling_kv_transport::TransportPreference;
 use starling_sdk::{Mesh, ModelCall, SpawnError, StateStore, StoreError};
@@ -68,6 +68,7 @@ use startup_server::StartupServer;
 use startup_summary::StartupSummary;
 use thiserror::Error;
 
+use crate::adapter_files::AdapterCache;
 use crate::admin;
 use crate::config::Config;
 use crate::engines::managed::group::{EngineGroup, GroupRole};
@@ -422,6 +423,8 @@ impl Node {
             role: config.worker_role,
         });
 
+        let hub = config.hub.clone().map(Hub::new);
+        let adapter_cache = AdapterCache::new(mesh, data_dir.dir.join("adapters"), hub);
         let options = NodeOptions {
             worker,
             router: config.roles.router,
@@ -439,7 +442,7 @@ impl Node {
             planner: planner_options(config, mesh).await?,
             expects_peers: !config.seeds.is_empty(),
             desired_state_file: Some(data_dir.dir.join("desired-state.json")),
-            adapter_files: None,
+            adapter_files: Some(adapter_cache.clone()),
         };
 
         let actors = timed_step("actors", supervision_tree::Node::start(mesh, options)).await?;

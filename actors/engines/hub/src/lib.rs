@@ -240,6 +240,22 @@ impl Hub {
         }
     }
 
+    /// Downloads those of `files` that the revision has now, into a directory named by its commit.
+    pub async fn download_files(
+        &self,
+        model: &HubModel,
+        files: &[&str],
+    ) -> Result<PathBuf, HubError> {
+        let client = HubClient::new(&self.options, model)?;
+        let fetch = SnapshotDownload {
+            commit: client.resolve_commit().await?,
+            client,
+            repo_cache: &RepoCache::new(&self.options.cache, model),
+        };
+        fetch.download_files(files, &mut |_| {}).await?;
+        Ok(fetch.snapshot())
+    }
+
     async fn fetch(
         &self,
         model: &HubModel,

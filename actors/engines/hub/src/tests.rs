@@ -605,3 +605,20 @@ fn credentials_in_urls_are_not_printed() {
         assert_eq!(redact_url(url), expected);
     }
 }
+
+#[tokio::test]
+async fn named_files_come_from_the_current_commit_despite_a_cached_ref() {
+    let server = MockHub::new(mock_repo()).await;
+    let model: HubModel = NAME.parse().unwrap();
+    let cached_ref = RepoCache::new(server.cache.path(), &model).ref_path("main");
+    crate::download::write_atomic(&cached_ref, &"0".repeat(40)).unwrap();
+
+    let hub = Hub::new(server.options());
+    let snapshot = hub
+        .download_files(&model, &[WEIGHTS_FILE, "absent"])
+        .await
+        .unwrap();
+
+    assert!(snapshot.ends_with(COMMIT));
+    assert_eq!(fs::read_dir(snapshot).unwrap().count(), 1);
+}

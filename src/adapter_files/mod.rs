@@ -1,0 +1,206 @@
+//! A node's copies of registered LoRA adapters, each in a directory named by its content digest.
+
+mod folder;
+#[cfg(test)]
+mod tests;
+mod transfer;
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use std::{fs, io};
+
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
+use parking_lot::Mutex;
+use starling_actors::desired_state::DesiredStore;
+use starling_actors::worker::adapters::AdapterFiles;
+use starling_cluster::supervision::TaskOwner;
+use starling_engine::control::ControlError;
+use starling_hub::{Hub, HubModel};
+use starling_kv::offload::create_private_dir;
+use starling_platform::thread::spawn_blocking;
+use starling_protocol::adapters::RegisteredAdapter;
+use starling_protocol::desired_state::DesiredState;
+use starling_sdk::{CoreMesh, InstanceKind, ModelId, NodeId, RpcError};
+use tempfile::TempDir;
+
+/// How long an unused copy stays. Longer than a request may wait between the fetch and the load.
+const RETENTION: Duration = Duration::from_secs(900);
+const MAX_DETACHED_DOWNLOADS: usize = 64;
+
+type Download = Shared<BoxFuture<'static, Result<PathBuf, ControlError>>>;
+
+#[derive(Clone, derive_more::Debug)]
+#[debug("AdapterCache")]
+pub(crate) struct AdapterCache {
+    mesh: CoreMesh,
+    root: PathBuf,
+    hub: Option<Hub>,
+    last_used: Arc<Mutex<BTreeMap<String, Instant>>>,
+    /// A finished download stays, so that each copy is verified once per process.
+    downloads: Arc<Mutex<BTreeMap<String, Download>>>,
+    tasks: Arc<TaskOwner>,
+}
+
+impl AdapterCache {
+    /// Keeps the copies under `root`, and serves them to other nodes.
+    pub(crate) fn new(mesh: &CoreMesh, root: PathBuf, hub: Option<Hub>) -> Arc<Self> {
+        transfer::serve(mesh, root.clone());
+        Arc::new(Self {
+            mesh: mesh.clone(),
+            root,
+            hub,
+            last_used: Arc::default(),
+            downloads: Arc::default(),
+            tasks: Arc::new(TaskOwner::isolated(MAX_DETACHED_DOWNLOADS)),
+        })
+    }
+
+    /// Copies an adapter from an absolute directory, or from `ORG/NAME[@REVISION]` on the Hub.
+    pub(crate) async fn import(
+        &self,
+        model: ModelId,
+        source: &str,
+    ) -> Result<RegisteredAdapter, RpcError> {
+        let origin = self.mesh.node().clone();
+        let invalid = |error| RpcError::invalid(format!("`source` on node {origin}: {error}"));
+        let mut source = source.to_owned();
+        let digest = self.copy_source(&mut source).await.map_err(invalid)?;
+        Ok(RegisteredAdapter {
+            model,
+            source,
+            digest,
+            origin,
+        })
+    }
+
+    /// Returns the copy's digest, and pins a Hub `source` to its commit.
+    async fn copy_source(&self, source: &mut String) -> io::Result<String> {
+        let mut dir = PathBuf::from(source.as_str());
+        if let (Ok(repo), Some(hub)) = (source.parse::<HubModel>(), &self.hub) {
+            let download = Box::pin(hub.download_files(&repo, &folder::FILES));
+            dir = download.await.map_err(io::Error::other)?;
+            let commit = dir.file_name().unwrap_or_default();
+            *source = format!("{}@{}", repo.repo(), commit.display());
+        } else if !dir.is_absolute() || !dir.is_dir() {
+            return Err(io::Error::other(
+                "must be an absolute directory or a Hub ID",
+            ));
+        }
+
+        let cache = self.clone();
+        spawn_blocking(move || cache.insert(&folder::copy(&dir, cache.stage()?)?)).await?
+    }
+
+    async fn copy_peer(&self, node: &NodeId, digest: &str) -> io::Result<String> {
+        let cache = self.clone();
+        let staged = spawn_blocking(move || cache.stage()).await??;
+        transfer::pull(&self.mesh, node, digest, staged.path()).await?;
+
+        let cache = self.clone();
+        spawn_blocking(move || cache.insert(&staged)).await?
+    }
+
+    /// Frees disk space, and creates a directory for incoming files.
+    fn stage(&self) -> io::Result<TempDir> {
+        self.evict(&self.mesh.extension::<DesiredStore>().get(), Instant::now());
+        create_private_dir(&self.root)?;
+        TempDir::new_in(&self.root)
+    }
+
+    /// Stores the files under their own digest, in place of any damaged copy.
+    fn insert(&self, staged: &TempDir) -> io::Result<String> {
+        let digest = folder::digest(staged.path())?;
+        self.last_used.lock().insert(digest.clone(), Instant::now());
+        folder::publish(staged.path(), &self.root.join(&digest))?;
+        Ok(digest)
+    }
+
+    async fn download(
+        self,
+        digest: String,
+        registered: Option<RegisteredAdapter>,
+    ) -> Result<PathBuf, ControlError> {
+        let dir = self.root.join(&digest);
+        let local = dir.clone();
+        let verified = spawn_blocking(move || folder::digest(&local)).await;
+        if matches!(verified, Ok(Ok(found)) if found == digest) {
+            return Ok(dir);
+        }
+
+        let mut nodes = self.list_holders(&digest);
+        nodes.extend(registered.as_ref().map(|adapter| adapter.origin.clone()));
+        for node in nodes {
+            match self.copy_peer(&node, &digest).await {
+                Ok(found) if found == digest => return Ok(dir),
+                found => tracing::warn!(%digest, %node, ?found, "failed to fetch a LoRA adapter"),
+            }
+        }
+
+        if let Some(mut adapter) = registered.filter(|adapter| adapter.digest == digest) {
+            match self.copy_source(&mut adapter.source).await {
+                Ok(found) if found == digest => return Ok(dir),
+                found => tracing::warn!(?adapter, ?found, "a LoRA adapter's source is unusable"),
+            }
+        }
+        let reason = "neither a reachable node nor the source has them; register the adapter again";
+        Err(ControlError::Unavailable(reason.to_owned()))
+    }
+
+    /// Returns the nodes whose workers have loaded the adapter.
+    fn list_holders(&self, digest: &str) -> Vec<NodeId> {
+        let snapshot = self.mesh.snapshot();
+        snapshot
+            .instances(InstanceKind::Worker)
+            .filter(|(_, worker)| worker.labels.keys().any(|key| key.ends_with(digest)))
+            .map(|(view, _)| view.record.node.clone())
+            .collect()
+    }
+
+    /// Deletes the unused copies and staging directories. An origin keeps what it has registered.
+    fn evict(&self, desired: &DesiredState, now: Instant) {
+        let node = self.mesh.node();
+        for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
+            let digest = entry.file_name().display().to_string();
+            let mut last_used = self.last_used.lock();
+            let used_at = last_used.entry(digest.clone()).or_insert(now);
+            if now < *used_at + RETENTION {
+                continue;
+            }
+
+            let mut adapters = desired.registered_adapters().map(|(_, adapter)| adapter);
+            let is_origin = adapters.any(|each| each.digest == digest && each.origin == *node);
+            if is_origin || self.list_holders(&digest).contains(node) {
+                *used_at = now;
+                continue;
+            }
+
+            last_used.remove(&digest);
+            self.downloads.lock().remove(&digest);
+            if let Err(error) = fs::remove_dir_all(entry.path()) {
+                tracing::warn!(%digest, %error, "failed to delete an unused LoRA adapter");
+            }
+        }
+    }
+}
+
+impl AdapterFiles for AdapterCache {
+    fn fetch(
+        &self,
+        digest: String,
+        registered: Option<RegisteredAdapter>,
+    ) -> BoxFuture<'_, Result<PathBuf, ControlError>> {
+        self.last_used.lock().insert(digest.clone(), Instant::now());
+
+        let mut downloads = self.downloads.lock();
+        downloads.retain(|_, download| download.peek().is_none_or(Result::is_ok));
+        let download = downloads.entry(digest.clone()).or_insert_with(|| {
+            let download = self.clone().download(digest, registered).boxed().shared();
+            self.tasks.spawner().spawn(download.clone().map(drop));
+            download
+        });
+        download.clone().boxed()
+    }
+}
