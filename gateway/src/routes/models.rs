@@ -31,11 +31,11 @@ struct ModelEntry {
 }
 
 impl ModelEntry {
-    fn routable(card: &ModelCard, adapter: Option<String>) -> Self {
+    fn routable(card: &ModelCard) -> Self {
         Self {
             model: card.id.clone(),
             alias: None,
-            adapter,
+            adapter: None,
             context_length: Some(card.context_length),
         }
     }
@@ -47,6 +47,10 @@ impl ModelEntry {
             adapter: None,
             context_length: None,
         }
+    }
+
+    fn with_adapter(self, adapter: Option<String>) -> Self {
+        Self { adapter, ..self }
     }
 
     fn with_alias(self, alias: ModelId) -> Self {
@@ -63,7 +67,7 @@ impl ModelEntry {
     }
 }
 
-/// Lists the routable models, each followed by its adapters, then the models scaled to zero, and
+/// Lists the routable models and then those scaled to zero, each followed by its adapters, and
 /// then the exact aliases.
 pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -> Response {
     let permit = app.admission.begin_request(Route::Models);
@@ -77,17 +81,18 @@ pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -
     models.sort_by_key(|served| (served.card.id.clone(), Reverse(served.card.context_length)));
     models.dedup_by(|a, b| a.card.id == b.card.id);
 
-    let entries = models.iter().flat_map(|served| {
-        let mut adapters = app.backend.adapters(&served.card.id);
+    let mut scaled_to_zero = app.backend.models_scaled_to_zero();
+    scaled_to_zero.retain(|model| models.iter().all(|served| served.card.id != *model));
+    let bases = models.iter().map(|each| ModelEntry::routable(&each.card));
+    let bases = bases.chain(scaled_to_zero.into_iter().map(ModelEntry::scaled_to_zero));
+
+    let entries = bases.flat_map(|base| {
+        let mut adapters = app.backend.adapters(&base.model);
         // Omit adapters that `model` cannot select, because their name is taken or ambiguous.
         adapters.retain(|name| matches!(app.adapter_parent(name), Ok(Some(_))));
         let variants = std::iter::once(None).chain(adapters.into_iter().map(Some));
-        variants.map(|adapter| ModelEntry::routable(&served.card, adapter))
+        variants.map(move |adapter| base.clone().with_adapter(adapter))
     });
-
-    let mut scaled_to_zero = app.backend.models_scaled_to_zero();
-    scaled_to_zero.retain(|model| models.iter().all(|served| served.card.id != *model));
-    let entries = entries.chain(scaled_to_zero.into_iter().map(ModelEntry::scaled_to_zero));
 
     let mut entries: Vec<_> = entries.collect();
     let mut aliases = Vec::new();
@@ -150,14 +155,14 @@ fn find_model(app: &AppState, name: String) -> Result<ModelEntry, RequestError> 
 }
 
 fn find_model_or_adapter(app: &AppState, name: String) -> Result<ModelEntry, RequestError> {
+    let parent = app.adapter_parent(&name)?;
+    let base = parent.as_ref().map_or(name.as_str(), ModelId::as_str);
     let mut scaled_to_zero = app.backend.models_scaled_to_zero().into_iter();
-    if let Some(model) = scaled_to_zero.find(|model| model.as_str() == name) {
-        return Ok(ModelEntry::scaled_to_zero(model));
-    }
-    Ok(match app.adapter_parent(&name)? {
-        Some(parent) => ModelEntry::routable(&app.model_card(parent.as_str())?, Some(name)),
-        None => ModelEntry::routable(&app.model_card(&name)?, None),
-    })
+    let entry = match scaled_to_zero.find(|model| model.as_str() == base) {
+        Some(model) => ModelEntry::scaled_to_zero(model),
+        None => ModelEntry::routable(&app.model_card(base)?),
+    };
+    Ok(entry.with_adapter(parent.map(|_| name)))
 }
 
 fn anthropic_model(entry: &ModelEntry) -> Value {
