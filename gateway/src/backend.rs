@@ -97,11 +97,17 @@ pub trait Backend: Send + Sync + 'static {
     fn models(&self) -> Vec<ServedModel>;
 
     /// Returns the versions of `model` that a request with these routing constraints should try.
-    fn versions(&self, model: &ModelId, _constraints: &RoutingConstraints) -> Vec<ServedModel> {
+    fn versions(&self, model: &ModelId, constraints: &RoutingConstraints) -> Vec<ServedModel> {
         self.models()
             .into_iter()
             .filter(|served| served.card.id == *model)
+            .filter(|served| served.card.weights.version >= constraints.min_weights_version)
             .collect()
+    }
+
+    /// Returns the weights version that the workers of `model` have or are being brought to.
+    fn target_weights_version(&self, _model: &ModelId) -> u64 {
+        0
     }
 
     /// Returns the routable LoRA adapters of `model`, sorted by name.

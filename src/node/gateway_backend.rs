@@ -47,6 +47,15 @@ impl Backend for ClusterBackend {
         self.client.catalog().eligible_versions(model, constraints)
     }
 
+    fn target_weights_version(&self, model: &ModelId) -> u64 {
+        let catalog = self.client.catalog();
+        match catalog.desired.weights.get(model) {
+            Some(update) if update.is_running() => update.target.tag.version,
+            Some(update) => update.desired().tag.version,
+            None => 0,
+        }
+    }
+
     fn adapters(&self, model: &ModelId) -> Vec<String> {
         let catalog = self.client.catalog();
         catalog

@@ -59,6 +59,9 @@ pub struct RoutingConstraints {
     /// Excludes the workers with [`NO_TOKEN_MEDIA_LABEL`].
     #[serde(default)]
     pub token_media: bool,
+    /// Excludes the model versions with older weights. A router sees only the selected version.
+    #[serde(default)]
+    pub min_weights_version: u64,
 }
 
 impl RoutingConstraints {

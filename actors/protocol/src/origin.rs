@@ -3,12 +3,15 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use crate::model::ModelVersion;
+use crate::weights::WeightsTag;
 
 /// Identifies the base model's and the adapter's weights.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WeightsId {
     /// The version of the base model.
     pub version: ModelVersion,
+    /// The weight update that `version` has applied.
+    pub tag: WeightsTag,
     /// The digest of the LoRA adapter, if the request has one.
     pub adapter_digest: Option<String>,
 }
@@ -22,6 +25,7 @@ pub struct ResponseOrigin(Arc<Mutex<OriginState>>);
 struct OriginState {
     weights: Option<WeightsId>,
     registered_digest: Option<String>,
+    announced: Option<WeightsTag>,
     is_committed: bool,
     was_paused: bool,
 }
@@ -54,9 +58,19 @@ impl ResponseOrigin {
         }
     }
 
-    /// Records output of `weights`. Returns `false` if the response has output of other weights.
+    /// Returns the weights version for the response's headers, and refuses other output from now on.
+    pub fn announce(&self) -> Option<u64> {
+        let mut state = self.lock();
+        let tag = state.weights.as_ref()?.tag;
+        Some(state.announced.insert(tag).version)
+    }
+
+    /// Records output of `weights`. Returns `false` if earlier output or headers are of others.
     pub fn commit(&self, weights: WeightsId) -> bool {
         let mut state = self.lock();
+        if state.announced.is_some_and(|tag| tag != weights.tag) {
+            return false;
+        }
         if std::mem::replace(&mut state.is_committed, true) {
             return state.weights == Some(weights);
         }

@@ -294,8 +294,8 @@ impl Catalog {
     }
 
     /// Returns the versions of a model that have a routable worker satisfying `constraints`, or else
-    /// a paused one. If none has, returns all versions, so that the router can report which
-    /// constraint failed.
+    /// a paused one. If none has, returns all versions with recent enough weights, so that the
+    /// router can report which constraint failed.
     pub fn eligible_versions(
         &self,
         name: &ModelId,
@@ -309,8 +309,10 @@ impl Catalog {
         }
 
         let is_eligible = |worker: &CatalogWorker| constraints.allows(&worker.id, &worker.labels);
+        let min_version = constraints.min_weights_version;
         let mut versions: Vec<_> = self
             .versions(name)
+            .filter(|(_, model)| model.card.weights.version >= min_version)
             .map(|(version, model)| model.summarize(version, is_eligible))
             .collect();
         if versions.iter().any(|served| served.workers > 0) {
@@ -321,7 +323,7 @@ impl Catalog {
         let paused: Vec<_> = self
             .paused_versions(name)
             .map(|(version, model)| model.summarize(version, is_eligible))
-            .filter(|served| served.workers > 0)
+            .filter(|served| served.workers > 0 && served.card.weights.version >= min_version)
             .collect();
         if paused.is_empty() { versions } else { paused }
     }

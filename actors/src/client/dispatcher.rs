@@ -327,6 +327,7 @@ impl RequestDispatcher {
     pub(super) fn weights(&self) -> WeightsId {
         WeightsId {
             version: self.route_request.model.version,
+            tag: self.card.weights,
             adapter_digest: self.spec.adapter_digest.clone(),
         }
     }

@@ -55,6 +55,11 @@ pub(super) async fn generate(
         require_token_media(&client.catalog_cache.catalog(), &mut route_request)?;
     }
 
+    // Until its headers name the weights, a stream can still follow an update.
+    let desired = client.catalog_cache.catalog().desired.clone();
+    let update = desired.weights.get(&card.id);
+    let awaits_weights = !call.part.is_buffered && update.is_some_and(|update| update.is_running());
+
     let may_load_adapter = call.spec.adapter.as_deref().is_some_and(is_on_demand);
     let is_pass_through = call.spec.pass_through.is_some();
     if is_pass_through {
@@ -91,7 +96,7 @@ pub(super) async fn generate(
     let stream = GenerateStream::new(attempt, dispatcher, charge);
     // Only the engine can validate these requests, and its rejection must precede HTTP 200.
     let awaits_validation = is_pass_through || has_media || may_load_adapter;
-    if awaits_blocks || awaits_validation {
+    if awaits_blocks || awaits_validation || awaits_weights {
         return stream.wait_for_output().await;
     }
     Ok(stream)

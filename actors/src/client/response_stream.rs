@@ -202,14 +202,14 @@ impl ResponseReader {
         }
     }
 
-    /// Fails if another sub-request of the response has output of other weights.
+    /// Fails if the response's headers, or another sub-request's output, are of other weights.
     fn commit_weights(&self) -> Result<(), GenerateError> {
         let dispatcher = &self.dispatcher;
         if self.attempt.has_first_token || dispatcher.origin.commit(dispatcher.weights()) {
             return Ok(());
         }
 
-        let reason = "the weights changed between the choices or prompts of the request; retry";
+        let reason = "the weights changed after the response had begun; retry";
         Err(GenerateError::Unavailable(reason.to_owned()))
     }
 

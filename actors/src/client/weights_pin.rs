@@ -97,6 +97,7 @@ impl WeightsPin<'_> {
         let digest = model.select_adapter_digest(constraints, self.key);
         let weights = WeightsId {
             version: served.version,
+            tag: served.card.weights,
             adapter_digest: digest.map(str::to_owned),
         };
         Some(PinStatus::Moved(Box::new(served.card), weights))
@@ -110,6 +111,8 @@ impl WeightsPin<'_> {
             weights: model.card.weights,
             ..self.card.clone()
         };
-        model.card == expected && model.has_eligible_worker(constraints)
+        model.card == expected
+            && model.card.weights.version >= constraints.min_weights_version
+            && model.has_eligible_worker(constraints)
     }
 }

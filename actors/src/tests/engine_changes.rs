@@ -623,3 +623,51 @@ async fn media_avoids_a_worker_without_the_token_endpoint() {
         "{pinned:?}"
     );
 }
+
+fn update_weights(script: &mut Script) {
+    reload_weights(script);
+    script.weights_version += 1;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stream_follows_an_update_only_until_it_has_named_its_weights() {
+    let fixture = Fixture::start(1).await;
+    for is_announced in [false, true] {
+        fixture
+            .model
+            .edit(0, |script| script.on_submit = Some(update_weights));
+        let call = fixture.call();
+        let origin = call.origin.clone();
+        let stream = fixture.gateway.node.client().generate(call).await.unwrap();
+
+        if is_announced {
+            assert_eq!(origin.announce(), Some(1));
+            let result = read_tokens(stream).await;
+            assert!(
+                matches!(result, Err(GenerateError::Unavailable(_))),
+                "{result:?}"
+            );
+        } else {
+            assert_eq!(read_tokens(stream).await.unwrap(), OUTPUT);
+            assert_eq!(origin.announce(), Some(1));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_waits_for_a_paused_worker_rather_than_use_older_weights() {
+    let fixture = Fixture::start(2).await;
+    fixture.model.edit(1, update_weights);
+    let client = fixture.gateway.node.client();
+    eventually("both versions", || client.catalog().models.len() == 2).await;
+    fixture.pause(1).await;
+
+    let mut call = fixture.call();
+    call.constraints.min_weights_version = 1;
+    let waiting = fixture.send(call.clone());
+    eventually("the request waits", || call.origin.take_pause()).await;
+    fixture.model.edit(1, resume);
+
+    assert_eq!(waiting.await.unwrap().unwrap(), OUTPUT);
+    assert_eq!(call.origin.announce(), Some(1));
+}

@@ -24,6 +24,8 @@ pub(super) struct Script {
     /// Sequences make no progress while this is set.
     pub(super) unavailable: Option<UnavailableError>,
     pub(super) identity: EngineIdentity,
+    /// Adopted with the next change of `identity`.
+    pub(super) weights_version: u64,
     pub(super) connector: Option<ConnectorStatus>,
     pub(super) layout_digest: Option<u64>,
     /// Interrupts the running sequences once.
@@ -173,6 +175,7 @@ impl Engine for ScriptedEngine {
             self.identity = script.identity.clone();
             output.identity = Some(self.identity.clone());
 
+            self.capabilities.card.weights.version = script.weights_version;
             let epoch = Some(&*self.identity.weights_epoch).filter(|epoch| !epoch.is_empty());
             self.capabilities.card.hash_seed =
                 self.inner.capabilities().card.hash_seed.scoped(epoch, None);

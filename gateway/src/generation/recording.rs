@@ -14,6 +14,7 @@ use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec, Pa
 use starling_protocol::model::{ModelVersion, hash_fields};
 use starling_protocol::origin::WeightsId;
 use starling_protocol::sampling::FinishReason;
+use starling_protocol::weights::WeightsTag;
 
 use crate::{Backend, BackendRequest, GenerationStream};
 
@@ -29,11 +30,14 @@ pub(crate) struct Recording {
     /// A digest of the prompt's media, which the next gateway fetches again.
     #[serde(default)]
     media_digest: Option<u128>,
+    #[serde(default)]
+    tag: Option<WeightsTag>,
 }
 
 impl Recording {
     pub(crate) fn extend(&mut self, later: Self) {
         self.version = later.version;
+        self.tag = later.tag;
         self.adapter_digest = later.adapter_digest;
         self.media_digest = later.media_digest;
         self.seed = later.seed;
@@ -123,6 +127,7 @@ impl Recorder {
             if let Some(version) = self.earlier.version {
                 call.origin.commit(WeightsId {
                     version,
+                    tag: self.earlier.tag.unwrap_or_default(),
                     adapter_digest: self.earlier.adapter_digest.clone(),
                 });
             }
@@ -138,6 +143,7 @@ impl Recorder {
                 let weights = origin.weights();
                 self.unsaved.lock().extend(Recording {
                     version: weights.as_ref().map(|weights| weights.version).or(version),
+                    tag: weights.as_ref().map(|weights| weights.tag),
                     adapter_digest: weights.and_then(|weights| weights.adapter_digest),
                     media_digest,
                     seed,

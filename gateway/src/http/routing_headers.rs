@@ -22,6 +22,8 @@ pub(crate) const SELECT_HEADER: &str = "x-starling-select";
 pub(crate) const TOLERATE_HEADER: &str = "x-starling-tolerate";
 /// Selects workers by their `revision` label.
 pub(crate) const REVISION_HEADER: &str = "x-starling-revision";
+/// Excludes the workers with older weights.
+pub(crate) const MIN_WEIGHTS_HEADER: &str = "x-starling-min-weights-version";
 /// Set to `1` to get records of how the router chose a worker. They are returned in a response
 /// header or SSE comment of the same name.
 pub(crate) const DECISION_RECORD_HEADER: &str = "x-starling-receipt";
@@ -69,6 +71,11 @@ impl RoutingHeaders {
                 return Err(invalid_header(TOLERATE_HEADER, rule));
             }
             constraints.tolerations = taints;
+        }
+
+        if let Some(text) = header_str(headers, MIN_WEIGHTS_HEADER)? {
+            let invalid = |_| invalid_header(MIN_WEIGHTS_HEADER, "must be a non-negative integer");
+            constraints.min_weights_version = text.parse().map_err(invalid)?;
         }
 
         constraints.revision = parse_name(headers, REVISION_HEADER)?;

@@ -48,6 +48,7 @@ use crate::state::{AppState, RequestContext};
 
 /// The response header that names the model version.
 pub(crate) const MODEL_VERSION_HEADER: &str = "x-starling-model-version";
+const WEIGHTS_VERSION_HEADER: &str = "x-starling-weights-version";
 const MAX_VERSIONS_TRIED: usize = 8;
 
 /// The request type of one generation endpoint.
@@ -81,6 +82,8 @@ pub(crate) struct ReceivedRequest {
     pub(crate) body: Bytes,
     pub(super) api_adapter: Option<Box<dyn ApiAdapter>>,
     pub(crate) priority: Option<i32>,
+    /// The weights that answer a pooling request.
+    pub(super) origin: ResponseOrigin,
 }
 
 /// An admitted request, independent of any model version.
@@ -139,6 +142,7 @@ impl ReceivedRequest {
             body,
             api_adapter: None,
             priority,
+            origin: ResponseOrigin::default(),
         }
     }
 
@@ -193,6 +197,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
             body,
             api_adapter,
             priority,
+            ..
         } = received;
 
         let arrived_at = permit.arrived_at();
@@ -269,7 +274,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                     if let Ok(value) = HeaderValue::try_from(version.to_string()) {
                         response.headers_mut().insert(MODEL_VERSION_HEADER, value);
                     }
-                    return response;
+                    return announce_weights(response, &origin);
                 }
                 Err(failure) if is_version_specific(&failure.error) => {
                     permit = failure.permit;
@@ -453,6 +458,14 @@ impl<R: ApiRequest> AdmittedRequest<R> {
     }
 }
 
+/// Names the weights in a header, if a worker has accepted the request.
+pub(super) fn announce_weights(mut response: Response, origin: &ResponseOrigin) -> Response {
+    if let Some(value) = origin.announce().map(HeaderValue::from) {
+        response.headers_mut().insert(WEIGHTS_VERSION_HEADER, value);
+    }
+    response
+}
+
 /// Resolves a request's `model` field to a base model, through an alias if necessary. If the field
 /// names a LoRA adapter, selects the adapter in `routing`. Waits for a cold start, up to the queue timeout.
 pub(super) async fn resolve_model(
@@ -462,10 +475,9 @@ pub(super) async fn resolve_model(
     routing: &mut RoutingHeaders,
 ) -> Result<ModelId, RequestError> {
     let model = ModelId::new(name).map_err(|_| app.unserved_model_error(name))?;
-    let deadline = routing.timeouts.deadline;
-    cold_start::wait_for_model(app, permit, &model, deadline).await?;
+    cold_start::wait_for_model(app, permit, &model, routing).await?;
     if let Some(target) = app.backend.resolve_alias(&model) {
-        cold_start::wait_for_model(app, permit, &target, deadline).await?;
+        cold_start::wait_for_model(app, permit, &target, routing).await?;
         return Ok(target);
     }
 
@@ -476,7 +488,7 @@ pub(super) async fn resolve_model(
         let rule = format!("names a different adapter than {ADAPTER_HEADER}; omit the header");
         return Err(invalid_value("model", rule).into());
     }
-    cold_start::wait_for_model(app, permit, &parent, deadline).await?;
+    cold_start::wait_for_model(app, permit, &parent, routing).await?;
     Ok(parent)
 }
 

@@ -8,9 +8,10 @@ use axum::extract::State;
 use axum::response::Response;
 use axum::routing::MethodRouter;
 use hyper::Request;
+use starling_protocol::origin::ResponseOrigin;
 use starling_protocol::pass_through::EngineApi;
 
-use super::dispatch::ReceivedRequest;
+use super::dispatch::{ReceivedRequest, announce_weights};
 use super::{tokenize, unary};
 use crate::http::{json_response, rate_limit_headers};
 use crate::metrics::Route;
@@ -31,6 +32,7 @@ async fn serve(
     let mut permit = app.admission.begin_request(route);
     let arrived_at = permit.arrived_at();
     let mut identity = None;
+    let mut origin = ResponseOrigin::default();
 
     let work = async {
         let receiving = ReceivedRequest::receive(&app, &mut permit, request);
@@ -39,11 +41,12 @@ async fn serve(
             return tokenize::call_tokenizer(&app, &context, &mut permit, received, api).await;
         }
         identity = Some(received.caller.request_identity(None, None)?);
+        origin = received.origin.clone();
         unary::call_engine(&app, &context, &mut permit, received, api, None).await
     };
 
     let mut response = match work.await {
-        Ok(document) => json_response::ok(document, permit),
+        Ok(document) => announce_weights(json_response::ok(document, permit), &origin),
         Err(error) => json_response::reject(&error, permit),
     };
 

@@ -8,7 +8,7 @@ use serde_json::value::{RawValue, to_raw_value};
 use starling_ids::ModelId;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
-use starling_protocol::model::ModelCard;
+use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::pass_through::{EngineApi, ProcessingMode};
 use starling_protocol::version_selection;
 
@@ -39,6 +39,7 @@ pub(super) async fn call_engine(
         mut routing,
         body,
         priority,
+        origin,
         ..
     } = received;
 
@@ -74,7 +75,8 @@ pub(super) async fn call_engine(
     let spec = app.with_deadline(arrived_at, deadline, converting).await?;
     permit.set_memory(body_bytes(&spec))?;
 
-    let call = build_call(app, context, permit, &identity, &routing, spec, false);
+    let mut call = build_call(app, context, permit, &identity, &routing, spec, false);
+    call.origin = origin;
     let fetching = async {
         let document = fetch_document(app, permit, call, &name).await?;
         let cost = document.len() / SERIALIZE_SPEEDUP;
@@ -88,9 +90,16 @@ pub(super) async fn call_engine(
 /// Routes `call`. An engine's rejection is attributed to the model `name`.
 pub(super) async fn start_call(
     app: &AppState,
-    call: BackendRequest,
+    mut call: BackendRequest,
     name: &str,
 ) -> Result<GenerationStream, RequestError> {
+    // Nothing was tokenized, so the call need not fail if an update replaces the selected version.
+    let versions = app.backend.versions(&call.spec.model, &call.constraints);
+    let passes_through = |served: &ServedModel| served.card.processing != ProcessingMode::Gateway;
+    if versions.iter().all(passes_through) {
+        call.spec.version = None;
+    }
+
     app.backend.generate(call).await.map_err(|mut error| {
         if let GenerateError::Invalid { message, .. } = &mut error {
             *message = format!("model `{name}`: {message}");

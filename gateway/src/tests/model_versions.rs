@@ -1,12 +1,18 @@
 //! Several versions of one model behind the same name.
 
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+
+use axum::body::Body;
+use hyper::Request;
 use serde_json::json;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ModelVersion;
 use starling_protocol::origin::WeightsId;
 use starling_protocol::sampling::FinishReason;
+use starling_protocol::weights::WeightsTag;
 
-use super::harness::TestGateway;
+use super::harness::{TestGateway, TestResponse, chat_body};
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse, card};
 
 const SHORT_CONTEXT: u32 = 100;
@@ -91,6 +97,7 @@ async fn header_names_the_version_that_the_request_moved_to() {
     let gateway = TestGateway::new(&MockCluster::new(move |call| {
         call.origin.record_admission(WeightsId {
             version,
+            tag: WeightsTag { version: 3, id: 9 },
             adapter_digest: None,
         });
         MockResponse::text("ok", FinishReason::Stop)
@@ -104,5 +111,67 @@ async fn header_names_the_version_that_the_request_moved_to() {
             response.headers["x-starling-model-version"],
             version.to_string()
         );
+        assert_eq!(response.headers["x-starling-weights-version"], "3");
     }
+}
+
+/// Serves the weights versions 0 and 2.
+fn updating_cluster() -> Arc<MockCluster> {
+    let mut updated = card("m", LONG_CONTEXT);
+    updated.weights.version = 2;
+    MockCluster::with_models(vec![card("m", LONG_CONTEXT), updated], |_| {
+        MockResponse::text("ok", FinishReason::Stop)
+    })
+}
+
+async fn demand(gateway: &TestGateway, minimum: &str) -> TestResponse {
+    let request = Request::post("/v1/chat/completions")
+        .header("content-type", "application/json")
+        .header("x-starling-min-weights-version", minimum);
+    let body = Body::from(chat_body(json!({})));
+    gateway.send(request.body(body).unwrap()).await
+}
+
+#[tokio::test]
+async fn minimum_weights_version_is_met_or_refused() {
+    let cluster = updating_cluster();
+    let gateway = TestGateway::new(&cluster);
+    for (minimum, status) in [("2", 200), ("3", 503), ("-1", 400)] {
+        let response = demand(&gateway, minimum).await;
+        assert_eq!(response.status, status, "{minimum}");
+        assert_eq!(
+            response.text().contains("min-weights-version"),
+            status != 200
+        );
+    }
+    assert_eq!(cluster.calls()[0].constraints.min_weights_version, 2);
+}
+
+#[tokio::test]
+async fn request_waits_for_its_weights_until_their_update_fails() {
+    let cluster = updating_cluster();
+    let gateway = TestGateway::new(&cluster);
+    cluster.target_weights_version.store(3, Ordering::Relaxed);
+
+    let mut waiting = Box::pin(demand(&gateway, "3"));
+    assert!(futures::poll!(&mut waiting).is_pending());
+
+    cluster.target_weights_version.store(2, Ordering::Relaxed);
+    assert!(waiting.await.text().contains("are version 2"));
+}
+
+#[tokio::test]
+async fn adapter_of_a_model_without_workers_is_listed() {
+    let cluster = updating_cluster();
+    cluster.add_adapter("law", "cold");
+    cluster
+        .cold_models
+        .lock()
+        .unwrap()
+        .push(starling_ids::ModelId::new("cold").unwrap());
+    let gateway = TestGateway::new(&cluster);
+
+    let adapter = gateway.get("/v1/models/law").await.json();
+    assert_eq!(adapter["id"], "law");
+    assert_eq!(gateway.get("/v1/models").await.json()["data"][2], adapter);
 }
