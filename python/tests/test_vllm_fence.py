@@ -161,3 +161,22 @@ def test_adapter_is_stale_once_reloaded_or_overwritten(core: Core, tmp_path: Pat
 def test_release_whose_changes_could_go_unseen_is_refused() -> None:
     with pytest.raises(UnsupportedEngineError, match="collective_rpc"):
         wrap_engine_core(type("Renamed", (Core,), {"collective_rpc": lambda self, name: None}))
+
+
+def test_change_on_top_of_a_tag_is_unknown_until_the_node_declares_it(core: Core) -> None:
+    for _ in range(2):
+        core.set_weight_version("starling-1-a")
+        assert core.model["version"] == "starling-1-a"
+        core.collective_rpc("a_trainers_own_method")
+        core.set_weight_version("step-1")
+        assert core.model["version"] == "starling-0-1"
+
+
+def test_rollback_restores_the_source_of_the_start(core: Core) -> None:
+    source = core.model["source"]
+    core.set_weight_version("starling-0-1")
+    core.collective_rpc("reload_weights")
+    assert core.model["version"] == "starling-0-1"
+
+    core.set_weight_version("default")
+    assert (core.model["source"], core.model["version"]) == (source, None)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import secrets
 import time
 from typing import Protocol
@@ -11,6 +12,9 @@ from .weights import describe_files
 
 # vLLM does not tell the engine when an adapter is unloaded, so the oldest loads are forgotten.
 MAX_ADAPTERS = 1024
+# The versions that the node declares; see its `WeightsTag`.
+TAG_PATTERN = re.compile(r"starling-\d+-[0-9a-f]+")
+UNKNOWN_TAG = "starling-0-1"
 
 
 class Adapter(Protocol):
@@ -33,10 +37,12 @@ class EngineState:
         self._weights_serial = 0
         self._last_version = "default"
         self._awaits_version = False
+        self._is_tagged = False
 
     def begin_update(self) -> None:
         self._weights_serial = time.monotonic_ns()
-        self._update_model(epoch=secrets.randbits(63), is_updating=True, source=None, version=None)
+        tag = UNKNOWN_TAG if self._is_tagged else None
+        self._update_model(epoch=secrets.randbits(63), is_updating=True, source=None, version=tag)
 
     def finish_update(self, source: Message | None) -> None:
         self._awaits_version = True
@@ -51,6 +57,15 @@ class EngineState:
 
     def declare_version(self, version: str) -> None:
         """Names the last update. Without one, the weights have changed outside the API."""
+        is_rollback = version == "default" and self._last_version == UNKNOWN_TAG
+        if is_rollback or TAG_PATTERN.fullmatch(version):
+            self._is_tagged = not is_rollback
+            self._last_version = version
+            self._awaits_version = False
+            self._weights_serial = time.monotonic_ns()
+            self._update_model(version=None if is_rollback else version)
+            return
+
         if version == self._last_version:
             return
 
@@ -61,7 +76,7 @@ class EngineState:
         self._awaits_version = False
 
         # A checkpoint's contents identify it better than a name.
-        if self.report["model"]["source"] is None:
+        if self.report["model"]["source"] is None and not self._is_tagged:
             self._weights_serial = time.monotonic_ns()
             self._update_model(version=version)
 
