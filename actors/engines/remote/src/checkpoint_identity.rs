@@ -10,6 +10,7 @@ use std::time::SystemTime;
 use starling_engine::LoadError;
 use starling_engine::identity::{Checkpoint, IdentityOptions};
 use starling_engine::model_files::repo_from_snapshot;
+use starling_protocol::weights::WeightsTag;
 
 use crate::server_state::provenance::Provenance;
 use crate::server_state::report::{LoadedFiles, WeightSource};
@@ -90,6 +91,10 @@ impl CheckpointSource {
         let (source, update) = match provenance {
             Provenance::Startup(path) => return self.identify(path.as_deref()),
             Provenance::Unknown(update) => return Ok(unidentified(*update)),
+            Provenance::Tagged(WeightsTag::UNKNOWN, _) => {
+                return Ok(format!("unidentified-{:016x}", rand::random::<u64>()));
+            }
+            Provenance::Tagged(tag, _) => return Ok(tag.to_string()),
             Provenance::Declared { version, path } => {
                 let path = path.as_deref().unwrap_or_default();
                 let base = identify_weights(Path::new(path), &self.options);
@@ -121,6 +126,13 @@ impl CheckpointSource {
                 Ok(digest.unwrap_or_else(|| unidentified(rand::random())))
             }
         }
+    }
+
+    /// Returns the directory of the model that the engine calls `engine_path`.
+    pub(crate) fn resolve(&self, engine_path: Option<&str>) -> PathBuf {
+        let distinct = engine_path.filter(|path| !self.is_same_model(path));
+        let path = distinct.map_or(self.path.as_path(), Path::new);
+        std::path::absolute(path).unwrap_or_default()
     }
 
     fn ensure_unchanged(&self, engine_path: Option<&str>) -> Result<(), LoadError> {

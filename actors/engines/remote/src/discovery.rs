@@ -149,8 +149,8 @@ impl ServerMetadata {
             EngineProtocol::Sglang => {
                 let model = get_sglang_info(client, "model_info").await?;
                 let server = get_sglang_info(client, "server_info").await?;
-                metadata.model_path = text(&model["model_path"]);
-                // A weight update renames the model in `/v1/models`.
+                // A weight update changes the path and the name everywhere but in `/server_info`.
+                metadata.model_path = text(&server["model_path"]).or(text(&model["model_path"]));
                 metadata.served_name = text(&server["served_model_name"]).or(metadata.served_name);
                 metadata.is_pooling = model["is_generation"] == false;
                 metadata.block_size = routing_block_size(positive(&server["page_size"]));

@@ -74,7 +74,7 @@ pub(crate) struct RemoteEngine {
     max_model_len: u32,
     pub(crate) protocol: EngineProtocol,
     codec: Arc<TextCodec>,
-    io: std::io::Result<IoThread>,
+    pub(crate) io: std::io::Result<IoThread>,
     /// `None` while the server is healthy.
     unavailable_reason: Option<UnavailableError>,
     server_info: ServerInfo,
@@ -277,6 +277,7 @@ impl RemoteEngine {
         }
 
         let card = &mut self.capabilities.card;
+        card.weights = state.tag;
         card.checkpoint = format!("{} {}", state.weights, state.configuration)
             .trim_end()
             .to_owned();

@@ -6,6 +6,7 @@
 
 use std::borrow::BorrowMut;
 use std::error::Error;
+use std::net::IpAddr;
 use std::path::Path;
 use std::str::FromStr;
 use std::time::Duration;
@@ -42,6 +43,16 @@ impl ServerUrl {
     pub fn is_https(&self) -> bool {
         self.0.starts_with("https:")
     }
+
+    pub(crate) fn is_loopback(&self) -> bool {
+        Url::parse(&self.0).is_ok_and(|url| url.host_str().is_some_and(is_loopback_host))
+    }
+}
+
+/// Returns whether only this machine can reach `host`.
+pub fn is_loopback_host(host: &str) -> bool {
+    let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+    host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
 impl FromStr for ServerUrl {

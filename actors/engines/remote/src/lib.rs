@@ -12,6 +12,7 @@
 
 mod checkpoint_identity;
 mod completion_call;
+mod control;
 mod data_parallel;
 mod discovery;
 mod engine;
@@ -43,7 +44,7 @@ use std::sync::atomic::AtomicBool;
 
 use checkpoint_identity::CheckpointSource;
 pub use discovery::{DiscoveryError, ServerMetadata};
-pub use http::{ServerUrl, UrlError};
+pub use http::{ServerUrl, UrlError, is_loopback_host};
 pub use kv_connector::memory_limit;
 pub use options::{
     AddressError, BootstrapAddress, DataParallelRank, EndpointError, NativeDisaggOptions,
@@ -52,6 +53,7 @@ pub use options::{
 pub use protocol::EngineProtocol;
 pub use server_metrics::MetricLine;
 pub use server_state::configuration::MODEL_SETTINGS;
+use starling_engine::control::EngineControl;
 use starling_engine::identity::KvIdentity;
 use starling_engine::model_files::{ModelMetadata, ModelOverrides};
 use starling_engine::native_disagg::NativeDisaggSupport;
@@ -66,6 +68,7 @@ use starling_protocol::tokenizer::TokenizerBundle;
 pub use tokenizer::{CodecError, TextCodec};
 use tokio::sync::{Notify, watch};
 
+use self::control::ServerControl;
 use self::engine::RemoteEngine;
 use self::http::HttpClient;
 use self::kv_connector::{ConnectorEngine, ConnectorSocket};
@@ -98,6 +101,7 @@ pub struct RemoteModel {
     codec: Arc<TextCodec>,
     options: ServerOptions,
     source: CheckpointSource,
+    control: Arc<ServerControl>,
     /// Whether a request with a cache salt (tenant isolation) has been sent to the server. Stored
     /// in the model so that it survives worker restarts, as the server's cache does.
     has_salted_prompts: Arc<AtomicBool>,
@@ -175,6 +179,14 @@ impl RemoteModel {
             expected,
             codec: Arc::new(codec),
             options: server.clone(),
+            control: Arc::new(ServerControl {
+                protocol: server.protocol,
+                client: server.http_client().map_err(LoadError::options)?,
+                is_loopback: server.url.is_loopback(),
+                source: source.clone(),
+                ranks: Default::default(),
+                has_open_transfer: AtomicBool::new(false),
+            }),
             source,
             has_salted_prompts: Arc::default(),
         })
@@ -311,6 +323,13 @@ impl LoadedModel for RemoteModel {
         }
     }
 
+    fn control(&self) -> Option<Arc<dyn EngineControl>> {
+        match self.options.protocol {
+            EngineProtocol::Vllm | EngineProtocol::Sglang => Some(self.control.clone()),
+            _ => None,
+        }
+    }
+
     fn create_engine(&self) -> Box<dyn Engine> {
         self.create_worker_engine(0)
     }
@@ -337,6 +356,7 @@ impl LoadedModel for RemoteModel {
             report: None.into(),
             has_new_tokens: AtomicBool::new(false),
             has_requests: AtomicBool::new(false),
+            is_put_to_sleep: AtomicBool::new(false),
             defers_grammar: None.into(),
         };
 
@@ -346,6 +366,11 @@ impl LoadedModel for RemoteModel {
             self.max_model_len,
             self.has_salted_prompts.clone(),
         );
+        if let Ok(io) = &engine.io {
+            let context = Arc::downgrade(&io.context);
+            self.control.ranks.lock().insert(index, context);
+        }
+
         let identity = self.source.options.clone();
         match rank.connector.clone() {
             Some(socket) => Box::new(ConnectorEngine::new(engine, index, socket, identity)),

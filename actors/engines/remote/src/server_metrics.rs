@@ -117,6 +117,14 @@ pub(crate) fn is_vllm_asleep(text: &str) -> bool {
     })
 }
 
+/// Returns vLLM's `--max-loras`, which is unknown until its first step, or `None` without LoRA.
+pub(crate) fn vllm_max_loras(text: &str) -> Option<u64> {
+    let start = text.find("vllm:lora_requests_info")?;
+    let mut samples = text[start..].lines().filter_map(MetricLine::parse);
+    let reported = samples.find_map(|sample| sample.integer_label("max_lora"));
+    Some(reported.unwrap_or(1))
+}
+
 /// Returns the labels and duration of SGLang's latest weight update from each source. They are its
 /// only sign of an update that changes neither the path nor the version.
 pub(crate) fn sglang_weight_loads(text: &str) -> Vec<String> {

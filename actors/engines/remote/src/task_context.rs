@@ -120,6 +120,8 @@ pub(crate) struct TaskContext {
     pub(crate) has_new_tokens: AtomicBool,
     /// Whether the engine waits for the server to finish a request.
     pub(crate) has_requests: AtomicBool,
+    /// Whether the server sleeps at this node's request.
+    pub(crate) is_put_to_sleep: AtomicBool,
     /// Whether the server applies grammars only after the reasoning; `None` until probed.
     pub(crate) defers_grammar: Mutex<Option<bool>>,
 }

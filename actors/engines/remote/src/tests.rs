@@ -21,6 +21,7 @@ use starling_protocol::structured_output::StructuredOutput;
 
 use super::*;
 
+mod control;
 #[path = "../../../../tests/system/support/fake_engine.rs"]
 mod fake_engine;
 #[allow(dead_code, reason = "the system tests use the rest")]
@@ -121,6 +122,8 @@ fn discover(server: &ServerOptions) -> ServerMetadata {
 struct Fixture {
     engine: Box<dyn Engine>,
     seed: HashSeed,
+    model: RemoteModel,
+    num_adapter_slots: u32,
     wake_rx: Receiver<()>,
     deltas: Vec<SequenceDelta>,
     events: Vec<KvEvent>,
@@ -159,6 +162,8 @@ impl Fixture {
         let errors = HashMap::new();
         Self {
             engine,
+            model,
+            num_adapter_slots: 0,
             seed,
             wake_rx,
             deltas,
@@ -181,6 +186,7 @@ impl Fixture {
         let output = self.engine.step().expect("step should succeed");
         self.errors.extend(output.errors);
         if let Some(identity) = output.identity {
+            self.num_adapter_slots = identity.num_adapter_slots;
             self.adapters = identity.adapters;
         }
         self.deltas.extend(output.deltas);

@@ -16,6 +16,7 @@ use std::time::SystemTime;
 use serde_json::Value;
 use starling_engine::identity::Checkpoint;
 use starling_ids::ModelId;
+use starling_protocol::adapters::split_versioned;
 use starling_protocol::model::hash_fields;
 
 use crate::checkpoint_identity::is_unmodified;
@@ -80,7 +81,15 @@ impl AdapterTracker {
         }
 
         for (name, load) in loads {
-            if let Some((_, adapter)) = self.adapters.get_mut(&name) {
+            if let Some((_, digest)) = split_versioned(&name) {
+                // The files never change, so the blocks of earlier loads stay valid.
+                let adapter = Adapter {
+                    digest: digest.to_owned(),
+                    cache_epoch: Some(0),
+                    files: None,
+                };
+                self.adapters.insert(name, (load, adapter));
+            } else if let Some((_, adapter)) = self.adapters.get_mut(&name) {
                 check_files(adapter, &load.files.path);
             } else {
                 let adapter = identify(&load, self.cache_epoch);

@@ -1,11 +1,14 @@
 //! Reads the load, phase, weights and adapters of a server that has passed its health check.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
 use starling_engine::LoadError;
 use starling_platform::thread::spawn_blocking;
+use starling_protocol::adapters::is_on_demand;
+use starling_protocol::weights::WeightsTag;
 use tokio::task::JoinError;
 use tokio::time::timeout;
 
@@ -27,6 +30,9 @@ const SERVER_INFO_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long an unloaded adapter stays advertised if the connector would report its return. Requests
 /// then outlast an unload that is directly followed by a load.
 const UNLOAD_GRACE: Duration = Duration::from_secs(2);
+
+/// More adapters may not fit in the discovery record.
+const MAX_ADAPTER_SLOTS: u64 = 96;
 
 /// Why a server that passed its health check cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -55,6 +61,7 @@ pub(super) struct Observer {
     model_path: Option<String>,
     /// Whether vLLM serves the routes of `VLLM_SERVER_DEV_MODE`, without which it cannot pause.
     has_dev_routes: bool,
+    has_lora_routes: Option<bool>,
     is_vllm_paused: bool,
     sglang_phase: SglangPhase,
     not_serving_since: Option<Instant>,
@@ -74,6 +81,7 @@ impl Observer {
             settings: Value::Null,
             model_path: None,
             has_dev_routes: false,
+            has_lora_routes: None,
             is_vllm_paused: false,
             sglang_phase: SglangPhase::default(),
             not_serving_since: None,
@@ -91,6 +99,8 @@ impl Observer {
     /// Reads what only a restart changes. Call whenever the server comes up.
     pub(super) async fn connect(&mut self, model_path: Option<String>) -> Result<(), ObserveError> {
         self.model_path = model_path;
+        self.has_lora_routes = None;
+        self.context.is_put_to_sleep.store(false, Ordering::Relaxed);
         self.provenance
             .take_if(|provenance| matches!(provenance, Provenance::Startup(_)));
 
@@ -146,6 +156,7 @@ impl Observer {
             return Ok(options.launch_settings.clone());
         }
         settings["kv_cache_dtype"] = config["cache_config"]["cache_dtype"].clone();
+        settings["max_cpu_loras"] = config["lora_config"]["max_cpu_loras"].clone();
         Ok(settings)
     }
 
@@ -159,6 +170,9 @@ impl Observer {
         let weights = self.fetch_weight_info().await;
         let metrics = self.fetch_metrics().await;
         let listing = self.fetch_adapters().await;
+        if let Some(capacity) = self.find_adapter_capacity(metrics.as_deref()).await {
+            self.state.max_adapters = capacity.min(MAX_ADAPTER_SLOTS) as u32;
+        }
 
         if let Some(text) = &metrics {
             let rank = self.context.options.rank.map(|rank| rank.id);
@@ -172,6 +186,10 @@ impl Observer {
 
         let report = self.context.report.lock().clone();
         let model = report.as_ref().map(|report| &report.model);
+        if let Some(model) = model {
+            let tag = model.version.as_deref().and_then(WeightsTag::parse);
+            self.state.tag = tag.unwrap_or_default();
+        }
         match (model, weights) {
             (Some(model), _) if model.is_updating => phase = ServerPhase::Updating,
             (Some(model), _) => {
@@ -203,7 +221,7 @@ impl Observer {
 
     async fn publish(&mut self, phase: ServerPhase) -> Result<(), ObserveError> {
         let limit = self.context.options.pause_timeout;
-        if phase == ServerPhase::Serving {
+        if phase == ServerPhase::Serving || self.context.is_put_to_sleep.load(Ordering::Relaxed) {
             self.not_serving_since = None;
         } else if self
             .not_serving_since
@@ -248,11 +266,21 @@ impl Observer {
             self.publish(ServerPhase::Updating).await?;
         }
 
-        self.identify(Provenance::from_api(
-            &info,
-            was_polled.then_some(&self.weight_info),
-        ))
-        .await?;
+        let was_tagged = was_polled && self.state.tag != WeightsTag::default();
+        let tag = match info.version.as_deref().map(WeightsTag::parse) {
+            Some(Some(tag)) if !was_tagged || info.version != self.weight_info.version => Some(tag),
+            // Another client has changed the weights.
+            Some(_) if was_tagged => Some(WeightsTag::UNKNOWN),
+            _ => None,
+        };
+        let provenance = match tag {
+            Some(tag) => Provenance::Tagged(tag, self.state.cache_epoch),
+            None if was_tagged => Provenance::Startup(info.path.clone()),
+            None => Provenance::from_api(&info, was_polled.then_some(&self.weight_info)),
+        };
+
+        self.identify(provenance).await?;
+        self.state.tag = tag.unwrap_or_default();
         self.weight_info = info;
         Ok(())
     }
@@ -277,7 +305,7 @@ impl Observer {
             let missing: Vec<_> = report
                 .adapters
                 .iter()
-                .filter(|(name, _)| is_missing(*name))
+                .filter(|(name, _)| is_missing(*name) && !is_on_demand(name))
                 .collect();
 
             let since = self
@@ -305,7 +333,32 @@ impl Observer {
         Ok(())
     }
 
+    /// Returns how many adapters the server holds without evicting one, or `None` if unknown.
+    async fn find_adapter_capacity(&mut self, metrics: Option<&str>) -> Option<u64> {
+        let context = &self.context;
+        if !context.options.url.is_loopback() {
+            return Some(0);
+        }
+        // SGLang cannot load adapters into data-parallel ranks.
+        if self.settings["enable_lora"] == true && context.options.rank.is_none() {
+            let limit = self.settings["max_host_loras"].as_u64();
+            return limit.or(self.settings["max_device_loras"].as_u64());
+        }
+
+        let max_loras = server_metrics::vllm_max_loras(metrics?)?;
+        if self.has_lora_routes.is_none() {
+            let probe = context.client.get("/v1/load_lora_adapter", POLL_TIMEOUT);
+            self.has_lora_routes = Some(probe.await.ok()?.0 == 405);
+        }
+        let limit = self.settings["max_cpu_loras"].as_u64().unwrap_or(max_loras);
+        Some(if self.has_lora_routes? { limit } else { 0 })
+    }
+
     async fn fetch_phase(&mut self, is_ready: bool) -> Result<ServerPhase, ObserveError> {
+        if self.context.is_put_to_sleep.load(Ordering::Relaxed) {
+            self.sglang_phase = SglangPhase::default();
+            return Ok(ServerPhase::Asleep);
+        }
         if self.context.protocol == EngineProtocol::Sglang {
             let can_sleep = self.settings["enable_memory_saver"] == true;
             let phase = self

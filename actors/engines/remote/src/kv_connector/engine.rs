@@ -19,6 +19,7 @@ use starling_kv::offload::{
 };
 use starling_kv_transport::EngineCache;
 use starling_metrics::Metric;
+use starling_protocol::adapters::is_on_demand;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::Capabilities;
 use starling_protocol::sampling::FinishReason;
@@ -117,9 +118,9 @@ impl ConnectorEngine {
 
     /// Returns whether the blocks of a request may leave the engine. A LoRA adapter's digest may
     /// cover only its path, and never covers the engine's LoRA flags, so sharing its blocks
-    /// requires a `revision` label.
+    /// requires a `revision` label, unless the adapter is loaded on demand.
     pub(crate) fn can_share_blocks(identity: &IdentityOptions, adapter: Option<&str>) -> bool {
-        adapter.is_none() || identity.revision.is_some()
+        adapter.is_none_or(is_on_demand) || identity.revision.is_some()
     }
 
     fn block_size(&self) -> usize {

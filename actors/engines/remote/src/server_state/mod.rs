@@ -17,7 +17,9 @@ use std::time::Instant;
 
 use starling_engine::identity::Checkpoint;
 use starling_engine::{EngineIdentity, SequenceError, UnavailableError};
+use starling_protocol::adapters::is_on_demand;
 use starling_protocol::model::hash_fields;
+use starling_protocol::weights::WeightsTag;
 
 use self::report::StateReport;
 
@@ -50,11 +52,14 @@ pub(crate) struct ServerState {
     pub(crate) phase: ServerPhase,
     /// Identifies the weights. Workers with equal values share blocks and streams.
     pub(crate) weights: String,
+    pub(crate) tag: WeightsTag,
     /// Renewed with each change of weights that polling finds; see [`StateTracker::cache_epoch`].
     pub(crate) cache_epoch: u64,
     /// See [`configuration::digest`].
     pub(crate) configuration: String,
     pub(crate) adapters: BTreeMap<String, Adapter>,
+    /// 0 unless this node can load adapters.
+    pub(crate) max_adapters: u32,
     pub(crate) lacks_token_media: bool,
     /// Whether a request with a sampling seed can crash the server.
     pub(crate) has_seed_bug: bool,
@@ -69,11 +74,12 @@ pub(crate) struct ServerState {
 impl ServerState {
     pub(crate) fn identity(&self) -> EngineIdentity {
         let adapters = self.adapters.iter();
+        let foreign = self.adapters.keys().filter(|name| !is_on_demand(name));
         EngineIdentity {
             weights_epoch: format!("{:012x}", hash_fields([&self.weights]) >> 80),
             configuration: self.configuration.clone(),
             lacks_token_media: self.lacks_token_media,
-            num_adapter_slots: 0,
+            num_adapter_slots: self.max_adapters.saturating_sub(foreign.count() as u32),
             adapters: adapters
                 .map(|(name, adapter)| (name.clone(), adapter.digest.clone()))
                 .collect(),

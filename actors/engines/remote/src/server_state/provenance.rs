@@ -4,6 +4,7 @@
 //! probe reaches only some of a model's experts.
 
 use starling_protocol::model::hash_fields;
+use starling_protocol::weights::WeightsTag;
 
 use super::report::{LoadedFiles, ModelReport, WeightSource};
 
@@ -28,6 +29,8 @@ pub(crate) enum Provenance {
         version: String,
         path: Option<String>,
     },
+    /// A weight update has named the weights. The number differs for each change.
+    Tagged(WeightsTag, u64),
     /// Nothing identifies the weights. No other worker or update has this number.
     Unknown(u64),
 }
@@ -41,6 +44,10 @@ impl Provenance {
         has_revision: bool,
     ) -> Self {
         let update = model.epoch;
+        if let Some(tag) = model.version.as_deref().and_then(WeightsTag::parse) {
+            return Self::Tagged(tag, update);
+        }
+
         match (model.source.clone(), model.version.clone()) {
             (Some(source), _) => Self::Checkpoint { source, update },
             (None, _) if update == 0 => Self::Startup(path),

@@ -23,7 +23,7 @@ pub(crate) struct ModelReport {
     pub(crate) is_updating: bool,
     /// `None` unless all weights come from one checkpoint.
     pub(crate) source: Option<WeightSource>,
-    /// The `weight_version` that was declared after the last change.
+    /// The `weight_version` that was declared after the last change, or the tag of unknown weights.
     pub(crate) version: Option<String>,
     /// Settings by name; see [`super::configuration`]. Null if the server's API shows them.
     pub(crate) configuration: Value,

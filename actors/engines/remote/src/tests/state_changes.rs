@@ -4,20 +4,20 @@ use starling_engine::UnavailableError;
 
 use super::*;
 
-const PROTOCOLS: [EngineProtocol; 2] = [EngineProtocol::Vllm, EngineProtocol::Sglang];
+pub(super) const PROTOCOLS: [EngineProtocol; 2] = [EngineProtocol::Vllm, EngineProtocol::Sglang];
 
 fn set_paused(server: &FakeEngine, is_paused: bool) {
     server.set_route("/is_paused", 200, &json!({"is_paused": is_paused}));
     server.set_route("/ready", if is_paused { 503 } else { 200 }, &json!({}));
 }
 
-fn set_version(server: &FakeEngine, version: &str) {
+pub(super) fn set_version(server: &FakeEngine, version: &str) {
     for path in ["/weight_info", "/model_info"] {
         server.set_route(path, 200, &json!({"weight_version": version}));
     }
 }
 
-fn start_server() -> FakeEngine {
+pub(super) fn start_server() -> FakeEngine {
     let server = FakeEngine::start();
     set_paused(&server, false);
     set_version(&server, "default");

@@ -1,0 +1,138 @@
+//! Compares adapters and checkpoints with the served model, as far as its files are readable.
+//! Engines skip tensors that they do not know, and can crash on a wrong shape. Blocks on file I/O.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, BufReader, Read};
+use std::path::Path;
+use std::time::SystemTime;
+
+use itertools::Itertools;
+use safetensors::tensor::Metadata;
+use serde_json::Value;
+use starling_engine::control::ControlError;
+use starling_engine::identity::Checkpoint;
+
+use crate::checkpoint_identity::CheckpointSource;
+
+/// The limit of the safetensors format.
+const MAX_HEADER_BYTES: u64 = 100_000_000;
+
+#[derive(Default)]
+struct Structure {
+    config: Value,
+    shapes: BTreeMap<String, Vec<usize>>,
+}
+
+impl Structure {
+    fn read(directory: &Path, config_name: &str) -> io::Result<Self> {
+        let config: Value = serde_json::from_slice(&fs::read(directory.join(config_name))?)?;
+        let mut shapes = BTreeMap::new();
+        for entry in fs::read_dir(directory)? {
+            let path = entry?.path();
+            if path.extension() == Some("safetensors".as_ref()) {
+                for (name, tensor) in read_header(&path)?.tensors() {
+                    shapes.insert(name, tensor.shape.clone());
+                }
+            }
+        }
+
+        if config["tie_word_embeddings"] == true {
+            shapes.remove("lm_head.weight");
+        }
+        if shapes.is_empty() {
+            return Err(io::Error::other("found no safetensors"));
+        }
+        Ok(Self { config, shapes })
+    }
+}
+
+fn read_header(path: &Path) -> io::Result<Metadata> {
+    let mut file = BufReader::new(File::open(path)?);
+    let mut prefix = [0; 8];
+    file.read_exact(&mut prefix)?;
+    let length = u64::from_le_bytes(prefix).min(MAX_HEADER_BYTES);
+    let header: Metadata = serde_json::from_reader(file.take(length))?;
+
+    if path.metadata()?.len().checked_sub(8 + length) != Some(header.data_len() as u64) {
+        return Err(io::Error::other("a safetensors file is incomplete"));
+    }
+    Ok(header)
+}
+
+/// Returns the digest of the checkpoint at `path`. With `None`, checks that `model` is unchanged.
+pub(super) fn check_checkpoint(
+    path: Option<&Path>,
+    model: &Path,
+    source: &CheckpointSource,
+) -> Result<String, ControlError> {
+    let Some(path) = path else {
+        return source.identify(model.to_str()).map_err(rejected);
+    };
+
+    // Without the model's files, neither this check nor a rollback could work.
+    let read = |path: &Path| {
+        Structure::read(path, "config.json")
+            .map_err(|error| rejected(format!("cannot read {}: {error}", path.display())))
+    };
+    let old = read(model)?;
+    let new = read(path)?;
+    if old.config["model_type"] != new.config["model_type"] {
+        return Err(rejected("model_type differs from the served model's"));
+    }
+    let mut names = old.shapes.keys().chain(new.shapes.keys());
+    if let Some(name) = names.find(|name| old.shapes.get(*name) != new.shapes.get(*name)) {
+        return Err(rejected(format!("{name} is missing, extra or misshapen")));
+    }
+
+    let cache = source.options.digest_cache.as_deref();
+    Checkpoint::list(path)
+        .and_then(|files| files.digest(cache, SystemTime::now(), &mut |_| {}))
+        .map_err(rejected)
+}
+
+pub(super) fn check_adapter(path: &Path, model: &Path) -> Result<(), ControlError> {
+    let adapter = Structure::read(path, "adapter_config.json")
+        .map_err(|error| rejected(format!("cannot read the adapter: {error}")))?;
+    let model = Structure::read(model, "config.json")
+        .inspect_err(|error| tracing::warn!(%error, "cannot compare the adapter with the model"))
+        .unwrap_or_default();
+    let tensors = model.shapes.iter();
+    let modules = tensors.into_group_map_by(|&(name, _)| module_key(name));
+    let is_packed = !model.config["quantization_config"].is_null();
+
+    // Engines have their own layouts for embeddings and experts.
+    let is_linear = |name: &&String| !name.contains("embed") && !name.contains("experts");
+    for name in adapter.shapes.keys().filter(is_linear) {
+        let module = name.split(".lora_").next().unwrap_or_default();
+        let shape = |matrix: &str| {
+            let shape = adapter.shapes.get(&format!("{module}.{matrix}.weight"));
+            shape.map(Vec::as_slice)
+        };
+        let (Some(&[rank, inputs]), Some(&[outputs, rank_b])) = (shape("lora_A"), shape("lora_B"))
+        else {
+            return Err(rejected(format!("{name} is not one of two LoRA matrices")));
+        };
+        if rank != rank_b || adapter.config["r"] != rank {
+            return Err(rejected(format!("{module} lacks the configured rank r")));
+        }
+
+        let key = module_key(&format!("{module}.weight"));
+        let mut targets = modules.get(&key).into_iter().flatten();
+        let fits = targets.any(|&(_, shape)| is_packed || *shape == [outputs, inputs]);
+        if !fits && !modules.is_empty() {
+            return Err(rejected(format!("{module} does not fit the base model")));
+        }
+    }
+    Ok(())
+}
+
+/// Returns the name of a tensor's module from its layer number on, because prefixes vary.
+fn module_key(tensor: &str) -> Option<String> {
+    let (module, _) = tensor.rsplit_once('.')?;
+    Some(module[module.find(char::is_numeric)?..].to_owned())
+}
+
+pub(super) fn rejected(reason: impl ToString) -> ControlError {
+    ControlError::Rejected(reason.to_string())
+}
