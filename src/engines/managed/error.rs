@@ -51,6 +51,8 @@ pub(crate) enum LaunchError {
         "the engine must serve HTTP on a TCP port; remove --{0} (for an engine that spans machines, pass --engine-group)"
     )]
     NoTcpPort(&'static str),
+    #[error("VLLM_SERVER_DEV_MODE opens routes that ignore the API key; unset it or omit --host")]
+    ExposedDevRoutes,
     #[error("the engine's --port must be from 1 to 65535; omit it to use a free port")]
     InvalidPort,
     #[error(

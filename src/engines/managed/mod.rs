@@ -147,7 +147,7 @@ impl EngineLaunch {
         let process = ProcessSpec {
             program: plan.argv[0].clone(),
             args: [&plan.argv[1..], &plan.added_args[..]].concat(),
-            env: Vec::new(),
+            env: plan.env,
             secrets: self.secrets,
             runtime_dir: self.runtime_dir.path.clone(),
         };

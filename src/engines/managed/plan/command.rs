@@ -16,9 +16,15 @@ case $shebang in
     *) exec "${script%/*}/python" "$@" ;;
 esac"#;
 
+pub(super) const DEV_MODE_FLAG: &str = "server-dev-mode";
+pub(super) const LORA_FLAG: &str = "allow-runtime-lora-updating";
+pub(super) const LORA_VARIABLE: &str = "VLLM_ALLOW_RUNTIME_LORA_UPDATING";
+
 /// Environment variables that an engine reads in place of a flag.
 const FLAG_VARIABLES: &[(EngineProtocol, &str, &str)] = &[
     (EngineProtocol::Vllm, "VLLM_API_KEY", "api-key"),
+    (EngineProtocol::Vllm, "VLLM_SERVER_DEV_MODE", DEV_MODE_FLAG),
+    (EngineProtocol::Vllm, LORA_VARIABLE, LORA_FLAG),
     (EngineProtocol::LlamaCpp, "LLAMA_API_KEY", "api-key"),
     (EngineProtocol::LlamaCpp, "LLAMA_ARG_HOST", "host"),
     (EngineProtocol::LlamaCpp, "LLAMA_ARG_PORT", "port"),
@@ -159,7 +165,7 @@ impl EngineCommand {
         positional.or_else(|| self.flags.value(&["model", "model-path"]))
     }
 
-    /// Returns an object with the command's value for each of the [`MODEL_SETTINGS`].
+    /// Returns an object with the command's [`MODEL_SETTINGS`] and its limit on adapters.
     pub(crate) fn model_settings(&self) -> Value {
         let read = |setting: &str| match &*setting.replace('_', "-") {
             flag @ "hf-overrides" => self.flags.object(flag),
@@ -167,7 +173,11 @@ impl EngineCommand {
             flag @ "quantization" => self.flags.value(&[flag, "q"]).into(),
             flag => self.flags.value(&[flag]).into(),
         };
-        Value::from_iter(MODEL_SETTINGS.map(|setting| (setting, read(setting))))
+        let mut settings = Value::from_iter(MODEL_SETTINGS.map(|setting| (setting, read(setting))));
+        if let Some(Ok(count)) = self.flags.value(&["max-cpu-loras"]).map(str::parse::<u32>) {
+            settings["max_cpu_loras"] = count.into();
+        }
+        settings
     }
 
     /// Whether the model is named like Whisper. Its architecture is unknown until the engine runs.

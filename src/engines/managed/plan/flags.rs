@@ -79,7 +79,7 @@ impl EngineFlags {
         let mut flags = self.0.iter();
         let flag = flags.rfind(|flag| flag.name.trim_start_matches("no-") == name)?;
         let value = flag.values.first();
-        let is_false = value.is_some_and(|value| value.eq_ignore_ascii_case("false"));
+        let is_false = value.is_some_and(|value| matches!(&*value.to_lowercase(), "false" | "0"));
         Some((flag.name == name) != is_false)
     }
 

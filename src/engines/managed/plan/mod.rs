@@ -12,7 +12,7 @@ mod tests;
 pub(super) use command::EngineCommand;
 pub(super) use group::{GroupPlan, GroupSpec, RankAssignment};
 use serde_json::{Value, json};
-use starling_backend_remote::EngineProtocol;
+use starling_backend_remote::{EngineProtocol, is_loopback_host};
 
 use super::LaunchError;
 use crate::config::settings::{MAX_NATIVE_LEASE_SECS, MAX_NUM_SEQS};
@@ -48,6 +48,8 @@ pub(super) struct LaunchPlan {
     pub(super) argv: Vec<String>,
     /// Arguments to append. They contain no secrets.
     pub(super) added_args: Vec<String>,
+    /// Variables to add to the engine's environment.
+    pub(super) env: Vec<(&'static str, String)>,
     /// The node's settings, completed from the command.
     pub(super) settings: MergedSettings,
     /// The engine's HTTP address, as `HOST:PORT`.
@@ -100,6 +102,7 @@ impl LaunchPlan {
 
         plan.set_default(Key::engine, command.protocol.label());
         plan.configure_address(command, resources.free_port)?;
+        plan.configure_control(command)?;
         plan.configure_api_key(command, resources.runtime_dir);
         plan.configure_model(command);
         plan.configure_preprocessing(command);
@@ -156,6 +159,26 @@ impl LaunchPlan {
             Key::engine_url,
             format!("{scheme}://{}{prefix}", self.address),
         );
+        Ok(())
+    }
+
+    /// Lets the node load adapters into vLLM, and keeps such routes on loopback.
+    fn configure_control(&mut self, command: &EngineCommand) -> Result<(), LaunchError> {
+        let flags = &command.flags;
+        let is_loopback = flags.value(&["host"]).is_none_or(is_loopback_host);
+        if !is_loopback && flags.switch(command::DEV_MODE_FLAG) == Some(true) {
+            return Err(LaunchError::ExposedDevRoutes);
+        }
+
+        // With these, the variable can keep vLLM from starting.
+        let counts = ["api-server-count", "asc", "data-parallel-size", "dp"];
+        if is_loopback
+            && flags.switch("enable-lora") == Some(true)
+            && !flags.contains(command::LORA_FLAG)
+            && flags.values(&counts).all(|count| count == "1")
+        {
+            self.env.push((command::LORA_VARIABLE, "1".to_owned()));
+        }
         Ok(())
     }
 

@@ -407,3 +407,24 @@ fn unusable_groups_are_rejected_with_a_remedy() {
     }
     assert!(try_plan("vllm serve a/b", "", &[(Key::engine_group, "g")]).is_err());
 }
+
+#[test]
+fn runtime_adapters_are_enabled_only_for_one_server_on_loopback() {
+    assert_eq!(plan("vllm serve a/b --enable-lora").env.len(), 1);
+    for line in [
+        "vllm serve a/b",
+        "vllm serve a/b --enable-lora --host 0.0.0.0",
+        "vllm serve a/b --enable-lora -dp 2",
+        "env VLLM_ALLOW_RUNTIME_LORA_UPDATING=0 vllm serve a/b --enable-lora",
+    ] {
+        assert!(plan(line).env.is_empty(), "{line}");
+    }
+}
+
+#[test]
+fn development_routes_must_stay_on_loopback() {
+    for (mode, host, is_allowed) in [(1, "::1", true), (0, "::", true), (1, "::", false)] {
+        let line = format!("env VLLM_SERVER_DEV_MODE={mode} vllm serve a/b --host {host}");
+        assert_eq!(try_plan(&line, "", &[]).is_ok(), is_allowed, "{line}");
+    }
+}
