@@ -96,6 +96,11 @@ impl ControlledEngine {
         self.workers.iter().map(|worker| worker.state())
     }
 
+    pub(super) async fn declare(&self, tag: WeightsTag) -> Result<(), ControlError> {
+        let action = EngineAction::DeclareWeights(tag);
+        self.perform(action).await.map(drop)
+    }
+
     /// Performs `action`, and waits until all workers show its effect.
     pub(super) async fn perform(&self, action: EngineAction) -> Result<String, ControlError> {
         let limit = match action {

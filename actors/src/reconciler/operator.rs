@@ -145,22 +145,14 @@ impl Operator {
         adapter: Option<RegisteredAdapter>,
     ) -> Result<(), RpcError> {
         tracing::info!(name, ?adapter, "adapter registration changed");
-        let written_at = timestamp_after(
-            self.store
-                .get()
-                .adapters
-                .get(name)
-                .map(|entry| entry.written_at),
-        );
+        let last = self.store.get().adapters.get(name).cloned();
+        let entry = AdapterEntry {
+            written_at: timestamp_after(last.map(|last| last.written_at)),
+            adapter,
+        };
 
         let mut change = DesiredState::default();
-        change.adapters.insert(
-            name.to_owned(),
-            AdapterEntry {
-                written_at,
-                adapter,
-            },
-        );
+        change.adapters.insert(name.to_owned(), entry);
         self.store.write(&self.mesh, change).await
     }
 

@@ -66,9 +66,7 @@ impl EngineCall {
                     .ok_or_else(ended)?;
 
                 if engine.tag() != WeightsTag::UNKNOWN {
-                    engine
-                        .perform(EngineAction::DeclareWeights(WeightsTag::UNKNOWN))
-                        .await?;
+                    engine.declare(WeightsTag::UNKNOWN).await?;
                 }
                 let response = engine
                     .perform(EngineAction::Forward { route, body })

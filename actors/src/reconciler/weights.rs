@@ -153,11 +153,7 @@ impl WeightsReconciler<'_> {
         match step {
             Step::Serve => self.serve().await?,
             Step::Pause => self.pause_for_trainer(update).await?,
-            Step::Commit => drop(
-                engine
-                    .perform(EngineAction::DeclareWeights(update.target.tag))
-                    .await?,
-            ),
+            Step::Commit => engine.declare(update.target.tag).await?,
             Step::Load => self.load(update).await?,
             Step::StayOut => self.publish(Some(Hold::Stale)),
         }
@@ -221,9 +217,7 @@ impl WeightsReconciler<'_> {
         self.may_have_paused = true;
         self.attempt.is_source_checked = false;
         engine.perform(EngineAction::Pause).await?;
-        engine
-            .perform(EngineAction::DeclareWeights(WeightsTag::UNKNOWN))
-            .await?;
+        engine.declare(WeightsTag::UNKNOWN).await?;
         engine
             .perform(EngineAction::LoadWeights(weights.source.path()))
             .await?;
@@ -233,10 +227,7 @@ impl WeightsReconciler<'_> {
         if engine.tag() != WeightsTag::UNKNOWN {
             return Err(ControlError::Unavailable("the engine restarted".to_owned()));
         }
-        engine
-            .perform(EngineAction::DeclareWeights(weights.tag))
-            .await?;
-        Ok(())
+        engine.declare(weights.tag).await
     }
 
     async fn check_source(&self, weights: &Weights) -> Result<(), ControlError> {
