@@ -95,6 +95,8 @@ impl LocalEngine<'_> {
         let may_serve = update.accepts(self.tag);
         let desired = update.desired();
         let can_load = desired.source != WeightsSource::Trainer;
+        // An engine that got no call may have its old weights, so the checkpoint is safer.
+        let has_tensors = has_ticket && (self.tag == WeightsTag::UNKNOWN || !can_load);
         let is_before =
             |other: &WorkerProgress| other.worker.node < *self.node && other.is_pending(update);
 
@@ -102,7 +104,7 @@ impl LocalEngine<'_> {
             // A trainer may send only some tensors, so the rest must be current.
             UpdateStage::Pausing if may_serve || !can_load => Step::Pause,
             UpdateStage::Paused if has_ticket => Step::Pause,
-            UpdateStage::Loading | UpdateStage::Complete if has_ticket => Step::Commit,
+            UpdateStage::Loading | UpdateStage::Complete if has_tensors => Step::Commit,
             _ if self.tag == desired.tag => Step::Serve,
             _ if !can_load && may_serve => Step::Serve,
             _ if !can_load => Step::StayOut,
