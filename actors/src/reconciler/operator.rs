@@ -188,6 +188,9 @@ impl Operator {
     /// Pauses a model's workers for a trainer, and waits for them. Returns [`WeightUpdate::id`].
     pub async fn pause(&self, model: &ModelId, options: &UpdateOptions) -> Result<u64, RpcError> {
         self.engine_nodes(model)?;
+        // The labels may still show the tickets of the last pause.
+        let earlier = self.status(model).workers;
+        let is_new = |ticket: &u64| earlier.iter().all(|worker| worker.ticket != Some(*ticket));
         let id = self.begin(model, WeightsSource::Trainer, options).await?;
         let started_at = Instant::now();
 
@@ -199,7 +202,7 @@ impl Operator {
                 .into_iter()
                 .filter(WorkerProgress::is_present);
             let tickets: Option<BTreeMap<_, _>> = workers
-                .map(|worker| Some((worker.worker.node, worker.ticket?)))
+                .map(|worker| Some((worker.worker.node, worker.ticket.filter(is_new)?)))
                 .collect();
 
             if let Some(tickets) = tickets.filter(|tickets| !tickets.is_empty()) {
