@@ -208,7 +208,11 @@ impl WeightsReconciler<'_> {
         if !self.attempt.is_source_checked {
             // An engine whose weights are still good serves meanwhile, and also if the check fails.
             self.publish((!update.accepts(engine.tag())).then_some(Hold::Stale));
-            self.check_source(weights).await?;
+            let checked = self.check_source(weights).await;
+            if checked.is_err() && update.accepts(engine.tag()) {
+                self.serve().await?;
+            }
+            checked?;
             self.attempt.is_source_checked = true;
         }
         if !self.drain(update)? {
