@@ -23,6 +23,7 @@ use starling_protocol::load::EngineLoad;
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
 use starling_protocol::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
 use starling_protocol::tokenizer::TokenizerBundle;
+use starling_protocol::weights::{UpdateStage, WeightUpdate, Weights, WeightsSource, WeightsTag};
 use starling_router::queue::QueueConfig;
 
 use crate::client::{GenerateCall, GenerateStream};
@@ -611,4 +612,28 @@ pub(crate) async fn eventually(description: &str, mut condition: impl FnMut() ->
         }
     })
     .await;
+}
+
+/// The target of [`rolling_update`].
+pub(crate) const NEW_WEIGHTS: WeightsTag = WeightsTag { version: 1, id: 7 };
+
+/// Returns an update from the weights at start-up to a checkpoint.
+pub(crate) fn rolling_update(stage: UpdateStage) -> WeightUpdate {
+    let source = WeightsSource::Checkpoint {
+        path: "/checkpoint".into(),
+        digest: "digest".to_owned(),
+    };
+    WeightUpdate {
+        id: NEW_WEIGHTS.id,
+        stage,
+        error: None,
+        previous: Weights::default(),
+        target: Weights {
+            tag: NEW_WEIGHTS,
+            source,
+        },
+        is_rolling: true,
+        timeout_secs: 600,
+        tickets: Default::default(),
+    }
 }

@@ -69,3 +69,113 @@ fn keep_greater<K: Ord, V: Ord>(map: &mut BTreeMap<K, V>, other: BTreeMap<K, V>)
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use starling_ids::NodeId;
+
+    use super::*;
+    use crate::weights::{UpdateStage, Weights};
+
+    const STAGES: [UpdateStage; 5] = [
+        UpdateStage::Pausing,
+        UpdateStage::Paused,
+        UpdateStage::Loading,
+        UpdateStage::Failed,
+        UpdateStage::Complete,
+    ];
+
+    fn entry(written_at: u64, digest: Option<u8>) -> AdapterEntry {
+        let adapter = digest.map(|digest| RegisteredAdapter {
+            model: ModelId::new("m").unwrap(),
+            source: "/adapter".to_owned(),
+            digest: digest.to_string(),
+            origin: NodeId::new("a").unwrap(),
+        });
+        AdapterEntry {
+            written_at,
+            adapter,
+        }
+    }
+
+    fn adapter_change(name: u8, entry: AdapterEntry) -> DesiredState {
+        DesiredState {
+            adapters: [(name.to_string(), entry)].into(),
+            weights: BTreeMap::new(),
+        }
+    }
+
+    fn weights_change(id: u64, stage: UpdateStage) -> DesiredState {
+        let update = WeightUpdate {
+            id,
+            stage,
+            error: None,
+            previous: Weights::default(),
+            target: Weights::default(),
+            is_rolling: false,
+            timeout_secs: 1,
+            tickets: BTreeMap::new(),
+        };
+        DesiredState {
+            adapters: BTreeMap::new(),
+            weights: [(ModelId::new("m").unwrap(), update)].into(),
+        }
+    }
+
+    fn merged<'a>(changes: impl IntoIterator<Item = &'a DesiredState>) -> DesiredState {
+        let mut state = DesiredState::default();
+        for change in changes {
+            state.merge(change.clone());
+        }
+        state
+    }
+
+    /// The ranges are small, so that writes collide in name and time.
+    fn changes() -> impl Strategy<Value = Vec<DesiredState>> {
+        let adapter = (0..3_u8, 0..3_u64, prop::option::of(0..3_u8))
+            .prop_map(|(name, time, digest)| adapter_change(name, entry(time, digest)));
+        let weights =
+            (0..3_u64, 0..STAGES.len()).prop_map(|(id, stage)| weights_change(id, STAGES[stage]));
+        prop::collection::vec(prop_oneof![adapter, weights], 0..12)
+    }
+
+    proptest! {
+        #[test]
+        fn merge_ignores_order_grouping_and_repetition(left in changes(), right in changes()) {
+            let expected = merged(left.iter().chain(&right));
+
+            prop_assert_eq!(&merged(left.iter().chain(&right).rev()), &expected);
+            prop_assert_eq!(&merged(&[merged(&right), merged(&left)]), &expected);
+            prop_assert_eq!(&merged(left.iter().chain(&right).chain(&left)), &expected);
+        }
+    }
+
+    #[test]
+    fn later_write_wins() {
+        let writes = [entry(1, Some(9)), entry(2, None), entry(3, Some(1))];
+        let adapters = writes.map(|entry| adapter_change(0, entry));
+        let mut updates = STAGES.map(|stage| weights_change(1, stage)).to_vec();
+        updates.push(weights_change(2, UpdateStage::Pausing));
+
+        for pair in adapters.windows(2).chain(updates.windows(2)) {
+            assert_eq!(merged(pair), pair[1]);
+            assert_eq!(merged(pair.iter().rev()), pair[1]);
+        }
+    }
+
+    #[test]
+    fn only_the_oldest_removals_are_forgotten() {
+        let mut state = adapter_change(0, entry(0, Some(1)));
+        let removals =
+            (1..=MAX_ADAPTERS as u64 + 1).map(|time| (time.to_string(), entry(time, None)));
+        state.merge(DesiredState {
+            adapters: removals.collect(),
+            weights: BTreeMap::new(),
+        });
+
+        assert_eq!(state.adapters.len(), MAX_ADAPTERS + 1);
+        assert!(state.adapter("0").is_some());
+        assert!(!state.adapters.contains_key("1"));
+    }
+}

@@ -116,3 +116,103 @@ impl WeightsPin<'_> {
             && model.has_eligible_worker(constraints)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use starling_ids::{Incarnation, NodeId, WorkerId};
+    use starling_protocol::disagg::WorkerRole;
+    use starling_protocol::model::EngineLimits;
+    use starling_router::catalog::CatalogWorker;
+
+    use super::*;
+    use crate::test_harness::{NEW_WEIGHTS, TestModel};
+
+    fn old_card() -> ModelCard {
+        TestModel::new().card
+    }
+
+    fn new_card() -> ModelCard {
+        ModelCard {
+            weights: NEW_WEIGHTS,
+            ..old_card()
+        }
+    }
+
+    fn one_worker(card: ModelCard, labels: &[&str]) -> BTreeMap<VersionedModel, CatalogModel> {
+        let labels = labels.iter().map(|&key| (key.to_owned(), "yes".to_owned()));
+        let worker = CatalogWorker {
+            id: WorkerId {
+                node: NodeId::new("a").unwrap(),
+                index: 0,
+            },
+            incarnation: Incarnation(1),
+            limits: EngineLimits {
+                max_num_seqs: 1,
+                max_waiting: 1,
+                max_num_batched_tokens: 1,
+                kv_blocks: 1,
+            },
+            role: WorkerRole::Both,
+            suspect: false,
+            labels: Arc::new(labels.collect()),
+        };
+
+        let key = VersionedModel::from_card(&card);
+        let model = CatalogModel {
+            card,
+            bundle: None,
+            workers: vec![worker],
+        };
+        [(key, model)].into()
+    }
+
+    /// Returns the status of a request for the old weights.
+    fn status(catalog: &Catalog, has_output: bool) -> PinStatus {
+        let card = old_card();
+        let pin = WeightsPin {
+            model: &VersionedModel::from_card(&card),
+            constraints: &RoutingConstraints::default(),
+            card: &card,
+            key: 0,
+            is_movable: !has_output,
+            is_continuation: has_output,
+        };
+        pin.status(catalog)
+    }
+
+    #[test]
+    fn finishing_worker_gets_continuations_while_new_requests_wait() {
+        let catalog = Catalog {
+            paused: one_worker(old_card(), &[FINISHING_LABEL]),
+            draining: one_worker(old_card(), &[FINISHING_LABEL]),
+            ..Catalog::default()
+        };
+        assert_eq!(status(&catalog, true), PinStatus::Draining);
+        assert_eq!(status(&catalog, false), PinStatus::Paused);
+    }
+
+    #[test]
+    fn continuation_prefers_a_paused_worker_to_one_that_stops() {
+        let catalog = Catalog {
+            paused: one_worker(old_card(), &[]),
+            draining: one_worker(old_card(), &[]),
+            ..Catalog::default()
+        };
+        assert_eq!(status(&catalog, true), PinStatus::Paused);
+    }
+
+    #[test]
+    fn only_a_request_without_output_follows_an_update() {
+        let catalog = Catalog {
+            models: one_worker(new_card(), &[]),
+            ..Catalog::default()
+        };
+        assert!(
+            matches!(status(&catalog, false), PinStatus::Moved(card, _) if *card == new_card())
+        );
+        assert_eq!(status(&catalog, true), PinStatus::Replaced);
+    }
+}

@@ -135,3 +135,150 @@ pub(super) fn conclude(update: &WeightUpdate, workers: &[WorkerProgress]) -> Opt
         },
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use starling_protocol::weights::UpdateStage::{Complete, Failed, Loading, Paused, Pausing};
+
+    use super::*;
+    use crate::test_harness::{NEW_WEIGHTS as NEW, rolling_update};
+
+    const OLD: WeightsTag = WeightsTag { version: 0, id: 0 };
+    const UNKNOWN: WeightsTag = WeightsTag::UNKNOWN;
+    const TICKET: u64 = 5;
+
+    fn worker(node: &str, tag: WeightsTag, phase: WorkerPhase) -> WorkerProgress {
+        WorkerProgress {
+            worker: WorkerId {
+                node: NodeId::new(node).unwrap(),
+                index: 0,
+            },
+            engine: "vllm".to_owned(),
+            phase,
+            tag: Some(tag),
+            ticket: None,
+            error: None,
+        }
+    }
+
+    fn trainer_update(stage: UpdateStage) -> WeightUpdate {
+        let mut update = rolling_update(stage);
+        update.is_rolling = false;
+        update.target.source = WeightsSource::Trainer;
+        update.tickets.insert(NodeId::new("b").unwrap(), TICKET);
+        update
+    }
+
+    /// Returns the next step of node `b`.
+    fn step(
+        update: &WeightUpdate,
+        tag: WeightsTag,
+        ticket: Option<u64>,
+        peers: &[WorkerProgress],
+    ) -> Step {
+        let node = &NodeId::new("b").unwrap();
+        LocalEngine { node, tag, ticket }.next_step(update, peers)
+    }
+
+    #[test]
+    fn rolling_update_waits_until_the_earlier_nodes_serve_again() {
+        for (peer, expected) in [
+            (worker("a", OLD, WorkerPhase::Serving), Step::Serve),
+            (worker("a", NEW, WorkerPhase::Updating), Step::Serve),
+            (worker("a", NEW, WorkerPhase::Serving), Step::Load),
+            (worker("a", OLD, WorkerPhase::Down), Step::Load),
+            (worker("a", OLD, WorkerPhase::Draining), Step::Load),
+            (worker("b", OLD, WorkerPhase::Serving), Step::Load),
+            (worker("c", OLD, WorkerPhase::Serving), Step::Load),
+        ] {
+            let peers = [peer];
+            assert_eq!(
+                step(&rolling_update(Loading), OLD, None, &peers),
+                expected,
+                "{peers:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn only_a_serving_engine_in_a_rolling_update_waits_for_its_turn() {
+        let peers = [worker("a", OLD, WorkerPhase::Serving)];
+        let mut update = rolling_update(Loading);
+        assert_eq!(step(&update, UNKNOWN, None, &peers), Step::Load);
+        assert_eq!(
+            step(&update.at_stage(Complete), OLD, None, &peers),
+            Step::Load
+        );
+
+        update.is_rolling = false;
+        assert_eq!(step(&update, OLD, None, &peers), Step::Load);
+    }
+
+    #[test]
+    fn rollback_skips_a_node_that_cannot_roll_back() {
+        let update = rolling_update(Failed);
+        let mut peers = [worker("a", NEW, WorkerPhase::Serving)];
+        assert_eq!(step(&update, NEW, None, &peers), Step::Serve);
+
+        peers[0].error = Some("the files are gone".to_owned());
+        assert_eq!(step(&update, NEW, None, &peers), Step::Load);
+    }
+
+    #[test]
+    fn tensors_are_committed_only_with_the_ticket_that_the_trainer_knows() {
+        for (stage, tag, ticket, expected) in [
+            (Pausing, OLD, None, Step::Pause),
+            (Pausing, UNKNOWN, None, Step::Load),
+            (Paused, UNKNOWN, Some(TICKET), Step::Pause),
+            (Paused, OLD, None, Step::Serve),
+            (Loading, UNKNOWN, Some(TICKET), Step::Commit),
+            (Loading, UNKNOWN, Some(TICKET + 1), Step::StayOut),
+            (Loading, OLD, None, Step::Serve),
+            (Complete, UNKNOWN, Some(TICKET), Step::Commit),
+            (Complete, OLD, None, Step::StayOut),
+            (Failed, UNKNOWN, Some(TICKET), Step::Load),
+            (Failed, OLD, Some(TICKET), Step::Serve),
+        ] {
+            let found = step(&trainer_update(stage), tag, ticket, &[]);
+            assert_eq!(found, expected, "{stage} {tag} {ticket:?}");
+        }
+    }
+
+    #[test]
+    fn engine_without_tensors_loads_the_committed_checkpoint() {
+        let mut update = trainer_update(Loading);
+        update.target = rolling_update(Loading).target;
+
+        assert_eq!(step(&update, OLD, Some(TICKET), &[]), Step::Load);
+        assert_eq!(step(&update, UNKNOWN, Some(TICKET), &[]), Step::Commit);
+    }
+
+    #[test]
+    fn update_completes_when_all_present_workers_serve_the_target() {
+        for (tag, phase, expected) in [
+            (OLD, WorkerPhase::Serving, None),
+            (NEW, WorkerPhase::Updating, None),
+            (NEW, WorkerPhase::Serving, Some(Complete)),
+            (OLD, WorkerPhase::Down, Some(Complete)),
+        ] {
+            let workers = [
+                worker("a", NEW, WorkerPhase::Serving),
+                worker("b", tag, phase),
+            ];
+            let concluded = conclude(&rolling_update(Loading), &workers);
+            assert_eq!(concluded.map(|update| update.stage), expected);
+            assert_eq!(conclude(&rolling_update(Failed), &workers), None);
+        }
+        assert_eq!(conclude(&rolling_update(Loading), &[]), None);
+    }
+
+    #[test]
+    fn commit_fails_if_every_engine_has_lost_the_tensors() {
+        let update = trainer_update(Loading);
+        let mut workers = [worker("b", OLD, WorkerPhase::Serving)];
+        assert_eq!(conclude(&update, &workers).unwrap().stage, Failed);
+
+        workers[0].ticket = Some(TICKET);
+        assert_eq!(conclude(&update, &workers), None);
+    }
+}

@@ -522,6 +522,53 @@ mod tests {
         assert_eq!(state.lifecycle(), Lifecycle::Serving);
     }
 
+    fn held(hold: Hold) -> WorkerState {
+        let mut state = serving();
+        state.apply(StateEvent::Reconciled(ReconcileStatus {
+            hold: Some(hold),
+            ..ReconcileStatus::default()
+        }));
+        state
+    }
+
+    #[test]
+    fn hold_keeps_requests_out_across_a_restart_until_released() {
+        for (hold, phase) in [
+            (Hold::Finishing, WorkerPhase::Updating),
+            (Hold::Updating, WorkerPhase::Updating),
+            (Hold::Stale, WorkerPhase::Updating),
+            (Hold::Paused, WorkerPhase::Paused),
+            (Hold::Asleep, WorkerPhase::Asleep),
+        ] {
+            let mut state = held(hold);
+            state.apply(StateEvent::ActorStopped);
+            assert_eq!(state.phase(), WorkerPhase::Down);
+
+            start(&mut state);
+            assert_eq!(state.phase(), phase);
+            assert_eq!(state.lifecycle(), Lifecycle::Warming);
+            assert_eq!(state.reason(), Some(hold.to_string()));
+
+            state.apply(StateEvent::Reconciled(ReconcileStatus::default()));
+            assert_eq!(state.lifecycle(), Lifecycle::Serving);
+        }
+    }
+
+    #[test]
+    fn continuations_are_admitted_only_before_the_weights_change() {
+        for hold in [Hold::Finishing, Hold::Updating, Hold::Stale, Hold::Paused] {
+            let is_finishing = hold == Hold::Finishing;
+            let mut state = held(hold);
+            assert_eq!(state.admits_continuations(), is_finishing);
+            assert_eq!(state.labels().contains_key(FINISHING_LABEL), is_finishing);
+
+            state.apply(StateEvent::Drain(DrainStage::Stopping));
+            assert_eq!(state.admits_continuations(), is_finishing);
+            state.apply(StateEvent::Drain(DrainStage::Drained));
+            assert!(!state.admits_continuations());
+        }
+    }
+
     #[test]
     fn operator_cannot_undo_a_scale_down() {
         let mut state = serving();

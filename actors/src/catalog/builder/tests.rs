@@ -6,8 +6,10 @@ use starling_kv::hash::HashSeed;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::model::{EngineLimits, ModelCard};
 use starling_protocol::phase::PHASE_LABEL;
+use starling_protocol::weights::{UpdateStage, WeightsTag};
 
 use super::*;
+use crate::test_harness::{NEW_WEIGHTS, rolling_update};
 
 fn capabilities(model: &str, block_size: u32) -> Capabilities {
     Capabilities {
@@ -346,4 +348,60 @@ fn engine_is_down_only_if_a_reachable_node_says_so() {
             expected
         );
     }
+}
+
+#[test]
+fn serving_worker_with_outdated_weights_is_not_routable() {
+    for (stage, tag, is_routable) in [
+        (UpdateStage::Loading, WeightsTag::default(), true),
+        (UpdateStage::Loading, NEW_WEIGHTS, true),
+        (UpdateStage::Failed, WeightsTag::UNKNOWN, false),
+        (UpdateStage::Complete, WeightsTag::default(), false),
+        (UpdateStage::Complete, NEW_WEIGHTS, true),
+    ] {
+        let mut caps = capabilities("m", 16);
+        caps.card.weights = tag;
+        let mut desired = DesiredState::default();
+        desired
+            .weights
+            .insert(caps.card.id.clone(), rolling_update(stage));
+
+        let instances = vec![worker(0, Lifecycle::Serving, &caps)];
+        let nodes = vec![node("a", NodeState::Alive, instances)];
+        let catalog = build_catalog(
+            &Snapshot { nodes },
+            Arc::new(desired),
+            &Catalog::default(),
+            |_| CardState::Loaded(Arc::new(caps.clone())),
+        );
+
+        assert_eq!(catalog.serves(&caps.card.id), is_routable, "{stage} {tag}");
+        assert_eq!(catalog.paused.is_empty(), is_routable, "{stage} {tag}");
+    }
+}
+
+#[test]
+fn finishing_worker_is_both_paused_and_draining() {
+    let caps = capabilities("m", 16);
+    let mut instance = worker(0, Lifecycle::Warming, &caps);
+    for (key, value) in [(PHASE_LABEL, "updating"), (FINISHING_LABEL, "yes")] {
+        instance.labels.insert(key.to_owned(), value.to_owned());
+    }
+
+    let catalog = catalog_with_cards(vec![node("a", NodeState::Alive, vec![instance])], &[&caps]);
+    assert!(catalog.models.is_empty());
+    assert_eq!((catalog.paused.len(), catalog.draining.len()), (1, 1));
+}
+
+#[test]
+fn loaded_adapter_is_not_listed_under_its_digest() {
+    let caps = capabilities("m", 16);
+    let mut instance = worker(0, Lifecycle::Serving, &caps);
+    for key in ["adapter.art", "adapter.law@0123456789abcdef"] {
+        instance.labels.insert(key.to_owned(), "digest".to_owned());
+    }
+
+    let catalog = catalog_with_cards(vec![node("a", NodeState::Alive, vec![instance])], &[&caps]);
+    assert_eq!(Vec::from_iter(catalog.adapters(&caps.card.id)), ["art"]);
+    assert_eq!(catalog.adapter_parents.len(), 1);
 }

@@ -184,3 +184,103 @@ impl Drop for AdapterLease {
         self.slots.changed.notify_one();
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use futures::FutureExt;
+
+    use super::*;
+
+    const LAW: &str = "law@0000000000000001";
+    const ART: &str = "art@0000000000000002";
+
+    type Request<'a> = BoxFuture<'a, Result<AdapterLease, AdapterError>>;
+
+    struct LocalFiles;
+
+    impl AdapterFiles for LocalFiles {
+        fn fetch(
+            &self,
+            digest: String,
+            _: Option<RegisteredAdapter>,
+        ) -> BoxFuture<'_, Result<PathBuf, ControlError>> {
+            std::future::ready(Ok(PathBuf::from(digest))).boxed()
+        }
+    }
+
+    fn enqueue<'a>(slots: &'a AdapterSlots, name: &'a str) -> Request<'a> {
+        let mut request = slots.acquire(name, None).boxed();
+        assert!(request.as_mut().now_or_never().is_none());
+        request
+    }
+
+    fn one_slot(name: Option<&str>) -> LoadedAdapters {
+        LoadedAdapters {
+            names: name.into_iter().map(str::to_owned).collect(),
+            retired: BTreeSet::new(),
+            num_slots: 1,
+        }
+    }
+
+    fn load(name: &str) -> EngineAction {
+        EngineAction::LoadAdapter {
+            name: name.to_owned(),
+            path: split_versioned(name).unwrap().1.into(),
+        }
+    }
+
+    #[tokio::test]
+    async fn requests_share_a_load_and_hold_the_slot_until_they_end() {
+        let slots = AdapterSlots::new(Arc::new(LocalFiles));
+        let [first, _other, second] = [LAW, ART, LAW].map(|name| enqueue(&slots, name));
+        assert_eq!(slots.next_action(&one_slot(None)), Some(load(LAW)));
+
+        for request in [first, second] {
+            assert_eq!(slots.next_action(&one_slot(Some(LAW))), None);
+            drop(request.now_or_never().unwrap().unwrap());
+        }
+
+        let unload = EngineAction::UnloadAdapter(LAW.to_owned());
+        assert_eq!(slots.next_action(&one_slot(Some(LAW))), Some(unload));
+        assert_eq!(slots.next_action(&one_slot(None)), Some(load(ART)));
+    }
+
+    #[tokio::test]
+    async fn canceled_request_evicts_nothing() {
+        let slots = AdapterSlots::new(Arc::new(LocalFiles));
+        drop(enqueue(&slots, ART));
+        assert_eq!(slots.next_action(&one_slot(Some(LAW))), None);
+    }
+
+    #[tokio::test]
+    async fn rejection_fails_only_its_requests_and_is_remembered() {
+        let slots = AdapterSlots::new(Arc::new(LocalFiles));
+        let [rejected, _other] = [LAW, ART].map(|name| enqueue(&slots, name));
+        slots.record_failure(LAW, &ControlError::Rejected("wrong rank".to_owned()));
+
+        for request in [rejected, slots.acquire(LAW, None).boxed()] {
+            let error = request.now_or_never().unwrap().unwrap_err();
+            assert_eq!(error.to_string(), "wrong rank");
+        }
+        assert_eq!(slots.next_action(&one_slot(None)), Some(load(ART)));
+    }
+
+    #[tokio::test]
+    async fn unavailable_engine_ends_the_wait_and_is_tried_again() {
+        let slots = AdapterSlots::new(Arc::new(LocalFiles));
+        let failed = enqueue(&slots, LAW);
+        slots.record_failure(LAW, &ControlError::Unavailable("refused".to_owned()));
+        let interrupted = enqueue(&slots, LAW);
+        slots.interrupt();
+
+        for request in [failed, interrupted] {
+            let error = request.now_or_never().unwrap().unwrap_err();
+            assert!(matches!(
+                error,
+                AdapterError::Engine(ControlError::Unavailable(_))
+            ));
+        }
+    }
+}

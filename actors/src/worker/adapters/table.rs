@@ -100,3 +100,109 @@ impl SlotTable {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TICK: Duration = Duration::from_millis(1);
+
+    fn loaded(names: &[&str]) -> LoadedAdapters {
+        LoadedAdapters {
+            names: names.iter().map(|&name| name.to_owned()).collect(),
+            retired: BTreeSet::new(),
+            num_slots: 2,
+        }
+    }
+
+    fn running(requests: &[&str], now: Instant) -> SlotTable {
+        let mut table = SlotTable::default();
+        for name in requests {
+            assert!(table.try_acquire(name, now));
+        }
+        table
+    }
+
+    fn unload(name: &str) -> SlotChange {
+        SlotChange::Unload(name.to_owned())
+    }
+
+    #[test]
+    fn least_recently_used_adapter_makes_room() {
+        let start = Instant::now();
+        let now = start + TICK;
+        let mut table = running(&["a", "b"], start);
+        table.release("b", start);
+        table.release("a", now);
+
+        assert_eq!(
+            table.plan(&loaded(&["a", "b"]), Some(now), now),
+            Some(unload("b"))
+        );
+        assert!(!table.try_acquire("b", now));
+        assert_eq!(
+            table.plan(&loaded(&["a"]), Some(now), now),
+            Some(SlotChange::Load)
+        );
+    }
+
+    #[test]
+    fn busy_adapters_do_not_starve_a_load() {
+        let start = Instant::now();
+        let full = loaded(&["a", "b"]);
+        let mut table = running(&["a", "a", "a", "b"], start);
+        assert_eq!(table.plan(&full, Some(start), start), None);
+        assert!(table.try_acquire("b", start));
+
+        let now = start + EVICTION_PATIENCE;
+        assert_eq!(table.plan(&full, Some(start), now), None);
+        assert!(!table.try_acquire("b", now));
+
+        // The victim stays the same when the other adapter has fewer requests.
+        table.release("a", now);
+        table.release("a", now);
+        assert_eq!(table.plan(&full, Some(start), now), None);
+        assert!(table.try_acquire("a", now));
+
+        table.release("b", now);
+        table.release("b", now);
+        assert_eq!(table.plan(&full, Some(start), now), Some(unload("b")));
+    }
+
+    #[test]
+    fn victim_admits_requests_again_when_no_load_waits() {
+        let start = Instant::now();
+        let now = start + EVICTION_PATIENCE;
+        let full = loaded(&["a", "b"]);
+        let mut table = running(&["a", "a", "b"], start);
+        assert_eq!(table.plan(&full, Some(start), now), None);
+
+        assert_eq!(table.plan(&full, None, now), None);
+        assert!(table.try_acquire("b", now));
+    }
+
+    #[test]
+    fn retired_adapter_leaves_after_its_last_request() {
+        let now = Instant::now();
+        let mut full = loaded(&["a", "b"]);
+        full.retired.insert("b".to_owned());
+        let mut table = running(&["b"], now);
+        assert_eq!(table.plan(&full, None, now), None);
+
+        table.release("b", now);
+        assert_eq!(table.plan(&full, None, now), Some(unload("b")));
+    }
+
+    #[test]
+    fn idle_adapter_leaves_after_the_timeout() {
+        let now = Instant::now();
+        let full = loaded(&["a", "b"]);
+        let mut table = running(&["a"], now);
+
+        assert_eq!(table.plan(&full, None, now), None);
+        assert_eq!(
+            table.plan(&full, None, now + IDLE_TIMEOUT),
+            Some(unload("b"))
+        );
+    }
+}
