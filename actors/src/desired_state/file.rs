@@ -24,3 +24,59 @@ pub(super) fn write(path: &Path, state: &DesiredState) -> io::Result<()> {
     fs::rename(temporary, path)?;
     File::open(path.with_file_name("."))?.sync_all()
 }
+
+#[cfg(test)]
+mod tests {
+    use starling_golden::{Fixtures, json};
+    use starling_protocol::weights::{UpdateStage, WeightsSource, WeightsTag};
+
+    use super::*;
+
+    #[test]
+    fn golden_desired_state() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state.json");
+        let state = json!({
+            "adapters": {
+                "kept": {
+                    "written_at": 1,
+                    "adapter": {"model": "m", "source": "/a", "digest": "b", "origin": "c"}
+                },
+                "removed": {"written_at": 2, "adapter": null}
+            },
+            "weights": {"m": {
+                "id": 3, "stage": "failed", "error": "d",
+                "previous": {"tag": {"version": 4, "id": 5}, "source": "startup"},
+                "target": {"tag": {"version": 6, "id": 7}, "source": "trainer"},
+                "is_rolling": true, "timeout_secs": 8, "tickets": {"e": 9}
+            }}
+        });
+        let stages = json!(["pausing", "paused", "loading", "failed", "complete"]);
+        let checkpoint = json!({"checkpoint": {"path": "/a", "digest": "b"}});
+
+        Fixtures::check("desired_state", |fixtures| {
+            fixtures.named::<Vec<UpdateStage>>("stages", stages);
+            fixtures.named::<WeightsSource>("checkpoint", checkpoint);
+            let tag: WeightsTag = fixtures.positional("tag", json!({"version": 10, "id": 11}));
+            fixtures.exact("tag_text", tag.to_string());
+            assert_eq!(WeightsTag::parse(&tag.to_string()), Some(tag));
+
+            let state: DesiredState = fixtures.named("state", state);
+            write(&path, &state).unwrap();
+            fixtures.readable("file", fs::read(&path).unwrap(), |bytes| {
+                fs::write(&path, bytes).unwrap();
+                assert_eq!(read(&path).unwrap(), state);
+            });
+        });
+    }
+
+    #[test]
+    fn damaged_file_is_not_taken_for_an_empty_state() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("state.json");
+        assert_eq!(read(&path).unwrap(), DesiredState::default());
+
+        fs::write(&path, "{").unwrap();
+        assert!(read(&path).unwrap_err().to_string().contains("state.json"));
+    }
+}

@@ -94,3 +94,22 @@ pub(super) fn serve(engine: &Arc<ControlledEngine>) {
 fn endpoint(mesh: &Mesh) -> Endpoint<EngineCall, String> {
     Endpoint::new(mesh, endpoints::worker_command("engine"))
 }
+
+#[cfg(test)]
+mod tests {
+    use starling_golden::{Fixtures, json};
+
+    use super::*;
+
+    #[test]
+    fn golden_engine_calls() {
+        let calls = json!([
+            {"TryAdapter": ["n", {"model": "m", "source": "/a", "digest": "b", "origin": "c"}]},
+            {"CheckWeights": "/d"},
+            {"Forward": {"ticket": 1, "route": "/e", "body": "{}"}}
+        ]);
+        Fixtures::check("reconciler", |fixtures| {
+            fixtures.named::<Vec<EngineCall>>("calls", calls);
+        });
+    }
+}
