@@ -14,6 +14,7 @@
 //! - `STARLING_LONG=1`: use full-length faults and random packet loss.
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod adapters_on_demand;
 mod autoscaling;
 mod batch_admission;
 mod chaos;
@@ -65,4 +66,5 @@ mod status;
 mod supervision;
 mod support;
 mod version_skew;
+mod weight_updates;
 mod worker_profiles;

@@ -2,6 +2,7 @@
 //! injection.
 
 pub(crate) mod fake_engine;
+pub(crate) mod fleet;
 pub(crate) mod harness;
 pub(crate) mod network;
 pub(crate) mod otlp_receiver;
