@@ -196,12 +196,9 @@ impl Operator {
 
         loop {
             let mut update = self.require_stage(model, Some(id), UpdateStage::Pausing)?;
-            let workers = self
-                .status(model)
-                .workers
-                .into_iter()
-                .filter(WorkerProgress::is_present);
+            let workers = self.status(model).workers.into_iter();
             let tickets: Option<BTreeMap<_, _>> = workers
+                .filter(WorkerProgress::is_present)
                 .map(|worker| Some((worker.worker.node, worker.ticket.filter(is_new)?)))
                 .collect();
 
@@ -212,11 +209,8 @@ impl Operator {
                     .await;
             }
             if started_at.elapsed().as_secs() > update.timeout_secs.into() {
-                self.write(
-                    model,
-                    update.failed("the workers did not pause in time".to_owned()),
-                )
-                .await?;
+                let failed = update.failed("the workers did not pause in time".to_owned());
+                self.write(model, failed).await?;
             }
             sleep(POLL_INTERVAL).await;
         }

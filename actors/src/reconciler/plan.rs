@@ -1,5 +1,6 @@
 //! Decides an engine's next step in a weight update.
 
+use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use starling_cluster::discovery::{InstanceKind, Snapshot};
 use starling_ids::{ModelId, NodeId, WorkerId};
@@ -100,14 +101,19 @@ impl LocalEngine<'_> {
         let is_before =
             |other: &WorkerProgress| other.worker.node < *self.node && other.is_pending(update);
 
+        // An engine that stops while loading would fail the update for all workers.
+        let own = workers.iter().filter(|own| own.worker.node == *self.node);
+        let phase = own.map(|own| own.phase).all_equal_value().ok();
+        let skips_load = !can_load || phase == Some(WorkerPhase::Draining);
+
         match update.stage {
             // A trainer may send only some tensors, so the rest must be current.
             UpdateStage::Pausing if may_serve || !can_load => Step::Pause,
             UpdateStage::Paused if has_ticket => Step::Pause,
             UpdateStage::Loading | UpdateStage::Complete if has_tensors => Step::Commit,
             _ if self.tag == desired.tag => Step::Serve,
-            _ if !can_load && may_serve => Step::Serve,
-            _ if !can_load => Step::StayOut,
+            _ if skips_load && may_serve => Step::Serve,
+            _ if skips_load => Step::StayOut,
             _ if may_serve && update.is_rolling && workers.iter().any(is_before) => Step::Serve,
             _ => Step::Load,
         }
@@ -189,6 +195,7 @@ mod tests {
             (worker("a", OLD, WorkerPhase::Down), Step::Load),
             (worker("a", OLD, WorkerPhase::Draining), Step::Load),
             (worker("b", OLD, WorkerPhase::Serving), Step::Load),
+            (worker("b", OLD, WorkerPhase::Draining), Step::Serve),
             (worker("c", OLD, WorkerPhase::Serving), Step::Load),
         ] {
             let peers = [peer];

@@ -154,8 +154,6 @@ impl WeightsReconciler<'_> {
             Step::Serve => self.serve().await?,
             Step::Pause => self.pause_for_trainer(update).await?,
             Step::Commit => engine.declare(update.target.tag).await?,
-            // A stopping engine would fail the update for all workers.
-            Step::Load if engine.states().all(|state| state.is_leaving()) => {}
             Step::Load => self.load(update).await?,
             Step::StayOut => self.publish(Some(Hold::Stale)),
         }
