@@ -324,10 +324,16 @@ impl TestCache {
 
     pub(super) async fn wait_until_released(&self) {
         eventually("all transfers end and release their blocks", || {
-            self.blocks.num_held() + self.endpoint.sender.open.len() == 0
+            let num_open = self.endpoint.sender.open.len();
+            // The lock keeps a delayed request from filling blocks during the scan.
+            let free = self.blocks.free.lock();
+            let is_released = num_open == 0 && free.len() == CACHE_BLOCKS as usize;
+            if is_released {
+                (0..CACHE_BLOCKS).for_each(|id| self.blocks.assert_zeroed(id));
+            }
+            is_released
         })
         .await;
-        (0..CACHE_BLOCKS).for_each(|id| self.blocks.assert_zeroed(id));
     }
 }
 

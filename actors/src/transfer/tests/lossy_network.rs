@@ -5,8 +5,8 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use futures::FutureExt;
 use futures::future::{join, join_all};
+use futures::{FutureExt, StreamExt, stream};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -21,6 +21,8 @@ use crate::transfer::admission::MAX_TRANSFERS_PER_PEER;
 use crate::transfer::route::Received;
 
 const SEEDS_PER_PATH: u64 = MAX_TRANSFERS_PER_PEER as u64;
+/// With all at once, a busy machine answers no request before its timeout.
+const CONCURRENT_REQUESTS_PER_PATH: usize = 24;
 
 /// A stream never skips a message, so only a deadline ends the wait for one. The other seeds have
 /// no deadline, and depend on each side's detection of a silent peer.
@@ -32,10 +34,12 @@ fn random_delay(rng: &mut StdRng) -> Duration {
     Duration::from_millis(rng.random_range(0..400))
 }
 
-fn choose_fault(rng: &mut StdRng, seed: u64, message: &Message) -> Fault {
+fn choose_fault(rng: &mut StdRng, seed: u64, kind: TransportKind, message: &Message) -> Fault {
     match rng.random_range(0..100_u32) {
         0..2 => Fault::freeze(),
         2..5 => Fault::Cut,
+        // A slice that is announced twice fails the path, which over TCP ends all other transfers.
+        5..9 if kind.is_tcp() && message.is_ready() => Fault::None,
         5..9 => Fault::Duplicate,
         9..17 => Fault::Reorder,
         17..25 if drops_messages(seed) => Fault::Drop,
@@ -70,6 +74,7 @@ async fn run_request(pair: &CachePair, seed: u64) -> Option<Received> {
 }
 
 async fn run_seeds(pair: CachePair, first_seed: u64) {
+    let kind = pair.route.path.kind();
     let generators = Mutex::new(HashMap::<u64, StdRng>::new());
     let _relay = pair.sender.install_relay(move |context, message| {
         let seed = context.request.0 as u64;
@@ -77,11 +82,18 @@ async fn run_seeds(pair: CachePair, first_seed: u64) {
         let rng = generators
             .entry(seed)
             .or_insert_with(|| StdRng::seed_from_u64(seed));
-        choose_fault(rng, seed, message)
+        choose_fault(rng, seed, kind, message)
     });
 
     let seeds = first_seed..first_seed + SEEDS_PER_PATH;
-    let results = join_all(seeds.map(|seed| run_request(&pair, seed))).await;
+    let results: Vec<_> = stream::iter(seeds)
+        .map(|seed| run_request(&pair, seed))
+        .buffer_unordered(CONCURRENT_REQUESTS_PER_PATH)
+        .collect()
+        .await;
+    if kind.is_tcp() {
+        assert_eq!(*pair.route.failure.borrow(), None, "the path failed");
+    }
 
     let path = pair.route.path.label();
     let (complete, failed): (Vec<Received>, Vec<Received>) = results
