@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use starling_engine::simulated::faults::InjectedFault;
+use starling_engine::stall::CHECK_INTERVAL;
 
 use super::offloaded_blocks::{disk_tier, generate_on_worker};
 use super::*;
@@ -96,8 +97,11 @@ async fn hung_peer_is_passed_over() {
 
     hung.node.workers()[0].set_fault(InjectedFault::Hang);
     let engine = hung.node.workers()[0].engine_handle.get().unwrap();
-    // The engine answers this, and hangs in the step that follows.
-    engine.pin_prefix(Vec::new(), Arc::default()).await.unwrap();
+    // The engine answers commands until its next step, for which the watchdog wakes it.
+    eventually("the engine hangs", || {
+        engine.watchdog.time_since_progress() >= 4 * CHECK_INTERVAL
+    })
+    .await;
     drain(leaving).await;
 
     assert_eq!(
