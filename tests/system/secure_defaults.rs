@@ -89,6 +89,11 @@ async fn tls_kv_transfer_uses_the_fixed_port_and_survives_key_rotation() {
     // A restarted transfer agent binds the same port, and peers connect with its new keys.
     let output = run_admin(&cluster, &prefill, &["debug", "panic", "workers/transfer"]).await;
     assert!(output.status.success(), "{output:?}");
+    wait_until("the agent restarts", WAIT_TIMEOUT, async || {
+        let restarts = prefill.metric("starling_actor_restarts_total", "transfer-agent");
+        restarts.await > 0.0
+    })
+    .await;
     wait_for_transfer(&gateway, &decode, "tcp").await;
     assert!(TcpStream::connect(address).is_ok());
 }
