@@ -119,11 +119,10 @@ impl ActorStats {
 
     /// Fires a pending injected panic. Runs inside the actor before each handler.
     pub(crate) fn panic_if_injected(&self) {
-        assert!(
-            !self.panic_next.swap(false, Ordering::Relaxed),
-            "panic injected into {}",
-            self.path()
-        );
+        if self.panic_next.swap(false, Ordering::Relaxed) {
+            // Skips the panic hook, whose backtrace can keep the actor alive for seconds.
+            std::panic::resume_unwind(Box::new(format!("panic injected into {}", self.path())));
+        }
     }
 }
 
