@@ -33,7 +33,9 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
 
     let mut findings = Vec::new();
     let mut can_use_ucx = false;
-    if matches!(config.kv_transport, None | Some(TransportKind::Ucx)) {
+    // The config check reports invalid options.
+    let is_valid = config.ucx().validate().is_ok();
+    if is_valid && matches!(config.kv_transport, None | Some(TransportKind::Ucx)) {
         can_use_ucx = check_ucx(config, hardware, &mut findings);
         if hardware.has_rdma {
             let limit = getrlimit(Resource::Memlock).current;
@@ -41,7 +43,7 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
         }
     }
 
-    let transport = describe_transport(config.kv_transport, hardware.has_rdma, can_use_ucx);
+    let transport = describe_transport(config.kv_transport, hardware, can_use_ucx);
     findings.push(Finding::ok("kv-transport", transport));
 
     let has_gpu = Path::new("/proc/driver/nvidia").exists();
@@ -50,21 +52,30 @@ pub(super) fn check(config: &Config) -> Vec<Finding> {
 }
 
 /// Names the transports to a peer that is set up like this node, and any faster alternative.
-fn describe_transport(forced: Option<TransportKind>, has_rdma: bool, can_use_ucx: bool) -> String {
+fn describe_transport(
+    forced: Option<TransportKind>,
+    hardware: Hardware,
+    can_use_ucx: bool,
+) -> String {
+    let ipc = if hardware.has_gpu_cache {
+        "CUDA IPC or "
+    } else {
+        ""
+    };
     if let Some(kind) = forced {
         return format!(
-            "only {kind}, without a fallback or CUDA IPC between nodes; --kv-transport auto selects one for each peer"
+            "only {kind}, without {ipc}a fallback; --kv-transport auto selects one for each peer"
         );
     }
 
-    let remote = match (has_rdma, can_use_ucx) {
+    let remote = match (hardware.has_rdma, can_use_ucx) {
         (true, true) => "UCX between machines, with TLS as the fallback",
         (true, false) => "TLS between machines; RDMA would be faster, see the ucx check",
         (false, _) => {
             "TLS between machines; RDMA would be faster, but /sys/class/infiniband lists no device"
         }
     };
-    format!("CUDA IPC or shared memory within this PID namespace, and {remote}")
+    format!("{ipc}shared memory within this PID namespace, and {remote}")
 }
 
 /// Returns whether UCX starts and is allowed.
@@ -138,8 +149,15 @@ mod tests {
             (None, false, true, "TLS between machines"),
             (Some(TransportKind::Tcp), true, false, "only tcp"),
         ] {
-            let text = describe_transport(forced, has_rdma, can_use_ucx);
-            assert!(text.contains(expected), "{text}");
+            for has_gpu_cache in [false, true] {
+                let hardware = Hardware {
+                    has_rdma,
+                    has_gpu_cache,
+                };
+                let text = describe_transport(forced, hardware, can_use_ucx);
+                assert!(text.contains(expected), "{text}");
+                assert_eq!(text.contains("CUDA IPC"), has_gpu_cache, "{text}");
+            }
         }
     }
 

@@ -137,6 +137,7 @@ async fn settings_files_and_limits_are_checked() {
         ("--kv-host-size 1000TiB", "error memory", "--kv-host-size"),
         ("--max-connections 5000", "warning open-files", "ulimit"),
         ("--ucx-lib /missing/libucp.so.0", "error ucx", "--ucx-lib"),
+        ("--ucx-tls tcp", "error config", "must exclude tcp"),
     ] {
         assert_finds(&cluster, line, expected, remedy).await;
     }
