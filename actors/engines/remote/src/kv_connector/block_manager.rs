@@ -314,6 +314,14 @@ impl BlockManager {
             sequence.table.release(&mut self.cache);
         }
 
+        // Loads do not hash host memory, so the engine would compute with the wrong bytes.
+        if self.cache.find_corrupt_block().is_some() {
+            metrics::counter!(Metric::KvConnectorCopyFailures.name(), "kind" => "corrupt")
+                .increment(1);
+            let message = "the host cache is corrupt; check this machine's memory";
+            return Err(EngineError::Step(message.to_owned()));
+        }
+
         self.check_progress(now)?;
         Ok(has_results)
     }

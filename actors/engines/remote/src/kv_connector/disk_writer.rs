@@ -26,6 +26,8 @@ pub(super) struct PendingWrite {
 pub(super) struct DiskWriter {
     writes: SyncSender<PendingWrite>,
     tier: TierWriter,
+    /// The blocks that failed verification, because they were overwritten or are corrupt.
+    pub(super) skipped: Receiver<BlockId>,
     /// Disconnects when the thread exits.
     exited: Receiver<()>,
 }
@@ -33,6 +35,7 @@ pub(super) struct DiskWriter {
 impl DiskWriter {
     pub(super) fn start(host: KvMemory, tier: TierWriter, capacity: usize) -> io::Result<Self> {
         let (writes, queue) = sync_channel::<PendingWrite>(capacity);
+        let (skipped_tx, skipped) = sync_channel(capacity);
         let (exit_guard, exited) = channel();
         let thread_tier = tier.clone();
         let run = move || {
@@ -40,8 +43,12 @@ impl DiskWriter {
             for write in &queue {
                 let BlockLabel { hash, parent } = write.label;
                 let read_block = || {
+                    let Some(bytes) = read_verified(&host, write.block_id, write.label) else {
+                        skipped_tx.try_send(write.block_id).ok();
+                        return None;
+                    };
                     Some(OffloadedBlock {
-                        bytes: read_verified(&host, write.block_id, write.label)?.into(),
+                        bytes: bytes.into(),
                         hash,
                         parent,
                         tokens: write.tokens,
@@ -57,6 +64,7 @@ impl DiskWriter {
         Ok(Self {
             writes,
             tier,
+            skipped,
             exited,
         })
     }

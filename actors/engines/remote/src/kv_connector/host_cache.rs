@@ -10,7 +10,7 @@ use starling_kv::index::Tier;
 use starling_kv::offload::{OffloadStats, OffloadStore, TierInventory, TierUsage};
 use starling_kv::pool::{BlockKey, BlockPool, BlockState, CommitOutcome};
 
-use super::block_copier::BlockLabel;
+use super::block_copier::{BlockLabel, read_label, read_verified};
 use super::disk_writer::{DiskWriter, PendingWrite};
 
 /// Load bandwidth assumed until the first measurement, in bytes per second.
@@ -227,6 +227,16 @@ impl HostCache {
             let remaining = deadline.saturating_sub(disk.now());
             disk.close(remaining);
         }
+    }
+
+    /// Rechecks a block that the disk writer skipped. Nothing writes to a block while it is cached.
+    pub(super) fn find_corrupt_block(&self) -> Option<BlockId> {
+        let mut skipped = self.disk_writer.as_ref()?.skipped.try_iter();
+        let block_id = skipped.find(|id| self.pool.content(*id).is_some())?;
+
+        let label = read_label(&self.memory, block_id)?;
+        let bytes = read_verified(&self.memory, block_id, label);
+        bytes.is_none().then_some(block_id)
     }
 
     pub(super) fn write_to_disk(&self, block_id: BlockId, hash: BlockHash) {

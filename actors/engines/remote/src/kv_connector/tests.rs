@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use serde_json::{Value, json};
-use starling_engine::backend::BlockId;
+use starling_engine::backend::{BlockId, KvMemory};
 use starling_engine::{IdentityOptions, SequenceId, Waker};
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::{OffloadBlockSpec, OffloadOptions, OffloadStore};
@@ -347,6 +347,48 @@ fn block_with_a_changed_byte_or_another_label_is_not_intact() {
     assert!(!is_intact(&bytes, label(1)));
 }
 
+/// A tier in memory lists its blocks as soon as it has accepted them.
+fn memory_tier(memory: &KvMemory) -> OffloadStore {
+    let options = OffloadOptions {
+        host_bytes: 1 << 20,
+        disk: None,
+    };
+    let spec = OffloadBlockSpec {
+        block_bytes: memory.block_bytes as usize,
+        block_size: BLOCK_SIZE as usize,
+        layout_digest: 0,
+        seed: HashSeed(0),
+    };
+    OffloadStore::open(&options, spec).unwrap().unwrap()
+}
+
+#[test]
+fn corrupt_block_on_its_way_to_disk_fails_the_worker() {
+    let mut fixture = Fixture::new();
+    fixture.run(JobKind::Save, 6, &prefix(&[0, 1, 2]));
+    let memory = fixture.manager.cache.memory.clone();
+    let label = read_label(&memory, BlockId(0)).unwrap();
+    let flipped = [!memory.read_block(BlockId(0)).unwrap()[0]];
+    memory.region.write(0, &flipped).unwrap();
+
+    let groups = fixture.manager.cache.groups.clone();
+    let store = memory_tier(&memory);
+    let mut cache = HostCache::new(memory, groups, Some(store)).unwrap();
+    assert_eq!(cache.allocate(1), [BlockId(0)]);
+    cache.commit(BlockId(0), label, &PROMPT[..2]).unwrap();
+    fixture.manager.cache = cache;
+
+    let deadline = Instant::now() + Duration::from_secs(30);
+    let error = loop {
+        if let Err(error) = fixture.manager.poll(Instant::now()) {
+            break error;
+        }
+        assert!(Instant::now() < deadline, "the corruption went unnoticed");
+        std::thread::yield_now();
+    };
+    assert!(error.to_string().contains("corrupt"), "{error}");
+}
+
 #[test]
 fn disk_writer_skips_a_corrupt_host_block() {
     let mut fixture = Fixture::new();
@@ -359,19 +401,7 @@ fn disk_writer_skips_a_corrupt_host_block() {
         .write(memory.offset(BlockId(1)), &flipped)
         .unwrap();
 
-    // A tier in memory lists its blocks as soon as it has accepted them.
-    let options = OffloadOptions {
-        host_bytes: 1 << 20,
-        disk: None,
-    };
-    let spec = OffloadBlockSpec {
-        block_bytes: memory.block_bytes as usize,
-        block_size: BLOCK_SIZE as usize,
-        layout_digest: 0,
-        seed: HashSeed(0),
-    };
-    let store = OffloadStore::open(&options, spec).unwrap().unwrap();
-
+    let store = memory_tier(memory);
     let writer = DiskWriter::start(memory.clone(), store.writer(), 2).unwrap();
     for index in [1, 0] {
         writer.queue(PendingWrite {
