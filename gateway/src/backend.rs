@@ -19,6 +19,7 @@ use starling_protocol::session::SharedTurnEnding;
 use starling_protocol::tokenizer::TokenizerBundle;
 
 use crate::auth::identity::RequestIdentity;
+use crate::error::{ApiError, RequestError};
 
 /// The output of one request, as frames that each carry new tokens of one choice. It is an error
 /// for the stream to end before every choice has finished. Dropping it cancels the request.
@@ -26,6 +27,9 @@ pub type GenerationStream = BoxStream<'static, Result<GenerateFrame, GenerateErr
 
 /// Resolves once a model that was scaled to zero can serve requests, or a pause has ended.
 pub type ColdStart = BoxFuture<'static, ()>;
+
+/// The result of an admin command.
+pub type AdminResponse = BoxFuture<'static, Result<Bytes, ApiError>>;
 
 /// One prompt to complete.
 #[derive(Debug, Clone)]
@@ -71,6 +75,8 @@ pub enum Readiness {
 /// A query for cluster state. The result is the JSON output of the matching subcommand.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InspectionQuery {
+    /// Models and problems (`starling status`).
+    Status,
     /// Cluster membership (`starling nodes`).
     Nodes,
     /// Instances registered in service discovery (`starling instances`).
@@ -174,6 +180,12 @@ pub trait Backend: Send + Sync + 'static {
     fn inspect(&self, _query: InspectionQuery) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
         let message = "this node does not support cluster inspection".to_owned();
         Box::pin(std::future::ready(Err(GenerateError::Unavailable(message))))
+    }
+
+    /// Runs an authorized request to `/admin`, with a deadline of its own. Returns JSON.
+    fn administer(&self, _tenant: &str, path: &str, _body: &[u8]) -> AdminResponse {
+        let error = RequestError::from(GenerateError::Unavailable(format!("{path} is not served")));
+        Box::pin(std::future::ready(Err(error.to_api_error())))
     }
 
     /// Whether any node of the cluster uses API keys. If so, a node without keys reveals no cluster

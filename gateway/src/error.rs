@@ -61,6 +61,8 @@ pub(crate) enum HttpError {
         "viewing the cluster requires an API key with the scope \"view\", which this node cannot verify; use a node that has --api-keys-file"
     )]
     UnverifiableViewScope,
+    #[error("this route requires an API key with the scope \"admin\"; see --api-keys-file")]
+    MissingAdminScope,
     #[error("the origin {0:?} is not allowed; add it to --allowed-origins")]
     OriginNotAllowed(String),
     #[error("the host {0:?} is not allowed; add its name to --allowed-hosts")]
@@ -228,6 +230,7 @@ fn map_http_error(error: &HttpError) -> (StatusCode, &'static str) {
         }
         HttpError::Unauthorized => (StatusCode::UNAUTHORIZED, "invalid_api_key"),
         HttpError::Forbidden { .. }
+        | HttpError::MissingAdminScope
         | HttpError::MissingViewScope
         | HttpError::UnverifiableViewScope => (StatusCode::FORBIDDEN, "missing_scope"),
         HttpError::OriginNotAllowed(_) => (StatusCode::FORBIDDEN, "origin_not_allowed"),

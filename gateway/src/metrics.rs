@@ -40,6 +40,7 @@ pub(crate) enum Route {
     Messages,
     CountTokens,
     Ui,
+    Admin,
     /// An unmatched path or method.
     Unknown,
 }

@@ -35,7 +35,9 @@ use crate::openai::request::{ChatRequest, CompletionRequest};
 use crate::preprocess::chat_template::TemplateLimits;
 use crate::responses::background::takeover;
 use crate::responses::{self, ResponseStorage};
-use crate::routes::{audio, dispatch, invocations, json_endpoint, messages, models, openapi};
+use crate::routes::{
+    admin, audio, dispatch, invocations, json_endpoint, messages, models, openapi,
+};
 use crate::startup::{self, StartingBackend};
 use crate::state::tokenizer_pool::TokenizerPool;
 use crate::state::tokenizer_registry::TokenizerRegistry;
@@ -270,6 +272,7 @@ pub(crate) fn router(app: Arc<AppState>, storage: ResponseStorage) -> Router {
     let classify = json_endpoint::post(Route::Classify, EngineApi::Classify);
 
     let api = responses::routes::routes(storage)
+        .merge(admin::routes())
         .route("/v1/messages", post(messages::create))
         .route("/v1/messages/count_tokens", post(messages::count_tokens))
         .route("/v1/chat/completions", post(dispatch::serve::<ChatRequest>))

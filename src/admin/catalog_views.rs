@@ -9,14 +9,15 @@ use starling_protocol::endpoints::OP_QUARANTINE;
 use super::handlers::{collect_quarantine, collect_workers, encode, register};
 use super::op;
 use super::responses::instance_rows;
-use super::status::StatusInputs;
+use super::status::{ClusterStatus, StatusInputs};
 use super::traffic::collect_router_queue;
 
 /// Registers [`op::INSTANCES`] and [`op::STATUS`].
 pub fn serve_catalog_views(mesh: &Mesh, client: ClusterClient) {
     let status_client = client.clone();
     register(mesh, op::STATUS, move |mesh, _| {
-        collect_status(mesh, status_client.clone())
+        let client = status_client.clone();
+        async move { encode(&Box::pin(collect_status(&mesh, &client)).await?) }
     });
     register(mesh, op::INSTANCES, move |mesh, _| {
         std::future::ready(encode(&instance_rows(&mesh.snapshot(), &client.catalog())))
@@ -24,11 +25,14 @@ pub fn serve_catalog_views(mesh: &Mesh, client: ClusterClient) {
 }
 
 /// Queries only the routers, and concurrently, so that a frozen router costs a single timeout.
-async fn collect_status(mesh: Mesh, client: ClusterClient) -> Result<Bytes, RpcError> {
+pub(super) async fn collect_status(
+    mesh: &Mesh,
+    client: &ClusterClient,
+) -> Result<ClusterStatus, RpcError> {
     let (workers, quarantine, router_queue) = tokio::join!(
-        collect_workers(&mesh),
-        collect_quarantine(&mesh, OP_QUARANTINE, Bytes::new()),
-        collect_router_queue(&mesh),
+        collect_workers(mesh),
+        collect_quarantine(mesh, OP_QUARANTINE, Bytes::new()),
+        collect_router_queue(mesh),
     );
 
     let inputs = StatusInputs {
@@ -40,5 +44,5 @@ async fn collect_status(mesh: Mesh, client: ClusterClient) -> Result<Bytes, RpcE
         quarantine: &quarantine.requests,
         router_queue: router_queue?,
     };
-    encode(&inputs.summarize())
+    Ok(inputs.summarize())
 }

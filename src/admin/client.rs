@@ -6,7 +6,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use starling_cluster::security::{KeyFileError, KeyRing};
 use starling_cluster::transport::link::{ClientError, ControlClient};
-use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_cluster::transport::stream::{Context, RpcError, RpcErrorKind, StreamError};
+use starling_ids::{EndpointName, RequestId};
 use thiserror::Error;
 
 /// An error from an admin call.
@@ -36,6 +37,8 @@ pub enum AdminError {
 }
 
 /// Calls `op` on the node at `address` (`host:port`). The timeout includes connecting.
+///
+/// `op` is a control operation, which must answer within 30 s, or a unary endpoint.
 pub async fn call(
     address: &str,
     key_file: &Path,
@@ -49,13 +52,40 @@ pub async fn call(
     let client = connecting.await.map_err(|_| AdminError::ConnectTimeout)??;
 
     let remaining = timeout.saturating_sub(started.elapsed());
-    let response = client.call(op, Bytes::from(body), remaining).await;
+    let response = match EndpointName::new(op) {
+        Ok(endpoint) => call_endpoint(&client, &endpoint, body.into(), remaining).await,
+        Err(_) => client.call(op, body.into(), remaining).await,
+    };
     response.map_err(|error| match error.kind {
         RpcErrorKind::DeadlineExceeded | RpcErrorKind::Unavailable => {
             AdminError::Unavailable(error)
         }
         _ => AdminError::Rejected(error),
     })
+}
+
+async fn call_endpoint(
+    client: &ControlClient,
+    endpoint: &EndpointName,
+    body: Bytes,
+    timeout: Duration,
+) -> Result<Bytes, RpcError> {
+    let to_rpc_error = |error: StreamError| match error {
+        StreamError::Rejected(error) | StreamError::Failed(error) => error,
+        error => RpcError::unavailable(error.to_string()),
+    };
+
+    let context = Context::new(RequestId(rand::random()), timeout);
+    let opening = client.open(endpoint, context, body);
+    let mut stream = opening.await.map_err(to_rpc_error)?;
+    if !stream.reply.is_empty() {
+        return Ok(stream.reply);
+    }
+
+    // A slow handler accepts the stream first, and is silent until it responds.
+    stream.rx.set_inactivity_timeout(None);
+    let frame = stream.rx.recv().await.transpose().map_err(to_rpc_error)?;
+    frame.ok_or_else(|| RpcError::internal("the node sent no response"))
 }
 
 /// Resolves `address` and tries each result in order.

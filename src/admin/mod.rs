@@ -2,6 +2,8 @@
 
 mod catalog_views;
 mod client;
+mod command;
+mod dispatcher;
 mod handlers;
 mod key_rotation;
 mod responses;
@@ -11,9 +13,12 @@ mod ui_data;
 
 pub use catalog_views::serve_catalog_views;
 pub use client::{AdminError, call};
+pub(crate) use command::{AdaptersCommand, AdminCommand, UpdateRef, WeightsCommand};
+pub(crate) use dispatcher::{COMMAND_TIMEOUT, CommandDispatcher};
 pub use handlers::serve;
 pub(crate) use handlers::serve_debug_commands;
 pub use key_rotation::{KeyRow, KeysRequest, KeysResponse};
+pub(crate) use responses::AdapterRow;
 pub use responses::{
     ActorRow, ActorsResponse, CachesResponse, ExplainResponse, InstanceRow, KvTransferRow,
     NodeFailure, NodeRow, PlansResponse, QuarantineResponse, RequestRow, RequestsResponse,

@@ -16,7 +16,8 @@ use starling_cluster::discovery::{
 use starling_cluster::supervision;
 use starling_cluster::transport::wire::{PROTOCOL, common_version};
 use starling_ids::{ModelId, NodeId, WorkerId};
-use starling_protocol::constraints::REVISION_LABEL;
+use starling_protocol::adapters::{RegisteredAdapter, versioned_name};
+use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, REVISION_LABEL};
 use starling_protocol::decision::{AttemptStatus, DecisionRecord, RequestOutcome};
 use starling_protocol::disagg::DirectPath;
 use starling_protocol::endpoints;
@@ -25,6 +26,7 @@ use starling_protocol::phase::{
     KV_CONNECTOR_LABEL, PHASE_LABEL, PHASE_REASON_LABEL, WEIGHTS_EPOCH_LABEL, WorkerPhase,
 };
 use starling_protocol::session::SessionRecord;
+use starling_protocol::weights::RECONCILE_ERROR_LABEL;
 use starling_router::catalog::{Catalog, MODEL_VERSION_LABEL};
 
 use crate::engines::managed::group;
@@ -108,6 +110,9 @@ pub struct WorkerRow {
     pub weights_epoch: Option<String>,
     /// `checking`, `qualified`, `self-checked` or `off: REASON`.
     pub kv_connector: Option<String>,
+    /// Why the worker cannot reach its desired state.
+    #[serde(default)]
+    pub reconcile_error: Option<String>,
 }
 
 /// All workers, whether or not they are serving.
@@ -160,6 +165,7 @@ pub(super) fn worker_rows(snapshot: &Snapshot, routed: Vec<WorkerStats>) -> Vec<
             phase_reason,
             weights_epoch: label(WEIGHTS_EPOCH_LABEL),
             kv_connector: label(KV_CONNECTOR_LABEL),
+            reconcile_error: label(RECONCILE_ERROR_LABEL),
         })
     };
 
@@ -187,6 +193,41 @@ fn merge_worker_stats(mut rows: Vec<WorkerStats>) -> Vec<WorkerStats> {
         is_same
     });
     rows
+}
+
+/// A registered LoRA adapter, and the workers that have loaded it.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct AdapterRow {
+    pub(crate) name: String,
+    pub(crate) model: String,
+    pub(crate) source: String,
+    pub(crate) digest: String,
+    pub(crate) workers: Vec<String>,
+}
+
+impl AdapterRow {
+    pub(super) fn new(name: &str, adapter: &RegisteredAdapter, catalog: &Catalog) -> Self {
+        let versioned = versioned_name(name, &adapter.digest);
+        let label = format!("{ADAPTER_LABEL_PREFIX}{versioned}");
+        let workers = catalog
+            .live_versions(&adapter.model)
+            .flat_map(|(_, version)| &version.workers)
+            .filter(|worker| worker.labels.contains_key(&label));
+
+        Self {
+            name: name.to_owned(),
+            model: adapter.model.to_string(),
+            source: adapter.source.clone(),
+            digest: adapter.digest.clone(),
+            workers: workers.map(|worker| worker.id.to_string()).collect(),
+        }
+    }
+}
+
+pub(super) fn adapter_rows(catalog: &Catalog) -> Vec<AdapterRow> {
+    let adapters = catalog.desired.registered_adapters();
+    let rows = adapters.map(|(name, adapter)| AdapterRow::new(name, adapter, catalog));
+    rows.collect()
 }
 
 /// Quarantined requests across routers.

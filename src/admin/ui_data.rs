@@ -2,11 +2,12 @@
 
 use bytes::Bytes;
 use serde::Serialize;
+use starling_actors::client::ClusterClient;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::RpcError;
 use starling_gateway::InspectionQuery;
-use starling_router::catalog::Catalog;
 
+use super::catalog_views::collect_status;
 use super::handlers::{
     collect_actors, collect_caches, collect_plans, collect_workers, explain_request, list_nodes,
     recent_requests,
@@ -22,12 +23,13 @@ const MAX_RECENT_REQUESTS: u32 = 200;
 /// Fails if serialization fails.
 pub(crate) async fn dashboard_json(
     mesh: &Mesh,
-    catalog: &Catalog,
+    client: &ClusterClient,
     query: InspectionQuery,
 ) -> Result<Bytes, RpcError> {
     match query {
+        InspectionQuery::Status => to_json(&Box::pin(collect_status(mesh, client)).await?),
         InspectionQuery::Nodes => to_json(&list_nodes(mesh)),
-        InspectionQuery::Instances => to_json(&instance_rows(&mesh.snapshot(), catalog)),
+        InspectionQuery::Instances => to_json(&instance_rows(&mesh.snapshot(), &client.catalog())),
         InspectionQuery::Workers => to_json(&collect_workers(mesh).await),
         InspectionQuery::Actors => to_json(&collect_actors(mesh).await),
         InspectionQuery::Caches => to_json(&collect_caches(mesh).await),

@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use itertools::Itertools;
 use serde::de::DeserializeOwned;
+use starling_protocol::endpoints;
 
 use super::error::CliError;
 use super::table;
@@ -77,6 +78,15 @@ impl AdminArgs {
         body: Vec<u8>,
     ) -> Result<T, CliError> {
         self.call_with_timeout(op, body, ADMIN_TIMEOUT).await
+    }
+
+    pub(super) async fn send<T: DeserializeOwned>(
+        &self,
+        command: admin::AdminCommand,
+    ) -> Result<T, CliError> {
+        let body = rmp_serde::to_vec_named(&command).map_err(CliError::failed)?;
+        let endpoint = endpoints::admin_command();
+        Box::pin(self.call_with_timeout(endpoint.as_str(), body, admin::COMMAND_TIMEOUT)).await
     }
 
     pub(super) async fn call_with_timeout<T: DeserializeOwned>(

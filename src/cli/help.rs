@@ -9,7 +9,10 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
         "Inspect a cluster",
         &["status", "nodes", "instances", "requests", "plan", "actors"],
     ),
-    ("Operate a cluster", &["workers", "quarantine", "keys"]),
+    (
+        "Operate a cluster",
+        &["workers", "adapters", "weights", "quarantine", "keys"],
+    ),
     ("Use a model", &["chat", "client-config", "fetch"]),
     ("Tools", &["bench", "check-gpus", "fault", "completions"]),
 ];

@@ -8,6 +8,7 @@
 )]
 
 mod actors;
+mod adapters;
 mod admin_args;
 mod bench_replay;
 mod chat;
@@ -37,6 +38,7 @@ mod requests;
 mod status;
 mod table;
 mod up;
+mod weights;
 mod workers;
 
 use std::process::ExitCode;
@@ -92,6 +94,8 @@ enum CliCommand {
     Nodes(nodes::NodesArgs),
     Instances(instances::InstancesArgs),
     Workers(workers::WorkersArgs),
+    Adapters(adapters::AdaptersArgs),
+    Weights(weights::WeightsArgs),
     Actors(actors::ActorsArgs),
     Fault(fault::FaultArgs),
     Quarantine(quarantine::QuarantineArgs),
@@ -157,6 +161,8 @@ async fn dispatch(subcommand: CliCommand) -> Result<(), CliError> {
         CliCommand::Nodes(nodes) => nodes.run().await,
         CliCommand::Instances(instances) => instances.run().await,
         CliCommand::Workers(workers) => workers.run().await,
+        CliCommand::Adapters(adapters) => adapters.run().await,
+        CliCommand::Weights(weights) => weights.run().await,
         CliCommand::Actors(actors) => actors.run().await,
         CliCommand::Fault(fault) => fault.run().await,
         CliCommand::Quarantine(quarantine) => quarantine.run().await,

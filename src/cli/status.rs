@@ -23,7 +23,7 @@ sequences at the workers. REQUESTS and ERRORS cover the last minute. A node that
 has left or is declared down is not a member, and is not shown.
 
 Exit codes:
-  0  healthy: every node and worker serves
+  0  healthy: every node and worker serves or sleeps
   1  unavailable: a model cannot serve, or there is no model or no gateway
   2  usage error
   3  no node reachable
@@ -32,7 +32,7 @@ Exit codes:
 
 // With these limits the summary fits in 24 lines.
 const MAX_MODELS: usize = 5;
-const MAX_PROBLEM_ROWS: usize = 8;
+const MAX_PROBLEM_ROWS: usize = 6;
 const MAX_LINE_CHARS: usize = 120;
 
 /// Show nodes, models and queues, and what is not serving and why.
@@ -170,7 +170,29 @@ fn render_totals(status: &ClusterStatus) -> String {
             format_counts(&status.actor_kinds)
         ));
     }
+
+    let adapters = status.models.iter().filter_map(describe_adapters);
+    let weights = status.models.iter().filter_map(describe_weights);
+    for (title, parts) in [
+        ("Adapters", adapters.collect_vec()),
+        ("Weights", weights.collect_vec()),
+    ] {
+        if !parts.is_empty() {
+            lines.push(format!("{title:9}{}", parts.join("; ")));
+        }
+    }
     lines.join("\n")
+}
+
+fn describe_adapters(model: &ModelStatus) -> Option<String> {
+    let loaded = model.loaded_adapters;
+    (model.adapters > 0).then(|| format!("{}: {loaded} of {} loaded", model.name, model.adapters))
+}
+
+fn describe_weights(model: &ModelStatus) -> Option<String> {
+    let stage = model.update_stage?;
+    let version = model.weights_version;
+    Some(format!("{}: version {version}, update {stage}", model.name))
 }
 
 fn format_counts(counts: &BTreeMap<String, usize>) -> String {
@@ -218,6 +240,8 @@ fn problem_row(group: &ProblemGroup<'_>) -> [String; 3] {
 
 #[cfg(test)]
 mod tests {
+    use starling_protocol::weights::UpdateStage;
+
     use super::*;
     use crate::admin::ModelState;
 
@@ -236,6 +260,10 @@ mod tests {
             waiting: None,
             requests: None,
             errors: None,
+            adapters: 12,
+            loaded_adapters: 2,
+            weights_version: 3,
+            update_stage: Some(UpdateStage::Complete),
         };
         let problem = |index| StatusProblem {
             impact: ClusterHealth::Degraded,
@@ -264,6 +292,7 @@ mod tests {
 
         assert!(screen.lines().count() < 24, "{screen}");
         assert!(screen.lines().all(|line| line.chars().count() <= 120));
+        assert!(screen.contains("2 of 12 loaded") && screen.contains("version 3"));
         assert!(screen.contains("model-39") && screen.contains("--all"));
         assert_eq!(render_all(&status).matches("worker w").count(), 200);
     }

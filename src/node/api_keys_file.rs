@@ -4,7 +4,7 @@
 //! Keys never appear in logs or errors. The file is limited to 1 MiB.
 //!
 //! ```text
-//! # KEY [tenant=NAME] [weight=N] [priority=N] [budget=N] [cache-group=NAME] [scopes=pin,select,view]
+//! # KEY [tenant=NAME] [weight=N] [priority=N] [budget=N] [cache-group=NAME] [scopes=pin,select,view,admin]
 //! 8f3a-very-long-secret
 //! c91d-another-one       tenant=search weight=4 priority=-10 budget=60000
 //! ```
@@ -59,7 +59,7 @@ enum FieldError {
     NotAnInteger(&'static str),
     #[error("budget must be a positive integer (tokens per minute)")]
     Budget,
-    #[error("scopes must be a comma-separated list of pin, select and view")]
+    #[error("scopes must be a comma-separated list of pin, select, view and admin")]
     Scopes,
 }
 
@@ -205,10 +205,11 @@ mod tests {
 
     #[test]
     fn parses_key_options_without_leaking_keys_in_errors() {
-        let line = "secret-one tenant=search  weight=4 priority=-10 budget=60000 scopes=pin,select";
+        let line =
+            "secret-one tenant=search  weight=4 priority=-10 budget=60000 scopes=pin,select,admin";
         let parsed = parse_keys(line).expect("valid line").remove(0);
 
-        let scopes = vec![Scope::Pin, Scope::Select];
+        let scopes = vec![Scope::Pin, Scope::Select, Scope::Admin];
         let caller = Caller {
             tenant: "search".into(),
             weight: 4,

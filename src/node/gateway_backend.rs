@@ -5,12 +5,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
+use reqwest::StatusCode;
 use starling_actors::client;
 use starling_actors::client::{ClusterClient, ModelActivator};
 use starling_cluster::mesh::Mesh;
-use starling_gateway::backend::ColdStart;
+use starling_gateway::backend::{AdminResponse, ColdStart};
 use starling_gateway::{
-    Backend, BackendRequest, GenerationStream, InspectionQuery, Readiness, RequestIdentity,
+    ApiError, Backend, BackendRequest, GenerationStream, InspectionQuery, Readiness,
+    RequestIdentity,
 };
 use starling_ids::ModelId;
 use starling_protocol::constraints::RoutingConstraints;
@@ -18,6 +20,7 @@ use starling_protocol::generate::GenerateError;
 use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
+use starling_sdk::{RpcError, RpcErrorKind};
 
 use super::cluster_auth;
 use super::readiness::ReadinessProbe;
@@ -30,6 +33,7 @@ pub(crate) struct ClusterBackend {
     pub(crate) mesh: Mesh,
     pub(crate) activator: Arc<ModelActivator>,
     pub(super) readiness: Arc<ReadinessProbe>,
+    pub(super) commands: Arc<admin::CommandDispatcher>,
     /// False without the gateway role, which leaves only health, metrics and the dashboard.
     pub(super) serve_api: bool,
 }
@@ -153,9 +157,9 @@ impl Backend for ClusterBackend {
 
     fn inspect(&self, view: InspectionQuery) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
         let mesh = self.mesh.clone();
-        let catalog = self.client.catalog();
+        let client = self.client.clone();
         async move {
-            let json = admin::dashboard_json(&mesh, &catalog, view).await;
+            let json = admin::dashboard_json(&mesh, &client, view).await;
             // Checked last, because the query may have reached members that joined while it ran.
             if !cluster_auth::wait_for_auth_state(mesh.watch(), mesh.node()).await {
                 let message = "this node is still joining the cluster; retry".to_owned();
@@ -164,6 +168,17 @@ impl Backend for ClusterBackend {
             json.map_err(|error| GenerateError::Unavailable(error.to_string()))
         }
         .boxed()
+    }
+
+    fn administer(&self, tenant: &str, path: &str, body: &[u8]) -> AdminResponse {
+        let commands = self.commands.clone();
+        let caller = format!("API key of tenant {tenant:?}");
+        let command = admin::AdminCommand::from_http(path, body)
+            .map_err(|error| to_api_error(RpcError::invalid(error.to_string())));
+        Box::pin(async move {
+            let response = commands.run(caller, command?).await.map_err(to_api_error)?;
+            Ok(Bytes::from(response.to_string()))
+        })
     }
 
     fn cluster_uses_api_keys(&self) -> bool {
@@ -176,5 +191,22 @@ impl Backend for ClusterBackend {
 
     fn lacks_workers(&self) -> bool {
         self.serve_api && !self.client.is_ready()
+    }
+}
+
+fn to_api_error(error: RpcError) -> ApiError {
+    ApiError {
+        status: match error.kind {
+            RpcErrorKind::Invalid => StatusCode::BAD_REQUEST,
+            RpcErrorKind::NotFound => StatusCode::NOT_FOUND,
+            RpcErrorKind::Overloaded => StatusCode::TOO_MANY_REQUESTS,
+            RpcErrorKind::DeadlineExceeded => StatusCode::GATEWAY_TIMEOUT,
+            RpcErrorKind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        },
+        code: error.kind.label(),
+        param: error.param,
+        message: error.message,
+        retry_after: None,
     }
 }

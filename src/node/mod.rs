@@ -448,6 +448,7 @@ impl Node {
         let actors = timed_step("actors", supervision_tree::Node::start(mesh, options)).await?;
         on_workers(actors.workers());
         admin::serve_catalog_views(mesh, actors.client().clone());
+        let commands = admin::CommandDispatcher::serve(mesh, &actors, adapter_cache);
         admin::serve_debug_commands(mesh, config.enable_debug_commands);
         let actor_store = OptionFuture::from(config.actor_store.as_deref().map(StateStore::open));
         let actor_store = Box::pin(actor_store).await.transpose()?;
@@ -470,6 +471,7 @@ impl Node {
             &actors,
             metrics,
             readiness.clone(),
+            commands,
         )
         .await?;
 
@@ -721,6 +723,7 @@ async fn start_http(
     actors: &supervision_tree::Node,
     metrics: &PrometheusHandle,
     readiness: Arc<ReadinessProbe>,
+    commands: Arc<admin::CommandDispatcher>,
 ) -> Result<(Option<HttpServer>, Option<ResponseStore>), StartError> {
     let Some(gateway) = gateway else {
         return Ok((None, None));
@@ -733,6 +736,7 @@ async fn start_http(
         client,
         mesh: starling_cluster::mesh::Mesh::clone(mesh),
         readiness,
+        commands,
         serve_api,
     });
 

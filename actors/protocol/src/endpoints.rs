@@ -94,6 +94,11 @@ pub const OP_CLEAR_QUARANTINE: &str = "router/clear-quarantine";
 /// planner.
 pub const OP_PLAN: &str = "planner/plan";
 
+/// Runs the CLI's commands for adapters and weights.
+pub fn admin_command() -> EndpointName {
+    endpoint_name("starling/node/command")
+}
+
 /// Replicates the desired state.
 pub fn desired_state(operation: &str) -> EndpointName {
     endpoint_name(&format!("starling/desired-state/{operation}"))

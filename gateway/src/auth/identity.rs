@@ -31,6 +31,8 @@ pub enum Scope {
     Select,
     /// Read cluster state through `/ui`, and routing decisions through `x-starling-receipt`.
     View,
+    /// Change adapters and weights through `/admin`.
+    Admin,
 }
 
 /// The identity and permissions of an API key.

@@ -1,5 +1,6 @@
 //! Handlers for the API endpoints.
 
+pub(crate) mod admin;
 pub(crate) mod audio;
 pub(crate) mod chat;
 mod cold_start;

@@ -1,6 +1,7 @@
 //! HTTP-level tests against a mock backend.
 
 mod adapters;
+mod admin;
 mod agent_loops;
 mod aliases;
 mod anthropic;

@@ -63,6 +63,7 @@ async fn serve_data(
 
 fn parse_query(resource: &str) -> Option<InspectionQuery> {
     Some(match resource {
+        "status" => InspectionQuery::Status,
         "nodes" => InspectionQuery::Nodes,
         "instances" => InspectionQuery::Instances,
         "workers" => InspectionQuery::Workers,

@@ -11,9 +11,10 @@ use serde::{Deserialize, Serialize};
 use starling_cluster::discovery::{InstanceKind, Snapshot};
 use starling_ids::{ModelId, NodeId};
 use starling_protocol::health::QuarantinedRequest;
+use starling_protocol::weights::UpdateStage;
 use starling_router::catalog::Catalog;
 
-use super::responses::{NodeFailure, WorkerRow, node_rows};
+use super::responses::{AdapterRow, NodeFailure, WorkerRow, node_rows};
 
 const ACTOR_ENDPOINT_PREFIX: &str = "starling/actors/";
 /// Marks the actor kinds that nodes host for their own use.
@@ -68,6 +69,8 @@ pub enum ModelState {
     Paused,
     /// Requests are served.
     Serving,
+    /// Requests wait for an engine to wake.
+    Asleep,
     /// Requests wait for the planner to start a worker.
     ScaledToZero,
 }
@@ -93,6 +96,18 @@ pub struct ModelStatus {
     pub requests: Option<u32>,
     /// Requests that failed on a worker in the last minute.
     pub errors: Option<u32>,
+    /// Number of registered LoRA adapters.
+    #[serde(default)]
+    pub adapters: usize,
+    /// Number of those that a worker has loaded.
+    #[serde(default)]
+    pub loaded_adapters: usize,
+    /// The version of the weights that the workers should have.
+    #[serde(default)]
+    pub weights_version: u64,
+    /// The stage of the latest weight update.
+    #[serde(default)]
+    pub update_stage: Option<UpdateStage>,
 }
 
 /// A part of the cluster that does not serve normally.
@@ -100,7 +115,7 @@ pub struct ModelStatus {
 pub struct StatusProblem {
     /// The health of a cluster with only this problem.
     pub impact: ClusterHealth,
-    /// `role`, `model`, `node`, `router`, `worker` or `request`.
+    /// `role`, `model`, `update`, `node`, `router`, `worker` or `request`.
     pub kind: String,
     /// The name of the role, model, node or worker, or the request's ID.
     pub name: String,
@@ -134,6 +149,7 @@ impl StatusInputs<'_> {
             problems.extend(problems::check_roles(self.snapshot, &models));
         }
         problems.extend(models.iter().filter_map(problems::check_model));
+        problems.extend(problems::check_updates(self.catalog));
         problems.extend(problems::check_nodes(self.snapshot, &nodes));
         problems.extend(self.missing_routers.iter().map(problems::missing_router));
         problems.extend(problems::check_workers(self));
@@ -164,8 +180,12 @@ impl StatusInputs<'_> {
     }
 
     fn summarize_model(&self, name: &ModelId, routable: &BTreeSet<String>) -> ModelStatus {
+        let workers = || self.workers.iter().filter(|row| row.stats.model == *name);
+        let is_asleep = workers().any(|row| row.phase.as_deref() == Some("asleep"));
         let state = if self.catalog.serves(name) {
             ModelState::Serving
+        } else if is_asleep && self.catalog.is_paused(name) {
+            ModelState::Asleep
         } else if self.catalog.is_paused(name) {
             ModelState::Paused
         } else if self.catalog.needs_cold_start(name) {
@@ -174,11 +194,19 @@ impl StatusInputs<'_> {
             ModelState::Unavailable
         };
 
-        let workers = || self.workers.iter().filter(|row| row.stats.model == *name);
         let serving = workers()
             .filter(|row| routable.contains(&row.stats.worker))
             .filter(|row| row.stats.ejection.is_none());
         let reports = || workers().filter(|row| row.is_routed).map(|row| &row.stats);
+
+        let desired = &self.catalog.desired;
+        let update = desired.weights.get(name);
+        let adapters = desired
+            .registered_adapters()
+            .filter(|(_, adapter)| adapter.model == *name)
+            .map(|(name, adapter)| AdapterRow::new(name, adapter, self.catalog))
+            .collect_vec();
+        let loaded = adapters.iter().filter(|row| !row.workers.is_empty());
 
         ModelStatus {
             name: name.to_string(),
@@ -190,6 +218,10 @@ impl StatusInputs<'_> {
             waiting: reports().map(|stats| stats.waiting).sum1(),
             requests: reports().map(|stats| stats.requests).sum1(),
             errors: reports().map(|stats| stats.errors).sum1(),
+            adapters: adapters.len(),
+            loaded_adapters: loaded.count(),
+            weights_version: update.map_or(0, |update| update.desired().tag.version),
+            update_stage: update.map(|update| update.stage),
         }
     }
 

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use starling_cluster::discovery::{InstanceKind, Lifecycle, NodeRecord, Snapshot};
 use starling_protocol::health::QuarantinedRequest;
+use starling_router::catalog::Catalog;
 
 use super::{ClusterHealth, ModelState, ModelStatus, StatusInputs, StatusProblem};
 use crate::admin::responses::{
@@ -13,9 +14,7 @@ use crate::admin::responses::{
 use crate::engines::managed::group;
 
 /// States that are part of normal operations. They are listed after faults.
-const PLANNED_STATES: &[&str] = &[
-    "joining", "starting", "draining", "paused", "asleep", "updating",
-];
+const PLANNED_STATES: &[&str] = &["joining", "starting", "draining", "paused", "updating"];
 
 fn degraded(kind: &str, name: &str, state: &str, reason: &str) -> StatusProblem {
     StatusProblem {
@@ -65,6 +64,13 @@ pub(super) fn check_model(model: &ModelStatus) -> Option<StatusProblem> {
         _ => "no version has workers for both prefill and decode",
     };
     (model.state == ModelState::Unavailable).then(|| outage("model", &model.name, reason))
+}
+
+pub(super) fn check_updates(catalog: &Catalog) -> impl Iterator<Item = StatusProblem> {
+    catalog.announced.iter().filter_map(move |model| {
+        let error = catalog.desired.weights.get(model)?.error.as_ref()?;
+        Some(degraded("update", model.as_str(), "failed", error))
+    })
 }
 
 /// `rows` describes the nodes of `snapshot`, in the same order.
@@ -120,6 +126,12 @@ pub(super) fn check_workers(inputs: &StatusInputs<'_>) -> Vec<StatusProblem> {
 fn check_worker(row: &WorkerRow, exclusion: Option<&String>) -> Option<StatusProblem> {
     let report = |state, reason: &str| Some(degraded("worker", &row.stats.worker, state, reason));
 
+    if let Some(error) = &row.reconcile_error {
+        return report("reconcile-error", error);
+    }
+    if row.phase.as_deref() == Some("asleep") {
+        return None;
+    }
     if let Some(phase) = row.phase.as_deref().filter(|phase| *phase != "serving") {
         return report(phase, row.phase_reason.as_deref().unwrap_or_default());
     }

@@ -4,8 +4,11 @@ use std::sync::Arc;
 
 use starling_cluster::discovery::{Instance, Lifecycle, NodeRecord, NodeState, NodeView};
 use starling_ids::{EndpointName, Incarnation};
+use starling_protocol::phase::PHASE_LABEL;
+use starling_protocol::weights::{RECONCILE_ERROR_LABEL, WeightUpdate};
 
 use super::*;
+use crate::admin::responses::worker_rows;
 
 /// A node that serves one endpoint.
 fn node(name: &str, endpoint: &str, kind: InstanceKind) -> NodeView {
@@ -73,4 +76,58 @@ fn outages_precede_faults_and_faults_precede_planned_changes() {
     let problems = status.problems.iter().map(describe).collect_vec();
     assert_eq!(problems, ["gateway unavailable", "r suspect", "g draining"]);
     assert_eq!(status.health, ClusterHealth::Unavailable);
+}
+
+/// Lists the problems of a worker with `labels`.
+fn worker_problems(labels: &[(&str, &str)]) -> Vec<StatusProblem> {
+    let mut worker = node("w", "starling/worker-0/generate", InstanceKind::Worker);
+    let instance = &mut Arc::make_mut(&mut worker.record).instances[0];
+    instance.model = ModelId::new("m").ok();
+    for &(key, value) in labels {
+        instance.labels.insert(key.to_owned(), value.to_owned());
+    }
+
+    let snapshot = Snapshot {
+        nodes: vec![worker],
+    };
+    problems::check_workers(&StatusInputs {
+        observer: &NodeId::new("w").unwrap(),
+        snapshot: &snapshot,
+        catalog: &Catalog::default(),
+        workers: &worker_rows(&snapshot, Vec::new()),
+        missing_routers: &[],
+        quarantine: &[],
+        router_queue: None,
+    })
+}
+
+#[test]
+fn sleeping_worker_is_a_problem_only_if_it_cannot_reconcile() {
+    let asleep = (PHASE_LABEL, "asleep");
+    assert!(worker_problems(&[asleep]).is_empty());
+
+    let problems = worker_problems(&[asleep, (RECONCILE_ERROR_LABEL, "out of memory")]);
+    assert_eq!(problems[0].reason, "out of memory");
+}
+
+#[test]
+fn failed_update_is_a_problem_while_its_model_has_workers() {
+    let model = ModelId::new("m").unwrap();
+    let update = WeightUpdate {
+        id: 1,
+        stage: UpdateStage::Failed,
+        error: Some("aborted".to_owned()),
+        previous: Default::default(),
+        target: Default::default(),
+        is_rolling: true,
+        timeout_secs: 1,
+        tickets: BTreeMap::new(),
+    };
+    let mut catalog = Catalog::default();
+    let desired = Arc::make_mut(&mut catalog.desired);
+    desired.weights.insert(model.clone(), update);
+    assert_eq!(problems::check_updates(&catalog).count(), 0);
+
+    catalog.announced.insert(model);
+    assert_eq!(problems::check_updates(&catalog).count(), 1);
 }

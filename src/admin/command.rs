@@ -1,0 +1,186 @@
+//! The commands for adapters and weights. Each is both a CLI subcommand and an HTTP request body.
+
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+use clap::{Args, Subcommand};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use starling_ids::{ModelId, NodeId};
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum AdminCommand {
+    Adapters(AdaptersCommand),
+    Weights(WeightsCommand),
+}
+
+impl AdminCommand {
+    /// Parses a request to `/admin/GROUP/VERB`.
+    pub(crate) fn from_http(path: &str, body: &[u8]) -> serde_json::Result<Self> {
+        let fields: Value = serde_json::from_slice(body)?;
+        let name = path.trim_start_matches("/admin/");
+        let (group, verb) = name.split_once('/').unwrap_or_default();
+        serde_json::from_value(json!({ group: { verb: fields } }))
+    }
+}
+
+#[derive(Debug, Subcommand, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub(crate) enum AdaptersCommand {
+    /// List the registered adapters, and the workers that have loaded each.
+    List {},
+    /// Register an adapter, or replace the one of this name.
+    Add {
+        /// What clients send as `model`
+        name: String,
+        /// A Hugging Face ID, or a directory on the queried node
+        source: String,
+        /// The base model
+        #[arg(long)]
+        model: ModelId,
+    },
+    /// Remove an adapter. Its running requests finish.
+    Remove { name: String },
+}
+
+// With an `id`, a command fails if another update has replaced that one.
+#[derive(Debug, Subcommand, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub(crate) enum WeightsCommand {
+    /// Show the latest update and each worker's weights.
+    Status(UpdateRef),
+    /// Move the workers to a checkpoint.
+    Update {
+        model: ModelId,
+        /// A directory that every worker can read
+        checkpoint: PathBuf,
+        /// Switch all workers together, while requests wait
+        #[arg(long)]
+        #[serde(default)]
+        all_at_once: bool,
+        /// The number of the new weights [default: the next]
+        #[arg(long = "weights-version", value_name = "N")]
+        version: Option<u64>,
+        /// How long a worker waits for its running requests [default: 600]
+        #[arg(long, value_name = "SECS")]
+        timeout_secs: Option<u32>,
+    },
+    /// Return to the weights with which the engines started, as version 0.
+    Reset { model: ModelId },
+    /// Pause the workers for a trainer that sends tensors.
+    Pause {
+        model: ModelId,
+        /// The number of the new weights [default: the next]
+        #[arg(long = "weights-version", value_name = "N")]
+        version: Option<u64>,
+        /// How long a worker waits for its requests, and then for the commit [default: 600]
+        #[arg(long, value_name = "SECS")]
+        timeout_secs: Option<u32>,
+    },
+    #[command(skip)]
+    Call(TrainerCall),
+    /// End a pause, and serve the trainer's tensors.
+    Commit {
+        model: ModelId,
+        #[arg(skip)]
+        id: Option<u64>,
+        /// The same weights as files, for workers that restart or join
+        #[arg(long, value_name = "DIR")]
+        checkpoint: Option<PathBuf>,
+    },
+    /// End a running update, and roll the workers back.
+    Abort(UpdateRef),
+}
+
+#[derive(Debug, Clone, Args, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct UpdateRef {
+    pub(crate) model: ModelId,
+    #[arg(skip)]
+    pub(crate) id: Option<u64>,
+}
+
+/// A request to paused engines. `Debug` omits the bodies, which may hold tensors.
+#[derive(derive_more::Debug, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct TrainerCall {
+    pub(crate) model: ModelId,
+    pub(super) id: Option<u64>,
+    pub(super) route: String,
+    #[debug(skip)]
+    pub(super) body: Option<Value>,
+    #[debug(skip)]
+    #[serde(default)]
+    pub(super) bodies: BTreeMap<NodeId, Value>,
+}
+
+impl WeightsCommand {
+    pub(crate) fn model(&self) -> &ModelId {
+        match self {
+            Self::Status(update) | Self::Abort(update) => &update.model,
+            Self::Call(call) => &call.model,
+            Self::Update { model, .. }
+            | Self::Reset { model }
+            | Self::Pause { model, .. }
+            | Self::Commit { model, .. } => model,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(name: &str, body: &Value) -> serde_json::Result<AdminCommand> {
+        AdminCommand::from_http(&format!("/admin/{name}"), body.to_string().as_bytes())
+    }
+
+    fn minimal_requests() -> [(&'static str, Value); 10] {
+        [
+            ("adapters/list", json!({})),
+            (
+                "adapters/add",
+                json!({"name": "a", "model": "m", "source": "/a"}),
+            ),
+            ("adapters/remove", json!({"name": "a"})),
+            ("weights/status", json!({"model": "m"})),
+            ("weights/update", json!({"model": "m", "checkpoint": "/c"})),
+            ("weights/reset", json!({"model": "m"})),
+            ("weights/pause", json!({"model": "m"})),
+            (
+                "weights/call",
+                json!({"model": "m", "route": "/r", "body": {}}),
+            ),
+            ("weights/commit", json!({"model": "m"})),
+            ("weights/abort", json!({"model": "m"})),
+        ]
+    }
+
+    #[test]
+    fn every_command_parses_from_http_and_from_the_wire() {
+        for (name, body) in minimal_requests() {
+            let command = parse(name, &body).unwrap();
+            let encoded = rmp_serde::to_vec_named(&command).unwrap();
+            let decoded: AdminCommand = starling_codec::decode(&encoded).unwrap();
+            assert_eq!(json!(decoded), json!(command));
+        }
+    }
+
+    #[test]
+    fn unknown_field_is_refused_by_name() {
+        for (name, mut body) in minimal_requests() {
+            body["dry_run"] = json!(true);
+            let error = parse(name, &body).unwrap_err().to_string();
+            assert!(error.contains("`dry_run`"), "{name}: {error}");
+        }
+    }
+
+    #[test]
+    fn logged_form_of_a_call_omits_its_bodies() {
+        let body =
+            json!({"model": "m", "route": "/r", "body": "tensor", "bodies": {"a": "tensor"}});
+        let logged = format!("{:?}", parse("weights/call", &body).unwrap());
+        assert!(logged.contains("/r") && !logged.contains("tensor"));
+    }
+}

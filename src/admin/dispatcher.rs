@@ -1,0 +1,167 @@
+//! Runs the [`AdminCommand`]s of the CLI and the HTTP API.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use serde_json::{Value, json};
+use starling_actors::client::ClusterClient;
+use starling_actors::reconciler::{Operator, UpdateOptions};
+use starling_actors::supervision_tree::Node;
+use starling_cluster::mesh::Mesh;
+use starling_protocol::endpoints;
+use starling_sdk::{Endpoint, RpcError};
+use tokio::sync::Semaphore;
+
+use super::command::{AdaptersCommand, AdminCommand, TrainerCall, WeightsCommand};
+use super::responses::{AdapterRow, adapter_rows};
+use crate::adapter_files::AdapterCache;
+
+/// A command may download an adapter, hash a checkpoint or wait for running requests.
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(3_600);
+const MAX_CONCURRENT_COMMANDS: usize = 16;
+
+#[derive(Debug)]
+pub(crate) struct CommandDispatcher {
+    operator: Operator,
+    client: ClusterClient,
+    adapter_cache: Arc<AdapterCache>,
+    permits: Semaphore,
+}
+
+impl CommandDispatcher {
+    /// Creates the dispatcher and serves it to the CLI.
+    pub(crate) fn serve(mesh: &Mesh, node: &Node, adapter_cache: Arc<AdapterCache>) -> Arc<Self> {
+        let dispatcher = Arc::new(Self {
+            operator: node.operator().clone(),
+            client: node.client().clone(),
+            adapter_cache,
+            permits: Semaphore::new(MAX_CONCURRENT_COMMANDS),
+        });
+
+        let served = dispatcher.clone();
+        let endpoint = Endpoint::<AdminCommand, Value>::new(mesh, endpoints::admin_command());
+        endpoint
+            .serve_unlisted(move |command| served.clone().run("cluster key".to_owned(), command));
+        dispatcher
+    }
+
+    /// `caller` is for the audit log.
+    pub(crate) async fn run(
+        self: Arc<Self>,
+        caller: String,
+        command: AdminCommand,
+    ) -> Result<Value, RpcError> {
+        let is_abort = matches!(command, AdminCommand::Weights(WeightsCommand::Abort(_)));
+        let is_query = matches!(
+            command,
+            AdminCommand::Adapters(AdaptersCommand::List {})
+                | AdminCommand::Weights(WeightsCommand::Status(_))
+        );
+
+        let permit = (!is_query && !is_abort).then(|| self.permits.try_acquire());
+        let busy = |_| RpcError::overloaded("too many admin commands are running; retry");
+        let _permit = permit.transpose().map_err(busy)?;
+        if !is_query {
+            tracing::info!(%caller, ?command, "admin command");
+        }
+
+        let running = match command {
+            AdminCommand::Adapters(command) => self.run_adapters(command).boxed(),
+            AdminCommand::Weights(command) => self.run_weights(command).boxed(),
+        };
+        let result = tokio::time::timeout(COMMAND_TIMEOUT, running).await;
+        result.map_err(|_| RpcError::deadline_exceeded("the command did not end within an hour"))?
+    }
+
+    async fn run_adapters(&self, command: AdaptersCommand) -> Result<Value, RpcError> {
+        match command {
+            AdaptersCommand::List {} => Ok(json!(adapter_rows(&self.client.catalog()))),
+            AdaptersCommand::Add {
+                name,
+                source,
+                model,
+            } => {
+                let adapter = Box::pin(self.adapter_cache.import(model, &source)).await?;
+                Box::pin(self.operator.register_adapter(&name, adapter.clone())).await?;
+                let catalog = self.client.catalog();
+                Ok(json!(AdapterRow::new(&name, &adapter, &catalog)))
+            }
+            AdaptersCommand::Remove { name } => {
+                self.operator.remove_adapter(&name).await?;
+                Ok(json!({}))
+            }
+        }
+    }
+
+    async fn run_weights(&self, command: WeightsCommand) -> Result<Value, RpcError> {
+        let operator = &self.operator;
+        let model = command.model().clone();
+        let mut options = UpdateOptions::default();
+
+        let id = match command {
+            WeightsCommand::Status(update) => update.id,
+            WeightsCommand::Update {
+                checkpoint,
+                all_at_once,
+                version,
+                timeout_secs,
+                ..
+            } => {
+                options.all_at_once = all_at_once;
+                options.version = version;
+                options.timeout_secs = timeout_secs;
+                Some(operator.update(&model, Some(checkpoint), &options).await?)
+            }
+            WeightsCommand::Reset { .. } => Some(operator.update(&model, None, &options).await?),
+            WeightsCommand::Pause {
+                version,
+                timeout_secs,
+                ..
+            } => {
+                options.version = version;
+                options.timeout_secs = timeout_secs;
+                Some(operator.pause(&model, &options).await?)
+            }
+            WeightsCommand::Call(call) => return self.forward(&call).await,
+            WeightsCommand::Commit { id, checkpoint, .. } => {
+                Some(operator.commit(&model, id, checkpoint).await?)
+            }
+            WeightsCommand::Abort(update) => Some(operator.abort(&model, update.id).await?),
+        };
+
+        let mut status = operator.status(&model);
+        let latest_id = status.update.as_ref().map(|update| update.id);
+        if id.is_some() && latest_id > id {
+            return Err(RpcError::not_found("another update has replaced this one"));
+        }
+        // Behind a load balancer, this node may not have heard of the update yet.
+        status.is_settled &= latest_id >= id;
+        Ok(json!(status))
+    }
+
+    async fn forward(&self, call: &TrainerCall) -> Result<Value, RpcError> {
+        let operator = &self.operator;
+        if call.body.is_none() == call.bodies.is_empty() {
+            return Err(RpcError::invalid("set either `body` or `bodies`"));
+        }
+
+        // A misspelled node would keep its old weights, and the commit would call them new.
+        let update = operator.status(&call.model).update;
+        let tickets = update.map(|update| update.tickets).unwrap_or_default();
+        if let Some(node) = call.bodies.keys().find(|node| !tickets.contains_key(*node)) {
+            return Err(RpcError::invalid(format!("`bodies`: {node} is not paused")));
+        }
+
+        let sending = operator.forward(&call.model, call.id, &call.route, |node| {
+            let body = call.bodies.get(node).or(call.body.as_ref());
+            body.map(Value::to_string)
+        });
+
+        let mut responses = json!({});
+        for (node, text) in sending.await? {
+            responses[node.as_str()] = text.parse().unwrap_or(Value::String(text));
+        }
+        Ok(responses)
+    }
+}
