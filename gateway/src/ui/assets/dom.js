@@ -93,10 +93,10 @@ export const facts = (entries) =>
   );
 
 const TONES = {
-  good: ["alive", "serving", "running", "completed"],
+  good: ["alive", "serving", "running", "completed", "complete", "asleep", "scaled_to_zero"],
   warning: [
     ...["suspect", "draining", "drained", "warming", "joining", "starting", "restarting", "stopping"],
-    ...["slow", "recovering", "preempted", "paused", "asleep", "updating"],
+    ...["slow", "recovering", "preempted", "paused", "pausing", "loading", "updating"],
   ],
 };
 

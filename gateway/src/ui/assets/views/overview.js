@@ -2,7 +2,7 @@
 
 import { fetchData } from "../api.js";
 import { Chart } from "../chart.js";
-import { card, empty, h, heading, meter, patch, patchOptions, stat, table } from "../dom.js";
+import { badge, card, empty, h, heading, meter, patch, patchOptions, stat, table } from "../dom.js";
 import { formatAge, formatByteRate, formatInteger, formatMs, formatNumber, formatPercent, plural } from "../format.js";
 import { HISTORY_SECS, MIN_RANGE_SECS, SMOOTHING_SECS, hitRate, meanMs, quantileMs } from "../traffic.js";
 
@@ -105,8 +105,22 @@ const PLAN_COLUMNS = [
   { title: "Decision", class: "wide", cell: decisionCell },
 ];
 
+const MODEL_COLUMNS = [
+  { title: "Model", cell: ({ name }) => name },
+  { title: "State", cell: ({ state }) => badge(state) },
+  { title: "Adapters", class: "medium", cell: ({ adapters, loaded_adapters }) => `${loaded_adapters} of ${adapters} loaded` },
+  { title: "Weights version", class: "number medium", cell: ({ weights_version }) => weights_version },
+  { title: "Update", cell: ({ update_stage }) => update_stage && badge(update_stage) },
+];
+
+const PROBLEM_COLUMNS = [
+  { title: "Problem", cell: ({ kind, name, reason }) => [`${kind} ${name}`, h("small", {}, reason)] },
+  { title: "State", cell: ({ state }) => badge(state) },
+];
+
 function totals({ nodes, workers }, latest) {
   const unhealthy = nodes.filter(({ state }) => state !== "alive").length;
+  const asleep = workers.filter(({ state }) => state === "asleep").length;
   const routable = workers.filter((worker) => worker.routable === "yes" && !["ejected", "recovering"].includes(worker.state)).length;
   const models = new Set(workers.map(({ model }) => model).filter(Boolean));
   const roles = Object.values(ROLE_NAMES)
@@ -117,7 +131,7 @@ function totals({ nodes, workers }, latest) {
     unhealthy > 0
       ? stat("Nodes", formatInteger(nodes.length), `${unhealthy} unhealthy`, "warning")
       : stat("Nodes", formatInteger(nodes.length), "all alive"),
-    routable < workers.length || routable === 0
+    routable + asleep < workers.length || workers.length === 0
       ? stat("Workers", formatInteger(workers.length), `${routable} routable`, "warning")
       : stat("Workers", formatInteger(workers.length), roles.join(", ")),
     stat("Models", formatInteger(models.size), [...models].join(", ") || "none served"),
@@ -129,6 +143,7 @@ export function createOverview(cluster) {
   let rangeSecs = RANGES_SECS[1];
   const charts = CHARTS.map((spec) => new Chart(spec));
   const stats = h("div", { class: "card stats" });
+  const summary = h("div", { class: "stack" });
   const plans = h("div");
   const model = h("select", { "aria-label": "Model", onchange: renderTraffic });
 
@@ -165,11 +180,21 @@ export function createOverview(cluster) {
         { class: "charts" },
         charts.map(({ element }) => element),
       ),
+      summary,
       card("Autoscaling", plans),
     ),
-    load: () => fetchData("plan"),
+    async load() {
+      const [plan, status] = await Promise.all([fetchData("plan"), fetchData("status")]);
+      return { ...plan, status };
+    },
     render(data) {
       renderTraffic();
+      const { models, problems } = data.status;
+      patch(
+        summary,
+        problems.length > 0 && card("Problems", table(PROBLEM_COLUMNS, problems)),
+        models.length > 0 && card("Models", table(MODEL_COLUMNS, models)),
+      );
       const placeholder = empty("No planner status", "The planner is off, or has not evaluated a model yet.");
       patch(plans, data.plans.length > 0 ? table(PLAN_COLUMNS, data.plans) : placeholder);
     },
