@@ -7,6 +7,7 @@ actors, endpoints and models on any node.
 
 from starling._actor_client import ActorCall, ActorRef, get_actor, list_actors
 from starling._actors import ActorContext, actor, current_actor, uncancellable
+from starling._admin import Admin, WeightUpdate
 from starling._client import Call, call, current_context, time_left
 from starling._exceptions import ActorError
 from starling._handlers import Handler, endpoint, model
@@ -20,6 +21,7 @@ __all__ = [
     "ActorContext",
     "ActorError",
     "ActorRef",
+    "Admin",
     "Call",
     "CallError",
     "Context",
@@ -28,6 +30,7 @@ __all__ = [
     "InvalidRequest",
     "ModelClient",
     "SamplingParams",
+    "WeightUpdate",
     "actor",
     "call",
     "current_actor",
