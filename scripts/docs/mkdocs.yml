@@ -90,6 +90,7 @@ nav:
           - Media: media.md
           - Pass-through: pass-through.md
           - LoRA adapters: lora.md
+          - Weight updates: weight-updates.md
       - Call models:
           - Clients: clients.md
           - Tool calling and reasoning: tool-calling.md
