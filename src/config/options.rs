@@ -88,6 +88,7 @@ impl Settings {
         EngineOptions {
             kv_events_disabled: !self.kv_events,
             fault: self.fault.clone(),
+            timing: self.timing,
             allow_fault_injection: self.enable_debug_commands,
             adapters: self.adapters.clone(),
             aliases: (self.served_model_name.as_ref())

@@ -7,6 +7,7 @@ use futures::future::join_all;
 use itertools::Itertools;
 use starling_cluster::mesh::Mesh;
 use starling_engine::control::{ControlError, EngineAction, EngineControl};
+use starling_engine::simulated::server::SimulatedServer;
 use starling_ids::ModelId;
 use starling_protocol::phase::WorkerPhase;
 use starling_protocol::weights::WeightsTag;
@@ -54,7 +55,7 @@ impl ControlledEngine {
         files: Arc<dyn AdapterFiles>,
     ) -> Option<Arc<Self>> {
         let first = workers.first()?;
-        let control = first.model.control()?;
+        let control = first.model.control().or_else(|| simulate(workers))?;
         let adapters = AdapterSlots::new(files);
         for worker in workers {
             worker.adapter_slots.get_or_init(|| adapters.clone());
@@ -123,6 +124,18 @@ impl ControlledEngine {
             |_| ControlError::Unavailable(format!("the engine did not finish within {limit:?}"));
         timeout(limit, perform).await.map_err(expired)?
     }
+}
+
+/// Gives simulated engines a server. Their model cannot own it, because nodes may share a model.
+fn simulate(workers: &[Arc<WorkerContext>]) -> Option<Arc<dyn EngineControl>> {
+    let first = workers.first()?;
+    let adapters = first.state().adapters().clone();
+    let server = Arc::new(SimulatedServer::new(first.simulated_timing, adapters));
+    for worker in workers {
+        let switch = worker.faults.as_ref()?;
+        switch.attach(server.clone(), worker.id.index);
+    }
+    Some(server)
 }
 
 async fn confirm(worker: &WorkerContext, action: &EngineAction) {

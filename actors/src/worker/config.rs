@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use starling_engine::LoadedModel;
+use starling_engine::simulated::TimingModel;
 use starling_engine::simulated::faults::InjectedFault;
 use starling_engine::stall::StallConfig;
 use starling_protocol::aliases::ModelAliases;
@@ -28,6 +29,8 @@ pub struct EngineOptions {
     pub kv_events_disabled: bool,
     /// Fault injected into simulated engines at startup.
     pub fault: InjectedFault,
+    /// The speed and adapter slots of simulated engines' control API.
+    pub timing: TimingModel,
     /// Whether admin requests may inject faults at run time.
     pub allow_fault_injection: bool,
     /// Names of the available LoRA adapters.

@@ -9,6 +9,7 @@ use starling_cluster::blobs::BlobDigest;
 use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
 use starling_engine::LoadedModel;
+use starling_engine::simulated::TimingModel;
 use starling_engine::simulated::faults::{FaultSwitch, InjectedFault};
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::offload::OffloadOptions;
@@ -71,7 +72,8 @@ pub struct WorkerContext {
     /// Set if the engine has a reconciler.
     pub(crate) adapter_slots: OnceLock<Arc<AdapterSlots>>,
     /// Fault injection; `None` unless the engine is simulated.
-    pub(super) faults: Option<FaultSwitch>,
+    pub(crate) faults: Option<FaultSwitch>,
+    pub(crate) simulated_timing: TimingModel,
     /// When a request last ended.
     last_request_at: Mutex<Option<Instant>>,
     pub(crate) engine_handle: Arc<HandleSlot<EngineHandle>>,
@@ -143,6 +145,7 @@ impl WorkerContext {
             aliases: options.aliases,
             adapter_slots: OnceLock::new(),
             faults,
+            simulated_timing: options.timing,
             last_request_at: Mutex::default(),
             engine_handle: Arc::default(),
             kv_pool: Arc::default(),

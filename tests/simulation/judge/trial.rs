@@ -110,7 +110,7 @@ impl Workload {
             features,
             timing: TimingModel {
                 curve: LatencyCurve::Terms(STEP_TIMES),
-                speedup: 1.0,
+                ..TimingModel::default()
             },
             has_tenants: self.has_api_keys,
             ..Scenario::default()

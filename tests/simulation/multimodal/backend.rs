@@ -1,7 +1,7 @@
 //! Computes KV data from an image's content, while the scheduler hashes only the marked prompt. A
 //! block that is reused for another image therefore changes the answer.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use parking_lot::Mutex;
@@ -61,7 +61,7 @@ impl Backend for MultimodalBackend {
         self.inner.memory()
     }
 
-    fn set_simulated_weights(&mut self, weights: u32) {
-        self.inner.set_simulated_weights(weights);
+    fn set_simulated_weights(&mut self, weights: u32, adapters: &BTreeMap<String, u32>) {
+        self.inner.set_simulated_weights(weights, adapters);
     }
 }

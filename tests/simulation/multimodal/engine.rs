@@ -1,7 +1,7 @@
 //! Serves pass-through requests, and counts the kinds of sequence that reach an engine.
 
 use std::cell::RefCell;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -224,8 +224,8 @@ impl Engine for MultimodalEngine {
         Some(self)
     }
 
-    fn set_simulated_weights(&mut self, weights: u32) {
-        self.core.set_simulated_weights(weights);
+    fn set_simulated_weights(&mut self, weights: u32, adapters: &BTreeMap<String, u32>) {
+        self.core.set_simulated_weights(weights, adapters);
     }
 }
 

@@ -117,7 +117,7 @@ fn generate(model: &MultimodalModel, weights: u32, messages: &Value, max_tokens:
         trace_parent: None,
     };
     let mut engine = model.create_engine();
-    engine.set_simulated_weights(weights);
+    engine.set_simulated_weights(weights, &Default::default());
     engine.submit(request).unwrap();
 
     let steps = std::iter::repeat_with(|| engine.step().unwrap());

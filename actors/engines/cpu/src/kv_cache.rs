@@ -235,6 +235,7 @@ mod tests {
             start: KV_BLOCK_SIZE,
             blocks,
             needs_logits: false,
+            adapter: None,
         };
         let first = [BlockId(0), BlockId(1)];
         let second = [BlockId(0), BlockId(2)];

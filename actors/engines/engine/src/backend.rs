@@ -3,6 +3,7 @@
 //! A backend runs a [`Batch`] over its own KV memory. Block IDs index that memory and are managed
 //! by the scheduler's block pool; the backend never allocates or frees them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use starling_ids::TokenId;
@@ -22,6 +23,8 @@ pub struct BatchItem<'a> {
     pub blocks: &'a [BlockId],
     /// Whether to return the logits of the last token.
     pub needs_logits: bool,
+    /// The name of the sequence's LoRA adapter.
+    pub adapter: Option<&'a str>,
 }
 
 /// Input of one forward pass.
@@ -92,5 +95,5 @@ pub trait Backend: Send {
         None
     }
     /// See [`crate::Engine::set_simulated_weights`].
-    fn set_simulated_weights(&mut self, _weights: u32) {}
+    fn set_simulated_weights(&mut self, _weights: u32, _adapters: &BTreeMap<String, u32>) {}
 }

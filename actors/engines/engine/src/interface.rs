@@ -238,7 +238,7 @@ pub trait Engine: Send {
     fn take_events(&mut self) -> Vec<KvEvent>;
     /// Returns access to the KV blocks, or `None` if the engine can never transfer or offload them.
     fn kv(&mut self) -> Option<&mut dyn KvCache>;
-    /// Selects the weights of a simulated model, which change its KV values and output. Cached
-    /// blocks are kept.
-    fn set_simulated_weights(&mut self, _weights: u32) {}
+    /// Selects the weights of a simulated model and of its adapters, which change its KV values and
+    /// output. Cached blocks are kept.
+    fn set_simulated_weights(&mut self, _weights: u32, _adapters: &BTreeMap<String, u32>) {}
 }

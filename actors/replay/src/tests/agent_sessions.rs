@@ -58,7 +58,7 @@ fn replay(clients: AgentClients, schedules_sessions: bool) -> ReplaySummary {
         window: Some(DURATION / 4..DURATION),
         timing: TimingModel {
             curve: LatencyCurve::Terms(coefficients),
-            speedup: 1.0,
+            ..TimingModel::default()
         },
         ..ReplayConfig::default()
     };

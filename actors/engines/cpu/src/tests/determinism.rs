@@ -117,6 +117,7 @@ fn batched_logits_match_unbatched() {
             start,
             blocks: &blocks[index],
             needs_logits: true,
+            adapter: None,
         }
     });
     let computed = backend
@@ -168,6 +169,7 @@ fn out_of_range_batch_items_are_rejected() {
             start,
             blocks: &blocks,
             needs_logits: true,
+            adapter: None,
         };
         assert!(
             backend.forward(&Batch { items: vec![item] }).is_err(),

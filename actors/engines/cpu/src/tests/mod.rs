@@ -26,6 +26,7 @@ fn prefill(
             start: start + index * chunk,
             blocks,
             needs_logits: true,
+            adapter: None,
         };
         let computed = backend.forward(&Batch { items: vec![item] }).unwrap();
         logits = dense_logits(computed.rows[0]);

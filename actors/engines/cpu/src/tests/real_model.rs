@@ -237,6 +237,7 @@ fn first_differences(model: &EmbeddedModel, cases: &[GreedyCase]) -> Vec<Option<
                 start,
                 blocks,
                 needs_logits: true,
+                adapter: None,
             }
         });
         let computed = backend

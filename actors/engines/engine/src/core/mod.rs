@@ -122,6 +122,7 @@ impl<B: Backend> CoreEngine<B> {
                 start: item.start,
                 blocks: sequence.blocks(),
                 needs_logits,
+                adapter: sequence.adapter.as_deref(),
             });
         }
 
@@ -316,8 +317,8 @@ impl<B: Backend> Engine for CoreEngine<B> {
         self.scheduler.load()
     }
 
-    fn set_simulated_weights(&mut self, weights: u32) {
-        self.backend.set_simulated_weights(weights);
+    fn set_simulated_weights(&mut self, weights: u32, adapters: &BTreeMap<String, u32>) {
+        self.backend.set_simulated_weights(weights, adapters);
     }
 
     fn check_available(&self) -> Result<(), UnavailableError> {

@@ -26,6 +26,7 @@ pub struct Sequence {
     prompt_len: usize,
     hasher: BlockHasher,
     block_size: usize,
+    pub(crate) adapter: Option<String>,
     pub(super) stop: StopParams,
     /// Block table, covering at least `num_computed_tokens` positions.
     pub(super) blocks: Vec<BlockId>,
@@ -75,6 +76,7 @@ impl Sequence {
             prompt_len: request.prompt.len(),
             hasher,
             block_size,
+            adapter: request.adapter.clone(),
             stop,
             blocks: Vec::new(),
             num_computed_tokens: 0,

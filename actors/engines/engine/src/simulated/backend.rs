@@ -4,6 +4,7 @@
 //! As with a real model, an uninitialized or misplaced block changes the output or fails the step.
 //! KV transfers can access the memory directly.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use starling_kv_transport::Region;
@@ -18,6 +19,7 @@ use crate::error::EngineError;
 pub struct SimBackend {
     generator: Arc<TextGenerator>,
     weights: u32,
+    adapters: BTreeMap<String, u32>,
     timing: TimingModel,
     block_size: usize,
     capacity_tokens: usize,
@@ -40,6 +42,7 @@ impl SimBackend {
         Self {
             generator,
             weights: 0,
+            adapters: BTreeMap::new(),
             timing,
             block_size,
             capacity_tokens,
@@ -71,11 +74,20 @@ impl SimBackend {
     }
 
     fn forward_item(&mut self, item: &BatchItem<'_>) -> Result<GeneratorState, EngineError> {
+        let adapter = item.adapter.and_then(|name| self.adapters.get(name));
+        let weights = self.weights ^ adapter.copied().unwrap_or(0);
+        // KV data that is read with other weights than it was written with derails the output.
+        let mask = |state: GeneratorState| GeneratorState {
+            seed: state.seed ^ u64::from(weights),
+            ..state
+        };
+
         let mut state = GeneratorState::default();
         if let Some(previous) = item.start.checked_sub(1) {
             let index = self.token_index(item, previous)?;
             state = self
                 .read_state(index)
+                .map(mask)
                 .filter(|state| state.digest != 0)
                 .ok_or_else(|| {
                     EngineError::Step(format!("position {previous} was never computed"))
@@ -90,8 +102,8 @@ impl SimBackend {
             let (tokens, rest) = remaining.split_at(remaining.len().min(block_remainder));
             self.scratch.clear();
             for token in tokens {
-                state = self.generator.advance(state, *token, self.weights);
-                self.scratch.extend_from_slice(&state.to_bytes());
+                state = self.generator.advance(state, *token, weights);
+                self.scratch.extend_from_slice(&mask(state).to_bytes());
             }
 
             let index = self.token_index(item, position)?;
@@ -130,8 +142,9 @@ impl Backend for SimBackend {
         })
     }
 
-    fn set_simulated_weights(&mut self, weights: u32) {
+    fn set_simulated_weights(&mut self, weights: u32, adapters: &BTreeMap<String, u32>) {
         self.weights = weights;
+        self.adapters.clone_from(adapters);
     }
 
     fn memory(&self) -> Option<KvMemory> {

@@ -4,8 +4,8 @@
 
 use std::collections::{HashMap, HashSet};
 use std::str::FromStr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use derive_more::Display;
 use itertools::Itertools;
@@ -18,9 +18,10 @@ use starling_protocol::model::Capabilities;
 use starling_protocol::sampling::FinishReason;
 use thiserror::Error;
 
+use super::server::{ServerState, SimulatedServer};
 use crate::{
-    CacheInventory, DisaggPhase, Engine, EngineError, KvCache, SequenceDelta, SequenceError,
-    SequenceId, SequenceRequest, StepOutput, SubmitError, UnavailableError, Waker,
+    CacheInventory, DisaggPhase, Engine, EngineError, EngineIdentity, KvCache, SequenceDelta,
+    SequenceError, SequenceId, SequenceRequest, StepOutput, SubmitError, UnavailableError, Waker,
 };
 
 /// Maximum factor of [`InjectedFault::Slow`].
@@ -132,9 +133,15 @@ pub struct FaultSwitch {
     fault: Arc<Mutex<InjectedFault>>,
     changed: Arc<Condvar>,
     weights: Arc<AtomicU32>,
+    server: Arc<OnceLock<(Arc<SimulatedServer>, u16)>>,
 }
 
 impl FaultSwitch {
+    /// Makes the engine a rank of `server`. Must precede the engine's start.
+    pub fn attach(&self, server: Arc<SimulatedServer>, rank: u16) {
+        self.server.get_or_init(|| (server, rank));
+    }
+
     /// Sets the fault and returns the previous one.
     pub fn set(&self, fault: InjectedFault) -> InjectedFault {
         if let InjectedFault::Weights(weights) = fault {
@@ -172,7 +179,8 @@ pub struct FaultyEngine {
     inner: Box<dyn Engine>,
     switch: FaultSwitch,
     weights: u32,
-    /// Replaces the capabilities of `inner` unless `weights` is 0.
+    server_state: Option<ServerState>,
+    /// Replaces the capabilities of `inner`.
     reloaded: Option<Capabilities>,
     /// Number of `FixedOutput` tokens that each sequence has emitted so far.
     emitted: HashMap<SequenceId, usize>,
@@ -189,6 +197,7 @@ impl FaultyEngine {
             inner,
             switch,
             weights: 0,
+            server_state: None,
             reloaded: None,
             emitted: HashMap::new(),
             poisoned: HashSet::new(),
@@ -211,20 +220,44 @@ impl FaultyEngine {
             return;
         }
 
-        self.inner.set_simulated_weights(weights);
         self.weights = weights;
-        self.reloaded = (weights != 0).then(|| {
-            let mut capabilities = self.inner.capabilities().clone();
-            let card = &mut capabilities.card;
+        self.apply_weights();
+    }
+
+    fn apply_weights(&mut self) {
+        let state = self.server_state.clone().unwrap_or_default();
+        let weights = state.weights.unwrap_or(self.weights);
+        self.inner.set_simulated_weights(weights, &state.adapters);
+
+        let capabilities = self.reloaded.insert(self.inner.capabilities().clone());
+        let card = &mut capabilities.card;
+        card.weights = state.tag;
+        if weights != 0 {
             card.checkpoint = format!("weights-{weights}");
             card.hash_seed = card.hash_seed.scoped(None, Some(&card.checkpoint));
-            capabilities
-        });
+        }
+    }
+
+    /// Applies the server's state, and returns the engine's identity if that state has changed.
+    fn follow_server(&mut self) -> Option<EngineIdentity> {
+        let (server, rank) = self.switch.server.get()?.clone();
+        let state = server.state.lock();
+        let is_member = server.ranks.lock().contains_key(&rank);
+        assert!(is_member, "injected crash: another rank has restarted");
+        if self.server_state.as_ref() == Some(&*state) {
+            return None;
+        }
+
+        self.server_state = Some(state.clone());
+        self.apply_weights();
+        Some(server.identity(&state))
     }
 
     fn interruption(&self) -> Option<UnavailableError> {
-        match self.switch.current() {
-            InjectedFault::Pause => Some(UnavailableError::Paused),
+        match &self.server_state {
+            Some(state) if state.is_asleep => Some(UnavailableError::Asleep),
+            Some(state) if state.is_paused => Some(UnavailableError::Paused),
+            _ if self.switch.current() == InjectedFault::Pause => Some(UnavailableError::Paused),
             _ => self.pending_weights().map(|_| UnavailableError::Updating),
         }
     }
@@ -342,15 +375,19 @@ impl Engine for FaultyEngine {
             fault != InjectedFault::Crash && !self.has_run_poison,
             "injected crash"
         );
-        if fault == InjectedFault::Pause {
+
+        let identity = self.follow_server();
+        if let Some(UnavailableError::Paused | UnavailableError::Asleep) = self.interruption() {
             return Ok(StepOutput {
                 idle: true,
+                identity,
                 ..StepOutput::default()
             });
         }
 
         self.reload_if_idle();
         let mut output = self.inner.step()?;
+        output.identity = output.identity.or(identity);
         output.events = self.apply_event_fault(output.events);
         let is_poisoned = |delta: &SequenceDelta| self.poisoned.contains(&delta.id);
         if output.deltas.iter().any(is_poisoned) {
@@ -382,6 +419,9 @@ impl Engine for FaultyEngine {
     }
 
     fn set_waker(&mut self, waker: Waker) {
+        if let Some((server, rank)) = self.switch.server.get() {
+            server.add_rank(*rank, waker.clone());
+        }
         self.inner.set_waker(waker);
     }
 

@@ -5,6 +5,7 @@
 
 mod backend;
 pub mod faults;
+pub mod server;
 #[cfg(test)]
 pub(crate) mod tests;
 mod text_generator;

@@ -509,3 +509,140 @@ fn structured_output_matches_schema() {
         "{rejected:?}"
     );
 }
+
+mod control {
+    use std::panic::{AssertUnwindSafe, catch_unwind};
+    use std::sync::atomic::{AtomicBool, Ordering};
+
+    use starling_protocol::weights::WeightsTag;
+
+    use super::*;
+    use crate::control::{ControlError, EngineAction, EngineControl};
+    use crate::error::UnavailableError;
+    use crate::simulated::faults::{FaultSwitch, FaultyEngine};
+    use crate::simulated::server::SimulatedServer;
+
+    const ADAPTER: &str = "a@0123456789abcdef";
+
+    fn start_server() -> Arc<SimulatedServer> {
+        let timing = TimingModel {
+            speedup: 1e3,
+            ..TimingModel::default()
+        };
+        Arc::new(SimulatedServer::new(timing, Default::default()))
+    }
+
+    fn start_rank(server: &Arc<SimulatedServer>, rank: u16) -> FaultyEngine {
+        let switch = FaultSwitch::default();
+        switch.attach(server.clone(), rank);
+        let mut engine = FaultyEngine::new(model().create_engine(), switch);
+        engine.set_waker(Arc::new(|| {}));
+        engine
+    }
+
+    async fn load_adapter(
+        server: &SimulatedServer,
+        name: &str,
+        weights: &str,
+    ) -> Result<String, ControlError> {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().to_owned();
+        std::fs::write(path.join("adapter_config.json"), "{}").unwrap();
+        std::fs::write(path.join("adapter_model.safetensors"), weights).unwrap();
+
+        let name = name.to_owned();
+        server
+            .perform(EngineAction::LoadAdapter { name, path })
+            .await
+    }
+
+    /// Performs `action` after the first token, and returns the remaining tokens.
+    async fn generate(adapter_weights: &str, action: EngineAction) -> Vec<TokenId> {
+        let server = start_server();
+        let mut engine = start_rank(&server, 0);
+        load_adapter(&server, ADAPTER, adapter_weights)
+            .await
+            .unwrap();
+
+        let mut request = request(&model(), 1, &[1, 2, 3]);
+        request.adapter = Some(ADAPTER.to_owned());
+        engine.submit(request).unwrap();
+        engine.step().unwrap();
+
+        for action in [EngineAction::Pause, action, EngineAction::Resume] {
+            server.perform(action).await.unwrap();
+        }
+        run_to_end(&mut engine)
+    }
+
+    fn run_to_end(engine: &mut FaultyEngine) -> Vec<TokenId> {
+        std::iter::repeat_with(|| engine.step().unwrap())
+            .take_while(|step| !step.idle)
+            .flat_map(|step| step.deltas)
+            .map(|delta| delta.tokens[0].id)
+            .collect()
+    }
+
+    #[tokio::test]
+    async fn change_under_a_running_request_corrupts_its_output() {
+        let expected = generate("one", EngineAction::Resume).await;
+        assert_eq!(generate("one", EngineAction::Wake).await, expected);
+        assert_ne!(generate("two", EngineAction::Resume).await, expected);
+
+        let update = EngineAction::Forward {
+            route: "/update_weights".to_owned(),
+            body: r#"{"weights": 1}"#.to_owned(),
+        };
+        for action in [update, EngineAction::UnloadAdapter(ADAPTER.to_owned())] {
+            assert_ne!(generate("one", action).await, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn broken_adapter_and_load_beyond_the_slots_are_refused() {
+        let server = start_server();
+        load_adapter(&server, "c", "broken").await.unwrap_err();
+        for name in ["a", "b", "a"] {
+            load_adapter(&server, name, "good").await.unwrap();
+        }
+        load_adapter(&server, "c", "good").await.unwrap_err();
+    }
+
+    #[tokio::test]
+    async fn action_wakes_an_idle_engine() {
+        let server = start_server();
+        let mut engine = start_rank(&server, 0);
+        let is_woken = Arc::new(AtomicBool::new(false));
+        let flag = is_woken.clone();
+        engine.set_waker(Arc::new(move || flag.store(true, Ordering::Relaxed)));
+
+        server.perform(EngineAction::Sleep).await.unwrap();
+        assert!(is_woken.load(Ordering::Relaxed));
+        engine.step().unwrap();
+        assert_eq!(engine.check_available(), Err(UnavailableError::Asleep));
+    }
+
+    #[tokio::test]
+    async fn restart_of_one_rank_loses_the_state_of_all() {
+        let server = start_server();
+        start_rank(&server, 0);
+        let mut other = start_rank(&server, 1);
+        server.perform(EngineAction::Pause).await.unwrap();
+        let tag = WeightsTag { version: 1, id: 2 };
+        server
+            .perform(EngineAction::DeclareWeights(tag))
+            .await
+            .unwrap();
+        load_adapter(&server, ADAPTER, "one").await.unwrap();
+        assert_eq!(other.step().unwrap().identity.unwrap().adapters.len(), 1);
+        assert_eq!(other.capabilities().card.weights, tag);
+
+        let mut restarted = start_rank(&server, 0);
+        assert!(catch_unwind(AssertUnwindSafe(|| other.step().is_ok())).is_err());
+        start_rank(&server, 1);
+
+        let identity = restarted.step().unwrap().identity.unwrap();
+        assert!(identity.adapters.is_empty());
+        assert_eq!(restarted.capabilities().card, *model().card());
+    }
+}

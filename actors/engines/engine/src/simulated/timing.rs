@@ -14,6 +14,8 @@ pub struct TimingModel {
     pub curve: LatencyCurve,
     /// Positive divisor applied to all durations.
     pub speedup: f64,
+    /// How many adapters the engine can load on demand.
+    pub adapter_slots: u32,
 }
 
 /// Step latency as a function of the batch.
@@ -64,6 +66,7 @@ impl Default for TimingModel {
         Self {
             curve: LatencyCurve::Terms(LinearCoefficients::default()),
             speedup: 1.0,
+            adapter_slots: 2,
         }
     }
 }
@@ -133,7 +136,7 @@ impl TimingModel {
     pub fn dynamo_mocker() -> Self {
         Self {
             curve: LatencyCurve::Polynomial(PolynomialCoefficients::default()),
-            speedup: 1.0,
+            ..Self::default()
         }
     }
 
