@@ -18,6 +18,7 @@ use crate::application::Application;
 use crate::history::{self, Invariant};
 use crate::http;
 use crate::multimodal::MultimodalModel;
+use crate::oracle::Oracle;
 use crate::os::{self, HTTP_PORT, KV_PORT, Machine, Network, Process};
 use crate::scenario::{NodeSpec, Scenario, pick};
 
@@ -141,7 +142,8 @@ pub(crate) struct Cluster {
     pub(crate) is_faulty: Cell<bool>,
     /// Whether a gateway exited while the cluster was faulty, which may lose stored responses.
     pub(crate) has_lost_gateway: Cell<bool>,
-    directory: PathBuf,
+    pub(crate) oracle: Oracle,
+    pub(crate) directory: PathBuf,
     key_file: PathBuf,
 }
 
@@ -154,8 +156,13 @@ impl Cluster {
         let key_file = directory.join("cluster.key");
         KeyRing::load_or_create(&key_file).unwrap();
 
-        let api_keys =
-            http::TENANTS.map(|tenant| format!("{tenant} tenant={tenant} budget=10000000\n"));
+        let api_keys = http::TENANTS.map(|tenant| {
+            if scenario.has_tenants {
+                format!("{tenant} scopes=admin tenant={tenant} budget=10000000\n")
+            } else {
+                format!("{tenant} scopes=admin\n")
+            }
+        });
         std::fs::write(directory.join(API_KEYS_FILE), api_keys.concat()).unwrap();
 
         let network = Network::default();
@@ -175,6 +182,7 @@ impl Cluster {
             weights: Cell::new(0),
             is_faulty: Cell::new(false),
             has_lost_gateway: Cell::new(false),
+            oracle: Oracle::new(),
             directory: directory.to_owned(),
             key_file,
         }
@@ -310,7 +318,7 @@ impl Cluster {
         if has_peers {
             flags.push((Key::seeds, seeds.join(",")));
         }
-        if self.scenario.has_tenants {
+        if self.scenario.has_tenants || self.scenario.has_desired_state() {
             let path = self.directory.join(API_KEYS_FILE);
             flags.push((Key::api_keys_file, path.display().to_string()));
         }

@@ -50,6 +50,24 @@ const REQUEST_PATHS: &[&str] = &[
     "sequence with penalty resumed",
 ];
 
+const DESIRED_STATE_EVENTS: &[&str] = &[
+    "adapter refused",
+    "adapter registered",
+    "adapter removed",
+    "adapter replaced",
+    "answered with a minimum version during its update",
+    "answered with an on-demand adapter",
+    "answered with updated weights",
+    "unregistered adapter requested",
+    "update AbortedCheckpoint rolled back",
+    "update AbortedTrainer rolled back",
+    "update BrokenCheckpoint rolled back",
+    "update Checkpoint completed",
+    "update Trainer completed",
+    "update began, all_at_once=false",
+    "update began, all_at_once=true",
+];
+
 /// Compared as a whole, because the name of one transport starts with that of another.
 const TRANSFER_EVENTS: &[&str] = &[
     "FlipBytes hit KV blocks",
@@ -74,6 +92,7 @@ pub(crate) fn check(counts: &BTreeMap<String, u64>) {
             .iter()
             .map(|kind| format!("answered {kind:?}")),
         REQUEST_PATHS.iter().map(|path| (*path).to_owned()),
+        DESIRED_STATE_EVENTS.iter().map(|event| (*event).to_owned()),
         RECOVERY_PATHS.iter().map(|path| (*path).to_owned()),
     );
     let transfer_events = TRANSFER_EVENTS.iter().map(|event| (*event).to_owned());

@@ -12,6 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::cluster::{Cluster, Member, eventually};
 use crate::history::{self, Invariant};
+use crate::operator::{UpdateKind, update_weights};
 use crate::os::SegmentFault;
 use crate::scenario::{Change, Fault, NUM_WEIGHTS, TransferFault, pick, random_ms};
 
@@ -19,7 +20,7 @@ use crate::scenario::{Change, Fault, NUM_WEIGHTS, TransferFault, pick, random_ms
 pub(crate) async fn run(cluster: &Cluster) {
     let changes = async {
         for change in &cluster.scenario.changes {
-            sleep(random_ms(1_000..8_000)).await;
+            sleep(random_ms(1_000..5_000)).await;
             apply(cluster, *change).await;
         }
     };
@@ -40,6 +41,10 @@ pub(crate) async fn run(cluster: &Cluster) {
 async fn apply(cluster: &Cluster, change: Change) {
     let record =
         |member: &Member| history::record(&format!("change {change:?}"), &member.machine.name);
+    let update = async |kind: UpdateKind| {
+        history::record(&format!("change {change:?}"), format!("{kind:?}"));
+        Box::pin(update_weights(cluster, kind)).await;
+    };
     let worker = pick(&cluster.with_role("worker"));
     let duration = random_ms(500..8_000);
 
@@ -98,6 +103,12 @@ async fn apply(cluster: &Cluster, change: Change) {
             record(worker);
             set_engine_fault(cluster, worker, InjectedFault::Pause, duration).await;
         }
+        Change::Update => update(UpdateKind::Checkpoint).await,
+        Change::FailedUpdate => {
+            let kinds = [UpdateKind::BrokenCheckpoint, UpdateKind::AbortedCheckpoint];
+            update(pick(&kinds)).await;
+        }
+        Change::Train => update(pick(&[UpdateKind::Trainer, UpdateKind::AbortedTrainer])).await,
     }
 }
 

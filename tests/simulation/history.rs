@@ -18,6 +18,8 @@ thread_local! {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Invariant {
     AnswersMatch,
+    WeightsAreCurrent,
+    DesiredStateConverges,
     RequestsEnd,
     OrdinaryChangesFailNothing,
     OneWorkerFaultFailsNoChat,

@@ -47,6 +47,10 @@ impl HttpError {
         self.to_string().contains("deadline_exceeded")
     }
 
+    pub(crate) fn is_not_found(&self) -> bool {
+        self.to_string().contains("_not_found")
+    }
+
     pub(crate) fn is_overload(&self) -> bool {
         matches!(self, Self::Status(429, _)) || self.to_string().contains("overloaded")
     }

@@ -15,6 +15,8 @@ mod http;
 mod judge;
 mod multimodal;
 mod object_store;
+mod operator;
+mod oracle;
 mod os;
 mod planted_bugs;
 mod run;

@@ -17,6 +17,8 @@ use tracing_subscriber::fmt::time::FormatTime;
 use crate::cluster::{Cluster, Member, eventually};
 use crate::disturbance;
 use crate::history::{self, Invariant, REPORT_PREFIX, Report};
+use crate::operator;
+use crate::oracle::ADAPTERS;
 use crate::os::{self, Process};
 use crate::scenario::{Scenario, random_ms};
 use crate::workload::actors::Counters;
@@ -177,6 +179,7 @@ async fn exercise(cluster: &Cluster) {
         send_load(scenario.max_chat_gap_ms, &is_done, || chats.send_some()),
         send_load(5_000, &is_done, &create_response),
         send_load(1_500, &is_done, || responses.use_one(cluster)),
+        Box::pin(change_adapters(cluster, &is_done)),
         send_load(1_000, &is_done, &call_actor),
         async {
             disturbance::run(cluster).await;
@@ -190,6 +193,13 @@ async fn exercise(cluster: &Cluster) {
         check_workers(cluster).await
     })
     .await;
+    if scenario.has_desired_state() {
+        eventually(Invariant::DesiredStateConverges, async || {
+            Box::pin(operator::check_convergence(cluster)).await?;
+            check_workers(cluster).await
+        })
+        .await;
+    }
     futures::join!(
         chats.check_recovery(),
         responses.check_recovery(cluster),
@@ -197,7 +207,12 @@ async fn exercise(cluster: &Cluster) {
     );
 
     cluster.is_faulty.set(false);
-    futures::join!(chats.send_some(), create_response(), call_actor());
+    futures::join!(
+        chats.send_some(),
+        chats.send_to_adapters(),
+        create_response(),
+        call_actor()
+    );
 
     eventually(Invariant::ResourcesAreReleased, async || {
         check_resources(cluster)
@@ -208,6 +223,18 @@ async fn exercise(cluster: &Cluster) {
         .contains(&(Key::kv_events, "on".to_owned()))
     {
         eventually(Invariant::IndexConverges, async || check_indexes(cluster)).await;
+    }
+}
+
+async fn change_adapters(cluster: &Cluster, is_done: &Cell<bool>) {
+    if !cluster.scenario.has_adapters {
+        return;
+    }
+
+    join_all(ADAPTERS.map(|name| operator::add_adapter(cluster, name))).await;
+    while !is_done.get() {
+        operator::change_adapter(cluster).await;
+        sleep(random_ms(0..4_000)).await;
     }
 }
 

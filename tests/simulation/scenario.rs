@@ -52,6 +52,12 @@ pub(crate) enum Change {
     Scale,
     Drain,
     Pause,
+    /// Moves all engines to a checkpoint, in turn or at once.
+    Update,
+    /// An update whose checkpoint is broken, or that is aborted.
+    FailedUpdate,
+    /// Pauses all engines, sends them tensors, and commits or aborts.
+    Train,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
@@ -105,6 +111,8 @@ pub(crate) struct Scenario {
     pub(crate) max_chat_gap_ms: u64,
     pub(crate) has_responses: bool,
     pub(crate) has_actors: bool,
+    /// Whether on-demand adapters are changed and requested during the disturbances.
+    pub(crate) has_adapters: bool,
     /// Whether the engines take images and pass-through requests.
     pub(crate) is_multimodal: bool,
     /// Whether the only disturbance is one fault, on transfers or a node that only has workers.
@@ -117,6 +125,16 @@ pub(crate) struct Scenario {
 }
 
 impl Scenario {
+    pub(crate) fn has_desired_state(&self) -> bool {
+        let is_update = |change: &Change| {
+            matches!(
+                change,
+                Change::Update | Change::FailedUpdate | Change::Train
+            )
+        };
+        self.has_adapters || self.changes.iter().any(is_update)
+    }
+
     pub(crate) fn draw() -> Self {
         let (changes, faults) = match random_range(0..10) {
             0 if random_bool(0.25) => (Vec::new(), Vec::new()),
@@ -170,6 +188,7 @@ impl Scenario {
                 ..TimingModel::default()
             },
             harms_one_worker: changes.is_empty(),
+            has_adapters: !changes.is_empty() && random_bool(0.35),
             changes,
             faults,
             transfer_fault,

@@ -12,11 +12,13 @@ use serde_json::{Value, json};
 use strum::VariantArray;
 use tokio::time::{Instant, timeout};
 
+use super::expectation::Expectation;
 use super::prompt::Prompt;
 use crate::cluster::{Cluster, Member, eventually};
 use crate::history::{self, Invariant};
 use crate::http::{self, HttpError};
 use crate::multimodal::engine::{force_pass_through, num_starts, pass_through_tag};
+use crate::oracle::ADAPTERS;
 use crate::scenario::{Scenario, pick, random_ms};
 
 /// How long after its deadline a request may end.
@@ -27,6 +29,8 @@ const CONSTRAINED_ANSWER: &str = r#"{"city":"Oslo"}"#;
 
 /// Few texts get images, so that one text often meets the cached blocks of its other image.
 const NUM_IMAGE_TEXTS: usize = 2;
+
+const STATIC_MODELS: [&str; 4] = ["simulated", "simulated", "simulated", "adapter"];
 
 /// A chat of any kind may also have an adapter and several choices.
 #[derive(Debug, Clone, Copy, VariantArray)]
@@ -57,7 +61,7 @@ pub(crate) struct Chats<'a> {
     prompts: &'a [Prompt],
     image_prompts: Vec<Prompt>,
     /// The weights that have answered under each `x-starling-model-version`.
-    versions: RefCell<HashMap<HeaderValue, Option<usize>>>,
+    versions: RefCell<HashMap<HeaderValue, Option<u32>>>,
 }
 
 impl<'a> Chats<'a> {
@@ -73,7 +77,21 @@ impl<'a> Chats<'a> {
     /// Sends one request, or now and then enough to fill the workers.
     pub(crate) async fn send_some(&self) {
         let num_requests = if random_bool(0.05) { 10 } else { 1 };
-        join_all((0..num_requests).map(|_| self.send_one())).await;
+        join_all((0..num_requests).map(|_| self.send_one(self.draw_model()))).await;
+    }
+
+    /// Sends one request for each on-demand adapter.
+    pub(crate) async fn send_to_adapters(&self) {
+        if self.cluster.scenario.has_adapters {
+            join_all(ADAPTERS.map(|name| self.send_one(name))).await;
+        }
+    }
+
+    fn draw_model(&self) -> &'static str {
+        if self.cluster.scenario.has_adapters && random_bool(0.5) {
+            return pick(&ADAPTERS);
+        }
+        pick(&STATIC_MODELS)
     }
 
     /// Waits until every gateway answers.
@@ -84,13 +102,14 @@ impl<'a> Chats<'a> {
             .into_iter()
             .map(|gateway| {
                 eventually(Invariant::ServiceReturns, async || {
-                    self.complete(gateway, http::REQUEST_TIMEOUT).await
+                    self.complete(gateway, pick(&STATIC_MODELS), http::REQUEST_TIMEOUT)
+                        .await
                 })
             });
         join_all(checks).await;
     }
 
-    async fn send_one(&self) {
+    async fn send_one(&self, model: &str) {
         let gateway = self.cluster.pick_gateway().await;
         let name = &gateway.machine.name;
 
@@ -100,7 +119,7 @@ impl<'a> Chats<'a> {
         } else {
             http::REQUEST_TIMEOUT
         };
-        let completion = self.complete(gateway, deadline);
+        let completion = self.complete(gateway, model, deadline);
         let outcome = if random_bool(0.15) {
             timeout(random_ms(0..pick(&[300, 2_000])), completion).await
         } else {
@@ -138,14 +157,19 @@ impl<'a> Chats<'a> {
     }
 
     /// Sends a random request, and checks its answer.
-    async fn complete(&self, gateway: &Member, deadline: Duration) -> Result<(), HttpError> {
+    async fn complete(
+        &self,
+        gateway: &Member,
+        model: &str,
+        deadline: Duration,
+    ) -> Result<(), HttpError> {
         let kind = ChatKind::draw(&self.cluster.scenario);
         let prompt = match kind {
             ChatKind::Image | ChatKind::PassThrough => pick(&self.image_prompts),
             _ => pick(self.prompts),
         };
 
-        let body = draw_body(kind, &prompt, &self.cluster.scenario);
+        let body = draw_body(kind, model, &prompt, &self.cluster.scenario);
         let mut request = http::request("POST", "/v1/chat/completions", Some(body.clone()));
         let headers = request.headers_mut();
         headers.insert(http::TIMEOUT_HEADER, (deadline.as_millis() as u64).into());
@@ -153,6 +177,7 @@ impl<'a> Chats<'a> {
         if random_bool(0.3) {
             headers.insert("x-session-id", rand::random_range(0..3_u16).into());
         }
+        let expectation = Expectation::draw(self.cluster, model, headers);
 
         let start = Instant::now();
         let response = gateway.http.send(request).await;
@@ -161,9 +186,16 @@ impl<'a> Chats<'a> {
             history::violate(Invariant::RequestsEnd, detail);
         }
 
-        let response = response?;
-        let choices = parse_choices(&body, response.body())?;
+        let parsed = response.and_then(|reply| Ok((parse_choices(&body, reply.body())?, reply)));
+        if parsed.as_ref().is_err_and(HttpError::is_not_found) && expectation.may_be_unregistered()
+        {
+            history::count("unregistered adapter requested", 1);
+            return Ok(());
+        }
+
+        let (choices, response) = parsed?;
         count_answer(kind, &body, choices.len());
+        let candidates = expectation.check_version(response.headers());
 
         if matches!(kind, ChatKind::Tools | ChatKind::JsonSchema) {
             if choices.iter().any(|choice| choice != CONSTRAINED_ANSWER) {
@@ -173,7 +205,7 @@ impl<'a> Chats<'a> {
             return Ok(());
         }
 
-        let weights = prompt.check_answer(&choices);
+        let weights = prompt.check_answer(&choices, &candidates, &expectation.adapters());
         // A stream may move to other weights between its headers and its first token.
         if body["stream"] == false {
             let version = &response.headers()["x-starling-model-version"];
@@ -197,6 +229,9 @@ fn count_answer(kind: ChatKind, body: &Value, num_choices: usize) {
     if body["model"] == "adapter" {
         history::count("answered with an adapter", 1);
     }
+    if ADAPTERS.iter().any(|name| body["model"] == *name) {
+        history::count("answered with an on-demand adapter", 1);
+    }
     if num_choices > 1 {
         history::count("answered with several choices", 1);
     }
@@ -213,9 +248,9 @@ fn count_answer(kind: ChatKind, body: &Value, num_choices: usize) {
     }
 }
 
-fn draw_body(kind: ChatKind, prompt: &Prompt, scenario: &Scenario) -> Value {
+fn draw_body(kind: ChatKind, model: &str, prompt: &Prompt, scenario: &Scenario) -> Value {
     let mut body = json!({
-        "model": pick(&["simulated", "simulated", "simulated", "adapter"]),
+        "model": model,
         "messages": prompt.messages,
         "max_tokens": prompt.max_tokens,
         "temperature": 0,

@@ -2,5 +2,6 @@
 
 pub(crate) mod actors;
 pub(crate) mod chat;
+mod expectation;
 pub(crate) mod prompt;
 pub(crate) mod responses;

@@ -1,5 +1,9 @@
 //! Prompts, with the answers of an engine that runs outside the cluster with an empty cache.
 
+use std::cell::RefCell;
+use std::collections::HashMap;
+use std::rc::Rc;
+
 use rand::distr::{Alphanumeric, SampleString};
 use rand::random_range;
 use serde_json::{Value, json};
@@ -9,18 +13,25 @@ use starling_protocol::sampling::{SamplingParams, StopParams};
 
 use crate::history::{self, Invariant};
 use crate::multimodal::MultimodalModel;
-use crate::scenario::{NUM_WEIGHTS, pick};
+use crate::scenario::pick;
 
 const NUM_PROMPTS: usize = 6;
 const IMAGES: [&str; 2] = ["data:image/png;base64,AAAA", "data:image/png;base64,BBBB"];
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct ModelWeights {
+    base: u32,
+    adapter: Option<u32>,
+}
 
 #[derive(Clone)]
 pub(crate) struct Prompt {
     pub(crate) text: String,
     pub(crate) messages: Value,
     pub(crate) max_tokens: u32,
-    /// The answer of each set of weights.
-    answers: Vec<String>,
+    model: Rc<MultimodalModel>,
+    /// The answers that have been computed so far.
+    answers: Rc<RefCell<HashMap<ModelWeights, String>>>,
 }
 
 impl Prompt {
@@ -54,34 +65,43 @@ impl Prompt {
         prompts.iter().flat_map(draw).collect()
     }
 
-    fn new(model: &MultimodalModel, text: &str, content: &Value, max_tokens: u32) -> Self {
-        let messages = json!([{"role": "user", "content": content}]);
-        let answers = (0..NUM_WEIGHTS)
-            .map(|weights| generate(model, weights, &messages, max_tokens))
-            .collect();
+    fn new(model: &Rc<MultimodalModel>, text: &str, content: &Value, max_tokens: u32) -> Self {
         Self {
             text: text.to_owned(),
-            messages,
+            messages: json!([{"role": "user", "content": content}]),
             max_tokens,
-            answers,
+            model: model.clone(),
+            answers: Rc::default(),
         }
     }
 
-    /// Checks that one set of weights gives all `choices`, and returns it.
-    pub(crate) fn check_answer(&self, choices: &[String]) -> Option<usize> {
-        let mut answers = self.answers.iter();
-        let weights = answers.position(|answer| choices.iter().all(|choice| choice == answer));
-        if weights.is_none() {
-            history::violate(
-                Invariant::AnswersMatch,
-                format!("expected one of {:?}, got {choices:?}", self.answers),
-            );
+    /// Checks that one of `weights` with one of `adapters` gives all `choices`, and returns the former.
+    pub(crate) fn check_answer(
+        &self,
+        choices: &[String],
+        weights: &[u32],
+        adapters: &[Option<u32>],
+    ) -> Option<u32> {
+        let mut answers = self.answers.borrow_mut();
+        let mut expected = Vec::new();
+        for (&base, &adapter) in itertools::iproduct!(weights, adapters) {
+            let weights = ModelWeights { base, adapter };
+            let answer: &String = answers
+                .entry(weights)
+                .or_insert_with(|| generate(&self.model, weights, &self.messages, self.max_tokens));
+            if choices.iter().all(|choice| choice == answer) {
+                return Some(base);
+            }
+            expected.push((weights, answer.clone()));
         }
-        weights
+
+        let detail = format!("expected one of {expected:?}, got {choices:?}");
+        history::violate(Invariant::AnswersMatch, detail);
+        None
     }
 }
 
-fn load_model() -> MultimodalModel {
+fn load_model() -> Rc<MultimodalModel> {
     let options = ModelOptions {
         path: None,
         overrides: Default::default(),
@@ -92,15 +112,23 @@ fn load_model() -> MultimodalModel {
         max_num_batched_tokens: 2_048,
         identity: Default::default(),
     };
-    MultimodalModel::new(SimulatedModel::load(&options).unwrap())
+    Rc::new(MultimodalModel::new(
+        SimulatedModel::load(&options).unwrap(),
+    ))
 }
 
-fn generate(model: &MultimodalModel, weights: u32, messages: &Value, max_tokens: u32) -> String {
+fn generate(
+    model: &MultimodalModel,
+    weights: ModelWeights,
+    messages: &Value,
+    max_tokens: u32,
+) -> String {
+    let name = "adapter";
     let request = SequenceRequest {
         id: SequenceId(1),
         prompt: model.processor.render(messages).into_model_input().into(),
         resumed_tokens: 0,
-        adapter: None,
+        adapter: weights.adapter.map(|_| name.to_owned()),
         hash_seed: model.card().hash_seed,
         sampling: SamplingParams::greedy(),
         stop: StopParams {
@@ -117,7 +145,8 @@ fn generate(model: &MultimodalModel, weights: u32, messages: &Value, max_tokens:
         trace_parent: None,
     };
     let mut engine = model.create_engine();
-    engine.set_simulated_weights(weights, &Default::default());
+    let adapter = weights.adapter.map(|number| (name.to_owned(), number));
+    engine.set_simulated_weights(weights.base, &adapter.into_iter().collect());
     engine.submit(request).unwrap();
 
     let steps = std::iter::repeat_with(|| engine.step().unwrap());

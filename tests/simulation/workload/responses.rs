@@ -37,8 +37,11 @@ impl Response {
             "queued" | "in_progress" => return,
             "completed" | "incomplete" => {
                 let text = &document["output"][0]["content"][0]["text"];
-                self.prompt
-                    .check_answer(&[text.as_str().unwrap_or_default().to_owned()]);
+                self.prompt.check_answer(
+                    &[text.as_str().unwrap_or_default().to_owned()],
+                    &cluster.oracle.weights_since(0),
+                    &[None],
+                );
             }
             "failed" if self.final_status.get().is_none() => {
                 cluster.record_failure("background response", &document["error"]);
