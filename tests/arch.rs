@@ -129,6 +129,7 @@ const IO_FREE: &[&str] = &[
     "actors/src/rate_limit/quota",
     "actors/src/transfer/format.rs",
     "actors/src/reconciler/plan.rs",
+    "actors/src/reconciler/sleep_plan.rs",
     "actors/src/worker/adapters/table.rs",
     "actors/src/worker/state.rs",
     "cluster/common/balance",

@@ -20,6 +20,7 @@ pub mod planner;
 pub mod rate_limit;
 pub mod reconciler;
 pub mod router;
+pub mod shared_devices;
 pub mod supervision_tree;
 mod task_actor;
 #[cfg(test)]

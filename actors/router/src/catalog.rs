@@ -45,6 +45,9 @@ pub const ON_DEMAND_LABEL_PREFIX: &str = "on-demand.";
 /// The SHA-256 digest that addresses a blob in the cluster's blob store.
 pub type Sha256Digest = [u8; 32];
 
+/// The worker label that is present while it is asleep and a request can wake it.
+pub const WAKES_LABEL: &str = "wakes-on-request";
+
 /// A routable worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CatalogWorker {
@@ -286,6 +289,13 @@ impl Catalog {
     /// Iterates over the [paused](Self::paused) workers.
     pub fn paused_workers(&self) -> impl Iterator<Item = &CatalogWorker> {
         self.paused.values().flat_map(|model| &model.workers)
+    }
+
+    /// Iterates over the workers of a model that are asleep and wake on request.
+    pub fn sleepers(&self, name: &ModelId) -> impl Iterator<Item = (ModelVersion, &CatalogWorker)> {
+        self.paused_versions(name)
+            .flat_map(|(version, model)| std::iter::repeat(version).zip(&model.workers))
+            .filter(|(_, worker)| worker.labels.contains_key(WAKES_LABEL))
     }
 
     /// Returns whether a model cannot serve until a [paused](Self::paused) worker resumes.

@@ -1,4 +1,4 @@
-//! Requests the first worker of a model that is scaled to zero.
+//! Requests the first worker of a model that is scaled to zero or asleep.
 //!
 //! While requests wait, the activator notifies the model's planner leader once per second. The
 //! repetition covers lost messages and a change of leader.
@@ -12,11 +12,13 @@ use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use starling_ids::ModelId;
 use starling_protocol::endpoints;
+use starling_protocol::routing::RouteRequest;
 use starling_router::sharding::rendezvous;
 use starling_sdk::Endpoint;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::cache::CatalogCache;
+use crate::worker::admin_endpoints::set_asleep;
 
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -24,7 +26,7 @@ const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct ModelActivator {
     catalog_cache: Arc<CatalogCache>,
-    /// Models whose planner was notified within the last [`NOTIFY_INTERVAL`].
+    /// Models whose planner or worker was notified within the last [`NOTIFY_INTERVAL`].
     notified_at: Mutex<BTreeMap<ModelId, Instant>>,
 }
 
@@ -59,7 +61,30 @@ impl ModelActivator {
 
     async fn wait_while_paused(&self, model: &ModelId) {
         let mut changes = self.catalog_cache.watch();
-        while self.catalog_cache.catalog().is_paused(model) && changes.changed().await.is_ok() {}
+        while self.catalog_cache.catalog().is_paused(model) {
+            self.wake(model, None).await;
+            if let Ok(Err(_)) = timeout(NOTIFY_INTERVAL, changes.changed()).await {
+                return;
+            }
+        }
+    }
+
+    /// Wakes the sleeping worker that fits `request` best. Returns whether `model` has one.
+    pub(super) async fn wake(&self, model: &ModelId, request: Option<&RouteRequest>) -> bool {
+        let catalog = self.catalog_cache.catalog();
+        let best = catalog.sleepers(model).max_by_key(|(version, worker)| {
+            let is_allowed = request?.constraints.allows(&worker.id, &worker.labels);
+            Some((is_allowed, *version == request?.model.version))
+        });
+
+        let due = best.filter(|_| self.claim_notification(model));
+        if let Some((_, worker)) = due {
+            let sent = Box::pin(set_asleep(self.catalog_cache.mesh(), &worker.id, false));
+            if let Err(error) = sent.await {
+                tracing::debug!(worker = %worker.id, %error, "failed to wake a worker");
+            }
+        }
+        best.is_some()
     }
 
     /// Keeps waiting if the model is no longer advertised, because its router may be restarting.

@@ -213,6 +213,7 @@ impl RequestDispatcher {
             match self.pin_status() {
                 PinStatus::Paused if Instant::now() < pause_deadline => {
                     gossip_deadline = None;
+                    self.wake_worker().await;
                     self.sleep_during_pause().await;
                     continue;
                 }
@@ -232,6 +233,11 @@ impl RequestDispatcher {
             let mut history = AttemptHistory::default();
             history.failed.extend(failed.cloned());
             let dispatched = self.dispatch_with_retries(history).await;
+            // The catalog may still list the only replica that was awake, although it has failed.
+            if matches!(dispatched, Err(GenerateError::Unavailable(_))) {
+                self.wake_worker().await;
+            }
+
             let is_transient = matches!(
                 dispatched,
                 Err(GenerateError::Unavailable(_) | GenerateError::Overloaded { .. })
@@ -254,6 +260,11 @@ impl RequestDispatcher {
             }
             sleep(CATALOG_POLL_INTERVAL).await;
         }
+    }
+
+    async fn wake_worker(&mut self) {
+        let request = Some(&self.route_request);
+        self.saw_stale_state |= self.client.activator.wake(&self.spec.model, request).await;
     }
 
     /// Waits for one poll interval without spending the wait budget.

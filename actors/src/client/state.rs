@@ -5,6 +5,7 @@ use std::sync::Arc;
 use starling_balance::InFlightCounts;
 use starling_ids::{Incarnation, WorkerId};
 
+use super::cold_start::ModelActivator;
 use super::failure_tracker::FailureTracker;
 use crate::catalog::cache::CatalogCache;
 use crate::indexer::handle::IndexHandle;
@@ -16,6 +17,7 @@ pub(super) struct ClientState {
     pub(super) index: Option<Arc<IndexHandle>>,
     pub(super) in_flight: InFlightCounts<(WorkerId, Incarnation)>,
     pub(super) failures: FailureTracker,
+    pub(super) activator: ModelActivator,
 }
 
 impl ClientState {
@@ -24,6 +26,7 @@ impl ClientState {
         index: Option<Arc<IndexHandle>>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            activator: ModelActivator::new(catalog_cache.clone()),
             catalog_cache,
             index,
             in_flight: InFlightCounts::default(),

@@ -44,6 +44,7 @@ use tokio::time::MissedTickBehavior;
 use crate::catalog::cache::CatalogCache;
 use crate::catalog::instance_registration::register_instance;
 use crate::router::ShardHandle;
+use crate::worker::admin_endpoints::set_asleep;
 
 /// Maximum models led by one node, selected in name order.
 const MAX_MODELS: usize = 256;
@@ -128,8 +129,11 @@ impl PlannerShared {
         scaler.is_some_and(|scaler| scaler.can_remove(model, worker))
     }
 
-    /// Drains a worker, unless the scaler could not remove it afterwards.
+    /// Drains a worker, unless it can sleep instead, or the scaler could not remove it afterwards.
     async fn drain(&self, model: &ModelId, worker: &WorkerId) -> Result<(), ScalerError> {
+        if set_asleep(self.catalog_cache.mesh(), worker, true).await == Ok(true) {
+            return Ok(());
+        }
         if let Some(scaler) = &self.options.scaler {
             scaler.check_removal(model, worker).await?;
         }
@@ -378,6 +382,18 @@ impl PlannerState {
             }
             ScalingAction::Drain { worker, .. } => self.shared.drain(model, worker).await,
             ScalingAction::Scale { desired, remove } => {
+                // The launchers' scaler counts sleeping workers, and starts only the rest.
+                let missing = (desired.total() as usize).saturating_sub(observation.workers.len());
+                let catalog = self.shared.catalog_cache.catalog();
+                let sleepers: Vec<_> = catalog.sleepers(model).take(missing).collect();
+                let mut num_woken = 0;
+                for (_, worker) in sleepers {
+                    num_woken += usize::from(set_asleep(mesh, &worker.id, false).await.is_ok());
+                }
+                if missing > 0 && num_woken == missing {
+                    return self.record_result(model, Ok(()));
+                }
+
                 let draining = observation.draining.iter();
                 self.scale_requests.push_back(ScaleRequest {
                     model: model.clone(),

@@ -13,7 +13,7 @@ use starling_cluster::transport::stream::RpcError;
 use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
-use starling_router::catalog::{Catalog, CatalogWorker};
+use starling_router::catalog::{Catalog, CatalogWorker, WAKES_LABEL};
 use starling_router::stats::traffic::TrafficSnapshot;
 use starling_sdk::Endpoint;
 
@@ -118,9 +118,11 @@ pub(super) async fn build_snapshot(
     };
     let workers = workers.iter().copied().zip(statuses).map(worker).collect();
 
+    // Beside a replica that is awake, a sleeping one is spare capacity and no reason to wait.
     let paused = catalog
         .paused_versions(model)
-        .flat_map(|(_, version)| &version.workers);
+        .flat_map(|(_, version)| &version.workers)
+        .filter(|worker| !(catalog.serves(model) && worker.labels.contains_key(WAKES_LABEL)));
     CounterSnapshot {
         routers: routers.collect(),
         workers,

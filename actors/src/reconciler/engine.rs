@@ -11,7 +11,7 @@ use starling_engine::simulated::server::SimulatedServer;
 use starling_ids::ModelId;
 use starling_protocol::phase::WorkerPhase;
 use starling_protocol::weights::WeightsTag;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
 use crate::desired_state::DesiredStore;
@@ -44,8 +44,8 @@ pub struct ControlledEngine {
     control: Arc<dyn EngineControl>,
     /// Locked during every change to the engine, so that no two overlap.
     pub(super) pause: Mutex<Option<TrainerPause>>,
-    /// Whether the engine should be asleep. `None` leaves that to the operator.
-    pub(super) should_sleep: watch::Sender<Option<bool>>,
+    /// What a gateway or the planner last asked of an engine that shares its devices.
+    pub(super) should_sleep: parking_lot::Mutex<Option<bool>>,
 }
 
 impl ControlledEngine {
@@ -69,7 +69,7 @@ impl ControlledEngine {
             adapters,
             control,
             pause: Mutex::default(),
-            should_sleep: watch::Sender::new(None),
+            should_sleep: parking_lot::Mutex::default(),
         }))
     }
 
@@ -93,6 +93,11 @@ impl ControlledEngine {
         tags.all_equal_value().unwrap_or(WeightsTag::UNKNOWN)
     }
 
+    pub(super) fn is_idle(&self) -> bool {
+        let mut workers = self.workers.iter();
+        workers.all(|worker| worker.num_in_flight() == 0)
+    }
+
     pub(super) fn states(&self) -> impl Iterator<Item = Arc<WorkerState>> {
         self.workers.iter().map(|worker| worker.state())
     }
@@ -107,6 +112,8 @@ impl ControlledEngine {
         let limit = match action {
             EngineAction::LoadAdapter { .. }
             | EngineAction::UnloadAdapter(_)
+            | EngineAction::Sleep
+            | EngineAction::Wake
             | EngineAction::Pause => ACTION_TIMEOUT,
             _ => WEIGHTS_TIMEOUT,
         };

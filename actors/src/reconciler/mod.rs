@@ -5,10 +5,12 @@
 //! state and its peers' labels, so any node may fail. [`Operator`] writes the desired state.
 
 mod adapters;
+mod device_sharing;
 mod engine;
 mod operator;
 mod plan;
 mod rpc;
+mod sleep_plan;
 mod weights;
 
 use std::sync::Arc;

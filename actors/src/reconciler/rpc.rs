@@ -15,6 +15,7 @@ use starling_sdk::Endpoint;
 
 use super::engine::{ControlledEngine, WEIGHTS_TIMEOUT};
 use crate::worker::adapters::AdapterError;
+use crate::worker::admin_endpoints;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum EngineCall {
@@ -79,6 +80,12 @@ impl EngineCall {
 }
 
 pub(super) fn serve(engine: &Arc<ControlledEngine>) {
+    let shared = engine.clone();
+    admin_endpoints::sleep(&engine.mesh).serve_unlisted(move |(_, is_asleep): (u16, bool)| {
+        *shared.should_sleep.lock() = Some(is_asleep);
+        std::future::ready(Ok(shared.workers[0].shared_devices.is_some()))
+    });
+
     let engine = engine.clone();
     endpoint(&engine.mesh).serve_unlisted(move |call: EngineCall| {
         let engine = engine.clone();

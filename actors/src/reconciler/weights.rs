@@ -8,14 +8,18 @@ use starling_protocol::phase::WorkerPhase;
 use starling_protocol::weights::{UpdateStage, WeightUpdate, Weights, WeightsSource, WeightsTag};
 use tokio::time::{Instant, sleep};
 
+use super::device_sharing;
 use super::engine::{ControlledEngine, TrainerPause};
 use super::plan::{self, LocalEngine, Step, WorkerProgress};
+use super::sleep_plan::SleepStep;
 use crate::worker::state::{Hold, ReconcileStatus, StateEvent};
 
 /// How often the loop looks at requests and peers during a change.
 const ACTIVE_INTERVAL: Duration = Duration::from_millis(50);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Limits the drain before a sleep, so that an endless request cannot keep the devices.
+const YIELD_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Progress towards one stage of one update.
 #[derive(Default)]
@@ -31,6 +35,8 @@ struct WeightsReconciler<'a> {
     attempt: Attempt,
     hold: Option<Hold>,
     ticket: Option<u64>,
+    /// When the drain before a sleep began.
+    yielding_since: Option<Instant>,
     /// Whether this loop, or one before a restart, may have paused the engine.
     may_have_paused: bool,
 }
@@ -38,12 +44,12 @@ struct WeightsReconciler<'a> {
 pub(super) async fn run(engine: &ControlledEngine) {
     let mut desired = engine.store.watch();
     let mut state = engine.workers[0].watch_state();
-    let mut should_sleep = engine.should_sleep.subscribe();
     let mut reconciler = WeightsReconciler {
         engine,
         attempt: Attempt::default(),
         hold: None,
         ticket: None,
+        yielding_since: None,
         may_have_paused: engine.store.get().weights.contains_key(&engine.model),
     };
 
@@ -55,16 +61,20 @@ pub(super) async fn run(engine: &ControlledEngine) {
             .cloned();
         if let Err(error) = reconciler.reconcile(update.as_ref()).await {
             reconciler.record_failure(update.as_ref(), &error).await;
+        } else if let Some(update) = &update
+            && let Some(concluded) = plan::conclude(update, &reconciler.list_workers())
+        {
+            reconciler.write(concluded).await;
         }
 
         let is_active = reconciler.attempt.draining_since.is_some()
+            || engine.workers[0].shared_devices.is_some()
             || update.as_ref().is_some_and(WeightUpdate::is_running);
         // The senders live in `engine`, so waiting cannot fail.
         tokio::select! {
             biased;
             _ = desired.changed() => {}
             _ = state.changed() => {}
-            _ = should_sleep.changed() => {}
             () = sleep(if is_active { ACTIVE_INTERVAL } else { IDLE_INTERVAL }) => {}
         }
     }
@@ -90,6 +100,12 @@ impl WeightsReconciler<'_> {
         self.ticket = pause.map(|pause| pause.ticket);
         drop(pause);
 
+        if is_down {
+            self.yielding_since = None;
+        } else if self.follow_sleep(update).await {
+            return Ok(());
+        }
+
         let is_stale = update.is_some_and(|update| is_down || !update.accepts(engine.tag()));
         let is_backing_off = self
             .attempt
@@ -100,9 +116,6 @@ impl WeightsReconciler<'_> {
             self.publish(is_stale.then_some(Hold::Stale));
             return Ok(());
         }
-        if self.ticket.is_none() && self.follow_sleep().await? {
-            return Ok(());
-        }
 
         match update {
             Some(update) => self.follow_update(update).await,
@@ -110,37 +123,63 @@ impl WeightsReconciler<'_> {
         }
     }
 
-    /// Returns whether the engine is asleep, or on its way there.
-    async fn follow_sleep(&mut self) -> Result<bool, ControlError> {
+    /// Returns whether the engine is asleep, or on its way there or back.
+    async fn follow_sleep(&mut self, update: Option<&WeightUpdate>) -> bool {
         let engine = self.engine;
-        let is_asleep = engine.phase() == WorkerPhase::Asleep;
-        let should_sleep = engine.should_sleep.borrow().unwrap_or(is_asleep);
+        let Some(devices) = &engine.workers[0].shared_devices else {
+            return self.ticket.is_none() && engine.phase() == WorkerPhase::Asleep;
+        };
+        let Some(lock) = devices.current() else {
+            return true;
+        };
 
-        if should_sleep && !is_asleep {
-            self.publish(Some(Hold::Asleep));
-            self.attempt.draining_since.get_or_insert_with(Instant::now);
-            if self.is_idle() {
-                let _guard = engine.pause.lock().await;
-                engine.perform(EngineAction::Sleep).await?;
-                self.attempt.draining_since = None;
-            }
-        } else if is_asleep && !should_sleep {
-            let _guard = engine.pause.lock().await;
-            engine.perform(EngineAction::Wake).await?;
+        let has_work = |update| !matches!(self.next_step(update), Step::Serve | Step::StayOut);
+        let is_updating = self.ticket.is_some()
+            || (self.attempt.failure.is_none() && update.is_some_and(has_work));
+        let step = device_sharing::next_step(engine, &lock, is_updating);
+        let yielding_since = self.yielding_since.take().unwrap_or_else(Instant::now);
+        if step == SleepStep::StayAwake {
+            return false;
         }
-        Ok(should_sleep)
+
+        self.publish(Some(Hold::Asleep));
+        self.attempt.draining_since = None;
+        let result = match step {
+            SleepStep::Sleep if engine.is_idle() => device_sharing::sleep(engine, &lock).await,
+            SleepStep::Sleep if yielding_since.elapsed() < YIELD_TIMEOUT => {
+                self.yielding_since = Some(yielding_since);
+                Ok(())
+            }
+            SleepStep::Sleep => Err(std::io::Error::other("the running requests did not end")),
+            SleepStep::Wake => device_sharing::wake(engine, &lock).await,
+            SleepStep::StayAwake | SleepStep::StayAsleep => Ok(()),
+        };
+
+        if let Err(error) = result {
+            tracing::warn!(?step, %error, "the engine failed to take turns on its shared devices");
+            metrics::counter!(Metric::ReconcileFailures.name(), "kind" => "engine").increment(1);
+            lock.failure.get_or_init(|| error);
+            sleep(IDLE_INTERVAL).await;
+        }
+        true
+    }
+
+    fn list_workers(&self) -> Vec<WorkerProgress> {
+        WorkerProgress::list(&self.engine.mesh.current_snapshot(), &self.engine.model)
+    }
+
+    fn next_step(&self, update: &WeightUpdate) -> Step {
+        let local = LocalEngine {
+            node: self.engine.mesh.node(),
+            tag: self.engine.tag(),
+            ticket: self.ticket,
+        };
+        local.next_step(update, &self.list_workers())
     }
 
     async fn follow_update(&mut self, update: &WeightUpdate) -> Result<(), ControlError> {
         let engine = self.engine;
-        let list_workers = || WorkerProgress::list(&engine.mesh.current_snapshot(), &engine.model);
-        let local = LocalEngine {
-            node: engine.mesh.node(),
-            tag: engine.tag(),
-            ticket: self.ticket,
-        };
-
-        let step = local.next_step(update, &list_workers());
+        let step = self.next_step(update);
         if step != Step::Pause && self.ticket.take().is_some() {
             // Waits for a trainer's call, which may have changed the tag or failed.
             let is_intact = engine.pause.lock().await.take().is_some();
@@ -156,10 +195,6 @@ impl WeightsReconciler<'_> {
             Step::Commit => engine.declare(update.target.tag).await?,
             Step::Load => self.load(update).await?,
             Step::StayOut => self.publish(Some(Hold::Stale)),
-        }
-
-        if let Some(concluded) = plan::conclude(update, &list_workers()) {
-            self.write(concluded).await;
         }
         Ok(())
     }
@@ -258,10 +293,10 @@ impl WeightsReconciler<'_> {
         }
 
         let mut workers = self.engine.workers.iter();
-        if self.is_idle() && workers.all(|worker| worker.continuation_window().is_none()) {
+        if self.engine.is_idle() && workers.all(|worker| worker.continuation_window().is_none()) {
             self.publish(Some(Hold::Updating));
             // A continuation may have been admitted just before that.
-            if self.is_idle() {
+            if self.engine.is_idle() {
                 self.attempt.draining_since = None;
                 return Ok(true);
             }
@@ -269,13 +304,6 @@ impl WeightsReconciler<'_> {
 
         let since = *self.attempt.draining_since.get_or_insert_with(Instant::now);
         check_deadline(since, update, "the running requests did not end").map(|()| false)
-    }
-
-    fn is_idle(&self) -> bool {
-        self.engine
-            .workers
-            .iter()
-            .all(|worker| worker.num_in_flight() == 0)
     }
 
     async fn record_failure(&mut self, update: Option<&WeightUpdate>, error: &ControlError) {

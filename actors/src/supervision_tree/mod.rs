@@ -37,6 +37,7 @@ use starling_cluster::supervision::{
 use starling_kv::offload::OffloadOptions;
 use starling_kv_transport::TransportPreference;
 use starling_protocol::endpoints;
+use starling_protocol::phase::WorkerPhase;
 use starling_router::policy::{PolicyConfig, PolicyError};
 use starling_router::queue::QueueConfig;
 use starling_router::sharding::partitioning::PartitionConfig;
@@ -196,7 +197,7 @@ impl Node {
         &self.dynamic_workers
     }
 
-    /// Waits until this node's service discovery snapshot lists all of its workers as serving.
+    /// Waits until this node's service discovery snapshot lists all of its workers as serving or asleep.
     pub async fn ready(&self) {
         let mut directory = self.mesh.watch();
         for worker in &self.workers {
@@ -205,7 +206,10 @@ impl Node {
                 snapshot.node(self.mesh.node()).is_some_and(|node| {
                     let mut instances = node.record.instances.iter();
                     let registered = instances.find(|instance| instance.endpoint == endpoint);
-                    registered.is_some_and(|instance| instance.lifecycle >= Lifecycle::Serving)
+                    registered.is_some_and(|instance| {
+                        instance.lifecycle >= Lifecycle::Serving
+                            || worker.phase() == WorkerPhase::Asleep
+                    })
                 })
             };
             // The channel closes only when the node shuts down.

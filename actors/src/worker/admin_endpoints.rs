@@ -39,6 +39,15 @@ pub fn drain_for_removal(mesh: &Mesh) -> WorkerCommand<(), u64> {
     Endpoint::new(mesh, endpoints::worker_command("drain_for_removal"))
 }
 
+pub(crate) fn sleep(mesh: &Mesh) -> WorkerCommand<bool, bool> {
+    Endpoint::new(mesh, endpoints::worker_command("sleep"))
+}
+
+/// Asks an engine to sleep or to wake. Returns whether it will, which needs shared devices.
+pub async fn set_asleep(mesh: &Mesh, worker: &WorkerId, is_asleep: bool) -> Result<bool, RpcError> {
+    send(sleep(mesh), worker, is_asleep, Duration::from_secs(2)).await
+}
+
 /// Injects a fault into a simulated engine. Responds with the previous fault.
 pub fn inject_fault(mesh: &Mesh) -> WorkerCommand<InjectedFault, InjectedFault> {
     Endpoint::new(mesh, endpoints::worker_command("inject_fault"))

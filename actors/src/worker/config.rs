@@ -9,6 +9,8 @@ use starling_engine::stall::StallConfig;
 use starling_protocol::aliases::ModelAliases;
 use starling_protocol::disagg::WorkerRole;
 
+use crate::shared_devices::SharedDevices;
+
 /// Configuration of a node's workers.
 #[derive(Clone)]
 pub struct WorkerConfig {
@@ -39,6 +41,8 @@ pub struct EngineOptions {
     pub aliases: ModelAliases,
     /// Stall detection thresholds.
     pub stall: StallConfig,
+    /// The devices on which the engine takes turns with others.
+    pub shared_devices: Option<SharedDevices>,
     /// Set by the node from its own option of this name.
     pub expects_peers: bool,
 }

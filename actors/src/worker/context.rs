@@ -20,7 +20,7 @@ use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::phase::WorkerPhase;
 use starling_router::catalog::{
-    IN_PROCESS_LABEL, KV_EVENTS_LABEL, NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL,
+    IN_PROCESS_LABEL, KV_EVENTS_LABEL, NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL, WAKES_LABEL,
 };
 use tokio::sync::{Semaphore, watch};
 
@@ -37,6 +37,7 @@ use crate::engine_handle::handle::EngineHandle;
 use crate::handle_slot::HandleSlot;
 use crate::kv_cache_stats;
 use crate::kv_cache_stats::CacheTierStats;
+use crate::shared_devices::SharedDevices;
 use crate::transfer::{CacheEndpoint, DeviceActors, KvPoolHandle, TransferAgentHandle};
 
 /// Maximum engines per worker: the current one plus hung ones that restarts have abandoned. Each
@@ -69,6 +70,7 @@ pub struct WorkerContext {
     pub(super) kv_events_disabled: bool,
     pub(super) allow_fault_injection: bool,
     aliases: ModelAliases,
+    pub(crate) shared_devices: Option<SharedDevices>,
     /// Set if the engine has a reconciler.
     pub(crate) adapter_slots: OnceLock<Arc<AdapterSlots>>,
     /// Fault injection; `None` unless the engine is simulated.
@@ -143,6 +145,7 @@ impl WorkerContext {
             kv_events_disabled: options.kv_events_disabled,
             allow_fault_injection: options.allow_fault_injection,
             aliases: options.aliases,
+            shared_devices: options.shared_devices,
             adapter_slots: OnceLock::new(),
             faults,
             simulated_timing: options.timing,
@@ -366,6 +369,9 @@ impl WorkerContext {
         }
         if self.model.can_crash_node() {
             labels.insert(IN_PROCESS_LABEL.to_owned(), "yes".to_owned());
+        }
+        if self.shared_devices.is_some() && state.phase() == WorkerPhase::Asleep {
+            labels.insert(WAKES_LABEL.to_owned(), "yes".to_owned());
         }
         if self.kv_events_disabled {
             labels.insert(KV_EVENTS_LABEL.to_owned(), "off".to_owned());

@@ -120,6 +120,7 @@ metrics! {
     AdapterLoadSeconds Histogram "starling_adapter_load_seconds" "Time for an engine to load a LoRA adapter on demand."
     ReconcileFailures Counter "starling_reconcile_failures_total" "Failed attempts to change an engine, by `kind`: `adapter`, or `engine` for weights and sleep."
     EngineChanges Counter "starling_engine_changes_total" "Changes made to a running engine, by `kind`: `weights`, `adapter`, `pause` or `sleep`."
+    EngineWakeSeconds Histogram "starling_engine_wake_seconds" "Time for a sleeping engine to wake, once it has its shared devices."
     KvConnectorUp Gauge "starling_kv_connector_up" "1 if the vLLM KV connector of `worker` is registered and has passed its self-check, and 0 otherwise."
     KvConnectorSelfChecks Counter "starling_kv_connector_self_checks_total" "Self-checks of the vLLM KV connector, by `outcome`."
     KvConnectorCopyFailures Counter "starling_kv_connector_copy_failures_total" "Failed copies between an engine and the host cache, by `kind` (`load`, `save`, `stuck` or `corrupt`)."
