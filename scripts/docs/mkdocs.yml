@@ -110,6 +110,7 @@ nav:
       - Deploy and scale:
           - Kubernetes: kubernetes.md
           - Worker profiles: worker-profiles.md
+          - Sleeping models: sleeping-models.md
           - Autoscaling: autoscaling.md
           - Scaling: scaling.md
           - Probes and draining: draining.md

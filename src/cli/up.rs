@@ -7,7 +7,7 @@ use starling_sdk::Mesh;
 
 use super::error::CliError;
 use super::node_flags::NodeFlags;
-use crate::config::{Config, GroupSettings, MergedSettings};
+use crate::config::{Config, EngineKind, GroupSettings, MergedSettings};
 use crate::engines::managed::{EngineLaunch, LaunchError, ManagedEngine};
 use crate::node::logging::{self, LogGuard};
 use crate::node::shutdown_signals::ShutdownSignals;
@@ -75,6 +75,9 @@ pub(super) async fn run(
         let config = Config::from_layers(join, &settings)?.validate()?;
         if GroupSettings::parse(&settings)?.is_some() {
             return Err(CliError::usage(LaunchError::GroupUnsupported));
+        }
+        if config.shared_devices.is_some() && config.engine != EngineKind::Simulated {
+            return Err(CliError::usage(LaunchError::SharingUnsupported));
         }
         let (_log, mut signals) = init_process(&config)?;
         return exit_result(run_node(&config, None, &mut signals).await?);

@@ -95,6 +95,7 @@ impl Settings {
                 .map(|names| names.aliases.clone())
                 .unwrap_or_default(),
             stall: self.stall_config(),
+            shared_devices: self.shared_devices.clone(),
             ..EngineOptions::default()
         }
     }

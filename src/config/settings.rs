@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use starling_actors::planner::policy::PlannerMode;
 use starling_actors::planner::policy::load_predictor::PredictorKind;
+use starling_actors::shared_devices::SharedDevices;
 use starling_backend_cpu::{ActivationPrecision, KernelChoice};
 use starling_backend_remote::{BootstrapAddress, ServerUrl, ZmqEndpoint};
 use starling_cluster::membership::Seeds;
@@ -302,6 +303,11 @@ settings! {
         /// exits with code 1
         engine_start_timeout: Duration = "engine-start-timeout-secs" "SECS",
             Seconds(1..=31_536_000), Fixed("3600");
+        /// One lock directory per GPU on which a managed engine takes turns with others; it sleeps
+        /// while another is awake
+        shared_devices: Option<SharedDevices> = "shared-devices" "DIRS",
+            optional("absolute paths separated by commas, optionally followed by ,min-stay-secs=N", SharedDevices::parse),
+            Unset("none");
         /// File containing the bearer token for the remote engine
         engine_api_key_file: Option<PathBuf> = "engine-api-key-file" "FILE" alias "engine-key-file",
             optional("a path to a file with one key", path), Unset("none");

@@ -7,13 +7,14 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use serde::Deserialize;
+use starling_actors::shared_devices::DEFAULT_MIN_STAY;
 use starling_ids::{ModelId, NodeId};
 use starling_protocol::disagg::WorkerRole;
 
 use super::{ConfigError, ConfigFileError, Key, Settings, layers};
 
 /// The launcher gives each worker its own value of these settings.
-const RESERVED_SETTINGS: [Key; 7] = [
+const RESERVED_SETTINGS: [Key; 8] = [
     Key::name,
     Key::roles,
     Key::data_dir,
@@ -21,6 +22,7 @@ const RESERVED_SETTINGS: [Key; 7] = [
     Key::seeds,
     Key::python_socket,
     Key::worker_profiles,
+    Key::shared_devices,
 ];
 const MAX_WORKERS: usize = 64;
 const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(1_800);
@@ -46,6 +48,8 @@ pub struct WorkerProfile {
     pub role: WorkerRole,
     /// How many of the node's GPUs it takes.
     pub num_gpus: usize,
+    /// Its minimum stay, if it takes turns on its GPUs with other workers.
+    pub min_stay: Option<Duration>,
     /// The time from its start until it must be ready.
     pub start_timeout: Duration,
     /// Its `--drain-timeout-secs`.
@@ -71,6 +75,9 @@ struct FileContents {
 #[serde(rename_all = "kebab-case")]
 struct ProfileTable {
     gpus: Option<usize>,
+    #[serde(default)]
+    share_gpus: bool,
+    min_stay_secs: Option<NonZeroU32>,
     start_timeout_secs: Option<NonZeroU32>,
     #[serde(default)]
     env: BTreeMap<String, String>,
@@ -98,7 +105,9 @@ impl WorkerProfiles {
         if !gpus.iter().all_unique() {
             return Err(invalid("`gpus` must list each GPU once".to_owned()));
         }
-        let max_workers = contents.max_workers.unwrap_or(gpus.len().max(1));
+        let sharing = contents.profiles.values().filter(|table| table.share_gpus);
+        let room = (gpus.len() * sharing.count().max(1)).clamp(1, MAX_WORKERS);
+        let max_workers = contents.max_workers.unwrap_or(room);
         if !(1..=MAX_WORKERS).contains(&max_workers) {
             return Err(invalid(format!("`max-workers` must be 1 to {MAX_WORKERS}")));
         }
@@ -135,6 +144,12 @@ impl WorkerProfile {
             .into());
         }
 
+        if table.share_gpus && num_gpus == 0 {
+            return Err("`share-gpus` requires a GPU from the file's `gpus`".into());
+        }
+        let seconds = |secs: NonZeroU32| Duration::from_secs(secs.get().into());
+        let min_stay = table.min_stay_secs.map_or(DEFAULT_MIN_STAY, seconds);
+
         if num_gpus == 0 && num_node_gpus > 0 {
             // The worker would otherwise see the GPUs of the others.
             table
@@ -160,11 +175,10 @@ impl WorkerProfile {
             model: names.name,
             role: parsed.worker_role,
             num_gpus,
+            min_stay: table.share_gpus.then_some(min_stay),
             start_timeout: table
                 .start_timeout_secs
-                .map_or(DEFAULT_START_TIMEOUT, |secs| {
-                    Duration::from_secs(secs.get().into())
-                }),
+                .map_or(DEFAULT_START_TIMEOUT, seconds),
             drain_timeout: parsed.drain_timeout,
             settings,
             env: table.env,
@@ -197,6 +211,7 @@ mod tests {
     fn errors_name_the_profile_and_the_key() {
         for (line, expected) in [
             ("gpus = 1", "needs 1 GPUs"),
+            ("share-gpus = true", "requires a GPU"),
             ("seeds = 'a:1'", "remove `seeds`"),
             ("worker = 1", "`workers`"),
             ("worker-role = 'x'", "worker-role = \"x\""),

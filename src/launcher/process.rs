@@ -212,6 +212,15 @@ impl WorkerProcess {
             .remove(&Key::labels)
             .map(|text: OsString| text.to_string_lossy().into_owned());
 
+        if let Some(stay) = self.profile.min_stay {
+            let root = self.parent.data_dir.join("devices");
+            let root = std::path::absolute(&root).unwrap_or(root);
+            let dir = |gpu| format!("{}/{gpu}", root.display());
+            let dirs = self.slot.gpus.iter().map(dir).join(",");
+            let value = format!("{dirs},min-stay-secs={}", stay.as_secs());
+            settings.insert(Key::shared_devices, value.into());
+        }
+
         let data_dir = self
             .parent
             .data_dir

@@ -52,7 +52,11 @@ impl Slots {
 
         let slot = Slot {
             number,
-            gpus: self.free_gpus().take(profile.num_gpus).cloned().collect(),
+            gpus: self
+                .free_gpus(profile)
+                .take(profile.num_gpus)
+                .cloned()
+                .collect(),
             worker: LaunchedWorker {
                 id,
                 node: worker_name(&self.launcher, number)?,
@@ -111,13 +115,31 @@ impl Slots {
 
     fn available(&self, profile: &WorkerProfile) -> usize {
         let free_slots = self.config.max_workers - self.occupied.len();
-        let by_gpus = self.free_gpus().count().checked_div(profile.num_gpus);
+        let by_gpus = self
+            .free_gpus(profile)
+            .count()
+            .checked_div(profile.num_gpus);
         by_gpus.map_or(free_slots, |count| count.min(free_slots))
     }
 
-    fn free_gpus(&self) -> impl Iterator<Item = &String> {
-        let is_free = |gpu: &&String| !self.occupied().any(|slot| slot.gpus.contains(gpu));
-        self.config.gpus.iter().filter(is_free)
+    /// Lists the GPUs with room for `profile`, least shared first.
+    fn free_gpus(&self, profile: &WorkerProfile) -> impl Iterator<Item = &String> {
+        // Two replicas of a model gain nothing from taking turns.
+        let can_share = |slot: &&Slot| {
+            let other = &self.config.profiles[&slot.worker.profile];
+            profile.min_stay.is_some() && other.min_stay.is_some() && other.model != profile.model
+        };
+
+        let mut free = Vec::new();
+        for gpu in &self.config.gpus {
+            let users = self.occupied().filter(|slot| slot.gpus.contains(gpu));
+            let users: Vec<_> = users.collect();
+            if users.iter().all(can_share) {
+                free.push((users.len(), gpu));
+            }
+        }
+        free.sort_by_key(|(num_users, _)| *num_users);
+        free.into_iter().map(|(_, gpu)| gpu)
     }
 }
 
@@ -140,6 +162,7 @@ mod tests {
             model: ModelId::new("m").unwrap(),
             role: Default::default(),
             num_gpus,
+            min_stay: None,
             start_timeout: Default::default(),
             drain_timeout: Default::default(),
             settings: Vec::new(),
@@ -152,6 +175,28 @@ mod tests {
             profiles: [("small".into(), profile(1)), ("large".into(), profile(2))].into(),
         };
         Slots::new(NodeId::new(&"n".repeat(48)).unwrap(), config)
+    }
+
+    #[test]
+    fn sharing_profiles_spread_and_share_only_with_other_sharing_models() {
+        let mut slots = slots();
+        slots.config.max_workers = 9;
+        for name in ["a", "b"] {
+            let profile = WorkerProfile {
+                model: ModelId::new(name).unwrap(),
+                min_stay: Some(Default::default()),
+                ..slots.config.profiles["small"].clone()
+            };
+            slots.config.profiles.insert(name.to_owned(), profile);
+        }
+
+        let gpus = ["small", "a", "b", "small", "a", "a", "b"].map(|name| {
+            let allocated = slots.allocate(name, 0);
+            allocated
+                .map(|(slot, _)| slot.gpus.join(","))
+                .unwrap_or_default()
+        });
+        assert_eq!(gpus, ["0", "1", "2", "", "2", "", "1"]);
     }
 
     #[test]

@@ -47,6 +47,7 @@ use readiness::ReadinessProbe;
 use response_store::ResponseStore;
 use shutdown_signals::{ShutdownSignal, ShutdownSignals};
 use starling_actors::planner::PlannerOptions;
+use starling_actors::shared_devices::DeviceLock;
 use starling_actors::supervision_tree;
 use starling_actors::supervision_tree::NodeOptions;
 use starling_actors::worker::config::WorkerConfig;
@@ -125,6 +126,9 @@ pub enum StartError {
     /// The directory for offloading KV blocks to disk could not be created.
     #[error("kv-disk-dir: {0}: {1}")]
     Disk(PathBuf, std::io::Error),
+    /// The engine did not get its shared devices.
+    #[error("shared-devices: {0}")]
+    SharedDevices(std::io::Error),
     /// The socket for Python workers could not be opened.
     #[error("python-socket: {0}")]
     PythonSocket(std::io::Error),
@@ -174,6 +178,7 @@ pub struct Node {
     metrics: PrometheusHandle,
     traffic: admin::TrafficRecorder,
     _api_key_watch: tokio::task::JoinSet<()>,
+    _device_lock: Option<Arc<DeviceLock>>,
     drain_timeout: Duration,
     drain_delay: Duration,
 }
@@ -241,7 +246,14 @@ impl Node {
         admin::serve(&mesh);
 
         let mut model_name = None;
+        let mut device_lock = None;
         let starting = async {
+            // A managed engine has a lock for each of its runs.
+            if let (Some(devices), None) = (&config.shared_devices, &config.remote_engine) {
+                let lock = devices.acquire(config.engine_start_timeout).await;
+                device_lock = Some(lock.map_err(StartError::SharedDevices)?);
+            }
+
             let loading = Box::pin(load_model(group.as_ref(), &mesh, &mut config, &data_dir));
             let model = tokio::select! {
                 model = timed_step("model", loading) => model?,
@@ -290,6 +302,7 @@ impl Node {
                     metrics,
                     traffic,
                     _api_key_watch: api_key_watch,
+                    _device_lock: device_lock,
                     drain_timeout: config.drain_timeout,
                     drain_delay: config.drain_delay,
                 })

@@ -4,7 +4,9 @@
 use std::sync::Arc;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
+use starling_actors::shared_devices::{DeviceLock, SharedDevices};
 use starling_cluster::supervision::FailureSignal;
+use tokio::task::JoinSet;
 
 use super::LaunchError;
 use super::monitor::{CHECK_INTERVAL, EngineMonitor};
@@ -14,9 +16,11 @@ use super::process::{ProcessSpec, RunningEngine, SHUTDOWN_GRACE};
 pub(super) struct EngineProcess {
     pub(super) spec: ProcessSpec,
     pub(super) monitor: Arc<EngineMonitor>,
+    pub(super) devices: Option<SharedDevices>,
 }
 
 pub(super) enum EngineMsg {
+    Acquired(std::io::Result<Arc<DeviceLock>>),
     /// Rearmed only after it has been handled.
     Check,
     /// The engine's main process exited with this status.
@@ -25,41 +29,87 @@ pub(super) enum EngineMsg {
 
 impl ractor::Message for EngineMsg {}
 
+#[derive(Default)]
+pub(super) struct EngineRun {
+    /// `None` while the engine waits for its shared devices.
+    engine: Option<RunningEngine>,
+    lock: Option<Arc<DeviceLock>>,
+    acquiring: JoinSet<()>,
+}
+
+impl EngineProcess {
+    fn spawn(&self, myself: ActorRef<EngineMsg>, run: &mut EngineRun) -> Result<(), LaunchError> {
+        myself.send_message(EngineMsg::Check).ok();
+
+        // Duplicates survive `exec`, so the devices stay locked if the node dies before its engine.
+        let files = run.lock.iter().flat_map(|lock| &lock.files);
+        let inherited: Result<Vec<_>, _> = files.map(rustix::io::dup).collect();
+        let _inherited = inherited.map_err(|error| LaunchError::SharedDevices(error.into()))?;
+
+        let failure = FailureSignal::new(&myself);
+        let on_exit = move |status| drop(myself.send_message(EngineMsg::Exited(status)));
+        let engine = RunningEngine::spawn(&self.spec, &failure, on_exit)
+            .map_err(|error| LaunchError::Spawn(self.spec.program.clone(), error))?;
+        run.engine = Some(engine);
+        Ok(())
+    }
+
+    fn fail_start(&self, error: LaunchError) -> ActorProcessingErr {
+        let message = error.to_string();
+        if self.monitor.is_first_start() {
+            self.monitor.escalate(error);
+        } else {
+            self.monitor.record_failure(error);
+        }
+        message.into()
+    }
+}
+
 impl Actor for EngineProcess {
     type Msg = EngineMsg;
-    type State = RunningEngine;
+    type State = EngineRun;
     type Arguments = ();
 
     async fn pre_start(
         &self,
         myself: ActorRef<EngineMsg>,
         (): (),
-    ) -> Result<RunningEngine, ActorProcessingErr> {
+    ) -> Result<EngineRun, ActorProcessingErr> {
         self.monitor.begin_run();
-        myself.send_message(EngineMsg::Check)?;
 
-        let failure = FailureSignal::new(&myself);
-        let on_exit = move |status| drop(myself.send_message(EngineMsg::Exited(status)));
-        RunningEngine::spawn(&self.spec, &failure, on_exit).map_err(|error| {
-            let error = LaunchError::Spawn(self.spec.program.clone(), error);
-            let message = error.to_string();
-            if self.monitor.is_first_start() {
-                self.monitor.escalate(error);
-            } else {
-                self.monitor.record_failure(error);
-            }
-            message.into()
-        })
+        let mut run = EngineRun::default();
+        if let Some(devices) = self.devices.clone() {
+            let limit = self.monitor.timeouts.start;
+            run.acquiring.spawn(async move {
+                let lock = devices.acquire(limit).await;
+                myself.send_message(EngineMsg::Acquired(lock)).ok();
+            });
+        } else if let Err(error) = self.spawn(myself, &mut run) {
+            return Err(self.fail_start(error));
+        }
+        Ok(run)
     }
 
     async fn handle(
         &self,
         myself: ActorRef<EngineMsg>,
         message: EngineMsg,
-        engine: &mut RunningEngine,
+        run: &mut EngineRun,
     ) -> Result<(), ActorProcessingErr> {
-        let (summary, error) = match message {
-            EngineMsg::Check => {
+        let (summary, error) = match (message, run.engine.as_mut()) {
+            (EngineMsg::Acquired(lock), _) => {
+                let started = lock.map_err(LaunchError::SharedDevices).and_then(|lock| {
+                    run.lock = Some(lock);
+                    self.spawn(myself, run)
+                });
+                return started.map_err(|error| self.fail_start(error));
+            }
+            (_, None) => return Ok(()),
+            (EngineMsg::Check, Some(engine)) => {
+                if let Some(error) = run.lock.as_ref().and_then(|lock| lock.failure.get()) {
+                    engine.abort().await;
+                    return Err(format!("the engine did not sleep or wake: {error}").into());
+                }
                 let Some(hang) = self.monitor.check(engine.take_has_printed()) else {
                     myself.send_after(CHECK_INTERVAL, || EngineMsg::Check);
                     return Ok(());
@@ -67,7 +117,7 @@ impl Actor for EngineProcess {
                 let tail = engine.abort().await;
                 (hang.to_string(), LaunchError::Hung { hang, tail })
             }
-            EngineMsg::Exited(status) => {
+            (EngineMsg::Exited(status), Some(engine)) => {
                 let tail = engine.abort().await;
                 let summary = format!("the engine exited ({status})");
                 (summary, LaunchError::Exited { status, tail })
@@ -87,9 +137,11 @@ impl Actor for EngineProcess {
     async fn post_stop(
         &self,
         _myself: ActorRef<EngineMsg>,
-        engine: &mut RunningEngine,
+        run: &mut EngineRun,
     ) -> Result<(), ActorProcessingErr> {
-        if !engine.is_terminated() {
+        if let Some(engine) = &mut run.engine
+            && !engine.is_terminated()
+        {
             tracing::info!("stopping the engine");
             engine.terminate(SHUTDOWN_GRACE).await;
         }

@@ -35,6 +35,10 @@ pub(crate) enum LaunchError {
         "--kv-connector on requires a vLLM command without --kv-transfer-config and --kv-offloading-size, or an SGLang command within the limits in docs/engines/sglang-connector.md"
     )]
     ConnectorUnsupported,
+    #[error("--shared-devices requires one machine's vLLM or SGLang after `--`, on loopback")]
+    SharingUnsupported,
+    #[error("--shared-devices: {0}")]
+    SharedDevices(io::Error),
     #[error("--engine-group requires a vLLM or SGLang command after `--`")]
     GroupUnsupported,
     #[error("--engine-group assigns the engine's ranks and addresses; remove the engine's --{0}")]

@@ -169,7 +169,7 @@ impl EngineLaunch {
             tracing::info!(%added_flags, "the engine starts once its group is complete");
         } else {
             tracing::info!(%added_flags, "starting the engine");
-            engine.spawn().await?;
+            engine.spawn(config).await?;
         }
         Ok(engine)
     }
@@ -187,10 +187,11 @@ pub(crate) struct ManagedEngine {
 }
 
 impl ManagedEngine {
-    async fn spawn(&mut self) -> Result<(), LaunchError> {
+    async fn spawn(&mut self, config: &Config) -> Result<(), LaunchError> {
         let actor = EngineProcess {
             spec: self.process.clone(),
             monitor: self.monitor.clone(),
+            devices: config.shared_devices.clone(),
         };
         let factory = move || (actor.clone(), ());
         let handle = Handle::new();

@@ -114,6 +114,7 @@ impl LaunchPlan {
             _ => plan.configure_connector(command, resources),
         }
         plan.configure_lease(command)?;
+        plan.configure_sleep(command)?;
 
         if let Some(flag) = resources.optional_flag {
             plan.added_args.push(format!("--{flag}"));
@@ -457,6 +458,27 @@ impl LaunchPlan {
             return Err(LaunchError::LeaseTooLong { lease, limit });
         }
         self.set_default(Key::native_lease, limit.min(MAX_NATIVE_LEASE_SECS));
+        Ok(())
+    }
+
+    /// Lets an engine that shares its devices free their memory and keep its weights.
+    fn configure_sleep(&mut self, command: &EngineCommand) -> Result<(), LaunchError> {
+        if !self.settings.contains_key(&Key::shared_devices) {
+            return Ok(());
+        }
+
+        let host = command.flags.value(&["host"]);
+        let is_loopback = host.is_none_or(is_loopback_host);
+        let flags: &[&str] = match (command.protocol, is_loopback && self.group.is_none()) {
+            (EngineProtocol::Vllm, true) => &["enable-sleep-mode"],
+            (EngineProtocol::Sglang, true) => &["enable-memory-saver", "enable-weights-cpu-backup"],
+            _ => return Err(LaunchError::SharingUnsupported),
+        };
+
+        self.env.push(("VLLM_SERVER_DEV_MODE", "1".to_owned()));
+        for flag in flags.iter().filter(|flag| !command.flags.contains(flag)) {
+            self.added_args.push(format!("--{flag}"));
+        }
         Ok(())
     }
 

@@ -49,6 +49,33 @@ fn engines_are_detected_behind_wrappers() {
 }
 
 #[test]
+fn engine_that_shares_devices_gets_its_sleep_flags_and_stays_on_loopback() {
+    let added = |line: &str| {
+        let plan = try_plan(line, "", &[(Key::shared_devices, "/gpu0")]);
+        plan.map(|plan| plan.added_args.join(" "))
+    };
+
+    assert!(
+        added("vllm serve a/b")
+            .unwrap()
+            .contains("--enable-sleep-mode")
+    );
+    assert!(
+        !added("vllm serve a/b --no-enable-sleep-mode")
+            .unwrap()
+            .contains("sleep")
+    );
+    assert!(
+        added("sglang serve")
+            .unwrap()
+            .contains("--enable-memory-saver --enable-weights-cpu-backup")
+    );
+    for line in ["vllm serve a/b --host 0.0.0.0", "llama-server"] {
+        assert!(matches!(added(line), Err(LaunchError::SharingUnsupported)));
+    }
+}
+
+#[test]
 fn added_flags_match_the_node_settings() {
     let plan = plan("vllm serve a/b");
     let added = flags::EngineFlags::parse(&plan.added_args);
