@@ -129,9 +129,13 @@ impl Member {
     }
 }
 
+/// Builds a node's configuration from whether it joins, and its flags.
+type ConfigLoader = fn(bool, &[(Key, String)]) -> Config;
+
 pub(crate) struct Cluster {
     pub(crate) scenario: Scenario,
     pub(crate) network: Network,
+    pub(crate) load_config: Cell<ConfigLoader>,
     pub(crate) members: Vec<Member>,
     /// Runs the clients and the operator, and never fails.
     pub(crate) client: Rc<Machine>,
@@ -175,6 +179,7 @@ impl Cluster {
 
         Self {
             members: members.collect(),
+            load_config: Cell::new(|join, flags| Config::load(join, None, flags).unwrap()),
             client: network.add_machine(kernels, "client"),
             scenario,
             network,
@@ -343,7 +348,7 @@ impl Cluster {
         flags.extend(fixed.map(|(key, value)| (key, value.to_owned())));
         flags.extend(self.scenario.features.clone());
 
-        let mut config = Config::load(has_peers, None, &flags).unwrap();
+        let mut config = self.load_config.get()(has_peers, &flags);
         config.timing = self.scenario.timing;
         if self.scenario.is_multimodal {
             config.wrap_simulated_model = MultimodalModel::wrap;

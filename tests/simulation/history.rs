@@ -32,6 +32,7 @@ pub(crate) enum Invariant {
     IndexConverges,
     NothingPanics,
     NodesKeepRunning,
+    DevicesAreExclusive,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

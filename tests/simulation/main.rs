@@ -22,6 +22,7 @@ mod planted_bugs;
 mod run;
 mod runner;
 mod scenario;
+mod shared_devices;
 mod workload;
 
 use std::collections::BTreeMap;

@@ -61,6 +61,7 @@ mod response_store;
 mod rollout;
 mod secure_defaults;
 mod service_manager;
+mod shared_devices;
 mod single_node;
 mod status;
 mod supervision;
