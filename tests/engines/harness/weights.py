@@ -9,7 +9,7 @@ from pathlib import Path
 RANK = 8
 
 
-def write_adapter(directory: Path, base: Path, seed: int) -> None:
+def write_adapter(directory: Path, base: Path, seed: int, rank: int = RANK) -> None:
     """Writes a PEFT adapter with random weights for the query and value projections."""
     model = json.loads((base / "config.json").read_text())
     model = model.get("text_config", model)
@@ -23,7 +23,7 @@ def write_adapter(directory: Path, base: Path, seed: int) -> None:
         f"base_model.model.model.layers.{layer}.self_attn.{module}.lora_{factor}.weight": shape
         for layer in range(model["num_hidden_layers"])
         for module, width in widths.items()
-        for factor, shape in [("A", (RANK, hidden)), ("B", (width, RANK))]
+        for factor, shape in [("A", (rank, hidden)), ("B", (width, rank))]
     }
 
     rng = random.Random(seed)
@@ -37,7 +37,7 @@ def write_adapter(directory: Path, base: Path, seed: int) -> None:
 
     header = json.dumps(tensors).encode()
     header += b" " * (-len(header) % 8)
-    config = {"peft_type": "LORA", "r": RANK, "lora_alpha": RANK, "target_modules": list(widths)}
+    config = {"peft_type": "LORA", "r": rank, "lora_alpha": rank, "target_modules": list(widths)}
 
     directory.mkdir(exist_ok=True)
     _replace(directory / "adapter_config.json", json.dumps(config).encode())
