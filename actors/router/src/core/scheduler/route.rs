@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::quality::FixedState;
+use starling_protocol::adapters::is_on_demand;
 use starling_protocol::constraints::Labels;
 use starling_protocol::routing::RouteRequest;
 
@@ -104,18 +105,18 @@ impl PendingRoute {
         let request = &self.input.request;
         let constraints = &request.constraints;
         let blamed: Vec<_> = request.blamed.iter().map(|other| &other.worker).collect();
+        // The same workers can load every on-demand adapter.
+        let adapter = match constraints.adapter.as_deref() {
+            Some(name) if is_on_demand(name) => (Some(""), None),
+            name => (name, constraints.adapter_digest.as_deref()),
+        };
         FixedState::default().hash_one((
             (
                 &constraints.worker,
                 &constraints.selector,
                 &constraints.tolerations,
             ),
-            (
-                &constraints.revision,
-                &constraints.adapter,
-                &constraints.adapter_digest,
-                constraints.token_media,
-            ),
+            (&constraints.revision, adapter, constraints.token_media),
             (
                 &request.failed,
                 blamed,

@@ -128,3 +128,22 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn on_demand_adapters_share_one_flow() {
+    let mut fixture = Fixture::new();
+    let labels = std::sync::Arc::new([("adapter-slots".to_owned(), "2".to_owned())].into());
+    fixture
+        .scheduler
+        .router_mut()
+        .set_labels(&worker(0), &labels);
+    for index in 0..20 {
+        fixture.submit(edited(request("a", 0, 10), |new| {
+            new.constraints.adapter = Some(format!("a{index}@{index:016x}"));
+            new.constraints.adapter_digest = Some(format!("{index:016x}"));
+        }));
+    }
+
+    assert_eq!(fixture.scheduler.queue.flows().count(), 1);
+    assert_eq!(fixture.drain(), Vec::from_iter(0..20));
+}
