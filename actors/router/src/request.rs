@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use starling_ids::{BlockHash, RequestId, WorkerId};
+use starling_protocol::adapters::is_on_demand;
 use starling_protocol::constraints::{Labels, RoutingConstraints};
 use starling_protocol::routing::BlamedWorker;
 use twox_hash::XxHash3_64;
@@ -88,6 +89,11 @@ impl SchedulingRequest<'_> {
         let tenant = self.tenant.map_or("", |tenant| tenant);
         let seed = XxHash3_64::oneshot(tenant.as_bytes());
         Some(XxHash3_64::oneshot_with_seed(seed, name.as_bytes()))
+    }
+
+    pub(crate) fn on_demand_adapter(&self) -> Option<&str> {
+        let adapter = self.constraints?.adapter.as_deref();
+        adapter.filter(|name| is_on_demand(name))
     }
 
     /// See [`RoutingConstraints::pass_through`].

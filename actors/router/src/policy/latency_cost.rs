@@ -4,8 +4,8 @@
 //! directly comparable:
 //!
 //! ```text
-//! cost         = ttft + interference + recompute + decode + checkpoint
-//! ttft         = queue + prefill + kv_load + slot_wait + kv_wait
+//! cost         = ttft + interference + recompute + decode + checkpoint + adapter_placement
+//! ttft         = queue + prefill + kv_load + slot_wait + kv_wait + adapter_load
 //!
 //! queue        = Q * r + ceil(Q / T) * s + measured lateness
 //! prefill      = P * r + ceil(P / T) * s
@@ -43,7 +43,10 @@
 
 use std::time::Duration;
 
+use twox_hash::XxHash3_64;
+
 use super::{Params, PolicyError, Scorer, ScoringContext};
+use crate::integer_hash::mix;
 use crate::request::SchedulingRequest;
 use crate::workers::cost_coefficients::{CostColumns, WorkerCosts, WorkerLoad, fast_max, fast_min};
 use crate::workers::table::{WorkerSlot, WorkerTable};
@@ -99,12 +102,16 @@ pub struct CostTerms {
     pub decode: f64,
     /// Weighted cost of forgoing the checkpoint that another worker would save.
     pub checkpoint: f64,
+    /// Wait for an adapter slot and for the load of an on-demand adapter.
+    pub adapter_load: f64,
+    /// Cost of a new copy of the adapter: an eviction, and a rendezvous rank that breaks near ties.
+    pub adapter_placement: f64,
 }
 
 impl CostTerms {
     /// Returns the predicted time to first token.
     pub fn ttft_ms(&self) -> f64 {
-        self.base_ttft_ms() + self.kv_load
+        self.base_ttft_ms() + self.kv_load + self.adapter_load
     }
 
     /// TTFT without onboarding.
@@ -120,7 +127,11 @@ impl CostTerms {
 
     /// Returns the cost of running only the prefill on the worker.
     pub fn prefill_cost_ms(&self) -> f64 {
-        self.ttft_ms() + self.interference + self.recompute + self.checkpoint
+        self.ttft_ms()
+            + self.interference
+            + self.recompute
+            + self.checkpoint
+            + self.adapter_placement
     }
 
     /// Total cost without onboarding.
@@ -189,7 +200,11 @@ impl RequestFactors {
             interference_weight: scorer.interference_weight,
             recompute_weight: scorer.recompute_weight,
             min_prefill_tokens,
-            cached_share: (1.0 - min_prefill_tokens / prompt_tokens).max(0.0),
+            cached_share: match request.on_demand_adapter() {
+                // A loaded adapter attracts requests as a cached prompt does.
+                Some(_) => 1.0,
+                None => (1.0 - min_prefill_tokens / prompt_tokens).max(0.0),
+            },
             blocks,
         }
     }
@@ -208,7 +223,6 @@ impl RequestFactors {
         CostTerms {
             queue: worker.queue_ms,
             prefill: compute_ms + fast_ceil(prefill_tokens / worker.step_tokens) * worker.step_ms,
-            kv_load: 0.0,
             slot_wait: worker.slot_wait_ms,
             kv_wait: fast_max(block_shortfall, 0.0) * worker.block_wait_ms,
             interference: worker.batch_delay_ms_per_token
@@ -216,9 +230,29 @@ impl RequestFactors {
                 * self.interference_weight,
             recompute: worker.batch_delay_ms_per_token * recomputed_tokens * self.recompute_weight,
             decode: worker.batch_decode_ms * self.output_tokens * self.cached_share,
-            checkpoint: 0.0,
+            ..CostTerms::default()
         }
     }
+}
+
+/// Returns [`CostTerms::adapter_load`] and [`CostTerms::adapter_placement`].
+fn adapter_costs(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> Option<(f64, f64)> {
+    let name = ctx.request.on_demand_adapter()?;
+    let workers = ctx.workers;
+    let adapters = &workers.adapters[slot];
+    let load_ms = workers.adapter_load_ms();
+
+    let num_steps = workers.output_tokens[slot] as f64 / f64::from(workers.requests[slot].max(1));
+    let drain_ms = num_steps * workers.columns.worker(slot).step_ms;
+    let (num_loads, num_drains) = adapters.backlog(name);
+    let wait_ms = num_loads as f64 * load_ms + num_drains as f64 * drain_ms;
+    if adapters.contains(name) {
+        return Some((wait_ms, 0.0));
+    }
+
+    let hash = mix(workers.hash_key(slot), XxHash3_64::oneshot(name.as_bytes()));
+    let rank = hash as f64 / u64::MAX as f64;
+    Some((wait_ms, (f64::from(adapters.is_full()) + rank) * load_ms))
 }
 
 /// Rounds up a number in `0..=2^51`. [`f64::ceil`] is a library call on baseline x86-64.
@@ -259,8 +293,11 @@ impl LatencyScorer {
         // Pass only the device hits: blocks loaded from host memory or disk still need free KV
         // blocks.
         let terms = factors.cost_terms(worker, f64::from(prefill_tokens), f64::from(hits));
+        let (adapter_load, adapter_placement) = adapter_costs(ctx, slot).unwrap_or_default();
         CostTerms {
             kv_load: kv_load.duration_ms,
+            adapter_load,
+            adapter_placement,
             checkpoint: self.checkpoint_cost(ctx, slot),
             ..terms
         }
@@ -325,6 +362,10 @@ impl Scorer for LatencyScorer {
             let terms = factors.cost_terms(worker, uncached_tokens(hits), hits);
             weight * terms.base_total()
         });
+        let adapter_terms = (0..num_slots).map_while(|slot| adapter_costs(ctx, slot));
+        for (cost, (load_ms, placement_ms)) in costs.iter_mut().zip(adapter_terms) {
+            *cost += weight * (load_ms + placement_ms);
+        }
         let num_branch_points = ctx.request.branch_points.len();
         for (slot, cost) in costs.iter_mut().enumerate().take(num_branch_points) {
             *cost += weight * self.checkpoint_cost(ctx, slot);
@@ -353,6 +394,9 @@ impl Scorer for LatencyScorer {
         emit("decode", terms.decode);
         if terms.kv_load > 0.0 {
             emit("kv-load", terms.kv_load);
+        }
+        if terms.adapter_load > 0.0 {
+            emit("adapter", terms.adapter_load + terms.adapter_placement);
         }
         if terms.checkpoint > 0.0 {
             emit("checkpoint", terms.checkpoint);

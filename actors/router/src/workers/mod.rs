@@ -1,6 +1,7 @@
 //! The router's view of a model's workers: load, speed, cached prefixes, health and admission
 //! thresholds.
 
+pub(crate) mod adapters;
 pub(crate) mod cost_coefficients;
 pub(crate) mod decayed_load;
 pub(crate) mod eligibility;

@@ -13,11 +13,13 @@ use starling_protocol::disagg::{DirectPath, DirectRate, KvTransferRate, WorkerRo
 use starling_protocol::load::{StepRates, TierRates};
 use twox_hash::XxHash3_64;
 
+use super::adapters::{DEFAULT_LOAD_MS, WorkerAdapters};
 use super::cost_coefficients::{CostColumns, WorkerLoad};
 use super::decayed_load::{DecayedLoad, work_tokens};
 use super::median_rates::median_rates;
 use super::saturation_thresholds::AdmissionThresholds;
 use crate::integer_hash::mix;
+use crate::stats::moving_average::MovingAverage;
 
 /// A worker's index in the columns of a [`WorkerTable`].
 pub type WorkerSlot = usize;
@@ -139,6 +141,8 @@ pub struct WorkerTable {
     recent_load: DecayedLoad,
     /// How late the latest first token was, if far later than the load and rates explain.
     pub(crate) lateness_ms: Vec<f64>,
+    pub(crate) adapters: Vec<WorkerAdapters>,
+    pub(crate) adapter_load_times: MovingAverage,
     /// Derived from the other columns by [`Self::refresh`].
     pub(crate) columns: CostColumns,
     /// The admission thresholds and the model's block size.
@@ -316,6 +320,10 @@ impl WorkerTable {
         Duration::try_from_secs_f64(secs).unwrap_or_default()
     }
 
+    pub(crate) fn adapter_load_ms(&self) -> f64 {
+        self.adapter_load_times.mean().unwrap_or(DEFAULT_LOAD_MS)
+    }
+
     /// Returns the least worker time that `tokens` of output take: their part of a full batch's steps.
     pub(crate) fn min_decode_time(&self, tokens: f64) -> Duration {
         let decoding = (self.occupied_slots()).filter(|slot| self.limits[*slot].role.can_decode());
@@ -430,6 +438,11 @@ impl WorkerTable {
     }
 
     pub(crate) fn set_labels(&mut self, slot: WorkerSlot, labels: &Arc<Labels>) {
+        if self.labels(slot) == Some(labels) {
+            return;
+        }
+
+        self.adapters[slot].set_labels(labels);
         if self.label_sets.len() > 2 * self.num_slots() + 16 {
             self.compact_labels();
         }
@@ -555,6 +568,7 @@ impl WorkerTable {
         self.last_selected.push(0);
         self.recent_load.push_slot();
         self.lateness_ms.push(0.0);
+        self.adapters.push(WorkerAdapters::default());
         let empty_set = self.intern_labels(&Arc::default());
         self.label_set_ids.push(empty_set);
         self.columns.push_slot();
@@ -580,6 +594,7 @@ impl WorkerTable {
         self.last_selected[slot] = 0;
         self.recent_load.reset_slot(slot);
         self.lateness_ms[slot] = 0.0;
+        self.adapters[slot] = WorkerAdapters::default();
         self.label_set_ids[slot] = 0;
         self.identities[slot] = None;
         self.refresh(slot);

@@ -601,9 +601,10 @@ impl ModelRouter {
             entry.add_candidate(candidate, |emit| self.policy.explain(&ctx, *slot, emit));
         }
 
-        // Sample decisions for the regret estimate, except those with a KV transfer, which the TTFT
-        // prediction does not cover.
-        if !has_kv_source && reservation.0.is_multiple_of(SAMPLE_INTERVAL) {
+        // Sample decisions for the regret estimate, except those with a KV transfer or an
+        // on-demand adapter, which load reports do not cover.
+        let is_covered = !has_kv_source && request.on_demand_adapter().is_none();
+        if is_covered && reservation.0.is_multiple_of(SAMPLE_INTERVAL) {
             let others = candidates.iter().filter(|other| !is_selected(other));
             let work = |slot| PrefillWork {
                 prefill_tokens: ctx.prefill_tokens(slot),

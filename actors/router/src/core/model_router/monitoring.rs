@@ -36,6 +36,10 @@ pub(super) struct Observation {
     prefill_slot: Option<WorkerSlot>,
     dispatched_at: Duration,
     adapter: Option<String>,
+    /// Whether the first token waits for an adapter, and so says nothing about the worker.
+    awaits_adapter: bool,
+    /// The predicted TTFT without the adapter's load, if the rest measures one load.
+    ttft_without_load_ms: Option<f64>,
     expected_ttft_ms: f64,
     expected_output_tokens: f64,
     /// When the request will count as delayed. `None` once it has, or has ended.
@@ -48,7 +52,7 @@ pub(super) struct Observation {
 }
 
 impl Observation {
-    fn slots(&self) -> impl Iterator<Item = WorkerSlot> + use<> {
+    pub(super) fn slots(&self) -> impl Iterator<Item = WorkerSlot> + use<> {
         std::iter::once(self.slot).chain(self.prefill_slot)
     }
 
@@ -146,12 +150,20 @@ impl ModelRouter {
         let on_time_ms = predicted_ttft_ms - self.workers.lateness_ms[prefill_slot.unwrap_or(slot)];
         let expected_ttft_ms = on_time_ms.max(self.medians.ttft_ms).max(backlog_ms);
 
+        let adapter = request.on_demand_adapter();
+        let adapters = &self.workers.adapters;
+        let backlog = |slot: usize| adapter.map_or((0, 0), |name| adapters[slot].backlog(name));
+        let measures_load = backlog(slot) == (1, 0) && prefill_slot.is_none();
+        let load_ms = self.workers.adapter_load_ms();
+
         let constraints = request.constraints;
         Observation {
             slot,
             prefill_slot,
             dispatched_at: now,
             adapter: constraints.and_then(|constraints| constraints.adapter.clone()),
+            awaits_adapter: backlog(slot).0 > 0 || backlog(prefill_slot.unwrap_or(slot)).0 > 0,
+            ttft_without_load_ms: measures_load.then_some(predicted_ttft_ms - load_ms),
             expected_ttft_ms,
             expected_output_tokens: request.expected_output_tokens,
             delayed_at: Some(now + max_delay(expected_ttft_ms)),
@@ -183,15 +195,20 @@ impl ModelRouter {
         let prefill_slot = observation.prefill_slot.take();
         observation.first_token_at = Some(now);
 
-        self.measurements[slot].ttft_ms.record(ttft_ms);
-        self.service_times.wait_ms.record(wait_ms);
+        if !std::mem::take(&mut observation.awaits_adapter) {
+            self.measurements[slot].ttft_ms.record(ttft_ms);
+            self.service_times.wait_ms.record(wait_ms);
+            let prefilled_on = prefill_slot.unwrap_or(slot);
+            self.record_lateness(prefilled_on, dispatched_at, lateness_ms, now);
+        } else if is_prediction_measured && let Some(other_ms) = observation.ttft_without_load_ms {
+            // One slow download must not keep adapters from spreading.
+            let usual_ms = self.workers.adapter_load_ms();
+            let load_ms = (ttft_ms - other_ms).max(usual_ms / DELAY_RATIO);
+            let load_ms = load_ms.min(usual_ms * DELAY_RATIO);
+            self.workers.adapter_load_times.record(load_ms);
+        }
+
         self.workers.record_turnover(slot, now);
-        self.record_lateness(
-            prefill_slot.unwrap_or(slot),
-            dispatched_at,
-            lateness_ms,
-            now,
-        );
         for slot in slots {
             self.measurements[slot].last_first_token_at = now;
             if lateness_ms <= 0.0 && self.workers.lateness_ms[slot] > 0.0 {
@@ -298,6 +315,7 @@ impl ModelRouter {
         observation.delayed_at = None;
         let adapter = observation.adapter.take();
         let dispatched_at = observation.dispatched_at;
+        let awaits_adapter = observation.awaits_adapter;
         let slot = match (failure.kind, observation.prefill_slot) {
             (FailureKind::PrefillLost, Some(slot)) => slot,
             (FailureKind::PrefillLost, None) => return,
@@ -311,7 +329,10 @@ impl ModelRouter {
             return;
         }
         self.measurements[slot].failures.increment(now);
-        if evidence.record_failure(dispatched_at, now) {
+        if awaits_adapter && matches!(failure.kind, FailureKind::Busy | FailureKind::Invalid) {
+            // The adapter may be at fault, so only a probe of the base model counts.
+            evidence.nominate(None, now);
+        } else if evidence.record_failure(dispatched_at, now) {
             evidence.nominate(adapter.as_deref(), now);
             if !failure.is_retryable {
                 evidence.expedite();
@@ -452,7 +473,8 @@ impl ModelRouter {
                 if is_stalled && !self.workers.is_full(slot) {
                     self.outliers.evidence[slot].nominate(observation.adapter.as_deref(), now);
                 }
-                if is_stalled && observation.awaits_prefill_on(slot) {
+                if is_stalled && observation.awaits_prefill_on(slot) && !observation.awaits_adapter
+                {
                     let lateness_ms = &mut self.workers.lateness_ms[slot];
                     *lateness_ms = lateness_ms.max(observation.lateness_ms(now));
                     measured.last_delay_at = now;

@@ -36,6 +36,7 @@ pub(super) struct Reservation {
     pub(super) slot: WorkerSlot,
     sequences: u32,
     output_tokens: u64,
+    on_demand_adapter: Option<String>,
     /// Prompt tokens and KV blocks not yet included in a load report.
     unreported: Option<(u64, u64)>,
     /// The reservation on the remote prefill worker, held until the first token.
@@ -159,6 +160,11 @@ impl ModelRouter {
         self.prompt_history.insert(&new_prefixes);
         let slot = reservation.slot;
         let remote_prefill = reservation.remote_prefill.take();
+        if let Some(name) = &reservation.on_demand_adapter {
+            for slot in reservation.observation.iter().flat_map(Observation::slots) {
+                self.workers.adapters[slot].loaded.insert(name.clone());
+            }
+        }
 
         // Requests with transferred KV blocks get no `admission_seq`. Using 0 treats them as
         // included in the next load report.
@@ -256,6 +262,9 @@ impl ModelRouter {
         let Some(reservation) = self.reservations.remove(&id) else {
             return false;
         };
+        if let Some(name) = &reservation.on_demand_adapter {
+            self.workers.adapters[slot].release(name);
+        }
         self.workers.requests[slot] -= 1;
         self.workers.sequences[slot] -= reservation.sequences;
         self.workers.output_tokens[slot] -= reservation.output_tokens;
@@ -435,6 +444,9 @@ impl ModelRouter {
         } else {
             1
         };
+        if let Some(name) = request.on_demand_adapter() {
+            self.workers.adapters[slot].reserve(name);
+        }
         self.workers.output_tokens[slot] += output_tokens;
         self.workers.requests[slot] += 1;
         self.workers.sequences[slot] += sequences;
@@ -454,6 +466,7 @@ impl ModelRouter {
             slot,
             sequences,
             output_tokens,
+            on_demand_adapter: request.on_demand_adapter().map(str::to_owned),
             unreported: Some((tokens, blocks)),
             remote_prefill: None,
             created_at: now,

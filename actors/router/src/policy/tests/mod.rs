@@ -13,6 +13,7 @@ use crate::core::decision::RoutingDecision;
 use crate::core::model_router::ModelRouter;
 use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits};
 
+mod adapters;
 mod branch_points;
 mod cache_misses;
 mod composition;
