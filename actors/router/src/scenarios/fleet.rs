@@ -167,7 +167,7 @@ pub(super) struct Engine {
 
 /// The prompts that were cached when they were last sent.
 #[derive(Default)]
-struct CachedPrompts(HashSet<Vec<BlockHash>>);
+pub(super) struct CachedPrompts(HashSet<Vec<BlockHash>>);
 
 impl CacheIndex for CachedPrompts {
     fn overlaps(&self, chain: &[BlockHash], _: u32) -> Vec<Overlap> {
@@ -230,6 +230,22 @@ pub(crate) fn model() -> VersionedModel {
     VersionedModel {
         name: ModelId::new("m").unwrap(),
         version: ModelVersion(1),
+    }
+}
+
+pub(super) fn card() -> ModelCard {
+    ModelCard {
+        id: model().name,
+        architecture: String::new(),
+        checkpoint: String::new(),
+        context_length: 65_536,
+        vocab_size: 64,
+        block_size: BLOCK_SIZE,
+        bundle_digest: String::new(),
+        eos_ids: Vec::new(),
+        hash_seed: HashSeed(0),
+        processing: Default::default(),
+        weights: Default::default(),
     }
 }
 
@@ -647,19 +663,7 @@ impl Fleet {
         };
         let alive = (0..self.engines.len()).filter(|index| !self.engines[*index].is_dead);
         let served = CatalogModel {
-            card: ModelCard {
-                id: model().name,
-                architecture: String::new(),
-                checkpoint: String::new(),
-                context_length: 65_536,
-                vocab_size: 64,
-                block_size: BLOCK_SIZE,
-                bundle_digest: String::new(),
-                eos_ids: Vec::new(),
-                hash_seed: HashSeed(0),
-                processing: Default::default(),
-                weights: Default::default(),
-            },
+            card: card(),
             bundle: None,
             workers: alive.map(describe).collect(),
         };
