@@ -9,12 +9,12 @@ use std::fmt;
 use std::num::NonZeroU32;
 use std::ops::Range;
 
+use rmpv::Value;
 use serde::de::{Error as _, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use starling_ids::TokenId;
 use twox_hash::XxHash3_128;
 
-use super::dynamic_value::DynamicValue;
 use super::medium::Medium;
 use crate::groups::{SparseGroup, SparseKind};
 use crate::hash::media::{MediaDigest, MediaLabel};
@@ -277,15 +277,20 @@ struct EventFields {
     tokens: Vec<TokenId>,
     block_size: usize,
     lora_id: Option<i64>,
-    lora: DynamicValue,
+    lora: Option<Value>,
     salt: Option<String>,
-    extra_keys: DynamicValue,
+    extra_keys: Option<Value>,
     routing_spans: Option<Vec<Vec<RoutingSpan>>>,
     medium: Option<String>,
     group: Option<u32>,
     kind: Option<String>,
     sliding_window: Option<u32>,
     is_remote: bool,
+}
+
+/// Returns an array's elements, or an empty slice for any other value.
+fn array_items(value: &Value) -> &[Value] {
+    value.as_array().map_or(&[], Vec::as_slice)
 }
 
 /// Yields the next field value from either encoding.
@@ -337,9 +342,10 @@ impl EventFields {
             "kv_cache_spec_kind" => self.kind = values.value()?,
             "kv_cache_spec_sliding_window" => self.sliding_window = values.value()?,
             "locality" => {
-                self.is_remote = values.value::<DynamicValue>()?.as_str() == Some("REMOTE")
+                let locality = values.value::<Option<Value>>()?;
+                self.is_remote = locality.as_ref().and_then(Value::as_str) == Some("REMOTE");
             }
-            _ => drop(values.value::<DynamicValue>()?),
+            _ => drop(values.value::<IgnoredAny>()?),
         }
         Ok(())
     }
@@ -361,15 +367,15 @@ impl EventFields {
     /// Marks the media items that `extra_keys` name in the tokens, and returns the other keys.
     fn mark_media(&mut self) -> Vec<Vec<Option<String>>> {
         let mut blocks = self.tokens.chunks_mut(self.block_size.max(1));
-        let mark_block = |keys: &DynamicValue| {
+        let mark_block = |keys: &Value| {
             let tokens = blocks.next().unwrap_or_default();
             let mut others = Vec::new();
-            for key in keys.items() {
-                if let [DynamicValue::Text(id), DynamicValue::Integer(offset)] = key.items()
-                    && let Some(digest) = MediaDigest::from_engine_id(id)
+            for key in array_items(keys) {
+                if let [id, Value::Integer(offset)] = array_items(key)
+                    && let Some(digest) = id.as_str().and_then(MediaDigest::from_engine_id)
                 {
                     // The offset is negative if the item starts in an earlier block.
-                    if let Ok(offset) = usize::try_from(*offset) {
+                    if let Some(Ok(offset)) = offset.as_u64().map(usize::try_from) {
                         digest.toggle_mark(tokens, offset);
                     }
                 } else {
@@ -378,7 +384,11 @@ impl EventFields {
             }
             others
         };
-        self.extra_keys.items().iter().map(mark_block).collect()
+        self.extra_keys
+            .iter()
+            .flat_map(array_items)
+            .map(mark_block)
+            .collect()
     }
 
     /// Replaces the pad values that have a [`MediaLabel`] with their token, and returns those runs.
@@ -398,10 +408,11 @@ impl EventFields {
     }
 
     fn into_stored(mut self) -> StoredBlocks {
+        let lora = self.lora.take().unwrap_or(Value::Nil);
         // SGLang sends a map containing the salt at the position of `lora_name`.
-        let sglang_salt = self.lora.get("cache_salt").and_then(DynamicValue::as_str);
+        let sglang_salt = lora["cache_salt"].as_str();
         let salt = self.salt.take().or_else(|| sglang_salt.map(str::to_owned));
-        let adapter = match (self.lora.as_str(), self.lora_id) {
+        let adapter = match (lora.as_str(), self.lora_id) {
             (Some(name), _) => Ok(Some(name.to_owned())),
             (None, None | Some(0)) => Ok(None),
             (None, Some(_)) => Err(UnnamedAdapter),

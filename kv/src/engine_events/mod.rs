@@ -15,7 +15,6 @@
 //! full-attention engine blocks are tracked, and about as many sparse ones.
 
 mod decode;
-mod dynamic_value;
 mod extra_keys;
 mod full_blocks;
 mod hash_chain;
