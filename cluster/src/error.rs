@@ -31,7 +31,7 @@ pub enum RpcErrorKind {
     Internal,
 }
 
-/// Recommended action after a failure. Check [`StreamError::may_have_executed`] before retrying a
+/// Recommended action after a failure. Check `CallError::may_have_executed` before retrying a
 /// non-idempotent request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum RetryAdvice {
@@ -212,54 +212,7 @@ pub enum StreamError {
     },
 }
 
-/// Retry delay that lets a membership update propagate.
-const GOSSIP_DELAY_MS: u64 = 200;
-
 impl StreamError {
-    /// Returns the recommended retry action.
-    ///
-    /// | error | action | executed |
-    /// |---|---|---|
-    /// | unknown node, down, connect | retry elsewhere | no |
-    /// | stale, requested incarnation is older | retry the same node | no |
-    /// | stale, requested incarnation is newer | retry after 200 ms | no |
-    /// | rejected | see [`RpcError::retry_advice`] | no |
-    /// | failed | see [`RpcError::retry_advice`] | maybe |
-    /// | broken, inactive | retry elsewhere | maybe |
-    /// | deadline, canceled | give up | maybe |
-    /// | frame too large | give up | no |
-    pub const fn retry_advice(&self) -> RetryAdvice {
-        match self {
-            Self::UnknownNode(_) | Self::Down { .. } | Self::Connect { .. } => {
-                RetryAdvice::RetryElsewhere
-            }
-            Self::Stale {
-                requested, current, ..
-            } if requested.0 < current.0 => RetryAdvice::RetrySame,
-            Self::Stale { .. } => RetryAdvice::RetryAfter(GOSSIP_DELAY_MS),
-            Self::Rejected(error) | Self::Failed(error) => error.retry_advice(),
-            Self::Broken(_) | Self::Inactive(_) => RetryAdvice::RetryElsewhere,
-            Self::Deadline | Self::Cancelled | Self::TooLarge { .. } => RetryAdvice::DoNotRetry,
-        }
-    }
-
-    /// Returns whether the peer may have executed the request. If so, only idempotent requests are
-    /// safe to retry.
-    pub const fn may_have_executed(&self) -> bool {
-        match self {
-            Self::UnknownNode(_)
-            | Self::Down { .. }
-            | Self::Stale { .. }
-            | Self::Connect { .. } => false,
-            Self::Rejected(_) | Self::TooLarge { .. } => false,
-            Self::Failed(_)
-            | Self::Broken(_)
-            | Self::Inactive(_)
-            | Self::Deadline
-            | Self::Cancelled => true,
-        }
-    }
-
     /// Returns the layer that detected the failure.
     pub const fn layer(&self) -> ErrorLayer {
         match self {
@@ -304,8 +257,6 @@ mod tests {
             (
                 StreamError::UnknownNode(node.clone()),
                 ErrorLayer::Directory,
-                RetryAdvice::RetryElsewhere,
-                false,
             ),
             (
                 StreamError::Down {
@@ -313,84 +264,33 @@ mod tests {
                     since_ms: 5,
                 },
                 ErrorLayer::Directory,
-                RetryAdvice::RetryElsewhere,
-                false,
             ),
-            (
-                stale(1, 2),
-                ErrorLayer::Directory,
-                RetryAdvice::RetrySame,
-                false,
-            ),
-            (
-                stale(2, 1),
-                ErrorLayer::Directory,
-                RetryAdvice::RetryAfter(GOSSIP_DELAY_MS),
-                false,
-            ),
+            (stale(1, 2), ErrorLayer::Directory),
+            (stale(2, 1), ErrorLayer::Directory),
             (
                 StreamError::Connect {
                     node,
                     reason: "no".into(),
                 },
                 ErrorLayer::Request,
-                RetryAdvice::RetryElsewhere,
-                false,
             ),
             (
                 StreamError::Rejected(overloaded_error.clone()),
                 ErrorLayer::Request,
-                RetryAdvice::RetryElsewhere,
-                false,
             ),
-            (
-                StreamError::Failed(overloaded_error),
-                ErrorLayer::Request,
-                RetryAdvice::RetryElsewhere,
-                true,
-            ),
-            (
-                StreamError::Broken("cut".into()),
-                ErrorLayer::Request,
-                RetryAdvice::RetryElsewhere,
-                true,
-            ),
-            (
-                StreamError::Inactive(9),
-                ErrorLayer::Request,
-                RetryAdvice::RetryElsewhere,
-                true,
-            ),
-            (
-                StreamError::Deadline,
-                ErrorLayer::Request,
-                RetryAdvice::DoNotRetry,
-                true,
-            ),
-            (
-                StreamError::Cancelled,
-                ErrorLayer::Request,
-                RetryAdvice::DoNotRetry,
-                true,
-            ),
+            (StreamError::Failed(overloaded_error), ErrorLayer::Request),
+            (StreamError::Broken("cut".into()), ErrorLayer::Request),
+            (StreamError::Inactive(9), ErrorLayer::Request),
+            (StreamError::Deadline, ErrorLayer::Request),
+            (StreamError::Cancelled, ErrorLayer::Request),
             (
                 StreamError::TooLarge { len: 2, limit: 1 },
                 ErrorLayer::Request,
-                RetryAdvice::DoNotRetry,
-                false,
             ),
         ];
 
-        for (error, layer, advice, executed) in table {
-            assert_eq!(
-                (
-                    error.layer(),
-                    error.retry_advice(),
-                    error.may_have_executed()
-                ),
-                (layer, advice, executed),
-                "{error}"
-            );
+        for (error, layer) in table {
+            assert_eq!(error.layer(), layer, "{error}");
         }
     }
 

@@ -99,8 +99,7 @@ pub enum CallError {
 }
 
 impl CallError {
-    /// Returns whether and how to retry, like [`StreamError::retry_advice`]. See also
-    /// [`Self::may_have_executed`].
+    /// Returns whether and how to retry. See also [`Self::may_have_executed`].
     pub fn retry_advice(&self) -> RetryAdvice {
         match self {
             Self::Directory(DirectoryError::Down(_)) => RetryAdvice::RetryElsewhere,
