@@ -101,8 +101,6 @@ pub struct CursorOutput {
     pub events: Vec<KvEvent>,
     /// Whether to request the worker's inventory. Set once per gap.
     pub resync: bool,
-    /// Number of events dropped as duplicates.
-    pub duplicates: usize,
 }
 
 /// A batch or inventory belongs to another incarnation. The cursor is unchanged.
@@ -154,7 +152,6 @@ impl EventCursor {
         let mut output = CursorOutput::default();
         let end = batch.seq.saturating_add(batch.events.len() as u64);
         if end <= self.next_seq {
-            output.duplicates = batch.events.len();
             return Ok(output);
         }
 
@@ -225,7 +222,6 @@ impl EventCursor {
         let duplicates = usize::try_from(self.next_seq.saturating_sub(seq))
             .unwrap_or(usize::MAX)
             .min(events.len());
-        output.duplicates += duplicates;
         self.next_seq = self.next_seq.max(seq.saturating_add(events.len() as u64));
         output.events.extend(events.drain(duplicates..));
     }

@@ -6,7 +6,6 @@ use starling_ids::{BlockHash, TokenId};
 use super::block_state::{BlockCounts, BlockTransition};
 use super::{Block, BlockId, BlockPool, BlockState};
 use crate::events::KvEvent;
-use crate::hash::SetDigest;
 
 /// Maximum eviction delay that cache hits can earn, in turnovers. One turnover is as many block
 /// releases as the pool has blocks.
@@ -78,7 +77,6 @@ impl BlockPool {
         let parent = block.parent.take();
         if let Some(hash) = hash {
             self.cached.remove(&hash);
-            self.digest.toggle(hash);
             self.emit_removed(hash);
         }
         if let Some(parent) = parent {
@@ -124,19 +122,15 @@ impl BlockPool {
     pub fn check_invariants(&self) {
         let mut counts = BlockCounts::default();
         let mut children = vec![0; self.blocks.len()];
-        let mut digest = SetDigest::default();
         for block in &self.blocks {
             let count = counts.count_mut(block.state);
             *count.expect("no block stays in state evicting") += 1;
             if let Some(parent) = block.parent {
                 children[parent.0 as usize] += 1;
             }
-            if let Some(hash) = block.hash {
-                digest.toggle(hash);
-            }
         }
 
-        assert_eq!((&counts, &digest), (&self.counts, &self.digest));
+        assert_eq!(counts, self.counts);
         assert_eq!(self.free.len(), counts.free as usize);
         assert_eq!(self.cached.len(), (counts.ready + counts.pinned) as usize);
 

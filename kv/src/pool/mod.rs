@@ -30,7 +30,7 @@ pub use release_queue::ReleaseQueue;
 use starling_ids::{BlockHash, TokenId};
 
 use crate::events::KvEvent;
-use crate::hash::{BuildFoldHasher, SetDigest};
+use crate::hash::BuildFoldHasher;
 
 /// The identity of a full block.
 #[derive(Debug, Clone, Copy)]
@@ -90,7 +90,6 @@ pub struct BlockPool {
     counts: BlockCounts,
     /// Logical clock: the number of blocks released so far.
     tick: u64,
-    digest: SetDigest,
     events: Vec<KvEvent>,
     /// Evictions not yet drained; `None` if tracking is disabled.
     evicted: Option<Vec<EvictedBlock>>,
@@ -123,7 +122,6 @@ impl BlockPool {
                 ..BlockCounts::default()
             },
             tick: 0,
-            digest: SetDigest::default(),
             events: Vec::new(),
             evicted: None,
         }
@@ -142,12 +140,6 @@ impl BlockPool {
     /// Returns the number of allocatable blocks: free, or cached and unpinned.
     pub fn available(&self) -> u32 {
         self.counts.free + self.counts.ready
-    }
-
-    /// Returns the digest of the set of cached blocks. Routers compare it with their prefix index
-    /// to detect lost events.
-    pub fn digest(&self) -> SetDigest {
-        self.digest
     }
 
     /// Returns the state of a block, or `Free` if the ID is out of range.
@@ -311,7 +303,6 @@ impl BlockPool {
         let offset = block_id.0 as usize * self.block_size;
         self.tokens[offset..offset + self.block_size].copy_from_slice(key.tokens);
         self.cached.insert(key.hash, block_id);
-        self.digest.toggle(key.hash);
         self.emit_stored(key.parent.and_then(|parent| self.hash_of(parent)), key.hash);
     }
 

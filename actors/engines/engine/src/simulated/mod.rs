@@ -139,13 +139,6 @@ impl SimulatedModel {
         self
     }
 
-    /// Overrides the number of KV blocks, with a minimum of 64.
-    #[must_use]
-    pub fn with_blocks(mut self, blocks: u32) -> Self {
-        self.limits.kv_blocks = blocks.max(MIN_BLOCKS as u32);
-        self
-    }
-
     /// Returns a layout of 32 bytes per token: four `f32` values each for key and value.
     pub fn layout(&self) -> KvLayout {
         KvLayout {
