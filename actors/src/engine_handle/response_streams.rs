@@ -27,15 +27,10 @@ struct State {
 }
 
 /// A bounded set of response streams. `Default` creates a closed set.
-#[derive(Default)]
+#[derive(Default, derive_more::Debug)]
+#[debug("ResponseStreams")]
 pub(crate) struct ResponseStreams {
     state: Arc<Mutex<State>>,
-}
-
-impl std::fmt::Debug for ResponseStreams {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ResponseStreams").finish_non_exhaustive()
-    }
 }
 
 impl ResponseStreams {

@@ -62,16 +62,12 @@ pub struct CheckError {
 }
 
 /// Transfer actors on some devices, which answer other checkers until this is dropped.
+#[derive(derive_more::Debug)]
+#[debug("PathChecker({})", mesh.node())]
 pub struct PathChecker {
     mesh: Mesh,
     assignment: DeviceAssignment,
     _tasks: TaskOwner,
-}
-
-impl std::fmt::Debug for PathChecker {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "PathChecker({})", self.mesh.node())
-    }
 }
 
 impl PathChecker {

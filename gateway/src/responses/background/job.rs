@@ -43,15 +43,11 @@ pub(super) struct SavedRequest {
 }
 
 /// Why a job ends before its response does.
+#[derive(derive_more::From)]
 pub(super) enum JobError {
+    #[from]
     Log(LogError),
     Request(ApiError),
-}
-
-impl From<LogError> for JobError {
-    fn from(error: LogError) -> Self {
-        Self::Log(error)
-    }
 }
 
 impl From<RequestError> for JobError {
