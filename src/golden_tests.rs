@@ -8,7 +8,6 @@ use starling_engine::identity::KvIdentity;
 use starling_golden::{Fixtures, json};
 use starling_ids::{Incarnation, ModelId};
 use starling_kv::hash::{SetDigest, block_hashes};
-use starling_kv::layout::KvLayout;
 use starling_router::stats::traffic::TrafficSnapshot;
 
 use crate::admin::{ActorsResponse, CachesResponse, ClusterStatus, InstanceRow, NodeRow};
@@ -126,11 +125,6 @@ fn block_hashes_and_layout_digest() {
     let seed = identity.hash_seed().scoped(Some("adapter"), Some("salt"));
     let tokens: Vec<_> = (0..64).collect();
 
-    let layout = json!({
-        "layers": 1, "kv_heads": 2, "head_dim": 64, "dtype": "f16", "block_size": 16,
-        "order": "layer_kv_head_token_dim", "tp_rank": 0, "tp_size": 1,
-    });
-
     Fixtures::check("kv_hashes", |fixtures| {
         let mut digest = SetDigest::default();
         for block_size in [16, 32] {
@@ -139,9 +133,6 @@ fn block_hashes_and_layout_digest() {
             digest.toggle(last);
         }
         fixtures.exact("set_digest", digest.0.to_be_bytes());
-
-        let layout: KvLayout = fixtures.positional("layout", layout);
-        fixtures.exact("layout_digest", layout.digest().to_be_bytes());
     });
 }
 

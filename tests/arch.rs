@@ -40,7 +40,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("engine", &["ids", "kv", "kv-transport", "protocol"]),
     (
         "backend-cpu",
-        &["ids", "kv", "kv-transport", "protocol", "engine"],
+        &["ids", "kv-transport", "protocol", "engine"],
     ),
     (
         "backend-remote",
@@ -127,7 +127,6 @@ const IO_FREE: &[&str] = &[
     "actors/src/client/weights_pin.rs",
     "actors/src/planner/policy",
     "actors/src/rate_limit/quota",
-    "actors/src/transfer/format.rs",
     "actors/src/reconciler/plan.rs",
     "actors/src/reconciler/sleep_plan.rs",
     "actors/src/worker/adapters/table.rs",

@@ -1,4 +1,4 @@
-//! KV cache management: block hashes, events, prefix index, block pool, layouts and offloading.
+//! KV cache management: block hashes, events, prefix index, block pool and offloading.
 //!
 //! Only the `offload` module performs I/O or spawns threads.
 
@@ -7,7 +7,6 @@ pub mod events;
 pub mod groups;
 pub mod hash;
 pub mod index;
-pub mod layout;
 pub mod offload;
 pub mod pool;
 pub mod tagged_index;

@@ -11,7 +11,6 @@ from pathlib import Path
 
 MESSAGE_FILES = [
     "actors/protocol/src/*.rs",
-    "actors/src/transfer/format.rs",
     "actors/src/transfer/wire.rs",
     "cluster/src/control/envelope.rs",
     "cluster/src/discovery/*.rs",

@@ -7,7 +7,6 @@ use std::sync::mpsc::SyncSender;
 use starling_engine::Waker;
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_kv::groups::CacheGroups;
-use starling_kv::layout::KvLayout;
 use starling_kv::offload::TierReader;
 use starling_kv::pool::ReleaseQueue;
 
@@ -97,10 +96,6 @@ impl Drop for BlockGuard {
 pub(crate) struct KvPoolInfo {
     /// Digest of the layout and everything else that determines a block's bytes.
     pub(crate) layout_digest: u64,
-    /// `None` if the engine does not report its layout.
-    pub(crate) kv_layout: Option<KvLayout>,
-    /// Identifies how KV values are computed, regardless of dimension order; `None` if unknown.
-    pub(crate) numerics_digest: Option<u64>,
     pub(crate) memory: KvMemory,
     /// Whether `memory` is a copy of an external engine's cache.
     pub(crate) is_host_cache: bool,

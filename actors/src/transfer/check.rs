@@ -20,7 +20,6 @@ use starling_protocol::endpoints;
 
 use super::agent::TransferAgentHandle;
 use super::device_actor::{DeviceActors, DeviceAssignment};
-use super::format::BlockFormat;
 pub use super::host_check::HostReport;
 use super::host_check::{CACHE_BYTES, NUM_BLOCKS, PAGE_BYTES, check_rank};
 use super::path::{Connection, SenderAddress, direct_path};
@@ -94,7 +93,7 @@ impl PathChecker {
         let tasks = TaskOwner::isolated(1);
         let agent = TransferAgentHandle::new(mesh, mesh.supervisor(), transports.clone());
         let actors = DeviceActors::new(&agent, "transfer-".to_owned());
-        let assignment = actors.assign(Arc::new(cache), BlockFormat::opaque(0), &tasks.spawner());
+        let assignment = actors.assign(Arc::new(cache), &tasks.spawner());
 
         let handler = CheckHandler(Arc::new(Sender::new(&agent, &assignment.devices)));
         mesh.endpoints()
@@ -201,9 +200,9 @@ impl StreamHandler for CheckHandler {
         async move {
             let acceptor = incoming.acceptor;
             match starling_codec::decode(&incoming.body) {
-                Ok(TransferRequest::Connect(format)) => {
+                Ok(TransferRequest::Connect(digest)) => {
                     sender
-                        .serve_connection(&incoming.peer, format, acceptor)
+                        .serve_connection(&incoming.peer, digest, acceptor)
                         .await
                 }
                 Ok(TransferRequest::Probe(request)) => sender.serve_probe(request, acceptor).await,

@@ -15,7 +15,6 @@ use tokio::sync::{oneshot, watch};
 
 use super::agent::TransferAgentHandle;
 use super::devices::{DeviceHandle, DeviceStatus, EngineDevices};
-use super::format::BlockFormat;
 
 /// The device actors of one worker's pool or engine, which are added as its caches need them.
 pub(crate) struct DeviceActors {
@@ -40,7 +39,6 @@ impl DeviceActors {
     pub(super) fn assign(
         self: &Arc<Self>,
         cache: Arc<EngineCache>,
-        format: BlockFormat,
         tasks: &TaskSpawner,
     ) -> DeviceAssignment {
         // In a task, because the supervisor may be waiting for the calling actor.
@@ -50,7 +48,7 @@ impl DeviceActors {
             Some(_) => self.agent.pool_transports(),
             None => self.agent.direct_transports(),
         };
-        let devices = Arc::new(EngineDevices::new(cache, format, transports));
+        let devices = Arc::new(EngineDevices::new(cache, transports));
         self.current.send_replace(Some(devices.clone()));
         DeviceAssignment {
             actors: self.clone(),

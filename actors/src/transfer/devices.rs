@@ -13,8 +13,6 @@ use starling_kv_direct::{
 use starling_kv_transport::{CacheLayout, EngineCache, TransportKind};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 
-use super::format::BlockFormat;
-
 /// Registering a buffer with a NIC and creating UCX's context take up to seconds.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
 const PROGRESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -139,23 +137,17 @@ pub(super) enum DeviceStatus {
 /// A cache and the status of each rank's device thread.
 pub(super) struct EngineDevices {
     pub(super) cache: Arc<EngineCache>,
-    pub(super) format: BlockFormat,
     /// The allowed transports, in order of preference.
     pub(super) transports: Vec<TransportKind>,
     pub(super) statuses: Vec<watch::Sender<DeviceStatus>>,
 }
 
 impl EngineDevices {
-    pub(super) fn new(
-        cache: Arc<EngineCache>,
-        format: BlockFormat,
-        transports: Vec<TransportKind>,
-    ) -> Self {
+    pub(super) fn new(cache: Arc<EngineCache>, transports: Vec<TransportKind>) -> Self {
         let starting = |_| watch::Sender::new(DeviceStatus::Starting);
         Self {
             statuses: cache.ranks.iter().map(starting).collect(),
             cache,
-            format,
             transports,
         }
     }

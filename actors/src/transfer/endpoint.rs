@@ -6,7 +6,6 @@ use starling_cluster::supervision::{TaskOwner, TaskSpawner};
 use starling_kv_transport::EngineCache;
 
 use super::device_actor::{DeviceActors, DeviceAssignment};
-use super::format::BlockFormat;
 use super::path_table::PathTable;
 use super::sender::Sender;
 use super::wire::TransferPeer;
@@ -35,10 +34,9 @@ impl CacheEndpoint {
         local: TransferPeer,
         actors: &Arc<DeviceActors>,
         cache: Arc<EngineCache>,
-        format: BlockFormat,
     ) -> (Arc<Self>, EndpointGuard) {
         let tasks = TaskOwner::isolated(MAX_TASKS);
-        let assignment = actors.assign(cache.clone(), format, &tasks.spawner());
+        let assignment = actors.assign(cache.clone(), &tasks.spawner());
         let paths = PathTable::new(
             &actors.agent.mesh,
             local,

@@ -96,7 +96,7 @@ impl Connection {
         let mut stream = sender
             .open(
                 context,
-                &TransferRequest::Connect(local.format),
+                &TransferRequest::Connect(local.cache.layout_digest),
                 CONNECT_TIMEOUT,
             )
             .await?;

@@ -301,14 +301,7 @@ impl PathTable {
             let path = connection
                 .open_path(kind, plan.pairs(), plan.page_bytes())
                 .await;
-            path.map(|path| {
-                Route::new(
-                    path,
-                    plan.clone(),
-                    self.local.clone(),
-                    connection.offer.format,
-                )
-            })
+            path.map(|path| Route::new(path, plan.clone(), self.local.clone()))
         };
         if connection.devices.is_pool() {
             let route = open.await?;

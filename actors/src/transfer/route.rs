@@ -16,7 +16,6 @@ use tokio::time::{Instant, sleep_until};
 use tracing::Span;
 use tracing::field::Empty;
 
-use super::format::BlockFormat;
 use super::outcome::{OutcomeGuard, TransferOutcome};
 use super::path::Path;
 use super::receiver::{ReceiveError, TransferStats};
@@ -91,7 +90,6 @@ pub(crate) struct Route {
     pub(super) path: Path,
     plan: Arc<Plan>,
     receiver: TransferPeer,
-    pub(super) sender_format: BlockFormat,
     /// In bytes per second.
     bandwidth: Mutex<Option<f64>>,
     /// When a direct path was last measured, or a path between pools last used.
@@ -100,17 +98,11 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    pub(super) fn new(
-        path: Path,
-        plan: Arc<Plan>,
-        receiver: TransferPeer,
-        sender_format: BlockFormat,
-    ) -> Self {
+    pub(super) fn new(path: Path, plan: Arc<Plan>, receiver: TransferPeer) -> Self {
         Self {
             path,
             plan,
             receiver,
-            sender_format,
             bandwidth: Mutex::new(None),
             refreshed_at: Mutex::new(Instant::now()),
             failure: watch::Sender::new(None),

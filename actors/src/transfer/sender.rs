@@ -26,7 +26,6 @@ use tokio::time::{Instant, MissedTickBehavior, timeout};
 use super::admission::{Admission, OpenTransfers, TransferKey};
 use super::agent::TransferAgentHandle;
 use super::devices::{EngineDevices, RunningDevices, SendSlot};
-use super::format::BlockFormat;
 use super::outcome::{OutcomeGuard, TransferOutcome};
 use super::wire::{
     BlocksRequest, HEARTBEAT_INTERVAL, Offer, PEER_TIMEOUT, PathChoice, ProbePurpose, ProbeRequest,
@@ -91,12 +90,17 @@ impl Sender {
     pub(crate) async fn serve_connection(
         &self,
         peer: &NodeId,
-        format: BlockFormat,
+        remote_digest: u64,
         acceptor: Acceptor,
     ) {
-        if let Err(error) = self.devices.format.check_compatible(format) {
-            return acceptor.reject(RpcError::invalid(error.to_string()));
+        let local_digest = self.devices.cache.layout_digest;
+        if remote_digest != local_digest {
+            return acceptor.reject(RpcError::invalid(format!(
+                "KV layout mismatch (local {local_digest:016x}, remote {remote_digest:016x}): \
+                 the engines differ in their model or KV cache settings"
+            )));
         }
+
         let devices = match self.devices.running().await {
             Ok(devices) => devices,
             Err(error) => return acceptor.reject(RpcError::unavailable(error.to_string())),
@@ -107,7 +111,6 @@ impl Sender {
             id: devices.id(),
             boot_id: read_boot_id(),
             layout: devices.cache.layout.clone(),
-            format: self.devices.format,
             ranks: devices
                 .handles
                 .iter()

@@ -12,8 +12,6 @@ use starling_kv_direct::{RankOffer, RankPair, ReadySlice, TcpOffer};
 use starling_kv_transport::{BlockPosition, CacheLayout, TransportKind};
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 
-use super::format::BlockFormat;
-
 /// How often each side tells its peer and its engine that a transfer is alive.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(250);
 /// A peer that is silent for this long is frozen or unreachable, and its transfer ends.
@@ -30,7 +28,8 @@ pub(crate) struct TransferPeer {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum TransferRequest {
     /// Asks for an [`Offer`]. The stream stays open for as long as that is valid.
-    Connect(BlockFormat),
+    /// Carries the receiver's layout digest, which must equal the sender's.
+    Connect(u64),
     Probe(ProbeRequest),
     Blocks(Box<BlocksRequest>),
 }
@@ -42,7 +41,6 @@ pub(super) struct Offer {
     /// Tells whether both nodes are on one machine.
     pub(super) boot_id: Option<String>,
     pub(super) layout: CacheLayout,
-    pub(super) format: BlockFormat,
     pub(super) ranks: Vec<RankOffer>,
     pub(super) tcp: Option<TcpOffer>,
 }

@@ -54,7 +54,7 @@ use crate::engine_handle::command::MAX_QUEUED_COMMANDS;
 use crate::engine_handle::handle::{CancelQueue, EngineHandle};
 use crate::engine_handle::response_streams::ResponseStreams;
 use crate::handle_slot::SlotGuard;
-use crate::transfer::{BlockFormat, CacheEndpoint, EndpointGuard, KvPoolHandle, TransferPeer};
+use crate::transfer::{CacheEndpoint, EndpointGuard, KvPoolHandle, TransferPeer};
 
 /// Limit on a worker's tasks, such as KV event subscriptions and KV transfers.
 const MAX_TASKS: usize = 16_384;
@@ -168,15 +168,10 @@ impl WorkerResources {
                 "KV transfers are off; lower the engine's block size"
             );
         };
-        let format = BlockFormat {
-            layout_digest: info.layout_digest,
-            kv_layout: info.kv_layout,
-            numerics_digest: info.numerics_digest,
-        };
 
         let worker = &self.routing_guard.0;
         let (endpoint, guard) =
-            CacheEndpoint::start(self.peer_id(), &worker.pool_actors, Arc::new(cache), format);
+            CacheEndpoint::start(self.peer_id(), &worker.pool_actors, Arc::new(cache));
         let corruption = endpoint.sender.corruption.clone();
         self.engine.tasks.spawn(async move {
             corruption.notified().await;
@@ -194,8 +189,7 @@ impl WorkerResources {
         // The previous cache's transfers end first.
         self.direct = None;
         self.direct = cache.map(|cache| {
-            let format = BlockFormat::opaque(cache.layout_digest);
-            let (endpoint, guard) = CacheEndpoint::start(self.peer_id(), actors, cache, format);
+            let (endpoint, guard) = CacheEndpoint::start(self.peer_id(), actors, cache);
             (worker.direct.install(endpoint), guard)
         });
     }

@@ -10,7 +10,6 @@ use starling_engine::core::CoreEngine;
 use starling_engine::simulated::SimulatedModel;
 use starling_engine::structured_output::GrammarCache;
 use starling_engine::{Engine, LoadedModel, SubmitError, TransferSupport};
-use starling_kv::layout::KvLayout;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{Capabilities, ModelCard};
 use starling_protocol::pass_through::ProcessingMode;
@@ -93,13 +92,5 @@ impl LoadedModel for MultimodalModel {
             blocks: spec.pass_through.is_none(),
             first_token: true,
         }
-    }
-
-    fn layout(&self) -> Option<KvLayout> {
-        LoadedModel::layout(&self.text_model)
-    }
-
-    fn numerics_digest(&self) -> Option<u64> {
-        self.text_model.numerics_digest()
     }
 }

@@ -7,7 +7,6 @@
 //! forward pass locks the blocks it uses ([`KvCache::lock`]).
 
 use starling_engine::backend::{BatchItem, BlockId};
-use starling_kv::layout::{KvDtype, KvLayout, KvOrder};
 use starling_kv_transport::{Region, RegionError, RegionGuard};
 
 use crate::kernels::float_ops::KEYS_PER_BLOCK;
@@ -30,20 +29,6 @@ impl KvShape {
             layers: config.num_layers,
             heads: config.num_kv_heads,
             dim: config.head_dim,
-        }
-    }
-
-    /// Returns the layout descriptor used for KV transfers.
-    pub(crate) fn layout(self) -> KvLayout {
-        KvLayout {
-            layers: self.layers as u32,
-            kv_heads: self.heads as u32,
-            head_dim: self.dim as u32,
-            dtype: KvDtype::F16,
-            block_size: KV_BLOCK_SIZE as u32,
-            order: KvOrder::LayerHeadKeysTransposed,
-            tp_rank: 0,
-            tp_size: 1,
         }
     }
 

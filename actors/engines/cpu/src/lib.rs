@@ -33,7 +33,6 @@ use starling_engine::identity::{Checkpoint, KvIdentity};
 use starling_engine::model_files::default_model_name;
 use starling_engine::structured_output::GrammarCache;
 use starling_engine::{Engine, LoadError, LoadedModel, ModelOptions, ProgressUpdate, SubmitError};
-use starling_kv::layout::KvLayout;
 use starling_protocol::model::{Capabilities, ModelCard};
 use starling_protocol::structured_output::StructuredOutput;
 use starling_protocol::tokenizer::TokenizerBundle;
@@ -169,10 +168,6 @@ impl EmbeddedModel {
     /// Digest of the KV block layout and precision. It omits the weights, because the checkpoint
     /// digest already seeds the block hashes.
     fn layout_digest(&self) -> u64 {
-        self.format_digest("layer, head, keys [dim][16], values [16][dim]; ")
-    }
-
-    fn format_digest(&self, order: &str) -> u64 {
         let config = &self.model.config;
         let angles: Vec<u8> = config
             .rope_inv_freq
@@ -187,7 +182,8 @@ impl EmbeddedModel {
         let angles = XxHash3_64::oneshot(&angles);
         let activations = self.model.activations;
         let text = format!(
-            "embedded 1; f16 {endianness}; {order}{} layers, {} heads, {} dim; pairs {angles:016x}; {activations:?}",
+            "embedded 1; f16 {endianness}; layer, head, keys [dim][16], values [16][dim]; \
+             {} layers, {} heads, {} dim; pairs {angles:016x}; {activations:?}",
             config.num_layers, config.num_kv_heads, config.head_dim
         );
         XxHash3_64::oneshot(text.as_bytes())
@@ -197,14 +193,6 @@ impl EmbeddedModel {
 impl LoadedModel for EmbeddedModel {
     fn card(&self) -> &ModelCard {
         &self.card
-    }
-
-    fn layout(&self) -> Option<KvLayout> {
-        Some(KvShape::from_config(&self.model.config).layout())
-    }
-
-    fn numerics_digest(&self) -> Option<u64> {
-        Some(self.format_digest(""))
     }
 
     fn bundle(&self) -> &TokenizerBundle {

@@ -4,7 +4,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use starling_ids::ModelId;
-use starling_kv::layout::KvLayout;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{EngineLimits, ModelCard};
 use starling_protocol::structured_output::StructuredOutput;
@@ -107,15 +106,6 @@ pub trait LoadedModel: Send + Sync {
             blocks: true,
             first_token: true,
         }
-    }
-    /// Returns the KV block layout, if known. Workers compare layouts before transferring blocks.
-    fn layout(&self) -> Option<KvLayout> {
-        None
-    }
-    /// Returns a digest of everything besides weights and layout that affects KV values. `None`
-    /// means unknown, in which case only engines of the same kind can use the blocks.
-    fn numerics_digest(&self) -> Option<u64> {
-        None
     }
 }
 

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use events::{Command, Event};
-use starling_engine::simulated::SimulatedModel;
+use starling_engine::simulated::{LAYOUT_DIGEST, SimulatedModel};
 use starling_engine::{LoadError, LoadedModel, ModelOptions};
 use starling_ids::{BlockHash, NameError, NodeId, TokenId, WorkerId};
 use starling_kv::events::KvEvent;
@@ -249,7 +249,7 @@ impl<'a> ReplayCluster<'a> {
             .with_context_length(context_length);
         let capabilities = Capabilities {
             card: model.card().clone(),
-            layout_digest: Some(model.layout().digest()),
+            layout_digest: Some(LAYOUT_DIGEST),
             limits: engine_limits(config),
         };
 

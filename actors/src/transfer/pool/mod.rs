@@ -6,7 +6,6 @@
 mod blocks;
 pub(super) mod handle;
 mod inflight_pulls;
-mod layout_conversion;
 mod migration;
 pub(super) mod onboard;
 mod prefix;

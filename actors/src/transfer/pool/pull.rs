@@ -7,16 +7,12 @@ use std::time::{Duration, Instant};
 
 use starling_cluster::transport::stream::Context;
 use starling_ids::{AttemptId, TokenId};
-use starling_metrics::Metric;
-use starling_platform::thread::spawn_blocking;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 
 use super::blocks::PoolBlocks;
 use super::handle::KvPoolHandle;
-use super::layout_conversion::LayoutConversion;
 use crate::engine_handle::block_guards::BlockGuard;
-use crate::transfer::format::BlockFormat;
 use crate::transfer::outcome::TransferOutcome;
 use crate::transfer::route::{Received, Route, TransferSpan};
 use crate::transfer::wire::{BlockQuery, Purpose, SequenceEvent, TransferPeer};
@@ -113,7 +109,7 @@ pub(crate) async fn pull_blocks(
     let deadline = request.deadline.map(Into::into);
     let mut cutover_requested_at = None;
     let on_event = |event| on_event(to_pull_event(event, &mut cutover_requested_at));
-    let mut received = route
+    let received = route
         .receive(request.query(), context, deadline, blocks.clone(), on_event)
         .await;
     if let Some(bandwidth) = route.bandwidth().filter(|_| received.num_blocks > 0) {
@@ -121,35 +117,8 @@ pub(crate) async fn pull_blocks(
     }
 
     let blocks = blocks.into_prefix(received.num_blocks);
-    let blocks = convert_layout(kv, route.sender_format, blocks).await;
-    if blocks.is_none() {
-        received = Received::nothing(TransferOutcome::Failed);
-    }
     span.finish(received);
-    (blocks, received.outcome)
-}
-
-/// Converts `blocks` to the local dimension order, if the sender's differs. The sender has checked
-/// that both engines compute the same values.
-async fn convert_layout(
-    kv: &KvPoolHandle,
-    sender: BlockFormat,
-    blocks: BlockGuard,
-) -> Option<BlockGuard> {
-    if sender.layout_digest == kv.pool.layout_digest {
-        return Some(blocks);
-    }
-
-    let memory = kv.pool.memory.clone();
-    let conversion =
-        LayoutConversion::new(sender.kv_layout?, kv.pool.kv_layout?, memory.block_bytes)?;
-    let convert = move || {
-        let block_ids = blocks.block_ids();
-        conversion.apply(&memory, block_ids.iter().copied())?;
-        metrics::counter!(Metric::TransferConvertedBlocks.name()).increment(block_ids.len() as u64);
-        Some(blocks)
-    };
-    spawn_blocking(convert).await.ok()?
+    (Some(blocks), received.outcome)
 }
 
 fn to_pull_event(event: SequenceEvent, cutover_requested_at: &mut Option<Instant>) -> PullEvent {

@@ -29,8 +29,8 @@ use crate::test_harness::{TestNode, eventually, spec, with_timeout};
 use crate::transfer::route::Received;
 use crate::transfer::sender::SourceItem;
 use crate::transfer::{
-    BlockFormat, BlockQuery, BlockSource, CacheEndpoint, DeviceActors, EndpointGuard, Purpose,
-    Route, TransferOutcome, TransferPeer, TransferRequest,
+    BlockQuery, BlockSource, CacheEndpoint, DeviceActors, EndpointGuard, Purpose, Route,
+    TransferOutcome, TransferPeer, TransferRequest,
 };
 use crate::worker::config::WorkerConfig;
 
@@ -189,7 +189,7 @@ impl Drop for TestBlocks {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CacheOptions {
     pub(super) block_bytes: u64,
-    pub(super) format: BlockFormat,
+    pub(super) layout_digest: u64,
     /// Otherwise the cache stands for an engine's own.
     pub(super) is_pool: bool,
 }
@@ -198,7 +198,7 @@ impl Default for CacheOptions {
     fn default() -> Self {
         Self {
             block_bytes: 256,
-            format: BlockFormat::opaque(1),
+            layout_digest: 1,
             is_pool: true,
         }
     }
@@ -223,9 +223,9 @@ impl CacheHandler {
 
         let request: TransferRequest = starling_codec::decode(&body).expect("decodes");
         match request {
-            TransferRequest::Connect(format) => {
+            TransferRequest::Connect(digest) => {
                 self.num_connections.fetch_add(1, Ordering::SeqCst);
-                sender.serve_connection(&peer, format, acceptor).await;
+                sender.serve_connection(&peer, digest, acceptor).await;
             }
             TransferRequest::Probe(request) => sender.serve_probe(request, acceptor).await,
             TransferRequest::Blocks(request) => {
@@ -270,7 +270,7 @@ impl TestCache {
             has_trailers: false,
         };
         let mut cache =
-            EngineCache::from_pool(pool.clone(), options.format.layout_digest).expect("a cache");
+            EngineCache::from_pool(pool.clone(), options.layout_digest).expect("a cache");
         let name = if options.is_pool {
             endpoints::worker_kv(index)
         } else {
@@ -287,8 +287,7 @@ impl TestCache {
         let mut peer = kv.peer_id.clone();
         peer.worker.index = index;
         let actors = DeviceActors::new(&kv.agent, format!("cache-{index}-"));
-        let (endpoint, guard) =
-            CacheEndpoint::start(peer.clone(), &actors, blocks.cache.clone(), options.format);
+        let (endpoint, guard) = CacheEndpoint::start(peer.clone(), &actors, blocks.cache.clone());
 
         let handler = CacheHandler {
             endpoint,

@@ -14,7 +14,7 @@ use super::caches::{
 };
 use super::{kv_pool, simulated_model};
 use crate::test_harness::{TestNode, eventually, with_timeout};
-use crate::transfer::{BlockFormat, CacheEndpoint};
+use crate::transfer::CacheEndpoint;
 
 /// The memfd of a pool.
 struct PoolFile {
@@ -87,8 +87,11 @@ async fn failed_or_abandoned_attempt_is_shared_and_then_retried() {
     let harness = TestNode::with_model("retried", simulated_model(), 1).await;
     let options = CacheOptions::default();
     let receiver = TestCache::start(&harness, 10, options);
-    let format = BlockFormat::opaque(2);
-    let incompatible = TestCache::start(&harness, 11, CacheOptions { format, ..options });
+    let other_layout = CacheOptions {
+        layout_digest: 2,
+        ..options
+    };
+    let incompatible = TestCache::start(&harness, 11, other_layout);
 
     let connect = || {
         receiver

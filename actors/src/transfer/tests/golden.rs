@@ -11,14 +11,6 @@ fn cache_layout() -> Json {
     json!({"num_blocks": 6, "groups": [[segment]]})
 }
 
-fn block_format() -> Json {
-    let layout = json!({
-        "layers": 1, "kv_heads": 2, "head_dim": 3, "dtype": "bf16", "block_size": 4,
-        "order": "layer_kv_token_head_dim", "tp_rank": 5, "tp_size": 6,
-    });
-    json!({"layout_digest": 7, "kv_layout": layout, "numerics_digest": 8})
-}
-
 fn offer() -> Json {
     let cuda = json!({"Cuda": [{"device_uuid": "a", "ipc_handle": "b", "offset": 1, "size": 2}]});
     let shared = json!({
@@ -30,7 +22,7 @@ fn offer() -> Json {
 
     let tls = json!({"server_public_key": [1], "client_private_key": [2]});
     json!({
-        "id": 9, "boot_id": "f", "layout": cache_layout(), "format": block_format(),
+        "id": 9, "boot_id": "f", "layout": cache_layout(),
         "ranks": [shared, private], "tcp": {"address": "10.0.0.1:2", "token": TOKEN, "tls": tls},
     })
 }
@@ -65,7 +57,7 @@ fn requests() -> Json {
     };
 
     json!([
-        {"Connect": block_format()},
+        {"Connect": 7},
         probe("shm", json!("Verify")),
         probe("ucx", json!({"Measure": {"num_rounds": 9}})),
         blocks("mem", json!("Pull")),

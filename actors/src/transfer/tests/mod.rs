@@ -11,14 +11,13 @@ use starling_protocol::disagg::WorkerRole;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use starling_protocol::sampling::StopParams;
 
-use super::{BlockFormat, KvPoolHandle};
+use super::KvPoolHandle;
 use crate::test_harness::{TestNode, collect_frames, eventually, spec, with_timeout};
 
 mod admission;
 mod caches;
 mod connections;
 mod golden;
-mod layout_conversion;
 mod lossy_network;
 mod migration;
 mod offloaded_blocks;
@@ -118,14 +117,6 @@ async fn assign_roles(harness: &TestNode, others: &[&TestNode], new_roles: &[Wor
 fn kv_pool(harness: &TestNode, index: usize) -> Arc<KvPoolHandle> {
     let worker = &harness.node.workers()[index];
     worker.kv_pool.get().expect("KV pool")
-}
-
-fn pool_format(kv: &KvPoolHandle) -> BlockFormat {
-    BlockFormat {
-        layout_digest: kv.pool.layout_digest,
-        kv_layout: kv.pool.kv_layout,
-        numerics_digest: kv.pool.numerics_digest,
-    }
 }
 
 fn num_outbound_transfers(harness: &TestNode) -> usize {

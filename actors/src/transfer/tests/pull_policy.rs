@@ -19,9 +19,7 @@ use super::caches::{
     CacheOptions, TestCache, TransferNodes, block_contents, new_context, read_block,
 };
 use super::relay::{Fault, Message, Relay};
-use super::{
-    kv_pool, long_spec, num_outbound_transfers, pool_format, simulated_model, wait_until_released,
-};
+use super::{kv_pool, long_spec, num_outbound_transfers, simulated_model, wait_until_released};
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::test_harness::{TestNode, eventually, with_timeout};
 use crate::transfer::wire::{ReceiverMsg, SenderMsg};
@@ -238,7 +236,7 @@ async fn failed_pull_keeps_the_blocks_before_the_first_gap() {
     let pool = kv.endpoint.cache.pool.as_ref().expect("a pool");
     let options = CacheOptions {
         block_bytes: pool.block_bytes,
-        format: pool_format(&kv),
+        layout_digest: kv.endpoint.cache.layout_digest,
         is_pool: true,
     };
     let sender = TestCache::start(&harness, 10, options);
@@ -273,6 +271,25 @@ async fn failed_pull_keeps_the_blocks_before_the_first_gap() {
 
     drop(blocks);
     sender.wait_until_released().await;
+    wait_until_released(&harness).await;
+    harness.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pull_from_another_layout_leaves_every_block_to_recompute() {
+    let harness = TestNode::with_model("policy-layout", simulated_model(), 1).await;
+    let kv = kv_pool(&harness, 0);
+    let options = CacheOptions {
+        block_bytes: kv.pool.memory.block_bytes,
+        layout_digest: kv.endpoint.cache.layout_digest ^ 1,
+        is_pool: true,
+    };
+    let sender = TestCache::start(&harness, 10, options);
+
+    let (blocks, outcome) = pull(&kv, &sender.peer, None).await;
+    assert!(blocks.is_none());
+    assert_eq!(outcome, TransferOutcome::PeerLost);
+
     wait_until_released(&harness).await;
     harness.shutdown().await;
 }

@@ -13,11 +13,10 @@ use starling_protocol::endpoints;
 
 use super::caches::new_context;
 use super::{
-    assign_roles, generate_with_record, kv_pool, long_spec, num_outbound_transfers, pool_format,
+    assign_roles, generate_with_record, kv_pool, long_spec, num_outbound_transfers,
     simulated_model, wait_until_released,
 };
 use crate::test_harness::{TestNode, eventually, with_timeout};
-use crate::transfer::BlockFormat;
 use crate::transfer::wire::{
     BlockQuery, BlocksRequest, Offer, PEER_TIMEOUT, PathChoice, Purpose, ReceiverMsg, SenderMsg,
     TransferRequest, encode,
@@ -67,7 +66,7 @@ async fn cache_prompt(harness: &TestNode) -> BlocksRequest {
     wait_until_released(harness).await;
 
     let kv = kv_pool(harness, 0);
-    let connect = TransferRequest::Connect(pool_format(&kv));
+    let connect = TransferRequest::Connect(kv.endpoint.cache.layout_digest);
     let connection = open(harness, &connect, 0).await.expect("accepted");
     let offer: Offer = starling_codec::decode(&connection.reply).expect("decodes");
 
@@ -285,13 +284,10 @@ async fn consumer_disconnects_and_producer_crashes_leak_no_blocks() {
 async fn layout_mismatch_is_rejected_and_worker_keeps_serving() {
     let harness = TestNode::with_model("failure-layout", simulated_model(), 1).await;
     let valid = cache_prompt(&harness).await;
-    let format = pool_format(&kv_pool(&harness, 0));
+    let local_digest = kv_pool(&harness, 0).endpoint.cache.layout_digest;
 
-    for layout_digest in [format.layout_digest ^ 1, 0] {
-        let connect = TransferRequest::Connect(BlockFormat {
-            layout_digest,
-            ..format
-        });
+    for layout_digest in [local_digest ^ 1, 0] {
+        let connect = TransferRequest::Connect(layout_digest);
         let error = open(&harness, &connect, 0).await.expect_err("rejected");
         assert_eq!(error.kind, RpcErrorKind::Invalid, "{error}");
         assert!(error.message.contains("KV layout"), "{error}");

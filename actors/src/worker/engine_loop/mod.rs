@@ -182,8 +182,6 @@ impl<'a> EngineLoop<'a> {
             self.load_metrics.pool_groups = Some(groups.clone());
             (self.args.notify)(EngineLoopEvent::KvPool(Box::new(KvPoolInfo {
                 layout_digest,
-                kv_layout: self.args.model.layout(),
-                numerics_digest: self.args.model.numerics_digest(),
                 memory,
                 is_host_cache,
                 groups,

@@ -74,7 +74,7 @@ impl ServedCache {
         let sender = &self.endpoint.sender;
 
         match starling_codec::decode(&body) {
-            Ok(TransferRequest::Connect(format)) => sender.serve_connection(&peer, format, acceptor).await,
+            Ok(TransferRequest::Connect(digest)) => sender.serve_connection(&peer, digest, acceptor).await,
             Ok(TransferRequest::Probe(request)) => sender.serve_probe(request, acceptor).await,
             // Dropping the transfer makes the receiver compute the blocks.
             Ok(TransferRequest::Blocks(request)) => tokio::select! {

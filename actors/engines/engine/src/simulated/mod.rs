@@ -16,7 +16,6 @@ use std::sync::Arc;
 
 pub use backend::SimBackend;
 use starling_ids::ModelId;
-use starling_kv::layout::{KvDtype, KvLayout, KvOrder};
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
 use starling_protocol::structured_output::StructuredOutput;
 use starling_protocol::tokenizer::TokenizerBundle;
@@ -35,6 +34,8 @@ use crate::structured_output::GrammarCache;
 
 /// Tokens per block.
 const BLOCK_SIZE: u32 = 16;
+/// Identifies the KV block layout, which all simulated models share.
+pub const LAYOUT_DIGEST: u64 = u64::from_be_bytes(*b"sim-kv-1");
 /// Context length with the built-in byte-level tokenizer.
 const CONTEXT_LENGTH: u32 = 32_768;
 /// Assumed KV size per token when converting `kv_bytes` to a block count, so that the count is
@@ -139,20 +140,6 @@ impl SimulatedModel {
         self
     }
 
-    /// Returns a layout of 32 bytes per token: four `f32` values each for key and value.
-    pub fn layout(&self) -> KvLayout {
-        KvLayout {
-            layers: 1,
-            kv_heads: 1,
-            head_dim: 4,
-            dtype: KvDtype::F32,
-            block_size: BLOCK_SIZE,
-            order: KvOrder::LayerKvTokenHeadDim,
-            tp_rank: 0,
-            tp_size: 1,
-        }
-    }
-
     /// Creates a backend with its own KV memory.
     pub fn create_backend(&self) -> SimBackend {
         SimBackend::new(
@@ -168,7 +155,7 @@ impl SimulatedModel {
         let backend = self.create_backend();
         let capabilities = Capabilities {
             card: self.card.clone(),
-            layout_digest: Some(self.layout().digest()),
+            layout_digest: Some(LAYOUT_DIGEST),
             limits: self.limits.clone(),
         };
         CoreEngine::new(backend, capabilities).with_grammar_cache(self.grammars.clone())
@@ -182,15 +169,6 @@ impl LoadedModel for SimulatedModel {
 
     fn can_crash_node(&self) -> bool {
         false
-    }
-
-    fn layout(&self) -> Option<KvLayout> {
-        Some(Self::layout(self))
-    }
-
-    fn numerics_digest(&self) -> Option<u64> {
-        // Simulated KV data depends only on the tokens, so any constant works.
-        Some(1)
     }
 
     fn bundle(&self) -> &TokenizerBundle {
