@@ -1,4 +1,4 @@
-//! Groups the commands in `--help`, and names the replacements of removed commands.
+//! Groups the commands in `--help`.
 
 use clap::Command;
 
@@ -15,18 +15,6 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ),
     ("Use a model", &["chat", "client-config", "fetch"]),
     ("Tools", &["bench", "check-gpus", "fault", "completions"]),
-];
-
-/// Removed commands and their replacements.
-const REPLACEMENTS: &[(&str, &str)] = &[
-    ("drain", "workers drain WORKER"),
-    ("undrain", "workers drain --undo WORKER"),
-    ("role", "workers role WORKER ROLE"),
-    ("kv", "workers kv"),
-    ("profiles", "workers profiles"),
-    ("start-worker", "workers start PROFILE"),
-    ("stop-worker", "workers stop NODE"),
-    ("why", "requests ID"),
 ];
 
 /// Lists the subcommands by group. clap supports only one heading for them.
@@ -47,12 +35,4 @@ pub(super) fn group_subcommands(command: Command) -> Command {
     template += "\n`starling help COMMAND` describes a command.\n";
     template += &format!("\n{header}Options:{header:#}\n{{options}}{{after-help}}");
     command.help_template(template)
-}
-
-/// Returns an error message if `name` is a removed command.
-pub(super) fn explain_removal(name: &str) -> Option<String> {
-    let (_, replacement) = REPLACEMENTS.iter().find(|(removed, _)| *removed == name)?;
-    Some(format!(
-        "`{name}` was removed; use `starling {replacement}`"
-    ))
 }

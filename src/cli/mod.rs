@@ -134,11 +134,6 @@ pub fn run() -> ExitCode {
 }
 
 fn parse() -> Result<Cli, CliError> {
-    let name = std::env::args_os().skip(1).find(|word| word != "help");
-    if let Some(message) = name.and_then(|name| help::explain_removal(name.to_str()?)) {
-        return Err(CliError::Usage(message));
-    }
-
     Cli::from_arg_matches(&command().get_matches()).map_err(CliError::usage)
 }
 

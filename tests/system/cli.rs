@@ -71,22 +71,6 @@ async fn join_without_key_suggests_key_file_flag() {
 }
 
 #[tokio::test]
-async fn removed_command_names_a_replacement_that_exists() {
-    let cluster = Cluster::new().await;
-    for name in "drain undrain role kv profiles start-worker stop-worker why".split(' ') {
-        let output = cluster.run(&[name, "a/0"]).await;
-        assert_eq!(output.status.code(), Some(2));
-
-        let error = lossy_utf8(&output.stderr);
-        let (_, replacement) = error.split_once("use `starling ").expect(&error);
-        let words = replacement.trim_end_matches(['`', '\n']).split(' ');
-        let literals = words.filter(|word| !word.starts_with(char::is_uppercase));
-        let args: Vec<_> = literals.chain(["--help"]).collect();
-        assert!(cluster.run(&args).await.status.success(), "{error}");
-    }
-}
-
-#[tokio::test]
 async fn missing_node_exits_with_3() {
     let cluster = Cluster::new().await;
     let out = cluster.run(&["nodes"]).await;
