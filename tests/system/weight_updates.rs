@@ -278,3 +278,46 @@ async fn older_weights_never_answer_a_request_with_a_minimum_version() {
     command(&fleet, "update", json!({"checkpoint": checkpoint})).await;
     assert_eq!(complete(request()).await.version, 1);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commit_skips_an_engine_that_has_only_aborted_tensors() {
+    let (fleet, _workers) = Fleet::start(&["a", "b"]).await;
+    train(&fleet, 7).await;
+    command(&fleet, "pause", json!({})).await;
+    send_tensors(&fleet, 8).await;
+    command(&fleet, "abort", json!({})).await;
+    wait_until_settled(&fleet, "failed").await;
+
+    command(&fleet, "pause", json!({})).await;
+    let call = json!({"route": "/update_weights", "bodies": {"a": {"weights": 9}}});
+    command(&fleet, "call", call).await;
+    command(&fleet, "commit", json!({})).await;
+    wait_until_settled(&fleet, "complete").await;
+
+    let status = command(&fleet, "status", json!({})).await;
+    assert_eq!(status["workers"][0]["tag"]["version"], 3);
+    assert_eq!(status["workers"][1]["tag"]["version"], 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mistyped_route_keeps_the_trainers_last_weights() {
+    let (fleet, _workers) = Fleet::start(&["a"]).await;
+    train(&fleet, 7).await;
+    let trained = fleet.complete(MODEL).await;
+
+    command(&fleet, "pause", json!({})).await;
+    let call = json!({"model": MODEL, "route": "/update_weight", "body": {}});
+    let (status, response) = fleet.try_admin("weights/call", call).await;
+    assert_eq!(status, 400, "{response}");
+    assert_eq!(fleet.complete(MODEL).await, trained);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pause_times_out_after_its_only_worker_has_restarted() {
+    let (fleet, mut workers) = Fleet::start(&["a"]).await;
+    command(&fleet, "pause", json!({"timeout_secs": 3})).await;
+
+    workers[0].child.kill().await.unwrap();
+    let _restarted = fleet.launch_worker("a", &[]);
+    wait_until_settled(&fleet, "failed").await;
+}

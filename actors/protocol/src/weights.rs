@@ -114,7 +114,7 @@ pub struct WeightUpdate {
     pub target: Weights,
     /// Whether the engines switch one after another, in the order of their nodes' names.
     pub is_rolling: bool,
-    /// Limits a worker's wait for its running requests, and its pause for a trainer.
+    /// Limits each stage, and while loading the time until one more worker has the target.
     pub timeout_secs: u32,
     /// The pauses that the trainer knows of. An engine that has restarted since has no such ticket.
     pub tickets: BTreeMap<NodeId, u64>,

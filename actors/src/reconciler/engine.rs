@@ -9,11 +9,13 @@ use starling_cluster::mesh::Mesh;
 use starling_engine::control::{ControlError, EngineAction, EngineControl};
 use starling_engine::simulated::server::SimulatedServer;
 use starling_ids::ModelId;
+use starling_protocol::desired_state::DesiredState;
 use starling_protocol::phase::WorkerPhase;
-use starling_protocol::weights::WeightsTag;
+use starling_protocol::weights::{WeightUpdate, WeightsTag};
 use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
+use super::plan::WorkerProgress;
 use crate::desired_state::DesiredStore;
 use crate::worker::adapters::{AdapterFiles, AdapterSlots};
 use crate::worker::context::WorkerContext;
@@ -28,7 +30,8 @@ const ACTION_TIMEOUT: Duration = Duration::from_secs(120);
 pub(super) struct TrainerPause {
     pub(super) update: u64,
     pub(super) ticket: u64,
-    pub(super) since: Instant,
+    /// The tag cannot tell, because an aborted update may have left it unknown.
+    pub(super) has_calls: bool,
 }
 
 /// A node's engine, with one worker per data-parallel rank.
@@ -41,7 +44,7 @@ pub struct ControlledEngine {
     /// Never empty.
     pub(super) workers: Vec<Arc<WorkerContext>>,
     pub(super) adapters: Arc<AdapterSlots>,
-    control: Arc<dyn EngineControl>,
+    pub(super) control: Arc<dyn EngineControl>,
     /// Locked during every change to the engine, so that no two overlap.
     pub(super) pause: Mutex<Option<TrainerPause>>,
     /// What a gateway or the planner last asked of an engine that shares its devices.
@@ -100,6 +103,24 @@ impl ControlledEngine {
 
     pub(super) fn states(&self) -> impl Iterator<Item = Arc<WorkerState>> {
         self.workers.iter().map(|worker| worker.state())
+    }
+
+    pub(super) fn list_workers(&self) -> Vec<WorkerProgress> {
+        WorkerProgress::list(&self.mesh.current_snapshot(), &self.model)
+    }
+
+    pub(super) async fn write(&self, update: WeightUpdate) {
+        let written = self.store.write_update(&self.mesh, &self.model, update);
+        // The store has logged the error, and the change is in effect.
+        written.await.ok();
+    }
+
+    pub(super) async fn wait_for_update_end(&self, id: u64) {
+        let has_ended = |state: &Arc<DesiredState>| {
+            let update = state.weights.get(&self.model);
+            update.is_none_or(|update| update.id != id || !update.is_running())
+        };
+        self.store.watch().wait_for(has_ended).await.ok();
     }
 
     pub(super) async fn declare(&self, tag: WeightsTag) -> Result<(), ControlError> {

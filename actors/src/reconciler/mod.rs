@@ -31,7 +31,8 @@ pub(crate) async fn start(
     supervise(supervisor, "reconciler", move || {
         let engine = engine.clone();
         async move {
-            tokio::join!(adapters::run(&engine), weights::run(&engine));
+            let timeout = weights::enforce_timeout(&engine);
+            tokio::join!(adapters::run(&engine), weights::run(&engine), timeout);
         }
     })
     .await

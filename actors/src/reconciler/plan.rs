@@ -96,8 +96,7 @@ impl LocalEngine<'_> {
         let may_serve = update.accepts(self.tag);
         let desired = update.desired();
         let can_load = desired.source != WeightsSource::Trainer;
-        // An engine that got no call may have its old weights, so the checkpoint is safer.
-        let has_tensors = has_ticket && (self.tag == WeightsTag::UNKNOWN || !can_load);
+        let has_tensors = has_ticket && self.tag == WeightsTag::UNKNOWN;
         let is_before =
             |other: &WorkerProgress| other.worker.node < *self.node && other.is_pending(update);
 
@@ -240,6 +239,7 @@ mod tests {
             (Paused, OLD, None, Step::Serve),
             (Loading, UNKNOWN, Some(TICKET), Step::Commit),
             (Loading, UNKNOWN, Some(TICKET + 1), Step::StayOut),
+            (Loading, OLD, Some(TICKET), Step::Serve),
             (Loading, OLD, None, Step::Serve),
             (Complete, UNKNOWN, Some(TICKET), Step::Commit),
             (Complete, OLD, None, Step::StayOut),

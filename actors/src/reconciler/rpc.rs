@@ -59,6 +59,12 @@ impl EngineCall {
                 route,
                 body,
             } => {
+                let allowed = engine.control.transfer_routes();
+                if !allowed.contains(&route.as_str()) {
+                    let problem = format!("`route` must be one of {allowed:?}");
+                    return Err(ControlError::Rejected(problem));
+                }
+
                 // A call that fails or is canceled leaves no ticket, so its tensors are never committed.
                 let mut pause = engine.pause.lock().await;
                 let ended = || ControlError::Unavailable("the engine's pause has ended".to_owned());
@@ -69,10 +75,12 @@ impl EngineCall {
                 if engine.tag() != WeightsTag::UNKNOWN {
                     engine.declare(WeightsTag::UNKNOWN).await?;
                 }
-                let response = engine
-                    .perform(EngineAction::Forward { route, body })
-                    .await?;
-                *pause = Some(taken);
+                let response = tokio::select! {
+                    biased;
+                    () = engine.wait_for_update_end(taken.update) => return Err(ended()),
+                    response = engine.perform(EngineAction::Forward { route, body }) => response?,
+                };
+                pause.insert(taken).has_calls = true;
                 Ok(response)
             }
         }

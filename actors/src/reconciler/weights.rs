@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::device_sharing;
 use super::engine::{ControlledEngine, TrainerPause};
-use super::plan::{self, LocalEngine, Step, WorkerProgress};
+use super::plan::{self, LocalEngine, Step};
 use super::sleep_plan::SleepStep;
 use crate::worker::state::{Hold, ReconcileStatus, StateEvent};
 
@@ -62,9 +62,9 @@ pub(super) async fn run(engine: &ControlledEngine) {
         if let Err(error) = reconciler.reconcile(update.as_ref()).await {
             reconciler.record_failure(update.as_ref(), &error).await;
         } else if let Some(update) = &update
-            && let Some(concluded) = plan::conclude(update, &reconciler.list_workers())
+            && let Some(concluded) = plan::conclude(update, &engine.list_workers())
         {
-            reconciler.write(concluded).await;
+            engine.write(concluded).await;
         }
 
         let is_active = reconciler.attempt.draining_since.is_some()
@@ -76,6 +76,34 @@ pub(super) async fn run(engine: &ControlledEngine) {
             _ = desired.changed() => {}
             _ = state.changed() => {}
             () = sleep(if is_active { ACTIVE_INTERVAL } else { IDLE_INTERVAL }) => {}
+        }
+    }
+}
+
+/// Fails an update that makes no progress, also while [`run`] waits for the engine.
+pub(super) async fn enforce_timeout(engine: &ControlledEngine) {
+    let mut furthest = None;
+    let mut since = Instant::now();
+    loop {
+        sleep(IDLE_INTERVAL).await;
+        let update = engine.store.get().weights.get(&engine.model).cloned();
+        let Some(update) = update.filter(WeightUpdate::is_running) else {
+            continue;
+        };
+
+        let mut workers = engine.list_workers();
+        workers.retain(|worker| worker.tag == Some(update.target.tag));
+        let progress = Some((update.id, update.stage, workers.len()));
+        if progress > furthest {
+            furthest = progress;
+            since = Instant::now();
+        } else if since.elapsed().as_secs() >= u64::from(update.timeout_secs) {
+            let problem = match update.stage {
+                UpdateStage::Paused => "the trainer did not commit",
+                _ => "a worker did not finish its requests and switch",
+            };
+            let error = format!("{problem} within the update's timeout");
+            engine.write(update.failed(error)).await;
         }
     }
 }
@@ -117,25 +145,32 @@ impl WeightsReconciler<'_> {
             return Ok(());
         }
 
+        let is_asleep = self.ticket.is_none() && engine.phase() == WorkerPhase::Asleep;
         match update {
+            _ if is_asleep && self.has_work(update) => Err(ControlError::Rejected(
+                "the engine was put to sleep through its own API; wake it".to_owned(),
+            )),
+            _ if is_asleep => {
+                self.publish(is_stale.then_some(Hold::Stale));
+                Ok(())
+            }
             Some(update) => self.follow_update(update).await,
             None => self.serve().await,
         }
     }
 
-    /// Returns whether the engine is asleep, or on its way there or back.
+    /// Returns whether an engine with shared devices is asleep, or on its way there or back.
     async fn follow_sleep(&mut self, update: Option<&WeightUpdate>) -> bool {
         let engine = self.engine;
         let Some(devices) = &engine.workers[0].shared_devices else {
-            return self.ticket.is_none() && engine.phase() == WorkerPhase::Asleep;
+            return false;
         };
         let Some(lock) = devices.current() else {
             return true;
         };
 
-        let has_work = |update| !matches!(self.next_step(update), Step::Serve | Step::StayOut);
-        let is_updating = self.ticket.is_some()
-            || (self.attempt.failure.is_none() && update.is_some_and(has_work));
+        let is_updating =
+            self.ticket.is_some() || (self.attempt.failure.is_none() && self.has_work(update));
         let step = device_sharing::next_step(engine, &lock, is_updating);
         let yielding_since = self.yielding_since.take().unwrap_or_else(Instant::now);
         if step == SleepStep::StayAwake {
@@ -164,8 +199,8 @@ impl WeightsReconciler<'_> {
         true
     }
 
-    fn list_workers(&self) -> Vec<WorkerProgress> {
-        WorkerProgress::list(&self.engine.mesh.current_snapshot(), &self.engine.model)
+    fn has_work(&self, update: Option<&WeightUpdate>) -> bool {
+        update.is_some_and(|update| !matches!(self.next_step(update), Step::Serve | Step::StayOut))
     }
 
     fn next_step(&self, update: &WeightUpdate) -> Step {
@@ -174,7 +209,7 @@ impl WeightsReconciler<'_> {
             tag: self.engine.tag(),
             ticket: self.ticket,
         };
-        local.next_step(update, &self.list_workers())
+        local.next_step(update, &self.engine.list_workers())
     }
 
     async fn follow_update(&mut self, update: &WeightUpdate) -> Result<(), ControlError> {
@@ -182,8 +217,8 @@ impl WeightsReconciler<'_> {
         let step = self.next_step(update);
         if step != Step::Pause && self.ticket.take().is_some() {
             // Waits for a trainer's call, which may have changed the tag or failed.
-            let is_intact = engine.pause.lock().await.take().is_some();
-            if step != Step::Commit || !is_intact {
+            let pause = engine.pause.lock().await.take();
+            if step != Step::Commit || !pause.is_some_and(|pause| pause.has_calls) {
                 self.publish(Some(Hold::Updating));
                 return Ok(());
             }
@@ -214,10 +249,7 @@ impl WeightsReconciler<'_> {
     async fn pause_for_trainer(&mut self, update: &WeightUpdate) -> Result<(), ControlError> {
         let engine = self.engine;
         let mut pause = engine.pause.lock().await;
-        if let Some(pause) = *pause {
-            return check_deadline(pause.since, update, "the trainer did not commit");
-        }
-        if !self.drain(update)? {
+        if pause.is_some() || !self.drain(update)? {
             return Ok(());
         }
 
@@ -228,7 +260,7 @@ impl WeightsReconciler<'_> {
         *pause = Some(TrainerPause {
             update: update.id,
             ticket,
-            since: Instant::now(),
+            has_calls: false,
         });
         self.ticket = Some(ticket);
         self.publish(Some(Hold::Paused));
@@ -303,7 +335,11 @@ impl WeightsReconciler<'_> {
         }
 
         let since = *self.attempt.draining_since.get_or_insert_with(Instant::now);
-        check_deadline(since, update, "the running requests did not end").map(|()| false)
+        if since.elapsed().as_secs() >= u64::from(update.timeout_secs) {
+            let problem = "the running requests did not end within the update's timeout";
+            return Err(ControlError::Unavailable(problem.to_owned()));
+        }
+        Ok(false)
     }
 
     async fn record_failure(&mut self, update: Option<&WeightUpdate>, error: &ControlError) {
@@ -313,19 +349,12 @@ impl WeightsReconciler<'_> {
 
         if let Some(update) = update.filter(|update| update.is_running()) {
             let node = self.engine.mesh.node();
-            self.write(update.failed(format!("{node}: {error}"))).await;
+            let failed = update.failed(format!("{node}: {error}"));
+            self.engine.write(failed).await;
         } else {
             self.attempt.failure = Some((Instant::now(), error.to_string()));
             self.publish(self.hold);
         }
-    }
-
-    async fn write(&self, update: WeightUpdate) {
-        let ControlledEngine {
-            mesh, model, store, ..
-        } = self.engine;
-        // The store has logged the error, and the change is in effect.
-        store.write_update(mesh, model, update).await.ok();
     }
 
     fn publish(&mut self, hold: Option<Hold>) {
@@ -344,18 +373,4 @@ impl WeightsReconciler<'_> {
             worker.apply(StateEvent::Reconciled(status.clone()));
         }
     }
-}
-
-fn check_deadline(
-    since: Instant,
-    update: &WeightUpdate,
-    problem: &str,
-) -> Result<(), ControlError> {
-    let limit = Duration::from_secs(update.timeout_secs.into());
-    if since.elapsed() < limit {
-        return Ok(());
-    }
-    Err(ControlError::Unavailable(format!(
-        "{problem} within the update's timeout ({limit:?})"
-    )))
 }

@@ -59,4 +59,9 @@ pub trait EngineControl: Send + Sync {
     /// Performs `action`, whose effect every engine then reports without delay. The result is empty
     /// unless the action says otherwise. The caller sets the deadline.
     fn perform(&self, action: EngineAction) -> BoxFuture<'_, Result<String, ControlError>>;
+
+    /// Returns the routes to which the caller must restrict [`EngineAction::Forward`].
+    fn transfer_routes(&self) -> Vec<&'static str> {
+        vec!["/update_weights"]
+    }
 }

@@ -27,10 +27,12 @@ use crate::task_context::TaskContext;
 /// Each pair has vLLM's route, then SGLang's.
 const BEGIN_TRANSFER: [&str; 2] = ["/start_weight_update", "/begin_weight_update"];
 const END_TRANSFER: [&str; 2] = ["/finish_weight_update", "/end_weight_update"];
-const OTHER_TRANSFER_ROUTES: [&str; 8] = [
+const VLLM_TRANSFER_ROUTES: &[&str] = &[
     "/init_weight_transfer_engine",
     "/update_weights",
     "/shutdown_weight_transfer_engine",
+];
+const SGLANG_TRANSFER_ROUTES: &[&str] = &[
     "/init_weights_update_group",
     "/update_weights_from_distributed",
     "/update_weights_from_ipc",
@@ -74,6 +76,12 @@ impl EngineControl for ServerControl {
                 Err(_) => result.map_err(unavailable),
             }
         })
+    }
+
+    fn transfer_routes(&self) -> Vec<&'static str> {
+        let mut routes = vec![self.select(BEGIN_TRANSFER), self.select(END_TRANSFER)];
+        routes.extend_from_slice(self.select([VLLM_TRANSFER_ROUTES, SGLANG_TRANSFER_ROUTES]));
+        routes
     }
 }
 
@@ -150,15 +158,14 @@ impl ServerControl {
     }
 
     async fn forward(&self, route: &str, body: &str) -> Outcome {
-        let allowed = [&BEGIN_TRANSFER[..], &END_TRANSFER, &OTHER_TRANSFER_ROUTES].concat();
-        if !allowed.contains(&route) {
-            return Err(rejected(format!("route must be one of {allowed:?}")));
+        // The engine also executes a call that is canceled.
+        if BEGIN_TRANSFER.contains(&route) {
+            self.has_open_transfer.store(true, Ordering::Relaxed);
         }
 
         let response = self.post(route, body.parse().map_err(rejected)?).await?;
-        let is_open = BEGIN_TRANSFER.contains(&route);
-        if is_open || END_TRANSFER.contains(&route) {
-            self.has_open_transfer.store(is_open, Ordering::Relaxed);
+        if END_TRANSFER.contains(&route) {
+            self.has_open_transfer.store(false, Ordering::Relaxed);
         }
         Ok(response)
     }
