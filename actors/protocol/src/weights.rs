@@ -139,6 +139,11 @@ impl WeightUpdate {
         tag == self.target.tag || (tag == self.previous.tag && self.stage != UpdateStage::Complete)
     }
 
+    /// Returns whether a worker with the weights `tag` cannot serve before the next update.
+    pub fn excludes(&self, tag: WeightsTag) -> bool {
+        !self.is_running() && !self.accepts(tag) && self.desired().source == WeightsSource::Trainer
+    }
+
     /// Returns the update at `stage`.
     #[must_use]
     pub fn at_stage(&self, stage: UpdateStage) -> Self {

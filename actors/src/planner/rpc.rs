@@ -13,6 +13,7 @@ use starling_cluster::transport::stream::RpcError;
 use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
+use starling_protocol::weights::RECONCILE_ERROR_LABEL;
 use starling_router::catalog::{Catalog, CatalogWorker, WAKES_LABEL};
 use starling_router::stats::traffic::TrafficSnapshot;
 use starling_sdk::Endpoint;
@@ -119,9 +120,13 @@ pub(super) async fn build_snapshot(
     let workers = workers.iter().copied().zip(statuses).map(worker).collect();
 
     // Beside a replica that is awake, a sleeping one is spare capacity and no reason to wait.
+    // Neither is a worker that cannot get the current weights.
+    let update = catalog.desired.weights.get(model);
     let paused = catalog
         .paused_versions(model)
+        .filter(|(_, version)| !update.is_some_and(|update| update.excludes(version.card.weights)))
         .flat_map(|(_, version)| &version.workers)
+        .filter(|worker| !worker.labels.contains_key(RECONCILE_ERROR_LABEL))
         .filter(|worker| !(catalog.serves(model) && worker.labels.contains_key(WAKES_LABEL)));
     CounterSnapshot {
         routers: routers.collect(),

@@ -221,6 +221,14 @@ mod tests {
     }
 
     #[test]
+    fn only_a_worker_that_cannot_catch_up_is_excluded() {
+        assert!(trainer_update(Complete).excludes(OLD));
+        assert!(!trainer_update(Complete).excludes(NEW));
+        assert!(!trainer_update(Loading).excludes(UNKNOWN));
+        assert!(!rolling_update(Complete).excludes(OLD));
+    }
+
+    #[test]
     fn rollback_skips_a_node_that_cannot_roll_back() {
         let update = rolling_update(Failed);
         let mut peers = [worker("a", NEW, WorkerPhase::Serving)];
