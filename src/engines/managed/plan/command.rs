@@ -19,12 +19,15 @@ esac"#;
 pub(super) const DEV_MODE_FLAG: &str = "server-dev-mode";
 pub(super) const LORA_FLAG: &str = "allow-runtime-lora-updating";
 pub(super) const LORA_VARIABLE: &str = "VLLM_ALLOW_RUNTIME_LORA_UPDATING";
+pub(super) const ADMIN_KEY_VARIABLE: &str = "SGLANG_ADMIN_API_KEY";
 
 /// Environment variables that an engine reads in place of a flag.
 const FLAG_VARIABLES: &[(EngineProtocol, &str, &str)] = &[
     (EngineProtocol::Vllm, "VLLM_API_KEY", "api-key"),
     (EngineProtocol::Vllm, "VLLM_SERVER_DEV_MODE", DEV_MODE_FLAG),
     (EngineProtocol::Vllm, LORA_VARIABLE, LORA_FLAG),
+    (EngineProtocol::Sglang, ADMIN_KEY_VARIABLE, "admin-api-key"),
+    (EngineProtocol::Sglang, "SGLANG_GRPC_PORT", "grpc-port"),
     (EngineProtocol::LlamaCpp, "LLAMA_API_KEY", "api-key"),
     (EngineProtocol::LlamaCpp, "LLAMA_ARG_HOST", "host"),
     (EngineProtocol::LlamaCpp, "LLAMA_ARG_PORT", "port"),

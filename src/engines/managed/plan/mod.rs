@@ -183,8 +183,31 @@ impl LaunchPlan {
         Ok(())
     }
 
+    /// Returns the key that SGLang demands for every change, and creates one if it has no keys.
+    fn configure_admin_key(&mut self, command: &EngineCommand) -> Option<String> {
+        let flags = &command.flags;
+        let given = flags.value(&["admin-api-key"]);
+        // SGLang refuses to serve gRPC with a key.
+        if command.protocol != EngineProtocol::Sglang || flags.contains("grpc-port") {
+            return None;
+        }
+
+        if flags.contains("api-key") && flags.value(&["api-key"]) != given {
+            self.warnings.push("adapters on demand, weight updates and sleep are unavailable; give SGLang an --admin-api-key that equals its --api-key");
+        } else if given.is_none()
+            && flags.value(&["host"]).is_none_or(is_loopback_host)
+            && !self.settings.contains_key(&Key::engine_api_key_file)
+        {
+            let key = format!("{:032x}", rand::random::<u128>());
+            self.env.push((command::ADMIN_KEY_VARIABLE, key.clone()));
+            return Some(key);
+        }
+        given.map(str::to_owned)
+    }
+
     fn configure_api_key(&mut self, command: &EngineCommand, runtime_dir: &str) {
-        if let Some(keys) = command.flags.value(&["api-key"]) {
+        let admin_key = self.configure_admin_key(command);
+        if let Some(keys) = command.flags.value(&["api-key"]).or(admin_key.as_deref()) {
             let key = match (command.protocol, keys.split_once(',')) {
                 (EngineProtocol::LlamaCpp, Some((first, _))) => first,
                 _ => keys,

@@ -455,3 +455,34 @@ fn development_routes_must_stay_on_loopback() {
         assert_eq!(try_plan(&line, "", &[]).is_ok(), is_allowed, "{line}");
     }
 }
+
+#[test]
+fn node_has_sglangs_admin_key_or_names_the_remedy() {
+    let plain = plan("sglang serve");
+    assert!(plain.settings.contains_key(&Key::engine_api_key_file));
+    assert_eq!(
+        plain.env,
+        [("SGLANG_ADMIN_API_KEY", plain.api_key.unwrap())]
+    );
+
+    for (line, key, warns) in [
+        ("env SGLANG_ADMIN_API_KEY=a sglang serve", Some("a"), false),
+        (
+            "sglang serve --api-key a --admin-api-key a",
+            Some("a"),
+            false,
+        ),
+        (
+            "sglang serve --api-key a --admin-api-key b",
+            Some("a"),
+            true,
+        ),
+        ("sglang serve --api-key a", Some("a"), true),
+        ("sglang serve --host 0.0.0.0", None, false),
+    ] {
+        let plan = plan(line);
+        assert!(plan.env.is_empty(), "{line}");
+        assert_eq!(plan.api_key.as_deref(), key, "{line}");
+        assert_eq!(plan.warnings.concat().contains("--admin-api-key"), warns);
+    }
+}

@@ -250,7 +250,10 @@ impl ServerControl {
         match status {
             200 if answer["success"] != false => Ok(text),
             404 if route == "/pause" => Err(rejected("start vLLM with VLLM_SERVER_DEV_MODE=1")),
-            401 | 403 => Err(rejected("--engine-api-key-file lacks the admin key")),
+            401 | 403 => Err(rejected(self.select([
+                "put vLLM's --api-key in --engine-api-key-file",
+                "start SGLang with --admin-api-key, and put that key in --engine-api-key-file",
+            ]))),
             _ => Err(rejected(format!("the engine refused: {reason:.500}"))),
         }
     }
