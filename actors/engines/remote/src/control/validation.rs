@@ -17,6 +17,8 @@ use crate::checkpoint_identity::CheckpointSource;
 
 /// The limit of the safetensors format.
 const MAX_HEADER_BYTES: u64 = 100_000_000;
+/// Parts of the names of settings that change the output, but no tensor's shape.
+const OUTPUT_SETTINGS: &str = "rope rotary theta factor beta norm _act activation scal softcap multiplier window heads _per_tok";
 
 #[derive(Default)]
 struct Structure {
@@ -80,6 +82,9 @@ pub(super) fn check_checkpoint(
     if old.config["model_type"] != new.config["model_type"] {
         return Err(rejected("model_type differs from the served model's"));
     }
+    if let Some(name) = find_changed_setting(&old.config, &new.config) {
+        return Err(rejected(format!("{name} has changed; use a rollout")));
+    }
     let mut names = old.shapes.keys().chain(new.shapes.keys());
     if let Some(name) = names.find(|name| old.shapes.get(*name) != new.shapes.get(*name)) {
         return Err(rejected(format!("{name} is missing, extra or misshapen")));
@@ -89,6 +94,37 @@ pub(super) fn check_checkpoint(
     Checkpoint::list(path)
         .and_then(|files| files.digest(cache, SystemTime::now(), &mut |_| {}))
         .map_err(rejected)
+}
+
+/// Compares only what both files state, because transformers adds and omits defaults.
+fn find_changed_setting(old: &Value, new: &Value) -> Option<String> {
+    let old = flatten_config(old);
+    flatten_config(new).into_iter().find_map(|(name, value)| {
+        let is_relevant = OUTPUT_SETTINGS.split(' ').any(|part| name.contains(part));
+        (is_relevant && *old.get(&name)? != value).then_some(name)
+    })
+}
+
+/// Returns the language model's settings, in the same form for all releases of transformers.
+fn flatten_config(config: &Value) -> BTreeMap<String, Value> {
+    let text = config.get("text_config").unwrap_or(config);
+    let rope = text.get("rope_scaling").filter(|rope| rope.is_object());
+    let rope = rope.unwrap_or(&text["rope_parameters"]);
+    let rope = rope.get("full_attention").unwrap_or(rope);
+
+    let mut settings = BTreeMap::new();
+    let sections = [text, &text["rope_parameters"], rope];
+    for (name, value) in sections.into_iter().filter_map(Value::as_object).flatten() {
+        if !value.is_null() && !value.is_object() {
+            let number = value.as_f64().map(Value::from);
+            settings.insert(name.clone(), number.unwrap_or_else(|| value.clone()));
+        }
+    }
+
+    let kind = rope["rope_type"].as_str().or(rope["type"].as_str());
+    let kind = kind.filter(|kind| *kind != "mrope").unwrap_or("default");
+    settings.insert("rope_type".to_owned(), kind.into());
+    settings
 }
 
 pub(super) fn check_adapter(path: &Path, model: &Path) -> Result<(), ControlError> {
@@ -135,4 +171,33 @@ fn module_key(tensor: &str) -> Option<String> {
 
 pub(super) fn rejected(reason: impl ToString) -> ControlError {
     ControlError::Rejected(reason.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn changed_settings_are_found_in_any_serialization() {
+        let old = json!({
+            "rope_theta": 100, "rope_scaling": null, "rms_norm_eps": 1e-5, "hidden_act": "silu",
+            "sliding_window": 8, "use_cache": true,
+        });
+        let saved_again = json!({
+            "rope_parameters": {"rope_theta": 100.0, "rope_type": "default"},
+            "sliding_window": null, "use_cache": false, "partial_rotary_factor": 1.0,
+        });
+        assert_eq!(find_changed_setting(&old, &saved_again), None);
+
+        for (new, name) in [
+            (json!({"rope_parameters": {"rope_theta": 5}}), "rope_theta"),
+            (json!({"rope_scaling": {"type": "yarn"}}), "rope_type"),
+            (json!({"rms_norm_eps": 1e-6}), "rms_norm_eps"),
+            (json!({"text_config": {"hidden_act": "gelu"}}), "hidden_act"),
+        ] {
+            assert_eq!(find_changed_setting(&old, &new).as_deref(), Some(name));
+        }
+    }
 }
