@@ -138,15 +138,21 @@ impl CatalogModel {
     /// Returns whether the workers can run both phases of a request. A single-phase decode worker
     /// needs a prefill worker in its native disaggregation group.
     pub fn can_serve(&self) -> bool {
-        let has_prefill_partner = |decode: &CatalogWorker| {
-            self.workers.iter().any(|other| {
-                other.id != decode.id
-                    && other.role.can_prefill()
-                    && other.labels.get(NATIVE_GROUP_LABEL) == decode.labels.get(NATIVE_GROUP_LABEL)
-            })
-        };
-        self.workers.iter().any(|worker| {
-            !worker.is_single_phase() || (worker.role.can_decode() && has_prefill_partner(worker))
+        self.workers.iter().any(|worker| self.can_finish_on(worker))
+    }
+
+    /// Returns whether `worker` can decode a request, alone or with a prefill worker.
+    pub fn can_finish_on(&self, worker: &CatalogWorker) -> bool {
+        !worker.is_single_phase()
+            || (worker.role.can_decode() && self.find_prefill_partner(worker).is_some())
+    }
+
+    /// Returns a prefill worker in the native disaggregation group of `decode`.
+    pub fn find_prefill_partner(&self, decode: &CatalogWorker) -> Option<&CatalogWorker> {
+        self.workers.iter().find(|other| {
+            other.id != decode.id
+                && other.role.can_prefill()
+                && other.labels.get(NATIVE_GROUP_LABEL) == decode.labels.get(NATIVE_GROUP_LABEL)
         })
     }
 

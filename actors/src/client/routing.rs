@@ -19,6 +19,7 @@ use starling_cluster::transport::stream::{
 };
 use starling_ids::{Incarnation, NodeId, WorkerId};
 use starling_metrics::Metric;
+use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::VersionedModel;
@@ -355,6 +356,7 @@ fn route_locally(
 ) -> Option<RouteReply> {
     let is_eligible = |worker: &&CatalogWorker| {
         !request.exclude.contains(&worker.id)
+            && model.can_finish_on(worker)
             && request.constraints.allows(&worker.id, &worker.labels)
     };
     let eligible = || model.workers.iter().filter(is_eligible);
@@ -394,11 +396,25 @@ fn route_locally(
 
     let strategy = PickStrategy::PowerOfTwoChoices(rand::random());
     let chosen = workers.get(strategy.pick(loads.len(), |index| loads[index])?)?;
+    let partner = model
+        .find_prefill_partner(chosen)
+        .filter(|_| chosen.is_single_phase());
+    let source = partner.map(|prefill| KvSource {
+        worker: prefill.id.clone(),
+        incarnation: prefill.incarnation,
+        compute: true,
+        blocks: 0,
+        host: 0,
+        disk: 0,
+        read_ms: 0,
+        path: None,
+    });
+
     Some(RouteReply {
         worker: chosen.id.clone(),
         incarnation: chosen.incarnation,
         hit_blocks: 0,
-        source: None,
+        source,
         record: None,
     })
 }

@@ -4,11 +4,13 @@ use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use starling_cluster::discovery::{InstanceKind, Snapshot};
 use starling_ids::{ModelId, NodeId, WorkerId};
+use starling_protocol::constraints::Labels;
 use starling_protocol::phase::WorkerPhase;
 use starling_protocol::weights::{
-    PAUSE_TICKET_LABEL, RECONCILE_ERROR_LABEL, UpdateStage, WEIGHTS_TAG_LABEL, WeightUpdate,
-    WeightsSource, WeightsTag,
+    FINISHING_LABEL, PAUSE_TICKET_LABEL, RECONCILE_ERROR_LABEL, UpdateStage, WEIGHTS_TAG_LABEL,
+    WeightUpdate, WeightsSource, WeightsTag,
 };
+use starling_router::catalog::SINGLE_PHASE_LABEL;
 
 use crate::catalog::builder::worker_id;
 
@@ -119,6 +121,15 @@ impl LocalEngine<'_> {
     }
 }
 
+/// Returns whether a worker may run requests for the weights `tag`, and cannot prefill them.
+pub(super) fn needs_prefill(labels: &Labels, tag: WeightsTag) -> bool {
+    let is_serving = WorkerPhase::from_labels(labels) == Some(WorkerPhase::Serving);
+    (is_serving || labels.contains_key(FINISHING_LABEL))
+        && labels.contains_key(SINGLE_PHASE_LABEL)
+        && labels.get("role").is_some_and(|role| role == "decode")
+        && labels.get(WEIGHTS_TAG_LABEL) == Some(&tag.to_string())
+}
+
 /// Returns the final state of an update for which no worker has anything left to do.
 pub(super) fn conclude(update: &WeightUpdate, workers: &[WorkerProgress]) -> Option<WeightUpdate> {
     if update.stage != UpdateStage::Loading
@@ -143,6 +154,7 @@ pub(super) fn conclude(update: &WeightUpdate, workers: &[WorkerProgress]) -> Opt
 
 #[cfg(test)]
 mod tests {
+    use starling_protocol::phase::PHASE_LABEL;
     use starling_protocol::weights::UpdateStage::{Complete, Failed, Loading, Paused, Pausing};
 
     use super::*;
@@ -226,6 +238,23 @@ mod tests {
         assert!(!trainer_update(Complete).excludes(NEW));
         assert!(!trainer_update(Loading).excludes(UNKNOWN));
         assert!(!rolling_update(Complete).excludes(OLD));
+    }
+
+    #[test]
+    fn decoder_needs_its_prefill_worker_until_it_has_finished() {
+        let labels = [
+            ("role", "decode"),
+            (SINGLE_PHASE_LABEL, "yes"),
+            (WEIGHTS_TAG_LABEL, "starling-0-0"),
+            (PHASE_LABEL, "serving"),
+        ];
+        let mut labels = Labels::from(labels.map(|(key, text)| (key.to_owned(), text.to_owned())));
+        assert!(needs_prefill(&labels, OLD) && !needs_prefill(&labels, NEW));
+
+        labels.insert(PHASE_LABEL.to_owned(), "updating".to_owned());
+        assert!(!needs_prefill(&labels, OLD));
+        labels.insert(FINISHING_LABEL.to_owned(), "yes".to_owned());
+        assert!(needs_prefill(&labels, OLD));
     }
 
     #[test]

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use starling_cluster::discovery::InstanceKind;
 use starling_engine::control::{ControlError, EngineAction};
 use starling_metrics::Metric;
+use starling_protocol::disagg::WorkerRole;
 use starling_protocol::phase::WorkerPhase;
 use starling_protocol::weights::{UpdateStage, WeightUpdate, Weights, WeightsSource, WeightsTag};
 use tokio::time::{Instant, sleep};
@@ -325,7 +327,9 @@ impl WeightsReconciler<'_> {
         }
 
         let mut workers = self.engine.workers.iter();
-        if self.engine.is_idle() && workers.all(|worker| worker.continuation_window().is_none()) {
+        let may_continue = workers.any(|worker| worker.continuation_window().is_some())
+            || (self.hold == Some(Hold::Finishing) && update.is_running() && self.has_decoders());
+        if self.engine.is_idle() && !may_continue {
             self.publish(Some(Hold::Updating));
             // A continuation may have been admitted just before that.
             if self.engine.is_idle() {
@@ -340,6 +344,17 @@ impl WeightsReconciler<'_> {
             return Err(ControlError::Unavailable(problem.to_owned()));
         }
         Ok(false)
+    }
+
+    /// Returns whether this is a prefill engine on which a decode worker may still depend.
+    fn has_decoders(&self) -> bool {
+        let snapshot = self.engine.mesh.current_snapshot();
+        let mut peers = snapshot.instances(InstanceKind::Worker);
+        self.engine.workers[0].state().role == WorkerRole::Prefill
+            && peers.any(|(_, peer)| {
+                peer.model.as_ref() == Some(&self.engine.model)
+                    && plan::needs_prefill(&peer.labels, self.engine.tag())
+            })
     }
 
     async fn record_failure(&mut self, update: Option<&WeightUpdate>, error: &ControlError) {

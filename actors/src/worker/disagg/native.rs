@@ -50,6 +50,7 @@ pub(crate) struct NativeDecode {
     pub(crate) source: KvSource,
     pub(crate) spec: GenerateSpec,
     pub(crate) context: Context,
+    pub(crate) is_continuation: bool,
 }
 
 impl NativeDecode {
@@ -129,7 +130,7 @@ impl NativeDecode {
                 source: None,
                 migrate_from: None,
                 supports_migration: false,
-                is_continuation: false,
+                is_continuation: self.is_continuation,
             },
             choice,
             group: self.support.group.clone(),

@@ -222,6 +222,7 @@ async fn admit(
                 source,
                 spec: spec.clone(),
                 context: context.clone(),
+                is_continuation: request.is_continuation,
             };
             let (engine_request, admission) =
                 EngineRequest::new(key, seed, choice_inputs(&spec), spec, context, sender);
