@@ -22,7 +22,6 @@ pub mod reconciler;
 pub mod router;
 pub mod shared_devices;
 pub mod supervision_tree;
-mod task_actor;
 #[cfg(test)]
 mod test_harness;
 #[cfg(test)]

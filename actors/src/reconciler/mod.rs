@@ -15,25 +15,20 @@ mod weights;
 
 use std::sync::Arc;
 
-use starling_cluster::supervision::{SupervisorError, SupervisorHandle};
+use starling_cluster::supervision::{ChildSpec, supervised_task};
 
 pub use self::engine::ControlledEngine;
 pub use self::operator::{Operator, UpdateOptions, UpdateStatus};
 pub use self::plan::WorkerProgress;
-use crate::task_actor::supervise;
 
-/// Starts the reconciler of `engine`.
-pub(crate) async fn start(
-    supervisor: &SupervisorHandle,
-    engine: Arc<ControlledEngine>,
-) -> Result<(), SupervisorError> {
+/// Serves the RPCs of `engine`, and returns its reconciler.
+pub(crate) fn child(engine: Arc<ControlledEngine>) -> ChildSpec {
     rpc::serve(&engine);
-    supervise(supervisor, "reconciler", move || {
+    supervised_task("reconciler", "reconciler", move || {
         let engine = engine.clone();
         async move {
             let timeout = weights::enforce_timeout(&engine);
             tokio::join!(adapters::run(&engine), weights::run(&engine), timeout);
         }
     })
-    .await
 }

@@ -32,7 +32,7 @@ use starling_cluster::discovery::{Lifecycle, Snapshot};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Restart::Permanent;
 use starling_cluster::supervision::{
-    Handle, RestartPolicy, SupervisorError, SupervisorHandle, child,
+    Handle, RestartPolicy, SupervisorError, SupervisorHandle, child, supervised_task,
 };
 use starling_kv::offload::OffloadOptions;
 use starling_kv_transport::TransportPreference;
@@ -54,7 +54,6 @@ use crate::rate_limit;
 use crate::rate_limit::actor::QuotaActor;
 use crate::reconciler::{self, ControlledEngine, Operator};
 use crate::router::{RouterShard, ShardConfig, ShardHandle};
-use crate::task_actor::supervise;
 use crate::transfer::{TransferAgent, TransferAgentHandle};
 use crate::worker::adapters::AdapterFiles;
 use crate::worker::admin::register_admin_ops;
@@ -151,10 +150,9 @@ impl Node {
             .add_supervisor("desired-state", RestartPolicy::default())
             .await?;
         let member = mesh.clone();
-        supervise(&supervisor, "replica", move || {
-            store.clone().replicate(member.clone())
-        })
-        .await?;
+        let replicate = move || store.clone().replicate(member.clone());
+        let spec = supervised_task("replica", "replica", replicate);
+        supervisor.add(spec).await?;
 
         if let Some(worker_config) = &options.worker {
             node.start_workers(worker_config, &options).await?;
@@ -309,7 +307,7 @@ impl Node {
 
         let files = options.adapter_files.clone();
         if let Some(engine) = files.and_then(|files| ControlledEngine::new(&self.workers, files)) {
-            reconciler::start(&supervisor, engine).await?;
+            supervisor.add(reconciler::child(engine)).await?;
         }
 
         for (index, shared) in self.workers.clone().into_iter().enumerate() {

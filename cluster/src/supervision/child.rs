@@ -117,6 +117,7 @@ pub fn supervised_task<F: Future<Output = ()> + Send + 'static>(
 #[derive(Clone)]
 pub(crate) struct PassiveActor<F>(pub(crate) F);
 
+/// Not `()`, with which `ractor_cluster` would advertise the actor to peers.
 pub(crate) struct NoMessage;
 
 impl ractor::Message for NoMessage {}

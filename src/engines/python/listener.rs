@@ -7,9 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_actors::supervision_tree::DynamicWorkers;
-use starling_cluster::supervision::{Handle, Restart, RestartPolicy, TaskOwner, child};
+use starling_cluster::supervision::{RestartPolicy, TaskOwner, supervised_task};
 use starling_sdk::{Mesh, StateStore};
 use tokio::net::{UnixListener, UnixStream};
 
@@ -60,15 +59,8 @@ pub(crate) async fn start(
         supervisor: supervisor.clone(),
     });
 
-    let factory = move || (PythonListener(socket.clone()), context.clone());
-    let handle = Handle::new();
-    let spec = child(
-        "socket",
-        "python-socket",
-        Restart::Permanent,
-        &handle,
-        factory,
-    );
+    let accept = move || socket.clone().accept_loop(context.clone());
+    let spec = supervised_task("socket", "python-socket", accept);
     supervisor.add(spec).await.map_err(io::Error::other)
 }
 
@@ -122,29 +114,5 @@ impl Drop for SocketFile {
     fn drop(&mut self) {
         // The next start replaces a file that is left behind.
         fs::remove_file(&self.path).ok();
-    }
-}
-
-/// A non-serializable message type. With `()`, `ractor_cluster` would advertise the actor, and
-/// peers would mistake it for the control actor.
-enum NoMessage {}
-
-impl ractor::Message for NoMessage {}
-
-struct PythonListener(Arc<SocketFile>);
-
-impl Actor for PythonListener {
-    type Msg = NoMessage;
-    type State = TaskOwner;
-    type Arguments = Arc<SessionContext>;
-
-    async fn pre_start(
-        &self,
-        myself: ActorRef<NoMessage>,
-        context: Arc<SessionContext>,
-    ) -> Result<TaskOwner, ActorProcessingErr> {
-        let task = TaskOwner::new(1, &myself);
-        task.spawner().spawn(self.0.clone().accept_loop(context));
-        Ok(task)
     }
 }

@@ -6,41 +6,17 @@
 
 use std::collections::BTreeMap;
 
-use ractor::{ActorProcessingErr, ActorRef};
 use starling_cluster::mesh::{Mesh, WeakMesh};
-use starling_cluster::supervision::{FailureSignal, Handle, Restart, SupervisorError, child};
-use tokio::task::{AbortHandle, JoinSet};
+use starling_cluster::supervision::{SupervisorError, supervised_task};
+use tokio::task::{AbortHandle, JoinError, JoinSet};
 
 use super::lifecycle::StopReason;
 use super::link_owners::Owner;
 use super::monitor::wait_for_exit;
 use super::registry::SdkRegistry;
 
-pub(crate) struct OwnerWatcher;
-
-pub(crate) struct OwnerWatcherMsg;
-
-impl ractor::Message for OwnerWatcherMsg {}
-
-impl ractor::Actor for OwnerWatcher {
-    type Msg = OwnerWatcherMsg;
-    type State = JoinSet<()>;
-    type Arguments = WeakMesh;
-
-    async fn pre_start(
-        &self,
-        myself: ActorRef<OwnerWatcherMsg>,
-        mesh: WeakMesh,
-    ) -> Result<JoinSet<()>, ActorProcessingErr> {
-        let mut tasks = JoinSet::new();
-        let signal = FailureSignal::new(&myself);
-        tasks.spawn(signal.monitor(reconcile_watches(mesh, signal.clone())));
-        Ok(tasks)
-    }
-}
-
 /// Keeps one watch task for each owner of a local actor.
-async fn reconcile_watches(mesh: WeakMesh, signal: FailureSignal) {
+async fn reconcile_watches(mesh: WeakMesh) {
     let mut tasks = JoinSet::new();
     let mut watches: BTreeMap<Owner, AbortHandle> = BTreeMap::new();
     loop {
@@ -59,7 +35,7 @@ async fn reconcile_watches(mesh: WeakMesh, signal: FailureSignal) {
 
         for owner in owners {
             let spawn_watch = |owner: &Owner| {
-                tasks.spawn(signal.monitor(stop_children_on_exit(live_mesh.clone(), owner.clone())))
+                tasks.spawn(stop_children_on_exit(live_mesh.clone(), owner.clone()))
             };
             watches.entry(owner).or_insert_with_key(spawn_watch);
         }
@@ -68,7 +44,11 @@ async fn reconcile_watches(mesh: WeakMesh, signal: FailureSignal) {
         drop(live_mesh);
         tokio::select! {
             () = owners_changed.notified() => {}
-            Some(_) = tasks.join_next() => {}
+            Some(joined) = tasks.join_next() => {
+                if let Err(Ok(panic)) = joined.map_err(JoinError::try_into_panic) {
+                    std::panic::resume_unwind(panic);
+                }
+            }
         }
     }
 }
@@ -100,15 +80,8 @@ async fn stop_children_on_exit(mesh: Mesh, owner: Owner) {
 pub(crate) async fn watch_owners(mesh: &Mesh) -> Result<(), SupervisorError> {
     let start = || {
         let weak = mesh.downgrade();
-        let factory = move || (OwnerWatcher, weak.clone());
-        let handle = Handle::new();
-        let spec = child(
-            "owner-watch",
-            "owners",
-            Restart::Permanent,
-            &handle,
-            factory,
-        );
+        let watch = move || reconcile_watches(weak.clone());
+        let spec = supervised_task("owner-watch", "owners", watch);
         mesh.supervisor().add(spec)
     };
     let registry = SdkRegistry::from_mesh(mesh);
