@@ -6,13 +6,13 @@
 use std::fs::{File, TryLockError};
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use starling_ids::NodeId;
+use starling_platform::fs::write_atomic;
 use thiserror::Error;
 
 use crate::config::{Config, default_data_dir};
@@ -135,7 +135,8 @@ impl DataDir {
     pub fn write_node_file(&self, file: &NodeFile) -> Result<(), DataDirError> {
         let path = self.dir.join(NODE_FILE);
         let text = serde_json::to_string_pretty(file).map_err(io::Error::from);
-        write_atomic(&path, &text.map_err(io_error(&path))?)
+        let text = text.map_err(io_error(&path))?;
+        write_atomic(&path, format!("{text}\n")).map_err(io_error(&path))
     }
 }
 
@@ -274,7 +275,7 @@ fn load_or_create_name(dir: &Path, join: bool) -> Result<NodeId, DataDirError> {
         path: path.clone(),
         source: io::Error::new(io::ErrorKind::InvalidData, e),
     })?;
-    write_atomic(&path, name.as_str())?;
+    write_atomic(&path, format!("{name}\n")).map_err(io_error(&path))?;
     Ok(name)
 }
 
@@ -324,19 +325,6 @@ pub(crate) fn resolve_key_file(
         Some(path) if path.exists() => Ok((path, false)),
         _ => Err(DataDirError::NoKey),
     }
-}
-
-/// Writes a temporary file and renames it over `path`.
-fn write_atomic(path: &Path, text: &str) -> Result<(), DataDirError> {
-    let temp_path = path.with_extension("new");
-    let written = File::create(&temp_path).and_then(|mut file| {
-        file.write_all(text.as_bytes())?;
-        file.write_all(b"\n")?;
-        file.sync_all()
-    });
-    written
-        .and_then(|()| std::fs::rename(&temp_path, path))
-        .map_err(io_error(path))
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! The desired state as a JSON file.
 
-use std::fs::{self, File};
-use std::io::{self, Write};
 use std::path::Path;
+use std::{fs, io};
 
+use starling_platform::fs::write_atomic;
 use starling_protocol::desired_state::DesiredState;
 
 pub(super) fn read(path: &Path) -> io::Result<DesiredState> {
@@ -14,15 +14,8 @@ pub(super) fn read(path: &Path) -> io::Result<DesiredState> {
     }
 }
 
-/// Replaces the file, so that a crash leaves either the old or the new contents.
 pub(super) fn write(path: &Path, state: &DesiredState) -> io::Result<()> {
-    let temporary = path.with_extension("tmp");
-    let mut file = File::create(&temporary)?;
-    file.write_all(&serde_json::to_vec(state)?)?;
-    file.sync_all()?;
-
-    fs::rename(temporary, path)?;
-    File::open(path.with_file_name("."))?.sync_all()
+    write_atomic(path, serde_json::to_vec(state)?)
 }
 
 #[cfg(test)]

@@ -1,12 +1,11 @@
 //! Persistent counter of a node's process starts. Its value, the incarnation, lets peers
 //! distinguish a restarted node from its previous process without relying on the wall clock.
 
-use std::fs::File;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use starling_ids::Incarnation;
+use starling_platform::fs::write_atomic;
 use thiserror::Error;
 
 const FILE: &str = "incarnation";
@@ -52,7 +51,7 @@ pub fn raise_above(data_dir: &Path, floor: Incarnation) -> Result<Incarnation, B
     fs::create_dir_all(data_dir).map_err(io_error(data_dir))?;
     let stored = read(&path)?;
     let raised = Incarnation(stored.0.max(floor.0) + 1);
-    write(data_dir, &path, raised).map_err(io_error(&path))?;
+    write_atomic(&path, format!("{raised}\n")).map_err(io_error(&path))?;
     Ok(raised)
 }
 
@@ -78,16 +77,6 @@ fn read(path: &Path) -> Result<Incarnation, BootCounterError> {
     }
 }
 
-/// Replaces the counter atomically and durably.
-fn write(data_dir: &Path, path: &Path, value: Incarnation) -> io::Result<()> {
-    let staged = data_dir.join(format!("{FILE}.new"));
-    let mut file = File::create(&staged)?;
-    file.write_all(format!("{value}\n").as_bytes())?;
-    file.sync_all()?;
-    fs::rename(&staged, path)?;
-    File::open(data_dir)?.sync_all()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -105,7 +94,7 @@ mod tests {
             Incarnation(2)
         );
         let ancient = std::time::SystemTime::UNIX_EPOCH;
-        File::open(data.join(FILE))
+        fs::File::open(data.join(FILE))
             .expect("file")
             .set_modified(ancient)
             .expect("failed to set modification time");

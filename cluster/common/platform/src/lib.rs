@@ -6,6 +6,7 @@
 //! and `getrandom`.
 #![forbid(unsafe_code)]
 
+pub mod fs;
 pub mod net;
 pub mod simulator;
 pub mod thread;
