@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use serde_json::{Value, json};
-use starling_actors::client::ClusterClient;
-use starling_actors::reconciler::{Operator, UpdateOptions};
+use starling_actors::catalog::cache::CatalogCache;
+use starling_actors::reconciler::operator::{self, UpdateOptions, WeightUpdater};
 use starling_actors::supervision_tree::Node;
 use starling_cluster::mesh::Mesh;
 use starling_protocol::endpoints;
@@ -23,8 +23,7 @@ const MAX_CONCURRENT_COMMANDS: usize = 16;
 
 #[derive(Debug)]
 pub(crate) struct CommandDispatcher {
-    operator: Operator,
-    client: ClusterClient,
+    catalog: Arc<CatalogCache>,
     adapter_cache: Arc<AdapterCache>,
     permits: Semaphore,
 }
@@ -33,8 +32,7 @@ impl CommandDispatcher {
     /// Creates the dispatcher and serves it to the CLI.
     pub(crate) fn serve(mesh: &Mesh, node: &Node, adapter_cache: Arc<AdapterCache>) -> Arc<Self> {
         let dispatcher = Arc::new(Self {
-            operator: node.operator().clone(),
-            client: node.client().clone(),
+            catalog: node.client().catalog_cache().clone(),
             adapter_cache,
             permits: Semaphore::new(MAX_CONCURRENT_COMMANDS),
         });
@@ -76,27 +74,27 @@ impl CommandDispatcher {
 
     async fn run_adapters(&self, command: AdaptersCommand) -> Result<Value, RpcError> {
         match command {
-            AdaptersCommand::List {} => Ok(json!(adapter_rows(&self.client.catalog()))),
+            AdaptersCommand::List {} => Ok(json!(adapter_rows(&self.catalog.catalog()))),
             AdaptersCommand::Add {
                 name,
                 source,
                 model,
             } => {
                 let adapter = Box::pin(self.adapter_cache.import(model, &source)).await?;
-                Box::pin(self.operator.register_adapter(&name, adapter.clone())).await?;
-                let catalog = self.client.catalog();
+                let register = operator::register_adapter(&self.catalog, &name, adapter.clone());
+                Box::pin(register).await?;
+                let catalog = self.catalog.catalog();
                 Ok(json!(AdapterRow::new(&name, &adapter, &catalog)))
             }
             AdaptersCommand::Remove { name } => {
-                self.operator.remove_adapter(&name).await?;
+                operator::remove_adapter(&self.catalog, &name).await?;
                 Ok(json!({}))
             }
         }
     }
 
     async fn run_weights(&self, command: WeightsCommand) -> Result<Value, RpcError> {
-        let operator = &self.operator;
-        let model = command.model().clone();
+        let updater = WeightUpdater::new(self.catalog.clone(), command.model().clone());
         let mut options = UpdateOptions::default();
 
         let id = match command {
@@ -111,9 +109,9 @@ impl CommandDispatcher {
                 options.all_at_once = all_at_once;
                 options.version = version;
                 options.timeout_secs = timeout_secs;
-                Some(operator.update(&model, Some(checkpoint), &options).await?)
+                Some(updater.update(Some(checkpoint), &options).await?)
             }
-            WeightsCommand::Reset { .. } => Some(operator.update(&model, None, &options).await?),
+            WeightsCommand::Reset { .. } => Some(updater.update(None, &options).await?),
             WeightsCommand::Pause {
                 version,
                 timeout_secs,
@@ -121,16 +119,16 @@ impl CommandDispatcher {
             } => {
                 options.version = version;
                 options.timeout_secs = timeout_secs;
-                Some(operator.pause(&model, &options).await?)
+                Some(updater.pause(&options).await?)
             }
-            WeightsCommand::Call(call) => return self.forward(&call).await,
+            WeightsCommand::Call(call) => return Self::forward(&updater, &call).await,
             WeightsCommand::Commit { id, checkpoint, .. } => {
-                Some(operator.commit(&model, id, checkpoint).await?)
+                Some(updater.commit(id, checkpoint).await?)
             }
-            WeightsCommand::Abort(update) => Some(operator.abort(&model, update.id).await?),
+            WeightsCommand::Abort(update) => Some(updater.abort(update.id).await?),
         };
 
-        let mut status = operator.status(&model);
+        let mut status = updater.status();
         let latest_id = status.update.as_ref().map(|update| update.id);
         if id.is_some() && latest_id > id {
             return Err(RpcError::not_found("another update has replaced this one"));
@@ -140,20 +138,19 @@ impl CommandDispatcher {
         Ok(json!(status))
     }
 
-    async fn forward(&self, call: &TrainerCall) -> Result<Value, RpcError> {
-        let operator = &self.operator;
+    async fn forward(updater: &WeightUpdater, call: &TrainerCall) -> Result<Value, RpcError> {
         if call.body.is_none() == call.bodies.is_empty() {
             return Err(RpcError::invalid("set either `body` or `bodies`"));
         }
 
         // A misspelled node would keep its old weights, and the commit would call them new.
-        let update = operator.status(&call.model).update;
+        let update = updater.status().update;
         let tickets = update.map(|update| update.tickets).unwrap_or_default();
         if let Some(node) = call.bodies.keys().find(|node| !tickets.contains_key(*node)) {
             return Err(RpcError::invalid(format!("`bodies`: {node} is not paused")));
         }
 
-        let sending = operator.forward(&call.model, call.id, &call.route, |node| {
+        let sending = updater.forward(call.id, &call.route, |node| {
             let body = call.bodies.get(node).or(call.body.as_ref());
             body.map(Value::to_string)
         });

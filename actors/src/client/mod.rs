@@ -81,6 +81,11 @@ impl ClusterClient {
         self.inner.catalog_cache.catalog()
     }
 
+    /// Returns the source of [`Self::catalog`].
+    pub fn catalog_cache(&self) -> &Arc<CatalogCache> {
+        &self.inner.catalog_cache
+    }
+
     /// Returns whether a worker announces this model or recently did, even if none is routable now.
     pub fn is_known_model(&self, model: &ModelId) -> bool {
         self.inner.catalog_cache.is_known_model(model)

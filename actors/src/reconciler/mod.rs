@@ -2,12 +2,12 @@
 //!
 //! One loop loads and unloads [adapters] for waiting requests. Another changes [weights], and puts
 //! the engine to sleep. No node coordinates an update: each one [decides](plan) from the desired
-//! state and its peers' labels, so any node may fail. [`Operator`] writes the desired state.
+//! state and its peers' labels, so any node may fail. An [operator] writes the desired state.
 
 mod adapters;
 mod device_sharing;
 mod engine;
-mod operator;
+pub mod operator;
 mod plan;
 mod rpc;
 mod sleep_plan;
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use starling_cluster::supervision::{ChildSpec, supervised_task};
 
 pub use self::engine::ControlledEngine;
-pub use self::operator::{Operator, UpdateOptions, UpdateStatus};
+pub use self::operator::UpdateStatus;
 pub use self::plan::WorkerProgress;
 
 /// Serves the RPCs of `engine`, and returns its reconciler.

@@ -29,8 +29,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_TRIALS: usize = 3;
 
 /// How to run a weight update.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Debug, Clone, Default)]
 pub struct UpdateOptions {
     /// The number of the new weights. The default is one more than the last update's.
     pub version: Option<u64>,
@@ -51,115 +50,30 @@ pub struct UpdateStatus {
     pub workers: Vec<WorkerProgress>,
 }
 
-/// Changes the desired state. Any node can do so.
-#[derive(Debug, Clone)]
-pub struct Operator {
+/// Starts and ends the weight updates of one model. Any node can do so.
+#[derive(Debug)]
+pub struct WeightUpdater {
     mesh: Mesh,
     catalog: Arc<CatalogCache>,
     store: Arc<DesiredStore>,
+    model: ModelId,
 }
 
-impl Operator {
-    pub(crate) fn new(catalog: Arc<CatalogCache>) -> Self {
+impl WeightUpdater {
+    /// Creates an updater for `model`.
+    pub fn new(catalog: Arc<CatalogCache>, model: ModelId) -> Self {
         Self {
             mesh: catalog.mesh().clone(),
             store: catalog.mesh().extension(),
             catalog,
+            model,
         }
     }
 
-    /// Registers or replaces an adapter. If a worker of its model is serving, it must load the
-    /// adapter first.
-    pub async fn register_adapter(
-        &self,
-        name: &str,
-        adapter: RegisteredAdapter,
-    ) -> Result<(), RpcError> {
-        let invalid = |error| RpcError::invalid(format!("`name`: {error}"));
-        ModelId::new(&versioned_name(name, &adapter.digest)).map_err(invalid)?;
-        if self
-            .catalog
-            .is_known_model(&ModelId::new(name).map_err(invalid)?)
-            || name.contains(['@', ':'])
-        {
-            return Err(RpcError::invalid(
-                "`name` must not be that of a model, or contain `@` or `:`",
-            ));
-        }
-        if !self.catalog.is_known_model(&adapter.model) {
-            return Err(RpcError::not_found(format!(
-                "`model`: no worker serves `{}`",
-                adapter.model
-            )));
-        }
-        let state = self.store.get();
-        if state.adapter(name).is_none() && state.registered_adapters().count() >= MAX_ADAPTERS {
-            return Err(RpcError::invalid(format!(
-                "{MAX_ADAPTERS} adapters are registered; remove some"
-            )));
-        }
-
-        self.try_adapter(name, &adapter).await?;
-        self.write_adapter(name, Some(adapter)).await
-    }
-
-    /// Removes an adapter. Its running requests finish.
-    pub async fn remove_adapter(&self, name: &str) -> Result<(), RpcError> {
-        if self.store.get().adapter(name).is_none() {
-            return Err(RpcError::not_found(format!(
-                "no adapter is registered as `{name}`"
-            )));
-        }
-        self.write_adapter(name, None).await
-    }
-
-    async fn try_adapter(&self, name: &str, adapter: &RegisteredAdapter) -> Result<(), RpcError> {
-        let catalog = self.catalog.catalog();
-        let mut workers = catalog
-            .versions(&adapter.model)
-            .flat_map(|(_, model)| &model.workers)
-            .collect_vec();
-        if workers.is_empty() {
-            return Ok(());
-        }
-        workers.retain(|worker| worker.labels.contains_key(ADAPTER_SLOTS_LABEL));
-        workers.shuffle(&mut rand::rng());
-
-        let mut failure = RpcError::invalid(format!(
-            "no worker of `{}` can load adapters; start its engines on loopback with --enable-lora and a free slot",
-            adapter.model
-        ));
-        for worker in workers.into_iter().take(MAX_TRIALS) {
-            let call = EngineCall::TryAdapter(name.to_owned(), adapter.clone());
-            match call.send(&self.mesh, &worker.id.node).await {
-                Err(error) if error.kind != RpcErrorKind::Invalid => failure = error,
-                result => return result.map(drop),
-            }
-        }
-        Err(failure)
-    }
-
-    async fn write_adapter(
-        &self,
-        name: &str,
-        adapter: Option<RegisteredAdapter>,
-    ) -> Result<(), RpcError> {
-        tracing::info!(name, ?adapter, "adapter registration changed");
-        let last = self.store.get().adapters.get(name).cloned();
-        let entry = AdapterEntry {
-            written_at: timestamp_after(last.map(|last| last.written_at)),
-            adapter,
-        };
-
-        let mut change = DesiredState::default();
-        change.adapters.insert(name.to_owned(), entry);
-        self.store.write(&self.mesh, change).await
-    }
-
-    /// Returns the progress of a model's latest update.
-    pub fn status(&self, model: &ModelId) -> UpdateStatus {
-        let update = self.store.get().weights.get(model).cloned();
-        let workers = WorkerProgress::list(&self.mesh.current_snapshot(), model);
+    /// Returns the progress of the model's latest update.
+    pub fn status(&self) -> UpdateStatus {
+        let update = self.latest();
+        let workers = WorkerProgress::list(&self.mesh.current_snapshot(), &self.model);
         let is_settled = update.as_ref().is_none_or(|update| {
             !update.is_running() && !workers.iter().any(|worker| worker.is_pending(update))
         });
@@ -170,33 +84,32 @@ impl Operator {
         }
     }
 
-    /// Starts to move a model to `checkpoint`, once all its workers have checked it. `None` returns
+    /// Starts to move the model to `checkpoint`, once all its workers have checked it. `None` returns
     /// to the weights of the engines' start, as version 0. Returns [`WeightUpdate::id`].
     pub async fn update(
         &self,
-        model: &ModelId,
         checkpoint: Option<PathBuf>,
         options: &UpdateOptions,
     ) -> Result<u64, RpcError> {
         let source = match checkpoint {
-            Some(path) => self.check_checkpoint(model, path).await?,
+            Some(path) => self.check_checkpoint(path).await?,
             None => WeightsSource::Startup,
         };
-        self.begin(model, source, options).await
+        self.begin(source, options).await
     }
 
-    /// Pauses a model's workers for a trainer, and waits for them. Returns [`WeightUpdate::id`].
-    pub async fn pause(&self, model: &ModelId, options: &UpdateOptions) -> Result<u64, RpcError> {
-        self.engine_nodes(model)?;
+    /// Pauses the model's workers for a trainer, and waits for them. Returns [`WeightUpdate::id`].
+    pub async fn pause(&self, options: &UpdateOptions) -> Result<u64, RpcError> {
+        self.engine_nodes()?;
         // The labels may still show the tickets of the last pause.
-        let earlier = self.status(model).workers;
+        let earlier = self.status().workers;
         let is_new = |ticket: &u64| earlier.iter().all(|worker| worker.ticket != Some(*ticket));
-        let id = self.begin(model, WeightsSource::Trainer, options).await?;
+        let id = self.begin(WeightsSource::Trainer, options).await?;
         let started_at = Instant::now();
 
         loop {
-            let mut update = self.require_stage(model, Some(id), UpdateStage::Pausing)?;
-            let workers = self.status(model).workers.into_iter();
+            let mut update = self.require_stage(Some(id), UpdateStage::Pausing)?;
+            let workers = self.status().workers.into_iter();
             let tickets: Option<BTreeMap<_, _>> = workers
                 .filter(WorkerProgress::is_present)
                 .map(|worker| Some((worker.worker.node, worker.ticket.filter(is_new)?)))
@@ -204,13 +117,11 @@ impl Operator {
 
             if let Some(tickets) = tickets.filter(|tickets| !tickets.is_empty()) {
                 update.tickets = tickets;
-                return self
-                    .write(model, update.at_stage(UpdateStage::Paused))
-                    .await;
+                return self.write(update.at_stage(UpdateStage::Paused)).await;
             }
             if started_at.elapsed().as_secs() > update.timeout_secs.into() {
                 let failed = update.failed("the workers did not pause in time".to_owned());
-                self.write(model, failed).await?;
+                self.write(failed).await?;
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -220,12 +131,11 @@ impl Operator {
     /// `body_for` gives each node's body, or `None` to skip it. A failure ends the update.
     pub async fn forward(
         &self,
-        model: &ModelId,
         id: Option<u64>,
         route: &str,
         body_for: impl Fn(&NodeId) -> Option<String>,
     ) -> Result<BTreeMap<NodeId, String>, RpcError> {
-        let update = self.require_stage(model, id, UpdateStage::Paused)?;
+        let update = self.require_stage(id, UpdateStage::Paused)?;
         let mut calls = Vec::new();
         for (node, &ticket) in &update.tickets {
             if let Some(body) = body_for(node) {
@@ -240,8 +150,7 @@ impl Operator {
 
         let responses: Result<_, RpcError> = join_all(calls).await.into_iter().collect();
         if let Err(error) = &responses {
-            self.write(model, update.failed(error.message.clone()))
-                .await?;
+            self.write(update.failed(error.message.clone())).await?;
         }
         responses
     }
@@ -250,50 +159,40 @@ impl Operator {
     /// hold the same weights. Returns [`WeightUpdate::id`].
     pub async fn commit(
         &self,
-        model: &ModelId,
         id: Option<u64>,
         checkpoint: Option<PathBuf>,
     ) -> Result<u64, RpcError> {
-        let mut update = self.require_stage(model, id, UpdateStage::Paused)?;
+        let mut update = self.require_stage(id, UpdateStage::Paused)?;
         if let Some(path) = checkpoint {
-            update.target.source = self.check_checkpoint(model, path).await?;
+            update.target.source = self.check_checkpoint(path).await?;
         }
-        self.write(model, update.at_stage(UpdateStage::Loading))
-            .await
+        self.write(update.at_stage(UpdateStage::Loading)).await
     }
 
     /// Ends a running update, so that the workers roll back. Returns [`WeightUpdate::id`].
-    pub async fn abort(&self, model: &ModelId, id: Option<u64>) -> Result<u64, RpcError> {
-        let update = self.find_update(model, id)?;
+    pub async fn abort(&self, id: Option<u64>) -> Result<u64, RpcError> {
+        let update = self.find_update(id)?;
         if update.stage == UpdateStage::Complete {
             return Err(RpcError::invalid(
                 "the update is complete; start another to undo it",
             ));
         }
         if update.is_running() {
-            self.write(model, update.failed("aborted".to_owned()))
-                .await?;
+            self.write(update.failed("aborted".to_owned())).await?;
         }
         Ok(update.id)
     }
 
-    async fn begin(
-        &self,
-        model: &ModelId,
-        source: WeightsSource,
-        options: &UpdateOptions,
-    ) -> Result<u64, RpcError> {
+    async fn begin(&self, source: WeightsSource, options: &UpdateOptions) -> Result<u64, RpcError> {
         self.store.pull(&self.mesh).await?;
-        let last = self.store.get().weights.get(model).cloned();
+        let last = self.latest();
         if last.as_ref().is_some_and(WeightUpdate::is_running) {
-            return Err(RpcError::invalid(format!(
-                "`{model}` is being updated; wait, or abort that update"
-            )));
+            return Err(RpcError::invalid(
+                "`model` is being updated; wait, or abort that update",
+            ));
         }
         if last.is_none() && source == WeightsSource::Startup {
-            return Err(RpcError::not_found(format!(
-                "`{model}` has never been updated"
-            )));
+            return Err(RpcError::not_found("`model` has never been updated"));
         }
 
         let id = timestamp_after(last.as_ref().map(|last| last.id));
@@ -327,36 +226,30 @@ impl Operator {
             error: None,
             previous,
             target: Weights { tag, source },
-            is_rolling: !options.all_at_once
-                && !is_trainer
-                && !self.has_single_phase_workers(model),
+            is_rolling: !options.all_at_once && !is_trainer && !self.has_single_phase_workers(),
             timeout_secs: options.timeout_secs.unwrap_or(DEFAULT_TIMEOUT_SECS),
             tickets: BTreeMap::new(),
         };
-        self.write(model, update).await
+        self.write(update).await
     }
 
     /// Such workers cannot serve while their partners have other weights.
-    fn has_single_phase_workers(&self, model: &ModelId) -> bool {
+    fn has_single_phase_workers(&self) -> bool {
         let catalog = self.catalog.catalog();
         let mut workers = catalog
-            .live_versions(model)
+            .live_versions(&self.model)
             .flat_map(|(_, model)| &model.workers);
         workers.any(CatalogWorker::is_single_phase)
     }
 
-    async fn check_checkpoint(
-        &self,
-        model: &ModelId,
-        path: PathBuf,
-    ) -> Result<WeightsSource, RpcError> {
+    async fn check_checkpoint(&self, path: PathBuf) -> Result<WeightsSource, RpcError> {
         if !path.is_absolute() {
             return Err(RpcError::invalid(
                 "`checkpoint` must be an absolute path that every worker can read",
             ));
         }
 
-        let nodes = self.engine_nodes(model)?;
+        let nodes = self.engine_nodes()?;
         let check = |node| EngineCall::CheckWeights(Some(path.clone())).send(&self.mesh, node);
         let digests = try_join_all(nodes.iter().map(check)).await?;
         let digest = digests.into_iter().all_equal_value().map_err(|_| {
@@ -367,13 +260,11 @@ impl Operator {
         Ok(WeightsSource::Checkpoint { path, digest })
     }
 
-    fn engine_nodes(&self, model: &ModelId) -> Result<Vec<NodeId>, RpcError> {
-        let mut workers = self.status(model).workers;
+    fn engine_nodes(&self) -> Result<Vec<NodeId>, RpcError> {
+        let mut workers = self.status().workers;
         workers.retain(WorkerProgress::is_present);
         if workers.is_empty() {
-            return Err(RpcError::not_found(format!(
-                "`{model}` has no running worker"
-            )));
+            return Err(RpcError::not_found("`model` has no running worker"));
         }
         if let Some(WorkerProgress { worker, engine, .. }) =
             workers.iter().find(|worker| worker.tag.is_none())
@@ -389,23 +280,20 @@ impl Operator {
             .collect())
     }
 
-    fn find_update(&self, model: &ModelId, id: Option<u64>) -> Result<WeightUpdate, RpcError> {
-        let update = self.store.get().weights.get(model).cloned();
+    fn latest(&self) -> Option<WeightUpdate> {
+        self.store.get().weights.get(&self.model).cloned()
+    }
+
+    fn find_update(&self, id: Option<u64>) -> Result<WeightUpdate, RpcError> {
+        let update = self.latest();
         let update = update.filter(|update| id.is_none_or(|id| id == update.id));
         update.ok_or_else(|| {
-            RpcError::not_found(format!(
-                "`{model}` has no such update; another may have replaced it"
-            ))
+            RpcError::not_found("`model` has no such update; another may have replaced it")
         })
     }
 
-    fn require_stage(
-        &self,
-        model: &ModelId,
-        id: Option<u64>,
-        stage: UpdateStage,
-    ) -> Result<WeightUpdate, RpcError> {
-        let update = self.find_update(model, id)?;
+    fn require_stage(&self, id: Option<u64>, stage: UpdateStage) -> Result<WeightUpdate, RpcError> {
+        let update = self.find_update(id)?;
         match &update.error {
             _ if update.stage == stage => Ok(update),
             Some(error) => Err(RpcError::invalid(format!("the update failed: {error}"))),
@@ -416,11 +304,103 @@ impl Operator {
         }
     }
 
-    async fn write(&self, model: &ModelId, update: WeightUpdate) -> Result<u64, RpcError> {
+    async fn write(&self, update: WeightUpdate) -> Result<u64, RpcError> {
         let id = update.id;
-        self.store.write_update(&self.mesh, model, update).await?;
+        self.store
+            .write_update(&self.mesh, &self.model, update)
+            .await?;
         Ok(id)
     }
+}
+
+/// Registers or replaces an adapter. If a worker of its model is serving, it must load the
+/// adapter first.
+pub async fn register_adapter(
+    catalog: &Arc<CatalogCache>,
+    name: &str,
+    adapter: RegisteredAdapter,
+) -> Result<(), RpcError> {
+    let invalid = |error| RpcError::invalid(format!("`name`: {error}"));
+    ModelId::new(&versioned_name(name, &adapter.digest)).map_err(invalid)?;
+    let as_model = ModelId::new(name).map_err(invalid)?;
+    if catalog.is_known_model(&as_model) || name.contains(['@', ':']) {
+        return Err(RpcError::invalid(
+            "`name` must not be that of a model, or contain `@` or `:`",
+        ));
+    }
+    if !catalog.is_known_model(&adapter.model) {
+        return Err(RpcError::not_found(format!(
+            "`model`: no worker serves `{}`",
+            adapter.model
+        )));
+    }
+    let state = catalog.catalog().desired.clone();
+    if state.adapter(name).is_none() && state.registered_adapters().count() >= MAX_ADAPTERS {
+        return Err(RpcError::invalid(format!(
+            "{MAX_ADAPTERS} adapters are registered; remove some"
+        )));
+    }
+
+    try_adapter(catalog, name, &adapter).await?;
+    write_adapter(catalog, name, Some(adapter)).await
+}
+
+/// Removes an adapter. Its running requests finish.
+pub async fn remove_adapter(catalog: &Arc<CatalogCache>, name: &str) -> Result<(), RpcError> {
+    if catalog.catalog().desired.adapter(name).is_none() {
+        return Err(RpcError::not_found(format!(
+            "no adapter is registered as `{name}`"
+        )));
+    }
+    write_adapter(catalog, name, None).await
+}
+
+async fn try_adapter(
+    catalog: &Arc<CatalogCache>,
+    name: &str,
+    adapter: &RegisteredAdapter,
+) -> Result<(), RpcError> {
+    let current = catalog.catalog();
+    let mut workers = current
+        .versions(&adapter.model)
+        .flat_map(|(_, model)| &model.workers)
+        .collect_vec();
+    if workers.is_empty() {
+        return Ok(());
+    }
+    workers.retain(|worker| worker.labels.contains_key(ADAPTER_SLOTS_LABEL));
+    workers.shuffle(&mut rand::rng());
+
+    let mut failure = RpcError::invalid(format!(
+        "no worker of `{}` can load adapters; start its engines on loopback with --enable-lora and a free slot",
+        adapter.model
+    ));
+    for worker in workers.into_iter().take(MAX_TRIALS) {
+        let call = EngineCall::TryAdapter(name.to_owned(), adapter.clone());
+        match call.send(catalog.mesh(), &worker.id.node).await {
+            Err(error) if error.kind != RpcErrorKind::Invalid => failure = error,
+            result => return result.map(drop),
+        }
+    }
+    Err(failure)
+}
+
+async fn write_adapter(
+    catalog: &Arc<CatalogCache>,
+    name: &str,
+    adapter: Option<RegisteredAdapter>,
+) -> Result<(), RpcError> {
+    tracing::info!(name, ?adapter, "adapter registration changed");
+    let store = catalog.mesh().extension::<DesiredStore>();
+    let last = store.get().adapters.get(name).cloned();
+    let entry = AdapterEntry {
+        written_at: timestamp_after(last.map(|last| last.written_at)),
+        adapter,
+    };
+
+    let mut change = DesiredState::default();
+    change.adapters.insert(name.to_owned(), entry);
+    store.write(catalog.mesh(), change).await
 }
 
 /// Returns the time in microseconds, but later than `previous` even if the clocks disagree.

@@ -52,7 +52,7 @@ use crate::indexer::{Indexer, IndexerArgs};
 use crate::planner::{Planner, PlannerOptions, PlannerShared};
 use crate::rate_limit;
 use crate::rate_limit::actor::QuotaActor;
-use crate::reconciler::{self, ControlledEngine, Operator};
+use crate::reconciler::{self, ControlledEngine};
 use crate::router::{RouterShard, ShardConfig, ShardHandle};
 use crate::transfer::{TransferAgent, TransferAgentHandle};
 use crate::worker::adapters::AdapterFiles;
@@ -114,7 +114,6 @@ pub enum NodeError {
 pub struct Node {
     mesh: Mesh,
     client: ClusterClient,
-    operator: Operator,
     workers: Vec<Arc<WorkerContext>>,
     dynamic_workers: DynamicWorkers,
     shard: Option<Arc<ShardHandle>>,
@@ -139,7 +138,6 @@ impl Node {
         let mut node = Self {
             mesh: mesh.clone(),
             client: ClusterClient::new(catalog_cache.clone(), index.clone()),
-            operator: Operator::new(catalog_cache.clone()),
             workers: Vec::new(),
             dynamic_workers: DynamicWorkers::new(mesh),
             shard: None,
@@ -178,11 +176,6 @@ impl Node {
     /// Returns this node's inference client.
     pub fn client(&self) -> &ClusterClient {
         &self.client
-    }
-
-    /// Returns the handle that changes the desired state.
-    pub fn operator(&self) -> &Operator {
-        &self.operator
     }
 
     /// Returns the workers that started with the node.
