@@ -32,7 +32,7 @@ use starling_actors::worker::config::EngineOptions;
 use starling_backend_remote::{EngineProtocol, ServerOptions};
 use starling_engine::LoadedModel;
 use starling_engine::simulated::faults::InjectedFault;
-use starling_engine::simulated::{SimulatedModel, TimingModel};
+use starling_engine::simulated::SimulatedModel;
 use starling_gateway::TlsFiles;
 use starling_hub::HubOptions;
 use starling_kv_transport::UcxConfig;
@@ -71,8 +71,6 @@ pub struct Config {
     pub remote_engine: Option<ServerOptions>,
     /// KV events, LoRA adapters, stall detection and fault injection.
     pub engine_options: EngineOptions,
-    /// Step latency model of the simulated engine.
-    pub timing: TimingModel,
     /// Lets a cluster simulation extend the simulated model.
     pub wrap_simulated_model: fn(SimulatedModel) -> Arc<dyn LoadedModel>,
     /// Workers in this process; 0 without the worker role.
@@ -149,8 +147,7 @@ impl Config {
             hub: hub::resolve_options(hub_endpoint, settings.download_dir.clone(), &env_var),
             engine,
             remote_engine,
-            engine_options: settings.engine_options(),
-            timing: simulated_timing::load_timing(&settings.timing)?,
+            engine_options: settings.engine_options()?,
             wrap_simulated_model: |model| Arc::new(model),
             workers,
             policy,

@@ -84,11 +84,11 @@ impl Settings {
         }
     }
 
-    pub(super) fn engine_options(&self) -> EngineOptions {
-        EngineOptions {
+    pub(super) fn engine_options(&self) -> Result<EngineOptions, super::ConfigError> {
+        Ok(EngineOptions {
             kv_events_disabled: !self.kv_events,
             fault: self.fault.clone(),
-            timing: self.timing,
+            timing: super::simulated_timing::load_timing(&self.timing)?,
             allow_fault_injection: self.enable_debug_commands,
             adapters: self.adapters.clone(),
             aliases: (self.served_model_name.as_ref())
@@ -97,7 +97,7 @@ impl Settings {
             stall: self.stall_config(),
             shared_devices: self.shared_devices.clone(),
             ..EngineOptions::default()
-        }
+        })
     }
 
     pub(super) fn stall_config(&self) -> StallConfig {

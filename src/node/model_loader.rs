@@ -159,7 +159,7 @@ async fn load_files(
     };
 
     let server = config.remote_engine.clone().zip(reported);
-    let timing = config.timing;
+    let timing = config.engine_options.timing;
     let wrap = config.wrap_simulated_model;
     let is_simulated = config.engine == EngineKind::Simulated;
     let load = move || -> Result<Arc<dyn LoadedModel>, LoadError> {

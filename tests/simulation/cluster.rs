@@ -349,7 +349,7 @@ impl Cluster {
         flags.extend(self.scenario.features.clone());
 
         let mut config = self.load_config.get()(has_peers, &flags);
-        config.timing = self.scenario.timing;
+        config.engine_options.timing = self.scenario.timing;
         if self.scenario.is_multimodal {
             config.wrap_simulated_model = MultimodalModel::wrap;
         }

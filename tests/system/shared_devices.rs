@@ -63,7 +63,7 @@ async fn busy_models_alternate_and_survive_the_death_of_the_awake_one() {
         wakes.iter().all(|count| *count >= 2.0)
     });
     tokio::select! {
-        () = turns => {}
+        _ = turns => {}
         _ = join_all(models.into_iter().map(client)) => unreachable!("clients loop forever"),
     }
 
