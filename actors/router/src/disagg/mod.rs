@@ -120,6 +120,13 @@ fn plan_remote_prefill(
         })
     };
 
+    // One load serves later requests too. If it counted in full, no prefill worker would ever get
+    // an adapter that the decode worker has.
+    let one_time_ms = |prefill: WorkerSlot| {
+        let terms = scorer.cost_terms(ctx, prefill);
+        terms.adapter_placement + terms.adapter_load.min(ctx.workers.adapter_load_ms())
+    };
+
     // Dedicated prefill workers win ties.
     let max_cost_ms = local.prefill_cost_ms() * DISAGG_COST_TOLERANCE + OVERHEAD_MS;
     let is_unprobed = |plan: &KvSourcePlan| probed != Some(plan.slot);
@@ -127,7 +134,7 @@ fn plan_remote_prefill(
     (0..ctx.workers.num_slots())
         .filter(is_partner)
         .filter_map(plan)
-        .filter(|plan| plan.cost_ms <= max_cost_ms)
+        .filter(|plan| plan.cost_ms - one_time_ms(plan.slot) <= max_cost_ms)
         .min_by(|a, b| {
             (is_unprobed(a).cmp(&is_unprobed(b)))
                 .then(
