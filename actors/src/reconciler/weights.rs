@@ -63,7 +63,7 @@ pub(super) async fn run(engine: &ControlledEngine) {
             .cloned();
         if let Err(error) = reconciler.reconcile(update.as_ref()).await {
             reconciler.record_failure(update.as_ref(), &error).await;
-        } else if let Some(update) = &update
+        } else if let Some(update) = engine.store.get().weights.get(&engine.model)
             && let Some(concluded) = plan::conclude(update, &engine.list_workers())
         {
             engine.write(concluded).await;
