@@ -85,6 +85,7 @@ impl EngineLaunch {
         let resources = LaunchResources {
             runtime_dir: &runtime_dir.path,
             free_port: port.port,
+            secret: rand::random(),
             connector,
             optional_flag,
         };

@@ -35,6 +35,8 @@ pub(super) struct LaunchResources<'a> {
     pub(super) runtime_dir: &'a str,
     /// The port to use if the command sets none.
     pub(super) free_port: u16,
+    /// Random, for an engine that needs a key.
+    pub(super) secret: u128,
     /// Whether to load Starling's KV connector.
     pub(super) connector: bool,
     /// The [`optional_flag`], if the installed release supports it.
@@ -103,7 +105,7 @@ impl LaunchPlan {
         plan.set_default(Key::engine, command.protocol.label());
         plan.configure_address(command, resources.free_port)?;
         plan.configure_control(command)?;
-        plan.configure_api_key(command, resources.runtime_dir);
+        plan.configure_api_key(command, resources.runtime_dir, resources.secret);
         plan.configure_model(command);
         plan.configure_preprocessing(command);
         plan.configure_reporting(command);
@@ -184,7 +186,7 @@ impl LaunchPlan {
     }
 
     /// Returns the key that SGLang demands for every change, and creates one if it has no keys.
-    fn configure_admin_key(&mut self, command: &EngineCommand) -> Option<String> {
+    fn configure_admin_key(&mut self, command: &EngineCommand, secret: u128) -> Option<String> {
         let flags = &command.flags;
         let given = flags.value(&["admin-api-key"]);
         // SGLang refuses to serve gRPC with a key.
@@ -198,15 +200,15 @@ impl LaunchPlan {
             && flags.value(&["host"]).is_none_or(is_loopback_host)
             && !self.settings.contains_key(&Key::engine_api_key_file)
         {
-            let key = format!("{:032x}", rand::random::<u128>());
+            let key = format!("{secret:032x}");
             self.env.push((command::ADMIN_KEY_VARIABLE, key.clone()));
             return Some(key);
         }
         given.map(str::to_owned)
     }
 
-    fn configure_api_key(&mut self, command: &EngineCommand, runtime_dir: &str) {
-        let admin_key = self.configure_admin_key(command);
+    fn configure_api_key(&mut self, command: &EngineCommand, runtime_dir: &str, secret: u128) {
+        let admin_key = self.configure_admin_key(command, secret);
         if let Some(keys) = command.flags.value(&["api-key"]).or(admin_key.as_deref()) {
             let key = match (command.protocol, keys.split_once(',')) {
                 (EngineProtocol::LlamaCpp, Some((first, _))) => first,

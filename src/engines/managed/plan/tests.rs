@@ -18,6 +18,7 @@ fn try_plan(line: &str, yaml: &str, settings: &[(Key, &str)]) -> Result<LaunchPl
     let resources = LaunchResources {
         runtime_dir: "/run/s",
         free_port: 9000,
+        secret: 7,
         connector: accepts_connector(&command) && !is_group,
         optional_flag: optional_flag(&command),
     };
