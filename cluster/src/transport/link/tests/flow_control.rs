@@ -216,6 +216,11 @@ async fn window_violation_closes_link() {
         }
         peer.connection.flush().await.ok();
 
+        // Reading the stream before the link closes would grant credit for the last frame.
+        let mut sink = tokio::io::sink();
+        let closed = tokio::io::copy(&mut peer.connection, &mut sink);
+        with_timeout(closed).await.ok();
+
         let mut read = 0;
         let last = loop {
             match with_timeout(opened.rx.recv()).await {
