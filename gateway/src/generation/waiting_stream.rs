@@ -16,13 +16,16 @@ use axum::middleware::Next;
 use axum::response::Response;
 use bytes::{Bytes, BytesMut};
 use futures::future::BoxFuture;
+use futures::{StreamExt, stream};
 use hyper::Request;
 use hyper::body::Frame;
+use hyper::header::{HeaderMap, HeaderValue};
 use tokio::time::{Interval, MissedTickBehavior, timeout};
 
 use super::sse::{KEEP_ALIVE_COMMENT, event_stream_response};
 use crate::auth::identity::Caller;
 use crate::error::{ApiError, RefusalWriter};
+use crate::http::routing_headers::WEIGHTS_VERSION_HEADER;
 use crate::request_record::{CANCELLED, RequestRecord};
 use crate::state::RequestContext;
 
@@ -89,12 +92,21 @@ impl PendingResponse {
             .update(|summary| summary.stream_error = error.map(|error| error.code));
 
         let Some((error, write_refusal)) = error.zip(self.refusal_writer.get()) else {
-            return Poll::Ready(body);
+            return Poll::Ready(name_weights(&head.headers, body));
         };
         let mut events = BytesMut::new();
         write_refusal(error, &mut events);
         Poll::Ready(events.freeze().into())
     }
+}
+
+/// Puts the weights version, for which the headers came too early, in a comment before `events`.
+fn name_weights(headers: &HeaderMap, events: Body) -> Body {
+    let Some(Ok(version)) = headers.get(WEIGHTS_VERSION_HEADER).map(HeaderValue::to_str) else {
+        return events;
+    };
+    let comment = Bytes::from(format!(": {WEIGHTS_VERSION_HEADER}: {version}\n\n"));
+    Body::from_stream(stream::iter([Ok(comment)]).chain(events.into_data_stream()))
 }
 
 /// Keep-alive comments while the response is pending, then its events.

@@ -24,6 +24,8 @@ pub(crate) const TOLERATE_HEADER: &str = "x-starling-tolerate";
 pub(crate) const REVISION_HEADER: &str = "x-starling-revision";
 /// Excludes the workers with older weights.
 pub(crate) const MIN_WEIGHTS_HEADER: &str = "x-starling-min-weights-version";
+/// The response header that numbers the weights.
+pub(crate) const WEIGHTS_VERSION_HEADER: &str = "x-starling-weights-version";
 /// Set to `1` to get records of how the router chose a worker. They are returned in a response
 /// header or SSE comment of the same name.
 pub(crate) const DECISION_RECORD_HEADER: &str = "x-starling-receipt";

@@ -35,7 +35,7 @@ use crate::fallback::Fallback;
 use crate::generation::encoder::ApiAdapter;
 use crate::generation::output_stream::{FailedRequest, RequestMeta};
 use crate::generation::respond::respond;
-use crate::http::routing_headers::RoutingHeaders;
+use crate::http::routing_headers::{RoutingHeaders, WEIGHTS_VERSION_HEADER};
 use crate::http::{json_response, rate_limit_headers};
 use crate::metrics::Route;
 use crate::openai::completion_writer::CompletionKind;
@@ -48,7 +48,6 @@ use crate::state::{AppState, RequestContext};
 
 /// The response header that names the model version.
 pub(crate) const MODEL_VERSION_HEADER: &str = "x-starling-model-version";
-const WEIGHTS_VERSION_HEADER: &str = "x-starling-weights-version";
 const MAX_VERSIONS_TRIED: usize = 8;
 
 /// The request type of one generation endpoint.

@@ -93,6 +93,7 @@ async fn waiting_stream_gets_keep_alives_and_then_its_output() {
         let text = stream_after_cold_start(&cluster, path).await.text();
 
         assert!(text.contains(last_event), "{text}");
+        assert!(text.contains(": x-starling-weights-version: 0\n\n"));
         assert!(cluster.calls()[0].timeouts.elapsed >= INTERVAL);
     }
 }

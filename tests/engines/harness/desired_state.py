@@ -159,6 +159,17 @@ class Fleet:
         return not self._has_connector or worker.node.metric("starling_kv_connector_up") == 1
 
 
+def read_weights_version(body: HTTPResponse) -> int:
+    """A stream that has waited long has a comment in place of the header."""
+    header = "x-starling-weights-version"
+    if header in body.headers:
+        return int(body.headers[header])
+
+    while not (line := body.readline().decode()).startswith(f": {header}:"):
+        assert line.startswith((":", "\n")), f"the stream names no weights before {line!r}"
+    return int(line.rpartition(":")[2])
+
+
 @dataclass
 class Response:
     request_id: str
@@ -285,7 +296,7 @@ class Traffic:
         response = Response(
             request_id=body.headers["x-request-id"],
             model=model,
-            version=int(body.headers["x-starling-weights-version"]),
+            version=read_weights_version(body),
             adapters=fleet.adapters[model][registered:],
             prompt=prompt,
         )
