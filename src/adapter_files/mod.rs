@@ -86,7 +86,7 @@ impl AdapterCache {
             *source = format!("{}@{}", repo.repo(), commit.display());
         } else if !dir.is_absolute() || !dir.is_dir() {
             return Err(io::Error::other(
-                "must be an absolute directory or a Hub ID",
+                "must be a Hub ID, or an absolute directory that exists on the node",
             ));
         }
 

@@ -57,7 +57,7 @@ impl WeightsArgs {
             tokio::time::sleep(POLL_INTERVAL).await;
             let query = AdminCommand::Weights(Status(update.clone()));
             let latest: UpdateStatus = admin.send(query).await?;
-            if latest != status {
+            if summarize(&latest) != summarize(&status) {
                 eprintln!("{}", summarize(&latest));
                 progressed_at = Instant::now();
             } else if progressed_at.elapsed() > COMMAND_TIMEOUT {
@@ -79,13 +79,14 @@ fn summarize(status: &UpdateStatus) -> String {
         return "never updated".to_owned();
     };
 
+    let failure = update.error.as_ref().map(|why| format!("failed: {why}"));
     let tags = status.workers.iter().filter_map(|worker| worker.tag);
     format!(
         "version {} is on {} of {} workers: {}",
         update.target.tag.version,
         tags.filter(|tag| *tag == update.target.tag).count(),
         status.workers.len(),
-        update.error.clone().unwrap_or(update.stage.to_string())
+        failure.unwrap_or(update.stage.to_string())
     )
 }
 
