@@ -185,7 +185,7 @@ impl ServerControl {
         let info = self.get("/server_info?config_format=json").await?;
         let vllm = &info["vllm_config"];
         let can_sleep = vllm["model_config"]["enable_sleep_mode"] == true
-            || vllm["device_config"]["device_type"] == "cpu"
+            || vllm["device_config"]["device"] == "cpu"
             || (info["enable_memory_saver"] == true && info["enable_weights_cpu_backup"] == true);
         if !can_sleep {
             return Err(rejected(self.select([
