@@ -84,6 +84,8 @@ IGNORED = {
     "peer_process": "child process of another test",
     "every_planted_bug_is_detected": "needs the patch that `make simulate-bugs` applies",
     "mechanisms_do_no_harm_and_win_their_scenarios": "takes minutes; `make simulate-mechanisms` runs it",
+    "release_before_the_sleep_is_detected": "needs the patch that `make simulate-bugs` applies",
+    "sweep": "manual benchmark",
     "join_with_500_workers_of_20_models": "manual benchmark",
     "update_cost_at_10_000_nodes": "manual benchmark",
 }
