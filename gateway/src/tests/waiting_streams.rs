@@ -10,7 +10,10 @@ use hyper::Request;
 use hyper::header::{CONTENT_TYPE, RETRY_AFTER};
 use serde_json::json;
 use starling_protocol::generate::GenerateError;
+use starling_protocol::model::ModelVersion;
+use starling_protocol::origin::WeightsId;
 use starling_protocol::sampling::FinishReason;
+use starling_protocol::weights::WeightsTag;
 use tower::ServiceExt as _;
 
 use super::harness::{TestGateway, TestResponse, chat_body};
@@ -89,11 +92,18 @@ async fn waiting_stream_gets_keep_alives_and_then_its_output() {
         (MESSAGES, "event: message_stop"),
         (RESPONSES, "event: response.completed"),
     ] {
-        let cluster = MockCluster::new(|_| MockResponse::text("x", FinishReason::Stop));
+        let cluster = MockCluster::new(|call| {
+            call.origin.record_admission(WeightsId {
+                version: ModelVersion(7),
+                tag: WeightsTag { version: 3, id: 9 },
+                adapter_digest: None,
+            });
+            MockResponse::text("x", FinishReason::Stop)
+        });
         let text = stream_after_cold_start(&cluster, path).await.text();
 
         assert!(text.contains(last_event), "{text}");
-        assert!(text.contains(": x-starling-weights-version: 0\n\n"));
+        assert!(text.contains(": x-starling-weights-version: 3\n\n"));
         assert!(cluster.calls()[0].timeouts.elapsed >= INTERVAL);
     }
 }
