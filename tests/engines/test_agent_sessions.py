@@ -16,7 +16,8 @@ NUM_TURNS = 8
 # A chat without tool calls takes a few turns to be recognized as an agent's.
 WARMUP_TURNS = 3
 PROMPT_TOKENS = 2000
-PREFILL_TOKEN_MS = 0.01
+# Holding an agent pays only if a prefill takes longer than a busy machine needs between turns.
+PREFILL_TOKEN_MS = 0.04
 # With this wait target, the result does not depend on how long the turns take.
 ROUTER = ("--max-session-wait-secs", 60)
 WAITED = "starling_router_session_wait_seconds_sum"
