@@ -146,7 +146,7 @@ impl CommandDispatcher {
             return Err(RpcError::invalid("set either `body` or `bodies`"));
         }
 
-        // A misspelled node would keep its old weights, and the commit would call them new.
+        // A misspelled node would get no tensors, and be out of service after the commit.
         let update = updater.status().update;
         let tickets = update.map(|update| update.tickets).unwrap_or_default();
         if let Some(node) = call.bodies.keys().find(|node| !tickets.contains_key(*node)) {

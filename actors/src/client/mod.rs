@@ -81,7 +81,7 @@ impl ClusterClient {
         self.inner.catalog_cache.catalog()
     }
 
-    /// Returns the source of [`Self::catalog`].
+    /// Returns the cache that builds this node's catalog.
     pub fn catalog_cache(&self) -> &Arc<CatalogCache> {
         &self.inner.catalog_cache
     }

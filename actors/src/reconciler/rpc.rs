@@ -1,4 +1,4 @@
-//! What the node that runs an operator's command asks of an engine's node.
+//! RPCs through which admin commands, gateways and the planner reach a node's engine.
 
 use std::path::PathBuf;
 use std::sync::Arc;
