@@ -68,7 +68,9 @@ class Exchange:
         """Returns this request's calls to `worker`, or after a late arrival all with its prompt."""
         prompt = self.plan.prompt
         calls = [call for call in worker.engine.calls.values() if call.sequence.prompt == prompt]
-        return [call for call in calls if call in self.calls] or calls
+        arrived = [call for call in calls if call in self.calls]
+        # One choice can start here at once, while another follows its remote prefill.
+        return arrived if len(arrived) >= self.plan.n else calls
 
     def check_output(self) -> None:
         if self.response is None:
