@@ -162,6 +162,7 @@ class Deployment:
         flags_by_worker: Sequence[Sequence[object]] = ((), ()),
         disk: bool = False,
         node_env: Env = None,
+        engine_env: Env = None,
     ) -> None:
         self.is_real = issubclass(kind, Vllm)
         self.gateway = cluster.up("--role", "router,gateway", env=node_env)
@@ -169,7 +170,8 @@ class Deployment:
         for name, own_flags in zip("ab", flags_by_worker, strict=True):
             socket = cluster.dir / f"{name}.sock"
             flags = [*connector_flags(socket, timeout_seconds=2), *engine_flags, *own_flags]
-            engine = cluster.start(kind, *flags, env={"VLLM_SERVER_DEV_MODE": "1"}, wait=False)
+            env = {"VLLM_SERVER_DEV_MODE": "1", **(engine_env or {})}
+            engine = cluster.start(kind, *flags, env=env, wait=False)
             flags = ["--role", "worker", *engine.node_flags, "--kv-connector-socket", socket]
             if disk:
                 flags += ["--kv-disk-dir", cluster.dir / name, "--kv-disk-size", "2GiB"]
