@@ -17,7 +17,7 @@ use starling_protocol::generate::{GenerateError, NO_DEADLINE};
 use starling_protocol::pass_through::{DOCUMENT_CHUNK_BYTES, EngineApi};
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::dispatch::{ReceivedRequest, resolve_model};
+use super::dispatch::{ReceivedRequest, announce_weights, resolve_model};
 use super::unary;
 use crate::admission::AdmissionPermit;
 use crate::error::{ApiError, HttpError, RequestError};
@@ -59,6 +59,7 @@ async fn serve(
     };
 
     let identity = audio.call.identity.clone();
+    let origin = audio.call.origin.clone();
     let mut response = if audio.is_streaming {
         respond_streaming(&app, permit, audio).await
     } else {
@@ -67,7 +68,7 @@ async fn serve(
     if let Some(status) = app.backend.rate_limit_status(&identity) {
         rate_limit_headers::insert(response.headers_mut(), status);
     }
-    response
+    announce_weights(response, &origin)
 }
 
 async fn prepare(

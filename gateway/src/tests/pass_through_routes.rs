@@ -7,11 +7,13 @@ use bytes::Bytes;
 use hyper::Request;
 use serde_json::{Value, json};
 use starling_protocol::generate::GenerateFrame;
-use starling_protocol::model::ModelCard;
+use starling_protocol::model::{ModelCard, ModelVersion};
 use starling_protocol::multipart::FormWriter;
+use starling_protocol::origin::WeightsId;
 use starling_protocol::pass_through::{
     EngineApi, PassThroughOutput, PassThroughRequest, ProcessingMode,
 };
+use starling_protocol::weights::WeightsTag;
 
 use super::harness::{TestGateway, TestResponse};
 use crate::fixtures::cluster::{MockCluster, MockResponse, card};
@@ -30,7 +32,12 @@ fn engine(chunks: &'static [&'static str]) -> Arc<MockCluster> {
         })),
         ..frame(0, &[], None)
     };
-    MockCluster::with_models(vec![card], move |_| {
+    MockCluster::with_models(vec![card], move |call| {
+        call.origin.record_admission(WeightsId {
+            version: ModelVersion(7),
+            tag: WeightsTag { version: 3, id: 9 },
+            adapter_digest: None,
+        });
         MockResponse::frames(chunks.iter().map(to_frame).collect())
     })
 }
@@ -72,6 +79,15 @@ async fn transcription_forwards_only_the_audio_and_known_fields() {
         expected.finish_with_file("audio.wav", b"RIFF\r\n--://")
     );
     assert_eq!(request.api, EngineApi::Transcription);
+}
+
+#[tokio::test]
+async fn transcript_names_its_weights() {
+    for stream in ["false", "true"] {
+        let body = form(&[("model", "m"), ("stream", stream)]);
+        let response = transcribe(&engine(&["hi\n"]), body).await;
+        assert_eq!(response.headers["x-starling-weights-version"], "3");
+    }
 }
 
 #[tokio::test]
