@@ -144,12 +144,12 @@ impl CatalogModel {
     /// Returns whether `worker` can decode a request, alone or with a prefill worker.
     pub fn can_finish_on(&self, worker: &CatalogWorker) -> bool {
         !worker.is_single_phase()
-            || (worker.role.can_decode() && self.find_prefill_partner(worker).is_some())
+            || (worker.role.can_decode() && self.prefill_partners(worker).next().is_some())
     }
 
-    /// Returns a prefill worker in the native disaggregation group of `decode`.
-    pub fn find_prefill_partner(&self, decode: &CatalogWorker) -> Option<&CatalogWorker> {
-        self.workers.iter().find(|other| {
+    /// Iterates over the prefill workers in the native disaggregation group of `decode`.
+    pub fn prefill_partners(&self, decode: &CatalogWorker) -> impl Iterator<Item = &CatalogWorker> {
+        self.workers.iter().filter(|other| {
             other.id != decode.id
                 && other.role.can_prefill()
                 && other.labels.get(NATIVE_GROUP_LABEL) == decode.labels.get(NATIVE_GROUP_LABEL)

@@ -396,9 +396,10 @@ fn route_locally(
 
     let strategy = PickStrategy::PowerOfTwoChoices(rand::random());
     let chosen = workers.get(strategy.pick(loads.len(), |index| loads[index])?)?;
-    let partner = model
-        .find_prefill_partner(chosen)
+    let partners = model
+        .prefill_partners(chosen)
         .filter(|_| chosen.is_single_phase());
+    let partner = choose_partner(partners, &request.exclude, rand::random);
     let source = partner.map(|prefill| KvSource {
         worker: prefill.id.clone(),
         incarnation: prefill.incarnation,
@@ -417,6 +418,15 @@ fn route_locally(
         source,
         record: None,
     })
+}
+
+/// Picks a random prefill worker. One that is excluded or suspect is a last resort.
+fn choose_partner<'a>(
+    partners: impl Iterator<Item = &'a CatalogWorker>,
+    exclude: &[WorkerId],
+    mut random: impl FnMut() -> u32,
+) -> Option<&'a CatalogWorker> {
+    partners.min_by_key(|worker| (exclude.contains(&worker.id), worker.suspect, random()))
 }
 
 /// Returns the number of sequences in a worker's latest load report.
@@ -438,4 +448,40 @@ fn new_assignment(
         _in_flight: client.in_flight.track(key),
     };
     WorkerAssignment { reply, reservation }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_protocol::disagg::WorkerRole;
+    use starling_protocol::model::EngineLimits;
+
+    use super::*;
+
+    #[test]
+    fn prefills_spread_over_the_healthy_workers_without_a_router() {
+        let workers = [0, 1, 2, 3].map(|index| CatalogWorker {
+            id: WorkerId {
+                node: NodeId::new("n").unwrap(),
+                index,
+            },
+            incarnation: Incarnation(1),
+            limits: EngineLimits {
+                max_num_seqs: 1,
+                max_waiting: 1,
+                max_num_batched_tokens: 1,
+                kv_blocks: 1,
+            },
+            role: WorkerRole::Prefill,
+            suspect: index == 1,
+            labels: std::sync::Arc::default(),
+        });
+        let exclude = [workers[0].id.clone()];
+
+        for (draws, expected) in [([0, 0, 1, 2], 2), ([0, 0, 2, 1], 3)] {
+            let mut draws = draws.into_iter();
+            let chosen = choose_partner(workers.iter(), &exclude, || draws.next().unwrap());
+            assert_eq!(chosen, Some(&workers[expected]));
+        }
+        assert!(choose_partner(workers[..1].iter(), &exclude, || 0).is_some());
+    }
 }
