@@ -20,6 +20,7 @@ use starling_cluster::supervision::TaskOwner;
 use starling_engine::control::ControlError;
 use starling_hub::{Hub, HubModel};
 use starling_kv::offload::create_private_dir;
+use starling_metrics::Metric;
 use starling_platform::thread::spawn_blocking;
 use starling_protocol::adapters::RegisteredAdapter;
 use starling_protocol::desired_state::DesiredState;
@@ -145,6 +146,8 @@ impl AdapterCache {
                 found => tracing::warn!(?adapter, ?found, "a LoRA adapter's source is unusable"),
             }
         }
+
+        metrics::counter!(Metric::ReconcileFailures.name(), "kind" => "adapter").increment(1);
         let reason = "neither a reachable node nor the source has them; register the adapter again";
         Err(ControlError::Unavailable(reason.to_owned()))
     }
