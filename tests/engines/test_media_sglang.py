@@ -38,6 +38,16 @@ class Deployment:
     nodes: list[Node]
     engines: list[VisionSglang]
 
+    def cache_prompt(self, node: Node, body: dict[str, Any]) -> Completion:
+        """Caches only the prompt, and waits for its KV events, which a response can overtake."""
+
+        def send() -> Completion:
+            return self.gateway.chat("", node.pin | RECEIPT, **body | {"max_tokens": 1})
+
+        first = send()
+        wait_until(lambda: predicted_blocks(send())[0], "the router to index the prompt")
+        return first
+
     def verify(self, body: dict[str, Any], actual: Completion) -> None:
         expected = self.engines[0].chat("", **body, cache_salt=uuid.uuid4().hex)
         assert actual.text == expected.text
@@ -81,9 +91,8 @@ def test_placeholder_in_the_text_is_rejected(deployment: Deployment) -> None:
 def test_next_turn_is_routed_to_the_cached_images(deployment: Deployment) -> None:
     gateway = deployment.gateway
     for node, topic in zip(deployment.nodes, ["green", "blue"], strict=True):
-        # One token of output leaves only the prompt in the cache.
         body = chat_body(topic, 1)
-        first = gateway.chat("", node.pin, **body | {"max_tokens": 1})
+        first = deployment.cache_prompt(node, body)
         body["messages"] += [
             {"role": "assistant", "content": "The colors."},
             {"role": "user", "content": "How?"},
