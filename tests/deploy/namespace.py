@@ -154,6 +154,13 @@ class Namespace:
         self.kubectl("wait", "--for=create", "serviceaccount/default", f"--timeout={TIMEOUT_S}s")
         self.apply({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": spec})
 
+    def create_volume(self, name: str) -> Values:
+        """Claims a persistent volume, and returns its volume source."""
+        spec = {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}}
+        kind = "PersistentVolumeClaim"
+        self.apply({"apiVersion": "v1", "kind": kind, "metadata": {"name": name}, "spec": spec})
+        return {"persistentVolumeClaim": {"claimName": name}}
+
     def api_key(self) -> str:
         entries = [secret.get("data", {}) for secret in self.get("secrets")["items"]]
         [keys] = [entry["api-keys"] for entry in entries if "api-keys" in entry]

@@ -147,3 +147,23 @@ def test_world_readable_secret_is_refused_with_the_remedy(namespace: Namespace) 
     namespace.kubectl("patch", "deployment/starling-router", f"--patch={json.dumps(patch)}")
 
     poll(lambda: "defaultMode 0440" in str(namespace.pods(ROUTERS)), "the termination message")
+
+
+def test_state_volume_keeps_adapters_when_all_pods_are_replaced(namespace: Namespace) -> None:
+    volume = namespace.create_volume("state")
+    namespace.install(SMALL, {"workers": {"pool": SIMULATED}, "stateVolume": volume})
+    namespace.wait_for_rollout()
+
+    def adapters(workload: str, *arguments: str) -> str:
+        command = ["/opt/starling/bin/starling", "adapters", *arguments]
+        return namespace.exec(f"deployment/starling-{workload}", *command)
+
+    write = "cd /tmp; echo {} >adapter_config.json; echo weights >adapter_model.safetensors"
+    namespace.exec("deployment/starling-gateway", "sh", "-c", write)
+    adapters("gateway", "add", "law", "/tmp", "--model", "m")
+    poll(lambda: "law" in adapters("state"), "the registration to spread")
+
+    for replicas in (0, 1):
+        namespace.kubectl("scale", "deployment", "--all", f"--replicas={replicas}")
+        namespace.wait_for_rollout()
+    poll(lambda: "law" in adapters("gateway"), "the registration to return")

@@ -128,6 +128,9 @@ start_node_agents() {
     start kube-proxy --kubeconfig kubeconfig --cluster-cidr "$pod_range" --conntrack-max-per-core 0 --oom-score-adj "$oom_score"
     start coredns -conf Corefile
     retry kubectl wait --for condition=Ready node/node
+
+    mkdir /var/lib/volume
+    kubectl apply --filename volume.yaml
 }
 
 isolate_files

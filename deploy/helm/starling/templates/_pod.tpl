@@ -182,7 +182,8 @@ containers:
       {{- toYaml . | nindent 6 }}
       {{- end }}
 volumes:
-  - {name: data, emptyDir: {}}
+  - name: data
+    {{- $values.dataVolume | default (dict "emptyDir" dict) | toYaml | nindent 4 }}
   - {name: tmp, emptyDir: {}}
   - name: cluster-key
     secret: {secretName: {{ $chart.clusterKey.existingSecret | default (printf "%s-cluster-key" $fullname) | quote }}, defaultMode: 0440}

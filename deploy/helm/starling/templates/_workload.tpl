@@ -13,7 +13,7 @@ A set of identical nodes and its disruption budget. Arguments:
 {{- end }}
 {{- $values := mergeOverwrite (deepCopy .root.Values.podDefaults) (deepCopy .values) }}
 {{- $selector := include "starling.selectorLabels" .root | fromYaml }}
-{{- $_ := set $selector "app.kubernetes.io/component" .role }}
+{{- $_ := set $selector "app.kubernetes.io/component" (eq .role "worker" | ternary .role .name) }}
 {{- if eq .role "worker" }}
 {{- $_ := set $selector "starling/pool" .name }}
 {{- end }}
