@@ -278,11 +278,20 @@ class Scenario:
             and worker.engine.settings.pool_size >= MIN_POOL_SIZE_FOR_LOADS
         )
 
+    def _was_prefilled_remotely(self, exchange: Exchange) -> bool:
+        prompt = exchange.plan.prompt
+        calls = exchange.calls
+        # In a direct transfer, the prefill call arrives later, so only its prompt identifies it.
+        if [plan.prompt for plan in self._requests].count(prompt) == 1:
+            peer = self._deployment.workers[1 - exchange.plan.worker]
+            calls = list(peer.engine.calls.values())
+        return any(call.is_prefill_only and call.is_for(prompt) for call in calls)
+
     def _check_hand_offs(self, exchanges: list[Exchange]) -> None:
         """After a remote prefill, the decode worker computes only the prompt's last token."""
         for exchange in exchanges:
             worker = self._deployment.workers[exchange.plan.worker]
-            is_remote = any(call.is_prefill_only for call in exchange.calls)
+            is_remote = self._was_prefilled_remotely(exchange)
             if not (is_remote and exchange.response and self._must_load(worker)):
                 continue
 
