@@ -18,6 +18,8 @@ mod response_stream;
 mod route_request;
 mod routing;
 mod state;
+#[cfg(test)]
+mod test_harness;
 mod tokenizer_cache;
 mod weights_pin;
 

@@ -197,13 +197,13 @@ fn saturating_u32(count: usize) -> u32 {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use starling_ids::{Incarnation, ModelId, NodeId, TokenId, WorkerId};
+    use starling_ids::{ModelId, TokenId};
     use starling_protocol::disagg::WorkerRole;
     use starling_protocol::generate::PartialOutput;
-    use starling_protocol::model::EngineLimits;
-    use starling_router::catalog::{CatalogModel, CatalogWorker};
+    use starling_router::catalog::CatalogModel;
 
     use super::*;
+    use crate::client::test_harness::catalog_worker;
     use crate::test_harness::{TestModel, spec};
 
     fn build_request(spec: &GenerateSpec, builder: RouteRequestBuilder) -> RouteRequest {
@@ -284,26 +284,7 @@ mod tests {
     fn missing_capabilities(spec: &GenerateSpec, labels: [&[&str]; 2]) -> Vec<&'static str> {
         let card = TestModel::new().card;
         let mut request = build_request(spec, RouteRequestBuilder::new(spec, &card));
-        let worker = |keys: &[&str]| CatalogWorker {
-            id: WorkerId {
-                node: NodeId::new("n").expect("name"),
-                index: 0,
-            },
-            incarnation: Incarnation(1),
-            limits: EngineLimits {
-                max_num_seqs: 1,
-                max_waiting: 1,
-                max_num_batched_tokens: 1,
-                kv_blocks: 1,
-            },
-            role: WorkerRole::Decode,
-            suspect: false,
-            labels: std::sync::Arc::new(
-                keys.iter()
-                    .map(|&key| (key.to_owned(), "on".to_owned()))
-                    .collect(),
-            ),
-        };
+        let worker = |keys| catalog_worker(0, WorkerRole::Decode, keys);
 
         let model = CatalogModel {
             card,

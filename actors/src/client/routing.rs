@@ -420,7 +420,7 @@ fn route_locally(
     })
 }
 
-/// Picks a random prefill worker. One that is excluded or suspect is a last resort.
+/// Picks a random prefill worker, preferring those that are neither excluded nor suspect.
 fn choose_partner<'a>(
     partners: impl Iterator<Item = &'a CatalogWorker>,
     exclude: &[WorkerId],
@@ -453,28 +453,14 @@ fn new_assignment(
 #[cfg(test)]
 mod tests {
     use starling_protocol::disagg::WorkerRole;
-    use starling_protocol::model::EngineLimits;
 
     use super::*;
+    use crate::client::test_harness::catalog_worker;
 
     #[test]
     fn prefills_spread_over_the_healthy_workers_without_a_router() {
-        let workers = [0, 1, 2, 3].map(|index| CatalogWorker {
-            id: WorkerId {
-                node: NodeId::new("n").unwrap(),
-                index,
-            },
-            incarnation: Incarnation(1),
-            limits: EngineLimits {
-                max_num_seqs: 1,
-                max_waiting: 1,
-                max_num_batched_tokens: 1,
-                kv_blocks: 1,
-            },
-            role: WorkerRole::Prefill,
-            suspect: index == 1,
-            labels: std::sync::Arc::default(),
-        });
+        let mut workers = [0, 1, 2, 3].map(|index| catalog_worker(index, WorkerRole::Prefill, &[]));
+        workers[1].suspect = true;
         let exclude = [workers[0].id.clone()];
 
         for (draws, expected) in [([0, 0, 1, 2], 2), ([0, 0, 2, 1], 3)] {

@@ -120,14 +120,11 @@ impl WeightsPin<'_> {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
-    use std::sync::Arc;
 
-    use starling_ids::{Incarnation, NodeId, WorkerId};
     use starling_protocol::disagg::WorkerRole;
-    use starling_protocol::model::EngineLimits;
-    use starling_router::catalog::CatalogWorker;
 
     use super::*;
+    use crate::client::test_harness::catalog_worker;
     use crate::test_harness::{NEW_WEIGHTS, TestModel};
 
     fn old_card() -> ModelCard {
@@ -142,29 +139,11 @@ mod tests {
     }
 
     fn one_worker(card: ModelCard, labels: &[&str]) -> BTreeMap<VersionedModel, CatalogModel> {
-        let labels = labels.iter().map(|&key| (key.to_owned(), "yes".to_owned()));
-        let worker = CatalogWorker {
-            id: WorkerId {
-                node: NodeId::new("a").unwrap(),
-                index: 0,
-            },
-            incarnation: Incarnation(1),
-            limits: EngineLimits {
-                max_num_seqs: 1,
-                max_waiting: 1,
-                max_num_batched_tokens: 1,
-                kv_blocks: 1,
-            },
-            role: WorkerRole::Both,
-            suspect: false,
-            labels: Arc::new(labels.collect()),
-        };
-
         let key = VersionedModel::from_card(&card);
         let model = CatalogModel {
             card,
             bundle: None,
-            workers: vec![worker],
+            workers: vec![catalog_worker(0, WorkerRole::Both, labels)],
         };
         [(key, model)].into()
     }
