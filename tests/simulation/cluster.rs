@@ -26,7 +26,7 @@ const CLUSTER_PORT: u16 = 7400;
 const API_KEYS_FILE: &str = "api-keys";
 /// How long the load balancer goes on using a gateway that was told to stop.
 const DEREGISTRATION_DELAY: Duration = Duration::from_secs(1);
-const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
+pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
 
@@ -81,7 +81,7 @@ impl Member {
     }
 
     fn address(&self) -> String {
-        format!("{}:{CLUSTER_PORT}", self.machine.ip)
+        cluster_address(&self.machine)
     }
 
     pub(crate) fn workers(&self) -> Vec<String> {
@@ -148,7 +148,7 @@ pub(crate) struct Cluster {
     pub(crate) has_lost_gateway: Cell<bool>,
     pub(crate) oracle: Oracle,
     pub(crate) directory: PathBuf,
-    key_file: PathBuf,
+    pub(crate) key_file: PathBuf,
 }
 
 impl Cluster {
@@ -249,11 +249,7 @@ impl Cluster {
 
     /// Joins the cluster as an application does.
     pub(crate) async fn join(&self) -> Mesh {
-        let config = JoinConfig::new("client")
-            .key_file(&self.key_file)
-            .data_dir(self.directory.join("client"))
-            .bind(([0, 0, 0, 0], CLUSTER_PORT).into())
-            .advertise((self.client.ip, CLUSTER_PORT).into());
+        let config = join_config(&self.client, &self.directory, &self.key_file);
         let seeds = self.members.iter().map(Member::address);
         Box::pin(Mesh::join(seeds.fold(config, JoinConfig::seed)))
             .await
@@ -302,23 +298,13 @@ impl Cluster {
     }
 
     fn config(&self, member: &Member) -> Config {
-        let name = &member.machine.name;
         let seeds: Vec<_> = self.members.iter().map(Member::address).collect();
-        let mut flags = vec![
-            (Key::name, name.clone()),
-            (
-                Key::data_dir,
-                self.directory.join(name).display().to_string(),
-            ),
-            (Key::key_file, self.key_file.display().to_string()),
-            (Key::bind, format!("0.0.0.0:{CLUSTER_PORT}")),
-            (Key::advertise, member.address()),
-            (Key::http, format!("0.0.0.0:{HTTP_PORT}")),
-            (Key::kv_port, KV_PORT.to_string()),
+        let mut flags = common_flags(&member.machine, &self.directory, &self.key_file);
+        flags.extend([
             (Key::fault, format!("weights={}", self.weights.get())),
             (Key::workers, member.spec.num_workers.to_string()),
             (Key::worker_role, member.spec.worker_role.to_string()),
-        ];
+        ]);
         let has_peers = seeds.len() > 1;
         if has_peers {
             flags.push((Key::seeds, seeds.join(",")));
@@ -328,22 +314,15 @@ impl Cluster {
             flags.push((Key::api_keys_file, path.display().to_string()));
         }
 
-        // All machines are one process, so `auto` would bypass the network with shared memory.
-        if self.scenario.encrypts_kv {
-            flags.push((Key::kv_transport, "tcp".to_owned()));
-        } else {
+        if !self.scenario.encrypts_kv {
             flags.push((Key::kv_transport, "tcp-plaintext".to_owned()));
             flags.push((Key::allow_unencrypted_kv, "on".to_owned()));
         }
 
         let fixed = [
             (Key::roles, member.spec.roles),
-            (Key::engine, "simulated"),
             (Key::adapters, "adapter"),
-            (Key::kv_cache_memory_mib, "16"),
-            (Key::tokenizer_threads, "2"),
             (Key::drain_timeout, "100"),
-            (Key::enable_debug_commands, "on"),
         ];
         flags.extend(fixed.map(|(key, value)| (key, value.to_owned())));
         flags.extend(self.scenario.features.clone());
@@ -355,6 +334,43 @@ impl Cluster {
         }
         config
     }
+}
+
+pub(crate) fn cluster_address(machine: &Machine) -> String {
+    format!("{}:{CLUSTER_PORT}", machine.ip)
+}
+
+/// Returns the configuration of an application on `machine`, without seeds.
+pub(crate) fn join_config(machine: &Machine, directory: &Path, key_file: &Path) -> JoinConfig {
+    JoinConfig::new(machine.name.as_str())
+        .key_file(key_file)
+        .data_dir(directory.join(&machine.name))
+        .bind(([0, 0, 0, 0], CLUSTER_PORT).into())
+        .advertise((machine.ip, CLUSTER_PORT).into())
+}
+
+/// Returns the flags of any node on `machine`. Flags that are appended override them.
+pub(crate) fn common_flags(
+    machine: &Machine,
+    directory: &Path,
+    key_file: &Path,
+) -> Vec<(Key, String)> {
+    let data_dir = directory.join(&machine.name);
+    vec![
+        (Key::name, machine.name.clone()),
+        (Key::data_dir, data_dir.display().to_string()),
+        (Key::key_file, key_file.display().to_string()),
+        (Key::bind, format!("0.0.0.0:{CLUSTER_PORT}")),
+        (Key::advertise, cluster_address(machine)),
+        (Key::http, format!("0.0.0.0:{HTTP_PORT}")),
+        (Key::kv_port, KV_PORT.to_string()),
+        // All machines are one process, so `auto` would bypass the network with shared memory.
+        (Key::kv_transport, "tcp".to_owned()),
+        (Key::engine, "simulated".to_owned()),
+        (Key::kv_cache_memory_mib, "16".to_owned()),
+        (Key::tokenizer_threads, "2".to_owned()),
+        (Key::enable_debug_commands, "on".to_owned()),
+    ]
 }
 
 async fn run_node(

@@ -259,7 +259,7 @@ fn one_way(from: &[IpAddr], to: &[IpAddr]) -> Vec<(IpAddr, IpAddr)> {
     itertools::iproduct!(from.iter().copied(), to.iter().copied()).collect()
 }
 
-fn both_ways(one: &[IpAddr], other: &[IpAddr]) -> Vec<(IpAddr, IpAddr)> {
+pub(crate) fn both_ways(one: &[IpAddr], other: &[IpAddr]) -> Vec<(IpAddr, IpAddr)> {
     [one_way(one, other), one_way(other, one)].concat()
 }
 

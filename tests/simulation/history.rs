@@ -62,6 +62,9 @@ pub(crate) struct Report {
     pub(crate) digest: u64,
     /// The first invariant that was violated.
     pub(crate) violation: Option<String>,
+    /// The end of the nodes' logs, which the parent process adds.
+    #[serde(skip)]
+    pub(crate) log_tail: String,
 }
 
 /// Adds `event` to the digest.

@@ -5,7 +5,9 @@ use std::cell::RefCell;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use bytes::Bytes;
 use http_body_util::BodyExt;
+use hyper::body::Incoming;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper::header::HeaderValue;
 use hyper::{Request, Response};
@@ -77,6 +79,19 @@ struct Connection {
     _task: JoinSet<hyper::Result<()>>,
 }
 
+/// A response's body. Dropping it closes its connection.
+pub(crate) struct StreamingBody {
+    body: Incoming,
+    _connection: Connection,
+}
+
+impl StreamingBody {
+    /// Returns `None` at the end of the body or of the connection.
+    pub(crate) async fn next_chunk(&mut self) -> Option<Bytes> {
+        self.body.frame().await?.ok()?.into_data().ok()
+    }
+}
+
 /// The client of one node.
 pub(crate) struct Client {
     address: SocketAddr,
@@ -103,6 +118,19 @@ impl Client {
             history::violate(Invariant::RequestsEnd, description);
             Err(HttpError::Hang)
         })
+    }
+
+    /// Sends `request` on a new connection, and returns once the headers have arrived.
+    pub(crate) async fn open(
+        &self,
+        request: Request<String>,
+    ) -> Result<Response<StreamingBody>, HttpError> {
+        let mut connection = self.connect().await?;
+        let response = connection.sender.send_request(request).await?;
+        Ok(response.map(|body| StreamingBody {
+            body,
+            _connection: connection,
+        }))
     }
 
     async fn exchange(&self, request: Request<String>) -> Result<Response<String>, HttpError> {

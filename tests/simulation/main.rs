@@ -3,7 +3,8 @@
 //! A seed draws a [`scenario`]. The [`cluster`] runs `Node::start` on a simulated [`os`], while the
 //! [`workload`] checks every answer and [`disturbance`]s are applied. Each seed has a process of its
 //! own, because the clock, the random numbers and ractor's registries are global. The [`judge`]
-//! runs fixed workloads on the same cluster, to compare the scheduler's mechanisms.
+//! runs fixed workloads on the same cluster, to compare the scheduler's mechanisms. The named
+//! [`scenarios`] each check one behavior on nodes of their own choice.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod application;
@@ -22,6 +23,7 @@ mod planted_bugs;
 mod run;
 mod runner;
 mod scenario;
+mod scenarios;
 mod shared_devices;
 mod workload;
 

@@ -112,7 +112,7 @@ fn run(
             .iter()
             .map(|member| cluster.supervise(member));
         tokio::select! {
-            _ = join_all(supervisors) => {}
+            _ = join_all(supervisors), if !cluster.members.is_empty() => {}
             () = Box::pin(exercise(&cluster)) => {}
         }
     });

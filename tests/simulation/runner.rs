@@ -15,6 +15,7 @@ const SEED_TEST: &str = "invariants_hold_and_seeds_replay";
 const REPLAY_INTERVAL: u64 = 50;
 /// Real time after which a seed has deadlocked or spins.
 const SEED_TIMEOUT: Duration = Duration::from_secs(300);
+const LOG_TAIL_LINES: usize = 40;
 
 /// Parses an environment variable, unless it is unset or empty.
 pub(crate) fn env<T: FromStr<Err: Debug>>(name: &str) -> Option<T> {
@@ -67,18 +68,26 @@ pub(crate) async fn run_test_in_child(
         .kill_on_drop(true)
         .output();
 
-    let violation = match tokio::time::timeout(SEED_TIMEOUT, child)
-        .await
-        .map(Result::unwrap)
-    {
-        Ok(output) => match String::from_utf8_lossy(&output.stdout).rsplit_once(REPORT_PREFIX) {
-            Some((_, report)) => return serde_json::from_str(report).unwrap(),
-            None => format!("the process ended with {} and no report", output.status),
-        },
-        Err(_) => "the process hangs".to_owned(),
-    };
-    Report {
+    let failure = |violation: String| Report {
         violation: Some(violation),
         ..Report::default()
+    };
+    let Ok(output) = tokio::time::timeout(SEED_TIMEOUT, child).await else {
+        return failure("the process hangs".to_owned());
+    };
+    let output = output.unwrap();
+
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let (log, report) = match stdout.rsplit_once(REPORT_PREFIX) {
+        Some((log, report)) => (log, serde_json::from_str(report).unwrap()),
+        None => {
+            let violation = format!("the process ended with {} and no report", output.status);
+            (&*stdout, failure(violation))
+        }
+    };
+    let lines: Vec<_> = log.lines().collect();
+    Report {
+        log_tail: lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n"),
+        ..report
     }
 }

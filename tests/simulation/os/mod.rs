@@ -25,8 +25,12 @@ const MAX_LATENCY: Duration = Duration::from_millis(10);
 /// Segments or datagrams that a socket buffers.
 const SOCKET_CAPACITY: usize = 1024;
 
+type NewMachine = Box<dyn FnOnce(&mut turmoil::Sim<'_>)>;
+
 thread_local! {
     static PROCESSES: RefCell<Vec<Rc<Process>>> = RefCell::default();
+    /// turmoil cannot add a host from within a process's runtime, so these wait for the tick's end.
+    static NEW_MACHINES: RefCell<Vec<NewMachine>> = RefCell::default();
 }
 
 /// Gives the calling thread simulated time, randomness, sockets and threads.
@@ -41,6 +45,17 @@ pub(crate) fn boot(seed: u64) -> turmoil::Sim<'static> {
         .tcp_capacity(SOCKET_CAPACITY)
         .udp_capacity(SOCKET_CAPACITY)
         .build()
+}
+
+/// Adds a machine to a running simulation.
+pub(crate) async fn add_machine(network: Network, name: String) -> Rc<Machine> {
+    let (sender, machine) = tokio::sync::oneshot::channel();
+    NEW_MACHINES.with_borrow_mut(|machines| {
+        machines.push(Box::new(move |kernels| {
+            sender.send(network.add_machine(kernels, &name)).ok();
+        }));
+    });
+    machine.await.unwrap()
 }
 
 /// Starts a process, which exits when `main` returns.
@@ -59,6 +74,9 @@ pub(crate) fn run(kernels: &mut turmoil::Sim<'_>, main: &Process) -> Vec<Rc<Proc
         libc_overrides::advance_to(kernels.elapsed() + TICK);
         for process in PROCESSES.with_borrow(Vec::clone) {
             process.tick(TICK);
+        }
+        for add_machine in NEW_MACHINES.take() {
+            add_machine(kernels);
         }
         kernels.step().unwrap();
     }

@@ -65,12 +65,19 @@ impl Network {
 
     /// Cuts the `directions` for `duration`.
     pub(crate) async fn cut(&self, directions: Vec<(IpAddr, IpAddr)>, duration: Duration) {
-        self.cuts.send_modify(|cuts| cuts.extend(&directions));
+        self.begin_cut(&directions);
         tokio::time::sleep(duration).await;
+        self.end_cut(&directions);
+    }
 
+    pub(crate) fn begin_cut(&self, directions: &[(IpAddr, IpAddr)]) {
+        self.cuts.send_modify(|cuts| cuts.extend(directions));
+    }
+
+    pub(crate) fn end_cut(&self, directions: &[(IpAddr, IpAddr)]) {
         self.cuts.send_modify(|cuts| {
             for direction in directions {
-                let index = cuts.iter().position(|cut| *cut == direction);
+                let index = cuts.iter().position(|cut| cut == direction);
                 cuts.swap_remove(index.unwrap());
             }
         });

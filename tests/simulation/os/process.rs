@@ -90,8 +90,12 @@ impl Process {
     }
 
     pub(crate) async fn freeze(&self, duration: Duration) {
-        self.frozen_until.set(Instant::now() + duration);
+        self.freeze_until(Instant::now() + duration);
         sleep(duration).await;
+    }
+
+    pub(crate) fn freeze_until(&self, time: Instant) {
+        self.frozen_until.set(time);
     }
 
     pub(crate) async fn hang_engines(&self, duration: Duration) {

@@ -1,0 +1,381 @@
+//! Runs a scenario, and starts, disturbs and inspects its nodes. Nothing restarts a node.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::panic::AssertUnwindSafe;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+use futures::FutureExt;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
+use starling::Mesh;
+use starling::admin::{
+    self, AdminError, InstanceRow, NodeRow, PlansResponse, QuarantineResponse, WorkersResponse, op,
+};
+use starling::config::{Config, Key, settings};
+use starling_engine::simulated::faults::InjectedFault;
+use starling_metrics::Metric;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::client::{RequestBuilder, SseStream};
+use crate::cluster::{ADMIN_TIMEOUT, cluster_address, common_flags, join_config};
+use crate::disturbance::both_ways;
+use crate::history::{self, Invariant};
+use crate::os::{self, HTTP_PORT, Machine, Network, Process};
+use crate::run::simulate_with;
+use crate::runner::{env, run_test_in_child};
+use crate::scenario::Scenario;
+
+/// The name of the simulated model, unless `--served-model-name` sets another.
+pub(crate) const MODEL: &str = "simulated";
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Makes a scenario run in this process, with the given seed.
+const SEED_VARIABLE: &str = "STARLING_SCENARIO_SEED";
+const SEED: &str = "0";
+const SCENARIO_TIMEOUT: Duration = Duration::from_secs(600);
+const MIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Runs the calling test's `scenario` in a child process. A panic in it or in a node fails the test.
+pub(crate) fn simulate(scenario: impl AsyncFnOnce(Cluster) + Send + 'static) {
+    let Some(seed) = env(SEED_VARIABLE) else {
+        let thread = std::thread::current();
+        return check_in_child(thread.name().expect("libtest names a test's thread"));
+    };
+
+    simulate_with(seed, Scenario::default, async move |empty| {
+        let cluster = Cluster {
+            network: empty.network.clone(),
+            directory: empty.directory.clone(),
+            key_file: empty.key_file.clone(),
+            machines: RefCell::default(),
+        };
+        let scenario = AssertUnwindSafe(Box::pin(scenario(cluster))).catch_unwind();
+
+        match timeout(SCENARIO_TIMEOUT, scenario).await {
+            Ok(Ok(())) => {}
+            // The panic hook has recorded the message, unless that looked like an injected panic.
+            Ok(Err(panic)) => {
+                let message = panic.downcast_ref::<String>().cloned();
+                history::violate(Invariant::NothingPanics, message.unwrap_or_default());
+            }
+            Err(_) => history::violate(Invariant::RequestsEnd, "the scenario did not end"),
+        }
+    });
+}
+
+#[tokio::main(flavor = "current_thread")]
+async fn check_in_child(test: &str) {
+    let report = run_test_in_child(test, [(SEED_VARIABLE, SEED)]).await;
+    if let Some(violation) = report.violation {
+        panic!(
+            "{}\n\n{violation}\n\nReplay with all logs: \
+             {SEED_VARIABLE}={SEED} cargo test --test simulation -- --nocapture --exact {test}",
+            report.log_tail
+        );
+    }
+}
+
+/// Polls until `condition` holds, and returns the simulated time that took. Panics after `limit`.
+pub(crate) async fn wait_until(
+    description: &str,
+    limit: Duration,
+    mut condition: impl AsyncFnMut() -> bool,
+) -> Duration {
+    let started = Instant::now();
+    while !Box::pin(condition()).await {
+        assert!(
+            started.elapsed() < limit,
+            "timed out after {limit:?} waiting until {description}"
+        );
+        sleep((started.elapsed() / 8).clamp(MIN_POLL_INTERVAL, MAX_POLL_INTERVAL)).await;
+    }
+    started.elapsed()
+}
+
+/// The machines of a scenario. A name keeps its address and data directory across restarts.
+pub(crate) struct Cluster {
+    pub(crate) network: Network,
+    directory: PathBuf,
+    key_file: PathBuf,
+    machines: RefCell<BTreeMap<String, Rc<Machine>>>,
+}
+
+impl Cluster {
+    /// Returns a temporary directory, which also holds each node's data directory.
+    pub(crate) fn path(&self) -> &Path {
+        &self.directory
+    }
+
+    /// Writes a file below [`Self::path`], and returns its path for use in a flag.
+    pub(crate) fn write_file(&self, name: &str, content: &str) -> String {
+        let path = self.path().join(name);
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(&path, content).unwrap();
+        path.display().to_string()
+    }
+
+    /// Starts a node as `starling up` does, and waits until it is ready.
+    pub(crate) async fn up(&self, name: &str, args: &[&str]) -> Node {
+        self.join(name, &[], args).await
+    }
+
+    /// Starts a node as `starling join` does, and waits until it is ready.
+    pub(crate) async fn join(&self, name: &str, seeds: &[&str], args: &[&str]) -> Node {
+        let node = self.launch(name, seeds, args).await;
+        node.ready().await;
+        node
+    }
+
+    /// Starts a node and does not wait for it. Without seeds, it has the defaults of `starling up`.
+    pub(crate) async fn launch(&self, name: &str, seeds: &[&str], args: &[&str]) -> Node {
+        let machine = self.machine(name).await;
+        let mut flags = common_flags(&machine, &self.directory, &self.key_file);
+        flags.push((Key::drain_delay, "0".to_owned()));
+        if !seeds.is_empty() {
+            flags.push((Key::seeds, seeds.join(",")));
+        }
+        flags.extend(parse_flags(args));
+        let config = Config::load(!seeds.is_empty(), None, &flags).unwrap();
+
+        let is_ready = Rc::new(Cell::new(false));
+        let terminate = CancellationToken::new();
+        let main = run_node(config, is_ready.clone(), terminate.clone());
+        Node {
+            name: name.to_owned(),
+            address: cluster_address(&machine),
+            process: os::spawn(&machine, Box::pin(main)),
+            machine,
+            key_file: self.key_file.clone(),
+            is_ready,
+            terminate,
+        }
+    }
+
+    /// Joins the cluster from the scenario's own process, as an application does.
+    pub(crate) async fn join_as_application(&self, seed: &Node) -> Mesh {
+        let machine = Process::current_machine().unwrap();
+        let config = join_config(&machine, &self.directory, &self.key_file);
+        let joining = Mesh::join(config.seed(seed.address.clone()));
+        Box::pin(joining).await.unwrap()
+    }
+
+    async fn machine(&self, name: &str) -> Rc<Machine> {
+        if let Some(machine) = self.machines.borrow().get(name) {
+            return machine.clone();
+        }
+
+        let machine = os::add_machine(self.network.clone(), name.to_owned()).await;
+        let mut machines = self.machines.borrow_mut();
+        machines.insert(name.to_owned(), machine.clone());
+        machine
+    }
+
+    /// Cuts the network between two groups of nodes. The scenario still reaches both.
+    pub(crate) fn partition(&self, one: &[&Node], other: &[&Node]) {
+        self.network.begin_cut(&both_ways(&ips(one), &ips(other)));
+    }
+
+    /// Ends a [`Self::partition`] of the same groups.
+    pub(crate) fn heal(&self, one: &[&Node], other: &[&Node]) {
+        self.network.end_cut(&both_ways(&ips(one), &ips(other)));
+    }
+}
+
+fn ips(nodes: &[&Node]) -> Vec<std::net::IpAddr> {
+    nodes.iter().map(|node| node.machine.ip).collect()
+}
+
+/// Parses `--NAME VALUE` and `--SWITCH`.
+fn parse_flags(args: &[&str]) -> Vec<(Key, String)> {
+    let mut args = args.iter();
+    let mut flags = Vec::new();
+    while let Some(arg) = args.next() {
+        let setting = arg.strip_prefix("--").and_then(settings::setting);
+        let setting = setting.unwrap_or_else(|| panic!("unknown flag {arg}"));
+        let value = match setting.placeholder {
+            Some(_) => *args.next().expect("the flag needs a value"),
+            None => "on",
+        };
+        flags.push((setting.key, value.to_owned()));
+    }
+    flags
+}
+
+async fn run_node(config: Config, is_ready: Rc<Cell<bool>>, terminate: CancellationToken) {
+    let node = starling::node::Node::start(config).await.unwrap();
+    is_ready.set(true);
+
+    tokio::select! {
+        () = terminate.cancelled() => {}
+        error = node.mesh().failed() => history::violate(Invariant::NodesKeepRunning, error),
+    }
+    Box::pin(node.shutdown()).await;
+}
+
+/// A node's process, which is killed when this is dropped.
+pub(crate) struct Node {
+    pub(crate) name: String,
+    /// The address for other nodes' seeds.
+    pub(crate) address: String,
+    pub(crate) machine: Rc<Machine>,
+    pub(crate) process: Rc<Process>,
+    key_file: PathBuf,
+    is_ready: Rc<Cell<bool>>,
+    terminate: CancellationToken,
+}
+
+impl Node {
+    /// Waits until the node would print its `ready` line.
+    pub(crate) async fn ready(&self) {
+        let description = format!("{} is ready", self.name);
+        wait_until(&description, WAIT_TIMEOUT, async || self.is_ready.get()).await;
+    }
+
+    /// Like SIGKILL. Returns once the node's name can be started again.
+    pub(crate) async fn kill(&self) {
+        self.process.kill();
+        self.exited().await;
+    }
+
+    /// Like SIGTERM.
+    pub(crate) fn terminate(&self) {
+        self.terminate.cancel();
+    }
+
+    /// Waits for the process to exit, and returns how long that took.
+    pub(crate) async fn exited(&self) -> Duration {
+        let description = format!("{} has exited", self.name);
+        let has_exited = async || self.process.has_exited();
+        wait_until(&description, SCENARIO_TIMEOUT, has_exited).await
+    }
+
+    /// Like SIGSTOP.
+    pub(crate) fn freeze(&self) {
+        let now = std::time::Instant::now();
+        self.process.freeze_until(now + SCENARIO_TIMEOUT);
+    }
+
+    /// Like SIGCONT.
+    pub(crate) fn resume(&self) {
+        self.process.freeze_until(std::time::Instant::now());
+    }
+
+    /// Sums the series of a metric whose labels contain `filter`.
+    pub(crate) fn metric(&self, name: &str, filter: &str) -> f64 {
+        // An absent series sums to zero, so a misspelled name would pass a test unnoticed.
+        let is_known = Metric::ALL.iter().any(|metric| {
+            let suffix = name.strip_prefix(metric.name());
+            matches!(suffix, Some("" | "_count" | "_sum"))
+        });
+        assert!(is_known, "unknown metric {name}");
+
+        let samples = self.process.metrics().into_iter();
+        samples
+            .filter(|(series, _)| series.split('{').next() == Some(name) && series.contains(filter))
+            .map(|(_, value)| value)
+            .sum()
+    }
+
+    pub(crate) fn get(&self, path: &str) -> RequestBuilder {
+        RequestBuilder::new(self.http_address(), "GET", path, String::new())
+    }
+
+    pub(crate) fn post(&self, path: &str, body: &Value) -> RequestBuilder {
+        RequestBuilder::new(self.http_address(), "POST", path, body.to_string())
+    }
+
+    pub(crate) fn delete(&self, path: &str) -> RequestBuilder {
+        RequestBuilder::new(self.http_address(), "DELETE", path, String::new())
+    }
+
+    fn http_address(&self) -> SocketAddr {
+        SocketAddr::new(self.machine.ip, HTTP_PORT)
+    }
+
+    /// Sends a unary chat request, and returns the status and body.
+    pub(crate) async fn chat(&self, body: &Value) -> (u16, Value) {
+        self.post("/v1/chat/completions", body).reply().await
+    }
+
+    /// Starts a streaming chat request, which must be accepted.
+    pub(crate) async fn stream(&self, body: &Value) -> SseStream {
+        let mut body = body.clone();
+        body["stream"] = true.into();
+        let response = self.post("/v1/chat/completions", &body).send().await;
+        response.into_stream().await
+    }
+
+    /// Calls an operation of the command line, as documented in [`op`].
+    pub(crate) async fn try_admin<T: DeserializeOwned>(
+        &self,
+        op: &str,
+        argument: impl Serialize,
+    ) -> Result<T, AdminError> {
+        let body = rmp_serde::to_vec(&argument).unwrap();
+        let call = admin::call(&self.address, &self.key_file, op, body, ADMIN_TIMEOUT);
+        Ok(starling_codec::decode(&Box::pin(call).await?).unwrap())
+    }
+
+    pub(crate) async fn admin<T: DeserializeOwned>(&self, op: &str, argument: impl Serialize) -> T {
+        let result = self.try_admin(op, argument).await;
+        result.unwrap_or_else(|error| panic!("{op} on {}: {error}", self.name))
+    }
+
+    /// Like `starling fault WORKER FAULT`. `hang` would block the whole simulation; use
+    /// [`Process::hang_engines`] instead.
+    pub(crate) async fn inject_fault(&self, worker: &str, fault: &str) {
+        let fault: InjectedFault = fault.parse().unwrap();
+        assert_ne!(fault, InjectedFault::Hang);
+        let _previous: InjectedFault = self.admin(op::FAULT, (worker, fault)).await;
+    }
+
+    /// Returns what `starling SUBCOMMAND --json` prints when it asks this node.
+    pub(crate) async fn inspect(&self, subcommand: &str) -> Value {
+        match subcommand {
+            "nodes" => self.inspect_as::<Vec<NodeRow>>(op::NODES).await,
+            "instances" => self.inspect_as::<Vec<InstanceRow>>(op::INSTANCES).await,
+            "workers" => self.inspect_as::<WorkersResponse>(op::WORKERS).await,
+            "plan" => self.inspect_as::<PlansResponse>(op::PLAN).await,
+            "quarantine" => self.inspect_as::<QuarantineResponse>(op::QUARANTINE).await,
+            _ => panic!("unknown subcommand {subcommand}"),
+        }
+    }
+
+    async fn inspect_as<T: Serialize + DeserializeOwned>(&self, op: &str) -> Value {
+        serde_json::to_value(self.admin::<T>(op, ()).await).unwrap()
+    }
+
+    /// Returns whether this node lists any endpoint instance on the node `name`.
+    pub(crate) async fn lists_instances_of(&self, name: &str) -> bool {
+        let rows: Vec<InstanceRow> = self.admin(op::INSTANCES, ()).await;
+        rows.iter().any(|row| row.node == name)
+    }
+
+    /// Counts the workers of the node `name` that this node can route to.
+    pub(crate) async fn serving_workers(&self, name: &str) -> usize {
+        let rows: Vec<InstanceRow> = self.admin(op::INSTANCES, ()).await;
+        rows.iter()
+            .filter(|row| row.node == name && row.kind == "worker" && row.routable == "yes")
+            .count()
+    }
+
+    /// Waits until this node can route to `count` workers of the node `name`.
+    pub(crate) async fn wait_for_workers(&self, name: &str, count: usize) {
+        let description = format!("{} routes to {count} workers of {name}", self.name);
+        let is_reached = async || self.serving_workers(name).await == count;
+        wait_until(&description, WAIT_TIMEOUT, is_reached).await;
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.process.kill();
+    }
+}

@@ -1,0 +1,16 @@
+//! Named scenarios: tests of policies and timeouts on real nodes, in simulated time.
+//!
+//! A scenario is a `#[test]` that passes its body to [`harness::simulate`]. Its result does not
+//! depend on the machine's speed, so it may sleep and assert how long something took.
+
+mod adapters_on_demand;
+mod autoscaling;
+mod client;
+mod client_isolation;
+mod fleet;
+mod harness;
+mod migration_triggers;
+mod partial_failures;
+mod rate_limit;
+mod shared_devices;
+mod weight_updates;
