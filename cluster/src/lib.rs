@@ -25,4 +25,6 @@ pub mod mesh;
 mod record;
 pub mod security;
 pub mod supervision;
+#[cfg(test)]
+mod test_clock;
 pub mod transport;

@@ -223,7 +223,7 @@ mod tests {
     const LONG_DELAY: Duration = Duration::from_secs(3_600);
 
     /// Regression test: one stalled model card fetch made all workers unusable for seconds.
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn hedges_when_peer_stalls() {
         let timer = HedgeTimer::new(SHORT_DELAY);
         let request = |(node, _): Candidate, _: &HedgeTimer| async move {
@@ -241,7 +241,7 @@ mod tests {
         );
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn hedged_requests_are_bounded() {
         let timer = HedgeTimer::new(SHORT_DELAY);
         let inflight = AtomicUsize::new(0);
@@ -270,7 +270,7 @@ mod tests {
         assert_eq!(peak.into_inner(), MAX_HEDGED_REQUESTS);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn does_not_hedge_while_making_progress() {
         let timer = HedgeTimer::new(LONG_DELAY);
         let num_requests = AtomicUsize::new(0);
@@ -288,7 +288,7 @@ mod tests {
         assert_eq!(num_requests.into_inner(), 1);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn not_found_requires_all_peers_to_agree() {
         let timer = HedgeTimer::new(LONG_DELAY);
         let all_missing = |_: Candidate, _: &HedgeTimer| async { Err::<(), _>(true) };

@@ -34,6 +34,8 @@ fn name(text: &str) -> NodeId {
 
 /// Starts nodes that share a service discovery snapshot and listen on plain TCP.
 async fn start_nodes(names: &[(&str, u64)]) -> (Vec<TestNode>, watch::Sender<Arc<Snapshot>>) {
+    crate::test_clock::install();
+
     let (snapshot_tx, snapshots) = watch::channel(Arc::new(Snapshot::default()));
     let mut nodes = Vec::new();
     let mut records = BTreeMap::new();

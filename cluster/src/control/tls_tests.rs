@@ -29,9 +29,15 @@ struct Proxy {
 }
 
 async fn start_proxy(upstream: SocketAddr, frozen: watch::Receiver<bool>) -> Proxy {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // Another test may hold the UDP port of the same number.
+    let (listener, datagrams) = loop {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        match UdpSocket::bind(listener.local_addr().unwrap()).await {
+            Ok(datagrams) => break (listener, datagrams),
+            Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::AddrInUse),
+        }
+    };
     let address = listener.local_addr().unwrap();
-    let datagrams = UdpSocket::bind(address).await.unwrap();
 
     let mut tasks = JoinSet::new();
     tasks.spawn(async move {
@@ -231,18 +237,16 @@ async fn call_to_frozen_peer_times_out_and_session_recovers() {
 
         pair.frozen.send_replace(true);
         let started = Instant::now();
-        let error = pair
-            .echo("two", Duration::from_millis(700))
+        let call = pair.echo("two", Duration::from_millis(700));
+        let error = tokio::time::timeout(TIMEOUT, call)
             .await
+            .expect("call should time out")
             .expect_err("peer is frozen");
         let elapsed = started.elapsed();
         if error.kind != RpcErrorKind::DeadlineExceeded {
             return Err(error);
         }
-        assert!(
-            elapsed >= Duration::from_millis(700) && elapsed < Duration::from_secs(20),
-            "{elapsed:?}"
-        );
+        assert!(elapsed >= Duration::from_millis(700), "{elapsed:?}");
 
         pair.frozen.send_replace(false);
         assert_eq!(pair.echo("three", TIMEOUT).await?, "three");

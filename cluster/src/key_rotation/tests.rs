@@ -15,6 +15,7 @@ use crate::config::ClusterConfig;
 use crate::error::StreamError;
 use crate::mesh::Mesh;
 use crate::security::{ClusterKey, KeyId, KeyRing, KeyRingError};
+use crate::test_clock::{self, fast_forward};
 use crate::transport::stream::{Context, IncomingStream, OpenedStream, StreamHandler};
 
 const TIMEOUT: Duration = Duration::from_secs(40);
@@ -220,8 +221,9 @@ async fn rotation_preserves_streams_and_membership() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn stale_joiner_or_seed_catches_up() {
+    test_clock::install();
     let dir = tempfile::tempdir().unwrap();
     let old = ClusterKey::generate();
     let a = start(&old, "j-a", dir.path(), &[]).await;
@@ -251,8 +253,9 @@ async fn stale_joiner_or_seed_catches_up() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn unresponsive_member_blocks_promotion() {
+    test_clock::install();
     let dir = tempfile::tempdir().unwrap();
     let key = ClusterKey::generate();
     let a = start(&key, "w-a", dir.path(), &[]).await;
@@ -264,7 +267,7 @@ async fn unresponsive_member_blocks_promotion() {
         "keys/exchange",
         Arc::new(|_, _| Box::pin(std::future::pending())),
     );
-    let added = a.keys().add(None).await.unwrap();
+    let added = fast_forward(a.keys().add(None)).await.unwrap();
     let failed: Vec<_> = added
         .failed()
         .into_iter()
@@ -272,7 +275,7 @@ async fn unresponsive_member_blocks_promotion() {
         .collect();
     assert_eq!(failed, [NodeId::new("w-b").unwrap()], "{added:?}");
 
-    let error = a.keys().promote(added.key).await.unwrap_err();
+    let error = fast_forward(a.keys().promote(added.key)).await.unwrap_err();
     assert!(
         matches!(&error, RotationError::Unresponsive { node, .. } if node.as_str() == "w-b"),
         "{error}"

@@ -368,7 +368,7 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn resolve_sorts_and_deduplicates() {
         let zone = DnsZone::default();
         set(&zone, "pods", &["10.0.0.2", "10.0.0.1", "fd00::1"]);
@@ -388,7 +388,7 @@ mod tests {
         assert!(seeds.errors().is_empty());
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn names_are_re_resolved_and_cached_on_failure() {
         let zone = DnsZone::default();
         let seeds = seeds(&["pods:7", "10.0.0.9:7", "hangs:7"], &zone);
@@ -421,7 +421,7 @@ mod tests {
         assert_eq!(seeds.errors()["pods:7"], "the name has no address");
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn file_is_reread_and_invalid_lines_are_skipped() {
         let zone = DnsZone::default();
         let dir = tempfile::tempdir().expect("folder");
@@ -465,7 +465,7 @@ mod tests {
         assert_eq!(seeds.errors().len(), 1);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn system_resolver_resolves_localhost() {
         let seeds = Seeds::new(&["localhost:7".to_owned()]).expect("seeds");
         let found = seeds.resolve().await;

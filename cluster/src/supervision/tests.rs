@@ -129,7 +129,7 @@ async fn spawn_test_actor(
     handle
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn resources_are_released_on_every_exit_path() {
     let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
         .await
@@ -185,7 +185,7 @@ async fn resources_are_released_on_every_exit_path() {
     root.stop_all().await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn permanent_child_restarts_and_handle_stays_valid() {
     let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
         .await
@@ -220,7 +220,7 @@ async fn permanent_child_restarts_and_handle_stays_valid() {
     assert!(root.registry().snapshot().is_empty());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn transient_child_is_not_restarted_after_normal_stop() {
     let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
         .await
@@ -244,7 +244,7 @@ async fn transient_child_is_not_restarted_after_normal_stop() {
     root.stop_all().await.unwrap();
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn exceeding_restart_limit_escalates_and_restarts_subtree() {
     let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
         .await
@@ -290,7 +290,7 @@ async fn exceeding_restart_limit_escalates_and_restarts_subtree() {
     wait_until("resources released", || tracker.live_count() == 0).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn root_stops_when_restart_limit_is_exceeded() {
     let root = SupervisorHandle::root(
         ActorRegistry::default(),
@@ -310,7 +310,7 @@ async fn root_stops_when_restart_limit_is_exceeded() {
     wait_until("resources released", || tracker.live_count() == 0).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn tree_stops_in_reverse_order_and_kills_hung_child() {
     let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
         .await
@@ -342,7 +342,7 @@ async fn tree_stops_in_reverse_order_and_kills_hung_child() {
     wait_until("resources released", || tracker.live_count() == 0).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn add_rejects_duplicate_name_and_failed_start() {
     let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
         .await
@@ -453,7 +453,7 @@ impl Actor for Counter {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn task_set_is_bounded_and_aborts_on_owner_drop() {
     let tasks = TaskSpawner::closed(2);
     assert!(!tasks.spawn(async {}));
@@ -488,7 +488,7 @@ async fn spawn_supervised(root: &SupervisorHandle) -> (Handle<TestMsg>, ractor::
     (handle, cell)
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn task_panic_restarts_the_owner_even_during_a_handler() {
     let root = SupervisorHandle::root(ActorRegistry::default(), fast_policy())
         .await
@@ -500,7 +500,7 @@ async fn task_panic_restarts_the_owner_even_during_a_handler() {
     wait_until("the owner restarts", || handle.stats().restarts() == 1).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn isolated_task_panic_leaves_other_tasks_running() {
     let owner = TaskOwner::isolated(2);
     let tasks = owner.spawner();
@@ -509,7 +509,7 @@ async fn isolated_task_panic_leaves_other_tasks_running() {
     wait_until("one task remains", || tasks.len() == 1).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn full_task_set_recovers_without_another_spawn() {
     let owner = TaskOwner::isolated(1);
     let tasks = owner.spawner();

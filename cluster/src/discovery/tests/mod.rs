@@ -24,7 +24,7 @@ use crate::membership::{
 use crate::security::{ClusterKey, LiveKeyRing};
 use crate::supervision::{ActorRegistry, RestartPolicy, SupervisorHandle};
 
-const TIMEOUT: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const CLUSTER: &str = "test";
 
 struct TestNode {
@@ -417,8 +417,9 @@ async fn killed_node_rejoins_on_new_port_with_next_incarnation() {
     wait_for_convergence(&[&a, &restarted]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn incarnation_increases_after_data_directory_loss() {
+    crate::test_clock::install();
     let dir = tempfile::tempdir().unwrap();
     let empty_dir = tempfile::tempdir().unwrap();
     let a = start(config("la", &[], &dir)).await.unwrap();
@@ -438,15 +439,23 @@ async fn incarnation_increases_after_data_directory_loss() {
     wait_for_convergence(&[&a, &b]).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn duplicate_name_is_rejected_without_affecting_owner() {
+    crate::test_clock::install();
     let dir = tempfile::tempdir().unwrap();
     let other = tempfile::tempdir().unwrap();
     let a = start(config("na", &[], &dir)).await.unwrap();
     let b = start(config("nb", &[&a], &dir)).await.unwrap();
     wait_for_convergence(&[&a, &b]).await;
-    let rejected = start(config("nb", &[&a], &other))
-        .await
+
+    // The claim waits eight seconds for the owner to go down.
+    let skip_wait = async {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        tokio::time::advance(Duration::from_secs(7)).await;
+    };
+    let (claimed, ()) = tokio::join!(start(config("nb", &[&a], &other)), skip_wait);
+
+    let rejected = claimed
         .map(|member| member.address)
         .expect_err("the name is taken");
     assert!(rejected.to_string().contains("--name"), "{rejected}");
@@ -471,7 +480,7 @@ async fn membership_and_directory_actors_recover_from_panic() {
         };
         let waiting = async {
             while !restarted() {
-                tokio::task::yield_now().await;
+                tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
         tokio::time::timeout(TIMEOUT, waiting)

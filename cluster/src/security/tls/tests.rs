@@ -18,6 +18,8 @@ async fn handshake(
     Result<(Connection, Alpn), TlsError>,
     Result<Connection, TlsError>,
 ) {
+    crate::test_clock::install();
+
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let accept = async {

@@ -102,7 +102,7 @@ fn frame(n: u8) -> Bytes {
     Bytes::from(vec![n; 3])
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn accepted_stream_is_bidirectional() {
     let mut fixture = fixture();
     let (mut client, (tx, mut rx)) = fixture.pair(context()).await;
@@ -120,7 +120,7 @@ async fn accepted_stream_is_bidirectional() {
     assert_eq!(client.rx.recv().await, None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn rejections_return_typed_errors() {
     let fixture = fixture();
     let rpc_error = RpcError::overloaded("full").retry_after_ms(5);
@@ -142,7 +142,7 @@ async fn rejections_return_typed_errors() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn dropped_sender_breaks_stream_and_failure_preserves_error() {
     let mut fixture = fixture();
     let (mut client, (tx, _rx)) = fixture.pair(context()).await;
@@ -168,7 +168,7 @@ async fn dropped_sender_breaks_stream_and_failure_preserves_error() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn dropped_receiver_cancels_only_its_direction() {
     let mut fixture = fixture();
     let (client, (tx, mut rx)) = fixture.pair(context()).await;
@@ -179,7 +179,7 @@ async fn dropped_receiver_cancels_only_its_direction() {
     assert_eq!(rx.recv().await, Some(Ok(frame(2))));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn dropping_receiver_after_end_does_not_cancel() {
     let mut fixture = fixture();
     let (mut client, (tx, rx)) = fixture.pair(context()).await;
@@ -191,7 +191,7 @@ async fn dropping_receiver_after_end_does_not_cancel() {
     assert_eq!(client.rx.recv().await, None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn sender_blocks_until_quarter_window_is_consumed() {
     let mut fixture = fixture();
     let (mut client, (tx, _rx)) = fixture.pair(context()).await;
@@ -213,7 +213,7 @@ async fn sender_blocks_until_quarter_window_is_consumed() {
     assert_eq!(client.rx.recv().await, None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn stalled_receiver_buffers_at_most_one_window() {
     let mut fixture = fixture();
     for len in [17_000, 100_000, STREAM_WINDOW_BYTES - 1] {
@@ -228,7 +228,7 @@ async fn stalled_receiver_buffers_at_most_one_window() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn frame_larger_than_window_is_sent_when_backlog_is_small() {
     let mut fixture = fixture();
     let (mut client, (tx, _rx)) = fixture.pair(context()).await;
@@ -245,7 +245,7 @@ async fn frame_larger_than_window_is_sent_when_backlog_is_small() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn local_stream_supports_half_close() {
     for server_first in [false, true] {
         let mut fixture = fixture();
@@ -267,7 +267,7 @@ async fn local_stream_supports_half_close() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn send_is_cancel_safe() {
     let mut fixture = fixture();
     let (mut client, (tx, _rx)) = fixture.pair(context()).await;
@@ -284,7 +284,7 @@ async fn send_is_cancel_safe() {
     assert!(tx.try_send(frame(1)).is_err());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn inactivity_and_deadline_end_stream() {
     let mut fixture = fixture();
     let (mut client, (tx, _rx)) = fixture.pair(context()).await;
@@ -317,7 +317,7 @@ async fn inactivity_and_deadline_end_stream() {
     assert_eq!(client.rx.recv().await, None);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn oversized_frame_is_rejected() {
     let mut fixture = fixture();
     let (_client, (tx, _rx)) = fixture.pair(context()).await;
@@ -328,7 +328,7 @@ async fn oversized_frame_is_rejected() {
     ));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn reader_suspension_is_not_sender_inactivity() {
     let mut fixture = fixture();
     let (mut client, (tx, _rx)) = fixture.pair(context()).await;

@@ -137,6 +137,7 @@ async fn deadline_and_inactivity_end_a_remote_stream_on_both_sides() {
         .await
         .unwrap();
     let (tx, mut rx) = b.accepted.recv().await.unwrap();
+    tokio::time::advance(Duration::from_secs(2)).await;
     let both = with_timeout(async { tokio::join!(client.rx.recv(), rx.recv()) }).await;
     assert_eq!(
         both,
@@ -169,10 +170,10 @@ async fn deadline_and_inactivity_end_a_remote_stream_on_both_sides() {
 async fn frames_reset_inactivity_timeout() {
     let (a, mut b) = node_pair(LinkTimeouts::default()).await;
     let (mut client, (tx, _rx)) = a.stream(&mut b).await;
-    let timeout = Duration::from_millis(1_500);
+    let timeout = Duration::from_millis(300);
     client.rx.set_inactivity_timeout(Some(timeout));
 
-    let start = std::time::Instant::now();
+    let start = tokio::time::Instant::now();
     let sending = async {
         while start.elapsed() < 2 * timeout {
             tx.send(frame(1)).await.unwrap();
@@ -188,7 +189,7 @@ async fn frames_reset_inactivity_timeout() {
     };
 
     let ((), (last, elapsed)) = with_timeout(async { tokio::join!(sending, reading) }).await;
-    assert_eq!(last, Err(StreamError::Inactive(1_500)));
+    assert_eq!(last, Err(StreamError::Inactive(300)));
     assert!(elapsed >= 2 * timeout, "{elapsed:?}");
 
     a.stop().await;

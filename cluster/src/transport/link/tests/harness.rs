@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
 use starling_platform::net::TcpListener;
 use tokio::sync::{mpsc, watch};
+use tokio::time::Instant;
 
 use super::super::*;
 use crate::control::OpRegistry;
@@ -96,6 +97,8 @@ pub(super) fn endpoint(text: &str) -> EndpointName {
 }
 
 pub(super) async fn start_node(key: &ClusterKey, name: &str, timeouts: LinkTimeouts) -> TestNode {
+    crate::test_clock::install();
+
     let name = id(name);
     let incarnation = Incarnation(1);
     let tls = ClusterTls::new(key, &name).unwrap();

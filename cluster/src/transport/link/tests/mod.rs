@@ -20,7 +20,7 @@ use crate::limits;
 use crate::limits::STREAM_WINDOW_FRAMES;
 use crate::security::{ClusterKey, ClusterTls};
 use crate::transport::stream::{Context, OpenedStream};
-use crate::transport::wire::{Hello, OpenHeader, PeerKind};
+use crate::transport::wire::{CloseReason, Hello, OpenHeader, PeerKind};
 
 #[tokio::test]
 async fn streams_work_in_both_directions_over_one_link() {
@@ -498,24 +498,37 @@ async fn stale_incarnation_is_rejected_at_either_end() {
 
 #[tokio::test]
 async fn idle_link_closes_and_reconnects_transparently() {
-    let idle = LinkTimeouts {
-        idle_timeout: Duration::from_millis(20),
+    let timeouts = LinkTimeouts {
         ping_interval: Duration::from_millis(10),
         ..LinkTimeouts::default()
     };
-    let (a, mut b) = node_pair(idle).await;
+    let (a, mut b) = node_pair(timeouts).await;
+    let idle_link = async |b: &mut TestNode| {
+        drop(with_timeout(a.stream(b)).await);
+        wait_until("no stream is left", || {
+            a.open_streams(b) == 0 && b.open_streams(&a) == 0
+        })
+        .await;
+        [(&a, &*b), (&*b, &a)]
+            .map(|(from, to)| from.layer.registry.get(&to.name, to.incarnation).unwrap())
+    };
 
+    // Links measure idleness on the system clock, so the test backdates it.
     for _ in 0..3 {
-        let streams = with_timeout(a.stream(&mut b)).await;
-        drop(streams);
+        let [dialer, _] = idle_link(&mut b).await;
+        dialer.table().empty_since -= timeouts.idle_timeout;
         wait_until("closed", || a.links().is_empty() && b.links().is_empty()).await;
     }
 
-    // Opens that race with the idle close are retried on a new link.
-    for _ in 0..50 {
-        let streams = with_timeout(a.stream(&mut b)).await;
-        drop(streams);
-        tokio::time::sleep(Duration::from_millis(19)).await;
+    // Opens that race with the idle close of either end are retried on a new link.
+    for end in 0..2 {
+        for head_start in 0..8 {
+            idle_link(&mut b).await[end].close(CloseReason::Idle);
+            for _ in 0..head_start {
+                tokio::task::yield_now().await;
+            }
+            drop(with_timeout(a.stream(&mut b)).await);
+        }
     }
 
     assert!(
@@ -584,8 +597,8 @@ async fn connect_raw_peer(
 #[tokio::test]
 async fn unresponsive_peer_hits_keepalive_timeout() {
     let timeouts = LinkTimeouts {
-        ping_interval: Duration::from_millis(20),
-        keepalive_timeout: Duration::from_secs(2),
+        ping_interval: Duration::from_millis(100),
+        keepalive_timeout: Duration::from_millis(400),
         ..LinkTimeouts::default()
     };
     let (a, mut opened, _hung) = connect_raw_peer(timeouts).await;
