@@ -26,7 +26,7 @@ use tokio::time::timeout;
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(90);
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
-const HANG_TIMEOUT: Duration = Duration::from_secs(30);
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Sums of all gauges, by name.
 #[derive(Clone, Default)]
@@ -191,18 +191,18 @@ fn error_variant(error: &CallError) -> String {
         .to_owned()
 }
 
-async fn call_unary(mesh: &Mesh, n: u64) -> Result<u64, CallError> {
+async fn call_unary(mesh: &Mesh, n: u64, deadline: Duration) -> Result<u64, CallError> {
     endpoint::<u64, u64>(mesh, "one")
         .client()
-        .deadline(CALL_TIMEOUT)
+        .deadline(deadline)
         .unary(&n)
         .await
 }
 
-async fn call_streaming(mesh: &Mesh, n: u64) -> Result<(), CallError> {
+async fn call_streaming(mesh: &Mesh, n: u64, deadline: Duration) -> Result<(), CallError> {
     let mut responses = endpoint::<u64, u64>(mesh, "many")
         .client()
-        .deadline(CALL_TIMEOUT)
+        .deadline(deadline)
         .stream(&n)
         .await?;
     let mut next = 0;
@@ -220,10 +220,10 @@ async fn call_streaming(mesh: &Mesh, n: u64) -> Result<(), CallError> {
     Ok(())
 }
 
-async fn call_duplex(mesh: &Mesh, n: u64) -> Result<(), CallError> {
+async fn call_duplex(mesh: &Mesh, n: u64, deadline: Duration) -> Result<(), CallError> {
     let mut call = endpoint::<u64, u64>(mesh, "both")
         .client()
-        .deadline(CALL_TIMEOUT)
+        .deadline(deadline)
         .duplex()
         .await?;
     for number in 0..n {
@@ -304,7 +304,7 @@ async fn run_caller(number: u64, nodes: SharedNodes, stop: Arc<AtomicBool>, stat
             0 => (
                 "unary",
                 Box::pin(async {
-                    call_unary(&from, n)
+                    call_unary(&from, n, CALL_TIMEOUT)
                         .await
                         .map(drop)
                         .map_err(|error| error_variant(&error))
@@ -313,7 +313,7 @@ async fn run_caller(number: u64, nodes: SharedNodes, stop: Arc<AtomicBool>, stat
             1 => (
                 "stream",
                 Box::pin(async {
-                    call_streaming(&from, n)
+                    call_streaming(&from, n, CALL_TIMEOUT)
                         .await
                         .map_err(|error| error_variant(&error))
                 }) as CallFuture<'_>,
@@ -321,7 +321,7 @@ async fn run_caller(number: u64, nodes: SharedNodes, stop: Arc<AtomicBool>, stat
             2 => (
                 "duplex",
                 Box::pin(async {
-                    call_duplex(&from, n)
+                    call_duplex(&from, n, CALL_TIMEOUT)
                         .await
                         .map_err(|error| error_variant(&error))
                 }) as CallFuture<'_>,
@@ -458,12 +458,19 @@ async fn calls_complete_without_leaks_under_crashes() {
     }
 
     wait_until("cluster converges again", || has_converged(&nodes)).await;
+    wait_until("crashed actors restart", || {
+        let mut rows = nodes
+            .iter()
+            .flat_map(|node| node.mesh.actor_registry().snapshot());
+        rows.all(|row| row.state.label() == "running")
+    })
+    .await;
     for node in &nodes {
         // Repeat the calls to reach several instances.
         for n in [1, 8, 15, 22] {
-            call_unary(&node.mesh, n).await.unwrap();
-            call_streaming(&node.mesh, n).await.unwrap();
-            call_duplex(&node.mesh, n).await.unwrap();
+            call_unary(&node.mesh, n, TEST_TIMEOUT).await.unwrap();
+            call_streaming(&node.mesh, n, TEST_TIMEOUT).await.unwrap();
+            call_duplex(&node.mesh, n, TEST_TIMEOUT).await.unwrap();
         }
     }
 

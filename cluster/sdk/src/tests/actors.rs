@@ -215,7 +215,7 @@ impl Actor for HangsOnStop {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn hanging_stop_hook_does_not_block_shutdown() {
     let cluster = TestCluster::new(1).await;
     let parent = cluster
@@ -230,6 +230,6 @@ async fn hanging_stop_hook_does_not_block_shutdown() {
         .await
         .unwrap();
     child.call(()).await.unwrap();
-    with_timeout("the node leaves", cluster.a().leave()).await;
+    test_clock::fast_forward(with_timeout("the node leaves", cluster.a().leave())).await;
     cluster.leave().await;
 }

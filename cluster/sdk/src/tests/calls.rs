@@ -240,7 +240,7 @@ async fn rejected_duplex_call_is_retried_on_another_instance() {
     cluster.leave().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn handlers_are_dropped_at_the_deadline() {
     let cluster = TestCluster::new(2).await;
     let drop_tracker = Arc::new(());
@@ -267,7 +267,7 @@ async fn handlers_are_dropped_at_the_deadline() {
     });
     let _undecided = undecided.unwrap();
 
-    let timeout = Duration::from_secs(2);
+    let timeout = Duration::from_millis(500);
     let client = endpoint::<u32, u32>(cluster.a(), "never")
         .client()
         .deadline(timeout);
@@ -295,7 +295,7 @@ async fn handlers_are_dropped_at_the_deadline() {
     cluster.leave().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn slow_unary_handler_runs_until_the_deadline() {
     let cluster = TestCluster::new(2).await;
     let drop_tracker = Arc::new(());

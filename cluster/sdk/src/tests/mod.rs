@@ -12,9 +12,13 @@ mod load_balancing;
 mod pipelines;
 mod send;
 mod shutdown;
+#[path = "../../../src/test_clock.rs"]
+mod test_clock;
 
 use std::path::Path;
 use std::time::Duration;
+
+use tokio::runtime::RuntimeFlavor;
 
 use super::*;
 
@@ -24,6 +28,9 @@ const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 static SERIAL_LOCK: tokio::sync::Mutex<()> = tokio::sync::Mutex::const_new(());
 
 /// A converged cluster of up to three nodes named `a`, `b` and `c`.
+///
+/// A test in which a short timeout must not fire uses a current-thread runtime, where the cluster
+/// runs on [`test_clock`].
 struct TestCluster {
     nodes: Vec<Mesh>,
     key: ClusterKey,
@@ -34,6 +41,10 @@ struct TestCluster {
 impl TestCluster {
     async fn new(count: usize) -> Self {
         let serial_guard = SERIAL_LOCK.lock().await;
+        if tokio::runtime::Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread {
+            test_clock::install();
+        }
+
         let key = ClusterKey::generate();
         let dir = tempfile::tempdir().unwrap();
         let mut cluster = Self {

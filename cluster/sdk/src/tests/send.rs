@@ -176,7 +176,7 @@ async fn leave_flushes_outboxes() {
     for number in 0..500 {
         slow.send(&number).unwrap();
     }
-    cluster.a().leave().await;
+    cluster.a().leave_with_timeout(TEST_TIMEOUT).await;
     wait_until("all messages arrive", || {
         received.lock().unwrap().len() == 500
     })

@@ -55,7 +55,7 @@ async fn leave_finishes_in_flight_requests_and_rejects_new_ones() {
 
     let results = tokio::join!(direct_client.unary(&true), async {
         with_timeout("a request runs", entered.notified()).await;
-        let mut leaving = Box::pin(b.leave());
+        let mut leaving = Box::pin(b.leave_with_timeout(TEST_TIMEOUT));
         tokio::select! {
             () = &mut leaving => panic!("node left with a request in flight"),
             () = wait_until("draining state propagates", || {
