@@ -17,7 +17,7 @@ use super::tls::TlsCredentials;
 use super::{SliceClient, TcpOffer};
 use crate::error::DirectError;
 use crate::slice::{Location, ReadySlice, Token};
-use crate::tests::{Pools, TIMEOUT, TestServer};
+use crate::tests::{Pools, TIMEOUT, TestServer, test_clock};
 
 const SMALL_BLOCK_BYTES: u64 = 64 << 10;
 /// Exceeds the buffers of a connection.
@@ -27,6 +27,13 @@ const FAULT_OFFSET: usize = 40_000;
 
 fn start_server(kind: TransportKind, block_bytes: u64) -> TestServer {
     TestServer::start(Pools::new(2, block_bytes, false), kind)
+}
+
+/// Waits for `future`, which may end only with a timeout of the connection.
+async fn fast_forward<T>(future: impl Future<Output = T>) -> T {
+    test_clock::fast_forward(timeout(TIMEOUT, future))
+        .await
+        .unwrap()
 }
 
 fn slice_token(ready: &ReadySlice) -> [u8; 16] {
@@ -159,8 +166,8 @@ async fn tampering_or_a_lost_sender_fails_one_fetch() {
         let _proxy = Proxy::start(&mut server.offer, Some(fault)).await;
         let client = server.connect().await;
 
-        let fetched = timeout(TIMEOUT, server.fetch(&client, server.pools.slice(0))).await;
-        assert_eq!(fetched, Ok(Err(error)), "{fault:?}");
+        let fetched = fast_forward(server.fetch(&client, server.pools.slice(0))).await;
+        assert_eq!(fetched, Err(error), "{fault:?}");
         assert_fetch_succeeds(&server, &client).await;
     }
 }
@@ -243,7 +250,7 @@ async fn frozen_reader_keeps_neither_pins_nor_locks() {
     let _published = server.publish(&mut ready, Arc::new(pins));
     let _frozen = request_slice(&server, &ready).await;
 
-    timeout(TIMEOUT, released).await.unwrap().unwrap_err();
+    fast_forward(released).await.unwrap_err();
     server.pools.write_source(0, &[0]);
 }
 
@@ -281,8 +288,8 @@ async fn handshake_flood_evicts_strangers_and_admits_peers() {
     evicted.unwrap().unwrap_err();
     assert_fetch_succeeds(&server, &server.connect().await).await;
 
-    let timed_out = timeout(TIMEOUT, strangers[MAX_HANDSHAKES].read_u8()).await;
-    timed_out.unwrap().unwrap_err();
+    let timed_out = fast_forward(strangers[MAX_HANDSHAKES].read_u8()).await;
+    timed_out.unwrap_err();
 }
 
 #[tokio::test]

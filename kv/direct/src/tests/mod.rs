@@ -1,6 +1,8 @@
 //! Fixtures for transfers between pools.
 
 mod conformance;
+#[path = "../../../../cluster/src/test_clock.rs"]
+pub(crate) mod test_clock;
 mod ucx;
 
 use std::net::Ipv4Addr;
@@ -192,6 +194,8 @@ pub(crate) struct TestServer {
 
 impl TestServer {
     pub(crate) fn start(pools: Arc<Pools>, kind: TransportKind) -> Self {
+        test_clock::install();
+
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let server = SliceServer::new(
             listener,

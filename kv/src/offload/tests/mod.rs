@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -75,7 +76,17 @@ fn options(dir: &Path, host_blocks: u64, disk_blocks: u64) -> OffloadOptions {
 }
 
 fn open(options: &OffloadOptions) -> OffloadStore {
-    OffloadStore::open(options, SPEC)
+    open_with_spec(options, SPEC)
+}
+
+/// A dropped store whose threads are slow to stop keeps the directory locked until they have.
+fn open_with_spec(options: &OffloadOptions, spec: OffloadBlockSpec) -> OffloadStore {
+    let mut opened = Ok(None);
+    wait_until("the directory is unlocked", || {
+        opened = OffloadStore::open(options, spec);
+        !matches!(opened, Err(DiskError::InUse(_)))
+    });
+    opened
         .expect("open offload store")
         .expect("offloading is enabled")
 }
@@ -258,9 +269,7 @@ fn open_checks_lock_capacity_and_spec() {
         layout_digest: 8,
         ..SPEC
     };
-    let store = OffloadStore::open(&settings, other)
-        .expect("open offload store")
-        .expect("offloading is enabled");
+    let store = open_with_spec(&settings, other);
     assert_eq!(
         store.stats().disk.blocks,
         0,
@@ -337,6 +346,7 @@ struct FaultyFile {
     pages: Mutex<Vec<u8>>,
     mode: Mutex<FaultMode>,
     changed: Condvar,
+    has_hung: AtomicBool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -356,6 +366,7 @@ impl FaultyFile {
             pages: Mutex::default(),
             mode: Mutex::new(FaultMode::Healthy),
             changed: Condvar::new(),
+            has_hung: AtomicBool::new(false),
         })
     }
 
@@ -365,7 +376,11 @@ impl FaultyFile {
     }
 
     fn wait_while_hung(&self) -> FaultMode {
-        let hangs = |mode: &mut FaultMode| *mode == FaultMode::Hangs;
+        let hangs = |mode: &mut FaultMode| {
+            let hangs = *mode == FaultMode::Hangs;
+            self.has_hung.fetch_or(hangs, Ordering::Relaxed);
+            hangs
+        };
         *self
             .changed
             .wait_while(self.mode.lock().expect("lock"), hangs)
@@ -471,8 +486,10 @@ fn hung_disk_does_not_block_callers() {
     assert!(store.plan_fetch(&hashes).is_some());
     store.fetch(FetchId(1), &hashes);
     wait_until("readers hang", || store.stats().pending_reads == 8);
-    // Queued reads also count as pending. The wait estimate grows only once a read is in flight.
-    wait_until("a read is in flight", || store.stats().disk_wait_ms > 100.0);
+    // Queued reads also count as pending.
+    wait_until("a read is in flight", || {
+        file.has_hung.load(Ordering::Relaxed)
+    });
     assert!(store.poll_results(Duration::from_millis(1)).is_empty());
 
     // A timeout cancels the queued reads. Only those in flight remain.

@@ -147,6 +147,10 @@ fn stream_times_out_on_hung_disk() {
         .read(&chain(0, 8), Duration::from_millis(50))
         .expect("stall is not yet detected");
     assert!(!stream.is_next_ready() && stream.next_block().is_none());
+    // Dropping the stream cancels the reads that have not started.
+    wait_until("a read is in flight", || {
+        file.has_hung.load(Ordering::Relaxed)
+    });
     drop(stream);
 
     wait_until("the queue is empty", || store.stats().pending_reads <= 4);
