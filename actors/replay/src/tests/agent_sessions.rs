@@ -46,6 +46,14 @@ fn sessions() -> Vec<AgentSession> {
 
 /// Replays on two workers that each hold about eight sessions.
 fn replay(clients: AgentClients, schedules_sessions: bool) -> ReplaySummary {
+    replay_with(clients, schedules_sessions, |_| {})
+}
+
+fn replay_with(
+    clients: AgentClients,
+    schedules_sessions: bool,
+    configure: fn(&mut ReplayConfig),
+) -> ReplaySummary {
     let coefficients = LinearCoefficients {
         step_ms: 10.0,
         prefill_token_ms: 0.05,
@@ -62,6 +70,7 @@ fn replay(clients: AgentClients, schedules_sessions: bool) -> ReplaySummary {
         },
         ..ReplayConfig::default()
     };
+    configure(&mut config);
     if let Some(queue) = config.queue.as_mut().filter(|_| !schedules_sessions) {
         queue.max_session_wait_ms = Some(0);
     }
@@ -77,6 +86,20 @@ fn session_scheduling_keeps_caches_from_thrashing() {
     assert!(off.hit_rate < 0.3 && on.hit_rate > 0.6, "{off:?} {on:?}");
     assert!(on.per_second > 1.5 * off.per_second, "{off:?} {on:?}");
     assert!(on.load_cov < 0.1, "{on:?}");
+}
+
+#[test]
+fn session_scheduling_keeps_disaggregated_caches_from_thrashing() {
+    let disaggregate = |config: &mut ReplayConfig| {
+        config.prefill_workers = 1;
+        config.kv.network_bandwidth = Some(25e9);
+    };
+    let [off, on] =
+        [false, true].map(|schedules| replay_with(clients(24, 0.0), schedules, disaggregate));
+
+    assert_eq!(on.failed, 0);
+    assert!(on.session_waits > 0.0 && on.remote_prefills > 0, "{on:?}");
+    assert!(off.hit_rate < 0.5 && on.hit_rate > 0.7, "{off:?} {on:?}");
 }
 
 #[test]
