@@ -50,8 +50,8 @@ def test_streams_resume_on_another_gateway(
     gateways: Gateways, fault: str, num_streams: int
 ) -> None:
     worker, (lost, *others) = gateways
-    # On a busy machine, the SDK takes longer to open the streams than the worker to finish them.
-    worker.cli("fault", f"{worker.name}/0", "slow=30")
+    # At a token a second, no response can end before the fault and within the test's deadline.
+    worker.cli("fault", f"{worker.name}/0", "slow=150")
 
     async def read(number: int, events: list[Any]) -> None:
         stream = await first.responses.create(**request(number), background=True, stream=True)
