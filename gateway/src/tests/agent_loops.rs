@@ -137,6 +137,7 @@ async fn continue_conversations(gateway: &TestGateway, runs_tools: bool) {
 
 proptest! {
     #[test]
+    #[ignore = "slow; `make test-all` runs it"]
     fn every_response_is_accepted_as_history(
         (format, output) in damaged_output(),
         (is_truncated, runs_tools) in any::<(bool, bool)>(),

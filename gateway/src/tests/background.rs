@@ -181,7 +181,7 @@ async fn response_that_no_worker_continues_fails_after_its_earlier_events() {
     assert_eq!(failed["sequence_number"], events.len() - 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn cancel_and_delete_stop_the_generation() {
     let cluster = cluster_that_stalls(20);
     let gateway = TestGateway::new(&cluster);
@@ -208,7 +208,7 @@ async fn cancel_and_delete_stop_the_generation() {
     cluster.wait_for_running(0).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn misuse_is_an_http_error() {
     let gateway = TestGateway::new(&cluster_that_stalls(usize::MAX));
     assert_eq!(

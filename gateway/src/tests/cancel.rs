@@ -1,14 +1,12 @@
 //! Tests for cancellation and permit release on client disconnect.
 
-use std::time::Duration;
-
 use serde_json::{Value, json};
 use starling_protocol::sampling::FinishReason;
 use tokio::net::TcpStream;
 
 use super::harness::{TestGateway, TestServer, read_until};
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse};
-use crate::fixtures::{byte_token, frame};
+use crate::fixtures::{HANG_TIMEOUT, byte_token, frame};
 use crate::{GatewayConfig, Limits};
 
 /// Disconnects after reading `needle` (immediately if empty) and waits for the cancellation.
@@ -63,7 +61,7 @@ async fn disconnect_during_unary_request_cancels() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn status_200_is_sent_only_after_a_worker_accepts() {
     let cluster = MockCluster::new(|_| MockResponse {
         accept: AcceptBehavior::Never,
@@ -130,7 +128,7 @@ async fn permits_are_released_on_disconnect_and_held_while_streaming() {
             }
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), acquire_both)
+    tokio::time::timeout(HANG_TIMEOUT, acquire_both)
         .await
         .expect("both permits are released");
 

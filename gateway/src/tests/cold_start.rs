@@ -90,7 +90,7 @@ async fn request_is_retryable_if_none_may_be_held() {
     assert!(response.headers.contains_key(RETRY_AFTER));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn held_requests_outlast_the_stream_idle_timeout() {
     let mut config = GatewayConfig {
         stream_idle_timeout_ms: 1_000,

@@ -15,7 +15,7 @@ use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use super::harness::{TestGateway, TestServer, chat_body, read_to_end, read_until};
+use super::harness::{FrozenClock, TestGateway, TestServer, chat_body, read_to_end, read_until};
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse};
 use crate::fixtures::{IM_END, byte_token, frame};
 use crate::{DrainReport, GatewayConfig};
@@ -97,12 +97,15 @@ async fn connection_whose_stream_began_before_the_drain_can_be_reused_once() {
     send_keep_alive_chat(&mut connection, "HTTP/1.1", true).await;
     read_until(&mut connection, "HTTP/1.1 200").await;
 
-    server.stop(Duration::from_secs(2));
+    let delay = Duration::from_millis(200);
+    server.stop(delay);
     server.wait_until_not_listening().await;
+    let _clock = FrozenClock::new();
     release();
     let first = read_until(&mut connection, END_OF_CHUNKED_BODY).await;
     assert!(first.contains("data: [DONE]"), "{first}");
 
+    tokio::time::advance(delay / 2).await;
     send_keep_alive_chat(&mut connection, "HTTP/1.1", true).await;
     read_until(&mut connection, "connection: close").await;
     release();

@@ -1,7 +1,7 @@
 //! Test harnesses: an in-process gateway, and a TCP server for connection-level tests.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
 use axum::Router;
@@ -9,12 +9,14 @@ use axum::body::Body;
 use http_body_util::BodyExt as _;
 use hyper::{HeaderMap, Request, Response, StatusCode};
 use serde_json::{Value, json};
+use starling_platform::thread::spawn_blocking;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tower::ServiceExt as _;
 
+use crate::fixtures::HANG_TIMEOUT;
 use crate::fixtures::cluster::MockCluster;
 use crate::responses::ResponseStorage;
 use crate::state::AppState;
@@ -293,6 +295,28 @@ impl TestServer {
             .await
             .expect("server task should exist")
             .expect("server task panicked")
+    }
+}
+
+/// Keeps timeouts from firing while a test waits for sockets.
+pub(super) struct FrozenClock {
+    _release: mpsc::Sender<()>,
+}
+
+impl FrozenClock {
+    pub(super) fn new() -> Self {
+        tokio::time::pause();
+
+        // A paused clock skips to its next timer unless a blocking task is running.
+        let (_release, released) = mpsc::channel();
+        spawn_blocking(move || released.recv_timeout(HANG_TIMEOUT));
+        Self { _release }
+    }
+}
+
+impl Drop for FrozenClock {
+    fn drop(&mut self) {
+        tokio::time::resume();
     }
 }
 

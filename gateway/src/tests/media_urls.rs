@@ -185,6 +185,7 @@ async fn fetched_media_counts_toward_the_memory_budget() {
 }
 
 #[tokio::test]
+#[ignore = "slow; `make test-all` runs it"]
 async fn default_limits_admit_32_mib_of_media_on_every_api() {
     let fixture = Fixture::start(ProcessingMode::Engine, Limits::default()).await;
     let url = format!("data:image/png;base64,{}", "A".repeat(32 << 20));
@@ -214,7 +215,7 @@ async fn text_of_the_size_of_media_reaches_no_engine() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn each_mib_received_extends_the_body_timeout() {
     let limits = Limits {
         body_timeout: Duration::from_millis(100),

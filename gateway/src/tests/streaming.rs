@@ -298,7 +298,7 @@ async fn stream_is_a_well_formed_chunked_body() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn idle_stream_gets_keep_alives_until_the_deadline() {
     let cluster =
         MockCluster::new(|_| MockResponse::hang(vec![frame(0, &[byte_token(b'a')], None)]));

@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
-use super::harness::{TestGateway, TestServer, chat_body, read_to_end, read_until};
+use super::harness::{FrozenClock, TestGateway, TestServer, chat_body, read_to_end, read_until};
 use crate::fixtures::cluster::{MockCluster, MockResponse, card};
 use crate::fixtures::{byte_token, frame};
 use crate::{ApiKey, Caller, GatewayConfig, Limits, RequestLimits};
@@ -416,6 +416,8 @@ async fn idle_http2_connection_is_closed_after_its_last_request() {
     };
     let server = TestServer::new(&cluster(), config(&[], limits)).await;
     let mut tasks = JoinSet::new();
+
+    let clock = FrozenClock::new();
     let mut sender = connect_http2(&server, &mut tasks).await;
     sender
         .send_request(request(QUIET, padded_body(0)))
@@ -424,6 +426,8 @@ async fn idle_http2_connection_is_closed_after_its_last_request() {
         .collect()
         .await
         .unwrap();
+    drop(clock);
+
     eventually(tasks.join_next()).await;
 }
 

@@ -1,10 +1,11 @@
 //! The total timeout and the stream idle timeout.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use serde_json::json;
 use starling_protocol::generate::NO_DEADLINE;
 use starling_protocol::sampling::FinishReason;
+use tokio::time::Instant;
 
 use super::harness::TestGateway;
 use crate::GatewayConfig;
@@ -18,7 +19,7 @@ async fn requests_have_no_total_timeout_by_default() {
     assert_eq!(cluster.calls()[0].deadline, NO_DEADLINE);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn silent_generation_hits_the_idle_timeout() {
     let cluster =
         MockCluster::new(|_| MockResponse::hang(vec![frame(0, &[byte_token(b'a')], None)]));
@@ -38,7 +39,7 @@ async fn silent_generation_hits_the_idle_timeout() {
     cluster.wait_for_running(0).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn idle_timeout_spares_a_queued_request_within_its_wait_budget() {
     let cluster = MockCluster::new(|_| MockResponse {
         accept: AcceptBehavior::Never,
