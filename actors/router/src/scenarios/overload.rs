@@ -55,21 +55,31 @@ fn goodput(rate: u64, patience: Duration, timeouts: ClientTimeouts) -> f64 {
     (num_completed(&fleet) - before) as f64 / (20 * CAPACITY) as f64
 }
 
+fn assert_goodput_holds(rate: u64, patience: Duration) {
+    let overstated = ClientTimeouts {
+        total: Some(secs(600)),
+        ..learned(patience)
+    };
+    for timeouts in [declared(patience), learned(patience), overstated] {
+        let goodput = goodput(rate, patience, timeouts);
+        assert!(
+            goodput >= 0.85,
+            "{goodput:.2} at {rate}/s with {timeouts:?}"
+        );
+    }
+}
+
 #[test]
+fn goodput_holds_at_threefold_overload() {
+    assert_goodput_holds(CAPACITY * 3, secs(3));
+}
+
+#[test]
+#[ignore = "slow; `make test-all` runs it"]
 fn goodput_holds_from_mild_to_tenfold_overload() {
     for patience in [secs(3), secs(8)] {
         for rate in [CAPACITY * 3 / 2, CAPACITY * 3, CAPACITY * 10] {
-            let overstated = ClientTimeouts {
-                total: Some(secs(600)),
-                ..learned(patience)
-            };
-            for timeouts in [declared(patience), learned(patience), overstated] {
-                let goodput = goodput(rate, patience, timeouts);
-                assert!(
-                    goodput >= 0.85,
-                    "{goodput:.2} at {rate}/s with {timeouts:?}"
-                );
-            }
+            assert_goodput_holds(rate, patience);
         }
     }
 }
