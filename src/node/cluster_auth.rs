@@ -95,7 +95,7 @@ mod tests {
         Arc::new(Snapshot { nodes })
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn api_key_use_is_unknown_until_records_of_members_arrive() {
         let local = NodeId::new("a").unwrap();
         let snapshots = watch::Sender::new(snapshot(&[("a", 1)]));

@@ -38,6 +38,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "needs python3; `make test-all` runs it"]
     async fn scale_out_needs_a_release_with_the_flag() {
         let site = tempfile::tempdir().unwrap();
         let api = site.path().join("vllm/entrypoints/common");
@@ -53,6 +54,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs python3; `make test-all` runs it"]
     async fn incremental_streaming_needs_support_in_both_openai_endpoints() {
         let site = tempfile::tempdir().unwrap();
         let api = site.path().join("sglang/srt/entrypoints/openai");
