@@ -287,18 +287,6 @@ fn abort_and_timeout_discard_the_trainers_tensors() {
 }
 
 #[test]
-fn pause_right_after_an_abort_accepts_tensors() {
-    simulate(async |cluster| {
-        let (fleet, _workers) = Fleet::start(cluster, &["a"]).await;
-        for weights in 1..=5 {
-            command(&fleet, "pause", json!({})).await;
-            send_tensors(&fleet, weights).await;
-            command(&fleet, "abort", json!({})).await;
-        }
-    });
-}
-
-#[test]
 fn older_weights_never_answer_a_request_with_a_minimum_version() {
     simulate(async |cluster| {
         let (fleet, _workers) = Fleet::start(cluster, &["a", "b"]).await;

@@ -1,10 +1,9 @@
 //! A gateway with simulated workers, and clients for its admin and completion APIs.
 
-use std::cell::Cell;
 use std::fs;
 use std::process::Output;
 
-use futures::future::{join, join_all};
+use futures::future::join_all;
 use reqwest::RequestBuilder;
 use serde_json::{Value, json};
 
@@ -13,7 +12,6 @@ use super::harness::{Cluster, Node, SseStream, StartingNode, WAIT_TIMEOUT, clien
 pub(crate) const MODEL: &str = "base";
 pub(crate) const USER_KEY: &str = "test-user-key";
 const ADMIN_KEY: &str = "test-admin-key";
-const NUM_CLIENTS: usize = 6;
 
 pub(crate) struct Fleet {
     pub(crate) gateway: Node,
@@ -124,31 +122,6 @@ impl Fleet {
     pub(crate) async fn complete(&self, model: &str) -> Completion {
         complete(self.request(model, &json!({}))).await
     }
-
-    pub(crate) async fn complete_on(&self, node: &str, model: &str) -> Completion {
-        self.wait_until_routable(node).await;
-        let request = self.request(model, &json!({}));
-        complete(request.header("x-starling-worker", format!("{node}/0"))).await
-    }
-
-    /// Checks the output of uncached prompts until `decoder` has had one prefilled remotely.
-    pub(crate) async fn check_remote_prefill(
-        &self,
-        decoder: &Node,
-        model: &str,
-        expected: &Completion,
-    ) {
-        let labels = r#"kind="remote_prefill",outcome="complete""#;
-        let count = || decoder.metric("starling_worker_remote_kv_requests_total", labels);
-        let before = count().await;
-
-        wait_until("a prompt is prefilled remotely", WAIT_TIMEOUT, async || {
-            let fields = json!({"cache_salt": rand::random::<u64>().to_string()});
-            assert_eq!(complete(self.request(model, &fields)).await, *expected);
-            count().await > before
-        })
-        .await;
-    }
 }
 
 async fn start_gateway(cluster: &Cluster) -> Node {
@@ -164,12 +137,12 @@ async fn start_gateway(cluster: &Cluster) -> Node {
     cluster.up("gateway", &args).await
 }
 
-pub(crate) async fn complete(request: RequestBuilder) -> Completion {
+async fn complete(request: RequestBuilder) -> Completion {
     read_completion(request.send().await.unwrap()).await
 }
 
 /// Reads a stream, which must succeed with the same text in all choices.
-pub(crate) async fn read_completion(response: reqwest::Response) -> Completion {
+async fn read_completion(response: reqwest::Response) -> Completion {
     assert_eq!(response.status(), 200, "{}", response.text().await.unwrap());
     let header = &response.headers()["x-starling-weights-version"];
     let version = header.to_str().unwrap().parse().unwrap();
@@ -196,31 +169,4 @@ pub(crate) async fn read_completion(response: reqwest::Response) -> Completion {
         version,
         text: texts.remove(0),
     }
-}
-
-/// Calls `send` with increasing numbers from several clients before, during and after `change`.
-pub(crate) async fn under_load<F: Future>(
-    send: impl Fn(usize) -> F,
-    change: impl Future<Output = ()>,
-) -> Vec<F::Output> {
-    let num_sent = Cell::new(0_usize);
-    let limit = Cell::new(usize::MAX);
-    let clients = (0..NUM_CLIENTS).map(async |_| {
-        let mut results = Vec::new();
-        while num_sent.get() < limit.get() {
-            results.push(send(num_sent.replace(num_sent.get() + 1)).await);
-        }
-        results
-    });
-
-    let control = Box::pin(async {
-        wait_until("responses arrive", WAIT_TIMEOUT, async || {
-            num_sent.get() > NUM_CLIENTS
-        })
-        .await;
-        change.await;
-        limit.set(num_sent.get() + NUM_CLIENTS);
-    });
-    let (results, ()) = join(join_all(clients), control).await;
-    results.into_iter().flatten().collect()
 }
