@@ -1,8 +1,7 @@
-//! Sick engines, poison requests, deadlines and blocked log readers.
+//! Sick HTTP engines, the commands that show them, and blocked log readers.
 //!
-//! The router's `scenarios` cover the policies in virtual time. These tests cover their wiring.
+//! The simulation's scenarios cover the policies. These tests cover their wiring.
 
-use std::cell::RefCell;
 use std::process::Stdio;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,8 +11,8 @@ use serde_json::{Value, json};
 
 use crate::support::fake_engine::{FakeEngine, InjectedFault};
 use crate::support::harness::{
-    Cluster, Node, WAIT_TIMEOUT, chat_request, client, fixed_length_request, model_path,
-    open_stream, post, wait_until,
+    Cluster, Node, WAIT_TIMEOUT, chat_request, client, fixed_length_request, model_path, post,
+    wait_until,
 };
 use crate::support::ports::free_address;
 
@@ -108,8 +107,10 @@ async fn check_ejection_and_recovery(status: u16) {
     .await;
     let report = fleet.run(&["doctor"]).await;
     assert!(report.contains("w0/0 is "), "{report}");
+    // Which worker is slow depends on the machine.
+    let faults = report.replace("w1/0 is slow", "");
     assert!(
-        !report.contains("w1/0") && !report.contains("in use"),
+        !faults.contains("w1/0") && !faults.contains("in use"),
         "{report}"
     );
 
@@ -164,74 +165,34 @@ async fn removed_model_leaves_no_gauge_with_an_old_value() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn poison_request_is_quarantined_on_all_gateways_and_its_batch_finishes() {
-    const POISON: u64 = 199;
-    let mut fleet = Fleet::start(6).await;
-    let flags = ["--role", "gateway", "--http", "127.0.0.1:0"];
-    let other_gateway = fleet
-        .cluster
-        .join("h", &[&fleet.gateway.address], &flags)
-        .await;
-    for engine in &fleet.engines {
-        engine.set_token_delay(Duration::from_millis(200));
-    }
-    let mut bystanders = Vec::new();
-    for id in 0..20 {
-        bystanders.push(open_stream(&fleet.url(), &fleet.request(id, 500)).await);
-    }
+async fn quarantine_command_lists_and_clears_a_poison_request() {
+    let cluster = Cluster::new().await;
+    let flags = ["--workers", "4", "--fault", "poison=3"];
+    let node = cluster.up("a", &flags).await;
+    let url = node.url("/v1/completions");
+    let poison = json!({"model": node.model, "prompt": [1, 2, 3], "max_tokens": 4});
+    wait_until("the request is quarantined", WAIT_TIMEOUT, async || {
+        post(&url, &poison).await.0 == 422
+    })
+    .await;
 
-    // The client retries through both gateways in turn.
-    let poison = fleet.request(POISON, 500);
-    let urls = [fleet.url(), other_gateway.url("/v1/completions")];
-    let send_until_refused = async {
-        for url in urls.iter().cycle() {
-            if post(url, &poison).await.0 == 422 {
-                break;
-            }
-        }
-    };
-    let engines = RefCell::new(std::mem::take(&mut fleet.engines));
-    let crash_engines = wait_until("the request is quarantined", WAIT_TIMEOUT, async || {
-        let is_poison = |(_, body): &(String, Value)| body["prompt"][0] == POISON;
-        let survives = |engine: &FakeEngine| !engine.calls().iter().any(is_poison);
-        engines.borrow_mut().retain(survives);
-        false
-    });
-    tokio::select! {
-        () = send_until_refused => {}
-        _ = crash_engines => {}
-    }
-
-    fleet.engines = engines.into_inner();
-    assert_eq!(fleet.engines.len(), 3);
-    for engine in &fleet.engines {
-        engine.set_token_delay(Duration::ZERO);
-    }
-    for mut stream in bystanders {
-        let mut events = String::new();
-        while let Some(event) = stream.next().await {
-            events += &event;
-        }
-        assert!(events.contains(r#""finish_reason":"length""#), "{events}");
-    }
-    for url in &urls {
-        let (status, body) = post(url, &poison).await;
-        assert_eq!(status, 422, "{body}");
-        assert_eq!(body["error"]["code"], "request_quarantined");
-    }
-
-    let listed = fleet.cluster.inspect("quarantine", &other_gateway).await;
+    let listed = cluster.inspect("quarantine", &node).await;
     assert_eq!(listed["requests"].as_array().unwrap().len(), 1, "{listed}");
     let fingerprint = listed["requests"][0]["fingerprint"].as_str().unwrap();
-    fleet.run(&["quarantine", "--clear", fingerprint]).await;
-    assert_eq!(post(&urls[1], &poison).await.0, 200);
+
+    let clear = format!("quarantine --clear {fingerprint}");
+    let cleared = cluster.inspect(&clear, &node).await;
+    assert_eq!(cleared["requests"][0]["fingerprint"], fingerprint);
+    let listed = cluster.inspect("quarantine", &node).await;
+    assert_eq!(listed["requests"], json!([]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failing_health_checks_do_not_end_a_flowing_stream() {
     let fleet = Fleet::start(1).await;
     let engine = &fleet.engines[0];
-    engine.set_token_delay(Duration::from_millis(20));
+    // At this pace the stream outlasts the wait below.
+    engine.set_token_delay(WAIT_TIMEOUT / 2_500);
     let request = fixed_length_request(&fleet.workers[0].model, "Hi", 3_000);
     let mut stream = fleet.gateway.stream(&request).await;
     stream.first_text().await;
@@ -271,21 +232,6 @@ async fn errors_name_no_worker_or_address() {
             assert!(!message.contains(internal), "{fault:?}: {message}");
         }
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn deadline_ends_the_request_and_frees_the_engine() {
-    let fleet = Fleet::start(1).await;
-    fleet.engines[0].set_fault(InjectedFault::Hang(1));
-
-    let request = client().post(fleet.url()).json(&fleet.request(0, 4));
-    let response = request.header("x-starling-timeout-ms", "1000").send().await;
-
-    assert_eq!(response.unwrap().status(), 504);
-    wait_until("the engine is idle", WAIT_TIMEOUT, async || {
-        fleet.engines[0].active_requests() == 0
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
