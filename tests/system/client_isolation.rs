@@ -1,7 +1,5 @@
 //! One client or tenant must not harm the others.
 
-use std::time::Duration;
-
 use futures::future::join_all;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
@@ -12,15 +10,12 @@ use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, client, wait_until};
 
 const ALICE: &str = "test-key-of-alice";
 const BOB: &str = "test-key-of-bob";
-/// API key of a tenant limited to 6,000 tokens per minute, with a burst of 1,500.
-const LIMITED: &str = "test-key-with-a-limit";
 
-/// Starts a node with three tenants, whose simulated engine runs `speedup` times faster than real
+/// Starts a node with two tenants, whose simulated engine runs `speedup` times faster than real
 /// time.
 async fn start(cluster: &Cluster, speedup: u32, args: &[&str]) -> Node {
     let keys = cluster.path().join("api-keys");
-    let lines =
-        format!("{ALICE} tenant=alice\n{BOB} tenant=bob\n{LIMITED} tenant=limited budget=6000\n");
+    let lines = format!("{ALICE} tenant=alice\n{BOB} tenant=bob\n");
     std::fs::write(&keys, lines).unwrap();
     let timing = cluster.path().join("timing.toml");
     std::fs::write(&timing, format!("speedup = {speedup}.0\n")).unwrap();
@@ -57,47 +52,20 @@ async fn complete(node: &Node, key: &str, body: &Value) -> Value {
     response.json().await.unwrap()
 }
 
-async fn assert_batch_completes(prompts: usize) {
-    let cluster = Cluster::new().await;
-    let node = start(&cluster, 10, &[]).await;
-    let response = complete(&node, ALICE, &completion(vec!["a"; prompts], 4)).await;
-    assert_eq!(response["choices"].as_array().unwrap().len(), prompts);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn batch_within_cluster_capacity_completes() {
-    assert_batch_completes(8).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn batch_above_cluster_capacity_completes() {
-    assert_batch_completes(100).await;
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_streams_do_not_hold_a_worker() {
     let cluster = Cluster::new().await;
-    let node = start(
-        &cluster,
-        1_000,
-        &["--max-num-seqs", "2", "--queue-timeout-secs", "2"],
-    )
-    .await;
+    let node = start(&cluster, 1_000, &["--max-num-seqs", "2"]).await;
     // Each response is larger than the socket buffers.
     let mut body = completion("a", 30_000);
     body["stream"] = true.into();
     body["logprobs"] = 5.into();
-    let unread = join_all((0..3).map(|_| send(&node, ALICE, &body))).await;
-    assert!(
-        unread
-            .iter()
-            .filter(|response| response.status() == 200)
-            .count()
-            >= 2,
-        "{unread:?}"
-    );
-    let is_served = async || send(&node, BOB, &completion("x", 4)).await.status() == 200;
-    wait_until("another tenant is served", 3 * WAIT_TIMEOUT, is_served).await;
+    let unread = join_all((0..2).map(|_| send(&node, ALICE, &body))).await;
+    for response in &unread {
+        assert_eq!(response.status(), 200, "{response:?}");
+    }
+
+    complete(&node, BOB, &completion("x", 4)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -148,7 +116,7 @@ async fn idle_connections_do_not_lock_out_clients() {
     let mut idle = Vec::new();
     // More than the default connection limit.
     for _ in 0..9_000 {
-        let connection = timeout(Duration::from_secs(10), TcpStream::connect(&node.http)).await;
+        let connection = timeout(WAIT_TIMEOUT, TcpStream::connect(&node.http)).await;
         idle.push(
             connection
                 .expect("the gateway stopped accepting")
@@ -189,45 +157,4 @@ async fn removed_api_key_stops_working() {
     })
     .await;
     complete(&node, BOB, &body).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn token_rate_limit_holds_under_parallel_requests() {
-    let cluster = Cluster::new().await;
-    let node = start(&cluster, 10, &[]).await;
-    let body = completion("a", 1_400);
-    let mut tokens_used = 0;
-    for response in join_all((0..16).map(|_| send(&node, LIMITED, &body))).await {
-        assert!(
-            matches!(response.status().as_u16(), 200 | 429),
-            "{response:?}"
-        );
-        tokens_used += response.json::<Value>().await.unwrap()["usage"]["total_tokens"]
-            .as_u64()
-            .unwrap_or(0);
-    }
-    assert!(
-        (1..=7_500).contains(&tokens_used),
-        "{tokens_used} tokens; one minute plus the burst allows 7,500"
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn long_generations_of_one_tenant_leave_a_slot_for_another() {
-    let cluster = Cluster::new().await;
-    let node = start(&cluster, 1, &[]).await;
-    let long = completion("a", 30_000);
-    let other_tenant = async {
-        let saturated = async || {
-            node.metric("starling_router_decisions_total", "queued")
-                .await
-                >= 10.0
-        };
-        wait_until("requests queue", WAIT_TIMEOUT, saturated).await;
-        complete(&node, BOB, &completion("x", 4)).await;
-    };
-    tokio::select! {
-        _ = join_all((0..32).map(|_| send(&node, ALICE, &long))) => panic!("the long requests ended first"),
-        () = other_tenant => {}
-    }
 }

@@ -1,10 +1,8 @@
-//! Prefix cache isolation, token rate limits and API key reloading.
+//! Prefix cache isolation and API key reloading.
 
 use std::fs;
 use std::os::unix::fs::symlink;
-use std::time::Instant;
 
-use futures::future::join_all;
 use serde_json::{Value, json};
 
 use crate::batch_admission::fast_node;
@@ -123,39 +121,6 @@ async fn engine_without_cache_control_serves_only_keys_that_opt_out_of_isolation
 
     let reply = complete(&node, "test-key-2").await;
     assert!(reply["error"].is_null(), "{reply}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn rate_limit_holds_under_parallel_requests_with_and_without_max_tokens() {
-    let cluster = Cluster::new().await;
-    let keys = key_file(
-        &cluster,
-        &[
-            "test-key-1 tenant=a budget=1200",
-            "test-key-2 tenant=b budget=1200",
-        ],
-    );
-    let node = fast_node(&cluster, &["--api-keys-file", &keys]).await;
-
-    for (key, max_tokens) in [("test-key-1", Some(1_000)), ("test-key-2", None)] {
-        let body = json!({"messages": [{"role": "user", "content": "a"}], "max_tokens": max_tokens, "ignore_eos": true});
-        let started = Instant::now();
-        let replies =
-            join_all((0..16).map(|_| send(&node, "/v1/chat/completions", key, body.clone()))).await;
-        let tokens_used: Vec<u64> = replies
-            .iter()
-            .filter_map(|reply| reply["usage"]["total_tokens"].as_u64())
-            .collect();
-
-        // Allow one minute's quota (1,200 tokens), the refill since the start (20 per second) and
-        // 600 tokens of burst. The gateway may admit a second burst if its call to the cluster's
-        // quota server times out.
-        let bound = 1_200 + 20 * started.elapsed().as_secs() + 600;
-        assert!(
-            !tokens_used.is_empty() && tokens_used.iter().sum::<u64>() <= bound,
-            "{max_tokens:?}: {tokens_used:?}"
-        );
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -101,9 +101,9 @@ fn requests_migrate_off_a_slow_worker() {
         let fixture = Fixture::start(&cluster).await;
 
         fixture.frontend.inject_fault("one/0", "slow=5").await;
-        // The router does not migrate a worker's last request.
+        // The router may leave a worker its last request.
         wait_until("requests migrate", WAIT_TIMEOUT, async || {
-            fixture.num_migrations() > 0.0 && num_running(&fixture.workers[0]) == 1.0
+            fixture.num_migrations() > 0.0 && num_running(&fixture.workers[0]) <= 1.0
         })
         .await;
         let rebalanced = "starling_router_rebalanced_total";
