@@ -352,12 +352,6 @@ impl Node {
         serde_json::to_value(self.admin::<T>(op, ()).await).unwrap()
     }
 
-    /// Returns whether this node lists any endpoint instance on the node `name`.
-    pub(crate) async fn lists_instances_of(&self, name: &str) -> bool {
-        let rows: Vec<InstanceRow> = self.admin(op::INSTANCES, ()).await;
-        rows.iter().any(|row| row.node == name)
-    }
-
     /// Counts the workers of the node `name` that this node can route to.
     pub(crate) async fn serving_workers(&self, name: &str) -> usize {
         let rows: Vec<InstanceRow> = self.admin(op::INSTANCES, ()).await;
