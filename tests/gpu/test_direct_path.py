@@ -7,7 +7,7 @@ import contextlib
 import json
 import re
 import subprocess
-import time
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
@@ -15,7 +15,7 @@ import pytest
 from harness import Cluster, starling_binary, wait_until
 from harness.cuda_emulator import INVALID_HANDLE, OUT_OF_MEMORY, CudaEmulator, Fault
 from harness.gpu_deployment import TRANSFER_THREADS, GpuDeployment, WorkerSpec
-from harness.kv_connector import random_prompt
+from harness.kv_connector import Worker, random_prompt
 
 PAIR = [WorkerSpec("prefill"), WorkerSpec("decode")]
 # 8 KiB per token.
@@ -78,6 +78,16 @@ def test_large_model_needs_few_driver_calls_and_no_host_memory(
     assert deployment.counters(deployment.decode[0])["h2d_bytes"] - h2d_before < payload / 500
 
 
+@contextlib.contextmanager
+def hold_step(worker: Worker, position: int) -> Iterator[None]:
+    """Keeps the engine from computing the chunk that starts at `position`."""
+    worker.engine.request("/hold_step", {"position": position}).read()
+    try:
+        yield
+    finally:
+        worker.engine.request("/hold_step", {"position": None}).read()
+
+
 def test_chunks_arrive_while_the_next_is_computed(cluster: Cluster, emulator: CudaEmulator) -> None:
     flags = [*SMALL_MODEL, "--max-num-batched-tokens", 256, "--prefill-seconds-per-token", 0.005]
     deployment = GpuDeployment(cluster, emulator, PAIR, *flags)
@@ -86,13 +96,12 @@ def test_chunks_arrive_while_the_next_is_computed(cluster: Cluster, emulator: Cu
     before = deployment.counters(decode)["d2d_bytes"]
 
     with ThreadPoolExecutor(1) as pool:
-        response = pool.submit(deployment.complete, random_prompt(0, 1025))
-        wait_until(lambda: deployment.counters(decode)["d2d_bytes"] - before >= 768 * 8192)
-        third_chunk_arrival = time.time()
+        with hold_step(prefill, 768):
+            response = pool.submit(deployment.complete, random_prompt(0, 1025))
+            wait_until(lambda: deployment.simulated("held_steps_total"), "the fourth chunk")
+            wait_until(lambda: deployment.counters(decode)["d2d_bytes"] - before >= 768 * 8192)
         response.result()
 
-    prefill_end = prefill.engine.metric("simulated:last_prefill_end_timestamp_seconds")
-    assert third_chunk_arrival < prefill_end
     deployment.assert_no_wrong_bytes()
 
 
@@ -118,11 +127,12 @@ def test_load_waits_for_the_last_chunk_of_an_aborted_request(
     specs = [WorkerSpec("prefill"), WorkerSpec("decode", engine_flags=flags)]
     deployment = GpuDeployment(cluster, emulator, specs)
     deployment.wait_for_paths()
-    engine = deployment.decode[0].engine
+    decode = deployment.decode[0]
+    engine = decode.engine
 
     body = {"prompt": random_prompt(0, 1100), "max_tokens": 1}
-    with contextlib.closing(engine.send("/v1/completions", body)):
-        wait_until(lambda: engine.metric("vllm:kv_cache_usage_perc") > 0)
+    with hold_step(decode, 0), contextlib.closing(engine.send("/v1/completions", body)):
+        wait_until(lambda: deployment.simulated("held_steps_total"), "the first chunk")
     wait_until(lambda: engine.metric("vllm:kv_cache_usage_perc") == 0)
     deployment.complete(random_prompt(1, 513))
 

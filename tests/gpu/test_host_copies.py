@@ -14,6 +14,7 @@ from harness.client import Completion
 from harness.cuda_emulator import ILLEGAL_ADDRESS, UNKNOWN, CudaEmulator
 from harness.gpu_deployment import NUM_GPUS, GpuDeployment, WorkerSpec
 from harness.kv_connector import logprobs, measure, random_prompt
+from harness.process import WAIT_TIMEOUT_S
 
 MAX_BATCH_ENTRIES = 4096
 # vLLM issue 49276 reports a crash of driver 580 with one entry more.
@@ -48,6 +49,7 @@ class OffloadingDeployment(GpuDeployment):
         num_tokens: int = NUM_TOKENS,
         num_ranks: int = 2,
         num_workers: int = 1,
+        connector_timeout_s: float = WAIT_TIMEOUT_S,
         **settings: int,
     ) -> None:
         host_bytes = HOST_CACHE_PROMPTS * num_tokens * num_ranks * TOKEN_BYTES_PER_RANK
@@ -59,7 +61,9 @@ class OffloadingDeployment(GpuDeployment):
         )
         flags = [*SHRUNK_MODEL, "--num-kv-heads", num_ranks, "--max-model-len", num_tokens + 256]
         flags += ["--max-num-batched-tokens", NUM_TOKENS, "--prefill-seconds-per-token", 0.0001]
-        super().__init__(cluster, emulator, [spec] * num_workers, *flags, *engine_flags)
+        flags += engine_flags
+        specs = [spec] * num_workers
+        super().__init__(cluster, emulator, specs, *flags, connector_timeout_s=connector_timeout_s)
 
         self.worker = self.workers[0]
         self.pid = self.worker.node.child.pid
@@ -230,7 +234,9 @@ def test_unusable_gpu_stream_fails_no_request(
     cluster: Cluster, emulator: CudaEmulator, fault: str, job: str
 ) -> None:
     """The worker may either recompute or go out of service."""
-    deployment = OffloadingDeployment(cluster, emulator, "--poison-released-blocks", num_workers=2)
+    deployment = OffloadingDeployment(
+        cluster, emulator, "--poison-released-blocks", num_workers=2, connector_timeout_s=2
+    )
     worker = deployment.worker
 
     def overwrite_free_blocks() -> None:
@@ -261,7 +267,7 @@ def test_unusable_gpu_stream_fails_no_request(
 def test_stuck_restore_keeps_its_blocks_until_the_copy_has_ended(
     cluster: Cluster, emulator: CudaEmulator
 ) -> None:
-    deployment = OffloadingDeployment(cluster, emulator, num_workers=2)
+    deployment = OffloadingDeployment(cluster, emulator, num_workers=2, connector_timeout_s=2)
     worker = deployment.worker
 
     deployment.send_into_fault("restore", "hang_large")

@@ -28,13 +28,14 @@ NUM_REQUESTS = 4
 OUTPUT_TOKENS = 2
 
 
-def start(cluster: Cluster, emulator: CudaEmulator) -> GpuDeployment:
+def start(cluster: Cluster, emulator: CudaEmulator, **options: float) -> GpuDeployment:
     # A chunk takes 20 ms to compute and 10 ms to copy.
     slow_link = emulator.env(gpus=8, d2d_bytes_per_second=50_000_000)
     specs = [WorkerSpec(role, node_env=slow_link) for role in ("prefill", "decode") * 2]
     flags = ["--kv-shape", "llama-70b", "--num-layers", 1, "--poison-released-blocks"]
     flags += ["--max-num-batched-tokens", 128, "--prefill-seconds-per-token", 0.0004]
-    deployment = GpuDeployment(cluster, emulator, specs, *flags, "--late-write-seconds", 0.01)
+    flags += ["--late-write-seconds", 0.01]
+    deployment = GpuDeployment(cluster, emulator, specs, *flags, **options)
     deployment.wait_for_paths()
     return deployment
 
@@ -111,7 +112,7 @@ def test_faults_cause_no_wrong_byte_late_write_or_leak(
     cluster: Cluster, emulator: CudaEmulator, num_faults: int
 ) -> None:
     rng = random.Random(int(os.environ.get("STARLING_CHAOS_SEED", 1)))
-    deployment = start(cluster, emulator)
+    deployment = start(cluster, emulator, connector_timeout_s=2)
     baseline = resources(deployment)
     outcomes: Counter[str] = Counter()
 

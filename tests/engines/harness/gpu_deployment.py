@@ -16,7 +16,7 @@ from .kv_connector import (
     prompt_tokens,
     random_prompt,
 )
-from .process import wait_until
+from .process import WAIT_TIMEOUT_S, wait_until
 
 TRANSFER_THREADS = "kv-direct"
 NUM_GPUS = 16
@@ -44,6 +44,7 @@ class GpuDeployment:
         emulator: CudaEmulator,
         specs: Sequence[WorkerSpec],
         *engine_flags: object,
+        connector_timeout_s: float = WAIT_TIMEOUT_S,
     ) -> None:
         self.emulator = emulator
         # Nodes scrape KV usage once a second, so the router could take an idle worker for full.
@@ -55,7 +56,8 @@ class GpuDeployment:
         for index, spec in enumerate(specs):
             socket = cluster.dir / f"{index}.sock"
             env = {**emulator.env(gpus=NUM_GPUS), **spec.env}
-            flags = ["--device", "cuda", "--first-gpu", first_gpu, *connector_flags(socket, 2)]
+            flags = ["--device", "cuda", "--first-gpu", first_gpu]
+            flags += connector_flags(socket, connector_timeout_s)
             if spec.role == "decode":
                 # By default, disaggregation pays even if the machine's load distorts a calibration.
                 flags += ["--prefill-seconds-per-token", 0.002]

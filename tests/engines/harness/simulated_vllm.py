@@ -55,7 +55,7 @@ STATS = [
     # From the submission of the latest successful load until its reply.
     "last_load_seconds",
     "last_load_end_timestamp_seconds",
-    "last_prefill_end_timestamp_seconds",
+    "held_steps_total",
 ]
 
 
@@ -267,6 +267,8 @@ class Engine:
         self.num_preemptions = 0
         self.prompt_tokens = {"local_compute": 0, "local_cache_hit": 0, "external_kv_transfer": 0}
         self.stats: dict[str, float] = dict.fromkeys(STATS, 0)
+        # A step waits while one of its chunks starts at this position.
+        self.held_position: int | None = None
 
         options = arguments.kv_transfer_config["kv_connector_extra_config"]
         cache = {
@@ -394,6 +396,10 @@ class Engine:
             for chunk in batch
             for span in self.model.spans(chunk.request, chunk.blocks, chunk.positions)
         ]
+        starts = {chunk.positions.start for chunk in batch}
+        self.stats["held_steps_total"] += self.held_position in starts
+        while self.held_position in starts:
+            time.sleep(STEP_SECONDS)
         self.cache.run_step(step, spans, seconds, samples=any(map(self._is_sampled, batch)))
 
         for chunk in batch:
@@ -410,9 +416,6 @@ class Engine:
         return chunk.request in self.running and chunk.positions.stop == chunk.request.num_tokens
 
     def _sample(self, request: Request) -> None:
-        if request.num_tokens == request.num_prompt_tokens:
-            self.stats["last_prefill_end_timestamp_seconds"] = time.time()
-
         token, num_wrong_bytes = self.model.sample(request)
         self.stats["wrong_tokens_total"] += num_wrong_bytes > 0 and not request.is_self_check
         request.all_token_ids.append(token)
@@ -454,6 +457,8 @@ class Handler(BaseHTTPRequestHandler):
 
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        if self.path == "/hold_step":
+            self.engine.held_position = body["position"]
         self.send_response(200)
         self.end_headers()
         if self.path == "/reset_prefix_cache":
