@@ -307,6 +307,7 @@ fn simulate(period_us: Range<u64>, replicas: usize, mut autoscaler: Option<Autos
 }
 
 #[test]
+#[ignore = "slow; `make test-all` runs it"]
 fn autoscaled_day_matches_a_peak_sized_pool_with_fewer_worker_hours() {
     let peak_hour = (DAY_US - HOUR_US) / 2..(DAY_US + HOUR_US) / 2;
     let meets_peak = |replicas: &usize| {
