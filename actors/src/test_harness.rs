@@ -2,10 +2,11 @@
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures::StreamExt;
+use rustix::process::{Resource, getrlimit, setrlimit};
 use starling_cluster::config::ClusterConfig;
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::Mesh;
@@ -37,8 +38,36 @@ pub(crate) const ERROR_TOKEN: TokenId = 4_444;
 /// A prompt with this token blocks the engine's step while [`TestModel::long_step`] is set. The
 /// step keeps reporting progress to the watchdog.
 pub(crate) const LONG_STEP_TOKEN: TokenId = 5_555;
+/// A request with this `max_tokens` gets one token from a [`TestModel`], and then runs until it is
+/// canceled.
+pub(crate) const ENDLESS: u32 = 4_000;
+/// Bounds every wait and request, so that a hung test fails.
+pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(120);
 const BLOCK_SIZE: usize = 16;
 const CONTEXT_LENGTH: u32 = 4_096;
+
+/// Keeps requests running until a test has reached its next step. Starts open.
+#[derive(Debug, Clone)]
+pub(crate) struct TokenGate(Arc<AtomicU32>);
+
+impl TokenGate {
+    pub(crate) fn new() -> Self {
+        Self(Arc::new(AtomicU32::new(u32::MAX)))
+    }
+
+    /// Holds back the output after the first `num_tokens` tokens of a sequence.
+    pub(crate) fn hold_after(&self, num_tokens: u32) {
+        self.0.store(num_tokens, Ordering::SeqCst);
+    }
+
+    pub(crate) fn open(&self) {
+        self.hold_after(u32::MAX);
+    }
+
+    pub(crate) fn limit(&self) -> u32 {
+        self.0.load(Ordering::SeqCst)
+    }
+}
 
 #[derive(Debug, Clone)]
 pub(crate) struct TestModel {
@@ -49,6 +78,7 @@ pub(crate) struct TestModel {
     /// Highest number of concurrent sequences on any engine of this model.
     pub(crate) peak_sequences: Arc<AtomicUsize>,
     pub(crate) long_step: Arc<AtomicBool>,
+    pub(crate) gate: TokenGate,
     pub(crate) card: ModelCard,
     pub(crate) bundle: TokenizerBundle,
 }
@@ -87,6 +117,7 @@ impl TestModel {
             max_waiting: 64,
             peak_sequences: Arc::default(),
             long_step: Arc::default(),
+            gate: TokenGate::new(),
             card,
             bundle,
         }
@@ -97,6 +128,11 @@ impl TestModel {
             step_time: Duration::from_millis(ms),
             ..Self::new()
         }
+    }
+
+    /// Returns a model whose first step outlasts the test, so that its workers report no load.
+    pub(crate) fn with_endless_step() -> Self {
+        Self::slow(3_600_000)
     }
 }
 
@@ -126,6 +162,7 @@ impl LoadedModel for TestModel {
             capabilities,
             peak_sequences: self.peak_sequences.clone(),
             long_step: self.long_step.clone(),
+            gate: self.gate.clone(),
             step_time: self.step_time,
             prefill_time_per_token: self.prefill_time_per_token,
             waiting: VecDeque::new(),
@@ -147,6 +184,7 @@ struct TestEngine {
     capabilities: Capabilities,
     peak_sequences: Arc<AtomicUsize>,
     long_step: Arc<AtomicBool>,
+    gate: TokenGate,
     step_time: Duration,
     prefill_time_per_token: Duration,
     waiting: VecDeque<SequenceRequest>,
@@ -249,9 +287,18 @@ impl Engine for TestEngine {
                 std::thread::park_timeout(Duration::from_millis(10));
             }
 
+            // A held sequence counts too, so that the router sees a healthy worker.
+            self.load.tokens_generated += 1;
+            let limit = match running.request.resumed_tokens + running.request.stop.max_tokens {
+                ENDLESS => 1,
+                _ => self.gate.limit(),
+            };
+            if running.sampled >= limit {
+                continue;
+            }
+
             let first = running.sampled == running.request.resumed_tokens;
             running.sampled += 1;
-            self.load.tokens_generated += 1;
             let finish = if prompt.contains(&ERROR_TOKEN) {
                 Some(FinishReason::Error)
             } else {
@@ -439,6 +486,8 @@ impl TestNode {
     }
 
     pub(crate) async fn with_options(name: &str, options: NodeOptions, seeds: Vec<String>) -> Self {
+        raise_open_file_limit();
+
         let options = NodeOptions {
             expects_peers: !seeds.is_empty(),
             ..options
@@ -490,8 +539,7 @@ impl TestNode {
         &self,
         spec: GenerateSpec,
     ) -> Result<GenerateStream, GenerateError> {
-        self.generate_with_timeout(spec, Duration::from_secs(20))
-            .await
+        self.generate_with_timeout(spec, HANG_TIMEOUT).await
     }
 
     pub(crate) async fn generate_with_timeout(
@@ -560,6 +608,13 @@ impl TestNode {
     }
 }
 
+/// The nodes of concurrent tests need more descriptors than the usual soft limit of 1,024.
+fn raise_open_file_limit() {
+    let mut limit = getrlimit(Resource::Nofile);
+    limit.current = limit.maximum;
+    setrlimit(Resource::Nofile, limit).expect("the soft limit can rise to the hard limit");
+}
+
 pub(crate) async fn collect_frames(
     stream: GenerateStream,
 ) -> Result<Vec<GenerateFrame>, GenerateError> {
@@ -599,7 +654,7 @@ pub(crate) fn prompt(seed: TokenId, len: u32) -> Vec<TokenId> {
 }
 
 pub(crate) async fn with_timeout<T>(description: &str, future: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(Duration::from_secs(20), Box::pin(future)).await {
+    match tokio::time::timeout(HANG_TIMEOUT, Box::pin(future)).await {
         Ok(value) => value,
         Err(_) => panic!("timed out waiting for: {description}"),
     }

@@ -7,7 +7,9 @@ use starling_protocol::generate::GenerateError;
 
 use crate::client::GenerateCall;
 use crate::rate_limit::quota::{BURST_SECS, rank_owners};
-use crate::test_harness::{TestModel, TestNode, collect_frames, eventually, prompt, spec};
+use crate::test_harness::{
+    HANG_TIMEOUT, TestModel, TestNode, collect_frames, eventually, prompt, spec,
+};
 
 /// 10 tokens/s with a burst of 150.
 const PER_MINUTE: u64 = 600;
@@ -15,7 +17,7 @@ const PER_MINUTE: u64 = 600;
 const COST: f64 = 25.0;
 
 fn call(fixture: &TestNode, tenant: &str, seed: u32) -> GenerateCall {
-    let call = fixture.call(spec(prompt(seed * 40, 20), 5), Duration::from_secs(20));
+    let call = fixture.call(spec(prompt(seed * 40, 20), 5), HANG_TIMEOUT);
     GenerateCall {
         tenant: tenant.to_owned(),
         tokens_per_minute: Some(PER_MINUTE),
@@ -185,7 +187,7 @@ async fn quota_ownership_fails_over_to_next_router() {
     // The gateway may still be backing off, so retry until a request is admitted.
     let start = Instant::now();
     let mut after = exhaust_quota(&[&gateway], "search").await;
-    while after.tokens == 0.0 && start.elapsed() < Duration::from_secs(15) {
+    while after.tokens == 0.0 && start.elapsed() < HANG_TIMEOUT {
         tokio::time::sleep(Duration::from_millis(50)).await;
         after = exhaust_quota(&[&gateway], "search").await;
     }

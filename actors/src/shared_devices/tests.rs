@@ -63,7 +63,7 @@ fn frozen_waiter_blocks_no_device() {
     assert!(next.try_acquire().unwrap());
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn devices_stay_locked_until_the_engine_has_exited_too() {
     let root = tempdir().unwrap();
     let devices = SharedDevices::parse(root.path().to_str().unwrap()).unwrap();

@@ -6,7 +6,6 @@
 )]
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::StreamExt;
 use futures::future::join_all;
@@ -30,7 +29,7 @@ use crate::client::{GenerateCall, GenerateStream};
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::request::EngineRequest;
 use crate::test_harness::{
-    TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
+    HANG_TIMEOUT, TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
 };
 use crate::worker::handlers::generate::choice_inputs;
 use crate::worker::state::VersionedCapabilities;
@@ -134,7 +133,7 @@ impl Fixture {
     fn call(&self) -> GenerateCall {
         let mut spec = spec(prompt(rand::random_range(0..100), 40), 3);
         spec.adapter = Some(ADAPTER.to_owned());
-        self.gateway.call(spec, Duration::from_secs(20))
+        self.gateway.call(spec, HANG_TIMEOUT)
     }
 
     fn pinned_call(&self) -> GenerateCall {
@@ -169,7 +168,7 @@ impl Fixture {
             mesh.node(),
             endpoints::OP_EXPLAIN,
             request.to_string().into_bytes().into(),
-            Duration::from_secs(20),
+            HANG_TIMEOUT,
         );
         let records: Vec<DecisionRecord> = starling_codec::decode(&reply.await.unwrap()).unwrap();
         records.len()
@@ -182,7 +181,7 @@ impl Fixture {
             mesh.node(),
             endpoints::OP_WORKER_STATS,
             Default::default(),
-            Duration::from_secs(20),
+            HANG_TIMEOUT,
         );
         let stats: Vec<WorkerStats> = starling_codec::decode(&reply.await.unwrap()).unwrap();
 
@@ -300,7 +299,7 @@ async fn engine_thread_refuses_a_request_validated_before_a_change() {
         .await;
 
         let (outbox, _outputs) = mpsc::channel(8);
-        let context = Context::new(RequestId(1), Duration::from_secs(20));
+        let context = Context::new(RequestId(1), HANG_TIMEOUT);
         let (request, admission) = EngineRequest::new(
             engine.allocate_request_id(),
             seed,

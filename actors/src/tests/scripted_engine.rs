@@ -40,6 +40,7 @@ pub(super) struct Script {
     pub(super) steps_left: Option<u32>,
     /// A change that the engine notices only after it has taken another request.
     pub(super) on_submit: Option<fn(&mut Self)>,
+    /// Omits the router's probes of a worker that makes no progress.
     pub(super) submitted_seeds: Vec<HashSeed>,
     waker: Option<Waker>,
 }
@@ -134,11 +135,15 @@ impl Engine for ScriptedEngine {
                 engine: "scripted",
             });
         }
-        if let Some(change) = script.on_submit.take() {
-            change(&mut script);
+
+        // Only probes stop at EOS.
+        if request.stop.ignore_eos {
+            if let Some(change) = script.on_submit.take() {
+                change(&mut script);
+            }
+            script.submitted_seeds.push(request.hash_seed);
         }
 
-        script.submitted_seeds.push(request.hash_seed);
         self.submitted.insert(request.id);
         self.inner.submit(request)
     }

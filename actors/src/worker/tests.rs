@@ -18,8 +18,8 @@ use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::migration::InboundMigration;
 use crate::engine_handle::request::EngineRequest;
 use crate::test_harness::{
-    ERROR_TOKEN, PANIC_TOKEN, TestModel, TestNode, collect_frames, eventually, prompt, spec,
-    with_timeout,
+    ENDLESS, ERROR_TOKEN, HANG_TIMEOUT, PANIC_TOKEN, TestModel, TestNode, collect_frames,
+    eventually, prompt, spec, with_timeout,
 };
 
 fn restarted(harness: &TestNode, path: &str) -> impl FnMut() -> bool {
@@ -108,7 +108,7 @@ async fn client_disconnect_frees_sequences() {
     let running = || engine.load.borrow().load.running;
 
     let mut stream = harness
-        .generate(spec(prompt(1, 20), 4_000))
+        .generate(spec(prompt(1, 20), ENDLESS))
         .await
         .expect("accepted");
     with_timeout("a token", stream.next())
@@ -124,14 +124,14 @@ async fn client_disconnect_frees_sequences() {
     // Disconnect before the first token, then before the worker accepts.
     drop(
         harness
-            .generate(spec(prompt(2, 20), 4_000))
+            .generate(spec(prompt(2, 20), ENDLESS))
             .await
             .expect("accepted"),
     );
     drop(
         tokio::time::timeout(
             Duration::from_micros(50),
-            harness.generate(spec(prompt(3, 20), 4_000)),
+            harness.generate(spec(prompt(3, 20), ENDLESS)),
         )
         .await,
     );
@@ -178,7 +178,7 @@ async fn rejects_stale_incarnation() {
     };
     let body = Bytes::from(rmp_serde::to_vec(&request).expect("encodes"));
 
-    let context = Context::new(RequestId(1), Duration::from_secs(5));
+    let context = Context::new(RequestId(1), HANG_TIMEOUT);
     let local_node = (harness.mesh.node(), harness.mesh.incarnation());
     let error = harness
         .mesh
@@ -226,7 +226,7 @@ async fn request_context_propagates_to_worker() {
         Arc::new(RecordingHandler(handler, sender)),
     );
 
-    let mut call = harness.call(spec(prompt(1, 20), 1), Duration::from_secs(20));
+    let mut call = harness.call(spec(prompt(1, 20), 1), HANG_TIMEOUT);
     call.trace_parent = Some("00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01".to_owned());
     call.baggage.set("user", "Ada").expect("fits");
     call.tenant = "acme".to_owned();
@@ -277,7 +277,7 @@ async fn full_worker_rejects_at_admission() {
     .await;
 
     let mut first = harness
-        .generate(spec(prompt(1, 20), 4_000))
+        .generate(spec(prompt(1, 20), ENDLESS))
         .await
         .expect("accepted");
     with_timeout("the request starts", first.next())
@@ -413,7 +413,11 @@ async fn poison_request_fails_and_other_requests_recover() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_panic_fails_no_requests() {
-    let harness = TestNode::start_ready("worker-inject", TestModel::slow(2), 2).await;
+    let model = TestModel::slow(2);
+    let gate = model.gate.clone();
+    let harness = TestNode::start_ready("worker-inject", model, 2).await;
+
+    gate.hold_after(150);
     let mut streams = Vec::new();
     for variant in 0..4 {
         streams.push(
@@ -440,6 +444,8 @@ async fn worker_panic_fails_no_requests() {
             .inject_panic("workers/0")
             .await
     );
+    eventually("restarted", restarted(&harness, "workers/0")).await;
+    gate.open();
 
     for stream in streams {
         let frames = collect_frames(stream)
@@ -463,7 +469,6 @@ async fn worker_panic_fails_no_requests() {
         3
     );
 
-    eventually("restarted", restarted(&harness, "workers/0")).await;
     eventually("both workers are serving", || {
         harness
             .node
@@ -479,7 +484,11 @@ async fn worker_panic_fails_no_requests() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drain_finishes_running_requests_and_rejects_new_ones() {
-    let harness = TestNode::start_ready("worker-drain", TestModel::slow(3), 2).await;
+    let model = TestModel::slow(3);
+    let gate = model.gate.clone();
+    let harness = TestNode::start_ready("worker-drain", model, 2).await;
+
+    gate.hold_after(50);
     let first = harness
         .generate(spec(prompt(1, 40), 100))
         .await
@@ -490,7 +499,7 @@ async fn drain_finishes_running_requests_and_rejects_new_ones() {
         .expect("accepted");
 
     let (drained, first, second, ()) = futures::join!(
-        harness.node.drain(Duration::from_secs(15)),
+        harness.node.drain(HANG_TIMEOUT),
         collect_frames(first),
         collect_frames(second),
         async {
@@ -500,6 +509,7 @@ async fn drain_finishes_running_requests_and_rejects_new_ones() {
                 .await
                 .expect_err("rejected while draining");
             assert!(matches!(error, GenerateError::Unavailable(_)), "{error:?}");
+            gate.open();
         }
     );
 
@@ -522,7 +532,7 @@ async fn drain_finishes_running_requests_and_rejects_new_ones() {
 async fn request_fails_at_deadline() {
     let harness = TestNode::start_ready("worker-deadline", TestModel::slow(10), 1).await;
     let stream = harness
-        .generate_with_timeout(spec(prompt(1, 20), 4_000), Duration::from_secs(2))
+        .generate_with_timeout(spec(prompt(1, 20), ENDLESS), Duration::from_secs(2))
         .await
         .expect("accepted");
     assert_eq!(collect_frames(stream).await, Err(GenerateError::Deadline));
@@ -573,7 +583,7 @@ async fn migration_without_blocks_for_a_choice_fails_over_instead_of_blaming_the
         worker.model.card().hash_seed,
         handlers::generate::choice_inputs(&spec),
         spec,
-        &Context::new(RequestId(1), Duration::from_secs(20)),
+        &Context::new(RequestId(1), HANG_TIMEOUT),
         outbox,
     );
 

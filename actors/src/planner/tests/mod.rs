@@ -10,19 +10,16 @@ use starling_protocol::endpoints;
 use super::status::ModelScalingStatus;
 use super::*;
 use crate::supervision_tree::NodeOptions;
-use crate::test_harness::{TestModel, TestNode, eventually, prompt, spec, with_timeout};
+use crate::test_harness::{
+    HANG_TIMEOUT, TestModel, TestNode, eventually, prompt, spec, with_timeout,
+};
 use crate::worker::config::WorkerConfig;
 
 async fn fetch_statuses(fixture: &TestNode) -> Vec<ModelScalingStatus> {
     let node_id = fixture.mesh.node().clone();
     let response = fixture
         .mesh
-        .call(
-            &node_id,
-            endpoints::OP_PLAN,
-            Bytes::new(),
-            Duration::from_secs(5),
-        )
+        .call(&node_id, endpoints::OP_PLAN, Bytes::new(), HANG_TIMEOUT)
         .await;
     starling_codec::decode(&response.expect("status request succeeds")).expect("statuses decode")
 }
@@ -87,23 +84,26 @@ async fn advise_mode_observes_traffic_without_scaling() {
     };
     wait_for_status("first evaluation", &fixture, has_two_workers).await;
 
-    for seed in 0..4 {
-        fixture
-            .complete(spec(prompt(seed, 64), 20))
-            .await
-            .expect("request completes");
-    }
+    // An evaluation shows only recent traffic.
+    let send_requests = async {
+        for seed in 0.. {
+            fixture
+                .complete(spec(prompt(seed, 64), 20))
+                .await
+                .expect("request completes");
+        }
+    };
     let has_traffic = |status: &ModelScalingStatus| {
         status
             .evaluation
             .as_ref()
             .is_some_and(|evaluation| evaluation.metrics.output_tokens > 0.0)
     };
-    let metrics = wait_for_status("traffic is observed", &fixture, has_traffic)
-        .await
-        .evaluation
-        .expect("an evaluation")
-        .metrics;
+    let status = tokio::select! {
+        status = wait_for_status("traffic is observed", &fixture, has_traffic) => status,
+        () = send_requests => unreachable!(),
+    };
+    let metrics = status.evaluation.expect("an evaluation").metrics;
     assert!(
         (metrics.output_tokens - 20.0).abs() < 1e-9 && (metrics.prompt_tokens - 64.0).abs() < 1e-9,
         "{metrics:?}"

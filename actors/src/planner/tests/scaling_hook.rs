@@ -1,7 +1,7 @@
 //! Tests of the scaling hook's input format and exit handling.
 
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 
 use starling_ids::WorkerId;
@@ -10,11 +10,21 @@ use starling_protocol::disagg::WorkerRole;
 use crate::planner::policy::{ReplicaCounts, WorkerObservation};
 use crate::planner::scaler::{ScaleRequest, Scaler};
 use crate::planner::scaling_hook::{ScalingHook, hook_input};
+use crate::test_harness::HANG_TIMEOUT;
 
+fn run_shell(command: &str, args: &[&str]) {
+    let status = Command::new("sh").args(["-c", command]).args(args).status();
+    assert!(status.expect("the shell starts").success(), "{command}");
+}
+
+/// Writes in a child process. Another test's child could inherit a descriptor of this process, and
+/// executing the script would then fail with `ETXTBSY`.
 fn write_script(dir: &tempfile::TempDir, body: &str) -> PathBuf {
     let path = dir.path().join("hook");
-    std::fs::write(&path, format!("#!/bin/sh\n{body}\n")).expect("written");
-    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o755)).expect("executable");
+    run_shell(
+        r#"printf '#!/bin/sh\n%s\n' "$1" > "$0" && chmod +x "$0""#,
+        &[path.to_str().expect("UTF-8"), body],
+    );
     path
 }
 
@@ -89,7 +99,7 @@ async fn hook_receives_json_on_stdin_and_no_arguments() {
     let path = write_script(&dir, &format!("cat > {0}; echo $# >> {0}", out.display()));
     let hook = ScalingHook {
         path,
-        time_limit: Duration::from_secs(20),
+        time_limit: HANG_TIMEOUT,
     };
     hook.scale(&scale_request()).await.expect("hook succeeds");
     let received = std::fs::read_to_string(out).expect("written");
@@ -98,7 +108,7 @@ async fn hook_receives_json_on_stdin_and_no_arguments() {
 
 #[tokio::test]
 async fn hook_errors_report_exit_status_and_last_stderr_line() {
-    let time_limit = Duration::from_secs(20);
+    let time_limit = HANG_TIMEOUT;
     assert_eq!(
         run("exit 0", time_limit).await,
         Ok(()),
@@ -147,12 +157,9 @@ async fn background_child_does_not_block_hook_completion() {
     );
     let hook = ScalingHook {
         path,
-        time_limit: Duration::from_secs(20),
+        time_limit: HANG_TIMEOUT,
     };
     hook.run("{}".to_owned()).await.expect("the hook succeeds");
     let pid = std::fs::read_to_string(pid_file).expect("written");
-    std::process::Command::new("kill")
-        .arg(pid.trim())
-        .status()
-        .expect("kill the background process");
+    run_shell(r#"kill "$0""#, &[pid.trim()]);
 }

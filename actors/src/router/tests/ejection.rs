@@ -6,11 +6,14 @@ use std::time::Duration;
 use futures::future::{BoxFuture, FutureExt};
 use starling_cluster::transport::stream::{IncomingStream, RpcError, RpcErrorKind, StreamHandler};
 use starling_protocol::endpoints;
+use starling_protocol::generate::WorkerRequest;
 use tokio::sync::watch;
 
-use crate::test_harness::{TestModel, TestNode, collect_frames, eventually, prompt, spec};
+use crate::test_harness::{
+    HANG_TIMEOUT, TestModel, TestNode, collect_frames, eventually, prompt, spec,
+};
 
-/// Rejects and counts requests while `is_failing` is set.
+/// Rejects requests while `is_failing` is set, and counts those of clients.
 struct FailingHandler {
     inner: Arc<dyn StreamHandler>,
     kind: RpcErrorKind,
@@ -23,8 +26,13 @@ impl StreamHandler for FailingHandler {
         if !*self.is_failing.borrow() {
             return self.inner.open(incoming);
         }
+
+        // The router's probes, which follow the clock, stop at EOS.
+        let request: WorkerRequest = starling_codec::decode(&incoming.body).expect("decodes");
+        let is_from_client = request.spec.stop.ignore_eos;
         self.num_failures
-            .send_modify(|num_failures| *num_failures += 1);
+            .send_modify(|num_failures| *num_failures += u32::from(is_from_client));
+
         let kind = self.kind;
         async move {
             incoming
@@ -70,7 +78,6 @@ async fn failing_worker_is_ejected_and_returns_after_recovery() {
         collect_frames(stream).await.expect("completed");
     }
 
-    // The count includes probes, so it depends on machine speed.
     assert!(
         (1..=30).contains(&*num_failures.borrow()),
         "{} of 60 requests reached the failing worker",
@@ -120,7 +127,7 @@ async fn wait_for_ejections(harness: &TestNode, count: usize) {
 async fn route_once(harness: &TestNode) -> starling_protocol::decision::DecisionRecord {
     let call = harness.call(
         spec(prompt(rand::random::<u32>() % 4_000, 40), 1),
-        Duration::from_secs(20),
+        HANG_TIMEOUT,
     );
     let request = call.request;
     collect_frames(harness.node.client().generate(call).await.expect("served"))

@@ -14,11 +14,11 @@ use starling_protocol::generate::GenerateError;
 use starling_protocol::generate::GenerateError::{Overloaded, Unavailable, WorkerLost};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::timeout;
 
 use crate::client::GenerateCall;
 use crate::test_harness::{
-    TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
+    ENDLESS, HANG_TIMEOUT, TestModel, TestNode, collect_frames, eventually, prompt, spec,
+    with_timeout,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -27,10 +27,7 @@ async fn policy_sees_earlier_reservations() {
     let mut running = Vec::new();
     for num_routed in 0..10 {
         let trace = DecisionTrace::default();
-        let call = harness.call(
-            spec(prompt(num_routed * 40, 4), 1_000),
-            Duration::from_secs(20),
-        );
+        let call = harness.call(spec(prompt(num_routed * 40, 4), ENDLESS), HANG_TIMEOUT);
         let call = GenerateCall {
             trace: Some(trace.clone()),
             ..call
@@ -113,7 +110,7 @@ impl StreamHandler for UnresponsiveHandler {
             };
             // Keep the response half open after the client closes the request half.
             while let Some(Ok(_)) = rx.recv().await {}
-            tokio::time::sleep(Duration::from_secs(20)).await;
+            std::future::pending::<()>().await;
         }
         .boxed()
     }
@@ -130,7 +127,7 @@ async fn unresponsive_worker_does_not_block_other_requests() {
     };
     let warmup = GenerateCall {
         constraints: pinned,
-        ..harness.call(spec(prompt(1, 320), 1), Duration::from_secs(20))
+        ..harness.call(spec(prompt(1, 320), 1), HANG_TIMEOUT)
     };
     collect_frames(
         harness
@@ -187,12 +184,12 @@ async fn unresponsive_worker_does_not_block_other_requests() {
 
 const CHURN_ROUNDS: u32 = 5;
 
-/// Runs a worker for 100 ms. Even-numbered workers drain first; the others stop abruptly.
+/// Runs a worker until it has a request. Even-numbered workers drain first; the others stop abruptly.
 async fn run_transient_worker(number: u32, seeds: Vec<String>) {
     let name = format!("even-transient{number}");
     let transient = TestNode::join(&name, Some((TestModel::slow(1), 1)), false, seeds).await;
     with_timeout("the transient worker is ready", transient.node.ready()).await;
-    tokio::time::sleep(Duration::from_millis(100)).await;
+    eventually("a request arrives", || transient.node.in_flight() > 0).await;
     if number.is_multiple_of(2) {
         // Requests that outlast the drain fail over.
         transient.node.drain(Duration::from_secs(2)).await;
@@ -215,14 +212,8 @@ async fn requests_end_by_their_deadline_under_worker_churn() {
         }
     });
 
-    let limit = Duration::from_secs(10);
     let send_request = async |seed: u32| {
-        let call = harness.call(spec(prompt(seed % 500 * 7, 60), 20), limit);
-        let response = async { collect_frames(harness.node.client().generate(call).await?).await };
-        match timeout(limit + Duration::from_secs(5), response)
-            .await
-            .expect("the request ends by its deadline")
-        {
+        match harness.complete(spec(prompt(seed % 500 * 7, 60), 20)).await {
             Ok(frames) => frames.len() == 20,
             Err(error) => {
                 // Only retryable errors are acceptable.

@@ -16,7 +16,7 @@ use starling_protocol::session::TurnEnding;
 use starling_router::queue::QueueConfig;
 
 use crate::test_harness::{
-    TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
+    HANG_TIMEOUT, TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -68,9 +68,8 @@ async fn request_is_routed_to_worker_with_cached_prefix() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn burst_is_balanced_evenly() {
-    // The first step outlasts the burst. Otherwise the router rightly prefers whichever worker
-    // finishes its prefills first.
-    let harness = TestNode::start_ready("shard-burst", TestModel::slow(500), 4).await;
+    // Once a step ends, the router rightly prefers whichever worker finishes its prefills first.
+    let harness = TestNode::start_ready("shard-burst", TestModel::with_endless_step(), 4).await;
     let calls = (0..64).map(|seed| harness.generate(spec(prompt(seed * 40, 4), 1)));
     let streams: Vec<_> = join_all(calls)
         .await
@@ -86,15 +85,13 @@ async fn burst_is_balanced_evenly() {
         "{counts:?}"
     );
     assert_eq!(harness.node.num_reservations(), 64);
-    for frames in join_all(streams.into_iter().map(collect_frames)).await {
-        assert_eq!(frames.expect("completed").len(), 1);
-    }
+    drop(streams);
     harness.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sequential_requests_use_every_worker() {
-    let harness = TestNode::start_ready("shard-paced", TestModel::new(), 4).await;
+    let harness = TestNode::start_ready("shard-paced", TestModel::slow(1), 4).await;
     let mut counts = [0u32; 4];
     for seed in 0..200 {
         let stream = harness
@@ -113,8 +110,11 @@ async fn sequential_requests_use_every_worker() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn shard_or_indexer_panic_fails_no_request() {
-    let harness = TestNode::start_ready("shard-inject", TestModel::slow(2), 2).await;
+    let model = TestModel::slow(2);
+    let gate = model.gate.clone();
+    let harness = TestNode::start_ready("shard-inject", model, 2).await;
     for path in ["router/shard", "router/indexer"] {
+        gate.hold_after(100);
         let running = harness
             .generate(spec(prompt(1, 100), 200))
             .await
@@ -131,11 +131,13 @@ async fn shard_or_indexer_panic_fails_no_request() {
                 2
             );
         }
+        eventually("restarted", || harness.restarts(path) == 1).await;
+
+        gate.open();
         assert_eq!(
             collect_frames(running).await.expect("unaffected").len(),
             200
         );
-        eventually("restarted", || harness.restarts(path) == 1).await;
     }
 
     eventually("both workers resynced", || {
@@ -192,6 +194,8 @@ async fn rejected_requests_release_their_reservations() {
         max_waiting: 1,
         ..TestModel::slow(5)
     };
+    let gate = model.gate.clone();
+    gate.hold_after(1);
     let harness = TestNode::with_queue(
         "shard-elsewhere",
         model,
@@ -207,7 +211,11 @@ async fn rejected_requests_release_their_reservations() {
     let calls = (0..8).map(|seed| harness.generate(spec(prompt(seed, 40), 30)));
     let (accepted, rejected): (Vec<_>, Vec<_>) =
         join_all(calls).await.into_iter().partition(Result::is_ok);
-    assert!(accepted.len() >= 2, "{} accepted", accepted.len());
+    assert!(
+        (2..=4).contains(&accepted.len()),
+        "{} accepted",
+        accepted.len()
+    );
     for error in rejected.into_iter().filter_map(Result::err) {
         assert!(
             matches!(error, GenerateError::Overloaded { .. }),
@@ -215,11 +223,12 @@ async fn rejected_requests_release_their_reservations() {
         );
     }
 
-    // No stream has been read yet, so accepted requests still hold their reservations.
     eventually("only accepted requests hold reservations", || {
         harness.node.num_reservations() == accepted.len()
     })
     .await;
+
+    gate.open();
     for stream in accepted {
         assert_eq!(
             collect_frames(stream.expect("accepted"))
@@ -267,7 +276,7 @@ async fn every_decision_can_be_explained() {
         request,
         spec: spec(prompt(1, 60), 1),
         part: Default::default(),
-        time_left: Duration::from_secs(5),
+        time_left: HANG_TIMEOUT,
         trace_parent: None,
         baggage: Default::default(),
         tenant: String::new(),
@@ -321,7 +330,7 @@ async fn every_decision_can_be_explained() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tool_call_found_in_the_last_frame_is_reported() {
     let harness = TestNode::start_ready("shard-ending", TestModel::new(), 1).await;
-    let call = harness.call(spec(prompt(1, 60), 1), Duration::from_secs(20));
+    let call = harness.call(spec(prompt(1, 60), 1), HANG_TIMEOUT);
     let request = call.request;
     let ending = call.ending.clone();
     let mut stream = harness

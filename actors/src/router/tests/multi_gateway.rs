@@ -2,19 +2,19 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use futures::future::join_all;
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
 
 use crate::test_harness::{
-    TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
+    HANG_TIMEOUT, TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
 };
 
-const GATEWAYS: usize = 8;
+/// The cost of an idle mesh grows with the square of its size, and all nodes share two threads.
+const GATEWAYS: usize = 4;
 
-/// Starts one node with a router and workers, and eight client-only nodes.
+/// Starts one node with a router and workers, and [`GATEWAYS`] client-only nodes.
 async fn start_cluster(name: &str, model: TestModel, workers: u16) -> (TestNode, Vec<TestNode>) {
     let backend = TestNode::start_ready(&format!("{name}-back"), model, workers).await;
     let seeds = vec![backend.mesh.address().to_string()];
@@ -51,7 +51,7 @@ async fn shutdown(backend: TestNode, gateways: Vec<TestNode>) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn simultaneous_gateways_do_not_herd() {
     // No step ends during the burst, so only reservations tell the router about the load.
-    let (backend, gateways) = start_cluster("herd", TestModel::slow(5_000), 4).await;
+    let (backend, gateways) = start_cluster("herd", TestModel::with_endless_step(), 4).await;
 
     let barrier = Arc::new(Barrier::new(64));
     let mut requests = JoinSet::new();
@@ -59,7 +59,7 @@ async fn simultaneous_gateways_do_not_herd() {
         let gateway = &gateways[index as usize % GATEWAYS];
         let client = gateway.node.client().clone();
         let barrier = barrier.clone();
-        let call = gateway.call(spec(prompt(index * 40, 4), 400), Duration::from_secs(20));
+        let call = gateway.call(spec(prompt(index * 40, 4), 400), HANG_TIMEOUT);
         requests.spawn(async move {
             barrier.wait().await;
             client.generate(call).await.expect("accepted")
@@ -96,7 +96,7 @@ async fn flood_from_many_gateways_never_overcommits_a_worker() {
     for index in 0..160u32 {
         let gateway = &gateways[index as usize % GATEWAYS];
         let client = gateway.node.client().clone();
-        let call = gateway.call(spec(prompt(index * 40, 20), 5), Duration::from_secs(60));
+        let call = gateway.call(spec(prompt(index * 40, 20), 5), HANG_TIMEOUT);
         requests.spawn(async move { collect_frames(client.generate(call).await?).await });
     }
 

@@ -16,7 +16,8 @@ use tokio::task::JoinSet;
 
 use crate::client::{GenerateCall, GenerateStream};
 use crate::test_harness::{
-    TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
+    ENDLESS, HANG_TIMEOUT, TestModel, TestNode, collect_frames, eventually, prompt, spec,
+    with_timeout,
 };
 
 /// A model whose workers the router fills with two sequences: one running and one waiting. The
@@ -33,7 +34,7 @@ fn single_sequence_model(step_ms: u64) -> TestModel {
 /// dropped.
 async fn saturate(harness: &TestNode) -> Vec<GenerateStream> {
     let running =
-        join_all((0..2).map(|seed| harness.generate(spec(prompt(seed, 40), 4_000)))).await;
+        join_all((0..2).map(|seed| harness.generate(spec(prompt(seed, 40), ENDLESS)))).await;
     running
         .into_iter()
         .map(|stream| stream.expect("accepted"))
@@ -50,7 +51,7 @@ fn spawn_request(tasks: &mut JoinSet<()>, harness: &TestNode, call: GenerateCall
 }
 
 fn call(harness: &TestNode, tenant: &str, priority: i32) -> GenerateCall {
-    let call = harness.call(spec(prompt(7, 40), 3), Duration::from_secs(20));
+    let call = harness.call(spec(prompt(7, 40), 3), HANG_TIMEOUT);
     GenerateCall {
         tenant: tenant.to_owned(),
         priority,
@@ -83,7 +84,7 @@ impl StreamHandler for TimeLeftRecorder {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queue_time_counts_toward_the_deadline_on_the_worker() {
-    let harness = TestNode::start_ready("queue-deadline", single_sequence_model(5), 1).await;
+    let harness = TestNode::start_ready("queue-time-left", single_sequence_model(5), 1).await;
     let running = saturate(&harness).await;
     let (time_left, recorded) = watch::channel(Duration::MAX);
     let registry = harness.mesh.endpoints();
@@ -168,7 +169,7 @@ async fn canceled_requests_are_dequeued_immediately() {
     let mut waiting = JoinSet::new();
     for seed in 0..5 {
         let client = harness.node.client().clone();
-        let call = harness.call(spec(prompt(seed, 40), 3), Duration::from_secs(20));
+        let call = harness.call(spec(prompt(seed, 40), 3), HANG_TIMEOUT);
         waiting.spawn(async move { client.generate(call).await.map(drop) });
     }
     eventually("all requests are queued", || harness.node.num_queued() == 5).await;
@@ -193,10 +194,10 @@ async fn pinned_requests_cause_no_head_of_line_blocking() {
     };
     let pinned = |tokens| GenerateCall {
         constraints: pin_to(0),
-        ..harness.call(spec(prompt(1, 40), tokens), Duration::from_secs(20))
+        ..harness.call(spec(prompt(1, 40), tokens), HANG_TIMEOUT)
     };
 
-    let running = join_all((0..2).map(|_| harness.node.client().generate(pinned(4_000)))).await;
+    let running = join_all((0..2).map(|_| harness.node.client().generate(pinned(ENDLESS)))).await;
     assert!(running.iter().all(Result::is_ok));
     let mut tasks = JoinSet::new();
     for num_queued in 0..12 {

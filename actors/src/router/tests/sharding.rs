@@ -15,7 +15,7 @@ use starling_router::sharding::rendezvous::rank_routers;
 use crate::client::GenerateCall;
 use crate::supervision_tree::NodeOptions;
 use crate::test_harness::{
-    TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
+    HANG_TIMEOUT, TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
 };
 use crate::worker::config::{EngineOptions, WorkerConfig};
 
@@ -49,10 +49,7 @@ const NUM_PROMPTS: u32 = 12;
 
 /// Sends one of the fixed prompts and returns its cached token count and request ID.
 async fn send_prompt(harness: &TestNode, seed: u32) -> (u32, RequestId) {
-    let call = harness.call(
-        spec(prompt(seed % NUM_PROMPTS * 100, 161), 2),
-        Duration::from_secs(20),
-    );
+    let call = harness.call(spec(prompt(seed % NUM_PROMPTS * 100, 161), 2), HANG_TIMEOUT);
     let request = call.request;
     let frames = collect_frames(
         harness
@@ -142,7 +139,8 @@ async fn cache_hits_continue_while_a_shard_joins_and_drains() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hot_model_is_partitioned_until_traffic_drops() {
     let partitioning = PartitionConfig {
-        max_rate: 20.0,
+        // One batch of requests exceeds this rate.
+        max_rate: 1.0,
         merge_delay: Duration::from_millis(1_500),
     };
     let worker_config = WorkerConfig {
@@ -189,11 +187,12 @@ async fn hot_model_is_partitioned_until_traffic_drops() {
     })
     .await;
 
+    let partitions = || [&harness, &second].map(|harness| harness.node.num_partitions(&model));
     let mut index = 0u32;
     let both_shards_route = async {
         loop {
             let calls = (index..index + 20)
-                .map(|seed| harness.call(spec(prompt(seed * 40, 33), 1), Duration::from_secs(20)));
+                .map(|seed| harness.call(spec(prompt(seed * 40, 33), 1), HANG_TIMEOUT));
             let calls: Vec<GenerateCall> = calls.collect();
             let request_ids: Vec<RequestId> = calls.iter().map(|call| call.request).collect();
             let responses = calls.into_iter().map(async |call| {
@@ -214,15 +213,13 @@ async fn hot_model_is_partitioned_until_traffic_drops() {
                 on_first += usize::from(!harness.node.explain(request).await.is_empty());
                 on_second += usize::from(!second.node.explain(request).await.is_empty());
             }
-            if on_first > 0 && on_second > 0 {
+            if on_first > 0 && on_second > 0 && partitions().contains(&2) {
                 return;
             }
         }
     };
 
     with_timeout("both shards route requests", both_shards_route).await;
-    let partitions = || [&harness, &second].map(|harness| harness.node.num_partitions(&model));
-    assert!(partitions().contains(&2), "{:?}", partitions());
     eventually("the partitions merge", || partitions() == [1, 1]).await;
 
     second.shutdown().await;

@@ -5,7 +5,6 @@ mod supervision;
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use futures::future::join_all;
 use starling_engine::simulated::SimulatedModel;
@@ -15,7 +14,7 @@ use starling_kv::hash::block_hashes;
 use starling_protocol::generate::GenerateSpec;
 
 use crate::test_harness::{
-    TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
+    ENDLESS, TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
 };
 
 /// One router node and two worker nodes in one process, connected by network links.
@@ -110,7 +109,7 @@ async fn remote_workers_serve_requests_and_tokenizers() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn dropping_streams_cancels_remote_sequences() {
     let cluster = TestCluster::start("tree-cancel", TestModel::slow(5)).await;
-    let calls = (0..6).map(|seed| cluster.frontend.generate(spec(prompt(seed, 40), 4_000)));
+    let calls = (0..6).map(|seed| cluster.frontend.generate(spec(prompt(seed, 40), ENDLESS)));
     let streams: Vec<_> = join_all(calls)
         .await
         .into_iter()
@@ -132,7 +131,11 @@ async fn dropping_streams_cancels_remote_sequences() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mid_stream_failover_loses_no_tokens() {
-    let mut cluster = TestCluster::start("tree-leave", TestModel::slow(5)).await;
+    let model = TestModel::slow(5);
+    let gate = model.gate.clone();
+    let mut cluster = TestCluster::start("tree-leave", model).await;
+
+    gate.hold_after(100);
     let calls = (0..8).map(|seed| cluster.frontend.generate(spec(prompt(seed * 40, 40), 200)));
     let streams: Vec<_> = join_all(calls)
         .await
@@ -156,6 +159,7 @@ async fn mid_stream_failover_loses_no_tokens() {
         streams.iter().any(|stream| stream.worker.node == name),
         "the departed node must have had a request"
     );
+    gate.open();
     for stream in streams {
         let frames = collect_frames(stream)
             .await
@@ -220,7 +224,7 @@ async fn next_ranked_router_replaces_departed_router() {
     .await;
 
     cluster.frontend.mesh.leave().await;
-    let call = second.generate_with_timeout(spec(prompt(50, 40), 2), Duration::from_secs(10));
+    let call = second.generate(spec(prompt(50, 40), 2));
     assert_eq!(
         collect_frames(call.await.expect("routed by the second router"))
             .await

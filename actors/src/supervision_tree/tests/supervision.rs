@@ -12,7 +12,8 @@ use starling_router::workers::table::WorkerSlot;
 
 use crate::supervision_tree::NodeOptions;
 use crate::test_harness::{
-    LONG_STEP_TOKEN, TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
+    ENDLESS, LONG_STEP_TOKEN, TestModel, TestNode, collect_frames, eventually, prompt, spec,
+    with_timeout,
 };
 use crate::worker::config::WorkerConfig;
 
@@ -79,7 +80,7 @@ async fn scorer_panic_restarts_the_shard_and_queued_requests_complete() {
     let harness = start("scorer-once", model, with_panicking_scorer(panics.clone())).await;
 
     let running =
-        join_all((0..2).map(|seed| harness.generate(spec(prompt(seed, 40), 4_000)))).await;
+        join_all((0..2).map(|seed| harness.generate(spec(prompt(seed, 40), ENDLESS)))).await;
     let queued = join_all((2..6).map(|seed| harness.complete(spec(prompt(seed, 40), 3))));
     let trigger = async {
         eventually("four requests are queued", || {
@@ -165,7 +166,11 @@ async fn subscription_task_panic_restarts_the_indexer_and_rebuilds_the_index() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn worker_task_panic_restarts_the_worker_and_streams_resume() {
-    let harness = TestNode::start_ready("worker-task", TestModel::slow(5), 1).await;
+    let model = TestModel::slow(5);
+    let gate = model.gate.clone();
+    let harness = TestNode::start_ready("worker-task", model, 1).await;
+
+    gate.hold_after(50);
     let stream = harness.generate(spec(prompt(1, 40), 100)).await.unwrap();
     harness.node.workers()[0]
         .engine_handle
@@ -173,8 +178,10 @@ async fn worker_task_panic_restarts_the_worker_and_streams_resume() {
         .unwrap()
         .tasks
         .spawn(async { panic!("injected") });
-    assert_eq!(collect_frames(stream).await.unwrap().len(), 100);
     eventually("the worker restarts", || harness.restarts("workers/0") == 1).await;
+
+    gate.open();
+    assert_eq!(collect_frames(stream).await.unwrap().len(), 100);
     harness.shutdown().await;
 }
 
