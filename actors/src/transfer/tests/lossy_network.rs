@@ -5,7 +5,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use futures::future::{join, join_all};
+use futures::future::join;
 use futures::{FutureExt, StreamExt, stream};
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -114,20 +114,29 @@ async fn run_seeds(pair: CachePair, first_seed: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_blocks_are_released_and_received_prefixes_are_intact() {
-    let pools = CacheOptions::default();
+async fn blocks_are_released_and_prefixes_are_intact_over_process_memory() {
+    let pair = CachePair::start("lossy", TransportKind::Mem).await;
+    run_seeds(pair, 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blocks_are_released_and_prefixes_are_intact_over_shared_memory() {
+    let pair = CachePair::start("lossy", TransportKind::Shm).await;
+    run_seeds(pair, SEEDS_PER_PATH).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blocks_are_released_and_prefixes_are_intact_over_tcp() {
+    let pair = CachePair::start("lossy", TransportKind::Tcp).await;
+    run_seeds(pair, 2 * SEEDS_PER_PATH).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn blocks_are_released_and_prefixes_are_intact_between_engine_caches() {
     let engines = CacheOptions {
         is_pool: false,
-        ..pools
+        ..CacheOptions::default()
     };
-    let pairs = join_all([
-        CachePair::with_options("lossy", TransportKind::Mem, pools),
-        CachePair::with_options("lossy", TransportKind::Shm, pools),
-        CachePair::with_options("lossy", TransportKind::Tcp, pools),
-        CachePair::with_options("lossy-direct", TransportKind::Shm, engines),
-    ])
-    .await;
-
-    let runs = (0_u64..).zip(pairs);
-    join_all(runs.map(|(index, pair)| run_seeds(pair, index * SEEDS_PER_PATH))).await;
+    let pair = CachePair::with_options("lossy-direct", TransportKind::Shm, engines).await;
+    run_seeds(pair, 3 * SEEDS_PER_PATH).await;
 }

@@ -1,16 +1,25 @@
 //! Live migration tests: identical output, no recomputation and no leaked blocks.
 
-use std::time::Duration;
-
 use futures::StreamExt;
 use futures::future::join_all;
 use starling_ids::RequestId;
 use starling_protocol::load::EngineLoad;
 
+use super::paced_model::gated_model;
 use super::*;
 use crate::client::GenerateStream;
+use crate::test_harness::TokenGate;
+use crate::worker::context::WorkerContext;
 
 const OUTPUT_TOKENS: u32 = 250;
+/// The gate while requests start. Each late request advances its batch by about as many tokens.
+const START_TOKENS: u32 = 12;
+/// The gate while requests migrate, which lets their source generate but not finish.
+const MIGRATION_TOKENS: u32 = 100;
+
+fn model(gate: &TokenGate) -> Arc<dyn LoadedModel> {
+    gated_model(&model_options(), gate)
+}
 
 fn request(variant: TokenId, salt: &str) -> GenerateSpec {
     let mut spec = long_spec(variant, 300 + variant * 11, salt);
@@ -79,7 +88,7 @@ async fn baseline_outputs(harness: &TestNode, count: u32) -> Vec<Vec<TokenId>> {
     .await
 }
 
-fn load(worker: &crate::worker::context::WorkerContext) -> EngineLoad {
+fn load(worker: &WorkerContext) -> EngineLoad {
     worker
         .engine_handle
         .get()
@@ -87,11 +96,19 @@ fn load(worker: &crate::worker::context::WorkerContext) -> EngineLoad {
         .unwrap_or_default()
 }
 
+/// Opens the gate when all sequences have left `source`.
+async fn open_when_migrated(gate: &TokenGate, source: &WorkerContext) {
+    gate.hold_after(MIGRATION_TOKENS);
+    eventually("the requests migrate", || source.num_in_flight() == 0).await;
+    gate.open();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn drain_migrates_requests_without_recomputation() {
-    let router = TestNode::with_model("migrate-one", simulated_model(), 1).await;
+    let gate = TokenGate::new();
+    let router = TestNode::with_model("migrate-one", model(&gate), 1).await;
     let seeds = vec![router.mesh.address().to_string()];
-    let other = TestNode::join_with_model("migrate-two", simulated_model(), 1, seeds).await;
+    let other = TestNode::join_with_model("migrate-two", model(&gate), 1, seeds).await;
     eventually("both workers report load", || {
         router.node.num_synced_workers() == 2
     })
@@ -105,6 +122,7 @@ async fn drain_migrates_requests_without_recomputation() {
     wait_until_released(&other).await;
     let before = (load(target).tokens_generated, load(source).tokens_generated);
 
+    gate.hold_after(START_TOKENS);
     let streams = start_requests(&router, 8, "moved", 10).await;
     let on_source = streams
         .iter()
@@ -115,9 +133,10 @@ async fn drain_migrates_requests_without_recomputation() {
         "both workers must have requests; the source has {on_source}"
     );
 
-    let (drained, outputs) = futures::join!(
-        other.node.drain(Duration::from_secs(20)),
-        finish_requests(streams)
+    let (drained, outputs, ()) = futures::join!(
+        other.node.drain(HANG_TIMEOUT),
+        finish_requests(streams),
+        open_when_migrated(&gate, source)
     );
     assert!(drained, "drain finished in time");
     assert_eq!(outputs, expected);
@@ -153,13 +172,15 @@ async fn drain_migrates_requests_without_recomputation() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn role_change_migrates_requests_unless_no_target_exists() {
-    let harness = TestNode::with_model("migrate-role", simulated_model(), 2).await;
+    let gate = TokenGate::new();
+    let harness = TestNode::with_model("migrate-role", model(&gate), 2).await;
     eventually("both workers report load", || {
         harness.node.num_synced_workers() == 2
     })
     .await;
     let expected = baseline_outputs(&harness, 6).await;
 
+    gate.hold_after(START_TOKENS);
     let streams = start_requests(&harness, 6, "moved", 4).await;
     let first = streams[0].0.worker.clone();
     let (sources, targets): (Vec<_>, Vec<_>) = harness
@@ -169,7 +190,10 @@ async fn role_change_migrates_requests_unless_no_target_exists() {
         .partition(|worker| *worker.id() == first);
 
     sources[0].set_role(WorkerRole::Prefill);
-    let outputs = finish_requests(streams).await;
+    let (outputs, ()) = futures::join!(
+        finish_requests(streams),
+        open_when_migrated(&gate, sources[0])
+    );
     assert_eq!(outputs, expected);
     wait_until_released(&harness).await;
     assert_eq!(load(targets[0]).tokens_recomputed, 0);
@@ -197,7 +221,8 @@ fn tokens_by_choice(frames: &[GenerateFrame], choices: u32) -> Vec<Vec<TokenId>>
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_choices_of_a_request_migrate() {
-    let harness = TestNode::with_model("migrate-several", simulated_model(), 2).await;
+    let gate = TokenGate::new();
+    let harness = TestNode::with_model("migrate-several", model(&gate), 2).await;
     eventually("both workers report load", || {
         harness.node.num_synced_workers() == 2
     })
@@ -234,6 +259,7 @@ async fn all_choices_of_a_request_migrate() {
         }
         (stream, frames)
     };
+    gate.hold_after(START_TOKENS);
     let streams = join_all((0..2).map(start)).await;
 
     let first = streams[0].0.worker.clone();
@@ -245,8 +271,15 @@ async fn all_choices_of_a_request_migrate() {
     let before = load(targets[0]).tokens_generated;
 
     sources[0].set_role(WorkerRole::Prefill);
-    for ((stream, mut frames), expected) in streams.into_iter().zip(&expected) {
+    let finish = async |(stream, mut frames): (GenerateStream, Vec<GenerateFrame>)| {
         frames.extend(collect_frames(stream).await.expect("request succeeds"));
+        frames
+    };
+    let (outputs, ()) = futures::join!(
+        join_all(streams.into_iter().map(finish)),
+        open_when_migrated(&gate, sources[0])
+    );
+    for (frames, expected) in outputs.into_iter().zip(&expected) {
         assert_eq!(
             frames.iter().filter(|frame| frame.finish.is_some()).count(),
             3,
@@ -266,7 +299,8 @@ async fn all_choices_of_a_request_migrate() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn target_crash_during_migration_loses_no_tokens() {
-    let harness = TestNode::with_model("migrate-panic", simulated_model(), 2).await;
+    let gate = TokenGate::new();
+    let harness = TestNode::with_model("migrate-panic", model(&gate), 2).await;
     eventually("both workers report load", || {
         harness.node.num_synced_workers() == 2
     })
@@ -274,6 +308,7 @@ async fn target_crash_during_migration_loses_no_tokens() {
     let expected = baseline_outputs(&harness, 6).await;
 
     for round in 0..3 {
+        gate.hold_after(START_TOKENS);
         let streams = start_requests(&harness, 6, &format!("moved-{round}"), 3 + round).await;
         let first = streams[0].0.worker.clone();
         let (sources, targets): (Vec<_>, Vec<_>) = harness
@@ -284,12 +319,15 @@ async fn target_crash_during_migration_loses_no_tokens() {
         let path = format!("workers/{}", targets[0].id().index);
 
         sources[0].set_role(WorkerRole::Prefill);
+        gate.hold_after(MIGRATION_TOKENS);
         let crash = async {
             // Crash at a different stage of the migration in each round.
             for _ in 0..round * 40 {
                 tokio::task::yield_now().await;
             }
-            harness.mesh.actor_registry().inject_panic(&path).await
+            let panicked = harness.mesh.actor_registry().inject_panic(&path).await;
+            gate.open();
+            panicked
         };
         let (outputs, panicked) = futures::join!(finish_requests(streams), crash);
         assert!(panicked);
@@ -313,12 +351,14 @@ async fn target_crash_during_migration_loses_no_tokens() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn client_disconnect_during_migration_leaks_nothing() {
-    let harness = TestNode::with_model("migrate-left", simulated_model(), 2).await;
+    let gate = TokenGate::new();
+    let harness = TestNode::with_model("migrate-left", model(&gate), 2).await;
     eventually("both workers report load", || {
         harness.node.num_synced_workers() == 2
     })
     .await;
 
+    gate.hold_after(START_TOKENS);
     let mut streams = start_requests(&harness, 8, "left", 2).await;
     let first = streams[0].0.worker.clone();
     let source = harness
@@ -329,6 +369,7 @@ async fn client_disconnect_during_migration_leaks_nothing() {
         .expect("source worker");
 
     source.set_role(WorkerRole::Prefill);
+    gate.open();
     while let Some((mut stream, _)) = streams.pop() {
         // Disconnect after a varying number of frames.
         for _ in 0..streams.len() {
@@ -346,13 +387,15 @@ async fn client_disconnect_during_migration_leaks_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn router_shard_can_trigger_migration() {
-    let harness = TestNode::with_model("migrate-shard", simulated_model(), 2).await;
+    let gate = TokenGate::new();
+    let harness = TestNode::with_model("migrate-shard", model(&gate), 2).await;
     eventually("both workers report load", || {
         harness.node.num_synced_workers() == 2
     })
     .await;
 
     let expected = baseline_outputs(&harness, 4).await;
+    gate.hold_after(START_TOKENS);
     let streams = start_requests(&harness, 4, "migrated", 4).await;
     let workers: Vec<_> = harness.node.workers().iter().collect();
     let admitted = || {
@@ -367,12 +410,17 @@ async fn router_shard_can_trigger_migration() {
 
     let before = admitted();
     assert_eq!(harness.node.migrate_all(), 4);
-    assert_eq!(finish_requests(streams).await, expected);
-    wait_until_released(&harness).await;
+    gate.hold_after(MIGRATION_TOKENS);
 
     // Requests may migrate in both directions and leave per-worker token counts unchanged. Count
     // admissions instead: each migration adds one.
-    assert!(admitted() > before, "no request migrated");
+    let (outputs, ()) = futures::join!(finish_requests(streams), async {
+        eventually("a request migrates", || admitted() > before).await;
+        gate.open();
+    });
+    assert_eq!(outputs, expected);
+
+    wait_until_released(&harness).await;
     assert!(
         workers
             .iter()
@@ -395,7 +443,8 @@ async fn selected_workers(harness: &TestNode, request: RequestId) -> Vec<WorkerI
 /// worker.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn queued_migration_never_targets_its_source() {
-    let harness = TestNode::with_model("migrate-waits", simulated_model(), 2).await;
+    let gate = TokenGate::new();
+    let harness = TestNode::with_model("migrate-waits", model(&gate), 2).await;
     eventually("both workers report load", || {
         harness.node.num_synced_workers() == 2
     })
@@ -418,32 +467,38 @@ async fn queued_migration_never_targets_its_source() {
     let expected = join_all((0..16).map(expected)).await;
 
     let start = async |variant: TokenId| {
-        let call = harness.call(request(variant, "waits"), Duration::from_secs(20));
+        let call = harness.call(request(variant, "waits"), HANG_TIMEOUT);
         let id = call.request;
-        let mut stream = harness
+        let stream = harness
             .node
             .client()
             .generate(call)
             .await
             .expect("accepted");
-        let first = with_timeout("a frame", stream.next())
-            .await
-            .expect("stream continues")
-            .expect("no error");
-        (id, stream, vec![first])
+        (id, stream)
     };
+    gate.hold_after(1);
     let running = join_all((0..16).map(start)).await;
 
     // These requests queue on the workers and saturate them.
     let queued =
         join_all((16..20).map(|variant| harness.generate(request(variant, "ahead")))).await;
 
+    let is_full = |worker: &Arc<WorkerContext>| load(worker).running == 8;
+    eventually("both batches are full", || {
+        harness.node.workers().iter().all(is_full)
+    })
+    .await;
+
     assert_eq!(harness.node.migrate_all(), 20);
     let (ids, streams): (Vec<_>, Vec<_>) = running
         .into_iter()
-        .map(|(id, stream, frames)| (id, (stream, frames)))
+        .map(|(id, stream)| (id, (stream, Vec::new())))
         .unzip();
-    let outputs = finish_requests(streams).await;
+    let (outputs, ()) = futures::join!(finish_requests(streams), async {
+        eventually("a migration is queued", || harness.node.num_queued() > 0).await;
+        gate.open();
+    });
     for (stream, variant) in queued.into_iter().zip(16..) {
         let frames = collect_frames(stream.expect("accepted"))
             .await
@@ -478,18 +533,28 @@ async fn queued_migration_never_targets_its_source() {
 /// With every target also draining, requests must neither be lost nor migrate in a loop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_finish_when_all_workers_drain() {
-    let router = TestNode::with_model("drain-one", simulated_model(), 2).await;
+    let gate = TokenGate::new();
+    let router = TestNode::with_model("drain-one", model(&gate), 2).await;
     let seeds = vec![router.mesh.address().to_string()];
-    let other = TestNode::join_with_model("drain-two", simulated_model(), 2, seeds).await;
+    let other = TestNode::join_with_model("drain-two", model(&gate), 2, seeds).await;
     eventually("all workers report load", || {
         router.node.num_synced_workers() == 4
     })
     .await;
     let expected = baseline_outputs(&router, 8).await;
+    gate.hold_after(START_TOKENS);
     let streams = start_requests(&router, 8, "drained", 4).await;
-    let timeout = Duration::from_secs(20);
-    let drains = futures::future::join(other.node.drain(timeout), router.node.drain(timeout));
-    let (outputs, drained) = futures::join!(finish_requests(streams), drains);
+    let drains = futures::future::join(
+        other.node.drain(HANG_TIMEOUT),
+        router.node.drain(HANG_TIMEOUT),
+    );
+    let (outputs, drained, ()) = futures::join!(finish_requests(streams), drains, async {
+        eventually("no worker is listed", || {
+            router.node.client().models().is_empty()
+        })
+        .await;
+        gate.open();
+    });
     assert_eq!(drained, (true, true), "both drains finished in time");
     assert_eq!(outputs, expected);
     wait_until_released(&router).await;

@@ -11,8 +11,9 @@ use starling_protocol::disagg::WorkerRole;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use starling_protocol::sampling::StopParams;
 
+use self::paced_model::slow_prefill_model;
 use super::KvPoolHandle;
-use crate::test_harness::{TestNode, collect_frames, eventually, spec, with_timeout};
+use crate::test_harness::{HANG_TIMEOUT, TestNode, collect_frames, eventually, spec, with_timeout};
 
 mod admission;
 mod caches;
@@ -21,6 +22,7 @@ mod golden;
 mod lossy_network;
 mod migration;
 mod offloaded_blocks;
+mod paced_model;
 mod prefetch;
 mod pull_policy;
 mod relay;
@@ -28,8 +30,8 @@ mod sender_failures;
 mod slices;
 mod structured_output;
 
-fn simulated_model() -> Arc<dyn LoadedModel> {
-    let options = ModelOptions {
+fn model_options() -> ModelOptions {
+    ModelOptions {
         path: None,
         overrides: Default::default(),
         served_name: None,
@@ -38,8 +40,16 @@ fn simulated_model() -> Arc<dyn LoadedModel> {
         max_waiting: 64,
         max_num_batched_tokens: 256,
         identity: Default::default(),
-    };
-    Arc::new(SimulatedModel::load(&options).expect("simulated model loads"))
+    }
+}
+
+fn simulated_model() -> Arc<dyn LoadedModel> {
+    Arc::new(SimulatedModel::load(&model_options()).expect("simulated model loads"))
+}
+
+/// Returns a model whose workers always pull a cached prefix instead of recomputing it.
+fn pulling_model() -> Arc<dyn LoadedModel> {
+    slow_prefill_model(&model_options())
 }
 
 /// Builds a request with a long prompt. Different salts share no cached blocks.
@@ -74,7 +84,7 @@ async fn generate_with_record(
     harness: &TestNode,
     spec: GenerateSpec,
 ) -> (Vec<TokenId>, WorkerId, DecisionRecord) {
-    let call = harness.call(spec, std::time::Duration::from_secs(20));
+    let call = harness.call(spec, HANG_TIMEOUT);
     let request = call.request;
     let stream = harness
         .node
@@ -302,9 +312,9 @@ async fn blocks_transfer_between_nodes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pulled_prefix_produces_same_output() {
-    let router = TestNode::with_model("pull-one", simulated_model(), 1).await;
+    let router = TestNode::with_model("pull-one", pulling_model(), 1).await;
     let seeds = vec![router.mesh.address().to_string()];
-    let other = TestNode::join_with_model("pull-two", simulated_model(), 1, seeds).await;
+    let other = TestNode::join_with_model("pull-two", pulling_model(), 1, seeds).await;
     eventually("both workers report load", || {
         router.node.num_synced_workers() == 2
     })

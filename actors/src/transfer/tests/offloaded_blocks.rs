@@ -7,7 +7,6 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Condvar, Mutex};
-use std::time::Duration;
 
 use starling_cluster::transport::stream::Context;
 use starling_ids::RequestId;
@@ -40,7 +39,7 @@ fn small_model() -> Arc<dyn LoadedModel> {
         max_num_batched_tokens: 256,
         identity: Default::default(),
     };
-    Arc::new(SimulatedModel::load(&options).expect("simulated model loads"))
+    slow_prefill_model(&options)
 }
 
 /// A consumer node that runs the router, and a producer node with offload tiers.
@@ -179,7 +178,7 @@ pub(super) async fn generate_on_worker(
     };
     let body = rmp_serde::to_vec(&request).expect("encodes");
 
-    let context = Context::new(RequestId(rand::random()), Duration::from_secs(60));
+    let context = Context::new(RequestId(rand::random()), HANG_TIMEOUT);
     let before = NodePair::load(harness).tokens_prefilled;
     let endpoint = endpoints::worker_generate(0);
     let opening = harness.mesh.open(

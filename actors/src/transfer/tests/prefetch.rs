@@ -3,8 +3,6 @@
 //!
 //! The simulated engine's output depends on block contents, so a corrupt block changes the output.
 
-use std::time::Duration;
-
 use starling_engine::simulated::faults::InjectedFault;
 use starling_engine::stall::CHECK_INTERVAL;
 
@@ -20,9 +18,16 @@ const SESSION_TOKENS: u32 = SESSION_BLOCKS * 16 + 1;
 
 async fn join(name: &str, seed: &TestNode) -> TestNode {
     let seeds = vec![seed.mesh.address().to_string()];
-    let node = TestNode::join_with_model(name, simulated_model(), 1, seeds).await;
+    let node = TestNode::join_with_model(name, pulling_model(), 1, seeds).await;
     let num_workers = seed.mesh.snapshot().nodes.len();
     seed.wait_for_workers(num_workers as u16).await;
+
+    // A draining worker hands its sessions only to the peers that it knows.
+    let num_known = || node.node.client().catalog().workers().count();
+    eventually("the new node knows all workers", || {
+        num_known() == num_workers
+    })
+    .await;
     node
 }
 
@@ -41,19 +46,19 @@ async fn run_session(node: &TestNode, variant: TokenId) -> (GenerateSpec, Vec<To
 }
 
 async fn drain(node: TestNode) {
-    assert!(node.node.drain(Duration::from_secs(10)).await);
+    assert!(node.node.drain(HANG_TIMEOUT).await);
     wait_until_released(&node).await;
     node.shutdown().await;
 }
 
 fn hashes(spec: &GenerateSpec) -> Vec<starling_ids::BlockHash> {
-    let seed = spec.hash_seed(simulated_model().card().hash_seed);
+    let seed = spec.hash_seed(pulling_model().card().hash_seed);
     block_hashes(seed, &spec.prompt, BLOCK_SIZE as usize)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn draining_worker_spreads_its_sessions_over_its_peers() {
-    let first = TestNode::with_model("handover-a", simulated_model(), 1).await;
+    let first = TestNode::with_model("handover-a", pulling_model(), 1).await;
     let second = join("handover-b", &first).await;
     let leaving = join("handover-c", &first).await;
     let mut sessions = Vec::new();
@@ -88,7 +93,7 @@ async fn draining_worker_spreads_its_sessions_over_its_peers() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn hung_peer_is_passed_over() {
-    let healthy = TestNode::with_model("hung-handover-a", simulated_model(), 1).await;
+    let healthy = TestNode::with_model("hung-handover-a", pulling_model(), 1).await;
     let hung = join("hung-handover-b", &healthy).await;
     let leaving = join("hung-handover-c", &healthy).await;
     // The hung peer has more room.
@@ -108,13 +113,14 @@ async fn hung_peer_is_passed_over() {
         generate_on_worker(&healthy, &spec, None).await,
         (expected, 1)
     );
+    hung.node.workers()[0].set_fault(InjectedFault::None);
     hung.shutdown().await;
     healthy.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn handed_over_session_is_handed_on_without_a_turn_in_between() {
-    let last = TestNode::with_model("relay-a", simulated_model(), 1).await;
+    let last = TestNode::with_model("relay-a", pulling_model(), 1).await;
     let middle = join("relay-b", &last).await;
     let leaving = join("relay-c", &last).await;
     run_session(&last, 9).await;
@@ -133,7 +139,7 @@ async fn handed_over_session_is_handed_on_without_a_turn_in_between() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_worker_has_the_shared_prefix_when_it_starts_serving() {
-    let old = TestNode::with_model("warmup-a", simulated_model(), 1).await;
+    let old = TestNode::with_model("warmup-a", pulling_model(), 1).await;
     let question = |token| {
         let mut spec = long_spec(1, 512, "shared");
         spec.prompt.extend([token; 100]);
@@ -172,7 +178,7 @@ async fn node_with_disk(dir: &std::path::Path) -> TestNode {
         identity: Default::default(),
     };
     let worker = WorkerConfig {
-        model: Arc::new(SimulatedModel::load(&options).unwrap()),
+        model: slow_prefill_model(&options),
         engine: "simulated".to_owned(),
         count: 1,
         role: WorkerRole::Both,
@@ -206,7 +212,7 @@ async fn queued_session_is_read_from_disk_before_its_turn() {
     .await;
 
     // One request runs, and one waits on the worker.
-    worker.set_fault(InjectedFault::Slow(20.0));
+    worker.set_fault(InjectedFault::Slow(100.0));
     let mut blocker = long_spec(3, 20, "blocks");
     blocker.stop.max_tokens = 500;
     let running = node.generate(blocker.clone()).await.unwrap();

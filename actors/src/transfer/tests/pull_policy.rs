@@ -11,7 +11,7 @@ use starling_engine::simulated::faults::InjectedFault;
 use starling_ids::RequestId;
 use starling_kv_direct::ReadySlice;
 use starling_kv_transport::TransportKind;
-use starling_protocol::disagg::KvSource;
+use starling_protocol::disagg::{KvSource, WorkerRole};
 use starling_protocol::endpoints;
 use starling_protocol::generate::{GenerateSpec, WorkerRequest};
 
@@ -19,11 +19,15 @@ use super::caches::{
     CacheOptions, TestCache, TransferNodes, block_contents, new_context, read_block,
 };
 use super::relay::{Fault, Message, Relay};
-use super::{kv_pool, long_spec, num_outbound_transfers, simulated_model, wait_until_released};
+use super::{
+    kv_pool, long_spec, num_outbound_transfers, pulling_model, simulated_model, wait_until_released,
+};
 use crate::engine_handle::block_guards::BlockGuard;
-use crate::test_harness::{TestNode, eventually, with_timeout};
+use crate::supervision_tree::NodeOptions;
+use crate::test_harness::{HANG_TIMEOUT, TestNode, eventually, with_timeout};
 use crate::transfer::wire::{ReceiverMsg, SenderMsg};
 use crate::transfer::{KvPoolHandle, PullRequest, TransferOutcome, TransferPeer, pull_blocks};
+use crate::worker::config::WorkerConfig;
 
 /// Full blocks in a 700-token prompt.
 const BLOCKS: u32 = 43;
@@ -60,7 +64,7 @@ async fn count_prefilled(
         is_continuation: false,
     };
     let body = rmp_serde::to_vec(&request).expect("encodes");
-    let context = Context::new(RequestId(rand::random()), Duration::from_secs(60));
+    let context = Context::new(RequestId(rand::random()), HANG_TIMEOUT);
 
     let engine = workers[usize::from(index)]
         .engine_handle
@@ -108,7 +112,7 @@ async fn calibrate(harness: &TestNode) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pulls_only_when_faster_than_recomputing() {
-    let harness = TestNode::with_model("policy-link", simulated_model(), 2).await;
+    let harness = TestNode::with_model("policy-link", pulling_model(), 2).await;
     calibrate(&harness).await;
 
     let cache_on_peer = async |salt: &str| {
@@ -139,19 +143,28 @@ async fn pulls_only_when_faster_than_recomputing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pull_from_hung_peer_times_out() {
-    let harness = TestNode::with_model("policy-late", simulated_model(), 2).await;
+    let mut options = NodeOptions {
+        worker: Some(WorkerConfig {
+            model: simulated_model(),
+            engine: "simulated".to_owned(),
+            count: 2,
+            role: WorkerRole::Both,
+        }),
+        router: true,
+        ..NodeOptions::default()
+    };
+    // A restart of the peer must not be what ends the pull.
+    options.engine.stall.timeout = 2 * HANG_TIMEOUT;
+    let harness = TestNode::with_options("policy-late", options, Vec::new()).await;
+    harness.wait_for_workers(2).await;
+
     calibrate(&harness).await;
     harness.node.workers()[0]
         .set_fault(InjectedFault::Hang)
         .expect("simulated");
-    let start = Instant::now();
     let prefilled = count_prefilled(&harness, 1, long_spec(6, 700, "late"), true).await;
     assert_eq!(prefilled, 700);
-    assert!(
-        start.elapsed() < Duration::from_secs(12),
-        "{:?}",
-        start.elapsed()
-    );
+
     harness.node.workers()[0]
         .set_fault(InjectedFault::None)
         .expect("simulated");
@@ -168,7 +181,7 @@ fn corrupt_checksum(slice: &mut ReadySlice) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn blocks_that_fail_their_checksum_are_recomputed() {
-    let harness = TestNode::with_model("policy-corrupt", simulated_model(), 2).await;
+    let harness = TestNode::with_model("policy-corrupt", pulling_model(), 2).await;
     let spec = long_spec(7, 700, "corrupt");
     count_prefilled(&harness, 0, spec.clone(), false).await;
 

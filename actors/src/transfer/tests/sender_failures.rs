@@ -1,13 +1,14 @@
 //! A worker as the sender of transfers that fail: expiry, stale attempts, invalid requests,
 //! disconnects and restarts.
 
-use std::sync::Arc;
-use std::time::Instant;
+use std::sync::{Arc, mpsc};
+use std::time::{Duration, Instant};
 
 use futures::FutureExt;
 use starling_cluster::transport::stream::{OpenedStream, RpcError, RpcErrorKind, StreamError};
 use starling_ids::{AttemptId, TokenId};
 use starling_kv_transport::{BlockPosition, TransportKind};
+use starling_platform::thread::spawn_blocking;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
 
@@ -16,7 +17,7 @@ use super::{
     assign_roles, generate_with_record, kv_pool, long_spec, num_outbound_transfers,
     simulated_model, wait_until_released,
 };
-use crate::test_harness::{TestNode, eventually, with_timeout};
+use crate::test_harness::{HANG_TIMEOUT, TestNode, eventually, with_timeout};
 use crate::transfer::wire::{
     BlockQuery, BlocksRequest, Offer, PEER_TIMEOUT, PathChoice, Purpose, ReceiverMsg, SenderMsg,
     TransferRequest, encode,
@@ -181,10 +182,15 @@ async fn retry_supersedes_a_transfer_and_stale_attempts_cannot_end_it() {
     harness.shutdown().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn canceled_transfer_ends_without_waiting_for_expiry() {
     let harness = TestNode::with_model("failure-cancel", simulated_model(), 1).await;
     let request = cache_prompt(&harness).await;
+
+    // No transfer can expire, because a paused clock stands still while a blocking task runs.
+    tokio::time::pause();
+    let (release_clock, released) = mpsc::channel::<()>();
+    let clock_holder = spawn_blocking(move || released.recv_timeout(HANG_TIMEOUT));
 
     let (mut stream, _) = start_transfer(&harness, &request, 1).await;
     drop(stream.tx);
@@ -202,15 +208,21 @@ async fn canceled_transfer_ends_without_waiting_for_expiry() {
     );
 
     // These receivers are gone before the sender has answered.
-    let start = Instant::now();
     for choice in 1..50 {
         let mut request = request.clone();
         request.query.choice = Some(choice);
         drop(request_blocks(&harness, &request, 1).now_or_never());
     }
     drop(start_transfer(&harness, &request, 2).await);
+    while num_outbound_transfers(&harness) > 0 {
+        let pause = spawn_blocking(|| std::thread::park_timeout(Duration::from_millis(2)));
+        pause.await.expect("no panic");
+    }
+    assert!(!clock_holder.is_finished(), "a transfer stayed open");
+
+    tokio::time::resume();
+    drop(release_clock);
     wait_until_released(&harness).await;
-    assert!(start.elapsed() < PEER_TIMEOUT, "{:?}", start.elapsed());
     harness.shutdown().await;
 }
 

@@ -95,15 +95,11 @@ async fn structured_output_survives_failover_and_migration() {
     })
     .await;
 
-    let mut expected = Vec::new();
-    for variant in 0..8 {
-        expected.push(tokens_by_choice(
-            &router
-                .complete(request(variant, "whole", SCHEMA))
-                .await
-                .expect("request succeeds"),
-        ));
-    }
+    let expected = futures::future::join_all((0..8).map(async |variant| {
+        let frames = router.complete(request(variant, "whole", SCHEMA)).await;
+        tokens_by_choice(&frames.expect("request succeeds"))
+    }))
+    .await;
     assert!(
         expected
             .iter()
