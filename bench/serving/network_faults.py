@@ -1,4 +1,4 @@
-"""Runs the `mesh_` system tests with full-length faults and compares their measurements with the targets.
+"""Runs the `mesh_` and `benchmark_` system tests with full-length faults and compares them with the targets.
 
 Freezes and partitions last 60 s, one-way partitions 300 s. Needs root, iproute2 and /dev/net/tun.
 """
@@ -17,6 +17,8 @@ from pathlib import Path
 from harness import RELEASE, ROOT, argument_parser, json_lines, print_header, print_row, run
 
 TEST_TIMEOUT_S = 900
+# `peer_process` is the child process of another test.
+TEST_PATTERN = r"^(mesh_\w+::(?!peer_process)\w+|\w+::benchmark_\w+): test$"
 
 
 def build_tests():
@@ -44,14 +46,14 @@ def main():
     parser.add_argument("--binary", type=Path, default=RELEASE / "starling")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--only", default="", help="run only tests whose name contains this text")
-    parser.add_argument("--short", action="store_true", help="use the short faults and evenly spaced packet loss of `make test`")
+    parser.add_argument("--short", action="store_true", help="use short faults and evenly spaced packet loss")
     parser.add_argument("--json", type=Path, help="write measurements and failures to this file")
     args = parser.parse_args()
 
     if os.geteuid() != 0:
         sys.exit("network namespaces require root")
     executable = build_tests()
-    tests = re.findall(r"^(mesh_.*): test$", run(executable, "--list", "--include-ignored"), re.MULTILINE)
+    tests = re.findall(TEST_PATTERN, run(executable, "--list", "--include-ignored"), re.MULTILINE)
 
     measurements = collections.defaultdict(list)
     failures = []

@@ -22,8 +22,6 @@ use crate::support::ports::free_addresses;
 
 const API_KEY: &str = "chaos-test-key";
 const CLIENTS: usize = 12;
-/// A request or a shutdown that takes longer has hung.
-const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 const MAX_RSS_GROWTH_KIB: u64 = 150 << 10;
 const MAX_FD_GROWTH: usize = 40;
 
@@ -139,7 +137,7 @@ impl Deployment {
                 Fault::Kill => node.child.kill().await.unwrap(),
                 Fault::Terminate => {
                     node.signal("TERM").await;
-                    let status = timeout(HANG_TIMEOUT, node.child.wait())
+                    let status = timeout(WAIT_TIMEOUT, node.child.wait())
                         .await
                         .expect("shutdown hung")
                         .unwrap();
@@ -168,7 +166,7 @@ async fn complete(gateway: &Node, body: &Value, worker: Option<&str>) -> Result<
     let mut request = client()
         .post(gateway.url("/v1/chat/completions"))
         .bearer_auth(API_KEY)
-        .timeout(HANG_TIMEOUT);
+        .timeout(WAIT_TIMEOUT);
     if let Some(worker) = worker {
         request = request.header("x-starling-worker", worker);
     }
@@ -276,7 +274,7 @@ async fn wait_until_converged_and_idle(nodes: &[Node]) {
         for gauge in ZERO_WHEN_IDLE {
             wait_until(
                 &format!("{gauge} is 0 on {}", node.name),
-                HANG_TIMEOUT,
+                WAIT_TIMEOUT,
                 async || node.metric(gauge, "").await == 0.0,
             )
             .await;

@@ -4,7 +4,7 @@ use std::os::unix::fs::PermissionsExt;
 
 use serde_json::Value;
 
-use crate::support::harness::{Cluster, chat_request, client};
+use crate::support::harness::{Cluster, chat_request, client, open_log};
 
 fn lossy_utf8(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
@@ -137,6 +137,7 @@ async fn first_start_creates_private_key_and_commands_find_node_by_data_dir() {
     let mut child = cluster
         .command(&args)
         .stdout(std::process::Stdio::piped())
+        .stderr(open_log(&cluster.path().join("node.log")))
         .spawn()
         .unwrap();
     let mut lines = tokio::io::BufReader::new(child.stdout.take().unwrap());

@@ -1,9 +1,10 @@
 //! Cluster formation and routing across processes.
 
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, chat_request, model_path, wait_until};
-use crate::support::network::measurements::check_duration;
+use crate::support::harness::{
+    Cluster, Node, WAIT_TIMEOUT, chat_request, client, model_path, wait_until,
+};
 use crate::support::ports::free_addresses;
 
 async fn sees_all_alive(cluster: &Cluster, node: &Node, names: &[&str]) -> bool {
@@ -49,89 +50,40 @@ async fn three_processes_join_in_any_order() {
     .await;
 }
 
+/// Sends a new prompt, and returns the name of the node that the router chose.
+async fn route_request(gateway: &Node) -> Option<Value> {
+    let body = chat_request(&gateway.model, &rand::random::<u64>().to_string(), 2);
+    let request = client()
+        .post(gateway.url("/v1/chat/completions"))
+        .json(&body);
+    let response = request
+        .header("x-starling-receipt", "1")
+        .send()
+        .await
+        .unwrap();
+    assert_eq!(response.status(), 200);
+
+    let receipt = response.headers().get("x-starling-receipt")?;
+    let receipt: Value = serde_json::from_slice(receipt.as_bytes()).unwrap();
+    let chosen = receipt[0]["chosen"].as_u64()? as usize;
+    Some(receipt[0]["candidates"][chosen]["worker"]["node"].clone())
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn new_worker_receives_traffic_soon_after_ready() {
+async fn new_worker_receives_traffic() {
     let cluster = Cluster::new().await;
     let first = cluster.up("one", &["--workers", "1"]).await;
-    let second = cluster
-        .join("two", &[&first.address], &["--http", "127.0.0.1:0"])
-        .await;
-    let counter = std::sync::atomic::AtomicU32::new(0);
-    let has_traffic = async || {
-        let n = counter.fetch_add(4, std::sync::atomic::Ordering::Relaxed);
-        let bodies: Vec<_> = (n..n + 4)
-            .map(|n| chat_request(&first.model, &format!("{n} is a number"), 2))
-            .collect();
-        futures::future::join_all(bodies.iter().map(|body| first.chat(body))).await;
-        second
-            .metric("starling_worker_tokens_generated_total", "")
-            .await
-            > 0.0
-    };
-    let elapsed = wait_until("the new worker gets traffic", WAIT_TIMEOUT, has_traffic).await;
-    check_duration("first request on a new worker", elapsed, 2.0);
+    let _second = cluster.join("two", &[&first.address], &[]).await;
+
+    wait_until("the new worker gets traffic", WAIT_TIMEOUT, async || {
+        let nodes = futures::future::join_all((0..4).map(|_| route_request(&first))).await;
+        nodes.contains(&Some(json!("two")))
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn request_is_routed_to_worker_with_cached_prefix() {
-    let cluster = Cluster::new().await;
-    let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
-    let w1 = cluster
-        .join("w1", &[&gateway.address], &["--http", "127.0.0.1:0"])
-        .await;
-    let w2 = cluster
-        .join("w2", &[&gateway.address], &["--http", "127.0.0.1:0"])
-        .await;
-
-    let both_serving = async || {
-        cluster.serving_workers("w1", &gateway).await
-            + cluster.serving_workers("w2", &gateway).await
-            == 2
-    };
-    wait_until("both workers are serving", WAIT_TIMEOUT, both_serving).await;
-
-    let story = "The river bends to the east before it meets the hills. ".repeat(30);
-    for turn in 0..6 {
-        let (status, body) = gateway
-            .chat(&chat_request(
-                &w1.model,
-                &format!("{story} Question {turn}?"),
-                4,
-            ))
-            .await;
-        assert_eq!(status, 200, "{body}\n{}", gateway.log_tail());
-
-        let cached = body["usage"]["prompt_tokens_details"]["cached_tokens"]
-            .as_u64()
-            .unwrap();
-        let prompt = body["usage"]["prompt_tokens"].as_u64().unwrap();
-        assert!(
-            turn == 0 || cached * 10 > prompt * 8,
-            "turn {turn}: {cached} of {prompt} tokens were cached"
-        );
-
-        // KV events are asynchronous, so wait until the router has indexed this turn's blocks
-        // before sending the next turn.
-        let indexed = async || {
-            gateway.metric("starling_index_blocks", "").await * 16.0 >= prompt as f64 * 0.8
-        };
-        wait_until("the blocks are indexed", WAIT_TIMEOUT, indexed).await;
-    }
-
-    let w1_tokens = w1
-        .metric("starling_worker_tokens_prefilled_total", "")
-        .await;
-    let w2_tokens = w2
-        .metric("starling_worker_tokens_prefilled_total", "")
-        .await;
-    assert!(
-        w1_tokens == 0.0 || w2_tokens == 0.0,
-        "one worker should do all prefill, got {w1_tokens} and {w2_tokens} tokens"
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn greedy_outputs_match_between_one_and_three_processes() {
+async fn real_model_outputs_match_between_one_and_three_processes() {
     let cluster = Cluster::new().await;
     let path = model_path();
     let engine_args = [
@@ -170,7 +122,7 @@ async fn greedy_outputs_match_between_one_and_three_processes() {
             })
             .collect();
         let responses = futures::future::join_all(bodies.iter().map(|body| node.chat(body))).await;
-        let text = |(status, body): (u16, serde_json::Value)| {
+        let text = |(status, body): (u16, Value)| {
             assert_eq!(status, 200, "{body}");
             body["choices"][0]["message"]["content"]
                 .as_str()

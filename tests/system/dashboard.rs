@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde_json::{Value, json};
 use tokio::process::Command;
@@ -38,7 +38,7 @@ async fn dump_dom(browser: &str, profile: &Path, url: &str) -> Option<String> {
         .stderr(Stdio::null())
         .kill_on_drop(true)
         .output();
-    let out = tokio::time::timeout(Duration::from_secs(60), run)
+    let out = tokio::time::timeout(WAIT_TIMEOUT, run)
         .await
         .ok()?
         .expect("failed to start the browser");

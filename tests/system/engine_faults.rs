@@ -1,10 +1,10 @@
 //! Recovery from faults injected into simulated engines.
 
 use std::process::Output;
-use std::time::Duration;
 
 use crate::support::harness::{
-    Cluster, Node, WAIT_TIMEOUT, chat_request, fixed_length_request, wait_until,
+    Cluster, HOLD_REQUESTS, NO_MECHANISMS, Node, WAIT_TIMEOUT, chat_request, held_request,
+    wait_until,
 };
 
 async fn run_fault_command(cluster: &Cluster, node: &Node, args: [&str; 2]) -> Output {
@@ -19,17 +19,6 @@ async fn run_fault_command(cluster: &Cluster, node: &Node, args: [&str; 2]) -> O
         key.to_str().unwrap(),
     ];
     cluster.run(&subcommand).await
-}
-
-/// Runs `starling fault`, asserts success and returns its stdout.
-pub(crate) async fn inject_fault(cluster: &Cluster, node: &Node, args: [&str; 2]) -> String {
-    let output = run_fault_command(cluster, node, args).await;
-    assert!(
-        output.status.success(),
-        "{}",
-        String::from_utf8_lossy(&output.stderr)
-    );
-    String::from_utf8(output.stdout).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -58,13 +47,13 @@ async fn index_is_repaired_per_bucket_after_incorrect_kv_events() {
     let repaired = async || node.metric("starling_index_repairs_total", "").await > 0.0;
     wait_until(
         "a digest mismatch triggers a repair",
-        Duration::from_secs(20),
+        WAIT_TIMEOUT,
         repaired,
     )
     .await;
 
     assert_eq!(
-        inject_fault(&cluster, &node, ["one/0", "none"]).await,
+        cluster.inject_fault(&node, "one/0", "none").await,
         "one/0: changed from wrong-events to none\n"
     );
     assert_eq!(
@@ -77,29 +66,28 @@ async fn index_is_repaired_per_bucket_after_incorrect_kv_events() {
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_crash_and_rejection_fail_no_request() {
     let cluster = Cluster::new().await;
-    let node = cluster.up("two", &["--workers", "2"]).await;
+    let node = cluster
+        .up("two", &["--workers", "2", HOLD_REQUESTS, NO_MECHANISMS])
+        .await;
     wait_until("both workers are serving", WAIT_TIMEOUT, async || {
         cluster.serving_workers("two", &node).await == 2
     })
     .await;
 
-    let mut streams = Vec::new();
-    for n in 0..4 {
+    let open = async |n| {
         let mut events = node
-            .stream(&fixed_length_request(
-                &node.model,
-                &format!("{n}: a story"),
-                300,
-            ))
+            .stream(&held_request(&node.model, &format!("{n}: a story")))
             .await;
         events.first_text().await;
-        streams.push(events);
-    }
+        events
+    };
+    let streams = futures::future::join_all((0..4).map(open)).await;
 
     assert_eq!(
-        inject_fault(&cluster, &node, ["two/1", "crash"]).await,
-        "two/1: changed from none to crash\n"
+        cluster.inject_fault(&node, "two/1", "crash").await,
+        "two/1: changed from slow=100 to crash\n"
     );
+    cluster.inject_fault(&node, "two/0", "none").await;
     let outputs =
         futures::future::join_all(streams.into_iter().map(|events| events.read_to_end())).await;
     assert!(
@@ -116,7 +104,7 @@ async fn engine_crash_and_rejection_fail_no_request() {
 
     // The crash fault clears itself after firing once.
     assert_eq!(
-        inject_fault(&cluster, &node, ["two/0", "reject"]).await,
+        cluster.inject_fault(&node, "two/0", "reject").await,
         "two/0: changed from none to reject\n"
     );
     for n in 0..6 {
@@ -127,14 +115,18 @@ async fn engine_crash_and_rejection_fail_no_request() {
     }
 
     assert_eq!(
-        inject_fault(&cluster, &node, ["two/1", "slow=2"]).await,
+        cluster.inject_fault(&node, "two/1", "slow=2").await,
         "two/1: changed from none to slow=2\n"
     );
 
     // Force the engines to emit the three UTF-8 bytes of the euro sign as separate tokens. They
     // must decode to one character.
-    inject_fault(&cluster, &node, ["two/1", "output=158,224,105"]).await;
-    inject_fault(&cluster, &node, ["two/0", "output=158,224,105"]).await;
+    cluster
+        .inject_fault(&node, "two/1", "output=158,224,105")
+        .await;
+    cluster
+        .inject_fault(&node, "two/0", "output=158,224,105")
+        .await;
     let (status, body) = node.chat(&chat_request(&node.model, "say it", 9)).await;
     assert_eq!(
         (status, &body["choices"][0]["message"]["content"]),

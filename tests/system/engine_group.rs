@@ -226,18 +226,14 @@ async fn hung_engine_restarts_its_group() {
     let [leader, _follower] = groups.start(["a0", "a1"]).await;
     groups.wait_for_workers(1, &[&leader]).await;
 
-    let hold = groups.cluster.path().join("hold");
-    fs::write(&hold, "").unwrap();
+    // Only this process hangs, and not its replacement.
+    let hold = format!("hold-{}", groups.rank_pid(&leader).as_raw_nonzero());
+    fs::write(groups.cluster.path().join(hold), "").unwrap();
     let _stream = groups
         .gateway
         .stream(&fixed_length_request(MODEL, "Hi", 2))
         .await;
-    wait_until("the group restarts", WAIT_TIMEOUT, async || {
-        groups.engines().len() == 2
-    })
-    .await;
 
-    fs::remove_file(hold).unwrap();
     groups.wait_for_workers(2, &[&leader]).await;
 }
 

@@ -2,7 +2,6 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::{Duration, Instant};
 
 use starling::{
     Actor, ActorContext, ActorEvent, CallError, DirectoryError, JoinConfig, Mesh, NodeId, RpcError,
@@ -11,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
+use crate::support::harness::{Cluster, WAIT_TIMEOUT, open_log, wait_until};
 
 /// Returns `target/PROFILE/examples/NAME`.
 fn example_path(name: &str) -> PathBuf {
@@ -36,7 +35,7 @@ fn command(binary: &Path, dir: &Path, args: &[&str]) -> Command {
     command
         .stdin(Stdio::null())
         .stdout(Stdio::piped())
-        .stderr(Stdio::inherit());
+        .stderr(open_log(&dir.join("examples.log")));
     command
 }
 
@@ -61,7 +60,7 @@ async fn spawn_server(binary: &Path, dir: &Path, args: &[&str]) -> ServerProcess
         }
         panic!("{} {args:?} exited before it was ready", binary.display());
     };
-    let line = timeout(TIMEOUT, ready)
+    let line = timeout(WAIT_TIMEOUT, ready)
         .await
         .expect("timed out waiting for the ready line");
     let fields: Vec<String> = line.split(' ').map(str::to_owned).collect();
@@ -98,7 +97,7 @@ async fn run(binary: &Path, dir: &Path, args: &[&str], input: &str) -> Vec<Strin
         drop(stdin);
         child.wait_with_output().await.expect("wait for process")
     };
-    let output = timeout(TIMEOUT, work)
+    let output = timeout(WAIT_TIMEOUT, work)
         .await
         .unwrap_or_else(|_| panic!("{args:?} timed out"));
     assert!(output.status.success(), "{args:?}: {}", output.status);
@@ -111,12 +110,12 @@ async fn run(binary: &Path, dir: &Path, args: &[&str], input: &str) -> Vec<Strin
 
 #[tokio::test]
 async fn echo_responds_across_processes() {
-    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new().await;
     let echo = example_path("echo");
-    let server = spawn_server(&echo, dir.path(), &["serve"]).await;
+    let server = spawn_server(&echo, cluster.path(), &["serve"]).await;
     let output = run(
         &echo,
-        dir.path(),
+        cluster.path(),
         &["say", &server.address, "hello out there"],
         "",
     )
@@ -126,11 +125,11 @@ async fn echo_responds_across_processes() {
 
 #[tokio::test]
 async fn word_count_streams_between_two_processes() {
-    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new().await;
     let words = example_path("word_count");
-    let server = spawn_server(&words, dir.path(), &["serve"]).await;
+    let server = spawn_server(&words, cluster.path(), &["serve"]).await;
     let text = "The sea, the sea.\n\nNobody owns it\n";
-    let output = run(&words, dir.path(), &["feed", &server.address], text).await;
+    let output = run(&words, cluster.path(), &["feed", &server.address], text).await;
     let expected = [
         "line of 4",
         "line of 0",
@@ -144,17 +143,23 @@ async fn word_count_streams_between_two_processes() {
     assert_eq!(output, expected);
     // Send more lines than the stream's flow control window holds, to exercise backpressure.
     let long_input = "a b c\n".repeat(5_000);
-    let output = run(&words, dir.path(), &["feed", &server.address], &long_input).await;
+    let output = run(
+        &words,
+        cluster.path(),
+        &["feed", &server.address],
+        &long_input,
+    )
+    .await;
     assert_eq!(output.len(), 5_003);
     assert_eq!(output.last().map(String::as_str), Some("5000 c"));
 }
 
 #[tokio::test]
 async fn remote_actor_panics_restarts_and_stops() {
-    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new().await;
     let binary = example_path("remote_spawn");
-    let host = spawn_server(&binary, dir.path(), &["host"]).await;
-    let output = run(&binary, dir.path(), &["spawn", &host.address], "").await;
+    let host = spawn_server(&binary, cluster.path(), &["host"]).await;
+    let output = run(&binary, cluster.path(), &["spawn", &host.address], "").await;
     let expected = [
         "Some(Started)",
         "balance 105",
@@ -164,6 +169,26 @@ async fn remote_actor_panics_restarts_and_stops() {
         "Some(Stopped(Requested))",
     ];
     assert_eq!(output, expected);
+}
+
+#[tokio::test]
+async fn keyed_counter_keeps_one_count_per_key_across_callers() {
+    let cluster = Cluster::new().await;
+    let seed = cluster.up("seed", &["--role", "router"]).await;
+    let counter = example_path("counter");
+    let _host = command(&counter, cluster.path(), &[&seed.address])
+        .spawn()
+        .unwrap();
+    wait_until("the counters have a host", WAIT_TIMEOUT, async || {
+        let instances = cluster.inspect("instances", &seed).await;
+        instances.to_string().contains("starling/actors/counter")
+    })
+    .await;
+
+    for (key, count) in [("visits", "1"), ("visits", "2"), ("likes", "1")] {
+        let output = run(&counter, cluster.path(), &[&seed.address, key], "").await;
+        assert_eq!(output, [count], "{key}");
+    }
 }
 
 /// The subset of the `remote_spawn` example's request type that this test uses.
@@ -189,17 +214,17 @@ impl Actor for Account {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn monitor_reports_node_down_when_host_is_killed() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut host = spawn_server(&example_path("remote_spawn"), dir.path(), &["host"]).await;
+    let cluster = Cluster::new().await;
+    let mut host = spawn_server(&example_path("remote_spawn"), cluster.path(), &["host"]).await;
     let config = JoinConfig::new("watcher")
-        .key_file(dir.path().join("cluster.key"))
+        .key_file(cluster.path().join("cluster.key"))
         .seed(&host.address);
-    let mesh = Mesh::join(config.data_dir(dir.path().join("watcher")))
+    let mesh = Mesh::join(config.data_dir(cluster.path().join("watcher")))
         .await
         .unwrap();
 
     let node = NodeId::new("host").unwrap();
-    mesh.wait_for_node(&node, TIMEOUT).await.unwrap();
+    mesh.wait_for_node(&node, WAIT_TIMEOUT).await.unwrap();
     let account = mesh
         .spawn_on::<Account>(&node, "account", &1)
         .await
@@ -208,19 +233,14 @@ async fn monitor_reports_node_down_when_host_is_killed() {
 
     let mut monitor = account.monitor();
     assert_eq!(
-        timeout(TIMEOUT, monitor.next()).await.unwrap(),
+        timeout(WAIT_TIMEOUT, monitor.next()).await.unwrap(),
         Some(ActorEvent::Started)
     );
 
-    let killed_at = Instant::now();
     host.child.kill().await.unwrap();
     assert_eq!(
-        timeout(TIMEOUT, monitor.next()).await.unwrap(),
+        timeout(WAIT_TIMEOUT, monitor.next()).await.unwrap(),
         Some(ActorEvent::NodeDown)
-    );
-    println!(
-        "NodeDown received {:.2} s after the kill",
-        killed_at.elapsed().as_secs_f64()
     );
     assert_eq!(monitor.next().await, None);
 
@@ -234,7 +254,7 @@ async fn monitor_reports_node_down_when_host_is_killed() {
 
 #[tokio::test]
 async fn custom_worker_serves_through_gateway() {
-    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new().await;
     let starling = std::env::var_os("STARLING_TEST_BINARY")
         .unwrap_or_else(|| env!("CARGO_BIN_EXE_starling").into());
     let args = [
@@ -251,14 +271,14 @@ async fn custom_worker_serves_through_gateway() {
     let roles = ["--role", "gateway", "--role", "router"];
     let gateway = spawn_server(
         Path::new(&starling),
-        dir.path(),
+        cluster.path(),
         &[&args[..], &roles[..]].concat(),
     )
     .await;
     let seed = gateway.field("node");
     let _worker = spawn_server(
         &example_path("custom_worker"),
-        dir.path(),
+        cluster.path(),
         &[seed, "front/cluster.key"],
     )
     .await;
@@ -266,7 +286,7 @@ async fn custom_worker_serves_through_gateway() {
     let client = reqwest::Client::builder()
         .no_proxy()
         .tls_certs_only([])
-        .timeout(TIMEOUT)
+        .timeout(WAIT_TIMEOUT)
         .build()
         .unwrap();
     let url = format!("http://{}/v1/chat/completions", gateway.field("http"));
@@ -290,7 +310,7 @@ async fn custom_worker_serves_through_gateway() {
             tokio::task::yield_now().await;
         }
     };
-    let completion = timeout(TIMEOUT, completion)
+    let completion = timeout(WAIT_TIMEOUT, completion)
         .await
         .expect("timed out waiting for a completion");
     assert_eq!(
@@ -302,7 +322,7 @@ async fn custom_worker_serves_through_gateway() {
 
 #[tokio::test]
 async fn custom_scorer_determines_routing() {
-    let dir = tempfile::tempdir().unwrap();
+    let cluster = Cluster::new().await;
     let starling = std::env::var_os("STARLING_TEST_BINARY")
         .unwrap_or_else(|| env!("CARGO_BIN_EXE_starling").into());
     let starling = Path::new(&starling);
@@ -328,7 +348,7 @@ async fn custom_scorer_determines_routing() {
     ];
     let gateway = spawn_server(
         starling,
-        dir.path(),
+        cluster.path(),
         &[&up[..], &roles, &simulated].concat(),
     )
     .await;
@@ -346,13 +366,13 @@ async fn custom_scorer_determines_routing() {
         "--label",
         "power=sun",
     ];
-    let _sun = spawn_server(starling, dir.path(), &[&join[..], &simulated].concat()).await;
-    let _router = spawn_server(&example_path("custom_scorer"), dir.path(), &[seed, key]).await;
+    let _sun = spawn_server(starling, cluster.path(), &[&join[..], &simulated].concat()).await;
+    let _router = spawn_server(&example_path("custom_scorer"), cluster.path(), &[seed, key]).await;
 
     let client = reqwest::Client::builder()
         .no_proxy()
         .tls_certs_only([])
-        .timeout(TIMEOUT)
+        .timeout(WAIT_TIMEOUT)
         .build()
         .unwrap();
     let url = format!("http://{}/v1/chat/completions", gateway.field("http"));
@@ -382,7 +402,7 @@ async fn custom_scorer_determines_routing() {
             tokio::task::yield_now().await;
         }
     };
-    let mut record = timeout(TIMEOUT, both_discovered)
+    let mut record = timeout(WAIT_TIMEOUT, both_discovered)
         .await
         .expect("timed out waiting for the router to discover both workers");
     for _ in 0..8 {

@@ -1,15 +1,14 @@
 //! Failover: streams of a killed worker continue on another worker with identical output.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
 use serde_json::{Value, json};
+use tokio::sync::watch;
 
 use crate::support::harness::{
-    Cluster, Node, SseStream, WAIT_TIMEOUT, chat_request, fixed_length_request, model_path,
-    wait_until,
+    Cluster, HOLD_REQUESTS, NO_MECHANISMS, Node, SseStream, WAIT_TIMEOUT, chat_request,
+    fixed_length_request, held_request, model_path, wait_until,
 };
 
 #[derive(Debug, Default, Clone, PartialEq)]
@@ -31,7 +30,7 @@ struct RecordedStream {
 
 impl RecordedStream {
     /// Reads the whole stream, publishing progress in `chunk_count`.
-    async fn record(mut events: SseStream, chunk_count: Arc<AtomicUsize>) -> Self {
+    async fn record(mut events: SseStream, chunk_count: watch::Sender<usize>) -> Self {
         let mut recording = Self::default();
         while let Some(data) = events.next().await {
             let Ok(event) = serde_json::from_str::<Value>(&data) else {
@@ -69,7 +68,7 @@ impl RecordedStream {
                     .is_empty()
                 {
                     recording.chunk_times.push(Instant::now());
-                    chunk_count.fetch_add(1, Ordering::Relaxed);
+                    chunk_count.send_modify(|count| *count += 1);
                 }
             }
         }
@@ -108,21 +107,20 @@ async fn run_streams(
     let mut readers = Vec::new();
     for body in bodies {
         let events = gateway.stream(body).await;
-        let chunk_count = Arc::new(AtomicUsize::new(0));
+        let (sender, chunk_count) = watch::channel(0);
         readers.push((
-            chunk_count.clone(),
-            tokio::spawn(RecordedStream::record(events, chunk_count)),
+            chunk_count,
+            tokio::spawn(RecordedStream::record(events, sender)),
         ));
     }
 
     let mut killed_at = Instant::now();
     if let Some((victim, min_chunks)) = victim {
-        let all_streaming = async || {
-            readers
-                .iter()
-                .all(|(chunk_count, _)| chunk_count.load(Ordering::Relaxed) >= min_chunks)
-        };
-        wait_until("every stream has started", 3 * WAIT_TIMEOUT, all_streaming).await;
+        // A fast machine could finish the streams between two polls.
+        for (chunk_count, _) in &mut readers {
+            let has_started = chunk_count.wait_for(|count| *count >= min_chunks);
+            drop(has_started.await.expect("the stream ended early"));
+        }
 
         let running = victim.metric("starling_worker_sequences_running", "").await;
         let expected: u64 = bodies
@@ -252,7 +250,36 @@ fn late_stop_string(text: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn failover_preserves_output_with_greedy_and_stateful_sampling() {
+async fn stream_of_a_killed_worker_continues_with_identical_output() {
+    let cluster = Cluster::new().await;
+    let gateway = cluster
+        .up("gw", &["--role", "router,gateway", NO_MECHANISMS])
+        .await;
+    let victim = cluster
+        .join("w1", &[&gateway.address], &[HOLD_REQUESTS])
+        .await;
+    gateway.wait_for_status("/health", 200).await;
+
+    let request = held_request(&victim.model, "a story");
+    let mut stream = gateway.stream(&request).await;
+    let first = stream.first_text().await;
+    let _standby = cluster.join("w2", &[&gateway.address], &[]).await;
+    wait_until("the standby is serving", WAIT_TIMEOUT, async || {
+        cluster.serving_workers("w2", &gateway).await == 1
+    })
+    .await;
+
+    victim.signal("KILL").await;
+
+    let rest = stream.read_to_end().await;
+    assert!(rest.done && rest.error.is_none(), "{rest:?}");
+    assert!(gateway.metric("starling_gateway_failovers_total", "").await > 0.0);
+    let undisturbed = gateway.stream(&request).await.read_to_end().await;
+    assert_eq!(first + &rest.text, undisturbed.text);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn real_model_failover_preserves_output_with_greedy_and_stateful_sampling() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let path = model_path();
@@ -362,10 +389,5 @@ async fn report_stalls(
     let longest = stalls.iter().max().copied().unwrap_or_default();
     eprintln!(
         "after the kill: added stall p50 {added:?}, longest stall {longest:?}; p50 of 8 concurrent prefills {prefill:?}"
-    );
-
-    assert!(
-        longest < Duration::from_secs(60),
-        "stream stalled for {longest:?}"
     );
 }

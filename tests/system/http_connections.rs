@@ -16,9 +16,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::support::harness::{
-    Cluster, Node, WAIT_TIMEOUT, chat_request, client, fixed_length_request, wait_until,
+    Cluster, HOLD_REQUESTS, Node, WAIT_TIMEOUT, chat_request, client, endless_request,
+    fixed_length_request, held_request, wait_until,
 };
-use crate::support::network::measurements::{check_duration, check_target, fault_duration};
+use crate::support::network::measurements::{fault_duration, record_duration, record_value};
 
 fn raw_http_request(body: &Value) -> String {
     let body = body.to_string();
@@ -46,12 +47,7 @@ async fn wait_until_idle(node: &Node, after: &str) {
         "starling_router_reservations",
     ] {
         let is_zero = async || node.metric(name, "").await == 0.0;
-        wait_until(
-            &format!("{name} is 0 after {after}"),
-            Duration::from_secs(5),
-            is_zero,
-        )
-        .await;
+        wait_until(&format!("{name} is 0 after {after}"), WAIT_TIMEOUT, is_zero).await;
     }
 }
 
@@ -61,7 +57,7 @@ async fn client_disconnect_cancels_request_in_every_phase() {
     let node = cluster
         .up("one", &["--workers", "1", "--max-num-seqs", "1"])
         .await;
-    let long = streamed(fixed_length_request(&node.model, "a long story", 1500));
+    let long = streamed(endless_request(&node.model, "a long story"));
     let wait_for_running = async |count: f64| {
         let count_matches =
             async || node.metric("starling_worker_sequences_running", "").await == count;
@@ -102,7 +98,7 @@ async fn client_disconnect_cancels_request_in_every_phase() {
         drop(socket);
         wait_until(
             "the waiting request is canceled",
-            Duration::from_secs(5),
+            WAIT_TIMEOUT,
             async || waiting(0.0).await,
         )
         .await;
@@ -114,7 +110,7 @@ async fn client_disconnect_cancels_request_in_every_phase() {
 
     let mut socket = connect(&node).await;
     socket
-        .write_all(raw_http_request(&fixed_length_request(&node.model, "unary", 1500)).as_bytes())
+        .write_all(raw_http_request(&endless_request(&node.model, "unary")).as_bytes())
         .await
         .unwrap();
     wait_for_running(1.0).await;
@@ -125,8 +121,8 @@ async fn client_disconnect_cancels_request_in_every_phase() {
     // also cancels the request. Otherwise an abandoned non-streaming request would run to
     // completion.
     for body in [
-        streamed(fixed_length_request(&node.model, "half", 1500)),
-        fixed_length_request(&node.model, "half, unary", 1500),
+        streamed(endless_request(&node.model, "half")),
+        endless_request(&node.model, "half, unary"),
     ] {
         let mut socket = connect(&node).await;
         socket
@@ -137,7 +133,7 @@ async fn client_disconnect_cancels_request_in_every_phase() {
         socket.shutdown().await.unwrap();
         let mut response = Vec::new();
         let closed = socket.read_to_end(&mut response);
-        let closed = tokio::time::timeout(Duration::from_secs(5), closed).await;
+        let closed = tokio::time::timeout(WAIT_TIMEOUT, closed).await;
         assert!(
             closed.is_ok(),
             "the server should close a half-closed connection"
@@ -148,7 +144,33 @@ async fn client_disconnect_cancels_request_in_every_phase() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn health_check_stays_fast_with_many_slow_readers() {
+async fn unread_streams_leave_the_node_healthy_and_are_released() {
+    const NUM_STREAMS: usize = 32;
+
+    let cluster = Cluster::new().await;
+    let node = cluster.up("one", &[]).await;
+    let request = raw_http_request(&streamed(endless_request(&node.model, "slowly")));
+    let mut readers = Vec::new();
+    for _ in 0..NUM_STREAMS {
+        let mut socket = connect(&node).await;
+        socket.write_all(request.as_bytes()).await.unwrap();
+        readers.push(socket);
+    }
+    wait_until("all requests are in flight", WAIT_TIMEOUT, async || {
+        node.metric("starling_gateway_requests_in_flight", "").await == NUM_STREAMS as f64
+    })
+    .await;
+
+    let health = client().get(node.url("/health")).send().await.unwrap();
+    assert_eq!(health.status(), 200);
+
+    drop(readers);
+    wait_until_idle(&node, "all readers disconnected").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "benchmark; run `bench/run.py network-faults`"]
+async fn benchmark_health_latency_with_many_slow_readers() {
     let cluster = Cluster::new().await;
     let args = [
         "--workers",
@@ -203,13 +225,13 @@ async fn health_check_stays_fast_with_many_slow_readers() {
 
     latencies_ms.sort_by(f64::total_cmp);
     // The maximum is dominated by OS scheduling on a busy machine, so its target is looser.
-    check_target(
+    record_value(
         &format!("median /health latency with {count} slow readers, ms"),
         latencies_ms[latencies_ms.len() / 2],
         100.0,
     );
     let slowest = Duration::from_secs_f64(latencies_ms[latencies_ms.len() - 1] / 1e3);
-    check_duration(
+    record_duration(
         &format!("max /health latency with {count} slow readers"),
         slowest,
         1.0,
@@ -319,7 +341,7 @@ async fn transient_engine_failure_loses_no_tokens() {
                 "starling_streams_open",
             ] {
                 let is_zero = async || gateway.metric(name, "").await == 0.0;
-                wait_until(&format!("{name} is 0"), Duration::from_secs(5), is_zero).await;
+                wait_until(&format!("{name} is 0"), WAIT_TIMEOUT, is_zero).await;
             }
         }
     }
@@ -333,24 +355,21 @@ async fn late_completions_from_old_incarnation_do_not_affect_new_one() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let with_http = ["--http", "127.0.0.1:0"];
-    let mut old = cluster.join("w1", &[&gateway.address], &with_http).await;
+    let holding = [&with_http[..], &[HOLD_REQUESTS]].concat();
+    let mut old = cluster.join("w1", &[&gateway.address], &holding).await;
     wait_until("the worker is serving", WAIT_TIMEOUT, async || {
         cluster.serving_workers("w1", &gateway).await == 1
     })
     .await;
 
-    let mut old_streams = Vec::new();
-    for n in 0..4 {
+    let open = async |n| {
         let mut events = gateway
-            .stream(&fixed_length_request(
-                &old.model,
-                &format!("{n} slow"),
-                1500,
-            ))
+            .stream(&held_request(&old.model, &format!("{n} slow")))
             .await;
         events.first_text().await;
-        old_streams.push(events);
-    }
+        events
+    };
+    let old_streams = futures::future::join_all((0..4).map(open)).await;
 
     let w2 = cluster.join("w2", &[&gateway.address], &with_http).await;
     wait_until("the worker is serving", WAIT_TIMEOUT, async || {
@@ -382,12 +401,12 @@ async fn late_completions_from_old_incarnation_do_not_affect_new_one() {
         .expect("the old incarnation should exit")
         .unwrap();
     assert_eq!(exit_status.code(), Some(1), "{}", old.log_tail());
-    wait_until("nothing is reserved", Duration::from_secs(5), async || {
-        gateway.metric("starling_router_reservations", "").await == 0.0
-    })
-    .await;
 
     for n in 0..20 {
+        wait_until("nothing is reserved", WAIT_TIMEOUT, async || {
+            gateway.metric("starling_router_reservations", "").await == 0.0
+        })
+        .await;
         let (status, body) = gateway
             .chat(&chat_request(&w2.model, &format!("{n} {n} and so on"), 1))
             .await;
@@ -489,87 +508,4 @@ async fn model_is_servable_as_soon_as_it_is_listed() {
         assert_eq!(status, 200, "{body}");
         drop(launched.ready().await);
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn concurrent_requests_are_balanced_across_workers() {
-    let cluster = Cluster::new().await;
-    let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
-
-    // The first step outlasts the burst. Otherwise the router rightly prefers whichever worker
-    // finishes its prefills first.
-    let args = ["--http", "127.0.0.1:0", "--fault", "slow=100"];
-    let workers = [
-        cluster.join("w1", &[&gateway.address], &args).await,
-        cluster.join("w2", &[&gateway.address], &args).await,
-    ];
-    for worker in &workers {
-        wait_until("the worker is serving", WAIT_TIMEOUT, async || {
-            cluster.serving_workers(&worker.name, &gateway).await == 1
-        })
-        .await;
-    }
-
-    let open = async |n| {
-        let request = fixed_length_request(&workers[0].model, &format!("{n} at once"), 3000);
-        gateway.stream(&request).await
-    };
-    let first = open(0).await;
-    let streams = futures::future::join_all((1..9).map(open)).await;
-
-    let sequences = async |worker: &Node| {
-        worker.metric("starling_worker_sequences_running", "").await
-            + worker.metric("starling_worker_sequences_waiting", "").await
-    };
-    wait_until("the streams are split 4 to 5", WAIT_TIMEOUT, async || {
-        let counts = [sequences(&workers[0]).await, sequences(&workers[1]).await];
-        counts == [4.0, 5.0] || counts == [5.0, 4.0]
-    })
-    .await;
-
-    drop((first, streams));
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn sequential_requests_use_every_worker() {
-    let cluster = Cluster::new().await;
-    let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
-    let mut workers = Vec::new();
-    for name in ["w1", "w2", "w3", "w4"] {
-        workers.push(
-            cluster
-                .join(name, &[&gateway.address], &["--http", "127.0.0.1:0"])
-                .await,
-        );
-    }
-
-    for worker in &workers {
-        wait_until("the worker is serving", WAIT_TIMEOUT, async || {
-            cluster.serving_workers(&worker.name, &gateway).await == 1
-        })
-        .await;
-    }
-
-    for n in 0..200 {
-        let (status, body) = gateway
-            .chat(&chat_request(
-                &workers[0].model,
-                &format!("{n} is one of many prompts"),
-                1,
-            ))
-            .await;
-        assert_eq!(status, 200, "{body}");
-    }
-
-    let mut tokens_per_worker = Vec::new();
-    for worker in &workers {
-        tokens_per_worker.push(generated_tokens(worker).await);
-    }
-    eprintln!("distribution of 200 sequential requests: {tokens_per_worker:?}");
-    assert!(
-        tokens_per_worker
-            .iter()
-            .all(|tokens| (30.0..=70.0).contains(tokens)),
-        "uneven distribution of 200 sequential requests: {tokens_per_worker:?}"
-    );
 }

@@ -158,10 +158,7 @@ async fn certificate_reloads_on_symlink_swap_and_survives_a_mismatched_key() {
     let old = Identity::generate();
     let new = Identity::generate();
     let volume = SecretVolume::new(&cluster, &old);
-    let node = volume
-        .try_start(&cluster, &["--header-timeout-secs", "600"])
-        .await
-        .unwrap();
+    let node = volume.try_start(&cluster, &[]).await.unwrap();
     let established = old.connect(&node, &[]).await.unwrap();
 
     volume.update(&new, &old);
@@ -218,7 +215,7 @@ async fn stalled_handshakes_are_evicted_at_the_connection_limit() {
     let cluster = Cluster::new().await;
     let identity = Identity::generate();
     let volume = SecretVolume::new(&cluster, &identity);
-    let limits = ["--max-connections", "4", "--header-timeout-secs", "600"];
+    let limits = ["--max-connections", "4"];
     let node = volume.try_start(&cluster, &limits).await.unwrap();
     let mut stalled = Vec::new();
     for _ in 0..300 {

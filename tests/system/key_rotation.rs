@@ -442,7 +442,7 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
         stale_node.log_tail()
     );
 
-    assert_eq!(watch.finish(), [], "all members should stay alive");
+    assert_eq!(watch.finish().await, [], "all members should stay alive");
     wait_until_ok("membership is unchanged", WAIT_TIMEOUT, || {
         net.observer.check_membership(&nodes, &names)
     })

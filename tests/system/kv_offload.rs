@@ -134,31 +134,18 @@ impl Fixture {
         }
 
         // Make the producer busy and slow so that the router prefers the consumer.
-        let busy = frontend
-            .stream(&fixed_length_request(
-                &frontend.model,
-                "Tell a long story.",
-                1_000,
-            ))
+        cluster
+            .inject_fault(&frontend, "producer/0", "slow=300")
             .await;
+        let story = fixed_length_request(&frontend.model, "Tell a long story.", 1_000);
+        let busy = frontend.stream(&story).await;
 
-        let key = cluster.key_path();
-        let fault_args = [
-            "fault",
-            "producer/0",
-            "slow=300",
-            "--node",
-            &frontend.address,
-            "--key-file",
-            key.to_str().unwrap(),
-        ];
-        assert!(cluster.run(&fault_args).await.status.success());
-
+        // A slow consumer makes a pull cheaper than a prefill, even where transfers are slow.
         let consumer = cluster
             .join(
                 "consumer",
                 &[&frontend.address],
-                &[&worker[..], &["--workers", "1"]].concat(),
+                &[&worker[..], &["--workers", "1", "--fault", "slow=10"]].concat(),
             )
             .await;
         wait_until("the consumer is serving", WAIT_TIMEOUT, async || {

@@ -113,7 +113,7 @@ async fn remote_prefill_of_shared_prefixes_matches_local_prefill() {
     .await;
     wait_until(
         "a prompt is prefilled remotely",
-        4 * WAIT_TIMEOUT,
+        2 * WAIT_TIMEOUT,
         async || {
             assert_eq!(generate(rand::random()).await, expected);
             let labels = "kind=\"remote_prefill\",outcome=\"complete\"";

@@ -53,26 +53,22 @@ fn num_pool_threads(node: &Node) -> usize {
 
 /// Sends bursts of 32 long prompts until `decode` has pulled from every prefill worker.
 async fn pull_from_all_workers(decode: &Node) {
-    wait_until(
-        "every prefill pool is mapped",
-        2 * WAIT_TIMEOUT,
-        async || {
-            let burst = (0..32).map(async |_| {
-                let prompt = format!(
-                    "{} {}",
-                    rand::random::<u64>(),
-                    "stone and water, ".repeat(60)
-                );
-                decode
-                    .chat(&fixed_length_request(&decode.model, &prompt, 4))
-                    .await
-            });
-            for (status, response) in join_all(burst).await {
-                assert_eq!(status, 200, "{response}");
-            }
-            BTreeSet::from_iter(mapped_peer_pools(decode)).len() == PREFILL_WORKERS
-        },
-    )
+    wait_until("every prefill pool is mapped", WAIT_TIMEOUT, async || {
+        let burst = (0..32).map(async |_| {
+            let prompt = format!(
+                "{} {}",
+                rand::random::<u64>(),
+                "stone and water, ".repeat(60)
+            );
+            decode
+                .chat(&fixed_length_request(&decode.model, &prompt, 4))
+                .await
+        });
+        for (status, response) in join_all(burst).await {
+            assert_eq!(status, 200, "{response}");
+        }
+        BTreeSet::from_iter(mapped_peer_pools(decode)).len() == PREFILL_WORKERS
+    })
     .await;
 }
 
@@ -122,5 +118,6 @@ async fn burst_opens_one_path_per_peer_until_its_node_restarts_or_dies() {
     pull_from_all_workers(&decode).await;
     prefill.child.kill().await.unwrap();
     wait_until_released(&decode).await;
-    assert_eq!(num_pool_threads(&decode), 1);
+    let has_one_thread = async || num_pool_threads(&decode) == 1;
+    wait_until("one pool thread remains", WAIT_TIMEOUT, has_one_thread).await;
 }

@@ -4,8 +4,9 @@
 //! The `mesh_*` modules run nodes in network namespaces; see [`support::network`]. A failed test
 //! prints its nodes' logs.
 //!
-//! Tests run concurrently, so they bind port 0 or take a port from [`support::ports`]. A test that
-//! keeps a core busy must be listed in `.config/nextest.toml`.
+//! Tests run concurrently, so they bind port 0 or take a port from [`support::ports`]. They must pass
+//! at any speed: assertions about durations belong in the simulation's scenarios. The ignored
+//! `benchmark_*` functions only measure, for `bench/run.py network-faults`.
 //!
 //! - `STARLING_TEST_BINARY`: binary under test (default: the one Cargo built).
 //! - `STARLING_TEST_MODEL`: model path (default: the one `make model` downloads).

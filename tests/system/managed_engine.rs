@@ -149,13 +149,13 @@ async fn hung_engine_is_killed_and_restarted() {
     let flags = ["--engine-stall-timeout-secs", "1"];
     let node = launch(&cluster, &flags, &[]).ready().await;
     let engine = EngineRun::read(&cluster);
-    let hold = cluster.path().join("hold");
+    // Only this process hangs, and not its replacement.
+    let hold = cluster.path().join(format!("hold-{}", engine.pids[0]));
     let request = fixed_length_request(&node.model, "Hi", 2);
 
-    fs::write(&hold, "").unwrap();
+    fs::write(hold, "").unwrap();
     let _stream = node.stream(&request).await;
     engine.wait_for_exit().await;
-    fs::remove_file(hold).unwrap();
 
     wait_until("the new engine serves", WAIT_TIMEOUT, async || {
         node.chat(&request).await.0 == 200
@@ -173,7 +173,7 @@ async fn node_exits_when_its_engine_cannot_restart() {
     kill_process(Pid::from_raw(engine.pids[0]).unwrap(), Signal::KILL).unwrap();
 
     // The backoff between the starts adds up to 31 s.
-    let status = tokio::time::timeout(3 * WAIT_TIMEOUT, node.child.wait()).await;
+    let status = tokio::time::timeout(2 * WAIT_TIMEOUT, node.child.wait()).await;
     assert_eq!(status.unwrap().unwrap().code(), Some(1));
     let log = read_log(&cluster);
     let (_, cause) = log.split_once("5 starts in a row failed").unwrap();

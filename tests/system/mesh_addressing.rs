@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, chat_request, wait_until};
 use crate::support::network::cluster::NetworkCluster;
-use crate::support::network::measurements::check_duration;
+use crate::support::network::measurements::record_duration;
 use crate::support::network::observer::{wait_until_ok, wait_until_stable};
 use crate::support::network::port_forward::PortForwarder;
 use crate::support::ports::free_addresses;
@@ -45,7 +45,11 @@ async fn duplicate_node_name_is_rejected_without_affecting_the_original() {
         "the error should name the existing node's address: {log}"
     );
 
-    assert_eq!(watch.finish(), [], "the original node should stay alive");
+    assert_eq!(
+        watch.finish().await,
+        [],
+        "the original node should stay alive"
+    );
     let (status, body) = gateway.chat(&chat_request(&w1.model, "hello", 4)).await;
     assert_eq!(status, 200, "{body}");
     wait_until(
@@ -114,7 +118,7 @@ async fn name_conflict_after_partition_heals_leaves_one_node() {
         },
     )
     .await;
-    check_duration("convergence after a name conflict", elapsed, 15.0);
+    record_duration("convergence after a name conflict", elapsed, 15.0);
 
     for gateway in gateways {
         let (status, body) = gateway
@@ -316,7 +320,7 @@ async fn node_behind_nat_is_reachable_at_its_advertised_address() {
 
     let watch = net.observer.watch(&all, &["g", "r", "w"]);
     tokio::time::sleep(STABLE_PERIOD).await;
-    assert_eq!(watch.finish(), []);
+    assert_eq!(watch.finish().await, []);
     net.finish();
 }
 
@@ -345,9 +349,9 @@ async fn node_behind_port_forward_is_reachable_at_its_advertised_address() {
     let (status, body) = gateway.chat(&chat_request(&worker.model, "hello", 4)).await;
     assert_eq!(status, 200, "{body}");
 
-    let (connections, datagrams) = forward.forwarded_counts();
-    assert!(
-        connections > 0 && datagrams > 0,
-        "forwarded {connections} connections and {datagrams} datagrams"
-    );
+    wait_until("TCP and UDP are forwarded", WAIT_TIMEOUT, async || {
+        let (connections, datagrams) = forward.forwarded_counts();
+        connections > 0 && datagrams > 0
+    })
+    .await;
 }

@@ -26,13 +26,12 @@ use tokio::process::{Child, Command};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::support::harness::wait_until;
+use crate::support::harness::{WAIT_TIMEOUT, send_signal, wait_until};
 use crate::support::network::cluster::NetworkCluster;
 
 const NUM_NODES: usize = 5;
 const NUM_KEYS: u32 = 1_000;
 const RECOVERY_TARGET_MS: u64 = 2_000;
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Tells [`peer_process`] its name, address, seeds, directory and store, on separate lines.
 const PEER_VARIABLE: &str = "STARLING_TEST_PEER";
 
@@ -249,16 +248,8 @@ impl Peers {
         self.children.insert(index, child);
     }
 
-    async fn signal(&self, index: usize, name: &str) {
-        let pid = self.children[&index].id().unwrap().to_string();
-        assert!(
-            Command::new("kill")
-                .args([name, &pid])
-                .status()
-                .await
-                .unwrap()
-                .success()
-        );
+    fn signal(&self, index: usize, name: &str) {
+        send_signal(self.children[&index].id().unwrap(), name);
     }
 
     async fn kill(&mut self, index: usize) {
@@ -273,11 +264,15 @@ impl Peers {
                 .iter()
                 .all(|node| history.num_hosts[*node] == nodes.len())
         };
-        wait_until(&format!("{nodes:?} see each other"), SETTLE_TIMEOUT, agree).await;
+        wait_until(&format!("{nodes:?} see each other"), WAIT_TIMEOUT, agree).await;
     }
 }
 
 impl History {
+    fn num_updates(&self) -> usize {
+        self.acknowledged.values().map(BTreeSet::len).sum()
+    }
+
     fn record(&mut self, node: usize, line: &str) {
         let words = Vec::from_iter(line.rsplit(' '));
         let [Ok(value), Ok(key), ..] = Vec::from_iter(words.iter().map(|word| word.parse()))[..]
@@ -309,7 +304,7 @@ async fn inject_fault(peers: &mut Peers, names: &mut [String], number: usize, rn
     let mut isolated = vec![victim];
     let fault = ["kill", "freeze", "join", "partition"][number % 4];
     match fault {
-        "freeze" => peers.signal(victim, "-STOP").await,
+        "freeze" => peers.signal(victim, "STOP"),
         "partition" => isolated.extend(rng.random_bool(0.5).then_some((victim + 1) % NUM_NODES)),
         _ => peers.kill(victim).await,
     }
@@ -331,7 +326,7 @@ async fn inject_fault(peers: &mut Peers, names: &mut [String], number: usize, rn
     }
 
     match fault {
-        "freeze" => peers.signal(victim, "-CONT").await,
+        "freeze" => peers.signal(victim, "CONT"),
         "partition" => peers.net.heal(),
         _ => {
             // A new name takes keys from every other node.
@@ -381,11 +376,16 @@ async fn no_acknowledged_update_is_lost() {
         inject_fault(&mut peers, &mut names, number, &mut rng).await;
     }
 
+    wait_until("enough calls are acknowledged", WAIT_TIMEOUT, async || {
+        let history = peers.history.lock().unwrap();
+        history.num_updates() > 100 * num_faults && history.reminders_set.len() > num_faults
+    })
+    .await;
+
     let reminders = peers.history.lock().unwrap().reminders_set.clone();
     let have_fired = async || reminders.is_subset(&peers.history.lock().unwrap().reminders_fired);
-    wait_until("every reminder fires", SETTLE_TIMEOUT, have_fired).await;
+    wait_until("every reminder fires", WAIT_TIMEOUT, have_fired).await;
     eprintln!("{} acknowledged reminders", reminders.len());
-    assert!(reminders.len() > num_faults);
 
     for index in 0..NUM_NODES {
         peers.kill(index).await;
@@ -396,13 +396,12 @@ async fn no_acknowledged_update_is_lost() {
     assert_eq!(history.repeated, [], "these keys returned a count twice");
     check_final_counts(&peers, &history).await;
 
-    let num_updates: usize = history.acknowledged.values().map(BTreeSet::len).sum();
+    let num_updates = history.num_updates();
     eprintln!(
         "{num_updates} acknowledged updates of {} keys",
         history.acknowledged.len()
     );
     report_recoveries(&history.recoveries);
-    assert!(num_updates > 100 * num_faults);
 }
 
 fn report_recoveries(recoveries: &[(u64, u64)]) {

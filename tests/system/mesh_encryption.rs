@@ -96,7 +96,7 @@ async fn traffic_is_encrypted_and_node_with_wrong_key_is_isolated() {
 
     tokio::time::sleep(Duration::from_secs(3)).await;
     wait_until_ok("the outsider stays isolated", WAIT_TIMEOUT, check_isolated).await;
-    assert_eq!(watch.finish(), [], "all members should stay alive");
+    assert_eq!(watch.finish().await, [], "all members should stay alive");
     wait_until_ok("no member lists the outsider", WAIT_TIMEOUT, || {
         net.observer.check_membership(&all, &names)
     })

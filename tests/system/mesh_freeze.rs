@@ -1,17 +1,18 @@
-//! Failure detection and recovery for frozen and killed nodes.
+//! Benchmarks of failure detection and recovery for frozen and killed nodes.
 
 use std::time::{Duration, Instant};
 
 use crate::support::harness::{Node, WAIT_TIMEOUT};
 use crate::support::network::cluster::NetworkCluster;
-use crate::support::network::measurements::{check_duration, check_target, fault_duration};
+use crate::support::network::measurements::{fault_duration, record_duration, record_value};
 use crate::support::network::observer::{wait_until_ok, wait_until_stable};
 
 const GATEWAY_ARGS: &[&str] = &["--role", "router,gateway"];
 const STABLE_PERIOD: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn frozen_node_rejoins_soon_after_resuming() {
+#[ignore = "benchmark; run `bench/run.py network-faults`"]
+async fn benchmark_rejoin_of_a_frozen_node() {
     let net = NetworkCluster::new(5).await;
     let first = net.start(0, "n0", &[], GATEWAY_ARGS).await;
     let mut nodes = vec![first];
@@ -49,7 +50,7 @@ async fn frozen_node_rejoins_soon_after_resuming() {
         || net.observer.check_membership(&all, &names),
     )
     .await;
-    check_duration(
+    record_duration(
         &format!("rejoin after a {} s freeze", freeze_duration.as_secs()),
         rejoin_time,
         5.0,
@@ -57,11 +58,12 @@ async fn frozen_node_rejoins_soon_after_resuming() {
 
     let false_positives: Vec<_> = watch
         .finish()
+        .await
         .into_iter()
         .filter(|(observation, _)| observation.state == "down")
         .collect();
     eprintln!("healthy nodes marked down: {false_positives:?}");
-    check_target(
+    record_value(
         "healthy nodes marked down during a freeze",
         false_positives.len() as f64,
         0.0,
@@ -71,7 +73,8 @@ async fn frozen_node_rejoins_soon_after_resuming() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn killed_node_is_detected_within_seconds() {
+#[ignore = "benchmark; run `bench/run.py network-faults`"]
+async fn benchmark_detection_of_a_killed_node() {
     let net = NetworkCluster::new(5).await;
     let mut nodes = vec![net.start(0, "n0", &[], GATEWAY_ARGS).await];
     for (host, name) in [(1, "n1"), (2, "n2"), (3, "n3"), (4, "n4")] {
@@ -95,7 +98,7 @@ async fn killed_node_is_detected_within_seconds() {
         || net.observer.check_membership(&remaining, &names),
     )
     .await;
-    check_duration("detection of a killed node", detection_time, 5.0);
+    record_duration("detection of a killed node", detection_time, 5.0);
 
     net.finish();
 }

@@ -1,10 +1,10 @@
-//! Membership and serving under packet loss and delay.
+//! Benchmarks of membership and serving under packet loss and delay.
 
 use std::time::{Duration, Instant};
 
 use crate::support::harness::{Node, WAIT_TIMEOUT, chat_request};
 use crate::support::network::cluster::NetworkCluster;
-use crate::support::network::measurements::{check_duration, check_target, fault_duration};
+use crate::support::network::measurements::{fault_duration, record_duration, record_value};
 use crate::support::network::observer::{wait_until_ok, wait_until_stable};
 
 /// Counts failed requests and keeps the first few for diagnostics.
@@ -76,7 +76,7 @@ async fn run_with_packet_loss(loss: f64, max_false_positives: f64) {
         }
     }
 
-    let observations = watch.finish();
+    let observations = watch.finish().await;
     let down: Vec<_> = observations
         .iter()
         .filter(|(observation, _)| observation.state == "down")
@@ -86,18 +86,18 @@ async fn run_with_packet_loss(loss: f64, max_false_positives: f64) {
     );
 
     let scenario = format!("{percent} % loss, {} s", duration.as_secs());
-    check_target(
+    record_value(
         &format!("{scenario}: pairs in which a healthy node was declared down"),
         down.len() as f64,
         max_false_positives,
     );
-    check_target(
+    record_value(
         &format!("{scenario}: requests that failed"),
         f64::from(failed.count),
         0.0,
     );
 
-    wait_until_ok("all nodes are alive again", Duration::from_secs(10), || {
+    wait_until_ok("all nodes are alive again", WAIT_TIMEOUT, || {
         net.observer.check_membership(&all, &names)
     })
     .await;
@@ -108,7 +108,7 @@ async fn run_with_packet_loss(loss: f64, max_false_positives: f64) {
         net.observer.check_membership(&remaining, &names[..7])
     })
     .await;
-    check_duration(
+    record_duration(
         &format!("{scenario}: detection of a killed node"),
         elapsed,
         6.0,
@@ -126,11 +126,13 @@ async fn run_with_packet_loss(loss: f64, max_false_positives: f64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn five_percent_loss_causes_no_false_positives() {
+#[ignore = "benchmark; run `bench/run.py network-faults`"]
+async fn benchmark_five_percent_loss() {
     run_with_packet_loss(0.05, 0.0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn membership_recovers_under_twenty_percent_loss() {
+#[ignore = "benchmark; run `bench/run.py network-faults`"]
+async fn benchmark_twenty_percent_loss() {
     run_with_packet_loss(0.20, 2.0).await;
 }

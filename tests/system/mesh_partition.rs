@@ -1,10 +1,11 @@
 //! Symmetric and one-way network partitions.
 
+use std::cell::Cell;
 use std::time::{Duration, Instant};
 
 use crate::support::harness::{Node, WAIT_TIMEOUT, chat_request, client, wait_until};
 use crate::support::network::cluster::NetworkCluster;
-use crate::support::network::measurements::{check_duration, check_target, fault_duration};
+use crate::support::network::measurements::{fault_duration, record_duration, record_value};
 use crate::support::network::observer::{wait_until_ok, wait_until_stable};
 
 const GATEWAY_ARGS: &[&str] = &["--role", "router,gateway"];
@@ -33,11 +34,12 @@ async fn both_sides_of_a_partition_serve_and_merge_after_healing() {
 
     net.partition(&[0, 1, 2], &[3, 4, 5]);
     let partitioned_at = Instant::now();
-    let partition_duration = fault_duration(20, 60);
+    let partition_duration = fault_duration(0, 60);
+    let is_detected = Cell::new(false);
     let mut succeeded = 0;
 
     let serve = async {
-        while partitioned_at.elapsed() < partition_duration {
+        while !is_detected.get() || partitioned_at.elapsed() < partition_duration {
             for gateway in [&g1, &g2] {
                 let (status, body) = gateway
                     .chat(&chat_request(&w1.model, &format!("{succeeded} apart"), 4))
@@ -89,6 +91,7 @@ async fn both_sides_of_a_partition_serve_and_merge_after_healing() {
             net.observer.check_instances(&all[3..], 5)
         })
         .await;
+        is_detected.set(true);
         elapsed
     };
 
@@ -103,7 +106,7 @@ async fn both_sides_of_a_partition_serve_and_merge_after_healing() {
             net.observer.check_membership(&all, &names)
         })
         .await;
-    check_duration(
+    record_duration(
         &format!(
             "convergence after a {} s 3|3 partition",
             partition_duration.as_secs()
@@ -129,7 +132,8 @@ async fn both_sides_of_a_partition_serve_and_merge_after_healing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn isolated_node_fails_readiness_and_rejoins_after_being_marked_down() {
+#[ignore = "benchmark; run `bench/run.py network-faults`"]
+async fn benchmark_rejoin_of_an_isolated_node() {
     let net = NetworkCluster::new(3).await;
     let a = net.start(0, "a", &[], &["--role", "router"]).await;
     let b = net.start(1, "b", &[0], &["--role", "worker"]).await;
@@ -162,7 +166,7 @@ async fn isolated_node_fails_readiness_and_rejoins_after_being_marked_down() {
         async || net.observer.check_membership(&[&c], &["c"]).await,
     )
     .await;
-    check_duration(
+    record_duration(
         "partition detection on an isolated node",
         partitioned_at.elapsed(),
         10.0,
@@ -188,7 +192,7 @@ async fn isolated_node_fails_readiness_and_rejoins_after_being_marked_down() {
             net.observer.check_membership(&all, &["a", "b", "c"])
         })
         .await;
-    check_duration(
+    record_duration(
         "rejoin of an isolated node that was marked down",
         convergence_time,
         15.0,
@@ -253,7 +257,7 @@ async fn run_one_way_partition(block_outbound: bool) {
         })
         .await;
 
-    let observations = watch.finish();
+    let observations = watch.finish().await;
     let down: Vec<_> = observations
         .iter()
         .filter(|(observation, _)| observation.state == "down")
@@ -268,17 +272,17 @@ async fn run_one_way_partition(block_outbound: bool) {
     };
     let secs = partition_duration.as_secs();
     let down = down.len() as f64;
-    check_duration(
+    record_duration(
         &format!("{scenario}, {secs} s: convergence after healing"),
         convergence_time,
         15.0,
     );
-    check_target(
+    record_value(
         &format!("{scenario}, {secs} s: healthy nodes marked down"),
         down,
         0.0,
     );
-    check_target(
+    record_value(
         &format!("{scenario}, {secs} s: requests that failed"),
         failed.len() as f64,
         0.0,
@@ -288,11 +292,13 @@ async fn run_one_way_partition(block_outbound: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn outbound_partition_causes_no_false_positives() {
+#[ignore = "benchmark; run `bench/run.py network-faults`"]
+async fn benchmark_outbound_partition() {
     run_one_way_partition(true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn inbound_partition_causes_no_false_positives() {
+#[ignore = "benchmark; run `bench/run.py network-faults`"]
+async fn benchmark_inbound_partition() {
     run_one_way_partition(false).await;
 }

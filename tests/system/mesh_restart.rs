@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::support::harness::{Node, WAIT_TIMEOUT, chat_request, wait_until};
 use crate::support::network::cluster::NetworkCluster;
-use crate::support::network::measurements::check_duration;
+use crate::support::network::measurements::record_duration;
 use crate::support::network::observer::{wait_until_ok, wait_until_stable};
 
 const GATEWAY_ARGS: &[&str] = &["--role", "router,gateway"];
@@ -61,7 +61,7 @@ async fn terminate(node: &mut Node) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn killed_node_rejoins_within_seconds() {
+async fn killed_node_rejoins() {
     let net = NetworkCluster::new(3).await;
     let [seed, mut w1, w2] = start_nodes(&net).await;
 
@@ -73,7 +73,7 @@ async fn killed_node_rejoins_within_seconds() {
         check_rejoined(&net, &observers, "w1", &address, 1)
     })
     .await;
-    check_duration(
+    record_duration(
         "rejoin after a kill and immediate restart",
         rejoin_time,
         3.0,
@@ -90,7 +90,7 @@ async fn killed_node_rejoins_within_seconds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_marked_down_rejoins_within_seconds() {
+async fn node_marked_down_rejoins() {
     let net = NetworkCluster::new(3).await;
     let [seed, mut w1, w2] = start_nodes(&net).await;
     w1.child.kill().await.unwrap();
@@ -105,7 +105,7 @@ async fn node_marked_down_rejoins_within_seconds() {
         check_rejoined(&net, &observers, "w1", &address, 1)
     })
     .await;
-    check_duration("rejoin after being marked down", rejoin_time, 3.0);
+    record_duration("rejoin after being marked down", rejoin_time, 3.0);
     restarted.ready().await;
     net.finish();
 }
@@ -125,14 +125,14 @@ async fn node_started_before_its_seed_joins_once_the_seed_is_up() {
         || net.observer.check_membership(&all, &["early", "seed"]),
     )
     .await;
-    check_duration("join after a late seed is ready", join_time, 3.0);
+    record_duration("join after a late seed is ready", join_time, 3.0);
     let is_serving = async || seed.chat(&chat_request(&early.model, "hello", 4)).await.0 == 200;
     wait_until("the worker is serving", WAIT_TIMEOUT, is_serving).await;
     net.finish();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_rejoins_from_a_new_address_within_seconds() {
+async fn node_rejoins_from_a_new_address() {
     let net = NetworkCluster::new(4).await;
     let [seed, mut w1, w2] = start_nodes(&net).await;
     let observers = [&seed, &w2];
@@ -147,7 +147,7 @@ async fn node_rejoins_from_a_new_address_within_seconds() {
         || check_rejoined(&net, &observers, "w1", &new_port_address, 1),
     )
     .await;
-    check_duration("rejoin on a new port after a kill", rejoin_time, 5.0);
+    record_duration("rejoin on a new port after a kill", rejoin_time, 5.0);
     let mut w1 = launched.ready().await;
 
     terminate(&mut w1).await;
@@ -160,7 +160,7 @@ async fn node_rejoins_from_a_new_address_within_seconds() {
         || check_rejoined(&net, &observers, "w1", &new_host_address, 2),
     )
     .await;
-    check_duration(
+    record_duration(
         "rejoin on a new host after a graceful leave",
         rejoin_time,
         5.0,
@@ -177,7 +177,7 @@ async fn node_rejoins_from_a_new_address_within_seconds() {
         || check_rejoined(&net, &observers, "w1", &original_address, 3),
     )
     .await;
-    check_duration("rejoin on the original host after a kill", rejoin_time, 5.0);
+    record_duration("rejoin on the original host after a kill", rejoin_time, 5.0);
     let w1 = launched.ready().await;
 
     wait_until_ok("membership converges", WAIT_TIMEOUT, async || {
@@ -206,12 +206,12 @@ async fn new_name_at_an_old_address_replaces_the_old_member() {
         || net.observer.check_membership(&all, &names),
     )
     .await;
-    check_duration("replacement of a member at the same address", elapsed, 5.0);
+    record_duration("replacement of a member at the same address", elapsed, 5.0);
     net.finish();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_rejoins_immediately_after_graceful_leave() {
+async fn node_rejoins_after_graceful_leave() {
     let net = NetworkCluster::new(3).await;
     let [seed, mut w1, w2] = start_nodes(&net).await;
     for old_incarnation in 1..4 {
@@ -225,14 +225,15 @@ async fn node_rejoins_immediately_after_graceful_leave() {
                 check_rejoined(&net, &observers, "w1", &address, old_incarnation)
             })
             .await;
-        check_duration("rejoin after a graceful leave", rejoin_time, 3.0);
+        record_duration("rejoin after a graceful leave", rejoin_time, 3.0);
         w1 = launched.ready().await;
     }
     net.finish();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn twenty_nodes_converge_after_simultaneous_restart() {
+#[ignore = "benchmark; run `bench/run.py network-faults`"]
+async fn benchmark_simultaneous_restart_of_twenty_nodes() {
     const COUNT: usize = 20;
 
     let net = NetworkCluster::new(COUNT).await;
@@ -260,7 +261,7 @@ async fn twenty_nodes_converge_after_simultaneous_restart() {
         net.observer.check_membership(&all, &expected)
     })
     .await;
-    check_duration(
+    record_duration(
         "convergence of 20 nodes after a simultaneous start",
         elapsed,
         10.0,
@@ -282,7 +283,7 @@ async fn twenty_nodes_converge_after_simultaneous_restart() {
         || net.observer.check_membership(&all, &expected),
     )
     .await;
-    check_duration(
+    record_duration(
         "convergence of 20 nodes after a simultaneous restart",
         elapsed,
         10.0,

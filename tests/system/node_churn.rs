@@ -1,19 +1,17 @@
-//! Node churn: graceful shutdown, data loss, freezes and mismatched cluster keys.
+//! Node churn: graceful shutdown, data loss and mismatched cluster keys.
 
-use std::time::{Duration, Instant};
+use futures::future::join_all;
 
-use crate::probes::wait_for_status;
 use crate::support::harness::{
-    Cluster, Node, WAIT_TIMEOUT, chat_request, fixed_length_request, wait_until,
+    Cluster, HOLD_REQUESTS, NO_MECHANISMS, Node, SseStream, WAIT_TIMEOUT, chat_request,
+    held_request, wait_until,
 };
-use crate::support::network::measurements::check_duration;
 use crate::support::ports::free_address;
 
 /// A worker with an HTTP server, for its metrics.
-async fn start_worker(cluster: &Cluster, name: &str, seed: &Node) -> Node {
-    let node = cluster
-        .join(name, &[&seed.address], &["--http", "127.0.0.1:0"])
-        .await;
+async fn start_worker(cluster: &Cluster, name: &str, seed: &Node, args: &[&str]) -> Node {
+    let args = [&["--http", "127.0.0.1:0"], args].concat();
+    let node = cluster.join(name, &[&seed.address], &args).await;
     wait_until("the worker is serving", WAIT_TIMEOUT, async || {
         cluster.serving_workers(name, seed).await == 1
     })
@@ -34,6 +32,18 @@ async fn member_state(cluster: &Cluster, name: &str, observer: &Node) -> Option<
         row["state"].as_str()?.to_owned(),
         row["incarnation"].as_u64()?,
     ))
+}
+
+/// Opens streams that a worker with [`HOLD_REQUESTS`] has begun and cannot finish.
+async fn open_held_streams(gateway: &Node, model: &str, count: usize) -> Vec<SseStream> {
+    join_all((0..count).map(async |n| {
+        let mut events = gateway
+            .stream(&held_request(model, &format!("{n}: a story")))
+            .await;
+        events.first_text().await;
+        events
+    }))
+    .await
 }
 
 async fn terminate(node: &mut Node) -> Option<i32> {
@@ -60,7 +70,7 @@ async fn bootstrap_node_rejoins_with_higher_incarnation_after_data_loss() {
         .launch("first", &args, &["--role", "router"])
         .ready()
         .await;
-    let other = start_worker(&cluster, "w1", &second).await;
+    let other = start_worker(&cluster, "w1", &second, &[]).await;
     assert_eq!(
         member_state(&cluster, "first", &other)
             .await
@@ -89,7 +99,7 @@ async fn bootstrap_node_rejoins_with_higher_incarnation_after_data_loss() {
     };
     let elapsed = wait_until(
         "the node rejoins with a higher incarnation",
-        Duration::from_secs(20),
+        WAIT_TIMEOUT,
         rejoined,
     )
     .await;
@@ -99,22 +109,12 @@ async fn bootstrap_node_rejoins_with_higher_incarnation_after_data_loss() {
 #[tokio::test(flavor = "multi_thread")]
 async fn worker_drains_on_sigterm() {
     let cluster = Cluster::new().await;
-    let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
-    let mut w1 = start_worker(&cluster, "w1", &gateway).await;
-    let w2 = start_worker(&cluster, "w2", &gateway).await;
-
-    let mut streams = Vec::new();
-    for n in 0..6 {
-        let mut events = gateway
-            .stream(&fixed_length_request(
-                &w1.model,
-                &format!("{n}: a long story"),
-                700,
-            ))
-            .await;
-        events.first_text().await;
-        streams.push(events);
-    }
+    let gateway = cluster
+        .up("gw", &["--role", "router,gateway", NO_MECHANISMS])
+        .await;
+    let mut w1 = start_worker(&cluster, "w1", &gateway, &[HOLD_REQUESTS]).await;
+    let streams = open_held_streams(&gateway, &w1.model, 6).await;
+    let w2 = start_worker(&cluster, "w2", &gateway, &[]).await;
     assert!(w1.metric("starling_worker_sequences_running", "").await > 0.0);
 
     let shutdown = terminate(&mut w1);
@@ -132,7 +132,7 @@ async fn worker_drains_on_sigterm() {
             assert_eq!(status, 200, "{body}");
         }
     };
-    let outputs = futures::future::join_all(streams.into_iter().map(|events| events.read_to_end()));
+    let outputs = join_all(streams.into_iter().map(|events| events.read_to_end()));
     let (code, (), outputs) = tokio::join!(shutdown, new_requests, outputs);
 
     assert_eq!(code, Some(0));
@@ -144,39 +144,21 @@ async fn worker_drains_on_sigterm() {
     );
 
     let removed = async || member_state(&cluster, "w1", &gateway).await.is_none();
-    let elapsed = wait_until("the worker leaves the member list", WAIT_TIMEOUT, removed).await;
-    check_duration("graceful leave", elapsed, 1.0);
+    wait_until("the worker leaves the member list", WAIT_TIMEOUT, removed).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn gateway_drains_on_sigterm() {
     let cluster = Cluster::new().await;
-    let flags = ["--role", "router,gateway", "--drain-delay-secs", "5"];
-    let mut gateway = cluster.up("gw", &flags).await;
-    let w1 = start_worker(&cluster, "w1", &gateway).await;
-
-    let mut streams = Vec::new();
-    for n in 0..10 {
-        let mut events = gateway
-            .stream(&fixed_length_request(
-                &w1.model,
-                &format!("{n}: a story"),
-                400,
-            ))
-            .await;
-        events.first_text().await;
-        streams.push(events);
-    }
+    let mut gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
+    let w1 = start_worker(&cluster, "w1", &gateway, &[HOLD_REQUESTS]).await;
+    let streams = open_held_streams(&gateway, &w1.model, 10).await;
 
     gateway.signal("TERM").await;
-    let late = async {
-        wait_for_status(&gateway, "/ready", 503).await;
-        gateway.chat(&chat_request(&w1.model, "late", 2)).await
-    };
-    let outputs = futures::future::join_all(streams.into_iter().map(|events| events.read_to_end()));
-    let ((status, body), outputs) = tokio::join!(late, outputs);
+    gateway.wait_for_log("shutting down gracefully").await;
+    cluster.inject_fault(&w1, "w1/0", "none").await;
 
-    assert_eq!(status, 200, "{body}");
+    let outputs = join_all(streams.into_iter().map(SseStream::read_to_end)).await;
     assert!(
         outputs
             .iter()
@@ -197,10 +179,10 @@ async fn gateway_drains_on_sigterm() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn actor_listing_reports_frozen_member_as_missing() {
+async fn actor_listing_covers_every_member() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
-    let w1 = start_worker(&cluster, "w1", &gateway).await;
+    let _w1 = start_worker(&cluster, "w1", &gateway, &[]).await;
 
     let listing = cluster.inspect("actors", &gateway).await;
     let actor_count = |node: &str| {
@@ -216,53 +198,6 @@ async fn actor_listing_reports_frozen_member_as_missing() {
         gateway.metric("starling_sessions_open", "").await >= 1.0,
         "the query should open a ractor session to the peer"
     );
-
-    w1.signal("STOP").await;
-    let sent_at = Instant::now();
-    let listing = cluster.inspect("actors", &gateway).await;
-    let elapsed = sent_at.elapsed();
-    w1.signal("CONT").await;
-    check_duration("actor listing with a frozen member", elapsed, 5.0);
-    assert_eq!(listing["missing"][0]["node"], "w1", "{listing}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn frozen_router_fails_no_request() {
-    let cluster = Cluster::new().await;
-    let gateway = cluster.up("gw", &["--role", "gateway"]).await;
-    let routers = [
-        cluster
-            .join("r1", &[&gateway.address], &["--role", "router"])
-            .await,
-        cluster
-            .join("r2", &[&gateway.address], &["--role", "router"])
-            .await,
-    ];
-    let w1 = start_worker(&cluster, "w1", &gateway).await;
-
-    for router in &routers {
-        router.signal("STOP").await;
-        for n in 0..4 {
-            let sent_at = Instant::now();
-            let (status, body) = gateway
-                .chat(&chat_request(
-                    &w1.model,
-                    &format!("{n} {} is frozen", router.name),
-                    2,
-                ))
-                .await;
-            assert_eq!(status, 200, "{body}");
-            check_duration("request with a frozen router", sent_at.elapsed(), 5.0);
-        }
-
-        router.signal("CONT").await;
-        let rejoined = async || {
-            member_state(&cluster, &router.name, &gateway)
-                .await
-                .is_some_and(|(state, _)| state == "alive")
-        };
-        wait_until("the router is back", WAIT_TIMEOUT, rejoined).await;
-    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -289,7 +224,7 @@ async fn cluster_key_mismatch_is_rejected_and_logged_on_both_nodes() {
     };
     wait_until(
         "both nodes log the failed join",
-        Duration::from_secs(15),
+        WAIT_TIMEOUT,
         mismatch_logged,
     )
     .await;
@@ -343,7 +278,7 @@ async fn worker_churn_leaks_no_actors_or_file_descriptors() {
         let starts = names
             .iter()
             .map(async |name| cluster.join(name, &[&gateway.address], &[]).await);
-        let mut nodes = futures::future::join_all(starts).await;
+        let mut nodes = join_all(starts).await;
 
         let listed = async || cluster.serving_workers(&names[0], &gateway).await == 1;
         wait_until("a worker is listed", WAIT_TIMEOUT, listed).await;

@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use crate::support::fake_engine::FakeEngine;
 use crate::support::harness::{
-    Cluster, Node, SseStream, WAIT_TIMEOUT, client, fixed_length_request, model_path, wait_until,
+    Cluster, Node, SseStream, WAIT_TIMEOUT, client, endless_request, fixed_length_request,
+    model_path, wait_until,
 };
 use crate::support::otlp_receiver::{OtlpReceiver, ReceivedSpan};
 use crate::support::ports::free_addresses;
@@ -155,9 +156,7 @@ async fn queued_request_has_a_queue_span_and_unsampled_request_has_no_spans() {
     let mut node = cluster.up("a", &[&tracing[..], &one_slot].concat()).await;
     let short = fixed_length_request(&node.model, "hello", 2);
     traced_chat(&node, &short, "00").await;
-    let mut blocker = node
-        .stream(&fixed_length_request(&node.model, "hello", 4_000))
-        .await;
+    let mut blocker = node.stream(&endless_request(&node.model, "hello")).await;
     blocker.first_text().await;
     let release = async {
         wait_until("a request is queued", WAIT_TIMEOUT, async || {
@@ -254,7 +253,8 @@ async fn access_log_has_one_line_per_request_without_prompts_or_keys() {
     SseStream::from(send(KEYS[1], &body).await)
         .read_to_end()
         .await;
-    body["max_tokens"] = 4_000.into();
+    let mut body = endless_request(&node.model, SECRET);
+    body["stream"] = true.into();
     SseStream::from(send(KEYS[1], &body).await)
         .first_text()
         .await;
@@ -336,6 +336,9 @@ async fn why_explains_cache_misses_within_a_tenant() {
     let prompt = vec![70; 160];
     assert_eq!(why(KEYS[0], prompt.clone()).await.1, miss("first_seen", 0));
 
+    let is_indexed = async || node.metric("starling_index_blocks", "").await >= 10.0;
+    wait_until("the prompt is indexed", WAIT_TIMEOUT, is_indexed).await;
+
     let (text, misses) = why(KEYS[0], [vec![70; 100], vec![71; 60]].concat()).await;
     assert!(
         text.contains("diverged from earlier prompts at token 96"),
@@ -351,10 +354,12 @@ async fn why_explains_cache_misses_within_a_tenant() {
         ("starling_router_missed_tokens_total", "first_seen", 320.0),
         ("starling_router_missed_tokens_total", "diverged", 64.0),
     ] {
-        assert_eq!(
-            node.metric(metric, filter).await,
-            tokens,
-            "{metric} {filter}"
-        );
+        let is_counted = async || node.metric(metric, filter).await == tokens;
+        wait_until(
+            &format!("{metric} {filter} is {tokens}"),
+            WAIT_TIMEOUT,
+            is_counted,
+        )
+        .await;
     }
 }

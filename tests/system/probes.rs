@@ -1,17 +1,8 @@
 //! What `/ready` and `/health` report as nodes come and go.
 
 use crate::support::harness::{
-    Cluster, Node, WAIT_TIMEOUT, client, fixed_length_request, wait_until,
+    Cluster, WAIT_TIMEOUT, client, endless_request, fixed_length_request, wait_until,
 };
-
-pub(crate) async fn wait_for_status(node: &Node, path: &str, status: u16) {
-    wait_until(
-        &format!("{path} returns {status}"),
-        WAIT_TIMEOUT,
-        async || client().get(node.url(path)).send().await.unwrap().status() == status,
-    )
-    .await;
-}
 
 #[tokio::test]
 async fn gateway_is_ready_without_workers_but_not_without_peers() {
@@ -21,9 +12,9 @@ async fn gateway_is_ready_without_workers_but_not_without_peers() {
         .join("g", &[&router.address], &["--role", "gateway"])
         .await;
 
-    wait_for_status(&gateway, "/ready", 200).await;
-    wait_for_status(&gateway, "/health", 503).await;
-    wait_for_status(&gateway, "/ui", 200).await;
+    gateway.wait_for_status("/ready", 200).await;
+    gateway.wait_for_status("/health", 503).await;
+    gateway.wait_for_status("/ui", 200).await;
     let request = client().post(gateway.url("/v1/chat/completions"));
     let response = request
         .json(&fixed_length_request("m", "Hi", 2))
@@ -34,7 +25,7 @@ async fn gateway_is_ready_without_workers_but_not_without_peers() {
     assert_eq!(response.headers()["retry-after"], "1");
 
     router.signal("KILL").await;
-    wait_for_status(&gateway, "/ready", 503).await;
+    gateway.wait_for_status("/ready", 503).await;
 }
 
 #[tokio::test]
@@ -44,18 +35,16 @@ async fn terminating_nodes_are_unready_and_keep_serving() {
     let gateway = cluster.up("g", &flags).await;
     let flags = ["--engine", "simulated", "--http", "127.0.0.1:0"];
     let worker = cluster.join("w", &[&gateway.address], &flags).await;
-    wait_for_status(&gateway, "/health", 200).await;
+    gateway.wait_for_status("/health", 200).await;
 
     gateway.signal("TERM").await;
-    wait_for_status(&gateway, "/ready", 503).await;
-    let mut stream = gateway
-        .stream(&fixed_length_request(&worker.model, "Hi", 4_000))
-        .await;
+    gateway.wait_for_status("/ready", 503).await;
+    let mut stream = gateway.stream(&endless_request(&worker.model, "Hi")).await;
     stream.first_text().await;
 
     worker.signal("TERM").await;
-    wait_for_status(&worker, "/ready", 503).await;
-    wait_for_status(&worker, "/metrics", 200).await;
+    worker.wait_for_status("/ready", 503).await;
+    worker.wait_for_status("/metrics", 200).await;
 }
 
 #[tokio::test]
@@ -71,7 +60,7 @@ async fn worker_beside_a_terminating_gateway_drains_at_once_unless_it_is_the_las
     ];
     let first = cluster.up("a", &flags).await;
     let last = cluster.join("b", &[&first.address], &flags).await;
-    wait_for_status(&last, "/ready", 200).await;
+    last.wait_for_status("/ready", 200).await;
     let request = fixed_length_request(&first.model, "Hi", 2);
     wait_until("a routes to b", WAIT_TIMEOUT, async || {
         first.chat(&request).await.0 == 200 && cluster.serving_workers("b", &first).await == 1
@@ -85,7 +74,7 @@ async fn worker_beside_a_terminating_gateway_drains_at_once_unless_it_is_the_las
     .await;
 
     last.signal("TERM").await;
-    wait_for_status(&last, "/ready", 503).await;
+    last.wait_for_status("/ready", 503).await;
     assert_eq!(first.chat(&request).await.0, 200);
     assert_eq!(last.chat(&request).await.0, 200);
 }
@@ -108,10 +97,10 @@ async fn peer_that_is_tainted_or_lacks_an_adapter_does_not_replace_a_worker() {
             cluster.serving_workers("b", &node).await == 1
         })
         .await;
-        wait_for_status(&node, "/ready", 200).await;
+        node.wait_for_status("/ready", 200).await;
 
         node.signal("TERM").await;
-        wait_for_status(&node, "/ready", 503).await;
+        node.wait_for_status("/ready", 503).await;
 
         let (status, body) = node.chat(&fixed_length_request(&node.model, "Hi", 2)).await;
         assert_eq!(status, 200, "{body}");
@@ -125,8 +114,8 @@ async fn router_is_not_ready_without_peers() {
     let seed = cluster.up("g", &["--role", "gateway"]).await;
     let flags = ["--role", "router", "--http", "127.0.0.1:0"];
     let router = cluster.join("r", &[&seed.address], &flags).await;
-    wait_for_status(&router, "/ready", 200).await;
+    router.wait_for_status("/ready", 200).await;
 
     seed.signal("KILL").await;
-    wait_for_status(&router, "/ready", 503).await;
+    router.wait_for_status("/ready", 503).await;
 }

@@ -1,7 +1,6 @@
 //! Remote engines: failover, KV-aware routing and error propagation.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
@@ -41,12 +40,18 @@ fn engine_flags(server: &FakeEngine) -> Vec<String> {
 
 impl Fixture {
     async fn new() -> Self {
+        Self::with_policy("starling").await
+    }
+
+    async fn with_policy(policy: &str) -> Self {
         let cluster = Cluster::new().await;
         let servers = [FakeEngine::start(), FakeEngine::start()];
         let [first, second] = [&servers[0], &servers[1]].map(engine_flags);
         let first: Vec<&str> = first.iter().map(String::as_str).collect();
         let second: Vec<&str> = second.iter().map(String::as_str).collect();
-        let up = cluster.up("a", &first).await;
+        let up = cluster
+            .up("a", &[&first[..], &["--policy", policy]].concat())
+            .await;
         let join = cluster.join("b", &[&up.address], &second).await;
         let fixture = Self {
             cluster,
@@ -102,10 +107,6 @@ fn prompt(seed: u64, len: u64) -> Vec<u64> {
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_fails_over_when_remote_engine_dies() {
     let mut fixture = Fixture::new().await;
-    fixture
-        .servers
-        .iter()
-        .for_each(|server| server.set_token_delay(Duration::from_millis(20)));
 
     let expected = {
         let (status, response) = post(
@@ -126,6 +127,10 @@ async fn stream_fails_over_when_remote_engine_dies() {
         .await;
     }
 
+    // The first engine cannot finish the stream before it is killed.
+    for server in &fixture.servers {
+        server.set_fault(InjectedFault::Hang(50));
+    }
     let mut request = fixture.completion_request(&prompt(1, 40), 60);
     request["stream_options"] = json!({"include_usage": true});
     let mut events = open_stream(&fixture.url(), &request).await;
@@ -153,6 +158,8 @@ async fn stream_fails_over_when_remote_engine_dies() {
                 .position(|server| server.active_requests() > 0)
                 .expect("one engine should be streaming");
             let ports = fixture.servers[busy].ports();
+            fixture.servers[1 - busy].set_fault(InjectedFault::None);
+
             // Kill the engine by dropping it. Its replacement listens on other ports, so the worker
             // cannot reach it.
             drop(std::mem::replace(
@@ -243,7 +250,8 @@ async fn cached_tokens_are_reported_when_a_stop_string_ends_the_response() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kv_events_route_requests_to_the_cached_prefix() {
-    let fixture = Fixture::new().await;
+    // This policy counts blocks, whereas the default one weighs measured latencies.
+    let fixture = Fixture::with_policy("dynamo").await;
     for server in &fixture.servers {
         wait_until(
             "the worker subscribes to KV events",

@@ -1,7 +1,7 @@
 //! Resource gauges return to zero after load, and memory usage stays flat.
 
 use crate::support::harness::{
-    Cluster, Node, WAIT_TIMEOUT, chat_request, fixed_length_request, wait_until,
+    Cluster, Node, WAIT_TIMEOUT, chat_request, endless_request, wait_until,
 };
 
 const ZERO_WHEN_IDLE: &[&str] = &[
@@ -42,7 +42,7 @@ async fn gauges_return_to_zero_after_finished_canceled_and_rejected_requests() {
             .collect();
         futures::future::join_all(bodies.iter().map(|body| gateway.chat(body))).await;
         let mut abandoned = gateway
-            .stream(&fixed_length_request(&gateway.model, "someone leaves", 900))
+            .stream(&endless_request(&gateway.model, "someone leaves"))
             .await;
         abandoned.first_text().await;
         drop(abandoned);

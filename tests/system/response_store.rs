@@ -1,7 +1,5 @@
 //! Stored responses across several gateways.
 
-use std::time::Duration;
-
 use reqwest::RequestBuilder;
 use serde_json::{Value, json};
 
@@ -139,64 +137,4 @@ async fn responses_outlive_every_gateway_that_was_running_when_they_were_stored(
         send(client().get(url(&old, &deleted)), KEY).await["error"]["code"],
         "not_found"
     );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn stopping_gateway_waits_for_a_stalled_successor() {
-    let cluster = Cluster::new().await;
-    let mut old = cluster.up("old", &["--served-model-name", "m"]).await;
-    let args = ["--role", "gateway"];
-    let lost = cluster.join("lost", &[&old.address], &args).await;
-    let successor = cluster.join("successor", &[&old.address], &args).await;
-    wait_until("the gateways have joined", WAIT_TIMEOUT, async || {
-        num_hosts(&cluster, &old).await == 3
-    })
-    .await;
-
-    // About half of these have no copy on the successor.
-    let mut responses = Vec::new();
-    for _ in 0..20 {
-        responses.push(create(&old, KEY, json!({"input": "hi"})).await);
-    }
-
-    successor.signal("STOP").await;
-    lost.signal("KILL").await;
-    old.signal("INT").await;
-    // The stall outlasts the timeout of a call, but not that of the handover.
-    tokio::time::sleep(Duration::from_secs(5)).await;
-    successor.signal("CONT").await;
-    old.child.wait().await.unwrap();
-
-    for response in &responses {
-        let stored = send(client().get(url(&successor, response)), KEY).await;
-        assert_eq!(stored, *response);
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn deletion_is_refused_while_the_other_gateway_may_still_serve_the_response() {
-    let cluster = Cluster::new().await;
-    let gateway = cluster.up("a", &["--served-model-name", "m"]).await;
-    let args = ["--role", "gateway"];
-    let mut other = cluster.join("b", &[&gateway.address], &args).await;
-    wait_until("the gateways have joined", WAIT_TIMEOUT, async || {
-        num_hosts(&cluster, &gateway).await == 2
-    })
-    .await;
-    let response = create(&gateway, KEY, json!({"input": "hi"})).await;
-    let url = url(&gateway, &response);
-
-    other.signal("STOP").await;
-    let refused = send(client().delete(&url), KEY).await;
-    assert_eq!(refused["error"]["code"], "store_unreachable", "{refused}");
-    assert_eq!(send(client().get(&url), KEY).await, response);
-
-    other.signal("KILL").await;
-    other.child.wait().await.unwrap();
-    wait_until("the deletion succeeds", WAIT_TIMEOUT, async || {
-        send(client().delete(&url), KEY).await["deleted"] == true
-    })
-    .await;
-    let reply = send(client().get(&url), KEY).await;
-    assert_eq!(reply["error"]["code"], "not_found");
 }

@@ -10,7 +10,8 @@ use serde_json::{Value, json};
 
 use crate::support::fake_engine::FakeEngine;
 use crate::support::harness::{
-    Cluster, Node, WAIT_TIMEOUT, chat_request, client, fixed_length_request, model_path, wait_until,
+    Cluster, HOLD_REQUESTS, Node, WAIT_TIMEOUT, chat_request, client, endless_request,
+    fixed_length_request, model_path, wait_until,
 };
 
 const MODEL: &str = "model";
@@ -129,7 +130,7 @@ impl Deployment {
     async fn stop_worker(&self, mut node: Node) {
         node.signal("TERM").await;
         assert!(
-            tokio::time::timeout(2 * WAIT_TIMEOUT, node.child.wait())
+            tokio::time::timeout(WAIT_TIMEOUT, node.child.wait())
                 .await
                 .unwrap()
                 .unwrap()
@@ -277,7 +278,7 @@ async fn rolling_update_under_load_fails_no_request_and_mixes_no_versions() {
     let wait_for_traffic = async || {
         let total = || requests_per_version.borrow().values().sum::<usize>();
         let target = total() + 2 * CLIENTS;
-        wait_until("more requests complete", 2 * WAIT_TIMEOUT, async || {
+        wait_until("more requests complete", WAIT_TIMEOUT, async || {
             total() >= target
         })
         .await;
@@ -341,7 +342,7 @@ async fn stream_fails_instead_of_continuing_on_another_version() {
         .await;
     let mut stream = deployment
         .gateway
-        .stream(&fixed_length_request(MODEL, "hello", 20_000))
+        .stream(&endless_request(MODEL, "hello"))
         .await;
     stream.first_text().await;
     let _new = deployment
@@ -358,10 +359,19 @@ async fn stream_fails_instead_of_continuing_on_another_version() {
 async fn last_worker_of_a_version_runs_the_remaining_choices_while_it_drains() {
     let deployment = Deployment::start().await;
     let old = deployment
-        .add_worker("old", &["--label", "revision=1", "--max-num-seqs", "1"])
+        .add_worker(
+            "old",
+            &[
+                "--label",
+                "revision=1",
+                "--max-num-seqs",
+                "1",
+                HOLD_REQUESTS,
+            ],
+        )
         .await;
 
-    let mut request = fixed_length_request(MODEL, "hello", 50);
+    let mut request = fixed_length_request(MODEL, "hello", 20);
     request["n"] = 10.into();
     let mut stream = deployment.gateway.stream(&request).await;
     stream.first_text().await;
@@ -369,7 +379,16 @@ async fn last_worker_of_a_version_runs_the_remaining_choices_while_it_drains() {
     let _new = deployment
         .add_worker("new", &["--label", "revision=2"])
         .await;
-    let (_, ended) = join(deployment.stop_worker(old), stream.read_to_end()).await;
+    let release = async {
+        let is_draining = async || deployment.routable_version("old").await.is_none();
+        wait_until("the old worker is draining", WAIT_TIMEOUT, is_draining).await;
+        deployment
+            .cluster
+            .inject_fault(&deployment.gateway, "old/0", "none")
+            .await;
+        stream.read_to_end().await
+    };
+    let (_, ended) = join(deployment.stop_worker(old), release).await;
     assert_eq!(ended.error, None);
 }
 
@@ -380,7 +399,7 @@ async fn request_queued_for_a_draining_version_is_served_by_its_successor() {
         .add_worker("old", &["--label", "revision=1", "--max-num-seqs", "1"])
         .await;
 
-    let long = fixed_length_request(MODEL, "hello", 20_000);
+    let long = endless_request(MODEL, "hello");
     let mut running = deployment.gateway.stream(&long).await;
     running.first_text().await;
 

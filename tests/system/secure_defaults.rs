@@ -1,6 +1,7 @@
 //! Protections that need no configuration: encrypted KV transfer, private disk tiers, the `view`
 //! scope on every node, disabled debug commands, and no open port beyond the configured ones.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
@@ -30,7 +31,7 @@ async fn wait_for_transfer(gateway: &Node, consumer: &Node, transport: &str) {
             .await
     };
     let before = received().await;
-    wait_until("KV blocks are transferred", 2 * WAIT_TIMEOUT, async || {
+    wait_until("KV blocks are transferred", WAIT_TIMEOUT, async || {
         let prompt = format!(
             "{} {}",
             rand::random::<u64>(),
@@ -279,7 +280,7 @@ async fn debug_commands_are_refused_unless_the_target_enables_them() {
 }
 
 /// Returns the IPv4 addresses on which a node accepts TCP connections.
-fn listening_addresses(node: &Node) -> Vec<SocketAddr> {
+fn listening_addresses(node: &Node) -> BTreeSet<SocketAddr> {
     let descriptors = fs::read_dir(format!("/proc/{}/fd", node.pid)).unwrap();
     let sockets: Vec<_> = descriptors
         .filter_map(|entry| fs::read_link(entry.ok()?.path()).ok())
@@ -293,8 +294,10 @@ fn listening_addresses(node: &Node) -> Vec<SocketAddr> {
         let ip = Ipv4Addr::from(u32::from_str_radix(ip, 16).ok()?.to_ne_bytes());
         Some(SocketAddr::from((ip, u16::from_str_radix(port, 16).ok()?)))
     };
-    let table = fs::read_to_string("/proc/net/tcp").unwrap();
-    table.lines().filter_map(parse_listener).collect()
+
+    // A read may skip or repeat a line while other processes open and close sockets.
+    let tables = [(); 3].map(|()| fs::read_to_string("/proc/net/tcp").unwrap());
+    tables.concat().lines().filter_map(parse_listener).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -314,7 +317,7 @@ async fn the_only_unconfigured_port_is_on_loopback_and_opens_no_control_session(
         node.address.parse().unwrap(),
         node.http.parse().unwrap(),
     ];
-    let mut others = listening_addresses(&node);
+    let mut others = Vec::from_iter(listening_addresses(&node));
     others.retain(|address| !configured.contains(address));
     assert!(
         others.len() == 1 && others[0].ip().is_loopback(),

@@ -3,7 +3,8 @@
 use serde_json::json;
 
 use crate::support::harness::{
-    Cluster, WAIT_TIMEOUT, chat_request, client, fixed_length_request, model_path, post, wait_until,
+    Cluster, HOLD_REQUESTS, WAIT_TIMEOUT, chat_request, client, endless_request, held_request,
+    model_path, post, wait_until,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -124,26 +125,27 @@ async fn client_disconnect_cancels_the_sequence() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &[]).await;
     let mut events = node
-        .stream(&fixed_length_request(&node.model, "a long story", 30_000))
+        .stream(&endless_request(&node.model, "a long story"))
         .await;
     events.first_text().await;
     let is_running = async || node.metric("starling_worker_sequences_running", "").await >= 1.0;
     wait_until("the sequence is counted", WAIT_TIMEOUT, is_running).await;
     drop(events);
     let idle = async || node.metric("starling_worker_sequences_running", "").await == 0.0;
-    let elapsed = wait_until("the sequence is cancelled", WAIT_TIMEOUT, idle).await;
-    eprintln!("cancelled after {elapsed:?}");
+    wait_until("the sequence is cancelled", WAIT_TIMEOUT, idle).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sigterm_finishes_running_requests_and_exits_cleanly() {
     let cluster = Cluster::new().await;
-    let mut node = cluster.up("one", &[]).await;
-    let mut events = node
-        .stream(&fixed_length_request(&node.model, "a story", 200))
-        .await;
+    let mut node = cluster.up("one", &["--workers=1", HOLD_REQUESTS]).await;
+    let mut events = node.stream(&held_request(&node.model, "a story")).await;
     events.first_text().await;
+
     node.signal("TERM").await;
+    node.wait_for_log("shutting down gracefully").await;
+    cluster.inject_fault(&node, "one/0", "none").await;
+
     let output = events.read_to_end().await;
     assert!(
         output.done && output.finish_reason.is_some(),

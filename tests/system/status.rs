@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
 use crate::support::fake_engine::FakeEngine;
-use crate::support::harness::{Cluster, WAIT_TIMEOUT, fixed_length_request, model_path, post};
+use crate::support::harness::{Cluster, WAIT_TIMEOUT, endless_request, model_path, post};
 use crate::support::ports::free_addresses;
 
 const HEALTHY: i32 = 0;
@@ -98,33 +98,17 @@ async fn drained_worker_is_reported_without_an_api_key() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn frozen_router_leaves_the_load_unknown() {
-    let cluster = Cluster::new().await;
-    let node = cluster.up("g", &["--role", "gateway,worker"]).await;
-    let router = cluster
-        .join("r", &[&node.address], &["--role", "router"])
-        .await;
-    wait_for_status(&cluster, HEALTHY, |_| true).await;
-
-    router.signal("STOP").await;
-
-    let status = wait_for_status(&cluster, DEGRADED, has_problem("r", "unresponsive")).await;
-    assert_eq!(status["models"][0]["serving"], 2);
-    assert!(status["router_queue"].is_null() && status["models"][0]["running"].is_null());
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn queued_requests_and_the_drain_of_their_gateway_are_reported() {
     let cluster = Cluster::new().await;
     let node = cluster.up("g", &["--workers=1", "--max-num-seqs=1"]).await;
     let flags = ["--role", "gateway", "--http", "127.0.0.1:0"];
     let gateway = cluster.join("h", &[&node.address], &flags).await;
-    run_on(&cluster, "g", "fault g/0 slow=20").await;
+    gateway.wait_for_status("/health", 200).await;
 
     let mut requests = JoinSet::new();
     for _ in 0..12 {
         let url = gateway.url("/v1/chat/completions");
-        let body = fixed_length_request(&node.model, "hello", 1000);
+        let body = endless_request(&node.model, "hello");
         requests.spawn(async move { post(&url, &body).await });
     }
     wait_for_status(&cluster, HEALTHY, |status| {

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::engine_faults::inject_fault;
 use crate::support::fake_engine::{FakeEngine, InjectedFault};
 use crate::support::harness::{
-    Cluster, Node, WAIT_TIMEOUT, chat_request, client, fixed_length_request, model_path, wait_until,
+    Cluster, HOLD_REQUESTS, NO_MECHANISMS, Node, WAIT_TIMEOUT, chat_request, client,
+    fixed_length_request, held_request, model_path, wait_until,
 };
 
 async fn actors(cluster: &Cluster, node: &Node) -> Vec<Value> {
@@ -69,12 +69,7 @@ async fn panicked_actors_restart_and_node_keeps_serving() {
                 was_restarted(row) && row["state"] == "running"
             })
         };
-        wait_until(
-            &format!("{path} is restarted"),
-            Duration::from_secs(10),
-            restarted,
-        )
-        .await;
+        wait_until(&format!("{path} is restarted"), WAIT_TIMEOUT, restarted).await;
 
         let serving = async || {
             node.chat(&chat_request(&node.model, &format!("after {kind}"), 4))
@@ -84,7 +79,7 @@ async fn panicked_actors_restart_and_node_keeps_serving() {
         };
         wait_until(
             &format!("the node serves after a panic of {path}"),
-            Duration::from_secs(10),
+            WAIT_TIMEOUT,
             serving,
         )
         .await;
@@ -103,14 +98,8 @@ async fn peer_chat(node: &Node, peer: &Node) -> (u16, Value) {
     node.chat(&chat_request(&peer.model, "all done", 4)).await
 }
 
-const WORKER_ARGS: [&str; 6] = [
-    "--role",
-    "worker",
-    "--http",
-    "127.0.0.1:0",
-    "--engine-stall-timeout-secs",
-    "3",
-];
+const WORKER_ARGS: [&str; 4] = ["--role", "worker", "--http", "127.0.0.1:0"];
+const SHORT_STALL_TIMEOUT: &str = "--engine-stall-timeout-secs=3";
 
 async fn health(node: &Node) -> u16 {
     client()
@@ -149,23 +138,26 @@ async fn wait_for_readiness(cluster: &Cluster, frontend: &Node, worker: &Node, r
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_engine_fails_readiness_restarts_and_its_stream_fails_over() {
     let cluster = Cluster::new().await;
-    let frontend = cluster.up("front", &["--role", "router,gateway"]).await;
+    let frontend = cluster
+        .up("front", &["--role", "router,gateway", NO_MECHANISMS])
+        .await;
     let hung = cluster
         .join(
             "hung",
             &[&frontend.address],
-            &[&WORKER_ARGS[..], &["--fault", "slow=50"]].concat(),
+            &[&WORKER_ARGS[..], &[SHORT_STALL_TIMEOUT, HOLD_REQUESTS]].concat(),
         )
         .await;
     wait_for_readiness(&cluster, &frontend, &hung, true).await;
-    let request = fixed_length_request(&hung.model, "a story", 200);
+    let request = held_request(&hung.model, "a story");
     let mut stream = frontend.stream(&request).await;
     let first = stream.first_text().await;
-    let _healthy = cluster
+    let healthy = cluster
         .join("healthy", &[&frontend.address], &WORKER_ARGS)
         .await;
+    wait_for_readiness(&cluster, &frontend, &healthy, true).await;
 
-    inject_fault(&cluster, &frontend, ["hung/0", "hang"]).await;
+    cluster.inject_fault(&frontend, "hung/0", "hang").await;
     let rest = stream.read_to_end().await;
     assert!(rest.done && rest.error.is_none(), "{rest:?}");
     assert_eq!(
@@ -179,15 +171,17 @@ async fn hung_engine_fails_readiness_restarts_and_its_stream_fails_over() {
     wait_for_readiness(&cluster, &frontend, &hung, false).await;
     assert_eq!(health(&frontend).await, 200);
 
-    inject_fault(&cluster, &frontend, ["hung/0", "none"]).await;
+    cluster.inject_fault(&frontend, "hung/0", "none").await;
     wait_for_readiness(&cluster, &frontend, &hung, true).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_external_server_is_out_of_service_until_a_probe_completes() {
     let cluster = Cluster::new().await;
-    let frontend = cluster.up("front", &["--role", "router,gateway"]).await;
-    let join = async |name, server: &FakeEngine| {
+    let frontend = cluster
+        .up("front", &["--role", "router,gateway", NO_MECHANISMS])
+        .await;
+    let join = async |name, server: &FakeEngine, flags: &[&str]| {
         let url = server.url();
         let path = model_path();
         let engine = [
@@ -202,20 +196,22 @@ async fn hung_external_server_is_out_of_service_until_a_probe_completes() {
             .join(
                 name,
                 &[&frontend.address],
-                &[&WORKER_ARGS[..], &engine].concat(),
+                &[&WORKER_ARGS[..], &engine, flags].concat(),
             )
             .await
     };
     let hung_server = FakeEngine::start();
+    // The stream outlasts every wait of this test.
     hung_server.set_token_delay(Duration::from_millis(300));
-    let hung = join("hung", &hung_server).await;
+    let hung = join("hung", &hung_server, &[SHORT_STALL_TIMEOUT]).await;
     wait_for_readiness(&cluster, &frontend, &hung, true).await;
     let mut stream = frontend
-        .stream(&fixed_length_request(&hung.model, "a story", 200))
+        .stream(&fixed_length_request(&hung.model, "a story", 500))
         .await;
     stream.first_text().await;
     let healthy_server = FakeEngine::start();
-    let _healthy = join("healthy", &healthy_server).await;
+    let healthy = join("healthy", &healthy_server, &[]).await;
+    wait_for_readiness(&cluster, &frontend, &healthy, true).await;
 
     hung_server.set_fault(InjectedFault::Hang(0));
     let rest = stream.read_to_end().await;
@@ -230,17 +226,17 @@ async fn hung_external_server_is_out_of_service_until_a_probe_completes() {
 async fn suspended_process_does_not_restart_its_engine() {
     let cluster = Cluster::new().await;
     let node = cluster
-        .up("one", &["--engine-stall-timeout-secs", "2"])
+        .up("one", &["--workers=1", SHORT_STALL_TIMEOUT, HOLD_REQUESTS])
         .await;
-    let mut stream = node
-        .stream(&fixed_length_request(&node.model, "a story", 200))
-        .await;
+    let mut stream = node.stream(&held_request(&node.model, "a story")).await;
     stream.first_text().await;
     node.signal("STOP").await;
     // Keep the process suspended for longer than the engine stall timeout. This must not be
     // mistaken for a hung engine.
-    tokio::time::sleep(Duration::from_secs(3)).await;
+    tokio::time::sleep(Duration::from_secs(4)).await;
     node.signal("CONT").await;
+    cluster.inject_fault(&node, "one/0", "none").await;
+
     let rest = stream.read_to_end().await;
     assert!(rest.done && rest.error.is_none(), "{rest:?}");
     assert_eq!(worker_restarts(&node).await, 0);

@@ -45,7 +45,7 @@ async fn serve_future_release(listener: TcpListener, keys: KeyRing) {
 }
 
 #[tokio::test]
-async fn join_nodes_and_doctor_fail_and_name_both_releases() {
+async fn nodes_and_doctor_fail_and_name_both_releases() {
     let cluster = Cluster::new().await;
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let seed = listener.local_addr().unwrap().to_string();
@@ -53,17 +53,12 @@ async fn join_nodes_and_doctor_fail_and_name_both_releases() {
     let mut tasks = JoinSet::new();
     tasks.spawn(serve_future_release(listener, KeyRing::load(&key).unwrap()));
 
-    let joining = cluster.launch("a", &["join", &seed], &[]);
-    let (code, log) = joining.try_ready().await.unwrap_err();
-    assert_eq!(code, Some(1), "{log}");
-    let mut messages = vec![log];
     for command in [&["nodes", "--node", &seed][..], &["doctor", &seed]] {
         let args = [command, &["--key-file", key.to_str().unwrap()]].concat();
         let output = cluster.run(&args).await;
         assert!(!output.status.success(), "{command:?}");
-        messages.push(String::from_utf8([output.stdout, output.stderr].concat()).unwrap());
-    }
-    for message in messages {
+
+        let message = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
         for expected in [THIS_RELEASE, FUTURE_RELEASE, "docs/upgrades.md"] {
             assert!(message.contains(expected), "no {expected} in {message}");
         }

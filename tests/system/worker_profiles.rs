@@ -1,14 +1,12 @@
 //! Workers that the CLI, a program and the planner start from the profiles of idle nodes.
 
-use std::time::Duration;
-
 use futures::future::join_all;
 use serde_json::Value;
 use starling::{JoinConfig, LabelSelector, Mesh, RpcErrorKind};
 
-use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, fixed_length_request, wait_until};
-
-const PLANNER_TIMEOUT: Duration = Duration::from_secs(90);
+use crate::support::harness::{
+    Cluster, Node, WAIT_TIMEOUT, fixed_length_request, send_signal, wait_until,
+};
 
 /// The workers are slow, so that they are the bottleneck even on a busy machine.
 const PROFILES: &str = r#"
@@ -94,15 +92,22 @@ fn worker_pid(cluster: &Cluster, launcher: &str) -> Option<u64> {
     serde_json::from_slice::<Value>(&file).ok()?["pid"].as_u64()
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn first_request_starts_a_worker_load_adds_one_and_idleness_removes_all() {
-    let cluster = Cluster::new().await;
-    let args = "--role router,gateway --planner act --planner-interval-secs 1 --planner-models a,b \
-                --planner-min-replicas 0 --planner-max-replicas 2 --planner-idle-timeout-secs 6 \
-                --planner-itl-ms 1000";
-    let front = cluster
+/// Starts a gateway whose planner scales the models `a` and `b` from zero.
+async fn start_planner(cluster: &Cluster, idle_timeout_secs: u32) -> Node {
+    let args = format!(
+        "--role router,gateway --planner act --planner-interval-secs 1 --planner-models a,b \
+         --planner-min-replicas 0 --planner-max-replicas 2 --planner-itl-ms 1000 \
+         --planner-idle-timeout-secs {idle_timeout_secs}"
+    );
+    cluster
         .up("front", &Vec::from_iter(args.split_whitespace()))
-        .await;
+        .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_request_starts_a_worker_and_load_adds_one() {
+    let cluster = Cluster::new().await;
+    let front = start_planner(&cluster, 3_600).await;
     let _nodes = idle_nodes(&cluster, &front, &["north", "south", "west"]).await;
     assert!(launched(&cluster, &front).await.is_empty());
 
@@ -117,7 +122,7 @@ async fn first_request_starts_a_worker_load_adds_one_and_idleness_removes_all() 
     };
     let scale_up = async {
         let has_two = async || launched(&cluster, &front).await == ["small"; 2];
-        wait_until("load adds a worker", PLANNER_TIMEOUT, has_two).await;
+        wait_until("load adds a worker", WAIT_TIMEOUT, has_two).await;
         assert_eq!(status(&front, "b").await, 200);
         assert_eq!(
             launched(&cluster, &front).await,
@@ -128,9 +133,19 @@ async fn first_request_starts_a_worker_load_adds_one_and_idleness_removes_all() 
         () = scale_up => {}
         _ = join_all((0..8).map(client)) => unreachable!("clients loop forever"),
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idleness_removes_all_workers_until_the_next_request() {
+    let cluster = Cluster::new().await;
+    let front = start_planner(&cluster, 6).await;
+    let _nodes = idle_nodes(&cluster, &front, &["north", "south"]).await;
+    for model in ["a", "b"] {
+        assert_eq!(status(&front, model).await, 200);
+    }
 
     let has_none = async || launched(&cluster, &front).await.is_empty();
-    wait_until("idleness removes the workers", PLANNER_TIMEOUT, has_none).await;
+    wait_until("idleness removes the workers", WAIT_TIMEOUT, has_none).await;
     assert_eq!(status(&front, "b").await, 200);
 }
 
@@ -169,13 +184,10 @@ async fn program_starts_a_worker_by_label_which_restarts_and_dies_with_its_launc
         assert_eq!(error.rpc_error().unwrap().kind, kind);
     }
 
-    for signal in ["-KILL", "-STOP"] {
+    for signal in ["KILL", "STOP"] {
         let pid = worker_pid(&cluster, "south").unwrap();
-        let kill = std::process::Command::new("kill")
-            .args([signal, &pid.to_string()])
-            .status();
-        assert!(kill.unwrap().success());
-        wait_until("the worker serves again", PLANNER_TIMEOUT, async || {
+        send_signal(pid.try_into().unwrap(), signal);
+        wait_until("the worker serves again", WAIT_TIMEOUT, async || {
             worker_pid(&cluster, "south").is_some_and(|new| new != pid)
                 && status(&front, "b").await == 200
         })
@@ -222,7 +234,7 @@ async fn worker_that_never_becomes_ready_gives_up_its_room() {
     let front = cluster.up("front", &["--role", "router,gateway"]).await;
     let nodes = idle_nodes(&cluster, &front, &["north"]).await;
 
-    let output = run_cli(&cluster, "workers start hung --wait 60").await;
+    let output = run_cli(&cluster, "workers start hung --wait 100").await;
     assert!(output.contains("`start-timeout-secs` (3s)"), "{output}");
     let log = nodes[0].log_tail();
     assert_eq!(log.matches("launched worker exited").count(), 1, "{log}");

@@ -2,8 +2,8 @@
 """A fake `vllm serve` with a subprocess, controlled through files in $HOME.
 
 Each start writes its process IDs and arguments to `$NODE.json`, by default `engine.json`. While
-`hold` exists, responses pause after their first token. The server does not listen while `loading`
-exists, and a start fails while `$NODE.broken` exists.
+`hold` or `hold-$PID` exists, responses pause after their first token. The server does not listen
+while `loading` exists, and a start fails while `$NODE.broken` exists.
 
 With `--nnodes 2`, rank 1 connects to rank 0, which then appends both nodes' names to `groups`.
 Like a collective operation, neither rank exits when the other does, and responses hang.
@@ -39,6 +39,7 @@ parser.add_argument("--headless", action="store_true")
 args, _ = parser.parse_known_args()
 node = os.environ.get("NODE", "engine")
 rank_lost = threading.Event()
+holds = [Path.home() / "hold", Path.home() / f"hold-{os.getpid()}"]
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -60,7 +61,7 @@ class Handler(BaseHTTPRequestHandler):
         for remaining in reversed(range(request["max_tokens"])):
             choice = {"token_ids": [100], "finish_reason": None if remaining else "length"}
             self.wfile.write(f"data: {json.dumps({'choices': [choice]})}\n\n".encode())
-            while (Path.home() / "hold").exists() or rank_lost.is_set():
+            while any(hold.exists() for hold in holds) or rank_lost.is_set():
                 time.sleep(0.01)
         self.wfile.write(b"data: [DONE]\n\n")
 

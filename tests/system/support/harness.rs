@@ -3,10 +3,10 @@
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
+use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 use serde_json::Value;
 use starling::config::DEFAULT_MODEL;
 use starling_hub::RepoCache;
@@ -14,16 +14,27 @@ use starling_metrics::Metric;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 
-/// Default timeout, generous for slow machines. Latency targets are checked separately.
-pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Ends a test that hangs. No passing test should come close to it, even on a slow machine.
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Makes a [`held_request`] outlast [`WAIT_TIMEOUT`], until the test clears the fault or the request
+/// moves to another worker.
+pub(crate) const HOLD_REQUESTS: &str = "--fault=slow=100";
+
+/// Keeps a router from moving requests off a slow worker.
+pub(crate) const NO_MECHANISMS: &str = "--mechanisms=all=off";
+
+/// Timeouts that a slow machine or a held request must not trigger. A test's flags override them.
+const DISABLED_TIMEOUTS: [(&str, &str); 5] = [
+    ("STARLING_BODY_TIMEOUT_SECS", "3600"),
+    ("STARLING_ENGINE_STALL_TIMEOUT_SECS", "3600"),
+    ("STARLING_HEADER_TIMEOUT_SECS", "3600"),
+    ("STARLING_QUEUE_TIMEOUT_SECS", "86400"),
+    ("STARLING_WRITE_TIMEOUT_SECS", "3600"),
+];
 
 const MIN_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(400);
-
-/// Lets a process run one test cluster at a time, so that the parallel tests of `cargo test` do not
-/// distort each other's timings. nextest gives each test a process, and `.config/nextest.toml`
-/// decides which of them run together.
-static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
 
 /// Returns the path of the binary under test.
 pub(crate) fn binary() -> OsString {
@@ -48,16 +59,13 @@ pub(crate) fn model_path() -> PathBuf {
 #[derive(Debug)]
 pub(crate) struct Cluster {
     dir: tempfile::TempDir,
-    _guard: MutexGuard<'static, ()>,
 }
 
 impl Cluster {
     /// Creates the directory and the cluster key.
     pub(crate) async fn new() -> Self {
-        let guard = CLUSTER_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
         let cluster = Self {
             dir: tempfile::tempdir().unwrap(),
-            _guard: guard,
         };
         let key = cluster.key_path();
         let keygen = cluster.run(&["keys", "new", key.to_str().unwrap()]).await;
@@ -197,17 +205,13 @@ impl Cluster {
         full_args.extend(args);
 
         let log = self.path().join(format!("{name}.log"));
-        let stderr = std::fs::File::options()
-            .create(true)
-            .append(true)
-            .open(&log)
-            .unwrap();
         let mut child = self
             .command_in(namespace, &full_args)
             .env("STARLING_ENABLE_DEBUG_COMMANDS", "on")
             .env("STARLING_DRAIN_DELAY_SECS", "0")
+            .envs(DISABLED_TIMEOUTS)
             .stdout(Stdio::piped())
-            .stderr(stderr)
+            .stderr(open_log(&log))
             .spawn()
             .expect("failed to spawn starling");
 
@@ -231,6 +235,17 @@ impl Cluster {
             return Value::Null;
         }
         serde_json::from_slice(&out.stdout).expect("--json prints JSON")
+    }
+
+    /// Runs `starling fault` against `node`, asserts success and returns its stdout.
+    pub(crate) async fn inject_fault(&self, node: &Node, worker: &str, fault: &str) -> String {
+        let key = self.key_path();
+        let mut args = vec!["fault", worker, fault, "--node", &node.address];
+        args.extend(["--key-file", key.to_str().unwrap()]);
+
+        let output = self.run(&args).await;
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
     }
 
     /// Returns whether `observer` lists any endpoint instance on `node_name`. A failed query
@@ -365,17 +380,30 @@ impl Node {
         format!("http://{}{path}", self.http)
     }
 
-    /// Sends a signal by name: `STOP`, `CONT`, `TERM`.
+    /// Sends a signal by name. After `STOP` or `KILL`, waits until the signal has taken effect.
     pub(crate) async fn signal(&self, name: &str) {
-        let sent = Command::new("kill")
-            .args([&format!("-{name}"), &self.pid.to_string()])
-            .status()
-            .await;
-        assert!(
-            sent.is_ok_and(|status| status.success()),
-            "kill -{name} {}",
-            self.pid
-        );
+        send_signal(self.pid, name);
+
+        let state = match name {
+            "STOP" => WaitIdOptions::STOPPED,
+            "KILL" => WaitIdOptions::EXITED,
+            _ => return,
+        };
+        let pid = Pid::from_raw(self.pid.cast_signed()).unwrap();
+        let options = state | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        let has_changed = async || waitid(WaitId::Pid(pid), options).unwrap().is_some();
+        wait_until("the signal takes effect", WAIT_TIMEOUT, has_changed).await;
+    }
+
+    pub(crate) async fn wait_for_status(&self, path: &str, status: u16) {
+        let responds =
+            async || client().get(self.url(path)).send().await.unwrap().status() == status;
+        wait_until(&format!("{path} returns {status}"), WAIT_TIMEOUT, responds).await;
+    }
+
+    pub(crate) async fn wait_for_log(&self, text: &str) {
+        let is_logged = async || std::fs::read_to_string(&self.log).unwrap().contains(text);
+        wait_until(&format!("{text:?} is logged"), WAIT_TIMEOUT, is_logged).await;
     }
 
     pub(crate) fn log_tail(&self) -> String {
@@ -438,6 +466,20 @@ impl Node {
     }
 }
 
+/// Sends `CONT`, `HUP`, `INT`, `KILL`, `STOP` or `TERM` to a process.
+pub(crate) fn send_signal(pid: u32, name: &str) {
+    let signal = match name {
+        "CONT" => Signal::CONT,
+        "HUP" => Signal::HUP,
+        "INT" => Signal::INT,
+        "KILL" => Signal::KILL,
+        "STOP" => Signal::STOP,
+        "TERM" => Signal::TERM,
+        _ => panic!("unknown signal {name}"),
+    };
+    kill_process(Pid::from_raw(pid.cast_signed()).unwrap(), signal).unwrap();
+}
+
 /// Posts `body` with streaming enabled and asserts a 200 status.
 pub(crate) async fn open_stream(url: &str, body: &Value) -> SseStream {
     let mut body = body.clone();
@@ -452,6 +494,15 @@ pub(crate) async fn open_stream(url: &str, body: &Value) -> SseStream {
     SseStream::from(response)
 }
 
+/// Opens a log for appending. A failed test prints each `*.log` in its cluster's directory.
+pub(crate) fn open_log(path: &Path) -> std::fs::File {
+    std::fs::File::options()
+        .create(true)
+        .append(true)
+        .open(path)
+        .unwrap()
+}
+
 fn log_tail(log: &Path) -> String {
     let text = std::fs::read_to_string(log).unwrap_or_default();
     let lines: Vec<&str> = text.lines().collect();
@@ -463,7 +514,7 @@ pub(crate) fn client() -> reqwest::Client {
     reqwest::Client::builder()
         .no_proxy()
         .tls_certs_only([])
-        .timeout(Duration::from_secs(120))
+        .timeout(5 * WAIT_TIMEOUT)
         .build()
         .unwrap()
 }
@@ -502,6 +553,16 @@ pub(crate) fn fixed_length_request(model: &str, text: &str, max_tokens: u32) -> 
     let mut body = chat_request(model, text, max_tokens);
     body["ignore_eos"] = true.into();
     body
+}
+
+/// Builds a request that takes the simulated engine longer than [`WAIT_TIMEOUT`] on any machine.
+pub(crate) fn endless_request(model: &str, text: &str) -> Value {
+    fixed_length_request(model, text, 30_000)
+}
+
+/// Builds a request that is short, unless its worker was started with [`HOLD_REQUESTS`].
+pub(crate) fn held_request(model: &str, text: &str) -> Value {
+    fixed_length_request(model, text, 200)
 }
 
 /// The server-sent events of a streaming response.

@@ -47,6 +47,8 @@ pub(crate) struct NetworkCluster {
     pub(crate) cluster: Cluster,
     pub(crate) observer: ClusterObserver,
     subnet: [u8; 3],
+    /// Distinguishes the namespaces and devices from those of concurrent tests.
+    id: u16,
 }
 
 impl NetworkCluster {
@@ -63,17 +65,17 @@ impl NetworkCluster {
 
         namespace::delete_stale();
 
-        // A reserved port number is unique among concurrent test processes, and so is this subnet.
-        let [high, low] = free_address().port().to_be_bytes();
+        // A reserved port number is unique among concurrent tests, and so is this subnet.
+        let id = free_address().port();
+        let [high, low] = id.to_be_bytes();
         let subnet = [10, 128 + high, low];
         let [a, b, c] = subnet;
         let harness_ip = Ipv4Addr::new(a, b, c, HARNESS_OCTET);
-        let pid = std::process::id();
-        let seed = u64::from(pid);
+        let seed = u64::from(id);
         eprintln!("packet loss seed: {seed}");
         let fabric = Fabric::start(harness_ip, seed);
 
-        let name = format!("sl{pid}h");
+        let name = format!("sl{id}h");
         let device = tun::open(&name).map_err(|error| format!("/dev/net/tun: {error}"))?;
         ip(&["address", "add", &format!("{harness_ip}/24"), "dev", &name])?;
         ip(&["link", "set", &name, "up"])?;
@@ -86,6 +88,7 @@ impl NetworkCluster {
             cluster,
             observer,
             subnet,
+            id,
         };
         for _ in 0..count {
             net.add_host()?;
@@ -103,8 +106,8 @@ impl NetworkCluster {
             c,
             u8::try_from(index + 1).map_err(|error| error.to_string())?,
         );
-        let namespace = Namespace::new(index)?;
-        let device = format!("sl{}n{index}", std::process::id());
+        let namespace = Namespace::new(self.id, index)?;
+        let device = format!("sl{}n{index}", self.id);
         let file = tun::open(&device).map_err(|error| format!("/dev/net/tun: {error}"))?;
         ip(&["link", "set", &device, "netns", namespace.name()])?;
         let add = format!("address add {address}/24 dev {device}");
@@ -250,7 +253,7 @@ impl NetworkCluster {
 
     /// Takes a host's interface down, leaving only loopback.
     pub(crate) fn disconnect(&self, host_index: usize) {
-        let device = format!("sl{}n{host_index}", std::process::id());
+        let device = format!("sl{}n{host_index}", self.id);
         let down = self.hosts[host_index]
             .namespace
             .configure(&[&format!("link set {device} down")]);

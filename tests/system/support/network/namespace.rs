@@ -3,7 +3,9 @@
 use std::io::Write;
 use std::process::{Command, Stdio};
 
-/// Namespaces are named `PREFIX-PID-INDEX`.
+use rustix::process::{Pid, Signal, kill_process};
+
+/// Namespaces are named `PREFIX-PID-NETWORK-INDEX`.
 const PREFIX: &str = "starling-test";
 
 /// A network namespace. Dropping it kills its processes and deletes it.
@@ -14,8 +16,8 @@ pub(crate) struct Namespace {
 
 impl Namespace {
     /// Creates a namespace with only a loopback interface.
-    pub(crate) fn new(index: usize) -> Result<Self, String> {
-        let name = format!("{PREFIX}-{}-{index}", std::process::id());
+    pub(crate) fn new(network: u16, index: usize) -> Result<Self, String> {
+        let name = format!("{PREFIX}-{}-{network}-{index}", std::process::id());
         ip(&["netns", "add", &name])?;
         let namespace = Self { name };
         namespace.configure(&["link set lo up"])?;
@@ -96,11 +98,12 @@ pub(crate) fn delete_stale() {
 /// Kills the processes in a namespace and deletes it.
 fn delete(name: &str) {
     let pid_list = ip(&["netns", "pids", name]).unwrap_or_default();
-    let pids: Vec<&str> = pid_list.split_whitespace().collect();
-    if !pids.is_empty() {
-        let killed = Command::new("kill").arg("-KILL").args(&pids).status();
-        eprintln!("{name}: killed {pids:?}: {killed:?}");
+    let pids = pid_list.split_whitespace();
+    for pid in pids.filter_map(|pid| Pid::from_raw(pid.parse().ok()?)) {
+        // The process may have exited since.
+        kill_process(pid, Signal::KILL).ok();
     }
+
     if let Err(error) = ip(&["netns", "delete", name]) {
         eprintln!("{error}");
     }

@@ -15,7 +15,7 @@ use starling_cluster::transport::link::ControlClient;
 use tokio::sync::Mutex as AsyncMutex;
 use tokio::task::JoinSet;
 
-use crate::support::harness::Node;
+use crate::support::harness::{Node, WAIT_TIMEOUT, wait_until};
 
 /// Generous, because a timeout discards the connection and a new handshake loads a busy node
 /// further.
@@ -146,7 +146,8 @@ impl ClusterObserver {
     /// Polls `observers` in the background and records any of `subjects` that is not alive.
     pub(crate) fn watch(&self, observers: &[&Node], subjects: &[&str]) -> MembershipWatch {
         let observations: Arc<Mutex<BTreeMap<FailureObservation, Duration>>> = Arc::default();
-        let poll_counts: Arc<Mutex<BTreeMap<String, u64>>> = Arc::default();
+        let poll_counts = observers.iter().map(|node| (node.name.clone(), 0));
+        let poll_counts = Arc::new(Mutex::new(BTreeMap::from_iter(poll_counts)));
         let mut tasks = JoinSet::new();
         let started = Instant::now();
 
@@ -224,17 +225,18 @@ pub(crate) struct MembershipWatch {
 }
 
 impl MembershipWatch {
-    /// Stops polling and returns each distinct observation with the time it first occurred.
-    pub(crate) fn finish(mut self) -> Vec<(FailureObservation, Duration)> {
+    /// Polls every observer a few more times, and returns each distinct observation with the time it
+    /// first occurred.
+    pub(crate) async fn finish(mut self) -> Vec<(FailureObservation, Duration)> {
+        let poll_counts = || self.poll_counts.lock().unwrap().clone();
+        let before = poll_counts();
+        wait_until("every observer responds", WAIT_TIMEOUT, async || {
+            let now = poll_counts();
+            before.iter().all(|(name, count)| now[name] > count + 3)
+        })
+        .await;
         self.tasks.abort_all();
-        let poll_counts = self
-            .poll_counts
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        assert!(
-            !poll_counts.is_empty() && poll_counts.values().all(|count| *count > 3),
-            "too few successful polls: {poll_counts:?}"
-        );
+
         let observations = self
             .observations
             .lock()
