@@ -14,7 +14,7 @@ scripts/need.sh cargo c++
 for target in $targets; do
     # Cargo keeps the wrapped crates apart from other builds, and reuses the dependencies of `make up`.
     RUSTC_WORKSPACE_WRAPPER=$PWD/tests/fuzz/instrument.sh cargo build --locked --workspace --bin "$target" \
-        --profile test --config profile.test.package.starling-engine.incremental=true \
+        --config profile.dev.package.starling-engine.incremental=true \
         --features starling/test-dependencies,starling-fuzz/libfuzzer
     if [ -f "${1:-}" ]; then
         exec "$build/debug/$target" $limits "$@"

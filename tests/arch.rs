@@ -317,16 +317,21 @@ fn tests_build_the_binarys_dependencies_with_the_same_features() {
         ))
         .lines()
         .map(|line| line.trim_end_matches(" (*)").to_owned())
-        .filter(|line| !line.starts_with("starling "))
         .collect::<BTreeSet<_>>()
     };
     let in_binary = features("--edges no-dev --features test-dependencies");
     let in_tests = features("--workspace");
+    let with_kubernetes = features("--workspace --features starling/kubernetes");
 
-    let rebuilt: Vec<_> = in_binary.difference(&in_tests).collect();
+    // The `kubernetes` feature belongs to the root crate, so only that crate may change with it.
+    let rebuilt: Vec<_> = in_binary
+        .difference(&with_kubernetes)
+        .filter(|line| !line.starts_with("starling "))
+        .chain(in_binary.difference(&in_tests))
+        .collect();
     assert!(
         rebuilt.is_empty(),
-        "`make test` would compile these again; enable its features in workspace-hack: {rebuilt:#?}"
+        "the tests would compile these again; enable their features in workspace-hack: {rebuilt:#?}"
     );
 }
 

@@ -455,13 +455,25 @@ mod tests {
 
         let deployments = [("planner-deployments", "pool=m")];
         assert!(error(&[&hook[..], &deployments].concat()).contains("mutually exclusive"));
-        if cfg!(feature = "kubernetes") {
-            assert_eq!(planner(&deployments).unwrap().models.len(), 1);
-            let twice = [("planner-deployments", "a=m,b:both=m")];
-            assert!(error(&twice).contains("one Deployment per model and role"));
-        } else {
-            assert!(error(&deployments).contains("--features kubernetes"));
-        }
+        #[cfg(not(feature = "kubernetes"))]
+        assert!(error(&deployments).contains("--features kubernetes"));
+    }
+
+    #[test]
+    #[cfg(feature = "kubernetes")]
+    fn planner_takes_one_deployment_per_model_and_role() {
+        let parse = |deployments| {
+            let flags = [
+                ("engine", "simulated"),
+                ("planner-deployments", deployments),
+            ];
+            parse_config(false, &flags)
+        };
+
+        assert_eq!(parse("pool=m").unwrap().planner_options().models.len(), 1);
+
+        let error = parse("a=m,b:both=m").unwrap_err().to_string();
+        assert!(error.contains("one Deployment per model and role"));
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Lets the planner scale Kubernetes Deployments and LeaderWorkerSets. The API client needs the
 //! `kubernetes` feature.
 
-#[cfg(any(feature = "kubernetes", test))]
+#[cfg(feature = "kubernetes")]
 mod change;
 #[cfg(feature = "kubernetes")]
 mod ownership;
