@@ -236,6 +236,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs IPv6"]
     async fn dual_stack_socket_supports_ipv4() {
         let keys = LiveKeyRing::from(&ClusterKey::generate());
         let (mut ipv4, ipv4_address) = socket("127.0.0.1:0", &keys, "four").await;

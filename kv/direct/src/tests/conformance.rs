@@ -129,18 +129,20 @@ async fn malformed_slice_writes_nothing(kind: TransportKind) {
 
 macro_rules! on_every_transport {
     ($($test:ident),*) => {
-        on_every_transport!(shm = Shm: $($test),*);
-        on_every_transport!(ucx = Ucx: $($test),*);
-        on_every_transport!(tcp = Tcp: $($test),*);
-        on_every_transport!(tcp_plaintext = TcpPlaintext: $($test),*);
+        mod shm { $(on_transport!(Shm, $test);)* }
+        mod ucx { $(on_transport!(#[ignore = "needs UCX"] Ucx, $test);)* }
+        mod tcp { $(on_transport!(Tcp, $test);)* }
+        mod tcp_plaintext { $(on_transport!(TcpPlaintext, $test);)* }
     };
-    ($module:ident = $kind:ident: $($test:ident),*) => {
-        mod $module {$(
-            #[tokio::test]
-            async fn $test() {
-                super::$test(super::TransportKind::$kind).await;
-            }
-        )*}
+}
+
+macro_rules! on_transport {
+    ($(#[$attribute:meta])? $kind:ident, $test:ident) => {
+        #[tokio::test]
+        $(#[$attribute])?
+        async fn $test() {
+            super::$test(super::TransportKind::$kind).await;
+        }
     };
 }
 

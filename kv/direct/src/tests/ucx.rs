@@ -89,6 +89,7 @@ impl Drop for Peer {
 }
 
 #[test]
+#[ignore = "needs UCX"]
 fn killed_sender_fails_the_read_and_its_successor_is_reachable() {
     let pools = new_pools();
     let receiver = TestDevice::start(&pools.target, Ucx);
@@ -109,6 +110,7 @@ fn killed_sender_fails_the_read_and_its_successor_is_reachable() {
 }
 
 #[test]
+#[ignore = "needs UCX"]
 fn frozen_sender_times_out_and_writes_nothing_when_it_resumes() {
     let pools = new_pools();
     let receiver = TestDevice::start(&pools.target, Ucx);
@@ -128,6 +130,7 @@ fn frozen_sender_times_out_and_writes_nothing_when_it_resumes() {
 }
 
 #[test]
+#[ignore = "needs UCX"]
 fn sender_serves_others_while_a_receiver_is_frozen_or_dead() {
     let pools = new_pools();
     let [sender, receiver] =

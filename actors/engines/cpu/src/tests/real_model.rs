@@ -106,6 +106,7 @@ pub(super) fn run_until_idle(engine: &mut dyn Engine) -> HashMap<u64, SequenceOu
 }
 
 #[test]
+#[ignore = "needs the default model"]
 fn prefix_cache_hit_does_not_change_output() {
     let model = model(0);
     assert!(model.card().id.as_str().ends_with("SmolLM2-135M-Instruct"));
@@ -148,6 +149,7 @@ struct TokenizerCase {
 }
 
 #[test]
+#[ignore = "needs the default model"]
 fn hf_and_gguf_tokenizers_match_llama_cpp() {
     let cases: Vec<TokenizerCase> =
         serde_json::from_str(include_str!("../testdata/tokenizer.json")).unwrap();
@@ -256,6 +258,7 @@ fn first_differences(model: &EmbeddedModel, cases: &[GreedyCase]) -> Vec<Option<
 }
 
 #[test]
+#[ignore = "needs the default model"]
 fn greedy_output_matches_reference_except_at_near_ties() {
     let cases = include_str!("../testdata/greedy.jsonl")
         .lines()
@@ -306,6 +309,7 @@ fn greedy_output_matches_reference_except_at_near_ties() {
 }
 
 #[test]
+#[ignore = "needs the default model"]
 fn logits_are_identical_across_chunk_sizes_and_threads() {
     let tokens: Vec<TokenId> = (0..150u32).map(|i| 100 + i * 7919 % 40_000).collect();
     let blocks = block_ids(2, 10);

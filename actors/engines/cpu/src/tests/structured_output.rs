@@ -101,6 +101,7 @@ fn assert_matches_schema(text: &str) {
 }
 
 #[test]
+#[ignore = "needs the default model"]
 fn output_matches_schema_for_every_seed() {
     let model = model(0);
     let mut engine = model.create_engine();
@@ -143,6 +144,7 @@ fn output_matches_schema_for_every_seed() {
 }
 
 #[test]
+#[ignore = "needs the default model"]
 fn resumed_structured_output_matches_uninterrupted_output() {
     let model = model(0);
     let mut engine = model.create_engine();
@@ -198,6 +200,7 @@ fn resumed_structured_output_matches_uninterrupted_output() {
 }
 
 #[test]
+#[ignore = "needs the default model"]
 fn completed_grammar_overrides_min_tokens_and_ignore_eos() {
     let model = model(0);
     let mut engine = model.create_engine();

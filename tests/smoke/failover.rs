@@ -279,6 +279,7 @@ async fn stream_of_a_killed_worker_continues_with_identical_output() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the default model"]
 async fn real_model_failover_preserves_output_with_greedy_and_stateful_sampling() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;

@@ -30,6 +30,7 @@ async fn simulated_engine_serves_unary_and_streaming_chat() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the default model"]
 async fn real_model_serves_chat_and_reuses_prefix() {
     let cluster = Cluster::new().await;
     let path = model_path();

@@ -83,6 +83,7 @@ async fn new_worker_receives_traffic() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the default model"]
 async fn real_model_outputs_match_between_one_and_three_processes() {
     let cluster = Cluster::new().await;
     let path = model_path();
