@@ -1,26 +1,23 @@
 #!/bin/sh
-# Checks build and test prerequisites. Installs missing Debian packages when run as root; otherwise prints the command.
-# Usage: need.sh cc python3 ...
+# Usage: need.sh [--install] PREREQUISITE...
+# Checks build and test prerequisites, and prints one command that installs the missing Debian packages.
+# Only with --install does it run that command, which needs root.
 set -eu
-export DEBIAN_FRONTEND=noninteractive
 
 log() { printf '%s\n' "$*" >&2; }
 
+may_install=false
+if [ "${1:-}" = --install ]; then
+    may_install=true
+    shift
+fi
+
 # need PROBE_COMMAND PACKAGE DESCRIPTION
+packages=
 need() {
     if sh -c "$1" >/dev/null 2>&1; then return 0; fi
-    if [ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1; then
-        log "installing $2 ($3)"
-        if { apt-get install -y --no-install-recommends "$2" || { apt-get update && apt-get install -y --no-install-recommends "$2"; }; } >/tmp/starling-apt.$$ 2>&1 &&
-            sh -c "$1" >/dev/null 2>&1; then
-            rm -f /tmp/starling-apt.$$
-            return 0
-        fi
-        tail -n 3 /tmp/starling-apt.$$ >&2
-        rm -f /tmp/starling-apt.$$
-    fi
-    log "missing: $3. On Debian or Ubuntu: sudo apt-get install -y $2"
-    exit 1
+    log "missing: $3"
+    packages="$packages $2"
 }
 
 for prerequisite in "$@"; do
@@ -32,7 +29,6 @@ for prerequisite in "$@"; do
         ;;
     cc) need 'command -v cc' build-essential 'a C compiler' ;;
     c++) need 'command -v c++' build-essential 'a C++ compiler' ;;
-    nextest) cargo nextest --version >/dev/null 2>&1 || cargo install cargo-nextest --locked ;;
     chromium) need 'command -v chromium-headless-shell' chromium-headless-shell 'headless Chromium' ;;
     ip) need 'command -v ip' iproute2 'the ip command' ;;
     curl) need 'command -v curl' curl 'curl' ;;
@@ -48,7 +44,7 @@ for prerequisite in "$@"; do
     busybox) need 'command -v busybox && ! ldd "$(command -v busybox)"' busybox-static 'a statically linked BusyBox' ;;
     valgrind) need 'command -v valgrind' valgrind 'Valgrind' ;;
     cmake) need 'command -v cmake' cmake 'cmake' ;;
-    python3) need 'command -v python3' python3 'Python 3.9 or newer' ;;
+    python3) need 'python3 -c "import sys; sys.exit(sys.version_info < (3, 10))"' python3 'Python 3.10 or newer' ;;
     npm) need 'command -v npm' npm 'Node.js and npm' ;;
     openssl) need 'command -v openssl' openssl 'OpenSSL' ;;
     systemd) need 'command -v systemd-analyze' systemd 'systemd' ;;
@@ -57,3 +53,15 @@ for prerequisite in "$@"; do
     *) log "need.sh: unknown prerequisite: $prerequisite"; exit 2 ;;
     esac
 done
+
+[ -n "$packages" ] || exit 0
+if ! "$may_install"; then
+    log "On Debian or Ubuntu: sudo apt-get install -y$packages"
+    exit 1
+fi
+
+export DEBIAN_FRONTEND=noninteractive
+apt-get update -qq
+# shellcheck disable=SC2086
+apt-get install -y -qq --no-install-recommends $packages
+exec "$0" "$@"

@@ -31,7 +31,7 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
-      - run: sudo scripts/need.sh aarch64-cc qemu-user
+      - run: sudo scripts/need.sh --install aarch64-cc qemu-user
       - run: rustup target add aarch64-unknown-linux-gnu
       - run: make test-aarch64
 
@@ -65,5 +65,5 @@ jobs:
         with:
           persist-credentials: false
       - uses: ./.github/actions/setup
-      - run: sudo scripts/need.sh ip ucx
+      - run: sudo scripts/need.sh --install ip ucx
       - run: scripts/test_newest_engine.sh ${{ matrix.engine }}
