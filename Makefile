@@ -1,26 +1,46 @@
 # `make up` builds everything and starts a node; `make test` runs the tests. `make help` lists the other targets.
-.PHONY: up test test-clients test-engines test-differential qualify-vllm record-engines test-observability test-gpu test-gpu-emulated test-rdma chaos simulate simulate-bugs simulate-mechanisms fuzz valgrind miri model bench lint fmt doc docs docs-reference ci help test-dashboard test-durable test-sdk-package test-upgrade golden-fixtures dist release audit test-aarch64 test-deploy
 
-help:           ## list the targets
-	@sed -n 's/^\([a-z-]*\):[^#]*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 20
+.PHONY: help
+help:
+	@awk -F ':[^#]*## ' '/^##@ / { printf "%s%s\n", groups++ ? "\n" : "", substr($$0, 5) } \
+		/^[a-z0-9-]+:.*## / { printf "  %-20s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+
+##@ Start here
+.PHONY: up test test-all fmt lint docs
 
 up:             ## build and start a node; ARGS="--http 0.0.0.0:8000" is passed to `starling up`
 	@scripts/up.sh $(ARGS)
 
-dist:           ## build a stripped binary and a wheel in dist/; PROFILE selects the Cargo profile
-	@PROFILE=$(or $(PROFILE),release) scripts/dist.sh
-
-release:        ## build, test and package a release in dist/ without publishing it; needs Docker and Helm; takes TAG and IMAGE
-	@scripts/build_release.sh "$$TAG"
-
-test:           ## run the Rust, Python and SDK tests
+test:           ## run the unit, simulation and smoke tests, which need only Cargo; ARGS filters them by name
 	@scripts/test.sh $(ARGS)
 
-test-clients:   ## install pinned SDKs, agent frameworks and tools, and run them against a gateway; ARGS is passed to pytest
-	@scripts/test_clients.sh $(ARGS)
+test-all:       ## run every test that CI runs; needs Python, and downloads a model and pinned tools
+	@scripts/need.sh python3
+	@python3 scripts/test_all.py $(ARGS)
 
-test-dashboard: ## install Playwright and drive the dashboard in Chromium; ARGS is passed to pytest
-	@scripts/test_dashboard.sh $(ARGS)
+fmt:            ## format the Rust and Python code
+	cargo fmt --all
+	"$$(scripts/venv.sh)" -m ruff format
+
+lint:           ## check formatting, spelling, dependency policy, Markdown links, versions, workflows, Python types and lints
+	cargo fmt --all --check
+	scripts/tool.sh typos
+	scripts/tool.sh cargo-deny --locked --workspace --log-level error check licenses bans
+	python3 scripts/check_links.py
+	python3 bench/report.py --check
+	scripts/check_version.sh
+	scripts/lint_workflows.sh
+	git apply --check $(PLANTED_BUGS)
+	"$$(scripts/venv.sh)" -m ruff format --check
+	"$$(scripts/venv.sh)" -m ruff check
+	"$$(scripts/venv.sh)" -m mypy --config-file python/pyproject.toml
+	cargo clippy --locked --workspace --all-targets --features starling/kubernetes,starling-fuzz/targets -- -D warnings
+
+docs:           ## build the documentation site in target/site; a broken link is an error; ARGS=serve serves it
+	@scripts/docs.sh $(ARGS)
+
+##@ Real engines and clients
+.PHONY: test-engines test-differential qualify-vllm record-engines test-clients test-dashboard test-observability
 
 test-engines:   ## install pinned vLLM, SGLang and llama.cpp, and test against them; ARGS is passed to pytest; ARGS=--full runs every model and release
 	@scripts/test_engines.sh $(ARGS)
@@ -31,23 +51,20 @@ test-differential: ## test the KV connector against the scheduler of each vLLM r
 qualify-vllm:   ## install the vLLM release VERSION=0.N.0, and test the KV connector against it; ARGS is passed to pytest
 	@scripts/qualify_vllm.sh "$(VERSION)" $(ARGS)
 
-test-deploy:    ## test deploy/ on a temporary Kubernetes cluster, which needs root, or on the cluster CONTEXT=kind-kind
-	@$(if $(filter command line,$(origin CONTEXT)),STARLING_TEST_CONTEXT="$(CONTEXT)") exec scripts/test_deploy.sh $(ARGS)
-
-test-aarch64:   ## cross-build for aarch64, and test a mixed cluster under qemu-user; ARGS is passed to pytest
-	@scripts/test_aarch64.sh $(ARGS)
-
-test-durable:   ## run durable actors through 100 faults, on a directory and on SeaweedFS; needs root; ARGS=s3 selects one
-	@scripts/test_durable.sh $(ARGS)
-
-test-sdk-package: ## package the SDK, and build the README's example from it outside the workspace
-	@scripts/test_sdk_package.sh
-
-record-engines: ## record the vLLM and SGLang traffic that `make test` replays
+record-engines: ## record the vLLM and SGLang traffic that `make test-all` replays
 	@scripts/test_engines.sh --record -k test_conformance -m "vllm or sglang"
+
+test-clients:   ## install pinned SDKs, agent frameworks and tools, and run them against a gateway; ARGS is passed to pytest
+	@scripts/test_clients.sh $(ARGS)
+
+test-dashboard: ## install Playwright and drive the dashboard in Chromium; ARGS is passed to pytest
+	@scripts/test_dashboard.sh $(ARGS)
 
 test-observability: ## run the Grafana dashboard's queries and the alert rules on Prometheus; ARGS is passed to pytest
 	@scripts/test_observability.sh $(ARGS)
+
+##@ GPUs and RDMA
+.PHONY: test-gpu test-gpu-emulated test-rdma
 
 test-gpu:       ## run the CUDA and KV connector tests on an NVIDIA GPU; see docs/gpu.md
 	@scripts/test_gpu.sh $(ARGS)
@@ -58,15 +75,8 @@ test-gpu-emulated: ## install pinned UCX and NIXL, and test the GPU path on the 
 test-rdma:      ## run the transfer tests over soft-RoCE in a QEMU VM; ARGS is passed to pytest
 	@scripts/test_rdma.sh $(ARGS)
 
-test-upgrade:   ## upgrade and roll back a cluster under load; ARGS="OLD NEW" uses two existing binaries
-	@scripts/test_upgrade.sh $(ARGS)
-
-golden-fixtures: ## rewrite this version's wire and disk fixtures
-	UPDATE_GOLDEN=1 cargo test --locked --workspace --lib golden
-
-chaos:          ## kill, terminate and freeze nodes under streaming load: 3 seeds, 75 s each
-	for seed in 1 2 3; do STARLING_CHAOS_SEED=$$seed STARLING_CHAOS_SECONDS=75 \
-		cargo test --locked --workspace --test system -- --nocapture chaos:: || exit 1; done
+##@ Simulation, faults and fuzzing
+.PHONY: simulate simulate-bugs simulate-mechanisms chaos test-durable fuzz valgrind miri
 
 SIMULATE = cargo test --locked --profile simulation --test simulation -- --nocapture
 PLANTED_BUGS = tests/simulation/planted-bugs.patch
@@ -81,6 +91,13 @@ simulate-bugs:  ## patch bugs into the working tree for the time of the run, and
 simulate-mechanisms: ## compare the scheduler's mechanisms with having them off, for 20 seeds or SEEDS; also takes ONLY, COMPARE and TRIAL
 	STARLING_JUDGE_SEEDS=$(SEEDS) STARLING_JUDGE_ONLY=$(ONLY) STARLING_JUDGE_COMPARE=$(COMPARE) STARLING_JUDGE_TRIAL=$(TRIAL) \
 		$(SIMULATE) --ignored judge::
+
+chaos:          ## kill, terminate and freeze nodes under streaming load: 3 seeds, 75 s each
+	for seed in 1 2 3; do STARLING_CHAOS_SEED=$$seed STARLING_CHAOS_SECONDS=75 \
+		cargo test --locked --workspace --test system -- --nocapture chaos:: || exit 1; done
+
+test-durable:   ## run durable actors through 100 faults, on a directory and on SeaweedFS; needs root; ARGS=s3 selects one
+	@scripts/test_durable.sh $(ARGS)
 
 fuzz:           ## run each fuzz target, or TARGET, for 600 s or SECONDS; ARGS is passed to libFuzzer
 	@scripts/fuzz.sh "$(TARGET)" $(or $(SECONDS),600) $(ARGS)
@@ -97,42 +114,48 @@ miri:           ## region locking and the compute pool under Miri; needs `rustup
 	PROPTEST_CASES=4 MIRIFLAGS=-Zmiri-disable-isolation \
 		cargo +nightly miri test -p starling-kv-transport -p starling-backend-cpu --lib --target-dir target/miri -- $(UNSAFE_TESTS)
 
+##@ Deployment and releases
+.PHONY: dist release test-deploy test-upgrade test-aarch64 test-sdk-package audit
+
+dist:           ## build a stripped binary and a wheel in dist/; PROFILE selects the Cargo profile
+	@PROFILE=$(or $(PROFILE),release) scripts/dist.sh
+
+release:        ## build, test and package a release in dist/ without publishing it; needs Docker and Helm; takes TAG and IMAGE
+	@scripts/build_release.sh "$$TAG"
+
+test-deploy:    ## test deploy/ on a temporary Kubernetes cluster, which needs root, or on the cluster CONTEXT=kind-kind
+	@$(if $(filter command line,$(origin CONTEXT)),STARLING_TEST_CONTEXT="$(CONTEXT)") exec scripts/test_deploy.sh $(ARGS)
+
+test-upgrade:   ## upgrade and roll back a cluster under load; ARGS="OLD NEW" uses two existing binaries
+	@scripts/test_upgrade.sh $(ARGS)
+
+test-aarch64:   ## cross-build for aarch64, and test a mixed cluster under qemu-user; ARGS is passed to pytest
+	@scripts/test_aarch64.sh $(ARGS)
+
+test-sdk-package: ## package the SDK, and build the README's example from it outside the workspace
+	@scripts/test_sdk_package.sh
+
+audit:          ## check the Rust dependencies for security advisories, yanked releases and unknown sources
+	scripts/tool.sh cargo-deny --locked --workspace --all-features check advisories sources
+
+##@ Generated files and other tasks
+.PHONY: doc docs-reference golden-fixtures model bench ci
+
+doc:            ## build the Rust API documentation; warnings are errors
+	RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --features starling/test-dependencies --no-deps
+
+docs-reference: ## regenerate the command-line, settings and metrics references, and the feature matrix
+	UPDATE_REFERENCE_DOCS=1 cargo test --locked --workspace --test reference_docs
+	UPDATE_REFERENCE_DOCS=1 "$$(scripts/venv.sh)" -m pytest -q tests/engines/test_feature_matrix.py -m "not vllm"
+
+golden-fixtures: ## rewrite this version's wire and disk fixtures
+	UPDATE_GOLDEN=1 cargo test --locked --workspace --lib golden
+
 model:          ## download the default model from the Hugging Face hub and print its folder
 	@cargo run --locked --quiet --features test-dependencies --bin starling -- fetch
 
 bench:          ## list the benchmarks, or run one: ARGS="links --all"
 	@python3 bench/run.py $(ARGS)
-
-lint:           ## check formatting, spelling, dependency policy, Markdown links, versions, workflows, Python types and lints
-	cargo fmt --all --check
-	scripts/lint_tool.sh typos
-	scripts/lint_tool.sh cargo-deny --locked --workspace --log-level error check licenses bans
-	python3 scripts/check_links.py
-	python3 bench/report.py --check
-	scripts/check_version.sh
-	scripts/lint_workflows.sh
-	git apply --check $(PLANTED_BUGS)
-	"$$(scripts/venv.sh)" -m ruff format --check
-	"$$(scripts/venv.sh)" -m ruff check
-	"$$(scripts/venv.sh)" -m mypy --config-file python/pyproject.toml
-	cargo clippy --locked --workspace --all-targets --features starling-fuzz/targets -- -D warnings
-
-audit:          ## check the Rust dependencies for security advisories, yanked releases and unknown sources
-	scripts/lint_tool.sh cargo-deny --locked --workspace --all-features check advisories sources
-
-fmt:            ## format the Rust and Python code
-	cargo fmt --all
-	"$$(scripts/venv.sh)" -m ruff format
-
-doc:            ## build the Rust API documentation; warnings are errors
-	RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --features starling/test-dependencies --no-deps
-
-docs:           ## build the documentation site in target/site; a broken link is an error; ARGS=serve serves it
-	@scripts/docs.sh $(ARGS)
-
-docs-reference: ## regenerate the command-line, settings and metrics references, and the feature matrix
-	UPDATE_REFERENCE_DOCS=1 cargo test --locked --workspace --test reference_docs
-	UPDATE_REFERENCE_DOCS=1 "$$(scripts/venv.sh)" -m pytest -q tests/engines/test_feature_matrix.py -m "not vllm"
 
 ci:             ## run the CI pipeline
 	bash .ci/run

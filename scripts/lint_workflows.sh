@@ -20,4 +20,4 @@ if ! { command -v actionlint && command -v shellcheck; } >/dev/null; then
 fi
 
 actionlint .github/workflows/*.yaml
-shellcheck .ci/run scripts/check_version.sh scripts/dist.sh scripts/build_release.sh scripts/publish_release.sh
+shellcheck .ci/run scripts/test.sh scripts/check_version.sh scripts/dist.sh scripts/build_release.sh scripts/publish_release.sh

@@ -1,7 +1,102 @@
-#!/bin/sh
-# Runs the unit, property, system, documentation, Python and client SDK tests. Arguments are passed to nextest.
-set -eu
+#!/usr/bin/env bash
+# Usage: test.sh [FILTER...]
+# Runs the unit tests, the simulation's first seeds and the smoke tests. Needs only Cargo and a C compiler.
+# Leaves each test executable's output in target/test-logs, from which test_all.py learns what has passed.
+set -euo pipefail
 cd "$(dirname "$0")/.."
+scripts/need.sh cargo cc
 
-scripts/need.sh python3
-exec python3 scripts/run_tests.py "$@"
+logs=$(realpath -m "${CARGO_TARGET_DIR:-target}/test-logs")
+rm -rf "$logs"
+mkdir -p "$logs"/{unit,simulation,smoke}
+
+# Many tests spend part of their time waiting for a socket or a process.
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 1))}
+# The tests of a crate share one process, and on many cores they exceed the usual 1,024 file descriptors.
+ulimit -Sn hard
+
+summary=()
+verdict=PASSED
+
+# Builds the tests, and lists each executable as "TARGET<tab>PACKAGE_DIRECTORY<tab>PATH".
+build() {
+    cargo test --locked --workspace --no-run --message-format json-render-diagnostics \
+        --lib --test arch --test reference_docs --test simulation --test smoke |
+        sed -nE 's/.*"manifest_path":"([^"]*)\/Cargo.toml".*"name":"([^"]*)".*"test":true\},.*"executable":"([^"]*)".*/\2\t\1\t\3/p' \
+            >"$logs/executables" &&
+        cargo build --locked --workspace --examples
+}
+
+# run_executable SUITE LINE [FILTER...] runs one line of that list as Cargo would, and copies its output to a log.
+run_executable() {
+    local directory path
+    IFS=$'\t' read -r _ directory path <<<"$2"
+
+    # The timeout only ends a hung test, which the output names.
+    (cd "$directory" && exec timeout --foreground 30m "$path" "${@:3}") </dev/null 2>&1 | tee "$logs/$1/${path##*/}"
+    return "${PIPESTATUS[0]}"
+}
+
+# Prints one line for a crate whose tests pass, and their whole output otherwise.
+run_crate() {
+    local output
+    local line=${!#}
+
+    if output=$(run_executable unit "$line" "${@:1:$#-1}"); then
+        printf '%-28s %s\n' "${line%%$'\t'*}" "${output##*test result: }"
+    else
+        printf '%s\n%-28s FAILED\n' "$output" "${line%%$'\t'*}"
+        return 1
+    fi
+}
+
+# Two crates run at a time, so that no core idles during a crate's last tests. Cargo lists the large ones last.
+unit() {
+    export logs
+    export -f run_executable run_crate
+    grep -vE $'^(simulation|smoke)\t' "$logs/executables" | tac |
+        xargs --delimiter '\n' --max-args 1 --max-procs 2 bash -c 'run_crate "$@"' - "$@"
+}
+
+simulation() {
+    run_executable simulation "$(grep $'^simulation\t' "$logs/executables")" --nocapture "${@:-invariants_hold}"
+}
+
+smoke() {
+    run_executable smoke "$(grep $'^smoke\t' "$logs/executables")" "$@"
+}
+
+# stage TITLE FUNCTION [FILTER...]
+stage() {
+    local start=$SECONDS
+    local result=ok
+    printf '\n== %s\n' "$1"
+
+    "${@:2}" || { result=FAILED; verdict=FAILED; }
+
+    if [ -d "$logs/$2" ]; then
+        result+=$(cat "$logs/$2"/* | awk '/^test result: / { passed += $4; failed += $6 }
+            END { printf ": %d passed, %d failed", passed, failed }')
+    fi
+    summary+=("$(printf '%5d s  %-16s %s' $((SECONDS - start)) "$1" "$result")")
+}
+
+stage build build
+if [ "$verdict" = PASSED ]; then
+    stage "unit tests" unit "$@"
+    stage simulation simulation "$@"
+    stage "smoke tests" smoke "$@"
+fi
+
+printf '\n== summary\n'
+printf '%s\n' "${summary[@]}"
+grep -rhE '^test .* \.\.\. FAILED' "$logs" || true
+cat <<TEXT
+
+Left to \`make test-all\`: the other system and integration tests, the named simulation scenarios, the doc tests,
+the Python tests, and the unit tests that are slow or need a model, UCX, IPv6 or the Kubernetes client.
+Left to their own targets in \`make help\`: real engines, clients, the dashboard, deployment, GPUs and RDMA.
+
+$verdict in $SECONDS s
+TEXT
+[ "$verdict" = PASSED ]

@@ -9,7 +9,7 @@ case " $* " in
 *" --full "*) markers= ;;
 *)
     releases=$(echo "$releases" | tail -n 1)
-    # `make test` runs the tests that start no server.
+    # `make test-all` runs the tests that start no server.
     markers="vllm or sglang or llama_cpp"
     ;;
 esac

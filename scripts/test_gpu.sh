@@ -6,7 +6,7 @@ cd "$(dirname "$0")/.."
 fail() { printf '%s\n' "$*" >&2; exit 1; }
 
 nvidia-smi --list-gpus 2>/dev/null | grep '^GPU ' ||
-    fail "missing: an NVIDIA GPU that nvidia-smi lists. Without one, \`make test\` runs the CUDA tests on a driver emulator."
+    fail "missing: an NVIDIA GPU that nvidia-smi lists. Without one, \`make test-all\` runs the CUDA tests on a driver emulator."
 scripts/need.sh cargo cc python3 ucx
 STARLING_TEST_SYSTEM_CUDA=1 cargo test --locked -p starling-cuda --test engine_memory -- --skip emulated_
 

@@ -18,7 +18,7 @@ jobs:
   ci:
     runs-on: ubuntu-24.04
     timeout-minutes: 90
-    # The tests install Debian packages and create network namespaces.
+    # The pipeline installs Debian packages, and the tests create network namespaces.
     container:
       image: rust:1.95.0-bookworm
       options: --privileged --init --shm-size 4g

@@ -52,7 +52,7 @@ def check_seeds(seeds: list[int], num_jobs: int) -> bool:
 
 
 def find_first_failure(num_jobs: int) -> tuple[int, Failure | None]:
-    """Returns how many seeds it took. The seeds of `make test` come first."""
+    """Returns how many seeds it took. The seeds of `make test-all` come first."""
     num_seeds = 0
     for seeds in [range(SHORT_RUN), range(SHORT_RUN, LONG_RUN)]:
         results = list(run_seeds(seeds, num_jobs, fail_fast=True))

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Usage: lint_tool.sh typos|cargo-deny [ARGUMENTS...]
-# Runs a pinned lint tool. On first use, installs it under target/: from conda-forge if possible, otherwise from source.
+# Usage: tool.sh typos|cargo-deny|cargo-nextest [ARGUMENTS...]
+# Runs a pinned development tool. On first use, installs it under target/: from conda-forge if possible, otherwise from source.
 set -eu
 cd "$(dirname "$0")/.."
 
@@ -9,7 +9,8 @@ shift
 case "$tool" in
 typos) crate=typos-cli@1.47.0 ;;
 cargo-deny) crate=cargo-deny@0.19.0 ;;
-*) echo "lint_tool.sh: unknown tool: $tool" >&2; exit 2 ;;
+cargo-nextest) crate=cargo-nextest@0.9.132 ;;
+*) echo "tool.sh: unknown tool: $tool" >&2; exit 2 ;;
 esac
 version=${crate#*@}
 prefix=$(realpath -m "${CARGO_TARGET_DIR:-target}/tools/$tool-$version")
