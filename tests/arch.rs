@@ -309,8 +309,8 @@ fn crates_depend_only_on_allowed_crates() {
     }
 }
 
-#[test]
-fn tests_build_the_binarys_dependencies_with_the_same_features() {
+/// Returns the packages of `make up` that a build of `selection` would compile again.
+fn rebuilt_packages(selection: &str) -> Vec<String> {
     let features = |selection| {
         cargo(&format!(
             "tree --prefix none --format {{p}}|{{f}} {selection}"
@@ -319,19 +319,30 @@ fn tests_build_the_binarys_dependencies_with_the_same_features() {
         .map(|line| line.trim_end_matches(" (*)").to_owned())
         .collect::<BTreeSet<_>>()
     };
-    let in_binary = features("--edges no-dev --features test-dependencies");
-    let in_tests = features("--workspace");
-    let with_kubernetes = features("--workspace --features starling/kubernetes");
 
-    // The `kubernetes` feature belongs to the root crate, so only that crate may change with it.
-    let rebuilt: Vec<_> = in_binary
-        .difference(&with_kubernetes)
-        .filter(|line| !line.starts_with("starling "))
-        .chain(in_binary.difference(&in_tests))
-        .collect();
+    let in_binary = features("--edges no-dev --features test-dependencies");
+    Vec::from_iter(&in_binary - &features(selection))
+}
+
+#[test]
+fn tests_build_the_binarys_packages_with_the_same_features() {
+    let rebuilt = rebuilt_packages("--workspace");
+
     assert!(
         rebuilt.is_empty(),
-        "the tests would compile these again; enable their features in workspace-hack: {rebuilt:#?}"
+        "`make test` would compile these again; enable its features in workspace-hack: {rebuilt:#?}"
+    );
+}
+
+#[test]
+#[ignore = "needs the sources of the Kubernetes client"]
+fn kubernetes_feature_rebuilds_only_the_root_crate() {
+    let mut rebuilt = rebuilt_packages("--workspace --features starling/kubernetes");
+    rebuilt.retain(|package| !package.starts_with("starling "));
+
+    assert!(
+        rebuilt.is_empty(),
+        "`make test-all` would compile these again; enable its features in workspace-hack: {rebuilt:#?}"
     );
 }
 

@@ -35,6 +35,7 @@ fn share_of_first_engine(fleet: &Fleet, clients: Range<usize>) -> usize {
 }
 
 #[test]
+#[ignore = "slow; `make test-all` runs it"]
 fn few_responses_are_bad_ten_seconds_after_an_engine_turns_sick() {
     let sicknesses = [
         Sickness::RejectsAll,
@@ -200,6 +201,7 @@ fn engine_that_cuts_short_half_of_its_sessions_turns_is_ejected() {
 }
 
 #[test]
+#[ignore = "slow; `make test-all` runs it"]
 fn at_most_half_of_the_workers_are_ejected_and_never_the_last() {
     for (num_engines, num_sick, expected) in [(1, 1, 0), (2, 1, 1), (6, 5, 3)] {
         let mut fleet = warm_fleet(num_engines, 1);

@@ -111,6 +111,7 @@ fn print_header() {
 }
 
 #[test]
+#[ignore = "slow; `make test-all` runs it"]
 fn default_policy_halves_loads_without_raising_tail_ttft() {
     print_header();
     assert_eq!([1, 2, 3].map(|seed| TYPICAL.compare(seed)), [true; 3]);
