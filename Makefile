@@ -14,9 +14,9 @@ up:             ## build and start a node; ARGS="--http 0.0.0.0:8000" is passed 
 test:           ## run the unit, simulation and smoke tests, which need only Cargo; ARGS filters them by name
 	@scripts/test.sh $(ARGS)
 
-test-all:       ## run every test that CI runs; needs Python, and downloads a model and pinned tools
+test-all:       ## also run the system, scenario, doc and Python tests; needs Python, and downloads a model and pinned tools
 	@scripts/need.sh python3
-	@python3 scripts/test_all.py $(ARGS)
+	@python3 scripts/test_all.py $(foreach argument,$(ARGS),'$(argument)')
 
 fmt:            ## format the Rust and Python code
 	cargo fmt --all

@@ -34,7 +34,6 @@ for prerequisite in "$@"; do
     curl) need 'command -v curl' curl 'curl' ;;
     iptables) need 'command -v iptables' iptables 'iptables' ;;
     socat) need 'command -v socat' socat 'socat' ;;
-    kill) need 'env kill -l' procps 'the kill command' ;;
     ucx) need '/sbin/ldconfig -p | grep -F libucp.so.0' libucx0 'UCX' ;;
     qemu) need 'command -v qemu-system-x86_64' qemu-system-x86 'QEMU' ;;
     qemu-user) need 'command -v qemu-aarch64' qemu-user 'QEMU user-mode emulation' ;;
@@ -55,7 +54,7 @@ for prerequisite in "$@"; do
 done
 
 [ -n "$packages" ] || exit 0
-if ! "$may_install"; then
+if ! "$may_install" || [ "$(id -u)" != 0 ] || ! command -v apt-get >/dev/null; then
     log "On Debian or Ubuntu: sudo apt-get install -y$packages"
     exit 1
 fi

@@ -50,16 +50,24 @@ run_crate() {
     fi
 }
 
-# Two crates run at a time, so that no core idles during a crate's last tests. Cargo lists the large ones last.
+largest_first() {
+    while IFS= read -r line; do
+        printf '%s\t%s\n' "$(stat --format %s "${line##*$'\t'}")" "$line"
+    done | sort --numeric-sort --reverse | cut --fields 2-
+}
+
+# Two crates run at a time, so that no core idles during a crate's last tests.
 unit() {
     export logs
     export -f run_executable run_crate
-    grep -vE $'^(simulation|smoke)\t' "$logs/executables" | tac |
+    grep -vE $'^(simulation|smoke)\t' "$logs/executables" | largest_first |
         xargs --delimiter '\n' --max-args 1 --max-procs 2 bash -c 'run_crate "$@"' - "$@"
 }
 
+# With one thread, the seeds' progress would split the line that has the test's result.
 simulation() {
-    run_executable simulation "$(grep $'^simulation\t' "$logs/executables")" --nocapture "${@:-invariants_hold}"
+    RUST_TEST_THREADS=$((RUST_TEST_THREADS > 1 ? RUST_TEST_THREADS : 2)) \
+        run_executable simulation "$(grep $'^simulation\t' "$logs/executables")" --nocapture "${@:-invariants_hold}"
 }
 
 smoke() {
@@ -91,6 +99,11 @@ fi
 printf '\n== summary\n'
 printf '%s\n' "${summary[@]}"
 grep -rhE '^test .* \.\.\. FAILED' "$logs" || true
+grep -rL '^test result: ' "$logs"/*/ | sed 's/^/crashed or hung: /' || true
+if [ "$verdict" = PASSED ] && ! grep -rqE '^test result: ok\. [1-9]' "$logs"; then
+    echo "no test here matches \"$*\"; try: make test-all ARGS=$*"
+    verdict=FAILED
+fi
 cat <<TEXT
 
 Left to \`make test-all\`: the other system and integration tests, the named simulation scenarios, the doc tests,

@@ -85,7 +85,7 @@ DEPENDENT_PYTHON_TESTS = {
 # Prerequisites that CI may lack. Container runtimes often disable IPv6, and nothing can be installed to enable it.
 OPTIONAL_IN_CI = {"IPv6"}
 
-# The tests marked #[ignore] that do not run here either, likewise.
+# The tests marked #[ignore] that do not run here either, with patterns as above.
 MANUAL_TESTS = {
     "::peer_process$": "child process of another test",
     "::simulation (.*::)?planted_bugs::": "needs the patch that `make simulate-bugs` applies",
@@ -218,7 +218,9 @@ def list_tests(cargo_arguments, target):
 
     tests = {}
     for binary_id, suite in json.loads(listing.stdout)["rust-suites"].items():
-        logs = target.glob(f"test-logs/*/{Path(suite['binary-path']).name}")
+        # A rebuilt executable keeps its name, so an older log says nothing about it.
+        binary = Path(suite["binary-path"])
+        logs = [log for log in target.glob(f"test-logs/*/{binary.name}") if log.stat().st_mtime > binary.stat().st_mtime]
         text = "".join(log.read_text(errors="replace") for log in logs)
         passed = set(re.findall(r"^test (\S+)(?: - should panic)? \.\.\. ok$", text, re.MULTILINE))
         tests |= {RustTest(binary_id, name): name in passed for name in suite.get("testcases", {})}
@@ -347,14 +349,19 @@ def main(arguments):
             os.environ["STARLING_TEST_MODEL"] = output(os.environ["STARLING_TEST_BINARY"], "fetch", DEFAULT_MODEL)
 
     skips = find_skips(tests, missing)
+    runnable = {*tests, *kubernetes_tests} - skips.keys()
+    if runs_everything:
+        selected = {test for test in runnable if not tests.get(test)}
+    else:
+        selected = {test for test in runnable if re.search(arguments.filter, str(test))}
+    if not selected:
+        return f"FAILED: no test that can run here matches {arguments.filter}"
+
     with stage("Rust tests"):
-        for cargo_arguments, candidates in [(KUBERNETES_ARGUMENTS, kubernetes_tests), (CARGO_ARGUMENTS, tests)]:
-            if runs_everything:
-                selected = [test for test in candidates if not tests.get(test)]
-            else:
-                selected = [test for test in candidates if re.search(arguments.filter, str(test))]
-            if not run_nextest(cargo_arguments, [test for test in selected if test not in skips]):
-                failed.append("Rust tests")
+        if not run_nextest(KUBERNETES_ARGUMENTS, selected.intersection(kubernetes_tests)):
+            failed.append("Kubernetes unit tests")
+        if not run_nextest(CARGO_ARGUMENTS, selected.intersection(tests)):
+            failed.append("Rust tests")
 
     if runs_everything:
         with stage("doc tests"):

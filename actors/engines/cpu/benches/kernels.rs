@@ -1,6 +1,6 @@
 //! Performance regression test: fails if an AVX2 kernel loses its speedup over the portable kernel.
 //!
-//! `cargo test --workspace --bench kernels` uses the test profile, and
+//! `cargo test --workspace --bench kernels` uses the dev profile, and
 //! `cargo bench -p starling-backend-cpu` the release profile. Measurements are interleaved, so
 //! machine load affects both kernels. AVX-512 has no measured baseline and is only reported.
 #![allow(clippy::print_stdout, reason = "the benchmark prints its results")]
