@@ -3,6 +3,16 @@
 //! Weights are repacked once at load time. A model's engines share the weights and one thread pool,
 //! and each has its own paged KV cache. Results are bit-identical on every CPU.
 
+/// Like `debug_assert!`, and also checked in this crate's tests. The dev profile turns debug
+/// assertions off for this crate, because they slow down the kernels.
+macro_rules! test_assert {
+    ($($argument:tt)*) => {
+        if cfg!(any(test, debug_assertions)) {
+            assert!($($argument)*);
+        }
+    };
+}
+
 mod backend;
 mod error;
 mod forward_pass;

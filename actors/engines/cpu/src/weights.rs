@@ -158,7 +158,7 @@ pub(crate) fn load(
     pool: &mut PoolGuard<'_>,
     progress: &mut dyn FnMut(f32),
 ) -> Result<Weights, ModelError> {
-    debug_assert!(
+    test_assert!(
         config.hidden_size.is_multiple_of(PANEL_ROWS),
         "hidden size must be a multiple of the panel height"
     );

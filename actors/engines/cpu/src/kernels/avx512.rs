@@ -51,7 +51,7 @@ struct UnpackedBlock<const N: usize> {
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 #[inline]
 unsafe fn load_f16x16(bytes: &[u8], pos: usize) -> __m512 {
-    debug_assert!(pos + 32 <= bytes.len());
+    test_assert!(pos + 32 <= bytes.len());
     // SAFETY: the caller guarantees the bounds, and the access needs no alignment.
     unsafe { _mm512_cvtph_ps(_mm256_loadu_si256(bytes.as_ptr().add(pos).cast())) }
 }
@@ -125,8 +125,8 @@ unsafe fn unpack_q8<const N: usize>(block: &[u8]) -> UnpackedBlock<N> {
 #[target_feature(enable = "avx512f,avx512bw,avx512vl,avx512dq,avx512vnni,avx2,fma,f16c")]
 #[inline]
 unsafe fn broadcast<const N: usize>(x: &QuantizedActivations, pos: usize, step: usize) -> __m512i {
-    debug_assert!(step < N && pos < x.len());
-    debug_assert_eq!(N == I16_STEPS, x.precision == ActivationPrecision::Int16);
+    test_assert!(step < N && pos < x.len());
+    test_assert!((N == I16_STEPS) == (x.precision == ActivationPrecision::Int16));
     // SAFETY: the caller guarantees the bounds, and the access needs no alignment.
     unsafe {
         let quants: *const i32 = if N == I16_STEPS {

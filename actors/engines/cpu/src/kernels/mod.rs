@@ -185,7 +185,7 @@ impl ActivationWriter {
     /// See `write_metadata`. The precision must be `Int8`.
     #[inline(always)]
     unsafe fn write_i8(&self, block: usize, column: usize, quantized: &QuantizedBlock<i8>) {
-        debug_assert!(self.precision == ActivationPrecision::Int8);
+        test_assert!(self.precision == ActivationPrecision::Int8);
         // SAFETY: the caller guarantees exclusive access, and `write_metadata` checks the bounds.
         unsafe {
             let index = self.write_metadata(block, column, quantized);
@@ -197,7 +197,7 @@ impl ActivationWriter {
     /// See `write_metadata`. The precision must be `Int16`.
     #[inline(always)]
     unsafe fn write_i16(&self, block: usize, column: usize, quantized: &QuantizedBlock<i16>) {
-        debug_assert!(self.precision == ActivationPrecision::Int16);
+        test_assert!(self.precision == ActivationPrecision::Int16);
         // SAFETY: the caller guarantees exclusive access, and `write_metadata` checks the bounds.
         unsafe {
             let index = self.write_metadata(block, column, quantized);

@@ -39,7 +39,7 @@ impl UnpackedBlock {
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
 pub(super) unsafe fn load(bytes: &[u8], pos: usize) -> __m256i {
-    debug_assert!(pos + 32 <= bytes.len());
+    test_assert!(pos + 32 <= bytes.len());
     // SAFETY: the caller guarantees the bounds, and the access needs no alignment.
     unsafe { _mm256_loadu_si256(bytes.as_ptr().add(pos).cast()) }
 }
@@ -49,7 +49,7 @@ pub(super) unsafe fn load(bytes: &[u8], pos: usize) -> __m256i {
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
 pub(super) unsafe fn store(bytes: &mut [u8], pos: usize, value: __m256i) {
-    debug_assert!(pos + 32 <= bytes.len());
+    test_assert!(pos + 32 <= bytes.len());
     // SAFETY: the caller guarantees the bounds, and the access needs no alignment.
     unsafe { _mm256_storeu_si256(bytes.as_mut_ptr().add(pos).cast(), value) }
 }
@@ -59,7 +59,7 @@ pub(super) unsafe fn store(bytes: &mut [u8], pos: usize, value: __m256i) {
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
 pub(super) unsafe fn load_f16x8(bytes: &[u8], pos: usize) -> __m256 {
-    debug_assert!(pos + 16 <= bytes.len());
+    test_assert!(pos + 16 <= bytes.len());
     // SAFETY: the caller guarantees the bounds, and the access needs no alignment.
     unsafe { _mm256_cvtph_ps(_mm_loadu_si128(bytes.as_ptr().add(pos).cast())) }
 }
@@ -74,7 +74,7 @@ pub(super) unsafe fn activation_ptr<const INT16: bool>(
     x: &QuantizedActivations,
     pos: usize,
 ) -> *const i8 {
-    debug_assert!(pos < x.len() && INT16 == (x.precision == ActivationPrecision::Int16));
+    test_assert!(pos < x.len() && INT16 == (x.precision == ActivationPrecision::Int16));
     // SAFETY: the caller upholds this function's contract.
     unsafe {
         if INT16 {
