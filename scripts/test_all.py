@@ -257,12 +257,12 @@ def pytest_sessions(missing):
     """Returns the arguments of each session by name, longest first."""
     sessions = {}
     if "model" not in missing:
+        sessions["emulated GPUs"] = ["tests/gpu", "-m", "not (full_size or ucx or rdma or in_vm)"]
         # One session runs all llama.cpp tests, because the first of them converts the model.
         if "llama.cpp" not in missing:
             sessions["llama.cpp"] = ["tests/engines", "-m", "llama_cpp"]
         serverless = ["-m", "not vllm and not sglang and not llama_cpp"]
         sessions["KV connector"] = ["tests/engines", *serverless, "-k", "kv_connector"]
-        sessions["emulated GPUs"] = ["tests/gpu", "-m", "not (full_size or ucx or rdma or in_vm)"]
         sessions["engines"] = ["tests/engines", *serverless, "-k", "not kv_connector"]
 
     deselect = ["-k", "not real_model"] if "model" in missing else []
