@@ -99,7 +99,8 @@ pub(crate) async fn wait_until(
     started.elapsed()
 }
 
-/// The machines of a scenario. A name keeps its address and data directory across restarts.
+/// The machines of a scenario. A machine keeps its address and data directory across restarts, and
+/// gives its name to its node unless `--name` sets another.
 pub(crate) struct Cluster {
     pub(crate) network: Network,
     directory: PathBuf,
@@ -143,18 +144,17 @@ impl Cluster {
         }
         flags.extend(parse_flags(args));
         let config = Config::load(!seeds.is_empty(), None, &flags).unwrap();
+        let (_, name) = flags.iter().rfind(|(key, _)| *key == Key::name).unwrap();
 
-        let is_ready = Rc::new(Cell::new(false));
-        let terminate = CancellationToken::new();
-        let main = run_node(config, is_ready.clone(), terminate.clone());
+        let state = Rc::new(NodeState::default());
+        let main = run_node(config, state.clone());
         Node {
-            name: name.to_owned(),
+            name: name.clone(),
             address: cluster_address(&machine),
             process: os::spawn(&machine, Box::pin(main)),
             machine,
             key_file: self.key_file.clone(),
-            is_ready,
-            terminate,
+            state,
         }
     }
 
@@ -208,13 +208,25 @@ fn parse_flags(args: &[&str]) -> Vec<(Key, String)> {
     flags
 }
 
-async fn run_node(config: Config, is_ready: Rc<Cell<bool>>, terminate: CancellationToken) {
+/// What a node's process shares with the scenario.
+#[derive(Default)]
+struct NodeState {
+    is_ready: Cell<bool>,
+    may_fail: Cell<bool>,
+    terminate: CancellationToken,
+}
+
+async fn run_node(config: Config, state: Rc<NodeState>) {
     let node = starling::node::Node::start(config).await.unwrap();
-    is_ready.set(true);
+    state.is_ready.set(true);
 
     tokio::select! {
-        () = terminate.cancelled() => {}
-        error = node.mesh().failed() => history::violate(Invariant::NodesKeepRunning, error),
+        () = state.terminate.cancelled() => {}
+        error = node.mesh().failed() => {
+            if !state.may_fail.get() {
+                history::violate(Invariant::NodesKeepRunning, error);
+            }
+        }
     }
     Box::pin(node.shutdown()).await;
 }
@@ -227,15 +239,20 @@ pub(crate) struct Node {
     pub(crate) machine: Rc<Machine>,
     pub(crate) process: Rc<Process>,
     key_file: PathBuf,
-    is_ready: Rc<Cell<bool>>,
-    terminate: CancellationToken,
+    state: Rc<NodeState>,
 }
 
 impl Node {
     /// Waits until the node would print its `ready` line.
     pub(crate) async fn ready(&self) {
         let description = format!("{} is ready", self.name);
-        wait_until(&description, WAIT_TIMEOUT, async || self.is_ready.get()).await;
+        let is_ready = async || self.state.is_ready.get();
+        wait_until(&description, WAIT_TIMEOUT, is_ready).await;
+    }
+
+    /// Lets the node exit with a fatal error, which otherwise fails the scenario.
+    pub(crate) fn allow_failure(&self) {
+        self.state.may_fail.set(true);
     }
 
     /// Like SIGKILL. Returns once the node's name can be started again.
@@ -246,7 +263,7 @@ impl Node {
 
     /// Like SIGTERM.
     pub(crate) fn terminate(&self) {
-        self.terminate.cancel();
+        self.state.terminate.cancel();
     }
 
     /// Waits for the process to exit, and returns how long that took.

@@ -275,6 +275,81 @@ fn restarted_node_rejoins_within_three_seconds() {
 }
 
 #[test]
+fn node_rejoins_from_a_new_address_within_five_seconds() {
+    simulate(async |cluster| {
+        let mut nodes = start_nodes(&cluster, 3, &[]).await;
+        let mut node = nodes.pop().unwrap();
+        let data_dir = cluster.path().join("n2").display().to_string();
+        let args = ["--name", "n2", "--data-dir", &data_dir];
+
+        for (machine, exit) in [("second", "killed"), ("third", "left"), ("n2", "killed")] {
+            if exit == "left" {
+                node.terminate();
+                node.exited().await;
+            } else {
+                node.kill().await;
+            }
+
+            node = cluster.launch(machine, &[&nodes[0].address], &args).await;
+            let is_back = |row: &NodeRow| {
+                row.name == "n2" && row.state == "alive" && row.address == node.address
+            };
+            assert_within(&format!("n2 rejoins from {machine}"), 5, async || {
+                let views = join_all(nodes.iter().map(members)).await;
+                views.iter().all(|rows| rows.iter().any(is_back))
+            })
+            .await;
+
+            node.ready().await;
+            assert_converges(&[&nodes[0], &nodes[1], &node], 1).await;
+        }
+    });
+}
+
+#[test]
+fn new_name_at_an_old_address_replaces_the_old_member_within_five_seconds() {
+    simulate(async |cluster| {
+        let nodes = start_nodes(&cluster, 3, &[]).await;
+        let data_dir = cluster.path().join("other").display().to_string();
+        let args = ["--name", "other", "--data-dir", &data_dir];
+
+        nodes[2].kill().await;
+        let renamed = cluster.join("n2", &[&nodes[0].address], &args).await;
+
+        assert_converges(&[&nodes[0], &nodes[1], &renamed], 5).await;
+    });
+}
+
+#[test]
+fn membership_converges_within_fifteen_seconds_of_a_name_conflict() {
+    simulate(async |cluster| {
+        let gateways = start_nodes(&cluster, 2, &[1]).await;
+        let left = cluster.join("left", &[&gateways[0].address], &[]).await;
+        let right = cluster.join("right", &[&gateways[1].address], &[]).await;
+        let sides = [[&gateways[0], &left], [&gateways[1], &right]];
+        cluster.partition(&sides[0], &sides[1]);
+        join(left.kill(), right.kill()).await;
+
+        let rivals = join_all(sides.iter().map(async |[gateway, old]| {
+            let args = ["--name", "worker"];
+            let rival = cluster.join(&old.name, &[&gateway.address], &args).await;
+            rival.allow_failure();
+            assert_converges(&[gateway, &rival], 15).await;
+            rival
+        }))
+        .await;
+
+        cluster.heal(&sides[0], &sides[1]);
+        let has_exited = |node: &Node| node.process.has_exited();
+        let one_exits = async || rivals.iter().any(has_exited);
+        wait_until("one of the nodes exits", WAIT_TIMEOUT, one_exits).await;
+
+        let survivor = rivals.iter().find(|node| !has_exited(node)).unwrap();
+        assert_converges(&[&gateways[0], &gateways[1], survivor], 15).await;
+    });
+}
+
+#[test]
 fn node_joins_within_three_seconds_of_a_late_seed() {
     simulate(async |cluster| {
         let absent = cluster.up("seed", GATEWAY_ARGS).await;
