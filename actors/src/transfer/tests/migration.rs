@@ -14,8 +14,9 @@ use crate::worker::context::WorkerContext;
 const OUTPUT_TOKENS: u32 = 250;
 /// The gate while requests start. Each late request advances its batch by about as many tokens.
 const START_TOKENS: u32 = 12;
-/// The gate while requests migrate, which lets their source generate but not finish.
-const MIGRATION_TOKENS: u32 = 100;
+/// The gate while requests migrate. Their source generates, but neither finishes nor outgrows the
+/// six spare blocks that the target reserves; tokens beyond those are recomputed.
+const MIGRATION_TOKENS: u32 = 60;
 
 fn model(gate: &TokenGate) -> Arc<dyn LoadedModel> {
     gated_model(&model_options(), gate)
