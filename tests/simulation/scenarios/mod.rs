@@ -15,6 +15,7 @@ mod load_balancing;
 mod membership;
 mod migration_triggers;
 mod partial_failures;
+mod prefetch;
 mod rate_limit;
 mod response_store;
 mod shared_devices;
