@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt;
+use futures::{StreamExt, TryFutureExt};
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::transport::stream::{
     Context, IncomingStream, RpcErrorKind, StreamError, StreamHandler,
@@ -531,11 +531,14 @@ async fn drain_finishes_running_requests_and_rejects_new_ones() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_fails_at_deadline() {
     let harness = TestNode::start_ready("worker-deadline", TestModel::slow(10), 1).await;
-    let stream = harness
-        .generate_with_timeout(spec(prompt(1, 20), ENDLESS), Duration::from_secs(2))
-        .await
-        .expect("accepted");
-    assert_eq!(collect_frames(stream).await, Err(GenerateError::Deadline));
+
+    // The error is the same whether the deadline passes before or after the worker accepts.
+    for timeout in [Duration::from_millis(1), Duration::from_secs(1)] {
+        let accepted = harness.generate_with_timeout(spec(prompt(1, 20), ENDLESS), timeout);
+        let result = accepted.and_then(collect_frames).await;
+        assert_eq!(result, Err(GenerateError::Deadline), "{timeout:?}");
+    }
+
     harness.shutdown().await;
 }
 
