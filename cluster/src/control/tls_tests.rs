@@ -1,16 +1,17 @@
-//! Tests control sessions over TLS between full nodes behind proxies that can be frozen.
+//! Tests control sessions over TLS between full nodes, through a proxy that can be frozen.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
+use tokio::time::Instant;
 
 use super::MAX_BODY_BYTES;
 use crate::config::ClusterConfig;
@@ -28,7 +29,8 @@ struct Proxy {
     _tasks: JoinSet<()>,
 }
 
-async fn start_proxy(upstream: SocketAddr, frozen: watch::Receiver<bool>) -> Proxy {
+/// Without `frozen`, the proxy closes every TCP connection.
+async fn start_proxy(upstream: SocketAddr, frozen: Option<watch::Receiver<bool>>) -> Proxy {
     // Another test may hold the UDP port of the same number.
     let (listener, datagrams) = loop {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -53,6 +55,7 @@ async fn start_proxy(upstream: SocketAddr, frozen: watch::Receiver<bool>) -> Pro
     tasks.spawn(async move {
         let mut copy_tasks = JoinSet::new();
         while let Ok((outside, _)) = listener.accept().await {
+            let Some(frozen) = &frozen else { continue };
             let Ok(inside) = TcpStream::connect(upstream).await else {
                 continue;
             };
@@ -122,7 +125,8 @@ async fn start(
 struct NodePair {
     a: Mesh,
     b: Mesh,
-    /// Either node may dial, so each has a proxy and both freeze together.
+    /// Only `a` can dial. If both nodes did, one of the two sessions would close at an arbitrary
+    /// time and fail its calls.
     proxies: [Proxy; 2],
     frozen: watch::Sender<bool>,
     key: ClusterKey,
@@ -131,6 +135,7 @@ struct NodePair {
 
 impl NodePair {
     async fn start() -> Self {
+        crate::test_clock::install();
         let key = ClusterKey::generate();
         let dir = tempfile::tempdir().unwrap();
         let frozen = watch::Sender::new(false);
@@ -141,8 +146,8 @@ impl NodePair {
         let address_a = reserved_a.0.local_addr().unwrap();
         let address_b = reserved_b.0.local_addr().unwrap();
         let proxies = [
-            start_proxy(address_a, frozen.subscribe()).await,
-            start_proxy(address_b, frozen.subscribe()).await,
+            start_proxy(address_a, None).await,
+            start_proxy(address_b, Some(frozen.subscribe())).await,
         ];
 
         drop(reserved_b);
@@ -165,49 +170,14 @@ impl NodePair {
             .expect("node a should discover node b")
             .unwrap();
 
-        let pair = Self {
+        Self {
             a,
             b,
             proxies,
             frozen,
             key,
             _dir: dir,
-        };
-        tokio::time::timeout(TIMEOUT, pair.wait_for_stable_session())
-            .await
-            .expect("session should stabilize");
-        pair
-    }
-
-    /// Waits until calls succeed consistently. If both nodes dial at once, one of the two sessions
-    /// closes and fails its requests.
-    async fn wait_for_stable_session(&self) {
-        let mut successes = 0;
-        while successes < 5 {
-            match self.echo("settled?", TIMEOUT).await {
-                Ok(_) => successes += 1,
-                Err(error) => {
-                    assert_eq!(error.kind, RpcErrorKind::Unavailable, "{error}");
-                    successes = 0;
-                }
-            }
         }
-    }
-
-    /// Reruns `scenario` if its session is lost. Under load, a duplicate session can replace the
-    /// first one long after [`Self::wait_for_stable_session`].
-    async fn retry_on_session_loss(&self, scenario: impl AsyncFn() -> Result<(), RpcError>) {
-        for _ in 0..10 {
-            match scenario().await {
-                Ok(()) => return,
-                Err(error) => assert_eq!(error.kind, RpcErrorKind::Unavailable, "{error}"),
-            }
-            self.frozen.send_replace(false);
-            tokio::time::timeout(TIMEOUT, self.wait_for_stable_session())
-                .await
-                .expect("session should stabilize");
-        }
-        panic!("session was lost on every attempt");
     }
 
     async fn echo(&self, text: &'static str, timeout: Duration) -> Result<Bytes, RpcError> {
@@ -229,94 +199,56 @@ impl NodePair {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn call_to_frozen_peer_times_out_and_session_recovers() {
     let pair = NodePair::start().await;
-    let scenario = async || {
-        assert_eq!(pair.echo("one", TIMEOUT).await?, "one");
+    assert_eq!(pair.echo("one", TIMEOUT).await.unwrap(), "one");
 
-        pair.frozen.send_replace(true);
-        let started = Instant::now();
-        let call = pair.echo("two", Duration::from_millis(700));
-        let error = tokio::time::timeout(TIMEOUT, call)
-            .await
-            .expect("call should time out")
-            .expect_err("peer is frozen");
-        let elapsed = started.elapsed();
-        if error.kind != RpcErrorKind::DeadlineExceeded {
-            return Err(error);
-        }
-        assert!(elapsed >= Duration::from_millis(700), "{elapsed:?}");
+    pair.frozen.send_replace(true);
+    let started = Instant::now();
+    let call = pair.echo("two", Duration::from_millis(700));
+    let error = tokio::time::timeout(TIMEOUT, call)
+        .await
+        .expect("call should time out")
+        .expect_err("peer is frozen");
+    let elapsed = started.elapsed();
+    assert_eq!(error.kind, RpcErrorKind::DeadlineExceeded, "{error}");
+    assert!(elapsed >= Duration::from_millis(700), "{elapsed:?}");
 
-        pair.frozen.send_replace(false);
-        assert_eq!(pair.echo("three", TIMEOUT).await?, "three");
-        Ok(())
-    };
-
-    pair.retry_on_session_loss(scenario).await;
+    pair.frozen.send_replace(false);
+    assert_eq!(pair.echo("three", TIMEOUT).await.unwrap(), "three");
     pair.stop().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn oversized_body_is_rejected_and_session_survives() {
     let pair = NodePair::start().await;
-    let assert_rejected = async |op: &str, body: Bytes, kind| match pair
-        .a
-        .call(pair.b.node(), op, body, TIMEOUT)
-        .await
-    {
-        Err(error) if error.kind == RpcErrorKind::Unavailable => Err(error),
-        other => {
-            assert_eq!(other.map_err(|error| error.kind), Err(kind), "{op}");
-            Ok(())
-        }
+    let call = async |op: &str, num_bytes: usize| {
+        let body = vec![7; num_bytes].into();
+        let result = pair.a.call(pair.b.node(), op, body, TIMEOUT).await;
+        result.map(|body| body.len()).map_err(|error| error.kind)
     };
-    let scenario = async || {
-        assert_eq!(pair.echo("one", TIMEOUT).await?, "one");
-        assert_rejected(
-            "test/echo",
-            vec![0; MAX_BODY_BYTES + 1].into(),
-            RpcErrorKind::Invalid,
-        )
-        .await?;
-        assert_rejected("test/huge", Bytes::new(), RpcErrorKind::Internal).await?;
-        let max_size_response = pair
-            .a
-            .call(
-                pair.b.node(),
-                "test/echo",
-                vec![7; MAX_BODY_BYTES].into(),
-                TIMEOUT,
-            )
-            .await?;
-        assert_eq!(
-            max_size_response.len(),
-            MAX_BODY_BYTES,
-            "a body at the limit must be accepted"
-        );
-        assert_eq!(pair.echo("two", TIMEOUT).await?, "two");
+    assert_eq!(pair.echo("one", TIMEOUT).await.unwrap(), "one");
 
-        // An oversized frame from an authenticated peer closes only that peer's connection.
-        let tls = ClusterTls::new(&pair.key, &"tc".parse().unwrap()).unwrap();
-        let dialed = tls
-            .connect(
-                pair.proxies[1].address,
-                Some(pair.b.node()),
-                Alpn::Session,
-                TIMEOUT,
-            )
-            .await;
-        let mut rogue = dialed.unwrap();
-        rogue.write_all(&u64::MAX.to_be_bytes()).await.unwrap();
-        rogue.write_all(&[0; 1024]).await.unwrap();
-        let mut rest = Vec::new();
-        // Both EOF and a reset are acceptable.
-        let _result = tokio::time::timeout(TIMEOUT, rogue.read_to_end(&mut rest))
-            .await
-            .expect("connection should close");
-        assert_eq!(pair.echo("three", TIMEOUT).await?, "three");
-        Ok(())
-    };
-    pair.retry_on_session_loss(scenario).await;
+    let oversized = call("test/echo", MAX_BODY_BYTES + 1).await;
+    assert_eq!(oversized, Err(RpcErrorKind::Invalid));
+    assert_eq!(call("test/huge", 0).await, Err(RpcErrorKind::Internal));
+    assert_eq!(call("test/echo", MAX_BODY_BYTES).await, Ok(MAX_BODY_BYTES));
+    assert_eq!(pair.echo("two", TIMEOUT).await.unwrap(), "two");
+
+    // An oversized frame from an authenticated peer closes only that peer's connection.
+    let tls = ClusterTls::new(&pair.key, &"tc".parse().unwrap()).unwrap();
+    let address = pair.proxies[1].address;
+    let dialed = tls.connect(address, Some(pair.b.node()), Alpn::Session, TIMEOUT);
+    let mut rogue = dialed.await.unwrap();
+    rogue.write_all(&u64::MAX.to_be_bytes()).await.unwrap();
+    rogue.write_all(&[0; 1024]).await.unwrap();
+    let mut rest = Vec::new();
+    // Both EOF and a reset are acceptable.
+    let _result = tokio::time::timeout(TIMEOUT, rogue.read_to_end(&mut rest))
+        .await
+        .expect("connection should close");
+
+    assert_eq!(pair.echo("three", TIMEOUT).await.unwrap(), "three");
     pair.stop().await;
 }
