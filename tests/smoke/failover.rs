@@ -1,10 +1,9 @@
 //! Failover: streams of a killed worker continue on another worker with identical output.
 
-use std::time::{Duration, Instant};
-
 use futures::future::join_all;
 use serde_json::{Value, json};
 use tokio::sync::watch;
+use tokio::task::JoinHandle;
 
 use crate::support::harness::{
     Cluster, HOLD_REQUESTS, NO_MECHANISMS, Node, SseStream, WAIT_TIMEOUT, chat_request,
@@ -19,11 +18,9 @@ struct ChoiceOutput {
     finish: Option<String>,
 }
 
-/// A streamed response with the arrival time of each text chunk.
 #[derive(Debug, Default)]
 struct RecordedStream {
     choices: Vec<ChoiceOutput>,
-    chunk_times: Vec<Instant>,
     usage: Value,
     error: Option<Value>,
 }
@@ -67,7 +64,6 @@ impl RecordedStream {
                     .unwrap_or_default()
                     .is_empty()
                 {
-                    recording.chunk_times.push(Instant::now());
                     chunk_count.send_modify(|count| *count += 1);
                 }
             }
@@ -75,26 +71,10 @@ impl RecordedStream {
 
         recording
     }
-
-    /// Returns the longest gap between chunks that ended after `since`.
-    fn max_gap_after(&self, since: Instant) -> Duration {
-        let gaps = self.chunk_times.windows(2).filter(|pair| pair[1] > since);
-        gaps.map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
-    }
-
-    fn median_gap_before(&self, cutoff: Instant) -> Duration {
-        let before = self.chunk_times.windows(2).filter(|pair| pair[1] < cutoff);
-        median(before.map(|pair| pair[1] - pair[0]).collect())
-    }
-}
-
-fn median(mut times: Vec<Duration>) -> Duration {
-    times.sort();
-    times.get(times.len() / 2).copied().unwrap_or_default()
 }
 
 /// Streams all requests concurrently and kills `victim`, if any, once each has produced the given
-/// number of chunks. Returns the recordings and the time of the kill.
+/// number of chunks.
 #[expect(
     clippy::disallowed_methods,
     reason = "all reader tasks are joined before returning"
@@ -103,7 +83,7 @@ async fn run_streams(
     gateway: &Node,
     bodies: &[Value],
     victim: Option<(&mut Node, usize)>,
-) -> (Vec<RecordedStream>, Instant) {
+) -> Vec<RecordedStream> {
     let mut readers = Vec::new();
     for body in bodies {
         let events = gateway.stream(body).await;
@@ -114,7 +94,6 @@ async fn run_streams(
         ));
     }
 
-    let mut killed_at = Instant::now();
     if let Some((victim, min_chunks)) = victim {
         // A fast machine could finish the streams between two polls.
         for (chunk_count, _) in &mut readers {
@@ -132,17 +111,11 @@ async fn run_streams(
             "all sequences should run on the worker to be killed"
         );
 
-        killed_at = Instant::now();
         victim.child.kill().await.unwrap();
     }
 
-    let recording = join_all(
-        readers
-            .into_iter()
-            .map(async |(_, task)| task.await.unwrap()),
-    )
-    .await;
-    (recording, killed_at)
+    let finish = async |(_, task): (_, JoinHandle<_>)| task.await.unwrap();
+    join_all(readers.into_iter().map(finish)).await
 }
 
 fn assert_same_outputs(interrupted: &[RecordedStream], baseline: &[RecordedStream]) {
@@ -311,10 +284,9 @@ async fn real_model_failover_preserves_output_with_greedy_and_stateful_sampling(
     let stories: Vec<Value> = (0..8)
         .map(|n| fixed_length_request(&model, &format!("{n}: tell me a long story"), 80))
         .collect();
-    let (interrupted, killed_at) = run_streams(&gateway, &stories, Some((&mut w1, 6))).await;
-    let baseline = run_streams(&gateway, &stories, None).await.0;
+    let interrupted = run_streams(&gateway, &stories, Some((&mut w1, 6))).await;
+    let baseline = run_streams(&gateway, &stories, None).await;
     assert_same_outputs(&interrupted, &baseline);
-    report_stalls(&gateway, &model, &interrupted, killed_at).await;
 
     set_worker_role(&cluster, "w2", "both", &gateway).await;
     let mut bodies = stateful_sampling_requests(&model);
@@ -322,13 +294,13 @@ async fn real_model_failover_preserves_output_with_greedy_and_stateful_sampling(
     let mut request_with_stop = stories[0].clone();
     request_with_stop["stop"] = json!([stop, "never said by anyone"]);
     bodies.push(request_with_stop);
-    let baseline = run_streams(&gateway, &bodies, None).await.0;
+    let baseline = run_streams(&gateway, &bodies, None).await;
     assert_eq!(
         baseline[4].choices[0].finish.as_deref(),
         Some("stop"),
         "{baseline:?}"
     );
-    let (interrupted, _) = run_streams(&gateway, &bodies, Some((&mut w2, 10))).await;
+    let interrupted = run_streams(&gateway, &bodies, Some((&mut w2, 10))).await;
     assert_same_outputs(&interrupted, &baseline);
     assert!(
         interrupted[2].choices[0]
@@ -337,58 +309,5 @@ async fn real_model_failover_preserves_output_with_greedy_and_stateful_sampling(
             .any(|character| character.len_utf8() > 2),
         "{:?}",
         interrupted[2].choices[0].text
-    );
-}
-
-/// Prints how long the failover paused the streams, next to the prefill time of comparable prompts.
-async fn report_stalls(
-    gateway: &Node,
-    model: &str,
-    interrupted: &[RecordedStream],
-    killed_at: Instant,
-) {
-    let stalls: Vec<Duration> = interrupted
-        .iter()
-        .map(|recording| recording.max_gap_after(killed_at))
-        .collect();
-    let added = interrupted
-        .iter()
-        .map(|recording| {
-            recording
-                .max_gap_after(killed_at)
-                .saturating_sub(recording.median_gap_before(killed_at))
-        })
-        .collect();
-
-    let chunks_before_kill = interrupted
-        .iter()
-        .map(|recording| {
-            recording
-                .chunk_times
-                .iter()
-                .filter(|time| **time < killed_at)
-                .count()
-        })
-        .max()
-        .unwrap_or(0);
-    let filler = "word ".repeat(chunks_before_kill);
-    let prefills = join_all((0..8).map(async |n| {
-        let mut events = gateway
-            .stream(&fixed_length_request(
-                model,
-                &format!("{n} {n} another: {filler}"),
-                2,
-            ))
-            .await;
-        let started = Instant::now();
-        events.first_text().await;
-        started.elapsed()
-    }));
-    let prefill = median(prefills.await);
-
-    let added = median(added);
-    let longest = stalls.iter().max().copied().unwrap_or_default();
-    eprintln!(
-        "after the kill: added stall p50 {added:?}, longest stall {longest:?}; p50 of 8 concurrent prefills {prefill:?}"
     );
 }
