@@ -96,6 +96,11 @@ impl Config {
         Self::from_layers(join, &Self::layers(join, file, flags)?)?.validate()
     }
 
+    /// Like [`Config::load`], but reads neither a file nor the `STARLING_*` variables.
+    pub fn from_flags(join: bool, flags: &[(Key, String)]) -> Result<Self, ConfigError> {
+        Self::from_layers(join, &layers::merge(join, None, &|_| None, flags)?)?.validate()
+    }
+
     /// Returns the merged, unparsed values with their sources.
     pub fn layers(
         join: bool,

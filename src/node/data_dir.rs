@@ -344,7 +344,7 @@ mod tests {
         if let Some(dir) = dir {
             flags.push((Key::data_dir, dir.display().to_string()));
         }
-        Config::load(join, None, &flags).unwrap()
+        Config::from_flags(join, &flags).unwrap()
     }
 
     #[test]

@@ -179,7 +179,7 @@ impl Cluster {
 
         Self {
             members: members.collect(),
-            load_config: Cell::new(|join, flags| Config::load(join, None, flags).unwrap()),
+            load_config: Cell::new(|join, flags| Config::from_flags(join, flags).unwrap()),
             client: network.add_machine(kernels, "client"),
             scenario,
             network,

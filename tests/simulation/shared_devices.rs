@@ -154,7 +154,7 @@ fn load_config(join: bool, common: &[(Key, String)]) -> Config {
         flags.push((Key::served_model_name, name));
     }
 
-    let mut config = Config::load(join, None, &flags).unwrap();
+    let mut config = Config::from_flags(join, &flags).unwrap();
     config.wrap_simulated_model = ObservedModel::wrap;
     config
 }

@@ -143,7 +143,7 @@ impl Cluster {
             flags.push((Key::seeds, seeds.join(",")));
         }
         flags.extend(parse_flags(args));
-        let config = Config::load(!seeds.is_empty(), None, &flags).unwrap();
+        let config = Config::from_flags(!seeds.is_empty(), &flags).unwrap();
         let (_, name) = flags.iter().rfind(|(key, _)| *key == Key::name).unwrap();
 
         let state = Rc::new(NodeState::default());
