@@ -17,6 +17,12 @@ fn run_shell(command: &str, args: &[&str]) {
     assert!(status.expect("the shell starts").success(), "{command}");
 }
 
+/// Returns a directory beside the test executable, because /tmp may be mounted `noexec`.
+fn script_dir() -> tempfile::TempDir {
+    let executable = std::env::current_exe().expect("the test has a path");
+    tempfile::tempdir_in(executable.with_file_name("")).expect("create temp dir")
+}
+
 /// Writes in a child process. Another test's child could inherit a descriptor of this process, and
 /// executing the script would then fail with `ETXTBSY`.
 fn write_script(dir: &tempfile::TempDir, body: &str) -> PathBuf {
@@ -29,7 +35,7 @@ fn write_script(dir: &tempfile::TempDir, body: &str) -> PathBuf {
 }
 
 async fn run(body: &str, time_limit: Duration) -> Result<(), String> {
-    let dir = tempfile::tempdir().expect("create temp dir");
+    let dir = script_dir();
     ScalingHook {
         path: write_script(&dir, body),
         time_limit,
@@ -94,7 +100,7 @@ fn scale_request_json_is_stable() {
 
 #[tokio::test]
 async fn hook_receives_json_on_stdin_and_no_arguments() {
-    let dir = tempfile::tempdir().expect("create temp dir");
+    let dir = script_dir();
     let out = dir.path().join("received");
     let path = write_script(&dir, &format!("cat > {0}; echo $# >> {0}", out.display()));
     let hook = ScalingHook {
@@ -149,7 +155,7 @@ async fn hook_errors_report_exit_status_and_last_stderr_line() {
 
 #[tokio::test]
 async fn background_child_does_not_block_hook_completion() {
-    let dir = tempfile::tempdir().expect("create temp dir");
+    let dir = script_dir();
     let pid_file = dir.path().join("id");
     let path = write_script(
         &dir,
