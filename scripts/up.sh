@@ -4,5 +4,4 @@ set -eu
 cd "$(dirname "$0")/.."
 
 scripts/need.sh cargo cc
-cargo build --locked --features test-dependencies --bin starling
-exec "${CARGO_TARGET_DIR:-target}/debug/starling" up "$@"
+exec cargo run --locked --features test-dependencies --bin starling -- up "$@"
