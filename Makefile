@@ -11,10 +11,10 @@ help:
 up:             ## build and start a node; ARGS="--http 0.0.0.0:8000" is passed to `starling up`
 	@scripts/up.sh $(ARGS)
 
-test:           ## run the unit, simulation and smoke tests, which need only Cargo; ARGS filters them by name
-	@scripts/test.sh $(ARGS)
+test:           ## run the unit, simulation and smoke tests, which need no further tool; ARGS selects tests by name
+	@scripts/test.sh $(foreach argument,$(ARGS),'$(argument)')
 
-test-all:       ## also run the system, scenario, doc and Python tests; needs Python, and downloads a model and pinned tools
+test-all:       ## also run the system, scenario, doc and Python tests; downloads a model and pinned tools; ARGS selects Rust tests by regex
 	@scripts/need.sh python3
 	@python3 scripts/test_all.py $(foreach argument,$(ARGS),'$(argument)')
 

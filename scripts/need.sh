@@ -32,6 +32,7 @@ for prerequisite in "$@"; do
     chromium) need 'command -v chromium-headless-shell' chromium-headless-shell 'headless Chromium' ;;
     ip) need 'command -v ip' iproute2 'the ip command' ;;
     curl) need 'command -v curl' curl 'curl' ;;
+    git) need 'command -v git' git 'Git' ;;
     iptables) need 'command -v iptables' iptables 'iptables' ;;
     socat) need 'command -v socat' socat 'socat' ;;
     ucx) need '/sbin/ldconfig -p | grep -F libucp.so.0' libucx0 'UCX' ;;

@@ -7,11 +7,20 @@ cd "$(dirname "$0")/.."
 scripts/need.sh cargo cc
 
 logs=$(realpath -m "${CARGO_TARGET_DIR:-target}/test-logs")
+mkdir -p "${logs%/*}"
+exec 9>"$logs.lock"
+flock --nonblock 9 || { echo 'waiting for another `make test` in this checkout'; flock 9; }
 rm -rf "$logs"
 mkdir -p "$logs"/{unit,simulation,smoke}
 
+# nproc obeys the OpenMP variables, and not a container's CPU quota.
+cores=$(env --unset OMP_NUM_THREADS --unset OMP_THREAD_LIMIT nproc)
+if read -r quota period 2>/dev/null </sys/fs/cgroup/cpu.max && [ "$quota" != max ]; then
+    cores=$((quota / period < cores ? quota / period : cores))
+fi
+
 # Many tests spend part of their time waiting for a socket or a process.
-export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$(($(nproc) + 1))}
+export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((cores < 16 ? cores + 1 : 16))}
 # The tests of a crate share one process, and on many cores they exceed the usual 1,024 file descriptors.
 ulimit -Sn hard
 
@@ -32,8 +41,10 @@ run_executable() {
     local directory path
     IFS=$'\t' read -r _ directory path <<<"$2"
 
+    # The tests reach only their own servers, for which no proxy applies.
     # The timeout only ends a hung test, which the output names.
-    (cd "$directory" && exec timeout --foreground 30m "$path" "${@:3}") </dev/null 2>&1 | tee "$logs/$1/${path##*/}"
+    (cd "$directory" && NO_PROXY=127.0.0.1,::1,localhost exec timeout --foreground 30m "$path" "${@:3}") </dev/null 2>&1 |
+        tee "$logs/$1/${path##*/}"
     return "${PIPESTATUS[0]}"
 }
 
@@ -80,7 +91,8 @@ stage() {
     local result=ok
     printf '\n== %s\n' "$1"
 
-    "${@:2}" || { result=FAILED; verdict=FAILED; }
+    # A process that outlives the stage, such as a compiler cache, must not inherit the lock.
+    "${@:2}" 9>&- || { result=FAILED; verdict=FAILED; }
 
     if [ -d "$logs/$2" ]; then
         result+=$(cat "$logs/$2"/* | awk '/^test result: / { passed += $4; failed += $6 }
@@ -99,9 +111,12 @@ fi
 printf '\n== summary\n'
 printf '%s\n' "${summary[@]}"
 grep -rhE '^test .* \.\.\. FAILED' "$logs" || true
-grep -rL '^test result: ' "$logs"/*/ | sed 's/^/crashed or hung: /' || true
+while IFS= read -r log; do
+    echo "crashed or hung: $log"
+    verdict=FAILED
+done < <(grep -rL '^test result: ' "$logs"/*/)
 if [ "$verdict" = PASSED ] && ! grep -rqE '^test result: ok\. [1-9]' "$logs"; then
-    echo "no test here matches \"$*\"; try: make test-all ARGS=$*"
+    echo "no test here matches \"$*\"; try: make test-all ARGS='$*'"
     verdict=FAILED
 fi
 cat <<TEXT

@@ -8,6 +8,7 @@ reported as skipped. With CI set, a missing prerequisite is an error instead.
 import argparse
 import ctypes
 import json
+import math
 import os
 import platform
 import re
@@ -35,7 +36,7 @@ DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 # The rest of tests/clients needs the packages that `make test-clients` installs.
 SDK_TESTS = [f"tests/clients/test_{name}.py" for name in ("anthropic", "openai", "openai_background", "openai_real_model")]
 
-NUM_CORES = len(os.sched_getaffinity(0))
+TEST_VARIABLES = "STARLING_(TEST|CHAOS|FUZZ|SIMULATION|UCX_LIB)"
 
 # .config/nextest.toml gives each test some of these slots.
 SLOTS_PER_CORE = 3
@@ -118,6 +119,16 @@ def output(*command):
     if done.returncode != 0:
         raise OSError(done.stderr.strip() or f"{command[0]} exited with {done.returncode}")
     return done.stdout.strip()
+
+
+def count_cores():
+    """Returns the number of usable cores, within a container's CPU quota."""
+    num_cores = len(os.sched_getaffinity(0))
+    try:
+        quota, period = map(int, Path("/sys/fs/cgroup/cpu.max").read_text().split())
+    except (OSError, ValueError):
+        return num_cores
+    return min(num_cores, math.ceil(quota / period))
 
 
 def probe_ucx():
@@ -208,14 +219,15 @@ def install_tools(missing):
         return python.result()
 
 
-def list_tests(cargo_arguments, target):
-    """Builds the tests, and returns whether each has passed in `make test`."""
+def list_tests(cargo_arguments):
+    """Builds the tests. Returns whether each has passed in `make test`, and Cargo's output directory."""
     listing = subprocess.run(
         [*NEXTEST, "list", *cargo_arguments, "--message-format", "json"], stdout=subprocess.PIPE, check=False
     )
     if listing.returncode != 0:
         sys.exit("FAILED: build")
 
+    target = Path(os.environ.get("CARGO_TARGET_DIR", "target"))
     tests = {}
     for binary_id, suite in json.loads(listing.stdout)["rust-suites"].items():
         # A rebuilt executable keeps its name, so an older log says nothing about it.
@@ -224,7 +236,7 @@ def list_tests(cargo_arguments, target):
         text = "".join(log.read_text(errors="replace") for log in logs)
         passed = set(re.findall(r"^test (\S+)(?: - should panic)? \.\.\. ok$", text, re.MULTILINE))
         tests |= {RustTest(binary_id, name): name in passed for name in suite.get("testcases", {})}
-    return tests
+    return tests, binary.parents[1]
 
 
 def matching_tests(tests, pattern):
@@ -249,7 +261,7 @@ def find_skips(tests, missing):
 
 def run_nextest(cargo_arguments, tests):
     filters = [f"--filterset=binary_id(={test.binary_id}) & test(={test.name})" for test in tests]
-    options = ["--no-fail-fast", "--run-ignored=all", f"--test-threads={max(NUM_CORES, 2) * SLOTS_PER_CORE}"]
+    options = ["--no-fail-fast", "--run-ignored=all", f"--test-threads={max(count_cores(), 2) * SLOTS_PER_CORE}"]
     return not tests or subprocess.call([*NEXTEST, "run", *cargo_arguments, *options, *filters]) == 0
 
 
@@ -291,7 +303,7 @@ def run_python_tests(commands):
 
     failed = []
     # Sessions spend part of their time waiting for processes.
-    with ThreadPoolExecutor(NUM_CORES + 1) as pool:
+    with ThreadPoolExecutor(count_cores() + 1) as pool:
         try:
             for session in as_completed([pool.submit(run, name) for name in commands]):
                 name, done = session.result()
@@ -306,15 +318,27 @@ def run_python_tests(commands):
 
 def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("filter", nargs="?", help='run only the Rust tests whose "BINARY_ID TEST" matches this regex')
+    parser.add_argument("filters", nargs="*", help='run only the Rust tests whose "BINARY_ID TEST" matches such a regex')
     parser.add_argument("--after-test", action="store_true", help="`make test` has just run; do not repeat it")
     return parser.parse_args()
 
 
+def isolate_environment():
+    """Keeps the user's node settings and proxy from applying to the tests' own nodes."""
+    for name in list(os.environ):
+        if name.startswith("STARLING_") and not re.match(TEST_VARIABLES, name):
+            del os.environ[name]
+
+    bypass = os.environ.get("NO_PROXY") or os.environ.get("no_proxy")
+    os.environ["NO_PROXY"] = os.environ["no_proxy"] = ",".join(filter(None, [bypass, "127.0.0.1,::1,localhost"]))
+
+
 def check_prerequisites():
     """Returns the missing prerequisites that only skip tests, and exits if any other is missing."""
-    if subprocess.call(["scripts/need.sh", "cargo", "cc", "venv"]) != 0:
+    if subprocess.call(["scripts/need.sh", "cargo", "cc", "git", "venv"]) != 0:
         sys.exit(1)
+    if not Path(".git").exists():
+        sys.exit("`make test-all` lists the project's files with Git; run it in a clone")
 
     missing = find_missing_prerequisites()
     for name, reason in missing.items():
@@ -326,9 +350,9 @@ def check_prerequisites():
 
 def main(arguments):
     os.chdir(Path(__file__).resolve().parents[1])
-    target = Path(os.environ.get("CARGO_TARGET_DIR", "target")).resolve()
-    os.environ.setdefault("STARLING_TEST_BINARY", str(target / "debug/starling"))
-    runs_everything = arguments.filter is None
+    isolate_environment()
+    pattern = "|".join(arguments.filters)
+    runs_everything = not arguments.filters
     failed = []
 
     with stage("prerequisites"):
@@ -342,8 +366,9 @@ def main(arguments):
                 failed.append("make test")
 
     with stage("build"):
-        tests = list_tests(CARGO_ARGUMENTS, target)
-        kubernetes_tests = [test for test in list_tests(KUBERNETES_ARGUMENTS, target) if test not in tests]
+        tests, output_directory = list_tests(CARGO_ARGUMENTS)
+        kubernetes_tests = [test for test in list_tests(KUBERNETES_ARGUMENTS)[0] if test not in tests]
+        os.environ.setdefault("STARLING_TEST_BINARY", str(output_directory / "starling"))
     if "model" not in missing:
         with stage("model"):
             os.environ["STARLING_TEST_MODEL"] = output(os.environ["STARLING_TEST_BINARY"], "fetch", DEFAULT_MODEL)
@@ -353,9 +378,9 @@ def main(arguments):
     if runs_everything:
         selected = {test for test in runnable if not tests.get(test)}
     else:
-        selected = {test for test in runnable if re.search(arguments.filter, str(test))}
+        selected = {test for test in runnable if re.search(pattern, str(test))}
     if not selected:
-        return f"FAILED: no test that can run here matches {arguments.filter}"
+        return f"FAILED: no test that can run here matches {pattern}"
 
     with stage("Rust tests"):
         if not run_nextest(KUBERNETES_ARGUMENTS, selected.intersection(kubernetes_tests)):

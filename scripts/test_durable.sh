@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 seaweedfs_version=4.18
 prefix=${XDG_CACHE_HOME:-$HOME/.cache}/starling/seaweedfs-$seaweedfs_version
 export STARLING_FAULTS="${STARLING_FAULTS:-100}"
-scripts/need.sh cargo cc ip python3
+scripts/need.sh cargo cc curl ip python3
 
 run_test() {
     cargo test --locked --workspace "$@" --test system -- --nocapture no_acknowledged_update_is_lost
