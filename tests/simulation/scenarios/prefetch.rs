@@ -14,6 +14,8 @@ const BLOCK_SIZE: u64 = 16;
 /// The full blocks of a session's second turn, which has one token more.
 const SESSION_BLOCKS: u64 = 40;
 const SESSION_TOKENS: u64 = SESSION_BLOCKS * BLOCK_SIZE;
+/// Far below the drain timeout, for which a worker with an open transfer would wait.
+const DRAIN_TARGET: Duration = Duration::from_secs(5);
 /// Room for all sessions on one worker.
 const WORKER_FLAGS: [&str; 2] = ["--kv-cache-memory-mib", "64"];
 
@@ -64,7 +66,8 @@ impl Session {
 
 async fn drain(fleet: &Fleet, worker: &Node) {
     worker.terminate();
-    worker.exited().await;
+    let elapsed = worker.exited().await;
+    assert!(elapsed < DRAIN_TARGET, "the drain took {elapsed:?}");
     fleet.gateway.wait_for_workers(&worker.name, 0).await;
 }
 
@@ -109,15 +112,17 @@ fn draining_worker_spreads_its_sessions_over_its_peers() {
         drain(&fleet, &leaving).await;
 
         assert_eq!([&first, &second].map(num_received_sessions), [4.0, 4.0]);
-        wait_until_released(&first).await;
-        wait_until_released(&second).await;
-
-        // The router finds each session on its new worker.
         for session in sessions {
             let (_, body) = fleet.request(MODEL, &session.fields).reply().await;
             assert_eq!(body["choices"][0]["text"], session.text);
             let details = &body["usage"]["prompt_tokens_details"];
             assert_eq!(details["cached_tokens"], SESSION_TOKENS);
+        }
+
+        for peer in [&first, &second] {
+            let pulls = peer.metric("starling_worker_remote_kv_requests_total", "");
+            assert_eq!(pulls, 0.0, "the router finds each session on its worker");
+            wait_until_released(peer).await;
         }
     });
 }
@@ -131,9 +136,10 @@ fn hung_peer_is_passed_over() {
         Session::start(&fleet, &healthy, 9).await;
         let session = Session::start(&fleet, &leaving, 1).await;
 
+        // Dropping the hang does not end it.
         tokio::select! {
             biased;
-            () = hung.process.hang_engines(Duration::from_secs(120)) => panic!("the drain hangs"),
+            () = hung.process.hang_engines(WAIT_TIMEOUT) => panic!("the drain hangs"),
             () = drain(&fleet, &leaving).boxed_local() => {}
         }
 
