@@ -9,7 +9,7 @@ scripts/need.sh cargo cc
 logs=$(realpath -m "${CARGO_TARGET_DIR:-target}/test-logs")
 mkdir -p "${logs%/*}"
 exec 9>"$logs.lock"
-flock --nonblock 9 || { echo 'waiting for another `make test` in this checkout'; flock 9; }
+flock --nonblock 9 || { echo "waiting for another test run in this checkout"; flock 9; }
 rm -rf "$logs"
 mkdir -p "$logs"/{unit,simulation,smoke}
 

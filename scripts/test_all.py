@@ -36,7 +36,8 @@ DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 # The rest of tests/clients needs the packages that `make test-clients` installs.
 SDK_TESTS = [f"tests/clients/test_{name}.py" for name in ("anthropic", "openai", "openai_background", "openai_real_model")]
 
-TEST_VARIABLES = "STARLING_(TEST|CHAOS|FUZZ|SIMULATION|UCX_LIB)"
+# The user's own node settings, which the nodes of the Python tests would inherit.
+USER_SETTINGS = "STARLING_(?!TEST_|CHAOS_|UCX_LIB)"
 
 # .config/nextest.toml gives each test some of these slots.
 SLOTS_PER_CORE = 3
@@ -229,14 +230,15 @@ def list_tests(cargo_arguments):
 
     target = Path(os.environ.get("CARGO_TARGET_DIR", "target"))
     tests = {}
-    for binary_id, suite in json.loads(listing.stdout)["rust-suites"].items():
+    suites = json.loads(listing.stdout)["rust-suites"]
+    for binary_id, suite in suites.items():
         # A rebuilt executable keeps its name, so an older log says nothing about it.
         binary = Path(suite["binary-path"])
         logs = [log for log in target.glob(f"test-logs/*/{binary.name}") if log.stat().st_mtime > binary.stat().st_mtime]
         text = "".join(log.read_text(errors="replace") for log in logs)
         passed = set(re.findall(r"^test (\S+)(?: - should panic)? \.\.\. ok$", text, re.MULTILINE))
         tests |= {RustTest(binary_id, name): name in passed for name in suite.get("testcases", {})}
-    return tests, binary.parents[1]
+    return tests, Path(suites["starling"]["binary-path"]).parent.parent
 
 
 def matching_tests(tests, pattern):
@@ -296,10 +298,11 @@ def python_test_commands(python, missing):
 
 def run_python_tests(commands):
     """Runs the sessions concurrently, prints each one's output when it ends, and returns the names of the failed."""
+    env = {name: value for name, value in os.environ.items() if not re.match(USER_SETTINGS, name)}
 
     def run(name):
         command = commands[name]
-        return name, subprocess.run(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
+        return name, subprocess.run(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, check=False)
 
     failed = []
     # Sessions spend part of their time waiting for processes.
@@ -318,17 +321,12 @@ def run_python_tests(commands):
 
 def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("filters", nargs="*", help='run only the Rust tests whose "BINARY_ID TEST" matches such a regex')
+    parser.add_argument("filters", nargs="*", help='run only the Rust tests whose "BINARY_ID TEST" matches one of these regexes')
     parser.add_argument("--after-test", action="store_true", help="`make test` has just run; do not repeat it")
     return parser.parse_args()
 
 
-def isolate_environment():
-    """Keeps the user's node settings and proxy from applying to the tests' own nodes."""
-    for name in list(os.environ):
-        if name.startswith("STARLING_") and not re.match(TEST_VARIABLES, name):
-            del os.environ[name]
-
+def bypass_proxy_on_loopback():
     bypass = os.environ.get("NO_PROXY") or os.environ.get("no_proxy")
     os.environ["NO_PROXY"] = os.environ["no_proxy"] = ",".join(filter(None, [bypass, "127.0.0.1,::1,localhost"]))
 
@@ -350,7 +348,7 @@ def check_prerequisites():
 
 def main(arguments):
     os.chdir(Path(__file__).resolve().parents[1])
-    isolate_environment()
+    bypass_proxy_on_loopback()
     pattern = "|".join(arguments.filters)
     runs_everything = not arguments.filters
     failed = []
