@@ -24,12 +24,15 @@ export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((cores < 16 ? cores + 1 : 16))}
 # The tests of a crate share one process, and on many cores they exceed the usual 1,024 file descriptors.
 ulimit -Sn hard
 
+# The embedded engine's tests take long to compile, because it is optimized. The other crates are development tools.
+excluded=(starling-{engine,backend-cpu,bench,membership-scale,fuzz})
+
 summary=()
 verdict=PASSED
 
 # Builds the tests, and lists each executable as "TARGET<tab>PACKAGE_DIRECTORY<tab>PATH".
 build() {
-    cargo test --locked --workspace --no-run --message-format json-render-diagnostics \
+    cargo test --locked --workspace "${excluded[@]/#/--exclude=}" --no-run --message-format json-render-diagnostics \
         --lib --test arch --test reference_docs --test simulation --test smoke |
         sed -nE 's/.*"manifest_path":"([^"]*)\/Cargo.toml".*"name":"([^"]*)".*"test":true\},.*"executable":"([^"]*)".*/\2\t\1\t\3/p' \
             >"$logs/executables" &&
@@ -122,7 +125,8 @@ fi
 cat <<TEXT
 
 Left to \`make test-all\`: the other system and integration tests, the named simulation scenarios, the doc tests,
-the Python tests, and the unit tests that are slow or need a model, UCX, IPv6 or the Kubernetes client.
+the Python tests, the unit tests of the embedded engine and the benchmarks, and those that are slow or need a model,
+UCX, IPv6 or the Kubernetes client.
 Left to their own targets in \`make help\`: real engines, clients, the dashboard, deployment, GPUs and RDMA.
 
 $verdict in $SECONDS s
