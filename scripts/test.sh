@@ -24,7 +24,7 @@ export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((cores < 16 ? cores + 1 : 16))}
 # The tests of a crate share one process, and on many cores they exceed the usual 1,024 file descriptors.
 ulimit -Sn hard
 
-# The embedded engine's tests take long to compile, because it is optimized. The other crates are development tools.
+# Left to test_all.py: the embedded engine, whose optimized tests compile slowly, and the benchmark and fuzz crates.
 excluded=(starling-{engine,backend-cpu,bench,membership-scale,fuzz})
 
 summary=()
