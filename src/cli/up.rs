@@ -88,6 +88,7 @@ pub(super) async fn run(
         .map_err(CliError::usage)?;
     let mut config = Config::from_layers(join, launch.settings())?;
     if let Some(server) = &mut config.remote_engine {
+        server.is_managed = true;
         server.launch_settings = launch.model_settings.clone();
     }
     let config = config.validate()?;

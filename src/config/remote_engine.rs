@@ -71,6 +71,7 @@ pub(super) fn options(
         ca_file: settings.engine_ca_file.clone(),
         stall: settings.stall_config(),
         pause_timeout: settings.engine_pause_timeout,
+        is_managed: false,
         launch_settings: serde_json::Value::Null,
         processing: settings.processing,
     }))

@@ -288,7 +288,7 @@ settings! {
     "Remote engine" {
         /// Base URL of the vLLM, SGLang, llama.cpp or OpenAI-compatible server
         engine_url: Option<ServerUrl> = "engine-url" "URL",
-            optional("an HTTP or HTTPS address such as http://127.0.0.1:8001 (no query or credentials)", from_str),
+            optional("an HTTP or HTTPS address such as http://127.0.0.1:8001 (no query or credentials), or unix:///PATH", from_str),
             Unset("none");
         /// Which component renders prompts and parses output for a remote engine; auto uses the
         /// engine only where the gateway cannot

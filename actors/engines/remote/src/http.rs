@@ -18,7 +18,9 @@ use reqwest::{Certificate, Client, ClientBuilder, RequestBuilder, Response, Url}
 use serde_json::Value;
 use starling_protocol::multipart::FormWriter;
 use tokio::time::timeout;
+use tower::layer::layer_fn;
 
+use crate::listener_verifier::{ListenerVerifier, VerifiedConnector};
 use crate::options::OptionsError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -31,10 +33,13 @@ const MAX_BODY_BYTES: usize = 4 << 20;
 
 /// An invalid server URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("expected an HTTP or HTTPS URL such as http://127.0.0.1:8000 (no query or credentials)")]
+#[error(
+    "expected an HTTP or HTTPS URL such as http://127.0.0.1:8000 (no query or credentials), or unix:///PATH"
+)]
 pub struct UrlError;
 
-/// A server's base URL: `SCHEME://HOST:PORT` and an optional path prefix, with no trailing slash.
+/// A server's base URL: `SCHEME://HOST:PORT` and an optional path prefix, with no trailing slash,
+/// or `unix://` and the absolute path of a socket.
 #[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
 pub struct ServerUrl(String);
 
@@ -45,7 +50,25 @@ impl ServerUrl {
     }
 
     pub(crate) fn is_loopback(&self) -> bool {
-        Url::parse(&self.0).is_ok_and(|url| url.host_str().is_some_and(is_loopback_host))
+        self.socket_path().is_some()
+            || Url::parse(&self.0).is_ok_and(|url| url.host_str().is_some_and(is_loopback_host))
+    }
+
+    /// Returns the TCP port, or `None` for a Unix socket.
+    pub(crate) fn port(&self) -> Option<u16> {
+        Url::parse(&self.0).ok()?.port_or_known_default()
+    }
+
+    fn socket_path(&self) -> Option<&Path> {
+        self.0.strip_prefix("unix://").map(Path::new)
+    }
+
+    /// Returns the URL of a request for `path`.
+    fn join(&self, path: &str) -> String {
+        match self.socket_path() {
+            Some(_) => format!("http://localhost{path}"),
+            None => format!("{self}{path}"),
+        }
     }
 }
 
@@ -59,6 +82,10 @@ impl FromStr for ServerUrl {
     type Err = UrlError;
 
     fn from_str(text: &str) -> Result<Self, UrlError> {
+        if text.trim().starts_with("unix:///") {
+            return Ok(Self(text.trim().to_owned()));
+        }
+
         let url = Url::parse(text.trim()).map_err(|_| UrlError)?;
         let scheme = url.scheme();
         if !matches!(scheme, "http" | "https")
@@ -132,13 +159,49 @@ impl From<reqwest::Error> for HttpError {
     }
 }
 
+/// How to reach and authenticate a server.
+#[derive(Debug, Clone)]
+pub(crate) struct ConnectionOptions {
+    pub(crate) base_url: ServerUrl,
+    pub(crate) key: Option<HeaderValue>,
+    /// `None` trusts the system's CA certificates.
+    pub(crate) roots: Option<Vec<Certificate>>,
+    /// Set for a managed engine that listens on TCP.
+    pub(crate) verifier: Option<ListenerVerifier>,
+}
+
+impl ConnectionOptions {
+    fn client_builder(&self) -> ClientBuilder {
+        let headers = self.key.iter().map(|key| (AUTHORIZATION, key.clone()));
+        let mut builder = Client::builder()
+            .no_proxy()
+            .http1_only()
+            .redirect(Policy::none())
+            .connect_timeout(CONNECT_TIMEOUT)
+            .default_headers(headers.collect());
+
+        if let Some(path) = self.base_url.socket_path() {
+            builder = builder.unix_socket(path);
+        }
+        if let Some(verifier) = self.verifier.clone() {
+            builder = builder.connector_layer(layer_fn(move |inner| VerifiedConnector {
+                inner,
+                verifier: verifier.clone(),
+            }));
+        }
+
+        // Plain HTTP needs no CA certificates, and loading them fails on machines that have none.
+        match self.roots.clone() {
+            None if self.base_url.is_https() => builder,
+            roots => builder.tls_certs_only(roots.unwrap_or_default()),
+        }
+    }
+}
+
 /// A client bound to one base URL and API key.
 #[derive(Debug, Clone)]
 pub(crate) struct HttpClient {
-    base_url: ServerUrl,
-    key: Option<HeaderValue>,
-    /// `None` trusts the system's CA certificates.
-    roots: Option<Vec<Certificate>>,
+    options: ConnectionOptions,
     /// Opens a connection for each request.
     unpooled: Client,
     pooled: Option<Client>,
@@ -173,22 +236,12 @@ pub(crate) async fn drain(response: Response) {
 }
 
 impl HttpClient {
-    /// Creates a client without a connection pool. `roots` replaces the system's CA certificates.
-    pub(crate) fn new(
-        base_url: ServerUrl,
-        key: Option<HeaderValue>,
-        roots: Option<Vec<Certificate>>,
-    ) -> reqwest::Result<Self> {
-        // Plain HTTP needs no CA certificates, and loading them fails on machines that have none.
-        let roots = roots.or_else(|| (!base_url.is_https()).then(Vec::new));
-        let unpooled = client_builder(key.clone(), roots.clone())
-            .pool_max_idle_per_host(0)
-            .build()?;
+    /// Creates a client without a connection pool.
+    pub(crate) fn new(options: ConnectionOptions) -> reqwest::Result<Self> {
+        let unpooled = options.client_builder().pool_max_idle_per_host(0).build()?;
         Ok(Self {
-            base_url,
+            options,
             rank: None,
-            key,
-            roots,
             unpooled,
             pooled: None,
         })
@@ -197,7 +250,9 @@ impl HttpClient {
     /// Returns a client with its own connection pool. Use it on one runtime only, because a
     /// connection is driven by the runtime that opened it.
     pub(crate) fn with_pool(&self) -> reqwest::Result<Self> {
-        let pooled = client_builder(self.key.clone(), self.roots.clone())
+        let pooled = self
+            .options
+            .client_builder()
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
             .build()?;
@@ -219,7 +274,7 @@ impl HttpClient {
         limit: Duration,
     ) -> Result<(u16, Vec<u8>), HttpError> {
         let fetch = async {
-            let url = format!("{}{path}", self.base_url);
+            let url = self.options.base_url.join(path);
             let response = self.send(|client| client.get(&url)).await?;
             Ok((response.status().as_u16(), read_body(response).await?))
         };
@@ -289,7 +344,7 @@ impl HttpClient {
         payload: Payload<'_>,
         trace_parent: Option<&str>,
     ) -> Result<Response, HttpError> {
-        let url = format!("{}{path}", self.base_url);
+        let url = self.options.base_url.join(path);
         // A malformed value from an SDK caller must not count as a failure of the server.
         let trace_parent = trace_parent.and_then(|text| HeaderValue::from_str(text).ok());
 
@@ -343,19 +398,6 @@ fn is_single_use(body: &Value) -> bool {
         || !body["disaggregated_params"].is_null()
 }
 
-fn client_builder(key: Option<HeaderValue>, roots: Option<Vec<Certificate>>) -> ClientBuilder {
-    let builder = Client::builder()
-        .no_proxy()
-        .http1_only()
-        .redirect(Policy::none())
-        .connect_timeout(CONNECT_TIMEOUT)
-        .default_headers(key.into_iter().map(|key| (AUTHORIZATION, key)).collect());
-    match roots {
-        Some(roots) => builder.tls_certs_only(roots),
-        None => builder,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
@@ -371,17 +413,20 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(30);
     const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
 
+    fn connection_options(url: &str) -> ConnectionOptions {
+        ConnectionOptions {
+            base_url: url.parse().unwrap(),
+            key: Some(HeaderValue::from_static("Bearer key")),
+            roots: None,
+            verifier: None,
+        }
+    }
+
     async fn listen() -> (TcpListener, HttpClient) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/prefix", listener.local_addr().unwrap());
-        let key = HeaderValue::from_static("Bearer key");
-        (
-            listener,
-            HttpClient::new(url.parse().unwrap(), Some(key), None)
-                .unwrap()
-                .with_pool()
-                .unwrap(),
-        )
+        let client = HttpClient::new(connection_options(&url)).unwrap();
+        (listener, client.with_pool().unwrap())
     }
 
     async fn respond(listener: &TcpListener, response: &str) -> TcpStream {
@@ -467,8 +512,11 @@ mod tests {
 
         let get_trusting = async |root: &rcgen::Certificate| {
             let roots = vec![Certificate::from_der(root.der()).unwrap()];
-            let key = HeaderValue::from_static("Bearer key");
-            let client = HttpClient::new(url.parse().unwrap(), Some(key), Some(roots)).unwrap();
+            let options = ConnectionOptions {
+                roots: Some(roots),
+                ..connection_options(&url)
+            };
+            let client = HttpClient::new(options).unwrap();
             let serve = async {
                 let (stream, _) = listener.accept().await.unwrap();
                 Some(respond_on(acceptor.accept(stream).await.ok()?, OK).await)
@@ -501,7 +549,7 @@ mod tests {
         let socket = TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let url = format!("http://{}", socket.local_addr().unwrap());
-        let client = HttpClient::new(url.parse().unwrap(), None, None).unwrap();
+        let client = HttpClient::new(connection_options(&url)).unwrap();
         assert!(matches!(
             client.get("/path", TIMEOUT).await,
             Err(HttpError::Connect(_))
@@ -524,6 +572,7 @@ mod tests {
             "http://a/?x=1",
             "http://u:p@a",
             "tcp://a:1",
+            "unix://relative",
         ] {
             assert_eq!(parse(invalid), Err(UrlError), "{invalid}");
         }

@@ -23,6 +23,7 @@ mod http;
 mod io_thread;
 mod kv_connector;
 mod kv_events;
+mod listener_verifier;
 mod native_disagg;
 mod options;
 mod pass_through;

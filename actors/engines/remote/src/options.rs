@@ -7,7 +7,8 @@ use std::time::Duration;
 use starling_engine::stall::StallConfig;
 use starling_protocol::pass_through::ProcessingMode;
 
-use crate::http::{HttpClient, ServerUrl, read_api_key, read_ca_file};
+use crate::http::{ConnectionOptions, HttpClient, ServerUrl, read_api_key, read_ca_file};
+use crate::listener_verifier::ListenerVerifier;
 use crate::protocol::EngineProtocol;
 
 /// An invalid ZeroMQ endpoint.
@@ -152,6 +153,8 @@ pub struct ServerOptions {
     pub stall: StallConfig,
     /// How long the server may be paused, asleep or updating before it counts as down.
     pub pause_timeout: Duration,
+    /// Whether this process started the server, so that only its descendants may listen for it.
+    pub is_managed: bool,
     /// The [`crate::MODEL_SETTINGS`] on the command line of a managed server, or else null.
     pub launch_settings: serde_json::Value,
     /// Which component renders prompts and parses output.
@@ -161,9 +164,13 @@ pub struct ServerOptions {
 impl ServerOptions {
     /// Reads the credentials and creates a client for the server.
     pub(crate) fn http_client(&self) -> Result<HttpClient, OptionsError> {
-        let key = self.key_file.as_deref().map(read_api_key).transpose()?;
-        let roots = self.ca_file.as_deref().map(read_ca_file).transpose()?;
-        let client = HttpClient::new(self.url.clone(), key, roots)?;
+        let managed_port = self.url.port().filter(|_| self.is_managed);
+        let client = HttpClient::new(ConnectionOptions {
+            base_url: self.url.clone(),
+            key: self.key_file.as_deref().map(read_api_key).transpose()?,
+            roots: self.ca_file.as_deref().map(read_ca_file).transpose()?,
+            verifier: managed_port.map(ListenerVerifier::new),
+        })?;
         Ok(client.with_rank(self.rank.map(|rank| rank.index)))
     }
 }

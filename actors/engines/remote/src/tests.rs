@@ -105,6 +105,7 @@ pub(crate) fn server_options(protocol: EngineProtocol, url: &str) -> ServerOptio
         ca_file: None,
         stall: starling_engine::stall::StallConfig::default(),
         pause_timeout: Duration::from_secs(3_600),
+        is_managed: false,
         launch_settings: serde_json::Value::Null,
         processing: Default::default(),
     }

@@ -113,6 +113,7 @@ metrics! {
     WorkerMigrationPauseSeconds Histogram "starling_worker_migration_pause_seconds" "Time between a migrated request's last step on the source and its first step on the target `worker`."
     EngineUp Gauge "starling_engine_up" "1 if the remote engine is reachable and 0 otherwise, by `engine`."
     EngineRequests Counter "starling_engine_requests_total" "Requests to the remote engine by `engine` and `outcome`."
+    EngineForeignListeners Counter "starling_engine_foreign_listeners_total" "Connections to a managed engine that were abandoned because another program listens on its port."
     EngineResumes Counter "starling_engine_resumes_total" "Sequences with earlier output that were sent to the remote engine, by `method`: `prompt`, `connector` or `regenerate`."
     EngineNativeRecomputes Counter "starling_engine_native_recomputes_total" "Prompts recomputed because natively transferred KV blocks were late or unusable, by `reason`."
     EngineEventsLost Counter "starling_engine_events_lost_total" "KV cache events lost from the remote engine, by `reason`."

@@ -25,6 +25,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::zmtp;
 use super::zmtp::{Decoder, SocketType, ZmtpItem};
+use crate::http::is_loopback_host;
+use crate::listener_verifier::ListenerVerifier;
 use crate::options::ZmqEndpoint;
 use crate::protocol::json_fields::seed_from_salt;
 use crate::task_context::{EventSender, IoEvent, TaskContext};
@@ -47,9 +49,10 @@ pub(crate) async fn run(context: Arc<TaskContext>, sender: EventSender) {
         return;
     };
 
+    let is_managed = context.options.is_managed;
     let mut backoff = MIN_RECONNECT_DELAY;
     loop {
-        let error = match ZmtpSocket::connect(endpoint, SocketType::Sub).await {
+        let error = match ZmtpSocket::connect(endpoint, SocketType::Sub, is_managed).await {
             Err(error) => error,
             Ok(socket) => {
                 backoff = MIN_RECONNECT_DELAY;
@@ -123,11 +126,19 @@ impl ZmtpSocket {
     async fn connect(
         endpoint: &ZmqEndpoint,
         socket_type: SocketType,
+        is_managed: bool,
     ) -> Result<Self, SubscriberError> {
         let open = async {
             let mut stream: Box<dyn ByteStream> = match endpoint {
                 ZmqEndpoint::Tcp { host, port } => {
-                    Box::new(TcpStream::connect((host.trim_matches(['[', ']']), *port)).await?)
+                    let connect = TcpStream::connect((host.trim_matches(['[', ']']), *port));
+                    if is_managed && is_loopback_host(host) {
+                        let peer_address = |stream: &TcpStream| stream.peer_addr().ok();
+                        let verifier = ListenerVerifier::new(*port);
+                        Box::new(verifier.connect(connect, peer_address).await?)
+                    } else {
+                        Box::new(connect.await?)
+                    }
                 }
                 ZmqEndpoint::Ipc(path) => Box::new(UnixStream::connect(path).await?),
             };
@@ -368,8 +379,9 @@ impl<'a> Subscriber<'a> {
             return Ok(());
         };
 
+        let is_managed = self.context.options.is_managed;
         let request = async {
-            let mut socket = ZmtpSocket::connect(endpoint, SocketType::Dealer).await?;
+            let mut socket = ZmtpSocket::connect(endpoint, SocketType::Dealer, is_managed).await?;
             let message = zmtp::message(&[b"", &from.to_be_bytes()]);
             socket.stream.write_all(&message).await?;
             Ok::<_, SubscriberError>(socket)
@@ -403,9 +415,20 @@ fn parse_sequence_number(frame: &[u8]) -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::UnixListener;
+    use tokio::net::{TcpListener, UnixListener};
 
     use super::*;
+
+    #[tokio::test]
+    async fn events_of_a_managed_engine_are_not_read_from_another_program() {
+        let other = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = format!("tcp://{}", other.local_addr().unwrap());
+
+        let result = ZmtpSocket::connect(&endpoint.parse().unwrap(), SocketType::Sub, true).await;
+
+        let error = result.err().unwrap().to_string();
+        assert!(error.contains("not a process of the managed"), "{error}");
+    }
 
     #[tokio::test]
     async fn messages_arrive_over_an_ipc_endpoint() {
@@ -423,8 +446,10 @@ mod tests {
             stream.write_all(&parts.concat()).await.unwrap();
             stream
         };
-        let (socket, _peer) =
-            tokio::join!(ZmtpSocket::connect(&endpoint, SocketType::Sub), publish);
+        let (socket, _peer) = tokio::join!(
+            ZmtpSocket::connect(&endpoint, SocketType::Sub, true),
+            publish
+        );
         let item = socket.unwrap().recv().await.unwrap();
         assert_eq!(item, ZmtpItem::Message(vec![b"event".to_vec()]));
     }
