@@ -29,6 +29,8 @@ impl ProcessGroup {
                 "engine-watchdog",
                 runtime_dir.unwrap_or_default(),
             ])
+            // `PATH` may name the working directory.
+            .current_dir("/")
             .process_group(0)
             .stdin(Stdio::piped())
             .stdout(Stdio::null())

@@ -291,22 +291,24 @@ async fn engine_command_is_checked() {
     // Stands for an environment without the connector, for which the probe exits with 3.
     write_file(&cluster, "python", "#!/bin/sh\nexit 3\n", 0o700);
     symlink("python", cluster.path().join("vllm")).unwrap();
+    symlink("python", cluster.path().join("llama-server")).unwrap();
 
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
 
     let vllm = "--kv-connector off -- ./vllm serve org/name";
     for (line, expected, remedy) in [
-        (
-            "-- trtllm-serve org/name".to_owned(),
-            "error engine",
-            "PATH",
-        ),
+        ("-- llama-server".to_owned(), "error engine", "PATH"),
         ("-- docker run vllm".into(), "error engine", "--engine-url"),
         (
-            format!("{vllm} --port {port}"),
+            format!("-- ./llama-server --port {port}"),
             "error engine",
             "omit its --port",
+        ),
+        (
+            format!("{vllm} --port 1"),
+            "warning engine-flags",
+            "private socket",
         ),
         (
             format!("{vllm} --no-enable-prefix-caching"),

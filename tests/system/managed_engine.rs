@@ -1,6 +1,7 @@
 //! `starling up -- COMMAND`: startup, restart and shutdown of an engine that the node supervises.
 
 use std::fs;
+use std::net::TcpListener;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::PathBuf;
 
@@ -68,6 +69,11 @@ fn read_log(cluster: &Cluster) -> String {
 struct EngineRun {
     /// The top process and its subprocess.
     pids: [i32; 2],
+    /// The names of the environment variables.
+    env: Vec<String>,
+    uds: Option<PathBuf>,
+    port: Option<u16>,
+    api_key: Option<String>,
     kv_events_config: Value,
     kv_transfer_config: Value,
 }
@@ -212,8 +218,115 @@ async fn api_key_is_used_and_kept_private() {
     assert_eq!(status, 200, "{body}");
     let log = read_log(&cluster);
     assert!(log.contains("--api-key=[redacted]") && !log.contains("hunter2"));
-    let dir = EngineRun::read(&cluster).runtime_dir().metadata().unwrap();
-    assert_eq!(dir.permissions().mode() & 0o777, 0o700);
+
+    let engine = EngineRun::read(&cluster);
+    let dir = engine.runtime_dir();
+    assert_eq!(dir.metadata().unwrap().permissions().mode() & 0o777, 0o700);
+    assert!(engine.uds.unwrap().starts_with(dir) && engine.port.is_none());
+}
+
+#[tokio::test]
+async fn program_that_takes_the_port_during_a_restart_is_sent_nothing() {
+    let cluster = Cluster::new().await;
+    // No other test binds this address, so the port stays free.
+    let free = TcpListener::bind("127.0.0.77:0").unwrap().local_addr();
+    let address = free.unwrap();
+    let port = address.port().to_string();
+    let flags = ["--host", "127.0.0.77", "--port", &port];
+    let node = launch(&cluster, &[], &flags).ready().await;
+    let engine = EngineRun::read(&cluster);
+
+    let loading = cluster.path().join("loading");
+    fs::write(&loading, "").unwrap();
+    kill_process(Pid::from_raw(engine.pids[0]).unwrap(), Signal::KILL).unwrap();
+    engine.wait_for_exit().await;
+    let stranger = TcpListener::bind(address).unwrap();
+    stranger.set_nonblocking(true).unwrap();
+
+    wait_until("the node rejects the listener", WAIT_TIMEOUT, async || {
+        let rejections = node.metric("starling_engine_foreign_listeners_total", "");
+        let is_rejected = rejections.await > 0.0;
+        assert!(stranger.accept().is_err(), "the node connected");
+        is_rejected
+    })
+    .await;
+
+    drop(stranger);
+    fs::remove_file(loading).unwrap();
+    let request = fixed_length_request(&node.model, "Hi", 2);
+    wait_until("the new engine serves", WAIT_TIMEOUT, async || {
+        node.chat(&request).await.0 == 200
+    })
+    .await;
+    assert!(!read_log(&cluster).contains(&engine.api_key.unwrap()));
+}
+
+#[tokio::test]
+async fn nothing_in_the_working_directory_runs() {
+    let cluster = Cluster::new().await;
+    let program = cluster.path().join("vllm");
+    symlink(FAKE_VLLM, &program).unwrap();
+    let folder = cluster.path().join("download");
+    let marker = cluster.path().join("ran");
+    let module = format!("open('{}', 'w')", marker.display());
+    let script = format!("#!/bin/sh\n: > {}", marker.display());
+    fs::create_dir(&folder).unwrap();
+    for (name, text) in [
+        ("starling.py", &module),
+        ("pathlib.py", &module),
+        ("sitecustomize.py", &module),
+        ("env", &script),
+        ("python3", &script),
+    ] {
+        fs::write(folder.join(name), text).unwrap();
+        fs::set_permissions(folder.join(name), fs::Permissions::from_mode(0o700)).unwrap();
+    }
+
+    let line = format!(
+        "up --bind 127.0.0.1:0 --http 127.0.0.1:0 -- env INSPECT_MODEL=1 {} serve . --fail",
+        program.display()
+    );
+    let mut command = cluster.command(&Vec::from_iter(line.split(' ')));
+    command
+        .current_dir(folder)
+        .env("PATH", format!(".:{}", std::env::var("PATH").unwrap()))
+        .env("PYTHONPATH", ":/missing");
+    let output = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await;
+
+    assert!(!marker.exists());
+    let log = String::from_utf8(output.unwrap().unwrap().stderr).unwrap();
+    assert!(log.contains("CUDA out of memory"), "{log}");
+}
+
+#[tokio::test]
+async fn engine_inherits_no_api_key() {
+    let cluster = Cluster::new().await;
+    let program = cluster.path().join("vllm");
+    symlink(FAKE_VLLM, &program).unwrap();
+    let keys = cluster.path().join("keys");
+    fs::write(&keys, "client-key").unwrap();
+
+    let line = format!(
+        "up --bind 127.0.0.1:0 --http 127.0.0.1:0 --kv-connector off -- {} serve {} --fail",
+        program.display(),
+        model_path().display()
+    );
+    let mut command = cluster.command(&Vec::from_iter(line.split(' ')));
+    command
+        .env("STARLING_API_KEY", "client-key")
+        .env("STARLING_API_KEYS_FILE", keys);
+    tokio::time::timeout(WAIT_TIMEOUT, command.output())
+        .await
+        .unwrap()
+        .unwrap();
+
+    let names = EngineRun::read(&cluster).env;
+    assert!(
+        !names
+            .iter()
+            .any(|name| name.starts_with("STARLING_API_KEY")),
+        "{names:?}"
+    );
 }
 
 #[tokio::test]
@@ -282,7 +395,7 @@ async fn connector_is_skipped_if_the_engine_cannot_use_it() {
 #[tokio::test]
 async fn launch_errors_name_their_cause() {
     let cluster = Cluster::new().await;
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
     for (command, cause) in [
         (

@@ -51,10 +51,12 @@ pub(crate) enum LaunchError {
         "--kv-offloading-size would replace the NixlConnector that a prefill or decode group needs; remove it, or combine both in a MultiConnector with --kv-transfer-config"
     )]
     GroupOffloading,
+    #[error("the node chooses the engine's socket; remove --uds")]
+    OwnSocket,
     #[error(
-        "the engine must serve HTTP on a TCP port; remove --{0} (for an engine that spans machines, pass --engine-group)"
+        "the engine must serve HTTP; remove --headless (for an engine that spans machines, pass --engine-group)"
     )]
-    NoTcpPort(&'static str),
+    Headless,
     #[error("VLLM_SERVER_DEV_MODE opens routes that ignore the API key; unset it or omit --host")]
     ExposedDevRoutes,
     #[error("the engine's --port must be from 1 to 65535; omit it to use a free port")]
@@ -71,7 +73,7 @@ pub(crate) enum LaunchError {
     #[error("cannot create {0}: {1}; set TMPDIR to a writable directory with a short path")]
     RuntimeDir(String, io::Error),
     #[error("cannot write {0}: {1}")]
-    ApiKeyFile(String, io::Error),
+    RuntimeFile(String, io::Error),
     #[error("no free port for the engine in {0:?}")]
     NoFreePort(Range<u16>),
     #[error("the engine's address {0} is in use; omit its --port to use a free port")]

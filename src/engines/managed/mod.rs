@@ -15,6 +15,7 @@ mod plan;
 mod process;
 mod python_probe;
 mod resources;
+mod search_paths;
 mod watchdog;
 
 use std::io::ErrorKind;
@@ -25,7 +26,7 @@ use actor::EngineProcess;
 pub(crate) use error::LaunchError;
 use group::EngineGroup;
 use monitor::EngineMonitor;
-use plan::{API_KEY_FILE, EngineCommand, GroupPlan, LaunchPlan, LaunchResources};
+use plan::{API_KEY_FILE, CONFIG_FILE, EngineCommand, GroupPlan, LaunchPlan, LaunchResources};
 use process::{ACTOR_KIND, ProcessSpec, restart_policy};
 use resources::{PortReservation, RuntimeDir};
 use starling_cluster::supervision::{ActorRegistry, Handle, Restart, SupervisorHandle, child};
@@ -92,15 +93,26 @@ impl EngineLaunch {
         let mut plan = LaunchPlan::new(&command, settings, &resources)?;
         plan.warnings.extend(obstacle);
 
-        if let Some(key) = &plan.api_key {
-            let path = format!("{}/{API_KEY_FILE}", runtime_dir.path);
-            std::fs::write(&path, key).map_err(|error| LaunchError::ApiKeyFile(path, error))?;
+        // The user's own script may import its neighbors.
+        if command.is_recognized() {
+            plan.env.extend(search_paths::safe_path_variable());
         }
+
+        for (name, text) in [(API_KEY_FILE, &plan.api_key), (CONFIG_FILE, &plan.config)] {
+            if let Some(text) = text {
+                let path = format!("{}/{name}", runtime_dir.path);
+                std::fs::write(&path, text)
+                    .map_err(|error| LaunchError::RuntimeFile(path, error))?;
+            }
+        }
+
+        let mut secrets = command.secrets();
+        secrets.extend(plan.api_key.clone());
 
         Ok(Self {
             plan,
             model_settings: command.model_settings(),
-            secrets: command.secrets(),
+            secrets,
             runtime_dir,
             port,
         })
@@ -127,10 +139,11 @@ impl EngineLaunch {
         has_worker.then_some(()).ok_or(LaunchError::NoWorkerRole)
     }
 
-    /// Fails if another server has the engine's address. The node would mistake it for its engine.
+    /// Fails if another server has the engine's TCP address.
     pub(crate) fn check_address(&self) -> Result<(), LaunchError> {
-        let address = &self.plan.address;
-        if TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse) {
+        if let Some(address) = &self.plan.address
+            && TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+        {
             return Err(LaunchError::AddressInUse(address.clone()));
         }
         Ok(())

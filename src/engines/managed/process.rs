@@ -16,6 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::log::EngineLog;
+use super::plan::HTTP_SOCKET;
+use super::search_paths::clean_search_paths;
 use crate::process_group::ProcessGroup;
 
 /// Time between SIGTERM and SIGKILL at shutdown.
@@ -69,6 +71,9 @@ impl RunningEngine {
         failure: &FailureSignal,
         on_exit: impl FnOnce(String) + Send + 'static,
     ) -> io::Result<Self> {
+        // An engine cannot bind the socket that its previous run left behind.
+        std::fs::remove_file(format!("{}/{HTTP_SOCKET}", spec.runtime_dir)).ok();
+
         let group = ProcessGroup::new(Some(&spec.runtime_dir))?;
         let (reader, writer) = io::pipe()?;
         let mut output = pipe::Receiver::from_owned_fd(reader.into())?;
@@ -76,6 +81,10 @@ impl RunningEngine {
             Command::new(&spec.program)
                 .args(&spec.args)
                 .envs([("PYTHONUNBUFFERED", "1"), ("NO_COLOR", "1")])
+                // An engine parses untrusted input, and API keys work from outside the cluster.
+                .env_remove("STARLING_API_KEY")
+                .env_remove("STARLING_API_KEYS_FILE")
+                .envs(clean_search_paths())
                 .envs(spec.env.iter().cloned())
                 .stdin(Stdio::null())
                 .stdout(writer.try_clone()?)

@@ -28,6 +28,7 @@ import uuid
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from socketserver import ThreadingUnixStreamServer
 from types import SimpleNamespace
 from typing import Any
 
@@ -495,6 +496,7 @@ def parse_arguments() -> argparse.Namespace:
     add = parser.add_argument
     add("--host")
     add("--port", type=int)
+    add("--uds")
     add("--kv-transfer-config", type=json.loads)
     add("--kv-events-config", help="ignored")
     add("--enable-prompt-tokens-details", action="store_true", help="always on")
@@ -541,8 +543,9 @@ def main() -> None:
     arguments = parse_arguments()
     Handler.engine = Engine(arguments)
 
-    ThreadingHTTPServer.request_queue_size = 128
-    server = ThreadingHTTPServer((arguments.host, arguments.port), Handler)
+    kind = ThreadingUnixStreamServer if arguments.uds else ThreadingHTTPServer
+    kind.request_queue_size = 128
+    server = kind(arguments.uds or (arguments.host, arguments.port), Handler)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     while True:
         Handler.engine.step()

@@ -20,13 +20,15 @@ import threading
 import time
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from socketserver import ThreadingUnixStreamServer
 
 parser = argparse.ArgumentParser()
 parser.add_argument("subcommand")
 parser.add_argument("model")
 parser.add_argument("--host")
 parser.add_argument("--port", type=int)
-parser.add_argument("--api-key")
+parser.add_argument("--uds")
+parser.add_argument("--api-key", default=os.environ.get("VLLM_API_KEY"))
 parser.add_argument("--kv-events-config", type=json.loads)
 parser.add_argument("--kv-transfer-config", type=json.loads)
 parser.add_argument("--fail", action="store_true")
@@ -43,6 +45,9 @@ holds = [Path.home() / "hold", Path.home() / f"hold-{os.getpid()}"]
 
 
 class Handler(BaseHTTPRequestHandler):
+    def address_string(self) -> str:
+        return "client"
+
     def authorize(self) -> bool:
         allowed = not args.api_key or self.headers["Authorization"] == f"Bearer {args.api_key}"
         self.send_response(200 if allowed else 401)
@@ -94,12 +99,15 @@ def lead() -> None:
 
 
 print("arguments:", sys.argv)
+if os.environ.get("INSPECT_MODEL"):
+    # vLLM inspects a model with `python -m`.
+    subprocess.run([sys.executable, "-m", "starling"])
 if args.subprocess_ignores_sigterm:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
 core = subprocess.Popen(["sleep", "600"])
 signal.signal(signal.SIGTERM, exit_on_sigterm)
 record = Path.home() / f"{node}.tmp"
-record.write_text(json.dumps({"pids": [os.getpid(), core.pid], **vars(args)}))
+record.write_text(json.dumps({"pids": [os.getpid(), core.pid], "env": [*os.environ], **vars(args)}))
 record.rename(record.with_suffix(".json"))
 if args.fail or record.with_suffix(".broken").exists():
     sys.exit("CUDA out of memory")
@@ -108,4 +116,6 @@ while (Path.home() / "loading").exists():
 if args.nnodes > 1:
     assert args.headless == (args.node_rank > 0)
     (follow if args.headless else lead)()
-ThreadingHTTPServer((args.host, args.port), Handler).serve_forever()
+server = ThreadingUnixStreamServer if args.uds else ThreadingHTTPServer
+server.request_queue_size = 128
+server(args.uds or (args.host, args.port), Handler).serve_forever()

@@ -20,15 +20,17 @@ pub(super) const DEV_MODE_FLAG: &str = "server-dev-mode";
 pub(super) const LORA_FLAG: &str = "allow-runtime-lora-updating";
 pub(super) const LORA_VARIABLE: &str = "VLLM_ALLOW_RUNTIME_LORA_UPDATING";
 pub(super) const ADMIN_KEY_VARIABLE: &str = "SGLANG_ADMIN_API_KEY";
+pub(super) const VLLM_KEY_VARIABLE: &str = "VLLM_API_KEY";
+pub(super) const LLAMA_KEY_VARIABLE: &str = "LLAMA_API_KEY";
 
 /// Environment variables that an engine reads in place of a flag.
 const FLAG_VARIABLES: &[(EngineProtocol, &str, &str)] = &[
-    (EngineProtocol::Vllm, "VLLM_API_KEY", "api-key"),
+    (EngineProtocol::Vllm, VLLM_KEY_VARIABLE, "api-key"),
     (EngineProtocol::Vllm, "VLLM_SERVER_DEV_MODE", DEV_MODE_FLAG),
     (EngineProtocol::Vllm, LORA_VARIABLE, LORA_FLAG),
     (EngineProtocol::Sglang, ADMIN_KEY_VARIABLE, "admin-api-key"),
     (EngineProtocol::Sglang, "SGLANG_GRPC_PORT", "grpc-port"),
-    (EngineProtocol::LlamaCpp, "LLAMA_API_KEY", "api-key"),
+    (EngineProtocol::LlamaCpp, LLAMA_KEY_VARIABLE, "api-key"),
     (EngineProtocol::LlamaCpp, "LLAMA_ARG_HOST", "host"),
     (EngineProtocol::LlamaCpp, "LLAMA_ARG_PORT", "port"),
     (
@@ -45,6 +47,8 @@ pub(crate) struct EngineCommand {
     pub(super) argv: Vec<String>,
     pub(crate) protocol: EngineProtocol,
     pub(super) flags: EngineFlags,
+    /// The contents of the [`Self::config_file`].
+    pub(super) yaml: String,
     /// Index of the engine's program or of Python's `-m`. `None` for an unrecognized script.
     entry_point: Option<usize>,
 }
@@ -76,10 +80,16 @@ impl EngineCommand {
 
         Ok(Self {
             flags: EngineFlags::parse(&argv[entry_point.unwrap_or(0)..]),
+            yaml: String::new(),
             argv,
             protocol,
             entry_point,
         })
+    }
+
+    /// Whether the command runs the engine itself, and not a script of the user's.
+    pub(crate) fn is_recognized(&self) -> bool {
+        self.entry_point.is_some()
     }
 
     /// Returns the path of the YAML file from which the engine reads more flags.
@@ -91,6 +101,7 @@ impl EngineCommand {
     /// Adds the flags that the engine takes from its configuration file and its environment,
     /// including assignments in an `env` wrapper.
     pub(crate) fn add_defaults(&mut self, yaml: &str, env_var: &dyn Fn(&str) -> Option<String>) {
+        yaml.clone_into(&mut self.yaml);
         self.flags.add_yaml(yaml);
         for (protocol, variable, flag) in FLAG_VARIABLES {
             let prefix = format!("{variable}=");

@@ -2,6 +2,7 @@
 //!
 //! A flag or setting that the user gave is never overridden.
 
+mod access;
 mod command;
 mod flags;
 mod group;
@@ -20,6 +21,10 @@ use crate::config::{Key, MergedSettings, SettingSource, SettingValue};
 
 /// Name of the file in the runtime directory that holds [`LaunchPlan::api_key`].
 pub(super) const API_KEY_FILE: &str = "api-key";
+/// Name of the file in the runtime directory that holds [`LaunchPlan::config`].
+pub(super) const CONFIG_FILE: &str = "config.yaml";
+/// Name of the engine's socket in the runtime directory. llama.cpp requires the extension.
+pub(super) const HTTP_SOCKET: &str = "http.sock";
 /// Default `kv_lease_duration` of vLLM's NIXL connector.
 const DEFAULT_NIXL_LEASE_SECS: u64 = 30;
 /// Default `--native-disaggregation` of an engine group.
@@ -33,7 +38,7 @@ const INCREMENTAL_STREAMING_FLAG: &str = "incremental-streaming-output";
 pub(super) struct LaunchResources<'a> {
     /// Private directory for sockets.
     pub(super) runtime_dir: &'a str,
-    /// The port to use if the command sets none.
+    /// The port to use if the engine needs one and the command sets none.
     pub(super) free_port: u16,
     /// Random, for an engine that needs a key.
     pub(super) secret: u128,
@@ -46,7 +51,7 @@ pub(super) struct LaunchResources<'a> {
 /// How to start an engine and connect to it. Not `Debug`, because it may contain API keys.
 #[derive(Default)]
 pub(super) struct LaunchPlan {
-    /// The user's command, unchanged.
+    /// The user's command, unchanged except that [`Self::config`] replaces its `--config` file.
     pub(super) argv: Vec<String>,
     /// Arguments to append. They contain no secrets.
     pub(super) added_args: Vec<String>,
@@ -54,9 +59,11 @@ pub(super) struct LaunchPlan {
     pub(super) env: Vec<(&'static str, String)>,
     /// The node's settings, completed from the command.
     pub(super) settings: MergedSettings,
-    /// The engine's HTTP address, as `HOST:PORT`.
-    pub(super) address: String,
+    /// The engine's HTTP address, as `HOST:PORT`. `None` if it listens on [`HTTP_SOCKET`].
+    pub(super) address: Option<String>,
     pub(super) api_key: Option<String>,
+    /// A `--config` file that keeps the API key out of the process list.
+    pub(super) config: Option<String>,
     pub(super) warnings: Vec<&'static str>,
     /// Set if the engine spans machines.
     pub(super) group: Option<GroupPlan>,
@@ -103,9 +110,9 @@ impl LaunchPlan {
         };
 
         plan.set_default(Key::engine, command.protocol.label());
-        plan.configure_address(command, resources.free_port)?;
+        plan.configure_address(command, resources)?;
         plan.configure_control(command)?;
-        plan.configure_api_key(command, resources.runtime_dir, resources.secret);
+        plan.configure_api_key(command, resources);
         plan.configure_model(command);
         plan.configure_preprocessing(command);
         plan.configure_reporting(command);
@@ -117,6 +124,7 @@ impl LaunchPlan {
         }
         plan.configure_lease(command)?;
         plan.configure_sleep(command)?;
+        plan.report_exposure(command);
 
         if let Some(flag) = resources.optional_flag {
             plan.added_args.push(format!("--{flag}"));
@@ -130,11 +138,24 @@ impl LaunchPlan {
     fn configure_address(
         &mut self,
         command: &EngineCommand,
-        free_port: u16,
+        resources: &LaunchResources<'_>,
     ) -> Result<(), LaunchError> {
         let flags = &command.flags;
-        if let Some(flag) = ["uds", "headless"].iter().find(|flag| flags.contains(flag)) {
-            return Err(LaunchError::NoTcpPort(flag));
+        if flags.contains("uds") {
+            return Err(LaunchError::OwnSocket);
+        }
+        if flags.contains("headless") {
+            return Err(LaunchError::Headless);
+        }
+        if !flags.contains("port") && self.settings.contains_key(&Key::engine_url) {
+            return Err(LaunchError::DerivedSetting(Key::engine_url, "port"));
+        }
+
+        if let Some(flag) = access::socket_flag(command) {
+            let path = format!("{}/{HTTP_SOCKET}", resources.runtime_dir);
+            self.set_default(Key::engine_url, format!("unix://{path}"));
+            self.add_flag(flag, path);
+            return Ok(());
         }
 
         let host = flags.value(&["host"]).unwrap_or_else(|| {
@@ -145,23 +166,18 @@ impl LaunchPlan {
         let port = match flags.value(&["port"]).map(str::parse::<u16>) {
             Some(Ok(port @ 1..)) => port,
             Some(_) => return Err(LaunchError::InvalidPort),
-            None if self.settings.contains_key(&Key::engine_url) => {
-                return Err(LaunchError::DerivedSetting(Key::engine_url, "port"));
-            }
             None => {
-                self.add_flag("--port", free_port);
-                free_port
+                self.add_flag("--port", resources.free_port);
+                resources.free_port
             }
         };
 
-        self.address = format!("{}:{port}", connect_host(host));
+        let address = format!("{}:{port}", connect_host(host));
         let certificate = flags.value(&["ssl-certfile", "ssl-cert-file"]);
         let scheme = certificate.map_or("http", |_| "https");
         let prefix = flags.value(&["api-prefix"]).unwrap_or_default();
-        self.set_default(
-            Key::engine_url,
-            format!("{scheme}://{}{prefix}", self.address),
-        );
+        self.set_default(Key::engine_url, format!("{scheme}://{address}{prefix}"));
+        self.address = Some(address);
         Ok(())
     }
 
@@ -185,43 +201,71 @@ impl LaunchPlan {
         Ok(())
     }
 
-    /// Returns the key that SGLang demands for every change, and creates one if it has no keys.
-    fn configure_admin_key(&mut self, command: &EngineCommand, secret: u128) -> Option<String> {
+    /// Gives the node the engine's API key, and generates one for a TCP port that has none.
+    fn configure_api_key(&mut self, command: &EngineCommand, resources: &LaunchResources<'_>) {
         let flags = &command.flags;
-        let given = flags.value(&["admin-api-key"]);
-        // SGLang refuses to serve gRPC with a key.
-        if command.protocol != EngineProtocol::Sglang || flags.contains("grpc-port") {
-            return None;
-        }
-
-        if flags.contains("api-key") && flags.value(&["api-key"]) != given {
+        let given = flags.value(&["api-key"]);
+        let admin_key = flags.value(&["admin-api-key"]);
+        if command.protocol == EngineProtocol::Sglang && given.is_some() && given != admin_key {
             self.warnings.push("adapters on demand, weight updates and sleep are unavailable; give SGLang an --admin-api-key that equals its --api-key");
-        } else if given.is_none()
-            && flags.value(&["host"]).is_none_or(is_loopback_host)
-            && !self.settings.contains_key(&Key::engine_api_key_file)
-        {
-            let key = format!("{secret:032x}");
-            self.env.push((command::ADMIN_KEY_VARIABLE, key.clone()));
-            return Some(key);
         }
-        given.map(str::to_owned)
-    }
 
-    fn configure_api_key(&mut self, command: &EngineCommand, runtime_dir: &str, secret: u128) {
-        let admin_key = self.configure_admin_key(command, secret);
-        if let Some(keys) = command.flags.value(&["api-key"]).or(admin_key.as_deref()) {
+        if let Some(keys) = given {
             let key = match (command.protocol, keys.split_once(',')) {
                 (EngineProtocol::LlamaCpp, Some((first, _))) => first,
                 _ => keys,
             };
             self.api_key = Some(key.to_owned());
-            self.set_default(
-                Key::engine_api_key_file,
-                format!("{runtime_dir}/{API_KEY_FILE}"),
-            );
-        } else if let Some(path) = command.flags.value(&["api-key-file"]) {
+        } else if let Some(path) = flags.value(&["api-key-file"]) {
+            self.set_default(Key::engine_api_key_file, path);
+        } else if self.address.is_some()
+            && access::accepts_key(command)
+            && !self.settings.contains_key(&Key::engine_api_key_file)
+        {
+            // The node sends one key, so SGLang's two must be equal.
+            let generated = format!("{:032x}", resources.secret);
+            let key = admin_key.unwrap_or(&generated);
+            self.add_api_key(command, key, resources.runtime_dir);
+        }
+
+        if self.api_key.is_some() {
+            let path = format!("{}/{API_KEY_FILE}", resources.runtime_dir);
             self.set_default(Key::engine_api_key_file, path);
         }
+    }
+
+    /// Passes `key` to the engine outside its command line, which every user can read.
+    fn add_api_key(&mut self, command: &EngineCommand, key: &str, runtime_dir: &str) {
+        let variable = match command.protocol {
+            EngineProtocol::Sglang => command::ADMIN_KEY_VARIABLE,
+            EngineProtocol::LlamaCpp => command::LLAMA_KEY_VARIABLE,
+            _ => command::VLLM_KEY_VARIABLE,
+        };
+        self.env.push((variable, key.to_owned()));
+        self.api_key = Some(key.to_owned());
+
+        if command.protocol == EngineProtocol::Sglang {
+            self.config = Some(access::build_sglang_config(key, &command.yaml));
+            let path = format!("{runtime_dir}/{CONFIG_FILE}");
+            let mut args = self.argv.iter_mut().skip_while(|arg| *arg != "--config");
+            match args.nth(1) {
+                Some(users_path) => *users_path = path,
+                None => self.add_flag("--config", path),
+            }
+        }
+    }
+
+    /// Warns of what the engine's TCP port lets others do.
+    fn report_exposure(&mut self, command: &EngineCommand) {
+        if self.address.is_none() {
+            return;
+        }
+
+        let has_key = self.settings.contains_key(&Key::engine_api_key_file);
+        let has_dev_routes = command.flags.switch(command::DEV_MODE_FLAG) == Some(true)
+            || self.settings.contains_key(&Key::shared_devices);
+        let exposure = access::find_exposure(command.protocol, has_key, has_dev_routes);
+        self.warnings.extend(exposure);
     }
 
     /// Copies the engine's tokenizer and chat template, because gateways build the prompts.
@@ -412,6 +456,10 @@ impl LaunchPlan {
         if !enabled || !is_bound || events.ends_with(":0") {
             self.warnings.push("found no endpoint to subscribe to in the engine's --kv-events-config, so routers will approximate its cache; remove that flag or pass --kv-events-endpoint");
             return;
+        }
+
+        if events.starts_with("tcp://") {
+            self.warnings.push("any program that reaches the TCP port in --kv-events-config can read the tokens of prompts; remove that flag to use private sockets");
         }
 
         self.set_default(Key::kv_events_endpoint, events.replace('*', "127.0.0.1"));

@@ -81,11 +81,8 @@ fn added_flags_match_the_node_settings() {
     let plan = plan("vllm serve a/b");
     let added = flags::EngineFlags::parse(&plan.added_args);
     let setting = |key: Key| plan.settings[&key].text.as_str();
-    assert_eq!(
-        plan.added_args[..4],
-        ["--host", "127.0.0.1", "--port", "9000"]
-    );
-    assert_eq!(setting(Key::engine_url), "http://127.0.0.1:9000");
+    assert_eq!(plan.added_args[..2], ["--uds", "/run/s/http.sock"]);
+    assert_eq!(setting(Key::engine_url), "unix:///run/s/http.sock");
     assert!(added.contains("enable-prompt-tokens-details"));
     let events = added.object("kv-events-config");
     assert_eq!(events["endpoint"], setting(Key::kv_events_endpoint));
@@ -105,7 +102,7 @@ fn user_flags_are_read_in_any_spelling_and_never_overridden() {
          --kv-transfer-config={} --max_num_seqs 8 --revision v1 --no-enable-scale-out",
     );
     assert!(plan.added_args.is_empty());
-    assert_eq!(plan.address, "[::1]:8001");
+    assert_eq!(plan.address.unwrap(), "[::1]:8001");
     assert_eq!(
         plan.settings[&Key::kv_events_endpoint].text,
         "tcp://127.0.0.1:7000"
@@ -124,7 +121,7 @@ fn engine_config_file_is_not_overridden() {
         plan.added_args,
         ["--enable-prompt-tokens-details", "--enable-scale-out"]
     );
-    assert_eq!(plan.address, "127.0.0.1:2");
+    assert_eq!(plan.address.unwrap(), "127.0.0.1:2");
     assert_eq!(plan.api_key.as_deref(), Some("one"));
     assert_eq!(
         plan.settings[&Key::kv_events_endpoint].text,
@@ -445,7 +442,8 @@ fn runtime_adapters_are_enabled_only_for_one_server_on_loopback() {
         "vllm serve a/b --enable-lora -dp 2",
         "env VLLM_ALLOW_RUNTIME_LORA_UPDATING=0 vllm serve a/b --enable-lora",
     ] {
-        assert!(plan(line).env.is_empty(), "{line}");
+        let is_enabled = |(name, _): &(&str, String)| *name == command::LORA_VARIABLE;
+        assert!(!plan(line).env.iter().any(is_enabled), "{line}");
     }
 }
 
@@ -459,31 +457,93 @@ fn development_routes_must_stay_on_loopback() {
 
 #[test]
 fn node_has_sglangs_admin_key_or_names_the_remedy() {
-    let plain = plan("sglang serve");
-    assert!(plain.settings.contains_key(&Key::engine_api_key_file));
-    assert_eq!(
-        plain.env,
-        [("SGLANG_ADMIN_API_KEY", plain.api_key.unwrap())]
-    );
-
-    for (line, key, warns) in [
-        ("env SGLANG_ADMIN_API_KEY=a sglang serve", Some("a"), false),
-        (
-            "sglang serve --api-key a --admin-api-key a",
-            Some("a"),
-            false,
-        ),
-        (
-            "sglang serve --api-key a --admin-api-key b",
-            Some("a"),
-            true,
-        ),
-        ("sglang serve --api-key a", Some("a"), true),
-        ("sglang serve --host 0.0.0.0", None, false),
+    for (line, warns) in [
+        ("env SGLANG_ADMIN_API_KEY=a sglang serve", false),
+        ("sglang serve --api-key a --admin-api-key a", false),
+        ("sglang serve --api-key a --admin-api-key b", true),
+        ("sglang serve --api-key a", true),
     ] {
         let plan = plan(line);
-        assert!(plan.env.is_empty(), "{line}");
-        assert_eq!(plan.api_key.as_deref(), key, "{line}");
+        assert!(plan.env.iter().all(|(_, key)| key == "a"), "{line}");
+        assert_eq!(plan.api_key.as_deref(), Some("a"), "{line}");
         assert_eq!(plan.warnings.concat().contains("--admin-api-key"), warns);
+    }
+}
+
+#[test]
+fn engine_gets_a_private_socket_unless_it_needs_tcp() {
+    for (line, flag) in [
+        ("vllm serve a/b --host 127.0.0.1", "--uds"),
+        ("llama-server", "--host"),
+    ] {
+        let plan = plan(line);
+        assert_eq!(plan.added_args[..2], [flag, "/run/s/http.sock"]);
+        assert!(plan.address.is_none() && plan.warnings.is_empty(), "{line}");
+    }
+
+    for (line, url) in [
+        ("vllm serve a/b --port 1", "http://127.0.0.1:1"),
+        ("vllm serve a/b --ssl-certfile c", "https://127.0.0.1:9000"),
+        ("llama-server --api-prefix /p", "http://127.0.0.1:9000/p"),
+        ("sglang serve", "http://127.0.0.1:9000"),
+    ] {
+        let plan = plan(line);
+        assert_eq!(plan.added_args[..2], ["--host", "127.0.0.1"]);
+        assert_eq!(plan.settings[&Key::engine_url].text, url);
+    }
+}
+
+#[test]
+fn tcp_port_gets_a_key_that_is_not_in_the_command() {
+    for (line, variable) in [
+        ("vllm serve a/b --port 1", "VLLM_API_KEY"),
+        ("llama-server --port 1", "LLAMA_API_KEY"),
+        ("sglang serve", "SGLANG_ADMIN_API_KEY"),
+        ("sglang serve --host 0.0.0.0", "SGLANG_ADMIN_API_KEY"),
+    ] {
+        let plan = plan(line);
+        let key = plan.api_key.unwrap();
+
+        assert!(plan.settings.contains_key(&Key::engine_api_key_file));
+        assert!(!plan.added_args.concat().contains(&key), "{line}");
+        assert_eq!(plan.env, [(variable, key)]);
+    }
+}
+
+#[test]
+fn sglang_reads_its_key_and_the_users_config_from_one_file() {
+    let plain = plan("sglang serve --admin-api-key a");
+    let added = flags::EngineFlags::parse(&plain.added_args);
+    assert_eq!(added.value(&["config"]), Some("/run/s/config.yaml"));
+    assert_eq!(plain.config.unwrap(), "api-key: \"a\"\n");
+
+    let yaml = "---\nadmin-api-key: a\ntp-size: 2\n";
+    let merged = try_plan("sglang serve --config c.yaml", yaml, &[]).unwrap();
+    assert_eq!(merged.argv[2..], ["--config", "/run/s/config.yaml"]);
+    assert!(!merged.added_args.contains(&"--config".to_owned()));
+    assert_eq!(
+        merged.config.unwrap(),
+        "api-key: \"a\"\n<<:\n  admin-api-key: a\n  tp-size: 2\n"
+    );
+}
+
+#[test]
+fn routes_that_no_key_guards_are_reported() {
+    let sharing = [(Key::shared_devices, "/gpu0")];
+    let publisher = r#"sglang serve --kv-events-config {"publisher":"zmq"}"#;
+    for (line, settings, warning) in [
+        ("vllm serve a/b --port 1", &[][..], "/invocations"),
+        ("vllm serve a/b --port 1", &sharing, "replace its weights"),
+        (
+            "env VLLM_SERVER_DEV_MODE=1 vllm serve a/b --port 1",
+            &[],
+            "replace its weights",
+        ),
+        ("sglang serve --grpc-port 1", &[], "cannot give this engine"),
+        ("trtllm-serve a/b", &[], "cannot give this engine"),
+        (publisher, &[], "tokens of prompts"),
+    ] {
+        let plan = try_plan(line, "", settings).unwrap();
+        assert!(plan.warnings.concat().contains(warning), "{line}");
     }
 }
