@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use parking_lot::Mutex;
 use starling_ids::ModelId;
+use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::routing::ClientTimeouts;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -17,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use crate::Limits;
 use crate::error::HttpError;
 use crate::metrics::{GatewayMetrics, ModelMetrics, Route, StatusClass};
+use crate::preprocess::WorkBudget;
 use crate::tenant_capacity::{Quota, QuotaError, Reservation, Resource, Tenant};
 use crate::timeout_estimator::{Client, TimeoutEstimator};
 
@@ -55,6 +57,8 @@ pub(crate) struct AdmissionPermit {
     client: Option<Client>,
     outcome: Option<StatusClass>,
     arrived_at: Instant,
+    /// Set if the request was refused at admission for its tenant's token rate limit.
+    pub(crate) exceeded_rate_limit: Option<RateLimitStatus>,
 }
 
 impl AdmissionController {
@@ -99,6 +103,7 @@ impl AdmissionController {
             client: None,
             outcome: None,
             arrived_at: Instant::now(),
+            exceeded_rate_limit: None,
         }
     }
 
@@ -213,6 +218,11 @@ impl AdmissionPermit {
     /// Accounts `bytes` more to the request.
     pub(crate) fn add_memory(&mut self, bytes: usize) -> Result<(), HttpError> {
         self.set_memory(self.memory_bytes + bytes)
+    }
+
+    /// Returns the budget for one job, whose working memory counts against the tenant's share.
+    pub(crate) fn work_budget(&self) -> WorkBudget {
+        WorkBudget::new(self.memory.as_ref())
     }
 
     /// Detaches the memory reservation, for a buffer that outlives the request.

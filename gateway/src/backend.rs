@@ -171,6 +171,15 @@ pub trait Backend: Send + Sync + 'static {
         call: BackendRequest,
     ) -> BoxFuture<'static, Result<GenerationStream, GenerateError>>;
 
+    /// Fails if a tenant with a limit of `per_minute` tokens has none left.
+    fn check_rate_limit(
+        &self,
+        _tenant: &str,
+        _per_minute: u64,
+    ) -> BoxFuture<'static, Result<(), GenerateError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
     /// Returns this node's view of the tenant's rate limit, if it has one.
     fn rate_limit_status(&self, _identity: &RequestIdentity) -> Option<RateLimitStatus> {
         None

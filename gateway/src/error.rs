@@ -264,7 +264,9 @@ fn map_prompt_error(error: &PromptError) -> (StatusCode, &'static str) {
         | PromptError::UnsupportedReasoningFormat => (StatusCode::BAD_REQUEST, "unsupported_value"),
         PromptError::TooLong { .. } => (StatusCode::BAD_REQUEST, "context_length_exceeded"),
         PromptError::TemplateLimit(_) => (StatusCode::BAD_REQUEST, "template_limit_exceeded"),
-        PromptError::Model { .. } => (StatusCode::INTERNAL_SERVER_ERROR, "model_error"),
+        PromptError::Model { .. } | PromptError::TimeLimit(_) | PromptError::Interrupted => {
+            (StatusCode::INTERNAL_SERVER_ERROR, "model_error")
+        }
     }
 }
 

@@ -40,7 +40,7 @@ pub struct Limits {
     /// Percentage of a model's total `max_num_seqs` that one tenant may occupy. Ignored with a
     /// single tenant.
     pub tenant_slots_percent: u8,
-    /// Threads that parse, render and tokenize large requests; 0 means one per core, and at least
+    /// Threads that render and tokenize requests and parse large ones; 0 means one per core, and at least
     /// two.
     pub tokenizer_threads: usize,
     /// Instruction budget (MiniJinja fuel) per chat template rendering: one unit per instruction or

@@ -47,7 +47,7 @@ pub(crate) enum QuotaError {
     TenantShare(Resource),
     /// The reservation would not fit on an idle gateway either.
     #[error(
-        "this request needs more than its tenant's share of the gateway's {} {} (--{}); send fewer prompts, lower `n`, \
+        "this request needs more than its tenant's share of the gateway's {} {} (--{}); send fewer or shorter prompts, lower `n`, \
          `max_tokens` or `logprobs`, or set `stream`",
         .0.capacity, .0.unit, .0.flag
     )]
@@ -112,6 +112,11 @@ impl Quota {
 impl Reservation {
     pub(crate) fn tenant(&self) -> &Tenant {
         &self.tenant
+    }
+
+    /// Returns an empty reservation of the same quota for the same tenant.
+    pub(crate) fn sibling(&self) -> Self {
+        self.quota.empty_reservation(&self.tenant)
     }
 
     /// Changes the reserved amount. Shrinking always succeeds; an error leaves the amount

@@ -138,7 +138,11 @@ fn parse() -> Result<Cli, CliError> {
 }
 
 fn execute(cli: Cli) -> Result<(), CliError> {
-    let runtime = tokio::runtime::Runtime::new()
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        // Spares each rendering of a chat template the switch to a temporary stack.
+        .thread_stack_size(starling_gateway::preprocess::chat_template::STACK_BYTES + (1 << 20))
+        .build()
         .map_err(|error| CliError::Failed(format!("failed to start the async runtime: {error}")))?;
     let result = runtime.block_on(dispatch(cli.subcommand));
 

@@ -150,6 +150,16 @@ impl Backend for ClusterBackend {
         async move { client.generate(call).await.map(StreamExt::boxed) }.boxed()
     }
 
+    fn check_rate_limit(
+        &self,
+        tenant: &str,
+        per_minute: u64,
+    ) -> BoxFuture<'static, Result<(), GenerateError>> {
+        let client = self.client.clone();
+        let tenant = tenant.to_owned();
+        async move { client.check_rate_limit(&tenant, per_minute).await }.boxed()
+    }
+
     fn rate_limit_status(&self, identity: &RequestIdentity) -> Option<RateLimitStatus> {
         let limit = identity.tokens_per_minute?;
         Some(self.client.rate_limit_status(&identity.tenant, limit))

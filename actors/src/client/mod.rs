@@ -113,6 +113,15 @@ impl ClusterClient {
         self.rate_limiter.status(tenant, per_minute)
     }
 
+    /// Fails with [`GenerateError::TenantLimit`] if the tenant has no tokens left.
+    pub async fn check_rate_limit(
+        &self,
+        tenant: &str,
+        per_minute: u64,
+    ) -> Result<(), GenerateError> {
+        self.rate_limiter.check(tenant, per_minute).await
+    }
+
     /// Returns the number of partitions that a model's routing is sharded into.
     pub fn num_partitions(&self, model: &ModelId) -> u32 {
         self.catalog().num_partitions(model)

@@ -250,12 +250,45 @@ impl RateLimiter {
             });
         }
 
+        self.charge(tenant, per_minute, prompt + reserved).await?;
+
+        Ok(Some(QuotaCharge {
+            limiter: self.clone(),
+            tenant: tenant.to_owned(),
+            per_minute,
+            prompt,
+            is_prompt_estimated: spec.pass_through.is_some() && !part.prompt_charged,
+            reserved,
+            generated: None,
+            unfinished: (0..spec.choices).collect(),
+            gateways: None,
+        }))
+    }
+
+    /// Fails if the tenant has no tokens left. Costs no RPC while the local view shows some.
+    pub(crate) async fn check(&self, tenant: &str, per_minute: u64) -> Result<(), GenerateError> {
+        if self.status(tenant, per_minute).remaining > 0 {
+            return Ok(());
+        }
+        // Only a renewal repays a debt, so the local view alone would refuse the tenant forever.
+        self.quota.lock().set_limit(tenant, per_minute, self.now());
+        self.charge(tenant, per_minute, 0).await
+    }
+
+    /// Charges `tokens` once the tenant's balance is positive, renewing the lease if necessary.
+    async fn charge(
+        &self,
+        tenant: &str,
+        per_minute: u64,
+        tokens: u64,
+    ) -> Result<(), GenerateError> {
+        let quota = || self.quota.lock();
         let mut renewal_guard = None;
         let mut renewals = 0;
         loop {
-            let outcome = quota().try_charge(tenant, prompt + reserved, self.now());
+            let outcome = quota().try_charge(tenant, tokens, self.now());
             match outcome {
-                ChargeOutcome::Charged => break,
+                ChargeOutcome::Charged => return Ok(()),
                 ChargeOutcome::Denied(wait) => {
                     return Err(rate_limit_error(tenant, wait.as_millis()));
                 }
@@ -276,18 +309,6 @@ impl RateLimiter {
                 }
             }
         }
-
-        Ok(Some(QuotaCharge {
-            limiter: self.clone(),
-            tenant: tenant.to_owned(),
-            per_minute,
-            prompt,
-            is_prompt_estimated: spec.pass_through.is_some() && !part.prompt_charged,
-            reserved,
-            generated: None,
-            unfinished: (0..spec.choices).collect(),
-            gateways: None,
-        }))
     }
 
     /// Renews the lease, falling back to the local share if the tenant's router node is

@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 
+use super::rate_limit_headers;
 use crate::admission::AdmissionPermit;
 use crate::error::{JSON_CONTENT_TYPE, RequestError};
 use crate::metrics::StatusClass;
@@ -54,7 +55,12 @@ pub(crate) fn reject(error: &RequestError, mut permit: AdmissionPermit) -> Respo
         tracing::warn!(code = api_error.code, message = %api_error.message, "request failed");
     }
     permit.set_outcome(StatusClass::from_status(api_error.status.as_u16()));
-    api_error.to_response()
+
+    let mut response = api_error.to_response();
+    if let Some(status) = permit.exceeded_rate_limit {
+        rate_limit_headers::insert(response.headers_mut(), status);
+    }
+    response
 }
 
 impl hyper::body::Body for PermitBody {

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use starling_ids::TokenId;
 use starling_protocol::media::{MARKED_TOKENS, Media, MediaItem, Modality};
 
-use crate::preprocess::{Conversation, EncodeOptions, ModelTokenizer};
+use crate::preprocess::{Conversation, EncodeOptions, ModelTokenizer, WorkBudget};
 
 /// What an engine makes of one media item.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -44,6 +44,7 @@ impl ProbePrompt {
         tokenizer: &ModelTokenizer,
         modality: Modality,
         unix_s: i64,
+        budget: &WorkBudget,
     ) -> Option<Self> {
         let encode = |parts| {
             let conversation = Conversation {
@@ -54,6 +55,7 @@ impl ProbePrompt {
             let options = EncodeOptions {
                 context_length: u32::MAX as usize,
                 cache_salt: None,
+                budget: budget.clone(),
             };
             tokenizer.encode_chat(conversation, format, unix_s, &options)
         };

@@ -7,10 +7,9 @@
 mod jinja2;
 mod message_format;
 mod python_methods;
+mod sandbox;
+mod source_limits;
 mod text_parts;
-
-use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use minijinja::value::Serde;
 use minijinja::{Environment, Error, ErrorKind, Value, context};
@@ -18,12 +17,14 @@ use serde_json::json;
 use starling_protocol::tokenizer::TokenizerBundle;
 
 use self::message_format::MessageFormat;
-use super::{Conversation, PromptEnd, PromptError};
+use self::sandbox::Program;
+pub use self::sandbox::STACK_BYTES;
+use super::{Conversation, PromptEnd, PromptError, WorkBudget};
 use crate::Limits;
 use crate::limits::MAX_TEXT_BYTES;
 
-const DEFAULT_TEMPLATE: &str = "default";
-const TOOL_TEMPLATE: &str = "tool_use";
+/// The rest of a larger body is media, which no template receives.
+const MAX_OUTPUT_BYTES: usize = 2 * MAX_TEXT_BYTES + (1 << 20);
 
 /// Bounds on one rendering.
 #[derive(Debug, Clone, Copy)]
@@ -38,8 +39,7 @@ impl From<&Limits> for TemplateLimits {
     fn from(limits: &Limits) -> Self {
         Self {
             fuel: limits.template_fuel,
-            // The rest of a larger body is media, which no template receives.
-            output_bytes: 2 * limits.max_body_size.min(MAX_TEXT_BYTES) + (1 << 20),
+            output_bytes: MAX_OUTPUT_BYTES.min(2 * limits.max_body_size + (1 << 20)),
         }
     }
 }
@@ -50,59 +50,49 @@ impl Default for TemplateLimits {
     }
 }
 
-/// A buffer that fails writes beyond `limit` bytes.
-struct BoundedOutput {
-    bytes: Vec<u8>,
-    limit: usize,
-}
-
-impl io::Write for BoundedOutput {
-    fn write(&mut self, data: &[u8]) -> io::Result<usize> {
-        if self.bytes.len() + data.len() > self.limit {
-            return Err(io::ErrorKind::QuotaExceeded.into());
-        }
-        self.bytes.write(data)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
-/// One template of an environment.
+/// One template of a model.
 #[derive(Debug)]
-struct NamedTemplate {
-    name: &'static str,
+struct Variant {
+    program: Program,
     format: MessageFormat,
+}
+
+/// Renders the programs of one model.
+#[derive(Debug)]
+struct Renderer {
+    environment: Environment<'static>,
+    max_output_bytes: usize,
 }
 
 /// A model's compiled chat templates.
 #[derive(Debug)]
 pub struct ChatTemplate {
-    environment: Environment<'static>,
-    default: NamedTemplate,
+    renderer: Renderer,
+    default: Variant,
     /// Replaces `default` for conversations with tools.
-    tool_use: Option<NamedTemplate>,
-    max_output_bytes: usize,
-    has_hit_limit: AtomicBool,
+    tool_use: Option<Variant>,
+    /// The budget of the job that loads the model.
+    probe_budget: WorkBudget,
 }
 
 impl ChatTemplate {
-    /// Compiles a model's templates, if it has any.
+    /// Compiles a model's templates, if it has any. `budget` also covers the probes.
     pub fn from_bundle(
         bundle: &TokenizerBundle,
         limits: TemplateLimits,
+        budget: &WorkBudget,
     ) -> Result<Option<Self>, PromptError> {
         let source = bundle.chat_template.as_ref();
         source
-            .map(|source| Self::compile(source, bundle, limits))
+            .map(|source| Self::compile(source, bundle, limits, budget))
             .transpose()
     }
 
     /// Checks that a model's templates compile and accept a simple conversation. A model without a
     /// template passes.
     pub fn validate(bundle: &TokenizerBundle) -> Result<(), PromptError> {
-        let Some(template) = Self::from_bundle(bundle, TemplateLimits::default())? else {
+        let budget = WorkBudget::default();
+        let Some(template) = Self::from_bundle(bundle, TemplateLimits::default(), &budget)? else {
             return Ok(());
         };
         let render = |roles: &[&str]| {
@@ -113,7 +103,7 @@ impl ChatTemplate {
                 messages: messages.collect(),
                 ..Conversation::default()
             };
-            template.render(&conversation, 0)
+            template.render_probe(&conversation)
         };
         match render(&["system", "user"]).or_else(|_| render(&["user"])) {
             Err(PromptError::Rejected(reason)) => Err(PromptError::invalid_template(reason)),
@@ -126,6 +116,7 @@ impl ChatTemplate {
         source: &str,
         bundle: &TokenizerBundle,
         limits: TemplateLimits,
+        budget: &WorkBudget,
     ) -> Result<Self, PromptError> {
         let mut environment = jinja2::environment().map_err(PromptError::invalid_template)?;
         environment.set_fuel(Some(limits.fuel));
@@ -133,43 +124,24 @@ impl ChatTemplate {
             environment.add_global(name.to_owned(), text);
         }
 
-        let mut compiled = Self {
+        let renderer = Renderer {
             environment,
-            default: NamedTemplate {
-                name: DEFAULT_TEMPLATE,
-                format: MessageFormat::default(),
-            },
-            tool_use: None,
             max_output_bytes: limits.output_bytes,
-            has_hit_limit: AtomicBool::new(false),
         };
-
-        compiled.default = compiled.add_template(DEFAULT_TEMPLATE, source)?;
-        if let Some(source) = &bundle.tool_chat_template {
-            compiled.tool_use = Some(compiled.add_template(TOOL_TEMPLATE, source)?);
-        }
-        Ok(compiled)
+        let compile = |source| renderer.compile(source, budget);
+        Ok(Self {
+            default: compile(source)?,
+            tool_use: bundle
+                .tool_chat_template
+                .as_deref()
+                .map(compile)
+                .transpose()?,
+            probe_budget: budget.clone(),
+            renderer,
+        })
     }
 
-    fn add_template(
-        &mut self,
-        name: &'static str,
-        source: &str,
-    ) -> Result<NamedTemplate, PromptError> {
-        self.environment
-            .add_template_owned(name, jinja2::translate(source))
-            .map_err(PromptError::invalid_template)?;
-        let format = MessageFormat::detect(source, |format, messages| {
-            let probe = Conversation {
-                messages,
-                ..Conversation::default()
-            };
-            self.render_named(name, format, &probe, 0).ok()
-        });
-        Ok(NamedTemplate { name, format })
-    }
-
-    fn select(&self, conversation: &Conversation) -> &NamedTemplate {
+    fn select(&self, conversation: &Conversation) -> &Variant {
         match &self.tool_use {
             Some(template) if !conversation.tools.is_empty() => template,
             _ => &self.default,
@@ -191,21 +163,45 @@ impl ChatTemplate {
     }
 
     /// Renders a conversation. `unix_s` is the time that `strftime_now` formats, in UTC.
-    pub fn render(&self, conversation: &Conversation, unix_s: i64) -> Result<String, PromptError> {
-        let template = self.select(conversation);
-        self.render_named(template.name, &template.format, conversation, unix_s)
+    pub fn render(
+        &self,
+        conversation: &Conversation,
+        unix_s: i64,
+        budget: &WorkBudget,
+    ) -> Result<String, PromptError> {
+        let Variant { program, format } = self.select(conversation);
+        self.renderer
+            .render(program, format, conversation, unix_s, budget)
     }
 
-    fn render_named(
+    /// Renders a conversation that tests the template while the model loads.
+    pub(super) fn render_probe(&self, conversation: &Conversation) -> Result<String, PromptError> {
+        self.render(conversation, 0, &self.probe_budget)
+    }
+}
+
+impl Renderer {
+    fn compile(&self, source: &str, budget: &WorkBudget) -> Result<Variant, PromptError> {
+        let program = Program::compile(&self.environment, &jinja2::translate(source));
+        let program = program.map_err(PromptError::invalid_template)?;
+        let format = MessageFormat::detect(source, |format, messages| {
+            let probe = Conversation {
+                messages,
+                ..Conversation::default()
+            };
+            self.render(&program, format, &probe, 0, budget).ok()
+        });
+        Ok(Variant { program, format })
+    }
+
+    fn render(
         &self,
-        name: &str,
+        program: &Program,
         format: &MessageFormat,
         conversation: &Conversation,
         unix_s: i64,
+        budget: &WorkBudget,
     ) -> Result<String, PromptError> {
-        let template = self.environment.get_template(name);
-        let template = template.map_err(PromptError::invalid_template)?;
-
         let Conversation {
             messages,
             tools,
@@ -221,33 +217,22 @@ impl ChatTemplate {
             ..if template_kwargs.is_null() { Value::from(Serde(json!({}))) } else { Value::from(Serde(template_kwargs)) }
         };
 
-        let mut output = BoundedOutput {
-            bytes: Vec::with_capacity(1024),
-            limit: self.max_output_bytes,
-        };
-        template
-            .render_captured_to(context, &mut output)
-            .map_err(|error| self.to_prompt_error(&error))?;
-        let rendered = String::from_utf8(output.bytes);
-        end.cut(rendered.map_err(|error| PromptError::Rejected(error.to_string()))?)
+        let rendered = program.render(&self.environment, context, budget);
+        budget.check()?;
+        let rendered = rendered.map_err(|error| to_prompt_error(&error))?;
+        if rendered.len() > self.max_output_bytes {
+            return Err(to_prompt_error(&ErrorKind::WriteFailure.into()));
+        }
+        end.cut(rendered)
     }
+}
 
-    /// Whether any rendering has exceeded the [`TemplateLimits`].
-    pub fn has_hit_limit(&self) -> bool {
-        self.has_hit_limit.load(Ordering::Relaxed)
-    }
-
-    fn to_prompt_error(&self, error: &Error) -> PromptError {
-        let limit = match error.kind() {
-            ErrorKind::OutOfFuel => "fuel limit (--template-fuel)",
-            ErrorKind::WriteFailure => {
-                "output limit (derived from --max-body-size, at most 17 MiB)"
-            }
-            _ => return PromptError::Rejected(error_message(error)),
-        };
-        self.has_hit_limit.store(true, Ordering::Relaxed);
-        PromptError::TemplateLimit(limit)
-    }
+fn to_prompt_error(error: &Error) -> PromptError {
+    PromptError::TemplateLimit(match error.kind() {
+        ErrorKind::OutOfFuel => "fuel limit (--template-fuel)",
+        ErrorKind::WriteFailure => "output limit (derived from --max-body-size, at most 17 MiB)",
+        _ => return PromptError::Rejected(error_message(error)),
+    })
 }
 
 /// Formats a template error without its source location, since the client cannot see the template.

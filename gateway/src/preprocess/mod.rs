@@ -14,12 +14,17 @@ pub mod special_tokens;
 pub mod template_capabilities;
 pub(crate) mod tokenization_cache;
 pub mod tokenizer;
+mod tokenizer_limits;
+mod work_budget;
+
+use std::time::Duration;
 
 pub use prompt_end::PromptEnd;
 use serde_json::Value as Json;
 use starling_ids::TokenId;
 use thiserror::Error;
 pub use tokenizer::{EncodeOptions, ModelTokenizer};
+pub use work_budget::WorkBudget;
 
 /// Validated chat template input, in Hugging Face's format.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -110,6 +115,14 @@ pub enum PromptError {
         "the model's chat template exceeded its {0}; shorten the conversation or raise the limit"
     )]
     TemplateLimit(&'static str),
+    /// Loading, rendering or tokenizing did not end in time.
+    #[error(
+        "the model's tokenizer or chat template took longer than {0:?}; shorten the prompt, or check the model's files"
+    )]
+    TimeLimit(Duration),
+    /// The [`WorkBudget`] was cancelled or had no memory left.
+    #[error("preprocessing was interrupted")]
+    Interrupted,
     /// The prompt has no tokens.
     #[error("the prompt is empty")]
     Empty,

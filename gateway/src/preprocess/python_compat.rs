@@ -17,6 +17,8 @@ pub struct JsonStyle {
     pub ensure_ascii: bool,
     /// The item and key separators.
     pub separators: Option<(String, String)>,
+    /// Once the text is longer than this, further items are left out.
+    pub max_bytes: Option<usize>,
 }
 
 /// Python's `json.dumps(value)`. Non-JSON types are written as strings.
@@ -66,6 +68,9 @@ impl JsonStyle {
         out.push(brackets[0]);
         let mut empty = true;
         for (item, key) in items {
+            if self.max_bytes.is_some_and(|max| out.len() > max) {
+                return;
+            }
             if !empty {
                 out.push_str(item_separator);
             }
@@ -328,7 +333,7 @@ mod tests {
             indent: Some(2),
             sort_keys: true,
             ensure_ascii: true,
-            separators: None,
+            ..JsonStyle::default()
         };
         assert_eq!(
             json_dumps(&value, &style),

@@ -28,7 +28,7 @@ impl EffortMapping {
             if let Some(effort) = effort {
                 conversation.template_kwargs[VARIABLE] = effort.into();
             }
-            template.render(&conversation, 0).is_ok()
+            template.render_probe(&conversation).is_ok()
         };
 
         if !renders(None) {

@@ -55,7 +55,7 @@ impl TemplateCapabilities {
                 requires_content,
             };
             let conversation = probe_with_tool_call(&arguments, style);
-            let rendered = template.render(&conversation, 0).ok()?;
+            let rendered = template.render_probe(&conversation).ok()?;
 
             // Skip the tool definitions, which may contain example calls.
             let (_, call_text) = rendered.rsplit_once(PROBE_MESSAGE)?;
@@ -66,7 +66,7 @@ impl TemplateCapabilities {
         });
 
         let lists_tools = template
-            .render(&probe_conversation(), 0)
+            .render_probe(&probe_conversation())
             .is_ok_and(|rendered| rendered.contains(PROBE_NAME));
 
         let mut call_style = detected.as_ref().map(|(style, _)| *style);
@@ -114,7 +114,7 @@ impl TemplateCapabilities {
 
     fn render_probe(self, template: &ChatTemplate, mut probe: Conversation) -> Option<String> {
         self.adapt(&mut probe, self.format.unwrap_or(ToolFormat::Hermes));
-        template.render(&probe, 0).ok()
+        template.render_probe(&probe).ok()
     }
 
     /// Whether `template` renders a tool result, followed by a user message if there is `text`.

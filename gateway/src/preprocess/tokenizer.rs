@@ -1,11 +1,12 @@
 //! Converts conversations and text prompts to token IDs for one model.
 
+use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
 
 use starling_ids::TokenId;
 use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::tokenizer::TokenizerBundle;
-use tokenizers::Tokenizer;
+use tokenizers::{PostProcessorWrapper, Tokenizer};
 
 use super::chat_template::{ChatTemplate, TemplateLimits};
 use super::media_parts::MediaParts;
@@ -15,10 +16,11 @@ use super::reasoning_effort::EffortMapping;
 use super::special_tokens::{AddedTokenMatcher, Segment, TokenEscaper};
 use super::template_capabilities::TemplateCapabilities;
 use super::tokenization_cache::TokenizationCache;
-use super::{ChatPrompt, Conversation, PromptError};
+use super::{ChatPrompt, Conversation, PromptError, WorkBudget, tokenizer_limits};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::postprocess::TokenDecoder;
 use crate::postprocess::tool_parsers::ToolFormat;
+use crate::tenant_capacity::Reservation;
 
 /// Bytes tokenized at a time by `check_length`, which rejects oversize prompts early.
 const CHUNK_BYTES: usize = 8 << 10;
@@ -30,6 +32,16 @@ const CHUNK_SLACK_TOKENS: usize = 16;
 const UNCHECKED_BYTES_PER_TOKEN: usize = 6;
 /// Text above this size always goes through `check_length`, however long the context.
 const MAX_UNCHECKED_BYTES: usize = 1 << 20;
+/// Text above `MAX_UNCHECKED_BYTES` is not tokenized if it has more bytes per token of context.
+/// Only runs of one character reach this ratio.
+const MAX_BYTES_PER_TOKEN: usize = 16;
+
+/// Copies of a text that rendering or the fast path holds at once, counting token IDs as text.
+const TEXT_COPIES: usize = 4;
+/// What `tokenizers` allocates for each byte that it encodes, mostly for offsets.
+const ENCODING_BYTES_PER_BYTE: usize = 50;
+/// The expansion of text that `ENCODING_BYTES_PER_BYTE` includes.
+const USUAL_EXPANSION: usize = 3;
 
 /// A model's tokenizer, chat template and sampling defaults.
 #[derive(Debug)]
@@ -42,10 +54,14 @@ pub struct ModelTokenizer {
     added_tokens: AddedTokenMatcher,
     /// Fast path for the text between special tokens, if supported.
     fast_encoder: Option<CachedBpeEncoder>,
+    /// The memory that `tokenizers` needs for each byte of text.
+    encoding_bytes_per_byte: usize,
     cache: TokenizationCache,
     template: Option<ChatTemplate>,
     capabilities: Option<TemplateCapabilities>,
     efforts: EffortMapping,
+    /// The words of the chat templates, among which are all variables that they read.
+    template_words: HashSet<String>,
     parsers: ParserSelection,
     bos: Option<TokenId>,
     sampling_defaults: SamplingDefaults,
@@ -60,18 +76,29 @@ pub struct EncodeOptions {
     /// Partitions the tokenization cache, whose hits are otherwise a timing side channel between
     /// tenants.
     pub cache_salt: Option<String>,
+    /// Pays for the working memory.
+    pub budget: WorkBudget,
 }
 
 impl ModelTokenizer {
     /// Parses the tokenizer and compiles the chat template. Takes about 100 ms for a typical
     /// vocabulary.
-    pub fn new(bundle: &TokenizerBundle, limits: TemplateLimits) -> Result<Self, PromptError> {
+    pub fn load(
+        bundle: &TokenizerBundle,
+        limits: TemplateLimits,
+        budget: &WorkBudget,
+    ) -> Result<Self, PromptError> {
+        let expansion = tokenizer_limits::check(&bundle.tokenizer_json);
+        let expansion = expansion.map_err(PromptError::invalid_tokenizer)?;
+
         let parsed = bundle.tokenizer_json.parse::<Tokenizer>();
         let mut tokenizer = parsed.map_err(PromptError::invalid_tokenizer)?;
         tokenizer
             .with_truncation(None)
             .map_err(PromptError::invalid_tokenizer)?;
         tokenizer.with_padding(None);
+        // Without special tokens to add, a post-processor could only repeat the text.
+        tokenizer.with_post_processor(None::<PostProcessorWrapper>);
 
         let bos_token = bundle.bos_token.as_deref();
         let bos = bundle.add_bos.then(|| {
@@ -85,7 +112,7 @@ impl ModelTokenizer {
             .tool_chat_template
             .as_ref()
             .or(bundle.chat_template.as_ref());
-        let template = ChatTemplate::from_bundle(bundle, limits)?;
+        let template = ChatTemplate::from_bundle(bundle, limits, budget)?;
         let capabilities = template
             .as_ref()
             .zip(source)
@@ -97,6 +124,12 @@ impl ModelTokenizer {
                 .as_ref()
                 .map(EffortMapping::probe)
                 .unwrap_or_default(),
+            template_words: [&bundle.chat_template, &bundle.tool_chat_template]
+                .into_iter()
+                .flatten()
+                .flat_map(|source| source.split(|c: char| !c.is_alphanumeric() && c != '_'))
+                .map(str::to_owned)
+                .collect(),
             parsers: ParserSelection::new(bundle, capabilities.and_then(|probed| probed.format))?,
             special_tokens: AddedTokenMatcher::special(&tokenizer)?,
             added_tokens: AddedTokenMatcher::non_special(&tokenizer)?,
@@ -108,6 +141,7 @@ impl ModelTokenizer {
             decoder: Arc::new(TokenDecoder::new(&tokenizer)),
             template,
             plain_tokenizer: OnceLock::new(),
+            encoding_bytes_per_byte: ENCODING_BYTES_PER_BYTE * expansion.div_ceil(USUAL_EXPANSION),
             cache: TokenizationCache::default(),
             bos,
             sampling_defaults: bundle.sampling_defaults,
@@ -139,6 +173,11 @@ impl ModelTokenizer {
     /// Returns the mapping to the reasoning efforts that the chat template accepts.
     pub fn efforts(&self) -> EffortMapping {
         self.efforts
+    }
+
+    /// Whether the model has a chat template, and the template does not read the variable `name`.
+    pub fn ignores_variable(&self, name: &str) -> bool {
+        self.template.is_some() && !self.template_words.contains(name)
     }
 
     /// Returns the model's output parsers.
@@ -173,6 +212,10 @@ impl ModelTokenizer {
             return Err(PromptError::NoTemplate);
         };
 
+        let budget = &options.budget;
+        let _memory =
+            budget.reserve(TEXT_COPIES * conversation.text_bytes().min(MAX_TEXT_BYTES))?;
+
         template.join_text_parts(&mut conversation);
         let media = MediaParts::flatten(&mut conversation.messages)?;
         self.efforts.apply(&mut conversation.template_kwargs);
@@ -183,19 +226,23 @@ impl ModelTokenizer {
         media.restore(&mut conversation.messages)?;
 
         let context = options.context_length;
-        let render = |conversation: &Conversation| match template.render(conversation, unix_s) {
-            // Agents compact their history only after a context overflow.
-            Err(PromptError::TemplateLimit(_)) if conversation.text_bytes() > MAX_TEXT_BYTES => {
-                let param = "messages";
-                Err(PromptError::TooLong { param, context })
-            }
-            result => result,
-        };
+        let render =
+            |conversation: &Conversation| match template.render(conversation, unix_s, budget) {
+                // Agents compact their history only after a context overflow.
+                Err(PromptError::TemplateLimit(_))
+                    if conversation.text_bytes() > MAX_TEXT_BYTES =>
+                {
+                    let param = "messages";
+                    Err(PromptError::TooLong { param, context })
+                }
+                result => result,
+            };
 
         let needs_escaping = |texts: &[_]| self.special_tokens.occurs_in_json(texts);
         if !conversation.client_values().into_iter().any(needs_escaping) {
             let rendered = render(&conversation)?;
-            self.check_length("messages", &rendered, &TokenEscaper::default(), context)?;
+            let _memory =
+                self.admit_text("messages", &rendered, &TokenEscaper::default(), options)?;
             let ids = self.encode_with_special_tokens(&rendered, options)?;
             return build_chat_prompt(ids, &rendered, suffix_bytes);
         }
@@ -206,7 +253,7 @@ impl ModelTokenizer {
             TokenEscaper::escape(&self.special_tokens, &mut conversation.client_values_mut())
                 .ok_or_else(no_placeholder)?;
         let rendered = render(&conversation)?;
-        self.check_length("messages", &rendered, &escaper, context)?;
+        let _memory = self.admit_text("messages", &rendered, &escaper, options)?;
 
         let mut ids = Vec::new();
         for segment in self.special_tokens.split(&rendered) {
@@ -227,8 +274,7 @@ impl ModelTokenizer {
         text: &str,
         options: &EncodeOptions,
     ) -> Result<Vec<TokenId>, PromptError> {
-        let context = options.context_length;
-        self.check_length("prompt", text, &TokenEscaper::default(), context)?;
+        let _memory = self.admit_text("prompt", text, &TokenEscaper::default(), options)?;
         let mut ids: Vec<_> = self.bos.into_iter().collect();
         ids.extend(self.encode_with_special_tokens(text, options)?);
         require_non_empty(ids)
@@ -246,17 +292,34 @@ impl ModelTokenizer {
     }
 
     /// Decodes token IDs, including special tokens.
-    pub fn decode(&self, ids: &[TokenId]) -> Result<String, PromptError> {
+    pub fn decode(&self, ids: &[TokenId], budget: &WorkBudget) -> Result<String, PromptError> {
+        let _memory = self.reserve_for_decoding(ids, budget)?;
         self.tokenizer
             .decode(ids, false)
             .map_err(PromptError::invalid_tokenizer)
     }
 
-    /// Whether the chat template has proven too expensive to render on an async runtime thread.
-    pub fn has_expensive_template(&self) -> bool {
-        self.template
-            .as_ref()
-            .is_some_and(ChatTemplate::has_hit_limit)
+    /// Reserves the memory that the text of `ids` takes as a string for each token.
+    pub(crate) fn reserve_for_decoding(
+        &self,
+        ids: &[TokenId],
+        budget: &WorkBudget,
+    ) -> Result<Option<Reservation>, PromptError> {
+        let entries = ids.iter().filter_map(|id| self.vocabulary_entry(*id));
+        let sizes = entries.map(|text| size_of::<String>() + TEXT_COPIES * text.len());
+        budget.reserve(sizes.sum())
+    }
+
+    /// Checks the length of a prompt, and reserves the memory for its copies and token IDs.
+    fn admit_text(
+        &self,
+        param: &'static str,
+        text: &str,
+        escaper: &TokenEscaper,
+        options: &EncodeOptions,
+    ) -> Result<Option<Reservation>, PromptError> {
+        self.check_length(param, text, escaper, options)?;
+        options.budget.reserve(TEXT_COPIES * text.len())
     }
 
     /// Rejects text far longer than `context` tokens, at a cost that depends on the context rather
@@ -270,13 +333,15 @@ impl ModelTokenizer {
         param: &'static str,
         text: &str,
         escaper: &TokenEscaper,
-        context: usize,
+        options: &EncodeOptions,
     ) -> Result<(), PromptError> {
+        let context = options.context_length;
         let unchecked_bytes = context * UNCHECKED_BYTES_PER_TOKEN;
         if text.len() <= unchecked_bytes.clamp(CHUNK_BYTES, MAX_UNCHECKED_BYTES) {
             return Ok(());
         }
-        if text.len() > unchecked_bytes.max(MAX_TEXT_BYTES) {
+        let max_bytes = (context * MAX_BYTES_PER_TOKEN).clamp(MAX_UNCHECKED_BYTES, MAX_TEXT_BYTES);
+        if text.len() > unchecked_bytes.max(max_bytes) {
             return Err(PromptError::TooLong { param, context });
         }
 
@@ -305,7 +370,7 @@ impl ModelTokenizer {
             };
             while !rest.is_empty() {
                 let end = ceil_char_boundary(rest, CHUNK_BYTES);
-                let ids = self.encode_uncached(&escaper.unescape(&rest[..end]))?;
+                let ids = self.encode_uncached(&escaper.unescape(&rest[..end]), &options.budget)?;
                 rest = &rest[end..];
                 let slack = usize::from(!rest.is_empty()) * CHUNK_SLACK_TOKENS;
                 add_tokens(ids.len().saturating_sub(slack))?;
@@ -321,7 +386,7 @@ impl ModelTokenizer {
         options: &EncodeOptions,
     ) -> Result<Vec<TokenId>, PromptError> {
         if self.fast_encoder.is_none() {
-            return self.encode(&self.tokenizer, text);
+            return self.encode(&self.tokenizer, text, &options.budget);
         }
         let mut ids = Vec::with_capacity(text.len() / 3);
         for segment in self.special_tokens.split(text) {
@@ -341,19 +406,29 @@ impl ModelTokenizer {
     ) -> Result<Vec<TokenId>, PromptError> {
         let salt = options.cache_salt.as_deref().unwrap_or_default();
         self.cache
-            .get_or_encode(salt, text, || self.encode_uncached(text))
+            .get_or_encode(salt, text, || self.encode_uncached(text, &options.budget))
     }
 
-    fn encode_uncached(&self, text: &str) -> Result<Vec<TokenId>, PromptError> {
+    fn encode_uncached(
+        &self,
+        text: &str,
+        budget: &WorkBudget,
+    ) -> Result<Vec<TokenId>, PromptError> {
         match &self.fast_encoder {
             Some(encoder) if encoder.supports(text) && !self.added_tokens.occurs_in(text) => {
-                encoder.encode(&self.tokenizer, text)
+                encoder.encode(&self.tokenizer, text, budget)
             }
-            _ => self.encode(self.plain_tokenizer(), text),
+            _ => self.encode(self.plain_tokenizer(), text, budget),
         }
     }
 
-    fn encode(&self, tokenizer: &Tokenizer, text: &str) -> Result<Vec<TokenId>, PromptError> {
+    fn encode(
+        &self,
+        tokenizer: &Tokenizer,
+        text: &str,
+        budget: &WorkBudget,
+    ) -> Result<Vec<TokenId>, PromptError> {
+        let _memory = budget.reserve(text.len() * self.encoding_bytes_per_byte)?;
         let encoding = tokenizer.encode_fast(text, false);
         let encoding = encoding.map_err(PromptError::untokenizable)?;
         Ok(encoding.get_ids().to_vec())
@@ -416,11 +491,17 @@ mod tests {
         EncodeOptions {
             context_length,
             cache_salt: None,
+            budget: WorkBudget::default(),
         }
     }
 
     fn model() -> ModelTokenizer {
-        ModelTokenizer::new(&fixtures::bundle(), TemplateLimits::default()).expect("loads")
+        ModelTokenizer::load(
+            &fixtures::bundle(),
+            TemplateLimits::default(),
+            &WorkBudget::default(),
+        )
+        .expect("loads")
     }
 
     fn chat(
@@ -479,7 +560,7 @@ mod tests {
             .template
             .as_ref()
             .expect("fixture should have a chat template")
-            .render(&conversation_from(benign), 0)
+            .render_probe(&conversation_from(benign))
             .expect("renders");
 
         let mut split = Vec::new();
@@ -488,7 +569,7 @@ mod tests {
                 Segment::Special(id) => split.push(id),
                 Segment::Text(text) => split.extend(
                     model
-                        .encode(model.plain_tokenizer(), text)
+                        .encode(model.plain_tokenizer(), text, &WorkBudget::default())
                         .expect("encodes"),
                 ),
             }
@@ -510,7 +591,7 @@ mod tests {
         let model = model();
         let ids = chat(&model, history).expect("renders");
         assert_eq!(
-            model.decode(&ids).expect("decodes"),
+            model.decode(&ids, &WorkBudget::default()).expect("decodes"),
             "<|im_start|>user\nq<|im_end|>\n<|im_start|>assistant\n<tool_call>{\"name\": \"f\", \"arguments\": {}}</tool_call>\
              <|im_end|>\n<|im_start|>tool\n42<|im_end|>\n<|im_start|>user\nand?<|im_end|>\n<|im_start|>assistant\n"
         );
@@ -581,11 +662,15 @@ mod tests {
         tokenizer["normalizer"] =
             json!({"type": "Replace", "pattern": {"String": "#"}, "content": ""});
         bundle.tokenizer_json = tokenizer.to_string();
-        let model = ModelTokenizer::new(&bundle, TemplateLimits::default()).unwrap();
+        let model =
+            ModelTokenizer::load(&bundle, TemplateLimits::default(), &WorkBudget::default())
+                .unwrap();
 
         for (prefix, unit) in [("b", "a"), ("<|im_end|>", " "), ("b", "#")] {
             let text = prefix.to_owned() + &unit.repeat(50_000);
-            let exact = model.encode(&model.tokenizer, &text).unwrap();
+            let exact = model
+                .encode(&model.tokenizer, &text, &WorkBudget::default())
+                .unwrap();
             assert!(exact.len() < 250);
             assert_eq!(
                 model.encode_completion(&text, &options(exact.len() + 1)),
@@ -610,7 +695,9 @@ mod tests {
             add_bos: true,
             ..fixtures::bundle()
         };
-        let model = ModelTokenizer::new(&bundle, TemplateLimits::default()).expect("loads");
+        let model =
+            ModelTokenizer::load(&bundle, TemplateLimits::default(), &WorkBudget::default())
+                .expect("loads");
         assert_eq!(
             model.encode_completion("a<|im_end|>", &options(4096)),
             Ok(vec![0, fixtures::byte_token(b'a'), fixtures::IM_END])

@@ -28,7 +28,7 @@ use crate::postprocess::reasoning_parser::ReasoningConfig;
 use crate::postprocess::tool_parsers::{ToolFormat, ToolParserConfig, next_call_number};
 use crate::preprocess::prompt_options::max_tokenize_len;
 use crate::preprocess::{
-    ChatPrompt, Conversation, EncodeOptions, ModelTokenizer, PromptEnd, PromptError,
+    ChatPrompt, Conversation, EncodeOptions, ModelTokenizer, PromptEnd, PromptError, WorkBudget,
 };
 use crate::preprocessed::PreprocessedRequest;
 use crate::state::version_affinity::ConversationKey;
@@ -73,12 +73,10 @@ impl ApiRequest for ChatRequest {
         params.sampling = params.sampling.or(tokenizer.sampling_defaults());
 
         let job_tokenizer = tokenizer.clone();
-        let options = EncodeOptions {
-            context_length: params
-                .prompt
-                .tokenization_limit(card.context_length as usize),
-            cache_salt: params.cache_salt.clone(),
-        };
+        let context_length = params
+            .prompt
+            .tokenization_limit(card.context_length as usize);
+        let cache_salt = params.cache_salt.clone();
         let now = unix_time_secs().cast_signed();
 
         let parsers = tokenizer.parsers();
@@ -106,14 +104,15 @@ impl ApiRequest for ChatRequest {
         };
         let prompt_tool_format = parsers.prompt_tool_format(format);
 
-        let cost = if tokenizer.has_expensive_template() {
-            usize::MAX
-        } else {
-            permit.body_bytes()
+        let job = move |budget: &WorkBudget| {
+            let options = EncodeOptions {
+                context_length,
+                cache_salt,
+                budget: budget.clone(),
+            };
+            job_tokenizer.encode_chat(conversation, prompt_tool_format, now, &options)
         };
-        let job =
-            move || job_tokenizer.encode_chat(conversation, prompt_tool_format, now, &options);
-        let prompt = app.pool.run(permit.tenant(), cost, job).await??;
+        let prompt = app.pool.run_for_model(Some(permit), &card, job).await??;
 
         let output = OutputFormats {
             tool_format: prompt_tool_format,
@@ -146,10 +145,8 @@ impl ApiRequest for ChatRequest {
         if params.output.prompt_text {
             let tokenizer = tokenizer.clone();
             let ids = tokens.ids.clone();
-            texts.rendered = app
-                .pool
-                .run(permit.tenant(), ids.len(), move || tokenizer.decode(&ids))
-                .await??;
+            let job = move |budget: &WorkBudget| tokenizer.decode(&ids, budget);
+            texts.rendered = app.pool.run_for_model(Some(permit), &card, job).await??;
         }
 
         let prompt_output = prompt_output::prepare(&params, permit, &tokens, texts)?;
@@ -178,9 +175,10 @@ async fn check_placeholders(
     request: ChatRequest,
     tokenizer: Arc<ModelTokenizer>,
 ) -> Result<ChatRequest, RequestError> {
-    let job = move || (reject_placeholders(&request, &tokenizer), request);
+    let job =
+        move |budget: &WorkBudget| (reject_placeholders(&request, &tokenizer, budget), request);
     let pool = &resolver.app.pool;
-    let (result, request) = pool.run(permit.tenant(), permit.body_bytes(), job).await?;
+    let (result, request) = pool.run_for_model(Some(permit), resolver.card, job).await?;
 
     // SGLang decodes the token IDs, which undoes the escaping.
     if resolver.card.architecture == SGLANG_ARCHITECTURE {
@@ -275,7 +273,8 @@ impl OutputFormats {
             let framing = Framing::new(self.reasoning, &prompt.suffix, self.prompt_end);
             let content = params.structured_output.take();
             let job = move || output_constraint::build(&tools, content.as_ref(), format, &framing);
-            let cost = permit.body_bytes();
+            // A grammar can be far larger than the schemas that it comes from.
+            let cost = usize::MAX;
             params.structured_output = Some(app.pool.run(permit.tenant(), cost, job).await??);
         }
         permit.set_memory(tools_bytes + params.generation_bytes(prompt.ids.len()))?;

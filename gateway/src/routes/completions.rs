@@ -14,7 +14,7 @@ use crate::openai::request::{CompletionRequest, PromptInput};
 use crate::openai::validate::{ValidationError, invalid_value};
 use crate::postprocess::MessageParserConfig;
 use crate::preprocess::prompt_options::{PromptOptions, PromptTokens};
-use crate::preprocess::{EncodeOptions, ModelTokenizer};
+use crate::preprocess::{EncodeOptions, ModelTokenizer, WorkBudget};
 use crate::preprocessed::PreprocessedRequest;
 use crate::state::AppState;
 use crate::state::version_affinity::ConversationKey;
@@ -36,17 +36,17 @@ impl ApiRequest for CompletionRequest {
         card: ModelCard,
         _: Option<&mut MediaResolver<'_>>,
     ) -> Result<PreprocessedRequest, RequestError> {
-        let bytes = permit.body_bytes();
         let mut params = self.params;
         let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
         params.sampling = params.sampling.or(tokenizer.sampling_defaults());
 
         let job_tokenizer = tokenizer.clone();
         let context_length = card.context_length as usize;
-        let options = BatchOptions {
+        let mut options = BatchOptions {
             encode: EncodeOptions {
                 context_length: params.prompt.tokenization_limit(context_length),
                 cache_salt: params.cache_salt.clone(),
+                budget: WorkBudget::default(),
             },
             prompt: params.prompt,
             context_length,
@@ -56,8 +56,11 @@ impl ApiRequest for CompletionRequest {
                 .echo
                 .then_some(app.config.limits.max_body_size),
         };
-        let job = move || tokenize(&job_tokenizer, self.prompts, &options);
-        let prompts = app.pool.run(permit.tenant(), bytes, job).await??;
+        let job = move |budget: &WorkBudget| {
+            options.encode.budget = budget.clone();
+            tokenize(&job_tokenizer, self.prompts, &options)
+        };
+        let prompts = app.pool.run_for_model(Some(permit), &card, job).await??;
 
         let sizes = prompts
             .iter()
@@ -136,7 +139,10 @@ fn tokenize(
         if let Some(max) = options.max_echo_bytes {
             texts.echo = match text {
                 Some(text) if !prompt.is_truncated => text,
-                _ => model.decode(&ids[usize::from(prompt.has_added_bos)..])?,
+                _ => model.decode(
+                    &ids[usize::from(prompt.has_added_bos)..],
+                    &options.encode.budget,
+                )?,
             };
             echo_bytes += texts.echo.len();
             if echo_bytes > max {

@@ -158,6 +158,7 @@ impl ReceivedRequest {
         let priority = header_priority(request.headers())?;
         let routing = app.parse_routing_headers(request.headers(), &caller)?;
         app.admit(permit, &caller, &request)?;
+        app.check_rate_limit(permit, &caller).await?;
         let body = Bytes::from(app.read_body(permit, request).await?);
         permit.retain_body(body.len());
         Ok(Self::new(caller, routing, priority, body))

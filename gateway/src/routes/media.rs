@@ -28,7 +28,7 @@ use crate::openai::request::{ChatRequest, CommonParams};
 use crate::openai::validate::{ValidationError, invalid_value};
 use crate::pass_through::request::build_tokenize_spec;
 use crate::preprocess::special_tokens::any_string;
-use crate::preprocess::{ModelTokenizer, PromptError};
+use crate::preprocess::{ModelTokenizer, PromptError, WorkBudget};
 use crate::state::{AppState, unix_time_secs};
 
 /// Finds the expansions of one request's media on one model version.
@@ -109,13 +109,13 @@ impl MediaResolver<'_> {
         let tokenizer = app.tokenizers.get(&*app.backend, card).await?;
         let (modality, url, card) = (media.modality, Arc::clone(&media.url), card.clone());
         let now = unix_time_secs().cast_signed();
-        let job = move || {
-            let prompt = ProbePrompt::render(&tokenizer, modality, now)?;
+        let job = move |budget: &WorkBudget| {
+            let prompt = ProbePrompt::render(&tokenizer, modality, now, budget)?;
             let kind = format!("{modality}_url");
             let messages = probe_messages(vec![json!({"type": kind, &kind: {"url": url}})]);
             Some((prompt, build_tokenize_spec(&messages, &card)))
         };
-        let rendered = app.pool.run(permit.tenant(), media.url.len(), job).await?;
+        let rendered = app.pool.run_for_model(Some(permit), self.card, job).await?;
         let (prompt, spec) =
             rendered.ok_or_else(|| mismatch("the chat template writes no placeholder"))?;
 
@@ -197,6 +197,7 @@ impl MediaResolver<'_> {
 pub(super) fn reject_placeholders(
     request: &ChatRequest,
     tokenizer: &ModelTokenizer,
+    budget: &WorkBudget,
 ) -> Result<(), ValidationError> {
     // A placeholder may span several parts.
     let concatenate = |message| Value::String(content_texts(message).map(str::trim).collect());
@@ -210,7 +211,8 @@ pub(super) fn reject_placeholders(
     ];
 
     let modalities = [Modality::Image, Modality::Audio, Modality::Video].into_iter();
-    let prompts = modalities.filter_map(|modality| ProbePrompt::render(tokenizer, modality, 0));
+    let prompts =
+        modalities.filter_map(|modality| ProbePrompt::render(tokenizer, modality, 0, budget));
     for token in prompts.flat_map(|prompt| prompt.media_tokens(tokenizer)) {
         let has_token = |text: &str| text.contains(token.as_str());
         for (param, values) in fields {

@@ -19,7 +19,7 @@ use crate::openai::tokenize::{TokenizerInput, TokenizerRequest};
 use crate::openai::validate::{ValidationError, invalid_value};
 use crate::pass_through;
 use crate::preprocess::prompt_options::max_tokenize_len;
-use crate::preprocess::{EncodeOptions, PromptError};
+use crate::preprocess::{EncodeOptions, PromptError, WorkBudget};
 use crate::state::{AppState, RequestContext};
 
 #[derive(Serialize)]
@@ -93,7 +93,6 @@ async fn convert(
     // Clients count tokens to find out whether a prompt fits, so longer ones must work.
     let limit = max_tokenize_len(max_model_len as usize);
     let max_tokens = 2 * limit;
-    let cost = permit.body_bytes();
 
     let tokens = match request.input {
         TokenizerInput::Tokens(ids) if ids.len() > max_tokens => {
@@ -103,38 +102,52 @@ async fn convert(
         }
         TokenizerInput::Tokens(ids) => {
             check_token_ids("tokens", &ids, card.vocab_size)?;
-            let job = move || Ok(json!({"prompt": tokenizer.decode(&ids)?}).to_string());
-            return app.pool.run(permit.tenant(), cost, job).await?;
+            let job = move |budget: &WorkBudget| {
+                Ok(json!({"prompt": tokenizer.decode(&ids, budget)?}).to_string())
+            };
+            return app.pool.run_for_model(Some(permit), &card, job).await?;
         }
         TokenizerInput::Text(text, prompt_options) => {
             let tokenizer = tokenizer.clone();
-            let options = EncodeOptions {
-                context_length: limit,
-                cache_salt,
+            let job = move |budget: &WorkBudget| {
+                let options = EncodeOptions {
+                    context_length: limit,
+                    cache_salt,
+                    budget: budget.clone(),
+                };
+                match tokenizer.encode_completion(&text, &options) {
+                    Ok(ids) => Ok(prompt_options.text_tokens(ids, tokenizer.added_bos()).ids),
+                    Err(PromptError::Empty) => Ok(Vec::new()),
+                    Err(error) => Err(error),
+                }
             };
-            let job = move || match tokenizer.encode_completion(&text, &options) {
-                Ok(ids) => Ok(prompt_options.text_tokens(ids, tokenizer.added_bos()).ids),
-                Err(PromptError::Empty) => Ok(Vec::new()),
-                Err(error) => Err(error),
-            };
-            app.pool.run(permit.tenant(), cost, job).await??
+            app.pool.run_for_model(Some(permit), &card, job).await??
         }
         TokenizerInput::Chat(mut chat) => {
             chat.params.cache_salt = cache_salt;
-            tokenize_chat(app, permit, *chat, card).await?
+            tokenize_chat(app, permit, *chat, card.clone()).await?
         }
     };
 
-    let serialize = move || {
+    let serialize = move |budget: &WorkBudget| {
+        let spelled = if request.return_token_strs {
+            &tokens[..]
+        } else {
+            &[]
+        };
+        let _memory = tokenizer.reserve_for_decoding(spelled, budget)?;
         let entries = tokens.iter().map(|id| tokenizer.vocabulary_entry(*id));
         let token_strs = request.return_token_strs.then(|| entries.collect());
-        serde_json::to_string(&TokenizeResponse {
+        Ok::<_, PromptError>(serde_json::to_string(&TokenizeResponse {
             count: tokens.len(),
             max_model_len,
             token_strs,
             tokens,
-        })
+        }))
     };
-    let document = app.pool.run(permit.tenant(), cost, serialize).await?;
+    let document = app
+        .pool
+        .run_for_model(Some(permit), &card, serialize)
+        .await??;
     document.map_err(|error| GenerateError::Internal(error.to_string()).into())
 }

@@ -325,6 +325,25 @@ impl AppState {
         Ok(())
     }
 
+    /// Refuses a tenant that has no tokens left, before its request causes any work.
+    pub(crate) async fn check_rate_limit(
+        &self,
+        permit: &mut AdmissionPermit,
+        caller: &Caller,
+    ) -> Result<(), RequestError> {
+        if let Some(per_minute) = caller.tokens_per_minute
+            && let Err(error) = self
+                .backend
+                .check_rate_limit(&caller.tenant, per_minute)
+                .await
+        {
+            let identity = caller.request_identity(None, None)?;
+            permit.exceeded_rate_limit = self.backend.rate_limit_status(&identity);
+            return Err(error.into());
+        }
+        Ok(())
+    }
+
     /// Reads a JSON body within the size limit, the body timeout and the memory budget.
     ///
     /// Memory is reserved as data arrives, so a `Content-Length` alone reserves nothing.

@@ -1,21 +1,26 @@
 //! Cache of loaded tokenizers and chat templates, keyed by a digest of their contents.
 //!
-//! Concurrent requests share one load, and failures are not cached.
+//! Concurrent requests share one load, which continues if they are cancelled. Files that cannot be
+//! used are remembered, so that requests cannot cause one load after another.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use futures::FutureExt;
+use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 use starling_protocol::model::ModelCard;
+use starling_protocol::tokenizer::TokenizerBundle;
 use tokio::sync::OnceCell;
 
 use super::tokenizer_pool::TokenizerPool;
 use crate::backend::Backend;
 use crate::error::RequestError;
 use crate::preprocess::chat_template::TemplateLimits;
-use crate::preprocess::{ModelTokenizer, PromptError};
+use crate::preprocess::{ModelTokenizer, PromptError, WorkBudget};
 
-type TokenizerCell = Arc<OnceCell<Arc<ModelTokenizer>>>;
+type LoadResult = Result<Arc<ModelTokenizer>, RequestError>;
+type TokenizerCell = Arc<OnceCell<Shared<BoxFuture<'static, LoadResult>>>>;
 
 #[derive(Debug)]
 pub(crate) struct TokenizerRegistry {
@@ -44,19 +49,42 @@ impl TokenizerRegistry {
             return Err(PromptError::NoTokenizer.into());
         }
         let cell = self.cell(&card.bundle_digest);
-        let load = || async {
+        let start = || async {
             let bundle = backend.bundle(card).await?;
-            let limits = self.limits;
-            let job = move || ModelTokenizer::new(&bundle, limits);
-            let tokenizer = self.pool.run(None, usize::MAX, job).await??;
-            Ok::<_, RequestError>(Arc::new(tokenizer))
+            Ok::<_, RequestError>(self.load(card.clone(), bundle).shared())
         };
-        cell.get_or_try_init(load).await.cloned()
+        let result = cell.get_or_try_init(start).await?.clone().await;
+
+        // An overloaded machine can cause this error too, so the next request tries again.
+        if matches!(result, Err(RequestError::Prompt(PromptError::TimeLimit(_)))) {
+            self.cells
+                .lock()
+                .retain(|_, other| !Arc::ptr_eq(other, &cell));
+        }
+        result
+    }
+
+    fn load(
+        &self,
+        card: ModelCard,
+        bundle: Arc<TokenizerBundle>,
+    ) -> BoxFuture<'static, LoadResult> {
+        let pool = self.pool.clone();
+        let limits = self.limits;
+        let job = move |budget: &WorkBudget| ModelTokenizer::load(&bundle, limits, budget);
+        let task = tokio::spawn(async move {
+            let tokenizer = pool.run_for_model(None, &card, job).await??;
+            Ok(Arc::new(tokenizer))
+        });
+        task.map(|joined| joined.unwrap_or(Err(PromptError::Interrupted.into())))
+            .boxed()
     }
 
     /// Returns the model's tokenizer without loading it.
     pub(crate) fn get_loaded(&self, card: &ModelCard) -> Option<Arc<ModelTokenizer>> {
-        self.cells.lock().get(&card.bundle_digest)?.get().cloned()
+        let cells = self.cells.lock();
+        let result = cells.get(&card.bundle_digest)?.get()?.peek()?;
+        result.as_ref().ok().cloned()
     }
 
     /// Evicts tokenizers that are not in `digests`. In-flight requests keep their references.

@@ -19,6 +19,7 @@ use tokio::task::JoinSet;
 use super::harness::{FrozenClock, TestGateway, TestServer, chat_body, read_to_end, read_until};
 use crate::fixtures::cluster::{MockCluster, MockResponse, card};
 use crate::fixtures::{byte_token, frame};
+use crate::tenant_capacity::Tenant;
 use crate::{ApiKey, Caller, GatewayConfig, Limits, RequestLimits};
 
 const SHORT_TIMEOUT: Duration = Duration::from_millis(100);
@@ -278,6 +279,96 @@ async fn json_values_are_limited_in_every_field_except_prompt_token_ids() {
             .await;
         assert_eq!(response.json()["usage"]["prompt_tokens"], 1_000);
     }
+}
+
+#[tokio::test]
+async fn overdrawn_tenant_is_refused_before_its_body_is_read() {
+    let mut key = ApiKey::from(NOISY);
+    key.caller.tenant = NOISY.into();
+    key.caller.tokens_per_minute = Some(1);
+    let config = GatewayConfig {
+        api_keys: vec![key].into(),
+        ..GatewayConfig::default()
+    };
+    let gateway = TestGateway::with_config(&cluster(), config);
+
+    for path in [
+        "/v1/chat/completions",
+        "/v1/completions",
+        "/v1/responses",
+        "/v1/messages",
+        "/v1/messages/count_tokens",
+        "/v1/embeddings",
+        "/v1/audio/transcriptions",
+        "/tokenize",
+        "/detokenize",
+        "/invocations",
+    ] {
+        let mut request = request(NOISY, "not JSON");
+        *request.uri_mut() = path.parse().unwrap();
+        let response = gateway.send(request).await;
+        assert_eq!(response.status, 429, "{path}");
+        assert_eq!(response.headers["retry-after"], "5");
+    }
+}
+
+#[tokio::test]
+async fn tokenizers_working_memory_counts_against_the_memory_budget() {
+    let limits = Limits {
+        request_memory: 1 << 20,
+        ..Limits::default()
+    };
+    let gateway = TestGateway::with_config(&cluster(), config(&[], limits));
+    let word = "a".repeat(30_000);
+    let messages = json!([{"role": "user", "content": word}]);
+
+    for (path, body) in [
+        ("/tokenize", json!({"model": "m", "prompt": word})),
+        (
+            "/v1/completions",
+            json!({"model": "m", "prompt": word, "max_tokens": 1}),
+        ),
+        (
+            "/v1/messages/count_tokens",
+            json!({"model": "m", "messages": messages}),
+        ),
+    ] {
+        let response = gateway.post(path, body.to_string()).await;
+        assert_eq!(response.status, 413, "{path}");
+        assert!(response.text().contains("--request-memory"));
+    }
+    assert_eq!(gateway.app.admission.available_memory(), 1 << 20);
+}
+
+#[tokio::test]
+async fn small_requests_wait_for_their_tenants_share_of_the_threads() {
+    let limits = Limits {
+        tokenizer_threads: 2,
+        ..Limits::default()
+    };
+    let gateway = TestGateway::with_config(&cluster(), config(&[NOISY, QUIET], limits));
+    let send = |tenant| gateway.send(request(tenant, padded_body(0)));
+    assert_eq!(send(NOISY).await.status, 200);
+
+    let noisy = Tenant {
+        name: NOISY.into(),
+        share_percent: 50,
+    };
+    let (release, blocked) = std::sync::mpsc::channel::<()>();
+    let (started, has_started) = tokio::sync::oneshot::channel();
+    let job = move || (started.send(()), blocked.recv());
+    tokio::select! {
+        _ = gateway.app.pool.run(Some(&noisy), usize::MAX, job) => panic!("the job ended"),
+        _ = has_started => {}
+    }
+
+    let mut waiting = Box::pin(send(NOISY));
+    assert!(futures::poll!(&mut waiting).is_pending());
+    assert_eq!(send(QUIET).await.status, 200);
+    assert!(futures::poll!(&mut waiting).is_pending());
+
+    drop(release);
+    assert_eq!(waiting.await.status, 200);
 }
 
 #[tokio::test]

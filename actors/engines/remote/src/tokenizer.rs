@@ -33,10 +33,14 @@ impl TextCodec {
         eos_ids: &[TokenId],
         vocab_size: u32,
     ) -> Result<Self, CodecError> {
-        let tokenizer = bundle
+        let mut tokenizer = bundle
             .tokenizer_json
             .parse::<Tokenizer>()
             .map_err(CodecError)?;
+        // A file's settings for training batches would cut a text, or pad it to any length.
+        tokenizer.with_truncation(None).map_err(CodecError)?;
+        tokenizer.with_padding(None);
+
         let bos = bundle
             .bos_token
             .as_deref()

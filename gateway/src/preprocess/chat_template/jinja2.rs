@@ -8,6 +8,7 @@ use minijinja::value::{Kwargs, Rest, StringInput, ValueKind, ValueOrKwargs};
 use minijinja::{Environment, Error, ErrorKind, State, Value, filters};
 
 use super::python_methods::{self, argument, strip_set};
+use super::{MAX_OUTPUT_BYTES, sandbox};
 use crate::preprocess::python_compat::{JsonStyle, json_dumps, python_str, strftime};
 
 /// Widest indentation that `tojson` writes. MiniJinja's instruction budget cannot bound this,
@@ -36,6 +37,7 @@ pub(super) fn environment() -> Result<Environment<'static>, Error> {
     environment.add_filter("e", escape);
     environment.add_filter("escape", escape);
     environment.add_filter("float", float);
+    environment.add_filter("format", format);
     environment.add_filter("int", int);
     environment.add_filter("join", join);
     environment.add_filter("safe", string);
@@ -44,10 +46,10 @@ pub(super) fn environment() -> Result<Environment<'static>, Error> {
     environment.add_filter("trim", trim);
     environment.add_filter("wordcount", wordcount);
 
-    environment.add_function("joiner", minijinja_contrib::globals::joiner);
     environment.add_function("raise_exception", raise_exception);
     environment.add_function("strftime_now", strftime_now);
 
+    sandbox::install(&mut environment);
     Ok(environment)
 }
 
@@ -122,6 +124,15 @@ fn trim_number(value: Value) -> Value {
         .unwrap_or(value)
 }
 
+fn format(state: &mut State, text: &Value, args: Rest<ValueOrKwargs>) -> Result<Value, Error> {
+    // Every field can repeat an argument.
+    for _ in text.as_str().unwrap_or("").matches('%') {
+        args.iter()
+            .try_for_each(|arg| sandbox::charge_value(state, arg))?;
+    }
+    filters::format(state, text, args)
+}
+
 fn join(
     state: &mut State,
     mut items: Value,
@@ -145,7 +156,7 @@ fn string(value: Value) -> Value {
     }
 }
 
-fn tojson(value: Value, args: Rest<ValueOrKwargs>) -> String {
+fn tojson(value: Value, args: Rest<ValueOrKwargs>) -> Result<String, Error> {
     let args = args.into_values();
     let separators = argument(&args, 2, "separators")
         .try_iter()
@@ -160,8 +171,14 @@ fn tojson(value: Value, args: Rest<ValueOrKwargs>) -> String {
             .map(|separator| separator.to_string())
             .next_tuple(),
         sort_keys: argument(&args, 3, "sort_keys").is_true(),
+        max_bytes: Some(MAX_OUTPUT_BYTES),
     };
-    json_dumps(&value, &style)
+
+    let text = json_dumps(&value, &style);
+    if text.len() > MAX_OUTPUT_BYTES {
+        return Err(ErrorKind::WriteFailure.into());
+    }
+    Ok(text)
 }
 
 fn trim(value: &Value, chars: Option<&str>) -> Value {

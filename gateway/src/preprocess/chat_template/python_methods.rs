@@ -1,9 +1,14 @@
 //! The methods of Python's `str`, `list` and `dict` that `minijinja_contrib` lacks or implements
 //! differently.
 
+use std::collections::BTreeSet;
+
+use itertools::Itertools;
 use minijinja::value::{Tuple, ValueKind};
 use minijinja::{Error, ErrorKind, State, Value};
 use minijinja_contrib::pycompat;
+
+use super::sandbox::{charge_bytes, charge_value};
 
 /// Calls `value.method(*args)`.
 pub(super) fn call(
@@ -12,8 +17,11 @@ pub(super) fn call(
     method: &str,
     args: &[Value],
 ) -> Result<Value, Error> {
-    if let Some(result) = value.as_str().and_then(|text| call_str(text, method, args)) {
-        return Ok(result);
+    if let Some(text) = value.as_str() {
+        charge_result(state, text, method, args)?;
+        if let Some(result) = call_str(text, method, args) {
+            return Ok(result);
+        }
     }
 
     match (value.kind(), method, args) {
@@ -36,6 +44,29 @@ pub(super) fn call(
     }
 }
 
+/// Pays in advance for the methods whose result can be far larger than `text`.
+fn charge_result(state: &State, text: &str, method: &str, args: &[Value]) -> Result<(), Error> {
+    match method {
+        "format" => text.split('{').skip(1).try_for_each(|field| {
+            let spec = field.split('}').next().unwrap_or("");
+            for number in spec.split(|c: char| !c.is_ascii_digit()) {
+                // A width or precision. `format` refuses one that does not parse.
+                charge_bytes(state, number.parse().unwrap_or(0))?;
+            }
+            args.iter().try_for_each(|arg| charge_value(state, arg))
+        }),
+        "split" | "rsplit" | "splitlines" => {
+            let parts = match argument(args, 0, "sep").as_str() {
+                Some(separator) => text.matches(separator).count(),
+                None if method == "splitlines" => text.lines().count(),
+                None => text.split_whitespace().count(),
+            };
+            charge_bytes(state, parts * size_of::<Value>())
+        }
+        _ => Ok(()),
+    }
+}
+
 /// Returns an argument that may be positional or named, or undefined if it is absent.
 pub(super) fn argument(args: &[Value], position: usize, name: &str) -> Value {
     let positional = args.get(position).filter(|arg| !arg.is_kwargs()).cloned();
@@ -51,8 +82,9 @@ pub(super) fn argument(args: &[Value], position: usize, name: &str) -> Value {
 /// Matches the characters that `strip(chars)` removes. Python's whitespace includes the ASCII
 /// separators.
 pub(super) fn strip_set(chars: Option<&str>) -> impl Fn(char) -> bool {
-    move |c| match chars {
-        Some(chars) => chars.contains(c),
+    let chars = chars.map(|chars| chars.chars().unique().collect::<BTreeSet<_>>());
+    move |c| match &chars {
+        Some(chars) => chars.contains(&c),
         None => c.is_whitespace() || matches!(c, '\x1c'..='\x1f'),
     }
 }

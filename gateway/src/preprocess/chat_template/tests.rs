@@ -20,7 +20,11 @@ impl ChatTemplate {
             eos_token: eos_token.map(str::to_owned),
             ..TokenizerBundle::default()
         };
-        Self::compile(source, &bundle, limits)
+        Self::compile(source, &bundle, limits, &WorkBudget::default())
+    }
+
+    fn render_now(&self, conversation: &Conversation) -> Result<String, PromptError> {
+        self.render(conversation, NOW, &WorkBudget::default())
     }
 }
 
@@ -33,7 +37,7 @@ fn conversation(messages: &[Json]) -> Conversation {
 
 fn render(source: &str, messages: &[Json]) -> Result<String, PromptError> {
     ChatTemplate::new(source, Some("<s>"), Some("</s>"), Default::default())?
-        .render(&conversation(messages), NOW)
+        .render_now(&conversation(messages))
 }
 
 #[test]
@@ -126,7 +130,7 @@ fn golden_renderings_equal_the_reference() {
     let compiled = template(smollm);
     for (case, messages) in list(&golden["cases"]).iter().zip(&conversations) {
         assert_eq!(
-            compiled.render(&conversation(messages), NOW).as_deref(),
+            compiled.render_now(&conversation(messages)).as_deref(),
             Ok(case["rendered"].as_str().expect("text"))
         );
     }
@@ -135,7 +139,7 @@ fn golden_renderings_equal_the_reference() {
         let source = other["template"].as_str().expect("text");
         let compiled = template(source);
         for (expected, messages) in list(&other["rendered"]).iter().zip(&conversations) {
-            let rendered = compiled.render(&conversation(messages), NOW).ok();
+            let rendered = compiled.render_now(&conversation(messages)).ok();
             assert_eq!(rendered.as_deref(), expected.as_str(), "{source}");
         }
     }
@@ -170,13 +174,13 @@ fn tools_select_the_tool_use_template() {
         special_tokens: [("pad_token".into(), "<pad>".into())].into(),
         ..Default::default()
     };
-    let template = ChatTemplate::from_bundle(&bundle, Default::default())
+    let template = ChatTemplate::from_bundle(&bundle, Default::default(), &WorkBudget::default())
         .unwrap()
         .unwrap();
     let mut conversation = conversation(&[]);
-    assert_eq!(template.render(&conversation, NOW).unwrap(), "plain");
+    assert_eq!(template.render_now(&conversation).unwrap(), "plain");
     conversation.tools.push(json!({}));
-    assert_eq!(template.render(&conversation, NOW).unwrap(), "tools<pad>");
+    assert_eq!(template.render_now(&conversation).unwrap(), "tools<pad>");
 }
 
 #[test]
@@ -193,7 +197,7 @@ fn developer_message_is_merged_if_the_template_would_drop_it() {
             ["system", "user", "developer"].map(|role| json!({"role": role, "content": role[..1]}));
         let mut conversation = conversation(&messages);
         template.adapt_roles(&mut conversation);
-        assert_eq!(template.render(&conversation, NOW).unwrap(), expected);
+        assert_eq!(template.render_now(&conversation).unwrap(), expected);
     }
 }
 
@@ -223,7 +227,7 @@ fn leading_developer_message_survives_a_template_that_skips_the_role() {
     let messages = ["developer", "user"].map(|role| json!({"role": role, "content": role[..1]}));
     let mut conversation = conversation(&messages);
     template.adapt_roles(&mut conversation);
-    assert_eq!(template.render(&conversation, NOW).unwrap(), "du");
+    assert_eq!(template.render_now(&conversation).unwrap(), "du");
 }
 
 #[test]
@@ -233,4 +237,145 @@ fn room_for_media_does_not_raise_the_output_limit() {
         ..crate::Limits::default()
     };
     assert_eq!(TemplateLimits::from(&limits).output_bytes, 17 << 20);
+}
+
+/// Repeats `step`, which assigns to `ns.x` and `ns.y`, and then runs `end`.
+fn repeated(step: &str, count: usize, end: &str) -> String {
+    format!(
+        "{{% set ns = namespace(x=[1], y=[1]) %}}{{% for _ in range({count}) %}}{step}{{% endfor %}}{end}"
+    )
+}
+
+/// Compiles and renders `source` with little fuel, and returns the kind of its error.
+fn failure(source: &str) -> Option<ErrorKind> {
+    let mut environment = jinja2::environment().unwrap();
+    environment.set_fuel(Some(30_000));
+    let program = Program::compile(&environment, source);
+    let rendered = program
+        .and_then(|program| program.render(&environment, context! {}, &WorkBudget::default()));
+    rendered.err().map(|error| error.kind())
+}
+
+#[test]
+fn sources_that_would_overflow_the_compilers_stack_are_refused() {
+    for source in [
+        format!("{{{{ 1{} }}}}", " + a".repeat(100_000)),
+        format!("{{{{ {}a }}}}", "not ".repeat(100_000)),
+        format!("{{% if a %}}{}{{% endif %}}", "{% elif a %}".repeat(50_000)),
+        format!("{{{{ {}1{} }}}}", "(".repeat(400), ")".repeat(400)),
+    ] {
+        assert_eq!(
+            failure(&source),
+            Some(ErrorKind::SyntaxError),
+            "{source:.200}"
+        );
+    }
+}
+
+#[test]
+fn deep_and_cyclic_values_are_refused_before_the_fuel_runs_out() {
+    for source in [
+        "{% macro f() %}{{ f() }}{% endmacro %}{{ f() }}".to_owned(),
+        "{% for a in [1] recursive %}{{ loop([1]) }}{% endfor %}".to_owned(),
+        repeated("{% set ns.x = [ns.x] %}", 50_000, ""),
+        repeated(
+            "{% set ns.x = dict(a=ns.x) %}",
+            50_000,
+            "{{ ns.x | tojson }}",
+        ),
+        repeated("{% set ns.x = ns.x | batch(1) %}", 50_000, ""),
+        repeated("{% set ns.x = namespace(a=ns.x) %}", 50_000, ""),
+        repeated("{% set ns.x = joiner(ns.x) %}", 50_000, ""),
+        repeated("{% set ns.x = ns %}", 1, "{{ ns }}"),
+        repeated("{% set ns.x = [loop] %}", 1, ""),
+        repeated("{{ loop.changed(loop) }}", 1, ""),
+        repeated("{{ loop.changed(*[loop]) }}", 1, ""),
+    ] {
+        assert_eq!(
+            failure(&source),
+            Some(ErrorKind::InvalidOperation),
+            "{source}"
+        );
+    }
+}
+
+#[test]
+fn large_values_are_refused_before_they_are_allocated() {
+    let doubling = "{% set ns.x = [ns.x, ns.x] %}{% set ns.y = [ns.y, ns.y] %}";
+    for source in [
+        "{{ ([[0] * 99999999] * 99999999) ~ '' }}".to_owned(),
+        "{{ (['abcdefgh'] * 99999999) ~ '' }}".to_owned(),
+        repeated(doubling, 64, "{{ ns.x == ns.y }}"),
+        repeated(doubling, 64, "{{ ns.x | tojson }}"),
+        repeated("{% set ns.x = ns.x + ns.x %}", 64, ""),
+        "{{ '{:>99999999999999}'.format(1) }}".to_owned(),
+        "{{ '%99999999999999s' | format(1) }}".to_owned(),
+        "{{ ('{0}' * 99999).format('a' * 999999) }}".to_owned(),
+        "{{ ('%(a)s' * 99999) | format(a='a' * 999999) }}".to_owned(),
+        "{{ range(9999) | tojson(separators=['a' * 999999, '']) }}".to_owned(),
+        "{{ 'a\nb' | indent(99999999999999) }}".to_owned(),
+        "{{ [1] | batch(99999999999999, 0) }}".to_owned(),
+        "{{ [1] | slice(99999999999999) }}".to_owned(),
+        "{{ range(9999) | map(attribute='a', default='a' * 999999) | string }}".to_owned(),
+    ] {
+        assert!(failure(&source).is_some(), "{source}");
+    }
+}
+
+#[test]
+#[ignore = "slow; `make test-all` runs it"]
+fn long_chains_of_sequence_operations_use_no_stack() {
+    let environment = jinja2::environment().unwrap();
+    for operation in ["ns.x[:]", "ns.x * 1", "ns.x | reverse", "ns.x[:0] + [1]"] {
+        let step = format!("{{% set ns.x = {operation} %}}");
+        let source = repeated(&step, 30_000, "{{ ns.x }}");
+        let program = Program::compile(&environment, &source).unwrap();
+        let rendered = program.render(&environment, context! {}, &WorkBudget::default());
+        assert_eq!(rendered.unwrap(), "[1]");
+    }
+}
+
+#[test]
+fn checks_leave_the_results_unchanged() {
+    for (source, expected) in [
+        (
+            "{{ 2 * 3 ** 2 * -1 }} {{ 2 * [0] }} {{ 'a' * 2 }} {{ 7 // 2 * 2 }}",
+            "-18 [0, 0] aa 6",
+        ),
+        (
+            "{{ range(*[1, 3]) | list }} {{ ([1] + ([2] if true else 3))[-1] }}",
+            "[1, 2] 2",
+        ),
+        (
+            "{% for a in [1, 1, 2] if a %}{{ loop.changed(a, 0) }}{% endfor %}",
+            "TrueFalseTrue",
+        ),
+        (
+            "{% for a in [[[]], []] recursive %}({{ loop(a) | trim }}){% endfor %}",
+            "(())()",
+        ),
+        (
+            "{{ '{}-{:>3}'.format(1, 'a') }} {{ '%s' | format(2) }}",
+            "1-  a 2",
+        ),
+        (
+            "{% macro add(to) %}{% set to.n = to.n + 1 %}{% endmacro %}\
+             {% set ns = namespace({'n': 1}) %}{{ add(ns) }}{{ add(to=ns) }}{{ ns['n'] if ns }}",
+            "3",
+        ),
+    ] {
+        assert_eq!(render(source, &[]).as_deref(), Ok(expected));
+    }
+}
+
+#[test]
+fn cancellation_stops_a_rendering() {
+    let environment = jinja2::environment().unwrap();
+    let endless = repeated("{% for _ in range(99999) %}{% endfor %}", 99_999, "");
+    let program = Program::compile(&environment, &endless).unwrap();
+    let budget = WorkBudget::default();
+
+    drop(budget.cancel_on_drop());
+
+    assert!(program.render(&environment, context! {}, &budget).is_err());
 }

@@ -7,6 +7,8 @@ use itertools::Itertools;
 use serde_json::{Value as Json, json};
 
 const PROBE_TEXT: &str = "starling probe part";
+/// The separator is repeated for every part of a message.
+const MAX_SEPARATOR_BYTES: usize = 64;
 
 /// How a template joins the text parts of one role.
 #[derive(Debug)]
@@ -32,7 +34,8 @@ impl TextJoiner {
         let prompt = render(json!([part, part]))?;
         let (_, between, _) = prompt.split(PROBE_TEXT).collect_tuple()?;
 
-        between.trim().is_empty().then(|| Self {
+        let is_separator = between.trim().is_empty() && between.len() <= MAX_SEPARATOR_BYTES;
+        is_separator.then(|| Self {
             separator: between.strip_prefix('\t').unwrap_or(between).to_owned(),
             trims_parts: !between.starts_with('\t'),
         })

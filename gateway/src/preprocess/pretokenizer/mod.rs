@@ -23,7 +23,7 @@ use split_patterns::{BYTE_LEVEL, PatternFamily};
 use starling_ids::TokenId;
 use tokenizers::{Model as _, ModelWrapper, Tokenizer};
 
-use super::PromptError;
+use super::{PromptError, WorkBudget};
 use crate::postprocess::token_table::byte_to_char;
 
 /// Capacity of one word cache. A full cache is cleared.
@@ -31,6 +31,8 @@ const MAX_CACHED_WORDS: usize = 1 << 15;
 const MAX_CACHED_WORD_TOKENS: usize = 3;
 /// Word caches kept for reuse. Concurrent calls beyond this number use a temporary cache.
 const MAX_POOLED_CACHES: usize = 16;
+/// What `tokenizers` allocates for each byte of a word that it merges.
+const MERGE_BYTES_PER_BYTE: usize = 50;
 
 /// The fast path must encode this text exactly as the `tokenizers` crate does.
 const SELF_TEST_TEXT: &str = "Hello, world!  It's 2024-05-06;\n\n\tfn main() {\r\n  let x = \"\u{e9}\u{301}\";  }   \n \u{a0}I'LL we'll \
@@ -121,7 +123,8 @@ impl CachedBpeEncoder {
         let passes_self_test = [SELF_TEST_TEXT, &ascii_text].into_iter().all(|text| {
             let encoding = tokenizer.encode_fast(text, false).ok();
             let expected = encoding.map(|encoding| encoding.get_ids().to_vec());
-            !encoder.supports(text) || encoder.encode(tokenizer, text).ok() == expected
+            !encoder.supports(text)
+                || encoder.encode(tokenizer, text, &WorkBudget::default()).ok() == expected
         });
         passes_self_test.then_some(encoder)
     }
@@ -132,10 +135,16 @@ impl CachedBpeEncoder {
     }
 
     /// Encodes `text`, which must satisfy [`Self::supports`] and contain no added token.
-    pub fn encode(&self, tokenizer: &Tokenizer, text: &str) -> Result<Vec<TokenId>, PromptError> {
+    pub fn encode(
+        &self,
+        tokenizer: &Tokenizer,
+        text: &str,
+        budget: &WorkBudget,
+    ) -> Result<Vec<TokenId>, PromptError> {
         let mut cache = self.caches.lock().pop().unwrap_or_default();
         let mut ids = Vec::with_capacity(text.len() / 3);
         self.split(&self.splitters, text, &mut |word| {
+            let _memory = budget.reserve(word.len() * MERGE_BYTES_PER_BYTE)?;
             self.encode_word(tokenizer, &mut cache, word, &mut ids)
         })?;
         let mut caches = self.caches.lock();
@@ -434,7 +443,10 @@ mod tests {
             .get_ids()
             .to_vec();
         for _ in 0..2 {
-            assert_eq!(encoder.encode(tokenizer, &text), Ok(expected.clone()));
+            assert_eq!(
+                encoder.encode(tokenizer, &text, &WorkBudget::default()),
+                Ok(expected.clone())
+            );
         }
     }
 
@@ -452,7 +464,11 @@ mod tests {
         for tokenizer in [&families[0], &families[3]] {
             let encoder = CachedBpeEncoder::new(tokenizer).expect("tokenizer should be supported");
             for whitespace in [" ", "\u{a0}"] {
-                let ids = encoder.encode(tokenizer, &(whitespace.repeat(1_100_000) + "x"));
+                let ids = encoder.encode(
+                    tokenizer,
+                    &(whitespace.repeat(1_100_000) + "x"),
+                    &WorkBudget::default(),
+                );
                 assert!(ids.is_ok_and(|ids| ids.len() > 10_000));
             }
         }
@@ -485,7 +501,7 @@ mod tests {
             let encoder = CachedBpeEncoder::new(&tokenizer).expect("tokenizer should be supported");
             let text = words.join(" ").repeat(2);
             let expected = tokenizer.encode_fast(text.as_str(), false).expect("encodes");
-            prop_assert_eq!(encoder.encode(&tokenizer, &text).expect("encodes"), expected.get_ids());
+            prop_assert_eq!(encoder.encode(&tokenizer, &text, &WorkBudget::default()).expect("encodes"), expected.get_ids());
         }
 
         #[test]
@@ -505,7 +521,7 @@ mod tests {
                 for (tokenizer, encoder) in families {
                     if encoder.supports(&text) {
                         let expected = tokenizer.encode_fast(text.as_str(), false).expect("encodes").get_ids().to_vec();
-                        prop_assert_eq!(encoder.encode(tokenizer, &text).expect("encodes"), expected);
+                        prop_assert_eq!(encoder.encode(tokenizer, &text, &WorkBudget::default()).expect("encodes"), expected);
                     }
                 }
                 Ok(())

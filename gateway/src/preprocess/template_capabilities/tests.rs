@@ -42,7 +42,7 @@ fn render(source: &str) -> String {
         &mut conversation,
         capabilities.format.expect("a known format"),
     );
-    template.render(&conversation, 0).expect("renders")
+    template.render_probe(&conversation).expect("renders")
 }
 
 #[test]
@@ -128,7 +128,7 @@ fn user_text_joins_the_tool_result_if_roles_must_alternate() {
         let follow_up = json!({"role": "user", "content": "more"});
         conversation.messages.push(follow_up);
         capabilities.adapt(&mut conversation, ToolFormat::Hermes);
-        let prompt = template.render(&conversation, 0).unwrap();
+        let prompt = template.render_probe(&conversation).unwrap();
         assert!(prompt.contains(expected), "{prompt}");
     }
 }
