@@ -1,4 +1,4 @@
-"""Three managed engines take turns on one nominal device."""
+"""Three managed engines, which only their nodes can reach, take turns on one nominal device."""
 
 import os
 import re
@@ -7,14 +7,17 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import cached_property
 from http.client import HTTPException
 from pathlib import Path
 
 import pytest
 
-from harness import ROOT, Client, Cluster, Engine, HttpError, Node, Sglang, free_port, wait_until
+from harness import ROOT, Client, Cluster, Engine, HttpError, Node, Sglang, wait_until
 from harness.kv_connector import random_prompt
+from harness.managed import ManagedClient
+from harness.paths import NEWEST_VLLM
 from harness.process import START_TIMEOUT_S
 from harness.tiny_models import TinyLlama
 from harness.weights import write_retrained
@@ -23,6 +26,7 @@ pytestmark = pytest.mark.vllm
 
 PROMPT = random_prompt(0, 100)
 WAKE_SECONDS = "starling_engine_wake_seconds"
+NewestVllm = TinyLlama.on_release(NEWEST_VLLM)
 
 
 class Model:
@@ -31,24 +35,30 @@ class Model:
     def __init__(self, cluster: Cluster, gateway: Node, kind: type[Engine], seed: int) -> None:
         self.name = f"{kind.kind}-{seed}"
         self.kind = kind
-        self.engine = Client(free_port())
         self.saver_file = cluster.dir / f"{self.name}.asleep"
 
         base = TinyLlama.checkpoint()
-        weights = str(write_retrained(cluster.dir / self.name, Path(base), seed))
-        command = [weights if word == base else word for word in kind.base_command()]
-        command += ["--port", str(self.engine.port)]
+        self.weights = str(write_retrained(cluster.dir / self.name, Path(base), seed))
+        command = [self.weights if word == base else word for word in kind.base_command()]
         env = kind.base_env()
         if kind is Sglang:
-            command += ["--model-path", weights]
+            # The node has to merge this file with the one that holds the key.
+            config = cluster.dir / "sglang.yaml"
+            config.write_text("---\nrandom-seed: 77\n")
+            command += ["--model-path", self.weights, "--config", str(config)]
             env["PYTHONPATH"] += f":{ROOT / 'tests/engines/environments/sglang_site'}"
             env["MEMORY_SAVER_FILE"] = str(self.saver_file)
         else:
             command += ["--no-enable-sleep-mode"]
+            env["VLLM_RELOAD_MODE"] = "layerwise"
 
         flags = ["--engine", kind.kind, "--served-model-name", self.name, "--kv-connector", "off"]
         flags += ["--shared-devices", f"{cluster.dir}/device,min-stay-secs=2"]
         self.node = cluster.join(gateway, *flags, "--", *command, env=env, wait=False)
+
+    @cached_property
+    def engine(self) -> ManagedClient:
+        return ManagedClient(self.node)
 
     def wait_ready(self) -> None:
         wait_until(self.pids, "the engine's turn to start")
@@ -77,6 +87,34 @@ class Model:
 
     def check_answer(self, gateway: Node) -> None:
         assert gateway.complete(PROMPT, model=self.name).text == self.expected
+
+    def check_bypass_is_refused(self) -> None:
+        assert self.engine.runtime_dir.stat().st_mode & 0o777 == 0o700
+        if self.kind is not Sglang:
+            assert not find_tcp_ports(self.pids()[-1])
+            return
+
+        assert self.engine.port in find_tcp_ports(self.pids()[-1])
+        assert self.engine.get("/server_info")["random_seed"] == 77
+        command_line = Path(f"/proc/{self.pids()[-1]}/cmdline").read_text()
+        assert self.engine.key not in command_line + self.node.log()
+        for path in ["/generate", "/v1/completions", "/update_weights_from_disk", "/flush_cache"]:
+            with pytest.raises(HttpError) as refusal:
+                Client(self.engine.port).post(path, {})
+            assert refusal.value.status == 401
+
+
+def find_tcp_ports(pid: int) -> set[int]:
+    """Returns the ports on which a process listens."""
+    files = set()
+    for descriptor in Path(f"/proc/{pid}/fd").iterdir():
+        with suppress(OSError):
+            files.add(os.readlink(descriptor))
+
+    tables = Path("/proc/net").glob("tcp*")
+    rows = [line.split() for table in tables for line in table.read_text().splitlines()]
+    listeners = [row for row in rows if row[3] == "0A" and f"socket:[{row[9]}]" in files]
+    return {int(row[1].split(":")[1], 16) for row in listeners}
 
 
 @contextmanager
@@ -122,15 +160,16 @@ def alternate(gateway: Node, models: list[Model]) -> None:
         list(pool.map(run, models))
 
 
-@pytest.mark.parametrize("third", [TinyLlama, pytest.param(Sglang, marks=pytest.mark.sglang)])
+@pytest.mark.parametrize("third", [NewestVllm, pytest.param(Sglang, marks=pytest.mark.sglang)])
 def test_three_engines_alternate_and_outlive_a_kill(cluster: Cluster, third: type[Engine]) -> None:
     gateway = cluster.up("--role", "router,gateway")
     models: list[Model] = []
 
     with check_exclusion(models):
-        for seed, kind in enumerate([TinyLlama, TinyLlama, third]):
+        for seed, kind in enumerate([NewestVllm, NewestVllm, third]):
             models.append(Model(cluster, gateway, kind, seed))
             models[-1].wait_ready()
+            models[-1].check_bypass_is_refused()
         assert len({model.expected for model in models}) == 3
         wait_until(lambda: len(gateway.get("/v1/models")["data"]) == 3, "all models")
         alternate(gateway, models)
@@ -141,6 +180,11 @@ def test_three_engines_alternate_and_outlive_a_kill(cluster: Cluster, third: typ
         alternate(gateway, others)
         alternate(gateway, models)
         assert [len(model.pids()) for model in models] == [2, 1, 1]
+
+        for model in others:
+            gateway.cli("weights", "update", model.name, victim.weights)
+            model.expected = victim.expected
+            model.check_answer(gateway)
 
     for model in models:
         wake_s = model.node.metric(f"{WAKE_SECONDS}_sum") / model.count_wakes()

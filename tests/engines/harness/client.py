@@ -103,9 +103,12 @@ class Client:
         self._model = self._model or self.get("/v1/models")["data"][0]["id"]
         return self._model
 
+    def connect(self) -> HTTPConnection:
+        return HTTPConnection("127.0.0.1", self.port, timeout=READ_TIMEOUT_S)
+
     def send(self, path: str, body: Any = None, headers: Headers = None) -> HTTPConnection:
         """Sends a POST request if there is a body, and a GET request otherwise."""
-        connection = HTTPConnection("127.0.0.1", self.port, timeout=READ_TIMEOUT_S)
+        connection = self.connect()
         headers = {**DEFAULT_HEADERS, **(headers or {})}
         if body is None:
             connection.request("GET", path, headers=headers)
