@@ -26,6 +26,8 @@ pub(crate) enum Fallback {
     ReasoningEffortMapped,
     /// The engine cannot enforce a thinking budget.
     ThinkingBudgetDropped,
+    /// A non-strict schema exceeded a limit, so some of its keywords are not enforced.
+    SchemaRelaxed,
     /// The output limit exceeded the remaining context.
     MaxTokensLowered,
     /// A response was returned with `"store": false`, although the request asked to store it.

@@ -12,6 +12,7 @@ use starling_protocol::structured_output::{
 
 use super::field_reader::{FieldReader, type_error};
 use super::json_parser::ValueBudget;
+use crate::fallback::Fallback;
 use crate::openai::validate::{ValidationError, invalid_value};
 
 const MAX_SCHEMA_NAME_LEN: usize = 64;
@@ -44,6 +45,19 @@ impl StructuredOutputParam {
 /// Attributes a constraint's error to a request field.
 pub fn unenforceable(field: &str, error: &StructuredOutputError) -> ValidationError {
     invalid_value(field, format!("cannot be enforced: {error}"))
+}
+
+/// Returns the constraint of the strongest non-strict level that is within the limits.
+pub fn relax_until_valid(
+    build: impl Fn(Enforcement) -> Result<StructuredOutputParam, ValidationError>,
+) -> Result<StructuredOutputParam, ValidationError> {
+    Enforcement::try_non_strict_levels(|enforcement| {
+        let constraint = build(enforcement)?;
+        if enforcement != Enforcement::BestEffort {
+            Fallback::SchemaRelaxed.record();
+        }
+        Ok(constraint)
+    })
 }
 
 type ParseResult = Result<Option<StructuredOutputParam>, ValidationError>;
@@ -126,7 +140,7 @@ fn reduce_schema(
     if is_strict {
         build(Enforcement::Strict)
     } else {
-        Enforcement::try_non_strict_levels(build)
+        relax_until_valid(build)
     }
 }
 

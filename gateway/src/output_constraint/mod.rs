@@ -13,7 +13,7 @@ use starling_protocol::structured_output::schema::{Enforcement, JsonSchema};
 use starling_protocol::structured_output::{Format, StructuredOutput, ValueSyntax};
 use tool_calls::ToolCalls;
 
-use crate::openai::structured_output::StructuredOutputParam;
+use crate::openai::structured_output::{StructuredOutputParam, relax_until_valid};
 use crate::openai::tools::{ToolChoice, ToolParams};
 use crate::openai::validate::ValidationError;
 use crate::postprocess::tool_parsers::ToolFormat;
@@ -50,7 +50,7 @@ pub(crate) fn build(
     // A call that began inside the reasoning would escape the constraint.
     let excludes = format.call_prefixes();
 
-    Enforcement::try_non_strict_levels(|lenient| {
+    relax_until_valid(|lenient| {
         let calls = ToolCalls::new(&syntax, tools, lenient)?;
         let (constraint, field) = match (&tools.choice, content) {
             (ToolChoice::Auto, None) if may_mention_trigger(&syntax, excludes) => {

@@ -1,6 +1,7 @@
 //! Structured output constraints, with the size and complexity checks that run before grammar
 //! compilation.
 
+mod complexity;
 pub(crate) mod regex_limits;
 pub mod schema;
 mod structural_tag;
@@ -92,7 +93,8 @@ impl StructuredOutput {
                     .for_each_text(&mut |text| texts.extend([text, "\n"]));
                 regex_limits::check(&texts, true)
             }
-        }
+        }?;
+        complexity::check(self).map_err(|error| StructuredOutputError::Invalid(error.to_string()))
     }
 
     /// Size of the constraint text in bytes.

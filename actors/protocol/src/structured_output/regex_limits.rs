@@ -9,6 +9,8 @@ use super::StructuredOutputError;
 
 /// Bounds recursion: deeply nested groups overflow llama.cpp's stack.
 const MAX_GROUPS: usize = 1_024;
+/// Bounds recursion: a long run of quantifiers overflows XGrammar's stack.
+const MAX_QUANTIFIERS: usize = 4_096;
 /// Each Unicode class expands to hundreds of ranges.
 const MAX_UNICODE_CLASSES: usize = 1_024;
 /// Case folding visits every code point of a class, which takes milliseconds for a large one.
@@ -17,11 +19,13 @@ const MAX_CASE_INSENSITIVE_CLASSES: usize = 64;
 /// Checks a regex, or a schema or grammar that embeds some. `is_lark` also recognizes flags written
 /// as `/regex/i`.
 pub(super) fn check(text: &str, is_lark: bool) -> Result<(), StructuredOutputError> {
-    let check_count = |needles: &[&str], max: usize, construct: &str| {
-        let count: usize = needles
+    let count = |needles: &[&str]| -> usize {
+        needles
             .iter()
             .map(|needle| text.matches(needle).count())
-            .sum();
+            .sum()
+    };
+    let check_count = |count: usize, max: usize, construct: &str| {
         if count > max {
             return Err(StructuredOutputError::Invalid(format!(
                 "{count} {construct} exceed the limit of {max}; simplify the patterns"
@@ -30,16 +34,22 @@ pub(super) fn check(text: &str, is_lark: bool) -> Result<(), StructuredOutputErr
         Ok(())
     };
 
-    check_count(&["("], MAX_GROUPS, "groups")?;
+    check_count(count(&["("]), MAX_GROUPS, "groups")?;
+    let objects = count(&["{\"", "{}"]);
     check_count(
-        &[r"\p", r"\P", r"\w", r"\W"],
+        count(&["?", "*", "+", "~", "{"]) - objects,
+        MAX_QUANTIFIERS,
+        "quantifiers",
+    )?;
+    check_count(
+        count(&[r"\p", r"\P", r"\w", r"\W"]),
         MAX_UNICODE_CLASSES,
         "Unicode classes",
     )?;
 
     if has_ignore_case_flag(text, "(?") || (is_lark && has_ignore_case_flag(text, "/")) {
         check_count(
-            &[r"\p", r"\P", "["],
+            count(&[r"\p", r"\P", "["]),
             MAX_CASE_INSENSITIVE_CLASSES,
             "case-insensitive character classes",
         )?;
@@ -72,6 +82,7 @@ mod tests {
                 ")".repeat(9_000)
             )),
             StructuredOutput::Regex(r"\w".repeat(9_000)),
+            StructuredOutput::Regex(format!(r"\c[{}", "{1}".repeat(9_000))),
             StructuredOutput::Regex(format!("(?si){classes}")),
             StructuredOutput::Grammar(format!("start: /{classes}/i")),
         ] {

@@ -1,0 +1,106 @@
+//! Measures the depth and the expanded size of a constraint's elements.
+
+use super::{ComplexityError, MAX_DEPTH, MAX_EXPANDED_SIZE, Result, ensure};
+
+/// The index of a subschema, group or rule.
+pub(super) type NodeId = usize;
+
+/// One use of a node by another.
+#[derive(Clone, Copy)]
+pub(super) struct Edge {
+    /// `None` for an element without parts, such as a character.
+    pub(super) target: Option<NodeId>,
+    pub(super) repeats: u64,
+    /// Whether the target is named instead of nested, and so may be recursive.
+    pub(super) is_reference: bool,
+}
+
+impl Edge {
+    pub(super) const LEAF: Self = Self {
+        target: None,
+        repeats: 1,
+        is_reference: false,
+    };
+
+    pub(super) fn nested(target: NodeId) -> Self {
+        Self {
+            target: Some(target),
+            ..Self::LEAF
+        }
+    }
+
+    pub(super) fn reference(target: NodeId) -> Self {
+        Self {
+            is_reference: true,
+            ..Self::nested(target)
+        }
+    }
+}
+
+#[derive(Clone, Copy, Default)]
+struct Extent {
+    size: u64,
+    depth: usize,
+    is_recursive: bool,
+}
+
+/// The edges of each node.
+#[derive(Default)]
+pub(super) struct Graph(Vec<Vec<Edge>>);
+
+impl Graph {
+    pub(super) fn add_node(&mut self) -> NodeId {
+        self.0.push(Vec::new());
+        self.0.len() - 1
+    }
+
+    pub(super) fn edges_mut(&mut self, node: NodeId) -> &mut Vec<Edge> {
+        &mut self.0[node]
+    }
+
+    /// Checks every node, because compilers also read the unreachable ones.
+    pub(super) fn check(&self) -> Result {
+        let mut extents = vec![None; self.0.len()];
+        (0..self.0.len()).try_for_each(|node| self.measure(node, 0, &mut extents).map(drop))
+    }
+
+    /// Depth-first search that visits each node once and recurses at most [`MAX_DEPTH`] times.
+    fn measure(
+        &self,
+        node: NodeId,
+        level: usize,
+        extents: &mut [Option<Extent>],
+    ) -> Result<Extent> {
+        if let Some(extent) = extents[node] {
+            return Ok(extent);
+        }
+        ensure(level < MAX_DEPTH, ComplexityError::Depth)?;
+
+        // Only a cycle reads this entry before it is replaced.
+        extents[node] = Some(Extent {
+            is_recursive: true,
+            ..Extent::default()
+        });
+
+        let mut extent = Extent::default();
+        for edge in &self.0[node] {
+            let part = match edge.target {
+                Some(target) => self.measure(target, level + 1, extents)?,
+                None => Extent::default(),
+            };
+            // No compiler can inline a recursive rule.
+            let is_inlined = !(edge.is_reference && part.is_recursive);
+            let size = if is_inlined { part.size.max(1) } else { 1 };
+            extent.size = extent
+                .size
+                .saturating_add(size.saturating_mul(edge.repeats));
+            extent.depth = extent.depth.max(part.depth + 1);
+            extent.is_recursive |= part.is_recursive;
+        }
+
+        ensure(extent.depth <= MAX_DEPTH, ComplexityError::Depth)?;
+        ensure(extent.size <= MAX_EXPANDED_SIZE, ComplexityError::Size)?;
+        extents[node] = Some(extent);
+        Ok(extent)
+    }
+}

@@ -1,0 +1,194 @@
+//! Reads the structure of a JSON Schema.
+//!
+//! The value of an unknown keyword counts as a subschema, because some engine may know the keyword.
+
+use std::collections::{HashMap, HashSet};
+
+use serde_json::Value;
+
+use super::graph::{Edge, Graph, NodeId};
+use super::{Budget, ComplexityError, MAX_COUNT, MAX_NESTING, Result, ensure, syntax};
+use crate::structured_output::schema::{required, resolve};
+
+const COUNT_KEYWORDS: [&str; 8] = [
+    "minLength",
+    "maxLength",
+    "minItems",
+    "maxItems",
+    "minContains",
+    "maxContains",
+    "minProperties",
+    "maxProperties",
+];
+
+pub(super) fn check_text(text: &str, budget: &mut Budget) -> Result {
+    let root = serde_json::from_str(text).or(Err(ComplexityError::Json))?;
+    check(&root, budget)
+}
+
+pub(super) fn check(root: &Value, budget: &mut Budget) -> Result {
+    let mut reader = SchemaReader {
+        root,
+        budget,
+        graph: Graph::default(),
+        nodes: HashMap::new(),
+        pending: Vec::new(),
+    };
+    reader.find_node(root, 0);
+    while let Some(subschema) = reader.pending.pop() {
+        ensure(subschema.level <= MAX_NESTING, ComplexityError::Nesting)?;
+        reader.charge_keywords(subschema.value)?;
+        reader.add_edges(&subschema)?;
+    }
+    reader.graph.check()
+}
+
+struct Subschema<'a> {
+    value: &'a Value,
+    node: NodeId,
+    level: usize,
+}
+
+struct SchemaReader<'a> {
+    root: &'a Value,
+    budget: &'a mut Budget,
+    graph: Graph,
+    /// Identifies subschemas by address, so that each is read once.
+    nodes: HashMap<*const Value, NodeId>,
+    pending: Vec<Subschema<'a>>,
+}
+
+impl<'a> SchemaReader<'a> {
+    fn find_node(&mut self, value: &'a Value, level: usize) -> NodeId {
+        *self
+            .nodes
+            .entry(std::ptr::from_ref(value))
+            .or_insert_with(|| {
+                let node = self.graph.add_node();
+                self.pending.push(Subschema { value, node, level });
+                node
+            })
+    }
+
+    fn charge_keywords(&mut self, schema: &Value) -> Result {
+        for keyword in COUNT_KEYWORDS {
+            let is_within_limit = count(schema, keyword).is_none_or(|count| count <= MAX_COUNT);
+            ensure(is_within_limit, ComplexityError::Count(keyword))?;
+        }
+
+        // XGrammar compiles the other keywords once for each entry, at every level.
+        let types = schema["type"].as_array().into_iter().flatten();
+        let mut seen = HashSet::new();
+        let is_unique = types
+            .filter_map(Value::as_str)
+            .all(|name| seen.insert(name));
+        ensure(is_unique, ComplexityError::DuplicateType)?;
+
+        let lengths = ["minLength", "maxLength"].map(|keyword| count(schema, keyword));
+        if let Some(longest) = lengths.into_iter().flatten().max()
+            && self.budget.lengths.insert(lengths)
+        {
+            self.budget.add_positions(longest)?;
+        }
+
+        let keys = member_names(&schema["patternProperties"]);
+        for pattern in keys.chain(schema["pattern"].as_str()) {
+            if self.budget.patterns.insert(pattern.to_owned()) {
+                syntax::check_regex(pattern, self.budget)?;
+            }
+        }
+
+        self.budget.add_transitions(count_transitions(schema))
+    }
+
+    fn add_edges(&mut self, subschema: &Subschema<'a>) -> Result {
+        let Subschema {
+            value: schema,
+            node,
+            level,
+        } = *subschema;
+        let combinations = self.count_combinations(schema);
+
+        for (keyword, value) in schema.as_object().into_iter().flatten() {
+            let repeats = match keyword.as_str() {
+                "items" => count(schema, "minItems").unwrap_or(1).max(1),
+                "allOf" => combinations,
+                _ => 1,
+            };
+            for part in subschemas(keyword, value) {
+                let edge = Edge::nested(self.find_node(part, level + 1));
+                // A definition counts where it is referenced.
+                if !matches!(keyword.as_str(), "$defs" | "definitions") {
+                    self.graph.edges_mut(node).push(Edge { repeats, ..edge });
+                }
+            }
+        }
+
+        if let Some(reference) = schema["$ref"].as_str() {
+            let Some(target) = resolve(self.root, reference) else {
+                return self.budget.add_opaque_reference();
+            };
+            let edge = Edge::reference(self.find_node(target, 0));
+            self.graph.edges_mut(node).push(edge);
+        }
+        Ok(())
+    }
+
+    /// Returns the number of variants after `allOf` is distributed over the unions in and beside it.
+    fn count_combinations(&self, schema: &Value) -> u64 {
+        let members = schema["allOf"].as_array().into_iter().flatten();
+        let resolved = members.map(|member| {
+            let target = member["$ref"]
+                .as_str()
+                .and_then(|path| resolve(self.root, path));
+            target.unwrap_or(member)
+        });
+        let unions = resolved
+            .chain([schema])
+            .flat_map(|member| [&member["anyOf"], &member["oneOf"]]);
+        let widths = unions
+            .filter_map(Value::as_array)
+            .map(|variants| variants.len().max(1) as u64);
+        widths.fold(1, u64::saturating_mul)
+    }
+}
+
+/// Engines also accept a count that is written as a decimal number.
+fn count(schema: &Value, keyword: &str) -> Option<u64> {
+    schema[keyword].as_f64().map(|count| count as u64)
+}
+
+fn member_names(value: &Value) -> impl Iterator<Item = &str> {
+    value
+        .as_object()
+        .into_iter()
+        .flatten()
+        .map(|(name, _)| name.as_str())
+}
+
+fn subschemas<'a>(keyword: &str, value: &'a Value) -> Vec<&'a Value> {
+    match (keyword, value) {
+        ("const" | "enum" | "default" | "examples" | "required" | "type", _) => Vec::new(),
+        (
+            "properties" | "patternProperties" | "dependentSchemas" | "$defs" | "definitions",
+            Value::Object(members),
+        ) => members.values().collect(),
+        (_, Value::Array(items)) => items.iter().collect(),
+        (_, Value::Object(_)) => vec![value],
+        _ => Vec::new(),
+    }
+}
+
+/// A limit on the number of properties needs a copy of the transitions for each number.
+fn count_transitions(schema: &Value) -> u64 {
+    let required = required(schema);
+    let names = || member_names(&schema["properties"]);
+    let optional = names().filter(|name| !required.contains(name)).count() as u64;
+
+    let bounds = ["minProperties", "maxProperties"].map(|keyword| count(schema, keyword));
+    let bound = bounds.into_iter().flatten().max().unwrap_or(0);
+    let copies = bound.min(names().count() as u64).max(1);
+
+    let prefix_items = schema["prefixItems"].as_array().map_or(0, Vec::len) as u64;
+    optional * optional * copies + prefix_items * prefix_items
+}

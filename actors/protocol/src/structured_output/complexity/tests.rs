@@ -1,0 +1,159 @@
+//! Tests each limit, and that the constraints of real applications are within all of them.
+
+use serde_json::{Map, Value, json};
+
+use super::ComplexityError::{self, *};
+use super::check;
+use crate::structured_output::StructuredOutput::{self, Grammar, Regex};
+use crate::structured_output::schema::{Enforcement, JsonSchema};
+use crate::structured_output::{Format, ValueSyntax};
+
+fn object(count: usize, property: impl Fn(usize) -> Value) -> Value {
+    let properties = (0..count).map(|index| (format!("p{index}"), property(index)));
+    json!({"type": "object", "properties": Map::from_iter(properties)})
+}
+
+fn nest(levels: usize, wrap: impl Fn(Value) -> Value) -> Value {
+    (0..levels).fold(json!({}), |inner, _| wrap(inner))
+}
+
+/// Returns a schema in which each definition refers to the previous one.
+fn chain(links: usize, wrap: impl Fn(Value) -> Value) -> Value {
+    let reference = |index: usize| json!({"$ref": format!("#/$defs/d{index}")});
+    let mut schema = reference(links);
+    schema["$defs"]["d0"] = json!({});
+    for index in 0..links {
+        schema["$defs"][format!("d{}", index + 1)] = wrap(reference(index));
+    }
+    schema
+}
+
+/// Returns every kind of constraint that can hold `schema`.
+fn embed_schema(schema: &Value) -> [StructuredOutput; 3] {
+    let value = Format::Value(
+        JsonSchema::new(schema, Enforcement::Strict),
+        ValueSyntax::Json,
+    );
+    [
+        StructuredOutput::Schema(schema.to_string()),
+        value.repeated().into(),
+        Grammar(format!("start: %json {schema}")),
+    ]
+}
+
+fn embed_regex(pattern: &str) -> Vec<StructuredOutput> {
+    let mut constraints = vec![
+        Regex(pattern.into()),
+        Grammar(format!("start: /{pattern}/")),
+    ];
+    constraints.extend(embed_schema(&json!({"pattern": pattern})));
+    constraints.extend(embed_schema(&json!({"patternProperties": {pattern: {}}})));
+    constraints
+}
+
+fn assert_all(constraints: &[StructuredOutput], expected: Result<(), ComplexityError>) {
+    for constraint in constraints {
+        assert_eq!(
+            check(constraint),
+            expected,
+            "{:.200}",
+            format!("{constraint:?}")
+        );
+    }
+}
+
+#[test]
+fn expensive_schemas_are_rejected() {
+    let mut counted = object(100, |_| json!({}));
+    counted["maxProperties"] = 50.into();
+    let union = json!({"anyOf": [{"type": "string"}, {"type": "null"}]});
+
+    for (schema, error) in [
+        (counted, Transitions),
+        (object(400, |_| json!({})), Transitions),
+        (json!({"prefixItems": vec![true; 400]}), Transitions),
+        (nest(65, |inner| json!({"items": inner})), Nesting),
+        (nest(65, |inner| json!({"not": inner})), Nesting),
+        (chain(300, |next| next), Depth),
+        (chain(30, |next| json!({"anyOf": [next, next]})), Size),
+        (json!({"allOf": vec![union; 20]}), Size),
+        (
+            nest(3, |inner| json!({"items": inner, "minItems": 100})),
+            Size,
+        ),
+        (json!({"maxItems": 1e9}), Count("maxItems")),
+        (
+            object(20, |index| json!({"maxLength": 200 + index})),
+            Positions,
+        ),
+        (object(40, |_| json!({"$ref": "#anchor"})), OpaqueReferences),
+        (json!({"type": ["array", "array"]}), DuplicateType),
+    ] {
+        assert_all(&embed_schema(&schema), Err(error));
+    }
+}
+
+#[test]
+fn expensive_patterns_are_rejected() {
+    for (pattern, error) in [
+        ("(".repeat(65) + &")".repeat(65), Nesting),
+        ("((a{100}){100}){1,100}".to_owned(), Size),
+        ("a{99999999999999999999}".to_owned(), Size),
+        ("a".to_owned() + &"{1}".repeat(20_000), Positions),
+        (".".repeat(3_000), Positions),
+    ] {
+        assert_all(&embed_regex(&pattern), Err(error));
+    }
+}
+
+#[test]
+fn expensive_grammars_are_rejected() {
+    let rules = |count: usize, body: &str| -> String {
+        let rule = |index| {
+            format!(
+                "r{index}: {}\n",
+                body.replace('@', &format!("r{}", index + 1))
+            )
+        };
+        (0..count).map(rule).collect()
+    };
+
+    for (text, error) in [
+        (rules(300, "@"), Depth),
+        (rules(30, "@ @"), Size),
+        (rules(3, "@{1,100}"), Size),
+        (rules(3, "@ ~ 1..100"), Size),
+        (rules(1, &"(".repeat(65)), Nesting),
+    ] {
+        assert_all(
+            &[Grammar(text.replace(':', " ::=")), Grammar(text)],
+            Err(error),
+        );
+    }
+    assert_all(&[Grammar(rules(1, &"[".repeat(65)))], Err(Nesting));
+}
+
+#[test]
+fn constraints_of_real_applications_are_accepted() {
+    let uuid = "^[0-9a-fA-F]{8}-[0-9a-fA-F]{4}-[1-8][0-9a-fA-F]{3}-[0-9a-fA-F]{4}-[0-9a-fA-F]{12}$";
+    let record = object(200, |_| json!({"pattern": uuid, "maxLength": 65_535}));
+    let kinds = (0..30).map(|index| json!({"$ref": format!("#/properties/p{index}")}));
+    let operand = json!({"anyOf": Vec::from_iter(kinds)});
+
+    for schema in [
+        json!({"items": record, "maxItems": 10_000}),
+        object(30, |_| json!({"properties": {"operand": operand}})),
+        json!({"properties": {"pattern": {"type": "string"}, "maxItems": {"default": 1e9}}}),
+        json!({"enum": Vec::from_iter(0..5_000)}),
+    ] {
+        assert_all(&embed_schema(&schema), Ok(()));
+    }
+
+    assert_all(
+        &embed_regex(r"^([a-z0-9-]{1,63}\.){1,127}\p{L}{2,63}\x{1000}$"),
+        Ok(()),
+    );
+    let sum = "root ::= term ([-+] term)* # a sum (\nterm ::= [0-9]{1,9} | \"(\" root \")\"";
+    let list = "start: \"[\" [item (\",\" item)*] \"]\" // (\nitem.2: /\\w+/i | start";
+    assert_all(&[Grammar(sum.into()), Grammar(list.into())], Ok(()));
+}
