@@ -71,6 +71,11 @@ const UNSUPPORTED_FIELDS: &[(&str, &str, &str)] = &[
     ("structural_tag", "null", USE_STRUCTURED_OUTPUTS),
     ("guided_whitespace_pattern", "null", ""),
     (
+        "media_io_kwargs",
+        "{}",
+        ": set --media-io-kwargs on the engine",
+    ),
+    (
         "return_weight_versions",
         "false",
         ": read the x-starling-model-version header",

@@ -17,6 +17,8 @@ pub struct FieldReader {
     map: Map<String, Value>,
     /// The top-level `prompt` array, kept outside `map` in a form that stores token IDs compactly.
     prompt: Option<JsonNode>,
+    /// The booleans and numbers that a getter has accepted, as the client wrote them.
+    scalars: Map<String, Value>,
 }
 
 type FieldResult<T> = Result<Option<T>, ValidationError>;
@@ -32,6 +34,7 @@ impl FieldReader {
             path: format!("{param}{separator}"),
             map,
             prompt: None,
+            scalars: Map::new(),
         })
     }
 
@@ -148,7 +151,7 @@ impl FieldReader {
     pub fn boolean(&mut self, field: &str) -> FieldResult<bool> {
         match self.take(field) {
             None => Ok(None),
-            Some(Value::Bool(flag)) => Ok(Some(flag)),
+            Some(Value::Bool(flag)) => Ok(self.accept(field, flag.into(), flag)),
             Some(other) => Err(type_error(&self.field_path(field), "true or false", &other)),
         }
     }
@@ -158,7 +161,8 @@ impl FieldReader {
         let Some(value) = self.take(field) else {
             return Ok(None);
         };
-        parse_integer(&self.field_path(field), &value, min, max).map(Some)
+        let integer = parse_integer(&self.field_path(field), &value, min, max)?;
+        Ok(self.accept(field, value, integer))
     }
 
     /// Takes a number in `min..=max`.
@@ -166,7 +170,8 @@ impl FieldReader {
         let Some(value) = self.take(field) else {
             return Ok(None);
         };
-        parse_number(&self.field_path(field), &value, min, max).map(Some)
+        let number = parse_number(&self.field_path(field), &value, min, max)?;
+        Ok(self.accept(field, value, number))
     }
 
     /// Takes a number in `(0, max]`.
@@ -180,10 +185,20 @@ impl FieldReader {
             .ok_or_else(|| type_error(&param, "a number", &value))?;
         // Reject values that underflow to 0 as `f32`.
         if number <= max && number as f32 > 0.0 {
-            return Ok(Some(number as f32));
+            return Ok(self.accept(field, value, number as f32));
         }
         let rule = format!("must be above 0 and at most {max}, not {number}");
         Err(invalid_value(param, rule))
+    }
+
+    fn accept<T>(&mut self, field: &str, written: Value, parsed: T) -> Option<T> {
+        self.scalars.insert(field.to_owned(), written);
+        Some(parsed)
+    }
+
+    /// Returns the booleans and numbers that have passed validation so far.
+    pub fn take_scalars(&mut self) -> Map<String, Value> {
+        std::mem::take(&mut self.scalars)
     }
 
     /// Takes an array.

@@ -4,14 +4,14 @@ use serde_json::{Map, Value, json};
 
 use super::field_reader::{FieldReader, type_error};
 use super::json_parser::ValueBudget;
+use super::media_parts::parse_media_part;
 use crate::fallback::Fallback;
 use crate::openai::validate::{ValidationError, invalid_value};
 
 /// Content parts that hold media.
 pub(crate) const MEDIA_PART_TYPES: [&str; 4] =
     ["image_url", "audio_url", "video_url", "input_audio"];
-pub(crate) const PART_TYPE_RULE: &str =
-    "must be text, image_url, audio_url, video_url or input_audio";
+const PART_TYPE_RULE: &str = "must be text, image_url, audio_url, video_url or input_audio";
 
 /// Claude Code starts its system prompt with this line. The line varies between requests, so it
 /// would defeat prefix caching.
@@ -152,14 +152,21 @@ fn parse_content(
         return Err(invalid_value(param, "must not be an empty list"));
     }
 
-    if parts.iter().any(is_media) {
-        return Ok(Some(parts.into()));
-    }
-
-    let mut texts = Vec::with_capacity(parts.len());
+    let has_media = parts.iter().any(is_media);
+    let mut parsed = Vec::with_capacity(parts.len());
     for (index, part) in parts.into_iter().enumerate() {
+        // Engines take a bare string beside media as text.
+        let part = match part {
+            Value::String(text) if has_media => text_part(text),
+            part => part,
+        };
         let mut fields = FieldReader::new(&format!("{param}[{index}]"), part)?;
         let kind = fields.required("type", FieldReader::string)?;
+        if MEDIA_PART_TYPES.contains(&kind.as_str()) {
+            parsed.push(parse_media_part(fields, &kind)?);
+            continue;
+        }
+
         let Some(field) = text_field(&kind) else {
             return Err(fields.invalid("type", PART_TYPE_RULE));
         };
@@ -167,19 +174,28 @@ fn parse_content(
         fields.finish(&[])?;
 
         let is_billing_line = role == "system" && strip_billing_line(&mut text) && text.is_empty();
-        if role == "assistant" && kind == "thinking" {
+        if role == "assistant" && kind == "thinking" && !has_media {
             thinking.get_or_insert_default().push_str(&text);
         } else if !is_billing_line {
-            texts.push(text);
+            parsed.push(text_part(text));
         }
     }
 
     // As in vLLM, the chat template decides how texts are joined, except those of a tool result.
-    if texts.len() < 2 || role == "tool" {
+    if !has_media && (parsed.len() < 2 || role == "tool") {
+        let texts: Vec<_> = parsed
+            .iter()
+            .filter_map(|part| part["text"].as_str())
+            .collect();
         return Ok(Some(texts.join("\n").into()));
     }
-    let to_part = |text: String| json!({"type": "text", "text": text});
-    Ok(Some(texts.into_iter().map(to_part).collect()))
+    Ok(Some(parsed.into()))
+}
+
+fn text_part(text: String) -> Value {
+    let mut part = json!({"type": "text"});
+    part["text"] = text.into();
+    part
 }
 
 /// Parses a message's `tool_calls`, decoding each `arguments` string into the object that chat

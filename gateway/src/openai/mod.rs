@@ -8,6 +8,7 @@ pub mod generate_spec;
 pub mod json_parser;
 pub mod json_writer;
 pub mod logprobs;
+pub mod media_parts;
 pub mod messages;
 pub mod request;
 pub mod sampling_fields;

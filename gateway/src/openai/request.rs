@@ -1,6 +1,6 @@
 //! Parses chat and text completion requests.
 
-use serde_json::Value;
+use serde_json::{Map, Value};
 use starling_ids::TokenId;
 use starling_protocol::extra_params::ExtraParams;
 use starling_protocol::sampling::SamplingDefaults;
@@ -11,6 +11,7 @@ use super::extensions::{
 };
 use super::field_reader::{FieldReader, type_error};
 use super::json_parser::{JsonNode, ValueBudget, heap_bytes};
+use super::media_parts::parse_processor_options;
 use super::sampling_fields::{
     parse_logit_bias, parse_stop_strings, parse_stop_token_ids, parse_token_id,
 };
@@ -97,6 +98,8 @@ pub struct CommonParams {
     pub output: OutputOptions,
     /// The client's choice for the response's `id`.
     pub request_id: Option<String>,
+    /// The validated booleans and numbers by the client's names, which pass-through must keep.
+    pub scalars: Map<String, Value>,
 }
 
 /// `POST /v1/chat/completions`.
@@ -110,8 +113,8 @@ pub struct ChatRequest {
     pub template_kwargs: Value,
     /// How the rendered prompt ends.
     pub prompt_end: PromptEnd,
-    /// Whether the request sets options of the engine's media processor.
-    pub has_media_options: bool,
+    /// Options of the engine's media processor.
+    pub media_options: Map<String, Value>,
     /// Sampling, stopping and streaming parameters.
     pub params: CommonParams,
 }
@@ -223,10 +226,7 @@ impl ChatRequest {
         let tools = tools::parse_tools(&mut fields, limits.max_tools)?;
         let template_kwargs = parse_template_kwargs(&mut fields)?;
         let prompt_end = parse_prompt_end(&mut fields)?;
-        let has_media_options = ["mm_processor_kwargs", "media_io_kwargs"]
-            .into_iter()
-            .filter_map(|name| fields.peek(name).as_object())
-            .any(|options| !options.is_empty());
+        let media_options = parse_processor_options(&mut fields)?;
         let params = parse_common_params(&mut fields, model, token_limit, logprobs)?;
         fields.finish_request()?;
 
@@ -235,7 +235,7 @@ impl ChatRequest {
             tools,
             template_kwargs,
             prompt_end,
-            has_media_options,
+            media_options,
             params,
         })
     }
@@ -370,6 +370,7 @@ fn parse_common_params(
         output,
         request_id: fields.bounded_string("request_id")?,
         extra: parse_extra_params(fields)?,
+        scalars: fields.take_scalars(),
     })
 }
 
@@ -396,10 +397,7 @@ fn parse_response_mode(
     Ok(ResponseMode::Stream { include_usage })
 }
 
-pub(crate) fn parse_prompts(
-    node: Option<JsonNode>,
-    max: usize,
-) -> Result<Vec<PromptInput>, ValidationError> {
+fn parse_prompts(node: Option<JsonNode>, max: usize) -> Result<Vec<PromptInput>, ValidationError> {
     match node {
         None => Err(ValidationError::Missing("prompt".into())),
         Some(JsonNode::Value(other)) if !other.is_string() => Err(type_error(

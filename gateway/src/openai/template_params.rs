@@ -8,14 +8,40 @@ use crate::preprocess::PromptEnd;
 use crate::preprocess::reasoning_effort::REASONING_EFFORTS;
 
 const KWARGS_FIELD: &str = "chat_template_kwargs";
-const RESERVED_VARIABLES: [&str; 6] = [
-    "messages",
-    "tools",
+/// Variables that the server sets, and arguments of the functions to which engines pass variables.
+const RESERVED_NAMES: [&str; 18] = [
     "add_generation_prompt",
-    "bos_token",
-    "eos_token",
+    "cls",
+    "continue_final_message",
+    "conversation",
+    "conversations",
+    "image_prompts",
+    "load_audio_from_video",
+    "max_length",
+    "messages",
+    "model_config",
+    "parser_engine_config",
+    "response_format",
+    "self",
+    "token",
+    "tool_choice",
+    "tools",
+    "trust_remote_code",
     "unix_s_now",
 ];
+/// The families of such arguments in `transformers`, which also cover future members.
+const RESERVED_PREFIXES: [&str; 5] = ["_", "return_", "tokeniz", "padding", "truncation"];
+const RESERVED_SUFFIXES: [&str; 4] = ["kwargs", "_template", "_token", "_special_tokens"];
+
+fn is_reserved(name: &str) -> bool {
+    RESERVED_NAMES.contains(&name)
+        || RESERVED_PREFIXES
+            .iter()
+            .any(|prefix| name.starts_with(prefix))
+        || RESERVED_SUFFIXES
+            .iter()
+            .any(|suffix| name.ends_with(suffix))
+}
 
 /// Merges `chat_template_kwargs`, `documents` and `reasoning_effort` as vLLM does. Returns null if
 /// there are no variables.
@@ -26,16 +52,24 @@ pub fn parse_template_kwargs(fields: &mut FieldReader) -> Result<Value, Validati
         Some(other) => return Err(type_error(KWARGS_FIELD, "an object", &other)),
     };
 
-    if let Some(key) = RESERVED_VARIABLES
-        .iter()
-        .find(|key| kwargs.contains_key(**key))
-    {
-        let param = format!("{KWARGS_FIELD}.{key}");
-        return Err(invalid_value(param, "is set by the server"));
+    if let Some(key) = kwargs.keys().find(|key| is_reserved(key)) {
+        let param = format!("{KWARGS_FIELD}.{key:.100}");
+        return Err(invalid_value(param, "is set by the server; remove it"));
     }
 
     if let Some(documents) = fields.list("documents")? {
         kwargs.insert("documents".into(), documents.into());
+    }
+
+    if let Some(other) = kwargs
+        .get("documents")
+        .filter(|value| !value.is_array() && !value.is_null())
+    {
+        return Err(type_error(
+            "chat_template_kwargs.documents",
+            "a list",
+            other,
+        ));
     }
 
     // The switch that SGLang and DeepSeek's API use.

@@ -1,6 +1,7 @@
 //! Parses the bodies of vLLM's `/tokenize` and `/detokenize`.
 
 use starling_ids::TokenId;
+use starling_protocol::pass_through::EngineApi;
 
 use super::field_reader::FieldReader;
 use super::json_parser::{JsonNode, ValueBudget};
@@ -32,8 +33,20 @@ pub struct TokenizerRequest {
 }
 
 impl TokenizerRequest {
+    /// Parses the body of `api`, which is tokenization or detokenization.
+    pub fn parse(
+        api: EngineApi,
+        body: &[u8],
+        limits: &RequestLimits,
+    ) -> Result<Self, ValidationError> {
+        match api {
+            EngineApi::Tokenize => Self::parse_tokenize(body, limits),
+            _ => Self::parse_detokenize(body, limits),
+        }
+    }
+
     /// Parses a `/tokenize` body, which has either `prompt` or `messages`.
-    pub fn parse_tokenize(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidationError> {
+    fn parse_tokenize(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidationError> {
         let budget = ValueBudget::new(limits.max_json_values);
         let mut fields = FieldReader::parse(body, &budget)?;
         let model = fields.string("model")?;
@@ -57,7 +70,7 @@ impl TokenizerRequest {
     }
 
     /// Parses a `/detokenize` body.
-    pub fn parse_detokenize(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidationError> {
+    fn parse_detokenize(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidationError> {
         let budget = ValueBudget::new(limits.max_json_values).with_prompt_field("tokens");
         let mut fields = FieldReader::parse(body, &budget)?;
         let model = fields.string("model")?;

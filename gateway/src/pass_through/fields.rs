@@ -1,40 +1,38 @@
 //! The request fields that reach an engine.
 //!
-//! This is an allowlist, because any engine release may add a field that bypasses routing or tenant
-//! isolation. Other fields are ignored or rejected as they are when the gateway does the processing.
-
-use std::collections::HashSet;
+//! The fields are written from the validated request, never copied from its body. The tables are
+//! allowlists, because any engine release may add a field that bypasses routing or tenant isolation.
 
 use serde_json::{Map, Value, json};
 use starling_protocol::extra_params::{LLAMA_CPP_PARAMS, ParamTable, VLLM_PARAMS};
 use starling_protocol::pass_through::{EngineApi, NAMED_TOOL_CHOICE};
 
-use super::content::sanitize_messages;
+use super::constraints::{write_constraint, write_tools};
+use crate::RequestLimits;
 use crate::limits::MAX_TEXT_BYTES;
-use crate::openai::field_policy::equals_json;
+use crate::openai::extensions::parse_prompt_options;
+use crate::openai::field_policy::{count_ignored, equals_json};
 use crate::openai::field_reader::FieldReader;
-use crate::openai::json_parser::heap_bytes;
-use crate::openai::template_params::parse_template_kwargs;
+use crate::openai::json_parser::{ValueBudget, heap_bytes};
+use crate::openai::media_parts::parse_processor_options;
+use crate::openai::messages::{has_media, parse_messages};
+use crate::openai::request::{ChatRequest, CommonParams, CompletionRequest, PromptInput};
+use crate::openai::template_params::{parse_prompt_end, parse_template_kwargs};
+use crate::openai::tokenize::{TokenizerInput, TokenizerRequest};
+use crate::openai::tools::{ToolChoice, ToolParams};
 use crate::openai::validate::{ValidationError, invalid_value};
-use crate::preprocess::reasoning_effort::EffortMapping;
+use crate::preprocess::prompt_options::{PromptOptions, Truncation, TruncationSide};
+use crate::preprocess::{ModelTokenizer, PromptEnd};
 
 /// Maximum inputs or documents in one request, as in OpenAI's embeddings API.
 const MAX_POOLING_INPUTS: usize = 2_048;
 
-const GENERATION_FIELDS: &[&str] = &[
+const STANDARD_SCALARS: [&str; 6] = [
     "temperature",
     "top_p",
     "presence_penalty",
     "frequency_penalty",
-    "logit_bias",
     "logprobs",
-    "stop",
-    "response_format",
-];
-const CHAT_FIELDS: &[&str] = &[
-    "tools",
-    "tool_choice",
-    "parallel_tool_calls",
     "top_logprobs",
 ];
 
@@ -47,26 +45,14 @@ const GENERATION_EXTENSIONS: ParamTable = &[
     ("repeat_penalty", "1"),
     ("min_tokens", "0"),
     ("ignore_eos", "false"),
-    ("stop_token_ids", "[]"),
     ("skip_special_tokens", "true"),
     ("include_stop_str_in_output", "false"),
     ("no_stop_trim", "false"),
     ("include_reasoning", "true"),
     ("echo", "false"),
-    ("structured_outputs", "null"),
     ("return_token_ids", "false"),
     ("return_tokens_as_token_ids", "false"),
     ("return_prompt_text", "false"),
-];
-const PROMPT_EXTENSIONS: ParamTable = &[
-    ("add_special_tokens", "null"),
-    ("truncate_prompt_tokens", "null"),
-    ("truncation_side", "null"),
-];
-const MESSAGE_EXTENSIONS: ParamTable = &[
-    ("add_generation_prompt", "true"),
-    ("continue_final_message", "false"),
-    ("mm_processor_kwargs", "{}"),
 ];
 const POOLING_EXTENSIONS: ParamTable = &[
     ("dimensions", "null"),
@@ -80,25 +66,46 @@ const POOLING_EXTENSIONS: ParamTable = &[
     ("max_tokens_per_doc", "0"),
 ];
 
-/// Fields that only the gateway can honor or that steer the engine, with a suffix for the error.
-const REJECTED_FIELDS: [(&str, &str); 2] = [
-    (
-        "prompt_logprobs",
-        " when the engine processes the request; use `echo` with `logprobs` on /v1/completions",
-    ),
-    ("media_io_kwargs", ": set --media-io-kwargs on the engine"),
-];
+/// A validated generation request in the form of the engine's API.
+pub(crate) struct ForwardedRequest {
+    /// All fields except for the token limit and `prompts`.
+    pub(super) fields: ForwardedFields,
+    /// Empty for a chat.
+    pub(super) prompts: Vec<PromptInput>,
+    pub(super) params: CommonParams,
+}
 
-/// Rejects the keys of `kwargs` that an engine would pass to `transformers` as loader or renderer
-/// arguments.
-fn reject_server_arguments(field: &str, kwargs: &Value) -> Result<(), ValidationError> {
-    let mut names = ["chat_template", "tokenize", "trust_remote_code"].into_iter();
-    match names.find(|name| kwargs.get(name).is_some()) {
-        Some(name) => Err(invalid_value(
-            format!("{field}.{name}"),
-            "is set by the server",
-        )),
-        None => Ok(()),
+impl TryFrom<ChatRequest> for ForwardedRequest {
+    type Error = ValidationError;
+
+    fn try_from(request: ChatRequest) -> Result<Self, ValidationError> {
+        let mut fields = ForwardedFields::default();
+        fields.add_generation(&request.params)?;
+        fields.add_tool_choice(&request.tools);
+        if let Some(parallel) = request.params.scalars.get("parallel_tool_calls") {
+            fields.insert("parallel_tool_calls", parallel.clone());
+        }
+        let params = fields.add_chat(request)?;
+        Ok(Self {
+            fields,
+            prompts: Vec::new(),
+            params,
+        })
+    }
+}
+
+impl TryFrom<CompletionRequest> for ForwardedRequest {
+    type Error = ValidationError;
+
+    fn try_from(request: CompletionRequest) -> Result<Self, ValidationError> {
+        let mut fields = ForwardedFields::default();
+        fields.add_generation(&request.params)?;
+        fields.add_prompt_options(request.params.prompt);
+        Ok(Self {
+            fields,
+            prompts: request.prompts,
+            params: request.params,
+        })
     }
 }
 
@@ -111,40 +118,60 @@ pub(crate) struct ForwardedFields {
 }
 
 impl ForwardedFields {
-    /// Takes the fields of `api` out of `fields`, except for the token limit and the prompts of a
-    /// text completion.
-    pub(super) fn take(api: EngineApi, fields: &mut FieldReader) -> Result<Self, ValidationError> {
-        for (name, hint) in REJECTED_FIELDS {
-            if fields.take(name).is_some() {
-                let param = name.to_owned();
-                return Err(ValidationError::Unsupported { param, hint });
+    /// Takes and validates the fields of a pooling request.
+    pub(super) fn parse_pooling(
+        api: EngineApi,
+        fields: &mut FieldReader,
+        limits: &RequestLimits,
+        budget: &ValueBudget,
+    ) -> Result<Self, ValidationError> {
+        let mut forwarded = Self::default();
+        forwarded.add_prompt_options(parse_prompt_options(fields)?);
+        for (name, neutral) in POOLING_EXTENSIONS {
+            match fields.take(name) {
+                Some(Value::Array(_) | Value::Object(_)) => {
+                    return Err(invalid_value(
+                        *name,
+                        "must be a string, a number or a boolean",
+                    ));
+                }
+                Some(value) => forwarded.add_extension(name, value, neutral),
+                None => {}
             }
         }
 
-        let mut forwarded = Self::default();
-        forwarded.take_extensions(fields, PROMPT_EXTENSIONS);
         match api {
-            EngineApi::Chat => {
-                forwarded.take_messages(fields)?;
-                forwarded.take_generation(fields);
-                forwarded.take_standard(fields, CHAT_FIELDS);
-                forwarded.normalize_tool_choice();
-            }
-            EngineApi::Completions => forwarded.take_generation(fields),
-            EngineApi::Embeddings | EngineApi::Classify => forwarded.take_embeddings(fields)?,
             EngineApi::Score => forwarded.take_score(fields)?,
             EngineApi::Rerank => forwarded.take_rerank(fields)?,
-            EngineApi::Tokenize => {
-                forwarded.take_messages(fields)?;
-                forwarded.take_standard(fields, &["prompt", "tools"]);
-                forwarded.take_extensions(fields, &[("return_token_strs", "false")]);
-            }
-            EngineApi::Detokenize => forwarded.take_standard(fields, &["tokens"]),
-            // These requests are forms.
-            EngineApi::Transcription | EngineApi::Translation => {}
+            _ => forwarded.take_embeddings(fields, limits, budget)?,
+        }
+        Ok(forwarded)
+    }
+
+    /// Writes the fields of a tokenization or detokenization.
+    pub(super) fn from_tokenizer_request(
+        request: TokenizerRequest,
+        limits: &RequestLimits,
+    ) -> Result<Self, ValidationError> {
+        let mut fields = Self::default();
+        if request.return_token_strs {
+            fields.add_extension("return_token_strs", true, "false");
         }
 
-        Ok(forwarded)
+        let limit = limits.max_json_values;
+        match request.input {
+            TokenizerInput::Chat(chat) => drop(fields.add_chat(*chat)?),
+            TokenizerInput::Text(text, options) => {
+                fields.insert("prompt", text);
+                fields.add_prompt_options(options);
+            }
+            TokenizerInput::Tokens(ids) if ids.len() > limit => {
+                let param = Some("tokens".to_owned());
+                return Err(ValidationError::TooManyValues { param, limit });
+            }
+            TokenizerInput::Tokens(ids) => fields.insert("tokens", ids),
+        }
+        Ok(fields)
     }
 
     pub(super) fn get(&self, name: &str) -> &Value {
@@ -173,112 +200,185 @@ impl ForwardedFields {
         })
     }
 
-    /// Replaces a reasoning effort that the model's chat template rejects.
-    pub(super) fn map_effort(&mut self, efforts: EffortMapping) {
+    /// Fits the template variables to the model's chat template, which the engine will render.
+    pub(super) fn fit_template_kwargs(&mut self, tokenizer: &ModelTokenizer) {
         let Some(kwargs) = self.members.get_mut("chat_template_kwargs") else {
             return;
         };
-        efforts.apply(kwargs);
+        tokenizer.efforts().apply(kwargs);
+
+        // An unread variable can only act as an argument of the renderer, perhaps of a future one.
+        // The engine's parsers read the reasoning switches even if the template does not.
+        if let Value::Object(variables) = kwargs {
+            variables.retain(|name, _| {
+                let is_switch = name.contains("thinking") || name.contains("reasoning");
+                let is_read = is_switch || !tokenizer.ignores_variable(name);
+                if !is_read {
+                    count_ignored(name);
+                }
+                is_read
+            });
+        }
+
         match kwargs.get("reasoning_effort").cloned() {
             Some(effort) => self.insert("reasoning_effort", effort),
             None => drop(self.members.shift_remove("reasoning_effort")),
         }
     }
 
-    fn take_standard(&mut self, fields: &mut FieldReader, names: &[&str]) {
-        for name in names {
-            if let Some(value) = fields.take(name) {
-                self.insert(name, value);
+    /// Adds a field that some engines lack. They may ignore it if it has the value `neutral`.
+    fn add_extension(&mut self, name: &str, value: impl Into<Value>, neutral: &str) {
+        let value = value.into();
+        if !equals_json(&value, neutral) {
+            self.extensions.push(name.to_owned());
+        }
+        self.insert(name, value);
+    }
+
+    fn add_generation(&mut self, params: &CommonParams) -> Result<(), ValidationError> {
+        if params.scalars.contains_key("prompt_logprobs") {
+            return Err(ValidationError::Unsupported {
+                param: "prompt_logprobs".to_owned(),
+                hint: " when the engine processes the request; use `echo` with `logprobs` on /v1/completions",
+            });
+        }
+
+        for (name, value) in &params.scalars {
+            if STANDARD_SCALARS.contains(&name.as_str()) {
+                self.insert(name, value.clone());
+            } else if let Some((_, neutral)) = GENERATION_EXTENSIONS
+                .iter()
+                .find(|entry| entry.0 == name.as_str())
+            {
+                self.add_extension(name, value.clone(), neutral);
             }
         }
-    }
-
-    fn take_extensions(&mut self, fields: &mut FieldReader, table: ParamTable) {
-        for (name, neutral) in table {
-            if let Some(value) = fields.take(name) {
-                if !equals_json(&value, neutral) {
-                    self.extensions.push((*name).to_owned());
-                }
-                self.insert(name, value);
+        for table in [VLLM_PARAMS, LLAMA_CPP_PARAMS] {
+            for (name, value) in params.extra.values(table) {
+                self.add_extension(name, value, "null");
             }
         }
-    }
 
-    fn take_generation(&mut self, fields: &mut FieldReader) {
-        self.take_standard(fields, GENERATION_FIELDS);
-        for table in [GENERATION_EXTENSIONS, VLLM_PARAMS, LLAMA_CPP_PARAMS] {
-            self.take_extensions(fields, table);
+        if !params.stop_strings.is_empty() {
+            self.insert("stop", params.stop_strings.clone());
         }
-        // vLLM has removed these fields and would ignore them.
-        for kind in ["json", "regex", "choice", "grammar"] {
-            let name = format!("guided_{kind}");
-            if let Some(value) = fields.take(&name) {
-                self.insert("structured_outputs", json!({kind: value}));
-                self.extensions.push(name);
+        if !params.stop_token_ids.is_empty() {
+            self.add_extension("stop_token_ids", params.stop_token_ids.clone(), "[]");
+        }
+        if !params.logit_bias.is_empty() {
+            let biases = params.logit_bias.iter();
+            let biases = biases.map(|(id, bias)| (id.to_string(), Value::from(*bias)));
+            self.insert("logit_bias", biases.collect::<Map<_, _>>());
+        }
+
+        if let Some(param) = &params.structured_output {
+            let (name, value) = write_constraint(param)?;
+            self.insert(name, value);
+            if name != "response_format" {
+                self.extensions
+                    .extend(param.field.split('.').next().map(str::to_owned));
             }
         }
-    }
-
-    fn take_messages(&mut self, fields: &mut FieldReader) -> Result<(), ValidationError> {
-        let Some(mut messages) = fields.list("messages")? else {
-            return Ok(());
-        };
-        self.has_media = sanitize_messages(&mut messages)?;
-        self.insert("messages", messages);
-        self.take_extensions(fields, MESSAGE_EXTENSIONS);
-        reject_server_arguments("mm_processor_kwargs", self.get("mm_processor_kwargs"))?;
-        if self.get("continue_final_message") == true {
-            self.insert("add_generation_prompt", false);
-        }
-        self.take_template_kwargs(fields)
-    }
-
-    fn take_template_kwargs(&mut self, fields: &mut FieldReader) -> Result<(), ValidationError> {
-        let kwargs = parse_template_kwargs(fields)?;
-        if kwargs.is_null() {
-            return Ok(());
-        }
-        reject_server_arguments("chat_template_kwargs", &kwargs)?;
-        if let Some(effort) = kwargs.get("reasoning_effort") {
-            self.insert("reasoning_effort", effort.clone());
-        }
-        self.insert("chat_template_kwargs", kwargs);
         Ok(())
     }
 
-    /// Rewrites the forms of `tools` and `tool_choice` that the gateway accepts but engines reject.
-    fn normalize_tool_choice(&mut self) {
-        let mut choice = self.members.remove("tool_choice").unwrap_or_default();
-        let Some(Value::Array(mut tools)) = self.members.remove("tools") else {
-            return;
+    fn add_prompt_options(&mut self, options: PromptOptions) {
+        let length = options.truncation.map(|truncation| match truncation {
+            Truncation::ToLength(tokens) => json!(tokens),
+            Truncation::ToContext => json!(-1),
+        });
+        let side = match options.side {
+            TruncationSide::AfterBos => None,
+            TruncationSide::Left => Some(json!("left")),
+            TruncationSide::Right => Some(json!("right")),
         };
 
-        if choice["type"] == "allowed_tools" {
-            let allowed = choice.get("allowed_tools").unwrap_or(&choice);
-            let listed = allowed["tools"].as_array().into_iter().flatten();
-            let names: HashSet<_> = listed
-                .map(|tool| &tool.get("function").unwrap_or(tool)["name"])
-                .collect();
-            tools.retain(|tool| names.contains(&tool["function"]["name"]));
-            choice = allowed["mode"].clone();
-        }
-
-        if tools.is_empty() {
-            return;
-        }
-
-        self.insert("tools", tools);
-        if choice.is_object() {
-            self.extensions.push(NAMED_TOOL_CHOICE.to_owned());
-        }
-        if !choice.is_null() {
-            self.insert("tool_choice", choice);
+        for (name, value) in [
+            (
+                "add_special_tokens",
+                options.add_special_tokens.map(Value::Bool),
+            ),
+            ("truncate_prompt_tokens", length),
+            ("truncation_side", side),
+        ] {
+            if let Some(value) = value {
+                self.add_extension(name, value, "null");
+            }
         }
     }
 
-    fn take_embeddings(&mut self, fields: &mut FieldReader) -> Result<(), ValidationError> {
-        self.take_extensions(fields, POOLING_EXTENSIONS);
+    /// Adds the fields that determine the prompt, and returns the others.
+    fn add_chat(&mut self, chat: ChatRequest) -> Result<CommonParams, ValidationError> {
+        self.add_messages(chat.messages, chat.prompt_end, chat.media_options);
+        self.add_template_kwargs(chat.template_kwargs);
+        self.add_prompt_options(chat.params.prompt);
 
+        let tools = write_tools(chat.tools)?;
+        if !tools.is_empty() {
+            self.insert("tools", tools);
+        }
+        Ok(chat.params)
+    }
+
+    fn add_messages(
+        &mut self,
+        mut messages: Vec<Value>,
+        end: PromptEnd,
+        media_options: Map<String, Value>,
+    ) {
+        // Templates take the arguments of past calls as an object, and the API as a string.
+        let lists = messages
+            .iter_mut()
+            .filter_map(|message| message.get_mut("tool_calls"));
+        for call in lists.filter_map(Value::as_array_mut).flatten() {
+            let arguments = &mut call["function"]["arguments"];
+            *arguments = arguments.to_string().into();
+        }
+        self.has_media = has_media(&messages);
+        self.insert("messages", messages);
+
+        if end != PromptEnd::GenerationPrompt {
+            self.add_extension("add_generation_prompt", false, "true");
+        }
+        if end == PromptEnd::OpenMessage {
+            self.add_extension("continue_final_message", true, "false");
+        }
+        if !media_options.is_empty() {
+            self.add_extension("mm_processor_kwargs", media_options, "{}");
+        }
+    }
+
+    fn add_template_kwargs(&mut self, kwargs: Value) {
+        if let Some(effort) = kwargs.get("reasoning_effort") {
+            self.insert("reasoning_effort", effort.clone());
+        }
+        if !kwargs.is_null() {
+            self.insert("chat_template_kwargs", kwargs);
+        }
+    }
+
+    fn add_tool_choice(&mut self, tools: &ToolParams) {
+        if tools.definitions.is_empty() {
+            return;
+        }
+
+        let choice = match &tools.choice {
+            ToolChoice::Auto => json!("auto"),
+            ToolChoice::Required => json!("required"),
+            ToolChoice::Named(name) => {
+                self.extensions.push(NAMED_TOOL_CHOICE.to_owned());
+                json!({"type": "function", "function": {"name": name}})
+            }
+        };
+        self.insert("tool_choice", choice);
+    }
+
+    fn take_embeddings(
+        &mut self,
+        fields: &mut FieldReader,
+        limits: &RequestLimits,
+        budget: &ValueBudget,
+    ) -> Result<(), ValidationError> {
         if let Some(format) = fields.string("encoding_format")? {
             if format != "float" && format != "base64" {
                 return Err(invalid_value("encoding_format", "must be float or base64"));
@@ -287,10 +387,21 @@ impl ForwardedFields {
         }
 
         let Some(input) = fields.take("input") else {
-            self.take_messages(fields)?;
-            if self.get("messages").is_null() {
-                return Err(ValidationError::Missing("input".to_owned()));
+            let missing = || ValidationError::Missing("input".to_owned());
+            let messages = fields.take("messages").ok_or_else(missing)?;
+            let messages = parse_messages(Some(messages), limits.max_messages, budget)?;
+
+            // Unlike a chat, the input of a pooling model has no generation prompt by default.
+            let adds_prompt = *fields.peek("add_generation_prompt") == true;
+            self.add_messages(
+                messages,
+                parse_prompt_end(fields)?,
+                parse_processor_options(fields)?,
+            );
+            if adds_prompt {
+                self.insert("add_generation_prompt", true);
             }
+            self.add_template_kwargs(parse_template_kwargs(fields)?);
             return Ok(());
         };
 
@@ -318,9 +429,15 @@ impl ForwardedFields {
             return Err(invalid_value("documents", rule));
         }
         self.insert("documents", documents);
-        self.take_standard(fields, &["top_n", "return_documents"]);
-        self.take_extensions(fields, POOLING_EXTENSIONS);
-        self.take_template_kwargs(fields)
+
+        if let Some(count) = fields.integer("top_n", 0, i64::MAX)? {
+            self.insert("top_n", count);
+        }
+        if let Some(flag) = fields.boolean("return_documents")? {
+            self.insert("return_documents", flag);
+        }
+        self.add_template_kwargs(parse_template_kwargs(fields)?);
+        Ok(())
     }
 
     /// Takes the two sides under any of vLLM's names, and forwards them under the oldest.
@@ -342,8 +459,8 @@ impl ForwardedFields {
             self.insert(names[0], texts);
         }
 
-        self.take_extensions(fields, POOLING_EXTENSIONS);
-        self.take_template_kwargs(fields)
+        self.add_template_kwargs(parse_template_kwargs(fields)?);
+        Ok(())
     }
 }
 

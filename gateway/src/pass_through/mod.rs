@@ -1,9 +1,9 @@
 //! Pass-through: requests that an engine renders, tokenizes and parses itself.
 
 pub(crate) mod audio;
-mod content;
+mod constraints;
 pub(crate) mod decoder;
-mod fields;
+pub(crate) mod fields;
 mod preprocess;
 pub(crate) mod request;
 mod routing_key;

@@ -1,16 +1,15 @@
 //! Decides when the engine processes a generation request, and prepares the request for it.
 
-use bytes::Bytes;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ModelCard;
-use starling_protocol::pass_through::{EngineApi, ProcessingMode};
+use starling_protocol::pass_through::ProcessingMode;
 
+use super::fields::ForwardedRequest;
 use super::request::{body_bytes, build_generation_specs};
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
 use crate::openai::completion_writer::CompletionKind;
-use crate::openai::request::CommonParams;
-use crate::openai::validate::invalid_value;
+use crate::openai::validate::{ValidationError, invalid_value};
 use crate::postprocess::MessageParserConfig;
 use crate::preprocess::PromptError;
 use crate::preprocessed::PreprocessedRequest;
@@ -48,14 +47,13 @@ pub(crate) fn should_fall_back(mode: ProcessingMode, error: &RequestError) -> bo
     }
 }
 
-/// Prepares the request in `body`, from which `params` were parsed.
+/// Prepares a validated request for the engine.
 pub(crate) async fn preprocess(
     app: &AppState,
     permit: &mut AdmissionPermit,
     card: ModelCard,
     kind: CompletionKind,
-    body: Bytes,
-    params: CommonParams,
+    request: impl TryInto<ForwardedRequest, Error = ValidationError> + Send + 'static,
 ) -> Result<PreprocessedRequest, RequestError> {
     if card.processing == ProcessingMode::Pooling {
         let rule = format!(
@@ -65,19 +63,23 @@ pub(crate) async fn preprocess(
         return Err(invalid_value("model", rule).into());
     }
 
-    let (api, prompt_field) = match kind {
-        CompletionKind::Chat => (EngineApi::Chat, "messages"),
-        CompletionKind::Text => (EngineApi::Completions, "prompt"),
+    let prompt_field = match kind {
+        CompletionKind::Chat => "messages",
+        CompletionKind::Text => "prompt",
     };
     // In `auto` mode, the gateway has loaded the template that the engine will render.
     let tokenizer = app.tokenizers.get_loaded(&card);
-    let efforts = tokenizer.map(|loaded| loaded.efforts()).unwrap_or_default();
 
     let limits = app.config.limits;
-    let cost = body.len();
+    let cost = permit.body_bytes();
     let job = move || {
-        build_generation_specs(api, &body, &params, &card, efforts, &limits, rand::random())
-            .map(|specs| (specs, params))
+        let mut request: ForwardedRequest = request.try_into()?;
+        request.fields.check_text_size(cost)?;
+        if let Some(tokenizer) = tokenizer {
+            request.fields.fit_template_kwargs(&tokenizer);
+        }
+        build_generation_specs(&mut request, &card, &limits, rand::random())
+            .map(|specs| (specs, request.params))
     };
     let (specs, params) = app.pool.run(permit.tenant(), cost, job).await??;
 

@@ -1,4 +1,4 @@
-//! Converts a request body into one [`GenerateSpec`] per prompt.
+//! Converts a validated request into one [`GenerateSpec`] per prompt.
 
 use std::sync::Arc;
 
@@ -8,31 +8,30 @@ use starling_protocol::model::{ModelCard, ModelVersion};
 use starling_protocol::pass_through::{EXPAND_MEDIA, EngineApi, PassThroughRequest};
 use starling_protocol::sampling::{SamplingParams, StopParams};
 
-use super::fields::ForwardedFields;
+use super::fields::{ForwardedFields, ForwardedRequest};
 use super::routing_key::RoutingKey;
-use crate::Limits;
 use crate::fallback::Fallback;
 use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
 use crate::openai::field_reader::FieldReader;
 use crate::openai::json_parser::{ValueBudget, heap_bytes};
-use crate::openai::request::{CommonParams, PromptInput, parse_model, parse_prompts};
+use crate::openai::request::{PromptInput, parse_model};
+use crate::openai::tokenize::TokenizerRequest;
 use crate::openai::validate::{ValidationError, invalid_value};
-use crate::preprocess::reasoning_effort::EffortMapping;
+use crate::preprocess::ModelTokenizer;
+use crate::{Limits, RequestLimits};
 
-/// Builds the specs of a chat or text completion. `body` is already validated, and `params` were
-/// parsed from it. `seed` is used if the client sent none.
-pub(crate) fn build_generation_specs(
-    api: EngineApi,
-    body: &[u8],
-    params: &CommonParams,
+/// Builds the specs of a chat or text completion. `seed` is used if the client sent none.
+pub(super) fn build_generation_specs(
+    request: &mut ForwardedRequest,
     card: &ModelCard,
-    efforts: EffortMapping,
     limits: &Limits,
     seed: u64,
 ) -> Result<Vec<GenerateSpec>, ValidationError> {
-    let mut reader = FieldReader::parse(body, &ValueBudget::new(limits.request.max_json_values))?;
-    let mut fields = ForwardedFields::take(api, &mut reader)?;
-    fields.check_text_size(body.len())?;
+    let ForwardedRequest {
+        fields,
+        prompts,
+        params,
+    } = request;
 
     let context = card.context_length;
     // Without a limit, the engine stops at the end of the context instead of rejecting.
@@ -43,14 +42,17 @@ pub(crate) fn build_generation_specs(
     }
     fields.insert("max_tokens", max_tokens);
 
-    let mut specs = if api == EngineApi::Chat {
-        fields.map_effort(efforts);
-        let key = build_key(&fields, card);
-        let body = serialize(&fields);
-        vec![build_spec(api, &fields, body, key, card)]
+    let mut specs = if prompts.is_empty() {
+        let key = build_key(fields, card);
+        vec![build_spec(
+            EngineApi::Chat,
+            fields,
+            serialize(fields),
+            key,
+            card,
+        )]
     } else {
-        let prompts = parse_prompts(reader.prompt(), limits.request.max_prompts)?;
-        split_by_prompt(&fields, &prompts, card, limits.max_body_size)?
+        split_by_prompt(fields, prompts, card, limits.max_body_size)?
     };
 
     for (index, spec) in (0..).zip(&mut specs) {
@@ -112,28 +114,46 @@ pub(crate) struct UnaryRequest {
 }
 
 impl UnaryRequest {
-    /// Parses a request body. `model` is set if another parser has already validated the body.
+    /// Parses and validates a request body. A tokenizer's request is for `model`.
     pub(crate) fn parse(
         api: EngineApi,
         body: &[u8],
         model: Option<String>,
         limits: &Limits,
     ) -> Result<Self, ValidationError> {
-        let budget = ValueBudget::new(limits.request.max_json_values);
+        let limits = &limits.request;
+        let request = if api.is_tokenization() {
+            let request = TokenizerRequest::parse(api, body, limits)?;
+            Self {
+                api,
+                model: model.unwrap_or_default(),
+                priority: None,
+                cache_salt: None,
+                fields: ForwardedFields::from_tokenizer_request(request, limits)?,
+            }
+        } else {
+            Self::parse_pooling(api, body, limits)?
+        };
+        request.fields.check_text_size(body.len())?;
+        Ok(request)
+    }
+
+    fn parse_pooling(
+        api: EngineApi,
+        body: &[u8],
+        limits: &RequestLimits,
+    ) -> Result<Self, ValidationError> {
+        let budget = ValueBudget::new(limits.max_json_values);
         let mut reader = FieldReader::parse(body, &budget)?;
-        let is_validated = model.is_some();
         let priority = reader.integer("priority", MIN_PRIORITY.into(), MAX_PRIORITY.into())?;
         let request = Self {
             api,
-            model: model.map_or_else(|| parse_model(&mut reader), Ok)?,
+            model: parse_model(&mut reader)?,
             priority: priority.map(|priority| priority as i32),
             cache_salt: reader.bounded_string("cache_salt")?,
-            fields: ForwardedFields::take(api, &mut reader)?,
+            fields: ForwardedFields::parse_pooling(api, &mut reader, limits, &budget)?,
         };
-        request.fields.check_text_size(body.len())?;
-        if !is_validated {
-            reader.finish_request()?;
-        }
+        reader.finish_request()?;
         Ok(request)
     }
 
@@ -145,7 +165,15 @@ impl UnaryRequest {
         self.fields.members.values().map(heap_bytes).sum()
     }
 
-    pub(crate) fn into_spec(self, card: &ModelCard) -> GenerateSpec {
+    pub(crate) fn into_spec(
+        mut self,
+        card: &ModelCard,
+        tokenizer: Option<&ModelTokenizer>,
+    ) -> GenerateSpec {
+        if let Some(tokenizer) = tokenizer {
+            self.fields.fit_template_kwargs(tokenizer);
+        }
+
         let body = serialize(&self.fields);
         if self.api.is_tokenization() {
             // The model does not run, so there is nothing to cache or to charge.

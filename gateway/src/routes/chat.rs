@@ -92,7 +92,7 @@ impl ApiRequest for ChatRequest {
         };
 
         // Engines take no media options along with token IDs.
-        let resolver = resolver.filter(|_| !self.has_media_options);
+        let resolver = resolver.filter(|_| self.media_options.is_empty());
         let media = resolve_media(resolver, permit, &mut self.messages, &params).await?;
         let first_call_number = next_call_number(&self.messages);
         let echo = echoed_message(&self.messages, &params);

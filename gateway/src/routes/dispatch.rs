@@ -40,8 +40,9 @@ use crate::http::{json_response, rate_limit_headers};
 use crate::metrics::Route;
 use crate::openai::completion_writer::CompletionKind;
 use crate::openai::request::{ParsedRequest, ResponseMode};
-use crate::openai::validate::invalid_value;
+use crate::openai::validate::{ValidationError, invalid_value};
 use crate::pass_through;
+use crate::pass_through::fields::ForwardedRequest;
 use crate::preprocessed::PreprocessedRequest;
 use crate::state::version_affinity::ConversationKey;
 use crate::state::{AppState, RequestContext};
@@ -51,7 +52,9 @@ pub(crate) const MODEL_VERSION_HEADER: &str = "x-starling-model-version";
 const MAX_VERSIONS_TRIED: usize = 8;
 
 /// The request type of one generation endpoint.
-pub(crate) trait ApiRequest: ParsedRequest + Send + Sync + 'static {
+pub(crate) trait ApiRequest:
+    ParsedRequest + TryInto<ForwardedRequest, Error = ValidationError> + Send + Sync + 'static
+{
     const ROUTE: Route;
     const KIND: CompletionKind;
 
@@ -450,9 +453,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         }
 
         if path != ProcessingPath::Gateway {
-            let params = request.params_mut().clone();
-            let body = self.body.clone();
-            return pass_through::preprocess(app, permit, card, R::KIND, body, params).await;
+            return pass_through::preprocess(app, permit, card, R::KIND, request).await;
         }
         request.preprocess(app, permit, card, Some(media)).await
     }

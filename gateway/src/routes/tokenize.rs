@@ -42,10 +42,7 @@ pub(super) async fn call_tokenizer(
     let arrived_at = permit.arrived_at();
     let limits = app.config.limits.request;
     let body = received.body.clone();
-    let job = move || match api {
-        EngineApi::Tokenize => TokenizerRequest::parse_tokenize(&body, &limits),
-        _ => TokenizerRequest::parse_detokenize(&body, &limits),
-    };
+    let job = move || TokenizerRequest::parse(api, &body, &limits);
     let parsing = app.pool.run(permit.tenant(), permit.body_bytes(), job);
     let mut request = app.with_timeout(arrived_at, parsing).await??;
     permit.set_memory(request.heap_bytes())?;

@@ -70,7 +70,8 @@ pub(super) async fn call_engine(
         cost = app.with_deadline(arrived_at, deadline, fetching).await?;
     }
 
-    let job = move || request.into_spec(&card);
+    let tokenizer = app.tokenizers.get_loaded(&card);
+    let job = move || request.into_spec(&card, tokenizer.as_deref());
     let converting = app.pool.run(permit.tenant(), cost, job);
     let spec = app.with_deadline(arrived_at, deadline, converting).await?;
     permit.set_memory(body_bytes(&spec))?;

@@ -14,6 +14,7 @@ mod cold_start;
 mod connections;
 mod drain;
 mod extensions;
+mod forwarding;
 mod harness;
 mod in_process;
 mod malformed;

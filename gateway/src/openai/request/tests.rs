@@ -61,6 +61,7 @@ fn parses_every_supported_field() {
         cache_salt: Some("s".into()),
         priority: None,
         structured_output: None,
+        scalars: request.params.scalars.clone(),
         ..chat(json!({})).expect("valid").params
     };
 
@@ -206,12 +207,16 @@ fn unsupported_fields_are_rejected_by_name() {
 #[test]
 fn unknown_fields_hints_and_neutral_values_change_nothing() {
     let part = json!({"type": "text", "text": "hi", "cache_control": {"type": "ephemeral"}});
-    let request = chat(json!({
+    let mut request = chat(json!({
         "messages": [{"role": "user", "content": [part], "parsed": {}, "annotations": [1]}],
         "x": 1, "store": true, "service_tier": "flex", "verbosity": "low", "prediction": {},
         "use_beam_search": false, "n_probs": 0.0, "functions": [], "top_logprobs": 0,
         "add_generation_prompt": true, "echo": false, "bad_words": [], "typical_p": 1,
     }));
+
+    let scalars = std::mem::take(&mut request.as_mut().expect("valid").params.scalars);
+    let validated = json!({"top_logprobs": 0, "add_generation_prompt": true, "echo": false});
+    assert_eq!(Value::from(scalars), validated);
     assert_eq!(request, chat(json!({})));
 }
 
