@@ -197,10 +197,15 @@ pub trait Backend: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(error.to_api_error())))
     }
 
-    /// Whether any node of the cluster uses API keys. If so, a node without keys reveals no cluster
-    /// state.
+    /// Whether any node of the cluster uses API keys. If so, a node without keys serves only its
+    /// probes and metrics.
     fn cluster_uses_api_keys(&self) -> bool {
         false
+    }
+
+    /// Waits, with a deadline, until [`Self::cluster_uses_api_keys`] is conclusive.
+    fn wait_until_joined(&self) -> BoxFuture<'_, Result<(), GenerateError>> {
+        Box::pin(std::future::ready(Ok(())))
     }
 
     /// Returns this node's readiness, which does not depend on other nodes' workers.

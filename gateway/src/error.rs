@@ -58,9 +58,9 @@ pub(crate) enum HttpError {
     #[error("viewing the cluster requires an API key with the scope \"view\"")]
     MissingViewScope,
     #[error(
-        "viewing the cluster requires an API key with the scope \"view\", which this node cannot verify; use a node that has --api-keys-file"
+        "the cluster uses API keys, which this node cannot verify; start it with --api-keys-file, or use a gateway that has the file"
     )]
-    UnverifiableViewScope,
+    MissingKeyFile,
     #[error("this route requires an API key with the scope \"admin\"; see --api-keys-file")]
     MissingAdminScope,
     #[error("the origin {0:?} is not allowed; add it to --allowed-origins")]
@@ -231,8 +231,8 @@ fn map_http_error(error: &HttpError) -> (StatusCode, &'static str) {
         HttpError::Unauthorized => (StatusCode::UNAUTHORIZED, "invalid_api_key"),
         HttpError::Forbidden { .. }
         | HttpError::MissingAdminScope
-        | HttpError::MissingViewScope
-        | HttpError::UnverifiableViewScope => (StatusCode::FORBIDDEN, "missing_scope"),
+        | HttpError::MissingViewScope => (StatusCode::FORBIDDEN, "missing_scope"),
+        HttpError::MissingKeyFile => (StatusCode::FORBIDDEN, "missing_key_file"),
         HttpError::OriginNotAllowed(_) => (StatusCode::FORBIDDEN, "origin_not_allowed"),
         HttpError::HostNotAllowed(_) => (StatusCode::FORBIDDEN, "host_not_allowed"),
         HttpError::InvalidHeader { .. } => (StatusCode::BAD_REQUEST, "invalid_header"),

@@ -25,6 +25,7 @@ pub use responses::{
     WorkerRow, WorkersResponse,
 };
 pub use status::{ClusterHealth, ClusterStatus, ModelState, ModelStatus, StatusProblem};
+pub(crate) use status::{KEYLESS_LABEL, MISSING_KEY_FILE};
 pub(crate) use traffic::TrafficRecorder;
 pub(crate) use ui_data::dashboard_json;
 

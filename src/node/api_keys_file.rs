@@ -6,6 +6,7 @@
 //! ```text
 //! # KEY [tenant=NAME] [weight=N] [priority=N] [budget=N] [cache-group=NAME] [scopes=pin,select,view,admin]
 //! 8f3a-very-long-secret
+//! sha256:DIGEST          tenant=docs
 //! c91d-another-one       tenant=search weight=4 priority=-10 budget=60000
 //! ```
 

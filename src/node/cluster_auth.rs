@@ -1,9 +1,10 @@
 //! Tracks whether the cluster uses API keys.
 //!
 //! Every node that learns of API keys republishes the fact and never retracts it, so the failure of
-//! the last node with a key file does not expose cluster state, even on nodes that join later.
+//! the last node with a key file does not open the cluster, even on nodes that join later.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use starling_cluster::discovery::{NodeState, NodeView, Snapshot};
@@ -14,6 +15,38 @@ use tokio::task::JoinSet;
 
 /// Maximum wait for the records of members that gossip has just reported.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Holds back the requests of a joining node until it knows whether the cluster uses API keys.
+#[derive(Debug)]
+pub(super) struct JoinBarrier {
+    /// Stays set, so that later members do not delay requests.
+    is_open: AtomicBool,
+}
+
+impl JoinBarrier {
+    pub(super) fn new(is_open: bool) -> Self {
+        Self {
+            is_open: is_open.into(),
+        }
+    }
+
+    /// Returns whether [`uses_api_keys`] is conclusive.
+    pub(super) async fn wait(
+        &self,
+        snapshots: watch::Receiver<Arc<Snapshot>>,
+        local: &NodeId,
+    ) -> bool {
+        if self.is_open.load(Ordering::Relaxed) {
+            return true;
+        }
+
+        let has_peers = snapshots.borrow().nodes.len() > 1;
+        let is_known = wait_for_auth_state(snapshots, local).await;
+        self.is_open
+            .fetch_or(is_known && has_peers, Ordering::Relaxed);
+        is_known
+    }
+}
 
 /// Publishes that the cluster uses API keys: at once if `has_key_file`, and otherwise when any
 /// member does. Dropping the result stops the watch.
@@ -110,5 +143,20 @@ mod tests {
         assert_eq!((&mut waiting).now_or_never(), None);
         snapshots.send_replace(snapshot(&[("a", 1), ("b", 1), ("c", 1)]));
         assert_eq!(waiting.now_or_never(), Some(true));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn only_the_first_contact_with_peers_holds_requests_back() {
+        let local = NodeId::new("a").unwrap();
+        let barrier = JoinBarrier::new(false);
+        let pass = |members: &[(&str, u64)]| {
+            let snapshots = watch::Sender::new(snapshot(members));
+            barrier.wait(snapshots.subscribe(), &local).now_or_never()
+        };
+
+        assert_eq!(pass(&[("a", 1)]), Some(true));
+        assert_eq!(pass(&[("a", 1), ("b", 0)]), None);
+        assert_eq!(pass(&[("a", 1), ("b", 1)]), Some(true));
+        assert_eq!(pass(&[("a", 1), ("b", 1), ("c", 0)]), Some(true));
     }
 }

@@ -22,7 +22,7 @@ use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
 use starling_sdk::{RpcError, RpcErrorKind};
 
-use super::cluster_auth;
+use super::cluster_auth::{self, JoinBarrier};
 use super::readiness::ReadinessProbe;
 use crate::admin;
 
@@ -33,6 +33,7 @@ pub(crate) struct ClusterBackend {
     pub(crate) mesh: Mesh,
     pub(crate) activator: Arc<ModelActivator>,
     pub(super) readiness: Arc<ReadinessProbe>,
+    pub(super) join_barrier: JoinBarrier,
     pub(super) commands: Arc<admin::CommandDispatcher>,
     /// False without the gateway role, which leaves only health, metrics and the dashboard.
     pub(super) serve_api: bool,
@@ -172,8 +173,7 @@ impl Backend for ClusterBackend {
             let json = admin::dashboard_json(&mesh, &client, view).await;
             // Checked last, because the query may have reached members that joined while it ran.
             if !cluster_auth::wait_for_auth_state(mesh.watch(), mesh.node()).await {
-                let message = "this node is still joining the cluster; retry".to_owned();
-                return Err(GenerateError::Unavailable(message));
+                return Err(still_joining());
             }
             json.map_err(|error| GenerateError::Unavailable(error.to_string()))
         }
@@ -195,6 +195,13 @@ impl Backend for ClusterBackend {
         cluster_auth::uses_api_keys(&self.mesh.snapshot())
     }
 
+    fn wait_until_joined(&self) -> BoxFuture<'_, Result<(), GenerateError>> {
+        let waiting = self.join_barrier.wait(self.mesh.watch(), self.mesh.node());
+        waiting
+            .map(|is_known| is_known.then_some(()).ok_or_else(still_joining))
+            .boxed()
+    }
+
     fn readiness(&self) -> Readiness {
         self.readiness.check()
     }
@@ -202,6 +209,10 @@ impl Backend for ClusterBackend {
     fn lacks_workers(&self) -> bool {
         self.serve_api && !self.client.is_ready()
     }
+}
+
+fn still_joining() -> GenerateError {
+    GenerateError::Unavailable("this node is still joining the cluster; retry".to_owned())
 }
 
 fn to_api_error(error: RpcError) -> ApiError {

@@ -67,6 +67,7 @@ pub(crate) struct HttpServer {
     handle: Handle<HttpMsg>,
     address: SocketAddr,
     drain_timeout: Duration,
+    has_api_keys: bool,
 }
 
 impl HttpServer {
@@ -81,6 +82,7 @@ impl HttpServer {
         // same address.
         settings.config.http = address;
         let drain_timeout = settings.config.drain_timeout();
+        let has_api_keys = settings.keys_file.is_some();
         let actor = HttpActor {
             prebound: Arc::new(Mutex::new(Some(gateway))),
         };
@@ -92,7 +94,12 @@ impl HttpServer {
             handle,
             address,
             drain_timeout,
+            has_api_keys,
         })
+    }
+
+    pub(crate) fn has_api_keys(&self) -> bool {
+        self.has_api_keys
     }
 
     pub(crate) fn address(&self) -> SocketAddr {

@@ -749,6 +749,9 @@ async fn start_http(
         client,
         mesh: starling_cluster::mesh::Mesh::clone(mesh),
         readiness,
+        join_barrier: cluster_auth::JoinBarrier::new(
+            config.api_keys_file.is_some() || config.seeds.is_empty(),
+        ),
         commands,
         serve_api,
     });
@@ -777,9 +780,10 @@ async fn start_http(
 /// Publishes the node's HTTP address to service discovery. A gateway node also registers its
 /// gateway in state `lifecycle`.
 fn publish_gateway(mesh: &Mesh, http: Option<&HttpServer>, lifecycle: Lifecycle) {
-    let Some(http) = http.map(HttpServer::address) else {
+    let Some(server) = http else {
         return;
     };
+    let http = server.address();
     let endpoint = ModelCall::endpoint();
     let result = mesh.publish(|record| {
         record.http = Some(http);
@@ -787,9 +791,14 @@ fn publish_gateway(mesh: &Mesh, http: Option<&HttpServer>, lifecycle: Lifecycle)
             .instances
             .retain(|instance| instance.endpoint != endpoint);
         if record.roles.iter().any(|role| role == "gateway") {
-            let labels = [("http".to_owned(), http.to_string())].into();
-            let gateway = Instance::new(endpoint, InstanceKind::Gateway, lifecycle);
-            record.instances.push(Instance { labels, ..gateway });
+            let mut gateway = Instance::new(endpoint, InstanceKind::Gateway, lifecycle);
+            gateway.labels.insert("http".to_owned(), http.to_string());
+            if !server.has_api_keys() {
+                gateway
+                    .labels
+                    .insert(admin::KEYLESS_LABEL.to_owned(), "true".to_owned());
+            }
+            record.instances.push(gateway);
         }
     });
     if let Err(error) = result {

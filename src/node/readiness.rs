@@ -9,6 +9,8 @@ use starling_cluster::mesh::Mesh;
 use starling_gateway::Readiness;
 use starling_protocol::phase::WorkerPhase;
 
+use super::cluster_auth;
+use crate::admin::MISSING_KEY_FILE;
 use crate::config::Config;
 use crate::engines::managed::group;
 
@@ -21,6 +23,7 @@ pub(super) struct ReadinessProbe {
     client: ClusterClient,
     is_gateway: bool,
     has_seeds: bool,
+    has_api_keys: bool,
     lifecycle: Mutex<Lifecycle>,
     /// Stays set, so that a node that joins does not make every gateway unready at once.
     has_synced: AtomicBool,
@@ -33,6 +36,7 @@ impl ReadinessProbe {
             client,
             is_gateway: config.roles.gateway,
             has_seeds: !config.seeds.is_empty(),
+            has_api_keys: config.api_keys_file.is_some(),
             lifecycle: Mutex::new(Lifecycle::Warming),
             has_synced: AtomicBool::new(false),
         }
@@ -55,6 +59,9 @@ impl ReadinessProbe {
 
     fn gateway_obstacle(&self) -> Option<&'static str> {
         let snapshot = self.mesh.snapshot();
+        if !self.has_api_keys && cluster_auth::uses_api_keys(&snapshot) {
+            return Some(MISSING_KEY_FILE);
+        }
         if self.has_seeds && snapshot.nodes.len() < 2 && !self.client.is_ready() {
             return Some(NO_PEERS);
         }

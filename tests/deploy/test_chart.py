@@ -107,6 +107,17 @@ def test_upgrade_keeps_generated_keys(namespace: Namespace) -> None:
     assert read_keys() == keys
 
 
+@pytest.mark.parametrize("example", ["disaggregated", "multi-node"])
+def test_only_gateways_get_the_api_keys(example: str) -> None:
+    values = f"--values={CHART}/examples/{example}.yaml"
+    manifests = run(TOOLS / "helm", "template", CHART, values).split("\n---")
+    nodes = [manifest for manifest in manifests if "--role=" in manifest]
+
+    assert {"--role=gateway" in node for node in nodes} == {True, False}
+    for node in nodes:
+        assert ("api-keys" in node) == ("--role=gateway" in node)
+
+
 def test_service_monitor_scrapes_each_pod_once() -> None:
     values = {
         "serviceMonitor": {"enabled": True},

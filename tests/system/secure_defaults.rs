@@ -179,7 +179,7 @@ async fn view_statuses(node: &Node, model: &str, key: &str) -> [u16; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cluster_state_needs_the_view_scope_once_any_node_has_api_keys() {
+async fn nodes_without_the_key_file_fail_closed_once_any_node_has_api_keys() {
     let cluster = Cluster::new().await;
     let keyless = cluster.up("keyless", &[]).await;
     let model = &keyless.model;
@@ -215,6 +215,15 @@ async fn cluster_state_needs_the_view_scope_once_any_node_has_api_keys() {
     })
     .await;
     assert_eq!(view_statuses(&keyless, model, "any-key").await, [403, 403]);
+
+    let chat = client().post(keyless.url("/v1/chat/completions"));
+    let chat = chat.json(&fixed_length_request(model, "Hello", 1));
+    for (request, status) in [(chat, 403), (client().get(keyless.url("/ready")), 503)] {
+        let response = request.send().await.unwrap();
+        assert_eq!(response.status(), status);
+        assert!(response.text().await.unwrap().contains("--api-keys-file"));
+    }
+
     let late = cluster
         .join("late", &[&keyless.address], &["--http", "127.0.0.1:0"])
         .await;

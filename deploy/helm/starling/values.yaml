@@ -18,7 +18,7 @@ clusterKey:
 
 apiKeys:
   enabled: true
-  # A Secret with the entry api-keys; see docs/tenants.md. If empty, the chart generates one with a single key.
+  # A Secret with the entry api-keys, which only gateways mount; see docs/tenants.md. If empty, the chart generates one with a single key.
   existingSecret: ""
 
 ports:

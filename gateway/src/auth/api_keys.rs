@@ -6,11 +6,14 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use serde::Deserialize;
+use sha2::{Digest, Sha256};
 
-use super::identity::is_visible_ascii;
+use super::identity::{Caller, is_visible_ascii};
 use crate::{ApiKey, ConfigError};
 
 const KEY_LEN: RangeInclusive<usize> = 8..=512;
+/// Marks an entry that holds the SHA-256 digest of a key instead of the key.
+const DIGEST_PREFIX: &str = "sha256:";
 
 /// A shared set of API keys; clones observe [`ApiKeys::replace`]. An empty set disables
 /// authentication.
@@ -28,6 +31,29 @@ impl ApiKeys {
     /// The current keys.
     pub fn load(&self) -> Arc<Vec<ApiKey>> {
         self.0.load_full()
+    }
+
+    /// Returns the caller whose key is `provided`.
+    pub(crate) fn find_caller(&self, provided: &[u8]) -> Option<Caller> {
+        // The digest of an unset shell variable must not admit requests without a key.
+        if !KEY_LEN.contains(&provided.len()) {
+            return None;
+        }
+        let digest = hex::encode(Sha256::digest(provided));
+
+        // Compare every key in full to avoid a timing side channel.
+        let keys = self.load();
+        let mut matched = None;
+        for entry in keys.iter() {
+            let is_match = match entry.key.strip_prefix(DIGEST_PREFIX) {
+                Some(stored) => constant_time_eq(stored.as_bytes(), digest.as_bytes()),
+                None => constant_time_eq(entry.key.as_bytes(), provided),
+            };
+            if is_match {
+                matched = Some(&entry.caller);
+            }
+        }
+        matched.cloned()
     }
 
     /// Replaces the keys atomically. Requests that are already authenticated keep running.
@@ -65,6 +91,13 @@ pub(crate) fn validate(keys: &[ApiKey]) -> Result<(), ConfigError> {
         let tenant_limit = rate_limits.entry(&caller.tenant);
         let violated = if !is_visible_ascii(key, KEY_LEN) {
             Some(format!("each key must have {}", ApiKeys::key_rule()))
+        } else if key
+            .strip_prefix(DIGEST_PREFIX)
+            .is_some_and(|hex| !is_digest(hex))
+        {
+            Some(format!(
+                "{DIGEST_PREFIX} must be followed by 64 lowercase hexadecimal digits"
+            ))
         } else if *tenant_limit.or_insert(caller.tokens_per_minute) != caller.tokens_per_minute {
             Some("all keys of a tenant must have the same budget".to_owned())
         } else {
@@ -77,9 +110,54 @@ pub(crate) fn validate(keys: &[ApiKey]) -> Result<(), ConfigError> {
     Ok(())
 }
 
+fn is_digest(text: &str) -> bool {
+    text.len() == 64
+        && text
+            .bytes()
+            .all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+/// Compares two keys in a time that depends only on their lengths.
+fn constant_time_eq(key: &[u8], provided: &[u8]) -> bool {
+    let diff = key.iter().enumerate().fold(0, |sum, (index, byte)| {
+        sum | (byte ^ provided.get(index).copied().unwrap_or(0))
+    });
+    (std::hint::black_box(diff) == 0) & (key.len() == provided.len())
+}
+
 fn invalid(rule: &str) -> ConfigError {
     ConfigError {
         field: "api_keys",
         rule: rule.to_owned(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn digest_entry(key: &str) -> String {
+        format!("sha256:{}", hex::encode(Sha256::digest(key)))
+    }
+
+    #[test]
+    fn digest_admits_its_key_and_is_not_a_key_itself() {
+        let entry = digest_entry("secret-key");
+        let keys = ApiKeys::from(vec![
+            entry.as_str().into(),
+            digest_entry("").as_str().into(),
+        ]);
+        assert_eq!(validate(&keys.load()), Ok(()));
+
+        assert!(keys.find_caller(b"secret-key").is_some());
+        for wrong in [&entry, &entry[DIGEST_PREFIX.len()..], "other-key", ""] {
+            assert_eq!(keys.find_caller(wrong.as_bytes()), None, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn malformed_digest_is_rejected() {
+        let error = validate(&["sha256:0123abcd".into()]).unwrap_err();
+        assert!(error.rule.contains("64 lowercase"), "{error}");
     }
 }

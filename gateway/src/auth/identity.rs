@@ -72,7 +72,7 @@ impl Default for Caller {
 #[debug("ApiKey({caller:?})")]
 #[serde(deny_unknown_fields)]
 pub struct ApiKey {
-    /// The bearer token: 8 to 512 visible ASCII characters.
+    /// The bearer token of 8 to 512 visible ASCII characters, or `sha256:` and its digest in hex.
     pub key: String,
     /// The key's identity and permissions.
     #[serde(default)]

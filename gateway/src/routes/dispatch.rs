@@ -227,8 +227,6 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         }
 
         let model = resolve_model(app, permit, &params.model, &mut routing).await?;
-        // A joining node may have learned of API keys while it waited for the model.
-        app.check_decision_record_access(&routing, &caller)?;
 
         let conversation = match &routing.session {
             Some(session) => ConversationKey::from_session((&identity.tenant, &model), session),
@@ -477,6 +475,11 @@ pub(super) async fn resolve_model(
 ) -> Result<ModelId, RequestError> {
     let model = ModelId::new(name).map_err(|_| app.unserved_model_error(name))?;
     cold_start::wait_for_model(app, permit, &model, routing).await?;
+
+    // A joining node may learn of API keys only after it has authenticated the request.
+    app.backend.wait_until_joined().await?;
+    app.require_key_file()?;
+
     if let Some(target) = app.backend.resolve_alias(&model) {
         cold_start::wait_for_model(app, permit, &target, routing).await?;
         return Ok(target);

@@ -143,11 +143,11 @@ pub(crate) fn unix_time_secs() -> u64 {
 }
 
 impl AppState {
-    /// Resolves the API key to a caller. Without configured keys, every request is anonymous.
+    /// Resolves the API key to a caller. In a cluster without keys, every request is anonymous.
     pub(crate) fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, HttpError> {
-        let keys = self.config.api_keys.load();
-        if keys.is_empty() {
-            return Ok(Caller::anonymous());
+        let keys = &self.config.api_keys;
+        if keys.load().is_empty() {
+            return self.require_key_file().map(|()| Caller::anonymous());
         }
         let provided = headers
             .get(AUTHORIZATION)
@@ -155,27 +155,23 @@ impl AppState {
             .and_then(bearer_token)
             .or_else(|| headers.get("x-api-key").map(HeaderValue::as_bytes))
             .unwrap_or(b"");
-        // Compare every key in full to avoid a timing side channel.
-        let mut matched = None;
-        for entry in keys.iter() {
-            if constant_time_eq(entry.key.as_bytes(), provided) {
-                matched = Some(&entry.caller);
-            }
+        keys.find_caller(provided).ok_or(HttpError::Unauthorized)
+    }
+
+    /// Fails if the cluster uses API keys and this node has none.
+    pub(crate) fn require_key_file(&self) -> Result<(), HttpError> {
+        if self.config.api_keys.load().is_empty() && self.backend.cluster_uses_api_keys() {
+            return Err(HttpError::MissingKeyFile);
         }
-        matched.cloned().ok_or(HttpError::Unauthorized)
+        Ok(())
     }
 
     /// Checks that `caller` may read cluster state. Everyone may if no node uses API keys.
     pub(crate) fn require_view_scope(&self, caller: &Caller) -> Result<(), HttpError> {
-        if caller.scopes.contains(&Scope::View) {
-            Ok(())
-        } else if !self.config.api_keys.load().is_empty() {
-            Err(HttpError::MissingViewScope)
-        } else if self.backend.cluster_uses_api_keys() {
-            Err(HttpError::UnverifiableViewScope)
-        } else {
-            Ok(())
+        if caller.scopes.contains(&Scope::View) || self.config.api_keys.load().is_empty() {
+            return Ok(());
         }
+        Err(HttpError::MissingViewScope)
     }
 
     /// Parses the routing headers. With several tenants, also adds the cap on this tenant's share
@@ -186,23 +182,13 @@ impl AppState {
         caller: &Caller,
     ) -> Result<RoutingHeaders, HttpError> {
         let mut routing = RoutingHeaders::parse(headers, &self.config.session_header, caller)?;
-        self.check_decision_record_access(&routing, caller)?;
+        if routing.constraints.explain && self.require_view_scope(caller).is_err() {
+            caller.require_scope(Scope::View, DECISION_RECORD_HEADER)?;
+        }
         routing.constraints.tenant_slots_percent = self
             .has_other_tenants(caller)
             .then_some(self.config.limits.tenant_slots_percent);
         Ok(routing)
-    }
-
-    /// Checks that `caller` may read the routing decisions, if the request asks for them.
-    pub(crate) fn check_decision_record_access(
-        &self,
-        routing: &RoutingHeaders,
-        caller: &Caller,
-    ) -> Result<(), HttpError> {
-        if routing.constraints.explain && self.require_view_scope(caller).is_err() {
-            caller.require_scope(Scope::View, DECISION_RECORD_HEADER)?;
-        }
-        Ok(())
     }
 
     fn has_other_tenants(&self, caller: &Caller) -> bool {
@@ -416,14 +402,6 @@ fn bearer_token(value: &[u8]) -> Option<&[u8]> {
     scheme
         .eq_ignore_ascii_case(b"bearer ")
         .then(|| key.trim_ascii())
-}
-
-/// Compares two keys in a time that depends only on their lengths.
-fn constant_time_eq(key: &[u8], provided: &[u8]) -> bool {
-    let diff = key.iter().enumerate().fold(0, |sum, (index, byte)| {
-        sum | (byte ^ provided.get(index).copied().unwrap_or(0))
-    });
-    (std::hint::black_box(diff) == 0) & (key.len() == provided.len())
 }
 
 pub(crate) fn response_buffer() -> BytesMut {

@@ -160,3 +160,23 @@ async fn cluster_state_is_withheld_if_api_keys_are_discovered_during_the_request
         assert_eq!(gateway.send(request.unwrap()).await.status, 403);
     }
 }
+
+#[tokio::test]
+async fn gateway_without_keys_serves_nothing_in_a_cluster_that_has_them() {
+    let cluster = MockCluster::new(|_| MockResponse::frames(vec![]));
+    let gateway = TestGateway::new(&cluster);
+    let body = chat_body(serde_json::json!({"max_tokens": 1}));
+
+    // The node learns of the keys before or after it authenticates the request.
+    for checks in [0, 1] {
+        for path in ["/v1/chat/completions", "/v1/messages", "/tokenize"] {
+            cluster
+                .checks_until_api_keys
+                .store(checks, Ordering::Relaxed);
+            let response = gateway.post(path, body.clone()).await;
+            assert_eq!(response.status, 403, "{path}");
+            assert!(response.text().contains("--api-keys-file"));
+        }
+    }
+    assert!(cluster.calls().is_empty());
+}

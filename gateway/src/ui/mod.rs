@@ -49,7 +49,7 @@ async fn serve_data(
             let _query_permit = app.inspection_permits.acquire().await.ok();
             let json = app.backend.inspect(query).await;
             // A joining node may have learned of API keys during the query.
-            app.require_view_scope(&caller)?;
+            app.require_key_file()?;
             Ok(json?)
         })
         .await

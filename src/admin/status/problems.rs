@@ -7,7 +7,10 @@ use starling_cluster::discovery::{InstanceKind, Lifecycle, NodeRecord, Snapshot}
 use starling_protocol::health::QuarantinedRequest;
 use starling_router::catalog::Catalog;
 
-use super::{ClusterHealth, ModelState, ModelStatus, StatusInputs, StatusProblem};
+use super::{
+    ClusterHealth, KEYLESS_LABEL, MISSING_KEY_FILE, ModelState, ModelStatus, StatusInputs,
+    StatusProblem,
+};
 use crate::admin::responses::{
     NodeFailure, NodeRow, WorkerRow, instance_rows, is_waiting_for_engine,
 };
@@ -101,6 +104,14 @@ fn check_node(snapshot: &Snapshot, record: &NodeRecord, state: &str) -> Option<S
     });
     if is_stopping {
         return report("draining", "the node is shutting down");
+    }
+
+    // Every node repeats in its own record that the cluster uses API keys.
+    let is_keyless = record.instances.iter().any(|instance| {
+        instance.kind == InstanceKind::Gateway && instance.labels.contains_key(KEYLESS_LABEL)
+    });
+    if is_keyless && record.uses_api_keys {
+        return report("unready", MISSING_KEY_FILE);
     }
     if is_waiting_for_engine(record) {
         return report(

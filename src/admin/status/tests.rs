@@ -57,6 +57,21 @@ fn model_that_is_scaled_to_zero_is_healthy() {
 }
 
 #[test]
+fn gateway_without_keys_is_a_problem_only_in_a_cluster_that_has_them() {
+    for uses_api_keys in [false, true] {
+        let mut nodes = frontend();
+        let record = Arc::make_mut(&mut nodes[0].record);
+        record.uses_api_keys = uses_api_keys;
+        let label = KEYLESS_LABEL.to_owned();
+        record.instances[0].labels.insert(label, "true".to_owned());
+
+        let problems = summarize(nodes, Some("m")).problems;
+        let names_remedy = |problem: &StatusProblem| problem.reason.contains("--api-keys-file");
+        assert_eq!(problems.iter().any(names_remedy), uses_api_keys);
+    }
+}
+
+#[test]
 fn cluster_that_only_hosts_actors_is_healthy() {
     let host = node("a", "starling/actors/counter", InstanceKind::Service);
     let status = summarize(vec![host], None);

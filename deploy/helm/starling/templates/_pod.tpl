@@ -10,7 +10,7 @@
   "key-file" "/etc/starling/cluster/cluster.key"
   "drain-timeout-secs" .values.drainTimeoutSeconds
 }}
-{{- if $chart.apiKeys.enabled }}
+{{- if and $chart.apiKeys.enabled (eq .role "gateway") }}
 {{- $_ := set $flags "api-keys-file" "/etc/starling/api/api-keys" }}
 {{- end }}
 {{- if .values.tlsSecret }}
@@ -54,6 +54,7 @@
 {{- $fullname := include "starling.fullname" .root }}
 {{- $values := .values }}
 {{- $isWorker := eq .role "worker" }}
+{{- $hasApiKeys := and $chart.apiKeys.enabled (eq .role "gateway") }}
 {{- $engine := $values.engine | default dict }}
 {{- $scheme := empty $values.tlsSecret | ternary "http" "https" -}}
 # Service links such as STARLING_PORT and VLLM_PORT would be read as settings.
@@ -165,7 +166,7 @@ containers:
       - {name: data, mountPath: /var/lib/starling}
       - {name: tmp, mountPath: /tmp}
       - {name: cluster-key, mountPath: /etc/starling/cluster, readOnly: true}
-      {{- if $chart.apiKeys.enabled }}
+      {{- if $hasApiKeys }}
       - {name: api-keys, mountPath: /etc/starling/api, readOnly: true}
       {{- end }}
       {{- if $values.tlsSecret }}
@@ -187,7 +188,7 @@ volumes:
   - {name: tmp, emptyDir: {}}
   - name: cluster-key
     secret: {secretName: {{ $chart.clusterKey.existingSecret | default (printf "%s-cluster-key" $fullname) | quote }}, defaultMode: 0440}
-  {{- if $chart.apiKeys.enabled }}
+  {{- if $hasApiKeys }}
   - name: api-keys
     secret: {secretName: {{ $chart.apiKeys.existingSecret | default (printf "%s-api-keys" $fullname) | quote }}, defaultMode: 0440}
   {{- end }}
