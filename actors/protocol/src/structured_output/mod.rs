@@ -2,10 +2,14 @@
 //! compilation.
 
 mod complexity;
+mod keywords;
 pub(crate) mod regex_limits;
 pub mod schema;
 mod structural_tag;
 
+use std::collections::HashSet;
+
+use complexity::{Budget, ComplexityError};
 use serde::{Deserialize, Serialize};
 pub use structural_tag::{Format, ReasoningBlock, StructuralTag, ValueSyntax};
 use thiserror::Error;
@@ -94,7 +98,19 @@ impl StructuredOutput {
                 regex_limits::check(&texts, true)
             }
         }?;
-        complexity::check(self).map_err(|error| StructuredOutputError::Invalid(error.to_string()))
+        self.check_complexity()
+            .map_err(|error| StructuredOutputError::Invalid(error.to_string()))
+    }
+
+    fn check_complexity(&self) -> Result<(), ComplexityError> {
+        let mut budget = Budget::default();
+        match self {
+            Self::Schema(text) => budget.add_schema(text),
+            Self::Regex(pattern) => budget.add_regex(pattern),
+            Self::Grammar(text) => budget.add_grammar(text),
+            Self::Tag(tag) => charge_format(&tag.format, &mut budget),
+            Self::Choice(_) | Self::Object => Ok(()),
+        }
     }
 
     /// Size of the constraint text in bytes.
@@ -120,4 +136,22 @@ impl StructuredOutput {
         }
         bytes
     }
+}
+
+fn charge_format(root: &Format, budget: &mut Budget) -> Result<(), ComplexityError> {
+    // A tag repeats the format of a tool call wherever a call may start.
+    let mut seen = HashSet::new();
+    let mut pending = vec![root];
+    while let Some(format) = pending.pop() {
+        match format {
+            Format::Value(schema, _) if seen.insert(format) => budget.add_schema(&schema.text)?,
+            Format::Regex(pattern) if seen.insert(format) => budget.add_regex(pattern)?,
+            Format::Grammar(text) if seen.insert(format) => budget.add_grammar(text)?,
+            Format::Triggered { rules, .. } => pending.extend(rules.iter().map(|(_, rule)| rule)),
+            Format::Sequence(formats) | Format::OneOf(formats) => pending.extend(formats),
+            Format::Optional(format) | Format::Repeated(format) => pending.push(format),
+            _ => {}
+        }
+    }
+    Ok(())
 }

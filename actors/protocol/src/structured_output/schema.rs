@@ -1,10 +1,11 @@
 //! Reduces a JSON Schema to the keywords that constrained decoding can enforce.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+pub use super::keywords::{required, resolve};
 use super::{MAX_CONSTRAINT_BYTES, StructuredOutputError};
 
 /// The values of the `type` keyword.
@@ -147,11 +148,6 @@ pub fn unsupported_keyword(keyword: &str) -> StructuredOutputError {
     ))
 }
 
-/// Resolves a `$ref` within `root`.
-pub fn resolve<'a>(root: &'a Value, reference: &str) -> Option<&'a Value> {
-    root.pointer(reference.strip_prefix('#')?)
-}
-
 /// Returns the types that a schema declares or, failing that, implies.
 pub fn types(schema: &Value) -> Vec<&'static str> {
     let is_allowed = |name: &&str| match &schema["type"] {
@@ -168,12 +164,6 @@ pub fn types(schema: &Value) -> Vec<&'static str> {
 pub fn constants(schema: &Value) -> Option<&[Value]> {
     let only = schema.get("const").map(std::slice::from_ref);
     only.or_else(|| schema["enum"].as_array().map(Vec::as_slice))
-}
-
-/// Returns the names of the required properties.
-pub fn required(schema: &Value) -> HashSet<&str> {
-    let names = schema["required"].as_array().into_iter().flatten();
-    names.filter_map(Value::as_str).collect()
 }
 
 /// Returns the members of `anyOf` or `oneOf`, or the sole member of `allOf`. A schema that declares

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use super::graph::{Edge, Graph, NodeId};
 use super::{Budget, ComplexityError, MAX_COUNT, MAX_NESTING, Result, ensure, syntax};
-use crate::structured_output::schema::{required, resolve};
+use crate::structured_output::keywords::{required, resolve};
 
 const COUNT_KEYWORDS: [&str; 8] = [
     "minLength",
@@ -20,11 +20,6 @@ const COUNT_KEYWORDS: [&str; 8] = [
     "minProperties",
     "maxProperties",
 ];
-
-pub(super) fn check_text(text: &str, budget: &mut Budget) -> Result {
-    let root = serde_json::from_str(text).or(Err(ComplexityError::Json))?;
-    check(&root, budget)
-}
 
 pub(super) fn check(root: &Value, budget: &mut Budget) -> Result {
     let mut reader = SchemaReader {

@@ -13,8 +13,6 @@ use std::collections::HashSet;
 
 use thiserror::Error;
 
-use super::{Format, StructuredOutput};
-
 /// Levels of subschemas or groups.
 const MAX_NESTING: usize = 64;
 /// Levels when references are followed.
@@ -65,41 +63,9 @@ pub(super) enum ComplexityError {
 
 type Result<T = ()> = std::result::Result<T, ComplexityError>;
 
-/// Checks a constraint whose size in bytes is within its limit.
-pub(super) fn check(constraint: &StructuredOutput) -> Result {
-    let mut budget = Budget::default();
-    match constraint {
-        StructuredOutput::Schema(text) => json_schema::check_text(text, &mut budget),
-        StructuredOutput::Regex(pattern) => syntax::check_regex(pattern, &mut budget),
-        StructuredOutput::Grammar(text) => syntax::check_grammar(text, &mut budget),
-        StructuredOutput::Tag(tag) => check_format(&tag.format, &mut budget),
-        StructuredOutput::Choice(_) | StructuredOutput::Object => Ok(()),
-    }
-}
-
-fn check_format(root: &Format, budget: &mut Budget) -> Result {
-    // A tag repeats the format of a tool call wherever a call may start.
-    let mut seen = HashSet::new();
-    let mut pending = vec![root];
-    while let Some(format) = pending.pop() {
-        match format {
-            Format::Value(schema, _) if seen.insert(format) => {
-                json_schema::check_text(&schema.text, budget)?;
-            }
-            Format::Regex(pattern) if seen.insert(format) => syntax::check_regex(pattern, budget)?,
-            Format::Grammar(text) if seen.insert(format) => syntax::check_grammar(text, budget)?,
-            Format::Triggered { rules, .. } => pending.extend(rules.iter().map(|(_, rule)| rule)),
-            Format::Sequence(formats) | Format::OneOf(formats) => pending.extend(formats),
-            Format::Optional(format) | Format::Repeated(format) => pending.push(format),
-            _ => {}
-        }
-    }
-    Ok(())
-}
-
 /// The costs that add up over all parts of a constraint.
 #[derive(Default)]
-struct Budget {
+pub(super) struct Budget {
     positions: u64,
     transitions: u64,
     opaque_references: u64,
@@ -109,6 +75,19 @@ struct Budget {
 }
 
 impl Budget {
+    pub(super) fn add_schema(&mut self, text: &str) -> Result {
+        let root = serde_json::from_str(text).or(Err(ComplexityError::Json))?;
+        json_schema::check(&root, self)
+    }
+
+    pub(super) fn add_regex(&mut self, pattern: &str) -> Result {
+        syntax::check_regex(pattern, self)
+    }
+
+    pub(super) fn add_grammar(&mut self, text: &str) -> Result {
+        syntax::check_grammar(text, self)
+    }
+
     /// Charges a class or a repetition of up to `steps` steps.
     fn add_positions(&mut self, steps: u64) -> Result {
         self.positions += steps.clamp(1, MAX_UNROLLED_STEPS);

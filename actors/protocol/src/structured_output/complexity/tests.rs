@@ -3,7 +3,6 @@
 use serde_json::{Map, Value, json};
 
 use super::ComplexityError::{self, *};
-use super::check;
 use crate::structured_output::StructuredOutput::{self, Grammar, Regex};
 use crate::structured_output::schema::{Enforcement, JsonSchema};
 use crate::structured_output::{Format, ValueSyntax};
@@ -54,7 +53,7 @@ fn embed_regex(pattern: &str) -> Vec<StructuredOutput> {
 fn assert_all(constraints: &[StructuredOutput], expected: Result<(), ComplexityError>) {
     for constraint in constraints {
         assert_eq!(
-            check(constraint),
+            constraint.check_complexity(),
             expected,
             "{:.200}",
             format!("{constraint:?}")
