@@ -531,8 +531,8 @@ settings! {
         /// detects the format from the chat template, and none disables parsing
         reasoning_parser: ParserChoice<ReasoningFormat> = "reasoning-parser" "NAME",
             Described(parser_names::<ReasoningFormat>, from_str), Fixed("auto");
-        /// Threads that parse, render and tokenize large requests; 0 means one per core, and at
-        /// least two
+        /// Threads that render and tokenize requests, and parse large ones; 0 means one per core,
+        /// and at least two
         tokenizer_threads: usize = "tokenizer-threads" "N", Integer(0..=1024), Fixed("0");
     }
 

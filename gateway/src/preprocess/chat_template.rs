@@ -25,6 +25,8 @@ use crate::limits::MAX_TEXT_BYTES;
 
 /// The rest of a larger body is media, which no template receives.
 const MAX_OUTPUT_BYTES: usize = 2 * MAX_TEXT_BYTES + (1 << 20);
+/// Loading a model renders dozens of short conversations, which take a few thousand units each.
+const MAX_PROBE_FUEL: u64 = 200_000;
 
 /// Bounds on one rendering.
 #[derive(Debug, Clone, Copy)]
@@ -58,7 +60,7 @@ struct Variant {
 }
 
 /// Renders the programs of one model.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct Renderer {
     environment: Environment<'static>,
     max_output_bytes: usize,
@@ -71,6 +73,7 @@ pub struct ChatTemplate {
     default: Variant,
     /// Replaces `default` for conversations with tools.
     tool_use: Option<Variant>,
+    probe_renderer: Renderer,
     /// The budget of the job that loads the model.
     probe_budget: WorkBudget,
 }
@@ -119,7 +122,7 @@ impl ChatTemplate {
         budget: &WorkBudget,
     ) -> Result<Self, PromptError> {
         let mut environment = jinja2::environment().map_err(PromptError::invalid_template)?;
-        environment.set_fuel(Some(limits.fuel));
+        sandbox::set_fuel(&mut environment, limits.fuel);
         for (name, text) in bundle.token_variables() {
             environment.add_global(name.to_owned(), text);
         }
@@ -128,7 +131,11 @@ impl ChatTemplate {
             environment,
             max_output_bytes: limits.output_bytes,
         };
-        let compile = |source| renderer.compile(source, budget);
+        let mut probe_renderer = renderer.clone();
+        let probe_fuel = limits.fuel.min(MAX_PROBE_FUEL);
+        sandbox::set_fuel(&mut probe_renderer.environment, probe_fuel);
+
+        let compile = |source| probe_renderer.compile(source, budget);
         Ok(Self {
             default: compile(source)?,
             tool_use: bundle
@@ -137,6 +144,7 @@ impl ChatTemplate {
                 .map(compile)
                 .transpose()?,
             probe_budget: budget.clone(),
+            probe_renderer,
             renderer,
         })
     }
@@ -176,7 +184,9 @@ impl ChatTemplate {
 
     /// Renders a conversation that tests the template while the model loads.
     pub(super) fn render_probe(&self, conversation: &Conversation) -> Result<String, PromptError> {
-        self.render(conversation, 0, &self.probe_budget)
+        let Variant { program, format } = self.select(conversation);
+        self.probe_renderer
+            .render(program, format, conversation, 0, &self.probe_budget)
     }
 }
 

@@ -13,7 +13,7 @@ use serde_json::Value as Json;
 use serde_json::value::RawValue;
 use thiserror::Error;
 
-const MAX_FILE_BYTES: usize = 128 << 20;
+const MAX_FILE_BYTES: usize = 64 << 20;
 /// A vocabulary of 262,144 tokens has 1.3 million with its merges.
 const MAX_JSON_VALUES: usize = 6 << 20;
 const MAX_TOKEN_ID: usize = 4 << 20;

@@ -48,7 +48,8 @@ pub(super) fn call(
 fn charge_result(state: &State, text: &str, method: &str, args: &[Value]) -> Result<(), Error> {
     match method {
         "format" => text.split('{').skip(1).try_for_each(|field| {
-            let spec = field.split('}').next().unwrap_or("");
+            // An earlier brace can be the fill character.
+            let spec = field.rsplit_once('}').map_or("", |(spec, _)| spec);
             for number in spec.split(|c: char| !c.is_ascii_digit()) {
                 // A width or precision. `format` refuses one that does not parse.
                 charge_bytes(state, number.parse().unwrap_or(0))?;

@@ -5,7 +5,7 @@
 //! and abort the process by printing or dropping it. [`Program`] adds checks to the bytecode, so that:
 //!
 //! - every container is paid for at its expanded size and has at most [`MAX_DEPTH`] levels;
-//! - no sequence is a lazy view, which would hide a chain of earlier values;
+//! - no sequence is a lazy view of another, which would hide a chain of earlier values;
 //! - no value holds a mutable object (a namespace or a loop), so there are no cycles.
 
 use std::collections::{BTreeMap, HashSet};
@@ -116,6 +116,11 @@ pub(super) fn install(environment: &mut Environment<'_>) {
     }
 }
 
+/// Lets a template run `fuel` instructions of its own. The checks add about a quarter.
+pub(super) fn set_fuel(environment: &mut Environment<'_>, fuel: u64) {
+    environment.set_fuel(Some(fuel.saturating_add(fuel / 4)));
+}
+
 /// Spends the fuel for `bytes` that are about to be allocated.
 pub(super) fn charge_bytes(state: &State, bytes: usize) -> Result<(), Error> {
     state.consume_fuel(bytes.div_ceil(BYTES_PER_FUEL) as u64)
@@ -125,6 +130,9 @@ fn instrument<'source>(code: &Instructions<'source>) -> Instructions<'source> {
     let mut original: Vec<_> = (0..).map_while(|index| code.get(index).cloned()).collect();
     let targets = original.iter_mut().filter_map(jump_target);
     let targets: HashSet<usize> = targets.map(|target| *target as usize).collect();
+
+    let redefines_range = |instruction| matches!(instruction, &Instruction::StoreLocal("range"));
+    let has_builtin_range = !original.iter().any(redefines_range);
 
     let mut output = Vec::new();
     let mut starts = Vec::new();
@@ -137,7 +145,12 @@ fn instrument<'source>(code: &Instructions<'source>) -> Instructions<'source> {
             matches!(&instruction, Instruction::LoadConst(value) if value.as_object().is_none());
 
         let is_jump = jump_target(&mut instruction).is_some();
-        emit_checked(&mut output, instruction, has_scalar_operand);
+        if has_builtin_range && matches!(instruction, Instruction::CallFunction("range", _)) {
+            // A range holds no values, and copying it would slow down a loop that ends early.
+            output.push(instruction);
+        } else {
+            emit_checked(&mut output, instruction, has_scalar_operand);
+        }
         if is_jump {
             jumps.push(output.len() - 1);
         }
@@ -179,7 +192,6 @@ fn emit_checked<'source>(
 
     let test = |name| PerformTest(name, Some(1), NO_LOCAL_ID);
     let charge_top = || [DupTop, test(CHARGE), DiscardTop];
-    let poll_budget = || [Lookup(BUDGET), test(POLL), DiscardTop];
     let collect_top = |output: &mut Vec<_>, condition| {
         let end = output.len() as u32 + 4;
         let collect = ApplyFilter(COLLECT, Some(1), NO_LOCAL_ID);
@@ -187,7 +199,7 @@ fn emit_checked<'source>(
     };
 
     if matches!(instruction, Iterate(_) | CallFunction(..) | CallObject(_)) {
-        output.extend(poll_budget());
+        output.extend([PerformTest(POLL, Some(0), NO_LOCAL_ID), DiscardTop]);
     }
 
     match instruction {
@@ -218,6 +230,8 @@ fn emit_checked<'source>(
         }
         // These return a value that is already paid for.
         ApplyFilter("d" | "default" | "first" | "last", ..) => output.push(instruction),
+        // These return no container.
+        ApplyFilter("length" | "string" | "tojson" | "trim", ..) => output.push(instruction),
         ApplyFilter(..) | BuildList(Some(_)) | BuildMap(_) | BuildTuple(_) | CallFunction(..)
         | CallMethod(..) | CallObject(_) | Mul => {
             output.push(instruction);
@@ -368,7 +382,8 @@ impl Object for WorkBudget {}
 
 /// Stops a rendering that nobody waits for. Fuel bounds its time only loosely, because comparing
 /// two values costs the same at any size.
-fn poll(budget: &Value) -> Result<bool, Error> {
+fn poll(state: &State) -> Result<bool, Error> {
+    let budget = state.lookup(BUDGET).unwrap_or_default();
     let budget = budget.downcast_object_ref::<WorkBudget>();
     match budget.map(WorkBudget::check) {
         Some(Err(error)) => Err(Error::new(ErrorKind::InvalidOperation, error.to_string())),
