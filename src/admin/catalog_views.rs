@@ -42,6 +42,7 @@ pub(super) async fn collect_status(
         workers: &workers.workers,
         missing_routers: &workers.missing,
         quarantine: &quarantine.requests,
+        confined: &quarantine.tenants,
         router_queue: router_queue?,
     };
     Ok(inputs.summarize())

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt};
+use itertools::{Either, Itertools};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_actors::kv_cache_stats::CacheTierStats;
@@ -24,6 +25,7 @@ use starling_protocol::endpoints::{
     OP_CACHES, OP_CLEAR_QUARANTINE, OP_EXPLAIN, OP_PLAN, OP_QUARANTINE, OP_RECENT_DECISIONS,
     OP_WORKER_STATS,
 };
+use starling_protocol::health::QuarantineEntry;
 
 use super::op;
 use super::responses::{
@@ -197,8 +199,15 @@ pub(super) async fn collect_workers(mesh: &Mesh) -> WorkersResponse {
 pub(super) async fn collect_quarantine(mesh: &Mesh, op: &str, body: Bytes) -> QuarantineResponse {
     let nodes = nodes_hosting(mesh, InstanceKind::Router);
     let (rows, missing) = fan_out(mesh, nodes, op, body).await;
-    let requests = rows.into_iter().map(|(_, row)| row).collect();
-    QuarantineResponse { requests, missing }
+    let (requests, tenants) = rows.into_iter().partition_map(|(_, row)| match row {
+        QuarantineEntry::Request(request) => Either::Left(request),
+        QuarantineEntry::Tenant(tenant) => Either::Right(tenant),
+    });
+    QuarantineResponse {
+        requests,
+        tenants,
+        missing,
+    }
 }
 
 /// Queries every router for the routing decisions it recorded for the request with this ID.

@@ -21,7 +21,7 @@ use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, REVISION_LABEL};
 use starling_protocol::decision::{AttemptStatus, DecisionRecord, RequestOutcome};
 use starling_protocol::disagg::DirectPath;
 use starling_protocol::endpoints;
-use starling_protocol::health::{QuarantinedRequest, WorkerStats};
+use starling_protocol::health::{ConfinedTenant, QuarantinedRequest, WorkerStats};
 use starling_protocol::phase::{
     KV_CONNECTOR_LABEL, PHASE_LABEL, PHASE_REASON_LABEL, WEIGHTS_EPOCH_LABEL, WorkerPhase,
 };
@@ -230,11 +230,13 @@ pub(super) fn adapter_rows(catalog: &Catalog) -> Vec<AdapterRow> {
     rows.collect()
 }
 
-/// Quarantined requests across routers.
+/// Quarantined requests and confined tenants across routers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct QuarantineResponse {
     /// The requests, by router.
     pub requests: Vec<QuarantinedRequest>,
+    /// The confined tenants, by router.
+    pub tenants: Vec<ConfinedTenant>,
     /// Routers that failed to respond.
     pub missing: Vec<NodeFailure>,
 }

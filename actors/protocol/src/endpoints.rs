@@ -83,11 +83,11 @@ pub const OP_RECENT_DECISIONS: &str = "router/recent";
 /// Router operation: returns its view of each worker as `Vec<WorkerStats>`.
 pub const OP_WORKER_STATS: &str = "router/workers";
 
-/// Router operation: returns `Vec<QuarantinedRequest>`.
+/// Router operation: returns `Vec<QuarantineEntry>`.
 pub const OP_QUARANTINE: &str = "router/quarantine";
 
-/// Router operation: takes an `Option<Fingerprint>`, ends its quarantine or that of all requests,
-/// and returns them as `Vec<QuarantinedRequest>`.
+/// Router operation: takes an `Option<Fingerprint>`, ends its quarantine or that of all entries,
+/// and returns them as `Vec<QuarantineEntry>`.
 pub const OP_CLEAR_QUARANTINE: &str = "router/clear-quarantine";
 
 /// Router operation: returns the latest scaling plan of each model for which this node is the lead

@@ -91,6 +91,44 @@ impl FromStr for Fingerprint {
     }
 }
 
+/// Which of an engine's code a request runs, whatever its prompt.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct RequestShape {
+    /// A hash of which optional features the request uses.
+    pub features: u64,
+    /// A hash of the constraint on the output.
+    pub constraint: Option<u64>,
+}
+
+/// A request or a tenant that crashes engines.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum QuarantineEntry {
+    /// The request is refused.
+    Request(QuarantinedRequest),
+    /// The tenant may use only some workers.
+    Tenant(ConfinedTenant),
+}
+
+/// A tenant whose requests were running when half of a model's engines crashed. Field names are part
+/// of the public JSON output.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ConfinedTenant {
+    /// Identifies the confinement in `starling quarantine --clear`, in hexadecimal.
+    pub fingerprint: String,
+    /// The tenant; empty for API keys without one.
+    pub tenant: String,
+    /// The model whose engines crashed. Other models are not affected.
+    pub model: ModelId,
+    /// The workers whose engines died.
+    pub crashed: Vec<WorkerId>,
+    /// The only workers that the tenant may use.
+    pub confined_to: Vec<WorkerId>,
+    /// The longest that the confinement lasts without another crash.
+    pub expires_in_secs: u64,
+}
+
 /// A request that routers refuse because it crashes engines. Field names are part of the public JSON
 /// output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -4,6 +4,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use starling_ids::TokenId;
 
+use crate::health::RequestShape;
+
 /// Which component renders a model's prompts and parses its output.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr,
@@ -118,6 +120,9 @@ pub struct PassThroughRequest {
     pub estimated_prompt_tokens: u32,
     /// Whether the engine has to decode images, audio or video.
     pub has_media: bool,
+    /// Describes `body` to the quarantine.
+    #[serde(default)]
+    pub shape: RequestShape,
 }
 
 /// Maximum size of a response that is one JSON document.

@@ -12,7 +12,7 @@ use starling_ids::{BlockHash, Incarnation, RequestId, WorkerId};
 use crate::constraints::RoutingConstraints;
 use crate::decision::{DecisionRecord, RequestOutcome};
 use crate::disagg::KvSource;
-use crate::health::Fingerprint;
+use crate::health::{Fingerprint, RequestShape};
 use crate::model::VersionedModel;
 use crate::request_kind::RequestKind;
 
@@ -65,6 +65,9 @@ pub struct RouteRequest {
     /// What limits the capabilities of the request.
     #[serde(default)]
     pub kind: RequestKind,
+    /// Identifies the requests that differ only in their prompts, should they crash engines.
+    #[serde(default)]
+    pub shape: RequestShape,
 }
 
 impl RouteRequest {
@@ -92,6 +95,7 @@ impl RouteRequest {
             is_preemptible: false,
             is_preempted: false,
             kind: RequestKind::default(),
+            shape: RequestShape::default(),
         }
     }
 }
@@ -157,8 +161,12 @@ pub const PREFILL_WORKER_PARAM: &str = "prefill_worker";
 /// Error `param` marking a rejection because no worker satisfies the routing constraints.
 pub const CONSTRAINTS_PARAM: &str = "routing_constraints";
 
-/// Progress that a client reports on its route stream, in variant order. Any message may be
-/// omitted.
+/// The tokens after which an attempt is [`RequestProgress::Decoding`].
+pub const DECODING_TOKENS: u32 = 8;
+/// The time from an attempt's first token to the one that makes it [`RequestProgress::Sustained`].
+pub const SUSTAINED_OUTPUT_TIME: Duration = Duration::from_secs(3);
+
+/// Progress that a client reports on its route stream. Any message may be omitted.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub enum RequestProgress {
     /// The worker admitted the request. The value is its count of admitted requests, including this
@@ -170,6 +178,12 @@ pub enum RequestProgress {
     Completed(RequestOutcome),
     /// The request failed on the worker.
     Failed(AttemptFailure),
+    /// The attempt has produced [`DECODING_TOKENS`], so it is past the steps at which most crashes
+    /// happen.
+    Decoding,
+    /// The attempt has also produced output for [`SUSTAINED_OUTPUT_TIME`]. The client measures this,
+    /// because on an overloaded machine the news of a crash alone can take as long.
+    Sustained,
 }
 
 /// How an attempt failed.

@@ -209,7 +209,7 @@ pub struct Catalog {
     /// Workers that are draining, by version. They take only what remains of responses that began
     /// on their version.
     pub draining: BTreeMap<VersionedModel, CatalogModel>,
-    /// The nodes that are neither suspect nor unreachable.
+    /// The nodes that are not unreachable. An overloaded node may be suspect, but still reports.
     pub nodes: BTreeSet<(NodeId, Incarnation)>,
     /// The engines of all workers, routable or not, on [`Self::nodes`].
     pub engines: BTreeMap<(WorkerId, Incarnation), CatalogEngine>,

@@ -54,6 +54,8 @@ pub struct SchedulingRequest<'a> {
     pub is_resumed: bool,
     /// See [`starling_protocol::routing::RouteRequest::blamed`].
     pub blamed: &'a [BlamedWorker],
+    /// The only workers that may compute any part of the request, if its tenant crashes engines.
+    pub confinement: Option<&'a [WorkerId]>,
     /// Overrides of the admission thresholds.
     pub placement: Placement<'a>,
 }
@@ -137,6 +139,7 @@ impl Default for SchedulingRequest<'_> {
             tenant: None,
             is_resumed: false,
             blamed: &[],
+            confinement: None,
             placement: Placement::default(),
         }
     }

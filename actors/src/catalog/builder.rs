@@ -71,7 +71,7 @@ pub fn build_catalog(
     catalog.nodes = snapshot
         .nodes
         .iter()
-        .filter(|view| view.state == NodeState::Alive)
+        .filter(|view| view.state != NodeState::Unreachable)
         .map(|view| (view.record.node.clone(), view.record.incarnation))
         .collect();
 
@@ -119,7 +119,8 @@ fn add_partition_counts(catalog: &mut Catalog, router: &Instance) {
 }
 
 fn add_engine(catalog: &mut Catalog, previous: &Catalog, view: &NodeView, instance: &Instance) {
-    let Some(id) = worker_id(view, instance).filter(|_| view.state == NodeState::Alive) else {
+    let Some(id) = worker_id(view, instance).filter(|_| view.state != NodeState::Unreachable)
+    else {
         return;
     };
     let key = (id, view.record.incarnation);

@@ -38,7 +38,7 @@ use starling_protocol::routing::{
 use starling_protocol::session::SharedTurnEnding;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::attempt::Attempt;
+use super::attempt::{Attempt, OutputProgress};
 use super::error_classification::{
     AttemptHistory, failure_kind, is_interruption, is_media_refused, is_prefill_failure,
     is_rejected, is_worker_failure, to_generate_error,
@@ -59,8 +59,9 @@ const MAX_REQUEUES: u32 = 16;
 /// Workers accept or reject between engine steps, so a longer delay indicates a hung worker.
 const ACCEPT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Limits consecutive failovers without a new token. Lost engines and other errors count separately,
-/// so that hitting a worker that has just died does not use up the retries of a crash's bystander.
+/// Limits consecutive failovers without progress: a new token or, for lost engines, an attempt that
+/// was decoding. The two count separately, so that hitting a worker that has just died does not use
+/// up the retries of a crash's bystander.
 const MAX_FAILOVERS_WITHOUT_PROGRESS: u32 = 2;
 /// Limits failovers after engine failures when no router shard tracks poison requests.
 const MAX_UNTRACKED_LOSSES: u32 = 2;
@@ -443,7 +444,6 @@ impl RequestDispatcher {
             output.tokens.extend(token_ids);
             output.finished |= frame.finish.is_some();
             self.errors_without_progress = 0;
-            self.losses_without_progress = 0;
             self.interruptions_without_progress = 0;
         }
         // The router has now counted these failures.
@@ -455,6 +455,9 @@ impl RequestDispatcher {
         let kind = failure_kind(error).filter(|_| Instant::now() < self.deadline);
         let is_retryable = self.can_resume(error);
         let reservation = attempt.reservation.take();
+        if attempt.output.is_decoding() {
+            self.losses_without_progress = 0;
+        }
 
         if let Some(kind) = kind {
             if is_worker_failure(error) && !attempt.has_first_token {
@@ -589,15 +592,21 @@ impl RequestDispatcher {
 
     /// Counts a failover and returns whether it is within the limits.
     fn try_count_failover(&mut self, kind: Option<FailureKind>) -> bool {
-        let without_progress = if kind.is_some_and(FailureKind::is_loss) {
-            &mut self.losses_without_progress
+        if kind.is_some_and(FailureKind::is_loss) {
+            self.losses_without_progress += 1;
         } else {
-            &mut self.errors_without_progress
-        };
-        *without_progress += 1;
+            self.errors_without_progress += 1;
+        }
         self.num_failovers += 1;
-        *without_progress <= MAX_FAILOVERS_WITHOUT_PROGRESS
-            && self.num_untracked_losses <= MAX_UNTRACKED_LOSSES
+
+        let may_be_poison = self.losses_without_progress > MAX_FAILOVERS_WITHOUT_PROGRESS
+            || self.num_untracked_losses > MAX_UNTRACKED_LOSSES;
+        if may_be_poison {
+            let fingerprint = self.route_request.fingerprint;
+            self.client.failures.record_suspect(fingerprint);
+        }
+        !may_be_poison
+            && self.errors_without_progress <= MAX_FAILOVERS_WITHOUT_PROGRESS
             && self.num_failovers <= MAX_FAILOVERS
     }
 
@@ -822,6 +831,7 @@ impl RequestDispatcher {
             predicted_cached_tokens,
             reservation: Some(reservation),
             has_first_token: false,
+            output: OutputProgress::default(),
             is_resumed: self.num_unfinished_output_tokens() > 0,
         }
     }

@@ -1,6 +1,6 @@
-//! The client's retry budget, and the workers that have failed its requests.
+//! The client's retry budget, and the workers and requests that have failed.
 //!
-//! Router shards detect outliers. The client's own record applies only when no shard responds and
+//! Router shards detect outliers and poison requests. The client's own record applies only when no shard responds and
 //! the client selects a worker itself.
 
 use std::collections::HashMap;
@@ -9,6 +9,8 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use starling_balance::{RetryBudget, RetryBudgetConfig};
 use starling_ids::{Incarnation, WorkerId};
+use starling_protocol::health::Fingerprint;
+use starling_router::poison::QUARANTINE_DURATION;
 use tokio::time::Instant;
 
 /// A worker is avoided after this many consecutive failures, for a second per failure.
@@ -17,9 +19,12 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
 /// All failures are forgotten when this many workers are tracked.
 const MAX_TRACKED_WORKERS: usize = 1_024;
+const MAX_SUSPECTS: usize = 1_024;
 
 #[derive(Debug)]
 struct TrackerState {
+    /// When each request lost one engine too many.
+    suspects: HashMap<Fingerprint, Duration>,
     /// The number of consecutive failures, and the time of the last one.
     failures: HashMap<(WorkerId, Incarnation), (u32, Duration)>,
     retry_budget: RetryBudget,
@@ -36,6 +41,7 @@ pub(super) struct FailureTracker {
 impl FailureTracker {
     pub(super) fn new() -> Self {
         let state = TrackerState {
+            suspects: HashMap::new(),
             failures: HashMap::new(),
             retry_budget: RetryBudget::new(RetryBudgetConfig::INFERENCE),
             rejection_retry_budget: RetryBudget::new(RetryBudgetConfig::INFERENCE),
@@ -74,6 +80,22 @@ impl FailureTracker {
     pub(super) fn record_success(&self, worker: &WorkerId, incarnation: Incarnation) {
         let key = (worker.clone(), incarnation);
         self.state.lock().failures.remove(&key);
+    }
+
+    /// Records that a request has failed because it lost too many engines.
+    pub(super) fn record_suspect(&self, fingerprint: Fingerprint) {
+        let now = self.now();
+        let suspects = &mut self.state.lock().suspects;
+        suspects.retain(|_, at| now < *at + QUARANTINE_DURATION);
+        if suspects.len() < MAX_SUSPECTS {
+            suspects.insert(fingerprint, now);
+        }
+    }
+
+    /// Returns whether the request may be routed only by a shard, which can isolate it.
+    pub(super) fn is_suspect(&self, fingerprint: Fingerprint) -> bool {
+        let recorded_at = self.state.lock().suspects.get(&fingerprint).copied();
+        recorded_at.is_some_and(|at| self.now() < at + QUARANTINE_DURATION)
     }
 
     /// Credits the retry budgets for a new request.

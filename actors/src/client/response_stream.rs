@@ -341,7 +341,8 @@ impl ResponseReader {
             }
         }
 
-        let previous = self.pause.last_token.replace(Instant::now());
+        let now = Instant::now();
+        let previous = self.pause.last_token.replace(now);
         if std::mem::take(&mut self.pause.migrated)
             && let Some(previous) = previous
         {
@@ -359,6 +360,14 @@ impl ResponseReader {
             }
             let failures = &self.dispatcher.client.failures;
             failures.record_success(&self.attempt.worker, self.attempt.incarnation);
+        }
+
+        // A frame that discards earlier output has at least one new token.
+        let num_tokens = frame.num_new_tokens().max(1).unsigned_abs();
+        if let Some(progress) = self.attempt.output.record(num_tokens, now)
+            && let Some(reservation) = &self.attempt.reservation
+        {
+            reservation.report_progress(progress);
         }
 
         self.outcome.output_tokens = self

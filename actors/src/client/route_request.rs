@@ -17,7 +17,7 @@ use starling_protocol::routing::RouteRequest;
 use starling_router::catalog::Catalog;
 use twox_hash::XxHash3_64;
 
-use super::fingerprint::fingerprint;
+use super::fingerprint::{fingerprint, shape};
 use super::generate_call::GenerateCall;
 
 /// The model version and block hashing parameters of one request.
@@ -76,6 +76,7 @@ impl RouteRequestBuilder {
             is_preemptible: true,
             is_preempted: false,
             kind,
+            shape: shape(spec),
             weight: call.weight,
             constraints: RoutingConstraints {
                 explain: call.trace.is_some(),

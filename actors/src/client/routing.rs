@@ -208,6 +208,12 @@ pub(super) async fn route(
         }
     }
 
+    if client.failures.is_suspect(request.fingerprint) {
+        return Err(RpcError::unavailable(
+            "this request was running when several engines failed, and no router responds that could isolate it; retry later",
+        ));
+    }
+
     metrics::counter!(Metric::RouterFallbacks.name()).increment(1);
     assign_locally(client, &client.catalog_cache.catalog().models, request)
 }

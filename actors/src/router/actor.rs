@@ -10,6 +10,7 @@ use starling_cluster::supervision::{Handle, TaskOwner};
 use starling_ids::{BlockHash, WorkerId};
 use starling_kv::index::{CacheOwner, Overlap};
 use starling_metrics::Metric;
+use starling_protocol::health::QuarantineEntry;
 use starling_protocol::routing::{RequestProgress, RouteReply};
 use starling_router::core::CacheIndex;
 use starling_router::core::decision::RoutingDecision;
@@ -170,8 +171,11 @@ impl ShardState {
         metrics::gauge!(Metric::RouterWorkersEjected.name()).set(self.core.num_ejected(now) as f64);
         metrics::gauge!(Metric::RouterSessionsWaiting.name())
             .set(self.core.num_waiting_sessions() as f64);
-        metrics::gauge!(Metric::RouterQuarantinedRequests.name())
-            .set(self.core.quarantined(now).count() as f64);
+
+        let (requests, tenants): (Vec<_>, Vec<_>) = (self.core.quarantined(now))
+            .partition(|entry| matches!(entry, QuarantineEntry::Request(_)));
+        metrics::gauge!(Metric::RouterQuarantinedRequests.name()).set(requests.len() as f64);
+        metrics::gauge!(Metric::RouterConfinedTenants.name()).set(tenants.len() as f64);
         self.schedule(TICK_INTERVAL, ShardMsg::Tick);
     }
 
@@ -312,7 +316,13 @@ impl ShardState {
                     mailbox.cast(ShardMsg::Probed(probe.into(), outcomes)).ok();
                 });
             }
-            Effect::Quarantined(entry) => tracing::warn!(
+            Effect::Quarantined(QuarantineEntry::Tenant(entry)) => tracing::warn!(
+                tenant = entry.tenant,
+                model = %entry.model,
+                engines = entry.crashed.len(),
+                "confined a tenant whose requests were running at several crashes; see `starling quarantine`"
+            ),
+            Effect::Quarantined(QuarantineEntry::Request(entry)) => tracing::warn!(
                 request = %entry.request,
                 fingerprint = entry.fingerprint,
                 tenant = entry.tenant,

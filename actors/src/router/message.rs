@@ -13,7 +13,7 @@ use starling_cluster::transport::stream::Acceptor;
 use starling_ids::{ModelId, RequestId};
 use starling_kv::index::Overlap;
 use starling_protocol::decision::{DecisionRecord, RequestOutcome};
-use starling_protocol::health::{Fingerprint, QuarantinedRequest, WorkerStats};
+use starling_protocol::health::{Fingerprint, QuarantineEntry, WorkerStats};
 use starling_protocol::routing::RequestProgress;
 use starling_router::core::{RouteId, RouteInput};
 use starling_router::stats::traffic::TrafficSnapshot;
@@ -70,10 +70,10 @@ pub(crate) enum ShardQuery {
     Traffic(RpcReplyPort<TrafficSnapshot>),
     /// Returns the shard's view of each worker.
     WorkerStats(RpcReplyPort<Vec<WorkerStats>>),
-    /// Returns the requests in quarantine.
-    Quarantine(RpcReplyPort<Vec<QuarantinedRequest>>),
-    /// Ends the quarantine of one fingerprint or of all, and returns the requests.
-    ClearQuarantine(Option<Fingerprint>, RpcReplyPort<Vec<QuarantinedRequest>>),
+    /// Returns the quarantined requests and the confined tenants.
+    Quarantine(RpcReplyPort<Vec<QuarantineEntry>>),
+    /// Ends the quarantine of one fingerprint or of all, and returns the entries.
+    ClearQuarantine(Option<Fingerprint>, RpcReplyPort<Vec<QuarantineEntry>>),
 }
 
 /// A route stream that has not been accepted yet. Dropping it rejects the stream.

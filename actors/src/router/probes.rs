@@ -85,6 +85,7 @@ fn build_payloads(mode: ProcessingMode) -> Vec<Option<Arc<PassThroughRequest>>> 
             extensions: Vec::new(),
             estimated_prompt_tokens: MAX_TOKENS,
             has_media: false,
+            shape: Default::default(),
         }))
     };
 

@@ -10,6 +10,9 @@ use starling_router::queue::{QueueRejection, ShedReason};
 /// The gateway resubmits such requests, so metrics do not count this as overload.
 pub(super) const NO_SPARE_CAPACITY: &str = "no_spare_capacity";
 
+/// An engine takes at least this long to restart.
+const CONFINED_RETRY_AFTER_MS: u64 = 10_000;
+
 pub(super) fn to_rpc_error(rejection: RouteRejection) -> RpcError {
     match rejection {
         RouteRejection::ModelNotServed(model) => {
@@ -35,13 +38,28 @@ pub(super) fn to_rpc_error(rejection: RouteRejection) -> RpcError {
             fingerprint,
             time_left,
         } => {
+            count_rejection("quarantined");
             let message = format!(
-                "this request was running each time that several engines crashed, and is refused for another {} s; change the request, or ask the operator to clear {fingerprint} from the quarantine",
+                "this request, or one with the same output constraint, was running each time that several engines crashed, and is refused for another {} s; change the request, or ask the operator to clear {fingerprint} from the quarantine",
                 time_left.as_secs()
             );
             RpcError {
                 param: Some(QUARANTINE_PARAM.to_owned()),
                 ..RpcError::invalid(message)
+            }
+        }
+        RouteRejection::Confined(entry) => {
+            count_rejection("confined");
+            let message = format!(
+                "this tenant's requests were running when {} of the model's engines crashed, so it is confined to {} of the workers for up to {} s, and none of those is serving; retry when one has restarted, or ask the operator to clear {} from the quarantine",
+                entry.crashed.len(),
+                entry.confined_to.len(),
+                entry.expires_in_secs,
+                entry.fingerprint
+            );
+            RpcError {
+                param: Some(TENANT_PARAM.to_owned()),
+                ..RpcError::overloaded(message).retry_after_ms(CONFINED_RETRY_AFTER_MS)
             }
         }
         RouteRejection::Queue(rejection) => queue_rejection_error(rejection),
@@ -51,7 +69,7 @@ pub(super) fn to_rpc_error(rejection: RouteRejection) -> RpcError {
 /// Counts a queue rejection and converts it to a stream error.
 fn queue_rejection_error(rejection: QueueRejection) -> RpcError {
     let reason = rejection.reason;
-    metrics::counter!(Metric::RouterQueueRejected.name(), "reason" => reason.label()).increment(1);
+    count_rejection(reason.label());
     let retry_ms = u64::try_from(rejection.retry_after.as_millis()).unwrap_or(u64::MAX);
     let overloaded = |message: &str| RpcError::overloaded(message).retry_after_ms(retry_ms);
     match reason {
@@ -78,4 +96,8 @@ fn queue_rejection_error(rejection: QueueRejection) -> RpcError {
             RpcError::deadline_exceeded("the request's deadline expired in the queue")
         }
     }
+}
+
+fn count_rejection(reason: &'static str) {
+    metrics::counter!(Metric::RouterQueueRejected.name(), "reason" => reason).increment(1);
 }

@@ -25,9 +25,9 @@ use super::route_spans::RouteSpans;
 /// How long a reservation may outlive its request's deadline if the client never closes the stream.
 const DEADLINE_GRACE: Duration = Duration::from_secs(5);
 
-/// Progress messages forwarded per stream: enough for `Admitted`, `Prefilled` and `Failed`. The
-/// rest are dropped.
-const MAX_PROGRESS_MESSAGES: usize = 3;
+/// Progress messages forwarded per stream: one of each kind except `Completed`. The rest are
+/// dropped.
+const MAX_PROGRESS_MESSAGES: usize = 5;
 
 /// The shard's open route streams, dropped when the actor restarts.
 pub(super) struct RouteStreams {

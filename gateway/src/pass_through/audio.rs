@@ -148,6 +148,7 @@ impl AudioRequest {
             extensions,
             estimated_prompt_tokens: estimate.try_into().unwrap_or(u32::MAX),
             has_media: true,
+            shape: Default::default(),
         };
         Ok(Self {
             model,

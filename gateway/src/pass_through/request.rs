@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 use starling_protocol::generate::GenerateSpec;
+use starling_protocol::health::RequestShape;
 use starling_protocol::model::{ModelCard, ModelVersion};
 use starling_protocol::pass_through::{EXPAND_MEDIA, EngineApi, PassThroughRequest};
 use starling_protocol::sampling::{SamplingParams, StopParams};
+use twox_hash::XxHash3_64;
 
 use super::fields::{ForwardedFields, ForwardedRequest};
 use super::routing_key::RoutingKey;
@@ -19,6 +21,9 @@ use crate::openai::tokenize::TokenizerRequest;
 use crate::openai::validate::{ValidationError, invalid_value};
 use crate::preprocess::ModelTokenizer;
 use crate::{Limits, RequestLimits};
+
+/// The fields from which an engine may build a grammar.
+const CONSTRAINT_FIELDS: [&str; 3] = ["response_format", "structured_outputs", "tools"];
 
 /// Builds the specs of a chat or text completion. `seed` is used if the client sent none.
 pub(super) fn build_generation_specs(
@@ -195,6 +200,7 @@ pub(crate) fn build_tokenize_spec(messages: &[Value], card: &ModelCard) -> Gener
         extensions: vec![EXPAND_MEDIA.to_owned()],
         estimated_prompt_tokens: 0,
         has_media: true,
+        shape: Default::default(),
     };
     wrap_request(request, RoutingKey::new(0), card)
 }
@@ -257,8 +263,20 @@ fn build_spec(
         extensions: fields.extensions.clone(),
         estimated_prompt_tokens: estimate.try_into().unwrap_or(u32::MAX),
         has_media: fields.has_media,
+        shape: describe_shape(fields),
     };
     wrap_request(request, key, card)
+}
+
+fn describe_shape(fields: &ForwardedFields) -> RequestShape {
+    let hash = |value: Value| XxHash3_64::oneshot(value.to_string().as_bytes());
+    let names: Vec<_> = fields.members.keys().collect();
+    let constraints = CONSTRAINT_FIELDS.map(|name| fields.get(name));
+    let is_constrained = constraints.iter().any(|value| !value.is_null());
+    RequestShape {
+        features: hash(json!(names)),
+        constraint: is_constrained.then(|| hash(json!(constraints))),
+    }
 }
 
 /// Wraps `request` in a spec with one choice and no output tokens.

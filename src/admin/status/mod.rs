@@ -10,7 +10,7 @@ use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use starling_cluster::discovery::{InstanceKind, Snapshot};
 use starling_ids::{ModelId, NodeId};
-use starling_protocol::health::QuarantinedRequest;
+use starling_protocol::health::{ConfinedTenant, QuarantinedRequest};
 use starling_protocol::weights::UpdateStage;
 use starling_router::catalog::Catalog;
 
@@ -139,6 +139,7 @@ pub(super) struct StatusInputs<'a> {
     pub(super) workers: &'a [WorkerRow],
     pub(super) missing_routers: &'a [NodeFailure],
     pub(super) quarantine: &'a [QuarantinedRequest],
+    pub(super) confined: &'a [ConfinedTenant],
     pub(super) router_queue: Option<u64>,
 }
 
@@ -160,6 +161,7 @@ impl StatusInputs<'_> {
         problems.extend(self.missing_routers.iter().map(problems::missing_router));
         problems.extend(problems::check_workers(self));
         problems.extend(self.quarantine.iter().map(problems::quarantined_request));
+        problems.extend(self.confined.iter().map(problems::confined_tenant));
         problems::sort_by_urgency(&mut problems);
 
         let worst = problems.iter().map(|problem| problem.impact).max();

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use starling_cluster::discovery::{InstanceKind, Lifecycle, NodeRecord, Snapshot};
-use starling_protocol::health::QuarantinedRequest;
+use starling_protocol::health::{ConfinedTenant, QuarantinedRequest};
 use starling_router::catalog::Catalog;
 
 use super::{
@@ -166,4 +166,13 @@ pub(super) fn missing_router(failure: &NodeFailure) -> StatusProblem {
 pub(super) fn quarantined_request(entry: &QuarantinedRequest) -> StatusProblem {
     let reason = "crashes engines; see `starling quarantine`";
     degraded("request", &entry.request.to_string(), "quarantined", reason)
+}
+
+pub(super) fn confined_tenant(entry: &ConfinedTenant) -> StatusProblem {
+    let reason = format!(
+        "had requests on {} crashed engines of {}; see `starling quarantine`",
+        entry.crashed.len(),
+        entry.model
+    );
+    degraded("tenant", &entry.tenant, "confined", &reason)
 }

@@ -44,6 +44,7 @@ fn summarize(nodes: Vec<NodeView>, on_demand: Option<&str>) -> ClusterStatus {
         workers: &[],
         missing_routers: &[],
         quarantine: &[],
+        confined: &[],
         router_queue: None,
     };
     inputs.summarize()
@@ -112,6 +113,7 @@ fn worker_problems(labels: &[(&str, &str)]) -> Vec<StatusProblem> {
         workers: &worker_rows(&snapshot, Vec::new()),
         missing_routers: &[],
         quarantine: &[],
+        confined: &[],
         router_queue: None,
     })
 }

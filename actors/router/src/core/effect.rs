@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use starling_ids::{ModelId, WorkerId};
 use starling_protocol::decision::DecisionRecord;
-use starling_protocol::health::{Fingerprint, QuarantinedRequest, Symptom};
+use starling_protocol::health::{ConfinedTenant, Fingerprint, QuarantineEntry, Symptom};
 use starling_protocol::model::VersionedModel;
 use starling_protocol::routing::PrefetchPlan;
 
@@ -38,8 +38,8 @@ pub enum Effect {
     Ejected(WorkerId, Symptom),
     /// A worker should be compared with a peer.
     Probe(Probe),
-    /// A request was found to crash engines.
-    Quarantined(QuarantinedRequest),
+    /// A request or a tenant was found to crash engines.
+    Quarantined(QuarantineEntry),
     /// A completed request updated the model's regret estimate: how much faster the best worker
     /// would have been than the selected one.
     RegretUpdated(ModelId, RegretStats),
@@ -74,13 +74,15 @@ pub enum RouteRejection {
     },
     /// Every worker is excluded, or all are saturated and the request cannot be queued.
     NoWorkerAvailable,
-    /// The request has crashed engines.
+    /// The request, or one with the same constraint, has crashed engines.
     Quarantined {
         /// Identifies the request in the quarantine.
         fingerprint: Fingerprint,
         /// Time until the quarantine ends.
         time_left: Duration,
     },
+    /// None of the workers that the request's tenant is confined to is serving.
+    Confined(Box<ConfinedTenant>),
     /// The queue shed the request or timed it out.
     Queue(QueueRejection),
 }

@@ -24,7 +24,7 @@ pub use scheduler::{QUEUE_TICK_INTERVAL, RouteInput, Scheduler};
 use starling_ids::{Incarnation, ModelId, RequestId, WorkerId};
 use starling_kv::index::Overlap;
 use starling_protocol::decision::DecisionRecord;
-use starling_protocol::health::{Fingerprint, QuarantinedRequest, WorkerStats};
+use starling_protocol::health::{Fingerprint, QuarantineEntry, WorkerStats};
 use starling_protocol::load::LoadReport;
 use starling_protocol::model::VersionedModel;
 use starling_protocol::routing::RequestProgress;
@@ -160,12 +160,13 @@ impl RouterCore {
         let Some(scheduler) = self.models.schedulers.get_mut(&model).filter(|_| is_served) else {
             // The request may be the reason why no worker is left.
             let rejection = match self.shared.poison.verdict(&input.key(), now) {
-                Verdict::Quarantined(time_left) if self.is_quarantine_enforced => {
-                    RouteRejection::Quarantined {
-                        fingerprint: input.request.fingerprint,
-                        time_left,
-                    }
-                }
+                Verdict::Quarantined {
+                    fingerprint,
+                    time_left,
+                } if self.is_quarantine_enforced => RouteRejection::Quarantined {
+                    fingerprint,
+                    time_left,
+                },
                 _ => RouteRejection::ModelNotServed(model),
             };
             self.shared
@@ -186,6 +187,9 @@ impl RouterCore {
             && let Some(scheduler) = self.models.schedulers.get_mut(model)
         {
             scheduler.record_progress(id, progress, &model.name, &mut self.shared, now);
+        }
+        if self.shared.poison.needs_review() {
+            self.review_poison(now);
         }
     }
 
@@ -358,18 +362,18 @@ impl RouterCore {
         stats.collect()
     }
 
-    /// Iterates over the requests in quarantine.
-    pub fn quarantined(&self, now: Duration) -> impl Iterator<Item = QuarantinedRequest> {
+    /// Iterates over the quarantined requests and the confined tenants.
+    pub fn quarantined(&self, now: Duration) -> impl Iterator<Item = QuarantineEntry> {
         let convicted = self.shared.poison.quarantined(now);
         convicted.filter(|_| self.is_quarantine_enforced)
     }
 
-    /// Ends the quarantine of one fingerprint or of all, and returns the requests.
+    /// Ends the quarantine of one fingerprint or of all, and returns the entries.
     pub fn clear_quarantine(
         &mut self,
         fingerprint: Option<Fingerprint>,
         now: Duration,
-    ) -> Vec<QuarantinedRequest> {
+    ) -> Vec<QuarantineEntry> {
         self.shared.poison.clear(fingerprint, now)
     }
 }

@@ -177,12 +177,13 @@ fn can_transfer(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
     ctx.workers.can_transfer(slot) && !ctx.is_excluded(slot) && tolerates_taints(ctx, slot)
 }
 
-/// Returns whether a worker has the request's LoRA adapter and takes its media.
+/// Returns whether a worker is open to the request's tenant, has its LoRA adapter and takes its media.
 fn can_compute_prompt(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
     let constraints = ctx.request.constraints.zip(ctx.workers.labels(slot));
-    constraints.is_none_or(|(constraints, labels)| {
-        constraints.matches_adapter(labels) && constraints.matches_media(labels)
-    })
+    !ctx.is_off_limits(slot)
+        && constraints.is_none_or(|(constraints, labels)| {
+            constraints.matches_adapter(labels) && constraints.matches_media(labels)
+        })
 }
 
 fn tolerates_taints(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {

@@ -78,6 +78,13 @@ impl<'a> ScoringContext<'a> {
         })
     }
 
+    /// Returns whether a worker is outside the [confinement](SchedulingRequest::confinement).
+    pub(crate) fn is_off_limits(&self, slot: WorkerSlot) -> bool {
+        let worker = self.workers.worker_id(slot);
+        (self.request.confinement.zip(worker))
+            .is_some_and(|(allowed, worker)| !allowed.contains(worker))
+    }
+
     /// Returns the prompt tokens missing from a worker's device cache; at least 1.
     pub fn uncached_tokens(&self, slot: WorkerSlot) -> u32 {
         let hit_tokens = self.hits[slot].saturating_mul(self.request.block_size);

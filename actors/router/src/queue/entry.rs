@@ -11,7 +11,7 @@ use super::config::{QueueConfig, QueueOrder};
 /// What an entry waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Lane {
-    /// A worker without another request that may crash engines.
+    /// Evidence on whether it, or another request, crashes engines.
     Isolation,
     /// Room for its session in a working set.
     Session,

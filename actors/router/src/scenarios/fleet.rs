@@ -10,13 +10,14 @@ use starling_kv::index::{CacheOwner, IndexLimits, Overlap, PrefixIndex};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::decision::RequestOutcome;
 use starling_protocol::disagg::WorkerRole;
-use starling_protocol::health::{Fingerprint, Symptom};
+use starling_protocol::health::{Fingerprint, RequestShape, Symptom};
 use starling_protocol::load::{EngineLoad, LoadReport, StepRates, TierRates};
 use starling_protocol::model::{EngineLimits, ModelCard, ModelVersion, VersionedModel};
 use starling_protocol::request_kind::RequestKind;
 use starling_protocol::routing::{
     AttemptFailure, BlamedWorker, ClientTimeouts, FailureKind, RequestProgress, RouteRequest,
 };
+use starling_protocol::routing::{DECODING_TOKENS, SUSTAINED_OUTPUT_TIME};
 use starling_protocol::session::TurnEnding;
 
 use crate::catalog::{Catalog, CatalogEngine, CatalogModel, CatalogWorker};
@@ -93,6 +94,7 @@ pub(super) struct Request {
     pub(super) timeouts: ClientTimeouts,
     /// Unique if unset.
     pub(super) fingerprint: Option<u64>,
+    pub(super) shape: RequestShape,
 }
 
 impl Request {
@@ -115,6 +117,7 @@ impl Request {
             patience: secs(3_600),
             timeouts: ClientTimeouts::default(),
             fingerprint: None,
+            shape: RequestShape::default(),
         }
     }
 }
@@ -331,6 +334,17 @@ impl Fleet {
         }
     }
 
+    pub(super) fn num_dead(&self) -> usize {
+        self.engines.iter().filter(|engine| engine.is_dead).count()
+    }
+
+    pub(super) fn restart_engines(&mut self) {
+        for engine in self.engines.iter_mut().filter(|engine| engine.is_dead) {
+            *engine = Engine::default();
+        }
+        self.publish_catalog();
+    }
+
     fn step(&mut self) {
         self.now += STEP;
         self.active
@@ -454,6 +468,10 @@ impl Fleet {
         self.engines[engine].tokens_generated += 1;
         if position == 0 {
             self.report(index, RequestProgress::Prefilled);
+        } else if position + 1 == DECODING_TOKENS {
+            self.report(index, RequestProgress::Decoding);
+        } else if STEP * position == SUSTAINED_OUTPUT_TIME {
+            self.report(index, RequestProgress::Sustained);
         }
         let client = &mut self.clients[index];
         client.blamed.retain(|blamed| blamed.had_output);
@@ -579,6 +597,7 @@ impl Fleet {
                 is_preemptible: request.is_resumable,
                 is_preempted: client.is_preempted,
                 kind: request.kind,
+                shape: request.shape,
             },
             tenant: request.tenant.into(),
             priority: request.priority,
@@ -621,7 +640,10 @@ impl Fleet {
                     let client = &mut self.clients[index];
                     client.retry_at = self.now + RETRY_DELAY;
                     if client.engines.is_empty()
-                        || matches!(rejection, RouteRejection::Quarantined { .. })
+                        || matches!(
+                            rejection,
+                            RouteRejection::Quarantined { .. } | RouteRejection::Confined(_)
+                        )
                     {
                         self.finish(index, Outcome::Refused(rejection));
                     }

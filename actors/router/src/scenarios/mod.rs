@@ -4,6 +4,7 @@
 mod adapters;
 mod fairness;
 pub(crate) mod fleet;
+mod hostile_tenants;
 mod overload;
 mod poison;
 mod sessions;

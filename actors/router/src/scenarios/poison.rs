@@ -22,10 +22,6 @@ fn is_quarantined(fleet: &Fleet, client: usize) -> bool {
     )
 }
 
-fn num_dead(fleet: &Fleet) -> usize {
-    fleet.engines.iter().filter(|engine| engine.is_dead).count()
-}
-
 #[test]
 fn poison_request_crashes_three_engines_and_its_batch_finishes() {
     for seed in 0..8 {
@@ -41,7 +37,7 @@ fn poison_request_crashes_three_engines_and_its_batch_finishes() {
             fleet.run(secs(1));
 
             let case = format!("seed {seed}, {tokens_before_crash} tokens");
-            assert_eq!(num_dead(&fleet), 3, "{case}");
+            assert_eq!(fleet.num_dead(), 3, "{case}");
             assert!(
                 is_quarantined(&fleet, culprit) && is_quarantined(&fleet, retry),
                 "{case}"
@@ -71,7 +67,7 @@ fn poison_request_that_limps_to_its_end_keeps_its_strikes() {
     fleet.run(secs(10));
 
     assert!(is_quarantined(&fleet, retry));
-    assert_eq!(num_dead(&fleet), 3);
+    assert_eq!(fleet.num_dead(), 3);
 }
 
 #[test]

@@ -52,6 +52,8 @@ pub enum QueueReason {
     TenantCap,
     /// The request may crash engines, and no worker is free of other such requests.
     Isolation,
+    /// The tenant's untested requests run on half of the workers, and none is decoding yet.
+    Canaries,
 }
 
 impl QueueReason {
@@ -66,6 +68,7 @@ impl QueueReason {
             Self::WorkingSetFull => "KV memory for its session",
             Self::TenantCap => "its tenant's other requests",
             Self::Isolation => "a worker of its own",
+            Self::Canaries => "its tenant's first requests of this kind",
         }
     }
 }

@@ -75,6 +75,7 @@ metrics! {
     RouterEjections Counter "starling_router_ejections_total" "Ejections of workers by `reason`."
     RouterProbes Counter "starling_router_probes_total" "Requests that compare a worker with a peer, by `target` (`suspect` or `peer`) and `outcome`."
     RouterQuarantinedRequests Gauge "starling_router_quarantined_requests" "Requests that are refused because they crash engines."
+    RouterConfinedTenants Gauge "starling_router_confined_tenants" "Tenants that may use only some of a model's workers, because their requests crash engines."
     RouterInterventions Counter "starling_router_interventions_total" "Times that a scheduling `mechanism` acted or, in the `mode` observe, would have."
     RouterPreemptions Counter "starling_router_preemptions_total" "Requests preempted for a higher priority or for another tenant's fair share."
     RouterSessionsWaiting Gauge "starling_router_sessions_waiting" "Sessions that have lost their cache and wait for KV memory."

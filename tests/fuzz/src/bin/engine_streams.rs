@@ -116,6 +116,7 @@ fn build_request(options: u8, max_tokens: u32) -> SequenceRequest {
         extensions: Vec::new(),
         estimated_prompt_tokens: 1,
         has_media: false,
+        shape: Default::default(),
     };
 
     SequenceRequest {

@@ -164,6 +164,7 @@ pub(crate) fn build_probes(mode: ProcessingMode) -> impl Iterator<Item = Arc<Pas
                 extensions: Vec::new(),
                 estimated_prompt_tokens: 0,
                 has_media: false,
+                shape: Default::default(),
             })
         })
 }

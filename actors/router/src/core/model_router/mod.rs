@@ -450,6 +450,9 @@ impl ModelRouter {
         for last_resort in [false, true] {
             collect_candidates(request, &self.workers, last_resort, &mut self.eligible);
             self.policy.apply_hard_filters(&ctx, &mut self.eligible);
+            if request.confinement.is_some() {
+                self.eligible.retain(|slot| !ctx.is_off_limits(*slot));
+            }
             disagg::native::retain_decode_capable(&self.workers, &mut self.eligible);
             if !self.eligible.is_empty() {
                 break;

@@ -21,7 +21,7 @@ use crate::core::effect::{Assignment, Effect, RouteRejection};
 use crate::core::model_router::ModelRouter;
 use crate::ledger::{Claim, Ledger, Resources};
 use crate::mechanisms::{Mechanism, Mode};
-use crate::poison::{Attempt, EngineRun};
+use crate::poison::{Attempt, EngineRun, Stage};
 use crate::preemption::{Occupant, PreemptionPass, WorkerOccupancy};
 use crate::request::{Placement, ReservationId, RouteId, SchedulingRequest};
 use crate::sessions::{self, Sessions, TurnWorkers};
@@ -101,6 +101,7 @@ impl Allocator {
             expected_output_tokens: output_tokens,
             turn: None,
             hold_until: Duration::ZERO,
+            confinement: None,
             waits: Waits::default(),
             proposals: Vec::new(),
             next_rescore: now,
@@ -128,6 +129,15 @@ impl Allocator {
         let interventions = &mut self.router.interventions;
         let verdict = verdict.filter(|_| route.propose(Mechanism::Quarantine, interventions));
         let isolation = verdict.transpose()?;
+
+        let verdict = gates::confinement(route, &cx.shared.poison, cx.now);
+        let verdict = verdict.filter(|_| route.propose(Mechanism::Quarantine, interventions));
+        route.confinement = verdict.transpose()?;
+        if let Some(refuge) = gates::refuge(route, &cx.shared.poison, self.router.workers())
+            && route.propose(Mechanism::Quarantine, &mut self.router.interventions)
+        {
+            route.preferred_workers = refuge;
+        }
 
         if isolation.is_none()
             && self.is_exempt_expansion(route)
@@ -486,25 +496,34 @@ impl Allocator {
                 route.is_preemptible &= route.kind.is_preemptible_after_output();
                 self.router.record_first_token(route.reservation, now);
             }
+            RequestProgress::Decoding => {
+                route.attempt.stage = Stage::Decoding;
+                shared.poison.record_output(&route.attempt);
+            }
+            RequestProgress::Sustained => {
+                route.attempt.stage = Stage::Sustained;
+                shared.poison.record_output(&route.attempt);
+            }
             RequestProgress::Failed(failure) => {
                 if failure.kind.is_loss()
                     && !self.router.interventions.is_off(Mechanism::Quarantine)
                 {
-                    shared
-                        .poison
-                        .record_loss(&route.attempt, failure.kind, model, now);
+                    shared.poison.record_loss(&route.attempt, failure.kind, now);
                 }
+                route.attempt.stage = Stage::Ended;
                 self.router.record_failure(route.reservation, failure, now);
             }
             // Its empty output would distort the estimates of the tenant's requests.
             RequestProgress::Completed(_) if route.kind.is_media_expansion => {
                 shared.poison.record_completion(&route.attempt);
+                route.attempt.stage = Stage::Ended;
             }
             RequestProgress::Completed(outcome) => {
                 if outcome.is_stopped_early {
                     shared.poison.record_early_stop(&route.attempt, now);
                 } else {
                     shared.poison.record_completion(&route.attempt);
+                    route.attempt.stage = Stage::Ended;
                 }
                 self.router.record_outcome(route.reservation, outcome, now);
                 self.settle(id, &outcome);
@@ -543,7 +562,7 @@ impl Allocator {
             return;
         };
 
-        cx.shared.poison.release(&route.attempt);
+        cx.shared.poison.release(&route.attempt, cx.now);
         self.ledger.running.release(&route.claim);
         self.router.release(route.reservation);
         if let Some(turn) = route.turn {
@@ -633,7 +652,9 @@ fn new_attempt(route: &PendingRoute, decision: &RoutingDecision, now: Duration) 
         engine: engine_run(&decision.worker, decision.incarnation),
         source: source.map(|source| engine_run(&source.worker, source.incarnation)),
         is_resumed: request.is_resumed || request.is_preempted,
+        has_other_tenants: route.input.has_other_tenants(),
         dispatched_at: now,
         first_token_at: None,
+        stage: Stage::Dispatched,
     }
 }

@@ -1,5 +1,6 @@
 //! The gates that a request passes before it gets a worker. Each is a pure function.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use starling_ids::WorkerId;
@@ -7,7 +8,7 @@ use starling_ids::WorkerId;
 use super::route::PendingRoute;
 use crate::core::effect::RouteRejection;
 use crate::ledger::{Ledger, Resources};
-use crate::poison::{PoisonTracker, Verdict};
+use crate::poison::{PoisonTracker, TenantVerdict, Verdict};
 use crate::sessions::{Sessions, Turn};
 use crate::workers::saturation_thresholds::QueueReason;
 use crate::workers::table::{WorkerSlot, WorkerTable};
@@ -61,11 +62,53 @@ pub(super) fn quarantine(
             })
         }
         Verdict::Wait => Err(Blocked::Hold(QueueReason::Isolation)),
-        Verdict::Quarantined(time_left) => Err(Blocked::Refuse(RouteRejection::Quarantined {
-            fingerprint: route.input.request.fingerprint,
+        Verdict::Quarantined {
+            fingerprint,
+            time_left,
+        } => Err(Blocked::Refuse(RouteRejection::Quarantined {
+            fingerprint,
             time_left,
         })),
     })
+}
+
+/// Returns the only workers that the request's tenant may use, or `None` if it may use any.
+pub(super) fn confinement(
+    route: &PendingRoute,
+    poison: &PoisonTracker,
+    now: Duration,
+) -> Option<Result<Arc<[WorkerId]>, Blocked>> {
+    if !route.input.has_other_tenants() {
+        return None;
+    }
+
+    Some(match poison.tenant_verdict(&route.input.key(), now) {
+        TenantVerdict::Anywhere => return None,
+        // A migrating request is running already.
+        TenantVerdict::Wait if route.input.request.migrate_from.is_some() => return None,
+        TenantVerdict::Wait => Err(Blocked::Hold(QueueReason::Canaries)),
+        TenantVerdict::Confined(workers) => Ok(workers),
+        TenantVerdict::Refused(entry) => Err(Blocked::Refuse(RouteRejection::Confined(entry))),
+    })
+}
+
+/// Returns the workers that a failover should prefer to those of a confined tenant, in ascending order.
+pub(super) fn refuge(
+    route: &PendingRoute,
+    poison: &PoisonTracker,
+    workers: &WorkerTable,
+) -> Option<Vec<WorkerSlot>> {
+    if route.input.request.blamed.is_empty() {
+        return None;
+    }
+
+    let key = route.input.key();
+    let risky = poison.risky_workers(&key);
+    let risky: Vec<_> = risky.filter_map(|worker| workers.slot(worker)).collect();
+    let others = workers
+        .occupied_slots()
+        .filter(|slot| !risky.contains(slot));
+    (!risky.is_empty()).then(|| others.collect())
 }
 
 /// Returns whether the request would take its tenant over its cap on sequence slots. Migration and

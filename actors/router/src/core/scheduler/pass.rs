@@ -31,7 +31,7 @@ pub(super) const RESCORE_WINDOW: usize = 12;
 pub(super) fn lane_for(reason: QueueReason, current: Lane) -> Lane {
     match reason {
         QueueReason::WorkingSetFull => Lane::Session,
-        QueueReason::Isolation => Lane::Isolation,
+        QueueReason::Isolation | QueueReason::Canaries => Lane::Isolation,
         _ if current == Lane::Session => Lane::Session,
         _ => Lane::Capacity,
     }
@@ -238,13 +238,15 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
         let blocks_flow = match reason {
             // The request leaves this flow.
             _ if lane != flow.lane => false,
-            QueueReason::Isolation => false,
+            QueueReason::Isolation | QueueReason::Canaries => false,
             QueueReason::TenantCap => true,
             _ if lane == Lane::Session => {
                 self.held_groups.insert(flow.group);
                 true
             }
             _ if self.preemption.is_some() => true,
+            // Other tenants of the group may use more workers.
+            _ if entry.payload.confinement.is_some() => true,
             _ => {
                 // A smaller request may still fit.
                 let smallest = SchedulingRequest {

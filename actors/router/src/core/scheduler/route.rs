@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::quality::FixedState;
+use starling_ids::WorkerId;
 use starling_protocol::adapters::is_on_demand;
 use starling_protocol::constraints::Labels;
 use starling_protocol::routing::RouteRequest;
@@ -12,7 +13,7 @@ use starling_protocol::routing::RouteRequest;
 use super::waits::Waits;
 use crate::ledger::Claim;
 use crate::mechanisms::{Interventions, Mechanism};
-use crate::poison::RequestKey;
+use crate::poison::{RequestKey, TenantKey};
 use crate::request::{RouteId, SchedulingRequest};
 use crate::sessions::Turn;
 use crate::workers::table::WorkerSlot;
@@ -38,9 +39,17 @@ pub struct RouteInput {
 impl RouteInput {
     pub(crate) fn key(&self) -> RequestKey {
         RequestKey {
-            tenant: self.tenant.clone(),
+            tenant: TenantKey {
+                name: self.tenant.clone(),
+                model: self.request.model.name.clone(),
+            },
             fingerprint: self.request.fingerprint,
+            shape: self.request.shape,
         }
+    }
+
+    pub(super) fn has_other_tenants(&self) -> bool {
+        self.request.constraints.tenant_slots_percent.is_some()
     }
 }
 
@@ -62,6 +71,8 @@ pub(super) struct PendingRoute {
     /// The workers with room for the session, in ascending order, if it needs a new place. Otherwise
     /// the worker with its cache, if the block hashes cannot show that.
     pub(super) preferred_workers: Vec<WorkerSlot>,
+    /// The only workers that the tenant may use, as of the last pass through the gates.
+    pub(super) confinement: Option<Arc<[WorkerId]>>,
     pub(super) waits: Waits,
     /// The mechanisms that have wanted to act on the request.
     pub(super) proposals: Vec<Mechanism>,
@@ -151,6 +162,7 @@ impl PendingRoute {
             tenant: Some(&self.input.tenant),
             is_resumed: request.is_resumed || request.is_preempted,
             blamed: &request.blamed,
+            confinement: self.confinement.as_deref(),
             ..SchedulingRequest::default()
         }
     }

@@ -166,6 +166,7 @@ fn route_input(job: &Job, hashes_adapter: bool) -> RouteInput {
         timeouts: ClientTimeouts::default(),
         is_preemptible: false,
         is_preempted: false,
+        shape: Default::default(),
         kind: RequestKind::default(),
     };
     RouteInput {

@@ -10,16 +10,27 @@
 //! engine died while its node lived, or that an in-process engine vanished with its node. Engines
 //! that are killed one after another also strike the long streams that fail over along the way, so
 //! a strike that ends a long run of output counts for less, and does not delay the stream.
+//!
+//! That bounds what one request can crash. The `tenants` module bounds what one tenant can.
+
+mod attempt;
+mod confinement;
+mod deaths;
+mod tenants;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
-use starling_ids::{Incarnation, ModelId, RequestId, WorkerId};
-use starling_protocol::health::{Fingerprint, QuarantinedRequest};
+pub(crate) use attempt::{Attempt, RequestKey, Stage, TenantKey};
+pub(crate) use deaths::EngineRun;
+use deaths::{EngineDeaths, Loss};
+use starling_ids::{RequestId, WorkerId};
+use starling_protocol::health::{Fingerprint, QuarantineEntry, QuarantinedRequest};
 use starling_protocol::routing::FailureKind;
+pub(crate) use tenants::TenantVerdict;
+use tenants::Tenants;
 
-use crate::catalog::{Catalog, CatalogEngine};
+use crate::catalog::Catalog;
 
 /// How long a request stays in quarantine, and how long strikes are remembered.
 pub const QUARANTINE_DURATION: Duration = Duration::from_secs(600);
@@ -29,12 +40,6 @@ const SUSPECT_STRIKES: usize = 2;
 /// one more.
 const ISOLATED_STRIKES: usize = SUSPECT_STRIKES + 1;
 
-/// An attempt that produced output for this long probably did not cause the crash. A request that
-/// crashes engines at some length does so right away when it is resumed.
-const HARMLESS_OUTPUT_TIME: Duration = Duration::from_secs(3);
-
-/// How long service discovery may take to show that an engine has died, or its node too.
-const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a suspect waits for a worker of its own before it shares one.
 const ISOLATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// A suspect has its worker to itself for this long, plus twice as long as its last attempt took to
@@ -42,84 +47,6 @@ const ISOLATION_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_ISOLATION: Duration = Duration::from_millis(500);
 /// Further requests get no strikes until older ones expire. Clients still limit their failovers.
 const MAX_TRACKED_REQUESTS: usize = 16_384;
-
-/// Identifies a request and its retries.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct RequestKey {
-    pub(crate) tenant: Arc<str>,
-    pub(crate) fingerprint: Fingerprint,
-}
-
-/// A worker's engine, in one run of its node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct EngineRun {
-    pub(crate) worker: WorkerId,
-    pub(crate) incarnation: Incarnation,
-}
-
-/// The engine deaths that a request may have caused, according to service discovery.
-#[derive(Debug, Default)]
-struct EngineDeaths {
-    engines: BTreeMap<(WorkerId, Incarnation), CatalogEngine>,
-    latest: BTreeMap<(WorkerId, Incarnation), EngineDeath>,
-}
-
-#[derive(Debug)]
-struct EngineDeath {
-    last_seen_at: Duration,
-    is_in_process: bool,
-}
-
-impl EngineDeaths {
-    fn observe(&mut self, catalog: &Catalog, now: Duration) {
-        for (key, before) in &self.engines {
-            let current = catalog.engines.get(key);
-            // A worker can restart between two catalogs, which only its epoch shows.
-            if current.is_none_or(|engine| engine.is_down || engine.epoch > before.epoch) {
-                let death = EngineDeath {
-                    last_seen_at: now,
-                    is_in_process: before.is_in_process,
-                };
-                self.latest.insert(key.clone(), death);
-            }
-        }
-
-        // This covers earlier deaths too: a machine may stop its engine before its node.
-        self.latest.retain(|(worker, incarnation), death| {
-            let is_node_alive = catalog.nodes.contains(&(worker.node.clone(), *incarnation));
-            (is_node_alive || death.is_in_process) && now < death.last_seen_at + QUARANTINE_DURATION
-        });
-        self.engines.clone_from(&catalog.engines);
-    }
-
-    /// Returns whether `engine` has died after `since`, or `None` if it was lost with its node.
-    fn has_died(&self, engine: &EngineRun, since: Duration) -> Option<bool> {
-        let key = (engine.worker.clone(), engine.incarnation);
-        let death = self.latest.get(&key);
-        let has_died = death.is_some_and(|death| death.last_seen_at > since);
-        (has_died || self.engines.contains_key(&key)).then_some(has_died)
-    }
-}
-
-/// A dispatched request.
-#[derive(Debug, Clone)]
-pub(crate) struct Attempt {
-    pub(crate) key: RequestKey,
-    pub(crate) request: RequestId,
-    pub(crate) engine: EngineRun,
-    /// The engine that supplies the prompt's KV blocks.
-    pub(crate) source: Option<EngineRun>,
-    pub(crate) is_resumed: bool,
-    pub(crate) dispatched_at: Duration,
-    pub(crate) first_token_at: Option<Duration>,
-}
-
-impl Attempt {
-    fn has_progressed(&self, now: Duration) -> bool {
-        self.first_token_at
-            .is_some_and(|at| now >= at + HARMLESS_OUTPUT_TIME)
-    }
-}
 
 /// How a request may be routed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -135,35 +62,36 @@ pub(crate) enum Verdict {
     Join(WorkerId),
     /// The request must be retried later, when more is known.
     Wait,
-    /// The request is in quarantine for this much longer.
-    Quarantined(Duration),
+    /// The request, or one with the same constraint, is in quarantine.
+    Quarantined {
+        fingerprint: Fingerprint,
+        time_left: Duration,
+    },
 }
 
 #[derive(Debug, Clone)]
 struct Strike {
-    engine: EngineRun,
-    at: Duration,
-    /// The time from dispatch to failure.
-    survived: Duration,
+    loss: Loss,
     was_isolated: bool,
-    /// Whether a resumed attempt produced output for [`HARMLESS_OUTPUT_TIME`].
+    /// Whether a resumed attempt reached [`Stage::Sustained`]. A request that crashes engines at some
+    /// length does so right away when it is resumed.
     seemed_harmless: bool,
-    is_confirmed: bool,
 }
 
 #[derive(Debug)]
 struct Record {
-    model: ModelId,
     request: RequestId,
     /// Oldest first, and never empty.
     strikes: Vec<Strike>,
-    /// Whether the latest attempt produced output for [`HARMLESS_OUTPUT_TIME`].
+    /// Whether the latest attempt reached [`Stage::Sustained`].
     has_progressed: bool,
 }
 
 impl Record {
     fn last_strike_at(&self) -> Duration {
-        self.strikes.last().map_or(Duration::ZERO, |last| last.at)
+        self.strikes
+            .last()
+            .map_or(Duration::ZERO, |last| last.loss.at)
     }
 
     fn has_enough_strikes(&self) -> bool {
@@ -206,13 +134,16 @@ pub(crate) struct PoisonTracker {
     quarantine: BTreeMap<RequestKey, Record>,
     isolations: Vec<Isolation>,
     deaths: EngineDeaths,
-    reviewed_at: Duration,
+    tenants: Tenants,
 }
 
 impl PoisonTracker {
     pub(crate) fn verdict(&self, key: &RequestKey, now: Duration) -> Verdict {
-        if let Some(record) = self.quarantine.get(key) {
-            return Verdict::Quarantined(time_in_quarantine(record, now));
+        if let Some((convicted, record)) = self.find_in_quarantine(key) {
+            return Verdict::Quarantined {
+                fingerprint: convicted.fingerprint,
+                time_left: time_in_quarantine(record, now),
+            };
         }
         let Some(record) = self.suspect(key) else {
             return Verdict::Allow;
@@ -225,19 +156,49 @@ impl PoisonTracker {
         if let Some(copy) = active.clone().find(|other| other.key == *key) {
             return Verdict::Join(copy.worker.clone());
         }
+
+        let isolating = active.map(|other| &other.worker);
+        let occupied = isolating.chain(self.risky_workers(key));
         Verdict::Isolate {
-            occupied: active.map(|other| other.worker.clone()).collect(),
+            occupied: occupied.cloned().collect(),
             may_share: now >= record.last_strike_at() + ISOLATION_TIMEOUT,
         }
     }
 
+    /// A constraint that has never worked is the likely cause, so other prompts with it are refused too.
+    fn find_in_quarantine(&self, key: &RequestKey) -> Option<(&RequestKey, &Record)> {
+        let is_alike = |other: &RequestKey| other.tenant == key.tenant && other.shape == key.shape;
+        self.quarantine.get_key_value(key).or_else(|| {
+            let is_untested = key.shape.constraint.is_some() && !self.tenants.knows_shape(key);
+            let mut entries = self.quarantine.iter().take_while(|_| is_untested);
+            entries.find(|(other, _)| is_alike(other))
+        })
+    }
+
+    /// Returns where a request may run if its tenant shares the cluster with others.
+    pub(crate) fn tenant_verdict(&self, key: &RequestKey, now: Duration) -> TenantVerdict {
+        self.tenants.verdict(key, now)
+    }
+
+    /// Iterates over the workers on which other tenants may crash engines again.
+    pub(crate) fn risky_workers(&self, key: &RequestKey) -> impl Iterator<Item = &WorkerId> {
+        self.tenants.workers_of_others(&key.tenant)
+    }
+
+    /// Records that a request has been queued because of [`TenantVerdict::Wait`].
+    pub(crate) fn record_wait(&mut self, tenant: &TenantKey) {
+        self.tenants.record_wait(tenant);
+    }
+
     pub(crate) fn record_dispatch(&mut self, attempt: &Attempt) {
+        self.tenants.record_dispatch(attempt);
+
         let record = self.suspect(&attempt.key);
         let Some(last) = record.and_then(|record| record.strikes.last()) else {
             return;
         };
         let now = attempt.dispatched_at;
-        let until = now + MIN_ISOLATION + 2 * last.survived;
+        let until = now + MIN_ISOLATION + 2 * last.loss.survived();
 
         let worker = &attempt.engine.worker;
         let mut is_shared = false;
@@ -257,48 +218,57 @@ impl PoisonTracker {
         });
     }
 
+    /// Records that an attempt is [`Stage::Decoding`] or [`Stage::Sustained`].
+    pub(crate) fn record_output(&mut self, attempt: &Attempt) {
+        self.tenants.record_success(attempt, attempt.stage);
+
+        // The request may be routed again without a new strike, as after a preemption.
+        if let Some(record) = self.records.get_mut(&attempt.key)
+            && attempt.dispatched_at >= record.last_strike_at()
+        {
+            record.has_progressed |= attempt.stage == Stage::Sustained;
+        }
+    }
+
     /// Records that an engine failed while it ran a request.
-    pub(crate) fn record_loss(
-        &mut self,
-        attempt: &Attempt,
-        kind: FailureKind,
-        model: &ModelId,
-        now: Duration,
-    ) {
+    pub(crate) fn record_loss(&mut self, attempt: &Attempt, kind: FailureKind, now: Duration) {
         let source = attempt
             .source
             .as_ref()
             .filter(|_| kind == FailureKind::PrefillLost);
         let engine = source.unwrap_or(&attempt.engine);
-        let Some(is_confirmed) = self.deaths.has_died(engine, attempt.dispatched_at) else {
+        let Some(loss) = self
+            .deaths
+            .describe_loss(engine, attempt.dispatched_at, now)
+        else {
             return;
         };
+        self.tenants
+            .record_loss(attempt, loss.clone(), source.is_some());
 
         let is_full = self.records.len() + self.quarantine.len() >= MAX_TRACKED_REQUESTS;
         if is_full && !self.records.contains_key(&attempt.key) {
             return;
         }
         let record = self.records.entry(attempt.key.clone()).or_insert(Record {
-            model: model.clone(),
             request: attempt.request,
             strikes: Vec::new(),
             has_progressed: false,
         });
 
         // Copies of a request that ran at the same time are one strike: engines that die together
-        // have another cause.
-        if record.strikes.is_empty() || attempt.dispatched_at >= record.last_strike_at() {
+        // have another cause. An overloaded router may route a failover before it sees the loss.
+        let is_failover = attempt.is_resumed && attempt.request == record.request;
+        let is_later = is_failover || attempt.dispatched_at >= record.last_strike_at();
+        if is_later {
             let is_alone = |other: &Isolation| other.is_of(attempt) && !other.is_shared;
-            record.has_progressed = attempt.has_progressed(now);
+            record.has_progressed = attempt.stage == Stage::Sustained;
             record.request = attempt.request;
             record.strikes.push(Strike {
-                engine: engine.clone(),
-                at: now,
-                survived: now.saturating_sub(attempt.dispatched_at),
+                loss,
                 // Suspects may share a prefill worker.
                 was_isolated: source.is_none() && self.isolations.iter().any(is_alone),
                 seemed_harmless: attempt.is_resumed && record.has_progressed,
-                is_confirmed,
             });
         }
     }
@@ -306,6 +276,8 @@ impl PoisonTracker {
     /// Clears a request that an engine has completed. After several strikes it must have run from its
     /// start, because a resumed attempt may have skipped the part that crashes engines.
     pub(crate) fn record_completion(&mut self, attempt: &Attempt) {
+        self.tenants.record_success(attempt, Stage::Ended);
+
         let has_few_strikes = |record: &Record| record.strikes.len() < SUSPECT_STRIKES;
         if !attempt.is_resumed || self.records.get(&attempt.key).is_some_and(has_few_strikes) {
             self.records.remove(&attempt.key);
@@ -317,83 +289,86 @@ impl PoisonTracker {
     pub(crate) fn record_early_stop(&mut self, attempt: &Attempt, now: Duration) {
         let lasted = now.saturating_sub(attempt.dispatched_at);
         let has_outlasted =
-            |record: &Record| record.strikes.iter().all(|strike| lasted > strike.survived);
+            |record: &Record| (record.strikes.iter()).all(|strike| lasted > strike.loss.survived());
         if self.records.get(&attempt.key).is_some_and(has_outlasted) {
             self.record_completion(attempt);
+        } else {
+            self.tenants.record_success(attempt, Stage::Decoding);
         }
     }
 
-    pub(crate) fn release(&mut self, attempt: &Attempt) {
+    pub(crate) fn release(&mut self, attempt: &Attempt, now: Duration) {
         self.isolations.retain(|other| !other.is_of(attempt));
-
-        // The request may be routed again without a new strike, as after a preemption.
-        if let Some(record) = self.records.get_mut(&attempt.key)
-            && attempt.dispatched_at >= record.last_strike_at()
-        {
-            record.has_progressed |= attempt.has_progressed(self.reviewed_at);
-        }
+        self.tenants.release(attempt, &self.deaths, now);
     }
 
-    /// Confirms or drops strikes, and returns the requests that have now entered quarantine.
-    pub(crate) fn review(&mut self, catalog: &Catalog, now: Duration) -> Vec<QuarantinedRequest> {
-        self.deaths.observe(catalog, now);
-        self.reviewed_at = now;
+    /// Returns whether [`Self::review`] must run before the next request is routed.
+    pub(crate) fn needs_review(&self) -> bool {
+        self.tenants.needs_review
+    }
 
+    /// Confirms or drops strikes, and returns what has now entered quarantine.
+    pub(crate) fn review(&mut self, catalog: &Catalog, now: Duration) -> Vec<QuarantineEntry> {
+        self.deaths.observe(catalog, now);
+
+        let requests = self.convict_requests(now).into_iter();
+        let tenants = self.tenants.review(catalog, &self.deaths, now).into_iter();
+        (requests.map(QuarantineEntry::Request))
+            .chain(tenants.map(QuarantineEntry::Tenant))
+            .collect()
+    }
+
+    fn convict_requests(&mut self, now: Duration) -> Vec<QuarantinedRequest> {
         let is_current = |record: &Record| now < record.last_strike_at() + QUARANTINE_DURATION;
         self.quarantine.retain(|_, record| is_current(record));
-        if self.records.is_empty() {
-            return Vec::new();
-        }
 
         for record in self.records.values_mut() {
-            record.strikes.retain_mut(|strike| {
-                if now >= strike.at + CONFIRMATION_TIMEOUT {
-                    return strike.is_confirmed;
-                }
-                let has_died = self
-                    .deaths
-                    .has_died(&strike.engine, strike.at - strike.survived);
-                strike.is_confirmed = has_died == Some(true);
-                has_died.is_some()
-            });
+            let strikes = &mut record.strikes;
+            strikes.retain_mut(|strike| strike.loss.review(&self.deaths, now));
         }
 
-        let is_poison = |record: &Record| {
-            record.has_enough_strikes() && record.strikes.iter().all(|strike| strike.is_confirmed)
-        };
-        let found = extract_if(&mut self.records, |_, record| is_poison(record));
+        let is_confirmed = |strike: &Strike| strike.loss.confirmed_at.is_some();
+        let found = extract_if(&mut self.records, |_, record| {
+            record.has_enough_strikes() && record.strikes.iter().all(is_confirmed)
+        });
 
         // The deaths that a poison request explains say nothing about the other requests.
         let explained = found.iter().flat_map(|(_, record)| &record.strikes);
-        let explained: Vec<_> = explained.map(|strike| &strike.engine).collect();
+        let explained: Vec<_> = explained.map(|strike| &strike.loss.engine).collect();
         self.records.retain(|_, record| {
             let strikes = &mut record.strikes;
-            strikes.retain(|strike| !explained.contains(&&strike.engine));
+            strikes.retain(|strike| !explained.contains(&&strike.loss.engine));
             !strikes.is_empty() && is_current(record)
         });
 
-        let described = found.iter().map(|(key, record)| describe(key, record, now));
-        let described = described.collect();
-        self.quarantine.extend(found);
+        let mut described = Vec::new();
+        for (key, record) in found {
+            self.tenants.record_quarantine(&key);
+            described.push(describe(&key, &record, now));
+            self.quarantine.insert(key, record);
+        }
         described
     }
 
-    pub(crate) fn quarantined(&self, now: Duration) -> impl Iterator<Item = QuarantinedRequest> {
-        let entries = self.quarantine.iter();
-        entries.map(move |(key, record)| describe(key, record, now))
+    pub(crate) fn quarantined(&self, now: Duration) -> impl Iterator<Item = QuarantineEntry> {
+        let requests = self.quarantine.iter();
+        let requests = requests.map(move |(key, record)| describe(key, record, now));
+        (requests.map(QuarantineEntry::Request))
+            .chain(self.tenants.confined(now).map(QuarantineEntry::Tenant))
     }
 
-    /// Ends the quarantine of one fingerprint or of all, and returns the requests.
+    /// Ends the quarantine of one fingerprint or of all, and returns the entries.
     pub(crate) fn clear(
         &mut self,
         fingerprint: Option<Fingerprint>,
         now: Duration,
-    ) -> Vec<QuarantinedRequest> {
+    ) -> Vec<QuarantineEntry> {
         let matches = |key: &RequestKey| fingerprint.is_none_or(|other| other == key.fingerprint);
-        let cleared = extract_if(&mut self.quarantine, |key, _| matches(key));
-        cleared
-            .into_iter()
-            .map(|(key, record)| describe(&key, &record, now))
+        let requests = extract_if(&mut self.quarantine, |key, _| matches(key)).into_iter();
+        let requests = requests.map(|(key, record)| describe(&key, &record, now));
+        let tenants = self.tenants.clear(fingerprint, now).into_iter();
+        (requests.map(QuarantineEntry::Request))
+            .chain(tenants.map(QuarantineEntry::Tenant))
             .collect()
     }
 
@@ -422,19 +397,23 @@ fn describe(key: &RequestKey, record: &Record, now: Duration) -> QuarantinedRequ
     let strikes = record.strikes.iter();
     QuarantinedRequest {
         fingerprint: key.fingerprint.to_string(),
-        tenant: key.tenant.to_string(),
-        model: record.model.clone(),
+        tenant: key.tenant.name.to_string(),
+        model: key.tenant.model.clone(),
         request: record.request,
-        workers: strikes.map(|strike| strike.engine.worker.clone()).collect(),
+        workers: strikes
+            .map(|strike| strike.loss.engine.worker.clone())
+            .collect(),
         expires_in_secs: time_in_quarantine(record, now).as_secs(),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use starling_ids::NodeId;
+    use starling_ids::{Incarnation, ModelId, NodeId};
+    use starling_protocol::health::RequestShape;
 
     use super::*;
+    use crate::catalog::CatalogEngine;
 
     const RUNNING: CatalogEngine = CatalogEngine {
         epoch: 1,
@@ -484,21 +463,26 @@ mod tests {
     fn attempt(index: u16) -> Attempt {
         Attempt {
             key: RequestKey {
-                tenant: "".into(),
+                tenant: TenantKey {
+                    name: "".into(),
+                    model: ModelId::new("m").unwrap(),
+                },
                 fingerprint: Fingerprint(7),
+                shape: RequestShape::default(),
             },
             request: RequestId(1),
             engine: engine(index),
             source: None,
             is_resumed: false,
             dispatched_at: Duration::from_secs(10 * u64::from(index)),
+            has_other_tenants: false,
             first_token_at: None,
+            stage: Stage::Dispatched,
         }
     }
 
     #[test]
     fn request_is_blamed_only_for_a_death_that_it_could_have_caused() {
-        let model = ModelId::new("m").unwrap();
         let secs = Duration::from_secs;
         for (before, after, is_blamed) in [
             (RUNNING, [Some(RUNNING); 2], false),
@@ -511,9 +495,9 @@ mod tests {
             // The client's report may arrive before or after the catalog changes.
             for reported_at in [1, 2] {
                 let mut tracker = tracker(before);
-                for (at, state) in [(1, after[0]), (2, after[1]), (10, after[1])] {
+                for (at, state) in [(1, after[0]), (2, after[1]), (20, after[1])] {
                     if at == reported_at {
-                        tracker.record_loss(&attempt(0), FailureKind::EngineLost, &model, secs(at));
+                        tracker.record_loss(&attempt(0), FailureKind::EngineLost, secs(at));
                     }
                     tracker.review(&catalog(state), secs(at));
                 }
@@ -537,19 +521,19 @@ mod tests {
     #[test]
     fn suspect_that_made_progress_is_not_isolated_again() {
         let mut tracker = tracker(DOWN);
-        let model = ModelId::new("m").unwrap();
         for lost in [attempt(1), attempt(2)] {
             let now = lost.dispatched_at + Duration::from_secs(1);
-            tracker.record_loss(&lost, FailureKind::EngineLost, &model, now);
+            tracker.record_loss(&lost, FailureKind::EngineLost, now);
             tracker.review(&catalog(Some(DOWN)), now);
         }
         let mut retry = attempt(3);
-        retry.first_token_at = Some(retry.dispatched_at);
-        let now = retry.dispatched_at + HARMLESS_OUTPUT_TIME;
-        tracker.review(&catalog(Some(RUNNING)), now);
+        let now = retry.dispatched_at;
+        retry.stage = Stage::Decoding;
+        tracker.record_output(&retry);
         assert_ne!(tracker.verdict(&retry.key, now), Verdict::Allow);
 
-        tracker.release(&retry);
+        retry.stage = Stage::Sustained;
+        tracker.record_output(&retry);
 
         assert_eq!(tracker.verdict(&retry.key, now), Verdict::Allow);
     }
@@ -557,10 +541,9 @@ mod tests {
     #[test]
     fn suspect_that_stops_early_is_cleared_if_it_outlasted_its_crashes() {
         let mut tracker = tracker(RUNNING);
-        let model = ModelId::new("m").unwrap();
         let after = |attempt: &Attempt, secs| attempt.dispatched_at + Duration::from_secs(secs);
         for lost in [attempt(1), attempt(2)] {
-            tracker.record_loss(&lost, FailureKind::EngineLost, &model, after(&lost, 2));
+            tracker.record_loss(&lost, FailureKind::EngineLost, after(&lost, 2));
         }
         let retry = attempt(3);
 
@@ -585,16 +568,41 @@ mod tests {
                 dispatched_at: now,
                 ..attempt(0)
             };
-            let model = ModelId::new("m").unwrap();
             tracker.record_dispatch(&attempt);
-            tracker.record_loss(&attempt, FailureKind::PrefillLost, &model, now);
-            tracker.release(&attempt);
+            tracker.record_loss(&attempt, FailureKind::PrefillLost, now);
+            tracker.release(&attempt, now);
             found = tracker.review(&catalog(Some(DOWN)), now + Duration::from_millis(1));
         }
 
-        assert_eq!(
-            found[0].workers,
-            [1, 2, 3, 4].map(|index| engine(index).worker)
-        );
+        let workers = [1, 2, 3, 4].map(|index| engine(index).worker);
+        assert!(matches!(&found[..], [QuarantineEntry::Request(it)] if it.workers == workers));
+    }
+
+    #[test]
+    fn death_that_service_discovery_reports_late_still_counts() {
+        let mut tracker = tracker(RUNNING);
+        let secs = Duration::from_secs;
+        tracker.record_loss(&attempt(0), FailureKind::EngineLost, secs(1));
+
+        tracker.review(&catalog(Some(RUNNING)), secs(10));
+        tracker.review(&catalog(Some(RESTARTED)), secs(11));
+        tracker.review(&catalog(Some(RESTARTED)), secs(60));
+
+        assert_eq!(tracker.records.len(), 1);
+    }
+
+    #[test]
+    fn failover_that_overtakes_the_report_of_its_loss_gets_a_strike_of_its_own() {
+        let mut tracker = tracker(RUNNING);
+        let failover = Attempt {
+            is_resumed: true,
+            ..attempt(1)
+        };
+        let late = failover.dispatched_at + Duration::from_secs(1);
+
+        tracker.record_loss(&attempt(0), FailureKind::EngineLost, late);
+        tracker.record_loss(&failover, FailureKind::EngineLost, late);
+
+        assert!(tracker.suspect(&failover.key).is_some());
     }
 }

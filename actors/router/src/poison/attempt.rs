@@ -1,0 +1,49 @@
+//! What the quarantine knows of a request and of each of its attempts.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use starling_ids::{ModelId, RequestId};
+use starling_protocol::health::{Fingerprint, RequestShape};
+
+use super::deaths::EngineRun;
+
+/// A tenant's use of one model.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct TenantKey {
+    pub(crate) name: Arc<str>,
+    pub(crate) model: ModelId,
+}
+
+/// Identifies a request and its retries.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct RequestKey {
+    pub(crate) tenant: TenantKey,
+    pub(crate) fingerprint: Fingerprint,
+    pub(crate) shape: RequestShape,
+}
+
+/// A dispatched request.
+#[derive(Debug, Clone)]
+pub(crate) struct Attempt {
+    pub(crate) key: RequestKey,
+    pub(crate) request: RequestId,
+    pub(crate) engine: EngineRun,
+    /// The engine that supplies the prompt's KV blocks.
+    pub(crate) source: Option<EngineRun>,
+    pub(crate) is_resumed: bool,
+    pub(crate) has_other_tenants: bool,
+    pub(crate) dispatched_at: Duration,
+    pub(crate) first_token_at: Option<Duration>,
+    pub(crate) stage: Stage,
+}
+
+/// How far an attempt has come. See [`starling_protocol::routing::RequestProgress`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stage {
+    Dispatched,
+    Decoding,
+    Sustained,
+    /// The attempt has completed or failed, rather than been canceled.
+    Ended,
+}
