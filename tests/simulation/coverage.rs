@@ -16,6 +16,7 @@ const RECOVERY_PATHS: &[&str] = &[
     "chat connection failed",
     "chat missed a short deadline",
     "chat shed",
+    "hostile tenant",
     "starling_actor_restarts",
     "starling_gateway_failovers resumed",
     "starling_gateway_migrations migrated",

@@ -23,6 +23,7 @@ pub(crate) enum Invariant {
     RequestsEnd,
     OrdinaryChangesFailNothing,
     OneWorkerFaultFailsNoChat,
+    OtherTenantsAreServed,
     DeletionsHold,
     FinalStatusesHold,
     SavesHold,

@@ -16,6 +16,7 @@ const BUGS: &[(&str, Invariant)] = &[
     ("GATEWAY_LEAKS_PERMIT", Invariant::ResourcesAreReleased),
     ("GATEWAY_SPLICES_WEIGHTS", Invariant::AnswersMatch),
     ("HASH_OMITS_MEDIA_DIGEST", Invariant::AnswersMatch),
+    ("ROUTER_FORGETS_TENANTS", Invariant::OtherTenantsAreServed),
     ("ROUTER_LEAKS_RESERVATION", Invariant::ResourcesAreReleased),
     ("ROUTER_SKIPS_RESYNC", Invariant::IndexConverges),
     ("WORKER_REPEATS_TOKEN", Invariant::AnswersMatch),

@@ -21,12 +21,16 @@ use crate::operator;
 use crate::oracle::ADAPTERS;
 use crate::os::{self, Process};
 use crate::scenario::{Scenario, random_ms};
+use crate::scenarios::{harness, hostile_tenant};
 use crate::workload::actors::Counters;
 use crate::workload::chat::Chats;
 use crate::workload::prompt::Prompt;
 use crate::workload::responses::Responses;
 
 const INITIAL_RESPONSES: usize = 8;
+/// One seed in this many has a hostile tenant instead of the usual disturbances.
+const HOSTILE_SEED_PERIOD: u64 = 16;
+const HOSTILE_SEED_OFFSET: u64 = 7;
 const STACK_BYTES: usize = 64 << 20;
 
 /// Gauges that are zero on an idle node.
@@ -45,7 +49,11 @@ const RESOURCE_GAUGES: &[Metric] = &[
 
 /// Runs `seed`, prints the nodes' logs and the report, and exits.
 pub(crate) fn simulate(seed: u64) {
-    simulate_with(seed, Scenario::draw, exercise);
+    if seed % HOSTILE_SEED_PERIOD == HOSTILE_SEED_OFFSET {
+        harness::simulate_seed(seed, hostile_tenant::exercise);
+    } else {
+        simulate_with(seed, Scenario::draw, exercise);
+    }
 }
 
 /// Like [`simulate`], for any cluster and clients. Both functions run under the seed's control.
@@ -239,7 +247,7 @@ async fn change_adapters(cluster: &Cluster, is_done: &Cell<bool>) {
 }
 
 /// Arrivals do not wait for answers, or one frozen gateway would soon hold all clients.
-async fn send_load(max_gap_ms: u64, is_done: &Cell<bool>, request: impl AsyncFn()) {
+pub(crate) async fn send_load(max_gap_ms: u64, is_done: &Cell<bool>, request: impl AsyncFn()) {
     let arrivals = stream::unfold((), async |()| {
         sleep(random_ms(0..max_gap_ms)).await;
         (!is_done.get()).then_some(((), ()))

@@ -48,7 +48,11 @@ pub(crate) fn simulate(scenario: impl AsyncFnOnce(Cluster) + Send + 'static) {
         let thread = std::thread::current();
         return check_in_child(thread.name().expect("libtest names a test's thread"));
     };
+    simulate_seed(seed, scenario);
+}
 
+/// Runs `scenario` in this process, prints the nodes' logs and the report, and exits.
+pub(crate) fn simulate_seed(seed: u64, scenario: impl AsyncFnOnce(Cluster) + Send + 'static) {
     simulate_with(seed, Scenario::default, async move |empty| {
         let cluster = Cluster {
             network: empty.network.clone(),

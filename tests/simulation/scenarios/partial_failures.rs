@@ -7,14 +7,25 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde_json::{Value, json};
 use starling::admin::{ClusterStatus, QuarantineResponse, op};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::client::RequestBuilder;
 use super::harness::{Cluster, MODEL, Node, WAIT_TIMEOUT, simulate, wait_until};
 
 /// Starts a node with a gateway and a router, and the worker nodes `w0`, `w1` and so on.
 async fn start(cluster: &Cluster, num_workers: usize, flags: &[&str]) -> (Node, Vec<Node>) {
-    let gateway = cluster.up("g", &["--role", "gateway,router"]).await;
+    start_with(cluster, &[], num_workers, flags).await
+}
+
+/// Like [`start`], with further flags for the gateway.
+pub(super) async fn start_with(
+    cluster: &Cluster,
+    gateway_flags: &[&str],
+    num_workers: usize,
+    flags: &[&str],
+) -> (Node, Vec<Node>) {
+    let gateway_flags = [&["--role", "gateway,router"], gateway_flags].concat();
+    let gateway = cluster.up("g", &gateway_flags).await;
     let workers = join_all((0..num_workers).map(async |index| {
         let name = format!("w{index}");
         let worker = cluster.join(&name, &[&gateway.address], flags).await;
@@ -121,6 +132,31 @@ fn poison_request_is_quarantined_on_all_gateways_and_its_batch_finishes() {
         }
         let _cleared: QuarantineResponse = gateway.admin(op::CLEAR_QUARANTINE, ()).await;
         assert_eq!(post(&other_gateway, &poison).reply().await.0, 200);
+    });
+}
+
+#[test]
+fn poison_request_crashes_three_engines_although_the_router_does_not_respond() {
+    simulate(async |cluster| {
+        let (router, workers) = start(&cluster, 6, &["--fault", "poison=5"]).await;
+        let gateway = cluster
+            .join("h", &[&router.address], &["--role", "gateway"])
+            .await;
+        for worker in &workers {
+            gateway.wait_for_workers(&worker.name, 1).await;
+        }
+        router.freeze();
+
+        let poison = json!({"model": MODEL, "prompt": [9, 9, 9, 9, 9], "max_tokens": 4});
+        for expected in [502, 503, 503] {
+            let (status, body) = post(&gateway, &poison).reply().await;
+            assert_eq!(status, expected, "{body}");
+        }
+
+        assert_eq!(post(&gateway, &completion(0, 4)).reply().await.0, 200);
+        sleep(Duration::from_secs(1)).await;
+        let restarts = |node: &Node| node.metric("starling_actor_restarts_total", "");
+        assert_eq!(workers.iter().map(restarts).sum::<f64>(), 3.0);
     });
 }
 
