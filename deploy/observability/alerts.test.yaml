@@ -234,6 +234,20 @@ tests:
     alert_rule_test: [{alertname: StarlingRequestQuarantined, eval_time: 30m, exp_alerts: []}]
   - interval: 1m
     input_series:
+      - {series: 'starling_router_confined_tenants{job="s", instance="a"}', values: 1x40}
+    alert_rule_test:
+      - alertname: StarlingTenantConfined
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: s}
+            exp_annotations:
+              summary: "A tenant had requests on half of a model's engines when they crashed. `starling quarantine` lists it."
+  - interval: 1m
+    input_series:
+      - {series: 'starling_router_confined_tenants{job="s", instance="a"}', values: 0x40}
+    alert_rule_test: [{alertname: StarlingTenantConfined, eval_time: 30m, exp_alerts: []}]
+  - interval: 1m
+    input_series:
       - {series: 'starling_log_lines_dropped_total{job="s", instance="a"}', values: 0+10x40}
     alert_rule_test:
       - alertname: StarlingLogLinesDropped

@@ -64,6 +64,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A request has crashed several engines. `starling quarantine` lists it."
+      - alert: StarlingTenantConfined
+        expr: max by (job) (starling_router_confined_tenants) > 0
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A tenant had requests on half of a model's engines when they crashed. `starling quarantine` lists it."
       - alert: StarlingLogLinesDropped
         expr: rate(starling_log_lines_dropped_total[5m]) > 0
         labels: {severity: warning}
