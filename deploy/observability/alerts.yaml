@@ -30,7 +30,7 @@ groups:
         annotations:
           summary: "The 95th percentile of ITL exceeds 250 ms. Add workers, or disaggregate prefill."
       - alert: StarlingLoadShedding
-        expr: sum by (job) (rate(starling_router_queue_rejected_total[5m])) > 0.1
+        expr: sum by (job) (rate(starling_router_queue_rejected_total{reason!~"quarantined|confined"}[5m])) > 0.1
         for: 10m
         labels: {severity: warning}
         annotations:

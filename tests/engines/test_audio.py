@@ -59,6 +59,7 @@ def test_transcription_equals_the_engines_own(cluster: Cluster) -> None:
     port = free_port()
     command = [Vllm.python(), "-m", Vllm.main_module(), "serve", WHISPER, "--port", port]
     command += ["--served-model-name", "tiny", "whisper-1", "--max-num-seqs", 2]
+    command += ["--api-key", API_KEY]
     command += ["--dtype", "float32", "--enforce-eager", "--gpu-memory-utilization", 0.05]
     # One step must hold the encoder's 1,500 positions.
     command += ["--kv-cache-memory-bytes", 200_000_000, "--max-num-batched-tokens", 2048]

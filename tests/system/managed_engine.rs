@@ -289,7 +289,10 @@ async fn nothing_in_the_working_directory_runs() {
     let mut command = cluster.command(&Vec::from_iter(line.split(' ')));
     command
         .current_dir(folder)
-        .env("PATH", format!(".:{}", std::env::var("PATH").unwrap()))
+        .env(
+            "PATH",
+            format!(".:{}", std::env::var_os("PATH").unwrap().display()),
+        )
         .env("PYTHONPATH", ":/missing");
     let output = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await;
 

@@ -48,7 +48,7 @@ pub struct RoutingConstraints {
     /// Required digest of `adapter`; `None` accepts any.
     pub adapter_digest: Option<String>,
     /// Maximum percentage of the model's concurrent sequences that the tenant may hold. The request
-    /// queues while the tenant is at this cap. `None` if the cluster has no other tenant.
+    /// queues while the tenant is at this cap.
     pub tenant_slots_percent: Option<u8>,
     /// Whether the engine tokenizes the prompt. The request's block hashes then match no KV event,
     /// and its blocks cannot be transferred.
@@ -62,6 +62,9 @@ pub struct RoutingConstraints {
     /// Excludes the model versions with older weights. A router sees only the selected version.
     #[serde(default)]
     pub min_weights_version: u64,
+    /// Whether the cluster has other tenants, whom routers protect from this one's crashes.
+    #[serde(default)]
+    pub has_other_tenants: bool,
 }
 
 impl RoutingConstraints {

@@ -50,7 +50,7 @@ fn generate_messages() {
         "version": 13,
         "pass_through": {
             "api": "Chat", "body": "{}", "extensions": ["x"], "estimated_prompt_tokens": 14,
-            "has_media": true,
+            "has_media": true, "shape": {"features": 15, "constraint": 16},
         },
     });
     let request = json!({
@@ -133,6 +133,9 @@ fn route_messages() {
         },
         "is_preemptible": true, "is_preempted": false,
     });
+    let mut shaped = request.clone();
+    shaped["shape"] = json!({"features": 9, "constraint": 10});
+    shaped["constraints"]["has_other_tenants"] = true.into();
 
     let candidate = json!({
         "worker": worker(1), "incarnation": 2, "hit_blocks": 3, "in_flight": 4, "queued_tokens": 5,
@@ -155,10 +158,12 @@ fn route_messages() {
 
     Fixtures::check("route", |fixtures| {
         fixtures.positional::<RouteRequest>("request", request);
+        fixtures.positional::<RouteRequest>("shaped_request", shaped);
         fixtures.positional::<RouteReply>("reply", reply);
         let failed = json!({"Failed": {"kind": "EngineLost", "is_retryable": true}});
         let progress = json!([{"Admitted": 1}, "Prefilled", {"Completed": outcome()}, failed]);
         fixtures.positional::<Vec<RequestProgress>>("progress", progress);
+        fixtures.positional::<Vec<RequestProgress>>("output", json!(["Decoding", "Sustained"]));
         fixtures.positional::<Vec<WorkerRole>>("roles", json!(["both", "prefill", "decode"]));
     });
 }

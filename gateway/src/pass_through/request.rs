@@ -22,6 +22,16 @@ use crate::openai::validate::{ValidationError, invalid_value};
 use crate::preprocess::ModelTokenizer;
 use crate::{Limits, RequestLimits};
 
+/// The optional features that make up a request's shape, as on the token path.
+const FEATURE_FIELDS: [&str; 7] = [
+    "n",
+    "logprobs",
+    "prompt_logprobs",
+    "min_tokens",
+    "logit_bias",
+    "presence_penalty",
+    "frequency_penalty",
+];
 /// The fields from which an engine may build a grammar.
 const CONSTRAINT_FIELDS: [&str; 3] = ["response_format", "structured_outputs", "tools"];
 
@@ -270,11 +280,11 @@ fn build_spec(
 
 fn describe_shape(fields: &ForwardedFields) -> RequestShape {
     let hash = |value: Value| XxHash3_64::oneshot(value.to_string().as_bytes());
-    let names: Vec<_> = fields.members.keys().collect();
+    let features = FEATURE_FIELDS.map(|name| fields.get(name).is_null());
     let constraints = CONSTRAINT_FIELDS.map(|name| fields.get(name));
     let is_constrained = constraints.iter().any(|value| !value.is_null());
     RequestShape {
-        features: hash(json!(names)),
+        features: hash(json!(features)),
         constraint: is_constrained.then(|| hash(json!(constraints))),
     }
 }

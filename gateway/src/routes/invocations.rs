@@ -45,14 +45,10 @@ pub(crate) async fn invoke(
 
     match app.with_timeout(arrived_at, receiving).await {
         Ok((received, true)) => {
-            received
-                .generate::<CompletionRequest>(&app, &context, permit)
-                .await
+            Box::pin(received.generate::<CompletionRequest>(&app, &context, permit)).await
         }
         Ok((received, false)) => {
-            received
-                .generate::<ChatRequest>(&app, &context, permit)
-                .await
+            Box::pin(received.generate::<ChatRequest>(&app, &context, permit)).await
         }
         Err(error) => json_response::reject(&error, permit),
     }

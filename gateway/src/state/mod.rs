@@ -185,9 +185,10 @@ impl AppState {
         if routing.constraints.explain && self.require_view_scope(caller).is_err() {
             caller.require_scope(Scope::View, DECISION_RECORD_HEADER)?;
         }
-        routing.constraints.tenant_slots_percent = self
-            .has_other_tenants(caller)
-            .then_some(self.config.limits.tenant_slots_percent);
+        let has_other_tenants = self.has_other_tenants(caller);
+        routing.constraints.has_other_tenants = has_other_tenants;
+        routing.constraints.tenant_slots_percent =
+            has_other_tenants.then_some(self.config.limits.tenant_slots_percent);
         Ok(routing)
     }
 

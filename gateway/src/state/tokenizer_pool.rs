@@ -99,7 +99,10 @@ impl TokenizerPool {
             let _permit = model_permit;
             sender.send(job(&job_budget)).ok();
         });
-        // A task of its own holds the permits, because the job outlives a cancelled request.
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the permits must outlive a cancelled request, and the task has a timeout"
+        )]
         tokio::spawn(async move {
             let _permits = thread_permits;
             timeout(LONG_JOB, task).await.ok();

@@ -72,6 +72,10 @@ impl TokenizerRegistry {
         let pool = self.pool.clone();
         let limits = self.limits;
         let job = move |budget: &WorkBudget| ModelTokenizer::load(&bundle, limits, budget);
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the load must outlive a cancelled request, and the pool gives it a timeout"
+        )]
         let task = tokio::spawn(async move {
             let tokenizer = pool.run_for_model(None, &card, job).await??;
             Ok(Arc::new(tokenizer))

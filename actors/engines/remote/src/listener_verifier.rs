@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use hyper_util::client::legacy::connect::{Connection, HttpInfo};
 use parking_lot::Mutex;
 use starling_metrics::Metric;
-use tokio::task::spawn_blocking;
+use starling_platform::thread::spawn_blocking;
 use tower::{Service, ServiceExt};
 
 /// The `st` column of a listening socket in `/proc/net/tcp`.

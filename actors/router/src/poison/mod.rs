@@ -16,6 +16,7 @@
 mod attempt;
 mod confinement;
 mod deaths;
+mod shapes;
 mod tenants;
 
 use std::collections::BTreeMap;

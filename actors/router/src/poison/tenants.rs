@@ -20,14 +20,13 @@ use super::QUARANTINE_DURATION;
 use super::attempt::{Attempt, RequestKey, Stage, TenantKey};
 use super::confinement::{Crash, Exposure};
 use super::deaths::{CONFIRMATION_TIMEOUT, EngineDeaths, Loss, MACHINE_LOSS_WINDOW};
+use super::shapes::TestedShapes;
 use crate::catalog::Catalog;
 
 /// A canary that is this slow to decode no longer holds up other requests.
 const CANARY_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a canceled canary keeps its place, so that a crash can show.
 const CANCELED_CANARY_TIMEOUT: Duration = Duration::from_secs(2);
-/// A tenant that has run this many shapes makes up new ones all the time, and may use any.
-const MAX_SHAPES: usize = 64;
 /// A tenant's further lost requests are recorded as anonymous.
 const MAX_LOST_REQUESTS: usize = 4_096;
 /// A request that has lost this many engines is cleared only by its completion.
@@ -90,7 +89,7 @@ struct Confinement {
 #[derive(Debug, Default)]
 struct Tenant {
     /// The shapes that have reached [`Stage::Decoding`] or completed.
-    shapes: BTreeSet<RequestShape>,
+    shapes: TestedShapes,
     /// Whether a request has waited for canaries.
     has_waited: bool,
     /// Whether a canary has succeeded since then. Only new shapes are canaries afterwards.
@@ -105,12 +104,8 @@ struct Tenant {
 }
 
 impl Tenant {
-    fn knows(&self, shape: RequestShape) -> bool {
-        self.shapes.len() >= MAX_SHAPES || self.shapes.contains(&shape)
-    }
-
     fn needs_canary(&self, shape: RequestShape) -> bool {
-        !self.may_burst || !self.knows(shape)
+        !self.may_burst || self.shapes.is_new(shape)
     }
 
     fn lost_requests(&self) -> impl Iterator<Item = &LostRequest> {
@@ -175,8 +170,8 @@ impl Tenants {
         };
 
         // A single crash incriminates only new shapes.
-        let is_implicated = tenant.crashes.len() > 1 || !tenant.knows(key.shape);
-        match tenant.confinement.as_ref().filter(|_| is_implicated) {
+        let applies = tenant.crashes.len() > 1 || tenant.shapes.is_new(key.shape);
+        match tenant.confinement.as_ref().filter(|_| applies) {
             Some(confinement) if confinement.has_serving_worker => {
                 return TenantVerdict::Confined(confinement.workers.clone());
             }
@@ -203,7 +198,7 @@ impl Tenants {
 
     pub(super) fn knows_shape(&self, key: &RequestKey) -> bool {
         let tenant = self.tenants.get(&key.tenant);
-        tenant.is_some_and(|tenant| tenant.knows(key.shape))
+        tenant.is_some_and(|tenant| tenant.shapes.contains(key.shape))
     }
 
     /// Iterates over the workers of the other confined tenants, once per tenant.
@@ -222,6 +217,7 @@ impl Tenants {
     pub(super) fn record_dispatch(&mut self, attempt: &Attempt) {
         let tenant = self.tenants.entry(attempt.key.tenant.clone()).or_default();
         tenant.last_dispatch_at = attempt.dispatched_at;
+        tenant.shapes.advance_to(attempt.dispatched_at);
         if attempt.has_other_tenants && tenant.needs_canary(attempt.key.shape) {
             tenant.canaries.push(Canary {
                 request: attempt.request,
@@ -243,9 +239,7 @@ impl Tenants {
 
         tenant.canaries.retain(|canary| !canary.is_of(attempt));
         tenant.may_burst |= tenant.has_waited;
-        if !tenant.knows(attempt.key.shape) {
-            tenant.shapes.insert(attempt.key.shape);
-        }
+        tenant.shapes.insert(attempt.key.shape);
 
         if let Some(losses) = tenant.lost.get_mut(&Some(attempt.key.fingerprint))
             && (stage == Stage::Ended
@@ -275,11 +269,11 @@ impl Tenants {
         let is_known = known.any(|crash| crash.is_incriminating || !is_incriminating);
 
         losses.insert(worker, lost);
-        let is_habitual = losses.len() >= REPEATED_LOSSES;
-        if is_habitual {
+        let keeps_losing = losses.len() >= REPEATED_LOSSES;
+        if keeps_losing {
             losses.values_mut().for_each(|lost| lost.is_cleared = false);
         }
-        self.needs_review |= !is_known || is_habitual;
+        self.needs_review |= !is_known || keeps_losing;
     }
 
     /// Ends an attempt. If it was canceled early, its engine may yet die of it: the client could
@@ -376,6 +370,7 @@ impl Tenants {
         };
 
         self.tenants.retain(|_, tenant| {
+            tenant.shapes.advance_to(now);
             tenant.canaries.retain(|canary| now < canary.until);
             tenant.lost.retain(|_, losses| {
                 losses.retain(|_, lost| is_current(lost));
@@ -432,9 +427,11 @@ impl Tenants {
     ) -> Vec<ConfinedTenant> {
         let mut cleared = Vec::new();
         for (key, tenant) in &mut self.tenants {
-            if fingerprint.is_none_or(|wanted| wanted == fingerprint_of(key)) {
+            let is_named = fingerprint.is_none_or(|wanted| wanted == fingerprint_of(key));
+            if is_named && tenant.confinement.is_some() {
                 cleared.extend(tenant.describe(key, now));
                 tenant.lost.clear();
+                tenant.crashes.clear();
                 tenant.confinement = None;
             }
         }
@@ -453,7 +450,7 @@ fn describe_lost(tenant: &Tenant, attempt: &Attempt, loss: Loss, is_prefill: boo
     LostRequest {
         loss,
         is_prefill,
-        is_distrusted: ran_confined || !tenant.knows(attempt.key.shape),
+        is_distrusted: ran_confined || tenant.shapes.is_new(attempt.key.shape),
         is_repeat: false,
         was_canceled: false,
         is_cleared: false,

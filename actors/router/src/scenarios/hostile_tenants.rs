@@ -18,7 +18,7 @@ fn request(tenant: &'static str, output_tokens: u32) -> Request {
     Request {
         tenant,
         constraints: RoutingConstraints {
-            tenant_slots_percent: Some(100),
+            has_other_tenants: true,
             ..RoutingConstraints::default()
         },
         ..Request::new(output_tokens)

@@ -41,7 +41,10 @@ impl Edge {
 struct Extent {
     size: u64,
     depth: usize,
-    is_recursive: bool,
+    /// Whether the search is still inside this node.
+    is_open: bool,
+    /// The level and index of the outermost open node that it leads to. Only a node on a cycle has one.
+    cycle_start: Option<(usize, NodeId)>,
 }
 
 /// The edges of each node.
@@ -78,7 +81,8 @@ impl Graph {
 
         // Only a cycle reads this entry before it is replaced.
         extents[node] = Some(Extent {
-            is_recursive: true,
+            is_open: true,
+            cycle_start: Some((level, node)),
             ..Extent::default()
         });
 
@@ -89,13 +93,17 @@ impl Graph {
                 None => Extent::default(),
             };
             // No compiler can inline a recursive rule.
-            let is_inlined = !(edge.is_reference && part.is_recursive);
+            let is_inlined = !(edge.is_reference && part.cycle_start.is_some());
             let size = if is_inlined { part.size.max(1) } else { 1 };
             extent.size = extent
                 .size
                 .saturating_add(size.saturating_mul(edge.repeats));
             extent.depth = extent.depth.max(part.depth + 1);
-            extent.is_recursive |= part.is_recursive;
+
+            // A cycle that has closed below this node does not include it.
+            let is_open = |(_, start): &(_, NodeId)| extents[*start].is_some_and(|it| it.is_open);
+            let starts = [extent.cycle_start, part.cycle_start.filter(is_open)];
+            extent.cycle_start = starts.into_iter().flatten().min();
         }
 
         ensure(extent.depth <= MAX_DEPTH, ComplexityError::Depth)?;

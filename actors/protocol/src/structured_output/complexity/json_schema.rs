@@ -104,9 +104,18 @@ impl<'a> SchemaReader<'a> {
         } = *subschema;
         let combinations = self.count_combinations(schema);
 
+        let min_items = count(schema, "minItems").unwrap_or(1).max(1);
+        if min_items > 1 && !schema["items"].is_object() {
+            let any_items = Edge {
+                repeats: min_items,
+                ..Edge::LEAF
+            };
+            self.graph.edges_mut(node).push(any_items);
+        }
+
         for (keyword, value) in schema.as_object().into_iter().flatten() {
             let repeats = match keyword.as_str() {
-                "items" => count(schema, "minItems").unwrap_or(1).max(1),
+                "items" => min_items,
                 "allOf" => combinations,
                 _ => 1,
             };

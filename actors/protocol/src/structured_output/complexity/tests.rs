@@ -80,6 +80,14 @@ fn expensive_schemas_are_rejected() {
             nest(3, |inner| json!({"items": inner, "minItems": 100})),
             Size,
         ),
+        (json!({"minItems": 900_000}), Size),
+        (
+            json!({"minItems": 1_000, "items": {"$ref": "#/$defs/list"}, "$defs": {
+                "list": {"minItems": 1_000, "items": {"$ref": "#/$defs/tree"}},
+                "tree": {"items": {"$ref": "#/$defs/tree"}},
+            }}),
+            Size,
+        ),
         (json!({"maxItems": 1e9}), Count("maxItems")),
         (
             object(20, |index| json!({"maxLength": 200 + index})),

@@ -133,10 +133,11 @@ impl Allocator {
         let verdict = gates::confinement(route, &cx.shared.poison, cx.now);
         let verdict = verdict.filter(|_| route.propose(Mechanism::Quarantine, interventions));
         route.confinement = verdict.transpose()?;
-        if let Some(refuge) = gates::refuge(route, &cx.shared.poison, self.router.workers())
+        if let Some(preferred) =
+            gates::failover_workers(route, &cx.shared.poison, self.router.workers())
             && route.propose(Mechanism::Quarantine, &mut self.router.interventions)
         {
-            route.preferred_workers = refuge;
+            route.preferred_workers = preferred;
         }
 
         if isolation.is_none()
@@ -652,7 +653,7 @@ fn new_attempt(route: &PendingRoute, decision: &RoutingDecision, now: Duration) 
         engine: engine_run(&decision.worker, decision.incarnation),
         source: source.map(|source| engine_run(&source.worker, source.incarnation)),
         is_resumed: request.is_resumed || request.is_preempted,
-        has_other_tenants: route.input.has_other_tenants(),
+        has_other_tenants: request.constraints.has_other_tenants,
         dispatched_at: now,
         first_token_at: None,
         stage: Stage::Dispatched,

@@ -78,7 +78,7 @@ pub(super) fn confinement(
     poison: &PoisonTracker,
     now: Duration,
 ) -> Option<Result<Arc<[WorkerId]>, Blocked>> {
-    if !route.input.has_other_tenants() {
+    if !route.input.request.constraints.has_other_tenants {
         return None;
     }
 
@@ -93,7 +93,7 @@ pub(super) fn confinement(
 }
 
 /// Returns the workers that a failover should prefer to those of a confined tenant, in ascending order.
-pub(super) fn refuge(
+pub(super) fn failover_workers(
     route: &PendingRoute,
     poison: &PoisonTracker,
     workers: &WorkerTable,

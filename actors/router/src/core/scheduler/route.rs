@@ -47,10 +47,6 @@ impl RouteInput {
             shape: self.request.shape,
         }
     }
-
-    pub(super) fn has_other_tenants(&self) -> bool {
-        self.request.constraints.tenant_slots_percent.is_some()
-    }
 }
 
 /// A request that has no worker yet.
