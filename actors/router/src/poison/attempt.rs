@@ -29,7 +29,7 @@ pub(crate) struct Attempt {
     pub(crate) key: RequestKey,
     pub(crate) request: RequestId,
     pub(crate) engine: EngineRun,
-    /// The engine that supplies the prompt's KV blocks.
+    /// The engine that prefills the prompt, if that is another.
     pub(crate) source: Option<EngineRun>,
     pub(crate) is_resumed: bool,
     pub(crate) has_other_tenants: bool,

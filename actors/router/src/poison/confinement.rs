@@ -11,13 +11,27 @@ use starling_ids::{ModelId, WorkerId};
 
 use crate::catalog::Catalog;
 
+/// How strongly a lost request points to its tenant as the cause of a crash, in ascending order.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Evidence {
+    /// The request was running.
+    #[default]
+    Present,
+    /// The request had just lost another engine.
+    Repeated,
+    /// The request had a new shape, ran in confinement, or is now in quarantine.
+    Distrusted,
+    /// The request had a constraint that has never worked.
+    NewConstraint,
+}
+
 /// A worker whose engine may have died of a tenant's requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Crash {
     pub(super) worker: WorkerId,
     pub(super) is_prefill: bool,
-    /// Whether there was reason to distrust one of those requests.
-    pub(super) is_incriminating: bool,
+    /// The strongest of those requests' evidence.
+    pub(super) evidence: Evidence,
 }
 
 /// The workers of a model that can replace each other: those that only prefill, or the others.
@@ -26,7 +40,7 @@ struct Pool<'a> {
     crashed: Vec<&'a WorkerId>,
     /// Serving workers that are not among `crashed`.
     intact: Vec<&'a WorkerId>,
-    is_incriminating: bool,
+    evidence: Evidence,
 }
 
 impl Pool<'_> {
@@ -40,14 +54,14 @@ impl Pool<'_> {
 
     /// One crash is too common to confine anyone, unless the next would take the last worker.
     fn has_lost_half(&self) -> bool {
-        let is_urgent = self.is_incriminating && self.len() == 2;
+        let is_urgent = self.evidence == Evidence::NewConstraint && self.len() == 2;
         self.crashed.len() >= self.half().max(if is_urgent { 1 } else { 2 })
     }
 
     /// Returns half of the workers and half of the rest, or the only other one if that seems safe.
     fn quota(&self) -> usize {
         let rest = self.len().saturating_sub(self.half());
-        let is_last_safe = rest == 1 && !self.is_incriminating;
+        let is_last_safe = rest == 1 && self.evidence == Evidence::Present;
         self.half() + (rest / 2).max(is_last_safe.into())
     }
 }
@@ -68,7 +82,7 @@ impl<'a> Exposure<'a> {
             let is_prefill = is_prefill.remove(&crash.worker).unwrap_or(crash.is_prefill);
             let pool = &mut pools[usize::from(is_prefill)];
             pool.crashed.push(&crash.worker);
-            pool.is_incriminating |= crash.is_incriminating;
+            pool.evidence = crash.evidence.max(pool.evidence);
         }
         for (worker, is_prefill) in is_prefill {
             pools[usize::from(is_prefill)].intact.push(worker);
@@ -77,7 +91,7 @@ impl<'a> Exposure<'a> {
     }
 
     /// Returns half the size of the smallest pool, or `None` if none has a worker to spare.
-    pub(super) fn max_canaries(&self) -> Option<usize> {
+    pub(super) fn max_canary_workers(&self) -> Option<usize> {
         let pools = self.0.iter().filter(|pool| pool.len() > 1);
         pools.map(Pool::half).min()
     }
@@ -104,7 +118,7 @@ impl<'a> Exposure<'a> {
             let crashed = least_used(&pool.crashed);
             let (first_half, other_crashed) = crashed.split_at(pool.half().min(crashed.len()));
             let mut intact = least_used(&pool.intact);
-            if pool.is_incriminating && intact.len() == 1 && !crashed.is_empty() {
+            if pool.evidence > Evidence::Present && intact.len() == 1 && !crashed.is_empty() {
                 intact.retain(|last| previous.contains(last));
             }
 

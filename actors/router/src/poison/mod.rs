@@ -14,8 +14,10 @@
 //! That bounds what one request can crash. The `tenants` module bounds what one tenant can.
 
 mod attempt;
+mod canaries;
 mod confinement;
 mod deaths;
+mod losses;
 mod shapes;
 mod tenants;
 
@@ -186,7 +188,7 @@ impl PoisonTracker {
         self.tenants.workers_of_others(&key.tenant)
     }
 
-    /// Records that a request has been queued because of [`TenantVerdict::Wait`].
+    /// Records that a request has been queued because of [`TenantVerdict::Canary`].
     pub(crate) fn record_wait(&mut self, tenant: &TenantKey) {
         self.tenants.record_wait(tenant);
     }

@@ -1,11 +1,7 @@
 //! Bounds the share of a model's workers that one tenant can crash with different requests.
 //!
-//! Before any crash, requests of a [shape](RequestShape) that the tenant has not run before, and
-//! those of its first burst, are *canaries*: they reach at most half of the workers at a time, and
-//! the others wait until one is decoding.
-//!
-//! Afterwards, a crash counts against a tenant until each request that it lost there has run well
-//! elsewhere. A tenant with crashes on half of the workers is [confined](super::confinement).
+//! Its [untested requests](super::canaries) reach only half of the workers. If [crashes that count
+//! against it](super::losses) take half of the workers, it is [confined](super::confinement).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::BuildHasher;
@@ -13,24 +9,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::quality::FixedState;
-use starling_ids::{ModelId, RequestId, WorkerId};
+use starling_ids::{ModelId, WorkerId};
 use starling_protocol::health::{ConfinedTenant, Fingerprint, RequestShape};
 
 use super::QUARANTINE_DURATION;
 use super::attempt::{Attempt, RequestKey, Stage, TenantKey};
-use super::confinement::{Crash, Exposure};
-use super::deaths::{CONFIRMATION_TIMEOUT, EngineDeaths, Loss, MACHINE_LOSS_WINDOW};
-use super::shapes::TestedShapes;
+use super::canaries::Canaries;
+use super::confinement::{Crash, Evidence, Exposure};
+use super::deaths::{EngineDeaths, Loss, MACHINE_LOSS_WINDOW};
+use super::losses::Losses;
 use crate::catalog::Catalog;
 
-/// A canary that is this slow to decode no longer holds up other requests.
-const CANARY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a canceled canary keeps its place, so that a crash can show.
-const CANCELED_CANARY_TIMEOUT: Duration = Duration::from_secs(2);
-/// A tenant's further lost requests are recorded as anonymous.
-const MAX_LOST_REQUESTS: usize = 4_096;
-/// A request that has lost this many engines is cleared only by its completion.
-const REPEATED_LOSSES: usize = 3;
 /// How long the shapes of an idle tenant are remembered.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
@@ -38,45 +27,13 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum TenantVerdict {
     Anywhere,
-    /// The request must wait for the tenant's canaries, or for a crash to be confirmed.
+    /// The request is untested, and may only join the tenant's canaries on these workers.
+    Canary(Arc<[WorkerId]>),
+    /// The request must wait for a crash to be confirmed.
     Wait,
     Confined(Arc<[WorkerId]>),
     /// The tenant is confined, and none of its workers is serving.
     Refused(Box<ConfinedTenant>),
-}
-
-#[derive(Debug)]
-struct Canary {
-    request: RequestId,
-    dispatched_at: Duration,
-    until: Duration,
-}
-
-impl Canary {
-    fn is_of(&self, attempt: &Attempt) -> bool {
-        self.request == attempt.request && self.dispatched_at == attempt.dispatched_at
-    }
-}
-
-#[derive(Debug)]
-struct LostRequest {
-    loss: Loss,
-    is_prefill: bool,
-    /// Whether the request had a new shape, ran in confinement, or is now in quarantine. It then
-    /// explains the crash better than the requests of other tenants.
-    is_distrusted: bool,
-    /// Whether the request had just lost another engine.
-    is_repeat: bool,
-    /// Whether the client left first. The loss then counts only once it is confirmed.
-    was_canceled: bool,
-    /// Whether the request has since run well on another worker.
-    is_cleared: bool,
-}
-
-impl LostRequest {
-    fn counts(&self) -> bool {
-        !self.is_cleared && (self.loss.confirmed_at.is_some() || !self.was_canceled)
-    }
 }
 
 #[derive(Debug)]
@@ -88,15 +45,8 @@ struct Confinement {
 
 #[derive(Debug, Default)]
 struct Tenant {
-    /// The shapes that have reached [`Stage::Decoding`] or completed.
-    shapes: TestedShapes,
-    /// Whether a request has waited for canaries.
-    has_waited: bool,
-    /// Whether a canary has succeeded since then. Only new shapes are canaries afterwards.
-    may_burst: bool,
-    canaries: Vec<Canary>,
-    /// Canceled requests have no fingerprint here, so nothing clears them.
-    lost: BTreeMap<Option<Fingerprint>, BTreeMap<WorkerId, LostRequest>>,
+    canaries: Canaries,
+    losses: Losses,
     /// The crashes that count against the tenant, as of the last review.
     crashes: Vec<Crash>,
     confinement: Option<Confinement>,
@@ -104,40 +54,25 @@ struct Tenant {
 }
 
 impl Tenant {
-    fn needs_canary(&self, shape: RequestShape) -> bool {
-        !self.may_burst || self.shapes.is_new(shape)
+    fn has_new_constraint(&self, shape: RequestShape) -> bool {
+        shape.constraint.is_some() && self.canaries.shapes.is_new(shape)
     }
 
-    fn lost_requests(&self) -> impl Iterator<Item = &LostRequest> {
-        let all = self.lost.values().flat_map(BTreeMap::values);
-        all.filter(|lost| lost.counts())
-    }
-
-    fn distrusted_workers(&self) -> impl Iterator<Item = &WorkerId> {
-        let distrusted = self.lost_requests().filter(|lost| lost.is_distrusted);
-        distrusted.map(|lost| &lost.loss.engine.worker)
-    }
-
-    /// Returns one crash per worker. On an `explained` worker, only distrusted requests count.
-    fn list_crashes(&self, explained: &BTreeSet<WorkerId>) -> Vec<Crash> {
-        let mut crashes = BTreeMap::new();
-        for lost in self.lost_requests() {
-            let worker = &lost.loss.engine.worker;
-            if lost.is_distrusted || !explained.contains(worker) {
-                let crash = crashes.entry(worker).or_insert_with(|| Crash {
-                    worker: worker.clone(),
-                    is_prefill: lost.is_prefill,
-                    is_incriminating: false,
-                });
-                crash.is_incriminating |= lost.is_distrusted || lost.is_repeat;
-            }
+    fn evidence_against(&self, attempt: &Attempt) -> Evidence {
+        let confinement = self.confinement.as_ref();
+        let ran_confined = confinement.is_some_and(|it| it.since < attempt.dispatched_at);
+        if self.has_new_constraint(attempt.key.shape) {
+            Evidence::NewConstraint
+        } else if ran_confined || self.canaries.shapes.is_new(attempt.key.shape) {
+            Evidence::Distrusted
+        } else {
+            Evidence::Present
         }
-        crashes.into_values().collect()
     }
 
     fn describe(&self, key: &TenantKey, now: Duration) -> Option<ConfinedTenant> {
         let confinement = self.confinement.as_ref()?;
-        let last_loss_at = self.lost_requests().map(|lost| lost.loss.at).max()?;
+        let last_loss_at = self.losses.last_loss_at()?;
         let crashed = self.crashes.iter().map(|crash| crash.worker.clone());
         let time_left = (last_loss_at + QUARANTINE_DURATION).saturating_sub(now);
         Some(ConfinedTenant {
@@ -156,7 +91,7 @@ impl Tenant {
 pub(super) struct Tenants {
     tenants: BTreeMap<TenantKey, Tenant>,
     /// Lacks the models that have a single worker.
-    max_canaries: BTreeMap<ModelId, usize>,
+    max_canary_workers: BTreeMap<ModelId, usize>,
     /// When each worker got the latest of the requests that it has run well.
     last_success: BTreeMap<WorkerId, Duration>,
     /// Whether a loss may have changed a verdict since the last review.
@@ -169,8 +104,8 @@ impl Tenants {
             return TenantVerdict::Anywhere;
         };
 
-        // A single crash incriminates only new shapes.
-        let applies = tenant.crashes.len() > 1 || tenant.shapes.is_new(key.shape);
+        // A single crash incriminates only new constraints.
+        let applies = tenant.crashes.len() > 1 || tenant.has_new_constraint(key.shape);
         match tenant.confinement.as_ref().filter(|_| applies) {
             Some(confinement) if confinement.has_serving_worker => {
                 return TenantVerdict::Confined(confinement.workers.clone());
@@ -185,20 +120,17 @@ impl Tenants {
             None => {}
         }
 
-        let canaries = tenant.canaries.iter().filter(|canary| now < canary.until);
-        let num_canaries = canaries.count();
-        let limit = self.max_canaries.get(&key.tenant.model);
-        let is_at_limit = limit.is_some_and(|limit| num_canaries + tenant.crashes.len() >= *limit);
-        if num_canaries > 0 && is_at_limit && tenant.needs_canary(key.shape) {
-            TenantVerdict::Wait
-        } else {
-            TenantVerdict::Anywhere
+        let limit = self.max_canary_workers.get(&key.tenant.model);
+        let limit = limit.map(|limit| limit.saturating_sub(tenant.crashes.len()));
+        match limit.and_then(|limit| tenant.canaries.restrict(key.shape, limit)) {
+            Some(workers) => TenantVerdict::Canary(workers.into()),
+            None => TenantVerdict::Anywhere,
         }
     }
 
     pub(super) fn knows_shape(&self, key: &RequestKey) -> bool {
         let tenant = self.tenants.get(&key.tenant);
-        tenant.is_some_and(|tenant| tenant.shapes.contains(key.shape))
+        tenant.is_some_and(|tenant| tenant.canaries.shapes.contains(key.shape))
     }
 
     /// Iterates over the workers of the other confined tenants, once per tenant.
@@ -210,21 +142,14 @@ impl Tenants {
 
     pub(super) fn record_wait(&mut self, key: &TenantKey) {
         if let Some(tenant) = self.tenants.get_mut(key) {
-            tenant.has_waited = true;
+            tenant.canaries.has_waited = true;
         }
     }
 
     pub(super) fn record_dispatch(&mut self, attempt: &Attempt) {
         let tenant = self.tenants.entry(attempt.key.tenant.clone()).or_default();
         tenant.last_dispatch_at = attempt.dispatched_at;
-        tenant.shapes.advance_to(attempt.dispatched_at);
-        if attempt.has_other_tenants && tenant.needs_canary(attempt.key.shape) {
-            tenant.canaries.push(Canary {
-                request: attempt.request,
-                dispatched_at: attempt.dispatched_at,
-                until: attempt.dispatched_at + CANARY_TIMEOUT,
-            });
-        }
+        tenant.canaries.record_dispatch(attempt);
     }
 
     /// Records that an attempt has reached `stage`. [`Stage::Ended`] stands for its completion.
@@ -233,19 +158,9 @@ impl Tenants {
         let last_success = self.last_success.entry(worker).or_default();
         *last_success = attempt.dispatched_at.max(*last_success);
 
-        let Some(tenant) = self.tenants.get_mut(&attempt.key.tenant) else {
-            return;
-        };
-
-        tenant.canaries.retain(|canary| !canary.is_of(attempt));
-        tenant.may_burst |= tenant.has_waited;
-        tenant.shapes.insert(attempt.key.shape);
-
-        if let Some(losses) = tenant.lost.get_mut(&Some(attempt.key.fingerprint))
-            && (stage == Stage::Ended
-                || stage == Stage::Sustained && losses.len() < REPEATED_LOSSES)
-        {
-            losses.values_mut().for_each(|lost| lost.is_cleared = true);
+        if let Some(tenant) = self.tenants.get_mut(&attempt.key.tenant) {
+            tenant.canaries.record_success(attempt);
+            tenant.losses.record_success(attempt.key.fingerprint, stage);
         }
     }
 
@@ -255,64 +170,31 @@ impl Tenants {
             return;
         };
 
-        let mut lost = describe_lost(tenant, attempt, loss, is_prefill);
-        let has_room = tenant.lost.len() < MAX_LOST_REQUESTS;
-        let fingerprint = has_room.then_some(attempt.key.fingerprint);
-        let losses = tenant.lost.entry(fingerprint).or_default();
-        let is_earlier = |other: &LostRequest| other.loss.at <= attempt.dispatched_at;
-        lost.is_repeat = attempt.stage < Stage::Sustained
-            && (losses.values()).any(|other| other.counts() && is_earlier(other));
-
-        let worker = lost.loss.engine.worker.clone();
-        let is_incriminating = lost.is_distrusted || lost.is_repeat;
-        let mut known = tenant.crashes.iter().filter(|crash| crash.worker == worker);
-        let is_known = known.any(|crash| crash.is_incriminating || !is_incriminating);
-
-        losses.insert(worker, lost);
-        let keeps_losing = losses.len() >= REPEATED_LOSSES;
-        if keeps_losing {
-            losses.values_mut().for_each(|lost| lost.is_cleared = false);
-        }
-        self.needs_review |= !is_known || keeps_losing;
+        let mut crashes = tenant.crashes.iter();
+        let known = crashes.find(|crash| crash.worker == loss.engine.worker);
+        let known = known.map(|crash| crash.evidence);
+        let evidence = tenant.evidence_against(attempt);
+        let evidence = (tenant.losses).record_loss(attempt, loss, is_prefill, evidence);
+        self.needs_review |= known < Some(evidence);
     }
 
-    /// Ends an attempt. If it was canceled early, its engine may yet die of it: the client could
-    /// otherwise avoid all blame by leaving at once.
     pub(super) fn release(&mut self, attempt: &Attempt, deaths: &EngineDeaths, now: Duration) {
         let Some(tenant) = self.tenant_of(attempt) else {
             return;
         };
-        if attempt.stage != Stage::Dispatched {
-            return tenant.canaries.retain(|canary| !canary.is_of(attempt));
-        }
 
-        for canary in tenant.canaries.iter_mut().filter(|c| c.is_of(attempt)) {
-            canary.until = canary.until.min(now + CANCELED_CANARY_TIMEOUT);
-        }
-
-        let Some(mut loss) = deaths.describe_loss(&attempt.engine, attempt.dispatched_at, now)
-        else {
-            return;
-        };
-        // An engine that hangs is declared down only after its stall timeout.
-        loss.confirm_by += CONFIRMATION_TIMEOUT;
-        let lost = LostRequest {
-            was_canceled: true,
-            ..describe_lost(tenant, attempt, loss, false)
-        };
-
-        let canceled = tenant.lost.entry(None).or_default();
-        let worker = &attempt.engine.worker;
-        if !canceled.get(worker).is_some_and(LostRequest::counts) {
-            canceled.insert(worker.clone(), lost);
+        tenant.canaries.release(attempt, now);
+        if attempt.stage != Stage::Ended
+            && let Some(loss) = deaths.describe_loss(&attempt.engine, attempt.dispatched_at, now)
+        {
+            let evidence = tenant.evidence_against(attempt);
+            (tenant.losses).record_cancellation(attempt.stage, loss, evidence);
         }
     }
 
     pub(super) fn record_quarantine(&mut self, key: &RequestKey) {
-        let tenant = self.tenants.get_mut(&key.tenant);
-        let losses = tenant.and_then(|tenant| tenant.lost.get_mut(&Some(key.fingerprint)));
-        for lost in losses.into_iter().flat_map(BTreeMap::values_mut) {
-            lost.is_distrusted = true;
+        if let Some(tenant) = self.tenants.get_mut(&key.tenant) {
+            tenant.losses.record_quarantine(key.fingerprint);
         }
     }
 
@@ -324,19 +206,18 @@ impl Tenants {
         now: Duration,
     ) -> Vec<ConfinedTenant> {
         self.needs_review = false;
-        self.max_canaries = (catalog.announced.iter())
+        self.max_canary_workers = (catalog.announced.iter())
             .filter_map(|model| {
-                let limit = Exposure::new(catalog, model, &[]).max_canaries()?;
+                let limit = Exposure::new(catalog, model, &[]).max_canary_workers()?;
                 Some((model.clone(), limit))
             })
             .collect();
 
         self.review_losses(catalog, deaths, now);
+        self.attribute_crashes(catalog);
 
-        let explained = self.find_explained_crashes(catalog);
         let mut to_confine = Vec::new();
         for (key, tenant) in &mut self.tenants {
-            tenant.crashes = tenant.list_crashes(&explained);
             if needs_confinement(catalog, key, &tenant.crashes) {
                 to_confine.push(key.clone());
             } else {
@@ -362,31 +243,37 @@ impl Tenants {
                 || !(catalog.engines).contains_key(&(engine.worker.clone(), engine.incarnation))
                 || (stopping.flat_map(|model| &model.workers)).any(|it| it.id == engine.worker)
         };
-        let is_current = |lost: &mut LostRequest| {
-            let is_pending = lost.was_canceled && lost.loss.confirmed_at.is_none();
-            !(is_pending && has_outlived(&lost.loss))
-                && lost.loss.review(deaths, now)
-                && now < lost.loss.at + QUARANTINE_DURATION
-        };
 
         self.tenants.retain(|_, tenant| {
-            tenant.shapes.advance_to(now);
-            tenant.canaries.retain(|canary| now < canary.until);
-            tenant.lost.retain(|_, losses| {
-                losses.retain(|_, lost| is_current(lost));
-                !losses.is_empty()
-            });
+            tenant.canaries.review(deaths, now);
+            tenant.losses.review(deaths, has_outlived, now);
             now < tenant.last_dispatch_at + IDLE_TIMEOUT
         });
     }
 
-    /// Returns the workers on which a tenant with many crashes has lost a distrusted request.
-    fn find_explained_crashes(&self, catalog: &Catalog) -> BTreeSet<WorkerId> {
-        let culprits = self.tenants.iter().filter(|(key, tenant)| {
-            needs_confinement(catalog, key, &tenant.list_crashes(&BTreeSet::new()))
-        });
-        let workers = culprits.flat_map(|(_, tenant)| tenant.distrusted_workers());
-        workers.cloned().collect()
+    /// Updates each tenant's crashes. Where a tenant with many crashes has lost a distrusted request,
+    /// other requests were bystanders.
+    fn attribute_crashes(&mut self, catalog: &Catalog) {
+        let is_explanation = |crash: &Crash| crash.evidence >= Evidence::Distrusted;
+        let mut explained = BTreeSet::new();
+        for (key, tenant) in &mut self.tenants {
+            tenant.crashes.clear();
+            if tenant.losses.is_empty() {
+                continue;
+            }
+
+            let serving = catalog.versions(&key.model).flat_map(|(_, it)| &it.workers);
+            tenant.crashes = tenant.losses.crashes(&serving.map(|it| &it.id).collect());
+            if needs_confinement(catalog, key, &tenant.crashes) {
+                let explanations = tenant.crashes.iter().filter(|crash| is_explanation(crash));
+                explained.extend(explanations.map(|crash| crash.worker.clone()));
+            }
+        }
+
+        for tenant in self.tenants.values_mut() {
+            let crashes = &mut tenant.crashes;
+            crashes.retain(|crash| is_explanation(crash) || !explained.contains(&crash.worker));
+        }
     }
 
     /// Begins or updates a confinement, and returns it if it has begun.
@@ -430,7 +317,7 @@ impl Tenants {
             let is_named = fingerprint.is_none_or(|wanted| wanted == fingerprint_of(key));
             if is_named && tenant.confinement.is_some() {
                 cleared.extend(tenant.describe(key, now));
-                tenant.lost.clear();
+                tenant.losses = Losses::default();
                 tenant.crashes.clear();
                 tenant.confinement = None;
             }
@@ -441,19 +328,6 @@ impl Tenants {
     fn tenant_of(&mut self, attempt: &Attempt) -> Option<&mut Tenant> {
         let tenant = self.tenants.get_mut(&attempt.key.tenant);
         tenant.filter(|_| attempt.has_other_tenants)
-    }
-}
-
-fn describe_lost(tenant: &Tenant, attempt: &Attempt, loss: Loss, is_prefill: bool) -> LostRequest {
-    let confinement = tenant.confinement.as_ref();
-    let ran_confined = confinement.is_some_and(|it| it.since < attempt.dispatched_at);
-    LostRequest {
-        loss,
-        is_prefill,
-        is_distrusted: ran_confined || tenant.shapes.is_new(attempt.key.shape),
-        is_repeat: false,
-        was_canceled: false,
-        is_cleared: false,
     }
 }
 

@@ -1,5 +1,6 @@
 //! The share of a fleet that a tenant can crash, and what bounding it costs the others.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -128,7 +129,7 @@ fn burst_of_poison_requests_crashes_a_bounded_share() {
     };
     let trust = |fleet: &mut Fleet| earn_trust(fleet, HOSTILE);
 
-    assert_contained(&[2, 3, 4, 8], |_| {}, |fleet, _| burst(fleet, |_| None));
+    assert_contained(&[3, 4, 8], |_| {}, |fleet, _| burst(fleet, |_| None));
     assert_contained(&[4, 8], send_one_healthy_request, |fleet, _| {
         burst(fleet, |_| None)
     });
@@ -153,6 +154,66 @@ fn tenant_that_cancels_its_poison_requests_is_still_confined() {
     }
 
     assert_eq!(fleet.num_dead(), bound(6));
+}
+
+#[test]
+fn tenant_whose_requests_crash_one_engine_each_late_is_still_confined() {
+    for is_canceled in [false, true] {
+        let mut fleet = Fleet::new(4, 256, 1);
+        for _ in 0..6 {
+            let client = fleet.submit(Request {
+                patience: Duration::from_millis(if is_canceled { 300 } else { 2_000 }),
+                ..request(HOSTILE, 30)
+            });
+            fleet.run(Duration::from_millis(400));
+            if let Some(&engine) = fleet.clients[client].engines.last() {
+                fleet.crash(engine);
+            }
+            fleet.run(secs(2));
+        }
+
+        assert_eq!(fleet.num_dead(), bound(4));
+    }
+}
+
+#[test]
+fn slow_canaries_share_half_of_the_workers_and_hold_up_no_request_for_long() {
+    let mut fleet = Fleet::new(4, 256, 1);
+    for constraint in 0..12 {
+        fleet.submit(Request {
+            defect: Some(Defect::Late(secs(60))),
+            shape: with_constraint(Some(constraint)),
+            ..request(HOSTILE, 10)
+        });
+    }
+
+    fleet.run(Duration::from_millis(1_100));
+
+    let engines: BTreeSet<_> = fleet.clients.iter().map(|it| it.engines[0]).collect();
+    assert_eq!(engines.len(), 2);
+}
+
+#[test]
+fn first_request_without_a_constraint_fails_over_to_the_last_worker() {
+    let mut fleet = Fleet::new(2, 256, 1);
+    let client = fleet.submit(request(INNOCENT, 20));
+    fleet.run(Duration::from_millis(60));
+
+    fleet.crash(fleet.clients[client].engines[0]);
+    fleet.run(secs(1));
+
+    assert!(fleet.clients[client].has_completed());
+}
+
+#[test]
+fn engines_that_die_together_confine_a_tenant_only_until_its_requests_have_resumed() {
+    let mut fleet = Fleet::new(4, 256, 1);
+    run_innocent_load(&mut fleet, secs(2));
+
+    (0..2).for_each(|engine| fleet.crash(engine));
+    run_innocent_load(&mut fleet, secs(3));
+
+    assert_eq!(confined_tenants(&fleet), [""; 0]);
 }
 
 #[test]

@@ -130,7 +130,9 @@ impl Allocator {
         let verdict = verdict.filter(|_| route.propose(Mechanism::Quarantine, interventions));
         let isolation = verdict.transpose()?;
 
-        let verdict = gates::confinement(route, &cx.shared.poison, cx.now);
+        route.confinement = None;
+        let verdict = gates::confinement(route, &cx.shared.poison, &mut self.router, cx.now);
+        let interventions = &mut self.router.interventions;
         let verdict = verdict.filter(|_| route.propose(Mechanism::Quarantine, interventions));
         route.confinement = verdict.transpose()?;
         if let Some(preferred) =
@@ -645,7 +647,7 @@ fn new_attempt(route: &PendingRoute, decision: &RoutingDecision, now: Duration) 
         incarnation,
     };
     let request = &route.input.request;
-    let source = decision.source.as_ref();
+    let source = decision.source.as_ref().filter(|source| source.compute);
 
     Attempt {
         key: route.input.key(),

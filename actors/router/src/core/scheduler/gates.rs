@@ -7,11 +7,17 @@ use starling_ids::WorkerId;
 
 use super::route::PendingRoute;
 use crate::core::effect::RouteRejection;
+use crate::core::model_router::ModelRouter;
 use crate::ledger::{Ledger, Resources};
 use crate::poison::{PoisonTracker, TenantVerdict, Verdict};
+use crate::request::SchedulingRequest;
 use crate::sessions::{Sessions, Turn};
 use crate::workers::saturation_thresholds::QueueReason;
 use crate::workers::table::{WorkerSlot, WorkerTable};
+
+/// How long a request waits for a canary to succeed, which lets it have the best worker, before it
+/// joins the canaries on theirs.
+const CANARY_WAIT: Duration = Duration::from_secs(1);
 
 /// Why a request gets no worker now.
 #[derive(Debug)]
@@ -76,6 +82,7 @@ pub(super) fn quarantine(
 pub(super) fn confinement(
     route: &PendingRoute,
     poison: &PoisonTracker,
+    router: &mut ModelRouter,
     now: Duration,
 ) -> Option<Result<Arc<[WorkerId]>, Blocked>> {
     if !route.input.request.constraints.has_other_tenants {
@@ -85,8 +92,19 @@ pub(super) fn confinement(
     Some(match poison.tenant_verdict(&route.input.key(), now) {
         TenantVerdict::Anywhere => return None,
         // A migrating request is running already.
-        TenantVerdict::Wait if route.input.request.migrate_from.is_some() => return None,
-        TenantVerdict::Wait => Err(Blocked::Hold(QueueReason::Canaries)),
+        TenantVerdict::Canary(_) if route.input.request.migrate_from.is_some() => return None,
+        TenantVerdict::Canary(workers) => {
+            let request = SchedulingRequest {
+                confinement: Some(&workers),
+                ..route.scheduling_request(now)
+            };
+            if now >= route.arrived_at + CANARY_WAIT && router.has_eligible_worker(&request) {
+                Ok(workers)
+            } else {
+                Err(Blocked::Hold(QueueReason::Canaries))
+            }
+        }
+        TenantVerdict::Wait => Err(Blocked::Hold(QueueReason::Isolation)),
         TenantVerdict::Confined(workers) => Ok(workers),
         TenantVerdict::Refused(entry) => Err(Blocked::Refuse(RouteRejection::Confined(entry))),
     })

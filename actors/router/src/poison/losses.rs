@@ -1,0 +1,175 @@
+//! Decides which crashes count against a tenant.
+//!
+//! A crash counts until each request that the tenant lost there has run well elsewhere. A request may
+//! also crash an engine once and then complete, so crashes that follow one another count for as long
+//! as their workers are down.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use starling_ids::WorkerId;
+use starling_protocol::health::Fingerprint;
+
+use super::QUARANTINE_DURATION;
+use super::attempt::{Attempt, Stage};
+use super::confinement::{Crash, Evidence};
+use super::deaths::{CONFIRMATION_TIMEOUT, EngineDeaths, Loss};
+
+/// A tenant's further lost requests are recorded without their fingerprints.
+const MAX_LOST_REQUESTS: usize = 4_096;
+/// A request that has lost this many engines is cleared only by its completion.
+const REPEATED_LOSSES: usize = 3;
+
+#[derive(Debug)]
+struct LostRequest {
+    loss: Loss,
+    is_prefill: bool,
+    /// `None` once the request has run well.
+    evidence: Option<Evidence>,
+    /// Whether the client left first. The loss then counts only once it is confirmed.
+    was_canceled: bool,
+}
+
+impl LostRequest {
+    fn is_pending(&self) -> bool {
+        self.was_canceled && self.loss.confirmed_at.is_none()
+    }
+}
+
+/// The requests that one tenant has lost on one model's engines.
+#[derive(Debug, Default)]
+pub(super) struct Losses {
+    /// Canceled requests have no fingerprint here, so nothing clears them.
+    requests: BTreeMap<Option<Fingerprint>, BTreeMap<WorkerId, LostRequest>>,
+}
+
+impl Losses {
+    pub(super) fn is_empty(&self) -> bool {
+        self.iter().next().is_none()
+    }
+
+    fn iter(&self) -> impl Iterator<Item = &LostRequest> + Clone {
+        let all = self.requests.values().flat_map(BTreeMap::values);
+        all.filter(|lost| !lost.is_pending())
+    }
+
+    pub(super) fn last_loss_at(&self) -> Option<Duration> {
+        self.iter().map(|lost| lost.loss.at).max()
+    }
+
+    /// Records that an engine failed while it ran `attempt`, and returns the evidence.
+    pub(super) fn record_loss(
+        &mut self,
+        attempt: &Attempt,
+        loss: Loss,
+        is_prefill: bool,
+        mut evidence: Evidence,
+    ) -> Evidence {
+        let has_room = self.requests.len() < MAX_LOST_REQUESTS;
+        let fingerprint = has_room.then_some(attempt.key.fingerprint);
+        let losses = self.requests.entry(fingerprint).or_default();
+
+        let is_earlier =
+            |it: &LostRequest| it.evidence.is_some() && it.loss.at <= loss.dispatched_at;
+        if attempt.stage < Stage::Sustained && losses.values().any(is_earlier) {
+            evidence = evidence.max(Evidence::Repeated);
+        }
+
+        let worker = loss.engine.worker.clone();
+        let lost = LostRequest {
+            loss,
+            is_prefill,
+            evidence: Some(evidence),
+            was_canceled: false,
+        };
+        losses.insert(worker, lost);
+        if losses.len() >= REPEATED_LOSSES {
+            for lost in losses.values_mut() {
+                lost.evidence.get_or_insert(Evidence::Present);
+            }
+        }
+        evidence
+    }
+
+    /// Records that an engine may yet die of a canceled attempt. A client could otherwise avoid all
+    /// blame by leaving first.
+    pub(super) fn record_cancellation(&mut self, stage: Stage, mut loss: Loss, evidence: Evidence) {
+        let canceled = self.requests.entry(None).or_default();
+        let worker = loss.engine.worker.clone();
+        let counts = |it: &LostRequest| !it.is_pending() && it.evidence.is_some();
+        if canceled.get(&worker).is_some_and(counts) {
+            return;
+        }
+
+        // An engine that hangs is declared down only after its stall timeout.
+        loss.confirm_by += CONFIRMATION_TIMEOUT;
+        let lost = LostRequest {
+            loss,
+            is_prefill: false,
+            evidence: (stage == Stage::Dispatched).then_some(evidence),
+            was_canceled: true,
+        };
+        canceled.insert(worker, lost);
+    }
+
+    /// Records that a request has reached `stage`. [`Stage::Ended`] stands for its completion.
+    pub(super) fn record_success(&mut self, fingerprint: Fingerprint, stage: Stage) {
+        if let Some(losses) = self.requests.get_mut(&Some(fingerprint))
+            && (stage == Stage::Ended
+                || stage == Stage::Sustained && losses.len() < REPEATED_LOSSES)
+        {
+            losses.values_mut().for_each(|lost| lost.evidence = None);
+        }
+    }
+
+    pub(super) fn record_quarantine(&mut self, fingerprint: Fingerprint) {
+        let losses = self.requests.get_mut(&Some(fingerprint));
+        for lost in losses.into_iter().flat_map(BTreeMap::values_mut) {
+            lost.evidence = lost.evidence.max(Some(Evidence::Distrusted));
+        }
+    }
+
+    /// Confirms or drops losses. `has_outlived` tells whether an engine survived a cancellation.
+    pub(super) fn review(
+        &mut self,
+        deaths: &EngineDeaths,
+        has_outlived: impl Fn(&Loss) -> bool,
+        now: Duration,
+    ) {
+        self.requests.retain(|_, losses| {
+            losses.retain(|_, lost| {
+                !(lost.is_pending() && has_outlived(&lost.loss))
+                    && lost.loss.review(deaths, now)
+                    && now < lost.loss.at + QUARANTINE_DURATION
+            });
+            !losses.is_empty()
+        });
+    }
+
+    /// Returns the crashes that count, one per worker.
+    pub(super) fn crashes(&self, serving: &BTreeSet<&WorkerId>) -> Vec<Crash> {
+        let is_down = |lost: &&LostRequest| !serving.contains(&lost.loss.engine.worker);
+        let down = self.iter().filter(is_down);
+        // Engines that die together have another cause.
+        let first_end = down.clone().map(|lost| lost.loss.at).min();
+        let last_start = down.map(|lost| lost.loss.dispatched_at).max();
+        let is_series = last_start > first_end;
+
+        let mut crashes = BTreeMap::new();
+        for lost in self.iter() {
+            let in_series = (is_series && is_down(&lost)).then_some(Evidence::Present);
+            let Some(evidence) = lost.evidence.or(in_series) else {
+                continue;
+            };
+
+            let worker = &lost.loss.engine.worker;
+            let crash = crashes.entry(worker).or_insert_with(|| Crash {
+                worker: worker.clone(),
+                is_prefill: lost.is_prefill,
+                evidence,
+            });
+            crash.evidence = evidence.max(crash.evidence);
+        }
+        crashes.into_values().collect()
+    }
+}
