@@ -53,6 +53,18 @@ pub(crate) fn content_texts(message: &Value) -> impl Iterator<Item = &str> {
     texts.chain(message["content"].as_str())
 }
 
+/// Returns the `arguments` of each tool call in a request's `messages`, as the client wrote them.
+pub(crate) fn argument_texts(messages: Option<&Value>) -> Vec<String> {
+    let messages = messages.and_then(Value::as_array).into_iter().flatten();
+    let calls = messages.filter_map(|message| message["tool_calls"].as_array());
+    let texts = calls
+        .flatten()
+        .map(|call| call["function"]["arguments"].as_str());
+    texts
+        .map(|text| text.unwrap_or_default().to_owned())
+        .collect()
+}
+
 /// Validates `messages`. Each returned object has `role`, `content` (string or null) and, if
 /// present, `name`, `tool_calls`, `tool_call_id` and `reasoning_content`. Content with media or
 /// several texts stays a list of parts.

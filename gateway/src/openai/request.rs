@@ -107,6 +107,8 @@ pub struct CommonParams {
 pub struct ChatRequest {
     /// Messages, normalized for chat templates.
     pub messages: Vec<Value>,
+    /// The text of each past tool call's arguments, which pass-through must keep.
+    pub argument_texts: Vec<String>,
     /// Tool definitions and tool choice.
     pub tools: ToolParams,
     /// An object of extra template variables, or null.
@@ -188,6 +190,7 @@ impl ParsedRequest for ChatRequest {
 
     fn heap_bytes(&self) -> usize {
         self.messages.iter().map(heap_bytes).sum::<usize>()
+            + self.argument_texts.iter().map(String::len).sum::<usize>()
             + self.tools.heap_bytes()
             + heap_bytes(&self.template_kwargs)
     }
@@ -208,8 +211,9 @@ impl ChatRequest {
         limits: &RequestLimits,
         value_budget: &ValueBudget,
     ) -> Result<Self, ValidationError> {
-        let messages =
-            messages::parse_messages(fields.take("messages"), limits.max_messages, value_budget)?;
+        let messages = fields.take("messages");
+        let argument_texts = messages::argument_texts(messages.as_ref());
+        let messages = messages::parse_messages(messages, limits.max_messages, value_budget)?;
 
         let token_limit = parse_token_limit(&mut fields, "max_tokens", 1)?;
         // `max_completion_tokens` takes precedence.
@@ -232,6 +236,7 @@ impl ChatRequest {
 
         Ok(Self {
             messages,
+            argument_texts,
             tools,
             template_kwargs,
             prompt_end,

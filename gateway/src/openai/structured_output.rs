@@ -213,7 +213,10 @@ fn parse_constraint(
             .take(key)
             .map(|schema| parse_schema(schema, field))
             .transpose()?
-            .map(|schema| StructuredOutput::Schema(schema.to_string())),
+            .map(|mut parsed| {
+                schema::remove_unreachable_bounds(&mut parsed);
+                StructuredOutput::Schema(parsed.to_string())
+            }),
         ConstraintKind::Regex => fields.string(key)?.map(StructuredOutput::Regex),
         ConstraintKind::Grammar => fields.string(key)?.map(StructuredOutput::Grammar),
         ConstraintKind::Choice => {

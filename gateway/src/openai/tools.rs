@@ -19,6 +19,8 @@ pub struct ToolParams {
     pub available: Arc<[Tool]>,
     /// One entry for each of `available`.
     pub policies: Vec<ToolPolicy>,
+    /// The tools that `tool_choice: none` disables, which only pass-through forwards.
+    pub disabled: Vec<(Value, ToolPolicy)>,
     /// Whether the model may make several tool calls in one message (`parallel_tool_calls`).
     pub parallel: bool,
     /// Whether the model must call a tool, and which.
@@ -55,7 +57,13 @@ impl ToolParams {
     /// Estimates the heap memory held.
     pub fn heap_bytes(&self) -> usize {
         let tool_bytes = |tool: &Tool| tool.name.len() + heap_bytes(&tool.parameters);
-        let definitions: usize = self.definitions.iter().map(heap_bytes).sum();
+        let disabled = self.disabled.iter().map(|(definition, _)| definition);
+        let definitions: usize = self
+            .definitions
+            .iter()
+            .chain(disabled)
+            .map(heap_bytes)
+            .sum();
         definitions + self.available.iter().map(tool_bytes).sum::<usize>()
     }
 }
@@ -75,8 +83,10 @@ pub fn parse_tools(fields: &mut FieldReader, max: usize) -> Result<ToolParams, V
 
     let parallel = fields.boolean("parallel_tool_calls")?.unwrap_or(true);
     let choice = parse_tool_choice(fields.take("tool_choice"), &mut tools)?;
+    let mut disabled = Vec::new();
     if choice.is_none() {
-        tools.clear();
+        let allowed = tools.drain(..).filter(|parsed| parsed.policy.is_allowed);
+        disabled.extend(allowed.map(|parsed| (parsed.definition, parsed.policy)));
     }
     let choice = choice.unwrap_or(ToolChoice::Auto);
     let parallel = parallel && !matches!(choice, ToolChoice::Named(_));
@@ -90,6 +100,7 @@ pub fn parse_tools(fields: &mut FieldReader, max: usize) -> Result<ToolParams, V
         definitions,
         available: available.into(),
         policies,
+        disabled,
         parallel,
         choice,
     })

@@ -153,3 +153,20 @@ async fn variables_that_the_template_reads_pass_through() {
         outcome.forwarded
     );
 }
+
+#[tokio::test]
+async fn unreachable_upper_bounds_are_dropped() {
+    let bound = i32::MAX;
+    let schema = json!({"maxLength": bound, "maxItems": bound, "maxProperties": bound});
+    for fields in [
+        response_format(&schema, true),
+        forced_tool(&schema, true),
+        json!({"guided_json": schema}),
+    ] {
+        for passes_through in [false, true] {
+            let outcome = send(&fields, passes_through).await;
+            assert_eq!(outcome.status, 200, "{}", outcome.response);
+            assert!(!outcome.forwarded.contains(&bound.to_string()));
+        }
+    }
+}

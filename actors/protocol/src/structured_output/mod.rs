@@ -138,6 +138,21 @@ impl StructuredOutput {
     }
 }
 
+/// Checks the schema of a tool that only belongs in the prompt. It may be larger than a constraint,
+/// but must not crash an engine that compiles every tool, as llama.cpp does.
+///
+/// # Errors
+/// Fails if a limit is exceeded.
+pub fn validate_unenforced(schema: &serde_json::Value) -> Result<(), StructuredOutputError> {
+    let patterns = complexity::check_unenforced(schema)
+        .map_err(|error| StructuredOutputError::Invalid(error.to_string()))?;
+    let text = Vec::from_iter(patterns).join("\n");
+    if text.len() > MAX_CONSTRAINT_BYTES {
+        return Err(StructuredOutputError::too_large());
+    }
+    regex_limits::check(&text, false)
+}
+
 fn charge_format(root: &Format, budget: &mut Budget) -> Result<(), ComplexityError> {
     // A tag repeats the format of a tool call wherever a call may start.
     let mut seen = HashSet::new();

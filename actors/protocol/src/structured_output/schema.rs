@@ -26,6 +26,9 @@ const FORMATS: [&str; 10] = [
     "uri",
 ];
 
+/// No output has this many characters, items or properties.
+const UNREACHABLE_COUNT: f64 = 10_000_000.0;
+
 /// How much of a schema is enforced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Enforcement {
@@ -325,6 +328,27 @@ impl<'a> Reducer<'a> {
     }
 }
 
+/// Removes the upper bounds that no output can reach, which engines may unroll or truncate.
+pub fn remove_unreachable_bounds(schema: &mut Value) {
+    match schema {
+        Value::Array(items) => items.iter_mut().for_each(remove_unreachable_bounds),
+        Value::Object(members) => members.retain(|keyword, value| {
+            if keyword != "const" && keyword != "enum" {
+                remove_unreachable_bounds(value);
+            }
+            !is_unreachable_bound(keyword, value)
+        }),
+        _ => {}
+    }
+}
+
+fn is_unreachable_bound(keyword: &str, value: &Value) -> bool {
+    matches!(keyword, "maxLength" | "maxItems" | "maxProperties")
+        && value
+            .as_f64()
+            .is_some_and(|count| count >= UNREACHABLE_COUNT)
+}
+
 /// Returns whether some engine can enforce a keyword, or `None` if the keyword asserts nothing.
 fn is_enforceable(root: &Value, keyword: &str, value: &Value) -> Option<bool> {
     let is_type = |value: &Value| TYPES.iter().any(|name| value == name);
@@ -332,7 +356,7 @@ fn is_enforceable(root: &Value, keyword: &str, value: &Value) -> Option<bool> {
 
     Some(match keyword {
         "const" => true,
-        _ if value.is_null() => return None,
+        _ if value.is_null() || is_unreachable_bound(keyword, value) => return None,
         "uniqueItems" if *value == false => return None,
         "propertyNames" if *value == json!({"type": "string"}) => return None,
         "format" if FORMATS.iter().any(|name| value == name) => true,

@@ -8,6 +8,7 @@ use serde_json::Value;
 
 use super::graph::{Edge, Graph, NodeId};
 use super::{Budget, ComplexityError, MAX_COUNT, MAX_NESTING, Result, ensure, syntax};
+use crate::structured_output::MAX_CONSTRAINT_BYTES;
 use crate::structured_output::keywords::{required, resolve};
 
 const COUNT_KEYWORDS: [&str; 8] = [
@@ -28,6 +29,7 @@ pub(super) fn check(root: &Value, budget: &mut Budget) -> Result {
         graph: Graph::default(),
         nodes: HashMap::new(),
         pending: Vec::new(),
+        references: Vec::new(),
     };
     reader.find_node(root, 0);
     while let Some(subschema) = reader.pending.pop() {
@@ -35,6 +37,7 @@ pub(super) fn check(root: &Value, budget: &mut Budget) -> Result {
         reader.charge_keywords(subschema.value)?;
         reader.add_edges(&subschema)?;
     }
+    reader.link_references()?;
     reader.graph.check()
 }
 
@@ -51,6 +54,7 @@ struct SchemaReader<'a> {
     /// Identifies subschemas by address, so that each is read once.
     nodes: HashMap<*const Value, NodeId>,
     pending: Vec<Subschema<'a>>,
+    references: Vec<(NodeId, &'a str)>,
 }
 
 impl<'a> SchemaReader<'a> {
@@ -88,6 +92,7 @@ impl<'a> SchemaReader<'a> {
 
         let keys = member_names(&schema["patternProperties"]);
         for pattern in keys.chain(schema["pattern"].as_str()) {
+            ensure(pattern.len() <= MAX_CONSTRAINT_BYTES, ComplexityError::Size)?;
             if self.budget.patterns.insert(pattern.to_owned()) {
                 syntax::check_regex(pattern, self.budget)?;
             }
@@ -128,12 +133,24 @@ impl<'a> SchemaReader<'a> {
             }
         }
 
+        let moves_references = level > 0 && has_base_uri(schema) && has_reference(schema);
+        ensure(!moves_references, ComplexityError::NestedId)?;
         if let Some(reference) = schema["$ref"].as_str() {
-            let Some(target) = resolve(self.root, reference) else {
-                return self.budget.add_opaque_reference();
-            };
-            let edge = Edge::reference(self.find_node(target, 0));
-            self.graph.edges_mut(node).push(edge);
+            self.references.push((node, reference));
+        }
+        Ok(())
+    }
+
+    /// Accepts only references that lead every engine to the same subschema, which has been read.
+    fn link_references(&mut self) -> Result {
+        for &(node, reference) in &self.references {
+            // Engines differ in whether they decode escapes and skip empty segments.
+            let is_plain = |segment: &str| !segment.is_empty() && !segment.contains(['%', '~']);
+            let target = resolve(self.root, reference)
+                .filter(|_| reference.split('/').all(is_plain))
+                .and_then(|target| self.nodes.get(&std::ptr::from_ref(target)))
+                .ok_or_else(|| ComplexityError::Reference(reference.to_owned()))?;
+            self.graph.edges_mut(node).push(Edge::reference(*target));
         }
         Ok(())
     }
@@ -154,6 +171,22 @@ impl<'a> SchemaReader<'a> {
             .filter_map(Value::as_array)
             .map(|variants| variants.len().max(1) as u64);
         widths.fold(1, u64::saturating_mul)
+    }
+}
+
+/// Returns whether some engines resolve the references inside `schema` relative to it.
+fn has_base_uri(schema: &Value) -> bool {
+    let ids = [&schema["$id"], &schema["id"]];
+    ids.into_iter()
+        .filter_map(Value::as_str)
+        .any(|id| !id.starts_with('#'))
+}
+
+fn has_reference(value: &Value) -> bool {
+    match value {
+        Value::Array(items) => items.iter().any(has_reference),
+        Value::Object(members) => value["$ref"].is_string() || members.values().any(has_reference),
+        _ => false,
     }
 }
 

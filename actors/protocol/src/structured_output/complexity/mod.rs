@@ -11,6 +11,7 @@ mod tests;
 
 use std::collections::HashSet;
 
+use serde_json::Value;
 use thiserror::Error;
 
 /// Levels of subschemas or groups.
@@ -27,11 +28,11 @@ const MAX_POSITIONS: u64 = 2_048;
 const MAX_UNROLLED_STEPS: u64 = 128;
 /// Any later optional property may follow each one, so their cost is quadratic.
 const MAX_TRANSITIONS: u64 = 256 * 256;
-/// References that an engine may resolve in ways that hide their depth, such as through `$anchor`.
-const MAX_OPAQUE_REFERENCES: u64 = 32;
+/// A schema that is not enforced may have this many times the transitions.
+const UNENFORCED_FACTOR: u64 = 16;
 
 /// The limit that a constraint exceeds.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub(super) enum ComplexityError {
     #[error("subschemas or groups exceed the limit of {MAX_NESTING} levels; nest them less deeply")]
     Nesting,
@@ -52,9 +53,11 @@ pub(super) enum ComplexityError {
     )]
     Transitions,
     #[error(
-        "references that are not JSON pointers into the schema exceed the limit of {MAX_OPAQUE_REFERENCES}; write them as `#/$defs/NAME`"
+        "the reference `{0:.100}` is not a plain JSON pointer to a subschema; write it as `#/$defs/NAME`, without escapes"
     )]
-    OpaqueReferences,
+    Reference(String),
+    #[error("a subschema that contains a `$ref` has its own `$id`; remove the `$id`")]
+    NestedId,
     #[error("`type` lists a type twice; remove the duplicate")]
     DuplicateType,
     #[error("the schema is not valid JSON, or is nested too deeply")]
@@ -68,10 +71,20 @@ type Result<T = ()> = std::result::Result<T, ComplexityError>;
 pub(super) struct Budget {
     positions: u64,
     transitions: u64,
-    opaque_references: u64,
+    is_unenforced: bool,
     /// Compilers share the rules of equal patterns and equal length limits.
     patterns: HashSet<String>,
     lengths: HashSet<[Option<u64>; 2]>,
+}
+
+/// Checks a schema that is not enforced, and returns its patterns.
+pub(super) fn check_unenforced(schema: &Value) -> Result<HashSet<String>> {
+    let mut budget = Budget {
+        is_unenforced: true,
+        ..Budget::default()
+    };
+    json_schema::check(schema, &mut budget)?;
+    Ok(budget.patterns)
 }
 
 impl Budget {
@@ -95,18 +108,15 @@ impl Budget {
     }
 
     fn add_transitions(&mut self, transitions: u64) -> Result {
+        let factor = if self.is_unenforced {
+            UNENFORCED_FACTOR
+        } else {
+            1
+        };
         self.transitions += transitions;
         ensure(
-            self.transitions <= MAX_TRANSITIONS,
+            self.transitions <= MAX_TRANSITIONS * factor,
             ComplexityError::Transitions,
-        )
-    }
-
-    fn add_opaque_reference(&mut self) -> Result {
-        self.opaque_references += 1;
-        ensure(
-            self.opaque_references <= MAX_OPAQUE_REFERENCES,
-            ComplexityError::OpaqueReferences,
         )
     }
 }

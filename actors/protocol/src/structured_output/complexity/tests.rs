@@ -93,11 +93,28 @@ fn expensive_schemas_are_rejected() {
             object(20, |index| json!({"maxLength": 200 + index})),
             Positions,
         ),
-        (object(40, |_| json!({"$ref": "#anchor"})), OpaqueReferences),
         (json!({"type": ["array", "array"]}), DuplicateType),
     ] {
         assert_all(&embed_schema(&schema), Err(error));
     }
+}
+
+#[test]
+fn references_cannot_hide_a_subschema() {
+    let hidden = json!({"$anchor": "a", "pattern": "((a{1000}){1000}){1000}"});
+    for schema in [
+        json!({"$ref": "#//default", "default": hidden}),
+        json!({"$ref": "#//default", "default": hidden, "": {"default": {}}}),
+        json!({"$ref": "#/%65num/0", "enum": [hidden], "%65num": [{}]}),
+        json!({"$ref": "#/default", "default": hidden}),
+        json!({"$ref": "#a", "default": hidden}),
+    ] {
+        let reference = schema["$ref"].as_str().unwrap().to_owned();
+        assert_all(&embed_schema(&schema), Err(Reference(reference)));
+    }
+
+    let rebased = json!({"items": {"$id": "urn:a", "$ref": "#/not"}, "not": {}});
+    assert_all(&embed_schema(&rebased), Err(NestedId));
 }
 
 #[test]
