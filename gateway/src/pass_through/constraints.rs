@@ -2,7 +2,9 @@
 
 use serde_json::{Value, json};
 use starling_protocol::structured_output::schema::{self, Enforcement, JsonSchema};
-use starling_protocol::structured_output::{Format, StructuredOutput, ValueSyntax};
+use starling_protocol::structured_output::{
+    Format, StructuredOutput, StructuredOutputError, ValueSyntax, validate_unenforced,
+};
 
 use crate::fallback::Fallback;
 use crate::openai::structured_output::{StructuredOutputParam, unenforceable};
@@ -55,27 +57,33 @@ pub(super) fn write_constraint(
     Ok(("structured_outputs", options))
 }
 
-/// Returns the definitions of the tools that the model may call.
+/// Returns the definitions of the tools that the model sees.
 ///
-/// An engine writes each schema into the prompt and may also compile it, so each must be within the
-/// limits of a constraint. The schemas that the request asks to enforce must also be so together.
+/// The schemas that the request asks to enforce must be within the limits of a constraint, alone
+/// and together. The others have wider limits, because most engines only write them into the prompt.
 pub(super) fn write_tools(tools: ToolParams) -> Result<Vec<Value>, ValidationError> {
     let mut definitions = Vec::new();
     let mut enforced = Vec::new();
 
+    let may_call = tools.disabled.is_empty();
     let entries = tools.definitions.into_iter().zip(tools.policies);
-    for (index, (mut definition, policy)) in entries.enumerate() {
+    for (index, (mut definition, policy)) in entries.chain(tools.disabled).enumerate() {
         // Engines know a named choice, but no list of allowed tools.
         if !policy.is_allowed && !matches!(tools.choice, ToolChoice::Named(_)) {
             continue;
         }
 
         let function = &mut definition["function"];
+        let parameters = &mut function["parameters"];
+        let is_callable = may_call && policy.is_allowed;
+        let result = if is_callable && (policy.is_strict || tools.choice != ToolChoice::Auto) {
+            enforced.push(definitions.len());
+            limit_enforced(parameters, policy.is_strict)
+        } else {
+            relax_to_fit(parameters, validate_unenforced)
+        };
         let field = format!("tools[{index}].function.parameters");
-        let format = limit_schema(&mut function["parameters"], policy.is_strict, &field)?;
-        if policy.is_allowed && (policy.is_strict || tools.choice != ToolChoice::Auto) {
-            enforced.push(format);
-        }
+        result.map_err(|error| unenforceable(&field, &error))?;
 
         if policy.is_strict {
             function["strict"] = true.into();
@@ -86,36 +94,69 @@ pub(super) fn write_tools(tools: ToolParams) -> Result<Vec<Value>, ValidationErr
         definitions.push(definition);
     }
 
-    StructuredOutputParam::validated(Format::OneOf(enforced).into(), "tools")?;
+    limit_together(&mut definitions, &enforced).map_err(|error| unenforceable("tools", &error))?;
     Ok(definitions)
 }
 
-/// Checks a tool's schema, after relaxing it if that is necessary and allowed.
-fn limit_schema(
-    parameters: &mut Value,
-    is_strict: bool,
-    field: &str,
-) -> Result<Format, ValidationError> {
-    let check = |parameters: &Value| {
-        let mut assertions = parameters.clone();
-        remove_keywords(&mut assertions, &["description", "title"]);
-        let schema = JsonSchema::new(&assertions, Enforcement::Strict);
-        let format = Format::Value(schema, ValueSyntax::Json);
-        let result = StructuredOutput::from(format.clone()).validate();
-        result
-            .map(|()| format)
-            .map_err(|error| unenforceable(field, &error))
-    };
+/// Checks an enforced schema, after relaxing it if that is necessary and allowed.
+fn limit_enforced(parameters: &mut Value, is_strict: bool) -> Result<(), StructuredOutputError> {
+    let check = |parameters: &Value| StructuredOutput::from(to_format(parameters)).validate();
 
+    schema::remove_unreachable_bounds(parameters);
     if is_strict {
-        schema::reduce(parameters, parameters, Enforcement::Strict)
-            .map_err(|error| unenforceable(field, &error))?;
+        schema::reduce(parameters, parameters, Enforcement::Strict)?;
         return check(parameters);
     }
-    check(parameters).or_else(|_| {
-        remove_keywords(parameters, &RELAXED_KEYWORDS);
-        check(parameters).inspect(|_| Fallback::SchemaRelaxed.record())
-    })
+    relax_to_fit(parameters, check)
+}
+
+/// Checks the tools at the indices `enforced` as one constraint, and relaxes the non-strict ones if
+/// necessary.
+fn limit_together(
+    definitions: &mut [Value],
+    enforced: &[usize],
+) -> Result<(), StructuredOutputError> {
+    let check = |definitions: &[Value]| {
+        let format = |index: &usize| to_format(&definitions[*index]["function"]["parameters"]);
+        StructuredOutput::from(Format::OneOf(enforced.iter().map(format).collect())).validate()
+    };
+    if check(definitions).is_ok() {
+        return Ok(());
+    }
+
+    for &index in enforced {
+        let function = &mut definitions[index]["function"];
+        if function.get("strict").is_none() {
+            remove_keywords(&mut function["parameters"], &RELAXED_KEYWORDS);
+        }
+    }
+    check(definitions).inspect(|()| Fallback::SchemaRelaxed.record())
+}
+
+/// Removes patterns and counts, and then references, until `check` passes.
+fn relax_to_fit(
+    parameters: &mut Value,
+    check: impl Fn(&Value) -> Result<(), StructuredOutputError>,
+) -> Result<(), StructuredOutputError> {
+    if check(parameters).is_ok() {
+        return Ok(());
+    }
+
+    remove_keywords(parameters, &RELAXED_KEYWORDS);
+    if check(parameters).is_err() {
+        remove_keywords(parameters, &["$ref"]);
+        check(parameters)?;
+    }
+    Fallback::SchemaRelaxed.record();
+    Ok(())
+}
+
+/// Returns the part of a tool's schema that an engine compiles.
+fn to_format(parameters: &Value) -> Format {
+    let mut assertions = parameters.clone();
+    remove_keywords(&mut assertions, &["description", "title"]);
+    let schema = JsonSchema::new(&assertions, Enforcement::Strict);
+    Format::Value(schema, ValueSyntax::Json)
 }
 
 /// Removes `keywords` at every level. A property of the same name stays, because its value is a

@@ -15,7 +15,7 @@ use crate::openai::field_policy::{count_ignored, equals_json};
 use crate::openai::field_reader::FieldReader;
 use crate::openai::json_parser::{ValueBudget, heap_bytes};
 use crate::openai::media_parts::parse_processor_options;
-use crate::openai::messages::{has_media, parse_messages};
+use crate::openai::messages::{argument_texts, has_media, parse_messages};
 use crate::openai::request::{ChatRequest, CommonParams, CompletionRequest, PromptInput};
 use crate::openai::template_params::{parse_prompt_end, parse_template_kwargs};
 use crate::openai::tokenize::{TokenizerInput, TokenizerRequest};
@@ -309,7 +309,12 @@ impl ForwardedFields {
 
     /// Adds the fields that determine the prompt, and returns the others.
     fn add_chat(&mut self, chat: ChatRequest) -> Result<CommonParams, ValidationError> {
-        self.add_messages(chat.messages, chat.prompt_end, chat.media_options);
+        self.add_messages(
+            chat.messages,
+            chat.argument_texts,
+            chat.prompt_end,
+            chat.media_options,
+        );
         self.add_template_kwargs(chat.template_kwargs);
         self.add_prompt_options(chat.params.prompt);
 
@@ -323,6 +328,7 @@ impl ForwardedFields {
     fn add_messages(
         &mut self,
         mut messages: Vec<Value>,
+        texts: Vec<String>,
         end: PromptEnd,
         media_options: Map<String, Value>,
     ) {
@@ -330,9 +336,11 @@ impl ForwardedFields {
         let lists = messages
             .iter_mut()
             .filter_map(|message| message.get_mut("tool_calls"));
-        for call in lists.filter_map(Value::as_array_mut).flatten() {
+        for (call, text) in lists.filter_map(Value::as_array_mut).flatten().zip(texts) {
             let arguments = &mut call["function"]["arguments"];
-            *arguments = arguments.to_string().into();
+            // Validation has replaced any text that is not an object with an empty one.
+            let is_empty = arguments.as_object().is_none_or(Map::is_empty);
+            *arguments = if is_empty { "{}".into() } else { text.into() };
         }
         self.has_media = has_media(&messages);
         self.insert("messages", messages);
@@ -358,6 +366,9 @@ impl ForwardedFields {
     }
 
     fn add_tool_choice(&mut self, tools: &ToolParams) {
+        if !tools.disabled.is_empty() {
+            self.insert("tool_choice", "none");
+        }
         if tools.definitions.is_empty() {
             return;
         }
@@ -389,12 +400,14 @@ impl ForwardedFields {
         let Some(input) = fields.take("input") else {
             let missing = || ValidationError::Missing("input".to_owned());
             let messages = fields.take("messages").ok_or_else(missing)?;
+            let texts = argument_texts(Some(&messages));
             let messages = parse_messages(Some(messages), limits.max_messages, budget)?;
 
             // Unlike a chat, the input of a pooling model has no generation prompt by default.
             let adds_prompt = *fields.peek("add_generation_prompt") == true;
             self.add_messages(
                 messages,
+                texts,
                 parse_prompt_end(fields)?,
                 parse_processor_options(fields)?,
             );

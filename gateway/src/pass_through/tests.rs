@@ -1,6 +1,6 @@
 //! Tests of field forwarding and routing keys.
 
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use starling_protocol::pass_through::EngineApi;
 
 use super::fields::{ForwardedFields, ForwardedRequest};
@@ -125,4 +125,53 @@ fn validated_fields_keep_their_values() {
         Value::from(forward_chat(body.clone()).unwrap().members),
         body
     );
+}
+
+fn tool(name: &str, parameters: &Value) -> Value {
+    json!({"type": "function", "function": {"name": name, "parameters": parameters}})
+}
+
+fn forward_tools(tools: &[Value], choice: &str) -> ForwardedFields {
+    let messages = json!([{"role": "user", "content": "a"}]);
+    forward_chat(json!({"messages": messages, "tools": tools, "tool_choice": choice})).unwrap()
+}
+
+#[test]
+fn forced_tools_are_relaxed_to_fit_together() {
+    let bounded = |index: usize| tool(&format!("t{index}"), &json!({"maxLength": 200 + index}));
+    let tools: Vec<_> = (0..17).map(bounded).collect();
+    let fields = forward_tools(&tools, "required");
+    assert_eq!(fields.get("tools")[16], tool("t16", &json!({})));
+}
+
+#[test]
+fn unenforced_tools_lose_only_what_could_crash_an_engine() {
+    let optional = (0..260).map(|index| (format!("p{index}"), json!({"maxLength": 9})));
+    let large = [
+        tool("a", &json!({"properties": Map::from_iter(optional)})),
+        tool("b", &json!({"enum": vec!["(a)".repeat(10); 3_000]})),
+    ];
+    let nested = "(".repeat(100_000) + &")".repeat(100_000);
+    let hostile = [tool("c", &json!({"pattern": nested, "$ref": "#//default"}))];
+
+    for choice in ["auto", "none"] {
+        let fields = forward_tools(&large, choice);
+        assert_eq!(*fields.get("tools"), json!(large));
+        assert_eq!(fields.get("tool_choice"), choice);
+
+        let fields = forward_tools(&hostile, choice);
+        assert_eq!(fields.get("tools")[0], tool("c", &json!({})));
+    }
+}
+
+#[test]
+fn past_arguments_keep_their_text() {
+    let texts = ["{broken", r#"{"a": 1.10, "b": 12345678901234567890123}"#];
+    let calls = texts.map(|text| json!({"function": {"name": "f", "arguments": text}}));
+    let body = json!({"messages": [{"role": "assistant", "tool_calls": calls}]});
+
+    let fields = forward_chat(body).unwrap();
+    let calls = &fields.get("messages")[0]["tool_calls"];
+    assert_eq!(calls[0]["function"]["arguments"], "{}");
+    assert_eq!(calls[1]["function"]["arguments"], texts[1]);
 }
