@@ -12,7 +12,9 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 
 use minijinja::machinery::{self, CodeGenerator, Instruction, Instructions};
-use minijinja::value::{DynObject, Enumerator, Kwargs, Object, ObjectRepr, ValueKind};
+use minijinja::value::{
+    DynObject, Enumerator, Kwargs, Object, ObjectRepr, Rest, ValueKind, ValueOrKwargs,
+};
 use minijinja::{AutoEscape, Environment, Error, ErrorKind, State, Value, filters};
 use parking_lot::Mutex;
 
@@ -21,6 +23,10 @@ use crate::preprocess::WorkBudget;
 
 /// Leaves room above the 128 levels of a request's JSON.
 const MAX_DEPTH: usize = 192;
+/// The arguments of a call after `*list` is unpacked.
+const MAX_ARGUMENTS: usize = 1_024;
+/// `map` can apply itself, and recurses once for each argument.
+const MAX_MAP_ARGUMENTS: usize = 16;
 /// MiniJinja's rate.
 const BYTES_PER_FUEL: usize = 64;
 /// What a value costs besides its text.
@@ -33,6 +39,7 @@ pub const STACK_BYTES: usize = 8 << 20;
 // These names are not identifiers, so a template cannot redefine them.
 /// The context variable that holds the [`WorkBudget`].
 const BUDGET: &str = "<budget>";
+const ARGUMENTS: &str = "<arguments>";
 const ASSIGN: &str = "<assign>";
 const CHARGE: &str = "<charge>";
 const COLLECT: &str = "<collect>";
@@ -95,6 +102,9 @@ fn with_stack<T>(work: impl FnOnce() -> T) -> T {
 
 /// Adds the checks that a [`Program`] calls, and replaces the built-ins that would evade them.
 pub(super) fn install(environment: &mut Environment<'_>) {
+    environment.add_test(ARGUMENTS, |count: usize| {
+        limit_arguments(count, MAX_ARGUMENTS)
+    });
     environment.add_test(ASSIGN, assign);
     environment.add_test(CHARGE, charge);
     environment.add_test(IS_LAZY, is_lazy);
@@ -105,6 +115,7 @@ pub(super) fn install(environment: &mut Environment<'_>) {
     environment.add_function("joiner", |separator: Option<&str>| {
         minijinja_contrib::globals::joiner(separator.map(Value::from))
     });
+    environment.add_filter("map", map);
     environment.add_filter("reverse", |state: &State, value: &Value| {
         collect(state, filters::reverse(value)?)
     });
@@ -217,6 +228,8 @@ fn emit_checked<'source>(
             output.push(Slice);
             collect_top(output, IS_LAZY);
         }
+        // This leaves the number of arguments on the stack.
+        UnpackLists(_) => output.extend([instruction, DupTop, test(ARGUMENTS), DiscardTop]),
         // A loop keeps the arguments of `changed`. The first argument is the loop itself.
         CallMethod("changed", Some(count)) => {
             output.push(BuildList(Some(usize::from(count) - 1)));
@@ -239,6 +252,20 @@ fn emit_checked<'source>(
         }
         _ => output.push(instruction),
     }
+}
+
+fn limit_arguments(count: usize, limit: usize) -> Result<bool, Error> {
+    if count > limit {
+        let message = format!("a call has more than {limit} arguments");
+        return Err(Error::new(ErrorKind::InvalidOperation, message));
+    }
+    Ok(true)
+}
+
+/// The only filter that calls filters by name. No test calls a filter or another test.
+fn map(state: &mut State, value: Value, args: Rest<ValueOrKwargs>) -> Result<Vec<Value>, Error> {
+    limit_arguments(args.len(), MAX_MAP_ARGUMENTS)?;
+    filters::map(state, value, args)
 }
 
 /// Charges a container for its expanded size. Returns [`is_lazy`].

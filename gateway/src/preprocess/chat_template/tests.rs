@@ -305,6 +305,22 @@ fn deep_and_cyclic_values_are_refused_before_the_fuel_runs_out() {
 }
 
 #[test]
+fn calls_with_too_many_arguments_are_refused() {
+    for source in [
+        "{{ 'a' | map(*(['map'] * 6000)) | list }}".to_owned(),
+        format!("{{{{ 'a' | map({}'upper') }}}}", "'map', ".repeat(20)),
+        "{{ '{}'.format(*range(2000)) }}".to_owned(),
+    ] {
+        assert_eq!(
+            failure(&source),
+            Some(ErrorKind::InvalidOperation),
+            "{source}"
+        );
+    }
+    assert_eq!(failure("{{ [['a']] | map('map', 'upper') | list }}"), None);
+}
+
+#[test]
 fn large_values_are_refused_before_they_are_allocated() {
     let doubling = "{% set ns.x = [ns.x, ns.x] %}{% set ns.y = [ns.y, ns.y] %}";
     for source in [
