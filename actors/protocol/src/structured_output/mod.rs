@@ -105,9 +105,9 @@ impl StructuredOutput {
     fn check_complexity(&self) -> Result<(), ComplexityError> {
         let mut budget = Budget::default();
         match self {
-            Self::Schema(text) => budget.add_schema(text),
-            Self::Regex(pattern) => budget.add_regex(pattern),
-            Self::Grammar(text) => budget.add_grammar(text),
+            Self::Schema(text) => complexity::check_schema(text, &mut budget),
+            Self::Regex(pattern) => complexity::check_regex(pattern, &mut budget),
+            Self::Grammar(text) => complexity::check_grammar(text, &mut budget),
             Self::Tag(tag) => charge_format(&tag.format, &mut budget),
             Self::Choice(_) | Self::Object => Ok(()),
         }
@@ -159,9 +159,15 @@ fn charge_format(root: &Format, budget: &mut Budget) -> Result<(), ComplexityErr
     let mut pending = vec![root];
     while let Some(format) = pending.pop() {
         match format {
-            Format::Value(schema, _) if seen.insert(format) => budget.add_schema(&schema.text)?,
-            Format::Regex(pattern) if seen.insert(format) => budget.add_regex(pattern)?,
-            Format::Grammar(text) if seen.insert(format) => budget.add_grammar(text)?,
+            Format::Value(schema, _) if seen.insert(format) => {
+                complexity::check_schema(&schema.text, budget)?
+            }
+            Format::Regex(pattern) if seen.insert(format) => {
+                complexity::check_regex(pattern, budget)?
+            }
+            Format::Grammar(text) if seen.insert(format) => {
+                complexity::check_grammar(text, budget)?
+            }
             Format::Triggered { rules, .. } => pending.extend(rules.iter().map(|(_, rule)| rule)),
             Format::Sequence(formats) | Format::OneOf(formats) => pending.extend(formats),
             Format::Optional(format) | Format::Repeated(format) => pending.push(format),

@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use starling_ids::{Incarnation, WorkerId};
 
-use super::QUARANTINE_DURATION;
 use crate::catalog::{Catalog, CatalogEngine};
 
+/// How long deaths are remembered, and so how long a quarantine or a confinement lasts.
+pub const QUARANTINE_DURATION: Duration = Duration::from_secs(600);
 /// How long service discovery may take to show that an engine has died, on an overloaded machine.
 pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long after its engine a node may stop for both to count as one lost machine.

@@ -10,10 +10,9 @@ use std::time::Duration;
 use starling_ids::WorkerId;
 use starling_protocol::health::Fingerprint;
 
-use super::QUARANTINE_DURATION;
 use super::attempt::{Attempt, Stage};
 use super::confinement::{Crash, Evidence};
-use super::deaths::{CONFIRMATION_TIMEOUT, EngineDeaths, Loss};
+use super::deaths::{CONFIRMATION_TIMEOUT, EngineDeaths, Loss, QUARANTINE_DURATION};
 
 /// A tenant's further lost requests are recorded without their fingerprints.
 const MAX_LOST_REQUESTS: usize = 4_096;

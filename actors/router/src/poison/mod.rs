@@ -26,6 +26,7 @@ use std::time::Duration;
 
 pub(crate) use attempt::{Attempt, RequestKey, Stage, TenantKey};
 pub(crate) use deaths::EngineRun;
+pub use deaths::QUARANTINE_DURATION;
 use deaths::{EngineDeaths, Loss};
 use starling_ids::{RequestId, WorkerId};
 use starling_protocol::health::{Fingerprint, QuarantineEntry, QuarantinedRequest};
@@ -34,9 +35,6 @@ pub(crate) use tenants::TenantVerdict;
 use tenants::Tenants;
 
 use crate::catalog::Catalog;
-
-/// How long a request stays in quarantine, and how long strikes are remembered.
-pub const QUARANTINE_DURATION: Duration = Duration::from_secs(600);
 
 const SUSPECT_STRIKES: usize = 2;
 /// Strikes that identify a poison request if it was isolated for the last one. Otherwise it takes

@@ -12,11 +12,10 @@ use foldhash::quality::FixedState;
 use starling_ids::{ModelId, WorkerId};
 use starling_protocol::health::{ConfinedTenant, Fingerprint, RequestShape};
 
-use super::QUARANTINE_DURATION;
 use super::attempt::{Attempt, RequestKey, Stage, TenantKey};
 use super::canaries::Canaries;
 use super::confinement::{Crash, Evidence, Exposure};
-use super::deaths::{EngineDeaths, Loss, MACHINE_LOSS_WINDOW};
+use super::deaths::{EngineDeaths, Loss, MACHINE_LOSS_WINDOW, QUARANTINE_DURATION};
 use super::losses::Losses;
 use crate::catalog::Catalog;
 

@@ -332,7 +332,7 @@ fn engine_is_down_only_if_a_reachable_node_says_so() {
         (NodeState::Alive, WorkerPhase::Down, Some((2, true))),
         (NodeState::Alive, WorkerPhase::Paused, Some((2, false))),
         (NodeState::Alive, WorkerPhase::Draining, Some((2, false))),
-        (NodeState::Suspect, WorkerPhase::Down, None),
+        (NodeState::Suspect, WorkerPhase::Down, Some((2, true))),
         (NodeState::Unreachable, WorkerPhase::Down, None),
     ] {
         let mut instance = worker(0, Lifecycle::Warming, &caps);

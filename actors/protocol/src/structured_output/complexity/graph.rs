@@ -1,6 +1,6 @@
 //! Measures the depth and the expanded size of a constraint's elements.
 
-use super::{ComplexityError, MAX_DEPTH, MAX_EXPANDED_SIZE, Result, ensure};
+use super::budget::{ComplexityError, MAX_DEPTH, MAX_EXPANDED_SIZE, Result, ensure};
 
 /// The index of a subschema, group or rule.
 pub(super) type NodeId = usize;

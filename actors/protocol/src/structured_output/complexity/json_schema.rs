@@ -6,9 +6,11 @@ use std::collections::{HashMap, HashSet};
 
 use serde_json::Value;
 
+use super::budget::{
+    Budget, ComplexityError, MAX_COUNT, MAX_NESTING, MAX_PATTERN_BYTES, Result, ensure,
+};
 use super::graph::{Edge, Graph, NodeId};
-use super::{Budget, ComplexityError, MAX_COUNT, MAX_NESTING, Result, ensure, syntax};
-use crate::structured_output::MAX_CONSTRAINT_BYTES;
+use super::syntax;
 use crate::structured_output::keywords::{required, resolve};
 
 const COUNT_KEYWORDS: [&str; 8] = [
@@ -92,7 +94,7 @@ impl<'a> SchemaReader<'a> {
 
         let keys = member_names(&schema["patternProperties"]);
         for pattern in keys.chain(schema["pattern"].as_str()) {
-            ensure(pattern.len() <= MAX_CONSTRAINT_BYTES, ComplexityError::Size)?;
+            ensure(pattern.len() <= MAX_PATTERN_BYTES, ComplexityError::Size)?;
             if self.budget.patterns.insert(pattern.to_owned()) {
                 syntax::check_regex(pattern, self.budget)?;
             }

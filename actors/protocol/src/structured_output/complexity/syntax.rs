@@ -6,16 +6,17 @@ use std::collections::HashMap;
 
 use serde_json::{Deserializer, Value};
 
+use super::budget::{Budget, ComplexityError, MAX_NESTING, MAX_POSITIONS, Result, ensure};
 use super::graph::{Edge, Graph, NodeId};
-use super::{Budget, ComplexityError, MAX_NESTING, MAX_POSITIONS, Result, ensure, json_schema};
+use super::json_schema;
 
-pub(super) fn check_regex(pattern: &str, budget: &mut Budget) -> Result {
+pub(crate) fn check_regex(pattern: &str, budget: &mut Budget) -> Result {
     let mut reader = SyntaxReader::new(budget);
     reader.read_regex(pattern)?;
     reader.graph.check()
 }
 
-pub(super) fn check_grammar(text: &str, budget: &mut Budget) -> Result {
+pub(crate) fn check_grammar(text: &str, budget: &mut Budget) -> Result {
     // Holds even if an engine disagrees about the dialect, or about where a string or comment ends.
     let brackets = text.matches('[').count() as u64;
     ensure(brackets <= MAX_POSITIONS, ComplexityError::Positions)?;
