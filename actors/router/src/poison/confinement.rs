@@ -66,6 +66,15 @@ impl Pool<'_> {
     }
 }
 
+/// How far a tenant's untested requests may spread.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CanaryLimit {
+    /// Half of the smallest pool.
+    pub(super) num_workers: usize,
+    /// Set for fewer than four workers, where any two requests that overlap would reach the limit.
+    pub(super) is_only_for_constraints: bool,
+}
+
 /// A model's workers, given the crashes at which one tenant was present.
 #[derive(Debug)]
 pub(super) struct Exposure<'a>([Pool<'a>; 2]);
@@ -90,10 +99,13 @@ impl<'a> Exposure<'a> {
         Self(pools)
     }
 
-    /// Returns half the size of the smallest pool, or `None` if none has a worker to spare.
-    pub(super) fn max_canary_workers(&self) -> Option<usize> {
+    /// Returns `None` if no pool has a worker to spare.
+    pub(super) fn canary_limit(&self) -> Option<CanaryLimit> {
         let pools = self.0.iter().filter(|pool| pool.len() > 1);
-        pools.map(Pool::half).min()
+        Some(CanaryLimit {
+            num_workers: pools.map(Pool::half).min()?,
+            is_only_for_constraints: self.0.iter().all(|pool| pool.half() == 1),
+        })
     }
 
     pub(super) fn needs_confinement(&self) -> bool {

@@ -14,7 +14,7 @@ use starling_protocol::health::{ConfinedTenant, Fingerprint, RequestShape};
 
 use super::attempt::{Attempt, RequestKey, Stage, TenantKey};
 use super::canaries::Canaries;
-use super::confinement::{Crash, Evidence, Exposure};
+use super::confinement::{CanaryLimit, Crash, Evidence, Exposure};
 use super::deaths::{EngineDeaths, Loss, MACHINE_LOSS_WINDOW, QUARANTINE_DURATION};
 use super::losses::Losses;
 use crate::catalog::Catalog;
@@ -90,7 +90,7 @@ impl Tenant {
 pub(super) struct Tenants {
     tenants: BTreeMap<TenantKey, Tenant>,
     /// Lacks the models that have a single worker.
-    max_canary_workers: BTreeMap<ModelId, usize>,
+    canary_limits: BTreeMap<ModelId, CanaryLimit>,
     /// When each worker got the latest of the requests that it has run well.
     last_success: BTreeMap<WorkerId, Duration>,
     /// Whether a loss may have changed a verdict since the last review.
@@ -119,8 +119,9 @@ impl Tenants {
             None => {}
         }
 
-        let limit = self.max_canary_workers.get(&key.tenant.model);
-        let limit = limit.map(|limit| limit.saturating_sub(tenant.crashes.len()));
+        let limit = (self.canary_limits.get(&key.tenant.model))
+            .filter(|limit| !limit.is_only_for_constraints || tenant.has_new_constraint(key.shape))
+            .map(|limit| limit.num_workers.saturating_sub(tenant.crashes.len()));
         match limit.and_then(|limit| tenant.canaries.restrict(key.shape, limit)) {
             Some(workers) => TenantVerdict::Canary(workers.into()),
             None => TenantVerdict::Anywhere,
@@ -205,9 +206,9 @@ impl Tenants {
         now: Duration,
     ) -> Vec<ConfinedTenant> {
         self.needs_review = false;
-        self.max_canary_workers = (catalog.announced.iter())
+        self.canary_limits = (catalog.announced.iter())
             .filter_map(|model| {
-                let limit = Exposure::new(catalog, model, &[]).max_canary_workers()?;
+                let limit = Exposure::new(catalog, model, &[]).canary_limit()?;
                 Some((model.clone(), limit))
             })
             .collect();

@@ -129,7 +129,7 @@ fn burst_of_poison_requests_crashes_a_bounded_share() {
     };
     let trust = |fleet: &mut Fleet| earn_trust(fleet, HOSTILE);
 
-    assert_contained(&[3, 4, 8], |_| {}, |fleet, _| burst(fleet, |_| None));
+    assert_contained(&[4, 8], |_| {}, |fleet, _| burst(fleet, |_| None));
     assert_contained(&[4, 8], send_one_healthy_request, |fleet, _| {
         burst(fleet, |_| None)
     });
