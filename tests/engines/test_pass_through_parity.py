@@ -119,7 +119,8 @@ def test_engine_mode(cluster: Cluster, kind: type[Engine]) -> None:
     assert actual.text == expected.text
     assert actual.usage["total_tokens"] == expected.usage["total_tokens"]
     actual = node.complete("1, 2, 3,", stop="6")
-    assert actual.text == engine.complete("1, 2, 3,", stop="6").text
+    # llama.cpp ignores a stop string outside a list.
+    assert actual.text == engine.complete("1, 2, 3,", stop=["6"]).text
     if kind is Vllm:
         actual, expected = (
             client.complete("1, 2,", echo=True, logprobs=1) for client in (node, engine)

@@ -67,7 +67,9 @@ async fn new_nodes_serve_an_adapter_after_a_cluster_restart_without_its_source()
     let _worker = fleet.add_worker("late", &[]).await;
     assert_eq!(fleet.complete("law").await, expected);
 
-    let args = ["--role", "gateway", "--http", "127.0.0.1:0"];
+    let keys = fleet.cluster.path().join("api-keys");
+    let mut args = vec!["--role", "gateway", "--http", "127.0.0.1:0"];
+    args.extend(["--api-keys-file", keys.to_str().unwrap()]);
     let second = fleet
         .cluster
         .join("second", &[&fleet.gateway.address], &args)
