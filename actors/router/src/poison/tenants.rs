@@ -119,8 +119,12 @@ impl Tenants {
             None => {}
         }
 
+        // Crashes shrink the fleet, which must not release the requests that wait.
+        let is_suspect = tenant.canaries.has_waited
+            || !tenant.crashes.is_empty()
+            || tenant.has_new_constraint(key.shape);
         let limit = (self.canary_limits.get(&key.tenant.model))
-            .filter(|limit| !limit.is_only_for_constraints || tenant.has_new_constraint(key.shape))
+            .filter(|limit| is_suspect || !limit.is_only_for_constraints)
             .map(|limit| limit.num_workers.saturating_sub(tenant.crashes.len()));
         match limit.and_then(|limit| tenant.canaries.restrict(key.shape, limit)) {
             Some(workers) => TenantVerdict::Canary(workers.into()),
