@@ -101,8 +101,9 @@ fn discovery_messages() {
         "labels": {"zone": "a"}, "removals": {"recent": [[1, 2]], "truncated_version": 3},
         "instance_details": [{
             "labels": {"engine": "b"}, "card": (vec![4; 32]), "bundle": (vec![5; 32]),
-            "capacity": 6, "layout": 7,
+            "capacity": 6, "layout": 7, "status": [8],
         }],
+        "status": [9],
     });
     let patch = json!({
         "node": "a", "incarnation": 1, "version": 2, "base_version": 3, "num_instances": 4,

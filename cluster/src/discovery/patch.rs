@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use starling_ids::{EndpointName, Incarnation, ModelId, NodeId};
 use thiserror::Error;
@@ -58,6 +59,8 @@ struct RecordDetails {
     labels: BTreeMap<String, String>,
     removals: RemovalLog,
     instance_details: Vec<InstanceDetails>,
+    #[serde(default)]
+    status: Bytes,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,6 +70,8 @@ struct InstanceDetails {
     bundle: Option<BlobDigest>,
     capacity: Option<u32>,
     layout: Option<u64>,
+    #[serde(default)]
+    status: Bytes,
 }
 
 /// Failure to apply a patch.
@@ -101,11 +106,13 @@ impl RecordPatch {
             bundle: instance.bundle,
             capacity: instance.capacity,
             layout: instance.layout,
+            status: instance.status.clone(),
         });
         let record_details = RecordDetails {
             labels: record.labels.clone(),
             removals: record.removals.clone(),
             instance_details: instance_details.collect(),
+            status: record.status.clone(),
         };
         // A replica built from a summary has no details to send.
         let record_details = (!record.partial).then_some(record_details);
@@ -197,6 +204,7 @@ impl RecordPatch {
                 bundle: details.bundle,
                 capacity: details.capacity,
                 layout: details.layout,
+                status: details.status,
             };
             instances.insert(summary.endpoint, instance);
         }
@@ -225,6 +233,7 @@ impl RecordPatch {
             removals,
             partial,
             uses_api_keys: self.uses_api_keys,
+            status: details.status,
         };
 
         if encoded_len(&record) > MAX_RECORD_BYTES {

@@ -1,10 +1,11 @@
 //! Changes to a node's service discovery record that are small enough to piggyback on gossip.
 //!
-//! Deltas cover lifecycle and label updates of existing instances (served endpoints). For any other
-//! change, peers must pull the record.
+//! Deltas cover lifecycle, label and status updates of existing instances (served endpoints). For
+//! any other change, peers must pull the record.
 
 use std::collections::{BTreeMap, VecDeque};
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::node::endpoint_hash;
@@ -24,6 +25,9 @@ pub enum InstanceChange {
     /// Inserts or overwrites a label.
     #[serde(rename = "l")]
     Label(u64, String, String),
+    /// Replaces the status.
+    #[serde(rename = "s")]
+    Status(u64, Bytes),
 }
 
 /// All changes between `base_version` and the version of the enclosing broadcast.
@@ -45,7 +49,9 @@ impl RecordDelta {
 
         let mut record = current.clone();
         for change in &self.changes {
-            let (InstanceChange::Lifecycle(hash, _) | InstanceChange::Label(hash, ..)) = change;
+            let (InstanceChange::Lifecycle(hash, _)
+            | InstanceChange::Label(hash, ..)
+            | InstanceChange::Status(hash, _)) = change;
             let target = record
                 .instances
                 .iter_mut()
@@ -56,8 +62,11 @@ impl RecordDelta {
                 InstanceChange::Label(_, key, value) if !current.partial => {
                     target.labels.insert(key.clone(), value.clone());
                 }
-                // A partial record has no labels yet. They arrive with the full record.
-                InstanceChange::Label(..) => {}
+                InstanceChange::Status(_, status) if !current.partial => {
+                    target.status = status.clone();
+                }
+                // A partial record has no labels or status yet. They arrive with the full record.
+                InstanceChange::Label(..) | InstanceChange::Status(..) => {}
             }
             target.modified_version = version;
         }
@@ -96,6 +105,8 @@ impl RecentChanges {
                 let key = match change {
                     InstanceChange::Lifecycle(hash, _) => (*hash, None),
                     InstanceChange::Label(hash, key, _) => (*hash, Some(key.as_str())),
+                    // No label has an empty key.
+                    InstanceChange::Status(hash, _) => (*hash, Some("")),
                 };
                 latest.entry(key).or_insert(change);
             }
@@ -112,7 +123,7 @@ impl RecentChanges {
     }
 }
 
-/// Returns `None` unless all changes are instance lifecycle transitions or label upserts.
+/// Returns `None` unless all changes are instance lifecycle transitions, label upserts or statuses.
 fn diff_instances(before: &NodeRecord, after: &NodeRecord) -> Option<Vec<InstanceChange>> {
     let same_node_fields = before.http == after.http
         && before.uses_api_keys == after.uses_api_keys
@@ -120,6 +131,7 @@ fn diff_instances(before: &NodeRecord, after: &NodeRecord) -> Option<Vec<Instanc
         && before.software == after.software
         && before.protocol == after.protocol
         && before.labels == after.labels
+        && before.status == after.status
         && before.removals == after.removals
         && before.address == after.address
         && before.instances.len() == after.instances.len();
@@ -133,6 +145,9 @@ fn diff_instances(before: &NodeRecord, after: &NodeRecord) -> Option<Vec<Instanc
         if new.lifecycle != old.lifecycle {
             changes.push(InstanceChange::Lifecycle(hash, new.lifecycle));
         }
+        if new.status != old.status {
+            changes.push(InstanceChange::Status(hash, new.status.clone()));
+        }
         for (key, value) in &new.labels {
             if old.labels.get(key) != Some(value) {
                 changes.push(InstanceChange::Label(hash, key.clone(), value.clone()));
@@ -144,6 +159,7 @@ fn diff_instances(before: &NodeRecord, after: &NodeRecord) -> Option<Vec<Instanc
             lifecycle: old.lifecycle,
             modified_version: old.modified_version,
             labels: old.labels.clone(),
+            status: old.status.clone(),
             ..new.clone()
         };
         if label_removed || reverted != *old {

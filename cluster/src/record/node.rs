@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use starling_ids::{EndpointName, Incarnation, ModelId, NodeId};
 use twox_hash::XxHash3_64;
@@ -61,7 +62,7 @@ pub struct Instance {
     /// Record version at which the instance last changed. Set automatically when the record is
     /// published.
     pub modified_version: u64,
-    /// Free-form labels, such as `engine`.
+    /// Free-form labels, such as `zone`.
     pub labels: BTreeMap<String, String>,
     /// Metadata blob that is opaque to discovery, such as a worker's model card.
     pub card: Option<BlobDigest>,
@@ -71,6 +72,9 @@ pub struct Instance {
     pub capacity: Option<u32>,
     /// Hash of the KV cache layout. Block transfers require equal layouts.
     pub layout: Option<u64>,
+    /// State of the service that is opaque to discovery, such as a worker's phase.
+    #[serde(default)]
+    pub status: Bytes,
 }
 
 impl Instance {
@@ -87,6 +91,7 @@ impl Instance {
             bundle: None,
             capacity: None,
             layout: None,
+            status: Bytes::new(),
         }
     }
 }
@@ -144,12 +149,15 @@ pub struct NodeRecord {
     pub instances: Vec<Instance>,
     /// Recently removed instances.
     pub removals: RemovalLog,
-    /// Set if only the summary has arrived: labels, cards, bundles, capacities and layouts are
-    /// missing.
+    /// Set if only the summary has arrived: labels, statuses, cards, bundles, capacities and
+    /// layouts are missing.
     pub partial: bool,
     /// Whether the node authenticates HTTP clients with API keys.
     #[serde(default)]
     pub uses_api_keys: bool,
+    /// State of the node that is opaque to discovery.
+    #[serde(default)]
+    pub status: Bytes,
 }
 
 impl NodeRecord {
@@ -169,6 +177,7 @@ impl NodeRecord {
             removals: RemovalLog::default(),
             partial: false,
             uses_api_keys: false,
+            status: Bytes::new(),
         }
     }
 

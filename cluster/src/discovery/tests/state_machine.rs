@@ -518,6 +518,8 @@ enum Mutation {
     SetLifecycle(usize, u8),
     Label(usize, u8),
     NodeLabel(u8),
+    Status(usize, u8),
+    NodeStatus(u8),
 }
 
 fn mutation() -> impl Strategy<Value = Mutation> {
@@ -527,6 +529,8 @@ fn mutation() -> impl Strategy<Value = Mutation> {
         (0..50usize, 0..6u8).prop_map(|(index, state)| Mutation::SetLifecycle(index, state)),
         (0..50usize, 0..9u8).prop_map(|(index, value)| Mutation::Label(index, value)),
         (0..9u8).prop_map(Mutation::NodeLabel),
+        (0..50usize, 0..9u8).prop_map(|(index, value)| Mutation::Status(index, value)),
+        (0..9u8).prop_map(Mutation::NodeStatus),
     ]
 }
 
@@ -560,6 +564,12 @@ fn apply_mutation(local: &LocalRecord, mutation: &Mutation) {
             }
         }
         Mutation::NodeLabel(value) => drop(record.labels.insert("n".into(), value.to_string())),
+        Mutation::Status(id, value) => {
+            if let Some(index) = find(record, *id) {
+                record.instances[index].status = vec![*value].into();
+            }
+        }
+        Mutation::NodeStatus(value) => record.status = vec![*value].into(),
     });
 
     assert!(
