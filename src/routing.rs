@@ -4,8 +4,11 @@
 //! workers. Both receive a [`ScoringContext`] with the request, the [`WorkerTable`] and each
 //! worker's prefix cache hits. See `examples/custom_scorer.rs`.
 
-pub use starling_protocol::constraints::{LabelSelector, Labels, RoutingConstraints};
+pub use starling_protocol::constraints::{
+    LabelSelector, Labels, RoutingConstraints, WorkerAttributes,
+};
 pub use starling_protocol::load::StepRates;
+pub use starling_protocol::status::WorkerStatus;
 pub use starling_router::policy::{
     Filter, Params, PolicyConfig, PolicyError, PolicyName, Scorer, ScoringContext, Table, Value,
 };

@@ -24,6 +24,7 @@ use starling_metrics::Metric;
 use starling_platform::thread::spawn_blocking;
 use starling_protocol::adapters::RegisteredAdapter;
 use starling_protocol::desired_state::DesiredState;
+use starling_protocol::status::WorkerStatus;
 use starling_sdk::{CoreMesh, InstanceKind, ModelId, NodeId, RpcError};
 use tempfile::TempDir;
 
@@ -154,10 +155,12 @@ impl AdapterCache {
 
     /// Returns the nodes whose workers have loaded the adapter.
     fn list_holders(&self, digest: &str) -> Vec<NodeId> {
+        let has_loaded =
+            |status: WorkerStatus| status.adapters.keys().any(|name| name.ends_with(digest));
         let snapshot = self.mesh.snapshot();
         snapshot
             .instances(InstanceKind::Worker)
-            .filter(|(_, worker)| worker.labels.keys().any(|key| key.ends_with(digest)))
+            .filter(|(_, worker)| WorkerStatus::decode(&worker.status).is_ok_and(has_loaded))
             .map(|(view, _)| view.record.node.clone())
             .collect()
     }

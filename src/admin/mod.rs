@@ -8,6 +8,7 @@ mod handlers;
 mod key_rotation;
 mod responses;
 mod status;
+mod status_fields;
 mod traffic;
 mod ui_data;
 
@@ -24,8 +25,8 @@ pub use responses::{
     NodeFailure, NodeRow, PlansResponse, QuarantineResponse, RequestRow, RequestsResponse,
     WorkerRow, WorkersResponse,
 };
+pub(crate) use status::MISSING_KEY_FILE;
 pub use status::{ClusterHealth, ClusterStatus, ModelState, ModelStatus, StatusProblem};
-pub(crate) use status::{KEYLESS_LABEL, MISSING_KEY_FILE};
 pub(crate) use traffic::TrafficRecorder;
 pub(crate) use ui_data::dashboard_json;
 

@@ -17,18 +17,16 @@ use starling_cluster::supervision;
 use starling_cluster::transport::wire::{PROTOCOL, common_version};
 use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::adapters::{RegisteredAdapter, versioned_name};
-use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, REVISION_LABEL};
 use starling_protocol::decision::{AttemptStatus, DecisionRecord, RequestOutcome};
 use starling_protocol::disagg::DirectPath;
 use starling_protocol::endpoints;
 use starling_protocol::health::{ConfinedTenant, QuarantinedRequest, WorkerStats};
-use starling_protocol::phase::{
-    KV_CONNECTOR_LABEL, PHASE_LABEL, PHASE_REASON_LABEL, WEIGHTS_EPOCH_LABEL, WorkerPhase,
-};
+use starling_protocol::phase::WorkerPhase;
 use starling_protocol::session::SessionRecord;
-use starling_protocol::weights::RECONCILE_ERROR_LABEL;
-use starling_router::catalog::{Catalog, MODEL_VERSION_LABEL};
+use starling_protocol::status::{NodeStatus, WorkerStatus};
+use starling_router::catalog::Catalog;
 
+use super::status_fields::{node_fields, worker_fields};
 use crate::engines::managed::group;
 
 /// A cluster member.
@@ -53,6 +51,9 @@ pub struct NodeRow {
     /// Lifecycle state of the node's instance that is closest to serving, or `joining` until the
     /// node's service discovery record arrives.
     pub lifecycle: String,
+    /// The fields of the node's status that are set.
+    #[serde(default)]
+    pub status: BTreeMap<String, String>,
     /// User-defined node labels.
     pub labels: BTreeMap<String, String>,
     /// Address of another live process that claims this name. Reported only for the queried node.
@@ -76,7 +77,7 @@ pub struct InstanceRow {
     pub node_state: String,
     /// Served model, if any.
     pub model: Option<String>,
-    /// Instance labels. For a worker, also includes its node's deployment revision label.
+    /// The labels of a worker's node, or those that an application has given its service.
     pub labels: BTreeMap<String, String>,
     /// Maximum number of concurrent requests.
     pub capacity: Option<u32>,
@@ -91,6 +92,9 @@ pub struct InstanceRow {
     /// The name of a worker, as `NODE/INDEX`.
     #[serde(default)]
     pub worker: Option<String>,
+    /// The fields of a worker's status that are set, or a gateway's address.
+    #[serde(default)]
+    pub status: BTreeMap<String, String>,
 }
 
 /// A worker's published state, with the routers' view of it.
@@ -148,11 +152,13 @@ pub(super) fn worker_rows(snapshot: &Snapshot, routed: Vec<WorkerStats>) -> Vec<
             },
         };
 
-        let label = |key| instance.labels.get(key).cloned();
+        let status = WorkerStatus::decode(&instance.status).ok();
+        let status = status.as_ref();
         let (phase, phase_reason) = match view.state {
-            NodeState::Alive | NodeState::Suspect => {
-                (label(PHASE_LABEL), label(PHASE_REASON_LABEL))
-            }
+            NodeState::Alive | NodeState::Suspect => (
+                status.map(|status| status.phase.to_string()),
+                status.and_then(|status| status.phase_reason.clone()),
+            ),
             state => (
                 Some(WorkerPhase::Down.to_string()),
                 Some(format!("the node is {}", state.label())),
@@ -163,9 +169,9 @@ pub(super) fn worker_rows(snapshot: &Snapshot, routed: Vec<WorkerStats>) -> Vec<
             is_routed: position.is_ok(),
             phase,
             phase_reason,
-            weights_epoch: label(WEIGHTS_EPOCH_LABEL),
-            kv_connector: label(KV_CONNECTOR_LABEL),
-            reconcile_error: label(RECONCILE_ERROR_LABEL),
+            weights_epoch: status.and_then(|status| status.weights_epoch.clone()),
+            kv_connector: status.and_then(|status| status.kv_connector.clone()),
+            reconcile_error: status.and_then(|status| status.reconcile_error.clone()),
         })
     };
 
@@ -208,11 +214,10 @@ pub(crate) struct AdapterRow {
 impl AdapterRow {
     pub(super) fn new(name: &str, adapter: &RegisteredAdapter, catalog: &Catalog) -> Self {
         let versioned = versioned_name(name, &adapter.digest);
-        let label = format!("{ADAPTER_LABEL_PREFIX}{versioned}");
         let workers = catalog
             .live_versions(&adapter.model)
             .flat_map(|(_, version)| &version.workers)
-            .filter(|worker| worker.labels.contains_key(&label));
+            .filter(|worker| worker.status().adapters.contains_key(&versioned));
 
         Self {
             name: name.to_owned(),
@@ -427,6 +432,9 @@ pub(super) fn node_rows(
         instances: view.record.instances.len(),
         software: view.record.software.clone(),
         lifecycle: node_lifecycle(&view.record).label().to_owned(),
+        status: NodeStatus::decode(&view.record.status)
+            .map(|status| node_fields(&status))
+            .unwrap_or_default(),
         labels: view.record.labels.clone(),
         name_conflict: name_conflict
             .filter(|_| view.record.node == *local_node)
@@ -483,13 +491,16 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
                 _ => "no",
             };
 
-            let mut labels = instance.labels.clone();
-            if instance.kind == InstanceKind::Worker
-                && let Some(revision) = view.record.labels.get(REVISION_LABEL)
-            {
-                labels.insert(REVISION_LABEL.to_owned(), revision.clone());
-            }
-            let version = labels.remove(MODEL_VERSION_LABEL);
+            let status = WorkerStatus::decode(&instance.status).ok();
+            let (labels, fields) = match instance.kind {
+                InstanceKind::Worker => (&view.record.labels, status.as_ref().map(worker_fields)),
+                InstanceKind::Gateway => {
+                    let address = |http: SocketAddr| [("http".to_owned(), http.to_string())].into();
+                    (&instance.labels, view.record.http.map(address))
+                }
+                InstanceKind::Router | InstanceKind::Service => (&instance.labels, None),
+            };
+            let version = status.and_then(|status| Some(status.model_version?.to_string()));
             let mode = version.as_ref().and_then(|version| modes.get(version));
 
             let index = endpoints::worker_index(&instance.endpoint);
@@ -506,7 +517,8 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
                 model: instance.model.as_ref().map(ToString::to_string),
                 version,
                 processing: mode.map(ToString::to_string),
-                labels,
+                labels: labels.clone(),
+                status: fields.unwrap_or_default(),
                 capacity: instance.capacity,
                 routable: routable.to_owned(),
                 excluded,
@@ -554,8 +566,15 @@ mod tests {
     use super::*;
 
     fn snapshot() -> Snapshot {
+        let status = WorkerStatus {
+            phase: WorkerPhase::Serving,
+            engine: "simulated".to_owned(),
+            is_in_process: true,
+            adapters: [("law".to_owned(), "1".to_owned())].into(),
+            ..WorkerStatus::default()
+        };
         let instance = |endpoint: &str, kind| Instance {
-            labels: [("engine".to_owned(), "simulated".to_owned())].into(),
+            status: status.encode(),
             capacity: Some(16),
             card: Some(BlobDigest([1; 32])),
             ..Instance::new(
@@ -612,6 +631,17 @@ mod tests {
             );
             assert!(rows[1].excluded.is_some());
         }
+    }
+
+    #[test]
+    fn worker_is_listed_with_its_status_and_its_nodes_labels() {
+        let row = &rows_with_card(&CardState::Missing)[1];
+        let expected = serde_json::json!({
+            "adapter.law": "1", "engine": "simulated", "in-process": "yes", "phase": "serving",
+            "role": "both",
+        });
+        assert_eq!(serde_json::json!(row.status), expected);
+        assert_eq!(Vec::from_iter(row.labels.keys()), ["zone"]);
     }
 
     #[test]

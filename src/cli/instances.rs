@@ -49,6 +49,7 @@ impl InstancesArgs {
             "model",
             "version",
             "processing",
+            "status",
             "labels",
         ];
         let mut out = table::with_columns(&columns);
@@ -65,6 +66,7 @@ impl InstancesArgs {
                 table::or_dash(row.model),
                 table::or_dash(row.version),
                 table::or_dash(row.processing),
+                table::labels(&row.status),
                 table::labels(&row.labels),
             ]);
         }

@@ -6,7 +6,6 @@ use super::admin_args::{AdminArgs, print_json};
 use super::error::CliError;
 use super::table;
 use crate::admin::{NodeRow, op};
-use crate::engines::managed::group::ANNOUNCEMENT_LABEL;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -50,12 +49,12 @@ impl NodesArgs {
             "http",
             "roles",
             "instances",
+            "status",
             "labels",
             "software",
         ];
         let mut out = table::with_columns(&columns);
-        for mut row in rows {
-            row.labels.remove(ANNOUNCEMENT_LABEL);
+        for row in rows {
             let name = row.name_conflict.map_or(row.name.clone(), |conflict| {
                 format!("{} (also {conflict})", row.name)
             });
@@ -68,6 +67,7 @@ impl NodesArgs {
                 table::or_dash(row.http),
                 row.roles.join(","),
                 row.instances.to_string(),
+                table::labels(&row.status),
                 table::labels(&row.labels),
                 row.software,
             ]);

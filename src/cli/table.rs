@@ -41,7 +41,7 @@ pub(super) fn or_dash<T: ToString>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
 }
 
-/// Formats labels as `key=value` pairs, or a dash if there are none.
+/// Formats labels or status fields as `key=value` pairs, or a dash if there are none.
 pub(super) fn labels(labels: &BTreeMap<String, String>) -> String {
     let mut pairs = labels.iter().map(|(key, value)| format!("{key}={value}"));
     or_dash((!labels.is_empty()).then(|| pairs.join(" ")))

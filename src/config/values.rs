@@ -182,7 +182,7 @@ mod tests {
     fn first_served_name_is_the_model_and_the_others_are_aliases() {
         let names = ServedNames::parse("my model,b, claude-*").unwrap();
         assert_eq!(names.name.as_str(), "my model");
-        assert_eq!(names.aliases.label(), Some("b,claude-*"));
+        assert_eq!(Vec::from_iter(names.aliases.iter()), ["b", "claude-*"]);
         for text in ["", "claude-*", "a,,b", "a,*b"] {
             assert_eq!(ServedNames::parse(text), None, "{text}");
         }

@@ -12,9 +12,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
+use starling_actors::catalog::instance_registration::update_node_status;
 use starling_actors::path_check::{CheckError, HostReport, PairReport, PathChecker};
 use starling_cluster::config::ClusterConfig;
-use starling_cluster::discovery::{NodeRecord, NodeState, PublishError, Snapshot};
+use starling_cluster::discovery::{NodeRecord, NodeState, Snapshot};
 use starling_cluster::membership::Seeds;
 use starling_cluster::mesh::{ClusterError, Mesh};
 use starling_cluster::security::{KeyFileError, KeyRing};
@@ -22,12 +23,11 @@ use starling_cuda::{CudaDevice, CudaError};
 use starling_ids::{NameError, NodeId};
 use starling_kv_transport::{Device, DeviceError, HostDevice, TransportPreference};
 use starling_platform::thread::spawn_blocking;
+use starling_protocol::status::{GpuCheckStage, NodeStatus};
 
 use crate::node::data_dir::{KEY_FILE, random_node_name};
 use crate::node::default_bind_address;
 
-/// The label under which a process announces its [`Stage`].
-const STAGE_LABEL: &str = "check-gpus";
 /// Holds the name of the checker that started a child.
 pub(crate) const PARENT_ENV: &str = "STARLING_CHECK_GPUS_PARENT";
 /// Leaves time to start the command on the other machines.
@@ -79,8 +79,6 @@ pub(crate) enum GpuCheckError {
     #[error(transparent)]
     Name(#[from] NameError),
     #[error(transparent)]
-    Publish(#[from] PublishError),
-    #[error(transparent)]
     Io(#[from] std::io::Error),
     #[error("the second process on this machine exited; see its message above")]
     ChildExited,
@@ -88,14 +86,6 @@ pub(crate) enum GpuCheckError {
         "gave up waiting for {0} after {WAIT_TIMEOUT:?}; check the seeds, --nodes and --key-file on all machines"
     )]
     TimedOut(&'static str),
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display, strum::EnumString)]
-#[strum(serialize_all = "lowercase")]
-enum Stage {
-    Child,
-    Checking,
-    Done,
 }
 
 /// One process's node and transfer actors.
@@ -131,11 +121,8 @@ impl Checker {
         })
     }
 
-    fn announce(&self, stage: Stage) -> Result<(), PublishError> {
-        self.mesh.publish(|record| {
-            let labels = &mut record.labels;
-            labels.insert(STAGE_LABEL.to_owned(), stage.to_string());
-        })
+    fn announce(&self, stage: GpuCheckStage) {
+        update_node_status(&self.mesh, |status| status.check_gpus = Some(stage));
     }
 
     async fn wait_for<T>(
@@ -158,7 +145,7 @@ impl Checker {
         filter: impl Fn(&NodeId) -> bool,
     ) -> Result<(), GpuCheckError> {
         let are_done = |snapshot: &Snapshot| {
-            let mut running = members(snapshot, &[Stage::Checking]);
+            let mut running = members(snapshot, &[GpuCheckStage::Checking]);
             (!running.any(|record| filter(&record.node))).then_some(())
         };
         self.wait_for("the other machines to finish", are_done)
@@ -171,9 +158,9 @@ impl Checker {
         let child_name = child_name(local.as_str());
 
         let find = |snapshot: &Snapshot| {
-            let mut children = members(snapshot, &[Stage::Child]);
+            let mut children = members(snapshot, &[GpuCheckStage::Child]);
             let child = children.find(|record| record.node.as_str() == child_name)?;
-            let checkers = members(snapshot, &[Stage::Checking, Stage::Done]);
+            let checkers = members(snapshot, &[GpuCheckStage::Checking, GpuCheckStage::Done]);
             let others = checkers.filter(|record| record.node != *local);
 
             let peers: Vec<_> = std::iter::once(child).chain(others).cloned().collect();
@@ -191,7 +178,7 @@ pub(crate) async fn check(
 ) -> Result<(), GpuCheckError> {
     let checker = Checker::start(options, &random_node_name()).await?;
     let local = checker.mesh.node();
-    checker.announce(Stage::Checking)?;
+    checker.announce(GpuCheckStage::Checking);
 
     // The child inherits the flags. It exits when its standard input closes.
     let address = checker.mesh.address();
@@ -231,7 +218,7 @@ pub(crate) async fn check(
         checking.await?;
     }
 
-    checker.announce(Stage::Done)?;
+    checker.announce(GpuCheckStage::Done);
     checker.wait_for_checkers(|node| node != local).await?;
     checker.mesh.leave().await;
     Ok(())
@@ -249,7 +236,7 @@ pub(crate) async fn serve_parent(
     options.bind = None;
 
     let checker = Checker::start(&options, &name).await?;
-    checker.announce(Stage::Child)?;
+    checker.announce(GpuCheckStage::Child);
     let parent_exit = spawn_blocking(|| std::io::stdin().read(&mut [0]));
     parent_exit.await.ok();
     Ok(())
@@ -261,9 +248,9 @@ fn child_name(parent: &str) -> String {
 
 fn members<'a>(
     snapshot: &'a Snapshot,
-    stages: &'a [Stage],
+    stages: &'a [GpuCheckStage],
 ) -> impl Iterator<Item = &'a Arc<NodeRecord>> {
-    let stage = |record: &NodeRecord| record.labels.get(STAGE_LABEL)?.parse().ok();
+    let stage = |record: &NodeRecord| NodeStatus::decode(&record.status).ok()?.check_gpus;
     let nodes = snapshot.nodes.iter();
     nodes
         .filter(|node| matches!(node.state, NodeState::Alive | NodeState::Suspect))

@@ -4,7 +4,6 @@
 //! like one that an operator started. The SDK's [`starling_sdk::WorkerLauncher`] is the client.
 
 pub(crate) mod command;
-mod labels;
 mod process;
 pub(crate) mod scaler;
 mod server;

@@ -19,7 +19,6 @@ use tokio::process::Command;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-use super::labels;
 use super::slots::Slot;
 use crate::config::{Key, WorkerProfile};
 use crate::process_group::ProcessGroup;
@@ -205,8 +204,7 @@ impl WorkerProcess {
         let mut settings: BTreeMap<_, _> =
             configured.map(|(key, text)| (*key, text.into())).collect();
 
-        let mut labels = self.parent.labels.clone();
-        labels.insert(labels::LAUNCHER.to_owned(), worker.launcher.to_string());
+        let labels = &self.parent.labels;
         let inherited = labels.iter().map(|(key, value)| format!("{key}={value}"));
         let own = settings
             .remove(&Key::labels)
@@ -226,9 +224,12 @@ impl WorkerProcess {
             .data_dir
             .join("workers")
             .join(self.slot.number.to_string());
+        let labels = inherited.chain(own).join(",");
+        if !labels.is_empty() {
+            settings.insert(Key::labels, labels.into());
+        }
         settings.extend([
             (Key::name, worker.node.as_str().into()),
-            (Key::labels, inherited.chain(own).join(",").into()),
             (Key::data_dir, data_dir.into()),
             (Key::key_file, self.parent.key_file.clone().into()),
         ]);

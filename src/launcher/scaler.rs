@@ -9,12 +9,11 @@ use starling_actors::planner::policy::ReplicaCounts;
 use starling_actors::planner::scaler::{ScaleRequest, Scaler, ScalerError};
 use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::disagg::WorkerRole;
+use starling_protocol::status::NodeStatus;
 use starling_sdk::{
     CallError, LaunchedWorker, LauncherRequest, LauncherStatus, Mesh, ProfileStatus, RpcErrorKind,
     WorkerState,
 };
-
-use super::labels;
 
 const ROLES: [WorkerRole; 3] = [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode];
 /// A worker that fails within this time fails the action, so the planner soon tries another node.
@@ -29,17 +28,20 @@ pub(crate) struct ProfileScaler {
 }
 
 impl ProfileScaler {
-    fn is_offered(&self, model: &ModelId, role: WorkerRole) -> bool {
+    /// Returns whether the published status of any node with a launcher satisfies `holds`.
+    fn any_launcher(&self, holds: impl FnMut(NodeStatus) -> bool) -> bool {
         let snapshot = self.mesh.snapshot();
         let endpoint = LauncherRequest::endpoint();
-        let offer = labels::offer_value(model, role);
-        let launchers = snapshot
-            .nodes
-            .iter()
-            .filter_map(|view| view.record.instance(&endpoint));
-        launchers
-            .flat_map(|launcher| launcher.labels.values())
-            .any(|value| *value == offer)
+        let records = snapshot.nodes.iter().map(|view| &view.record);
+        records
+            .filter(|record| record.instance(&endpoint).is_some())
+            .filter_map(|record| NodeStatus::decode(&record.status).ok())
+            .any(holds)
+    }
+
+    fn is_offered(&self, model: &ModelId, role: WorkerRole) -> bool {
+        let offer = (model.clone(), role);
+        self.any_launcher(|status| status.profiles.values().any(|profile| *profile == offer))
     }
 
     async fn launchers(&self) -> Vec<LauncherStatus> {
@@ -86,9 +88,7 @@ impl Scaler for ProfileScaler {
     }
 
     fn can_remove(&self, _model: &ModelId, worker: &WorkerId) -> bool {
-        let snapshot = self.mesh.snapshot();
-        let node = snapshot.node(&worker.node);
-        node.is_some_and(|view| view.record.labels.contains_key(labels::LAUNCHER))
+        self.any_launcher(|status| status.launched.contains(&worker.node))
     }
 
     fn scale<'a>(&'a self, request: &'a ScaleRequest) -> BoxFuture<'a, Result<(), ScalerError>> {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
+use starling_actors::catalog::instance_registration::update_node_status;
 use starling_cluster::supervision::{TaskOwner, TaskSpawner, supervised_task};
 use starling_ids::NodeId;
 use starling_sdk::{
@@ -14,7 +15,6 @@ use starling_sdk::{
 };
 use tokio::sync::watch;
 
-use super::labels;
 use super::process::{ParentNode, WorkerProcess};
 use super::slots::Slots;
 use crate::config::WorkerProfiles;
@@ -42,15 +42,6 @@ impl Launcher {
         config: WorkerProfiles,
         parent: ParentNode,
     ) -> Result<Self, SpawnError> {
-        let offers = config
-            .profiles
-            .iter()
-            .map(|(name, profile)| labels::offer(name, profile));
-        let endpoint = offers.fold(
-            Endpoint::new(mesh, LauncherRequest::endpoint()),
-            |endpoint, (key, value)| endpoint.label(key, value),
-        );
-
         let tasks = TaskSpawner::closed(usize::MAX);
         let owned = tasks.clone();
         let own_tasks = move || {
@@ -71,7 +62,10 @@ impl Launcher {
             stop_signals: Mutex::default(),
             tasks,
         });
+        workers.publish(&workers.slots.lock());
+
         let served = workers.clone();
+        let endpoint = Endpoint::new(mesh, LauncherRequest::endpoint());
         let endpoint = endpoint.serve(move |request| std::future::ready(served.handle(request)));
         let endpoint = endpoint.map_err(|error| RpcError::unavailable(error.to_string()))?;
         Ok(Self { workers, endpoint })
@@ -100,6 +94,20 @@ impl Launcher {
 }
 
 impl Workers {
+    /// Tells planners which workers this launcher can start and stop.
+    fn publish(&self, slots: &Slots) {
+        update_node_status(&self.mesh, |status| {
+            let profiles = slots.config.profiles.iter();
+            status.profiles = profiles
+                .map(|(name, profile)| (name.clone(), (profile.model.clone(), profile.role)))
+                .collect();
+            status.launched = slots
+                .occupied()
+                .map(|slot| slot.worker.node.clone())
+                .collect();
+        });
+    }
+
     fn handle(self: &Arc<Self>, request: LauncherRequest) -> Result<LauncherStatus, RpcError> {
         match request {
             LauncherRequest::Status => {}
@@ -124,6 +132,7 @@ impl Workers {
         let (slot, profile) = slots.allocate(profile, id)?;
         let (signal, stop) = watch::channel(false);
         self.stop_signals.lock().insert(slot.number, signal);
+        self.publish(&slots);
         drop(slots);
 
         let guard = SlotGuard {
@@ -171,6 +180,8 @@ impl SlotGuard {
 
 impl Drop for SlotGuard {
     fn drop(&mut self) {
-        self.workers.slots.lock().release(self.number);
+        let mut slots = self.workers.slots.lock();
+        slots.release(self.number);
+        self.workers.publish(&slots);
     }
 }

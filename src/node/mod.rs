@@ -46,6 +46,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use readiness::ReadinessProbe;
 use response_store::ResponseStore;
 use shutdown_signals::{ShutdownSignal, ShutdownSignals};
+use starling_actors::catalog::instance_registration::update_node_status;
 use starling_actors::planner::PlannerOptions;
 use starling_actors::shared_devices::DeviceLock;
 use starling_actors::supervision_tree;
@@ -783,6 +784,14 @@ fn publish_gateway(mesh: &Mesh, http: Option<&HttpServer>, lifecycle: Lifecycle)
     let Some(server) = http else {
         return;
     };
+    let is_gateway = mesh
+        .local_record()
+        .roles
+        .iter()
+        .any(|role| role == "gateway");
+    let is_keyless = is_gateway && !server.has_api_keys();
+    update_node_status(mesh, |status| status.has_keyless_gateway = is_keyless);
+
     let http = server.address();
     let endpoint = ModelCall::endpoint();
     let result = mesh.publish(|record| {
@@ -790,14 +799,8 @@ fn publish_gateway(mesh: &Mesh, http: Option<&HttpServer>, lifecycle: Lifecycle)
         record
             .instances
             .retain(|instance| instance.endpoint != endpoint);
-        if record.roles.iter().any(|role| role == "gateway") {
-            let mut gateway = Instance::new(endpoint, InstanceKind::Gateway, lifecycle);
-            gateway.labels.insert("http".to_owned(), http.to_string());
-            if !server.has_api_keys() {
-                gateway
-                    .labels
-                    .insert(admin::KEYLESS_LABEL.to_owned(), "true".to_owned());
-            }
+        if is_gateway {
+            let gateway = Instance::new(endpoint, InstanceKind::Gateway, lifecycle);
             record.instances.push(gateway);
         }
     });

@@ -7,7 +7,7 @@ use starling_actors::client::ClusterClient;
 use starling_cluster::discovery::{InstanceKind, Lifecycle, NodeState};
 use starling_cluster::mesh::Mesh;
 use starling_gateway::Readiness;
-use starling_protocol::phase::WorkerPhase;
+use starling_protocol::status::WorkerStatus;
 
 use super::cluster_auth;
 use crate::admin::MISSING_KEY_FILE;
@@ -92,8 +92,8 @@ impl ReadinessProbe {
         let unavailable = record.instances.iter().find(|instance| {
             instance.kind == InstanceKind::Worker
                 && instance.lifecycle == Lifecycle::Warming
-                && !WorkerPhase::from_labels(&instance.labels)
-                    .is_some_and(WorkerPhase::is_deliberate)
+                && !WorkerStatus::decode(&instance.status)
+                    .is_ok_and(|status| status.phase.is_deliberate())
         })?;
         Some(format!(
             "the engine of {} is unavailable",

@@ -160,7 +160,8 @@ def test_tenants_share_neither_blocks_nor_processed_images(deployment: Deploymen
 
 
 def test_engine_with_the_token_endpoint_is_recognized(deployment: Deployment) -> None:
-    assert deployment.gateway.chat("Hi", {"x-starling-select": "!no-token-media"}).finish_reason
+    rows = deployment.gateway.cli_json("instances")
+    assert any(row["kind"] == "worker" and "no-token-media" not in row["status"] for row in rows)
 
 
 def test_images_pass_through_to_an_engine_without_the_token_endpoint(
@@ -180,4 +181,4 @@ def test_images_pass_through_to_an_engine_without_the_token_endpoint(
     )
     assert actual == expected
     assert node.metric(FALLBACKS, kind="media_pass_through") == 1
-    assert node.chat("Hi", {"x-starling-select": "no-token-media"}).finish_reason
+    assert any("no-token-media" in row["status"] for row in node.cli_json("instances"))

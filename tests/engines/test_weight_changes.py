@@ -102,14 +102,14 @@ class Fleet:
 
         for replica in self.replicas:
             wait_until(
-                lambda each=replica: f"adapter.{ADAPTER}" in self.labels(each), "the adapter"
+                lambda each=replica: f"adapter.{ADAPTER}" in self.status(each), "the adapter"
             )
             self.record_cold_runs(replica)
 
-    def labels(self, replica: Replica) -> dict[str, str]:
+    def status(self, replica: Replica) -> dict[str, str]:
         rows = self.gateway.cli_json("instances")
         return next(
-            row["labels"]
+            row["status"]
             for row in rows
             if row["node"] == replica.node.name and row["kind"] == "worker"
         )
@@ -134,7 +134,7 @@ class Fleet:
             mode = rng.choice(["abort", "wait", "keep"])
             phase, end = ("paused", "/resume") if kind == "pause" else ("asleep", "/wake_up")
             replica.post(f"/{kind}?mode={mode}")
-            wait_until(lambda: self.labels(replica)["phase"] == phase, phase)
+            wait_until(lambda: self.status(replica)["phase"] == phase, phase)
             replica.post(end)
 
     def record_cold_runs(self, replica: Replica) -> None:
@@ -263,7 +263,7 @@ def test_pause_keeps_a_stream_and_the_tiers(fleet: Fleet) -> None:
     stream = fleet.gateway.stream(prompt, replica.node.pin, **params)
     next(stream)
     replica.post("/pause?mode=keep")
-    wait_until(lambda: fleet.labels(replica)["phase"] == "paused", "the pause")
+    wait_until(lambda: fleet.status(replica)["phase"] == "paused", "the pause")
     replica.post("/resume")
     assert logprobs(stream.finish()) == pytest.approx(cold, abs=TinyLlama.logprob_tolerance)
 

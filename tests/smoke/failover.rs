@@ -160,7 +160,7 @@ async fn set_worker_role(cluster: &Cluster, name: &str, role: &str, observer: &N
         let rows = cluster.inspect("instances", observer).await;
         let mut rows = rows.as_array().into_iter().flatten();
         rows.any(|row| {
-            row["node"] == name && row["kind"] == "worker" && row["labels"]["role"] == role
+            row["node"] == name && row["kind"] == "worker" && row["status"]["role"] == role
         })
     };
     wait_until("the role change propagates", WAIT_TIMEOUT, role_visible).await;

@@ -80,32 +80,25 @@ async fn worker_beside_a_terminating_gateway_drains_at_once_unless_it_is_the_las
 }
 
 #[tokio::test]
-async fn peer_that_is_tainted_or_lacks_an_adapter_does_not_replace_a_worker() {
-    for (own_label, peer_label) in [("adapter.sql=1", "zone=b"), ("zone=a", "taint.canary=yes")] {
-        let cluster = Cluster::new().await;
-        let flags = [
-            "--workers=1",
-            "--drain-delay-secs=600",
-            "--label",
-            own_label,
-        ];
-        let node = cluster.up("a", &flags).await;
-        let _peer = cluster
-            .join("b", &[&node.address], &["--label", peer_label])
-            .await;
-        wait_until("a lists b", WAIT_TIMEOUT, async || {
-            cluster.serving_workers("b", &node).await == 1
-        })
+async fn tainted_peer_does_not_replace_a_worker() {
+    let cluster = Cluster::new().await;
+    let flags = ["--workers=1", "--drain-delay-secs=600"];
+    let node = cluster.up("a", &flags).await;
+    let _peer = cluster
+        .join("b", &[&node.address], &["--label", "taint.canary=yes"])
         .await;
-        node.wait_for_status("/ready", 200).await;
+    wait_until("a lists b", WAIT_TIMEOUT, async || {
+        cluster.serving_workers("b", &node).await == 1
+    })
+    .await;
+    node.wait_for_status("/ready", 200).await;
 
-        node.signal("TERM").await;
-        node.wait_for_status("/ready", 503).await;
+    node.signal("TERM").await;
+    node.wait_for_status("/ready", 503).await;
 
-        let (status, body) = node.chat(&fixed_length_request(&node.model, "Hi", 2)).await;
-        assert_eq!(status, 200, "{body}");
-        assert_eq!(cluster.serving_workers("a", &node).await, 1, "{own_label}");
-    }
+    let (status, body) = node.chat(&fixed_length_request(&node.model, "Hi", 2)).await;
+    assert_eq!(status, 200, "{body}");
+    assert_eq!(cluster.serving_workers("a", &node).await, 1);
 }
 
 #[tokio::test]

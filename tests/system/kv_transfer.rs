@@ -41,8 +41,8 @@ async fn start_nodes(cluster: &Cluster, options: &[&str]) -> [Node; 3] {
     [frontend, one, two]
 }
 
-/// Whether the node lists an instance with this label.
-async fn lists_label(cluster: &Cluster, node: &Node, label: &str) -> bool {
+/// Whether the node lists an instance with this field in its status.
+async fn lists_status(cluster: &Cluster, node: &Node, field: &str) -> bool {
     let key = cluster.key_path();
     let out = cluster
         .run(&[
@@ -53,7 +53,7 @@ async fn lists_label(cluster: &Cluster, node: &Node, label: &str) -> bool {
             key.to_str().unwrap(),
         ])
         .await;
-    String::from_utf8_lossy(&out.stdout).contains(label)
+    String::from_utf8_lossy(&out.stdout).contains(field)
 }
 
 async fn run_cli(cluster: &Cluster, node: &Node, args: &[&str]) {
@@ -156,7 +156,7 @@ async fn drain_migrates_streams_without_recomputing_tokens() {
     )
     .await;
     wait_until("the role change propagates", WAIT_TIMEOUT, async || {
-        lists_label(&cluster, &frontend, "role=prefill").await
+        lists_status(&cluster, &frontend, "role=prefill").await
     })
     .await;
 

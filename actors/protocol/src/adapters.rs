@@ -6,8 +6,6 @@
 use serde::{Deserialize, Serialize};
 use starling_ids::{ModelId, NodeId};
 
-/// The worker label that holds how many adapters its engine can load on demand. Absent if none.
-pub const ADAPTER_SLOTS_LABEL: &str = "adapter-slots";
 /// Number of hex digits in an adapter's digest.
 pub const DIGEST_LEN: usize = 16;
 

@@ -1,14 +1,13 @@
 //! Further names under which a model is served.
 //!
-//! Aliases are a worker label and not part of the model card, so they change neither the model's
-//! version nor its block hashes.
+//! Aliases are part of a worker's status and not of the model card, so they change neither the
+//! model's version nor its block hashes.
 
+use serde::{Deserialize, Serialize};
 use starling_ids::ModelId;
 use thiserror::Error;
 
-/// The worker label that holds [`ModelAliases`], separated by commas.
-pub const ALIASES_LABEL: &str = "aliases";
-/// Maximum length of all aliases of a worker with their separators, which is that of a label.
+/// Maximum length of all aliases of a worker, with a comma between each two.
 pub const MAX_ALIASES_BYTES: usize = 1_024;
 
 /// An alias that cannot be served.
@@ -23,8 +22,8 @@ pub enum AliasError {
 }
 
 /// A worker's aliases. One that ends in `*` is a pattern, which matches every name with its prefix.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct ModelAliases(String);
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ModelAliases(Vec<String>);
 
 impl ModelAliases {
     /// Adds an alias, unless it is already present.
@@ -33,27 +32,22 @@ impl ModelAliases {
         if ModelId::new(alias).is_err() || prefix.contains([',', '*']) {
             return Err(AliasError::Invalid);
         }
-        if split_label(&self.0).any(|existing| existing == alias) {
+        if self.iter().any(|existing| existing == alias) {
             return Ok(());
         }
 
-        let separator = if self.0.is_empty() { "" } else { "," };
-        if self.0.len() + separator.len() + alias.len() > MAX_ALIASES_BYTES {
+        let num_bytes: usize = self.iter().map(|existing| existing.len() + 1).sum();
+        if num_bytes + alias.len() > MAX_ALIASES_BYTES {
             return Err(AliasError::TooLong);
         }
-        self.0.extend([separator, alias]);
+        self.0.push(alias.to_owned());
         Ok(())
     }
 
-    /// Returns the value of [`ALIASES_LABEL`], or `None` if there are no aliases.
-    pub fn label(&self) -> Option<&str> {
-        (!self.0.is_empty()).then_some(self.0.as_str())
+    /// Iterates over the aliases in the order of their insertion.
+    pub fn iter(&self) -> impl Iterator<Item = &str> {
+        self.0.iter().map(String::as_str)
     }
-}
-
-/// Iterates over the aliases in a value of [`ALIASES_LABEL`].
-pub fn split_label(label: &str) -> impl Iterator<Item = &str> {
-    label.split_terminator(',')
 }
 
 /// Returns the prefix that `alias` matches, if it is a pattern.
@@ -68,14 +62,14 @@ mod tests {
     #[test]
     fn aliases_are_validated_deduplicated_and_bounded() {
         let mut aliases = ModelAliases::default();
-        assert_eq!(aliases.label(), None);
+        assert_eq!(aliases.iter().next(), None);
         for alias in ["a", "claude-*", "a", "*"] {
             aliases.insert(alias).unwrap();
         }
         for alias in ["", "a,b", "*-mini", "a**"] {
             assert_eq!(aliases.insert(alias), Err(AliasError::Invalid), "{alias}");
         }
-        assert_eq!(aliases.label(), Some("a,claude-*,*"));
+        assert_eq!(Vec::from_iter(aliases.iter()), ["a", "claude-*", "*"]);
 
         let result = (0..5).try_for_each(|index| aliases.insert(&format!("{index:0250}")));
         assert_eq!(result, Err(AliasError::TooLong));

@@ -7,27 +7,33 @@ use serde::{Deserialize, Serialize};
 use starling_ids::WorkerId;
 pub use starling_ids::{LabelSelector, SelectorError};
 
-use crate::adapters::{ADAPTER_SLOTS_LABEL, is_on_demand};
+use crate::adapters::is_on_demand;
+use crate::status::WorkerStatus;
 
-/// A worker's node labels merged with its instance labels.
+/// The labels that an operator has given a node.
 pub type Labels = BTreeMap<String, String>;
 
 /// Label holding the revision of a worker's model weights.
 pub const REVISION_LABEL: &str = "revision";
-/// A label `adapter.NAME=DIGEST` advertises the LoRA adapter `NAME`.
-pub const ADAPTER_LABEL_PREFIX: &str = "adapter.";
 /// A label `taint.NAME` excludes requests that do not tolerate `NAME`.
 pub const TAINT_LABEL_PREFIX: &str = "taint.";
-/// Marks a worker whose engine lacks the endpoint that takes media with token IDs.
-pub const NO_TOKEN_MEDIA_LABEL: &str = "no-token-media";
 
-/// Iterates over the names and digests of the LoRA adapters that `labels` advertise, except for
-/// those loaded on demand.
-pub fn advertised_adapters(labels: &Labels) -> impl Iterator<Item = (&str, &str)> {
-    labels.iter().filter_map(|(key, digest)| {
-        let name = key.strip_prefix(ADAPTER_LABEL_PREFIX)?;
-        (!is_on_demand(name)).then_some((name, digest.as_str()))
-    })
+/// What constraints and policies know of a worker.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+pub struct WorkerAttributes {
+    /// The labels of the worker's node. Selectors match only these.
+    pub labels: Labels,
+    /// What the worker has published.
+    pub status: WorkerStatus,
+}
+
+impl From<WorkerStatus> for WorkerAttributes {
+    fn from(status: WorkerStatus) -> Self {
+        Self {
+            labels: Labels::new(),
+            status,
+        }
+    }
 }
 
 /// Restricts which workers may serve a request. The default allows any untainted worker.
@@ -56,7 +62,7 @@ pub struct RoutingConstraints {
     /// Identifies a conversation whose turns may differ in `pass_through`, within its tenant.
     #[serde(default)]
     pub conversation: Option<u64>,
-    /// Excludes the workers with [`NO_TOKEN_MEDIA_LABEL`].
+    /// Excludes the workers with [`WorkerStatus::lacks_token_media`].
     #[serde(default)]
     pub token_media: bool,
     /// Excludes the model versions with older weights. A router sees only the selected version.
@@ -95,12 +101,13 @@ impl RoutingConstraints {
     }
 
     /// Returns whether the worker satisfies every constraint.
-    pub fn allows(&self, worker: &WorkerId, labels: &Labels) -> bool {
+    pub fn allows(&self, worker: &WorkerId, attributes: &WorkerAttributes) -> bool {
+        let WorkerAttributes { labels, status } = attributes;
         self.worker.as_ref().is_none_or(|pinned| pinned == worker)
             && self.tolerates(labels)
             && self.matches_revision(labels)
-            && self.matches_adapter(labels)
-            && self.matches_media(labels)
+            && self.matches_adapter(status)
+            && self.matches_media(status)
             && (self.selector.is_empty()
                 || LabelSelector::parse(&self.selector)
                     .is_ok_and(|selector| selector.matches(labels)))
@@ -111,24 +118,24 @@ impl RoutingConstraints {
         self.revision.is_none() || labels.get(REVISION_LABEL) == self.revision.as_ref()
     }
 
-    /// Returns whether a worker with `labels` has or can load the required adapter, if any.
-    pub fn matches_adapter(&self, labels: &Labels) -> bool {
+    /// Returns whether a worker with `status` has or can load the required adapter, if any.
+    pub fn matches_adapter(&self, status: &WorkerStatus) -> bool {
         let Some(adapter) = &self.adapter else {
             return true;
         };
         if is_on_demand(adapter) {
-            return labels.contains_key(ADAPTER_SLOTS_LABEL);
+            return status.num_adapter_slots > 0;
         }
 
         let required_digest = self.adapter_digest.as_deref();
-        advertised_adapters(labels).any(|(name, digest)| {
+        status.advertised_adapters().any(|(name, digest)| {
             name == adapter && required_digest.is_none_or(|required| required == digest)
         })
     }
 
-    /// Returns whether a worker with `labels` takes the request's media, if any.
-    pub fn matches_media(&self, labels: &Labels) -> bool {
-        !self.token_media || !labels.contains_key(NO_TOKEN_MEDIA_LABEL)
+    /// Returns whether a worker with `status` takes the request's media, if any.
+    pub fn matches_media(&self, status: &WorkerStatus) -> bool {
+        !self.token_media || !status.lacks_token_media
     }
 
     /// Returns whether every taint in `labels` is tolerated.
@@ -151,11 +158,12 @@ mod tests {
 
     use super::*;
 
-    fn labels(pairs: &[(&str, &str)]) -> Labels {
-        pairs
-            .iter()
-            .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
-            .collect()
+    fn labeled(pairs: &[(&str, &str)]) -> WorkerAttributes {
+        let labels = pairs.iter().map(|&(key, value)| (key.into(), value.into()));
+        WorkerAttributes {
+            labels: labels.collect(),
+            ..WorkerAttributes::default()
+        }
     }
 
     #[test]
@@ -164,11 +172,11 @@ mod tests {
             node: NodeId::new("n").expect("valid name"),
             index,
         };
-        let tainted = labels(&[("taint.batch", "yes"), ("zone", "north")]);
+        let tainted = labeled(&[("taint.batch", "yes"), ("zone", "north")]);
 
         let unconstrained = RoutingConstraints::default();
         assert!(
-            unconstrained.allows(&worker(0), &Labels::new())
+            unconstrained.allows(&worker(0), &labeled(&[]))
                 && !unconstrained.allows(&worker(0), &tainted)
         );
         assert_eq!(unconstrained.describe(), None);
@@ -179,7 +187,7 @@ mod tests {
             ..unconstrained.clone()
         };
         assert!(
-            tolerant.allows(&worker(0), &tainted) && !tolerant.allows(&worker(0), &Labels::new())
+            tolerant.allows(&worker(0), &tainted) && !tolerant.allows(&worker(0), &labeled(&[]))
         );
         assert!(
             RoutingConstraints {
@@ -189,7 +197,13 @@ mod tests {
             .allows(&worker(0), &tainted)
         );
 
-        let adapter = labels(&[("adapter.law", "yes"), ("adapterless", "yes")]);
+        let adapter = WorkerAttributes {
+            status: WorkerStatus {
+                adapters: [("law".to_owned(), "yes".to_owned())].into(),
+                ..WorkerStatus::default()
+            },
+            ..labeled(&[("adapter.less", "yes")])
+        };
         for (digest, is_allowed) in [("yes", true), ("other", false)] {
             let pinned = RoutingConstraints {
                 adapter: Some("law".to_owned()),
@@ -209,7 +223,7 @@ mod tests {
         );
         assert!(
             !with_adapter("less").allows(&worker(0), &adapter)
-                && !with_adapter("law").allows(&worker(0), &Labels::new())
+                && !with_adapter("law").allows(&worker(0), &labeled(&[]))
         );
         assert!(
             with_adapter("law").is_restricted()
@@ -224,7 +238,7 @@ mod tests {
             ..unconstrained
         };
         assert!(
-            pinned.allows(&worker(1), &Labels::new()) && !pinned.allows(&worker(0), &Labels::new())
+            pinned.allows(&worker(1), &labeled(&[])) && !pinned.allows(&worker(0), &labeled(&[]))
         );
         assert!(
             pinned

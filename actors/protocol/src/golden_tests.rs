@@ -8,6 +8,7 @@ use crate::model::{Capabilities, ModelVersion};
 use crate::pass_through::EngineApi;
 use crate::routing::{RequestProgress, RouteReply, RouteRequest};
 use crate::sampling::FinishReason;
+use crate::status::{NodeStatus, WorkerStatus};
 use crate::structured_output::StructuredOutput;
 use crate::tokenizer::TokenizerBundle;
 use crate::worker_events::{ResyncRequest, SubscribeRequest, WorkerEvent};
@@ -262,5 +263,28 @@ fn model_identity() {
             let version = ModelVersion::from_card(&card);
             fixtures.exact(&format!("{name}_version"), version.0.to_be_bytes());
         }
+    });
+}
+
+#[test]
+fn published_statuses() {
+    let worker = json!({
+        "phase": "updating", "phase-reason": "a", "role": "decode", "epoch": 1, "scale-down": true,
+        "wakes-on-request": false, "engine": "b", "in-process": true, "kv-events-disabled": false,
+        "kv-connector": "c", "resumes-output": true, "no-token-media": false,
+        "native-disaggregation": "d", "single-phase": true, "model-version": 2, "aliases": ["e"],
+        "model-config": "f", "weights-epoch": "g", "adapter": {"h": "i"}, "adapter-slots": 3,
+        "weights-tag": {"version": 4, "id": 5}, "finishing": false, "pause-ticket": 6,
+        "reconcile-error": "j",
+    });
+    let node = json!({
+        "desired-state": 1, "partitions": {"a": 2}, "on-demand": ["b"], "keyless": true,
+        "engine-group": {"name": "c", "summary": "d", "announcement": [3]},
+        "profile": {"e": ["f", "prefill"]}, "launched": ["g"], "check-gpus": "done",
+    });
+
+    Fixtures::check("published_status", |fixtures| {
+        fixtures.positional::<WorkerStatus>("worker", worker);
+        fixtures.positional::<NodeStatus>("node", node);
     });
 }

@@ -9,7 +9,7 @@
 //! 3. The worker streams tokens back ([`generate`], [`sampling`], [`structured_output`]).
 //!
 //! Independently, workers publish KV cache changes and load to the routers ([`worker_events`],
-//! [`load`]).
+//! [`load`]), and their state to service discovery ([`status`]).
 //!
 //! Messages are encoded as MessagePack, with struct fields by position and enum variants by name.
 //! A release may only append fields that have `#[serde(default)]`; see "Compatibility" in
@@ -42,6 +42,7 @@ pub mod request_kind;
 pub mod routing;
 pub mod sampling;
 pub mod session;
+pub mod status;
 pub mod structured_output;
 pub mod tokenizer;
 pub mod version_selection;

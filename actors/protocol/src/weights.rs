@@ -1,4 +1,4 @@
-//! Weight updates, and the labels in which workers publish their progress.
+//! Weight updates, and the tags that name a set of weights.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -7,19 +7,21 @@ use derive_more::Display;
 use serde::{Deserialize, Serialize};
 use starling_ids::NodeId;
 
-/// The worker label that holds its [`WeightsTag`]. Absent if the worker takes no part in updates.
-pub const WEIGHTS_TAG_LABEL: &str = "weights-tag";
-/// The worker label that identifies its current pause for a trainer.
-pub const PAUSE_TICKET_LABEL: &str = "pause-ticket";
-/// The worker label that says why it cannot reach its desired state.
-pub const RECONCILE_ERROR_LABEL: &str = "reconcile-error";
-/// The worker label that is present while it finishes its responses before an update.
-pub const FINISHING_LABEL: &str = "finishing";
-
 /// Names a set of weights. The engine stores the tag as its `weight_version`, so the tag outlives
 /// the node and is lost with the weights. The default stands for the weights at start-up.
 #[derive(
-    Debug, Display, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize,
+    Debug,
+    Display,
+    Clone,
+    Copy,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Serialize,
+    Deserialize,
 )]
 #[display("starling-{version}-{id:x}")]
 pub struct WeightsTag {

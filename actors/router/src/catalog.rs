@@ -8,45 +8,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use starling_ids::{Incarnation, ModelId, NodeId, WorkerId};
-use starling_protocol::adapters::{ADAPTER_SLOTS_LABEL, split_versioned, versioned_name};
-use starling_protocol::constraints::{Labels, RoutingConstraints, advertised_adapters};
+use starling_protocol::adapters::{split_versioned, versioned_name};
+use starling_protocol::constraints::{RoutingConstraints, WorkerAttributes};
 use starling_protocol::desired_state::DesiredState;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::model::{
     EngineLimits, ModelCard, ModelVersion, ServedModel, VersionedModel,
 };
-
-/// The worker label that is set to `off` if the worker publishes no KV events.
-pub const KV_EVENTS_LABEL: &str = "kv-events";
-
-/// The worker label that counts the starts of its actor, each with a new engine and KV pool.
-pub const EPOCH_LABEL: &str = "epoch";
-
-/// The worker label that holds its [`ModelVersion`].
-pub const MODEL_VERSION_LABEL: &str = "model-version";
-
-/// The worker label that holds its native disaggregation group.
-pub const NATIVE_GROUP_LABEL: &str = "native-disaggregation";
-
-/// The worker label that is present if the engine can run only the phase of the worker's role.
-pub const SINGLE_PHASE_LABEL: &str = "single-phase";
-
-/// The worker label that is present if a crash of the engine can take its node down.
-pub const IN_PROCESS_LABEL: &str = "in-process";
-
-/// Prefix of the router label `parts.<model>`, which holds the desired number of partitions for
-/// spreading the model's requests over router shards.
-pub const PARTITIONS_LABEL_PREFIX: &str = "parts.";
-
-/// Prefix of the router label `on-demand.<model>`, which is present if the router's planner scales
-/// the model to and from zero.
-pub const ON_DEMAND_LABEL_PREFIX: &str = "on-demand.";
+use starling_protocol::status::WorkerStatus;
 
 /// The SHA-256 digest that addresses a blob in the cluster's blob store.
 pub type Sha256Digest = [u8; 32];
-
-/// The worker label that is present while it is asleep and a request can wake it.
-pub const WAKES_LABEL: &str = "wakes-on-request";
 
 /// A routable worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,43 +33,37 @@ pub struct CatalogWorker {
     pub role: WorkerRole,
     /// Whether the node failed a SWIM probe. Suspect workers are selected only as a last resort.
     pub suspect: bool,
-    /// Node labels merged with worker labels.
-    pub labels: Arc<Labels>,
+    /// The labels of the worker's node, and the worker's status.
+    pub attributes: Arc<WorkerAttributes>,
 }
 
 impl CatalogWorker {
+    /// Returns what the worker has published.
+    pub fn status(&self) -> &WorkerStatus {
+        &self.attributes.status
+    }
+
     fn can_replace(&self, worker: &Self) -> bool {
-        let adapters: BTreeSet<_> = advertised_adapters(&self.labels).collect();
+        let adapters: BTreeSet<_> = self.status().advertised_adapters().collect();
         !self.suspect
             && self.role == worker.role
-            && (self.labels.contains_key(ADAPTER_SLOTS_LABEL)
-                || !worker.labels.contains_key(ADAPTER_SLOTS_LABEL))
-            && RoutingConstraints::default().allows(&self.id, &self.labels)
-            && advertised_adapters(&worker.labels).all(|adapter| adapters.contains(&adapter))
-    }
-
-    /// Returns whether the worker publishes no KV events, so its cache contents must be
-    /// approximated.
-    pub fn kv_events_disabled(&self) -> bool {
-        self.labels
-            .get(KV_EVENTS_LABEL)
-            .is_some_and(|value| value == "off")
-    }
-
-    /// Returns whether the engine runs only the phase of the worker's role.
-    pub fn is_single_phase(&self) -> bool {
-        self.labels.contains_key(SINGLE_PHASE_LABEL)
+            && (self.status().num_adapter_slots > 0 || worker.status().num_adapter_slots == 0)
+            && RoutingConstraints::default().allows(&self.id, &self.attributes)
+            && worker
+                .status()
+                .advertised_adapters()
+                .all(|adapter| adapters.contains(&adapter))
     }
 }
 
 /// What a node reports about a worker's engine.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct CatalogEngine {
-    /// See [`EPOCH_LABEL`]; 0 if unknown.
+    /// See [`WorkerStatus::epoch`]; 0 if unknown.
     pub epoch: u64,
     /// Whether the engine has failed or is starting.
     pub is_down: bool,
-    /// See [`IN_PROCESS_LABEL`].
+    /// See [`WorkerStatus::is_in_process`].
     pub is_in_process: bool,
 }
 
@@ -143,7 +109,7 @@ impl CatalogModel {
 
     /// Returns whether `worker` can decode a request, alone or with a prefill worker.
     pub fn can_finish_on(&self, worker: &CatalogWorker) -> bool {
-        !worker.is_single_phase()
+        !worker.status().is_single_phase
             || (worker.role.can_decode() && self.prefill_partners(worker).next().is_some())
     }
 
@@ -152,21 +118,21 @@ impl CatalogModel {
         self.workers.iter().filter(|other| {
             other.id != decode.id
                 && other.role.can_prefill()
-                && other.labels.get(NATIVE_GROUP_LABEL) == decode.labels.get(NATIVE_GROUP_LABEL)
+                && other.status().native_group == decode.status().native_group
         })
     }
 
     /// Returns whether a worker satisfies `constraints`.
     pub fn has_eligible_worker(&self, constraints: &RoutingConstraints) -> bool {
         let mut workers = self.workers.iter();
-        workers.any(|worker| constraints.allows(&worker.id, &worker.labels))
+        workers.any(|worker| constraints.allows(&worker.id, &worker.attributes))
     }
 
     /// Returns the LoRA adapters that at least one worker has loaded.
     pub fn adapters(&self) -> BTreeSet<&str> {
         self.workers
             .iter()
-            .flat_map(|worker| advertised_adapters(&worker.labels))
+            .flat_map(|worker| worker.status().advertised_adapters())
             .map(|(name, _)| name)
             .collect()
     }
@@ -186,14 +152,16 @@ impl CatalogModel {
         let mut workers: Vec<_> = self
             .workers
             .iter()
-            .filter(|worker| constraints.allows(&worker.id, &worker.labels))
+            .filter(|worker| constraints.allows(&worker.id, &worker.attributes))
             .collect();
         let is_preferred = |worker: &&CatalogWorker| !worker.suspect && worker.role.can_decode();
         if workers.iter().any(is_preferred) {
             workers.retain(is_preferred);
         }
         let worker = workers[key.checked_rem(workers.len() as u64)? as usize];
-        advertised_adapters(&worker.labels)
+        worker
+            .status()
+            .advertised_adapters()
             .find_map(|(name, digest)| (name == adapter).then_some(digest))
     }
 }
@@ -213,7 +181,7 @@ pub struct Catalog {
     pub nodes: BTreeSet<(NodeId, Incarnation)>,
     /// The engines of all workers, routable or not, on [`Self::nodes`].
     pub engines: BTreeMap<(WorkerId, Incarnation), CatalogEngine>,
-    /// Serving workers excluded from the catalog, with the reason.
+    /// Workers excluded from the catalog, with the reason.
     pub rejected: Vec<(WorkerId, String)>,
     /// Nodes with a live router shard.
     pub routers: Vec<NodeId>,
@@ -228,6 +196,8 @@ pub struct Catalog {
     /// LoRA adapters advertised by any worker, routable or not, with their base models. A model that
     /// has recently lost all its workers keeps its adapters.
     pub adapter_parents: BTreeMap<String, BTreeSet<ModelId>>,
+    /// The models that any worker, routable or not, serves under each alias or pattern.
+    pub aliases: BTreeMap<String, BTreeSet<ModelId>>,
     /// The registered adapters and the weight updates.
     pub desired: Arc<DesiredState>,
     /// Models with a serving worker that should become routable within seconds, once this node has
@@ -301,7 +271,7 @@ impl Catalog {
     pub fn sleepers(&self, name: &ModelId) -> impl Iterator<Item = (ModelVersion, &CatalogWorker)> {
         self.paused_versions(name)
             .flat_map(|(version, model)| std::iter::repeat(version).zip(&model.workers))
-            .filter(|(_, worker)| worker.labels.contains_key(WAKES_LABEL))
+            .filter(|(_, worker)| worker.status().wakes_on_request)
     }
 
     /// Returns whether a model cannot serve until a [paused](Self::paused) worker resumes.
@@ -324,7 +294,8 @@ impl Catalog {
             constraints.to_mut().adapter = Some(versioned_name(adapter, digest));
         }
 
-        let is_eligible = |worker: &CatalogWorker| constraints.allows(&worker.id, &worker.labels);
+        let is_eligible =
+            |worker: &CatalogWorker| constraints.allows(&worker.id, &worker.attributes);
         let min_version = constraints.min_weights_version;
         let mut versions: Vec<_> = self
             .versions(name)

@@ -7,9 +7,8 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_cluster::discovery::{InstanceKind, Snapshot};
 use starling_ids::ModelId;
-use starling_protocol::aliases::{ALIASES_LABEL, pattern_prefix, split_label};
+use starling_protocol::aliases::pattern_prefix;
 use starling_router::catalog::Catalog;
 
 /// How soon a model can serve a request, best first.
@@ -44,19 +43,13 @@ impl AliasTable {
     /// Collects the aliases that workers announce. A model without workers keeps its `previous`
     /// aliases while `is_recent`, so that they can wake it or get a retryable error.
     pub(super) fn build(
-        snapshot: &Snapshot,
         catalog: &Catalog,
         previous: Option<&Self>,
         is_recent: impl Fn(&ModelId) -> bool,
     ) -> Self {
-        let mut table = Self::default();
-        for (_, instance) in snapshot.instances(InstanceKind::Worker) {
-            if let Some(model) = &instance.model
-                && let Some(label) = instance.labels.get(ALIASES_LABEL)
-            {
-                split_label(label).for_each(|alias| table.insert(alias, model));
-            }
-        }
+        let mut table = Self {
+            claims: catalog.aliases.clone(),
+        };
 
         let is_retained = |model: &&ModelId| {
             !catalog.announced.contains(*model)
@@ -205,9 +198,8 @@ mod tests {
         catalog.announced.insert(id("live"));
         catalog.on_demand.insert(id("zero"));
 
-        let snapshot = Snapshot { nodes: Vec::new() };
         let is_recent = |model: &ModelId| model.as_str() != "old" && model.as_str() != "zero";
-        let table = AliasTable::build(&snapshot, &catalog, Some(&previous), is_recent);
+        let table = AliasTable::build(&catalog, Some(&previous), is_recent);
         let models = ["w", "x", "y", "z"].map(|name| resolve(&table, &catalog, name));
         assert_eq!(models, [None, Some("zero"), Some("recent"), None]);
     }

@@ -1,7 +1,7 @@
 //! Builds the routing catalog from a discovery snapshot.
 //!
-//! A worker is included once it is [routable](NodeView::routable) and its model card has been
-//! fetched.
+//! A worker is included once it is [routable](NodeView::routable), its status can be decoded and
+//! its model card has been fetched.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,17 +10,14 @@ use starling_cluster::blobs::BlobDigest;
 use starling_cluster::discovery::{
     Instance, InstanceKind, Lifecycle, NodeState, NodeView, Routability, Snapshot,
 };
-use starling_ids::{ModelId, WorkerId};
-use starling_protocol::constraints::{Labels, advertised_adapters};
+use starling_ids::WorkerId;
+use starling_protocol::constraints::WorkerAttributes;
 use starling_protocol::desired_state::DesiredState;
 use starling_protocol::endpoints;
 use starling_protocol::model::{Capabilities, ModelCard, ModelVersion, VersionedModel};
 use starling_protocol::phase::WorkerPhase;
-use starling_protocol::weights::FINISHING_LABEL;
-use starling_router::catalog::{
-    Catalog, CatalogEngine, CatalogModel, CatalogWorker, EPOCH_LABEL, IN_PROCESS_LABEL,
-    MODEL_VERSION_LABEL, ON_DEMAND_LABEL_PREFIX, PARTITIONS_LABEL_PREFIX,
-};
+use starling_protocol::status::{NodeStatus, WorkerStatus};
+use starling_router::catalog::{Catalog, CatalogEngine, CatalogModel, CatalogWorker};
 use starling_router::sharding::partitioning::MAX_PARTITIONS;
 
 /// The local state of a worker's model card.
@@ -47,13 +44,24 @@ pub fn build_catalog(
         ..Catalog::default()
     };
     for (view, instance) in snapshot.instances(InstanceKind::Worker) {
-        add_worker(&mut catalog, previous, view, instance, &cards);
-        add_engine(&mut catalog, previous, view, instance);
-
+        let status = WorkerStatus::decode(&instance.status);
+        add_engine(&mut catalog, previous, view, instance, status.as_ref().ok());
         catalog.announced.extend(instance.model.clone());
-        for (name, _) in advertised_adapters(&instance.labels) {
-            let parents = catalog.adapter_parents.entry(name.to_owned()).or_default();
-            parents.extend(instance.model.clone());
+
+        match status {
+            Ok(status) => {
+                add_names(&mut catalog, instance, &status);
+                add_worker(&mut catalog, previous, view, instance, status, &cards);
+            }
+            // The status arrives with the node's full record.
+            Err(_) if view.record.partial => {}
+            Err(error) => {
+                let reason = format!(
+                    "unreadable status ({error}); run the same Starling release on every node"
+                );
+                let rejected = worker_id(view, instance).map(|id| (id, reason));
+                catalog.rejected.extend(rejected);
+            }
         }
 
         if instance.lifecycle != Lifecycle::Serving {
@@ -78,21 +86,9 @@ pub fn build_catalog(
     let has_unsynced_nodes = snapshot.nodes.iter().any(|view| view.record.version == 0);
     catalog.is_syncing = has_unsynced_nodes && catalog.announced.is_empty();
 
-    for (view, instance, routable) in snapshot.routable(InstanceKind::Router) {
-        add_partition_counts(&mut catalog, instance);
-        let list = if routable == Routability::LastResort {
-            &mut catalog.suspect_routers
-        } else {
-            &mut catalog.routers
-        };
-        list.push(view.record.node.clone());
+    for (view, instance) in snapshot.instances(InstanceKind::Router) {
+        add_router(&mut catalog, view, instance);
     }
-
-    catalog.on_demand = snapshot
-        .instances(InstanceKind::Router)
-        .flat_map(|(_, router)| router.labels.keys())
-        .filter_map(|key| ModelId::new(key.strip_prefix(ON_DEMAND_LABEL_PREFIX)?).ok())
-        .collect();
     catalog
 }
 
@@ -104,36 +100,62 @@ pub fn worker_id(view: &NodeView, instance: &Instance) -> Option<WorkerId> {
     })
 }
 
-/// Reads from a router's labels how many partitions it wants each model's routing sharded into. If
-/// routers disagree, the highest count wins.
-fn add_partition_counts(catalog: &mut Catalog, router: &Instance) {
-    for (key, value) in &router.labels {
-        if let Some(name) = key.strip_prefix(PARTITIONS_LABEL_PREFIX)
-            && let Ok(model) = ModelId::new(name)
-            && let Ok(desired @ 2..) = value.parse::<u32>()
-        {
+/// A router whose status is unreadable is left out, because its partitions are unknown.
+fn add_router(catalog: &mut Catalog, view: &NodeView, instance: &Instance) {
+    let Ok(status) = NodeStatus::decode(&view.record.status) else {
+        return;
+    };
+    catalog.on_demand.extend(status.on_demand);
+
+    let routers = match view.routable(instance) {
+        Routability::Yes => &mut catalog.routers,
+        Routability::LastResort => &mut catalog.suspect_routers,
+        Routability::No => return,
+    };
+    routers.push(view.record.node.clone());
+
+    // If routers disagree, the highest count wins.
+    for (model, desired) in status.partitions {
+        if desired > 1 {
             let partitions = catalog.partitions.entry(model).or_insert(1);
             *partitions = desired.min(MAX_PARTITIONS).max(*partitions);
         }
     }
 }
 
-fn add_engine(catalog: &mut Catalog, previous: &Catalog, view: &NodeView, instance: &Instance) {
+/// Records the adapters and aliases through which a request can name the worker's model.
+fn add_names(catalog: &mut Catalog, instance: &Instance, status: &WorkerStatus) {
+    for (name, _) in status.advertised_adapters() {
+        let parents = catalog.adapter_parents.entry(name.to_owned()).or_default();
+        parents.extend(instance.model.clone());
+    }
+    for alias in status.aliases.iter() {
+        let models = catalog.aliases.entry(alias.to_owned()).or_default();
+        models.extend(instance.model.clone());
+    }
+}
+
+fn add_engine(
+    catalog: &mut Catalog,
+    previous: &Catalog,
+    view: &NodeView,
+    instance: &Instance,
+    status: Option<&WorkerStatus>,
+) {
     let Some(id) = worker_id(view, instance).filter(|_| view.state != NodeState::Unreachable)
     else {
         return;
     };
     let key = (id, view.record.incarnation);
 
-    let labels = &instance.labels;
-    let epoch = labels.get(EPOCH_LABEL).and_then(|epoch| epoch.parse().ok());
-    let engine = match previous.engines.get(&key) {
-        Some(known) if view.record.partial => *known,
-        _ => CatalogEngine {
-            epoch: epoch.unwrap_or(0),
-            is_down: WorkerPhase::from_labels(labels) == Some(WorkerPhase::Down),
-            is_in_process: labels.contains_key(IN_PROCESS_LABEL),
+    let engine = match status {
+        Some(status) => CatalogEngine {
+            epoch: status.epoch,
+            is_down: status.phase == WorkerPhase::Down,
+            is_in_process: status.is_in_process,
         },
+        // A missing status is no evidence of a crash.
+        None => previous.engines.get(&key).copied().unwrap_or_default(),
     };
     catalog.engines.insert(key, engine);
 }
@@ -143,12 +165,12 @@ fn add_worker(
     previous: &Catalog,
     view: &NodeView,
     instance: &Instance,
+    status: WorkerStatus,
     cards: impl Fn(BlobDigest) -> CardState,
 ) {
     let routable = view.routable(instance);
-    let phase = WorkerPhase::from_labels(&instance.labels);
     let is_reachable = matches!(view.state, NodeState::Alive | NodeState::Suspect);
-    let mut is_paused = is_reachable && phase.is_some_and(WorkerPhase::is_deliberate);
+    let mut is_paused = is_reachable && status.phase.is_deliberate();
     let is_draining = is_reachable && instance.lifecycle == Lifecycle::Draining;
     if routable == Routability::No && !is_paused && !is_draining {
         return;
@@ -173,8 +195,7 @@ fn add_worker(
             };
 
             // Requests for a new version need its hash seed, so the worker is still updating.
-            let version = ModelVersion::from_card(&known.card).to_string();
-            is_paused |= instance.labels.get(MODEL_VERSION_LABEL) != Some(&version);
+            is_paused |= status.model_version != Some(ModelVersion::from_card(&known.card));
             Arc::new(known)
         }
         CardState::Unreadable => {
@@ -184,15 +205,14 @@ fn add_worker(
         }
     };
 
-    let role = instance.labels.get("role");
+    let labels = view.record.labels.clone();
     let worker = CatalogWorker {
         id,
         incarnation: view.record.incarnation,
         limits: capabilities.limits.clone(),
-        // An unknown role from a newer release must not exclude the worker.
-        role: role.and_then(|role| role.parse().ok()).unwrap_or_default(),
+        role: status.role,
         suspect: routable == Routability::LastResort,
-        labels: Arc::new(merge_labels(view, instance)),
+        attributes: Arc::new(WorkerAttributes { labels, status }),
     };
 
     let card = &capabilities.card;
@@ -203,7 +223,7 @@ fn add_worker(
     if is_draining {
         insert_worker(&mut catalog.draining, card, instance, worker);
     } else if is_paused {
-        if instance.labels.contains_key(FINISHING_LABEL) {
+        if worker.status().is_finishing {
             insert_worker(&mut catalog.draining, card, instance, worker.clone());
         }
         insert_worker(&mut catalog.paused, card, instance, worker);
@@ -242,21 +262,6 @@ fn previous_capabilities(
             limits: worker.limits.clone(),
         })
     })
-}
-
-/// Overlays the worker's labels on its node's labels. Omits `epoch`, the worker actor's start
-/// count, so that a restart does not change the result.
-fn merge_labels(view: &NodeView, instance: &Instance) -> Labels {
-    let instance_labels = instance
-        .labels
-        .iter()
-        .filter(|(key, _)| *key != EPOCH_LABEL);
-    view.record
-        .labels
-        .iter()
-        .chain(instance_labels)
-        .map(|(key, value)| (key.clone(), value.clone()))
-        .collect()
 }
 
 #[cfg(test)]

@@ -141,8 +141,7 @@ impl CatalogCache {
         self.keep_recent_adapters(&mut catalog, &known);
 
         let previous = previous.as_ref().map(|cached| &cached.aliases);
-        let aliases =
-            AliasTable::build(&snapshot, &catalog, previous, |model| self.is_recent(model));
+        let aliases = AliasTable::build(&catalog, previous, |model| self.is_recent(model));
         for (alias, models) in aliases.new_conflicts(previous) {
             tracing::warn!(
                 %alias,

@@ -1,22 +1,26 @@
-//! Registers this node's service instances, such as workers and routers, with service discovery.
+//! Publishes this node's status and its instances, such as workers and routers.
 
-use starling_cluster::discovery::Instance;
+use starling_cluster::discovery::{Instance, NodeRecord};
 use starling_cluster::mesh::Mesh;
 use starling_ids::EndpointName;
+use starling_protocol::status::NodeStatus;
 
-/// Adds or updates an instance, keeping its previous labels where unset.
-pub(crate) fn register_instance(mesh: &Mesh, mut instance: Instance) {
-    let published = mesh.publish(move |record| {
-        let instances = &mut record.instances;
-        match instances.binary_search_by(|existing| existing.endpoint.cmp(&instance.endpoint)) {
-            Ok(index) => {
-                let existing = &mut instances[index];
-                for (key, value) in std::mem::take(&mut existing.labels) {
-                    instance.labels.entry(key).or_insert(value);
-                }
-                *existing = instance;
-            }
-            Err(index) => instances.insert(index, instance),
+/// Applies `change` to this node's status, and publishes the result if it differs.
+pub fn update_node_status(mesh: &Mesh, change: impl Fn(&mut NodeStatus)) {
+    let changed = |record: &NodeRecord| {
+        let current = NodeStatus::decode(&record.status).expect("a node can decode its own status");
+        let mut status = current.clone();
+        change(&mut status);
+        (status != current).then(|| status.encode())
+    };
+    if changed(&mesh.local_record()).is_none() {
+        return;
+    }
+
+    // Another component may have changed its own field meanwhile.
+    let published = mesh.publish(|record| {
+        if let Some(status) = changed(record) {
+            record.status = status;
         }
     });
     log_publish_error(published);

@@ -73,7 +73,7 @@ impl ModelActivator {
     pub(super) async fn wake(&self, model: &ModelId, request: Option<&RouteRequest>) -> bool {
         let catalog = self.catalog_cache.catalog();
         let best = catalog.sleepers(model).max_by_key(|(version, worker)| {
-            let is_allowed = request?.constraints.allows(&worker.id, &worker.labels);
+            let is_allowed = request?.constraints.allows(&worker.id, &worker.attributes);
             Some((is_allowed, *version == request?.model.version))
         });
 

@@ -427,7 +427,7 @@ impl RequestDispatcher {
         let model = catalog.models.get(&request.model);
         let mut workers = model.into_iter().flat_map(|model| &model.workers);
         workers.any(|worker| {
-            worker.role.can_decode() && request.constraints.allows(&worker.id, &worker.labels)
+            worker.role.can_decode() && request.constraints.allows(&worker.id, &worker.attributes)
         })
     }
 
@@ -852,7 +852,7 @@ impl RequestDispatcher {
         // An engine always computes the last prompt token, to get its logits.
         let max_tokens = self.route_request.prompt_tokens.saturating_sub(1);
         let blocks = routed.hit_blocks.min(max_tokens.checked_div(block_size)?);
-        (!model.workers[index].kv_events_disabled()).then_some(blocks * block_size)
+        (!model.workers[index].status().kv_events_disabled).then_some(blocks * block_size)
     }
 
     /// Restricts failover and migration to workers with the same revision label as `worker`.
@@ -863,8 +863,11 @@ impl RequestDispatcher {
         if let Some(model) = catalog.models.get(&self.route_request.model)
             && let Ok(index) = model.workers.binary_search_by(|other| other.id.cmp(worker))
         {
-            self.route_request.constraints.revision =
-                model.workers[index].labels.get(REVISION_LABEL).cloned();
+            self.route_request.constraints.revision = model.workers[index]
+                .attributes
+                .labels
+                .get(REVISION_LABEL)
+                .cloned();
         }
     }
 

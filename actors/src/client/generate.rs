@@ -5,7 +5,7 @@ use std::sync::Arc;
 use starling_cluster::transport::stream::Context;
 use starling_ids::{ModelId, RequestId};
 use starling_protocol::adapters::{is_on_demand, versioned_name};
-use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, RoutingConstraints};
+use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::{GenerateError, NO_DEADLINE};
 use starling_protocol::model::{ModelCard, ServedModel, VersionedModel};
 use starling_protocol::version_selection;
@@ -189,8 +189,9 @@ fn check_adapter(catalog: &Catalog, model: &ModelId, adapter: &str) -> Result<()
     let mut workers = catalog
         .live_versions(model)
         .flat_map(|(_, version)| &version.workers);
-    let label = format!("{ADAPTER_LABEL_PREFIX}{adapter}");
-    if !is_on_demand(adapter) && workers.any(|worker| worker.labels.contains_key(&label)) {
+    if !is_on_demand(adapter)
+        && workers.any(|worker| worker.status().adapters.contains_key(adapter))
+    {
         return Ok(());
     }
     let parents = catalog.adapter_parents.get(adapter);

@@ -8,10 +8,9 @@ use std::borrow::Cow;
 use starling_ids::RequestId;
 use starling_kv::hash::{HashSeed, block_hash, block_hashes};
 use starling_protocol::adapters::is_on_demand;
-use starling_protocol::constraints::{NO_TOKEN_MEDIA_LABEL, REVISION_LABEL, RoutingConstraints};
+use starling_protocol::constraints::{REVISION_LABEL, RoutingConstraints, WorkerAttributes};
 use starling_protocol::generate::{GenerateError, GenerateSpec};
 use starling_protocol::model::{ModelCard, ModelVersion, PYTHON_ARCHITECTURE, VersionedModel};
-use starling_protocol::phase::{KV_CONNECTOR_LABEL, RESUMES_OUTPUT_LABEL};
 use starling_protocol::request_kind::RequestKind;
 use starling_protocol::routing::RouteRequest;
 use starling_router::catalog::Catalog;
@@ -130,20 +129,20 @@ pub(super) fn refine_kind(request: &mut RouteRequest, catalog: &Catalog) {
     let Some(model) = catalog.models.get(&request.model) else {
         return;
     };
-    let all_have = |label: &str| {
+    let all = |holds: fn(&WorkerAttributes) -> bool| {
         let mut workers = model.workers.iter();
-        workers.all(|worker| worker.labels.contains_key(label))
+        workers.all(|worker| holds(&worker.attributes))
     };
 
     let kind = &mut request.kind;
-    kind.has_sampler_state = kind.has_sampler_state && !all_have(RESUMES_OUTPUT_LABEL);
+    kind.has_sampler_state = kind.has_sampler_state && !all(|worker| worker.status.resumes_output);
     kind.has_unshared_adapter = request
         .constraints
         .adapter
         .as_deref()
         .is_some_and(|name| !is_on_demand(name))
-        && !all_have(REVISION_LABEL)
-        && all_have(KV_CONNECTOR_LABEL);
+        && !all(|worker| worker.labels.contains_key(REVISION_LABEL))
+        && all(|worker| worker.status.kv_connector.is_some());
 }
 
 /// Restricts `request` to the workers that take media with token IDs. If the model has none, an
@@ -162,8 +161,7 @@ pub(super) fn require_token_media(
         .workers
         .iter()
         .filter(|worker| worker.role.can_decode());
-    constraints.token_media =
-        decoders.any(|worker| !worker.labels.contains_key(NO_TOKEN_MEDIA_LABEL));
+    constraints.token_media = decoders.any(|worker| !worker.status().lacks_token_media);
 
     if was_routable && !model.has_eligible_worker(constraints) {
         // Without the media `param`, only this request falls back to pass-through.
@@ -281,16 +279,19 @@ mod tests {
         ));
     }
 
-    /// Returns the capabilities that `spec` lacks on two workers with these labels.
-    fn missing_capabilities(spec: &GenerateSpec, labels: [&[&str]; 2]) -> Vec<&'static str> {
+    /// Returns the capabilities that `spec` lacks on two workers with these attributes.
+    fn missing_capabilities(
+        spec: &GenerateSpec,
+        workers: [&WorkerAttributes; 2],
+    ) -> Vec<&'static str> {
         let card = TestModel::new().card;
         let mut request = build_request(spec, RouteRequestBuilder::new(spec, &card));
-        let worker = |keys| catalog_worker(0, WorkerRole::Decode, keys);
+        let worker = |attributes| catalog_worker(0, WorkerRole::Decode, attributes);
 
         let model = CatalogModel {
             card,
             bundle: None,
-            workers: labels.into_iter().map(worker).collect(),
+            workers: workers.into_iter().cloned().map(worker).collect(),
         };
         let mut catalog = Catalog::default();
         catalog.models.insert(request.model.clone(), model);
@@ -304,24 +305,27 @@ mod tests {
     fn one_worker_without_a_connector_rules_out_preemption() {
         let mut spec = spec(vec![7], 1);
         spec.sampling.presence_penalty = 0.5;
-        let connector: &[&str] = &[RESUMES_OUTPUT_LABEL];
+        let mut connector = WorkerAttributes::default();
+        connector.status.resumes_output = true;
 
-        assert!(missing_capabilities(&spec, [connector; 2]).is_empty());
-        let missing = missing_capabilities(&spec, [connector, &[]]);
+        assert!(missing_capabilities(&spec, [&connector; 2]).is_empty());
+        let missing = missing_capabilities(&spec, [&connector, &WorkerAttributes::default()]);
         assert!(missing.contains(&"preemption in mid-stream"));
     }
 
     #[test]
     fn adapter_without_a_revision_label_lacks_kv_transfer() {
         let mut spec = spec(vec![7], 1);
-        let unlabeled: &[&str] = &[KV_CONNECTOR_LABEL];
-        let labeled: &[&str] = &[KV_CONNECTOR_LABEL, REVISION_LABEL];
-        assert!(missing_capabilities(&spec, [unlabeled; 2]).is_empty());
+        let mut unlabeled = WorkerAttributes::default();
+        unlabeled.status.kv_connector = Some("qualified".to_owned());
+        let mut labeled = unlabeled.clone();
+        labeled.labels.insert(REVISION_LABEL.into(), "1".into());
+        assert!(missing_capabilities(&spec, [&unlabeled; 2]).is_empty());
 
         spec.adapter = Some("law".to_owned());
-        assert!(missing_capabilities(&spec, [labeled; 2]).is_empty());
+        assert!(missing_capabilities(&spec, [&labeled; 2]).is_empty());
         assert_eq!(
-            missing_capabilities(&spec, [unlabeled; 2]),
+            missing_capabilities(&spec, [&unlabeled; 2]),
             ["migration", "offloading", "disaggregation"]
         );
     }

@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::route_request::session_key;
 use super::state::ClientState;
-use crate::indexer::handle::WorkerStatus;
+use crate::indexer::handle::IndexedWorker;
 use crate::router::{MIGRATE_FRAME, PREEMPT_FRAME, PREFETCH_TAG};
 use crate::transfer::TransferPeer;
 use crate::worker::prefetch::commands::{LOAD_TIMEOUT, PrefetchReason, PrefetchRequest};
@@ -363,7 +363,7 @@ fn route_locally(
     let is_eligible = |worker: &&CatalogWorker| {
         !request.exclude.contains(&worker.id)
             && model.can_finish_on(worker)
-            && request.constraints.allows(&worker.id, &worker.labels)
+            && request.constraints.allows(&worker.id, &worker.attributes)
     };
     let eligible = || model.workers.iter().filter(is_eligible);
     let mut workers: Vec<&CatalogWorker> = eligible().filter(|worker| !worker.suspect).collect();
@@ -404,7 +404,7 @@ fn route_locally(
     let chosen = workers.get(strategy.pick(loads.len(), |index| loads[index])?)?;
     let partners = model
         .prefill_partners(chosen)
-        .filter(|_| chosen.is_single_phase());
+        .filter(|_| chosen.status().is_single_phase);
     let partner = choose_partner(partners, &request.exclude, rand::random);
     let source = partner.map(|prefill| KvSource {
         worker: prefill.id.clone(),
@@ -436,7 +436,7 @@ fn choose_partner<'a>(
 }
 
 /// Returns the number of sequences in a worker's latest load report.
-fn reported_load(status: Option<WorkerStatus>) -> u32 {
+fn reported_load(status: Option<IndexedWorker>) -> u32 {
     match status.and_then(|status| status.report) {
         Some((_, report)) => report.load.running.saturating_add(report.load.waiting),
         None => 0,
@@ -465,7 +465,8 @@ mod tests {
 
     #[test]
     fn prefills_spread_over_the_healthy_workers_without_a_router() {
-        let mut workers = [0, 1, 2, 3].map(|index| catalog_worker(index, WorkerRole::Prefill, &[]));
+        let mut workers = [0, 1, 2, 3]
+            .map(|index| catalog_worker(index, WorkerRole::Prefill, Default::default()));
         workers[1].suspect = true;
         let exclude = [workers[0].id.clone()];
 

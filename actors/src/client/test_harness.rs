@@ -3,13 +3,17 @@
 use std::sync::Arc;
 
 use starling_ids::{Incarnation, NodeId, WorkerId};
+use starling_protocol::constraints::WorkerAttributes;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::model::EngineLimits;
 use starling_router::catalog::CatalogWorker;
 
-/// Returns a healthy worker on which each of `labels` is set to `on`.
-pub(super) fn catalog_worker(index: u16, role: WorkerRole, labels: &[&str]) -> CatalogWorker {
-    let labels = labels.iter().map(|&key| (key.to_owned(), "on".to_owned()));
+/// Returns a healthy worker.
+pub(super) fn catalog_worker(
+    index: u16,
+    role: WorkerRole,
+    attributes: WorkerAttributes,
+) -> CatalogWorker {
     CatalogWorker {
         id: WorkerId {
             node: NodeId::new("a").expect("a valid name"),
@@ -24,6 +28,6 @@ pub(super) fn catalog_worker(index: u16, role: WorkerRole, labels: &[&str]) -> C
         },
         role,
         suspect: false,
-        labels: Arc::new(labels.collect()),
+        attributes: Arc::new(attributes),
     }
 }

@@ -4,7 +4,6 @@ use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::model::{ModelCard, VersionedModel};
 use starling_protocol::origin::WeightsId;
 use starling_protocol::version_selection;
-use starling_protocol::weights::FINISHING_LABEL;
 use starling_router::catalog::{Catalog, CatalogModel};
 
 /// A request's model version and adapter digest.
@@ -50,7 +49,7 @@ impl WeightsPin<'_> {
         // A worker that is finishing counts as paused too, but will not resume with these weights.
         let is_last_chance = |model: &CatalogModel| {
             let mut workers = model.workers.iter();
-            !is_paused() || workers.any(|worker| worker.labels.contains_key(FINISHING_LABEL))
+            !is_paused() || workers.any(|worker| worker.status().is_finishing)
         };
         let draining = catalog.draining.get(self.model).filter(is_eligible);
         if self.is_continuation && draining.is_some_and(is_last_chance) {
@@ -122,6 +121,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use starling_protocol::disagg::WorkerRole;
+    use starling_protocol::status::WorkerStatus;
 
     use super::*;
     use crate::client::test_harness::catalog_worker;
@@ -138,12 +138,16 @@ mod tests {
         }
     }
 
-    fn one_worker(card: ModelCard, labels: &[&str]) -> BTreeMap<VersionedModel, CatalogModel> {
+    fn one_worker(card: ModelCard, is_finishing: bool) -> BTreeMap<VersionedModel, CatalogModel> {
+        let status = WorkerStatus {
+            is_finishing,
+            ..WorkerStatus::default()
+        };
         let key = VersionedModel::from_card(&card);
         let model = CatalogModel {
             card,
             bundle: None,
-            workers: vec![catalog_worker(0, WorkerRole::Both, labels)],
+            workers: vec![catalog_worker(0, WorkerRole::Both, status.into())],
         };
         [(key, model)].into()
     }
@@ -165,8 +169,8 @@ mod tests {
     #[test]
     fn finishing_worker_gets_continuations_while_new_requests_wait() {
         let catalog = Catalog {
-            paused: one_worker(old_card(), &[FINISHING_LABEL]),
-            draining: one_worker(old_card(), &[FINISHING_LABEL]),
+            paused: one_worker(old_card(), true),
+            draining: one_worker(old_card(), true),
             ..Catalog::default()
         };
         assert_eq!(status(&catalog, true), PinStatus::Draining);
@@ -176,8 +180,8 @@ mod tests {
     #[test]
     fn continuation_prefers_a_paused_worker_to_one_that_stops() {
         let catalog = Catalog {
-            paused: one_worker(old_card(), &[]),
-            draining: one_worker(old_card(), &[]),
+            paused: one_worker(old_card(), false),
+            draining: one_worker(old_card(), false),
             ..Catalog::default()
         };
         assert_eq!(status(&catalog, true), PinStatus::Paused);
@@ -186,7 +190,7 @@ mod tests {
     #[test]
     fn only_a_request_without_output_follows_an_update() {
         let catalog = Catalog {
-            models: one_worker(new_card(), &[]),
+            models: one_worker(new_card(), false),
             ..Catalog::default()
         };
         assert!(

@@ -1,7 +1,7 @@
 //! Replicates the [`DesiredState`] to every node, each of which keeps it on disk.
 //!
-//! A writer pushes its change to all members. Each node also publishes a digest of its state as a
-//! label, and pulls the state of a member whose digest it has not seen.
+//! A writer pushes its change to all members. Each node also publishes a digest of its state in
+//! its status, and pulls the state of a member whose digest it has not seen.
 
 mod file;
 
@@ -23,13 +23,14 @@ use starling_platform::thread::spawn_blocking;
 use starling_protocol::desired_state::DesiredState;
 use starling_protocol::endpoints;
 use starling_protocol::model::hash_fields;
+use starling_protocol::status::NodeStatus;
 use starling_protocol::weights::WeightUpdate;
 use starling_sdk::Endpoint;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-/// The node label that holds the digest of its state. Absent while the state is empty.
-const DIGEST_LABEL: &str = "desired-state";
+use crate::catalog::instance_registration::update_node_status;
+
 const MAX_SEEN_DIGESTS: usize = 256;
 const MAX_CONCURRENT_PUSHES: usize = 64;
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -40,7 +41,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 pub struct DesiredStore {
     state: watch::Sender<Arc<DesiredState>>,
     /// Digests of states that this one includes, newest first.
-    seen: Mutex<VecDeque<String>>,
+    seen: Mutex<VecDeque<u64>>,
     has_pulled: AtomicBool,
     /// Locked while the file is written.
     path: Arc<Mutex<Option<PathBuf>>>,
@@ -161,21 +162,23 @@ impl DesiredStore {
         result
     }
 
-    fn find_unseen(&self, snapshot: &Snapshot) -> Option<(NodeId, String)> {
+    fn find_unseen(&self, snapshot: &Snapshot) -> Option<(NodeId, u64)> {
         let seen = self.seen.lock();
         let members = snapshot
             .nodes
             .iter()
             .filter(|view| view.state == NodeState::Alive);
-        let digests = members
-            .filter_map(|view| Some((&view.record.node, view.record.labels.get(DIGEST_LABEL)?)));
+        let digests = members.filter_map(|view| {
+            let status = NodeStatus::decode(&view.record.status).ok()?;
+            Some((&view.record.node, status.desired_state?))
+        });
         let (node, digest) = digests
             .filter(|(_, digest)| !seen.contains(digest))
             .choose(&mut rand::rng())?;
-        Some((node.clone(), digest.clone()))
+        Some((node.clone(), digest))
     }
 
-    fn mark_seen(&self, digest: String) {
+    fn mark_seen(&self, digest: u64) {
         let mut seen = self.seen.lock();
         seen.retain(|other| *other != digest);
         seen.push_front(digest);
@@ -188,13 +191,9 @@ impl DesiredStore {
             return;
         }
 
-        let digest = format!("{:016x}", hash_fields(rmp_serde::to_vec(&*state)) as u64);
-        self.mark_seen(digest.clone());
-        let published =
-            mesh.publish(|record| drop(record.labels.insert(DIGEST_LABEL.to_owned(), digest)));
-        if let Err(error) = published {
-            tracing::error!(%error, "failed to publish the digest of the desired state");
-        }
+        let digest = hash_fields(rmp_serde::to_vec(&*state)) as u64;
+        self.mark_seen(digest);
+        update_node_status(mesh, |status| status.desired_state = Some(digest));
     }
 
     fn apply(&self, change: DesiredState) -> bool {

@@ -30,7 +30,7 @@ const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A worker's prefix overlap, load and health at the time of a query.
 #[derive(Debug, Clone, PartialEq)]
-pub struct WorkerStatus {
+pub struct IndexedWorker {
     /// Prefix blocks of the prompt cached on the worker.
     pub hit_blocks: u32,
     /// The latest load report and its arrival time on [`IndexHandle::now`]'s clock.
@@ -109,7 +109,7 @@ impl IndexHandle {
         &self,
         workers: impl IntoIterator<Item = (&'a WorkerId, Incarnation)>,
         hashes: &[BlockHash],
-    ) -> Vec<Option<WorkerStatus>> {
+    ) -> Vec<Option<IndexedWorker>> {
         let now = self.now();
         let mut depths: HashMap<(WorkerId, Incarnation), usize> = HashMap::new();
         for prefix_match in self.index.matches(hashes, usize::MAX) {
@@ -125,7 +125,7 @@ impl IndexHandle {
                 .get(worker)
                 .filter(|status| status.incarnation == incarnation)?;
             let depth = *depths.get(&(worker.clone(), incarnation)).unwrap_or(&0);
-            Some(WorkerStatus {
+            Some(IndexedWorker {
                 hit_blocks: u32::try_from(depth).unwrap_or(u32::MAX),
                 report: status.report.clone(),
                 is_healthy: status.is_healthy(now),

@@ -190,7 +190,7 @@ impl IndexerState {
             if self.subscriptions.contains_key(id) {
                 continue;
             }
-            let approximate = worker.kv_events_disabled();
+            let approximate = worker.status().kv_events_disabled;
             match self.writer.add_worker(id, worker.incarnation, approximate) {
                 Ok(token) => self.subscribe(id, worker.incarnation, token, Duration::ZERO),
                 Err(error) => {

@@ -6,7 +6,7 @@
 //! that a crash loop cannot stop the router.
 //!
 //! After a restart or failover, the planner starts with a cooldown and no history. A worker drained
-//! for scale-down has a label in its discovery record, so the next leader completes its removal.
+//! for scale-down says so in its status, so the next leader completes its removal.
 
 pub mod policy;
 mod rpc;
@@ -28,21 +28,18 @@ use policy::{
 };
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use scaler::{ScaleRequest, Scaler, ScalerError};
-use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::TaskOwner;
 use starling_ids::{ModelId, WorkerId};
 use starling_metrics::Metric;
-use starling_protocol::constraints::Labels;
 use starling_protocol::disagg::WorkerRole;
-use starling_protocol::endpoints;
-use starling_router::catalog::{Catalog, ON_DEMAND_LABEL_PREFIX};
+use starling_router::catalog::Catalog;
 use starling_router::sharding::rendezvous;
 use status::{ModelScalingStatus, PlannerStatus};
 use tokio::time::MissedTickBehavior;
 
 use crate::catalog::cache::CatalogCache;
-use crate::catalog::instance_registration::register_instance;
+use crate::catalog::instance_registration::update_node_status;
 use crate::router::ShardHandle;
 use crate::worker::admin_endpoints::set_asleep;
 
@@ -61,20 +58,12 @@ pub struct PlannerOptions {
 }
 
 impl PlannerOptions {
-    /// Registers the router's discovery entry with a label for each model that this planner starts
-    /// on demand. Must precede the start of the router shard, which updates the entry.
+    /// Publishes the models that this planner starts on demand. Must precede the start of the
+    /// router shard, so that no gateway sees the router without them.
     pub(crate) fn advertise_on_demand_models(&self, mesh: &Mesh) {
-        let labels: Labels = self
-            .models
-            .iter()
-            .filter(|model| self.model_config(model).min_replicas == 0)
-            .map(|model| (format!("{ON_DEMAND_LABEL_PREFIX}{model}"), "yes".to_owned()))
-            .collect();
-        if !labels.is_empty() {
-            let endpoint = endpoints::router_route();
-            let router = Instance::new(endpoint, InstanceKind::Router, Lifecycle::Warming);
-            register_instance(mesh, Instance { labels, ..router });
-        }
+        let mut models = self.models.clone();
+        models.retain(|model| self.model_config(model).min_replicas == 0);
+        update_node_status(mesh, |status| status.on_demand.clone_from(&models));
     }
 
     /// Adapts the configuration to what the scaler can do for `model`.

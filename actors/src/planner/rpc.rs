@@ -13,17 +13,16 @@ use starling_cluster::transport::stream::RpcError;
 use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
-use starling_protocol::weights::RECONCILE_ERROR_LABEL;
-use starling_router::catalog::{Catalog, CatalogWorker, WAKES_LABEL};
+use starling_protocol::status::WorkerStatus;
+use starling_router::catalog::{Catalog, CatalogWorker};
 use starling_router::stats::traffic::TrafficSnapshot;
 use starling_sdk::Endpoint;
 
 use super::PlannerShared;
 use super::policy::{CounterSnapshot, DrainState, DrainingWorker, WorkerObservation};
 use crate::catalog::builder::worker_id;
-use crate::indexer::handle::WorkerStatus;
+use crate::indexer::handle::IndexedWorker;
 use crate::worker::admin_endpoints;
-use crate::worker::admin_endpoints::SCALE_DOWN_LABEL;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -126,8 +125,8 @@ pub(super) async fn build_snapshot(
         .paused_versions(model)
         .filter(|(_, version)| !update.is_some_and(|update| update.excludes(version.card.weights)))
         .flat_map(|(_, version)| &version.workers)
-        .filter(|worker| !worker.labels.contains_key(RECONCILE_ERROR_LABEL))
-        .filter(|worker| !(catalog.serves(model) && worker.labels.contains_key(WAKES_LABEL)));
+        .filter(|worker| worker.status().reconcile_error.is_none())
+        .filter(|worker| !(catalog.serves(model) && worker.status().wakes_on_request));
     CounterSnapshot {
         routers: routers.collect(),
         workers,
@@ -146,7 +145,8 @@ pub(super) fn draining_workers(snapshot: &Snapshot) -> Vec<(ModelId, DrainingWor
         .filter(|(_, instance)| instance.lifecycle >= Lifecycle::Draining)
         .filter_map(|(view, instance)| {
             let id = worker_id(view, instance)?;
-            let state = if instance.labels.contains_key(SCALE_DOWN_LABEL) {
+            let status = WorkerStatus::decode(&instance.status);
+            let state = if status.is_ok_and(|status| status.is_scaling_down) {
                 DrainState::InProgress
             } else {
                 DrainState::External
@@ -174,7 +174,7 @@ async fn observe_draining(mesh: &Mesh, model: &ModelId) -> Vec<DrainingWorker> {
 
 fn observe_worker(
     worker: &CatalogWorker,
-    status: Option<WorkerStatus>,
+    status: Option<IndexedWorker>,
     removable: bool,
 ) -> WorkerObservation {
     let is_healthy = status.as_ref().is_some_and(|status| status.is_healthy);
@@ -186,7 +186,7 @@ fn observe_worker(
         id: worker.id.clone(),
         incarnation: worker.incarnation,
         role: worker.role,
-        single_phase: worker.is_single_phase(),
+        single_phase: worker.status().is_single_phase,
         healthy: is_healthy && report.is_some() && !worker.suspect,
         removable,
         rates: report.and_then(|report| report.rates),

@@ -2,7 +2,7 @@
 //!
 //! One loop loads and unloads [adapters] for waiting requests. Another changes [weights], and puts
 //! the engine to sleep. No node coordinates an update: each one [decides](plan) from the desired
-//! state and its peers' labels, so any node may fail. An [operator] writes the desired state.
+//! state and its peers' statuses, so any node may fail. An [operator] writes the desired state.
 
 mod adapters;
 mod device_sharing;

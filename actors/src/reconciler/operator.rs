@@ -12,10 +12,9 @@ use serde::{Deserialize, Serialize};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_ids::{ModelId, NodeId};
-use starling_protocol::adapters::{ADAPTER_SLOTS_LABEL, RegisteredAdapter, versioned_name};
+use starling_protocol::adapters::{RegisteredAdapter, versioned_name};
 use starling_protocol::desired_state::{AdapterEntry, DesiredState, MAX_ADAPTERS};
 use starling_protocol::weights::{UpdateStage, WeightUpdate, Weights, WeightsSource, WeightsTag};
-use starling_router::catalog::CatalogWorker;
 use tokio::time::{Instant, sleep};
 
 use super::plan::WorkerProgress;
@@ -101,7 +100,7 @@ impl WeightUpdater {
     /// Pauses the model's workers for a trainer, and waits for them. Returns [`WeightUpdate::id`].
     pub async fn pause(&self, options: &UpdateOptions) -> Result<u64, RpcError> {
         self.engine_nodes()?;
-        // The labels may still show the tickets of the last pause.
+        // The statuses may still show the tickets of the last pause.
         let earlier = self.status().workers;
         let is_new = |ticket: &u64| earlier.iter().all(|worker| worker.ticket != Some(*ticket));
         let id = self.begin(WeightsSource::Trainer, options).await?;
@@ -239,7 +238,7 @@ impl WeightUpdater {
         let mut workers = catalog
             .live_versions(&self.model)
             .flat_map(|(_, model)| &model.workers);
-        workers.any(CatalogWorker::is_single_phase)
+        workers.any(|worker| worker.status().is_single_phase)
     }
 
     async fn check_checkpoint(&self, path: PathBuf) -> Result<WeightsSource, RpcError> {
@@ -368,7 +367,7 @@ async fn try_adapter(
     if workers.is_empty() {
         return Ok(());
     }
-    workers.retain(|worker| worker.labels.contains_key(ADAPTER_SLOTS_LABEL));
+    workers.retain(|worker| worker.status().num_adapter_slots > 0);
     workers.shuffle(&mut rand::rng());
 
     let mut failure = RpcError::invalid(format!(

@@ -4,13 +4,10 @@ use itertools::Itertools;
 use serde::{Deserialize, Serialize};
 use starling_cluster::discovery::{InstanceKind, Snapshot};
 use starling_ids::{ModelId, NodeId, WorkerId};
-use starling_protocol::constraints::Labels;
+use starling_protocol::disagg::WorkerRole;
 use starling_protocol::phase::WorkerPhase;
-use starling_protocol::weights::{
-    FINISHING_LABEL, PAUSE_TICKET_LABEL, RECONCILE_ERROR_LABEL, UpdateStage, WEIGHTS_TAG_LABEL,
-    WeightUpdate, WeightsSource, WeightsTag,
-};
-use starling_router::catalog::SINGLE_PHASE_LABEL;
+use starling_protocol::status::WorkerStatus;
+use starling_protocol::weights::{UpdateStage, WeightUpdate, WeightsSource, WeightsTag};
 
 use crate::catalog::builder::worker_id;
 
@@ -38,14 +35,14 @@ impl WorkerProgress {
         instances
             .filter(|(_, instance)| instance.model.as_ref() == Some(model))
             .filter_map(|(view, instance)| {
-                let label = |key| instance.labels.get(key).cloned();
+                let status = WorkerStatus::decode(&instance.status).ok()?;
                 Some(Self {
                     worker: worker_id(view, instance)?,
-                    engine: label("engine")?,
-                    phase: WorkerPhase::from_labels(&instance.labels)?,
-                    tag: label(WEIGHTS_TAG_LABEL).and_then(|tag| WeightsTag::parse(&tag)),
-                    ticket: label(PAUSE_TICKET_LABEL).and_then(|ticket| ticket.parse().ok()),
-                    error: label(RECONCILE_ERROR_LABEL),
+                    engine: status.engine,
+                    phase: status.phase,
+                    tag: status.weights_tag,
+                    ticket: status.pause_ticket,
+                    error: status.reconcile_error,
                 })
             })
             .collect()
@@ -122,12 +119,11 @@ impl LocalEngine<'_> {
 }
 
 /// Returns whether a worker may run requests for the weights `tag`, and cannot prefill them.
-pub(super) fn needs_prefill(labels: &Labels, tag: WeightsTag) -> bool {
-    let is_serving = WorkerPhase::from_labels(labels) == Some(WorkerPhase::Serving);
-    (is_serving || labels.contains_key(FINISHING_LABEL))
-        && labels.contains_key(SINGLE_PHASE_LABEL)
-        && labels.get("role").is_some_and(|role| role == "decode")
-        && labels.get(WEIGHTS_TAG_LABEL) == Some(&tag.to_string())
+pub(super) fn needs_prefill(status: &WorkerStatus, tag: WeightsTag) -> bool {
+    (status.phase == WorkerPhase::Serving || status.is_finishing)
+        && status.is_single_phase
+        && status.role == WorkerRole::Decode
+        && status.weights_tag == Some(tag)
 }
 
 /// Returns the final state of an update for which no worker has anything left to do.
@@ -154,7 +150,6 @@ pub(super) fn conclude(update: &WeightUpdate, workers: &[WorkerProgress]) -> Opt
 
 #[cfg(test)]
 mod tests {
-    use starling_protocol::phase::PHASE_LABEL;
     use starling_protocol::weights::UpdateStage::{Complete, Failed, Loading, Paused, Pausing};
 
     use super::*;
@@ -242,19 +237,19 @@ mod tests {
 
     #[test]
     fn decoder_needs_its_prefill_worker_until_it_has_finished() {
-        let labels = [
-            ("role", "decode"),
-            (SINGLE_PHASE_LABEL, "yes"),
-            (WEIGHTS_TAG_LABEL, "starling-0-0"),
-            (PHASE_LABEL, "serving"),
-        ];
-        let mut labels = Labels::from(labels.map(|(key, text)| (key.to_owned(), text.to_owned())));
-        assert!(needs_prefill(&labels, OLD) && !needs_prefill(&labels, NEW));
+        let mut status = WorkerStatus {
+            phase: WorkerPhase::Serving,
+            role: WorkerRole::Decode,
+            is_single_phase: true,
+            weights_tag: Some(OLD),
+            ..WorkerStatus::default()
+        };
+        assert!(needs_prefill(&status, OLD) && !needs_prefill(&status, NEW));
 
-        labels.insert(PHASE_LABEL.to_owned(), "updating".to_owned());
-        assert!(!needs_prefill(&labels, OLD));
-        labels.insert(FINISHING_LABEL.to_owned(), "yes".to_owned());
-        assert!(needs_prefill(&labels, OLD));
+        status.phase = WorkerPhase::Updating;
+        assert!(!needs_prefill(&status, OLD));
+        status.is_finishing = true;
+        assert!(needs_prefill(&status, OLD));
     }
 
     #[test]

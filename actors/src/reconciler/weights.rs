@@ -7,6 +7,7 @@ use starling_engine::control::{ControlError, EngineAction};
 use starling_metrics::Metric;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::phase::WorkerPhase;
+use starling_protocol::status::WorkerStatus;
 use starling_protocol::weights::{UpdateStage, WeightUpdate, Weights, WeightsSource, WeightsTag};
 use tokio::time::{Instant, sleep};
 
@@ -353,7 +354,8 @@ impl WeightsReconciler<'_> {
         self.engine.workers[0].state().role == WorkerRole::Prefill
             && peers.any(|(_, peer)| {
                 peer.model.as_ref() == Some(&self.engine.model)
-                    && plan::needs_prefill(&peer.labels, self.engine.tag())
+                    && WorkerStatus::decode(&peer.status)
+                        .is_ok_and(|status| plan::needs_prefill(&status, self.engine.tag()))
             })
     }
 

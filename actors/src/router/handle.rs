@@ -29,7 +29,9 @@ use super::route_spans::RouteSpans;
 use super::route_stream::reject;
 use super::shard_ownership::OwnershipState;
 use crate::catalog::cache::CatalogCache;
-use crate::catalog::instance_registration::{deregister_instance, register_instance};
+use crate::catalog::instance_registration::{
+    deregister_instance, replace_instance, update_node_status,
+};
 use crate::indexer::handle::IndexHandle;
 
 const MAX_ROUTE_STREAMS: usize = 65_536;
@@ -203,14 +205,14 @@ impl ShardHandle {
         self.publish();
     }
 
-    /// Publishes the shard's lifecycle state and labels to service discovery.
+    /// Publishes the shard's lifecycle state and partition counts to service discovery.
     pub(super) fn publish(&self) {
-        let (lifecycle, labels) = self.ownership.directory_entry();
-        let entry = Instance {
-            labels,
-            ..Instance::new(endpoints::router_route(), InstanceKind::Router, lifecycle)
-        };
-        register_instance(self.catalog_cache.mesh(), entry);
+        let mesh = self.catalog_cache.mesh();
+        let (lifecycle, partitions) = self.ownership.directory_entry();
+        update_node_status(mesh, |status| status.partitions.clone_from(&partitions));
+
+        let entry = Instance::new(endpoints::router_route(), InstanceKind::Router, lifecycle);
+        replace_instance(mesh, entry);
     }
 
     /// Removes the route endpoint and the service discovery entry.

@@ -10,7 +10,6 @@ use futures::future::join;
 use starling_cluster::transport::stream::{Context, RpcErrorKind, StreamError};
 use starling_ids::{RequestId, TokenId, WorkerId};
 use starling_metrics::Metric;
-use starling_protocol::constraints::advertised_adapters;
 use starling_protocol::endpoints;
 use starling_protocol::generate::{GenerateSpec, WorkerMessage, WorkerRequest};
 use starling_protocol::model::{ModelCard, ModelVersion};
@@ -34,7 +33,7 @@ pub(super) async fn send_pair(cache: &Arc<CatalogCache>, probe: &Probe) -> [Prob
     // A single-phase engine cannot answer on its own.
     let find = |id: &WorkerId| {
         let mut workers = catalog.workers();
-        workers.find(|(_, worker)| worker.id == *id && !worker.is_single_phase())
+        workers.find(|(_, worker)| worker.id == *id && !worker.status().is_single_phase)
     };
     let pair = find(&probe.suspect).zip(find(&probe.peer));
 
@@ -113,7 +112,10 @@ fn build_spec(
     adapter: Option<&str>,
     pass_through: Option<Arc<PassThroughRequest>>,
 ) -> GenerateSpec {
-    let adapter = advertised_adapters(&suspect.labels).find(|(name, _)| Some(*name) == adapter);
+    let adapter = suspect
+        .status()
+        .advertised_adapters()
+        .find(|(name, _)| Some(*name) == adapter);
     let prompt = match pass_through {
         Some(_) => Vec::new(),
         None => build_prompt(card.vocab_size),

@@ -13,7 +13,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use starling_cluster::discovery::Lifecycle;
 use starling_ids::{ModelId, NodeId};
-use starling_router::catalog::{Catalog, PARTITIONS_LABEL_PREFIX};
+use starling_router::catalog::Catalog;
 
 use crate::catalog::cache::CatalogCache;
 use crate::indexer::handle::IndexHandle;
@@ -39,19 +39,15 @@ impl OwnershipState {
         self.0.lock().draining = true;
     }
 
-    /// Returns the lifecycle state and labels to publish.
-    pub(super) fn directory_entry(&self) -> (Lifecycle, BTreeMap<String, String>) {
+    /// Returns the lifecycle state and partition counts to publish.
+    pub(super) fn directory_entry(&self) -> (Lifecycle, BTreeMap<ModelId, u32>) {
         let inner = self.0.lock();
         let lifecycle = match (inner.draining, inner.warm) {
             (true, _) => Lifecycle::Draining,
             (false, true) => Lifecycle::Serving,
             (false, false) => Lifecycle::Warming,
         };
-        let labels = inner.partitions.iter().map(|(model, partitions)| {
-            let key = format!("{PARTITIONS_LABEL_PREFIX}{model}");
-            (key, partitions.to_string())
-        });
-        (lifecycle, labels.collect())
+        (lifecycle, inner.partitions.clone())
     }
 
     pub(super) fn mark_warm(&self) {
@@ -159,18 +155,15 @@ mod tests {
             ownership.update_partitions(vec![(model.clone(), 4)])
                 && !ownership.update_partitions(vec![(model.clone(), 4)])
         );
-        assert_eq!(ownership.directory_entry().1["parts.m"], "4");
+        assert_eq!(ownership.directory_entry().1[&model], 4);
 
         assert!(
-            ownership.update_partitions(vec![(model, 1)]),
-            "labels persist, so a return to 1 must be published"
+            ownership.update_partitions(vec![(model.clone(), 1)]),
+            "a return to 1 must be published"
         );
         assert_eq!(
             ownership.directory_entry(),
-            (
-                Lifecycle::Serving,
-                BTreeMap::from([("parts.m".to_owned(), "1".to_owned())])
-            )
+            (Lifecycle::Serving, BTreeMap::from([(model, 1)]))
         );
 
         ownership.drain();

@@ -13,13 +13,13 @@ use starling_cluster::discovery::Instance;
 use starling_cluster::transport::stream::Context;
 use starling_engine::{ConnectorStatus, SequenceError, SubmitError, UnavailableError};
 use starling_ids::{RequestId, TokenId};
-use starling_protocol::constraints::NO_TOKEN_MEDIA_LABEL;
 use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::health::WorkerStats;
 use starling_protocol::media::{Media, MediaDigest, MediaItem, Modality};
-use starling_protocol::phase::{KV_CONNECTOR_LABEL, PHASE_LABEL, WEIGHTS_EPOCH_LABEL};
+use starling_protocol::phase::WorkerPhase;
+use starling_protocol::status::WorkerStatus;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
@@ -91,7 +91,13 @@ impl Fixture {
             gateway,
         };
         for index in 0..num_workers {
-            fixture.wait_for_label(index, "adapter.law", "a").await;
+            fixture
+                .wait_for_status(index, |status| {
+                    status
+                        .advertised_adapters()
+                        .any(|found| found == ("law", "a"))
+                })
+                .await;
         }
         fixture
     }
@@ -105,12 +111,14 @@ impl Fixture {
             .clone()
     }
 
-    async fn wait_for_label(&self, index: u16, key: &str, value: &str) {
-        eventually(value, || {
-            self.instance(index)
-                .labels
-                .get(key)
-                .is_some_and(|label| label == value)
+    async fn wait_for_status(&self, index: u16, holds: impl Fn(WorkerStatus) -> bool) {
+        let status = || WorkerStatus::decode(&self.instance(index).status);
+        eventually("the worker's status", || status().is_ok_and(&holds)).await;
+    }
+
+    async fn wait_for_weights(&self, index: u16, epoch: &str) {
+        self.wait_for_status(index, |status| {
+            status.weights_epoch.as_deref() == Some(epoch)
         })
         .await;
     }
@@ -119,7 +127,8 @@ impl Fixture {
         self.model.edit(index, |script| {
             script.unavailable = Some(UnavailableError::Paused)
         });
-        self.wait_for_label(index, PHASE_LABEL, "paused").await;
+        self.wait_for_status(index, |status| status.phase == WorkerPhase::Paused)
+            .await;
     }
 
     fn capabilities(&self) -> Arc<VersionedCapabilities> {
@@ -213,7 +222,7 @@ async fn late_layout_and_connector_status_are_published_and_withdrawn() {
             .model
             .edit(0, |script| script.connector = Some(status.clone()));
         fixture
-            .wait_for_label(0, KV_CONNECTOR_LABEL, &status.to_string())
+            .wait_for_status(0, |found| found.kv_connector == Some(status.to_string()))
             .await;
     }
 }
@@ -266,7 +275,7 @@ async fn router_predicts_hits_only_for_the_current_weights() {
 
     for epoch in ["w", "ww"] {
         fixture.model.edit(0, reload_weights);
-        fixture.wait_for_label(0, WEIGHTS_EPOCH_LABEL, epoch).await;
+        fixture.wait_for_weights(0, epoch).await;
 
         assert_eq!(hit_blocks().await, 0);
         with_timeout("a predicted hit", async { while hit_blocks().await < 2 {} }).await;
@@ -551,14 +560,17 @@ async fn request_rejected_by_a_draining_worker_waits_for_the_catalog_to_show_its
     let workers = fixture.workers.node.workers();
     workers[1].set_suspended(true);
     fixture.model.edit(1, reload_weights);
-    fixture.wait_for_label(1, WEIGHTS_EPOCH_LABEL, "w").await;
+    fixture.wait_for_weights(1, "w").await;
 
     // The old worker rejects requests as draining, while its record says that it serves.
     let mut stale = fixture.instance(0);
     stale.labels.insert("record".to_owned(), "stale".to_owned());
     workers[0].set_suspended(true);
     replace_instance(&fixture.workers.mesh, stale);
-    fixture.wait_for_label(0, "record", "stale").await;
+    eventually("the stale record", || {
+        fixture.instance(0).labels.contains_key("record")
+    })
+    .await;
 
     let call = fixture.call();
     let waiting = fixture.send(call.clone());
@@ -598,7 +610,9 @@ async fn media_avoids_a_worker_without_the_token_endpoint() {
         script.identity.lacks_token_media = true;
         script.error = Some(SequenceError::Media("scripted".to_owned()));
     });
-    fixture.wait_for_label(0, NO_TOKEN_MEDIA_LABEL, "on").await;
+    fixture
+        .wait_for_status(0, |status| status.lacks_token_media)
+        .await;
 
     let send_image = |mut call: GenerateCall| {
         call.spec.media = vec![MediaItem {

@@ -20,6 +20,7 @@ use starling_kv_transport::TransportKind;
 use starling_metrics::Metric;
 use starling_protocol::disagg::{DirectRate, WorkerRole};
 use starling_protocol::endpoints;
+use starling_protocol::status::WorkerStatus;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -406,7 +407,7 @@ impl Candidate {
 
 /// Lists the workers that a router may ask to prefill for `local`.
 fn prefill_peers(snapshot: &Snapshot, local: &WorkerId, layout_digest: u64) -> Vec<TransferPeer> {
-    let role = |instance: &Instance| instance.labels.get("role")?.parse::<WorkerRole>().ok();
+    let role = |instance: &Instance| Some(WorkerStatus::decode(&instance.status).ok()?.role);
     let own = snapshot.node(&local.node).and_then(|node| {
         node.record
             .instance(&endpoints::worker_generate(local.index))

@@ -30,11 +30,8 @@ pub fn undrain(mesh: &Mesh) -> WorkerCommand<(), ()> {
     Endpoint::new(mesh, endpoints::worker_command("undrain"))
 }
 
-/// The worker label that [`drain_for_removal`] sets.
-pub const SCALE_DOWN_LABEL: &str = "scale-down";
-
-/// Like [`drain`], but also publishes [`SCALE_DOWN_LABEL`], so that any planner can complete the
-/// removal. An unfinished handover of the cache counts as one request.
+/// Like [`drain`], but also marks the worker's status as scaling down, so that any planner can
+/// complete the removal. An unfinished handover of the cache counts as one request.
 pub fn drain_for_removal(mesh: &Mesh) -> WorkerCommand<(), u64> {
     Endpoint::new(mesh, endpoints::worker_command("drain_for_removal"))
 }

@@ -14,18 +14,15 @@ use starling_engine::simulated::faults::{FaultSwitch, InjectedFault};
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::offload::OffloadOptions;
 use starling_protocol::adapters::split_versioned;
-use starling_protocol::aliases::{ALIASES_LABEL, ModelAliases};
+use starling_protocol::aliases::ModelAliases;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::phase::WorkerPhase;
-use starling_router::catalog::{
-    IN_PROCESS_LABEL, KV_EVENTS_LABEL, NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL, WAKES_LABEL,
-};
+use starling_protocol::status::WorkerStatus;
 use tokio::sync::{Semaphore, watch};
 
 use super::adapters::{AdapterError, AdapterLease, AdapterSlots};
-use super::admin_endpoints::SCALE_DOWN_LABEL;
 use super::config::{EngineOptions, WorkerConfig};
 use super::prefetch::budget::HandoverBudget;
 use super::prefetch::recent_prompts::{RecentPrompts, RunningPrompt};
@@ -353,35 +350,22 @@ impl WorkerContext {
 
     /// Builds the worker's service discovery entry.
     fn describe(&self, state: &WorkerState) -> Instance {
-        let mut labels = state.labels();
-        labels.insert("engine".to_owned(), self.engine_name.clone());
-        if state.is_scaling_down {
-            labels.insert(SCALE_DOWN_LABEL.to_owned(), "yes".to_owned());
-        }
-        if let Some(support) = self.model.native_disagg() {
-            labels.insert(NATIVE_GROUP_LABEL.to_owned(), support.group);
-        }
-        if let Some(aliases) = self.aliases.label() {
-            labels.insert(ALIASES_LABEL.to_owned(), aliases.to_owned());
-        }
-        if self.is_single_phase() {
-            labels.insert(SINGLE_PHASE_LABEL.to_owned(), "yes".to_owned());
-        }
-        if self.model.can_crash_node() {
-            labels.insert(IN_PROCESS_LABEL.to_owned(), "yes".to_owned());
-        }
-        if self.shared_devices.is_some() && state.phase() == WorkerPhase::Asleep {
-            labels.insert(WAKES_LABEL.to_owned(), "yes".to_owned());
-        }
-        if self.kv_events_disabled {
-            labels.insert(KV_EVENTS_LABEL.to_owned(), "off".to_owned());
-        }
+        let status = WorkerStatus {
+            engine: self.engine_name.clone(),
+            is_in_process: self.model.can_crash_node(),
+            kv_events_disabled: self.kv_events_disabled,
+            native_group: self.model.native_disagg().map(|support| support.group),
+            is_single_phase: self.is_single_phase(),
+            aliases: self.aliases.clone(),
+            wakes_on_request: self.shared_devices.is_some() && state.phase() == WorkerPhase::Asleep,
+            ..state.status()
+        };
 
         let endpoint = endpoints::worker_generate(self.id.index);
         let capabilities = state.capabilities().map(|current| &current.capabilities);
         Instance {
             model: Some(self.model.card().id.clone()),
-            labels,
+            status: status.encode(),
             card: capabilities
                 .and_then(|capabilities| model_cards::publish_blob(&self.mesh, capabilities)),
             bundle: Some(self.bundle),

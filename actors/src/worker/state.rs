@@ -3,21 +3,18 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use starling_cluster::discovery::{Lifecycle, MAX_LABEL_BYTES};
+use starling_cluster::discovery::Lifecycle;
 use starling_engine::{ConnectorStatus, EngineIdentity, UnavailableError};
-use starling_protocol::adapters::{ADAPTER_SLOTS_LABEL, is_on_demand};
-use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, Labels, NO_TOKEN_MEDIA_LABEL};
+use starling_protocol::adapters::is_on_demand;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{Capabilities, LoraAdapters, ModelVersion};
-use starling_protocol::phase::{
-    CONFIGURATION_LABEL, KV_CONNECTOR_LABEL, PHASE_LABEL, PHASE_REASON_LABEL, RESUMES_OUTPUT_LABEL,
-    WEIGHTS_EPOCH_LABEL, WorkerPhase,
-};
-use starling_protocol::weights::{
-    FINISHING_LABEL, PAUSE_TICKET_LABEL, RECONCILE_ERROR_LABEL, WEIGHTS_TAG_LABEL, WeightsTag,
-};
-use starling_router::catalog::{EPOCH_LABEL, MODEL_VERSION_LABEL};
+use starling_protocol::phase::WorkerPhase;
+use starling_protocol::status::WorkerStatus;
+use starling_protocol::weights::WeightsTag;
+
+/// Maximum length of a text in the worker's status.
+const MAX_TEXT_BYTES: usize = 1_024;
 
 /// An engine's capabilities with the version of their model card.
 #[derive(Debug, PartialEq, Eq)]
@@ -131,7 +128,7 @@ pub(crate) struct WorkerState {
     reconciled: Option<ReconcileStatus>,
     pub(crate) role: WorkerRole,
     drain: Option<DrainStage>,
-    pub(crate) is_scaling_down: bool,
+    is_scaling_down: bool,
     is_suspended: bool,
     /// Number of times the actor has started in this process.
     pub(crate) epoch: u64,
@@ -357,62 +354,34 @@ impl WorkerState {
         is_served.then(|| current.clone())
     }
 
-    /// Returns the instance labels that describe the state.
-    pub(crate) fn labels(&self) -> Labels {
-        let version = self.version().map(|version| version.to_string());
-        let has_connector = matches!(
-            self.connector,
-            Some(ConnectorStatus::Qualified | ConnectorStatus::SelfChecked)
-        );
-        let status = self.reconciled.clone().unwrap_or_default();
-        let tag = self
-            .reconciled
-            .is_some()
-            .then(|| self.weights_tag().to_string());
-        let is_finishing = status.hold == Some(Hold::Finishing);
-        let slots = self.num_adapter_slots();
+    /// Returns the part of the worker's status that changes at run time.
+    pub(crate) fn status(&self) -> WorkerStatus {
+        let reconciled = self.reconciled.clone().unwrap_or_default();
+        let connector = self.connector.as_ref().map(ToString::to_string);
 
-        let values = [
-            (WEIGHTS_TAG_LABEL, tag),
-            (FINISHING_LABEL, is_finishing.then(|| "yes".to_owned())),
-            (
-                PAUSE_TICKET_LABEL,
-                status.ticket.as_ref().map(u64::to_string),
+        WorkerStatus {
+            phase: self.phase(),
+            phase_reason: self.reason().and_then(status_text),
+            role: self.role,
+            epoch: self.epoch,
+            is_scaling_down: self.is_scaling_down,
+            kv_connector: connector.and_then(status_text),
+            resumes_output: matches!(
+                self.connector,
+                Some(ConnectorStatus::Qualified | ConnectorStatus::SelfChecked)
             ),
-            (RECONCILE_ERROR_LABEL, status.error),
-            (ADAPTER_SLOTS_LABEL, (slots > 0).then(|| slots.to_string())),
-            ("role", Some(self.role.to_string())),
-            (EPOCH_LABEL, Some(self.epoch.to_string())),
-            (PHASE_LABEL, Some(self.phase().to_string())),
-            (PHASE_REASON_LABEL, self.reason()),
-            (MODEL_VERSION_LABEL, version),
-            (
-                WEIGHTS_EPOCH_LABEL,
-                Some(self.identity.weights_epoch.clone()),
-            ),
-            (
-                CONFIGURATION_LABEL,
-                Some(self.identity.configuration.clone()),
-            ),
-            (
-                KV_CONNECTOR_LABEL,
-                self.connector.as_ref().map(ToString::to_string),
-            ),
-            (RESUMES_OUTPUT_LABEL, has_connector.then(|| "on".to_owned())),
-            (
-                NO_TOKEN_MEDIA_LABEL,
-                self.identity.lacks_token_media.then(|| "on".to_owned()),
-            ),
-        ];
-        let known = values.into_iter().filter_map(|(key, value)| {
-            let value = value.filter(|value| !value.is_empty())?;
-            Some((key.to_owned(), truncate_label(value)))
-        });
-
-        let adapters = self.identity.adapters.iter();
-        let adapters = adapters
-            .map(|(name, digest)| (format!("{ADAPTER_LABEL_PREFIX}{name}"), digest.clone()));
-        known.chain(adapters).collect()
+            lacks_token_media: self.identity.lacks_token_media,
+            model_version: self.version(),
+            model_config: status_text(self.identity.configuration.clone()),
+            weights_epoch: status_text(self.identity.weights_epoch.clone()),
+            adapters: self.identity.adapters.clone(),
+            num_adapter_slots: self.num_adapter_slots(),
+            weights_tag: self.reconciled.is_some().then(|| self.weights_tag()),
+            is_finishing: reconciled.hold == Some(Hold::Finishing),
+            pause_ticket: reconciled.ticket,
+            reconcile_error: reconciled.error.and_then(status_text),
+            ..WorkerStatus::default()
+        }
     }
 }
 
@@ -425,12 +394,13 @@ pub(super) fn has_adapter(
     name.is_none_or(|name| digest.is_some() && identity.adapters.get(name) == digest)
 }
 
-/// Service discovery would refuse the whole update for one long reason.
-fn truncate_label(mut value: String) -> String {
-    while value.len() > MAX_LABEL_BYTES {
-        value.pop();
+/// Omits an empty text and truncates a long one, for which service discovery could refuse the
+/// node's whole record.
+fn status_text(mut text: String) -> Option<String> {
+    while text.len() > MAX_TEXT_BYTES {
+        text.pop();
     }
-    value
+    (!text.is_empty()).then_some(text)
 }
 
 #[cfg(test)]
@@ -560,7 +530,7 @@ mod tests {
             let is_finishing = hold == Hold::Finishing;
             let mut state = held(hold);
             assert_eq!(state.admits_continuations(), is_finishing);
-            assert_eq!(state.labels().contains_key(FINISHING_LABEL), is_finishing);
+            assert_eq!(state.status().is_finishing, is_finishing);
 
             state.apply(StateEvent::Drain(DrainStage::Stopping));
             assert_eq!(state.admits_continuations(), is_finishing);
@@ -579,11 +549,11 @@ mod tests {
     }
 
     #[test]
-    fn long_reason_fits_in_a_label() {
+    fn long_reason_is_truncated() {
         let mut state = serving();
         state.apply(report(Err(UnavailableError::Unhealthy(
-            "€".repeat(MAX_LABEL_BYTES),
+            "€".repeat(MAX_TEXT_BYTES),
         ))));
-        assert!(state.labels()[PHASE_REASON_LABEL].len() <= MAX_LABEL_BYTES);
+        assert!(state.status().phase_reason.unwrap().len() <= MAX_TEXT_BYTES);
     }
 }

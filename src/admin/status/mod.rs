@@ -16,9 +16,7 @@ use starling_router::catalog::Catalog;
 
 use super::responses::{AdapterRow, NodeFailure, WorkerRow, node_rows};
 
-/// Marks a gateway instance that has no API keys.
-pub(crate) const KEYLESS_LABEL: &str = "keyless";
-/// Why such a gateway does not serve in a cluster that has keys.
+/// Why a gateway without API keys does not serve in a cluster that has keys.
 pub(crate) const MISSING_KEY_FILE: &str =
     "the cluster uses API keys, but this gateway has none; restart it with --api-keys-file";
 

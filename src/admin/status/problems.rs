@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use starling_cluster::discovery::{InstanceKind, Lifecycle, NodeRecord, Snapshot};
 use starling_protocol::health::{ConfinedTenant, QuarantinedRequest};
+use starling_protocol::status::NodeStatus;
 use starling_router::catalog::Catalog;
 
 use super::{
-    ClusterHealth, KEYLESS_LABEL, MISSING_KEY_FILE, ModelState, ModelStatus, StatusInputs,
-    StatusProblem,
+    ClusterHealth, MISSING_KEY_FILE, ModelState, ModelStatus, StatusInputs, StatusProblem,
 };
 use crate::admin::responses::{
     NodeFailure, NodeRow, WorkerRow, instance_rows, is_waiting_for_engine,
@@ -96,6 +96,10 @@ fn check_node(snapshot: &Snapshot, record: &NodeRecord, state: &str) -> Option<S
     if record.version == 0 {
         return report("joining", "the node's discovery record has not arrived");
     }
+    let Ok(status) = NodeStatus::decode(&record.status) else {
+        let reason = "the node's status is unreadable; run the same Starling release on every node";
+        return report("incompatible", reason);
+    };
 
     // A worker's drain is reported for the worker, because its node may keep running.
     let is_stopping = record.instances.iter().any(|instance| {
@@ -107,10 +111,7 @@ fn check_node(snapshot: &Snapshot, record: &NodeRecord, state: &str) -> Option<S
     }
 
     // Every node repeats in its own record that the cluster uses API keys.
-    let is_keyless = record.instances.iter().any(|instance| {
-        instance.kind == InstanceKind::Gateway && instance.labels.contains_key(KEYLESS_LABEL)
-    });
-    if is_keyless && record.uses_api_keys {
+    if status.has_keyless_gateway && record.uses_api_keys {
         return report("unready", MISSING_KEY_FILE);
     }
     if is_waiting_for_engine(record) {

@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use starling_cluster::discovery::{Instance, Lifecycle, NodeRecord, NodeState, NodeView};
 use starling_ids::{EndpointName, Incarnation};
-use starling_protocol::phase::PHASE_LABEL;
-use starling_protocol::weights::{RECONCILE_ERROR_LABEL, WeightUpdate};
+use starling_protocol::phase::WorkerPhase;
+use starling_protocol::status::{NodeStatus, WorkerStatus};
+use starling_protocol::weights::WeightUpdate;
 
 use super::*;
 use crate::admin::responses::worker_rows;
@@ -63,8 +64,11 @@ fn gateway_without_keys_is_a_problem_only_in_a_cluster_that_has_them() {
         let mut nodes = frontend();
         let record = Arc::make_mut(&mut nodes[0].record);
         record.uses_api_keys = uses_api_keys;
-        let label = KEYLESS_LABEL.to_owned();
-        record.instances[0].labels.insert(label, "true".to_owned());
+        record.status = NodeStatus {
+            has_keyless_gateway: true,
+            ..NodeStatus::default()
+        }
+        .encode();
 
         let problems = summarize(nodes, Some("m")).problems;
         let names_remedy = |problem: &StatusProblem| problem.reason.contains("--api-keys-file");
@@ -94,14 +98,12 @@ fn outages_precede_faults_and_faults_precede_planned_changes() {
     assert_eq!(status.health, ClusterHealth::Unavailable);
 }
 
-/// Lists the problems of a worker with `labels`.
-fn worker_problems(labels: &[(&str, &str)]) -> Vec<StatusProblem> {
+/// Lists the problems of a worker with `status`.
+fn worker_problems(status: &WorkerStatus) -> Vec<StatusProblem> {
     let mut worker = node("w", "starling/worker-0/generate", InstanceKind::Worker);
     let instance = &mut Arc::make_mut(&mut worker.record).instances[0];
     instance.model = ModelId::new("m").ok();
-    for &(key, value) in labels {
-        instance.labels.insert(key.to_owned(), value.to_owned());
-    }
+    instance.status = status.encode();
 
     let snapshot = Snapshot {
         nodes: vec![worker],
@@ -120,10 +122,14 @@ fn worker_problems(labels: &[(&str, &str)]) -> Vec<StatusProblem> {
 
 #[test]
 fn sleeping_worker_is_a_problem_only_if_it_cannot_reconcile() {
-    let asleep = (PHASE_LABEL, "asleep");
-    assert!(worker_problems(&[asleep]).is_empty());
+    let mut status = WorkerStatus {
+        phase: WorkerPhase::Asleep,
+        ..WorkerStatus::default()
+    };
+    assert!(worker_problems(&status).is_empty());
 
-    let problems = worker_problems(&[asleep, (RECONCILE_ERROR_LABEL, "out of memory")]);
+    status.reconcile_error = Some("out of memory".to_owned());
+    let problems = worker_problems(&status);
     assert_eq!(problems[0].reason, "out of memory");
 }
 

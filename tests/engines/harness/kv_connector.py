@@ -207,7 +207,7 @@ class Deployment:
 
         def listed_roles() -> list[str]:
             rows = self.gateway.cli_json("instances")
-            return sorted(row["labels"]["role"] for row in rows if row["kind"] == "worker")
+            return sorted(row["status"]["role"] for row in rows if row["kind"] == "worker")
 
         wait_until(lambda: listed_roles() == sorted(roles), "the new roles")
         self.wait_ready()

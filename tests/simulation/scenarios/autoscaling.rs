@@ -6,7 +6,9 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde_json::Value;
 use starling::admin::op;
-use starling_ids::NodeId;
+use starling_actors::catalog::instance_registration::update_node_status;
+use starling_ids::{ModelId, NodeId};
+use starling_protocol::disagg::WorkerRole;
 use starling_sdk::{
     Endpoint, LaunchedWorker, LauncherRequest, LauncherStatus, Mesh, ProfileStatus, RpcError,
     ServedEndpoint, WorkerState,
@@ -64,6 +66,12 @@ impl Launcher {
             state: WorkerState::Ready,
         };
         status.lock().unwrap().workers = workers.iter().map(|name| launched(name, 0)).collect();
+        update_node_status(&mesh, |status| {
+            let offer = (ModelId::new(MODEL).unwrap(), WorkerRole::Both);
+            status.profiles = [("default".to_owned(), offer)].into();
+            let names = workers.iter().chain(&["added"]);
+            status.launched = names.map(|name| NodeId::new(name).unwrap()).collect();
+        });
 
         let served = status.clone();
         let handle = move |request| {
@@ -80,7 +88,6 @@ impl Launcher {
         };
         let endpoint =
             Endpoint::<LauncherRequest, LauncherStatus>::new(&mesh, LauncherRequest::endpoint())
-                .label("profile.default", format!("both:{MODEL}"))
                 .serve(handle);
 
         Self {
@@ -116,11 +123,9 @@ impl Launcher {
     }
 }
 
-/// Starts a worker that the planner may remove.
+/// Starts a worker that the launcher lists as its own.
 async fn start_launched_worker(cluster: &Cluster, name: &str, seed: &Node) -> Node {
-    let mut args = vec!["--label", "launcher=client"];
-    args.extend(["--max-num-seqs", "2", "--fault", "slow=5"]);
-
+    let args = ["--max-num-seqs", "2", "--fault", "slow=5"];
     let worker = cluster.join(name, &[&seed.address], &args).await;
     seed.wait_for_workers(name, 1).await;
     worker

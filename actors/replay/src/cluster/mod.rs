@@ -483,7 +483,7 @@ fn build_catalog(config: &ReplayConfig, card: &ModelCard, workers: &[ReplayWorke
             limits: engine_limits(config),
             role: role(index),
             suspect: false,
-            labels: Arc::default(),
+            attributes: Arc::default(),
         });
 
     let model = CatalogModel {

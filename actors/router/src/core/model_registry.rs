@@ -89,7 +89,7 @@ impl ModelRegistry {
                 };
                 let limits = worker_limits(worker);
                 router.add_worker(&worker.id, worker.incarnation, limits, health);
-                router.set_labels(&worker.id, &worker.labels);
+                router.set_attributes(&worker.id, &worker.attributes);
                 self.model_by_worker
                     .insert(worker.id.clone(), model.clone());
             }

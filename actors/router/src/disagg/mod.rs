@@ -179,10 +179,10 @@ fn can_transfer(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
 
 /// Returns whether a worker is open to the request's tenant, has its LoRA adapter and takes its media.
 fn can_compute_prompt(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
-    let constraints = ctx.request.constraints.zip(ctx.workers.labels(slot));
+    let constraints = ctx.request.constraints.zip(ctx.workers.status(slot));
     !ctx.is_off_limits(slot)
-        && constraints.is_none_or(|(constraints, labels)| {
-            constraints.matches_adapter(labels) && constraints.matches_media(labels)
+        && constraints.is_none_or(|(constraints, status)| {
+            constraints.matches_adapter(status) && constraints.matches_media(status)
         })
 }
 

@@ -8,20 +8,19 @@ use starling_protocol::disagg::WorkerRole;
 use super::{
     DISAGG_COST_TOLERANCE, KvSourcePlan, can_compute_prompt, has_long_prefill, tolerates_taints,
 };
-use crate::catalog::{NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL};
 use crate::policy::{LatencyScorer, Scorer, ScoringContext};
 use crate::workers::offloaded_hits::TierReads;
 use crate::workers::table::{WorkerHealth, WorkerSlot, WorkerTable};
 
 /// Returns a worker's native disaggregation group.
 pub(super) fn group(workers: &WorkerTable, slot: WorkerSlot) -> Option<&String> {
-    workers.labels(slot)?.get(NATIVE_GROUP_LABEL)
+    workers.status(slot)?.native_group.as_ref()
 }
 
 fn is_single_phase(workers: &WorkerTable, slot: WorkerSlot) -> bool {
     workers
-        .labels(slot)
-        .is_some_and(|labels| labels.contains_key(SINGLE_PHASE_LABEL))
+        .status(slot)
+        .is_some_and(|status| status.is_single_phase)
 }
 
 /// Removes the prefill workers that cannot decode even as a last resort.

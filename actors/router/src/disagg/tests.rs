@@ -1,12 +1,12 @@
 use std::time::Duration;
 
 use starling_ids::{Incarnation, NodeId, RequestId, WorkerId};
-use starling_protocol::constraints::NO_TOKEN_MEDIA_LABEL;
+use starling_protocol::constraints::WorkerAttributes;
 use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::load::StepRates;
+use starling_protocol::status::WorkerStatus;
 
 use super::*;
-use crate::catalog::{NATIVE_GROUP_LABEL, SINGLE_PHASE_LABEL};
 use crate::core::model_router::ModelRouter;
 use crate::policy::{PolicyConfig, PolicyName};
 use crate::request::{Placement, SchedulingRequest};
@@ -121,8 +121,11 @@ fn short_and_mostly_cached_prompts_prefill_locally() {
 fn media_avoids_a_prefill_worker_without_the_token_endpoint() {
     for token_media in [false, true] {
         let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
-        let labels = [(NO_TOKEN_MEDIA_LABEL.to_owned(), "on".to_owned())];
-        router.set_labels(&worker(0), &std::sync::Arc::new(labels.into()));
+        let status = WorkerStatus {
+            lacks_token_media: true,
+            ..WorkerStatus::default()
+        };
+        router.set_attributes(&worker(0), &std::sync::Arc::new(status.into()));
 
         let constraints = RoutingConstraints {
             token_media,
@@ -334,8 +337,11 @@ fn removing_decode_worker_releases_prefill_reservation() {
 #[test]
 fn tainted_prefill_worker_requires_toleration() {
     let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
-    let batch = std::iter::once(("taint.batch".to_owned(), "yes".to_owned())).collect();
-    router.set_labels(&worker(0), &std::sync::Arc::new(batch));
+    let batch = WorkerAttributes {
+        labels: [("taint.batch".to_owned(), "yes".to_owned())].into(),
+        ..WorkerAttributes::default()
+    };
+    router.set_attributes(&worker(0), &std::sync::Arc::new(batch));
     let decision = router
         .select_worker(&request(1_500), &[], Duration::ZERO)
         .expect("a worker is available");
@@ -435,11 +441,12 @@ fn rebalance_selects_each_request_once_and_records_it() {
 
 /// Puts a worker in a native disaggregation group. It then reports no transfer rate.
 fn set_native(router: &mut ModelRouter, index: u16, group: &str, is_single_phase: bool) {
-    let labels = [(NATIVE_GROUP_LABEL, group)]
-        .into_iter()
-        .chain(is_single_phase.then_some((SINGLE_PHASE_LABEL, "yes")))
-        .map(|(key, value)| (key.to_owned(), value.to_owned()));
-    router.set_labels(&worker(index), &std::sync::Arc::new(labels.collect()));
+    let status = WorkerStatus {
+        native_group: Some(group.to_owned()),
+        is_single_phase,
+        ..WorkerStatus::default()
+    };
+    router.set_attributes(&worker(index), &std::sync::Arc::new(status.into()));
     router.update_load(&worker(index), Incarnation(1), ReportedLoad::default());
 }
 

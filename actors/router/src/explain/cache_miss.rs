@@ -175,11 +175,12 @@ impl CacheState<'_> {
         let Some(worker) = workers.worker_id(slot) else {
             return false;
         };
-        let constraints = request.constraints.zip(workers.labels(slot));
+        let constraints = request.constraints.zip(workers.attributes(slot));
         workers.health[slot] == WorkerHealth::Healthy
             && workers.limits[slot].role.can_decode()
             && !request.failed.contains(worker)
-            && constraints.is_none_or(|(constraints, labels)| constraints.allows(worker, labels))
+            && constraints
+                .is_none_or(|(constraints, attributes)| constraints.allows(worker, attributes))
     }
 }
 

@@ -1,34 +1,38 @@
 //! Built-in worker filters.
 //!
 //! [`LabelFilter`] and [`TopologyFilter`] are enabled by configuration; every policy includes the
-//! others. Label predicates are evaluated once per distinct label set rather than per worker.
+//! others. Predicates are evaluated once per distinct set of attributes rather than per worker.
 
-use starling_protocol::constraints::{LabelSelector, Labels, RoutingConstraints};
+use starling_protocol::constraints::{LabelSelector, RoutingConstraints, WorkerAttributes};
 
 use super::{Filter, Params, PolicyError, ScoringContext};
 use crate::workers::table::WorkerSlot;
 
-/// The result of a label predicate for each distinct label set.
+/// The result of a predicate for each distinct set of worker attributes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct LabelMatches(Vec<bool>);
 
 impl LabelMatches {
-    /// Evaluates `predicate` and returns whether it rejects any label set.
-    fn update(&mut self, ctx: &ScoringContext<'_>, predicate: impl Fn(&Labels) -> bool) -> bool {
+    /// Evaluates `predicate` and returns whether it rejects any set.
+    fn update(
+        &mut self,
+        ctx: &ScoringContext<'_>,
+        predicate: impl Fn(&WorkerAttributes) -> bool,
+    ) -> bool {
         self.0.clear();
-        self.0.extend(ctx.workers.label_sets().map(predicate));
+        self.0.extend(ctx.workers.attribute_sets().map(predicate));
         self.0.contains(&false)
     }
 
-    /// Matches the label sets whose `label` equals that of the node that received the request.
+    /// Matches the sets whose `label` equals that of the node that received the request.
     /// Returns `false` if that node lacks the label or all sets match.
     pub(super) fn match_origin(&mut self, ctx: &ScoringContext<'_>, label: &str) -> bool {
         let origin = ctx.request.origin.and_then(|labels| labels.get(label));
-        origin.is_some() && self.update(ctx, |labels| labels.get(label) == origin)
+        origin.is_some() && self.update(ctx, |set| set.labels.get(label) == origin)
     }
 
     pub(super) fn contains(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
-        self.0.get(ctx.workers.label_set_id(slot)) == Some(&true)
+        self.0.get(ctx.workers.attribute_set_id(slot)) == Some(&true)
     }
 }
 
@@ -99,13 +103,14 @@ impl Filter for ConstraintFilter {
             "" => Ok(LabelSelector::default()),
             text => LabelSelector::parse(text),
         };
-        self.matches.update(ctx, |labels| {
-            matches!(&selector, Ok(selector) if selector.matches(labels))
-                && constraints.matches_revision(labels)
-                && constraints.matches_adapter(labels)
-                && constraints.matches_media(labels)
-                && (!has_taints || constraints.tolerates(labels))
-        })
+        self.matches
+            .update(ctx, |WorkerAttributes { labels, status }| {
+                matches!(&selector, Ok(selector) if selector.matches(labels))
+                    && constraints.matches_revision(labels)
+                    && constraints.matches_adapter(status)
+                    && constraints.matches_media(status)
+                    && (!has_taints || constraints.tolerates(labels))
+            })
     }
 
     fn accepts(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {
@@ -171,7 +176,8 @@ impl Filter for LabelFilter {
     }
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) -> bool {
-        self.matches.update(ctx, |set| self.selector.matches(set))
+        self.matches
+            .update(ctx, |set| self.selector.matches(&set.labels))
     }
 
     fn accepts(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool {

@@ -19,6 +19,7 @@ use starling_protocol::routing::{
 };
 use starling_protocol::routing::{DECODING_TOKENS, SUSTAINED_OUTPUT_TIME};
 use starling_protocol::session::TurnEnding;
+use starling_protocol::status::WorkerStatus;
 
 use crate::catalog::{Catalog, CatalogEngine, CatalogModel, CatalogWorker};
 use crate::core::decision::RoutingDecision;
@@ -670,6 +671,10 @@ impl Fleet {
     }
 
     pub(super) fn publish_catalog(&mut self) {
+        let status = WorkerStatus {
+            adapters: [("tuned".to_owned(), String::new())].into(),
+            ..WorkerStatus::default()
+        };
         let describe = |index| CatalogWorker {
             id: worker(index),
             incarnation: Incarnation(1),
@@ -681,7 +686,7 @@ impl Fleet {
             },
             role: WorkerRole::Both,
             suspect: false,
-            labels: Arc::new([("adapter.tuned".to_owned(), String::new())].into()),
+            attributes: Arc::new(status.clone().into()),
         };
         let alive = (0..self.engines.len()).filter(|index| !self.engines[*index].is_dead);
         let served = CatalogModel {

@@ -1,11 +1,11 @@
 //! Tracks a worker's on-demand LoRA adapters, and predicts the wait for one.
 //!
-//! Labels lag behind loads, so the router's own reservations complete them.
+//! Statuses lag behind loads, so the router's own reservations complete them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use starling_protocol::adapters::{ADAPTER_SLOTS_LABEL, is_on_demand};
-use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, Labels};
+use starling_protocol::adapters::is_on_demand;
+use starling_protocol::status::WorkerStatus;
 
 /// The assumed duration of a load until one has been measured.
 pub(crate) const DEFAULT_LOAD_MS: f64 = 250.0;
@@ -20,16 +20,12 @@ pub(crate) struct WorkerAdapters {
 }
 
 impl WorkerAdapters {
-    pub(super) fn set_labels(&mut self, labels: &Labels) {
-        let slots = labels.get(ADAPTER_SLOTS_LABEL);
-        self.num_slots = slots.and_then(|slots| slots.parse().ok()).unwrap_or(0);
+    pub(super) fn set_status(&mut self, status: &WorkerStatus) {
+        self.num_slots = status.num_adapter_slots as usize;
 
-        let advertised = labels
-            .keys()
-            .filter_map(|key| key.strip_prefix(ADAPTER_LABEL_PREFIX))
-            .filter(|name| is_on_demand(name));
+        let advertised = status.adapters.keys().filter(|name| is_on_demand(name));
         self.loaded.retain(|name| self.active.contains_key(name));
-        self.loaded.extend(advertised.map(str::to_owned));
+        self.loaded.extend(advertised.cloned());
     }
 
     pub(crate) fn reserve(&mut self, name: &str) {

@@ -8,9 +8,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_ids::{Incarnation, WorkerId};
-use starling_protocol::constraints::{Labels, TAINT_LABEL_PREFIX};
+use starling_protocol::constraints::{Labels, TAINT_LABEL_PREFIX, WorkerAttributes};
 use starling_protocol::disagg::{DirectPath, DirectRate, KvTransferRate, WorkerRole};
 use starling_protocol::load::{StepRates, TierRates};
+use starling_protocol::status::WorkerStatus;
 use twox_hash::XxHash3_64;
 
 use super::adapters::{DEFAULT_LOAD_MS, WorkerAdapters};
@@ -157,10 +158,10 @@ pub struct WorkerTable {
     /// The workers that had reported rates, and a prefill rate, when the median was computed.
     num_with_rates: usize,
     has_prefill_rate: bool,
-    /// Each worker's index into `label_sets`; 0 is the empty set.
-    label_set_ids: Vec<u32>,
-    label_sets: Vec<Arc<Labels>>,
-    id_by_label_set: HashMap<Arc<Labels>, u32>,
+    /// Each worker's index into `attribute_sets`; 0 is the empty set.
+    attribute_set_ids: Vec<u32>,
+    attribute_sets: Vec<Arc<WorkerAttributes>>,
+    id_by_attribute_set: HashMap<Arc<WorkerAttributes>, u32>,
     has_taints: bool,
     identities: Vec<Option<(WorkerId, Incarnation)>>,
     slots: HashMap<WorkerId, WorkerSlot>,
@@ -413,63 +414,74 @@ impl WorkerTable {
         }
     }
 
-    /// Returns a worker's labels, including those of its node.
+    /// Returns the labels of a worker's node.
     pub fn labels(&self, slot: WorkerSlot) -> Option<&Labels> {
-        self.label_sets
-            .get(self.label_set_id(slot))
+        Some(&self.attributes(slot)?.labels)
+    }
+
+    /// Returns what a worker has published.
+    pub fn status(&self, slot: WorkerSlot) -> Option<&WorkerStatus> {
+        Some(&self.attributes(slot)?.status)
+    }
+
+    /// Returns a worker's labels and status.
+    pub fn attributes(&self, slot: WorkerSlot) -> Option<&WorkerAttributes> {
+        self.attribute_sets
+            .get(self.attribute_set_id(slot))
             .map(|set| &**set)
     }
 
-    /// Returns the index of a worker's labels in [`Self::label_sets`].
-    pub fn label_set_id(&self, slot: WorkerSlot) -> usize {
-        self.label_set_ids
+    /// Returns the index of a worker's attributes in [`Self::attribute_sets`].
+    pub fn attribute_set_id(&self, slot: WorkerSlot) -> usize {
+        self.attribute_set_ids
             .get(slot)
             .map_or(usize::MAX, |set| *set as usize)
     }
 
-    /// Iterates over the interned label sets in ID order. Some may be unused.
-    pub fn label_sets(&self) -> impl Iterator<Item = &Labels> {
-        self.label_sets.iter().map(|set| &**set)
+    /// Iterates over the interned attribute sets in ID order. Some may be unused.
+    pub fn attribute_sets(&self) -> impl Iterator<Item = &WorkerAttributes> {
+        self.attribute_sets.iter().map(|set| &**set)
     }
 
-    /// Returns whether any label set contains a taint.
+    /// Returns whether any attribute set contains a taint.
     pub fn has_taints(&self) -> bool {
         self.has_taints
     }
 
-    pub(crate) fn set_labels(&mut self, slot: WorkerSlot, labels: &Arc<Labels>) {
-        if self.labels(slot) == Some(labels) {
+    pub(crate) fn set_attributes(&mut self, slot: WorkerSlot, attributes: &Arc<WorkerAttributes>) {
+        if self.attributes(slot) == Some(attributes) {
             return;
         }
 
-        self.adapters[slot].set_labels(labels);
-        if self.label_sets.len() > 2 * self.num_slots() + 16 {
-            self.compact_labels();
+        self.adapters[slot].set_status(&attributes.status);
+        if self.attribute_sets.len() > 2 * self.num_slots() + 16 {
+            self.compact_attributes();
         }
-        self.label_set_ids[slot] = self.intern_labels(labels);
+        self.attribute_set_ids[slot] = self.intern_attributes(attributes);
     }
 
-    fn intern_labels(&mut self, labels: &Arc<Labels>) -> u32 {
-        if let Some(id) = self.id_by_label_set.get(labels) {
+    fn intern_attributes(&mut self, attributes: &Arc<WorkerAttributes>) -> u32 {
+        if let Some(id) = self.id_by_attribute_set.get(attributes) {
             return *id;
         }
-        let id = u32::try_from(self.label_sets.len()).unwrap_or(u32::MAX);
-        self.has_taints |= labels.keys().any(|key| key.starts_with(TAINT_LABEL_PREFIX));
-        self.label_sets.push(labels.clone());
-        self.id_by_label_set.insert(labels.clone(), id);
+        let id = u32::try_from(self.attribute_sets.len()).unwrap_or(u32::MAX);
+        let mut keys = attributes.labels.keys();
+        self.has_taints |= keys.any(|key| key.starts_with(TAINT_LABEL_PREFIX));
+        self.attribute_sets.push(attributes.clone());
+        self.id_by_attribute_set.insert(attributes.clone(), id);
         id
     }
 
-    /// Drops unused label sets.
-    fn compact_labels(&mut self) {
-        let sets = std::mem::take(&mut self.label_sets);
-        self.id_by_label_set.clear();
+    /// Drops unused attribute sets.
+    fn compact_attributes(&mut self) {
+        let sets = std::mem::take(&mut self.attribute_sets);
+        self.id_by_attribute_set.clear();
         self.has_taints = false;
         // The empty set keeps ID 0.
-        self.intern_labels(&Arc::default());
-        for slot in 0..self.label_set_ids.len() {
-            if let Some(set) = sets.get(self.label_set_id(slot)) {
-                self.label_set_ids[slot] = self.intern_labels(set);
+        self.intern_attributes(&Arc::default());
+        for slot in 0..self.attribute_set_ids.len() {
+            if let Some(set) = sets.get(self.attribute_set_id(slot)) {
+                self.attribute_set_ids[slot] = self.intern_attributes(set);
             }
         }
     }
@@ -569,8 +581,8 @@ impl WorkerTable {
         self.recent_load.push_slot();
         self.lateness_ms.push(0.0);
         self.adapters.push(WorkerAdapters::default());
-        let empty_set = self.intern_labels(&Arc::default());
-        self.label_set_ids.push(empty_set);
+        let empty_set = self.intern_attributes(&Arc::default());
+        self.attribute_set_ids.push(empty_set);
         self.columns.push_slot();
         self.identities.push(None);
         self.identities.len() - 1
@@ -595,7 +607,7 @@ impl WorkerTable {
         self.recent_load.reset_slot(slot);
         self.lateness_ms[slot] = 0.0;
         self.adapters[slot] = WorkerAdapters::default();
-        self.label_set_ids[slot] = 0;
+        self.attribute_set_ids[slot] = 0;
         self.identities[slot] = None;
         self.refresh(slot);
     }

@@ -1,11 +1,10 @@
 use std::sync::Arc;
 
 use starling_cluster::discovery::{Lifecycle, NodeRecord, NodeState};
-use starling_ids::{Incarnation, NodeId};
+use starling_ids::{Incarnation, ModelId, NodeId};
 use starling_kv::hash::HashSeed;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::model::{EngineLimits, ModelCard};
-use starling_protocol::phase::PHASE_LABEL;
 use starling_protocol::weights::{UpdateStage, WeightsTag};
 
 use super::*;
@@ -36,10 +35,26 @@ fn capabilities(model: &str, block_size: u32) -> Capabilities {
     }
 }
 
+fn serving_status() -> WorkerStatus {
+    WorkerStatus {
+        phase: WorkerPhase::Serving,
+        ..WorkerStatus::default()
+    }
+}
+
+fn with_adapters(names: &[&str]) -> WorkerStatus {
+    let adapters = names.iter().map(|&name| (name.into(), "digest".into()));
+    WorkerStatus {
+        adapters: adapters.collect(),
+        ..serving_status()
+    }
+}
+
 fn worker(index: u16, lifecycle: Lifecycle, capabilities: &Capabilities) -> Instance {
     Instance {
         model: Some(capabilities.card.id.clone()),
         card: Some(digest(capabilities)),
+        status: serving_status().encode(),
         ..Instance::new(
             endpoints::worker_generate(index),
             InstanceKind::Worker,
@@ -249,6 +264,7 @@ fn worker_with_unfetched_card_is_pending() {
     let mut partial = NodeRecord::clone(&serving().record);
     partial.partial = true;
     partial.instances[0].card = None;
+    partial.instances[0].status.clear();
     let view = NodeView {
         record: Arc::new(partial),
         state: NodeState::Alive,
@@ -282,6 +298,7 @@ fn temporarily_unreachable_model_is_pending() {
     let mut partial = NodeRecord::clone(&serving(NodeState::Alive).record);
     partial.partial = true;
     partial.instances[0].card = None;
+    partial.instances[0].status.clear();
     let partial = NodeView {
         record: Arc::new(partial),
         state: NodeState::Alive,
@@ -336,9 +353,12 @@ fn engine_is_down_only_if_a_reachable_node_says_so() {
         (NodeState::Unreachable, WorkerPhase::Down, None),
     ] {
         let mut instance = worker(0, Lifecycle::Warming, &caps);
-        let labels = &mut instance.labels;
-        labels.insert(PHASE_LABEL.to_owned(), phase.to_string());
-        labels.insert(EPOCH_LABEL.to_owned(), "2".to_owned());
+        instance.status = WorkerStatus {
+            phase,
+            epoch: 2,
+            ..serving_status()
+        }
+        .encode();
 
         let catalog = catalog_with_cards(vec![node("a", state, vec![instance])], &[&caps]);
 
@@ -384,9 +404,12 @@ fn serving_worker_with_outdated_weights_is_not_routable() {
 fn finishing_worker_is_both_paused_and_draining() {
     let caps = capabilities("m", 16);
     let mut instance = worker(0, Lifecycle::Warming, &caps);
-    for (key, value) in [(PHASE_LABEL, "updating"), (FINISHING_LABEL, "yes")] {
-        instance.labels.insert(key.to_owned(), value.to_owned());
-    }
+    let status = WorkerStatus {
+        phase: WorkerPhase::Updating,
+        is_finishing: true,
+        ..serving_status()
+    };
+    instance.status = status.encode();
 
     let catalog = catalog_with_cards(vec![node("a", NodeState::Alive, vec![instance])], &[&caps]);
     assert!(catalog.models.is_empty());
@@ -397,11 +420,75 @@ fn finishing_worker_is_both_paused_and_draining() {
 fn loaded_adapter_is_not_listed_under_its_digest() {
     let caps = capabilities("m", 16);
     let mut instance = worker(0, Lifecycle::Serving, &caps);
-    for key in ["adapter.art", "adapter.law@0123456789abcdef"] {
-        instance.labels.insert(key.to_owned(), "digest".to_owned());
-    }
+    instance.status = with_adapters(&["art", "law@0123456789abcdef"]).encode();
 
     let catalog = catalog_with_cards(vec![node("a", NodeState::Alive, vec![instance])], &[&caps]);
     assert_eq!(Vec::from_iter(catalog.adapters(&caps.card.id)), ["art"]);
     assert_eq!(catalog.adapter_parents.len(), 1);
+}
+
+#[test]
+fn peer_that_lacks_an_adapter_does_not_replace_a_worker() {
+    let caps = capabilities("m", 16);
+    let nodes = [("a", with_adapters(&["sql"])), ("b", serving_status())].map(|(name, status)| {
+        let mut instance = worker(0, Lifecycle::Serving, &caps);
+        instance.status = status.encode();
+        node(name, NodeState::Alive, vec![instance])
+    });
+
+    let catalog = catalog_with_cards(nodes.into(), &[&caps]);
+
+    let workers = catalog.workers();
+    let replaceable = workers.map(|(_, worker)| catalog.has_replacement(&worker.id));
+    assert_eq!(Vec::from_iter(replaceable), [false, true]);
+}
+
+#[test]
+fn labels_named_like_the_status_are_selectable_and_change_nothing_else() {
+    let caps = capabilities("m", 16);
+    let instances = vec![worker(0, Lifecycle::Serving, &caps)];
+    let mut view = node("a", NodeState::Alive, instances);
+    let labels = [
+        ("phase", "canary"),
+        ("model-version", "v2"),
+        ("role", "batch"),
+        ("zone", "a"),
+        ("single-phase", "yes"),
+        ("adapter.sql", "1"),
+    ];
+    Arc::make_mut(&mut view.record).labels =
+        labels.map(|(key, value)| (key.into(), value.into())).into();
+
+    let catalog = catalog_with_cards(vec![view], &[&caps]);
+
+    let model = &catalog.models[&VersionedModel::from_card(&caps.card)];
+    let selects = |selector| {
+        model.has_eligible_worker(&RoutingConstraints {
+            selector,
+            ..RoutingConstraints::default()
+        })
+    };
+    for (key, value) in labels {
+        assert!(selects(format!("{key}={value}")), "{key}");
+        assert!(!selects(format!("{key}!={value}")), "{key}");
+    }
+    assert!(!selects("phase=serving".to_owned()));
+    assert_eq!(*model.workers[0].status(), serving_status());
+    assert!(model.can_serve() && model.adapters().is_empty());
+}
+
+#[test]
+fn worker_with_unreadable_status_is_rejected() {
+    let caps = capabilities("m", 16);
+    let truncated = serving_status().encode().slice(..8);
+    for status in [Default::default(), truncated] {
+        let mut instance = worker(0, Lifecycle::Serving, &caps);
+        instance.status = status;
+
+        let nodes = vec![node("a", NodeState::Alive, vec![instance])];
+        let catalog = catalog_with_cards(nodes, &[&caps]);
+
+        assert!(catalog.models.is_empty() && catalog.paused.is_empty());
+        assert!(catalog.rejected[0].1.contains("unreadable status"));
+    }
 }

@@ -9,7 +9,7 @@ use starling_protocol::load::EngineLoad;
 
 use super::*;
 use crate::indexer::approx_index::APPROX_TTL;
-use crate::indexer::handle::{EVENT_TIMEOUT, STALL_THRESHOLD_MS, WorkerStatus};
+use crate::indexer::handle::{EVENT_TIMEOUT, IndexedWorker, STALL_THRESHOLD_MS};
 
 const INCARNATION: Incarnation = Incarnation(1);
 
@@ -63,7 +63,7 @@ fn status(
     writer: &IndexWriter,
     incarnation: Incarnation,
     chain: &[BlockHash],
-) -> Option<WorkerStatus> {
+) -> Option<IndexedWorker> {
     writer
         .handle
         .worker_statuses([(&worker(), incarnation)], chain)

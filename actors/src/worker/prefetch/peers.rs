@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
 use starling_protocol::disagg::WorkerRole;
-use starling_router::catalog::MODEL_VERSION_LABEL;
+use starling_protocol::status::WorkerStatus;
 
 use crate::catalog::builder::worker_id;
 use crate::transfer::TransferPeer;
@@ -20,19 +20,20 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns a random sample of the other serving workers that get the same requests as `worker`.
 pub(super) fn sample_peers(worker: &WorkerContext, count: usize) -> Vec<TransferPeer> {
-    let version = worker.state().version().map(|version| version.to_string());
+    let version = worker.state().version();
     let is_decode_only = worker.role() == WorkerRole::Decode;
+    let gets_same_requests = |status: WorkerStatus| {
+        let has_role = match is_decode_only {
+            true => status.role.can_decode(),
+            false => status.role.can_prefill(),
+        };
+        has_role && status.model_version == version
+    };
     let is_peer = |instance: &Instance| {
-        let role = instance.labels.get("role");
-        let role = role.and_then(|role| role.parse::<WorkerRole>().ok());
         instance.lifecycle == Lifecycle::Serving
             && instance.layout.is_some()
             && instance.model.as_ref() == Some(&worker.model.card().id)
-            && instance.labels.get(MODEL_VERSION_LABEL) == version.as_ref()
-            && role.is_some_and(|role| match is_decode_only {
-                true => role.can_decode(),
-                false => role.can_prefill(),
-            })
+            && WorkerStatus::decode(&instance.status).is_ok_and(gets_same_requests)
     };
 
     let snapshot = worker.mesh.snapshot();

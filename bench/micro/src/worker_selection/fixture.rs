@@ -128,11 +128,11 @@ impl RouterFixture {
             kv_blocks: 131_072,
             ..WorkerLimits::default()
         };
-        let labels = Arc::default();
+        let attributes = Arc::default();
         for number in 0..workers {
             let id = worker_id(number)?;
             router.add_worker(&id, INCARNATION, limits, WorkerHealth::Healthy);
-            router.set_labels(&id, &labels);
+            router.set_attributes(&id, &attributes);
             router.update_load(&id, INCARNATION, reported_load(number));
         }
 

@@ -47,8 +47,8 @@ export class Cluster {
 function toWorker(instance, trafficByWorker, statsByWorker) {
   const index = instance.endpoint.match(/worker-(\d+)\//)?.[1] ?? instance.endpoint;
   const id = `${instance.node}/${index}`;
-  const { role, engine, epoch: _epoch, phase: _phase, ...rest } = instance.labels;
-  const { "phase-reason": phaseReason, "kv-connector": connector, ...labels } = rest;
+  const { role, engine, epoch: _epoch, phase: _phase, ...rest } = instance.status;
+  const { "phase-reason": phaseReason, "kv-connector": connector, ...status } = rest;
   // The load stays undefined if the worker's node did not respond.
   const load = trafficByWorker[id] && { running: 0, waiting: 0, output_tokens: 0, ...trafficByWorker[id] };
   return {
@@ -56,7 +56,7 @@ function toWorker(instance, trafficByWorker, statsByWorker) {
     id,
     index,
     engine,
-    labels,
+    status,
     load,
     phaseReason,
     connector,
@@ -66,10 +66,10 @@ function toWorker(instance, trafficByWorker, statsByWorker) {
   };
 }
 
-function workerState({ node_state, lifecycle, excluded, labels }, stats) {
+function workerState({ node_state, lifecycle, excluded, status }, stats) {
   if (node_state !== "alive") return node_state;
   if (excluded) return "excluded";
-  if (lifecycle !== "serving") return lifecycle === "warming" ? (labels.phase ?? lifecycle) : lifecycle;
+  if (lifecycle !== "serving") return lifecycle === "warming" ? (status.phase ?? lifecycle) : lifecycle;
   if (stats?.ejection) return stats.ejection.is_recovering ? "recovering" : "ejected";
   return stats?.is_slow ? "slow" : lifecycle;
 }

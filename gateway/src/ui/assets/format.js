@@ -32,8 +32,8 @@ export const plural = (count, noun) => `${formatInteger(count)} ${noun}${count =
 
 export const formatSymptom = (symptom) => symptom.replace("_", " ");
 
-export const formatLabels = (labels) =>
-  Object.entries(labels)
+export const formatLabels = ({ labels, status }) =>
+  [...Object.entries(labels), ...Object.entries(status)]
     .map((pair) => pair.join("="))
     .join(" ");
 

@@ -1,6 +1,6 @@
 //! Engine groups: one vLLM or SGLang engine whose ranks run on several nodes.
 //!
-//! The nodes find each other through labels in service discovery. The leader runs rank 0 and the
+//! The nodes find each other through their statuses in service discovery. The leader runs rank 0 and the
 //! group's worker, and the followers run no worker, so routers and planners see one replica.
 
 mod actor;
@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use actor::{GroupActor, GroupContext, GroupStatus};
-pub(crate) use directory::{ANNOUNCEMENT_LABEL, is_member, is_standby, leader_of, unready_reason};
+pub(crate) use directory::{is_member, is_standby, leader_of, unready_reason};
 pub(crate) use formation::GroupRole;
 use starling_actors::worker::context::WorkerContext;
 use starling_cluster::mesh::Mesh;

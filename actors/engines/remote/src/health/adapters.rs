@@ -27,8 +27,8 @@ use crate::server_state::report::{AdapterLoad, StateReport};
 const MAX_WORKER_BYTES: usize = 16 << 10;
 /// Space for the adapters of all data-parallel ranks: a third of the record.
 const MAX_NODE_BYTES: usize = 64 << 10;
-/// Encoded size of an adapter's label, excluding the name.
-const LABEL_OVERHEAD_BYTES: usize = 28;
+/// Encoded size of an adapter in the worker's status, excluding the name.
+const ADAPTER_OVERHEAD_BYTES: usize = 28;
 
 /// The path of each adapter on the server, by name.
 pub(super) type AdapterPaths = BTreeMap<String, PathBuf>;
@@ -110,7 +110,7 @@ impl AdapterTracker {
                 tracing::warn!(%error, "ignoring a LoRA adapter with an invalid name");
                 return false;
             }
-            total_bytes += name.len() + LABEL_OVERHEAD_BYTES;
+            total_bytes += name.len() + ADAPTER_OVERHEAD_BYTES;
             total_bytes <= max_bytes
         });
 

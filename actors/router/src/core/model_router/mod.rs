@@ -17,7 +17,7 @@ use monitoring::{Measurements, Medians};
 use reservations::{Reservation, UnreportedReservation};
 use starling_ids::{Incarnation, RequestId, WorkerId};
 use starling_kv::index::{CacheOwner, Overlap};
-use starling_protocol::constraints::Labels;
+use starling_protocol::constraints::WorkerAttributes;
 use starling_protocol::decision::{
     CandidateScore, DecisionRecord, MAX_RECORDED_CANDIDATES, OffloadEstimate,
 };
@@ -199,10 +199,10 @@ impl ModelRouter {
         slot
     }
 
-    /// Replaces a worker's labels.
-    pub fn set_labels(&mut self, worker: &WorkerId, labels: &Arc<Labels>) {
+    /// Replaces a worker's labels and status.
+    pub fn set_attributes(&mut self, worker: &WorkerId, attributes: &Arc<WorkerAttributes>) {
         if let Some(slot) = self.workers.slot(worker) {
-            self.workers.set_labels(slot, labels);
+            self.workers.set_attributes(slot, attributes);
         }
     }
 

@@ -250,10 +250,10 @@ impl Allocator {
             let is_holder = |slot: &WorkerSlot| {
                 !workers.limits[*slot].role.can_decode()
                     && workers.is_healthy(*slot)
-                    && workers.labels(*slot).is_some_and(|labels| {
-                        constraints.matches_adapter(labels)
-                            && constraints.matches_media(labels)
-                            && constraints.tolerates(labels)
+                    && workers.attributes(*slot).is_some_and(|worker| {
+                        constraints.matches_adapter(&worker.status)
+                            && constraints.matches_media(&worker.status)
+                            && constraints.tolerates(&worker.labels)
                     })
             };
             let holders: Vec<_> = workers.occupied_slots().filter(is_holder).collect();

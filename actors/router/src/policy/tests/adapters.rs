@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use starling_protocol::disagg::{KvTransferRate, WorkerRole};
 use starling_protocol::routing::{AttemptFailure, BlamedWorker, FailureKind};
+use starling_protocol::status::WorkerStatus;
 
 use super::*;
 
@@ -12,10 +13,15 @@ fn adapter(index: usize) -> String {
 }
 
 fn advertise(fixture: &mut Fixture, index: usize, adapters: &[usize]) {
-    let label = |index: &usize| (format!("adapter.{}", adapter(*index)), String::new());
-    let mut labels: Labels = adapters.iter().map(label).collect();
-    labels.insert("adapter-slots".to_owned(), "2".to_owned());
-    fixture.router.set_labels(&worker(index), &Arc::new(labels));
+    let loaded = |index: &usize| (adapter(*index), String::new());
+    let status = WorkerStatus {
+        adapters: adapters.iter().map(loaded).collect(),
+        num_adapter_slots: 2,
+        ..WorkerStatus::default()
+    };
+    fixture
+        .router
+        .set_attributes(&worker(index), &Arc::new(status.into()));
 }
 
 fn fixture(num_workers: usize) -> Fixture {

@@ -1,5 +1,7 @@
 //! Tests of routing constraints, taints, filters and exclusions.
 
+use starling_protocol::constraints::WorkerAttributes;
+
 use super::*;
 
 fn set_labels(fixture: &mut Fixture, index: usize, pairs: &[(&str, &str)]) {
@@ -7,7 +9,13 @@ fn set_labels(fixture: &mut Fixture, index: usize, pairs: &[(&str, &str)]) {
         .iter()
         .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
         .collect();
-    fixture.router.set_labels(&worker(index), &Arc::new(labels));
+    let attributes = WorkerAttributes {
+        labels,
+        ..WorkerAttributes::default()
+    };
+    fixture
+        .router
+        .set_attributes(&worker(index), &Arc::new(attributes));
 }
 
 /// Routes 40 requests and returns the workers that received any.

@@ -108,7 +108,7 @@ fn catalog(engines: &[Engine]) -> Arc<Catalog> {
         limits: LIMITS,
         role: WorkerRole::Both,
         suspect: false,
-        labels: Arc::new(engine.labels()),
+        attributes: Arc::new(engine.status().into()),
     };
     let served = CatalogModel {
         card: card(),

@@ -3,12 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use starling_protocol::adapters::ADAPTER_SLOTS_LABEL;
-use starling_protocol::constraints::{ADAPTER_LABEL_PREFIX, Labels};
 use starling_protocol::decision::RequestOutcome;
 use starling_protocol::load::{EngineLoad, StepRates};
 use starling_protocol::model::EngineLimits;
 use starling_protocol::routing::RequestProgress;
+use starling_protocol::status::WorkerStatus;
 
 use super::slot_table::{LoadedAdapters, SlotChange, SlotTable};
 
@@ -103,13 +102,13 @@ impl Engine {
         }
     }
 
-    pub(super) fn labels(&self) -> Labels {
-        let label = |name| (format!("{ADAPTER_LABEL_PREFIX}{name}"), String::new());
-        let slots = (
-            ADAPTER_SLOTS_LABEL.to_owned(),
-            self.loaded.num_slots.to_string(),
-        );
-        self.loaded.names.iter().map(label).chain([slots]).collect()
+    pub(super) fn status(&self) -> WorkerStatus {
+        let names = self.loaded.names.iter();
+        WorkerStatus {
+            adapters: names.map(|name| (name.clone(), String::new())).collect(),
+            num_adapter_slots: self.loaded.num_slots as u32,
+            ..WorkerStatus::default()
+        }
     }
 
     pub(super) fn load(&self) -> EngineLoad {

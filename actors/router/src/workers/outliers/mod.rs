@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use history::RETENTION;
 use starling_ids::WorkerId;
-use starling_protocol::constraints::ADAPTER_LABEL_PREFIX;
 use starling_protocol::health::{Ejection, Symptom};
 
 use super::table::{WorkerHealth, WorkerSlot, WorkerTable};
@@ -251,10 +250,7 @@ impl OutlierDetector {
         evidence.next_probe_at = now + MIN_BACKOFF / 2;
 
         let adapter = evidence.adapter.clone();
-        let label = adapter
-            .as_ref()
-            .map(|name| [ADAPTER_LABEL_PREFIX, name].concat());
-        let digest = |slot| workers.labels(slot)?.get(label.as_ref()?);
+        let digest = |slot| workers.status(slot)?.adapters.get(adapter.as_ref()?);
         let shares_adapter = |peer| digest(slot).is_some() && digest(peer) == digest(slot);
         let last_peer = evidence.lost.and_then(|lost| lost.probed_peer);
         let peers = same_role(slot, workers).filter(|peer| {
@@ -272,7 +268,7 @@ impl OutlierDetector {
         Some(Probe {
             suspect: workers.worker_id(slot)?.clone(),
             peer: workers.worker_id(peer)?.clone(),
-            adapter: adapter.filter(|_| shares_adapter(peer)),
+            adapter: adapter.clone().filter(|_| shares_adapter(peer)),
             stall_timeout: stall_timeout(slot).max(stall_timeout(peer)),
             sent_at: now,
         })

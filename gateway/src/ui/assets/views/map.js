@@ -66,7 +66,7 @@ function workerDetails(worker) {
     Running: `${formatInteger(worker.load?.running)} of ${formatInteger(worker.capacity)}`,
     Waiting: formatInteger(worker.load?.waiting),
     "Output tokens/s": formatNumber(worker.load?.output_tokens),
-    Labels: formatLabels(worker.labels),
+    Labels: formatLabels(worker),
   });
 }
 

@@ -53,7 +53,7 @@ function numberColumn(title, visibility, value, format) {
 
 /** `value` is the sort key. */
 const WORKER_COLUMNS = [
-  { title: "Worker", value: ({ id }) => id, cell: ({ id, labels }) => [id, h("small", {}, formatLabels(labels))] },
+  { title: "Worker", value: ({ id }) => id, cell: (row) => [row.id, h("small", {}, formatLabels(row))] },
   { title: "State", value: ({ state }) => state, cell: stateCell },
   { title: "Errors", class: "number", value: errorRate, cell: errorCell },
   latencyColumn("TTFT", "medium", "ttft_ms"),
@@ -68,7 +68,7 @@ const WORKER_COLUMNS = [
 ];
 
 const NODE_COLUMNS = [
-  { title: "Node", cell: ({ name, labels }) => [name, h("small", {}, formatLabels(labels))] },
+  { title: "Node", cell: (row) => [row.name, h("small", {}, formatLabels(row))] },
   {
     title: "State",
     cell: ({ state, lifecycle, name_conflict }) => [
@@ -83,7 +83,7 @@ const NODE_COLUMNS = [
 ];
 
 const INSTANCE_COLUMNS = [
-  { title: "Endpoint", cell: ({ endpoint, labels }) => [endpoint, h("small", {}, formatLabels(labels))] },
+  { title: "Endpoint", cell: (row) => [row.endpoint, h("small", {}, formatLabels(row))] },
   { title: "Node", cell: ({ node }) => node },
   { title: "Kind", class: "medium", cell: ({ kind }) => kind },
   { title: "State", cell: ({ lifecycle }) => badge(lifecycle) },
@@ -121,7 +121,7 @@ export function createWorkersView(cluster) {
   function section(title, columns, rows, searchFields) {
     const terms = filter.value.toLowerCase().split(/\s+/);
     const matching = rows.filter((row) => {
-      const text = [...searchFields.map((field) => row[field]), formatLabels(row.labels)].join(" ").toLowerCase();
+      const text = [...searchFields.map((field) => row[field]), formatLabels(row)].join(" ").toLowerCase();
       return terms.every((term) => text.includes(term));
     });
     const count = matching.length === rows.length ? rows.length : `${matching.length} of ${rows.length}`;

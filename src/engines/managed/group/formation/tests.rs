@@ -5,7 +5,6 @@ use std::net::Ipv4Addr;
 
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
-use starling_cluster::limits::MAX_LABEL_BYTES;
 use starling_ids::NodeId;
 
 use super::*;
@@ -444,20 +443,4 @@ fn new_node_that_claims_a_silent_members_rank_does_not_wait() {
     group.run(10);
 
     assert_eq!(group.engines(), [["a", "c"]]);
-}
-
-#[test]
-fn announcement_of_the_largest_group_fits_in_a_label() {
-    let mut group = Simulation::new(0, 64, &[]);
-    let announcement = group.add("a");
-    announcement.spec.model = u64::MAX;
-    announcement.spec.flags = u64::MAX;
-    announcement.role = Some(GroupRole::Leader);
-    announcement.phase = Phase::Proposing(Generation {
-        id: Ticket(u32::MAX),
-        port: u16::MAX,
-        roster: vec![Ticket(u32::MAX); 63],
-    });
-
-    assert!(serde_json::to_string(announcement).unwrap().len() <= MAX_LABEL_BYTES);
 }

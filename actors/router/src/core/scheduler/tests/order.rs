@@ -2,6 +2,8 @@
 
 use proptest::prelude::*;
 
+use starling_protocol::status::WorkerStatus;
+
 use super::*;
 use crate::core::scheduler::pass::AGING_INTERVAL;
 use crate::queue::QueueOrder;
@@ -132,11 +134,14 @@ proptest! {
 #[test]
 fn on_demand_adapters_share_one_flow() {
     let mut fixture = Fixture::new();
-    let labels = std::sync::Arc::new([("adapter-slots".to_owned(), "2".to_owned())].into());
+    let status = WorkerStatus {
+        num_adapter_slots: 2,
+        ..WorkerStatus::default()
+    };
     fixture
         .scheduler
         .router_mut()
-        .set_labels(&worker(0), &labels);
+        .set_attributes(&worker(0), &std::sync::Arc::new(status.into()));
     for index in 0..20 {
         fixture.submit(edited(request("a", 0, 10), |new| {
             new.constraints.adapter = Some(format!("a{index}@{index:016x}"));
