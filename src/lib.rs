@@ -347,7 +347,6 @@ mod golden_tests;
 mod gpu_check;
 mod launcher;
 pub mod node;
-mod process_group;
 pub mod routing;
 pub mod worker;
 

@@ -13,6 +13,7 @@ use itertools::Itertools;
 use rustix::process::{Pid, Signal, kill_process};
 use starling_cluster::supervision::RestartPolicy;
 use starling_ids::NodeId;
+use starling_platform::process_group::ProcessGroup;
 use starling_sdk::{Mesh, WorkerState};
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 use tokio::process::Command;
@@ -21,7 +22,6 @@ use tokio::time::{sleep, timeout};
 
 use super::slots::Slot;
 use crate::config::{Key, WorkerProfile};
-use crate::process_group::ProcessGroup;
 
 /// Time for a worker to stop its engine after the drain.
 const SHUTDOWN_MARGIN: Duration = Duration::from_secs(30);

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
 use starling_cluster::supervision::{FailureSignal, RestartPolicy};
+use starling_platform::process_group::ProcessGroup;
 use tokio::io::AsyncReadExt;
 use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
@@ -18,7 +19,6 @@ use tokio::time::timeout;
 use super::log::EngineLog;
 use super::plan::HTTP_SOCKET;
 use super::search_paths::clean_search_paths;
-use crate::process_group::ProcessGroup;
 
 /// Time between SIGTERM and SIGKILL at shutdown.
 pub(super) const SHUTDOWN_GRACE: Duration = Duration::from_secs(10);

@@ -8,5 +8,6 @@
 
 pub mod fs;
 pub mod net;
+pub mod process_group;
 pub mod simulator;
 pub mod thread;

@@ -13,7 +13,8 @@ use tokio::process::{Child, Command};
 const WATCHDOG: &str = r#"trap '' HUP INT TERM; read -r _; rm -rf -- "$1"; kill -KILL 0"#;
 
 /// Kills all its members when dropped.
-pub(crate) struct ProcessGroup {
+#[derive(Debug)]
+pub struct ProcessGroup {
     id: Pid,
     /// Not reaped before the drop, so the kernel cannot reuse `id`.
     _watchdog: Child,
@@ -21,7 +22,7 @@ pub(crate) struct ProcessGroup {
 
 impl ProcessGroup {
     /// Creates a group whose watchdog also removes `runtime_dir` if the node dies.
-    pub(crate) fn new(runtime_dir: Option<&str>) -> io::Result<Self> {
+    pub fn new(runtime_dir: Option<&str>) -> io::Result<Self> {
         let watchdog = Command::new("/bin/sh")
             .args([
                 "-c",
@@ -44,13 +45,15 @@ impl ProcessGroup {
         })
     }
 
-    pub(crate) fn spawn(&self, command: &mut Command) -> io::Result<Child> {
+    /// Starts `command` as a member of the group.
+    pub fn spawn(&self, command: &mut Command) -> io::Result<Child> {
         command
             .process_group(self.id.as_raw_nonzero().get())
             .spawn()
     }
 
-    pub(crate) fn signal(&self, signal: Signal) {
+    /// Sends `signal` to all members, and logs a failure.
+    pub fn signal(&self, signal: Signal) {
         if let Err(error) = kill_process_group(self.id, signal) {
             tracing::warn!(%error, "failed to signal the engine's process group");
         }
