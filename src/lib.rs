@@ -336,7 +336,6 @@
 //! repository describes the request path.
 #![forbid(unsafe_code)]
 
-mod adapter_files;
 pub mod admin;
 pub mod cli;
 pub mod config;

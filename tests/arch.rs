@@ -73,6 +73,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "protocol",
             "router",
             "engine",
+            "hub",
         ],
     ),
     (

@@ -9,6 +9,7 @@
 //! - [`catalog`] lists the models and workers in the cluster.
 #![forbid(unsafe_code)]
 
+pub mod adapter_files;
 pub mod catalog;
 pub mod client;
 pub mod desired_state;

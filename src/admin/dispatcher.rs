@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use serde_json::{Value, json};
+use starling_actors::adapter_files::AdapterCache;
 use starling_actors::catalog::cache::CatalogCache;
 use starling_actors::reconciler::operator::{self, UpdateOptions, WeightUpdater};
 use starling_actors::supervision_tree::Node;
@@ -15,7 +16,6 @@ use tokio::sync::Semaphore;
 
 use super::command::{AdaptersCommand, AdminCommand, TrainerCall, WeightsCommand};
 use super::responses::{AdapterRow, adapter_rows};
-use crate::adapter_files::AdapterCache;
 
 /// A command may download an adapter, hash a checkpoint or wait for running requests.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(3_600);

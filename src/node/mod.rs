@@ -46,6 +46,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use readiness::ReadinessProbe;
 use response_store::ResponseStore;
 use shutdown_signals::{ShutdownSignal, ShutdownSignals};
+use starling_actors::adapter_files::AdapterCache;
 use starling_actors::catalog::instance_registration::update_node_status;
 use starling_actors::planner::PlannerOptions;
 use starling_actors::shared_devices::DeviceLock;
@@ -70,7 +71,6 @@ use startup_server::StartupServer;
 use startup_summary::StartupSummary;
 use thiserror::Error;
 
-use crate::adapter_files::AdapterCache;
 use crate::admin;
 use crate::config::Config;
 use crate::engines::managed::group::{EngineGroup, GroupRole};

@@ -14,8 +14,6 @@ use std::{fs, io};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
-use starling_actors::desired_state::DesiredStore;
-use starling_actors::worker::adapters::AdapterFiles;
 use starling_cluster::supervision::TaskOwner;
 use starling_engine::control::ControlError;
 use starling_hub::{Hub, HubModel};
@@ -28,15 +26,19 @@ use starling_protocol::status::WorkerStatus;
 use starling_sdk::{CoreMesh, InstanceKind, ModelId, NodeId, RpcError};
 use tempfile::TempDir;
 
+use crate::desired_state::DesiredStore;
+use crate::worker::adapters::AdapterFiles;
+
 /// How long an unused copy stays. Longer than a request may wait between the fetch and the load.
 const RETENTION: Duration = Duration::from_secs(900);
 const MAX_DETACHED_DOWNLOADS: usize = 64;
 
 type Download = Shared<BoxFuture<'static, Result<PathBuf, ControlError>>>;
 
+/// Fetches adapters from their source or a peer, and deletes the unused ones. Cheap to clone.
 #[derive(Clone, derive_more::Debug)]
 #[debug("AdapterCache")]
-pub(crate) struct AdapterCache {
+pub struct AdapterCache {
     mesh: CoreMesh,
     root: PathBuf,
     hub: Option<Hub>,
@@ -48,7 +50,7 @@ pub(crate) struct AdapterCache {
 
 impl AdapterCache {
     /// Keeps the copies under `root`, and serves them to other nodes.
-    pub(crate) fn new(mesh: &CoreMesh, root: PathBuf, hub: Option<Hub>) -> Arc<Self> {
+    pub fn new(mesh: &CoreMesh, root: PathBuf, hub: Option<Hub>) -> Arc<Self> {
         transfer::serve(mesh, root.clone());
         Arc::new(Self {
             mesh: mesh.clone(),
@@ -61,7 +63,7 @@ impl AdapterCache {
     }
 
     /// Copies an adapter from an absolute directory, or from `ORG/NAME[@REVISION]` on the Hub.
-    pub(crate) async fn import(
+    pub async fn import(
         &self,
         model: ModelId,
         source: &str,
