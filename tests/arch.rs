@@ -91,6 +91,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "replay",
         &["ids", "balance", "kv", "protocol", "router", "engine"],
     ),
+    (
+        "response-store",
+        &["ids", "metrics", "platform", "cluster", "sdk", "gateway"],
+    ),
     ("membership-scale", &["ids", "cluster"]),
 ];
 

@@ -6,6 +6,7 @@
 //!
 //! Each side of a partition may have an actor for the same response. So an actor ends, deletes or
 //! serves a response only with a quorum of its voters, which `voting` reaches.
+#![forbid(unsafe_code)]
 
 mod actor;
 #[cfg(test)]
@@ -44,14 +45,16 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// This gateway's part in storing responses.
 #[derive(derive_more::Debug)]
 #[debug("ResponseStore")]
-pub(super) struct ResponseStore {
-    pub(super) storage: ResponseStorage,
+pub struct ResponseStore {
+    /// What the gateway reads and writes responses through.
+    pub storage: ResponseStorage,
     /// `None` if the gateway has no memory for responses.
     host: Option<(KeyedHost, Arc<Replicas>)>,
 }
 
 impl ResponseStore {
-    pub(super) async fn start(
+    /// Hosts responses on this node, unless `limits` give them no memory.
+    pub async fn start(
         mesh: &Mesh,
         supervisor: &SupervisorHandle,
         limits: &Limits,
@@ -96,7 +99,7 @@ impl ResponseStore {
     }
 
     /// Leaves this gateway's responses to the others.
-    pub(super) async fn hand_over(&self) {
+    pub async fn hand_over(&self) {
         let Some((host, replicas)) = &self.host else {
             return;
         };
