@@ -344,7 +344,6 @@ mod engines;
 #[cfg(test)]
 mod golden_tests;
 mod gpu_check;
-mod launcher;
 pub mod node;
 pub mod routing;
 pub mod worker;

@@ -95,6 +95,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "response-store",
         &["ids", "metrics", "platform", "cluster", "sdk", "gateway"],
     ),
+    (
+        "planner",
+        &["ids", "platform", "cluster", "sdk", "protocol", "actors"],
+    ),
     ("membership-scale", &["ids", "cluster"]),
 ];
 
@@ -341,9 +345,14 @@ fn tests_build_the_binarys_packages_with_the_same_features() {
 
 #[test]
 #[ignore = "needs the sources of the Kubernetes client"]
-fn kubernetes_feature_rebuilds_only_the_root_crate() {
+fn kubernetes_feature_rebuilds_only_the_planner_crate_and_its_dependents() {
     let mut rebuilt = rebuilt_packages("--workspace --features starling/kubernetes");
-    rebuilt.retain(|package| !package.starts_with("starling "));
+    rebuilt.retain(|package| {
+        !matches!(
+            package.split(' ').next(),
+            Some("starling" | "starling-planner")
+        )
+    });
 
     assert!(
         rebuilt.is_empty(),

@@ -20,6 +20,7 @@ use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_ids::{ModelId, NodeId, WorkerId};
+use starling_planner::launcher::command::LauncherCommand;
 use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints::{
     OP_CACHES, OP_CLEAR_QUARANTINE, OP_EXPLAIN, OP_PLAN, OP_QUARANTINE, OP_RECENT_DECISIONS,
@@ -34,7 +35,6 @@ use super::responses::{
     request_row, worker_rows,
 };
 use crate::engines::managed::group;
-use crate::launcher::command::LauncherCommand;
 
 const MAX_CONCURRENT_CALLS: usize = 16;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);

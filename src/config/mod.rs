@@ -36,13 +36,13 @@ use starling_engine::simulated::faults::InjectedFault;
 use starling_gateway::TlsFiles;
 use starling_hub::HubOptions;
 use starling_kv_transport::UcxConfig;
+pub use starling_planner::kubernetes::{DeploymentTarget, WorkloadKind};
+pub use starling_planner::launcher::{WorkerProfile, WorkerProfiles};
 use starling_router::policy::PolicyConfig;
 pub use telemetry::TraceEndpoint;
 pub use values::{
-    ConnectorMode, DeploymentTarget, EngineKind, HttpListener, LogFormat, ModelSource, NodeRoles,
-    ServedNames, WorkloadKind,
+    ConnectorMode, EngineKind, HttpListener, LogFormat, ModelSource, NodeRoles, ServedNames,
 };
-pub use worker_profiles::{WorkerProfile, WorkerProfiles};
 
 /// The default model: a small chat model under the Apache-2.0 license.
 pub const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
@@ -160,7 +160,7 @@ impl Config {
             worker_profiles: settings
                 .worker_profiles
                 .as_deref()
-                .map(WorkerProfiles::load)
+                .map(worker_profiles::load)
                 .transpose()?,
             settings,
         })

@@ -29,6 +29,7 @@ use starling_gateway::{AllowedHost, AllowedOrigin, ParserChoice};
 use starling_ids::suggest::similar;
 use starling_ids::{ModelId, NodeId};
 use starling_kv_transport::TransportKind;
+use starling_planner::kubernetes::DeploymentTarget;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::pass_through::ProcessingMode;
 use starling_router::mechanisms::MechanismModes;

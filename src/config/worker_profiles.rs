@@ -8,8 +8,8 @@ use std::time::Duration;
 use itertools::Itertools;
 use serde::Deserialize;
 use starling_actors::shared_devices::DEFAULT_MIN_STAY;
-use starling_ids::{ModelId, NodeId};
-use starling_protocol::disagg::WorkerRole;
+use starling_ids::NodeId;
+use starling_planner::launcher::{WorkerProfile, WorkerProfiles};
 
 use super::{ConfigError, ConfigFileError, Key, Settings, layers};
 
@@ -26,41 +26,6 @@ const RESERVED_SETTINGS: [Key; 8] = [
 ];
 const MAX_WORKERS: usize = 64;
 const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(1_800);
-
-/// A node's profiles, and the room that their workers share.
-#[derive(Debug, Clone, PartialEq)]
-pub struct WorkerProfiles {
-    /// The GPUs to divide among the workers, as `CUDA_VISIBLE_DEVICES` names them.
-    pub gpus: Vec<String>,
-    /// Limit on the workers of all profiles.
-    pub max_workers: usize,
-    /// The profiles by name.
-    pub profiles: BTreeMap<String, WorkerProfile>,
-}
-
-/// How to start one kind of worker. `Debug` omits the values, which may hold keys.
-#[derive(derive_more::Debug, Clone, PartialEq)]
-#[debug("WorkerProfile({model})")]
-pub struct WorkerProfile {
-    /// The name that the worker serves.
-    pub model: ModelId,
-    /// Its role in disaggregated serving.
-    pub role: WorkerRole,
-    /// How many of the node's GPUs it takes.
-    pub num_gpus: usize,
-    /// Its minimum stay, if it takes turns on its GPUs with other workers.
-    pub min_stay: Option<Duration>,
-    /// The time from its start until it must be ready.
-    pub start_timeout: Duration,
-    /// Its `--drain-timeout-secs`.
-    pub drain_timeout: Duration,
-    /// Its settings, in flag syntax.
-    pub settings: Vec<(Key, String)>,
-    /// Further environment variables.
-    pub env: BTreeMap<String, String>,
-    /// The engine command, or nothing.
-    pub command: Vec<String>,
-}
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
@@ -87,104 +52,102 @@ struct ProfileTable {
     settings: toml::Table,
 }
 
-impl WorkerProfiles {
-    pub(super) fn load(path: &Path) -> Result<Self, ConfigError> {
-        let text = std::fs::read_to_string(path);
-        let text =
-            text.map_err(|error| ConfigError::File(path.into(), ConfigFileError::Read(error)))?;
-        Self::parse(path, &text)
-    }
-
-    fn parse(path: &Path, text: &str) -> Result<Self, ConfigError> {
-        let invalid = |reason: String| ConfigError::WorkerProfiles(path.into(), reason);
-        let contents: FileContents = toml::from_str(text)
-            .map_err(|error| ConfigError::File(path.into(), layers::syntax_error(text, &error)))?;
-
-        let name = |gpu: &toml::Value| gpu.as_str().map_or_else(|| gpu.to_string(), str::to_owned);
-        let gpus = contents.gpus.iter().map(name).collect_vec();
-        if !gpus.iter().all_unique() {
-            return Err(invalid("`gpus` must list each GPU once".to_owned()));
-        }
-        let sharing = contents.profiles.values().filter(|table| table.share_gpus);
-        let room = (gpus.len() * sharing.count().max(1)).clamp(1, MAX_WORKERS);
-        let max_workers = contents.max_workers.unwrap_or(room);
-        if !(1..=MAX_WORKERS).contains(&max_workers) {
-            return Err(invalid(format!("`max-workers` must be 1 to {MAX_WORKERS}")));
-        }
-
-        let mut profiles = BTreeMap::new();
-        for (name, table) in contents.profiles {
-            let profile = WorkerProfile::parse(path, &name, table, gpus.len());
-            let profile = profile.map_err(|error| invalid(format!("profile {name:?}: {error}")))?;
-            profiles.insert(name, profile);
-        }
-        Ok(Self {
-            gpus,
-            max_workers,
-            profiles,
-        })
-    }
+pub(super) fn load(path: &Path) -> Result<WorkerProfiles, ConfigError> {
+    let text = std::fs::read_to_string(path);
+    let text =
+        text.map_err(|error| ConfigError::File(path.into(), ConfigFileError::Read(error)))?;
+    parse_file(path, &text)
 }
 
-impl WorkerProfile {
-    fn parse(
-        path: &Path,
-        name: &str,
-        mut table: ProfileTable,
-        num_node_gpus: usize,
-    ) -> Result<Self, Box<dyn std::error::Error>> {
-        if NodeId::new(name).is_err() {
-            return Err(format!("the name must be {}", NodeId::rule()).into());
-        }
-        let num_gpus = table.gpus.unwrap_or(num_node_gpus.min(1));
-        if num_gpus > num_node_gpus {
-            return Err(format!(
-                "needs {num_gpus} GPUs, but the file's `gpus` lists {num_node_gpus}"
-            )
-            .into());
-        }
+fn parse_file(path: &Path, text: &str) -> Result<WorkerProfiles, ConfigError> {
+    let invalid = |reason: String| ConfigError::WorkerProfiles(path.into(), reason);
+    let contents: FileContents = toml::from_str(text)
+        .map_err(|error| ConfigError::File(path.into(), layers::syntax_error(text, &error)))?;
 
-        if table.share_gpus && num_gpus == 0 {
-            return Err("`share-gpus` requires a GPU from the file's `gpus`".into());
-        }
-        let seconds = |secs: NonZeroU32| Duration::from_secs(secs.get().into());
-        let min_stay = table.min_stay_secs.map_or(DEFAULT_MIN_STAY, seconds);
-
-        if num_gpus == 0 && num_node_gpus > 0 {
-            // The worker would otherwise see the GPUs of the others.
-            table
-                .env
-                .entry("CUDA_VISIBLE_DEVICES".to_owned())
-                .or_default();
-        }
-
-        let settings = layers::parse_table(&table.settings)?;
-        if let Some((key, _)) = settings
-            .iter()
-            .find(|(key, _)| RESERVED_SETTINGS.contains(key))
-        {
-            return Err(format!("remove `{key}`, which the launcher sets").into());
-        }
-        let file = (path.into(), table.settings.to_string());
-        let parsed = Settings::parse(&layers::merge(true, Some(file), &|_| None, &[])?)?;
-        let names = parsed
-            .served_model_name
-            .ok_or("`served-model-name` is required")?;
-
-        Ok(Self {
-            model: names.name,
-            role: parsed.worker_role,
-            num_gpus,
-            min_stay: table.share_gpus.then_some(min_stay),
-            start_timeout: table
-                .start_timeout_secs
-                .map_or(DEFAULT_START_TIMEOUT, seconds),
-            drain_timeout: parsed.drain_timeout,
-            settings,
-            env: table.env,
-            command: table.command,
-        })
+    let name = |gpu: &toml::Value| gpu.as_str().map_or_else(|| gpu.to_string(), str::to_owned);
+    let gpus = contents.gpus.iter().map(name).collect_vec();
+    if !gpus.iter().all_unique() {
+        return Err(invalid("`gpus` must list each GPU once".to_owned()));
     }
+    let sharing = contents.profiles.values().filter(|table| table.share_gpus);
+    let room = (gpus.len() * sharing.count().max(1)).clamp(1, MAX_WORKERS);
+    let max_workers = contents.max_workers.unwrap_or(room);
+    if !(1..=MAX_WORKERS).contains(&max_workers) {
+        return Err(invalid(format!("`max-workers` must be 1 to {MAX_WORKERS}")));
+    }
+
+    let mut profiles = BTreeMap::new();
+    for (name, table) in contents.profiles {
+        let profile = parse_profile(path, &name, table, gpus.len());
+        let profile = profile.map_err(|error| invalid(format!("profile {name:?}: {error}")))?;
+        profiles.insert(name, profile);
+    }
+    Ok(WorkerProfiles {
+        gpus,
+        max_workers,
+        profiles,
+    })
+}
+
+fn parse_profile(
+    path: &Path,
+    name: &str,
+    mut table: ProfileTable,
+    num_node_gpus: usize,
+) -> Result<WorkerProfile, Box<dyn std::error::Error>> {
+    if NodeId::new(name).is_err() {
+        return Err(format!("the name must be {}", NodeId::rule()).into());
+    }
+    let num_gpus = table.gpus.unwrap_or(num_node_gpus.min(1));
+    if num_gpus > num_node_gpus {
+        return Err(
+            format!("needs {num_gpus} GPUs, but the file's `gpus` lists {num_node_gpus}").into(),
+        );
+    }
+
+    if table.share_gpus && num_gpus == 0 {
+        return Err("`share-gpus` requires a GPU from the file's `gpus`".into());
+    }
+    let seconds = |secs: NonZeroU32| Duration::from_secs(secs.get().into());
+    let min_stay = table.min_stay_secs.map_or(DEFAULT_MIN_STAY, seconds);
+
+    if num_gpus == 0 && num_node_gpus > 0 {
+        // The worker would otherwise see the GPUs of the others.
+        table
+            .env
+            .entry("CUDA_VISIBLE_DEVICES".to_owned())
+            .or_default();
+    }
+
+    let settings = layers::parse_table(&table.settings)?;
+    if let Some((key, _)) = settings
+        .iter()
+        .find(|(key, _)| RESERVED_SETTINGS.contains(key))
+    {
+        return Err(format!("remove `{key}`, which the launcher sets").into());
+    }
+    let file = (path.into(), table.settings.to_string());
+    let parsed = Settings::parse(&layers::merge(true, Some(file), &|_| None, &[])?)?;
+    let names = parsed
+        .served_model_name
+        .ok_or("`served-model-name` is required")?;
+
+    Ok(WorkerProfile {
+        model: names.name,
+        role: parsed.worker_role,
+        num_gpus,
+        min_stay: table.share_gpus.then_some(min_stay),
+        start_timeout: table
+            .start_timeout_secs
+            .map_or(DEFAULT_START_TIMEOUT, seconds),
+        drain_timeout: parsed.drain_timeout,
+        settings: settings
+            .into_iter()
+            .map(|(key, text)| (key.setting().env_var(), text))
+            .collect(),
+        env: table.env,
+        command: table.command,
+    })
 }
 
 #[cfg(test)]
@@ -192,7 +155,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Result<WorkerProfiles, String> {
-        WorkerProfiles::parse("p.toml".as_ref(), text).map_err(|error| error.to_string())
+        parse_file("p.toml".as_ref(), text).map_err(|error| error.to_string())
     }
 
     #[test]

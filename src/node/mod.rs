@@ -12,7 +12,6 @@ pub mod data_dir;
 pub(crate) mod engine_discovery;
 pub(crate) mod gateway_backend;
 pub(crate) mod http_server;
-mod kubernetes;
 pub mod load_progress;
 pub mod logging;
 mod model_calls;
@@ -38,9 +37,6 @@ use futures::future::OptionFuture;
 use gateway_backend::ClusterBackend;
 pub use http_server::HttpError;
 use http_server::{HttpServer, HttpSettings};
-pub use kubernetes::KubernetesError;
-#[cfg(feature = "kubernetes")]
-pub use kubernetes::{DisownError, disown_replicas};
 use metrics_exporter_prometheus::PrometheusHandle;
 use readiness::ReadinessProbe;
 use shutdown_signals::{ShutdownSignal, ShutdownSignals};
@@ -64,6 +60,10 @@ use starling_gateway::{GatewayConfig, Limits};
 use starling_hub::{Hub, HubError};
 use starling_kv::offload::{DiskOptions, OffloadOptions, create_private_dir};
 use starling_kv_transport::TransportPreference;
+pub use starling_planner::kubernetes::KubernetesError;
+#[cfg(feature = "kubernetes")]
+pub use starling_planner::kubernetes::{DisownError, disown_replicas};
+use starling_planner::launcher::{Launcher, ParentNode, ProfileScaler};
 use starling_response_store::ResponseStore;
 use starling_sdk::{Mesh, ModelCall, SpawnError, StateStore, StoreError};
 use startup_server::StartupServer;
@@ -73,8 +73,6 @@ use thiserror::Error;
 use crate::admin;
 use crate::config::Config;
 use crate::engines::managed::group::{EngineGroup, GroupRole};
-use crate::launcher::scaler::ProfileScaler;
-use crate::launcher::{Launcher, ParentNode};
 
 /// Interval for aggregating histogram samples, which otherwise accumulate between scrapes.
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
@@ -515,7 +513,14 @@ async fn run_metrics_upkeep(metrics: PrometheusHandle) {
 
 /// Without a hook or Deployments, the planner scales through the launchers.
 async fn planner_options(config: &Config, mesh: &Mesh) -> Result<PlannerOptions, StartError> {
-    let mut options = kubernetes::planner_options(config, mesh).await?;
+    let mut options = config.planner_options();
+
+    #[cfg(feature = "kubernetes")]
+    if config.roles.router && !config.planner_deployments.is_empty() {
+        let scaler = starling_planner::kubernetes::create_scaler(mesh, &config.planner_deployments);
+        options.scaler = Some(scaler.await?);
+    }
+
     options.scaler.get_or_insert_with(|| {
         Arc::new(ProfileScaler {
             mesh: mesh.clone(),

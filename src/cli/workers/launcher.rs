@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use itertools::Itertools;
 use starling_ids::NodeId;
+use starling_planner::launcher::command::{LauncherCommand, LauncherReport};
 use starling_sdk::{LaunchedWorker, WorkerState};
 
 use crate::admin::op;
 use crate::cli::admin_args::{AdminArgs, print_json};
 use crate::cli::error::CliError;
 use crate::cli::table;
-use crate::launcher::command::{LauncherCommand, LauncherReport};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:

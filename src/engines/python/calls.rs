@@ -7,13 +7,13 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use starling_cluster::transport::stream::{Context, RpcError, RpcErrorKind};
+use starling_planner::launcher::command::{LauncherCommand, parse_selector};
 use starling_sdk::{CallError, Client, KeyedActors, Mesh, ResponseStream};
 
 use super::actors::PythonActor;
 use super::endpoints::parse_endpoint;
 use super::handler::Responses;
 use super::wire::{ActorMode, ActorTarget, Call, Target, decode, encode, invalid};
-use crate::launcher::command::{LauncherCommand, parse_selector};
 
 /// A cache of clients is cleared at this size.
 const MAX_CLIENTS: usize = 1_024;

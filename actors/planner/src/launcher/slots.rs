@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use starling_ids::NodeId;
 use starling_sdk::{LaunchedWorker, ProfileStatus, RpcError, WorkerState};
 
-use crate::config::{WorkerProfile, WorkerProfiles};
+use super::profiles::{WorkerProfile, WorkerProfiles};
 
 /// A slot's number is part of its worker's node name and data directory.
 #[derive(Debug, Clone)]
@@ -165,7 +165,7 @@ mod tests {
             min_stay: None,
             start_timeout: Default::default(),
             drain_timeout: Default::default(),
-            settings: Vec::new(),
+            settings: BTreeMap::new(),
             env: BTreeMap::new(),
             command: Vec::new(),
         };

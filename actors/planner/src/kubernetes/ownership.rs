@@ -13,7 +13,7 @@ use thiserror::Error;
 use tokio::time::{sleep, timeout};
 
 use super::scaler::workload_api;
-use crate::config::WorkloadKind;
+use super::target::WorkloadKind;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_millis(100);

@@ -3,11 +3,14 @@
 //! Each worker runs `starling join` and is a node of its own, so it drains, fails and is removed
 //! like one that an operator started. The SDK's [`starling_sdk::WorkerLauncher`] is the client.
 
-pub(crate) mod command;
+pub mod command;
 mod process;
-pub(crate) mod scaler;
+mod profiles;
+mod scaler;
 mod server;
 mod slots;
 
-pub(crate) use process::ParentNode;
-pub(crate) use server::Launcher;
+pub use process::ParentNode;
+pub use profiles::{WorkerProfile, WorkerProfiles};
+pub use scaler::ProfileScaler;
+pub use server::Launcher;

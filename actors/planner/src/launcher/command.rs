@@ -6,30 +6,38 @@ use serde::{Deserialize, Serialize};
 use starling_ids::{LabelSelector, NodeId};
 use starling_sdk::{LaunchedWorker, LauncherStatus, Mesh, RpcError};
 
+/// An operation on the cluster's launchers.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum LauncherCommand {
+pub enum LauncherCommand {
+    /// Lists the launchers with their profiles and workers.
     List,
+    /// Starts a worker on the node that has the most room.
     Start {
+        /// The name of the worker's profile.
         profile: String,
+        /// Restricts the nodes by their labels.
         selector: Option<String>,
         /// How long to wait for the worker to be ready. Zero does not wait.
         wait_ms: u32,
     },
+    /// Drains and stops the worker with this node name.
     Stop(NodeId),
 }
 
+/// The result of a [`LauncherCommand`].
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(crate) struct LauncherReport {
+pub struct LauncherReport {
     /// Set by `List`.
-    pub(crate) launchers: Vec<LauncherStatus>,
+    pub launchers: Vec<LauncherStatus>,
     /// The launchers that did not respond to `List`, and why.
-    pub(crate) missing: Vec<(NodeId, String)>,
+    pub missing: Vec<(NodeId, String)>,
     /// Set by `Start`.
-    pub(crate) started: Option<LaunchedWorker>,
+    pub started: Option<LaunchedWorker>,
 }
 
 impl LauncherCommand {
-    pub(crate) async fn execute(self, mesh: &Mesh) -> Result<LauncherReport, RpcError> {
+    /// Runs the command from the node of `mesh`.
+    pub async fn execute(self, mesh: &Mesh) -> Result<LauncherReport, RpcError> {
         let launcher = mesh.launcher();
         let mut report = LauncherReport::default();
         match self {
@@ -62,7 +70,8 @@ impl LauncherCommand {
     }
 }
 
-pub(crate) fn parse_selector(text: Option<&str>) -> Result<LabelSelector, RpcError> {
+/// Parses a caller's label selector. `None` matches every node.
+pub fn parse_selector(text: Option<&str>) -> Result<LabelSelector, RpcError> {
     let selector = text.map(LabelSelector::parse).transpose();
     let invalid = |error| RpcError::invalid(format!("the label selector {error}"));
     Ok(selector.map_err(invalid)?.unwrap_or_default())

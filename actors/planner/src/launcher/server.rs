@@ -16,12 +16,12 @@ use starling_sdk::{
 use tokio::sync::watch;
 
 use super::process::{ParentNode, WorkerProcess};
+use super::profiles::WorkerProfiles;
 use super::slots::Slots;
-use crate::config::WorkerProfiles;
 
 /// A node's launcher. Its workers are killed when the node stops or dies.
 #[derive(Debug)]
-pub(crate) struct Launcher {
+pub struct Launcher {
     workers: Arc<Workers>,
     endpoint: ServedEndpoint,
 }
@@ -37,7 +37,8 @@ struct Workers {
 }
 
 impl Launcher {
-    pub(crate) async fn start(
+    /// Offers the profiles of `config` to the cluster.
+    pub async fn start(
         mesh: &Mesh,
         config: WorkerProfiles,
         parent: ParentNode,
@@ -72,7 +73,7 @@ impl Launcher {
     }
 
     /// The longest drain timeout of any profile.
-    pub(crate) fn drain_timeout(&self) -> Duration {
+    pub fn drain_timeout(&self) -> Duration {
         let slots = self.workers.slots.lock();
         let timeouts = slots
             .config
@@ -83,7 +84,7 @@ impl Launcher {
     }
 
     /// Drains and stops all workers.
-    pub(crate) async fn shut_down(self) {
+    pub async fn shut_down(self) {
         self.endpoint.drain().await;
         let signals: Vec<_> = self.workers.stop_signals.lock().values().cloned().collect();
         for signal in &signals {

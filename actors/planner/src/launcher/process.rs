@@ -20,8 +20,8 @@ use tokio::process::Command;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
+use super::profiles::WorkerProfile;
 use super::slots::Slot;
-use crate::config::{Key, WorkerProfile};
 
 /// Time for a worker to stop its engine after the drain.
 const SHUTDOWN_MARGIN: Duration = Duration::from_secs(30);
@@ -33,11 +33,15 @@ const USAGE_ERROR: i32 = 2;
 
 /// What a worker takes from the launcher's node.
 #[derive(Debug, Clone)]
-pub(crate) struct ParentNode {
-    pub(crate) address: SocketAddr,
-    pub(crate) key_file: PathBuf,
-    pub(crate) data_dir: PathBuf,
-    pub(crate) labels: BTreeMap<String, String>,
+pub struct ParentNode {
+    /// The cluster address, through which the worker joins.
+    pub address: SocketAddr,
+    /// The file with the cluster key.
+    pub key_file: PathBuf,
+    /// The directory under which each worker gets its own.
+    pub data_dir: PathBuf,
+    /// The node's labels.
+    pub labels: BTreeMap<String, String>,
 }
 
 /// How a worker's process ended.
@@ -182,11 +186,7 @@ impl WorkerProcess {
             command.env_remove(name);
         }
         command.envs(&self.profile.env).env("NO_COLOR", "1");
-        command.envs(
-            self.settings()
-                .into_iter()
-                .map(|(key, value)| (key.setting().env_var(), value)),
-        );
+        command.envs(self.settings());
         if !self.slot.gpus.is_empty() {
             command.env("CUDA_VISIBLE_DEVICES", self.slot.gpus.join(","));
         }
@@ -198,16 +198,18 @@ impl WorkerProcess {
         command
     }
 
-    fn settings(&self) -> BTreeMap<Key, OsString> {
+    /// Returns the worker's settings as environment variables.
+    fn settings(&self) -> BTreeMap<&str, OsString> {
         let worker = &self.slot.worker;
         let configured = self.profile.settings.iter();
-        let mut settings: BTreeMap<_, _> =
-            configured.map(|(key, text)| (*key, text.into())).collect();
+        let mut settings: BTreeMap<_, _> = configured
+            .map(|(key, text)| (key.as_str(), text.into()))
+            .collect();
 
         let labels = &self.parent.labels;
         let inherited = labels.iter().map(|(key, value)| format!("{key}={value}"));
         let own = settings
-            .remove(&Key::labels)
+            .remove("STARLING_LABEL")
             .map(|text: OsString| text.to_string_lossy().into_owned());
 
         if let Some(stay) = self.profile.min_stay {
@@ -216,7 +218,7 @@ impl WorkerProcess {
             let dir = |gpu| format!("{}/{gpu}", root.display());
             let dirs = self.slot.gpus.iter().map(dir).join(",");
             let value = format!("{dirs},min-stay-secs={}", stay.as_secs());
-            settings.insert(Key::shared_devices, value.into());
+            settings.insert("STARLING_SHARED_DEVICES", value.into());
         }
 
         let data_dir = self
@@ -226,12 +228,12 @@ impl WorkerProcess {
             .join(self.slot.number.to_string());
         let labels = inherited.chain(own).join(",");
         if !labels.is_empty() {
-            settings.insert(Key::labels, labels.into());
+            settings.insert("STARLING_LABEL", labels.into());
         }
         settings.extend([
-            (Key::name, worker.node.as_str().into()),
-            (Key::data_dir, data_dir.into()),
-            (Key::key_file, self.parent.key_file.clone().into()),
+            ("STARLING_NAME", worker.node.as_str().into()),
+            ("STARLING_DATA_DIR", data_dir.into()),
+            ("STARLING_KEY_FILE", self.parent.key_file.clone().into()),
         ]);
         settings
     }

@@ -16,7 +16,7 @@ use starling_ids::{NodeId, WorkerId};
 use starling_protocol::disagg::WorkerRole;
 use thiserror::Error;
 
-use crate::config::{DeploymentTarget, WorkloadKind};
+use super::target::{DeploymentTarget, WorkloadKind};
 
 /// A Deployment's replica count and its pods that are neither terminating nor terminated.
 #[derive(Debug)]

@@ -25,7 +25,7 @@ use super::change::{
     DeploymentChange, DeploymentState, PodState, RemovalError, added_workers, group_ordinal,
     is_pod_of,
 };
-use crate::config::{DeploymentTarget, WorkloadKind};
+use super::target::{DeploymentTarget, WorkloadKind};
 
 /// Deadline for reading and changing one Deployment.
 const TIMEOUT: Duration = Duration::from_secs(30);

@@ -20,11 +20,13 @@ const ROLES: [WorkerRole; 3] = [WorkerRole::Both, WorkerRole::Prefill, WorkerRol
 /// Other models wait for it.
 const EARLY_FAILURE_WINDOW: Duration = Duration::from_secs(15);
 
+/// Scales the models for which a launcher has a profile.
 #[derive(Debug)]
-pub(crate) struct ProfileScaler {
-    pub(crate) mesh: Mesh,
+pub struct ProfileScaler {
+    /// The planner's node.
+    pub mesh: Mesh,
     /// Models that count as scalable even before a launcher that offers them has joined.
-    pub(crate) expected_models: BTreeSet<ModelId>,
+    pub expected_models: BTreeSet<ModelId>,
 }
 
 impl ProfileScaler {
