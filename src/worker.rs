@@ -5,15 +5,13 @@
 //! no files; implement [`LoadedModel`] to supply another. [`Node::start`] registers the model as a
 //! worker.
 
-use std::sync::LazyLock;
-
 pub use starling_actors::supervision_tree::{Node, NodeError, NodeOptions};
 pub use starling_actors::worker::config::WorkerConfig;
 pub use starling_engine::backend::{
     Backend, Batch, BatchItem, BlockId, ForwardOutput, KvMemory, LogitsRow,
 };
 pub use starling_engine::core::CoreEngine;
-use starling_engine::simulated::SimulatedModel;
+use starling_engine::simulated::{SimulatedModel, byte_to_token, token_to_byte};
 pub use starling_engine::stall::report_progress;
 pub use starling_engine::{
     Engine, EngineError, IdentityOptions, KvIdentity, LoadError, LoadedModel, ModelOptions,
@@ -101,27 +99,14 @@ impl TextModel {
 
     /// Returns the token that encodes `byte`.
     pub fn token(byte: u8) -> TokenId {
-        BYTE_TO_TOKEN[usize::from(byte)]
+        byte_to_token(byte)
     }
 
     /// Returns the byte that `token` encodes, or `None` for special tokens.
     pub fn byte(token: TokenId) -> Option<u8> {
-        TOKEN_TO_BYTE.get(usize::try_from(token).ok()?).copied()
+        token_to_byte(token)
     }
 }
-
-/// Maps token IDs to bytes. Printable Latin-1 comes first, as in byte-level BPE.
-static TOKEN_TO_BYTE: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    let mut bytes: Vec<u8> = (0..=u8::MAX).collect();
-    bytes.sort_by_key(|byte| !matches!(byte, b'!'..=b'~' | 0xa1..=0xac | 0xae..=0xff));
-    bytes
-});
-
-static BYTE_TO_TOKEN: LazyLock<Vec<TokenId>> = LazyLock::new(|| {
-    let mut tokens: Vec<TokenId> = (0..256).collect();
-    tokens.sort_by_key(|&token| TOKEN_TO_BYTE[token as usize]);
-    tokens
-});
 
 impl LoadedModel for TextModel {
     fn card(&self) -> &ModelCard {

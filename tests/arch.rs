@@ -99,6 +99,24 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "planner",
         &["ids", "platform", "cluster", "sdk", "protocol", "actors"],
     ),
+    (
+        "backend-python",
+        &[
+            "ids",
+            "codec",
+            "platform",
+            "telemetry",
+            "cluster",
+            "sdk",
+            "kv",
+            "protocol",
+            "engine",
+            "backend-remote",
+            "hub",
+            "actors",
+            "planner",
+        ],
+    ),
     ("membership-scale", &["ids", "cluster"]),
 ];
 
@@ -350,7 +368,7 @@ fn kubernetes_feature_rebuilds_only_the_planner_crate_and_its_dependents() {
     rebuilt.retain(|package| {
         !matches!(
             package.split(' ').next(),
-            Some("starling" | "starling-planner")
+            Some("starling" | "starling-planner" | "starling-backend-python")
         )
     });
 

@@ -35,14 +35,13 @@ use starling_engine::simulated::SimulatedModel;
 use starling_engine::simulated::faults::InjectedFault;
 use starling_gateway::TlsFiles;
 use starling_hub::HubOptions;
+pub use starling_hub::ModelSource;
 use starling_kv_transport::UcxConfig;
 pub use starling_planner::kubernetes::{DeploymentTarget, WorkloadKind};
 pub use starling_planner::launcher::{WorkerProfile, WorkerProfiles};
 use starling_router::policy::PolicyConfig;
 pub use telemetry::TraceEndpoint;
-pub use values::{
-    ConnectorMode, EngineKind, HttpListener, LogFormat, ModelSource, NodeRoles, ServedNames,
-};
+pub use values::{ConnectorMode, EngineKind, HttpListener, LogFormat, NodeRoles, ServedNames};
 
 /// The default model: a small chat model under the Apache-2.0 license.
 pub const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";

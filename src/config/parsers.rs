@@ -15,10 +15,11 @@ use starling_backend_remote::EngineProtocol;
 use starling_cluster::config::MAX_LABELS;
 use starling_cluster::discovery::MAX_LABEL_BYTES;
 use starling_gateway::ApiKeys;
+use starling_hub::ModelSource;
 use starling_kv_transport::TransportKind;
 use tracing_subscriber::EnvFilter;
 
-use super::values::{ConnectorMode, EngineKind, HttpListener, ModelSource, NodeRoles};
+use super::values::{ConnectorMode, EngineKind, HttpListener, NodeRoles};
 
 pub(super) const KIB: u64 = 1 << 10;
 pub(super) const MIB: u64 = 1 << 20;

@@ -26,6 +26,7 @@ use starling_engine::simulated::faults::InjectedFault;
 use starling_gateway::postprocess::reasoning_parser::ReasoningFormat;
 use starling_gateway::postprocess::tool_parsers::ToolFormat;
 use starling_gateway::{AllowedHost, AllowedOrigin, ParserChoice};
+use starling_hub::ModelSource;
 use starling_ids::suggest::similar;
 use starling_ids::{ModelId, NodeId};
 use starling_kv_transport::TransportKind;

@@ -1,10 +1,8 @@
 //! The types of setting values that no other crate defines.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
 
 use starling_backend_remote::EngineProtocol;
-use starling_hub::HubModel;
 use starling_ids::ModelId;
 use starling_protocol::aliases::{MAX_ALIASES_BYTES, ModelAliases};
 
@@ -19,27 +17,6 @@ pub enum EngineKind {
     Remote(EngineProtocol),
     /// An external inference server whose protocol is detected at startup.
     Auto,
-}
-
-/// The location of a model.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ModelSource {
-    /// A local GGUF file or model directory.
-    Path(PathBuf),
-    /// A Hugging Face Hub repository.
-    Hub(HubModel),
-}
-
-impl ModelSource {
-    /// Treats `text` as a path if it exists, ends in `.gguf` or is not a valid Hub model ID.
-    pub fn resolve(text: &str) -> Self {
-        let path = PathBuf::from(text);
-        let is_gguf = path.extension() == Some("gguf".as_ref());
-        match text.parse() {
-            Ok(model) if !path.exists() && !is_gguf => Self::Hub(model),
-            _ => Self::Path(path),
-        }
-    }
 }
 
 /// The value of `--served-model-name`.

@@ -1,4 +1,3 @@
 //! Engines that run in a child process of the node.
 
 pub(crate) mod managed;
-pub(crate) mod python;

@@ -48,6 +48,7 @@ use starling_actors::supervision_tree;
 use starling_actors::supervision_tree::NodeOptions;
 use starling_actors::worker::config::WorkerConfig;
 use starling_actors::worker::context::WorkerContext;
+use starling_backend_python::PythonOptions;
 use starling_cluster::config::{ClusterConfig, LinkTimeouts};
 use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::membership;
@@ -56,6 +57,7 @@ use starling_cluster::mesh::{ClusterError, FatalError};
 use starling_cluster::security::{KeyFileError, KeyRing};
 use starling_cluster::supervision::{RestartPolicy, SupervisorError};
 use starling_engine::{LoadError, LoadedModel};
+use starling_gateway::preprocess::chat_template::ChatTemplate;
 use starling_gateway::{GatewayConfig, Limits};
 use starling_hub::{Hub, HubError};
 use starling_kv::offload::{DiskOptions, OffloadOptions, create_private_dir};
@@ -463,8 +465,8 @@ impl Node {
         admin::serve_debug_commands(mesh, config.enable_debug_commands);
         let actor_store = OptionFuture::from(config.actor_store.as_deref().map(StateStore::open));
         let actor_store = Box::pin(actor_store).await.transpose()?;
-        crate::engines::python::start(
-            config,
+        starling_backend_python::start(
+            python_options(config),
             &data_dir.dir,
             mesh,
             actors.dynamic_workers(),
@@ -528,6 +530,16 @@ async fn planner_options(config: &Config, mesh: &Mesh) -> Result<PlannerOptions,
         })
     });
     Ok(options)
+}
+
+fn python_options(config: &Config) -> PythonOptions {
+    PythonOptions {
+        socket: config.python_socket.clone(),
+        hub: config.hub.clone(),
+        max_num_waiting_seqs: config.max_num_waiting_seqs,
+        stall_timeout: config.engine_options.stall.timeout,
+        validate_template: |bundle| Ok(ChatTemplate::validate(bundle)?),
+    }
 }
 
 async fn start_launcher(

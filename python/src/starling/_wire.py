@@ -1,4 +1,4 @@
-"""Framing on the node's Unix socket. `src/engines/python/wire.rs` specifies the protocol."""
+"""Framing on the node's Unix socket. `actors/engines/python/src/wire.rs` specifies the protocol."""
 
 import asyncio
 import contextlib

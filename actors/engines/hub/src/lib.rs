@@ -10,6 +10,7 @@
 mod cache;
 mod client;
 mod download;
+mod source;
 #[cfg(test)]
 mod tests;
 
@@ -22,6 +23,7 @@ use thiserror::Error;
 pub use self::cache::{FileStatus, HubModel, HubModelError, RepoCache};
 use self::client::{HubClient, RemoteFile};
 pub use self::client::{NetworkError, redact_url};
+pub use self::source::ModelSource;
 
 /// Configuration and tokenizer files, in download order. Only the first existing file of each
 /// group is downloaded.

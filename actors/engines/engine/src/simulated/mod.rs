@@ -23,6 +23,7 @@ use text_generator::TextGenerator;
 pub use timing::{
     LatencyCurve, LinearCoefficients, PolynomialCoefficients, TimingError, TimingModel,
 };
+pub use tokenizer::{byte_to_token, token_to_byte};
 
 use crate::core::CoreEngine;
 use crate::error::{LoadError, SubmitError};

@@ -1,5 +1,7 @@
 //! Built-in byte-level tokenizer and ChatML template, used when no model file is given.
 
+use std::sync::LazyLock;
+
 use serde_json::{Map, Value, json};
 use starling_ids::TokenId;
 use starling_protocol::tokenizer::TokenizerBundle;
@@ -18,6 +20,29 @@ const CHAT_TEMPLATE: &str = "{%- for message in messages -%}\
 {{ '<|im_start|>' ~ message.role ~ '\\n' ~ message.content ~ '<|im_end|>\\n' }}\
 {%- endfor -%}\
 {%- if add_generation_prompt -%}{{ '<|im_start|>assistant\\n' }}{%- endif -%}";
+
+/// Maps token IDs to bytes. Printable Latin-1 comes first, as in byte-level BPE.
+static TOKEN_TO_BYTE: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let mut bytes: Vec<u8> = (0..=u8::MAX).collect();
+    bytes.sort_by_key(|byte| !matches!(byte, b'!'..=b'~' | 0xa1..=0xac | 0xae..=0xff));
+    bytes
+});
+
+static BYTE_TO_TOKEN: LazyLock<Vec<TokenId>> = LazyLock::new(|| {
+    let mut tokens: Vec<TokenId> = (0..256).collect();
+    tokens.sort_by_key(|&token| TOKEN_TO_BYTE[token as usize]);
+    tokens
+});
+
+/// Returns the token of the built-in tokenizer that encodes `byte`.
+pub fn byte_to_token(byte: u8) -> TokenId {
+    BYTE_TO_TOKEN[usize::from(byte)]
+}
+
+/// Returns the byte that `token` encodes in the built-in tokenizer, or `None` for special tokens.
+pub fn token_to_byte(token: TokenId) -> Option<u8> {
+    TOKEN_TO_BYTE.get(usize::try_from(token).ok()?).copied()
+}
 
 /// Byte-level tokenization without merges.
 pub(super) fn byte_level() -> TokenizerBundle {

@@ -4,6 +4,7 @@
 //! connection closes. For each request to a handler, the node passes the process one end of a new
 //! socket pair. Every call thus has its own socket: the kernel's buffer provides backpressure, and
 //! closing the socket cancels the call.
+#![forbid(unsafe_code)]
 
 mod actors;
 mod calls;
@@ -12,7 +13,9 @@ mod engine;
 mod handler;
 mod listener;
 mod model;
+mod options;
 mod session;
 mod wire;
 
-pub(crate) use listener::start;
+pub use listener::start;
+pub use options::{PythonOptions, TemplateValidator};

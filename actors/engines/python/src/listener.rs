@@ -15,8 +15,8 @@ use tokio::net::{UnixListener, UnixStream};
 use super::actors::ActorTable;
 use super::calls::Caller;
 use super::endpoints::EndpointTable;
+use super::options::PythonOptions;
 use super::session::{MAX_CALLS, SessionContext};
-use crate::config::Config;
 
 /// Name of the socket in the data directory.
 const DEFAULT_SOCKET: &str = "python.sock";
@@ -26,18 +26,18 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Listens until the node leaves the cluster. A node that cannot bind the default path, which may
 /// be too long for a socket, runs without Python workers.
-pub(crate) async fn start(
-    config: &Config,
+pub async fn start(
+    options: PythonOptions,
     data_dir: &Path,
     mesh: &Mesh,
     workers: &DynamicWorkers,
     actor_store: Option<StateStore>,
 ) -> io::Result<()> {
-    let configured = config.python_socket.clone();
+    let configured = options.socket.clone();
     let path = configured.unwrap_or_else(|| data_dir.join(DEFAULT_SOCKET));
     let socket = match SocketFile::bind(&path).await {
         Ok(socket) => Arc::new(socket),
-        Err(error) if config.python_socket.is_none() => {
+        Err(error) if options.socket.is_none() => {
             tracing::warn!(path = %path.display(), %error, "Python workers cannot connect; pass --python-socket PATH");
             return Ok(());
         }
@@ -50,7 +50,7 @@ pub(crate) async fn start(
         .await
         .map_err(io::Error::other)?;
     let context = Arc::new(SessionContext {
-        config: config.clone(),
+        options,
         endpoints: EndpointTable::new(mesh),
         actors: ActorTable::new(mesh, actor_store),
         caller: Caller::new(mesh),

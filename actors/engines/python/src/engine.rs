@@ -13,6 +13,7 @@ use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use starling_backend_remote::TextCodec;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_engine::simulated::byte_to_token;
 use starling_engine::{
     CacheInventory, DisaggPhase, Engine, EngineError, KvCache, SequenceDelta, SequenceError,
     SequenceId, SequenceRequest, StepOutput, SubmitError, UnavailableError, Waker,
@@ -26,7 +27,6 @@ use starling_protocol::sampling::{FinishReason, SampledToken, SamplingParams, St
 
 use super::handler::{PythonHandler, Responses};
 use super::wire::{decode, encode};
-use crate::worker::TextModel;
 
 pub(super) const ENGINE_NAME: &str = "python";
 
@@ -135,9 +135,7 @@ impl EngineContext {
             decode(chunk).map_err(|_| failed(&"a model must yield str or a list of token IDs"))?;
         let tokens = match (chunk, &self.text_encoding) {
             (Chunk::Tokens(tokens), _) => tokens,
-            (Chunk::Text(text), TextEncoding::Bytes) => {
-                text.bytes().map(TextModel::token).collect()
-            }
+            (Chunk::Text(text), TextEncoding::Bytes) => text.bytes().map(byte_to_token).collect(),
             (Chunk::Text(text), TextEncoding::Tokenizer) => {
                 self.codec.encode(&text).map_err(|error| failed(&error))?
             }

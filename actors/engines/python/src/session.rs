@@ -24,10 +24,10 @@ use super::endpoints::EndpointTable;
 use super::engine::ENGINE_NAME;
 use super::handler::{CallQueue, PythonHandler};
 use super::model::PythonModel;
+use super::options::PythonOptions;
 use super::wire::{
     Call, Frame, Hello, ServeActor, ServeEndpoint, ServeModel, VERSION, decode, disconnected,
 };
-use crate::config::Config;
 
 /// Limit on the calls in flight from all Python processes.
 pub(super) const MAX_CALLS: usize = 4_096;
@@ -54,7 +54,7 @@ impl Extension for OutboundCalls {
 
 /// State shared by all connections.
 pub(super) struct SessionContext {
-    pub(super) config: Config,
+    pub(super) options: PythonOptions,
     pub(super) endpoints: Arc<EndpointTable>,
     pub(super) actors: ActorTable,
     pub(super) caller: Caller,
@@ -172,7 +172,7 @@ impl SessionContext {
         let name = spec.name.clone();
         let (handler, calls) = PythonHandler::new();
         let config = WorkerConfig {
-            model: Arc::new(PythonModel::load(spec, handler, &self.config).await?),
+            model: Arc::new(PythonModel::load(spec, handler, &self.options).await?),
             engine: ENGINE_NAME.to_owned(),
             count: 1,
             role: WorkerRole::Both,
@@ -226,7 +226,7 @@ impl SessionContext {
 
     /// Reads heartbeats until the process requests a drain. Fails on a timeout or a disconnect.
     async fn read_heartbeats(&self, reader: &mut ReadHalf<'_>) -> Result<(), RpcError> {
-        let limit = self.config.engine_options.stall.timeout;
+        let limit = self.options.stall_timeout;
         let stalled = |_| {
             RpcError::unavailable(format!(
                 "no heartbeat within --engine-stall-timeout-secs ({limit:?}); move blocking code off the event loop"

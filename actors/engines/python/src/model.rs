@@ -8,8 +8,7 @@ use starling_cluster::transport::stream::RpcError;
 use starling_engine::model_files::{ModelMetadata, ModelOverrides, read_metadata};
 use starling_engine::simulated::byte_level_metadata;
 use starling_engine::{Engine, KvIdentity, LoadedModel};
-use starling_gateway::preprocess::chat_template::ChatTemplate;
-use starling_hub::{DownloadScope, Hub, HubError};
+use starling_hub::{DownloadScope, Hub, HubError, ModelSource};
 use starling_ids::ModelId;
 use starling_platform::thread::spawn_blocking;
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard, PYTHON_ARCHITECTURE};
@@ -18,8 +17,8 @@ use tokio::runtime::Handle;
 
 use super::engine::{ENGINE_NAME, EngineContext, PythonEngine, TextEncoding};
 use super::handler::PythonHandler;
+use super::options::{PythonOptions, TemplateValidator};
 use super::wire::{ServeModel, invalid};
-use crate::config::{Config, ModelSource};
 
 /// Granularity of prefix-aware routing, in tokens.
 const BLOCK_SIZE: u32 = 16;
@@ -37,16 +36,17 @@ impl PythonModel {
     pub(super) async fn load(
         spec: ServeModel,
         handler: PythonHandler,
-        config: &Config,
+        options: &PythonOptions,
     ) -> Result<Self, RpcError> {
         let path = match &spec.tokenizer {
-            Some(source) => Some(fetch_tokenizer(source, config).await?),
+            Some(source) => Some(fetch_tokenizer(source, options).await?),
             None => None,
         };
 
-        let max_waiting = config.max_num_waiting_seqs;
+        let max_waiting = options.max_num_waiting_seqs;
+        let validate_template = options.validate_template;
         let load = move || {
-            let metadata = load_metadata(path, spec.context_length)?;
+            let metadata = load_metadata(path, spec.context_length, validate_template)?;
             let codec = TextCodec::new(&metadata.bundle, &metadata.eos_ids, metadata.vocab_size)
                 .map_err(tokenizer_error)?;
             let text_encoding = match spec.tokenizer {
@@ -91,10 +91,10 @@ impl LoadedModel for PythonModel {
     }
 }
 
-async fn fetch_tokenizer(source: &str, config: &Config) -> Result<PathBuf, RpcError> {
-    match (ModelSource::resolve(source), &config.hub) {
+async fn fetch_tokenizer(source: &str, options: &PythonOptions) -> Result<PathBuf, RpcError> {
+    match (ModelSource::resolve(source), &options.hub) {
         (ModelSource::Path(path), _) => Ok(path),
-        (ModelSource::Hub(model), Some(options)) => Hub::new(options.clone())
+        (ModelSource::Hub(model), Some(hub)) => Hub::new(hub.clone())
             .snapshot_download(&model, DownloadScope::Metadata, &mut |_| {})
             .await
             .map_err(|error| match error {
@@ -113,6 +113,7 @@ async fn fetch_tokenizer(source: &str, config: &Config) -> Result<PathBuf, RpcEr
 fn load_metadata(
     path: Option<PathBuf>,
     max_model_len: Option<u32>,
+    validate_template: TemplateValidator,
 ) -> Result<ModelMetadata, RpcError> {
     if let Some(path) = path {
         let overrides = ModelOverrides {
@@ -120,7 +121,7 @@ fn load_metadata(
             ..Default::default()
         };
         let metadata = read_metadata(&path, &overrides).map_err(tokenizer_error)?;
-        ChatTemplate::validate(&metadata.bundle).map_err(tokenizer_error)?;
+        validate_template(&metadata.bundle).map_err(tokenizer_error)?;
         return Ok(metadata);
     }
     let mut metadata = byte_level_metadata();
