@@ -17,6 +17,7 @@ mod engine_handle;
 mod handle_slot;
 pub mod indexer;
 pub mod kv_cache_stats;
+pub mod node_status;
 pub mod planner;
 pub mod rate_limit;
 pub mod reconciler;

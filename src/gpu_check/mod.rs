@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::Serialize;
-use starling_actors::catalog::instance_registration::update_node_status;
+use starling_actors::node_status::update_node_status;
 use starling_actors::path_check::{CheckError, HostReport, PairReport, PathChecker};
 use starling_cluster::config::ClusterConfig;
 use starling_cluster::discovery::{NodeRecord, NodeState, Snapshot};

@@ -41,7 +41,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use readiness::ReadinessProbe;
 use shutdown_signals::{ShutdownSignal, ShutdownSignals};
 use starling_actors::adapter_files::AdapterCache;
-use starling_actors::catalog::instance_registration::update_node_status;
+use starling_actors::node_status::update_node_status;
 use starling_actors::planner::PlannerOptions;
 use starling_actors::shared_devices::DeviceLock;
 use starling_actors::supervision_tree;

@@ -1,30 +1,8 @@
-//! Publishes this node's status and its instances, such as workers and routers.
+//! Registers this node's service instances, such as workers and routers, with service discovery.
 
-use starling_cluster::discovery::{Instance, NodeRecord};
+use starling_cluster::discovery::Instance;
 use starling_cluster::mesh::Mesh;
 use starling_ids::EndpointName;
-use starling_protocol::status::NodeStatus;
-
-/// Applies `change` to this node's status, and publishes the result if it differs.
-pub fn update_node_status(mesh: &Mesh, change: impl Fn(&mut NodeStatus)) {
-    let changed = |record: &NodeRecord| {
-        let current = NodeStatus::decode(&record.status).expect("a node can decode its own status");
-        let mut status = current.clone();
-        change(&mut status);
-        (status != current).then(|| status.encode())
-    };
-    if changed(&mesh.local_record()).is_none() {
-        return;
-    }
-
-    // Another component may have changed its own field meanwhile.
-    let published = mesh.publish(|record| {
-        if let Some(status) = changed(record) {
-            record.status = status;
-        }
-    });
-    log_publish_error(published);
-}
 
 /// Adds an instance, or replaces the one with its endpoint.
 pub(crate) fn replace_instance(mesh: &Mesh, instance: Instance) {

@@ -7,5 +7,5 @@
 mod alias_table;
 pub mod builder;
 pub mod cache;
-pub mod instance_registration;
+pub(crate) mod instance_registration;
 pub(crate) mod model_cards;

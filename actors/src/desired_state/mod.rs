@@ -29,7 +29,7 @@ use starling_sdk::Endpoint;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::catalog::instance_registration::update_node_status;
+use crate::node_status::update_node_status;
 
 const MAX_SEEN_DIGESTS: usize = 256;
 const MAX_CONCURRENT_PUSHES: usize = 64;

@@ -39,7 +39,7 @@ use status::{ModelScalingStatus, PlannerStatus};
 use tokio::time::MissedTickBehavior;
 
 use crate::catalog::cache::CatalogCache;
-use crate::catalog::instance_registration::update_node_status;
+use crate::node_status::update_node_status;
 use crate::router::ShardHandle;
 use crate::worker::admin_endpoints::set_asleep;
 

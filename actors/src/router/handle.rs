@@ -29,10 +29,9 @@ use super::route_spans::RouteSpans;
 use super::route_stream::reject;
 use super::shard_ownership::OwnershipState;
 use crate::catalog::cache::CatalogCache;
-use crate::catalog::instance_registration::{
-    deregister_instance, replace_instance, update_node_status,
-};
+use crate::catalog::instance_registration::{deregister_instance, replace_instance};
 use crate::indexer::handle::IndexHandle;
+use crate::node_status::update_node_status;
 
 const MAX_ROUTE_STREAMS: usize = 65_536;
 const MAX_PENDING_QUERIES: usize = 16;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde_json::Value;
 use starling::admin::op;
-use starling_actors::catalog::instance_registration::update_node_status;
+use starling_actors::node_status::update_node_status;
 use starling_ids::{ModelId, NodeId};
 use starling_protocol::disagg::WorkerRole;
 use starling_sdk::{

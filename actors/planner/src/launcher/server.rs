@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use parking_lot::Mutex;
-use starling_actors::catalog::instance_registration::update_node_status;
+use starling_actors::node_status::update_node_status;
 use starling_cluster::supervision::{TaskOwner, TaskSpawner, supervised_task};
 use starling_ids::NodeId;
 use starling_sdk::{

@@ -1,6 +1,6 @@
 //! Publishes and reads the state of engine groups as part of the nodes' statuses in service discovery.
 
-use starling_actors::catalog::instance_registration::update_node_status;
+use starling_actors::node_status::update_node_status;
 use starling_cluster::discovery::{NodeRecord, Snapshot};
 use starling_cluster::mesh::Mesh;
 use starling_ids::NodeId;
