@@ -281,7 +281,7 @@ pub(super) const GROUP_NAME: Described<String> = Described(
     },
 );
 
-/// An engine group's roster must fit in one label.
+/// Bounds an engine group's roster, which its leader publishes to every node.
 const MAX_GROUP_SIZE: u16 = 64;
 pub(super) const GROUP_SIZE: Integer<u16> = Integer(2..=MAX_GROUP_SIZE);
 pub(super) const GROUP_RANK: Integer<u16> = Integer(0..=MAX_GROUP_SIZE - 1);
