@@ -360,7 +360,7 @@ settings! {
         threads: usize = "threads" "N", Integer(0..=1024), Fixed("0");
         /// SIMD kernels; all produce identical results, and auto picks the fastest supported set
         kernel: KernelChoice = "kernel" "KIND",
-            Choice(&[("auto", KernelChoice::Auto), ("avx512", KernelChoice::Avx512), ("avx2", KernelChoice::Avx2), ("portable", KernelChoice::Portable)]),
+            Choice(&[("auto", KernelChoice::Auto), ("avx2", KernelChoice::Avx2), ("portable", KernelChoice::Portable)]),
             Fixed("auto");
         /// Activation precision; int8 is faster but may change the top token when logits are close
         activations: ActivationPrecision = "activations" "KIND",

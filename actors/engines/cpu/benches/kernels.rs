@@ -2,7 +2,7 @@
 //!
 //! `cargo test --workspace --bench kernels` uses the dev profile, and
 //! `cargo bench -p starling-backend-cpu` the release profile. Measurements are interleaved, so
-//! machine load affects both kernels. AVX-512 has no measured baseline and is only reported.
+//! machine load affects both kernels.
 #![allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 
 use std::process::ExitCode;
@@ -27,14 +27,11 @@ fn main() -> ExitCode {
         let speedups = measure_kernel_speedups(&time);
         for speedup in &speedups {
             println!(
-                "{} {}: {:.1} times as fast as portable",
-                speedup.isa, speedup.kernel, speedup.factor
+                "{}: {:.1} times as fast as portable",
+                speedup.kernel, speedup.factor
             );
         }
-        if speedups
-            .iter()
-            .all(|speedup| speedup.isa != "avx2" || speedup.factor >= MIN_SPEEDUP)
-        {
+        if speedups.iter().all(|speedup| speedup.factor >= MIN_SPEEDUP) {
             return ExitCode::SUCCESS;
         }
     }

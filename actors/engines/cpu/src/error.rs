@@ -2,7 +2,6 @@
 
 use serde_json::Value;
 
-use crate::options::KernelChoice;
 use crate::quantization::QUANT_BLOCK;
 
 /// An invalid or unsupported checkpoint. A leading string names the setting or the tensor.
@@ -53,6 +52,6 @@ pub(crate) enum ModelError {
 pub(crate) enum KernelError {
     #[error("{0} kernels failed the self-check: {1}")]
     SelfCheck(&'static str, &'static str),
-    #[error("this CPU does not support {0:?} kernels; use Auto")]
-    Unsupported(KernelChoice),
+    #[error("this CPU lacks AVX2, FMA or F16C; use --kernel auto")]
+    Unsupported,
 }

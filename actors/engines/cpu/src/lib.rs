@@ -148,7 +148,7 @@ impl EmbeddedModel {
         })
     }
 
-    /// The kernels in use: `avx512`, `avx2` or `portable`.
+    /// The kernels in use: `avx2` or `portable`.
     pub fn kernels(&self) -> &'static str {
         self.model.kernels.name
     }

@@ -7,8 +7,6 @@ pub enum KernelChoice {
     /// check.
     #[default]
     Auto,
-    /// AVX-512 with VNNI.
-    Avx512,
     /// AVX2 with FMA and F16C.
     Avx2,
     /// Plain Rust, for any CPU; slow.

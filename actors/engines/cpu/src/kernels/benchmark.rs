@@ -22,33 +22,32 @@ const ROUNDS: usize = 9;
 /// Benchmark result for one SIMD kernel.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct KernelSpeedup {
-    /// `avx512` or `avx2`.
-    pub isa: &'static str,
     /// `attention`, `q4 matmul` or `q8 matmul`.
     pub kernel: &'static str,
     /// Portable kernel time divided by SIMD kernel time.
     pub factor: f64,
 }
 
-/// Benchmarks every instruction set this CPU supports. `time` runs a closure and returns its
+/// Benchmarks the SIMD kernels, if this CPU supports them. `time` runs a closure and returns its
 /// duration.
 pub fn measure_kernel_speedups(time: &dyn Fn(&mut dyn FnMut()) -> Duration) -> Vec<KernelSpeedup> {
+    let Some(simd) = dispatch::detect_simd() else {
+        return Vec::new();
+    };
+
     let portable = scalar::kernels();
-    let mut speedups = Vec::new();
-    for (_, kernels) in dispatch::available() {
-        let matmul = |format| matmul_speedup(&kernels, &portable, format, time);
-        let factors = [
-            ("attention", attention_speedup(&kernels, &portable, time)),
-            ("q4 matmul", matmul(QuantFormat::Q4)),
-            ("q8 matmul", matmul(QuantFormat::Q8)),
-        ];
-        speedups.extend(factors.map(|(kernel, factor)| KernelSpeedup {
-            isa: kernels.name,
-            kernel,
-            factor,
-        }));
-    }
-    speedups
+    let speedup = |kernel, factor| KernelSpeedup { kernel, factor };
+    vec![
+        speedup("attention", attention_speedup(&simd, &portable, time)),
+        speedup(
+            "q4 matmul",
+            matmul_speedup(&simd, &portable, QuantFormat::Q4, time),
+        ),
+        speedup(
+            "q8 matmul",
+            matmul_speedup(&simd, &portable, QuantFormat::Q8, time),
+        ),
+    ]
 }
 
 fn measure_speedup(

@@ -1,12 +1,10 @@
-//! Compute kernels with bit-identical portable, AVX2 and AVX-512 implementations.
+//! Compute kernels with bit-identical portable and AVX2 implementations.
 //!
-//! `generic.rs` and `scalar.rs` define the order of every floating-point reduction. The SIMD
+//! `float_ops.rs` and `scalar.rs` define the order of every floating-point reduction. The SIMD
 //! kernels only compute several outputs at once, so results do not depend on the batch size.
 
 #[cfg(target_arch = "x86_64")]
 mod avx2;
-#[cfg(target_arch = "x86_64")]
-mod avx512;
 pub(crate) mod benchmark;
 pub(crate) mod dispatch;
 pub(crate) mod float_ops;
@@ -106,7 +104,7 @@ type PanelFn = unsafe fn(&[u8], &QuantizedActivations, usize, &mut [f32]);
 /// Kernel dispatch table for one instruction set.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Kernels {
-    /// `avx512`, `avx2` or `portable`.
+    /// `avx2` or `portable`.
     pub(crate) name: &'static str,
     /// Matmul kernels are named `q{weight bits}x{activation bits}`.
     q4x8: PanelFn,
@@ -239,7 +237,7 @@ impl Kernels {
             (QuantFormat::Q8, ActivationPrecision::Int16) => self.q8x16,
         };
 
-        // SAFETY: `dispatch::available` verified the CPU features, and the assertions check the
+        // SAFETY: `dispatch::detect_simd` verified the CPU features, and the assertions check the
         // bounds.
         unsafe { kernel(bytes, columns, first, acc) }
     }
@@ -255,32 +253,32 @@ impl Kernels {
         first: usize,
         column: usize,
     ) {
-        // SAFETY: `dispatch::available` verified the CPU features. The caller guarantees the rest.
+        // SAFETY: `dispatch::detect_simd` verified the CPU features. The caller guarantees the rest.
         unsafe { (self.quantize)(x, out, first, column) }
     }
 
     /// Returns the RMSNorm factor of `x`, whose length must be a multiple of 16.
     pub(crate) fn norm_scale(&self, x: &[f32], epsilon: f32) -> f32 {
-        // SAFETY: `dispatch::available` verified the CPU features.
+        // SAFETY: `dispatch::detect_simd` verified the CPU features.
         unsafe { (self.norm_scale)(x, epsilon) }
     }
 
     /// `out = x * scale * weight`; equal lengths.
     pub(crate) fn apply_norm(&self, x: &[f32], weight: &[f32], scale: f32, out: &mut [f32]) {
-        // SAFETY: `dispatch::available` verified the CPU features.
+        // SAFETY: `dispatch::detect_simd` verified the CPU features.
         unsafe { (self.apply_norm)(x, weight, scale, out) }
     }
 
     /// `gate = silu(gate) * up`; equal lengths, a multiple of 16.
     pub(crate) fn silu_mul(&self, gate: &mut [f32], up: &[f32]) {
-        // SAFETY: `dispatch::available` verified the CPU features.
+        // SAFETY: `dispatch::detect_simd` verified the CPU features.
         unsafe { (self.silu_mul)(gate, up) }
     }
 
     /// Applies interleaved RoPE to each head of size `dim`. `angles` holds a cosine and a sine per
     /// pair.
     pub(crate) fn apply_rope(&self, heads: &mut [f32], angles: &[f32], dim: usize) {
-        // SAFETY: `dispatch::available` verified the CPU features.
+        // SAFETY: `dispatch::detect_simd` verified the CPU features.
         unsafe { (self.apply_rope)(heads, angles, dim) }
     }
 
@@ -291,7 +289,7 @@ impl Kernels {
         scratch: &mut AttentionScratch,
         out: &mut [f32],
     ) {
-        // SAFETY: `dispatch::available` verified the CPU features.
+        // SAFETY: `dispatch::detect_simd` verified the CPU features.
         unsafe { (self.attention)(task, scratch, out) }
     }
 }

@@ -179,12 +179,8 @@ mod tests {
 
     #[test]
     fn simd_kernels_are_bit_identical_to_portable() {
-        for (choice, kernels) in dispatch::available() {
-            assert_eq!(
-                first_difference(&kernels, &scalar::kernels()),
-                None,
-                "{choice:?}"
-            );
+        if let Some(kernels) = dispatch::detect_simd() {
+            assert_eq!(first_difference(&kernels, &scalar::kernels()), None);
         }
     }
 

@@ -2,7 +2,7 @@
 //! a prefix cache hit.
 //!
 //! ```text
-//! microbench engine [--model FILE] [--threads N] [--kernel auto|avx512|avx2|portable]
+//! microbench engine [--model FILE] [--threads N] [--kernel auto|avx2|portable]
 //!     [--activations int8|int16] [--runs N] [--only NAME,..] [--json]
 //! ```
 //!
@@ -140,7 +140,6 @@ impl Runner {
 fn options(arguments: &[String]) -> Result<(ModelOptions, CpuOptions), String> {
     let kernel = match parse_flag(arguments, "--kernel", "auto".to_owned())?.as_str() {
         "auto" => KernelChoice::Auto,
-        "avx512" => KernelChoice::Avx512,
         "avx2" => KernelChoice::Avx2,
         "portable" => KernelChoice::Portable,
         other => return Err(format!("invalid value {other:?} for --kernel")),

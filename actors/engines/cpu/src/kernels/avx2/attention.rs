@@ -52,9 +52,8 @@ unsafe fn quantize_block(x: &[f32; QUANT_BLOCK], max_quant: f32) -> ([__m256i; 4
     }
 }
 
-/// SIMD primitives on 256-bit registers. The AVX-512 kernels also use them for attention, where f16
-/// conversion dominates the cost.
-pub(in super::super) struct Avx2;
+/// SIMD primitives on 256-bit registers.
+pub(super) struct Avx2;
 
 impl Simd for Avx2 {
     #[inline(always)]

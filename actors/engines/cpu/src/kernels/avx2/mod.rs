@@ -4,7 +4,7 @@ mod attention;
 mod matmul_q4;
 mod matmul_q8;
 
-pub(super) use self::attention::Avx2;
+use self::attention::Avx2;
 use super::float_ops::{AttentionScratch, AttentionTask};
 use super::{ActivationWriter, Kernels, float_ops};
 
