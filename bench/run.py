@@ -78,7 +78,6 @@ GROUPS = {
         "agents": script_with_packages("coding agents beside Dynamo and sglang-router", "routers.agents", "starling"),
         "routers": script_with_packages("latency against load beside sglang-router", "routers.compare", "starling"),
         "compare-actors": script("Python actor calls against Ray", "peers.compare_actors", "starling"),
-        "compare-engine": script("CPU engine against llama.cpp", "peers.compare_engine", "microbench"),
         "compare-index": script("prefix index against Dynamo", "peers.compare_index", "prefix-index", "dynamo-index"),
         "compare-selection": script(
             "selection against Dynamo", "peers.compare_selection", "microbench", "dynamo-index"

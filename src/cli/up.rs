@@ -22,7 +22,7 @@ Examples:
       accept remote clients and nodes
   starling up --model HuggingFaceTB/SmolLM2-360M-Instruct
       serve a model from the Hugging Face Hub
-  starling up --model ~/models/Llama-3.2-1B.gguf --workers 1 --kv-cache-memory-mib 2048
+  starling up --model ~/models/Llama-3.2-1B --workers 1 --kv-cache-memory-mib 2048
   starling up --kv-host-size 1GiB --kv-disk-dir /var/cache/starling --kv-disk-size 50GiB
       offload the KV cache to host memory and disk
   starling up --engine-url http://127.0.0.1:8001 \\

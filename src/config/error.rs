@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use starling_backend_remote::EngineProtocol;
+use starling_engine::LoadError;
 use starling_engine::simulated::TimingError;
 use starling_hub::HubModel;
 use starling_kv_transport::{TransportKind, UcxStartError};
@@ -68,6 +69,9 @@ pub enum ConfigError {
         "{0}: {1} does not exist; expected a file, a directory or a Hugging Face model ID (ORG/NAME)"
     )]
     ModelNotFound(Key, PathBuf),
+    /// The engine cannot load the local model.
+    #[error(transparent)]
+    Model(#[from] LoadError),
     /// A model or tokenizer cannot be downloaded.
     #[error("{0}: no cache directory for {1}; set HOME or HF_HOME, or pass --download-dir DIR")]
     NoCacheDir(Key, HubModel),

@@ -30,9 +30,9 @@ pub use layers::{MergedSettings, SettingSource, SettingValue};
 pub use settings::{Key, Settings};
 use starling_actors::worker::config::EngineOptions;
 use starling_backend_remote::{EngineProtocol, ServerOptions};
-use starling_engine::LoadedModel;
 use starling_engine::simulated::SimulatedModel;
 use starling_engine::simulated::faults::InjectedFault;
+use starling_engine::{LoadError, LoadedModel};
 use starling_gateway::TlsFiles;
 use starling_hub::HubOptions;
 pub use starling_hub::ModelSource;
@@ -243,6 +243,11 @@ impl Config {
             Some(ModelSource::Path(path)) if !path.exists() => {
                 Err(ConfigError::ModelNotFound(key, path.clone()))
             }
+            Some(ModelSource::Path(path))
+                if key == Key::model && self.engine == EngineKind::Embedded && path.is_file() =>
+            {
+                Err(LoadError::NotADirectory(path.clone()).into())
+            }
             Some(ModelSource::Hub(model)) if self.hub.is_none() => {
                 Err(ConfigError::NoCacheDir(key, model.clone()))
             }
@@ -374,6 +379,20 @@ mod tests {
                 .to_string()
                 .contains("hub-endpoint")
         );
+    }
+
+    #[test]
+    fn gguf_model_requires_another_engine_than_the_embedded_one() {
+        let file = tempfile::NamedTempFile::with_suffix(".gguf").unwrap();
+        let path = file.path().to_str().unwrap();
+
+        let error = parse_config(false, &[("model", path)]).unwrap_err();
+        let remedy = format!("starling up -- llama-server -m {path}");
+        assert!(error.to_string().contains(&remedy), "{error}");
+
+        let url = ("engine-url", "http://127.0.0.1:8001");
+        parse_config(false, &[("model", path), url]).unwrap();
+        parse_config(false, &[("tokenizer", path), ("download-dir", "/c")]).unwrap();
     }
 
     #[test]

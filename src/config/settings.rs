@@ -232,7 +232,7 @@ settings! {
 
     "Model" {
         /// Hugging Face model ID, safetensors directory or GGUF file; the embedded engine requires
-        /// the Llama architecture, and remote engines load only the tokenizer
+        /// a Llama model in safetensors, and remote engines load only the tokenizer
         model: Option<ModelSource> = "model" "MODEL",
             optional("a path to a .gguf file or to a directory, or ORG/NAME or ORG/NAME@REVISION on the hub", model_source),
             Unset("the remote engine's model, else HuggingFaceTB/SmolLM2-135M-Instruct");

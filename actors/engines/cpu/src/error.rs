@@ -2,8 +2,6 @@
 
 use serde_json::Value;
 
-use crate::quantization::QUANT_BLOCK;
-
 /// An invalid or unsupported checkpoint. A leading string names the setting or the tensor.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ModelError {
@@ -23,24 +21,16 @@ pub(crate) enum ModelError {
     HeadGroups(usize, usize),
     #[error("RMSNorm epsilon must be positive and finite, got {0}")]
     Epsilon(f32),
-    #[error("llama.rope.dimension_count must equal the head size {0}")]
-    RopeDimensions(usize),
-    #[error("unsupported RoPE scaling {0:?}; expected {1}, linear or llama3")]
-    RopeScaling(String, &'static str),
+    #[error("unsupported RoPE scaling {0:?}; expected default, linear or llama3")]
+    RopeScaling(String),
     #[error("RoPE scaling parameter {0:?} is missing or not a number")]
     RopeParameter(&'static str),
     #[error("tensor {0:?} is missing")]
     MissingTensor(String),
-    #[error("tensor {0:?} is missing and the embedding is not tied")]
-    MissingOutput(String),
-    #[error("tensor {0:?} has shape {1:?}, expected one or two dimensions")]
-    Dimensions(String, Vec<usize>),
-    #[error("tensor {0:?} has {1} columns, expected a multiple of {QUANT_BLOCK}")]
-    Columns(String, usize),
-    #[error("tensor {0:?} has shape {1} × {2}, expected {3} × {4}")]
-    Shape(String, usize, usize, usize, usize),
-    #[error("tensor {0:?} has {1} bytes, expected {2:?}")]
-    Length(String, usize, Option<usize>),
+    #[error("tensor \"lm_head.weight\" is missing and the embedding is not tied")]
+    MissingOutput,
+    #[error("tensor {0:?} has shape {1:?}, expected {2:?}")]
+    Shape(String, Vec<usize>, [usize; 2]),
     #[error("failed to allocate memory for weights: {0}")]
     Allocate(std::io::Error),
     #[error(transparent)]

@@ -90,7 +90,7 @@ impl EmbeddedModel {
         let kernels = kernels::dispatch::select(cpu.kernel).map_err(LoadError::options)?;
         let pool = ThreadPool::new(cpu.threads);
         let weights = weights::load(
-            &*parsed.tensors,
+            &parsed.tensors,
             &parsed.config,
             &mut pool.acquire(),
             &mut |fraction| report("repacking", fraction),

@@ -103,7 +103,7 @@ impl Matmul<'_> {
         let tasks_per_tile = (pool.num_threads() * MIN_TASKS_PER_THREAD).div_ceil(tiles.max(1));
         let group_bytes = panels
             .first()
-            .map_or(0, |panel| self.arena.panel(*panel).bytes.len())
+            .map_or(0, |panel| self.arena.panel(*panel).len())
             * group_size;
         let max_groups = MAX_TASK_BYTES / (group_bytes * TILE_COLUMNS.min(count)).max(1);
         let groups_per_task = num_groups.div_ceil(tasks_per_tile).min(max_groups).max(1);

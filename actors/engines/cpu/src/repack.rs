@@ -4,17 +4,14 @@
 //! holds four adjacent columns of every row, so kernels accumulate 16 outputs in parallel without
 //! horizontal sums. The reduction order is therefore independent of the register width.
 //!
-//! | format | bytes of one panel block | content |
-//! |---|---|---|
-//! | [`QuantFormat::Q4`] | 320 | 4 vectors of 64 (low nibbles: columns 8j..8j+4, high: 8j+4..8j+8), 16 scales f16, 16 offsets f16 |
-//! | [`QuantFormat::Q8`] | 544 | 8 vectors of 64 (columns 4j..4j+4), 16 scales f16 |
+//! A panel block has 544 bytes: 8 vectors of 64 (columns 4j..4j+4), then 16 f16 scales.
 
+use half::f16;
 use memmap2::MmapMut;
 use parking_lot::Mutex;
-use starling_engine::model_files::tensor_type::TensorType;
 
 use crate::error::ModelError;
-use crate::quantization::{QUANT_BLOCK, nibble, read_f16, to_q4_block, to_q8_block};
+use crate::quantization::{FloatType, QUANT_BLOCK, quantize_block};
 use crate::thread_pool::PoolGuard;
 
 /// Rows of one panel.
@@ -22,77 +19,40 @@ pub(crate) const PANEL_ROWS: usize = 16;
 /// Adjacent columns per vector.
 pub(crate) const STEP_COLUMNS: usize = 4;
 pub(crate) const VECTOR_BYTES: usize = PANEL_ROWS * STEP_COLUMNS;
-/// Bytes of quantized values in a Q4 panel block.
-pub(crate) const Q4_QUANT_BYTES: usize = QUANT_BLOCK * PANEL_ROWS / 2;
-/// Bytes of quantized values in a Q8 panel block.
-pub(crate) const Q8_QUANT_BYTES: usize = QUANT_BLOCK * PANEL_ROWS;
+/// Bytes of quantized values at the start of a panel block.
+pub(crate) const QUANT_BYTES: usize = QUANT_BLOCK * PANEL_ROWS;
+/// Bytes of a panel block, including its scales.
+pub(crate) const PANEL_BLOCK_BYTES: usize = QUANT_BYTES + 2 * PANEL_ROWS;
 /// Panels start on cache lines.
 const CACHE_LINE_BYTES: usize = 64;
 
-/// Quantization format of a panel.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum QuantFormat {
-    /// Four bits, scale and offset.
-    Q4,
-    /// Eight bits and a scale.
-    Q8,
+/// Position of one quantized weight in a panel block.
+#[inline(always)]
+fn quant_offset(row: usize, column: usize) -> usize {
+    column / STEP_COLUMNS * VECTOR_BYTES + row * STEP_COLUMNS + column % STEP_COLUMNS
 }
 
-impl QuantFormat {
-    /// Bytes of one panel block.
-    #[inline]
-    pub(crate) fn block_bytes(self) -> usize {
-        match self {
-            Self::Q4 => Q4_QUANT_BYTES + 4 * PANEL_ROWS,
-            Self::Q8 => Q8_QUANT_BYTES + 2 * PANEL_ROWS,
-        }
-    }
+/// Reads one quantized weight of a panel block.
+#[inline(always)]
+pub(crate) fn read_quant(block: &[u8], row: usize, column: usize) -> i32 {
+    i32::from(block[quant_offset(row, column)] as i8)
+}
 
-    /// Bytes of quantized values at the start of a panel block.
-    #[inline]
-    pub(crate) fn quant_bytes(self) -> usize {
-        match self {
-            Self::Q4 => Q4_QUANT_BYTES,
-            Self::Q8 => Q8_QUANT_BYTES,
-        }
-    }
-
-    #[inline(always)]
-    pub(crate) fn blocks(self, panel: &[u8]) -> std::slice::ChunksExact<'_, u8> {
-        panel.chunks_exact(self.block_bytes())
-    }
-
-    /// Reads one quantized weight of a panel block.
-    #[inline(always)]
-    pub(crate) fn quant(self, block: &[u8], row: usize, column: usize) -> i32 {
-        let step = column / STEP_COLUMNS;
-        let within = row * STEP_COLUMNS + column % STEP_COLUMNS;
-        match self {
-            Self::Q4 => i32::from(nibble(block[step / 2 * VECTOR_BYTES + within], step % 2)),
-            Self::Q8 => i32::from(block[step * VECTOR_BYTES + within] as i8),
-        }
-    }
-
-    #[inline]
-    pub(crate) fn scale(self, block: &[u8], row: usize) -> f32 {
-        read_f16(block, self.quant_bytes() + 2 * row).to_f32()
-    }
-
-    #[inline]
-    pub(crate) fn offset(self, block: &[u8], row: usize) -> Option<f32> {
-        let pos = Q4_QUANT_BYTES + 2 * (PANEL_ROWS + row);
-        (self == Self::Q4).then(|| read_f16(block, pos).to_f32())
-    }
+/// Reads the scale of one row of a panel block.
+#[inline]
+pub(crate) fn read_scale(block: &[u8], row: usize) -> f32 {
+    let offset = QUANT_BYTES + 2 * row;
+    f16::from_le_bytes([block[offset], block[offset + 1]]).to_f32()
 }
 
 /// A tensor to be repacked, still in its file.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SourceTensor<'a> {
-    pub(crate) dtype: TensorType,
+    pub(crate) dtype: FloatType,
     /// Columns, a multiple of 32.
     pub(crate) cols: usize,
     pub(crate) rows: usize,
-    /// `rows` rows of `dtype.row_bytes(cols)` bytes.
+    /// `rows` rows of `cols` elements.
     pub(crate) data: &'a [u8],
     /// Head size, if rows must be permuted from the half-split RoPE layout to the interleaved one.
     pub(crate) rope_head_dim: Option<usize>,
@@ -110,16 +70,8 @@ impl<'a> SourceTensor<'a> {
             let within = index % dim;
             head * dim + within / 2 + within % 2 * (dim / 2)
         });
-        let len = self.dtype.row_bytes(self.cols)?;
+        let len = self.cols * self.dtype.size();
         self.data.get(source_row * len..(source_row + 1) * len)
-    }
-
-    fn format(&self) -> QuantFormat {
-        if self.dtype.is_four_bit() {
-            QuantFormat::Q4
-        } else {
-            QuantFormat::Q8
-        }
     }
 }
 
@@ -128,14 +80,6 @@ impl<'a> SourceTensor<'a> {
 pub(crate) struct PanelRef {
     offset: usize,
     len: usize,
-    format: QuantFormat,
-}
-
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Panel<'a> {
-    pub(crate) format: QuantFormat,
-    /// Packed weights. The length is a multiple of `format.block_bytes()`.
-    pub(crate) bytes: &'a [u8],
 }
 
 /// A matrix, as panels in the arena.
@@ -152,23 +96,19 @@ pub(crate) struct PackedMatrix {
 pub(crate) struct WeightArena(MmapMut);
 
 impl WeightArena {
-    pub(crate) fn panel(&self, panel: PanelRef) -> Panel<'_> {
-        Panel {
-            format: panel.format,
-            bytes: &self.0[panel.offset..panel.offset + panel.len],
-        }
+    pub(crate) fn panel(&self, panel: PanelRef) -> &[u8] {
+        &self.0[panel.offset..panel.offset + panel.len]
     }
 
     /// `out` must have one element per matrix column.
     pub(crate) fn dequantize_row(&self, matrix: &PackedMatrix, row: usize, out: &mut [f32]) {
-        let Panel { format, bytes } = self.panel(matrix.panels[row / PANEL_ROWS]);
+        let panel = self.panel(matrix.panels[row / PANEL_ROWS]);
+        let blocks = panel.chunks_exact(PANEL_BLOCK_BYTES);
         let lane = row % PANEL_ROWS;
-        for (block, out) in format.blocks(bytes).zip(out.chunks_exact_mut(QUANT_BLOCK)) {
-            let scale = format.scale(block, lane);
-            let offset = format.offset(block, lane);
+        for (block, out) in blocks.zip(out.chunks_exact_mut(QUANT_BLOCK)) {
+            let scale = read_scale(block, lane);
             for (i, value) in out.iter_mut().enumerate() {
-                let scaled = format.quant(block, lane, i) as f32 * scale;
-                *value = offset.map_or(scaled, |offset| scaled + offset);
+                *value = read_quant(block, lane, i) as f32 * scale;
             }
         }
     }
@@ -210,11 +150,9 @@ impl<'a> WeightPacker<'a> {
     }
 
     fn reserve_panel(&mut self, source: SourceTensor<'a>, first: usize) -> PanelRef {
-        let format = source.format();
         let panel = PanelRef {
             offset: self.bytes,
-            len: format.block_bytes() * (source.cols / QUANT_BLOCK),
-            format,
+            len: PANEL_BLOCK_BYTES * (source.cols / QUANT_BLOCK),
         };
         self.bytes = (self.bytes + panel.len).next_multiple_of(CACHE_LINE_BYTES);
         self.pending_panels.push((panel, source, first));
@@ -263,43 +201,23 @@ impl<'a> WeightPacker<'a> {
     }
 }
 
-/// Writes the panel of rows `first..first + 16`.
+/// Quantizes rows `first..first + 16` into a panel.
 fn fill_panel(panel: &mut [u8], source: &SourceTensor<'_>, first: usize) {
-    let format = source.format();
+    let mut values = [0.0; QUANT_BLOCK];
     for lane in 0..PANEL_ROWS {
         // Anonymous mappings are zeroed, so padding rows need no writes.
         let Some(row) = source.row(first + lane) else {
             continue;
         };
-        for (index, block) in panel.chunks_exact_mut(format.block_bytes()).enumerate() {
-            match format {
-                QuantFormat::Q4 => fill_q4(block, lane, source.dtype, row, index),
-                QuantFormat::Q8 => fill_q8(block, lane, source.dtype, row, index),
+
+        let inputs = row.chunks_exact(QUANT_BLOCK * source.dtype.size());
+        for (block, input) in panel.chunks_exact_mut(PANEL_BLOCK_BYTES).zip(inputs) {
+            source.dtype.decode(input, &mut values);
+            let weights = quantize_block(&values);
+            for (column, quant) in weights.quants.into_iter().enumerate() {
+                block[quant_offset(lane, column)] = quant as u8;
             }
+            block[QUANT_BYTES + 2 * lane..][..2].copy_from_slice(&weights.scale.to_le_bytes());
         }
     }
-}
-
-fn fill_q4(block: &mut [u8], lane: usize, dtype: TensorType, row: &[u8], index: usize) {
-    let weights = to_q4_block(dtype, row, index);
-    for (pair, quants) in weights.quants.chunks_exact(2 * STEP_COLUMNS).enumerate() {
-        let out = &mut block[pair * VECTOR_BYTES + lane * STEP_COLUMNS..][..STEP_COLUMNS];
-        for i in 0..STEP_COLUMNS {
-            out[i] = quants[i] | quants[STEP_COLUMNS + i] << 4;
-        }
-    }
-    block[Q4_QUANT_BYTES + 2 * lane..][..2].copy_from_slice(&weights.scale.to_le_bytes());
-    block[Q4_QUANT_BYTES + 2 * (PANEL_ROWS + lane)..][..2]
-        .copy_from_slice(&weights.offset.to_le_bytes());
-}
-
-fn fill_q8(block: &mut [u8], lane: usize, dtype: TensorType, row: &[u8], index: usize) {
-    let weights = to_q8_block(dtype, row, index);
-    for (step, quants) in weights.quants.chunks_exact(STEP_COLUMNS).enumerate() {
-        let out = &mut block[step * VECTOR_BYTES + lane * STEP_COLUMNS..][..STEP_COLUMNS];
-        for i in 0..STEP_COLUMNS {
-            out[i] = quants[i] as u8;
-        }
-    }
-    block[Q8_QUANT_BYTES + 2 * lane..][..2].copy_from_slice(&weights.scale.to_le_bytes());
 }

@@ -1,35 +1,10 @@
-//! Looks up, validates and repacks Llama weights, independent of the checkpoint format.
+//! Looks up, validates and repacks Llama weights.
 
 use crate::error::ModelError;
 use crate::llama_config::LlamaConfig;
-use crate::quantization::{QUANT_BLOCK, dequantize_row};
+use crate::loader::TensorIndex;
 use crate::repack::{PANEL_ROWS, PackedMatrix, SourceTensor, WeightArena, WeightPacker};
 use crate::thread_pool::PoolGuard;
-
-/// Format-independent tensor name. The payload is the layer index.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TensorId {
-    Embedding,
-    Output,
-    OutputNorm,
-    AttentionNorm(usize),
-    Query(usize),
-    Key(usize),
-    Value(usize),
-    AttentionOut(usize),
-    FfnNorm(usize),
-    Gate(usize),
-    Up(usize),
-    Down(usize),
-}
-
-/// Tensor lookup for one checkpoint format.
-pub(crate) trait TensorProvider: Sync {
-    /// Returns `None` if the checkpoint has no such tensor.
-    fn find(&self, id: TensorId) -> Result<Option<SourceTensor<'_>>, ModelError>;
-    /// Returns the tensor's name in this format.
-    fn name(&self, id: TensorId) -> String;
-}
 
 #[derive(Debug)]
 pub(crate) struct LayerWeights {
@@ -60,100 +35,45 @@ impl Weights {
     }
 }
 
-/// Looks tensors up and checks their shapes.
-struct TensorLoader<'a> {
-    tensors: &'a dyn TensorProvider,
-}
+fn load_layer<'a>(
+    tensors: &'a TensorIndex,
+    packer: &mut WeightPacker<'a>,
+    config: &LlamaConfig,
+    index: usize,
+) -> Result<LayerWeights, ModelError> {
+    let hidden = config.hidden_size;
+    let ffn = config.intermediate_size;
+    let q = config.q_size();
+    let kv = config.kv_size();
 
-impl<'a> TensorLoader<'a> {
-    fn optional(
-        &self,
-        id: TensorId,
-        rows: usize,
-        cols: usize,
-    ) -> Result<Option<SourceTensor<'a>>, ModelError> {
-        let Some(source) = self.tensors.find(id)? else {
-            return Ok(None);
-        };
+    let name = |part: &str| format!("model.layers.{index}.{part}.weight");
+    let matrix = |part: &str, rows, cols| tensors.matrix(&name(part), rows, cols);
+    let with_rope = |source| SourceTensor {
+        rope_head_dim: Some(config.head_dim),
+        ..source
+    };
 
-        let name = self.tensors.name(id);
-        if source.rows > 1 && !source.cols.is_multiple_of(QUANT_BLOCK) {
-            return Err(ModelError::Columns(name, source.cols));
-        }
+    let qkv = [
+        with_rope(matrix("self_attn.q_proj", q, hidden)?),
+        with_rope(matrix("self_attn.k_proj", kv, hidden)?),
+        matrix("self_attn.v_proj", kv, hidden)?,
+    ];
+    let gate = matrix("mlp.gate_proj", ffn, hidden)?;
+    let up = matrix("mlp.up_proj", ffn, hidden)?;
 
-        if (source.rows, source.cols) != (rows, cols) {
-            return Err(ModelError::Shape(
-                name,
-                source.rows,
-                source.cols,
-                rows,
-                cols,
-            ));
-        }
-
-        let needed = source
-            .dtype
-            .row_bytes(cols)
-            .and_then(|row| row.checked_mul(rows));
-        if needed != Some(source.data.len()) {
-            return Err(ModelError::Length(name, source.data.len(), needed));
-        }
-
-        Ok(Some(source))
-    }
-
-    fn matrix(
-        &self,
-        id: TensorId,
-        rows: usize,
-        cols: usize,
-    ) -> Result<SourceTensor<'a>, ModelError> {
-        let missing = || ModelError::MissingTensor(self.tensors.name(id));
-        self.optional(id, rows, cols)?.ok_or_else(missing)
-    }
-
-    fn vector(&self, id: TensorId, len: usize) -> Result<Vec<f32>, ModelError> {
-        let source = self.matrix(id, 1, len)?;
-        Ok(dequantize_row(source.dtype, source.data, len))
-    }
-
-    fn layer(
-        &self,
-        packer: &mut WeightPacker<'a>,
-        config: &LlamaConfig,
-        index: usize,
-    ) -> Result<LayerWeights, ModelError> {
-        let hidden = config.hidden_size;
-        let ffn = config.intermediate_size;
-        let q = config.q_size();
-        let kv = config.kv_size();
-
-        let qkv = [
-            self.matrix(TensorId::Query(index), q, hidden)?,
-            self.matrix(TensorId::Key(index), kv, hidden)?,
-            self.matrix(TensorId::Value(index), kv, hidden)?,
-        ];
-        let gate = self.matrix(TensorId::Gate(index), ffn, hidden)?;
-        let up = self.matrix(TensorId::Up(index), ffn, hidden)?;
-
-        Ok(LayerWeights {
-            attention_norm: self.vector(TensorId::AttentionNorm(index), hidden)?,
-            qkv: packer.stack(&qkv),
-            attention_out: packer.stack(&[self.matrix(
-                TensorId::AttentionOut(index),
-                hidden,
-                q,
-            )?]),
-            ffn_norm: self.vector(TensorId::FfnNorm(index), hidden)?,
-            gate_up: packer.interleave(gate, up),
-            down: packer.stack(&[self.matrix(TensorId::Down(index), hidden, ffn)?]),
-        })
-    }
+    Ok(LayerWeights {
+        attention_norm: tensors.vector(&name("input_layernorm"), hidden)?,
+        qkv: packer.stack(&qkv),
+        attention_out: packer.stack(&[matrix("self_attn.o_proj", hidden, q)?]),
+        ffn_norm: tensors.vector(&name("post_attention_layernorm"), hidden)?,
+        gate_up: packer.interleave(gate, up),
+        down: packer.stack(&[matrix("mlp.down_proj", hidden, ffn)?]),
+    })
 }
 
 /// Loads all weights and reports the completed fraction to `progress`.
 pub(crate) fn load(
-    tensors: &dyn TensorProvider,
+    tensors: &TensorIndex,
     config: &LlamaConfig,
     pool: &mut PoolGuard<'_>,
     progress: &mut dyn FnMut(f32),
@@ -163,19 +83,22 @@ pub(crate) fn load(
         "hidden size must be a multiple of the panel height"
     );
 
-    let loader = TensorLoader { tensors };
     let mut packer = WeightPacker::default();
     let vocab = config.vocab_size;
     let hidden = config.hidden_size;
 
     let layers = (0..config.num_layers)
-        .map(|index| loader.layer(&mut packer, config, index))
+        .map(|index| load_layer(tensors, &mut packer, config, index))
         .collect::<Result<_, _>>()?;
-    let embedding = packer.stack(&[loader.matrix(TensorId::Embedding, vocab, hidden)?]);
-    let output = loader
-        .optional(TensorId::Output, vocab, hidden)?
-        .map(|source| packer.stack(&[source]));
-    let output_norm = loader.vector(TensorId::OutputNorm, hidden)?;
+    let embedding = packer.stack(&[tensors.matrix("model.embed_tokens.weight", vocab, hidden)?]);
+    let output = if tensors.tied_embeddings {
+        None
+    } else if tensors.contains("lm_head.weight") {
+        Some(packer.stack(&[tensors.matrix("lm_head.weight", vocab, hidden)?]))
+    } else {
+        return Err(ModelError::MissingOutput);
+    };
+    let output_norm = tensors.vector("model.norm.weight", hidden)?;
 
     let arena = packer.pack(pool, progress)?;
     Ok(Weights {

@@ -201,6 +201,11 @@ pub enum LoadError {
         /// Declared architecture name.
         architecture: String,
     },
+    /// The embedded engine was given a single file, such as a GGUF model.
+    #[error(
+        "{0}: the embedded engine does not load GGUF or other single files; pass --model with a safetensors directory or a Hugging Face ID, or serve a GGUF file with `starling up -- llama-server -m {0}`"
+    )]
+    NotADirectory(PathBuf),
     /// The options are invalid or conflict.
     #[error("{0}")]
     Options(String),

@@ -19,7 +19,8 @@ use crate::native_disagg::NativeDisaggSupport;
 /// Model location and per-engine limits.
 #[derive(Debug, Clone)]
 pub struct ModelOptions {
-    /// A GGUF file or a Hugging Face directory. `None` is allowed only for the simulated engine.
+    /// A Hugging Face directory, or a GGUF file if only the tokenizer is needed. `None` is allowed
+    /// only for the simulated engine.
     pub path: Option<PathBuf>,
     /// Replacements for the tokenizer, chat template and context length in `path`.
     pub overrides: ModelOverrides,

@@ -300,7 +300,7 @@ impl Hub {
             for file in files {
                 let hint = match file {
                     WEIGHTS_FILE => {
-                        "weights must be safetensors; for a GGUF file, pass its local path"
+                        "weights must be safetensors; serve a GGUF file with `starling up -- llama-server -m FILE`"
                     }
                     _ => "the checkpoint is incomplete, so choose another revision",
                 };

@@ -13,7 +13,7 @@ use super::self_check::{Lcg, quantize_columns};
 use super::{Kernels, dispatch, scalar};
 use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;
-use crate::repack::{PANEL_ROWS, Panel, QuantFormat};
+use crate::repack::PANEL_ROWS;
 
 /// Number of times each kernel is timed, alternating with the portable one. Taking the minimum
 /// filters out noise.
@@ -22,7 +22,7 @@ const ROUNDS: usize = 9;
 /// Benchmark result for one SIMD kernel.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct KernelSpeedup {
-    /// `attention`, `q4 matmul` or `q8 matmul`.
+    /// `attention` or `matmul`.
     pub kernel: &'static str,
     /// Portable kernel time divided by SIMD kernel time.
     pub factor: f64,
@@ -39,14 +39,7 @@ pub fn measure_kernel_speedups(time: &dyn Fn(&mut dyn FnMut()) -> Duration) -> V
     let speedup = |kernel, factor| KernelSpeedup { kernel, factor };
     vec![
         speedup("attention", attention_speedup(&simd, &portable, time)),
-        speedup(
-            "q4 matmul",
-            matmul_speedup(&simd, &portable, QuantFormat::Q4, time),
-        ),
-        speedup(
-            "q8 matmul",
-            matmul_speedup(&simd, &portable, QuantFormat::Q8, time),
-        ),
+        speedup("matmul", matmul_speedup(&simd, &portable, time)),
     ]
 }
 
@@ -110,7 +103,6 @@ fn attention_speedup(
 fn matmul_speedup(
     candidate: &Kernels,
     baseline: &Kernels,
-    format: QuantFormat,
     time: &dyn Fn(&mut dyn FnMut()) -> Duration,
 ) -> f64 {
     const BLOCKS: usize = 18;
@@ -118,7 +110,7 @@ fn matmul_speedup(
     const ITERATIONS: usize = 8;
 
     let mut rng = Lcg(9);
-    let panel = rng.panel(format, BLOCKS);
+    let panel = rng.panel(BLOCKS);
     let x = rng.floats(NUM_COLUMNS * BLOCKS * QUANT_BLOCK, 3.0);
 
     let work = |kernels: &Kernels| {
@@ -128,8 +120,7 @@ fn matmul_speedup(
         let mut sums = vec![0.0; NUM_COLUMNS * PANEL_ROWS];
         move || {
             for _ in 0..ITERATIONS {
-                let bytes = black_box(bytes);
-                kernels.matmul_panel(Panel { format, bytes }, &columns, 0, &mut sums);
+                kernels.matmul_panel(black_box(bytes), &columns, 0, &mut sums);
             }
             black_box(&sums);
         }

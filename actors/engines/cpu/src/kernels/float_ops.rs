@@ -40,7 +40,6 @@ const MIN_MAGNITUDE: f32 = 1e-30;
 pub(super) struct QuantizedBlock<T> {
     pub(super) quants: [T; QUANT_BLOCK],
     pub(super) scale: f32,
-    pub(super) sum: i32,
 }
 
 /// Computes e^x to about 1 ULP. Returns 0 below -87.
@@ -131,33 +130,29 @@ fn quantize_block(x: &[f32; QUANT_BLOCK], max_quant: f32) -> QuantizedBlock<i32>
     }
     let (scale, inverse) = scale_and_inverse(max_abs[0], max_quant);
     let mut quants = [0i32; QUANT_BLOCK];
-    let mut sum = 0i32;
     for i in 0..QUANT_BLOCK {
         quants[i] = (x[i] * inverse + ROUNDING_MAGIC)
             .to_bits()
             .wrapping_sub(ROUNDING_MAGIC.to_bits()) as i32;
-        sum += quants[i];
     }
-    QuantizedBlock { quants, scale, sum }
+    QuantizedBlock { quants, scale }
 }
 
 #[inline(always)]
 pub(super) fn quantize_i8(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock<i8> {
-    let QuantizedBlock { quants, scale, sum } = quantize_block(x, MAX_QUANT_I8);
+    let QuantizedBlock { quants, scale } = quantize_block(x, MAX_QUANT_I8);
     QuantizedBlock {
         quants: quants.map(|n| n as i8),
         scale,
-        sum,
     }
 }
 
 #[inline(always)]
 pub(super) fn quantize_i16(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock<i16> {
-    let QuantizedBlock { quants, scale, sum } = quantize_block(x, MAX_QUANT_I16);
+    let QuantizedBlock { quants, scale } = quantize_block(x, MAX_QUANT_I16);
     QuantizedBlock {
         quants: std::array::from_fn(|i| quants[interleaved_index(i)] as i16),
         scale,
-        sum,
     }
 }
 
@@ -465,21 +460,13 @@ mod tests {
     }
 
     #[test]
-    fn quantization_error_is_bounded_and_sum_is_exact() {
+    fn quantization_error_is_bounded() {
         let x: [f32; QUANT_BLOCK] = std::array::from_fn(|i| (i as f32 - 13.7) * 0.37);
         let quantized = quantize_i8(&x);
-        assert_eq!(
-            quantized.sum,
-            quantized.quants.iter().map(|n| i32::from(*n)).sum::<i32>()
-        );
         for (x, n) in x.iter().zip(quantized.quants) {
             assert!((x - f32::from(n) * quantized.scale).abs() <= quantized.scale * 0.5001);
         }
         let quantized = quantize_i16(&x);
-        assert_eq!(
-            quantized.sum,
-            quantized.quants.iter().map(|n| i32::from(*n)).sum::<i32>()
-        );
         for (i, x) in x.iter().enumerate() {
             let n = quantized.quants[interleaved_index(i)];
             assert!(

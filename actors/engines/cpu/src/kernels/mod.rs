@@ -14,7 +14,7 @@ mod self_check;
 use float_ops::{AttentionScratch, AttentionTask, QuantizedBlock};
 
 use super::options::ActivationPrecision;
-use super::repack::{PANEL_ROWS, Panel, QuantFormat, STEP_COLUMNS};
+use super::repack::{PANEL_BLOCK_BYTES, PANEL_ROWS, STEP_COLUMNS};
 use crate::quantization::QUANT_BLOCK;
 
 /// Activations quantized in blocks of 32, one column per token. All vectors are indexed
@@ -30,10 +30,6 @@ pub(crate) struct QuantizedActivations {
     pub(crate) quants_i16: Vec<[i16; QUANT_BLOCK]>,
     /// Dequantization scale of each block.
     pub(crate) scales: Vec<f32>,
-    /// `scales[i] * quant_sums[i]`.
-    pub(crate) scaled_sums: Vec<f32>,
-    /// Sum of each block's quantized values.
-    pub(crate) quant_sums: Vec<i32>,
     pub(crate) num_columns: usize,
 }
 
@@ -82,8 +78,6 @@ impl QuantizedActivations {
                 ActivationPrecision::Int16 => self.quants_i16.resize(len, [0; QUANT_BLOCK]),
             }
             self.scales.resize(len, 0.0);
-            self.scaled_sums.resize(len, 0.0);
-            self.quant_sums.resize(len, 0);
         }
     }
 
@@ -106,11 +100,9 @@ type PanelFn = unsafe fn(&[u8], &QuantizedActivations, usize, &mut [f32]);
 pub(crate) struct Kernels {
     /// `avx2` or `portable`.
     pub(crate) name: &'static str,
-    /// Matmul kernels are named `q{weight bits}x{activation bits}`.
-    q4x8: PanelFn,
-    q8x8: PanelFn,
-    q4x16: PanelFn,
-    q8x16: PanelFn,
+    /// Matmul kernels, by activation precision.
+    matmul_i8: PanelFn,
+    matmul_i16: PanelFn,
     quantize: QuantizeFn,
     norm_scale: unsafe fn(&[f32], f32) -> f32,
     apply_norm: unsafe fn(&[f32], &[f32], f32, &mut [f32]),
@@ -126,8 +118,6 @@ pub(crate) struct ActivationWriter {
     quants_i8: *mut [i8; QUANT_BLOCK],
     quants_i16: *mut [i16; QUANT_BLOCK],
     scales: *mut f32,
-    scaled_sums: *mut f32,
-    quant_sums: *mut i32,
     len: usize,
     num_columns: usize,
 }
@@ -147,23 +137,16 @@ impl ActivationWriter {
             quants_i8: columns.quants_i8.as_mut_ptr(),
             quants_i16: columns.quants_i16.as_mut_ptr(),
             scales: columns.scales.as_mut_ptr(),
-            scaled_sums: columns.scaled_sums.as_mut_ptr(),
-            quant_sums: columns.quant_sums.as_mut_ptr(),
         }
     }
 
-    /// Writes the scale and sums of one block and returns the block's index.
+    /// Writes the scale of one block and returns the block's index.
     ///
     /// # Safety
     /// The columns are alive and unmoved, and no other thread writes or reads this block of this
     /// column.
     #[inline(always)]
-    unsafe fn write_metadata<T>(
-        &self,
-        block: usize,
-        column: usize,
-        quantized: &QuantizedBlock<T>,
-    ) -> usize {
+    unsafe fn write_scale(&self, block: usize, column: usize, scale: f32) -> usize {
         let index = block * self.num_columns + column;
         assert!(
             index < self.len && column < self.num_columns,
@@ -171,34 +154,30 @@ impl ActivationWriter {
         );
         // SAFETY: the buffers have equal length and `index` is in bounds. The caller guarantees
         // exclusive access.
-        unsafe {
-            *self.scales.add(index) = quantized.scale;
-            *self.scaled_sums.add(index) = quantized.scale * quantized.sum as f32;
-            *self.quant_sums.add(index) = quantized.sum;
-        }
+        unsafe { *self.scales.add(index) = scale };
         index
     }
 
     /// # Safety
-    /// See `write_metadata`. The precision must be `Int8`.
+    /// See `write_scale`. The precision must be `Int8`.
     #[inline(always)]
     unsafe fn write_i8(&self, block: usize, column: usize, quantized: &QuantizedBlock<i8>) {
         test_assert!(self.precision == ActivationPrecision::Int8);
-        // SAFETY: the caller guarantees exclusive access, and `write_metadata` checks the bounds.
+        // SAFETY: the caller guarantees exclusive access, and `write_scale` checks the bounds.
         unsafe {
-            let index = self.write_metadata(block, column, quantized);
+            let index = self.write_scale(block, column, quantized.scale);
             *self.quants_i8.add(index) = quantized.quants;
         }
     }
 
     /// # Safety
-    /// See `write_metadata`. The precision must be `Int16`.
+    /// See `write_scale`. The precision must be `Int16`.
     #[inline(always)]
     unsafe fn write_i16(&self, block: usize, column: usize, quantized: &QuantizedBlock<i16>) {
         test_assert!(self.precision == ActivationPrecision::Int16);
-        // SAFETY: the caller guarantees exclusive access, and `write_metadata` checks the bounds.
+        // SAFETY: the caller guarantees exclusive access, and `write_scale` checks the bounds.
         unsafe {
-            let index = self.write_metadata(block, column, quantized);
+            let index = self.write_scale(block, column, quantized.scale);
             *self.quants_i16.add(index) = quantized.quants;
         }
     }
@@ -208,13 +187,12 @@ impl Kernels {
     /// Overwrites `acc[column][row]` with `panel` times columns `first..first + acc.len() / 16`.
     pub(crate) fn matmul_panel(
         &self,
-        panel: Panel<'_>,
+        panel: &[u8],
         columns: &QuantizedActivations,
         first: usize,
         acc: &mut [f32],
     ) {
-        let Panel { format, bytes } = panel;
-        let blocks = bytes.len() / format.block_bytes();
+        let blocks = panel.len() / PANEL_BLOCK_BYTES;
         let num_columns = acc.len() / PANEL_ROWS;
 
         assert!(
@@ -226,20 +204,18 @@ impl Kernels {
             "columns shorter than the panel"
         );
         assert!(
-            blocks * format.block_bytes() == bytes.len(),
+            panel.len().is_multiple_of(PANEL_BLOCK_BYTES),
             "panel size must be a multiple of the block size"
         );
 
-        let kernel = match (format, columns.precision) {
-            (QuantFormat::Q4, ActivationPrecision::Int8) => self.q4x8,
-            (QuantFormat::Q8, ActivationPrecision::Int8) => self.q8x8,
-            (QuantFormat::Q4, ActivationPrecision::Int16) => self.q4x16,
-            (QuantFormat::Q8, ActivationPrecision::Int16) => self.q8x16,
+        let kernel = match columns.precision {
+            ActivationPrecision::Int8 => self.matmul_i8,
+            ActivationPrecision::Int16 => self.matmul_i16,
         };
 
         // SAFETY: `dispatch::detect_simd` verified the CPU features, and the assertions check the
         // bounds.
-        unsafe { kernel(bytes, columns, first, acc) }
+        unsafe { kernel(panel, columns, first, acc) }
     }
 
     /// Quantizes `x` into `column`, starting at block `first`. The length must be a multiple of 32.

@@ -1,15 +1,14 @@
 //! Portable scalar kernels, the reference for the SIMD implementations.
 //!
 //! For each block of 32 weights `w` and activations `x`, in order, matmul computes
-//! `acc = fma(dot * x.scale, w.scale, acc)` and, for Q4 weights,
-//! `acc = fma(w.offset, x.scaled_sum, acc)`. `dot` is their integer dot product, which is exact in
+//! `acc = fma(dot * x.scale, w.scale, acc)`. `dot` is their integer dot product, which is exact in
 //! 32 bits.
 
 use super::float_ops::Simd;
 use super::{Kernels, QuantizedActivations, float_ops, interleaved_index};
 use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;
-use crate::repack::{PANEL_ROWS, QuantFormat};
+use crate::repack::{PANEL_BLOCK_BYTES, PANEL_ROWS, read_quant, read_scale};
 
 struct Portable;
 impl Simd for Portable {}
@@ -17,10 +16,8 @@ impl Simd for Portable {}
 pub(super) fn kernels() -> Kernels {
     Kernels {
         name: "portable",
-        q4x8: matmul::<true>,
-        q8x8: matmul::<false>,
-        q4x16: matmul::<true>,
-        q8x16: matmul::<false>,
+        matmul_i8: matmul,
+        matmul_i16: matmul,
         quantize: float_ops::quantize_column::<Portable>,
         norm_scale: float_ops::norm_scale,
         apply_norm: float_ops::apply_norm,
@@ -38,30 +35,16 @@ fn activation_at(x: &QuantizedActivations, pos: usize, i: usize) -> i32 {
     }
 }
 
-fn matmul<const IS_Q4: bool>(
-    panel: &[u8],
-    x: &QuantizedActivations,
-    first: usize,
-    acc: &mut [f32],
-) {
-    let format = if IS_Q4 {
-        QuantFormat::Q4
-    } else {
-        QuantFormat::Q8
-    };
-
+fn matmul(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     acc.fill(0.0);
-    for (index, block) in format.blocks(panel).enumerate() {
+    for (index, block) in panel.chunks_exact(PANEL_BLOCK_BYTES).enumerate() {
         for (column, acc) in acc.chunks_exact_mut(PANEL_ROWS).enumerate() {
             let pos = index * x.num_columns + first + column;
             for (row, acc) in acc.iter_mut().enumerate() {
                 let dot: i32 = (0..QUANT_BLOCK)
-                    .map(|i| format.quant(block, row, i) * activation_at(x, pos, i))
+                    .map(|i| read_quant(block, row, i) * activation_at(x, pos, i))
                     .sum();
-                *acc = (dot as f32 * x.scales[pos]).mul_add(format.scale(block, row), *acc);
-                if let Some(offset) = format.offset(block, row) {
-                    *acc = offset.mul_add(x.scaled_sums[pos], *acc);
-                }
+                *acc = (dot as f32 * x.scales[pos]).mul_add(read_scale(block, row), *acc);
             }
         }
     }

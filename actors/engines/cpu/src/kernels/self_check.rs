@@ -8,7 +8,7 @@ use super::float_ops::{AttentionScratch, AttentionTask};
 use super::{ActivationWriter, Kernels, QuantizedActivations};
 use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;
-use crate::repack::{PANEL_ROWS, Panel, QuantFormat};
+use crate::repack::{PANEL_ROWS, QUANT_BYTES};
 
 /// Linear congruential generator for reproducible inputs.
 pub(super) struct Lcg(pub(super) u64);
@@ -32,12 +32,11 @@ impl Lcg {
     }
 
     /// Returns 16 packed weight rows with random quantized values and small finite scales.
-    pub(super) fn panel(&mut self, format: QuantFormat, blocks: usize) -> Vec<u8> {
-        let quant_bytes = format.quant_bytes();
+    pub(super) fn panel(&mut self, blocks: usize) -> Vec<u8> {
         let mut panel = Vec::new();
         for _ in 0..blocks {
-            panel.extend((0..quant_bytes).map(|_| self.next() as u8));
-            for _ in 0..(format.block_bytes() - quant_bytes) / 2 {
+            panel.extend((0..QUANT_BYTES).map(|_| self.next() as u8));
+            for _ in 0..PANEL_ROWS {
                 panel.extend(f16::from_f32(self.float(0.1)).to_le_bytes());
             }
         }
@@ -90,33 +89,18 @@ fn matmul_difference(
     let x = rng.floats(count * BLOCKS * QUANT_BLOCK, 3.0);
     let actual = quantize_columns(a, &x, count, precision);
     let expected = quantize_columns(b, &x, count, precision);
-    let quants_differ = actual.quants_i8 != expected.quants_i8
+    if actual.quants_i8 != expected.quants_i8
         || actual.quants_i16 != expected.quants_i16
-        || actual.quant_sums != expected.quant_sums;
-    if quants_differ
-        || bits_differ(&actual.scaled_sums, &expected.scaled_sums)
         || bits_differ(&actual.scales, &expected.scales)
     {
         return Some("quantized activations");
     }
 
-    for format in [QuantFormat::Q4, QuantFormat::Q8] {
-        let bytes = &rng.panel(format, BLOCKS);
-        let mut sums = [vec![1.0; count * PANEL_ROWS], vec![2.0; count * PANEL_ROWS]];
-        let panel = Panel { format, bytes };
-        a.matmul_panel(panel, &actual, 0, &mut sums[0]);
-        b.matmul_panel(panel, &expected, 0, &mut sums[1]);
-
-        if bits_differ(&sums[0], &sums[1]) {
-            return Some(if format == QuantFormat::Q4 {
-                "q4 matmul"
-            } else {
-                "q8 matmul"
-            });
-        }
-    }
-
-    None
+    let panel = rng.panel(BLOCKS);
+    let mut sums = [vec![1.0; count * PANEL_ROWS], vec![2.0; count * PANEL_ROWS]];
+    a.matmul_panel(&panel, &actual, 0, &mut sums[0]);
+    b.matmul_panel(&panel, &expected, 0, &mut sums[1]);
+    bits_differ(&sums[0], &sums[1]).then_some("matmul")
 }
 
 fn elementwise_difference(a: &Kernels, b: &Kernels, rng: &mut Lcg) -> Option<&'static str> {
@@ -175,7 +159,7 @@ fn attention_difference(a: &Kernels, b: &Kernels, rng: &mut Lcg) -> Option<&'sta
 mod tests {
     use super::*;
     use crate::kernels::{dispatch, scalar};
-    use crate::repack::Q8_QUANT_BYTES;
+    use crate::repack::PANEL_BLOCK_BYTES;
 
     #[test]
     fn simd_kernels_are_bit_identical_to_portable() {
@@ -189,31 +173,23 @@ mod tests {
         let mut rng = Lcg(3);
         let x = rng.floats(BLOCKS * QUANT_BLOCK, 1.0);
         let kernels = scalar::kernels();
-        let panel = rng.panel(QuantFormat::Q8, BLOCKS);
+        let panel = rng.panel(BLOCKS);
 
         let sums = [ActivationPrecision::Int8, ActivationPrecision::Int16].map(|precision| {
             let mut sums = vec![0.0; PANEL_ROWS];
             let columns = quantize_columns(&kernels, &x, 1, precision);
-            kernels.matmul_panel(
-                Panel {
-                    format: QuantFormat::Q8,
-                    bytes: &panel,
-                },
-                &columns,
-                0,
-                &mut sums,
-            );
+            kernels.matmul_panel(&panel, &columns, 0, &mut sums);
             sums
         });
 
         for row in 0..PANEL_ROWS {
             let mut expected = 0.0f64;
             for (i, x) in x.iter().enumerate() {
-                let block = &panel[i / QUANT_BLOCK * QuantFormat::Q8.block_bytes()..];
+                let block = &panel[i / QUANT_BLOCK * PANEL_BLOCK_BYTES..];
                 let quant = block[i % QUANT_BLOCK / 4 * 64 + row * 4 + i % 4] as i8;
                 let scale = f16::from_le_bytes([
-                    block[Q8_QUANT_BYTES + 2 * row],
-                    block[Q8_QUANT_BYTES + 2 * row + 1],
+                    block[QUANT_BYTES + 2 * row],
+                    block[QUANT_BYTES + 2 * row + 1],
                 ]);
                 expected += f64::from(*x) * f64::from(quant) * scale.to_f64();
             }

@@ -3,7 +3,7 @@
 use starling_engine::backend::{Backend, Batch, BatchItem};
 use starling_ids::TokenId;
 
-use super::tiny_model::{TinyModel, VOCAB, WeightFormat};
+use super::tiny_model::{TinyModel, VOCAB};
 use super::{bits, block_ids, dense_logits, prefill};
 use crate::options::{ActivationPrecision, KernelChoice};
 
@@ -18,11 +18,8 @@ fn logits_are_identical_across_chunk_sizes_threads_and_kernels() {
     let tiny = TinyModel::new(1);
     let tokens = prompt(5, 530);
 
-    let formats = [WeightFormat::Q4_1, WeightFormat::Q8_0].into_iter();
-    for (format, precision) in formats.flat_map(|format| {
-        [ActivationPrecision::Int8, ActivationPrecision::Int16].map(|precision| (format, precision))
-    }) {
-        let model = tiny.load_with(format, 1, KernelChoice::Auto, precision);
+    for precision in [ActivationPrecision::Int8, ActivationPrecision::Int16] {
+        let model = tiny.load_with(1, KernelChoice::Auto, precision);
         let expected = bits(&prefill(
             &mut model.backend().unwrap().0,
             &block_ids(0, 34),
@@ -32,7 +29,7 @@ fn logits_are_identical_across_chunk_sizes_threads_and_kernels() {
         ));
 
         for threads in [1, 2, 3] {
-            let model = tiny.load_with(format, threads, KernelChoice::Auto, precision);
+            let model = tiny.load_with(threads, KernelChoice::Auto, precision);
             let (mut backend, _) = model.backend().unwrap();
             for chunk in [1, 7, 16, 100, 512, 4096] {
                 let blocks: Vec<_> = block_ids(threads as u32, 34).into_iter().rev().collect();
@@ -40,12 +37,12 @@ fn logits_are_identical_across_chunk_sizes_threads_and_kernels() {
                 assert_eq!(
                     bits(&logits),
                     expected,
-                    "{format:?}, {precision:?}, {threads} threads, chunks of {chunk}"
+                    "{precision:?}, {threads} threads, chunks of {chunk}"
                 );
             }
         }
 
-        let model = tiny.load_with(format, 2, KernelChoice::Portable, precision);
+        let model = tiny.load_with(2, KernelChoice::Portable, precision);
         let logits = prefill(
             &mut model.backend().unwrap().0,
             &block_ids(0, 34),
@@ -53,17 +50,13 @@ fn logits_are_identical_across_chunk_sizes_threads_and_kernels() {
             0,
             100,
         );
-        assert_eq!(
-            bits(&logits),
-            expected,
-            "{format:?}, {precision:?}, portable kernels"
-        );
+        assert_eq!(bits(&logits), expected, "{precision:?}, portable kernels");
     }
 }
 
 #[test]
 fn batched_logits_match_unbatched() {
-    let model = TinyModel::new(2).load(WeightFormat::Q4_1, 2, KernelChoice::Auto);
+    let model = TinyModel::new(2).load(2, KernelChoice::Auto);
     let lengths = [1usize, 3, 17, 32, 33, 61, 100, 128];
 
     let mut unbatched = Vec::new();
@@ -138,7 +131,7 @@ fn batched_logits_match_unbatched() {
 
 #[test]
 fn transferred_kv_blocks_give_identical_logits() {
-    let model = TinyModel::new(3).load(WeightFormat::Q4_1, 2, KernelChoice::Auto);
+    let model = TinyModel::new(3).load(2, KernelChoice::Auto);
     let tokens = prompt(9, 200);
     let (mut first, _) = model.backend().unwrap();
     let expected = bits(&prefill(&mut first, &block_ids(0, 13), &tokens, 0, 64));
@@ -160,7 +153,7 @@ fn transferred_kv_blocks_give_identical_logits() {
 
 #[test]
 fn out_of_range_batch_items_are_rejected() {
-    let model = TinyModel::new(4).load(WeightFormat::Q4_1, 1, KernelChoice::Auto);
+    let model = TinyModel::new(4).load(1, KernelChoice::Auto);
     let (mut backend, blocks) = model.backend().unwrap();
     let mut assert_rejected = |tokens: &[TokenId], start: usize, from: u32| {
         let blocks = block_ids(from, 2);

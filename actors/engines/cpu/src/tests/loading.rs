@@ -1,4 +1,4 @@
-//! Tests for loading GGUF and Hugging Face checkpoints.
+//! Tests for loading Hugging Face checkpoints.
 
 use std::fs;
 
@@ -6,10 +6,9 @@ use serde_json::Value;
 use starling_engine::{LoadError, LoadedModel};
 
 use super::tiny_model::{
-    CONTEXT, EPSILON, FFN, HEAD_DIM, HEADS, HIDDEN, KV_HEADS, LAYERS, ROPE_THETA, Tensor,
-    TinyModel, VOCAB, WeightFormat, load,
+    EPSILON, FFN, HEAD_DIM, HEADS, HIDDEN, KV_HEADS, LAYERS, ROPE_THETA, Tensor, TinyModel, load,
 };
-use super::{bits, block_ids, prefill};
+use super::{block_ids, prefill};
 use crate::llama_config::{RopeScaling, compute_inv_freq};
 use crate::options::KernelChoice;
 
@@ -19,34 +18,11 @@ const TOKENS: [u32; 40] = [
 ];
 
 #[test]
-fn gguf_and_safetensors_give_identical_logits() {
-    let tiny = TinyModel::new(7);
-    let folder = tempfile::tempdir().unwrap();
-    tiny.write_hf_dir(folder.path());
-    let from_folder = load(folder.path().to_owned(), 2, KernelChoice::Auto).unwrap();
-    let from_gguf = tiny.load(WeightFormat::F32, 2, KernelChoice::Auto);
-
-    let logits = |model: &super::super::EmbeddedModel| {
-        bits(&prefill(
-            &mut model.backend().unwrap().0,
-            &block_ids(0, 3),
-            &TOKENS,
-            0,
-            64,
-        ))
-    };
-    assert_eq!(logits(&from_folder), logits(&from_gguf));
-
-    assert_eq!(from_folder.card().eos_ids, [2]);
-    assert_eq!(from_folder.bundle().bos_token.as_deref(), Some("<s>"));
-    assert_eq!(
-        from_folder.bundle().chat_template.as_deref(),
-        Some("{{ 1 }}")
-    );
-    assert_eq!(from_gguf.card().id.as_str(), "tiny");
-
-    let tokenizer: tokenizers::Tokenizer = from_gguf.bundle().tokenizer_json.parse().unwrap();
-    assert_eq!(tokenizer.encode("the<s>", false).unwrap().get_ids(), [7, 1]);
+fn metadata_is_read_from_the_directory() {
+    let model = TinyModel::new(7).load(1, KernelChoice::Auto);
+    assert_eq!(model.card().eos_ids, [2]);
+    assert_eq!(model.bundle().bos_token.as_deref(), Some("<s>"));
+    assert_eq!(model.bundle().chat_template.as_deref(), Some("{{ 1 }}"));
 }
 
 /// Straightforward f64 forward pass.
@@ -162,27 +138,21 @@ fn logits_approximate_f64_reference() {
     let expected = ReferenceModel(&tiny).logits(&TOKENS);
     let rms = (expected.iter().map(|x| x * x).sum::<f64>() / expected.len() as f64).sqrt();
 
-    for (format, tolerance) in [
-        (WeightFormat::F32, 0.03),
-        (WeightFormat::Q8_0, 0.03),
-        (WeightFormat::Q4_1, 0.4),
-    ] {
-        let model = tiny.load(format, 1, KernelChoice::Auto);
-        let logits = prefill(
-            &mut model.backend().unwrap().0,
-            &block_ids(0, 3),
-            &TOKENS,
-            0,
-            64,
-        );
+    let model = tiny.load(1, KernelChoice::Auto);
+    let logits = prefill(
+        &mut model.backend().unwrap().0,
+        &block_ids(0, 3),
+        &TOKENS,
+        0,
+        64,
+    );
 
-        let squares = logits
-            .iter()
-            .zip(&expected)
-            .map(|(a, b)| (f64::from(*a) - b).powi(2));
-        let error = (squares.sum::<f64>() / expected.len() as f64).sqrt() / rms;
-        assert!(error < tolerance, "{format:?}: relative error {error}");
-    }
+    let squares = logits
+        .iter()
+        .zip(&expected)
+        .map(|(a, b)| (f64::from(*a) - b).powi(2));
+    let error = (squares.sum::<f64>() / expected.len() as f64).sqrt() / rms;
+    assert!(error < 0.03, "relative error {error}");
 }
 
 fn load_error_with_config(change: impl Fn(&mut Value)) -> LoadError {
@@ -216,29 +186,30 @@ fn unsupported_config_errors_name_the_cause() {
         error.to_string().contains("mlp.") && error.to_string().contains("128"),
         "{error}"
     );
-    let error = load("/nowhere/at/all.gguf".into(), 1, KernelChoice::Auto).unwrap_err();
+    let error = load("/nowhere/at/all".into(), 1, KernelChoice::Auto).unwrap_err();
     assert!(matches!(error, LoadError::Io { .. }));
 }
 
 #[test]
-fn corrupt_gguf_is_rejected_without_panic() {
-    let intact = TinyModel::new(1).to_gguf(WeightFormat::Q4_1);
+fn corrupt_safetensors_file_is_rejected_without_panic() {
     let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("damaged.gguf");
+    TinyModel::new(1).write_hf_dir(folder.path());
+    let path = folder.path().join("model.safetensors");
+    let intact = fs::read(&path).unwrap();
+
     for sixtieths in 1..60 {
         fs::write(&path, &intact[..intact.len() * sixtieths / 60]).unwrap();
-        let error = load(path.clone(), 1, KernelChoice::Auto).unwrap_err();
+        let error = load(folder.path().to_owned(), 1, KernelChoice::Auto).unwrap_err();
         assert!(
             matches!(error, LoadError::Malformed { .. }),
             "{sixtieths}: {error}"
         );
     }
     // A corrupt header may load or fail, but must not panic.
-    for offset in (0..2_000).step_by(3) {
+    for offset in (0..2_000).step_by(13) {
         let mut bytes = intact.clone();
         bytes[offset] ^= 0x41;
         fs::write(&path, &bytes).unwrap();
-        let _result = load(path.clone(), 1, KernelChoice::Auto);
+        let _result = load(folder.path().to_owned(), 1, KernelChoice::Auto);
     }
-    assert_eq!((VOCAB, CONTEXT), (299, 1024));
 }

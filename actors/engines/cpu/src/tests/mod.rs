@@ -1,6 +1,7 @@
 //! End-to-end CPU backend tests, using a tiny synthetic model and the default model.
 
 mod determinism;
+mod gguf;
 mod loading;
 mod real_model;
 mod resumption;

@@ -13,7 +13,7 @@ use starling_protocol::sampling::{FinishReason, SampledToken, SamplingParams, St
 use tokenizers::Tokenizer;
 
 use super::super::EmbeddedModel;
-use super::tiny_model::tokenizer_gguf;
+use super::gguf::tokenizer_gguf;
 use super::{bits, block_ids, dense_logits, prefill};
 use crate::CpuOptions;
 use crate::options::{ActivationPrecision, KernelChoice};

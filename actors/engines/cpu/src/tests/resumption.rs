@@ -4,7 +4,7 @@ use starling_engine::{Engine, LoadedModel, SequenceId, SequenceRequest};
 use starling_ids::TokenId;
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
-use super::tiny_model::{TinyModel, WeightFormat};
+use super::tiny_model::TinyModel;
 use crate::options::KernelChoice;
 
 const PROMPT: [TokenId; 21] = [
@@ -120,7 +120,7 @@ fn sampling_cases() -> Vec<(SamplingParams, StopParams)> {
 
 #[test]
 fn resumed_output_matches_uninterrupted_output() {
-    let model = TinyModel::new(11).load(WeightFormat::Q8_0, 1, KernelChoice::Auto);
+    let model = TinyModel::new(11).load(1, KernelChoice::Auto);
 
     for (case, (sampling, stop)) in sampling_cases().iter().enumerate() {
         let (full_output, finish) = generate(&mut *model.create_engine(), &[], sampling, stop);

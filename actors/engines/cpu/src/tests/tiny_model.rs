@@ -1,13 +1,12 @@
-//! A tiny random Llama model that can be written in GGUF or Hugging Face format.
+//! A tiny random Llama model in Hugging Face format.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use half::f16;
 use safetensors::Dtype;
 use safetensors::tensor::TensorView;
-use serde_json::{Value, json};
+use serde_json::json;
 use starling_engine::{LoadError, ModelOptions};
 
 use super::super::EmbeddedModel;
@@ -21,7 +20,7 @@ pub(super) const HEADS: usize = 6;
 pub(super) const KV_HEADS: usize = 2;
 pub(super) const HEAD_DIM: usize = 16;
 pub(super) const VOCAB: usize = 299;
-pub(super) const CONTEXT: usize = 1024;
+const CONTEXT: usize = 1024;
 pub(super) const EPSILON: f32 = 1e-5;
 pub(super) const ROPE_THETA: f64 = 10_000.0;
 
@@ -36,30 +35,6 @@ pub(super) struct Tensor {
 /// All tensors by their Hugging Face names.
 pub(super) struct TinyModel {
     pub(super) tensors: BTreeMap<String, Tensor>,
-}
-
-/// How a GGUF file stores matrices.
-#[derive(Debug, Clone, Copy, PartialEq)]
-pub(super) enum WeightFormat {
-    F32,
-    Q4_1,
-    Q8_0,
-}
-
-fn gguf_name(name: &str) -> String {
-    let name = name
-        .replace("model.embed_tokens", "token_embd")
-        .replace("model.norm", "output_norm");
-    name.replace("model.layers.", "blk.")
-        .replace("post_attention_layernorm", "ffn_norm")
-        .replace("input_layernorm", "attn_norm")
-        .replace("self_attn.q_proj", "attn_q")
-        .replace("self_attn.k_proj", "attn_k")
-        .replace("self_attn.v_proj", "attn_v")
-        .replace("self_attn.o_proj", "attn_output")
-        .replace("mlp.gate_proj", "ffn_gate")
-        .replace("mlp.up_proj", "ffn_up")
-        .replace("mlp.down_proj", "ffn_down")
 }
 
 impl TinyModel {
@@ -114,49 +89,6 @@ impl TinyModel {
         Self { tensors }
     }
 
-    /// The bytes of a GGUF file.
-    pub(super) fn to_gguf(&self, format: WeightFormat) -> Vec<u8> {
-        let mut file = GgufWriter::default();
-        file.bytes.extend(b"GGUF\x03\0\0\0");
-        file.bytes.extend((self.tensors.len() as u64).to_le_bytes());
-        let count_offset = file.bytes.len();
-        file.bytes.extend(0u64.to_le_bytes());
-
-        file.put_string("general.architecture", "llama");
-        for (key, value) in [
-            ("block_count", LAYERS),
-            ("context_length", CONTEXT),
-            ("embedding_length", HIDDEN),
-            ("feed_forward_length", FFN),
-            ("attention.head_count", HEADS),
-            ("attention.head_count_kv", KV_HEADS),
-            ("attention.key_length", HEAD_DIM),
-            ("rope.dimension_count", HEAD_DIM),
-        ] {
-            file.put_u32(&format!("llama.{key}"), value as u32);
-        }
-        file.put_f32("llama.rope.freq_base", ROPE_THETA as f32);
-        file.put_f32("llama.attention.layer_norm_rms_epsilon", EPSILON);
-
-        file.put_string("tokenizer.ggml.model", "gpt2");
-        file.put_string("tokenizer.ggml.pre", "smollm");
-        file.put_strings("tokenizer.ggml.tokens", &tokens());
-        file.put_strings(
-            "tokenizer.ggml.merges",
-            &["t h".to_owned(), "th e".to_owned()],
-        );
-        let types: Vec<u32> = (0..VOCAB).map(|id| if id < 3 { 3 } else { 1 }).collect();
-        file.put_u32s("tokenizer.ggml.token_type", &types);
-        file.put_u32("tokenizer.ggml.bos_token_id", 1);
-        file.put_u32("tokenizer.ggml.eos_token_id", 2);
-
-        let entries = file.entries.to_le_bytes();
-        file.bytes[count_offset..count_offset + 8].copy_from_slice(&entries);
-
-        file.put_tensors(self, format);
-        file.bytes
-    }
-
     /// Writes `config.json`, `model.safetensors` and tokenizer files.
     pub(super) fn write_hf_dir(&self, dir: &Path) {
         let config = json!({
@@ -201,27 +133,20 @@ impl TinyModel {
         fs::write(dir.join("tokenizer_config.json"), settings.to_string()).unwrap();
     }
 
-    /// Loads the model from a temporary GGUF file, which is deleted before returning.
-    pub(super) fn load(
-        &self,
-        format: WeightFormat,
-        threads: usize,
-        kernel: KernelChoice,
-    ) -> EmbeddedModel {
-        self.load_with(format, threads, kernel, ActivationPrecision::default())
+    /// Loads the model from a temporary directory, which is deleted before returning.
+    pub(super) fn load(&self, threads: usize, kernel: KernelChoice) -> EmbeddedModel {
+        self.load_with(threads, kernel, ActivationPrecision::default())
     }
 
     pub(super) fn load_with(
         &self,
-        format: WeightFormat,
         threads: usize,
         kernel: KernelChoice,
         activations: ActivationPrecision,
     ) -> EmbeddedModel {
         let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("tiny.gguf");
-        fs::write(&path, self.to_gguf(format)).unwrap();
-        load_with(path, threads, kernel, activations).unwrap()
+        self.write_hf_dir(folder.path());
+        load_with(folder.path().to_owned(), threads, kernel, activations).unwrap()
     }
 }
 
@@ -255,198 +180,4 @@ pub(super) fn load_with(
         activations,
     };
     EmbeddedModel::load(&options, cpu, &mut |_| {})
-}
-
-/// The vocabulary: three control tokens, a few merges, then filler.
-fn tokens() -> Vec<String> {
-    (0..VOCAB)
-        .map(|id| match id {
-            0 => "<unk>".to_owned(),
-            1 => "<s>".to_owned(),
-            2 => "</s>".to_owned(),
-            3 => "t".to_owned(),
-            4 => "h".to_owned(),
-            5 => "e".to_owned(),
-            6 => "th".to_owned(),
-            7 => "the".to_owned(),
-            id => char::from_u32(0x4E00 + id as u32).unwrap().to_string(),
-        })
-        .collect()
-}
-
-/// A GGUF file without weights: the tokenizer of a `tokenizer.json`.
-pub(super) fn tokenizer_gguf(tokenizer: &Value) -> Vec<u8> {
-    let added = tokenizer["added_tokens"].as_array().unwrap();
-    let special: Vec<u64> = added
-        .iter()
-        .map(|token| token["id"].as_u64().unwrap())
-        .collect();
-    let mut tokens: Vec<(u64, String)> = tokenizer["model"]["vocab"]
-        .as_object()
-        .unwrap()
-        .iter()
-        .map(|(text, id)| (id.as_u64().unwrap(), text.clone()))
-        .collect();
-    tokens.sort_unstable();
-    let types: Vec<u32> = tokens
-        .iter()
-        .map(|(id, _)| if special.contains(id) { 3 } else { 1 })
-        .collect();
-    let tokens: Vec<String> = tokens.into_iter().map(|(_, text)| text).collect();
-
-    let merge = |merge: &Value| match merge {
-        Value::Array(pair) => format!(
-            "{} {}",
-            pair[0].as_str().unwrap(),
-            pair[1].as_str().unwrap()
-        ),
-        text => text.as_str().unwrap().to_owned(),
-    };
-    let merges: Vec<String> = tokenizer["model"]["merges"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(merge)
-        .collect();
-
-    let mut file = GgufWriter::default();
-    file.put_string("tokenizer.ggml.model", "gpt2");
-    file.put_string("tokenizer.ggml.pre", "smollm");
-    file.put_strings("tokenizer.ggml.tokens", &tokens);
-    file.put_strings("tokenizer.ggml.merges", &merges);
-    file.put_u32s("tokenizer.ggml.token_type", &types);
-
-    let header = [
-        &b"GGUF\x03\0\0\0"[..],
-        &0u64.to_le_bytes(),
-        &file.entries.to_le_bytes(),
-    ]
-    .concat();
-    [header, file.bytes].concat()
-}
-
-#[derive(Default)]
-struct GgufWriter {
-    bytes: Vec<u8>,
-    entries: u64,
-}
-
-impl GgufWriter {
-    fn string(&mut self, text: &str) {
-        self.bytes.extend((text.len() as u64).to_le_bytes());
-        self.bytes.extend(text.as_bytes());
-    }
-
-    fn key(&mut self, key: &str, kind: u32) {
-        self.entries += 1;
-        self.string(key);
-        self.bytes.extend(kind.to_le_bytes());
-    }
-
-    fn put_string(&mut self, key: &str, value: &str) {
-        self.key(key, 8);
-        self.string(value);
-    }
-
-    fn put_u32(&mut self, key: &str, value: u32) {
-        self.key(key, 4);
-        self.bytes.extend(value.to_le_bytes());
-    }
-
-    fn put_f32(&mut self, key: &str, value: f32) {
-        self.key(key, 6);
-        self.bytes.extend(value.to_le_bytes());
-    }
-
-    fn put_strings(&mut self, key: &str, values: &[String]) {
-        self.key(key, 9);
-        self.bytes.extend(8u32.to_le_bytes());
-        self.bytes.extend((values.len() as u64).to_le_bytes());
-        values.iter().for_each(|value| self.string(value));
-    }
-
-    fn put_u32s(&mut self, key: &str, values: &[u32]) {
-        self.key(key, 9);
-        self.bytes.extend(4u32.to_le_bytes());
-        self.bytes.extend((values.len() as u64).to_le_bytes());
-        values
-            .iter()
-            .for_each(|value| self.bytes.extend(value.to_le_bytes()));
-    }
-
-    fn put_tensors(&mut self, tiny: &TinyModel, format: WeightFormat) {
-        let mut data: Vec<u8> = Vec::new();
-        for (name, tensor) in &tiny.tensors {
-            let format = if tensor.rows == 1 {
-                WeightFormat::F32
-            } else {
-                format
-            };
-
-            self.string(&gguf_name(name));
-            self.bytes.extend(2u32.to_le_bytes());
-            self.bytes.extend((tensor.cols as u64).to_le_bytes());
-            self.bytes.extend((tensor.rows as u64).to_le_bytes());
-            let code: u32 = match format {
-                WeightFormat::F32 => 0,
-                WeightFormat::Q4_1 => 3,
-                WeightFormat::Q8_0 => 8,
-            };
-            self.bytes.extend(code.to_le_bytes());
-            self.bytes.extend((data.len() as u64).to_le_bytes());
-
-            let rotated = name.contains("q_proj") || name.contains("k_proj");
-            for row in 0..tensor.rows {
-                let source_row = if rotated {
-                    row / HEAD_DIM * HEAD_DIM + row % HEAD_DIM / 2 + row % 2 * (HEAD_DIM / 2)
-                } else {
-                    row
-                };
-                encode(
-                    format,
-                    &tensor.data[source_row * tensor.cols..][..tensor.cols],
-                    &mut data,
-                );
-            }
-            data.resize(data.len().next_multiple_of(32), 0);
-        }
-
-        self.bytes.resize(self.bytes.len().next_multiple_of(32), 0);
-        self.bytes.extend(data);
-    }
-}
-
-fn encode(format: WeightFormat, row: &[f32], out: &mut Vec<u8>) {
-    match format {
-        WeightFormat::F32 => out.extend(row.iter().flat_map(|x| x.to_le_bytes())),
-        WeightFormat::Q8_0 => {
-            for block in row.chunks(32) {
-                let scale = f16::from_f32(block.iter().fold(0.0f32, |m, x| m.max(x.abs())) / 127.0);
-                out.extend(scale.to_le_bytes());
-                out.extend(
-                    block
-                        .iter()
-                        .map(|x| (x / scale.to_f32()).round().clamp(-127.0, 127.0) as i8 as u8),
-                );
-            }
-        }
-        WeightFormat::Q4_1 => {
-            for block in row.chunks(32) {
-                let low = block.iter().copied().fold(f32::INFINITY, f32::min);
-                let high = block.iter().copied().fold(f32::NEG_INFINITY, f32::max);
-                let scale = f16::from_f32((high - low) / 15.0);
-                let offset = f16::from_f32(low);
-
-                out.extend(scale.to_le_bytes());
-                out.extend(offset.to_le_bytes());
-
-                let quantize = |x: f32| {
-                    ((x - offset.to_f32()) / scale.to_f32())
-                        .round()
-                        .clamp(0.0, 15.0) as u8
-                };
-                out.extend((0..16).map(|i| quantize(block[i]) | quantize(block[i + 16]) << 4));
-            }
-        }
-    }
 }

@@ -1,17 +1,14 @@
-//! Parses the metadata and tensor table of little-endian GGUF files, versions 2 and 3.
+//! Parses the metadata of little-endian GGUF files, versions 2 and 3.
 //!
-//! Counts and tensor ranges are checked against the file size, and malformed input never panics.
+//! Counts are checked against the file size, and malformed input never panics. The tensor table
+//! that follows the metadata is not read, so a file may use any quantization.
 //! The format is specified at `https://github.com/ggml-org/ggml/blob/master/docs/gguf.md`.
 
 use std::collections::HashMap;
-use std::ops::Range;
 
-use crate::model_files::tensor_type::TensorType;
-
-/// Why a file is not valid GGUF. A leading string names the field, metadata key or tensor.
+/// Why a file is not valid GGUF. A leading string names the field or metadata key.
 #[derive(Debug, thiserror::Error)]
-#[allow(missing_docs, reason = "the messages describe the variants")]
-pub enum GgufError {
+pub(crate) enum GgufError {
     #[error("this is not a GGUF file: it does not start with \"GGUF\"")]
     Magic,
     #[error("GGUF version {0} is not supported; expected 2 or 3")]
@@ -26,36 +23,11 @@ pub enum GgufError {
     ValueType(String, u32),
     #[error("metadata {0:?} nests arrays deeper than {MAX_NESTING}")]
     Nesting(String),
-    #[error("general.alignment is {0:?}, expected a power of two")]
-    Alignment(Value),
-    #[error("tensor {0:?} has {1} dimensions, 1 to {MAX_DIMENSIONS} are allowed")]
-    Dimensions(String, u32),
-    #[error("tensor {0:?} is too large for this machine")]
-    TensorSize(String),
-    #[error("tensor {0:?} has type {1}, which is not supported: use {names}", names = TensorType::NAMES)]
-    TensorType(String, u32),
-    #[error("tensor {0:?} has {1} columns, expected a positive multiple of {2}")]
-    Columns(String, usize, usize),
-    #[error("tensor {0:?} reaches past the end of the file: is the download complete?")]
-    TensorTruncated(String),
-}
-
-/// Type, shape and location of a tensor.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct TensorInfo {
-    /// Element type.
-    pub kind: TensorType,
-    /// Elements of one row.
-    pub cols: usize,
-    /// Row count: the product of all dimensions after the first.
-    pub rows: usize,
-    /// Byte range in the file.
-    pub bytes: Range<usize>,
 }
 
 /// One metadata value.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Value {
+pub(crate) enum Value {
     /// Any unsigned or non-negative integer.
     Unsigned(u64),
     /// A negative integer.
@@ -76,18 +48,13 @@ pub enum Value {
 
 /// The parsed header of a file.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Gguf {
+pub(crate) struct Gguf {
     /// Metadata by key.
-    pub metadata: HashMap<String, Value>,
-    /// Tensors by name.
-    pub tensors: HashMap<String, TensorInfo>,
+    pub(crate) metadata: HashMap<String, Value>,
 }
 
 const MAGIC: &[u8; 4] = b"GGUF";
-/// The format gives tensors at most four dimensions.
-const MAX_DIMENSIONS: u32 = 4;
 const MAX_NESTING: u32 = 2;
-const DEFAULT_ALIGNMENT: usize = 32;
 
 /// A bounds-checked reader whose errors name the field being read.
 struct Cursor<'a> {
@@ -194,46 +161,11 @@ impl<'a> Cursor<'a> {
             Value::Skipped(count as u64)
         })
     }
-
-    fn tensor(&mut self) -> Result<(String, TensorInfo, u64), GgufError> {
-        let name = self.text("a tensor's name")?;
-        let dimensions = self.u32(&name)?;
-        if dimensions == 0 || dimensions > MAX_DIMENSIONS {
-            return Err(GgufError::Dimensions(name, dimensions));
-        }
-        let overflow = || GgufError::TensorSize(name.clone());
-        let cols = usize::try_from(self.u64(&name)?).map_err(|_| overflow())?;
-        let mut rows = 1usize;
-        for _ in 1..dimensions {
-            let dim = usize::try_from(self.u64(&name)?).map_err(|_| overflow())?;
-            rows = rows.checked_mul(dim).ok_or_else(overflow)?;
-        }
-
-        let code = self.u32(&name)?;
-        let kind =
-            TensorType::from_gguf(code).ok_or_else(|| GgufError::TensorType(name.clone(), code))?;
-        if cols == 0 || cols % kind.block_elements() != 0 {
-            return Err(GgufError::Columns(name, cols, kind.block_elements()));
-        }
-
-        let len = kind
-            .row_bytes(cols)
-            .and_then(|row| row.checked_mul(rows))
-            .ok_or_else(overflow)?;
-        let offset = self.u64(&name)?;
-        let info = TensorInfo {
-            kind,
-            cols,
-            rows,
-            bytes: 0..len,
-        };
-        Ok((name, info, offset))
-    }
 }
 
 impl Gguf {
-    /// Parses a complete file. Errors do not include the path.
-    pub fn parse(bytes: &[u8]) -> Result<Self, GgufError> {
+    /// Parses the start of a file. Errors do not include the path.
+    pub(crate) fn parse(bytes: &[u8]) -> Result<Self, GgufError> {
         let mut cursor = Cursor { bytes, position: 0 };
         if cursor.take(4, "the magic").ok() != Some(MAGIC) {
             return Err(GgufError::Magic);
@@ -244,7 +176,7 @@ impl Gguf {
             return Err(GgufError::Version(version));
         }
 
-        let tensor_count = cursor.count(24, "the number of tensors")?;
+        cursor.count(24, "the number of tensors")?;
         let metadata_count = cursor.count(13, "the number of metadata entries")?;
         let mut metadata = HashMap::new();
         for _ in 0..metadata_count {
@@ -254,62 +186,24 @@ impl Gguf {
             metadata.insert(key, value);
         }
 
-        let mut entries = Vec::new();
-        for _ in 0..tensor_count {
-            entries.push(cursor.tensor()?);
-        }
-
-        let alignment = match metadata.get("general.alignment") {
-            None => DEFAULT_ALIGNMENT,
-            Some(&Value::Unsigned(n)) if n.is_power_of_two() && n <= 1 << 20 => n as usize,
-            Some(other) => {
-                return Err(GgufError::Alignment(other.clone()));
-            }
-        };
-        let data_start = cursor.position.next_multiple_of(alignment);
-
-        let mut tensors = HashMap::new();
-        for (name, mut info, offset) in entries {
-            let start = usize::try_from(offset)
-                .ok()
-                .and_then(|offset| data_start.checked_add(offset));
-            let end = start
-                .and_then(|start| start.checked_add(info.bytes.end))
-                .filter(|&end| end <= bytes.len());
-            let (Some(start), Some(end)) = (start, end) else {
-                return Err(GgufError::TensorTruncated(name));
-            };
-            info.bytes = start..end;
-            tensors.insert(name, info);
-        }
-
-        Ok(Self { metadata, tensors })
+        Ok(Self { metadata })
     }
 
     /// Returns `general.architecture`, or `(none)` if absent.
-    pub fn architecture(&self) -> &str {
+    pub(crate) fn architecture(&self) -> &str {
         self.text("general.architecture").unwrap_or("(none)")
     }
 
     /// Returns the value of `key` if it is an unsigned integer.
-    pub fn unsigned(&self, key: &str) -> Option<u64> {
+    pub(crate) fn unsigned(&self, key: &str) -> Option<u64> {
         match self.metadata.get(key)? {
             Value::Unsigned(n) => Some(*n),
             _ => None,
         }
     }
 
-    /// Returns the value of `key` if it is a float or an unsigned integer.
-    pub fn float(&self, key: &str) -> Option<f64> {
-        match self.metadata.get(key)? {
-            Value::Float(x) => Some(*x),
-            Value::Unsigned(n) => Some(*n as f64),
-            _ => None,
-        }
-    }
-
     /// Returns the value of `key` if it is a boolean.
-    pub fn bool(&self, key: &str) -> Option<bool> {
+    pub(crate) fn bool(&self, key: &str) -> Option<bool> {
         match self.metadata.get(key)? {
             Value::Bool(b) => Some(*b),
             _ => None,
@@ -317,7 +211,7 @@ impl Gguf {
     }
 
     /// Returns the value of `key` if it is a string.
-    pub fn text(&self, key: &str) -> Option<&str> {
+    pub(crate) fn text(&self, key: &str) -> Option<&str> {
         match self.metadata.get(key)? {
             Value::Text(text) => Some(text),
             _ => None,
@@ -325,7 +219,7 @@ impl Gguf {
     }
 
     /// Returns the value of `key` if it is a string array.
-    pub fn texts(&self, key: &str) -> Option<&[String]> {
+    pub(crate) fn texts(&self, key: &str) -> Option<&[String]> {
         match self.metadata.get(key)? {
             Value::Texts(texts) => Some(texts),
             _ => None,
@@ -333,7 +227,7 @@ impl Gguf {
     }
 
     /// Returns the value of `key` if it is a numeric array.
-    pub fn numbers(&self, key: &str) -> Option<&[f64]> {
+    pub(crate) fn numbers(&self, key: &str) -> Option<&[f64]> {
         match self.metadata.get(key)? {
             Value::Numbers(numbers) => Some(numbers),
             _ => None,
@@ -385,24 +279,16 @@ mod tests {
     }
 
     #[test]
-    fn out_of_bounds_tensor_is_rejected() {
+    fn tensors_may_have_any_type() {
         let mut bytes = header(1, 0);
         bytes.extend(1u64.to_le_bytes());
         bytes.push(b'x');
         bytes.extend(1u32.to_le_bytes());
-        bytes.extend(64u64.to_le_bytes());
-        bytes.extend(0u32.to_le_bytes());
+        bytes.extend(256u64.to_le_bytes());
+        // The type code of IQ4_XS.
+        bytes.extend(23u32.to_le_bytes());
         bytes.extend(0u64.to_le_bytes());
-        assert!(
-            Gguf::parse(&bytes)
-                .unwrap_err()
-                .to_string()
-                .contains("past the end")
-        );
-        let data_start = bytes.len().next_multiple_of(32);
-        bytes.resize(data_start + 256, 0);
-        let gguf = Gguf::parse(&bytes).unwrap();
-        assert_eq!(gguf.tensors["x"].bytes, data_start..data_start + 256);
+        Gguf::parse(&bytes).unwrap();
     }
 
     proptest! {
@@ -412,36 +298,6 @@ mod tests {
             let mut with_header = header(2, 3);
             with_header.extend(&bytes);
             let _result = Gguf::parse(&with_header);
-        }
-
-        #[test]
-        fn corrupt_file_yields_no_out_of_bounds_tensor(
-            position in 0usize..200, byte in any::<u8>(), cut in 0usize..300,
-        ) {
-            let mut bytes = header(1, 1);
-            bytes.extend(3u64.to_le_bytes());
-            bytes.extend(b"key");
-            bytes.extend(9u32.to_le_bytes());
-            bytes.extend(8u32.to_le_bytes());
-            bytes.extend(1u64.to_le_bytes());
-            bytes.extend(2u64.to_le_bytes());
-            bytes.extend(b"ab");
-            bytes.extend(1u64.to_le_bytes());
-            bytes.push(b'x');
-            bytes.extend(2u32.to_le_bytes());
-            bytes.extend(32u64.to_le_bytes());
-            bytes.extend(2u64.to_le_bytes());
-            bytes.extend(3u32.to_le_bytes());
-            bytes.extend(0u64.to_le_bytes());
-            bytes.resize(bytes.len().next_multiple_of(32) + 40, 7);
-            let len = bytes.len();
-            bytes[position % len] = byte;
-            bytes.truncate(len.saturating_sub(cut % len));
-            if let Ok(gguf) = Gguf::parse(&bytes) {
-                for info in gguf.tensors.values() {
-                    prop_assert!(info.bytes.end <= bytes.len());
-                }
-            }
         }
     }
 }

@@ -1,10 +1,9 @@
 //! Reads model metadata and tokenizers from GGUF files and Hugging Face directories, without
 //! loading weights.
 
-pub mod gguf;
+mod gguf;
 mod huggingface;
 pub mod json_file;
-pub mod tensor_type;
 #[cfg(test)]
 mod tests;
 mod tokenizer;

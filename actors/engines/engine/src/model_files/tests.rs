@@ -173,7 +173,6 @@ fn convert_gguf(
         metadata: metadata
             .map(|(key, value)| (format!("tokenizer.ggml.{key}"), value))
             .into(),
-        tensors: Default::default(),
     })
 }
 

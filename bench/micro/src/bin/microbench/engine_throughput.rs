@@ -2,7 +2,7 @@
 //! a prefix cache hit.
 //!
 //! ```text
-//! microbench engine [--model FILE] [--threads N] [--kernel auto|avx2|portable]
+//! microbench engine [--model DIR] [--threads N] [--kernel auto|avx2|portable]
 //!     [--activations int8|int16] [--runs N] [--only NAME,..] [--json]
 //! ```
 //!

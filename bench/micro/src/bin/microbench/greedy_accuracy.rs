@@ -2,7 +2,7 @@
 //! divergence.
 //!
 //! ```text
-//! microbench accuracy [--model FILE] [--threads N] [--activations int8|int16] [--golden FILE]
+//! microbench accuracy [--model DIR] [--threads N] [--activations int8|int16] [--golden FILE]
 //! ```
 //!
 //! `reference.py` generates the reference, `greedy.jsonl`. Both sides suppress EOS tokens.

@@ -6,12 +6,12 @@ use crate::kernels::float_ops;
 use crate::kernels::float_ops::{KEYS_PER_BLOCK, QuantizedBlock, SCORE_STRIDE, Simd};
 use crate::quantization::QUANT_BLOCK;
 
-/// Quantizes a block to `-max_quant..=max_quant`. Returns the integers, the scale and their sum.
+/// Quantizes a block to `-max_quant..=max_quant`. Returns the integers and the scale.
 ///
 /// # Safety
 /// The CPU has AVX2.
 #[inline(always)]
-unsafe fn quantize_block(x: &[f32; QUANT_BLOCK], max_quant: f32) -> ([__m256i; 4], f32, i32) {
+unsafe fn quantize_block(x: &[f32; QUANT_BLOCK], max_quant: f32) -> ([__m256i; 4], f32) {
     // SAFETY: the block fills four registers, and the caller guarantees AVX2.
     unsafe {
         let x: [__m256; 4] = std::array::from_fn(|i| _mm256_loadu_ps(x.as_ptr().add(i * 8)));
@@ -34,21 +34,7 @@ unsafe fn quantize_block(x: &[f32; QUANT_BLOCK], max_quant: f32) -> ([__m256i; 4
         // The conversion rounds ties to even, like the portable kernel.
         let rounded = x.map(|x| _mm256_cvtps_epi32(_mm256_mul_ps(x, inverse)));
 
-        let sums = _mm256_add_epi32(
-            _mm256_add_epi32(rounded[0], rounded[1]),
-            _mm256_add_epi32(rounded[2], rounded[3]),
-        );
-        let lanes4 = _mm_add_epi32(
-            _mm256_castsi256_si128(sums),
-            _mm256_extracti128_si256::<1>(sums),
-        );
-        let lanes2 = _mm_add_epi32(lanes4, _mm_shuffle_epi32::<0b01_00_11_10>(lanes4));
-        let sum = _mm_cvtsi128_si32(_mm_add_epi32(
-            lanes2,
-            _mm_shuffle_epi32::<0b10_11_00_01>(lanes2),
-        ));
-
-        (rounded, scale, sum)
+        (rounded, scale)
     }
 }
 
@@ -60,7 +46,7 @@ impl Simd for Avx2 {
     unsafe fn quantize_i8(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock<i8> {
         // SAFETY: the caller guarantees AVX2.
         unsafe {
-            let (rounded, scale, sum) = quantize_block(x, float_ops::MAX_QUANT_I8);
+            let (rounded, scale) = quantize_block(x, float_ops::MAX_QUANT_I8);
             let low = _mm256_packs_epi32(rounded[0], rounded[1]);
             let high = _mm256_packs_epi32(rounded[2], rounded[3]);
             // Packing works within 128-bit lanes, so the groups of four need reordering.
@@ -68,7 +54,7 @@ impl Simd for Avx2 {
             let bytes = _mm256_permutevar8x32_epi32(_mm256_packs_epi16(low, high), order);
             let mut quants = [0i8; QUANT_BLOCK];
             _mm256_storeu_si256(quants.as_mut_ptr().cast(), bytes);
-            QuantizedBlock { quants, scale, sum }
+            QuantizedBlock { quants, scale }
         }
     }
 
@@ -76,7 +62,7 @@ impl Simd for Avx2 {
     unsafe fn quantize_i16(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock<i16> {
         // SAFETY: the caller guarantees AVX2, and 32 i16 values fill two registers.
         unsafe {
-            let (rounded, scale, sum) = quantize_block(x, float_ops::MAX_QUANT_I16);
+            let (rounded, scale) = quantize_block(x, float_ops::MAX_QUANT_I16);
             let mut quants = [0i16; QUANT_BLOCK];
             for half in 0..2 {
                 let packed = _mm256_packs_epi32(rounded[2 * half], rounded[2 * half + 1]);
@@ -86,7 +72,7 @@ impl Simd for Avx2 {
                 let words = _mm256_shufflehi_epi16::<0b11_01_10_00>(words);
                 _mm256_storeu_si256(quants.as_mut_ptr().add(16 * half).cast(), words);
             }
-            QuantizedBlock { quants, scale, sum }
+            QuantizedBlock { quants, scale }
         }
     }
 

@@ -1,8 +1,7 @@
 //! Kernels for AVX2 with FMA and F16C.
 
 mod attention;
-mod matmul_q4;
-mod matmul_q8;
+mod matmul;
 
 use self::attention::Avx2;
 use super::float_ops::{AttentionScratch, AttentionTask};
@@ -11,10 +10,8 @@ use super::{ActivationWriter, Kernels, float_ops};
 pub(super) fn kernels() -> Kernels {
     Kernels {
         name: "avx2",
-        q4x8: matmul_q4::matmul_q4::<false>,
-        q8x8: matmul_q8::matmul_q8_i8,
-        q4x16: matmul_q4::matmul_q4::<true>,
-        q8x16: matmul_q8::matmul_q8_i16,
+        matmul_i8: matmul::matmul_i8,
+        matmul_i16: matmul::matmul_i16,
         quantize,
         norm_scale,
         apply_norm,

@@ -12,32 +12,51 @@ use safetensors::{Dtype, SafeTensors};
 use serde_json::Value;
 use starling_engine::LoadError;
 use starling_engine::model_files::json_file::read_json;
-use starling_engine::model_files::tensor_type::TensorType;
-use starling_engine::model_files::{ModelOverrides, map_file, read_metadata};
+use starling_engine::model_files::{ModelMetadata, ModelOverrides, map_file, read_metadata};
 
-use super::ParsedCheckpoint;
 use crate::error::ModelError;
 use crate::llama_config::{LlamaConfig, RopeScaling, compute_inv_freq};
+use crate::quantization::FloatType;
 use crate::repack::SourceTensor;
-use crate::weights::{TensorId, TensorProvider};
+
+/// A parsed checkpoint whose weights are not loaded yet.
+pub(crate) struct ParsedCheckpoint {
+    pub(crate) config: LlamaConfig,
+    pub(crate) metadata: ModelMetadata,
+    pub(crate) tensors: TensorIndex,
+}
 
 /// Location and shape of a tensor in a safetensors shard.
 struct TensorEntry {
     shard_index: usize,
-    kind: TensorType,
+    dtype: FloatType,
     shape: Vec<usize>,
     bytes: Range<usize>,
 }
 
-struct HfTensors {
+/// The memory-mapped shards of a checkpoint and their tensors by name.
+pub(crate) struct TensorIndex {
     files: Vec<Mmap>,
     tensors: HashMap<String, TensorEntry>,
-    tied_embeddings: bool,
-    head_dim: usize,
+    /// Whether the embedding matrix is also the LM head.
+    pub(crate) tied_embeddings: bool,
+}
+
+/// Checks that this backend supports the model in a Hugging Face directory. Reads only
+/// `config.json`.
+///
+/// # Errors
+/// Fails if the file is unreadable or describes an unsupported model.
+pub fn check_supported(dir: &Path) -> Result<(), LoadError> {
+    read_config(dir).map(drop)
 }
 
 /// Reads and validates `config.json`. The weights need not be present.
-pub(super) fn read_config(path: &Path) -> Result<(Value, LlamaConfig), LoadError> {
+fn read_config(path: &Path) -> Result<(Value, LlamaConfig), LoadError> {
+    if path.is_file() {
+        return Err(LoadError::NotADirectory(path.to_owned()));
+    }
+
     let config_path = path.join("config.json");
     let json = read_json(&config_path)?;
     let architecture = json["architectures"][0].as_str().unwrap_or("(none)");
@@ -52,21 +71,29 @@ pub(super) fn read_config(path: &Path) -> Result<(Value, LlamaConfig), LoadError
     Ok((json, config))
 }
 
-pub(super) fn open(path: &Path, overrides: &ModelOverrides) -> Result<ParsedCheckpoint, LoadError> {
+pub(crate) fn open(path: &Path, overrides: &ModelOverrides) -> Result<ParsedCheckpoint, LoadError> {
     let (json, config) = read_config(path)?;
-    let mut tensors = HfTensors {
+    let mut tensors = TensorIndex {
         files: Vec::new(),
         tensors: HashMap::new(),
         tied_embeddings: json["tie_word_embeddings"].as_bool().unwrap_or(false),
-        head_dim: config.head_dim,
     };
     for shard in shard_paths(path)? {
         tensors.add_shard(&shard)?;
     }
+
+    let metadata = read_metadata(path, overrides)?;
+    let limit = config.context_length;
+    if metadata.context_length as usize > limit {
+        return Err(LoadError::Options(format!(
+            "--max-model-len must not exceed the model's context length, {limit}"
+        )));
+    }
+
     Ok(ParsedCheckpoint {
         config,
-        metadata: read_metadata(path, overrides)?,
-        tensors: Box::new(tensors),
+        metadata,
+        tensors,
     })
 }
 
@@ -156,23 +183,23 @@ fn rope_inv_freq(json: &Value, head_dim: usize) -> Result<Vec<f64>, ModelError> 
             high_freq_factor: number("high_freq_factor")?,
             original_context: number("original_max_position_embeddings")?,
         },
-        other => return Err(ModelError::RopeScaling(other.to_owned(), "default")),
+        other => return Err(ModelError::RopeScaling(other.to_owned())),
     };
 
     Ok(compute_inv_freq(head_dim, base, scaling))
 }
 
-impl HfTensors {
+impl TensorIndex {
     fn add_shard(&mut self, path: &Path) -> Result<(), LoadError> {
         let file = map_file(path)?;
         let parsed = SafeTensors::deserialize(&file)
             .map_err(|error| LoadError::malformed(path, format!("not safetensors: {error}")))?;
 
         for (name, tensor) in parsed.iter() {
-            let kind = match tensor.dtype() {
-                Dtype::F32 => TensorType::F32,
-                Dtype::F16 => TensorType::F16,
-                Dtype::BF16 => TensorType::Bf16,
+            let dtype = match tensor.dtype() {
+                Dtype::F32 => FloatType::F32,
+                Dtype::F16 => FloatType::F16,
+                Dtype::BF16 => FloatType::Bf16,
                 // Skip unsupported dtypes. If the model needs this tensor, loading later reports it
                 // as missing.
                 _ => continue,
@@ -182,7 +209,7 @@ impl HfTensors {
             let bytes = start..start + tensor.data().len();
             let entry = TensorEntry {
                 shard_index: self.files.len(),
-                kind,
+                dtype,
                 shape: tensor.shape().to_vec(),
                 bytes,
             };
@@ -191,6 +218,44 @@ impl HfTensors {
 
         self.files.push(file);
         Ok(())
+    }
+
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        self.tensors.contains_key(name)
+    }
+
+    /// Looks up a matrix and checks its shape. A vector is a matrix of one row.
+    pub(crate) fn matrix(
+        &self,
+        name: &str,
+        rows: usize,
+        cols: usize,
+    ) -> Result<SourceTensor<'_>, ModelError> {
+        let missing = || ModelError::MissingTensor(name.to_owned());
+        let entry = self.tensors.get(name).ok_or_else(missing)?;
+
+        // `SafeTensors::deserialize` has checked the data's length against the shape.
+        let is_vector = rows == 1 && entry.shape == [cols];
+        if !is_vector && entry.shape != [rows, cols] {
+            let shape = entry.shape.clone();
+            return Err(ModelError::Shape(name.to_owned(), shape, [rows, cols]));
+        }
+
+        Ok(SourceTensor {
+            dtype: entry.dtype,
+            cols,
+            rows,
+            data: &self.files[entry.shard_index][entry.bytes.clone()],
+            rope_head_dim: None,
+        })
+    }
+
+    /// Reads a vector of `len` elements.
+    pub(crate) fn vector(&self, name: &str, len: usize) -> Result<Vec<f32>, ModelError> {
+        let source = self.matrix(name, 1, len)?;
+        let mut values = vec![0.0; len];
+        source.dtype.decode(source.data, &mut values);
+        Ok(values)
     }
 }
 
@@ -214,55 +279,4 @@ fn shard_paths(dir: &Path) -> Result<Vec<PathBuf>, LoadError> {
         return Err(LoadError::malformed(&index_path, reason));
     }
     Ok(names.into_iter().map(|name| dir.join(name)).collect())
-}
-
-impl TensorProvider for HfTensors {
-    fn find(&self, id: TensorId) -> Result<Option<SourceTensor<'_>>, ModelError> {
-        if id == TensorId::Output && self.tied_embeddings {
-            return Ok(None);
-        }
-
-        let name = self.name(id);
-        let Some(entry) = self.tensors.get(&name) else {
-            if id == TensorId::Output {
-                return Err(ModelError::MissingOutput(name));
-            }
-            return Ok(None);
-        };
-
-        let (rows, cols) = match entry.shape[..] {
-            [cols] => (1, cols),
-            [rows, cols] => (rows, cols),
-            _ => return Err(ModelError::Dimensions(name, entry.shape.clone())),
-        };
-
-        let rope_head_dim =
-            matches!(id, TensorId::Query(_) | TensorId::Key(_)).then_some(self.head_dim);
-        let data = &self.files[entry.shard_index][entry.bytes.clone()];
-        Ok(Some(SourceTensor {
-            dtype: entry.kind,
-            cols,
-            rows,
-            data,
-            rope_head_dim,
-        }))
-    }
-
-    fn name(&self, id: TensorId) -> String {
-        let layer = |index: usize, name: &str| format!("model.layers.{index}.{name}.weight");
-        match id {
-            TensorId::Embedding => "model.embed_tokens.weight".to_owned(),
-            TensorId::Output => "lm_head.weight".to_owned(),
-            TensorId::OutputNorm => "model.norm.weight".to_owned(),
-            TensorId::AttentionNorm(i) => layer(i, "input_layernorm"),
-            TensorId::Query(i) => layer(i, "self_attn.q_proj"),
-            TensorId::Key(i) => layer(i, "self_attn.k_proj"),
-            TensorId::Value(i) => layer(i, "self_attn.v_proj"),
-            TensorId::AttentionOut(i) => layer(i, "self_attn.o_proj"),
-            TensorId::FfnNorm(i) => layer(i, "post_attention_layernorm"),
-            TensorId::Gate(i) => layer(i, "mlp.gate_proj"),
-            TensorId::Up(i) => layer(i, "mlp.up_proj"),
-            TensorId::Down(i) => layer(i, "mlp.down_proj"),
-        }
-    }
 }
