@@ -3,6 +3,7 @@
 mod arch {
     pub(crate) mod cycles;
     pub(crate) mod modules;
+    pub(crate) mod server_names;
 }
 
 use std::collections::BTreeSet;
@@ -12,6 +13,7 @@ use std::process::Command;
 
 use arch::cycles::forbidden_cycles;
 use arch::modules::ModuleTree;
+use arch::server_names::{SERVERS_FOLDER, find_foreign_names};
 use serde::Deserialize;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
@@ -140,11 +142,18 @@ const IO_FREE: &[&str] = &[
     "actors/engines/remote/src/kv_connector/self_check/verdict.rs",
     "actors/engines/remote/src/kv_connector/startup_gate.rs",
     "actors/engines/remote/src/kv_events",
+    "actors/engines/remote/src/launch",
     "actors/engines/remote/src/native_disagg/cache_epochs.rs",
     "actors/engines/remote/src/protocol",
     "actors/engines/remote/src/sequence.rs",
+    "actors/engines/remote/src/server_command.rs",
     "actors/engines/remote/src/server_metrics.rs",
     "actors/engines/remote/src/server_state",
+    "actors/engines/remote/src/servers/llama_cpp/completions.rs",
+    "actors/engines/remote/src/servers/openai/completions.rs",
+    "actors/engines/remote/src/servers/sglang/completions.rs",
+    "actors/engines/remote/src/servers/trtllm/completions.rs",
+    "actors/engines/remote/src/servers/vllm/completions.rs",
     "actors/engines/remote/src/sse.rs",
     "actors/engines/remote/src/tokenizer.rs",
     "actors/engines/engine/src/sampling",
@@ -196,15 +205,12 @@ const IO_FREE: &[&str] = &[
     "src/config/settings.rs",
     "src/engines/managed/group/formation",
     "src/engines/managed/watchdog.rs",
-    "src/engines/managed/plan",
 ];
 
 /// Files under [`IO_FREE`] that are exempt.
 const IO_FREE_EXCEPTIONS: &[&str] = &[
     // Owns the ZeroMQ sockets.
     "actors/engines/remote/src/kv_events/subscriber.rs",
-    // Polls for events over HTTP.
-    "actors/engines/remote/src/kv_events/trtllm.rs",
     // These two do the file I/O and run the threads for KV cache offloading.
     "kv/src/offload/disk.rs",
     "kv/src/offload/store.rs",
@@ -434,6 +440,33 @@ fn io_free_modules_use_no_io_clock_or_unseeded_randomness() {
         violations.is_empty(),
         "return effects, and take time and seeds as arguments:\n{}",
         violations.join("\n")
+    );
+}
+
+#[test]
+fn only_a_servers_folder_depends_on_its_kind() {
+    let exempt = [
+        &format!("{SERVERS_FOLDER}/mod.rs"),
+        // Gateways must know which parameters any server takes.
+        "actors/protocol/src/extra_params.rs",
+        "bench",
+        "tests",
+    ];
+    let packages = workspace_packages();
+    let modules = packages
+        .iter()
+        .flat_map(Package::module_trees)
+        .flat_map(|tree| tree.modules.into_values());
+    let files: BTreeSet<_> = modules.map(|module| module.file).collect();
+
+    let violations: Vec<_> = files
+        .iter()
+        .filter(|file| !is_under(file, &exempt))
+        .flat_map(|file| find_foreign_names(file))
+        .collect();
+    assert!(
+        violations.is_empty(),
+        "add a method to `ServerApi` or a field to `ServerCapabilities` instead: {violations:#?}"
     );
 }
 

@@ -108,6 +108,7 @@ impl TestModel {
             hash_seed: HashSeed::new(parts),
             processing: Default::default(),
             weights: Default::default(),
+            retokenizes_media_prompts: false,
         };
 
         Self {

@@ -658,6 +658,7 @@ mod tests {
             hash_seed: HashSeed(0),
             processing: Default::default(),
             weights: Default::default(),
+            retokenizes_media_prompts: false,
         };
         let limits = EngineLimits {
             max_num_seqs: 16,

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use super::error::CliError;
-use crate::config::{Config, DEFAULT_MODEL, Key};
+use crate::config::{Config, DEFAULT_MODEL, EngineKind, Key};
 use crate::node::load_progress::LoadProgress;
 use crate::node::model_loader;
 
@@ -28,7 +28,7 @@ pub(super) struct FetchArgs {
     #[arg(default_value = DEFAULT_MODEL)]
     model: String,
     /// Target engine; weights are downloaded only for the embedded engine
-    #[arg(long, default_value = "embedded", value_parser = ["embedded", "simulated", "vllm", "sglang", "trtllm", "llama.cpp", "openai"])]
+    #[arg(long, default_value = "embedded", value_parser = Vec::from_iter(EngineKind::choices().map(EngineKind::name)))]
     engine: String,
 }
 

@@ -2,13 +2,14 @@
 
 use clap::Args;
 
+use starling_backend_remote::PlanError;
 use starling_cluster::discovery::InstanceKind;
 use starling_sdk::Mesh;
 
 use super::error::CliError;
 use super::node_flags::NodeFlags;
-use crate::config::{Config, EngineKind, GroupSettings, MergedSettings};
-use crate::engines::managed::{EngineLaunch, LaunchError, ManagedEngine};
+use crate::config::{Config, EngineKind, MergedSettings, launch_options};
+use crate::engines::managed::{EngineLaunch, LaunchError, ManagedEngine, RunOptions};
 use crate::node::logging::{self, LogGuard};
 use crate::node::shutdown_signals::ShutdownSignals;
 use crate::node::{ExitReason, Node, StartError, systemd};
@@ -71,32 +72,31 @@ pub(super) async fn run(
     settings: MergedSettings,
     engine_command: Vec<String>,
 ) -> Result<(), CliError> {
+    let options = launch_options(&settings)?;
     if engine_command.is_empty() {
         let config = Config::from_layers(join, &settings)?.validate()?;
-        if GroupSettings::parse(&settings)?.is_some() {
-            return Err(CliError::usage(LaunchError::GroupUnsupported));
+        if options.group.is_some() {
+            return Err(CliError::usage(PlanError::GroupUnsupported));
         }
         if config.shared_devices.is_some() && config.engine != EngineKind::Simulated {
-            return Err(CliError::usage(LaunchError::SharingUnsupported));
+            return Err(CliError::usage(PlanError::SharingUnsupported));
         }
         let (_log, mut signals) = init_process(&config)?;
         return exit_result(run_node(&config, None, &mut signals).await?);
     }
 
-    let launch = EngineLaunch::prepare(engine_command, settings)
+    let launch = EngineLaunch::prepare(engine_command, options)
         .await
         .map_err(CliError::usage)?;
-    let mut config = Config::from_layers(join, launch.settings())?;
-    if let Some(server) = &mut config.remote_engine {
-        server.is_managed = true;
-        server.launch_settings = launch.model_settings.clone();
-    }
-    let config = config.validate()?;
-    EngineLaunch::check_role(&config).map_err(CliError::usage)?;
-
+    let config = Config::for_launch(join, settings, &launch)?.validate()?;
     let (_log, mut signals) = init_process(&config)?;
 
-    let mut engine = launch.start(&config).await.map_err(CliError::failed)?;
+    let options = RunOptions {
+        start_timeout: config.engine_start_timeout,
+        stall_timeout: config.engine_stall_timeout,
+        shared_devices: config.shared_devices.clone(),
+    };
+    let mut engine = launch.start(options).await.map_err(CliError::failed)?;
     let result = run_node(&config, Some(&mut engine), &mut signals).await;
 
     if !matches!(result, Ok(ExitReason::Forced)) {

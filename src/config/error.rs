@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use starling_backend_remote::EngineProtocol;
+use starling_backend_remote::{ServerKind, UnsupportedOption};
 use starling_engine::LoadError;
 use starling_engine::simulated::TimingError;
 use starling_hub::HubModel;
@@ -50,12 +50,10 @@ pub enum ConfigError {
     RequiresRemoteEngine(Key),
     /// A remote engine has no address.
     #[error("engine {0} requires --engine-url URL")]
-    MissingEngineUrl(EngineProtocol),
-    /// The engine has no ZeroMQ publisher to subscribe to.
-    #[error(
-        "kv-events-endpoint is not supported: engine {0} does not publish KV events over ZeroMQ"
-    )]
-    KvEventsUnsupported(EngineProtocol),
+    MissingEngineUrl(ServerKind),
+    /// The kind of server rules out a setting.
+    #[error(transparent)]
+    Server(#[from] UnsupportedOption),
     /// An unencrypted transport was selected but not allowed.
     #[error(
         "--kv-transport {0} sends KV blocks unencrypted; pass --allow-unencrypted-kv if the network is trusted, or use --kv-transport tcp"

@@ -5,7 +5,7 @@
 //! them. This is the only module that reads environment variables. Loading a configuration opens no
 //! sockets and creates no files.
 
-mod engine_group;
+mod engine_command;
 mod error;
 mod hub;
 mod layers;
@@ -23,13 +23,13 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-pub(crate) use engine_group::GroupSettings;
+pub(crate) use engine_command::launch_options;
 use error::require;
 pub use error::{ConfigError, ConfigFileError, TimingFileError};
 pub use layers::{MergedSettings, SettingSource, SettingValue};
 pub use settings::{Key, Settings};
 use starling_actors::worker::config::EngineOptions;
-use starling_backend_remote::{EngineProtocol, ServerOptions};
+use starling_backend_remote::ServerOptions;
 use starling_engine::simulated::SimulatedModel;
 use starling_engine::simulated::faults::InjectedFault;
 use starling_engine::{LoadError, LoadedModel};
@@ -41,7 +41,9 @@ pub use starling_planner::kubernetes::{DeploymentTarget, WorkloadKind};
 pub use starling_planner::launcher::{WorkerProfile, WorkerProfiles};
 use starling_router::policy::PolicyConfig;
 pub use telemetry::TraceEndpoint;
-pub use values::{ConnectorMode, EngineKind, HttpListener, LogFormat, NodeRoles, ServedNames};
+pub use values::{EngineKind, HttpListener, LogFormat, NodeRoles, ServedNames};
+
+use crate::engines::managed::EngineLaunch;
 
 /// The default model: a small chat model under the Apache-2.0 license.
 pub const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
@@ -165,6 +167,26 @@ impl Config {
         })
     }
 
+    /// Like [`Self::from_layers`], for a node that starts the engine of `launch`.
+    pub(crate) fn for_launch(
+        join: bool,
+        mut merged: MergedSettings,
+        launch: &EngineLaunch,
+    ) -> Result<Self, ConfigError> {
+        engine_command::add_launch_settings(&mut merged, &launch.plan().settings);
+        let mut config = Self::from_layers(join, &merged)?;
+        require(
+            config.roles.worker,
+            "the command after `--` requires the worker role; add worker to --role",
+        )?;
+
+        if let Some(server) = &mut config.remote_engine {
+            server.is_managed = true;
+            server.launch_settings = launch.plan().model_settings.clone();
+        }
+        Ok(config)
+    }
+
     /// Checks constraints between settings and that a local model path exists.
     pub fn validate(self) -> Result<Self, ConfigError> {
         require(
@@ -196,7 +218,7 @@ impl Config {
             "max-num-batched-tokens must be at least max-num-seqs",
         )?;
         if let (EngineKind::Remote(_), Some(server)) = (self.engine, &self.remote_engine) {
-            remote_engine::validate(server, self.worker_role)?;
+            server.validate(self.worker_role)?;
         }
 
         if self.engine != EngineKind::Simulated {
@@ -217,14 +239,13 @@ impl Config {
         Ok(self)
     }
 
-    /// Returns `(max_num_seqs, max_num_batched_tokens)`, with larger defaults for vLLM and SGLang.
+    /// Returns `(max_num_seqs, max_num_batched_tokens)`, whose defaults depend on the engine.
     pub fn batch_limits(&self) -> (u32, u32) {
-        let (sequences, tokens) = match self.engine {
-            EngineKind::Remote(
-                EngineProtocol::Vllm | EngineProtocol::Sglang | EngineProtocol::Trtllm,
-            ) => (256, 8_192),
-            _ => (16, 512),
+        let server_limits = match self.engine {
+            EngineKind::Remote(kind) => kind.batch_limits(),
+            _ => None,
         };
+        let (sequences, tokens) = server_limits.unwrap_or((16, 512));
         (
             self.max_num_seqs.unwrap_or(sequences),
             self.max_num_batched_tokens.unwrap_or(tokens),
@@ -254,11 +275,6 @@ impl Config {
             _ => Ok(()),
         }
     }
-}
-
-/// Parses only `--kv-connector`, which is needed before an engine command completes the settings.
-pub(crate) fn connector_mode(merged: &MergedSettings) -> Result<ConnectorMode, ConfigError> {
-    layers::parse_setting(merged, Key::kv_connector, &parsers::CONNECTOR_MODES)
 }
 
 /// Reads an environment variable. A non-UTF-8 value counts as unset.
@@ -590,7 +606,11 @@ mod tests {
     #[test]
     fn native_disaggregation_rejects_settings_that_cannot_work() {
         for (engine, setting, remedy) in [
-            ("llama.cpp", ("worker-role", "decode"), "requires vLLM"),
+            (
+                "llama.cpp",
+                ("worker-role", "decode"),
+                "omit --native-disaggregation",
+            ),
             (
                 "vllm",
                 ("kv-connector-socket", "kv.sock"),
@@ -605,7 +625,7 @@ mod tests {
             (
                 "vllm",
                 ("native-bootstrap-address", "a:1"),
-                "only to SGLang",
+                "omit --native-bootstrap-address",
             ),
         ] {
             let flags = [

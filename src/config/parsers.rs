@@ -11,7 +11,6 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use itertools::Itertools;
-use starling_backend_remote::EngineProtocol;
 use starling_cluster::config::MAX_LABELS;
 use starling_cluster::discovery::MAX_LABEL_BYTES;
 use starling_gateway::ApiKeys;
@@ -19,7 +18,8 @@ use starling_hub::ModelSource;
 use starling_kv_transport::TransportKind;
 use tracing_subscriber::EnvFilter;
 
-use super::values::{ConnectorMode, EngineKind, HttpListener, NodeRoles};
+use super::values::{EngineKind, HttpListener, NodeRoles};
+use crate::engines::managed::ConnectorMode;
 
 pub(super) const KIB: u64 = 1 << 10;
 pub(super) const MIB: u64 = 1 << 20;
@@ -183,15 +183,22 @@ pub(super) const fn optional<T>(
 
 pub(super) const SWITCH: Custom<bool> = Custom("on or off; the flag alone means on", on_or_off);
 
-pub(super) const ENGINES: Choice<EngineKind> = Choice(&[
-    ("embedded", EngineKind::Embedded),
-    ("simulated", EngineKind::Simulated),
-    ("vllm", EngineKind::Remote(EngineProtocol::Vllm)),
-    ("sglang", EngineKind::Remote(EngineProtocol::Sglang)),
-    ("trtllm", EngineKind::Remote(EngineProtocol::Trtllm)),
-    ("llama.cpp", EngineKind::Remote(EngineProtocol::LlamaCpp)),
-    ("openai", EngineKind::Remote(EngineProtocol::OpenAi)),
-]);
+pub(super) struct Engines;
+
+impl Parser for Engines {
+    type Value = EngineKind;
+
+    fn parse(&self, text: &str) -> Option<EngineKind> {
+        EngineKind::choices().find(|kind| kind.name() == text.trim())
+    }
+}
+
+impl Display for Engines {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let names = EngineKind::choices().map(EngineKind::name);
+        write!(f, "one of {}", names.format(", "))
+    }
+}
 
 pub(super) const CONNECTOR_MODES: Choice<ConnectorMode> = Choice(&[
     ("auto", ConnectorMode::Auto),

@@ -1,7 +1,6 @@
 //! Builds and checks the connection options of a remote engine.
 
-use starling_backend_remote::{EngineProtocol, NativeDisaggOptions, ServerOptions};
-use starling_protocol::disagg::WorkerRole;
+use starling_backend_remote::{GENERIC_SERVER, NativeDisaggOptions, ServerOptions};
 use starling_protocol::pass_through::ProcessingMode;
 
 use super::{ConfigError, EngineKind, Key, MergedSettings, SettingSource, Settings, require};
@@ -29,10 +28,10 @@ pub(super) fn options(
         "with --processing engine, pass --tokenizer and --chat-template to the engine",
     )?;
 
-    let protocol = match engine {
-        EngineKind::Remote(protocol) => protocol,
-        // Discovery replaces the generic protocol if it recognizes the server.
-        EngineKind::Auto => EngineProtocol::OpenAi,
+    let kind = match engine {
+        EngineKind::Remote(kind) => kind,
+        // Discovery replaces the generic kind if it recognizes the server.
+        EngineKind::Auto => GENERIC_SERVER,
         EngineKind::Embedded | EngineKind::Simulated => {
             require(
                 !is_pass_through,
@@ -44,7 +43,7 @@ pub(super) fn options(
     };
 
     let Some(url) = settings.engine_url.clone() else {
-        return Err(ConfigError::MissingEngineUrl(protocol));
+        return Err(ConfigError::MissingEngineUrl(kind));
     };
     require(
         settings.kv_events_replay_endpoint.is_none() || settings.kv_events_endpoint.is_some(),
@@ -60,7 +59,7 @@ pub(super) fn options(
     )?;
 
     Ok(Some(ServerOptions {
-        protocol,
+        kind,
         url,
         rank: None,
         native_disagg: native_disagg(settings)?,
@@ -90,35 +89,4 @@ fn native_disagg(settings: &Settings) -> Result<Option<NativeDisaggOptions>, Con
         lease: settings.native_lease,
         bootstrap: settings.native_bootstrap_address.clone(),
     }))
-}
-
-/// Checks the options that depend on the engine's protocol, once it is known.
-pub(super) fn validate(server: &ServerOptions, role: WorkerRole) -> Result<(), ConfigError> {
-    if server.events.is_some() && !server.protocol.supports_zmq_kv_events() {
-        return Err(ConfigError::KvEventsUnsupported(server.protocol));
-    }
-
-    let Some(options) = &server.native_disagg else {
-        return Ok(());
-    };
-    require(
-        server.connector_socket.is_none(),
-        "--native-disaggregation and --kv-connector-socket are mutually exclusive; omit one",
-    )?;
-
-    let message = match (server.protocol, role, &options.bootstrap) {
-        (EngineProtocol::Sglang, WorkerRole::Both, _) => {
-            "a disaggregated SGLang server runs one phase; set --worker-role to its --disaggregation-mode"
-        }
-        (EngineProtocol::Sglang, WorkerRole::Prefill, None) => {
-            "an SGLang prefill worker requires --native-bootstrap-address HOST:PORT"
-        }
-        (EngineProtocol::Sglang, WorkerRole::Prefill, Some(_))
-        | (EngineProtocol::Vllm | EngineProtocol::Sglang | EngineProtocol::Trtllm, _, None) => {
-            return Ok(());
-        }
-        (_, _, Some(_)) => "--native-bootstrap-address applies only to SGLang prefill workers",
-        _ => "--native-disaggregation requires vLLM, SGLang or TensorRT-LLM",
-    };
-    Err(ConfigError::Constraint(message))
 }

@@ -20,7 +20,9 @@ use starling_actors::planner::policy::PlannerMode;
 use starling_actors::planner::policy::load_predictor::PredictorKind;
 use starling_actors::shared_devices::SharedDevices;
 use starling_backend_cpu::{ActivationPrecision, KernelChoice};
-use starling_backend_remote::{BootstrapAddress, ServerUrl, ZmqEndpoint};
+use starling_backend_remote::{
+    BootstrapAddress, MAX_NATIVE_LEASE_SECS, MAX_NUM_SEQS, ServerUrl, ZmqEndpoint,
+};
 use starling_cluster::membership::Seeds;
 use starling_engine::simulated::faults::InjectedFault;
 use starling_gateway::postprocess::reasoning_parser::ReasoningFormat;
@@ -42,11 +44,7 @@ use super::layers::{MergedSettings, parse_setting};
 use super::parsers::*;
 use super::values::*;
 use super::{ConfigError, TraceEndpoint};
-
-/// Largest value of `--max-num-seqs`.
-pub(crate) const MAX_NUM_SEQS: u32 = 1024;
-/// Largest value of `--native-lease-secs`.
-pub(crate) const MAX_NATIVE_LEASE_SECS: u64 = 3600;
+use crate::engines::managed::ConnectorMode;
 
 /// Describes a setting with the flag `--name`, the file key `name` and the environment variable
 /// `STARLING_NAME`.
@@ -263,7 +261,7 @@ settings! {
     "Engine" {
         /// Inference engine: embedded (CPU), simulated, or a remote vllm, sglang, trtllm, llama.cpp
         /// or openai-compatible server
-        engine: Option<EngineKind> = "engine" "KIND", Optional(ENGINES),
+        engine: Option<EngineKind> = "engine" "KIND", Optional(Engines),
             Unset("detected from --engine-url, else embedded");
         /// Number of workers in this process; workers share weights and have separate KV caches,
         /// and a remote engine has one worker per data-parallel rank

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use starling_backend_remote::EngineProtocol;
+use starling_backend_remote::{SERVERS, ServerKind};
 use starling_ids::ModelId;
 use starling_protocol::aliases::{MAX_ALIASES_BYTES, ModelAliases};
 
@@ -13,10 +13,28 @@ pub enum EngineKind {
     Embedded,
     /// A mock engine that produces synthetic output with modeled step latency.
     Simulated,
-    /// An external inference server, such as vLLM, reached through the given protocol.
-    Remote(EngineProtocol),
-    /// An external inference server whose protocol is detected at startup.
+    /// An external inference server, such as vLLM.
+    Remote(ServerKind),
+    /// An external inference server whose kind is detected at startup.
     Auto,
+}
+
+impl EngineKind {
+    /// Returns the values of `--engine`.
+    pub fn choices() -> impl Iterator<Item = Self> {
+        let servers = SERVERS.iter().copied().map(Self::Remote);
+        [Self::Embedded, Self::Simulated].into_iter().chain(servers)
+    }
+
+    /// Returns the name used in `--engine` and in status reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Embedded => "embedded",
+            Self::Simulated => "simulated",
+            Self::Remote(kind) => kind.name(),
+            Self::Auto => "auto",
+        }
+    }
 }
 
 /// The value of `--served-model-name`.
@@ -49,17 +67,6 @@ impl ServedNames {
             aliases,
         })
     }
-}
-
-/// Whether a vLLM or SGLang server that the node starts loads Starling's KV connector.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ConnectorMode {
-    /// Load the connector if the engine's interpreter can find it.
-    Auto,
-    /// Load the connector without looking for it first.
-    On,
-    /// Do not load the connector.
-    Off,
 }
 
 /// The value of `--http`.

@@ -5,9 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use rustix::fs::{Access, access};
-use starling_backend_remote::{
-    DiscoveryError, EngineProtocol, ServerMetadata, ServerOptions, ZmqEndpoint,
-};
+use starling_backend_remote::{DiscoveryError, ServerOptions, ZmqEndpoint, query_server};
 use starling_protocol::disagg::WorkerRole;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
@@ -20,9 +18,8 @@ use crate::node::engine_discovery;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) fn check_managed(config: &Config, launch: &EngineLaunch) -> Vec<Finding> {
-    let program = launch.program();
-    let usable = EngineLaunch::check_role(config).and_then(|()| launch.check_address());
-    let mut findings = vec![match usable {
+    let program = &launch.plan().argv[0];
+    let mut findings = vec![match launch.check_address() {
         Err(error) => Finding::error("engine", error),
         Ok(()) if is_executable(program) => Finding::ok("engine", format!("found {program}")),
         Ok(()) => Finding::error(
@@ -32,7 +29,7 @@ pub(super) fn check_managed(config: &Config, launch: &EngineLaunch) -> Vec<Findi
             ),
         ),
     }];
-    let warnings = launch.warnings().iter();
+    let warnings = launch.plan().warnings.iter();
     findings.extend(warnings.map(|warning| Finding::warning("engine-flags", warning)));
     findings.extend(check_connector(config));
     findings
@@ -54,8 +51,8 @@ pub(super) async fn check_remote(config: &mut Config) -> Vec<Finding> {
     };
 
     let url = &server.url;
-    let protocol = (config.engine != EngineKind::Auto).then_some(server.protocol);
-    let metadata = match ServerMetadata::query(&server, protocol).await {
+    let kind = (config.engine != EngineKind::Auto).then_some(server.kind);
+    let metadata = match query_server(&server, kind).await {
         Ok(metadata) => metadata,
         Err(DiscoveryError::NotReady(reason)) => {
             let message = format!("{url}: {reason}; start the engine, or correct --engine-url");
@@ -65,22 +62,14 @@ pub(super) async fn check_remote(config: &mut Config) -> Vec<Finding> {
     };
 
     let mut findings = vec![match engine_discovery::apply(config, &metadata) {
-        Ok(()) => Finding::ok("engine", format!("{} at {url}", metadata.protocol)),
+        Ok(()) => Finding::ok("engine", format!("{} at {url}", metadata.kind)),
         Err(error) => Finding::error("engine", error),
     }];
 
-    if metadata.is_prefix_cache_disabled && !metadata.is_pooling {
-        let flag = match metadata.protocol {
-            EngineProtocol::Sglang => "without --disable-radix-cache",
-            _ => "with --enable-prefix-caching",
-        };
-        let message = format!(
-            "the engine's prefix cache is off, so every prompt is recomputed; start it {flag}"
-        );
-        findings.push(Finding::warning("engine-flags", message));
-    }
+    let warnings = metadata.warnings.iter();
+    findings.extend(warnings.map(|warning| Finding::warning("engine-flags", warning)));
 
-    if metadata.protocol.supports_zmq_kv_events() && !metadata.is_pooling {
+    if metadata.kind.publishes_kv_events() && !metadata.is_pooling {
         findings.extend(check_kv_events(&server).await);
     }
     findings.extend(check_connector(config));

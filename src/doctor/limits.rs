@@ -1,6 +1,6 @@
 //! Checks the limits on open files, memory and shared memory.
 
-use starling_backend_remote::{EngineProtocol, memory_limit};
+use starling_backend_remote::memory_limit;
 
 use super::finding::{Finding, format_size};
 use crate::config::{Config, EngineKind};
@@ -57,7 +57,7 @@ pub(super) fn check_memory(config: &Config) -> Option<Finding> {
 
 /// Checks `/dev/shm` for a managed engine. The node's own shared memory does not use it.
 pub(super) fn check_shared_memory(config: &Config) -> Option<Finding> {
-    if config.engine == EngineKind::Remote(EngineProtocol::LlamaCpp) {
+    if matches!(config.engine, EngineKind::Remote(kind) if !kind.uses_shared_memory()) {
         return None;
     }
     let file_system = rustix::fs::statvfs("/dev/shm");

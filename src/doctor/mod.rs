@@ -14,7 +14,7 @@ mod running;
 
 pub(crate) use finding::{Finding, Status};
 
-use crate::config::{Config, ConfigError, MergedSettings};
+use crate::config::{Config, ConfigError, MergedSettings, launch_options};
 use crate::engines::managed::EngineLaunch;
 use crate::node::data_dir;
 
@@ -29,23 +29,27 @@ pub(crate) async fn diagnose(
         Err(error) => return vec![Finding::error("config", error)],
     };
 
-    let launch = if engine_command.is_empty() {
-        None
-    } else {
-        Some(EngineLaunch::prepare(engine_command, settings.clone()).await)
-    };
-    let settings = match &launch {
-        Some(Ok(launch)) => launch.settings(),
-        // The command supplies settings, so no further check is meaningful without it.
-        Some(Err(error)) => return vec![Finding::error("engine", error)],
-        None => &settings,
-    };
+    let mut launch = None;
+    if !engine_command.is_empty() {
+        let options = match launch_options(&settings) {
+            Ok(options) => options,
+            Err(error) => return vec![Finding::error("config", error)],
+        };
+        match EngineLaunch::prepare(engine_command, options).await {
+            Ok(prepared) => launch = Some(prepared),
+            // The command supplies settings, so no further check is meaningful without it.
+            Err(error) => return vec![Finding::error("engine", error)],
+        }
+    }
 
-    let mut config = match Config::from_layers(join, settings) {
+    let config = match &launch {
+        Some(launch) => Config::for_launch(join, settings, launch),
+        None => Config::from_layers(join, &settings),
+    };
+    let mut config = match config {
         Ok(config) => config,
         Err(error) => return vec![Finding::error("config", error)],
     };
-    let launch = launch.and_then(Result::ok);
 
     let dir = data_dir::locate(&config).ok();
     if let Some(node) = dir.and_then(|dir| data_dir::read_running_node(&dir)) {

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use starling_backend_remote::{
-    DiscoveryError, EngineProtocol, ServerMetadata, ServerOptions, ServerUrl,
+    DiscoveryError, ServerMetadata, ServerOptions, ServerUrl, discover_server,
 };
 use starling_engine::model_files::repo_from_snapshot;
 use starling_protocol::pass_through::ProcessingMode;
@@ -39,7 +39,7 @@ pub(super) async fn discover(
     let Some(server) = &config.remote_engine else {
         return Ok(None);
     };
-    let protocol = (config.engine != EngineKind::Auto).then_some(server.protocol);
+    let kind = (config.engine != EngineKind::Auto).then_some(server.kind);
     let url = server.url.clone();
 
     let started = Instant::now();
@@ -54,21 +54,19 @@ pub(super) async fn discover(
         }
     };
 
-    let metadata = ServerMetadata::discover(server, protocol, log_progress)
+    let metadata = discover_server(server, kind, log_progress)
         .await
         .map_err(|error| EngineSetupError::Query(Box::new(url), error))?;
     tracing::info!(
-        engine = %metadata.protocol,
+        engine = %metadata.kind,
         model = metadata.served_name.as_deref(),
         context_length = metadata.context_length,
         block_size = metadata.block_size,
         data_parallel_size = metadata.ranks.len(),
         "discovered the engine"
     );
-    if metadata.is_stream_cumulative && !metadata.is_pooling {
-        tracing::warn!(
-            "SGLang repeats the whole output in each event, so a response costs CPU time quadratic in its length; start SGLang with --incremental-streaming-output"
-        );
+    for warning in &metadata.warnings {
+        tracing::warn!("{warning}");
     }
 
     apply(config, &metadata)?;
@@ -84,12 +82,10 @@ pub(crate) fn apply(
         return Ok(());
     };
 
-    server.protocol = metadata.protocol;
+    server.kind = metadata.kind;
     server.processing = resolve_processing(server, metadata)?;
-    config.engine = EngineKind::Remote(metadata.protocol);
-    // TensorRT-LLM serves its KV events over HTTP.
-    let has_event_source = server.events.is_some() || server.protocol == EngineProtocol::Trtllm;
-    config.engine_options.kv_events_disabled |= !has_event_source;
+    config.engine = EngineKind::Remote(metadata.kind);
+    config.engine_options.kv_events_disabled |= !server.has_kv_events();
     config.workers = metadata.ranks.len() as u16;
 
     for alias in &metadata.aliases {
@@ -121,9 +117,8 @@ fn resolve_processing(
     server: &ServerOptions,
     metadata: &ServerMetadata,
 ) -> Result<ProcessingMode, ConfigError> {
-    // Such a server runs only one phase, and pass-through requests are not disaggregated.
-    let is_single_phase =
-        server.protocol == EngineProtocol::Sglang && server.native_disagg.is_some();
+    // Pass-through requests are not disaggregated.
+    let is_single_phase = server.runs_one_phase();
     match server.processing {
         ProcessingMode::Gateway if metadata.is_pooling => Err(ConfigError::Constraint(
             "the engine serves a pooling model; omit --processing gateway",
@@ -134,7 +129,7 @@ fn resolve_processing(
         )),
         _ if metadata.is_speech_only => Ok(ProcessingMode::Engine),
         ProcessingMode::Engine if is_single_phase => Err(ConfigError::Constraint(
-            "SGLang cannot combine --processing engine with --native-disaggregation; omit one",
+            "this engine cannot combine --processing engine with --native-disaggregation; omit one",
         )),
         _ if is_single_phase => Ok(ProcessingMode::Gateway),
         mode => Ok(mode),

@@ -431,7 +431,7 @@ impl Node {
     ) -> Result<Services, StartError> {
         let worker = model.map(|model| WorkerConfig {
             model,
-            engine: model_loader::engine_label(config.engine).to_owned(),
+            engine: config.engine.name().to_owned(),
             count: config.workers,
             role: config.worker_role,
         });

@@ -18,15 +18,6 @@ use super::load_progress::LoadProgress;
 use crate::config::{Config, EngineKind, ModelSource};
 use crate::node::StartError;
 
-pub(crate) fn engine_label(engine: EngineKind) -> &'static str {
-    match engine {
-        EngineKind::Embedded => "embedded",
-        EngineKind::Simulated => "simulated",
-        EngineKind::Remote(protocol) => protocol.label(),
-        EngineKind::Auto => "auto",
-    }
-}
-
 /// Returns the model's local path, downloading it if necessary. Only the embedded engine downloads
 /// weights.
 pub(crate) async fn resolve_path(
@@ -87,7 +78,7 @@ pub(crate) fn display_name(config: &Config) -> String {
         Some(ModelSource::Path(path)) => path.file_name().map(|name| name.display().to_string()),
         None => None,
     };
-    name.unwrap_or_else(|| engine_label(config.engine).to_owned())
+    name.unwrap_or_else(|| config.engine.name().to_owned())
 }
 
 /// Loads the model, after waiting for a remote engine and completing `config` from its metadata.

@@ -42,12 +42,13 @@ pub struct ModelCard {
     /// The weight update that the engine has applied.
     #[serde(default)]
     pub weights: WeightsTag,
+    /// Whether the engine decodes a prompt with media and tokenizes it again.
+    #[serde(default)]
+    pub retokenizes_media_prompts: bool,
 }
 
 /// The [`ModelCard::architecture`] of a model that a Python generator serves.
 pub const PYTHON_ARCHITECTURE: &str = "python";
-/// The [`ModelCard::architecture`] of a model that SGLang serves.
-pub const SGLANG_ARCHITECTURE: &str = "sglang";
 /// The architectures of the embedded and simulated engines, which restore grammars and penalties.
 pub const IN_PROCESS_ARCHITECTURES: [&str; 2] = ["llama", "simulated"];
 
@@ -103,6 +104,8 @@ impl ModelVersion {
             hash_seed,
             processing,
             weights,
+            // Follows from the architecture.
+            retokenizes_media_prompts: _,
         } = card;
 
         let numbers = [context_length, vocab_size, block_size]

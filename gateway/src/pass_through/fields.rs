@@ -3,8 +3,10 @@
 //! The fields are written from the validated request, never copied from its body. The tables are
 //! allowlists, because any engine release may add a field that bypasses routing or tenant isolation.
 
+use std::sync::LazyLock;
+
 use serde_json::{Map, Value, json};
-use starling_protocol::extra_params::{LLAMA_CPP_PARAMS, ParamTable, VLLM_PARAMS};
+use starling_protocol::extra_params::{ParamTable, all_params};
 use starling_protocol::pass_through::{EngineApi, NAMED_TOOL_CHOICE};
 
 use super::constraints::{write_constraint, write_tools};
@@ -23,6 +25,9 @@ use crate::openai::tools::{ToolChoice, ToolParams};
 use crate::openai::validate::{ValidationError, invalid_value};
 use crate::preprocess::prompt_options::{PromptOptions, Truncation, TruncationSide};
 use crate::preprocess::{ModelTokenizer, PromptEnd};
+
+/// The extra parameters of all servers.
+static EXTRA_PARAMS: LazyLock<Vec<(&str, &str)>> = LazyLock::new(|| all_params().collect());
 
 /// Maximum inputs or documents in one request, as in OpenAI's embeddings API.
 const MAX_POOLING_INPUTS: usize = 2_048;
@@ -253,10 +258,8 @@ impl ForwardedFields {
                 self.add_extension(name, value.clone(), neutral);
             }
         }
-        for table in [VLLM_PARAMS, LLAMA_CPP_PARAMS] {
-            for (name, value) in params.extra.values(table) {
-                self.add_extension(name, value, "null");
-            }
+        for (name, value) in params.extra.values(&EXTRA_PARAMS) {
+            self.add_extension(name, value, "null");
         }
 
         if !params.stop_strings.is_empty() {

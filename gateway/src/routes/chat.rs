@@ -5,7 +5,7 @@ use std::sync::Arc;
 use itertools::Itertools;
 use starling_ids::TokenId;
 use starling_protocol::media::toggle_marks;
-use starling_protocol::model::{ModelCard, SGLANG_ARCHITECTURE};
+use starling_protocol::model::ModelCard;
 use starling_protocol::pass_through::ProcessingMode;
 
 use super::dispatch::ApiRequest;
@@ -180,8 +180,8 @@ async fn check_placeholders(
     let pool = &resolver.app.pool;
     let (result, request) = pool.run_for_model(Some(permit), resolver.card, job).await?;
 
-    // SGLang decodes the token IDs, which undoes the escaping.
-    if resolver.card.architecture == SGLANG_ARCHITECTURE {
+    // Decoding the token IDs undoes the escaping.
+    if resolver.card.retokenizes_media_prompts {
         result?;
     } else {
         resolver.placeholder_error = result.err();

@@ -7,7 +7,6 @@ use serde_json::{Value, json};
 use starling_ids::TokenId;
 use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec};
 use starling_protocol::media::{MEDIA_PARAM, toggle_marks};
-use starling_protocol::model::SGLANG_ARCHITECTURE;
 use starling_protocol::pass_through::{EngineApi, PassThroughOutput};
 use starling_protocol::sampling::FinishReason;
 
@@ -166,7 +165,7 @@ async fn text_cannot_stand_in_for_an_image() {
 
 #[tokio::test]
 async fn placeholder_in_the_text_is_rejected_where_an_engine_would_misread_it() {
-    let sglang = || engine(PROBE, true).with_architecture(SGLANG_ARCHITECTURE);
+    let sglang = || engine(PROBE, true).with_retokenization();
     let literal = chat(&[PLACEHOLDER, "data:,1"]);
     let mut passing_through = literal.clone();
     passing_through["mm_processor_kwargs"] = json!({"max_pixels": 784});

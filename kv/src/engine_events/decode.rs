@@ -410,8 +410,11 @@ impl EventFields {
     fn into_stored(mut self) -> StoredBlocks {
         let lora = self.lora.take().unwrap_or(Value::Nil);
         // SGLang sends a map containing the salt at the position of `lora_name`.
-        let sglang_salt = lora["cache_salt"].as_str();
-        let salt = self.salt.take().or_else(|| sglang_salt.map(str::to_owned));
+        let positional_salt = lora["cache_salt"].as_str();
+        let salt = self
+            .salt
+            .take()
+            .or_else(|| positional_salt.map(str::to_owned));
         let adapter = match (lora.as_str(), self.lora_id) {
             (Some(name), _) => Ok(Some(name.to_owned())),
             (None, None | Some(0)) => Ok(None),

@@ -5,15 +5,13 @@
 //! engine that spans machines is the exception: its [`group`] starts it after the node has joined.
 
 mod actor;
-mod connector_probe;
 mod error;
-mod flag_probe;
 pub(crate) mod group;
 mod log;
 mod monitor;
-mod plan;
+mod options;
+mod probes;
 mod process;
-mod python_probe;
 mod resources;
 mod search_paths;
 mod watchdog;
@@ -26,19 +24,20 @@ use actor::EngineProcess;
 pub(crate) use error::LaunchError;
 use group::EngineGroup;
 use monitor::EngineMonitor;
-use plan::{API_KEY_FILE, CONFIG_FILE, EngineCommand, GroupPlan, LaunchPlan, LaunchResources};
+use options::env_var;
+pub use options::{ConnectorMode, LaunchOptions, RunOptions};
 use process::{ACTOR_KIND, ProcessSpec, restart_policy};
 use resources::{PortReservation, RuntimeDir};
+use starling_actors::shared_devices::SharedDevices;
+use starling_backend_remote::{
+    GroupPlan, LaunchPlan, LaunchResources, LaunchSetting, ServerCommand,
+};
 use starling_cluster::supervision::{ActorRegistry, Handle, Restart, SupervisorHandle, child};
 use tokio::sync::mpsc;
 use watchdog::EngineTimeouts;
 
-use crate::config::{Config, ConnectorMode, Key, MergedSettings, connector_mode, env_var};
-
 /// A planned engine that has not started yet.
 pub(crate) struct EngineLaunch {
-    /// The flags that are part of the model version.
-    pub(crate) model_settings: serde_json::Value,
     plan: LaunchPlan,
     secrets: Vec<String>,
     runtime_dir: RuntimeDir,
@@ -49,9 +48,10 @@ impl EngineLaunch {
     /// Plans the launch of `argv`, which must not be empty, and reserves its resources.
     pub(crate) async fn prepare(
         argv: Vec<String>,
-        settings: MergedSettings,
+        options: LaunchOptions,
     ) -> Result<Self, LaunchError> {
-        let mut command = EngineCommand::parse(argv, plan::explicit(&settings, Key::engine))?;
+        let engine = options.settings.get(&LaunchSetting::Engine);
+        let mut command = ServerCommand::parse(argv, engine.map(String::as_str))?;
         let yaml = match command.config_file() {
             Some(path) => std::fs::read_to_string(path)
                 .map_err(|error| LaunchError::ConfigFile(path.to_owned(), error))?,
@@ -59,27 +59,22 @@ impl EngineLaunch {
         };
         command.add_defaults(&yaml, &env_var);
 
-        let mode = connector_mode(&settings)?;
         let mut obstacle = None;
-        let is_group = settings.contains_key(&Key::engine_group);
-        let connector = match (mode, plan::accepts_connector(&command)) {
+        let is_group = options.group.is_some();
+        let connector = match (options.connector, command.connector_probe()) {
             (ConnectorMode::On, _) if is_group => return Err(LaunchError::GroupConnector),
             _ if is_group => false,
-            (ConnectorMode::On, true) => true,
-            (ConnectorMode::On, false) => return Err(LaunchError::ConnectorUnsupported),
+            (ConnectorMode::On, Some(_)) => true,
+            (ConnectorMode::On, None) => return Err(LaunchError::ConnectorUnsupported),
             // vLLM does not start an encoder-decoder model that has a KV connector.
-            (ConnectorMode::Auto, true) if command.serves_whisper() => false,
-            (ConnectorMode::Auto, true) => {
-                obstacle = connector_probe::find_obstacle(&command).await;
+            (ConnectorMode::Auto, Some(_)) if command.serves_whisper() => false,
+            (ConnectorMode::Auto, Some(probe)) => {
+                obstacle = probes::find_connector_obstacle(&command, probe).await;
                 obstacle.is_none()
             }
-            (ConnectorMode::Auto, false) | (ConnectorMode::Off, _) => false,
+            (ConnectorMode::Auto, None) | (ConnectorMode::Off, _) => false,
         };
-
-        let optional_flag = match plan::optional_flag(&command) {
-            Some(flag) if flag_probe::supports_optional_flag(&command).await => Some(flag),
-            _ => None,
-        };
+        let optional_flag = probes::find_optional_flag(&command).await;
 
         let runtime_dir = RuntimeDir::create()?;
         let port = PortReservation::acquire()?;
@@ -90,7 +85,7 @@ impl EngineLaunch {
             connector,
             optional_flag,
         };
-        let mut plan = LaunchPlan::new(&command, settings, &resources)?;
+        let mut plan = command.plan(options.settings, options.group, &resources)?;
         plan.warnings.extend(obstacle);
 
         // The user's own script may import its neighbors.
@@ -98,12 +93,9 @@ impl EngineLaunch {
             plan.env.extend(search_paths::safe_path_variable());
         }
 
-        for (name, text) in [(API_KEY_FILE, &plan.api_key), (CONFIG_FILE, &plan.config)] {
-            if let Some(text) = text {
-                let path = format!("{}/{name}", runtime_dir.path);
-                std::fs::write(&path, text)
-                    .map_err(|error| LaunchError::RuntimeFile(path, error))?;
-            }
+        for (path, text) in &plan.files {
+            std::fs::write(path, text)
+                .map_err(|error| LaunchError::RuntimeFile(path.clone(), error))?;
         }
 
         let mut secrets = command.secrets();
@@ -111,32 +103,15 @@ impl EngineLaunch {
 
         Ok(Self {
             plan,
-            model_settings: command.model_settings(),
             secrets,
             runtime_dir,
             port,
         })
     }
 
-    /// Returns the node's settings, including those that connect it to the engine.
-    pub(crate) fn settings(&self) -> &MergedSettings {
-        &self.plan.settings
-    }
-
-    /// Returns the first word of the command.
-    pub(crate) fn program(&self) -> &str {
-        &self.plan.argv[0]
-    }
-
-    /// Returns the features that the command rules out, each with its remedy.
-    pub(crate) fn warnings(&self) -> &[&'static str] {
-        &self.plan.warnings
-    }
-
-    /// Fails if the node has no worker to use the engine.
-    pub(crate) fn check_role(config: &Config) -> Result<(), LaunchError> {
-        let has_worker = config.roles.worker;
-        has_worker.then_some(()).ok_or(LaunchError::NoWorkerRole)
+    /// Returns the completed command and settings.
+    pub(crate) fn plan(&self) -> &LaunchPlan {
+        &self.plan
     }
 
     /// Fails if another server has the engine's TCP address.
@@ -150,7 +125,7 @@ impl EngineLaunch {
     }
 
     /// Starts the engine without waiting for it to become ready, unless its group starts it.
-    pub(crate) async fn start(self, config: &Config) -> Result<ManagedEngine, LaunchError> {
+    pub(crate) async fn start(self, options: RunOptions) -> Result<ManagedEngine, LaunchError> {
         self.check_address()?;
 
         let plan = self.plan;
@@ -165,8 +140,7 @@ impl EngineLaunch {
             secrets: self.secrets,
             runtime_dir: self.runtime_dir.path.clone(),
         };
-        let timeouts =
-            EngineTimeouts::new(config.engine_start_timeout, config.engine_stall_timeout);
+        let timeouts = EngineTimeouts::new(options.start_timeout, options.stall_timeout);
         let (sender, escalations) = mpsc::channel(1);
         let mut engine = ManagedEngine {
             supervisor: SupervisorHandle::root(ActorRegistry::default(), restart_policy()).await?,
@@ -183,7 +157,7 @@ impl EngineLaunch {
             tracing::info!(%added_flags, "the engine starts once its group is complete");
         } else {
             tracing::info!(%added_flags, "starting the engine");
-            engine.spawn(config).await?;
+            engine.spawn(options.shared_devices).await?;
         }
         Ok(engine)
     }
@@ -201,11 +175,11 @@ pub(crate) struct ManagedEngine {
 }
 
 impl ManagedEngine {
-    async fn spawn(&mut self, config: &Config) -> Result<(), LaunchError> {
+    async fn spawn(&mut self, devices: Option<SharedDevices>) -> Result<(), LaunchError> {
         let actor = EngineProcess {
             spec: self.process.clone(),
             monitor: self.monitor.clone(),
-            devices: config.shared_devices.clone(),
+            devices,
         };
         let factory = move || (actor.clone(), ());
         let handle = Handle::new();

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
+use starling_backend_remote::HTTP_SOCKET;
 use starling_cluster::supervision::{FailureSignal, RestartPolicy};
 use starling_platform::process_group::ProcessGroup;
 use tokio::io::AsyncReadExt;
@@ -17,7 +18,6 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::log::EngineLog;
-use super::plan::HTTP_SOCKET;
 use super::search_paths::clean_search_paths;
 
 /// Time between SIGTERM and SIGKILL at shutdown.

@@ -9,7 +9,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
 use super::LaunchError;
-use crate::config::env_var;
+use super::options::env_var;
 
 /// Longest `TMPDIR` that leaves room for socket names within the 107 bytes of a socket address.
 const MAX_PARENT_BYTES: usize = 50;

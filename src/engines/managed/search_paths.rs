@@ -7,7 +7,7 @@ use std::path::Path;
 
 use itertools::Itertools;
 
-use crate::config::env_var;
+use super::options::env_var;
 
 /// Search paths, and the entries to remove. An empty entry means the working directory, and is what
 /// `PATH=/a:$PATH` leaves if the variable was unset.

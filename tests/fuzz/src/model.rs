@@ -25,6 +25,7 @@ pub fn card() -> ModelCard {
         hash_seed: HashSeed(0),
         processing: Default::default(),
         weights: Default::default(),
+        retokenizes_media_prompts: false,
     }
 }
 

@@ -125,6 +125,7 @@ impl EmbeddedModel {
             processing: Default::default(),
             eos_ids: parsed.metadata.eos_ids,
             weights: Default::default(),
+            retokenizes_media_prompts: false,
         };
 
         tracing::info!(model = %card.id, kernels = kernels.name, threads = pool.num_threads(), "model loaded");

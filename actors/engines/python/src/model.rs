@@ -162,6 +162,7 @@ fn build_capabilities(
             eos_ids: metadata.eos_ids.clone(),
             processing: Default::default(),
             weights: Default::default(),
+            retokenizes_media_prompts: false,
         },
         layout_digest: None,
         limits: EngineLimits {

@@ -19,9 +19,10 @@ use crate::http::{HttpError, read_body};
 use crate::pass_through::document;
 use crate::pass_through::request::classify_response;
 use crate::protocol::json_fields::{classify_error, error_message, parse_event_or_error};
-use crate::protocol::media::{self, ExpectedPrompt};
-use crate::protocol::pin_rank;
+use crate::protocol::media::ExpectedPrompt;
 use crate::protocol::types::{HttpRequest, ResponseChunk, ResponseError, StreamEnd};
+use crate::server_api::ServerKind;
+use crate::server_api::requests::{convert_media, pin_rank};
 use crate::sse::SseDecoder;
 use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
 
@@ -38,7 +39,7 @@ pub(crate) async fn run(
 ) -> Option<Response> {
     let id = request.id;
     if let Some(rank) = context.options.rank {
-        pin_rank(context.protocol, &mut request.http_request, rank.index);
+        pin_rank(context.kind, &mut request.http_request, rank.index);
     }
 
     let attempt = if let Some(sequence) = request.constrained.take()
@@ -69,7 +70,7 @@ pub(crate) async fn run(
         Some(StreamEnd::Error(SequenceError::Interrupted(_))) => "interrupted",
         _ => "ok",
     };
-    metrics::counter!(Metric::EngineRequests.name(), "engine" => context.protocol.label(), "outcome" => outcome)
+    metrics::counter!(Metric::EngineRequests.name(), "engine" => context.kind.name, "outcome" => outcome)
         .increment(1);
 
     let has_failed = matches!(final_chunk.end, Some(StreamEnd::Error(_)));
@@ -86,20 +87,22 @@ struct Attempt {
 }
 
 async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSender) -> Attempt {
-    let (converted, expected_prompt) = match media::convert(&request.http_request, &request.media) {
-        Ok(converted) => converted.unzip(),
-        Err(error) => {
-            return Attempt {
-                final_chunk: ResponseChunk::error(error),
-                response: None,
-                has_output: false,
-            };
-        }
-    };
+    let (converted, expected_prompt) =
+        match convert_media(context.kind, &request.http_request, &request.media) {
+            Ok(converted) => converted.unzip(),
+            Err(error) => {
+                return Attempt {
+                    final_chunk: ResponseChunk::error(error),
+                    response: None,
+                    has_output: false,
+                };
+            }
+        };
 
     let HttpRequest { path, body } = converted.as_ref().unwrap_or(&request.http_request);
     let trace_parent = request.trace_parent.as_deref();
-    let client = &context.client;
+    let unpooled = request.is_single_use.then(|| context.client.without_pool());
+    let client = unpooled.as_ref().unwrap_or(&context.client);
     let mut response = match request.pass_through.as_deref() {
         Some(audio) if audio.api.is_audio() => {
             Box::pin(client.post_form(path, body, &audio.body, trace_parent)).await
@@ -177,7 +180,7 @@ async fn stream_response(
     has_output: &mut bool,
 ) -> Result<ResponseChunk, HttpError> {
     if expected_prompt.is_some() && response.status() != 200 {
-        return Ok(not_started(parse_media_error(response).await));
+        return Ok(not_started(parse_media_error(context.kind, response).await));
     }
     if request.has_adapter && response.status() == 404 {
         // Try another worker without counting a failure against this one.
@@ -189,7 +192,7 @@ async fn stream_response(
         let status = response.status().as_u16();
         if status != 200 {
             let reason = parse_error_response(response).await.to_string();
-            let error = classify_response(context.protocol, pass_through, status, reason);
+            let error = classify_response(context.kind, pass_through, status, reason);
             return Ok(if pass_through.api.is_generation() {
                 not_started(error)
             } else {
@@ -263,14 +266,16 @@ async fn stream_response(
 }
 
 /// Classifies a non-200 response to a request with media.
-pub(crate) async fn parse_media_error(response: &mut Response) -> SequenceError {
+pub(crate) async fn parse_media_error(kind: ServerKind, response: &mut Response) -> SequenceError {
     let error = parse_error_response(response).await;
     let reason = error.to_string();
+    let media = kind.capabilities.media.as_ref();
     match response.status().as_u16() {
         // The LoRA adapter was unloaded.
         404 if reason.contains("model") => SequenceError::Interrupted(reason),
         403..=405 => SequenceError::Media(format!(
-            "the engine takes no media with token IDs ({reason}); start vLLM with --enable-scale-out"
+            "the engine takes no media with token IDs ({reason}); {}",
+            media.map_or("", |media| media.remedy)
         )),
         // Servers also report unusable media with this status.
         500 => SequenceError::Busy(reason),

@@ -3,8 +3,9 @@
 //! Ranks share the HTTP API but have separate KV caches, so each is a worker with its own event
 //! sockets. The configured endpoints are those of global rank 0, even if another server runs it.
 
-use crate::options::{DataParallelRank, OptionsError, ServerOptions, ZmqEndpoint};
-use crate::protocol::EngineProtocol;
+use crate::addresses::{DataParallelRank, ZmqEndpoint};
+use crate::options::{OptionsError, ServerOptions};
+use crate::server_api::ServerKind;
 
 /// Returns one set of options per rank. Fails unless every rank gets distinct event sockets.
 pub(crate) fn split_by_rank(
@@ -13,7 +14,7 @@ pub(crate) fn split_by_rank(
 ) -> Result<Vec<ServerOptions>, OptionsError> {
     let mut workers = Vec::new();
     for (index, id) in (0..).zip(ranks.iter().copied()) {
-        let offset = |endpoint| offset_endpoint(server.protocol, endpoint, id);
+        let offset = |endpoint| offset_endpoint(server.kind, endpoint, id);
         workers.push(ServerOptions {
             events: server.events.as_ref().map(offset).transpose()?,
             replay: server.replay.as_ref().map(offset).transpose()?,
@@ -42,10 +43,11 @@ pub(crate) fn split_by_rank(
 
 /// Applies the engine's rule for deriving a rank's endpoint from that of rank 0.
 fn offset_endpoint(
-    protocol: EngineProtocol,
+    kind: ServerKind,
     first: &ZmqEndpoint,
     rank: u32,
 ) -> Result<ZmqEndpoint, OptionsError> {
+    let support = kind.capabilities.data_parallel.as_ref();
     match first {
         _ if rank == 0 => Ok(first.clone()),
         ZmqEndpoint::Tcp { host, port } => Ok(ZmqEndpoint::Tcp {
@@ -53,36 +55,37 @@ fn offset_endpoint(
             port: u16::try_from(rank.saturating_add(u32::from(*port)))
                 .map_err(|_| OptionsError::PortOverflow(first.clone(), rank))?,
         }),
-        // vLLM adds the suffix to any endpoint that contains `inproc`, and rejects other paths.
-        ZmqEndpoint::Ipc(path) if protocol == EngineProtocol::Sglang || path.contains("inproc") => {
+        ZmqEndpoint::Ipc(path)
+            if support.is_some_and(|support| (support.splits_ipc_path)(path)) =>
+        {
             Ok(ZmqEndpoint::Ipc(format!("{path}_dp{rank}")))
         }
-        ZmqEndpoint::Ipc(_) => Err(OptionsError::IpcWithRanks(protocol, first.clone())),
+        ZmqEndpoint::Ipc(_) => Err(OptionsError::IpcWithRanks(kind, first.clone())),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::protocol::EngineProtocol::{Sglang, Vllm};
+    use crate::servers::tests::{SGLANG, VLLM};
     use crate::tests::server_options;
 
     fn second_rank(
-        protocol: EngineProtocol,
+        kind: ServerKind,
         events: &str,
         replay: &str,
     ) -> Result<ServerOptions, OptionsError> {
         let server = ServerOptions {
             events: events.parse().ok(),
             replay: replay.parse().ok(),
-            ..server_options(protocol, "http://a")
+            ..server_options(kind, "http://a")
         };
         Ok(split_by_rank(&server, &[4, 5])?.remove(1))
     }
 
     #[test]
     fn event_sockets_are_offset_by_the_global_rank() {
-        let worker = second_rank(Sglang, "tcp://a:5557", "ipc:///replay").unwrap();
+        let worker = second_rank(SGLANG, "tcp://a:5557", "ipc:///replay").unwrap();
         assert_eq!(worker.rank, Some(DataParallelRank { index: 1, id: 5 }));
         assert_eq!(worker.events.unwrap().to_string(), "tcp://a:5562");
         assert_eq!(worker.replay.unwrap().to_string(), "ipc:///replay_dp5");
@@ -96,7 +99,7 @@ mod tests {
             ("tcp://a:65535", "lower port"),
             ("ipc:///events", "pass tcp://"),
         ] {
-            let error = second_rank(Vllm, events, "tcp://a:5558")
+            let error = second_rank(VLLM, events, "tcp://a:5558")
                 .unwrap_err()
                 .to_string();
             assert!(error.contains(remedy), "{error}");

@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use starling_engine::identity::KvIdentity;
 use starling_engine::{
-    CacheInventory, DisaggPhase, Engine, EngineError, KvCache, RemoteCacheInfo, SequenceDelta,
-    SequenceError, SequenceId, SequenceRequest, StepMeasurement, StepOutput, SubmitError,
-    UnavailableError, Waker,
+    CacheInventory, CacheIsolation, DisaggPhase, Engine, EngineError, KvCache, RemoteCacheInfo,
+    SequenceDelta, SequenceError, SequenceId, SequenceRequest, StepMeasurement, StepOutput,
+    SubmitError, UnavailableError, Waker,
 };
 use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
@@ -28,20 +28,20 @@ use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 use crate::io_thread::{CancelGuard, IoThread};
 use crate::kv_events::cached_blocks::{BlockInventory, PrefixHit};
 use crate::native_disagg::NativeDisagg;
+use crate::pass_through;
 use crate::pass_through::stream_parser::StreamParser;
-use crate::protocol::EngineProtocol;
-use crate::protocol::json_fields::epoch_salt;
+use crate::protocol::json_fields::{epoch_salt, field_mut};
 use crate::protocol::types::{RequestContext, RequestError, ResponseChunk};
 use crate::resume::{self, ResumeMethod};
 use crate::sent_prefixes::SentPrefixes;
 use crate::sequence::{RemoteSequence, is_self_check};
+use crate::server_api::{ServerKind, constraint, requests};
 use crate::server_metrics::ServerLoad;
 use crate::server_state::report::StateReport;
 use crate::server_state::{Change, ServerPhase, ServerState, StateTracker};
 use crate::task_context::{IoEvent, IoRequest, ServerInfo, TaskContext};
 use crate::tokenizer::TextCodec;
 use crate::watchdog::{PROBE_ID, ServerWatchdog, WatchdogAction};
-use crate::{pass_through, protocol};
 
 /// Output tokens of the probe request that checks whether a stalled server has recovered: enough to
 /// exercise both prefill and decode.
@@ -72,7 +72,7 @@ pub(crate) struct RemoteEngine {
     capabilities: Capabilities,
     /// Caps the context length that the server reports.
     max_model_len: u32,
-    pub(crate) protocol: EngineProtocol,
+    pub(crate) kind: ServerKind,
     codec: Arc<TextCodec>,
     pub(crate) io: std::io::Result<IoThread>,
     /// `None` while the server is healthy.
@@ -122,7 +122,7 @@ impl RemoteEngine {
         let card = &capabilities.card;
 
         Self {
-            protocol: options.protocol,
+            kind: options.kind,
             codec: context.codec.clone(),
             unavailable_reason: Some(UnavailableError::Starting(options.url.to_string())),
             server_info: ServerInfo::default(),
@@ -282,11 +282,11 @@ impl RemoteEngine {
             .trim_end()
             .to_owned();
         // Another seed needs a cache salt. The other servers lose their cache with their weights.
-        if matches!(self.protocol, EngineProtocol::Vllm | EngineProtocol::Sglang) {
+        if self.kind.capabilities.cache_isolation == CacheIsolation::Salted {
             let identity = KvIdentity {
                 model: &card.id,
                 checkpoint: &state.weights,
-                numerics: self.protocol.label(),
+                numerics: self.kind.name,
                 bundle_digest: &card.bundle_digest,
                 revision: self.revision.as_deref(),
             };
@@ -346,7 +346,7 @@ impl RemoteEngine {
             Some(WatchdogAction::FailAll) => {
                 let reason = self.watchdog.stall_reason();
                 let reason = reason.map(|stall| stall.to_string()).unwrap_or_default();
-                tracing::error!(engine = %self.protocol, reason, "engine stalled; restart the server if it does not recover");
+                tracing::error!(engine = %self.kind, reason, "engine stalled; restart the server if it does not recover");
                 self.fail_all(&reason, output);
                 self.send_probe();
             }
@@ -413,7 +413,7 @@ impl RemoteEngine {
         };
 
         let is_resumed = request.resumed_tokens > 0;
-        let method = ResumeMethod::select(self.protocol, request, self.has_connector);
+        let method = ResumeMethod::select(self.kind, request, self.has_connector);
         let original =
             (method == ResumeMethod::Regenerate).then(|| resume::original_request(request));
         let request = original.as_ref().unwrap_or(request);
@@ -424,7 +424,7 @@ impl RemoteEngine {
         let mut native = None;
         let mut call = if let Some(payload) = &request.pass_through {
             let http_request =
-                pass_through::request::build_request(self.protocol, request, payload, &context)?;
+                pass_through::request::build_request(self.kind, request, payload, &context)?;
             IoRequest {
                 pass_through: Some(payload.clone()),
                 constrained: None,
@@ -436,29 +436,26 @@ impl RemoteEngine {
                 .take_call(request, epoch, || estimate_queue_delay(&self.running));
             IoRequest::new(
                 request,
-                protocol::build_request(self.protocol, request, &context)?,
-                protocol::response_parser(self.protocol, request, &self.codec),
+                requests::build_request(self.kind, request, &context)?,
+                self.kind.api.response_parser(request, &self.codec),
             )
         };
 
         let body = &mut call.http_request.body;
-        // SGLang flushes its cache with an update, and keeps the loads of an adapter apart. But the
-        // flush is optional, and a connector would spread the stale blocks.
-        if epoch != 0 && (self.protocol == EngineProtocol::Vllm || self.state.report().is_some()) {
+        let capabilities = self.kind.capabilities;
+        // A server's own flush is optional, and a connector would spread the stale blocks.
+        if epoch != 0 && (capabilities.keeps_stale_blocks || self.state.report().is_some()) {
             body["cache_salt"] = epoch_salt(request.hash_seed, epoch).into();
         }
         // The connector's parameters describe the prompt with the earlier output.
         if let Some(params) = self.connector_params.get(&request.id)
+            && let Some(connector) = &capabilities.connector
             && original.is_none()
         {
-            let field = match self.protocol {
-                EngineProtocol::Sglang => &mut body["sampling_params"]["custom_params"],
-                _ => &mut body["kv_transfer_params"],
-            };
-            *field = params.kv_transfer_params.clone();
+            *field_mut(body, connector.params_field) = params.kv_transfer_params.clone();
         }
         if method == ResumeMethod::Connector {
-            resume::mark_output(body, request);
+            resume::mark_output(self.kind, body, request);
         }
 
         let state = self.state.observed();
@@ -469,7 +466,7 @@ impl RemoteEngine {
     }
 
     fn update_up_gauge(&self) {
-        metrics::gauge!(Metric::EngineUp.name(), "engine" => self.protocol.label()).set(f64::from(
+        metrics::gauge!(Metric::EngineUp.name(), "engine" => self.kind.name).set(f64::from(
             self.unavailable_reason.is_none() && self.watchdog.stall_reason().is_none(),
         ));
     }
@@ -516,7 +513,7 @@ impl RemoteEngine {
         let inflight = self.running.get(&id);
         let runs_model = inflight.is_none_or(|inflight| inflight.sequence.runs_model());
         if runs_model && self.watchdog.record_chunk(id, &chunk) {
-            tracing::info!(engine = %self.protocol, "probe request completed; the server has recovered");
+            tracing::info!(engine = %self.kind, "probe request completed; the server has recovered");
             self.update_up_gauge();
         }
 
@@ -670,15 +667,17 @@ impl RemoteEngine {
             let id = request.id;
             let is_first_salted =
                 request.hash_seed != seed && !self.has_salted_prompts.swap(true, Ordering::Relaxed);
-            if is_first_salted && self.protocol == EngineProtocol::LlamaCpp {
+            let isolation = self.kind.capabilities.cache_isolation;
+            if is_first_salted && isolation == CacheIsolation::DisablesCache {
                 tracing::warn!(
-                    "prefix caching disabled: llama.cpp cannot isolate tenants (see cache-group=public)"
+                    "prefix caching disabled: {} cannot isolate tenants (see cache-group=public)",
+                    self.kind
                 );
             }
 
             let has_ticket = self.native.has_ticket(id);
             let is_prefill_only = self.native.is_prefill(id);
-            let method = ResumeMethod::select(self.protocol, &request, self.has_connector);
+            let method = ResumeMethod::select(self.kind, &request, self.has_connector);
             match self.try_send(&request) {
                 Ok(_cancel) => {
                     let connector = self.connector_params.remove(&id);
@@ -767,8 +766,9 @@ impl Engine for RemoteEngine {
     }
 
     fn submit(&mut self, mut request: SequenceRequest) -> Result<(), SubmitError> {
-        protocol::strip_model_defaults(self.protocol, &mut request, self.codec.sampling_defaults);
-        if resume::depends_on_output(self.protocol, &request) && !self.state.observed().has_seed_bug
+        requests::strip_model_defaults(self.kind, &mut request, self.codec.sampling_defaults);
+        if resume::depends_on_output(self.kind, &request)
+            && !self.state.observed().traits.has_seed_bug
         {
             // Another server may have to regenerate the output, for which it needs the same seed.
             request.sampling.is_seed_generated = false;
@@ -789,16 +789,16 @@ impl Engine for RemoteEngine {
         }
 
         let seed = self.unsalted_seed;
-        if let Some(param) = protocol::unsupported_param(self.protocol, &request, seed) {
+        if let Some(param) = requests::unsupported_param(self.kind, &request, seed) {
             return Err(SubmitError::Unsupported {
                 param,
-                engine: self.protocol.label(),
+                engine: self.kind.name,
             });
         }
 
         if let Some(structured_output) = &request.structured_output {
             structured_output.validate()?;
-            protocol::structured_output::request_field(self.protocol, structured_output)?;
+            constraint::request_field(self.kind, structured_output)?;
         }
 
         self.check_admissible(&request)?;

@@ -8,20 +8,20 @@ use starling_engine::{SequenceDelta, SequenceRequest};
 
 use crate::pass_through::stream_parser::StreamParser;
 use crate::protocol::json_fields::parse_event_or_error;
-use crate::protocol::{EngineProtocol, response_parser};
 use crate::sequence::RemoteSequence;
+use crate::server_api::ServerKind;
 use crate::tokenizer::TextCodec;
 
 /// Returns the output of a response, up to its finish reason or its first error.
 pub fn parse_response(
-    protocol: EngineProtocol,
+    kind: ServerKind,
     request: &SequenceRequest,
     codec: &Arc<TextCodec>,
     events: &[Value],
 ) -> Vec<SequenceDelta> {
     let mut parser = match request.pass_through {
         Some(_) => Box::new(StreamParser::default()),
-        None => response_parser(protocol, request, codec),
+        None => kind.api.response_parser(request, codec),
     };
     let mut sequence = RemoteSequence::new(request.clone(), 0, Instant::now());
 

@@ -9,7 +9,6 @@
 
 mod adapters;
 mod observer;
-mod sglang_phase;
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -24,17 +23,16 @@ use starling_platform::thread::spawn_blocking;
 use tokio::time::{Instant, timeout};
 
 use self::observer::{ObserveError, Observer};
-use crate::discovery::{DiscoveryError, ServerMetadata};
+use crate::discovery;
 use crate::http::{HttpError, read_body};
-use crate::protocol::{EngineProtocol, tokenize_request};
-use crate::task_context::{EventSender, IoEvent, POLL_TIMEOUT, ServerInfo, TaskContext};
+use crate::server_api::capabilities::HealthRoutes;
+use crate::server_api::metadata::ServerMetadata;
+use crate::server_api::query::{DiscoveryError, POLL_TIMEOUT};
+use crate::task_context::{EventSender, IoEvent, ServerInfo, TaskContext};
 use crate::tokenizer::{CodecError, TOKENIZER_PROBE};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-const HEALTH_TIMEOUT: Duration = Duration::from_secs(10);
-/// SGLang's `/health` generates a token and waits up to 20 s for it.
-const SGLANG_HEALTH_TIMEOUT: Duration = Duration::from_secs(25);
 /// Number of transient failures that marks the server unavailable.
 const MAX_CONSECUTIVE_FAILURES: u32 = 3;
 /// Limits repeated warnings while the server is down.
@@ -85,14 +83,14 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
         };
 
         let is_generating = context.has_new_tokens.swap(false, Ordering::Relaxed);
-        let gauge = metrics::gauge!(Metric::EngineUp.name(), "engine" => context.protocol.label());
+        let gauge = metrics::gauge!(Metric::EngineUp.name(), "engine" => context.kind.name);
         match result {
             Ok(server_info) => {
                 failures = 0;
                 checks_while_down = 0;
 
                 if let Some(server_info) = server_info {
-                    tracing::info!(engine = %context.protocol, url = %context.options.url, model = ?server_info.model, "remote engine is available");
+                    tracing::info!(engine = %context.kind, url = %context.options.url, model = ?server_info.model, "remote engine is available");
                     is_up = true;
                     gauge.set(1.0);
                     sender.send(IoEvent::Available(server_info)).await;
@@ -102,7 +100,7 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
             Err(HealthError::Transient(_))
                 if is_up
                     && failures + 1 < MAX_CONSECUTIVE_FAILURES
-                    && started_at.elapsed() < HEALTH_TIMEOUT =>
+                    && started_at.elapsed() < HealthRoutes::TIMEOUT =>
             {
                 failures += 1
             }
@@ -112,7 +110,7 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
                     || is_new_reason
                     || checks_while_down.is_multiple_of(CHECKS_PER_WARNING)
                 {
-                    tracing::warn!(engine = %context.protocol, url = %context.options.url, reason, "remote engine is unavailable");
+                    tracing::warn!(engine = %context.kind, url = %context.options.url, reason, "remote engine is unavailable");
                 }
                 gauge.set(0.0);
 
@@ -167,7 +165,7 @@ pub(crate) async fn confirm_weights(
             .await
             .ok();
     };
-    timeout(HEALTH_TIMEOUT, confirm).await.map_err(|_| {
+    timeout(HealthRoutes::TIMEOUT, confirm).await.map_err(|_| {
         SequenceError::Busy(context.describe_error("timed out confirming the server's weights"))
     })
 }
@@ -193,20 +191,20 @@ async fn inspect(
     Ok(server_info)
 }
 
-/// Returns `false` for an SGLang server that is up but not ready, as in a pause.
+/// Returns `false` for a server that is up but not ready, as in a pause.
 async fn check_health(context: &TaskContext, is_up: bool) -> Result<bool, HealthError> {
-    let (path, limit) = match context.protocol {
-        EngineProtocol::OpenAi => ("/v1/models", HEALTH_TIMEOUT),
-        // SGLang's `/health` fails during a long prefill. The watchdog detects a real stall.
-        EngineProtocol::Sglang if is_up => ("/ready", HEALTH_TIMEOUT),
-        EngineProtocol::Sglang => ("/health", SGLANG_HEALTH_TIMEOUT),
-        _ => ("/health", HEALTH_TIMEOUT),
+    let routes = &context.kind.capabilities.health;
+    let readiness = routes.readiness.filter(|_| is_up);
+    let (path, limit) = match readiness {
+        Some(path) => (path, HealthRoutes::TIMEOUT),
+        None => (routes.health, routes.timeout),
     };
+
     match context.client.get(path, limit).await {
         Ok((200, _)) => Ok(true),
-        // Older SGLang releases lack the endpoint, but the response shows that the server is up.
-        Ok((404, _)) if path == "/ready" => Ok(true),
-        Ok((503, _)) if path == "/ready" => Ok(false),
+        // An older release lacks the route, but the response shows that the server is up.
+        Ok((404, _)) if readiness.is_some() => Ok(true),
+        Ok((503, _)) if readiness.is_some() => Ok(false),
         Ok((status @ (401 | 403), _)) => Err(HealthError::Unavailable(format!(
             "{path} returned status {status}; check --engine-api-key-file"
         ))),
@@ -222,7 +220,7 @@ async fn check_health(context: &TaskContext, is_up: bool) -> Result<bool, Health
 
 /// Fetches model metadata and verifies the server's tokenizer.
 async fn fetch_metadata(context: &TaskContext) -> Result<ServerMetadata, ValidationError> {
-    let metadata = ServerMetadata::fetch(&context.client, Some(context.protocol)).await?;
+    let metadata = discovery::fetch_metadata(&context.client, Some(context.kind)).await?;
     context.expected.check_compatible(&metadata)?;
     if !context.options.processing.has_tokenizer() {
         return Ok(metadata);
@@ -239,9 +237,9 @@ async fn fetch_metadata(context: &TaskContext) -> Result<ServerMetadata, Validat
 /// Tokenizes `TOKENIZER_PROBE` on the server, for comparison with the local tokenizer. Returns
 /// `None` if that fails or is unsupported.
 async fn tokenize_on_server(context: &TaskContext, model: Option<&str>) -> Option<Vec<TokenId>> {
-    let request = tokenize_request(context.protocol, model, TOKENIZER_PROBE)?;
+    let request = context.kind.api.tokenize_body(model, TOKENIZER_PROBE)?;
     let fetch = async {
-        let response = context.client.post(request.path, &request.body).await;
+        let response = context.client.post("/tokenize", &request).await;
         let response = response.ok().filter(|response| response.status() == 200)?;
         read_body(response).await.ok()
     };

@@ -7,7 +7,7 @@
 use std::borrow::BorrowMut;
 use std::error::Error;
 use std::net::IpAddr;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
 
@@ -21,7 +21,6 @@ use tokio::time::timeout;
 use tower::layer::layer_fn;
 
 use crate::listener_verifier::{ListenerVerifier, VerifiedConnector};
-use crate::options::OptionsError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Below the 5 s after which uvicorn, the HTTP server of vLLM and SGLang, closes idle connections.
@@ -73,7 +72,7 @@ impl ServerUrl {
 }
 
 /// Returns whether only this machine can reach `host`.
-pub fn is_loopback_host(host: &str) -> bool {
+pub(crate) fn is_loopback_host(host: &str) -> bool {
     let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
     host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
@@ -101,29 +100,40 @@ impl FromStr for ServerUrl {
     }
 }
 
+/// An API key or CA file that cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CredentialsError {
+    #[error("{0}: {1}: {2}")]
+    Unreadable(&'static str, PathBuf, std::io::Error),
+    #[error("engine-api-key-file: {0}: expected one key of 1 to 4096 visible ASCII characters")]
+    ApiKey(PathBuf),
+    #[error("engine-ca-file: {0}: expected CA certificates in PEM format")]
+    Certificates(PathBuf),
+}
+
 /// Reads an API key file and returns the `Authorization` header value.
-pub(crate) fn read_api_key(path: &Path) -> Result<HeaderValue, OptionsError> {
+pub(crate) fn read_api_key(path: &Path) -> Result<HeaderValue, CredentialsError> {
     let text = std::fs::read_to_string(path)
-        .map_err(|error| OptionsError::Unreadable("engine-api-key-file", path.into(), error))?;
+        .map_err(|error| CredentialsError::Unreadable("engine-api-key-file", path.into(), error))?;
     let key = text.trim();
     let is_valid =
         (1..=4_096).contains(&key.len()) && key.bytes().all(|byte| byte.is_ascii_graphic());
     let value = HeaderValue::from_str(&format!("Bearer {key}"))
         .ok()
         .filter(|_| is_valid);
-    let mut value = value.ok_or_else(|| OptionsError::ApiKey(path.into()))?;
+    let mut value = value.ok_or_else(|| CredentialsError::ApiKey(path.into()))?;
     value.set_sensitive(true);
     Ok(value)
 }
 
 /// Reads the CA certificates in a PEM file.
-pub(crate) fn read_ca_file(path: &Path) -> Result<Vec<Certificate>, OptionsError> {
+pub(crate) fn read_ca_file(path: &Path) -> Result<Vec<Certificate>, CredentialsError> {
     let pem = std::fs::read(path)
-        .map_err(|error| OptionsError::Unreadable("engine-ca-file", path.into(), error))?;
+        .map_err(|error| CredentialsError::Unreadable("engine-ca-file", path.into(), error))?;
     Certificate::from_pem_bundle(&pem)
         .ok()
         .filter(|roots| !roots.is_empty())
-        .ok_or_else(|| OptionsError::Certificates(path.into()))
+        .ok_or_else(|| CredentialsError::Certificates(path.into()))
 }
 
 /// A transport-level request failure.
@@ -212,7 +222,6 @@ pub(crate) struct HttpClient {
 struct Payload<'a> {
     content_type: &'a str,
     bytes: Bytes,
-    is_single_use: bool,
 }
 
 /// Reads the remaining body, up to [`MAX_BODY_BYTES`].
@@ -262,7 +271,15 @@ impl HttpClient {
         })
     }
 
-    /// Pins POST requests to a data-parallel rank with vLLM's header.
+    /// Returns a client that opens a connection for each request, and so never repeats one.
+    pub(crate) fn without_pool(&self) -> Self {
+        Self {
+            pooled: None,
+            ..self.clone()
+        }
+    }
+
+    /// Pins POST requests to a data-parallel rank with a header.
     pub(crate) fn with_rank(self, rank: Option<u16>) -> Self {
         Self { rank, ..self }
     }
@@ -306,7 +323,6 @@ impl HttpClient {
         let payload = Payload {
             content_type: "application/json",
             bytes: json.into(),
-            is_single_use: is_single_use(body),
         };
         self.post_payload(path, payload, trace_parent).await
     }
@@ -333,7 +349,6 @@ impl HttpClient {
         let payload = Payload {
             content_type: &content_type,
             bytes: writer.finish_with_form(form).into(),
-            is_single_use: false,
         };
         self.post_payload(path, payload, trace_parent).await
     }
@@ -361,10 +376,6 @@ impl HttpClient {
                 None => request,
             }
         };
-
-        if payload.is_single_use {
-            return Ok(build(&self.unpooled).send().await?);
-        }
         self.send(build).await
     }
 
@@ -388,14 +399,6 @@ impl HttpClient {
             result => result,
         }
     }
-}
-
-/// Returns whether a request belongs to a KV handoff between two engines. Repeating it could read
-/// blocks that the prefill engine has already freed.
-fn is_single_use(body: &Value) -> bool {
-    body["kv_transfer_params"]["do_remote_prefill"] == true
-        || !body["bootstrap_room"].is_null()
-        || !body["disaggregated_params"].is_null()
 }
 
 #[cfg(test)]
@@ -486,10 +489,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn kv_handoff_is_never_repeated() {
+    async fn request_without_the_pool_is_never_repeated() {
         let (listener, client) = listen().await;
-        let body = serde_json::json!({"kv_transfer_params": {"do_remote_prefill": true}});
-        let (result, ()) = tokio::join!(client.post("/path", &body), async move {
+        let client = client.without_pool();
+        let (result, ()) = tokio::join!(client.post("/path", &Value::Null), async move {
             // With the listener closed, a second attempt would fail to connect.
             let _stream = respond(&listener, "").await;
             drop(listener);

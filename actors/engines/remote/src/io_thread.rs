@@ -11,12 +11,10 @@ use starling_engine::Waker;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-use crate::kv_events::{subscriber, trtllm};
 use crate::native_disagg::call::NativeCall;
-use crate::protocol::EngineProtocol;
 use crate::protocol::types::ResponseChunk;
 use crate::task_context::{EngineNotifier, EventSender, IoEvent, IoRequest, TaskContext};
-use crate::{completion_call, health, http};
+use crate::{completion_call, health, http, kv_events};
 
 const MAX_PENDING_EVENTS: usize = 4_096;
 const MAX_PENDING_REQUESTS: usize = 1_024;
@@ -41,8 +39,7 @@ pub(crate) struct IoThread {
 
 impl IoThread {
     pub(crate) fn start(mut context: TaskContext) -> std::io::Result<Self> {
-        // An idle connection would occupy one of llama.cpp's few HTTP threads.
-        if context.protocol != EngineProtocol::LlamaCpp {
+        if context.kind.capabilities.keeps_connections {
             context.client = Arc::new(context.client.with_pool().map_err(std::io::Error::other)?);
         }
 
@@ -134,10 +131,7 @@ async fn serve(
     let mut tasks = JoinSet::new();
     tasks.spawn(event_sender.notifier.clone().run_wakeup_throttle());
     tasks.spawn(health::monitor(context.clone(), event_sender.clone()));
-    tasks.spawn(subscriber::run(context.clone(), event_sender.clone()));
-    if context.protocol == EngineProtocol::Trtllm {
-        tasks.spawn(trtllm::poll(context.clone(), event_sender.clone()));
-    }
+    tasks.spawn(kv_events::follow(context.clone(), event_sender.clone()));
 
     loop {
         let received = tokio::select! {

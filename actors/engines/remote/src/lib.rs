@@ -10,6 +10,7 @@
 
 #![forbid(unsafe_code)]
 
+mod addresses;
 mod checkpoint_identity;
 mod completion_call;
 mod control;
@@ -23,6 +24,7 @@ mod http;
 mod io_thread;
 mod kv_connector;
 mod kv_events;
+mod launch;
 mod listener_verifier;
 mod native_disagg;
 mod options;
@@ -31,8 +33,11 @@ mod protocol;
 mod resume;
 mod sent_prefixes;
 mod sequence;
+mod server_api;
+mod server_command;
 mod server_metrics;
 mod server_state;
+mod servers;
 pub mod sse;
 mod task_context;
 #[cfg(test)]
@@ -43,17 +48,23 @@ mod watchdog;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
+pub use addresses::{AddressError, BootstrapAddress, DataParallelRank, EndpointError, ZmqEndpoint};
 use checkpoint_identity::CheckpointSource;
-pub use discovery::{DiscoveryError, ServerMetadata};
-pub use http::{ServerUrl, UrlError, is_loopback_host};
+pub use discovery::{discover_server, query_server};
+pub use http::{ServerUrl, UrlError};
 pub use kv_connector::memory_limit;
-pub use options::{
-    AddressError, BootstrapAddress, DataParallelRank, EndpointError, NativeDisaggOptions,
-    ServerOptions, ZmqEndpoint,
-};
-pub use protocol::EngineProtocol;
+pub use launch::error::PlanError;
+pub use launch::group::{GroupOptions, GroupPlan, GroupSpec, RankAssignment};
+pub use launch::launcher::{ConnectorProbe, OptionalFlag};
+pub use launch::plan::{HTTP_SOCKET, LaunchPlan, LaunchResources};
+pub use launch::settings::{LaunchSetting, LaunchSettings, MAX_NATIVE_LEASE_SECS, MAX_NUM_SEQS};
+pub use options::{NativeDisaggOptions, ServerOptions, UnsupportedOption};
+pub use server_api::ServerKind;
+pub use server_api::metadata::ServerMetadata;
+pub use server_api::query::DiscoveryError;
+pub use server_command::ServerCommand;
 pub use server_metrics::MetricLine;
-pub use server_state::configuration::MODEL_SETTINGS;
+pub use servers::{GENERIC_SERVER, SERVERS, find_server};
 use starling_engine::control::EngineControl;
 use starling_engine::identity::KvIdentity;
 use starling_engine::model_files::{ModelMetadata, ModelOverrides};
@@ -88,7 +99,7 @@ struct RankConnection {
 
 /// A model served by a remote engine. Run exactly one worker per data-parallel rank.
 #[derive(derive_more::Debug)]
-#[debug("RemoteModel({} at {})", options.protocol, options.url)]
+#[debug("RemoteModel({} at {})", options.kind, options.url)]
 pub struct RemoteModel {
     card: ModelCard,
     bundle: TokenizerBundle,
@@ -102,7 +113,7 @@ pub struct RemoteModel {
     codec: Arc<TextCodec>,
     options: ServerOptions,
     source: CheckpointSource,
-    control: Arc<ServerControl>,
+    control: Option<Arc<ServerControl>>,
     /// Whether a request with a cache salt (tenant isolation) has been sent to the server. Stored
     /// in the model so that it survives worker restarts, as the server's cache does.
     has_salted_prompts: Arc<AtomicBool>,
@@ -143,7 +154,7 @@ impl RemoteModel {
         let identity = KvIdentity {
             model: &id,
             checkpoint: &checkpoint,
-            numerics: server.protocol.label(),
+            numerics: server.kind.name,
             bundle_digest: &bundle_digest,
             revision: options.identity.revision.as_deref(),
         };
@@ -153,6 +164,20 @@ impl RemoteModel {
             expected.served_name = None;
         }
 
+        let control = match server.kind.capabilities.control {
+            Some(api) => Some(Arc::new(ServerControl {
+                kind: server.kind,
+                api,
+                client: server.http_client().map_err(LoadError::options)?,
+                is_loopback: server.url.is_loopback(),
+                source: source.clone(),
+                ranks: Default::default(),
+                has_open_transfer: AtomicBool::new(false),
+            })),
+            None => None,
+        };
+
+        let media = server.kind.capabilities.media.as_ref();
         let context_length = metadata.context_length;
         // Until the server reports its capacity, assume that every sequence fits at full length.
         let blocks = context_length
@@ -163,7 +188,7 @@ impl RemoteModel {
             card: ModelCard {
                 hash_seed: identity.hash_seed(),
                 id,
-                architecture: server.protocol.label().to_owned(),
+                architecture: server.kind.name.to_owned(),
                 checkpoint,
                 context_length,
                 vocab_size: metadata.vocab_size,
@@ -172,6 +197,7 @@ impl RemoteModel {
                 eos_ids: metadata.eos_ids,
                 processing: server.processing,
                 weights: Default::default(),
+                retokenizes_media_prompts: media.is_some_and(|media| media.retokenizes_prompt),
             },
             bundle: metadata.bundle,
             limits: options.limits(blocks),
@@ -180,14 +206,7 @@ impl RemoteModel {
             expected,
             codec: Arc::new(codec),
             options: server.clone(),
-            control: Arc::new(ServerControl {
-                protocol: server.protocol,
-                client: server.http_client().map_err(LoadError::options)?,
-                is_loopback: server.url.is_loopback(),
-                source: source.clone(),
-                ranks: Default::default(),
-                has_open_transfer: AtomicBool::new(false),
-            }),
+            control,
             source,
             has_salted_prompts: Arc::default(),
         })
@@ -219,7 +238,7 @@ fn load_tokenizer(
     let Some(path) = &options.path else {
         return Err(LoadError::Options(format!(
             "engine {} needs the model's tokenizer; set --model PATH",
-            server.protocol
+            server.kind
         )));
     };
     let overrides = ModelOverrides {
@@ -230,10 +249,11 @@ fn load_tokenizer(
 
     let codec = TextCodec::new(&metadata.bundle, &metadata.eos_ids, metadata.vocab_size)
         .map_err(LoadError::tokenizer(path))?;
-    if server.protocol == EngineProtocol::OpenAi && !codec.supports_chunked_encoding() {
+    if server.kind.capabilities.is_text_only && !codec.supports_chunked_encoding() {
         return Err(LoadError::Options(format!(
-            "{}: --engine openai requires a tokenizer that round-trips text encoded in separate chunks",
-            path.display()
+            "{}: --engine {} requires a tokenizer that round-trips text encoded in separate chunks",
+            path.display(),
+            server.kind
         )));
     }
     Ok((metadata, codec))
@@ -283,11 +303,8 @@ fn bind_connector(options: &ServerOptions) -> Result<Option<Arc<ConnectorSocket>
     let Some(path) = &options.connector_socket else {
         return Ok(None);
     };
-    if !matches!(
-        options.protocol,
-        EngineProtocol::Vllm | EngineProtocol::Sglang
-    ) {
-        return Err(OptionsError::ConnectorProtocol(options.protocol));
+    if options.kind.capabilities.connector.is_none() {
+        return Err(OptionsError::ConnectorUnsupported(options.kind));
     }
     let socket = ConnectorSocket::bind(path)
         .map_err(|error| OptionsError::ConnectorSocket(path.clone(), error))?;
@@ -312,23 +329,16 @@ impl LoadedModel for RemoteModel {
         Some(NativeDisaggSupport {
             group: options.group.clone(),
             lease: options.lease,
-            requires_remote_prefill: self.options.protocol == EngineProtocol::Sglang,
+            requires_remote_prefill: self.options.runs_one_phase(),
         })
     }
 
     fn cache_isolation(&self) -> CacheIsolation {
-        match self.options.protocol {
-            EngineProtocol::Vllm | EngineProtocol::Sglang => CacheIsolation::Salted,
-            EngineProtocol::LlamaCpp => CacheIsolation::DisablesCache,
-            EngineProtocol::Trtllm | EngineProtocol::OpenAi => CacheIsolation::Unsupported,
-        }
+        self.options.kind.capabilities.cache_isolation
     }
 
     fn control(&self) -> Option<Arc<dyn EngineControl>> {
-        match self.options.protocol {
-            EngineProtocol::Vllm | EngineProtocol::Sglang => Some(self.control.clone()),
-            _ => None,
-        }
+        Some(self.control.clone()?)
     }
 
     fn create_engine(&self) -> Box<dyn Engine> {
@@ -344,7 +354,7 @@ impl LoadedModel for RemoteModel {
             limits: self.limits.clone(),
         };
         let context = TaskContext {
-            protocol: rank.options.protocol,
+            kind: rank.options.kind,
             client: rank.client.clone(),
             codec: self.codec.clone(),
             hash_seed: self.card.hash_seed,
@@ -367,14 +377,17 @@ impl LoadedModel for RemoteModel {
             self.max_model_len,
             self.has_salted_prompts.clone(),
         );
-        if let Ok(io) = &engine.io {
+        if let (Ok(io), Some(control)) = (&engine.io, &self.control) {
             let context = Arc::downgrade(&io.context);
-            self.control.ranks.lock().insert(index, context);
+            control.ranks.lock().insert(index, context);
         }
 
         let identity = self.source.options.clone();
-        match rank.connector.clone() {
-            Some(socket) => Box::new(ConnectorEngine::new(engine, index, socket, identity)),
+        let support = rank.options.kind.capabilities.connector.as_ref();
+        match support.zip(rank.connector.clone()) {
+            Some((support, socket)) => Box::new(ConnectorEngine::new(
+                engine, support, index, socket, identity,
+            )),
             None => Box::new(engine),
         }
     }

@@ -1,30 +1,26 @@
 //! Remote backend options: server addresses, credentials and timeouts.
 
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::time::Duration;
 
 use starling_engine::stall::StallConfig;
+use starling_protocol::disagg::WorkerRole;
 use starling_protocol::pass_through::ProcessingMode;
 
-use crate::http::{ConnectionOptions, HttpClient, ServerUrl, read_api_key, read_ca_file};
+use crate::addresses::{BootstrapAddress, DataParallelRank, ZmqEndpoint};
+use crate::http::{
+    ConnectionOptions, CredentialsError, HttpClient, ServerUrl, read_api_key, read_ca_file,
+};
 use crate::listener_verifier::ListenerVerifier;
-use crate::protocol::EngineProtocol;
-
-/// An invalid ZeroMQ endpoint.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("expected an address such as tcp://127.0.0.1:5557 or ipc:///run/kv-events")]
-pub struct EndpointError;
+use crate::server_api::ServerKind;
+use crate::server_api::capabilities::KvEventSource;
+use crate::server_api::disagg::DisaggProtocol;
 
 /// Why [`ServerOptions`] cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum OptionsError {
-    #[error("{0}: {1}: {2}")]
-    Unreadable(&'static str, PathBuf, std::io::Error),
-    #[error("engine-api-key-file: {0}: expected one key of 1 to 4096 visible ASCII characters")]
-    ApiKey(PathBuf),
-    #[error("engine-ca-file: {0}: expected CA certificates in PEM format")]
-    Certificates(PathBuf),
+    #[error(transparent)]
+    Credentials(#[from] CredentialsError),
     #[error("failed to create the HTTP client: {0}")]
     Client(#[from] reqwest::Error),
     #[error(
@@ -38,83 +34,38 @@ pub(crate) enum OptionsError {
         "{0} cannot use {1} with data parallelism; pass tcp:// addresses to \
          --kv-events-endpoint and --kv-events-replay-endpoint"
     )]
-    IpcWithRanks(EngineProtocol, ZmqEndpoint),
-    #[error("--kv-connector-socket requires vLLM or SGLang, but the engine is {0}")]
-    ConnectorProtocol(EngineProtocol),
+    IpcWithRanks(ServerKind, ZmqEndpoint),
+    #[error("engine {0} has no KV connector; omit --kv-connector-socket")]
+    ConnectorUnsupported(ServerKind),
     #[error(
         "cannot listen on --kv-connector-socket {0}: {1}; choose an unused path of at most 100 bytes in an existing directory"
     )]
     ConnectorSocket(PathBuf, std::io::Error),
 }
 
-/// The address of a ZeroMQ socket.
-#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
-pub enum ZmqEndpoint {
-    /// `tcp://HOST:PORT`.
-    #[display("tcp://{host}:{port}")]
-    Tcp {
-        /// Host name or IP address, in brackets for IPv6.
-        host: String,
-        /// Nonzero port.
-        port: u16,
-    },
-    /// `ipc://PATH`, a Unix socket in the file system.
-    #[display("ipc://{_0}")]
-    Ipc(String),
-}
-
-impl FromStr for ZmqEndpoint {
-    type Err = EndpointError;
-
-    fn from_str(text: &str) -> Result<Self, EndpointError> {
-        if let Some(path) = text.trim().strip_prefix("ipc://") {
-            // ZeroMQ reads `*` as a wildcard and `@` as the abstract namespace.
-            if path.is_empty() || path.starts_with(['*', '@']) {
-                return Err(EndpointError);
-            }
-            return Ok(Self::Ipc(path.to_owned()));
-        }
-        let address = text.trim().strip_prefix("tcp://").ok_or(EndpointError)?;
-        let (host, port) = address.rsplit_once(':').ok_or(EndpointError)?;
-        let port = port.parse().map_err(|_| EndpointError)?;
-        if port == 0 || host.is_empty() || host == "*" || host.contains(['/', '@', ' ']) {
-            return Err(EndpointError);
-        }
-        let host = host.to_owned();
-        Ok(Self::Tcp { host, port })
-    }
-}
-
-/// One of several data-parallel ranks behind a server's HTTP API.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct DataParallelRank {
-    /// Position among this server's ranks, by which requests select the rank.
-    pub index: u16,
-    /// Rank in the whole deployment, by which metrics are labeled.
-    pub id: u32,
-}
-
-/// An invalid [`BootstrapAddress`].
+/// Options that the kind of server, or the worker's role, rules out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("expected HOST:PORT")]
-pub struct AddressError;
-
-/// The `HOST:PORT` at which decode servers reach an SGLang prefill server's bootstrap service.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BootstrapAddress {
-    pub(crate) host: String,
-    pub(crate) port: u16,
-}
-
-impl FromStr for BootstrapAddress {
-    type Err = AddressError;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        match format!("tcp://{text}").parse() {
-            Ok(ZmqEndpoint::Tcp { host, port }) => Ok(Self { host, port }),
-            _ => Err(AddressError),
-        }
-    }
+pub enum UnsupportedOption {
+    /// The server has no publisher to subscribe to.
+    #[error(
+        "kv-events-endpoint is not supported: engine {0} does not publish KV events over ZeroMQ"
+    )]
+    KvEvents(ServerKind),
+    /// The server cannot transfer blocks itself.
+    #[error("engine {0} has no disaggregation of its own; omit --native-disaggregation")]
+    NativeDisagg(ServerKind),
+    /// Both ways to transfer blocks are set.
+    #[error("--native-disaggregation and --kv-connector-socket are mutually exclusive; omit one")]
+    TwoTransfers,
+    /// The server runs one phase, and the worker both.
+    #[error("a disaggregated {0} server runs one phase; set --worker-role to that phase")]
+    BothPhases(ServerKind),
+    /// Decode servers could not reach this prefill server.
+    #[error("a prefill worker of engine {0} requires --native-bootstrap-address HOST:PORT")]
+    MissingBootstrap(ServerKind),
+    /// The server has no bootstrap service.
+    #[error("this {0} worker runs no bootstrap service; omit --native-bootstrap-address")]
+    UnusedBootstrap(ServerKind),
 }
 
 /// Settings for a server that transfers KV blocks to and from other servers itself.
@@ -124,15 +75,15 @@ pub struct NativeDisaggOptions {
     pub group: String,
     /// How long a prefill server holds blocks for a decode server.
     pub lease: Duration,
-    /// Set for SGLang prefill servers.
+    /// Set for prefill servers that push their blocks.
     pub bootstrap: Option<BootstrapAddress>,
 }
 
 /// Connection settings for a remote engine.
 #[derive(Debug, Clone)]
 pub struct ServerOptions {
-    /// The server's API protocol.
-    pub protocol: EngineProtocol,
+    /// The kind of server.
+    pub kind: ServerKind,
     /// Base URL of the HTTP API.
     pub url: ServerUrl,
     /// The rank to which requests are pinned. Set per worker when the model is loaded.
@@ -155,13 +106,54 @@ pub struct ServerOptions {
     pub pause_timeout: Duration,
     /// Whether this process started the server, so that only its descendants may listen for it.
     pub is_managed: bool,
-    /// The [`crate::MODEL_SETTINGS`] on the command line of a managed server, or else null.
+    /// The settings of the model version on the command line of a managed server, or else null.
     pub launch_settings: serde_json::Value,
     /// Which component renders prompts and parses output.
     pub processing: ProcessingMode,
 }
 
 impl ServerOptions {
+    /// Checks the options that depend on the kind of server.
+    ///
+    /// # Errors
+    /// Returns the first option that the server, or a worker of this `role`, cannot use.
+    pub fn validate(&self, role: WorkerRole) -> Result<(), UnsupportedOption> {
+        let kind = self.kind;
+        if self.events.is_some() && !kind.publishes_kv_events() {
+            return Err(UnsupportedOption::KvEvents(kind));
+        }
+
+        let Some(options) = &self.native_disagg else {
+            return Ok(());
+        };
+        let needs_bootstrap = self.runs_one_phase() && role == WorkerRole::Prefill;
+        if self.connector_socket.is_some() {
+            Err(UnsupportedOption::TwoTransfers)
+        } else if kind.capabilities.native_disagg.is_none() {
+            Err(UnsupportedOption::NativeDisagg(kind))
+        } else if self.runs_one_phase() && role == WorkerRole::Both {
+            Err(UnsupportedOption::BothPhases(kind))
+        } else if needs_bootstrap && options.bootstrap.is_none() {
+            Err(UnsupportedOption::MissingBootstrap(kind))
+        } else if !needs_bootstrap && options.bootstrap.is_some() {
+            Err(UnsupportedOption::UnusedBootstrap(kind))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns whether the worker learns what the server caches.
+    pub fn has_kv_events(&self) -> bool {
+        let source = &self.kind.capabilities.kv_events;
+        self.events.is_some() || matches!(source, Some(KvEventSource::Polled(_)))
+    }
+
+    /// Returns whether the server runs only prefills or only decodes, and no whole request.
+    pub fn runs_one_phase(&self) -> bool {
+        let protocol = &self.kind.capabilities.native_disagg;
+        self.native_disagg.is_some() && matches!(protocol, Some(DisaggProtocol::Push(_)))
+    }
+
     /// Reads the credentials and creates a client for the server.
     pub(crate) fn http_client(&self) -> Result<HttpClient, OptionsError> {
         let managed_port = self.url.port().filter(|_| self.is_managed);
@@ -172,35 +164,5 @@ impl ServerOptions {
             verifier: managed_port.map(ListenerVerifier::new),
         })?;
         Ok(client.with_rank(self.rank.map(|rank| rank.index)))
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn endpoint_requires_a_tcp_port_or_an_ipc_path() {
-        let parse = |text: &str| {
-            text.parse::<ZmqEndpoint>()
-                .map(|endpoint| endpoint.to_string())
-        };
-        assert_eq!(
-            parse("tcp://127.0.0.1:5557").unwrap(),
-            "tcp://127.0.0.1:5557"
-        );
-        assert_eq!(parse("tcp://[::1]:5557").unwrap(), "tcp://[::1]:5557");
-        assert_eq!(parse("ipc:///run/kv").unwrap(), "ipc:///run/kv");
-        for invalid in [
-            "tcp://*:5557",
-            "ipc://",
-            "ipc://*",
-            "127.0.0.1:5557",
-            "tcp://host",
-            "tcp://host:0",
-            "tcp://:1",
-        ] {
-            assert_eq!(parse(invalid), Err(EndpointError), "{invalid}");
-        }
     }
 }

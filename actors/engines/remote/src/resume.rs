@@ -6,28 +6,30 @@
 use serde_json::{Value, json};
 use starling_engine::SequenceRequest;
 
-use crate::protocol::EngineProtocol;
+use crate::protocol::json_fields::field_mut;
+use crate::server_api::ServerKind;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum ResumeMethod {
     /// The server takes the earlier output, if any, for prompt, which makes no difference.
     Prompt,
-    /// vLLM's KV connector restores the earlier output from the prompt; see `resume.py`.
+    /// The KV connector restores the earlier output from the prompt; see `resume.py`.
     Connector,
     /// The server runs the original request, and must generate the earlier output again.
     Regenerate,
 }
 
 impl ResumeMethod {
-    pub(crate) fn select(
-        protocol: EngineProtocol,
-        request: &SequenceRequest,
-        has_connector: bool,
-    ) -> Self {
-        if request.resumed_tokens == 0 || !depends_on_output(protocol, request) {
+    pub(crate) fn select(kind: ServerKind, request: &SequenceRequest, has_connector: bool) -> Self {
+        let connector = kind
+            .capabilities
+            .connector
+            .as_ref()
+            .filter(|_| has_connector);
+        if request.resumed_tokens == 0 || !depends_on_output(kind, request) {
             Self::Prompt
-        } else if has_connector && protocol == EngineProtocol::Vllm {
+        } else if connector.is_some_and(|connector| connector.restores_output) {
             Self::Connector
         } else {
             Self::Regenerate
@@ -36,23 +38,13 @@ impl ResumeMethod {
 }
 
 /// Returns whether the server's next token depends on where the prompt ends and the output begins.
-pub(crate) fn depends_on_output(protocol: EngineProtocol, request: &SequenceRequest) -> bool {
-    let is_sampler_affected = match protocol {
-        // llama.cpp's penalties also count the prompt.
-        EngineProtocol::LlamaCpp => !request.sampling.extra.is_empty(),
-        _ => request.sampling.depends_on_output(),
+pub(crate) fn depends_on_output(kind: ServerKind, request: &SequenceRequest) -> bool {
+    let is_sampler_affected = if kind.capabilities.penalizes_prompt {
+        !request.sampling.extra.is_empty()
+    } else {
+        request.sampling.depends_on_output()
     };
     request.pass_through.is_none() && (is_sampler_affected || request.structured_output.is_some())
-}
-
-/// Returns whether this vLLM release crashes on a CPU when it splits the prefill of a seeded request.
-/// Its API does not reveal the device.
-pub(crate) fn has_seed_bug(version: &str) -> bool {
-    let mut numbers = version.split('.').map(str::parse::<u32>);
-    matches!(
-        (numbers.next(), numbers.next()),
-        (Some(Ok(0)), Some(Ok(..34)))
-    )
 }
 
 /// Returns the request as it was before it had output.
@@ -68,6 +60,9 @@ pub(crate) fn original_request(request: &SequenceRequest) -> SequenceRequest {
 }
 
 /// Tells the KV connector how many tokens at the end of the prompt in `body` are output.
-pub(crate) fn mark_output(body: &mut Value, request: &SequenceRequest) {
-    body["kv_transfer_params"]["starling_resume"] = json!({"num_tokens": request.resumed_tokens});
+pub(crate) fn mark_output(kind: ServerKind, body: &mut Value, request: &SequenceRequest) {
+    if let Some(connector) = &kind.capabilities.connector {
+        let params = field_mut(body, connector.params_field);
+        params["starling_resume"] = json!({"num_tokens": request.resumed_tokens});
+    }
 }

@@ -5,7 +5,6 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
-use serde_json::Value;
 use starling_engine::identity::Checkpoint;
 use starling_engine::{SequenceId, SequenceRequest, Waker};
 use starling_kv::events::KvEvent;
@@ -17,11 +16,11 @@ use starling_protocol::pass_through::PassThroughRequest;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::checkpoint_identity::CheckpointSource;
-use crate::discovery::ServerMetadata;
 use crate::http::HttpClient;
 use crate::options::ServerOptions;
-use crate::protocol::EngineProtocol;
 use crate::protocol::types::{HttpRequest, ResponseChunk, ResponseParser};
+use crate::server_api::ServerKind;
+use crate::server_api::metadata::ServerMetadata;
 use crate::server_metrics::ServerLoad;
 use crate::server_state::ServerState;
 use crate::server_state::report::StateReport;
@@ -30,9 +29,6 @@ use crate::tokenizer::TextCodec;
 /// Minimum interval between engine wakeups for decode tokens. The tokens of one engine step arrive on
 /// separate connections; batching them amortizes the thread wakeup and the network write.
 const BATCH_INTERVAL: Duration = Duration::from_millis(1);
-
-/// Timeout of each request that accompanies a health check.
-pub(crate) const POLL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Model metadata fetched when the server becomes available.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -65,6 +61,9 @@ pub(crate) struct IoRequest {
     pub(crate) adapter_files: Option<Arc<Checkpoint>>,
     /// Whether a new health check must confirm the server's weights first.
     pub(crate) needs_confirmation: bool,
+    /// Whether the request belongs to a KV handoff between two servers. Repeating it could read
+    /// blocks that the prefill server has already freed.
+    pub(crate) is_single_use: bool,
     pub(crate) http_request: HttpRequest,
     pub(crate) parser: Box<dyn ResponseParser>,
     /// Holds the client's fields, which are sent along with those of `http_request`.
@@ -88,6 +87,7 @@ impl IoRequest {
             has_adapter: sequence.adapter.is_some(),
             adapter_files: None,
             needs_confirmation: false,
+            is_single_use: false,
             http_request,
             parser,
             pass_through: None,
@@ -99,7 +99,7 @@ impl IoRequest {
 }
 
 pub(crate) struct TaskContext {
-    pub(crate) protocol: EngineProtocol,
+    pub(crate) kind: ServerKind,
     pub(crate) client: Arc<HttpClient>,
     pub(crate) codec: Arc<TextCodec>,
     /// Seed of the KV block hashes for requests without a cache salt.
@@ -127,20 +127,9 @@ pub(crate) struct TaskContext {
 }
 
 impl TaskContext {
-    /// Fetches an optional endpoint. Returns null if the server does not offer it, and `None` after
-    /// a failure that may clear up.
-    pub(crate) async fn poll_json(&self, path: &str) -> Option<Value> {
-        match self.client.get(path, POLL_TIMEOUT).await.ok()? {
-            (200, body) => Some(serde_json::from_slice(&body).unwrap_or_default()),
-            // The route is missing, or a proxy redirects or denies it.
-            (300..=405 | 501, _) => Some(Value::Null),
-            _ => None,
-        }
-    }
-
-    /// Prefixes `error` with the server's protocol and URL.
+    /// Prefixes `error` with the server's kind and URL.
     pub(crate) fn describe_error(&self, error: impl std::fmt::Display) -> String {
-        format!("{} at {}: {error}", self.protocol, self.options.url)
+        format!("{} at {}: {error}", self.kind, self.options.url)
     }
 }
 

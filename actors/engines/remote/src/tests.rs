@@ -20,6 +20,7 @@ use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 use starling_protocol::structured_output::StructuredOutput;
 
 use super::*;
+use crate::servers::tests::{LLAMA_CPP, OPENAI, SGLANG, VLLM};
 
 mod control;
 #[path = "../../../../tests/system/support/fake_engine.rs"]
@@ -92,9 +93,9 @@ fn model_dir() -> tempfile::TempDir {
     folder
 }
 
-pub(crate) fn server_options(protocol: EngineProtocol, url: &str) -> ServerOptions {
+pub(crate) fn server_options(kind: ServerKind, url: &str) -> ServerOptions {
     ServerOptions {
-        protocol,
+        kind,
         url: url.parse().expect("valid URL"),
         rank: None,
         native_disagg: None,
@@ -113,7 +114,7 @@ pub(crate) fn server_options(protocol: EngineProtocol, url: &str) -> ServerOptio
 
 fn discover(server: &ServerOptions) -> ServerMetadata {
     let runtime = tokio::runtime::Runtime::new().expect("runtime should start");
-    let discovery = ServerMetadata::discover(server, Some(server.protocol), |reason| {
+    let discovery = discover_server(server, Some(server.kind), |reason| {
         panic!("server is not ready: {reason}")
     });
     runtime.block_on(discovery).expect("settings are valid")
@@ -134,14 +135,14 @@ struct Fixture {
 }
 
 impl Fixture {
-    fn new(protocol: EngineProtocol, server: &FakeEngine, events: bool, replay: bool) -> Self {
+    fn new(kind: ServerKind, server: &FakeEngine, events: bool, replay: bool) -> Self {
         let endpoint = |address: std::net::SocketAddr| {
             format!("tcp://{address}").parse().expect("valid endpoint")
         };
         let server = ServerOptions {
             events: events.then(|| endpoint(server.events)),
             replay: replay.then(|| endpoint(server.replay)),
-            ..server_options(protocol, &server.url())
+            ..server_options(kind, &server.url())
         };
         Self::with_options(&server)
     }
@@ -175,8 +176,8 @@ impl Fixture {
         }
     }
 
-    fn connect(protocol: EngineProtocol, server: &FakeEngine) -> Self {
-        let mut fixture = Self::new(protocol, server, false, false);
+    fn connect(kind: ServerKind, server: &FakeEngine) -> Self {
+        let mut fixture = Self::new(kind, server, false, false);
         fixture.step_until("engine is available", |fixture| {
             fixture.engine.check_available().is_ok()
         });
@@ -270,55 +271,51 @@ fn to_u64(prompt: &[TokenId]) -> Vec<u64> {
 
 #[test]
 fn token_protocols_relay_server_output() {
-    for protocol in [
-        EngineProtocol::Vllm,
-        EngineProtocol::Sglang,
-        EngineProtocol::LlamaCpp,
-    ] {
+    for kind in [VLLM, SGLANG, LLAMA_CPP] {
         let server = FakeEngine::start();
-        let mut fixture = Fixture::connect(protocol, &server);
+        let mut fixture = Fixture::connect(kind, &server);
         let prompt = prompt(40);
 
         for id in 1..=2 {
             assert_eq!(
                 fixture.run_request(request(id, &prompt)),
                 FinishReason::Length,
-                "{protocol}"
+                "{kind}"
             );
             assert_eq!(
                 fixture.tokens(id),
                 expected_tokens(&to_u64(&prompt), 8),
-                "{protocol}"
+                "{kind}"
             );
         }
         assert_eq!(
             (fixture.cached_tokens(1), fixture.cached_tokens(2)),
             (Some(0), Some(32)),
-            "{protocol}"
+            "{kind}"
         );
 
         server.set_fault(InjectedFault::Stop(3, 257));
         assert_eq!(
             fixture.run_request(request(3, &prompt)),
             FinishReason::Stop,
-            "{protocol}"
+            "{kind}"
         );
         assert_eq!(
             (fixture.tokens(3).len(), fixture.tokens(3)[3]),
             (4, 257),
-            "{protocol}"
+            "{kind}"
         );
 
         let load = fixture.engine.load();
         assert_eq!(
             (load.running, load.waiting, load.prefill_tokens),
             (0, 0, 0),
-            "{protocol}"
+            "{kind}"
         );
         assert_eq!(
             (load.tokens_generated, load.tokens_cached),
             (20, 64),
-            "{protocol}"
+            "{kind}"
         );
 
         fixture.step_until("all responses are closed", |_| {
@@ -331,7 +328,7 @@ fn token_protocols_relay_server_output() {
 fn sglang_incremental_streaming_is_supported() {
     let server = FakeEngine::start();
     server.shared.cumulative_output.store(0, Ordering::SeqCst);
-    let mut fixture = Fixture::connect(EngineProtocol::Sglang, &server);
+    let mut fixture = Fixture::connect(SGLANG, &server);
     assert_eq!(
         fixture.run_request(request(1, &prompt(20))),
         FinishReason::Length
@@ -343,7 +340,7 @@ fn sglang_incremental_streaming_is_supported() {
 fn text_output_is_retokenized_and_eos_is_appended() {
     let server = FakeEngine::start();
     server.set_fault(InjectedFault::Stop(3, 257));
-    let mut fixture = Fixture::connect(EngineProtocol::OpenAi, &server);
+    let mut fixture = Fixture::connect(OPENAI, &server);
     let mut sequence = request(1, &prompt(20));
     sequence.stop.max_tokens = 40;
     assert_eq!(fixture.run_request(sequence), FinishReason::Stop);
@@ -366,7 +363,7 @@ fn text_output_is_retokenized_and_eos_is_appended() {
 #[test]
 fn resumed_request_is_sent_as_longer_prompt() {
     let server = FakeEngine::start();
-    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    let mut fixture = Fixture::connect(VLLM, &server);
     let full_output = expected_tokens(&to_u64(&prompt(20)), 8);
     let mut resumed_prompt = prompt(20);
     resumed_prompt.extend(full_output[..5].iter().map(|token| *token as TokenId));
@@ -389,7 +386,7 @@ fn resumed_request_is_sent_as_longer_prompt() {
 #[test]
 fn stop_tokens_are_enforced_locally() {
     let server = FakeEngine::start();
-    let mut fixture = Fixture::connect(EngineProtocol::LlamaCpp, &server);
+    let mut fixture = Fixture::connect(LLAMA_CPP, &server);
     let full_output = expected_tokens(&to_u64(&prompt(20)), 8);
     let mut sequence = request(1, &prompt(20));
     sequence.stop.token_ids = vec![full_output[2] as TokenId];
@@ -403,7 +400,7 @@ fn stop_tokens_are_enforced_locally() {
 #[test]
 fn logprobs_are_attached_to_tokens() {
     let server = FakeEngine::start();
-    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    let mut fixture = Fixture::connect(VLLM, &server);
     fixture.run_request(SequenceRequest {
         logprobs: Some(2),
         ..request(1, &prompt(5))
@@ -420,7 +417,7 @@ fn logprobs_are_attached_to_tokens() {
 #[test]
 fn top_logprobs_are_limited_to_the_requested_count() {
     let server = FakeEngine::start();
-    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    let mut fixture = Fixture::connect(VLLM, &server);
     fixture.run_request(SequenceRequest {
         logprobs: Some(1),
         ..request(1, &prompt(5))
@@ -432,7 +429,7 @@ fn top_logprobs_are_limited_to_the_requested_count() {
 #[test]
 fn serving_sglang_is_not_asked_to_generate_for_health_checks() {
     let server = FakeEngine::start();
-    let mut fixture = Fixture::connect(EngineProtocol::Sglang, &server);
+    let mut fixture = Fixture::connect(SGLANG, &server);
     let health_checks = || server.shared.health_checks.load(Ordering::SeqCst);
     let at_startup = health_checks();
     // Adapters are listed after each successful check.
@@ -446,7 +443,7 @@ fn serving_sglang_is_not_asked_to_generate_for_health_checks() {
 #[test]
 fn server_failures_map_to_typed_errors() {
     let server = FakeEngine::start();
-    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    let mut fixture = Fixture::connect(VLLM, &server);
     let cases = [
         (InjectedFault::Status(400), "as you wished", 0),
         (InjectedFault::Status(503), "as you wished", 1),
@@ -498,7 +495,7 @@ fn server_failures_map_to_typed_errors() {
 fn unloaded_adapter_is_not_a_worker_failure() {
     let server = FakeEngine::start();
     server.set_fault(InjectedFault::Status(404));
-    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    let mut fixture = Fixture::connect(VLLM, &server);
     fixture.run_request(SequenceRequest {
         adapter: Some("law".to_owned()),
         ..request(1, &prompt(5))
@@ -512,7 +509,7 @@ fn running_and_queued_requests_fail_when_their_adapter_changes() {
     let server = FakeEngine::start();
     server.set_fault(InjectedFault::Hang(0));
     server.set_adapters(&[("kept", "org/a"), ("swapped", "org/b"), ("gone", "org/c")]);
-    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    let mut fixture = Fixture::connect(VLLM, &server);
     fixture.step_until("adapters are listed", |fixture| fixture.adapters.len() == 3);
     for (id, name) in (0..).zip(["kept", "swapped", "gone"].repeat(2)) {
         fixture.submit(SequenceRequest {
@@ -530,9 +527,9 @@ fn running_and_queued_requests_fail_when_their_adapter_changes() {
 
 #[test]
 fn connections_are_reused() {
-    for protocol in [EngineProtocol::Vllm, EngineProtocol::Sglang] {
+    for kind in [VLLM, SGLANG] {
         let server = FakeEngine::start();
-        let mut fixture = Fixture::connect(protocol, &server);
+        let mut fixture = Fixture::connect(kind, &server);
         let connections = || server.shared.connections.load(Ordering::SeqCst);
         let at_startup = connections();
         for id in 0..20 {
@@ -540,7 +537,7 @@ fn connections_are_reused() {
         }
         // A request may overlap with a health check or with the end of the previous response.
         let opened = connections() - at_startup;
-        assert!(opened < 10, "{protocol}: {opened} connections");
+        assert!(opened < 10, "{kind}: {opened} connections");
     }
 }
 
@@ -548,7 +545,7 @@ fn connections_are_reused() {
 fn cancellation_closes_http_request() {
     let server = FakeEngine::start();
     server.set_fault(InjectedFault::Hang(2));
-    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    let mut fixture = Fixture::connect(VLLM, &server);
     fixture.submit(request(1, &prompt(20)));
     fixture.step_until("two tokens arrive", |fixture| fixture.tokens(1).len() == 2);
     assert_eq!(
@@ -567,7 +564,7 @@ fn cancellation_closes_http_request() {
 fn excess_requests_queue_locally_by_priority() {
     let server = FakeEngine::start();
     server.set_fault(InjectedFault::Hang(0));
-    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    let mut fixture = Fixture::connect(VLLM, &server);
 
     for id in 0..12 {
         let priority = if id == 11 { -1 } else { 0 };
@@ -610,7 +607,7 @@ fn excess_requests_queue_locally_by_priority() {
 #[test]
 fn llama_cpp_prompt_cache_is_disabled_once_it_holds_a_salted_prompt() {
     let server = FakeEngine::start();
-    let mut fixture = Fixture::connect(EngineProtocol::LlamaCpp, &server);
+    let mut fixture = Fixture::connect(LLAMA_CPP, &server);
 
     for (id, hash_seed) in [(1, fixture.seed), (2, HashSeed(6)), (3, fixture.seed)] {
         fixture
@@ -639,7 +636,7 @@ fn llama_cpp_prompt_cache_is_disabled_once_it_holds_a_salted_prompt() {
 #[test]
 fn invalid_requests_are_rejected() {
     let server = FakeEngine::start();
-    let mut fixture = Fixture::connect(EngineProtocol::LlamaCpp, &server);
+    let mut fixture = Fixture::connect(LLAMA_CPP, &server);
     let seed = fixture.seed;
     let with_seed = |request: SequenceRequest| SequenceRequest {
         hash_seed: seed,
@@ -667,7 +664,7 @@ fn invalid_requests_are_rejected() {
         })
     );
 
-    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    let mut fixture = Fixture::connect(VLLM, &server);
     let long = fixture.engine.submit(SequenceRequest {
         hash_seed: fixture.seed,
         ..request(1, &prompt(4_096))
@@ -697,7 +694,7 @@ fn invalid_requests_are_rejected() {
 fn outage_fails_requests_and_engine_recovers() {
     let server = FakeEngine::start();
     server.set_fault(InjectedFault::Hang(2));
-    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    let mut fixture = Fixture::connect(VLLM, &server);
     fixture.submit(request(1, &prompt(20)));
     fixture.step_until("two tokens arrive", |fixture| fixture.tokens(1).len() == 2);
 
@@ -759,7 +756,7 @@ fn is_cached(fixture: &Fixture, prompt: &[TokenId]) -> bool {
 #[test]
 fn kv_events_update_inventory() {
     let server = FakeEngine::start();
-    let mut fixture = Fixture::new(EngineProtocol::Vllm, &server, true, true);
+    let mut fixture = Fixture::new(VLLM, &server, true, true);
     let first = prompt(40);
     let second = prompt(70);
     fixture.step_until("engine is available", |fixture| {
@@ -797,7 +794,7 @@ fn kv_events_update_inventory() {
 #[test]
 fn gap_without_replay_or_disconnect_clears_inventory() {
     let server = FakeEngine::start();
-    let mut fixture = Fixture::new(EngineProtocol::Vllm, &server, true, false);
+    let mut fixture = Fixture::new(VLLM, &server, true, false);
     fixture.step_until("subscriber is connected", |fixture| {
         server.subscriber_count() == 1 && fixture.engine.check_available().is_ok()
     });
@@ -820,7 +817,7 @@ fn gap_without_replay_or_disconnect_clears_inventory() {
 #[test]
 fn malformed_kv_events_are_skipped() {
     let server = FakeEngine::start();
-    let mut fixture = Fixture::new(EngineProtocol::Vllm, &server, true, false);
+    let mut fixture = Fixture::new(VLLM, &server, true, false);
     fixture.step_until("subscriber is connected", |fixture| {
         server.subscriber_count() == 1 && fixture.engine.check_available().is_ok()
     });
@@ -834,7 +831,7 @@ fn malformed_kv_events_are_skipped() {
 #[test]
 fn recorded_vllm_events_map_to_router_hashes() {
     let server = FakeEngine::start();
-    let mut fixture = Fixture::new(EngineProtocol::Vllm, &server, true, false);
+    let mut fixture = Fixture::new(VLLM, &server, true, false);
     fixture.step_until("subscriber is connected", |fixture| {
         server.subscriber_count() == 1 && fixture.engine.check_available().is_ok()
     });

@@ -250,6 +250,7 @@ pub(super) fn card() -> ModelCard {
         hash_seed: HashSeed(0),
         processing: Default::default(),
         weights: Default::default(),
+        retokenizes_media_prompts: false,
     }
 }
 

@@ -24,6 +24,7 @@ fn capabilities(model: &str, block_size: u32) -> Capabilities {
             hash_seed: HashSeed(1),
             processing: Default::default(),
             weights: Default::default(),
+            retokenizes_media_prompts: false,
         },
         layout_digest: Some(1),
         limits: EngineLimits {

@@ -18,13 +18,13 @@ use super::formation::{
     Action, Allocator, Announcement, Formation, GroupRole, Member, Observation, Phase, StopReason,
     Ticket,
 };
-use crate::config::env_var;
 use crate::engines::managed::LaunchError;
 use crate::engines::managed::monitor::{CHECK_INTERVAL, EngineMonitor};
-use crate::engines::managed::plan::{GroupPlan, RankAssignment};
+use crate::engines::managed::options::env_var;
 use crate::engines::managed::process::{ACTOR_KIND, ProcessSpec, RunningEngine, restart_policy};
 use crate::engines::managed::resources::{RendezvousPorts, random};
 use crate::engines::managed::watchdog::Hang;
+use starling_backend_remote::{GroupPlan, RankAssignment};
 
 /// State that the node shares with the actor, and that survives the actor's restarts.
 pub(super) struct GroupContext {

@@ -21,8 +21,8 @@ use starling_cluster::supervision::{Handle, Restart, SupervisorError, child};
 use tokio::sync::watch;
 
 use super::monitor::EngineMonitor;
-use super::plan::GroupPlan;
 use super::process::ProcessSpec;
+use starling_backend_remote::GroupPlan;
 
 /// A node's membership in an engine group. Cheap to clone.
 #[derive(Clone, derive_more::Debug)]

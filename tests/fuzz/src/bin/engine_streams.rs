@@ -7,10 +7,9 @@ use std::sync::{Arc, LazyLock};
 
 use libfuzzer_sys::{fuzz_mutator, fuzz_target};
 use serde_json::{Value, json};
-use starling_backend_remote::EngineProtocol::{self, LlamaCpp, OpenAi, Sglang, Trtllm, Vllm};
-use starling_backend_remote::TextCodec;
 use starling_backend_remote::fuzzing::parse_response;
 use starling_backend_remote::sse::SseDecoder;
+use starling_backend_remote::{SERVERS, TextCodec};
 use starling_engine::{SequenceDelta, SequenceId, SequenceRequest};
 use starling_fuzz::json::JsonMutator;
 use starling_fuzz::model::{self, EOS};
@@ -20,13 +19,12 @@ use starling_kv::hash::HashSeed;
 use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
-const PROTOCOLS: &[EngineProtocol] = &[Vllm, Sglang, Trtllm, LlamaCpp, OpenAi];
 /// The vocabulary size of the recorded model.
 const VOCAB_SIZE: u32 = 49_152;
 const STOP_TOKEN: TokenId = 2;
 
 static EXAMPLES: LazyLock<Vec<Value>> =
-    LazyLock::new(|| seeds::json_literals(&["actors/engines/remote/src/protocol"]));
+    LazyLock::new(|| seeds::json_literals(&["actors/engines/remote/src/servers"]));
 static MUTATOR: LazyLock<JsonMutator> = LazyLock::new(|| JsonMutator::new(&EXAMPLES));
 static CODEC: LazyLock<Arc<TextCodec>> = LazyLock::new(|| {
     let codec = TextCodec::new(&model::bundle(&[]), &[EOS], VOCAB_SIZE);
@@ -48,7 +46,7 @@ fn add_seeds() {
 
             let request = build_request(0, 9);
             deltas.extend(parse_response(
-                *select(PROTOCOLS, protocol),
+                *select(SERVERS, protocol),
                 &request,
                 &CODEC,
                 &events,
@@ -62,7 +60,7 @@ fn add_seeds() {
         );
     }
 
-    for protocol in 0..PROTOCOLS.len() as u8 {
+    for protocol in 0..SERVERS.len() as u8 {
         for events in EXAMPLES.windows(2) {
             seeds::add([protocol, 1, 8], json!(events).to_string());
         }
@@ -80,7 +78,7 @@ fn add_seeds() {
 
 fn run(input: &[u8]) {
     let ([protocol, options, max_tokens], body) = split_input(input);
-    let protocol = *select(PROTOCOLS, protocol);
+    let protocol = *select(SERVERS, protocol);
     let request = build_request(options, u32::from(max_tokens % 16) + 1);
     // The mutator can edit a stream that is given as a JSON array of its events.
     let events = serde_json::from_slice(body).unwrap_or_else(|_| parse_events(body));
@@ -101,9 +99,9 @@ fn run(input: &[u8]) {
     if let Some(last) = last.filter(|last| last.finish == Some(FinishReason::Stop)) {
         assert!(!last.tokens.is_empty(), "the stop token is missing");
     }
-    match protocol {
-        Vllm if last.is_some() => check_vllm_output(&events, &output, max_tokens),
-        Sglang => check_sglang_counts(&events, &deltas),
+    match protocol.name() {
+        "vllm" if last.is_some() => check_vllm_output(&events, &output, max_tokens),
+        "sglang" => check_sglang_counts(&events, &deltas),
         _ => {}
     }
 }

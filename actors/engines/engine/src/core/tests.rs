@@ -57,6 +57,7 @@ fn engine(backend: DenseBackend) -> CoreEngine<DenseBackend> {
         hash_seed: HashSeed(1),
         processing: Default::default(),
         weights: Default::default(),
+        retokenizes_media_prompts: false,
     };
     let limits = EngineLimits {
         max_num_seqs: 4,

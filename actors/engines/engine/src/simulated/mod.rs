@@ -122,6 +122,7 @@ impl SimulatedModel {
             eos_ids: metadata.eos_ids,
             processing: Default::default(),
             weights: Default::default(),
+            retokenizes_media_prompts: false,
         };
 
         Ok(Self {

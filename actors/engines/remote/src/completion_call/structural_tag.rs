@@ -3,15 +3,15 @@
 //!
 //! If the server rejects the tag, the request is resent with its non-strict schemas relaxed.
 //!
-//! With `--reasoning-parser`, vLLM defers a grammar until it has seen the end of the reasoning, and
-//! `/v1/completions` neither reports nor overrides that. A one-token probe detects such a server,
-//! which gets the tag without its reasoning block. If the model then skips reasoning, the grammar
-//! would never apply, so the request is resent with an empty block appended to the prompt.
-//! A resumed request's earlier output shows whether it needs that block.
+//! A server may defer a grammar until it has seen the end of the reasoning, with no way to report
+//! or override that. A one-token probe detects such a server, which gets the tag without its
+//! reasoning block. If the model then skips reasoning, the grammar would never apply, so the request
+//! is resent with an empty block appended to the prompt. A resumed request's earlier output shows
+//! whether it needs that block.
 
 use std::sync::Arc;
 
-use serde_json::{Value, json};
+use serde_json::Value;
 use starling_engine::{SequenceError, SequenceRequest, SubmitError};
 use starling_protocol::sampling::SampledToken;
 use starling_protocol::structured_output::{
@@ -21,13 +21,11 @@ use starling_protocol::structured_output::{
 use super::{Attempt, parse_error_response, send};
 use crate::http::read_body;
 use crate::protocol::types::{ResponseChunk, ResponseError, ResponseParser, StreamEnd};
-use crate::protocol::{EngineProtocol, response_parser, structured_output};
 use crate::resume;
+use crate::server_api::constraint;
 use crate::task_context::{EventSender, IoRequest, TaskContext};
 use crate::tokenizer::TextCodec;
 
-/// The only output that the probe's grammar allows. No model starts its reasoning with it.
-const PROBE_OUTPUT: &str = "~";
 const REASONING_SKIPPED: &str = "the model skipped its reasoning";
 /// Bounds the whitespace that may precede the opening marker.
 const MAX_HELD_TOKENS: usize = 16;
@@ -85,14 +83,10 @@ fn prepare_request(
         Some(block) => Format::sequence([block.padding(), tag.format.clone()]).into(),
         None => StructuredOutput::Tag(Box::new(tag.clone())),
     };
-    structured_output::insert(
-        context.protocol,
-        &constraint,
-        &mut request.http_request.body,
-    )
-    .map_err(SequenceError::rejected)?;
+    constraint::insert(context.kind, &constraint, &mut request.http_request.body)
+        .map_err(SequenceError::rejected)?;
 
-    let inner = response_parser(context.protocol, sequence, &context.codec);
+    let inner = context.kind.api.response_parser(sequence, &context.codec);
     request.parser = match deferred {
         Some(block) if !block.is_open && sequence.resumed_tokens == 0 => Box::new(ReasoningGuard {
             inner,
@@ -112,26 +106,20 @@ async fn defers_grammar(
     context: &TaskContext,
     block: &ReasoningBlock,
 ) -> Result<bool, SequenceError> {
-    // SGLang defers only if the request sets `require_reasoning`.
-    if context.protocol != EngineProtocol::Vllm {
+    let Some(deferral) = &context.kind.capabilities.grammar_deferral else {
         return Ok(false);
-    }
-
+    };
     if let Some(known) = *context.defers_grammar.lock() {
         return Ok(known);
     }
 
-    let probe = json!({
-        "prompt": context.codec.encode(&block.begin).map_err(SequenceError::rejected)?,
-        "max_tokens": 1,
-        "temperature": 0,
-        "structured_outputs": {"choice": [PROBE_OUTPUT]},
-    });
+    let prompt = context.codec.encode(&block.begin);
+    let probe = (deferral.probe)(prompt.map_err(SequenceError::rejected)?);
 
     let unavailable = |error| SequenceError::Unavailable(context.describe_error(error));
     let mut response = context
         .client
-        .post("/v1/completions", &probe)
+        .post(probe.path, &probe.body)
         .await
         .map_err(unavailable)?;
     if response.status() != 200 {
@@ -140,8 +128,7 @@ async fn defers_grammar(
 
     let body = read_body(response).await.map_err(unavailable)?;
     let body: Value = serde_json::from_slice(&body).unwrap_or_default();
-    let output = body["choices"][0]["text"].as_str();
-    let defers = output.is_some_and(|text| text.trim() != PROBE_OUTPUT);
+    let defers = (deferral.is_deferred)(&body);
 
     *context.defers_grammar.lock() = Some(defers);
     Ok(defers)
@@ -173,13 +160,13 @@ fn append_empty_reasoning(
     let prompt = [prompt, &empty[..], output].concat();
     let context_length = context.expected.context_length.unwrap_or(u32::MAX) as usize;
     let remaining_context = context_length.saturating_sub(prompt.len());
-    body["max_tokens"] = json!(remaining_context.min(sequence.stop.max_tokens as usize));
-    body["prompt"] = json!(prompt);
+    let max_tokens = remaining_context.min(sequence.stop.max_tokens as usize);
 
-    // The parameters of a KV transfer describe the prompt without the block.
-    body["kv_transfer_params"] = Value::Null;
+    if let Some(deferral) = &context.kind.capabilities.grammar_deferral {
+        (deferral.replace_prompt)(body, prompt, max_tokens);
+    }
     if !output.is_empty() {
-        resume::mark_output(body, sequence);
+        resume::mark_output(context.kind, body, sequence);
     }
     Ok(())
 }

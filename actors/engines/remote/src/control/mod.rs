@@ -1,4 +1,4 @@
-//! Changes the adapters, weights and phase of vLLM or SGLang through the server's own API.
+//! Changes the adapters, weights and phase of a server through its own API.
 
 mod validation;
 
@@ -18,35 +18,21 @@ use starling_protocol::weights::WeightsTag;
 
 use self::validation::{check_adapter, check_checkpoint, rejected};
 use crate::checkpoint_identity::CheckpointSource;
-use crate::discovery::ServerMetadata;
+use crate::discovery::fetch_metadata;
 use crate::health::confirm_weights;
 use crate::http::{HttpClient, read_body};
-use crate::protocol::EngineProtocol;
+use crate::server_api::ServerKind;
+use crate::server_api::control::{ControlApi, Precondition};
 use crate::task_context::TaskContext;
 
-/// Each pair has vLLM's route, then SGLang's.
-const BEGIN_TRANSFER: [&str; 2] = ["/start_weight_update", "/begin_weight_update"];
-const END_TRANSFER: [&str; 2] = ["/finish_weight_update", "/end_weight_update"];
-const VLLM_TRANSFER_ROUTES: &[&str] = &[
-    "/init_weight_transfer_engine",
-    "/update_weights",
-    "/shutdown_weight_transfer_engine",
-];
-const SGLANG_TRANSFER_ROUTES: &[&str] = &[
-    "/init_weights_update_group",
-    "/update_weights_from_distributed",
-    "/update_weights_from_ipc",
-    "/update_weights_from_tensor",
-    "/destroy_weights_update_group",
-];
-
-/// vLLM is slow to answer its first `/server_info`.
+/// A server can be slow to answer the first request for its settings.
 const GET_TIMEOUT: Duration = Duration::from_secs(60);
 
 type Outcome = Result<String, ControlError>;
 
 pub(crate) struct ServerControl {
-    pub(crate) protocol: EngineProtocol,
+    pub(crate) kind: ServerKind,
+    pub(crate) api: &'static ControlApi,
     /// Has no connection pool, and so never repeats a request.
     pub(crate) client: HttpClient,
     pub(crate) is_loopback: bool,
@@ -79,9 +65,8 @@ impl EngineControl for ServerControl {
     }
 
     fn transfer_routes(&self) -> Vec<&'static str> {
-        let mut routes = vec![self.select(BEGIN_TRANSFER), self.select(END_TRANSFER)];
-        routes.extend_from_slice(self.select([VLLM_TRANSFER_ROUTES, SGLANG_TRANSFER_ROUTES]));
-        routes
+        let api = self.api;
+        [&[api.begin_transfer, api.end_transfer], api.transfer_routes].concat()
     }
 }
 
@@ -94,19 +79,19 @@ impl ServerControl {
                 self.load_adapter(&name, path).await?
             }
             EngineAction::UnloadAdapter(name) if self.has_adapter(&name) => {
-                let route = self.select(["/v1/unload_lora_adapter", "/unload_lora_adapter"]);
-                self.post(route, json!({"lora_name": name})).await?
+                let body = json!({"lora_name": name});
+                self.post(self.api.unload_adapter, body).await?
             }
             EngineAction::LoadAdapter { .. } | EngineAction::UnloadAdapter(_) => String::new(),
-            EngineAction::Pause => self.call(["/pause", "/pause_generation"]).await?,
-            EngineAction::Resume => self.call(["/resume", "/continue_generation"]).await?,
+            EngineAction::Pause => self.call(self.api.pause).await?,
+            EngineAction::Resume => self.call(self.api.resume).await?,
             EngineAction::LoadWeights(path) => self.load_weights(path).await?,
             EngineAction::DeclareWeights(tag) => self.declare(tag).await?,
             EngineAction::Sleep => self.sleep().await?,
             EngineAction::Wake => {
                 // The pause timeout applies again if the server fails to wake.
                 self.set_asleep(false);
-                self.call(["/wake_up", "/resume_memory_occupation"]).await?
+                self.call(self.api.wake).await?
             }
         };
         Ok(String::new())
@@ -118,8 +103,7 @@ impl ServerControl {
         let check = spawn_blocking(move || check_adapter(&path, &model));
         check.await.map_err(unavailable)??;
 
-        let route = self.select(["/v1/load_lora_adapter", "/load_lora_adapter"]);
-        match self.post(route, body).await {
+        match self.post(self.api.load_adapter, body).await {
             // Clients see the reason, so paths are removed.
             Err(ControlError::Rejected(reason)) => {
                 let mut words = reason.split(' ').filter(|word| !word.contains('/'));
@@ -130,9 +114,8 @@ impl ServerControl {
     }
 
     async fn check_weights(&self, path: Option<PathBuf>) -> Outcome {
-        let is_vllm = self.protocol == EngineProtocol::Vllm;
-        if is_vllm && self.get("/is_paused").await?["is_paused"].is_null() {
-            return Err(rejected("start vLLM with VLLM_SERVER_DEV_MODE=1"));
+        if let Some(precondition) = &self.api.update_precondition {
+            self.require(precondition).await?;
         }
 
         let model = self.find_startup_model().await?;
@@ -143,28 +126,24 @@ impl ServerControl {
 
     async fn load_weights(&self, path: Option<PathBuf>) -> Outcome {
         if self.has_open_transfer.swap(false, Ordering::Relaxed)
-            && let Err(error) = self.call(END_TRANSFER).await
+            && let Err(error) = self.call(self.api.end_transfer).await
         {
             tracing::warn!(%error, "failed to end an abandoned weight transfer");
         }
 
         let path = path.unwrap_or(self.find_startup_model().await?);
-        let route = self.select(["/collective_rpc", "/update_weights_from_disk"]);
-        let body = self.select([
-            json!({"method": "reload_weights", "kwargs": {"weights_path": path.to_str()}}),
-            json!({"model_path": path.to_str()}),
-        ]);
-        self.post(route, body).await
+        let request = (self.api.load_weights)(path.to_str());
+        self.post(request.path, request.body).await
     }
 
     async fn forward(&self, route: &str, body: &str) -> Outcome {
         // The engine also executes a call that is canceled.
-        if BEGIN_TRANSFER.contains(&route) {
+        if route == self.api.begin_transfer {
             self.has_open_transfer.store(true, Ordering::Relaxed);
         }
 
         let response = self.post(route, body.parse().map_err(rejected)?).await?;
-        if END_TRANSFER.contains(&route) {
+        if route == self.api.end_transfer {
             self.has_open_transfer.store(false, Ordering::Relaxed);
         }
         Ok(response)
@@ -172,30 +151,19 @@ impl ServerControl {
 
     async fn declare(&self, tag: WeightsTag) -> Outcome {
         if tag != WeightsTag::UNKNOWN && self.has_open_transfer.load(Ordering::Relaxed) {
-            let route = self.select(END_TRANSFER);
+            let route = self.api.end_transfer;
             return Err(rejected(format!("call {route} before the commit")));
         }
 
         let version = (tag != WeightsTag::default()).then(|| tag.to_string());
         let body = json!({"new_version": version.as_deref().unwrap_or("default")});
-        self.post("/update_weight_version", body).await
+        self.post(self.api.declare_version, body).await
     }
 
     async fn sleep(&self) -> Outcome {
-        let info = self.get("/server_info?config_format=json").await?;
-        let vllm = &info["vllm_config"];
-        let can_sleep = vllm["model_config"]["enable_sleep_mode"] == true
-            || vllm["device_config"]["device"] == "cpu"
-            || (info["enable_memory_saver"] == true && info["enable_weights_cpu_backup"] == true);
-        if !can_sleep {
-            return Err(rejected(self.select([
-                "start vLLM with --enable-sleep-mode and VLLM_SERVER_DEV_MODE=1",
-                "start SGLang with --enable-memory-saver and --enable-weights-cpu-backup",
-            ])));
-        }
-
-        let routes = ["/sleep?level=1", "/release_memory_occupation"];
-        self.call(routes).await.inspect(|_| self.set_asleep(true))
+        self.require(&self.api.sleep_precondition).await?;
+        let result = self.call(self.api.sleep).await;
+        result.inspect(|_| self.set_asleep(true))
     }
 
     fn set_asleep(&self, is_asleep: bool) {
@@ -216,26 +184,24 @@ impl ServerControl {
 
     /// Asks the server, which may have restarted with another model.
     async fn find_startup_model(&self) -> Result<PathBuf, ControlError> {
-        let metadata = ServerMetadata::fetch(&self.client, Some(self.protocol)).await;
+        let metadata = fetch_metadata(&self.client, Some(self.kind)).await;
         let path = metadata.map_err(unavailable)?.model_path;
         Ok(self.source.resolve(path.as_deref()))
     }
 
-    fn select<T>(&self, [vllm, sglang]: [T; 2]) -> T {
-        match self.protocol {
-            EngineProtocol::Sglang => sglang,
-            _ => vllm,
-        }
-    }
-
-    async fn get(&self, route: &str) -> Result<Value, ControlError> {
-        let response = self.client.get(route, GET_TIMEOUT).await;
+    async fn require(&self, precondition: &Precondition) -> Result<(), ControlError> {
+        let response = self.client.get(precondition.route, GET_TIMEOUT).await;
         let (_, body) = response.map_err(unavailable)?;
-        Ok(serde_json::from_slice(&body).unwrap_or_default())
+
+        let answer = serde_json::from_slice(&body).unwrap_or_default();
+        if !(precondition.is_met)(&answer) {
+            return Err(rejected(precondition.remedy));
+        }
+        Ok(())
     }
 
-    async fn call(&self, routes: [&str; 2]) -> Outcome {
-        self.post(self.select(routes), json!({})).await
+    async fn call(&self, route: &str) -> Outcome {
+        self.post(route, json!({})).await
     }
 
     async fn post(&self, route: &str, body: Value) -> Outcome {
@@ -245,15 +211,12 @@ impl ServerControl {
         let text = String::from_utf8_lossy(&bytes).into_owned();
 
         let answer: Value = text.parse().unwrap_or_default();
-        // SGLang's whole answer would list the other adapters.
+        // The whole answer may list the other adapters.
         let reason = answer["error_message"].as_str().unwrap_or(&text);
-        match status {
-            200 if answer["success"] != false => Ok(text),
-            404 if route == "/pause" => Err(rejected("start vLLM with VLLM_SERVER_DEV_MODE=1")),
-            401 | 403 => Err(rejected(self.select([
-                "put vLLM's --api-key in --engine-api-key-file",
-                "start SGLang with --admin-api-key, and put that key in --engine-api-key-file",
-            ]))),
+        match (status, &self.api.update_precondition) {
+            (200, _) if answer["success"] != false => Ok(text),
+            (404, Some(unmet)) if route == self.api.pause => Err(rejected(unmet.remedy)),
+            (401 | 403, _) => Err(rejected(self.api.key_remedy)),
             _ => Err(rejected(format!("the engine refused: {reason:.500}"))),
         }
     }

@@ -1,4 +1,4 @@
-//! Tracks the LoRA adapters that vLLM or SGLang lists in `/v1/models`.
+//! Tracks the LoRA adapters that a server lists in `/v1/models`.
 //!
 //! A name can be reloaded with other weights, so each adapter also has a digest, which is part of
 //! its KV block hashes. The digest covers the adapter's files if this process can read them, and

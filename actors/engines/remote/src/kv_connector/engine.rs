@@ -1,4 +1,4 @@
-//! Adds KV transfer and offloading to a remote vLLM or SGLang engine.
+//! Adds KV transfer and offloading to a remote engine.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,8 +33,8 @@ use super::registration::Registrar;
 use super::self_check::SelfCheck;
 use super::startup_gate::{StartupGate, StartupStage};
 use crate::engine::RemoteEngine;
-use crate::protocol::EngineProtocol;
 use crate::sequence::is_self_check;
+use crate::server_api::capabilities::ConnectorSupport;
 
 /// How long a cutover waits for the engine to ask for a save of the sequence's latest blocks.
 const CUTOVER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -66,6 +66,7 @@ impl SequenceProgress {
 
 pub(crate) struct ConnectorEngine {
     inner: RemoteEngine,
+    support: &'static ConnectorSupport,
     socket: Arc<ConnectorSocket>,
     identity: IdentityOptions,
     tiers: OffloadOptions,
@@ -90,6 +91,7 @@ pub(crate) struct ConnectorEngine {
 impl ConnectorEngine {
     pub(crate) fn new(
         mut inner: RemoteEngine,
+        support: &'static ConnectorSupport,
         worker: u16,
         socket: Arc<ConnectorSocket>,
         identity: IdentityOptions,
@@ -99,6 +101,7 @@ impl ConnectorEngine {
         let gauge = |metric: Metric| metrics::gauge!(metric.name(), "worker" => worker.to_string());
         Self {
             inner,
+            support,
             socket,
             identity,
             tiers: OffloadOptions::default(),
@@ -210,7 +213,7 @@ impl ConnectorEngine {
         match self.gate.expire(now) {
             None => {}
             Some(StartupStage::Connection) => {
-                let reason = "no KV connector has registered yet; serving without it. Check vLLM's --kv-transfer-config or SGLang's --unified-cache-external-linker-config. A data-parallel rank on another machine cannot use the connector";
+                let reason = "no KV connector has registered yet; serving without it. Check that the engine's flags load the connector and name this socket. A data-parallel rank on another machine cannot use the connector";
                 tracing::warn!(socket = %self.socket.path.display(), "{reason}");
                 self.new_status = Some(ConnectorStatus::Off(reason.to_owned()));
             }
@@ -588,8 +591,7 @@ impl KvCache for ConnectorEngine {
 
         let timeout = if blocks.is_copying(id) {
             CUTOVER_SAVE_TIMEOUT
-        } else if self.inner.protocol == EngineProtocol::Sglang && !sequence.is_prefill_only {
-            // SGLang saves a request's output only when the request ends.
+        } else if !self.support.saves_running_output && !sequence.is_prefill_only {
             Duration::ZERO
         } else {
             CUTOVER_IDLE_TIMEOUT

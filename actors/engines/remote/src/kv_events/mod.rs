@@ -1,6 +1,32 @@
 //! Tracks the server's prefix cache through its KV events.
 
 pub(crate) mod cached_blocks;
-pub(crate) mod subscriber;
-pub(crate) mod trtllm;
+mod subscriber;
 mod zmtp;
+
+use std::sync::Arc;
+
+use starling_kv::engine_events::EventTranslator;
+
+use self::subscriber::MAX_TRACKED_BLOCKS;
+use crate::server_api::capabilities::KvEventSource;
+use crate::task_context::{EventSender, IoEvent, TaskContext};
+
+/// Sends the server's KV events to the engine until the runtime shuts down.
+pub(crate) async fn follow(context: Arc<TaskContext>, sender: EventSender) {
+    let create_poller = match context.kind.capabilities.kv_events {
+        None => return,
+        Some(KvEventSource::Zmq) => return subscriber::run(context, sender).await,
+        Some(KvEventSource::Polled(create_poller)) => create_poller,
+    };
+
+    let block_size = context.expected.block_size as usize;
+    let translator = EventTranslator::new(context.hash_seed, block_size, MAX_TRACKED_BLOCKS);
+    let mut poller = create_poller(translator, block_size);
+    loop {
+        let events = poller.poll(&context.client).await;
+        if !events.is_empty() {
+            sender.send(IoEvent::KvEvents(events)).await;
+        }
+    }
+}

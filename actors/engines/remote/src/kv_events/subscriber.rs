@@ -25,9 +25,9 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::zmtp;
 use super::zmtp::{Decoder, SocketType, ZmtpItem};
+use crate::addresses::ZmqEndpoint;
 use crate::http::is_loopback_host;
 use crate::listener_verifier::ListenerVerifier;
-use crate::options::ZmqEndpoint;
 use crate::protocol::json_fields::seed_from_salt;
 use crate::task_context::{EventSender, IoEvent, TaskContext};
 

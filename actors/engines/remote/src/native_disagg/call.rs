@@ -18,14 +18,15 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout_at;
 
 use super::cache_epochs::CacheEpochs;
-use super::params;
 use crate::completion_call;
 use crate::http::read_body;
 use crate::options::NativeDisaggOptions;
-use crate::protocol::json_fields::{epoch_salt, parse_count, parse_token_ids, without_logprobs};
-use crate::protocol::media;
+use crate::protocol::json_fields::{
+    epoch_salt, merge, parse_count, parse_token_ids, without_logprobs,
+};
 use crate::protocol::types::{HttpRequest, ResponseChunk, StreamEnd};
-use crate::protocol::{EngineProtocol, response_parser};
+use crate::server_api::disagg::{DisaggProtocol, PullProtocol, PushProtocol};
+use crate::server_api::requests::convert_media;
 use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
 use crate::watchdog::PROBE_ID;
 
@@ -38,6 +39,7 @@ const LEASE_MARGIN_DIVISOR: u32 = 5;
 pub(crate) struct NativeCall {
     pub(super) phase: Option<NativePhase>,
     pub(super) options: Arc<NativeDisaggOptions>,
+    pub(super) protocol: &'static DisaggProtocol,
     pub(super) epochs: Arc<Mutex<CacheEpochs>>,
     /// See [`crate::server_state::StateTracker::cache_epoch`].
     pub(super) weights_epoch: u64,
@@ -55,27 +57,21 @@ impl NativeCall {
         sender: &EventSender,
         canceled: oneshot::Receiver<()>,
     ) {
-        let result = match self.phase.take() {
-            phase if context.protocol == EngineProtocol::Sglang => tokio::select! {
+        let result = match (self.protocol, self.phase.take()) {
+            (DisaggProtocol::Push(push), phase) => tokio::select! {
                 _ = canceled => return,
-                result = self.run_sglang(context, request, phase, sender) => result,
+                result = self.run_paired(push, context, request, phase, sender) => result,
             },
-            Some(NativePhase::Prefill(on_ticket)) => tokio::select! {
+            (DisaggProtocol::Pull(pull), Some(NativePhase::Prefill(on_ticket))) => tokio::select! {
                 _ = canceled => return,
-                result = self.prefill(context, request.http_request, on_ticket, sender) => result,
+                result = self.prefill(pull, context, request.http_request, on_ticket, sender) => result,
             },
-            Some(NativePhase::Decode(ticket)) => {
-                self.generate(
-                    context,
-                    request.http_request,
-                    Some(ticket),
-                    sender,
-                    canceled,
-                )
-                .await
-            }
-            None => {
-                self.generate(context, request.http_request, None, sender, canceled)
+            (DisaggProtocol::Pull(_), phase) => {
+                let ticket = match phase {
+                    Some(NativePhase::Decode(ticket)) => Some(ticket),
+                    _ => None,
+                };
+                self.generate(context, request.http_request, ticket, sender, canceled)
                     .await
             }
         };
@@ -90,10 +86,10 @@ impl NativeCall {
         }
     }
 
-    /// SGLang runs both phases at once, and the prefill server writes to the decode server's blocks.
-    /// No lease can expire during the transfer.
-    async fn run_sglang(
+    /// Runs one of two phases that start at once. No lease can expire during their transfer.
+    async fn run_paired(
         &self,
+        protocol: &PushProtocol,
         context: &TaskContext,
         mut request: IoRequest,
         phase: Option<NativePhase>,
@@ -104,7 +100,7 @@ impl NativeCall {
                 let address = self.options.bootstrap.as_ref();
                 let address =
                     address.ok_or_else(|| unavailable("--native-bootstrap-address is not set"))?;
-                let params = params::bootstrap_params(address, context.options.rank);
+                let params = (protocol.pair_params)(address, context.options.rank);
                 on_ticket(params.to_string());
                 params
             }
@@ -113,30 +109,36 @@ impl NativeCall {
                     unavailable("the request was queued for longer than --native-lease-secs")
                 })?
             }
-            None if request.id == PROBE_ID => params::sglang_probe_params(),
+            None if request.id == PROBE_ID => (protocol.probe_params)(),
             None => {
                 return Err(unavailable(
-                    "a disaggregated SGLang server cannot run both phases",
+                    "a disaggregated server of this kind cannot run both phases",
                 ));
             }
         };
 
-        params::merge(&mut request.http_request.body, params);
+        merge(&mut request.http_request.body, params);
+        request.is_single_use = true;
         completion_call::run(context, request, sender).await;
         Ok(())
     }
 
     async fn prefill(
         &self,
+        protocol: &PullProtocol,
         context: &TaskContext,
         mut request: HttpRequest,
         on_ticket: TicketCallback,
         sender: &EventSender,
     ) -> Result<(), SequenceError> {
-        params::merge(&mut request.body, params::prefill_params(context.protocol));
-        let epoch = self.begin_request(context, &mut request, None);
+        merge(&mut request.body, (protocol.prefill_params)());
+        // Servers return the transfer parameters only in unstreamed responses.
+        request.body["stream"] = false.into();
+        request.body["stream_options"] = Value::Null;
+
+        let epoch = self.begin_request(&mut request, None);
         // The decode worker checks the prompt.
-        if let Some((converted, _)) = media::convert(&request, &self.sequence.media)? {
+        if let Some((converted, _)) = convert_media(context.kind, &request, &self.sequence.media)? {
             request = converted;
         }
 
@@ -147,6 +149,7 @@ impl NativeCall {
 
         let mut response = context
             .client
+            .without_pool()
             .post(request.path, &request.body)
             .await
             .map_err(transport_error)?;
@@ -154,14 +157,13 @@ impl NativeCall {
             return Err(if self.sequence.media.is_empty() {
                 completion_call::parse_error_response(&mut response).await
             } else {
-                completion_call::parse_media_error(&mut response).await
+                completion_call::parse_media_error(context.kind, &mut response).await
             });
         }
 
         let body = read_body(response).await.map_err(transport_error)?;
         let response: Value = serde_json::from_slice(&body).unwrap_or_default();
-        if let Some(params) =
-            params::decode_params(context.protocol, &response).map_err(unavailable)?
+        if let Some(params) = (protocol.decode_params)(&response).map_err(unavailable)?
             && self.confirm_request(epoch, None)
         {
             on_ticket(params.to_string());
@@ -196,10 +198,16 @@ impl NativeCall {
             let deadline = ticket
                 .take()
                 .and_then(|ticket| self.attach_ticket(ticket, &mut http_request));
-            let epoch = self.begin_request(context, &mut http_request, deadline);
+            let epoch = self.begin_request(&mut http_request, deadline);
 
-            let parser = response_parser(context.protocol, &self.sequence, &context.codec);
-            let request = IoRequest::new(&self.sequence, http_request, parser);
+            let parser = context
+                .kind
+                .api
+                .response_parser(&self.sequence, &context.codec);
+            let request = IoRequest {
+                is_single_use: deadline.is_some(),
+                ..IoRequest::new(&self.sequence, http_request, parser)
+            };
             let (events, chunks) = mpsc::channel(1);
             let mut response = ChunkStream {
                 chunks,
@@ -254,7 +262,7 @@ impl NativeCall {
             record_recompute("expired_in_queue");
             return None;
         };
-        params::merge(&mut request.body, params);
+        merge(&mut request.body, params);
         Some(expires_at)
     }
 
@@ -287,15 +295,11 @@ impl NativeCall {
         None
     }
 
-    /// Salts a vLLM request with the current cache epoch and returns it. TensorRT-LLM needs none:
-    /// it fetches blocks by request ID, so a late read fails instead of returning other data.
-    fn begin_request(
-        &self,
-        context: &TaskContext,
-        request: &mut HttpRequest,
-        deadline: Option<Instant>,
-    ) -> Option<u64> {
-        (context.protocol == EngineProtocol::Vllm).then(|| {
+    /// Salts a request with the current cache epoch and returns it, if the server needs epochs.
+    fn begin_request(&self, request: &mut HttpRequest, deadline: Option<Instant>) -> Option<u64> {
+        let needs_epochs =
+            matches!(self.protocol, DisaggProtocol::Pull(pull) if pull.has_unsafe_late_reads);
+        needs_epochs.then(|| {
             let mut epochs = self.epochs.lock();
             let epoch = epochs
                 .partition(&self.sequence, Instant::now())
@@ -358,6 +362,7 @@ fn record_recompute(reason: &'static str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::servers::tests::VLLM;
     use crate::tests::request;
 
     #[test]
@@ -366,6 +371,7 @@ mod tests {
         for (delay_secs, is_sent) in [(500, true), (900, false)] {
             let call = NativeCall {
                 phase: None,
+                protocol: VLLM.capabilities.native_disagg.as_ref().unwrap(),
                 options: Arc::new(NativeDisaggOptions {
                     group: "main".to_owned(),
                     lease,

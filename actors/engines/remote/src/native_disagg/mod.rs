@@ -1,12 +1,10 @@
-//! Drives the servers' own disaggregation: vLLM's `kv_transfer_params`, SGLang's bootstrap rooms
-//! and TensorRT-LLM's `disaggregated_params`.
+//! Drives a server's own disaggregation.
 //!
-//! [`params`] has the request fields, [`call`] enforces the leases, and [`cache_epochs`]
-//! invalidates blocks that may have been read after their lease expired.
+//! [`call`] enforces the leases, and [`cache_epochs`] invalidates blocks that may have been read
+//! after their lease expired.
 
 mod cache_epochs;
 pub(crate) mod call;
-mod params;
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,10 +17,12 @@ use starling_engine::native_disagg::NativePhase;
 use starling_engine::{SequenceId, SequenceRequest};
 
 use crate::options::{NativeDisaggOptions, ServerOptions};
+use crate::server_api::disagg::DisaggProtocol;
 
 /// One engine's disaggregation state.
 pub(crate) struct NativeDisagg {
     options: Option<Arc<NativeDisaggOptions>>,
+    protocol: Option<&'static DisaggProtocol>,
     epochs: Arc<Mutex<CacheEpochs>>,
     /// The phases of disaggregated sequences that have not been sent to the server yet.
     pub(crate) waiting: HashMap<SequenceId, NativePhase>,
@@ -32,6 +32,7 @@ impl NativeDisagg {
     pub(crate) fn new(server: &ServerOptions) -> Self {
         Self {
             options: server.native_disagg.clone().map(Arc::new),
+            protocol: server.kind.capabilities.native_disagg.as_ref(),
             // Use a random epoch: a worker restart loses the epochs but not the server's cache.
             epochs: Arc::new(Mutex::new(CacheEpochs::new(rand::random()))),
             waiting: HashMap::new(),
@@ -59,6 +60,7 @@ impl NativeDisagg {
         Some(Box::new(NativeCall {
             phase: self.waiting.remove(&sequence.id),
             options: self.options.clone()?,
+            protocol: self.protocol?,
             epochs: self.epochs.clone(),
             weights_epoch,
             sequence: sequence.clone(),

@@ -5,113 +5,54 @@ use std::sync::Arc;
 use bytes::Bytes;
 use serde_json::json;
 use starling_engine::{SequenceError, SequenceRequest};
-use starling_protocol::extra_params::LLAMA_CPP_PARAMS;
 use starling_protocol::multipart::FormWriter;
-use starling_protocol::pass_through::{
-    EXPAND_MEDIA, EngineApi, NAMED_TOOL_CHOICE, PassThroughRequest, ProcessingMode,
-};
+use starling_protocol::pass_through::{EngineApi, PassThroughRequest, ProcessingMode};
 
-use crate::protocol::EngineProtocol;
-use crate::protocol::json_fields::{cache_salt, classify_error};
+use crate::protocol::json_fields::classify_error;
 use crate::protocol::types::{HttpRequest, RequestContext, RequestError};
+use crate::server_api::ServerKind;
 
 /// Returns the fields that the worker adds to the client's. Fails if the server would silently
 /// ignore part of the request.
 pub(crate) fn build_request(
-    protocol: EngineProtocol,
+    kind: ServerKind,
     sequence: &SequenceRequest,
     request: &PassThroughRequest,
     context: &RequestContext<'_>,
 ) -> Result<HttpRequest, RequestError> {
-    if let Some(name) = find_unsupported(protocol, request) {
-        return Err(RequestError::Unsupported(name.to_owned(), protocol));
+    if let Some(name) = find_unsupported(kind, request) {
+        return Err(RequestError::Unsupported(name.to_owned(), kind.name));
     }
 
     let mut body = json!({"model": context.model});
-    match &sequence.adapter {
-        Some(adapter) if protocol == EngineProtocol::Sglang => body["lora_path"] = json!(adapter),
-        Some(adapter) => body["model"] = json!(adapter),
-        None => {}
-    }
-
     if request.api.is_generation() {
         body["stream"] = json!(true);
         body["stream_options"] = json!({"include_usage": true});
-        if matches!(protocol, EngineProtocol::Vllm | EngineProtocol::Sglang) {
-            // A canceled request never receives the final usage, but must still be charged.
-            body["stream_options"]["continuous_usage_stats"] = json!(true);
-        }
         if !sequence.sampling.is_seed_generated {
             body["seed"] = json!(sequence.sampling.seed & (u64::MAX >> 1));
         }
     }
 
-    if protocol == EngineProtocol::LlamaCpp {
-        body["cache_prompt"] = json!(!context.has_salted_prompts);
-    } else if let Some(salt) = cache_salt(sequence, context.seed) {
-        body["cache_salt"] = json!(salt);
-        if protocol == EngineProtocol::Sglang {
-            body["extra_key"] = json!(salt);
-        }
-    }
-
-    let path = match (request.api, protocol) {
-        (EngineApi::Classify, EngineProtocol::Sglang) => "/v1/classify",
-        // SGLang's `/tokenize` does not expand placeholders.
-        (EngineApi::Tokenize, EngineProtocol::Sglang) if request.expands_media() => {
-            body["max_tokens"] = json!(1);
-            body["return_prompt_token_ids"] = json!(true);
-            // Routers cannot identify this prompt's blocks, so no other prompt may build on them.
-            body["cache_salt"] = json!(format!("probe-{}", sequence.id.0));
-            EngineApi::Chat.path()
-        }
-        (api, _) => api.path(),
-    };
-    Ok(HttpRequest { path, body })
+    let path = request.api.path();
+    let mut http_request = HttpRequest { path, body };
+    kind.api
+        .complete_pass_through(&mut http_request, sequence, context);
+    Ok(http_request)
 }
 
-/// Returns the endpoint or the first field that the server does not implement as vLLM does.
-fn find_unsupported(protocol: EngineProtocol, request: &PassThroughRequest) -> Option<&str> {
-    use EngineProtocol::{LlamaCpp, Sglang, Trtllm, Vllm};
-
-    if request.api.is_tokenization() && !matches!(protocol, Vllm | Sglang) {
+/// Returns the endpoint or the first field that the server does not implement.
+fn find_unsupported(kind: ServerKind, request: &PassThroughRequest) -> Option<&str> {
+    if !kind.api.serves(request.api) {
         return Some(request.api.path());
     }
-
-    // SGLang serves a different API under this path.
-    if request.api == EngineApi::Score && protocol == Sglang {
-        return Some(request.api.path());
-    }
-
-    let is_supported = |field: &str| match field {
-        "no_stop_trim" | "instruct" => protocol == Sglang,
-        "repeat_penalty" => protocol == LlamaCpp,
-        "echo" => {
-            protocol == Vllm || (protocol != LlamaCpp && request.api == EngineApi::Completions)
-        }
-        NAMED_TOOL_CHOICE | "dimensions" => protocol != LlamaCpp,
-        "top_k" | "min_p" | "ignore_eos" => matches!(protocol, Vllm | Sglang | Trtllm | LlamaCpp),
-        "repetition_penalty" | "min_tokens" | "stop_token_ids" | "skip_special_tokens" => {
-            matches!(protocol, Vllm | Sglang | Trtllm)
-        }
-        "continue_final_message" | EXPAND_MEDIA => matches!(protocol, Vllm | Sglang),
-        "add_special_tokens" if request.api.is_tokenization() => true,
-        // SGLang has no such field, but continuing a message implies it.
-        "add_generation_prompt" if protocol == Sglang => {
-            let mut fields = request.extensions.iter();
-            fields.any(|other| other == "continue_final_message")
-        }
-        _ if LLAMA_CPP_PARAMS.iter().any(|(name, _)| *name == field) => protocol == LlamaCpp,
-        _ => protocol == Vllm,
-    };
 
     let mut fields = request.extensions.iter().map(String::as_str);
-    fields.find(|field| !is_supported(field))
+    fields.find(|field| !kind.api.honors_field(field, request))
 }
 
 /// Classifies an error response. Those that a client can provoke do not take the worker out of routing.
 pub(crate) fn classify_response(
-    protocol: EngineProtocol,
+    kind: ServerKind,
     request: &PassThroughRequest,
     status: u16,
     reason: String,
@@ -124,9 +65,9 @@ pub(crate) fn classify_response(
         // These concern the worker's API key and the server's load, not the request.
         401 | 403 | 408 | 429 => classify_error(Some(status.into()), reason),
         400..=499 => SequenceError::Rejected(reason),
-        // Servers also report unusable media with this status, and llama.cpp reports template
-        // errors. `Busy` fails over, and counts against the worker only if it is nearly idle.
-        500 if request.has_media || protocol == EngineProtocol::LlamaCpp => {
+        // Servers also report unusable media with this status. `Busy` fails over, and counts
+        // against the worker only if it is nearly idle.
+        500 if request.has_media || kind.capabilities.reports_template_errors_as_500 => {
             SequenceError::Busy(reason)
         }
         _ => classify_error(Some(status.into()), reason),

@@ -6,7 +6,7 @@ use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::sampling::SampledToken;
 
-use super::types::{ResponseChunk, ResponseError, ResponseParser};
+use super::types::{FieldPath, ResponseChunk, ResponseError, ResponseParser};
 
 /// Returns a cache salt if the request's block hash seed differs from the model's default `seed`,
 /// as it does for an isolated tenant or a LoRA adapter. The salt encodes the request's seed, so
@@ -32,8 +32,20 @@ pub(crate) fn seed_from_salt(salt: &str) -> Option<HashSeed> {
     u128::from_str_radix(digits, 16).ok().map(HashSeed)
 }
 
+/// Returns the field at `path`, which is created if necessary.
+pub(crate) fn field_mut(body: &mut Value, path: FieldPath) -> &mut Value {
+    path.iter().fold(body, |object, name| &mut object[name])
+}
+
+/// Sets the fields of the object `params` in `body`.
+pub(crate) fn merge(body: &mut Value, params: Value) {
+    if let (Value::Object(body), Value::Object(params)) = (body, params) {
+        body.extend(params);
+    }
+}
+
 /// Adds the sampling fields that all protocols share to the object `body`.
-pub(super) fn add_standard_sampling(body: &mut Value, request: &SequenceRequest, seed_field: &str) {
+pub(crate) fn add_standard_sampling(body: &mut Value, request: &SequenceRequest, seed_field: &str) {
     let sampling = &request.sampling;
     body["temperature"] = json!(sampling.temperature);
     body["top_p"] = json!(sampling.top_p);
@@ -45,7 +57,7 @@ pub(super) fn add_standard_sampling(body: &mut Value, request: &SequenceRequest,
 }
 
 /// Adds the standard sampling fields and the extensions that vLLM, SGLang and TensorRT-LLM share.
-pub(super) fn add_extended_sampling(body: &mut Value, request: &SequenceRequest, seed_field: &str) {
+pub(crate) fn add_extended_sampling(body: &mut Value, request: &SequenceRequest, seed_field: &str) {
     add_standard_sampling(body, request, seed_field);
     let sampling = &request.sampling;
     body["ignore_eos"] = json!(request.stop.ignore_eos);
@@ -58,7 +70,7 @@ pub(super) fn add_extended_sampling(body: &mut Value, request: &SequenceRequest,
 }
 
 /// Returns the number of top logprobs to request. Servers use one count for prompt and output.
-pub(super) fn num_top_logprobs(request: &SequenceRequest) -> Option<u8> {
+pub(crate) fn num_top_logprobs(request: &SequenceRequest) -> Option<u8> {
     request.logprobs.max(request.sampling.prompt_logprobs)
 }
 
@@ -73,13 +85,13 @@ fn num_prompt_logprobs(request: &SequenceRequest) -> usize {
 
 /// Returns how many tokens and logprobs one event may hold. A cumulative event, or one that
 /// coalesces a backlog, can span the whole output.
-pub(super) fn max_event_entries(request: &SequenceRequest) -> usize {
+pub(crate) fn max_event_entries(request: &SequenceRequest) -> usize {
     let logprobs_per_token = num_top_logprobs(request).map_or(0, |top| usize::from(top) + 1);
     num_prompt_logprobs(request) + request.stop.max_tokens as usize * (1 + logprobs_per_token)
 }
 
 /// Compares the number of tokens received with the count in `usage`, if there is one.
-pub(super) fn check_token_count(usage: &Value, received: usize) -> Result<(), ResponseError> {
+pub(crate) fn check_token_count(usage: &Value, received: usize) -> Result<(), ResponseError> {
     match parse_count(&usage["completion_tokens"]).map(|count| count as usize) {
         Some(reported) if reported != received => {
             Err(ResponseError::TokenCount { reported, received })
@@ -105,7 +117,7 @@ pub(crate) fn check_list_length(
 }
 
 /// The minimum output length, less the output tokens that a resumed prompt already contains.
-pub(super) fn remaining_min_tokens(request: &SequenceRequest) -> u32 {
+pub(crate) fn remaining_min_tokens(request: &SequenceRequest) -> u32 {
     let stop = &request.stop;
     let remaining = stop.min_tokens.saturating_sub(request.resumed_tokens);
     remaining.min(stop.max_tokens)
@@ -121,7 +133,7 @@ fn sampling_seed(request: &SequenceRequest) -> Option<u64> {
     (sampling.temperature > 0.0 && !sampling.is_seed_generated).then_some(seed & (u64::MAX >> 1))
 }
 
-pub(super) fn parse_token_id(value: &Value) -> Result<TokenId, ResponseError> {
+pub(crate) fn parse_token_id(value: &Value) -> Result<TokenId, ResponseError> {
     let id = value.as_u64().and_then(|id| TokenId::try_from(id).ok());
     id.ok_or_else(|| ResponseError::TokenId(Box::new(value.clone())))
 }
@@ -154,6 +166,14 @@ pub(crate) fn array_items(value: &Value) -> &[Value] {
 fn logit_bias_object(logit_bias: &[(TokenId, f32)]) -> Value {
     let entries = logit_bias.iter().map(|(id, bias)| (id.to_string(), *bias));
     entries.collect()
+}
+
+pub(crate) fn parse_positive(value: &Value) -> Option<u32> {
+    parse_count(value).filter(|count| *count > 0)
+}
+
+pub(crate) fn parse_text(value: &Value) -> Option<String> {
+    value.as_str().map(str::to_owned)
 }
 
 pub(crate) fn parse_count(value: &Value) -> Option<u32> {

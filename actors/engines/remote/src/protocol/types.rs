@@ -8,14 +8,13 @@ use starling_kv::hash::HashSeed;
 use starling_protocol::pass_through::PassThroughOutput;
 use starling_protocol::sampling::SampledToken;
 
-use super::EngineProtocol;
 use crate::tokenizer::{CodecError, TextCodec};
 
 /// Why a request cannot be expressed in a server's protocol.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RequestError {
     #[error("`{0}` is not supported by the {1} engine")]
-    Unsupported(String, EngineProtocol),
+    Unsupported(String, &'static str),
     #[error(transparent)]
     Constraint(#[from] SubmitError),
     #[error(transparent)]
@@ -47,10 +46,9 @@ pub(crate) enum ResponseError {
     },
     #[error("the server counts {reported} output tokens but has sent {received}")]
     TokenCount { reported: usize, received: usize },
-    #[error("output_ids is missing or includes prompt tokens; upgrade SGLang")]
-    OldSglang,
-    #[error("response has no token_ids; vLLM 0.10.2 or later is required")]
-    OldVllm,
+    /// The server is too old. Holds the symptom and the remedy.
+    #[error("{0}")]
+    OldRelease(&'static str),
     #[error(transparent)]
     Codec(#[from] CodecError),
 }
@@ -62,6 +60,9 @@ pub(crate) struct HttpRequest {
     pub(crate) path: &'static str,
     pub(crate) body: Value,
 }
+
+/// The names that lead from a request body to one of its fields.
+pub(crate) type FieldPath = &'static [&'static str];
 
 /// The reason a response stream ended.
 #[derive(Debug, Clone, PartialEq, Eq)]

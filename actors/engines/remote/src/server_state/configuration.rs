@@ -7,7 +7,7 @@ use starling_protocol::model::hash_fields;
 
 /// The settings of vLLM and SGLang that are part of the model version. With dashes for underscores,
 /// they are also the names of the flags.
-pub const MODEL_SETTINGS: [&str; 6] = [
+pub(crate) const MODEL_SETTINGS: [&str; 6] = [
     "disable_sliding_window",
     "dtype",
     "hf_overrides",

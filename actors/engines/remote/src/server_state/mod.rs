@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Instant;
 
+use serde_json::Value;
 use starling_engine::identity::Checkpoint;
 use starling_engine::{EngineIdentity, SequenceError, UnavailableError};
 use starling_protocol::adapters::is_on_demand;
@@ -46,6 +47,17 @@ pub(crate) struct Adapter {
     pub(crate) files: Option<Arc<Checkpoint>>,
 }
 
+/// What only a restart of the server changes.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ServerTraits {
+    /// The settings that the server's API or command line shows; see [`configuration`].
+    pub(crate) settings: Arc<Value>,
+    /// Whether the route for media with token IDs is missing or disabled.
+    pub(crate) lacks_token_media: bool,
+    /// Whether a request with a sampling seed can crash the server.
+    pub(crate) has_seed_bug: bool,
+}
+
 /// The result of one health check.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ServerState {
@@ -60,9 +72,7 @@ pub(crate) struct ServerState {
     pub(crate) adapters: BTreeMap<String, Adapter>,
     /// 0 unless this node can load adapters.
     pub(crate) max_adapters: u32,
-    pub(crate) lacks_token_media: bool,
-    /// Whether a request with a sampling seed can crash the server.
-    pub(crate) has_seed_bug: bool,
+    pub(crate) traits: ServerTraits,
     /// The connector's report from which the weights and adapters were identified.
     pub(crate) report: Option<Arc<StateReport>>,
     /// Whether new weights show in the server's API, but only after the fact.
@@ -78,7 +88,7 @@ impl ServerState {
         EngineIdentity {
             weights_epoch: format!("{:012x}", hash_fields([&self.weights]) >> 80),
             configuration: self.configuration.clone(),
-            lacks_token_media: self.lacks_token_media,
+            lacks_token_media: self.traits.lacks_token_media,
             num_adapter_slots: self.max_adapters.saturating_sub(foreign.count() as u32),
             adapters: adapters
                 .map(|(name, adapter)| (name.clone(), adapter.digest.clone()))

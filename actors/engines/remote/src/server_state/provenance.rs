@@ -14,8 +14,16 @@ pub(crate) struct WeightInfo {
     pub(crate) path: Option<String>,
     /// The declared `weight_version`, unless it is the default.
     pub(crate) version: Option<String>,
-    /// See [`crate::server_metrics::sglang_weight_loads`].
-    pub(crate) loads: Vec<String>,
+    /// The latest update from each source.
+    pub(crate) loads: Vec<WeightLoad>,
+}
+
+/// A server's record of a weight update, which may have failed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct WeightLoad {
+    /// Differs for each update.
+    pub(crate) record: String,
+    pub(crate) is_from_disk: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,7 +68,8 @@ impl Provenance {
     /// no tiers that outlive a training run.
     pub(crate) fn from_api(info: &WeightInfo, previous: Option<&WeightInfo>) -> Self {
         let path = info.path.clone();
-        let update = hash_fields(info.loads.iter().chain(&info.path)) as u64;
+        let records = info.loads.iter().map(|load| &load.record);
+        let update = hash_fields(records.chain(&info.path)) as u64;
         let Some(previous) = previous else {
             return match info.version.clone() {
                 // The version or the files may be older or newer than the last load.
@@ -70,15 +79,14 @@ impl Provenance {
             };
         };
 
-        // SGLang also records a load that failed. Only one that succeeded changes the path.
+        // Only a load that succeeded changes the path.
         let is_superseded = |load| info.path != previous.path && previous.loads.contains(load);
-        let is_from_disk = |load: &String| load.contains("source=\"disk\"");
         match info.version.clone() {
             Some(version) if info.version != previous.version => Self::Declared { version, path },
             _ if info
                 .loads
                 .iter()
-                .all(|load| is_from_disk(load) || is_superseded(load)) =>
+                .all(|load| load.is_from_disk || is_superseded(load)) =>
             {
                 let source = WeightSource::Files(LoadedFiles {
                     path: path.unwrap_or_default().into(),

@@ -103,12 +103,19 @@ fn declared_version_shares_blocks_only_within_a_named_run() {
     assert!(matches!(provenance(true), Provenance::Declared { .. }));
 }
 
+fn weight_load(record: &str) -> provenance::WeightLoad {
+    provenance::WeightLoad {
+        record: record.to_owned(),
+        is_from_disk: record.contains("disk"),
+    }
+}
+
 #[test]
 fn version_does_not_cover_an_update_that_followed_it() {
     let info = |load: &str| WeightInfo {
         path: Some("/model".to_owned()),
         version: Some("step-1".to_owned()),
-        loads: vec![load.to_owned()],
+        loads: vec![weight_load(load)],
     };
     let first = info("{source=\"tensor\"} 0.31");
     let after_first = |load| Provenance::from_api(&info(load), Some(&first));
@@ -129,11 +136,11 @@ fn version_does_not_cover_an_update_that_followed_it() {
 fn weights_are_unknown_after_unseen_or_possibly_failed_loads() {
     let trained = WeightInfo {
         version: Some("step-1".to_owned()),
-        loads: vec!["{source=\"tensor\"} 0.31".to_owned()],
+        loads: vec![weight_load("{source=\"tensor\"} 0.31")],
         ..WeightInfo::default()
     };
     let mut failed = trained.clone();
-    failed.loads.push("{source=\"disk\"} 0.01".to_owned());
+    failed.loads.push(weight_load("{source=\"disk\"} 0.01"));
 
     for (info, previous) in [(&trained, None), (&failed, Some(&trained))] {
         assert!(matches!(

@@ -59,9 +59,9 @@ fn start_sglang() -> (FakeEngine, tempfile::TempDir) {
 
 #[test]
 fn tag_decides_the_version_until_another_client_changes_the_weights() {
-    for protocol in PROTOCOLS {
+    for kind in PROTOCOLS {
         let server = start_server();
-        let mut fixture = Fixture::connect(protocol, &server);
+        let mut fixture = Fixture::connect(kind, &server);
         let original = fixture.engine.capabilities().card.clone();
         let mut declare = |version: &str, tag: WeightsTag| {
             set_version(&server, version);
@@ -72,7 +72,7 @@ fn tag_decides_the_version_until_another_client_changes_the_weights() {
         };
 
         let updated = declare(&TAG.to_string(), TAG);
-        let restarted = Fixture::connect(protocol, &server);
+        let restarted = Fixture::connect(kind, &server);
         assert_eq!(restarted.engine.capabilities().card, updated);
         assert_ne!(updated.hash_seed, original.hash_seed);
 
@@ -95,7 +95,7 @@ fn only_a_finished_transfer_on_allowed_routes_can_be_committed() {
         server.set_route(route, 200, &json!({}));
     }
     server.set_route("/update_weights", 200, &json!({"success": false}));
-    let fixture = &mut Fixture::connect(EngineProtocol::Vllm, &server);
+    let fixture = &mut Fixture::connect(VLLM, &server);
     let forward = |route: &str| EngineAction::Forward {
         route: route.to_owned(),
         body: "{}".to_owned(),
@@ -122,7 +122,7 @@ fn requested_sleep_shows_at_once_and_has_no_timeout() {
     let (server, _model) = start_sglang();
     server.set_route("/release_memory_occupation", 200, &json!(null));
     server.set_route("/resume_memory_occupation", 200, &json!(null));
-    let mut options = server_options(EngineProtocol::Sglang, &server.url());
+    let mut options = server_options(SGLANG, &server.url());
     options.pause_timeout = Duration::ZERO;
     let fixture = &mut Fixture::with_options(&options);
     fixture.step_until("the engine serves", |fixture| {
@@ -147,7 +147,7 @@ fn requested_sleep_shows_at_once_and_has_no_timeout() {
 fn only_foreign_adapters_reduce_the_slots() {
     let (server, _model) = start_sglang();
     server.set_adapters(&[(ADAPTER, "/a"), ("poems", "/b")]);
-    let fixture = Fixture::connect(EngineProtocol::Sglang, &server);
+    let fixture = Fixture::connect(SGLANG, &server);
 
     assert_eq!(fixture.num_adapter_slots, 2);
     assert_eq!(fixture.adapters[ADAPTER], "0123456789abcdef");
@@ -161,7 +161,7 @@ fn only_a_fitting_adapter_reaches_the_engine_whose_error_loses_its_paths() {
         400,
         &json!({"error_message": "bad /a/b file"}),
     );
-    let fixture = &mut Fixture::connect(EngineProtocol::Sglang, &server);
+    let fixture = &mut Fixture::connect(SGLANG, &server);
     let folder = tempfile::tempdir().unwrap();
     std::fs::write(folder.path().join("adapter_config.json"), r#"{"r": 2}"#).unwrap();
 
@@ -188,7 +188,7 @@ fn only_a_fitting_adapter_reaches_the_engine_whose_error_loses_its_paths() {
 #[test]
 fn checkpoint_must_be_complete_and_have_the_models_shapes() {
     let (server, _model) = start_sglang();
-    let fixture = &mut Fixture::connect(EngineProtocol::Sglang, &server);
+    let fixture = &mut Fixture::connect(SGLANG, &server);
     let folder = model_dir();
     let check = || EngineAction::CheckWeights(Some(folder.path().to_owned()));
 

@@ -20,7 +20,7 @@ fn resumed(id: u64, earlier: &[u64]) -> SequenceRequest {
 #[test]
 fn regeneration_repeats_the_original_request_and_emits_only_new_tokens() {
     let server = FakeEngine::start();
-    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    let mut fixture = Fixture::connect(VLLM, &server);
     fixture.run_request(resumed(1, &[]));
     let output = fixture.tokens(1);
 
@@ -37,7 +37,7 @@ fn regeneration_repeats_the_original_request_and_emits_only_new_tokens() {
 #[test]
 fn regeneration_that_differs_fails_without_output() {
     let server = FakeEngine::start();
-    let mut fixture = Fixture::connect(EngineProtocol::Sglang, &server);
+    let mut fixture = Fixture::connect(SGLANG, &server);
 
     for id in 0..5 {
         let mut earlier = expected_tokens(&to_u64(&prompt(20)), 5);
@@ -51,7 +51,6 @@ fn regeneration_that_differs_fails_without_output() {
 
 #[test]
 fn output_is_sent_as_prompt_only_if_that_changes_nothing() {
-    use EngineProtocol::{LlamaCpp, Vllm};
     use ResumeMethod::{Connector, Prompt, Regenerate};
 
     let constrained = resumed(1, &[7]);
@@ -60,17 +59,17 @@ fn output_is_sent_as_prompt_only_if_that_changes_nothing() {
     let mut penalized = plain.clone();
     penalized.sampling.presence_penalty = 0.5;
 
-    for (protocol, sequence, has_connector, expected) in [
-        (Vllm, &plain, true, Prompt),
-        (Vllm, &constrained, true, Connector),
-        (Vllm, &penalized, true, Connector),
-        (Vllm, &penalized, false, Regenerate),
-        (crate::EngineProtocol::Sglang, &penalized, true, Regenerate),
-        (LlamaCpp, &penalized, false, Prompt),
-        (LlamaCpp, &constrained, false, Regenerate),
+    for (kind, sequence, has_connector, expected) in [
+        (VLLM, &plain, true, Prompt),
+        (VLLM, &constrained, true, Connector),
+        (VLLM, &penalized, true, Connector),
+        (VLLM, &penalized, false, Regenerate),
+        (SGLANG, &penalized, true, Regenerate),
+        (LLAMA_CPP, &penalized, false, Prompt),
+        (LLAMA_CPP, &constrained, false, Regenerate),
     ] {
         assert_eq!(
-            ResumeMethod::select(protocol, sequence, has_connector),
+            ResumeMethod::select(kind, sequence, has_connector),
             expected
         );
     }

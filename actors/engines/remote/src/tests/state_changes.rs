@@ -4,7 +4,7 @@ use starling_engine::UnavailableError;
 
 use super::*;
 
-pub(super) const PROTOCOLS: [EngineProtocol; 2] = [EngineProtocol::Vllm, EngineProtocol::Sglang];
+pub(super) const PROTOCOLS: [ServerKind; 2] = [VLLM, SGLANG];
 
 fn set_paused(server: &FakeEngine, is_paused: bool) {
     server.set_route("/is_paused", 200, &json!({"is_paused": is_paused}));
@@ -39,9 +39,9 @@ fn assert_interrupted(fixture: &Fixture, id: u64) {
     assert!(fixture.tokens(id).is_empty());
 }
 
-fn check_pause_until_its_deadline(protocol: EngineProtocol) {
+fn check_pause_until_its_deadline(kind: ServerKind) {
     let server = start_server();
-    let mut options = server_options(protocol, &server.url());
+    let mut options = server_options(kind, &server.url());
     options.stall.timeout = Duration::from_secs(3);
     options.pause_timeout = Duration::from_secs(4);
     let mut fixture = Fixture::with_options(&options);
@@ -71,19 +71,19 @@ fn check_pause_until_its_deadline(protocol: EngineProtocol) {
 
 #[test]
 fn paused_vllm_keeps_its_streams_until_the_pause_timeout() {
-    check_pause_until_its_deadline(EngineProtocol::Vllm);
+    check_pause_until_its_deadline(VLLM);
 }
 
 #[test]
 fn paused_sglang_keeps_its_streams_until_the_pause_timeout() {
-    check_pause_until_its_deadline(EngineProtocol::Sglang);
+    check_pause_until_its_deadline(SGLANG);
 }
 
 #[test]
 fn stream_does_not_resume_on_weights_that_changed_since_the_last_health_check() {
-    for protocol in PROTOCOLS {
+    for kind in PROTOCOLS {
         let server = start_server();
-        let mut fixture = Fixture::connect(protocol, &server);
+        let mut fixture = Fixture::connect(kind, &server);
         let resumed = |id| SequenceRequest {
             resumed_tokens: 2,
             ..request(id, &prompt(5))
@@ -106,7 +106,7 @@ fn very_next_request_notices_an_overwritten_adapter() {
     std::fs::write(&weights, "old").unwrap();
     let server = start_server();
     server.set_adapters(&[("law", folder.path().to_str().unwrap())]);
-    let mut fixture = Fixture::connect(EngineProtocol::Vllm, &server);
+    let mut fixture = Fixture::connect(VLLM, &server);
     let before = fixture.adapters.clone();
 
     std::fs::write(&weights, "newer").unwrap();

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use serde::{Deserialize, Serialize};
 use starling_ids::NodeId;
 
-use crate::engines::managed::plan::GroupSpec;
+use starling_backend_remote::GroupSpec;
 
 /// A random number that admits a member to one generation. A member draws a ticket only while it
 /// runs no engine, and never announces a ticket again after withdrawing it.

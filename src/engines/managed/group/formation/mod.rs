@@ -29,8 +29,8 @@ use peers::KnownPeers;
 use starling_cluster::supervision::RestartPolicy;
 use view::GroupView;
 
-use crate::engines::managed::plan::RankAssignment;
 use crate::engines::managed::watchdog::Hang;
+use starling_backend_remote::RankAssignment;
 
 /// A source of values that no earlier generation has used.
 pub(super) trait Allocator {

@@ -8,8 +8,8 @@ use rand::{RngExt, SeedableRng};
 use starling_ids::NodeId;
 
 use super::*;
-use crate::engines::managed::plan::GroupSpec;
 use crate::engines::managed::process::restart_policy;
+use starling_backend_remote::GroupSpec;
 
 const TICK: Duration = Duration::from_millis(250);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);

@@ -133,6 +133,7 @@ fn engine(kv_blocks: u32, options: &OffloadOptions) -> CoreEngine<VerifyingBacke
         hash_seed: HashSeed(1),
         processing: Default::default(),
         weights: Default::default(),
+        retokenizes_media_prompts: false,
     };
     let limits = EngineLimits {
         max_num_seqs: 64,

@@ -33,6 +33,7 @@ fn capabilities(limits: EngineLimits) -> Capabilities {
         hash_seed: HashSeed(1),
         processing: Default::default(),
         weights: Default::default(),
+        retokenizes_media_prompts: false,
     };
     Capabilities {
         card,

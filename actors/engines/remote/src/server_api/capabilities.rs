@@ -1,0 +1,148 @@
+//! The table of what a kind of server can do. It has no defaults, so that a new server takes a
+//! position on every feature.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use serde_json::Value;
+use starling_engine::{CacheIsolation, SequenceError};
+use starling_ids::TokenId;
+use starling_kv::engine_events::EventTranslator;
+use starling_kv::events::KvEvent;
+use starling_protocol::extra_params::ParamTable;
+use starling_protocol::media::{MediaItem, Modality};
+
+use super::control::ControlApi;
+use super::disagg::DisaggProtocol;
+use crate::http::HttpClient;
+use crate::launch::launcher::Launcher;
+use crate::protocol::media::ExpectedPrompt;
+use crate::protocol::types::{FieldPath, HttpRequest};
+
+/// The features of one kind of server. The support matrix in `docs/engines.md` is generated from
+/// these tables.
+pub(crate) struct ServerCapabilities {
+    /// The optional parameters that the token endpoint takes.
+    pub(crate) params: &'static [Param],
+    /// The server's own sampling parameters, which are forwarded unchanged.
+    pub(crate) extra_params: ParamTable,
+    /// Whether prompts and output are text, which the node then tokenizes chunk by chunk.
+    pub(crate) is_text_only: bool,
+    /// Whether penalties count the prompt as they count the output.
+    pub(crate) penalizes_prompt: bool,
+    /// Whether status 500 may also mean that the chat template refused the request.
+    pub(crate) reports_template_errors_as_500: bool,
+    /// Whether idle connections may stay open.
+    pub(crate) keeps_connections: bool,
+    /// See [`super::ServerKind::batch_limits`].
+    pub(crate) batch_limits: Option<(u32, u32)>,
+    /// See [`super::ServerKind::uses_shared_memory`].
+    pub(crate) uses_shared_memory: bool,
+    pub(crate) health: HealthRoutes,
+    pub(crate) cache_isolation: CacheIsolation,
+    /// Whether cached blocks outlive a change of weights or the reload of an adapter.
+    pub(crate) keeps_stale_blocks: bool,
+    /// Whether `/v1/models` lists LoRA adapters.
+    pub(crate) lists_adapters: bool,
+    pub(crate) kv_events: Option<KvEventSource>,
+    pub(crate) media: Option<MediaSupport>,
+    pub(crate) grammar_deferral: Option<GrammarDeferral>,
+    pub(crate) data_parallel: Option<DataParallelSupport>,
+    pub(crate) connector: Option<ConnectorSupport>,
+    pub(crate) native_disagg: Option<DisaggProtocol>,
+    pub(crate) control: Option<&'static ControlApi>,
+    pub(crate) launcher: &'static dyn Launcher,
+}
+
+/// A request parameter that not every server takes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum Param {
+    PromptLogprobs,
+    MinTokens,
+    IgnoreEos,
+    StopTokenIds,
+    LogitBias,
+    TopK,
+    MinP,
+    RepetitionPenalty,
+    Logprobs,
+}
+
+/// The routes that show whether a server is up.
+pub(crate) struct HealthRoutes {
+    /// Answers 200 if the server can serve.
+    pub(crate) health: &'static str,
+    pub(crate) timeout: Duration,
+    /// Replaces `health` while the server is up. Answers 503 if it takes no requests, as in a pause.
+    pub(crate) readiness: Option<&'static str>,
+}
+
+impl HealthRoutes {
+    pub(crate) const TIMEOUT: Duration = Duration::from_secs(10);
+
+    pub(crate) const fn new(health: &'static str) -> Self {
+        Self {
+            health,
+            timeout: Self::TIMEOUT,
+            readiness: None,
+        }
+    }
+}
+
+/// How a server reports the contents of its prefix cache.
+pub(crate) enum KvEventSource {
+    /// A ZeroMQ publisher with a replay socket.
+    Zmq,
+    /// An HTTP route. The function takes the translator and the tokens per block.
+    Polled(fn(EventTranslator, usize) -> Box<dyn EventPoller>),
+}
+
+/// Reads the KV events of a server that serves them over HTTP.
+#[async_trait]
+pub(crate) trait EventPoller: Send {
+    /// Waits until the next poll is due, and returns its events.
+    async fn poll(&mut self, client: &HttpClient) -> Vec<KvEvent>;
+}
+
+/// How a server takes media along with token IDs.
+pub(crate) struct MediaSupport {
+    pub(crate) modalities: &'static [Modality],
+    pub(crate) convert: ConvertMedia,
+    /// Whether the server decodes such a prompt and tokenizes it again.
+    pub(crate) retokenizes_prompt: bool,
+    /// What to do if the server refuses the route.
+    pub(crate) remedy: &'static str,
+}
+
+/// Converts a completion request whose prompt is marked with the items.
+type ConvertMedia =
+    fn(&HttpRequest, &[MediaItem]) -> Result<(HttpRequest, ExpectedPrompt), SequenceError>;
+
+/// How to handle a server that may apply a grammar only after the model's reasoning.
+pub(crate) struct GrammarDeferral {
+    /// Builds a request for one token after the prompt, with a grammar that reasoning would break.
+    pub(crate) probe: fn(Vec<TokenId>) -> HttpRequest,
+    /// Returns whether the response to the probe broke the grammar.
+    pub(crate) is_deferred: fn(&Value) -> bool,
+    /// Replaces the prompt and the token limit of a request body, and cancels its KV transfers.
+    pub(crate) replace_prompt: fn(&mut Value, Vec<TokenId>, usize),
+}
+
+/// How to reach one of the data-parallel ranks behind a server's API.
+pub(crate) struct DataParallelSupport {
+    /// The body fields that select a rank, in addition to the `x-data-parallel-rank` header.
+    pub(crate) rank_fields: &'static [&'static str],
+    /// Returns whether the server derives an event socket for each rank from an `ipc://` path.
+    pub(crate) splits_ipc_path: fn(&str) -> bool,
+}
+
+/// How Starling's KV connector works within a server.
+pub(crate) struct ConnectorSupport {
+    /// The object in a request that reaches the connector.
+    pub(crate) params_field: FieldPath,
+    /// Whether the connector can turn the end of a prompt back into output.
+    pub(crate) restores_output: bool,
+    /// Whether output blocks are saved while a request runs, and not only when it ends.
+    pub(crate) saves_running_output: bool,
+}

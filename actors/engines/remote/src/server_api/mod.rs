@@ -1,0 +1,119 @@
+//! What the node needs from a kind of inference server: the [`ServerApi`] trait and a table of
+//! [`ServerCapabilities`]. Each folder of `servers` provides both.
+
+pub(crate) mod capabilities;
+pub(crate) mod constraint;
+pub(crate) mod control;
+pub(crate) mod disagg;
+pub(crate) mod metadata;
+pub(crate) mod monitor;
+pub(crate) mod query;
+pub(crate) mod requests;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use serde_json::Value;
+use starling_engine::{SequenceRequest, SubmitError};
+use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
+
+use self::capabilities::{KvEventSource, ServerCapabilities};
+use self::constraint::{Constraint, Field};
+use self::metadata::ServerMetadata;
+use self::monitor::ServerMonitor;
+use self::query::DiscoveryError;
+use crate::http::HttpClient;
+use crate::protocol::types::{HttpRequest, RequestContext, RequestError, ResponseParser};
+use crate::tokenizer::TextCodec;
+
+/// A kind of inference server, such as vLLM.
+#[derive(Clone, Copy, derive_more::Debug, derive_more::Display)]
+#[debug("{name}")]
+#[display("{name}")]
+pub struct ServerKind {
+    pub(crate) name: &'static str,
+    /// The values of `owned_by` in `/v1/models` by which the server names itself.
+    pub(crate) owners: &'static [&'static str],
+    pub(crate) api: &'static dyn ServerApi,
+    pub(crate) capabilities: &'static ServerCapabilities,
+}
+
+impl ServerKind {
+    /// Returns the name used in `--engine` and in metric labels.
+    pub fn name(self) -> &'static str {
+        self.name
+    }
+
+    /// Returns the defaults of `--max-num-seqs` and `--max-num-batched-tokens`, unless they are
+    /// those of an in-process engine.
+    pub fn batch_limits(self) -> Option<(u32, u32)> {
+        self.capabilities.batch_limits
+    }
+
+    /// Returns whether the server can publish its KV events over ZeroMQ.
+    pub fn publishes_kv_events(self) -> bool {
+        matches!(self.capabilities.kv_events, Some(KvEventSource::Zmq))
+    }
+
+    /// Returns whether the server runs as several processes that exchange data in `/dev/shm`.
+    pub fn uses_shared_memory(self) -> bool {
+        self.capabilities.uses_shared_memory
+    }
+}
+
+impl PartialEq for ServerKind {
+    fn eq(&self, other: &Self) -> bool {
+        self.name == other.name
+    }
+}
+
+impl Eq for ServerKind {}
+
+/// The HTTP API of one kind of server. Optional features are in [`ServerCapabilities`].
+#[async_trait]
+pub(crate) trait ServerApi: Sync {
+    /// Completes `metadata`, which holds what the first of the `base_models` in `/v1/models` says.
+    async fn discover(
+        &self,
+        client: &HttpClient,
+        base_models: &[&Value],
+        metadata: &mut ServerMetadata,
+    ) -> Result<(), DiscoveryError>;
+
+    /// Creates the monitor for one run of the server.
+    fn monitor(&self) -> Box<dyn ServerMonitor>;
+
+    /// Builds a streaming completion request, without its constraint, media and extra parameters.
+    fn build_request(
+        &self,
+        request: &SequenceRequest,
+        context: &RequestContext<'_>,
+    ) -> Result<HttpRequest, RequestError>;
+
+    /// Creates the parser for the response to [`Self::build_request`].
+    fn response_parser(
+        &self,
+        request: &SequenceRequest,
+        codec: &Arc<TextCodec>,
+    ) -> Box<dyn ResponseParser>;
+
+    /// Returns the request field that holds `constraint`, or `None` if there is none.
+    fn encode_constraint(&self, constraint: Constraint<'_>) -> Result<Option<Field>, SubmitError>;
+
+    /// Returns the body for `/tokenize`, or `None` if the server has no such endpoint.
+    fn tokenize_body(&self, model: Option<&str>, text: &str) -> Option<Value>;
+
+    /// Returns whether requests for `api` may be passed through.
+    fn serves(&self, api: EngineApi) -> bool;
+
+    /// Returns whether the server honors `field`, one of the extensions in a pass-through request.
+    fn honors_field(&self, field: &str, request: &PassThroughRequest) -> bool;
+
+    /// Adds the adapter, the cache isolation and the usage reports to a pass-through request.
+    fn complete_pass_through(
+        &self,
+        http_request: &mut HttpRequest,
+        sequence: &SequenceRequest,
+        context: &RequestContext<'_>,
+    );
+}

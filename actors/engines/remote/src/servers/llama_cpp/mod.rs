@@ -1,0 +1,176 @@
+//! llama.cpp's `llama-server`.
+
+mod completions;
+mod launch;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use serde_json::{Value, json};
+use starling_engine::structured_output::ebnf::{self, Dialect};
+use starling_engine::{CacheIsolation, SequenceRequest, SubmitError};
+use starling_protocol::extra_params::LLAMA_CPP_PARAMS;
+use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
+use starling_protocol::structured_output::Format;
+
+use crate::http::HttpClient;
+use crate::protocol::json_fields::{parse_positive, parse_text};
+use crate::protocol::types::{HttpRequest, RequestContext, RequestError, ResponseParser};
+use crate::server_api::capabilities::{HealthRoutes, Param, ServerCapabilities};
+use crate::server_api::constraint::{Constraint, Field, parse_schema};
+use crate::server_api::metadata::ServerMetadata;
+use crate::server_api::monitor::{MonitorContext, Observation, ServerMonitor};
+use crate::server_api::query::{DiscoveryError, get_json, poll_metrics};
+use crate::server_api::{ServerApi, ServerKind};
+use crate::server_metrics::{Samples, ServerLoad};
+use crate::tokenizer::TextCodec;
+
+pub(super) const SERVER: ServerKind = ServerKind {
+    name: "llama.cpp",
+    owners: &["llamacpp"],
+    api: &LlamaCpp,
+    capabilities: &ServerCapabilities {
+        params: &[
+            Param::IgnoreEos,
+            Param::StopTokenIds,
+            Param::LogitBias,
+            Param::TopK,
+            Param::MinP,
+            Param::RepetitionPenalty,
+            Param::Logprobs,
+        ],
+        extra_params: LLAMA_CPP_PARAMS,
+        is_text_only: false,
+        penalizes_prompt: true,
+        reports_template_errors_as_500: true,
+        // An idle connection would occupy one of the server's few HTTP threads.
+        keeps_connections: false,
+        batch_limits: None,
+        uses_shared_memory: false,
+        health: HealthRoutes::new("/health"),
+        cache_isolation: CacheIsolation::DisablesCache,
+        keeps_stale_blocks: false,
+        lists_adapters: false,
+        kv_events: None,
+        media: None,
+        grammar_deferral: None,
+        data_parallel: None,
+        connector: None,
+        native_disagg: None,
+        control: None,
+        launcher: &launch::LlamaCppLauncher,
+    },
+};
+
+struct LlamaCpp;
+
+#[async_trait]
+impl ServerApi for LlamaCpp {
+    async fn discover(
+        &self,
+        client: &HttpClient,
+        _: &[&Value],
+        metadata: &mut ServerMetadata,
+    ) -> Result<(), DiscoveryError> {
+        let props = get_json(client, "/props").await?;
+        metadata.model_path = parse_text(&props["model_path"]);
+        metadata.context_length = parse_positive(&props["default_generation_settings"]["n_ctx"]);
+        Ok(())
+    }
+
+    fn monitor(&self) -> Box<dyn ServerMonitor> {
+        Box::new(LoadMonitor)
+    }
+
+    fn build_request(
+        &self,
+        request: &SequenceRequest,
+        context: &RequestContext<'_>,
+    ) -> Result<HttpRequest, RequestError> {
+        Ok(completions::build_request(request, context))
+    }
+
+    fn response_parser(
+        &self,
+        request: &SequenceRequest,
+        codec: &Arc<TextCodec>,
+    ) -> Box<dyn ResponseParser> {
+        Box::new(completions::LlamaCppParser::new(
+            codec.clone(),
+            request.logprobs,
+        ))
+    }
+
+    fn encode_constraint(&self, constraint: Constraint<'_>) -> Result<Option<Field>, SubmitError> {
+        let grammar = match constraint {
+            Constraint::Schema(text) => return Ok(Some((&["json_schema"], parse_schema(text)?))),
+            Constraint::Object | Constraint::Grammar(_) => return Ok(None),
+            Constraint::Regex(pattern) => &Format::Regex(pattern.to_owned()),
+            Constraint::Choice(choices) => {
+                &Format::one_of(choices.iter().map(Format::literal).collect())
+            }
+            Constraint::Format(format) => format,
+        };
+        Ok(Some((
+            &["grammar"],
+            ebnf::lower(grammar, Dialect::Gbnf)?.into(),
+        )))
+    }
+
+    fn tokenize_body(&self, _: Option<&str>, text: &str) -> Option<Value> {
+        Some(json!({"content": text, "add_special": false}))
+    }
+
+    fn serves(&self, api: EngineApi) -> bool {
+        !api.is_tokenization()
+    }
+
+    fn honors_field(&self, field: &str, _: &PassThroughRequest) -> bool {
+        matches!(field, "repeat_penalty" | "top_k" | "min_p" | "ignore_eos")
+            || LLAMA_CPP_PARAMS.iter().any(|(name, _)| *name == field)
+    }
+
+    fn complete_pass_through(
+        &self,
+        http_request: &mut HttpRequest,
+        _: &SequenceRequest,
+        context: &RequestContext<'_>,
+    ) {
+        http_request.body["cache_prompt"] = json!(!context.has_salted_prompts);
+    }
+}
+
+struct LoadMonitor;
+
+#[async_trait]
+impl ServerMonitor for LoadMonitor {
+    async fn poll(&mut self, context: &MonitorContext<'_>) -> Option<Observation> {
+        let metrics = poll_metrics(context.client).await;
+        Some(Observation::serving(metrics.as_deref().map(load)))
+    }
+}
+
+fn load(metrics: &str) -> ServerLoad {
+    let samples = Samples::parse(metrics);
+    ServerLoad {
+        running: samples.count(&["llamacpp:requests_processing"]),
+        waiting: samples.count(&["llamacpp:requests_deferred"]),
+        progress: samples.total(&["llamacpp:n_decode_total"]),
+        ..ServerLoad::default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn load_has_request_counts_only() {
+        let load = load("llamacpp:requests_processing 2\nllamacpp:requests_deferred 9\n");
+
+        assert_eq!(
+            (load.running, load.waiting, load.kv_usage),
+            (Some(2), Some(9), None)
+        );
+    }
+}

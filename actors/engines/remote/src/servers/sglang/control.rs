@@ -1,0 +1,38 @@
+//! SGLang's routes for adapters, weights and sleep.
+
+use serde_json::json;
+
+use crate::protocol::types::HttpRequest;
+use crate::server_api::control::{ControlApi, Precondition};
+
+pub(super) const API: ControlApi = ControlApi {
+    load_adapter: "/load_lora_adapter",
+    unload_adapter: "/unload_lora_adapter",
+    pause: "/pause_generation",
+    resume: "/continue_generation",
+    sleep: "/release_memory_occupation",
+    wake: "/resume_memory_occupation",
+    declare_version: "/update_weight_version",
+    load_weights: |path| HttpRequest {
+        path: "/update_weights_from_disk",
+        body: json!({"model_path": path}),
+    },
+    begin_transfer: "/begin_weight_update",
+    end_transfer: "/end_weight_update",
+    transfer_routes: &[
+        "/init_weights_update_group",
+        "/update_weights_from_distributed",
+        "/update_weights_from_ipc",
+        "/update_weights_from_tensor",
+        "/destroy_weights_update_group",
+    ],
+    update_precondition: None,
+    sleep_precondition: Precondition {
+        route: "/server_info",
+        is_met: |info| {
+            info["enable_memory_saver"] == true && info["enable_weights_cpu_backup"] == true
+        },
+        remedy: "start SGLang with --enable-memory-saver and --enable-weights-cpu-backup",
+    },
+    key_remedy: "start SGLang with --admin-api-key, and put that key in --engine-api-key-file",
+};

@@ -1,0 +1,180 @@
+//! Completes an `sglang serve` command.
+
+use serde_json::{Value, json};
+
+use super::linker;
+use crate::launch::command::EngineCommand;
+use crate::launch::error::PlanError;
+use crate::launch::group::GroupFlags;
+use crate::launch::launcher::{ConnectorProbe, Launcher, OptionalFlag};
+use crate::launch::plan::{LaunchPlan, LaunchResources, PREFIX_CACHE_OFF};
+use crate::launch::settings::LaunchSetting::{
+    KvConnector, KvConnectorSocket, NativeDisaggregation,
+};
+use crate::launch::{PublisherFormat, configure_events};
+
+const ADMIN_KEY_VARIABLE: &str = "SGLANG_ADMIN_API_KEY";
+
+/// Also looks for the module that loads linkers from other packages.
+const CONNECTOR_PROBE: &str = "
+import pathlib, sys
+from importlib import util
+if not (util.find_spec('starling') and util.find_spec('starling.sglang')):
+    sys.exit(3)
+root = pathlib.Path(util.find_spec('sglang').origin).parent
+if not (root / 'srt/mem_cache/unified_cache/linker_factory.py').exists():
+    sys.exit(6)
+";
+
+/// Reads SGLang's sources, because importing them is slow. Looks in the OpenAI endpoints, which
+/// garbled their streams in the first releases with the flag.
+const INCREMENTAL_STREAMING_PROBE: &str = "
+import pathlib, sys
+from importlib import util
+api = pathlib.Path(util.find_spec('sglang').origin).parent / 'srt/entrypoints/openai'
+sources = [(api / name).read_bytes() for name in ('serving_chat.py', 'serving_completions.py')]
+sys.exit(not all(b'incremental_streaming_output' in source for source in sources))
+";
+
+pub(super) struct SglangLauncher;
+
+impl Launcher for SglangLauncher {
+    fn entry_points(&self) -> &'static [(&'static str, &'static str)] {
+        &[("sglang", "serve")]
+    }
+
+    fn python_module(&self) -> Option<&'static str> {
+        Some("sglang.launch_server")
+    }
+
+    fn flag_variables(&self) -> &'static [(&'static str, &'static str)] {
+        &[
+            (ADMIN_KEY_VARIABLE, "admin-api-key"),
+            ("SGLANG_GRPC_PORT", "grpc-port"),
+        ]
+    }
+
+    fn reads_flag_file(&self) -> bool {
+        true
+    }
+
+    /// Makes SGLang send only the new tokens in each event.
+    fn optional_flag(&self) -> Option<OptionalFlag> {
+        Some(OptionalFlag {
+            name: "incremental-streaming-output",
+            probe: INCREMENTAL_STREAMING_PROBE,
+        })
+    }
+
+    fn connector_probe(&self, command: &EngineCommand) -> Option<ConnectorProbe> {
+        let has_room = has_prefix_cache(command) && linker::find_conflict(&command.flags).is_none();
+        has_room.then_some(ConnectorProbe {
+            conflict: None,
+            script: CONNECTOR_PROBE,
+            obstacles: &[(6, "KV transfer and offloading are unavailable: this SGLang version cannot load the connector; install a release from docs/engines/sglang-connector.md, or pass --kv-connector off")],
+        })
+    }
+
+    fn group_flags(&self) -> Option<&'static GroupFlags> {
+        Some(&GroupFlags {
+            assigned: &["dist-init-addr", "nccl-init-addr"],
+            rendezvous_args: |assignment, _| format!("--dist-init-addr {}", assignment.rendezvous),
+            address_variables: &["SGLANG_HOST_IP"],
+        })
+    }
+
+    fn sleep_flags(&self) -> Option<&'static [&'static str]> {
+        Some(&["enable-memory-saver", "enable-weights-cpu-backup"])
+    }
+
+    fn configure(
+        &self,
+        plan: &mut LaunchPlan,
+        command: &EngineCommand,
+        resources: &LaunchResources<'_>,
+    ) -> Result<(), PlanError> {
+        plan.listen(command, resources, None)?;
+        configure_api_key(plan, command, resources);
+        plan.copy_jinja_template(command);
+        plan.enable(command, "enable-metrics");
+
+        let format = PublisherFormat {
+            // Only this format identifies images. Releases without it ignore the key.
+            extra_fields: json!({"format": "dynamo"}),
+            is_enabled: |config| config["publisher"] == "zmq",
+            places_ranks: false,
+        };
+        configure_events(plan, command, resources.runtime_dir, format)?;
+        configure_linker(plan, command, resources);
+
+        if !has_prefix_cache(command) {
+            plan.warnings.push(PREFIX_CACHE_OFF);
+        }
+        Ok(())
+    }
+}
+
+fn has_prefix_cache(command: &EngineCommand) -> bool {
+    command.flags.switch("disable-radix-cache") != Some(true)
+}
+
+/// The node sends one key, so SGLang's two must be equal.
+fn configure_api_key(
+    plan: &mut LaunchPlan,
+    command: &EngineCommand,
+    resources: &LaunchResources<'_>,
+) {
+    let flags = &command.flags;
+    let given = flags.value(&["api-key"]);
+    let admin_key = flags.value(&["admin-api-key"]);
+    if given.is_some() && given != admin_key {
+        plan.warnings.push("adapters on demand, weight updates and sleep are unavailable; give SGLang an --admin-api-key that equals its --api-key");
+    }
+
+    // SGLang refuses to serve gRPC with a key.
+    let generated = plan.adopt_api_key(command, resources);
+    let Some(generated) = generated.filter(|_| !flags.contains("grpc-port")) else {
+        return plan.report_open_port();
+    };
+    let key = admin_key.unwrap_or(&generated);
+    plan.set_api_key(ADMIN_KEY_VARIABLE, key);
+
+    let path = plan.add_file(resources, "config.yaml", build_config(key, &command.yaml));
+    let mut args = plan.argv.iter_mut().skip_while(|arg| *arg != "--config");
+    match args.nth(1) {
+        Some(users_path) => *users_path = path,
+        None => plan.add_flag("config", path),
+    }
+}
+
+/// Returns a `--config` file that gives SGLang `key`, for which it reads no environment variable.
+/// SGLang accepts one such file, so the user's `yaml` is merged in.
+fn build_config(key: &str, yaml: &str) -> String {
+    let mut config = format!("api-key: {}\n", Value::from(key));
+
+    let is_marker = |line: &&str| line.starts_with("---") || line.starts_with("...");
+    let lines = Vec::from_iter(yaml.lines().filter(|line| !is_marker(line)));
+    let is_content = |line: &&str| line.trim().chars().next().is_some_and(|first| first != '#');
+    if lines.iter().any(is_content) {
+        config += &format!("<<:\n  {}\n", lines.join("\n  "));
+    }
+    config
+}
+
+fn configure_linker(
+    plan: &mut LaunchPlan,
+    command: &EngineCommand,
+    resources: &LaunchResources<'_>,
+) {
+    if let Some(socket) = linker::configured_socket(&command.flags) {
+        plan.set_default(KvConnectorSocket, socket);
+    } else if resources.connector {
+        let socket = plan.connector_socket(resources);
+        plan.added_args.extend(linker::build_args(&socket));
+    } else if plan.get(KvConnector) != Some("off") && plan.get(NativeDisaggregation).is_none() {
+        plan.warnings.extend(match plan.group {
+            Some(_) => Some(linker::MULTI_NODE),
+            None => linker::find_conflict(&command.flags),
+        });
+    }
+}

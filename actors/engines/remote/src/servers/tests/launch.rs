@@ -1,0 +1,565 @@
+//! Tests of engine detection and launch planning.
+
+use crate::launch::flags;
+use crate::launch::settings::LaunchSetting as Key;
+use crate::{GroupOptions, LaunchPlan, LaunchResources, PlanError, RankAssignment, ServerCommand};
+
+fn parse(line: &str, engine: Option<&str>) -> Result<ServerCommand, PlanError> {
+    ServerCommand::parse(line.split(' ').map(str::to_owned).collect(), engine)
+}
+
+fn try_plan(line: &str, yaml: &str, settings: &[(Key, &str)]) -> Result<LaunchPlan, PlanError> {
+    plan_in_group(line, yaml, settings, None)
+}
+
+fn plan_in_group(
+    line: &str,
+    yaml: &str,
+    settings: &[(Key, &str)],
+    group: Option<GroupOptions>,
+) -> Result<LaunchPlan, PlanError> {
+    let mut command = parse(line, None)?;
+    command.add_defaults(yaml, &|_| None);
+
+    let settings = settings.iter().map(|&(key, text)| (key, text.to_owned()));
+    let resources = LaunchResources {
+        runtime_dir: "/run/s",
+        free_port: 9000,
+        secret: 7,
+        connector: command.connector_probe().is_some() && group.is_none(),
+        optional_flag: command.optional_flag().map(|flag| flag.name),
+    };
+    command.plan(settings.collect(), group, &resources)
+}
+
+fn plan(line: &str) -> LaunchPlan {
+    try_plan(line, "", &[]).unwrap()
+}
+
+#[test]
+fn engines_are_detected_behind_wrappers() {
+    for (line, engine) in [
+        ("/venv/bin/vllm serve a/b", "vllm"),
+        ("uv run --with sglang vllm serve a/b", "vllm"),
+        (
+            "env A=1 python3 -u -m vllm.entrypoints.openai.api_server",
+            "vllm",
+        ),
+        ("conda run -n vllm python -m sglang.launch_server", "sglang"),
+        ("sglang serve --model-path a/b", "sglang"),
+        ("numactl -m 0 ./llama-server -m vllm.gguf", "llama.cpp"),
+        ("trtllm-serve a/b", "trtllm"),
+    ] {
+        assert_eq!(plan(line).settings[&Key::Engine], engine, "{line}");
+    }
+    assert!(parse("./serve.sh", Some("vllm")).is_ok());
+    assert!(parse("vllm serve a/b", Some("sglang")).is_err());
+}
+
+#[test]
+fn engine_that_shares_devices_gets_its_sleep_flags_and_stays_on_loopback() {
+    let added = |line: &str| {
+        let plan = try_plan(line, "", &[(Key::SharedDevices, "/gpu0")]);
+        plan.map(|plan| plan.added_args.join(" "))
+    };
+
+    assert!(
+        added("vllm serve a/b")
+            .unwrap()
+            .contains("--enable-sleep-mode")
+    );
+    assert!(
+        !added("vllm serve a/b --no-enable-sleep-mode")
+            .unwrap()
+            .contains("sleep")
+    );
+    assert!(
+        added("sglang serve")
+            .unwrap()
+            .contains("--enable-memory-saver --enable-weights-cpu-backup")
+    );
+    for line in ["vllm serve a/b --host 0.0.0.0", "llama-server"] {
+        assert!(matches!(added(line), Err(PlanError::SharingUnsupported)));
+    }
+}
+
+#[test]
+fn added_flags_match_the_node_settings() {
+    let plan = plan("vllm serve a/b");
+    let added = flags::EngineFlags::parse(&plan.added_args);
+    let setting = |key: Key| plan.settings[&key].as_str();
+    assert_eq!(plan.added_args[..2], ["--uds", "/run/s/http.sock"]);
+    assert_eq!(setting(Key::EngineUrl), "unix:///run/s/http.sock");
+    assert!(added.contains("enable-prompt-tokens-details"));
+    let events = added.object("kv-events-config");
+    assert_eq!(events["endpoint"], setting(Key::KvEventsEndpoint));
+    assert_eq!(
+        events["replay_endpoint"],
+        setting(Key::KvEventsReplayEndpoint)
+    );
+    let connector = &added.object("kv-transfer-config")["kv_connector_extra_config"];
+    assert_eq!(connector["socket"], setting(Key::KvConnectorSocket));
+}
+
+#[test]
+fn user_flags_are_read_in_any_spelling_and_never_overridden() {
+    let plan = plan(
+        "vllm serve a/b --host :: --port 1 --port=8001 --no-enable_prompt_tokens_details \
+         --kv_events_config.enable_kv_cache_events true --kv-events-config.endpoint=tcp://*:7000 \
+         --kv-transfer-config={} --max_num_seqs 8 --revision v1 --no-enable-scale-out",
+    );
+    assert!(plan.added_args.is_empty());
+    assert_eq!(plan.address.unwrap(), "[::1]:8001");
+    assert_eq!(
+        plan.settings[&Key::KvEventsEndpoint],
+        "tcp://127.0.0.1:7000"
+    );
+    assert_eq!(plan.settings[&Key::MaxNumSeqs], "8");
+    assert_eq!(plan.settings[&Key::Model], "a/b@v1");
+    assert!(!plan.settings.contains_key(&Key::KvConnectorSocket));
+}
+
+#[test]
+fn engine_config_file_is_not_overridden() {
+    let yaml = "host: '0.0.0.0' # public\nport: 1\napi_key:\n  - one\n  - two\n\
+                kv-events-config:\n  enable_kv_cache_events: true\nkv-offloading-size: 4\n";
+    let plan = try_plan("vllm serve --config c.yaml --port 2", yaml, &[]).unwrap();
+    assert_eq!(
+        plan.added_args,
+        ["--enable-prompt-tokens-details", "--enable-scale-out"]
+    );
+    assert_eq!(plan.address.unwrap(), "127.0.0.1:2");
+    assert_eq!(plan.api_key.as_deref(), Some("one"));
+    assert_eq!(
+        plan.settings[&Key::KvEventsEndpoint],
+        "tcp://127.0.0.1:5557"
+    );
+}
+
+#[test]
+fn sglang_gets_the_linker_on_the_nodes_socket() {
+    let plan = plan("sglang serve --pp-size 1");
+    let added = flags::EngineFlags::parse(&plan.added_args);
+    let config = added.object("unified-cache-external-linker-config");
+
+    assert_eq!(config["linker"], "StarlingLinker");
+    assert_eq!(
+        config["linker_extra_config"]["socket"],
+        plan.settings[&Key::KvConnectorSocket]
+    );
+}
+
+#[test]
+fn sglang_runs_without_the_linker_if_a_flag_rules_it_out() {
+    for (flag, reason) in [
+        ("--enable-hierarchical-cache", "HiCache"),
+        ("--pp-size 2", "pipeline parallelism"),
+        ("--nnodes 2", "several machines"),
+        ("--disaggregation-mode decode", "--native-disaggregation"),
+    ] {
+        let plan = plan(&format!("sglang serve {flag}"));
+        assert!(!plan.added_args.concat().contains("linker"), "{flag}");
+        assert!(plan.warnings.concat().contains(reason), "{flag}");
+    }
+}
+
+#[test]
+fn sglang_labels_images_in_its_kv_events() {
+    let added = flags::EngineFlags::parse(&plan("sglang serve").added_args);
+    assert_eq!(added.object("kv-events-config")["format"], "dynamo");
+}
+
+#[test]
+fn sglang_streams_incrementally_unless_the_user_chose_a_mode() {
+    for (line, yaml, is_added) in [
+        ("sglang serve", "", true),
+        ("sglang serve --incremental-streaming-output", "", false),
+        ("sglang serve", "incremental-streaming-output: false", false),
+        ("vllm serve a/b", "", false),
+    ] {
+        let added = flags::EngineFlags::parse(&try_plan(line, yaml, &[]).unwrap().added_args);
+        assert_eq!(
+            added.contains("incremental-streaming-output"),
+            is_added,
+            "{line}"
+        );
+    }
+}
+
+#[test]
+fn users_connector_runs_alone_with_a_warning() {
+    for flag in [
+        "--kv-offloading-size 4",
+        r#"--kv-transfer-config {"kv_connector":"LMCacheConnectorV1"}"#,
+    ] {
+        let plan = plan(&format!("vllm serve a/b {flag}"));
+        assert!(!plan.added_args.contains(&"--kv-transfer-config".to_owned()));
+        assert!(plan.settings.contains_key(&Key::KvEventsEndpoint));
+        assert!(plan.warnings[0].contains("not Starling's"));
+    }
+}
+
+#[test]
+fn node_settings_are_not_overridden() {
+    let settings = [(Key::MaxNumSeqs, "4"), (Key::KvEvents, "off")];
+    let plan = try_plan("vllm serve a/b --max-num-seqs 8", "", &settings).unwrap();
+    assert_eq!(plan.settings[&Key::MaxNumSeqs], "4");
+    assert!(!plan.settings.contains_key(&Key::KvEventsEndpoint));
+}
+
+#[test]
+fn disabled_publisher_is_not_subscribed_to() {
+    let plan = plan("vllm serve a/b --kv-events-config {}");
+    assert!(!plan.settings.contains_key(&Key::KvEventsEndpoint));
+    assert_eq!(plan.warnings.len(), 1);
+}
+
+#[test]
+fn disabled_prefix_cache_is_reported() {
+    for (line, yaml, warnings) in [
+        ("vllm serve a/b --no-enable-prefix-caching", "", 1),
+        ("vllm serve a/b", "enable-prefix-caching: false", 1),
+        (
+            "vllm serve a/b --enable-prefix-caching",
+            "enable-prefix-caching: false",
+            0,
+        ),
+        ("sglang serve --disable-radix-cache", "", 1),
+        ("sglang serve", "disable-radix-cache: false", 0),
+    ] {
+        let plan = try_plan(line, yaml, &[]).unwrap();
+        assert_eq!(plan.warnings.len(), warnings, "{line} with {yaml:?}");
+    }
+}
+
+#[test]
+fn tokenizer_and_jinja_template_are_copied_from_the_command() {
+    let settings = plan("vllm serve a/b --chat-template t.jinja --tokenizer c/d").settings;
+    assert_eq!(settings[&Key::ChatTemplate], "t.jinja");
+    assert_eq!(settings[&Key::Tokenizer], "c/d");
+}
+
+#[test]
+fn built_in_chat_template_causes_a_warning() {
+    assert!(plan("llama-server -m a.gguf --chat-template chatml").warnings[0].contains("Jinja"));
+}
+
+#[test]
+fn trtllm_events_require_an_options_file() {
+    assert_eq!(plan("trtllm-serve a/b").settings[&Key::KvEvents], "off");
+    let plan = plan("trtllm-serve serve a/b --extra_llm_api_options o.yaml");
+    assert!(!plan.settings.contains_key(&Key::KvEvents));
+    assert_eq!(plan.settings[&Key::Model], "a/b");
+}
+
+#[test]
+fn api_key_comes_from_the_flag_or_the_environment() {
+    for line in [
+        "env VLLM_API_KEY=other vllm serve a/b --api-key one two",
+        "env VLLM_API_KEY=one vllm serve a/b",
+        "llama-server --api-key one,two",
+    ] {
+        assert_eq!(plan(line).api_key.as_deref(), Some("one"), "{line}");
+    }
+}
+
+#[test]
+fn unusable_commands_are_rejected_with_a_remedy() {
+    for (line, remedy) in [
+        ("./serve.sh", "--engine KIND"),
+        ("docker run image vllm serve a/b", "--engine-url"),
+        ("sh -c vllm", "directly after"),
+        ("vllm serve a/b --port 0", "omit it"),
+        ("vllm serve a/b --uds /s", "remove --uds"),
+    ] {
+        let error = try_plan(line, "", &[]).err().unwrap().to_string();
+        assert!(error.contains(remedy), "{error}");
+    }
+    for setting in [Key::EngineUrl, Key::KvEventsEndpoint] {
+        let result = try_plan("vllm serve a/b", "", &[(setting, "x")]);
+        assert!(
+            result
+                .err()
+                .unwrap()
+                .to_string()
+                .contains(&setting.to_string())
+        );
+    }
+}
+
+#[test]
+fn interpreter_runs_under_the_same_wrappers() {
+    let module = parse("env A=1 python -m vllm.entrypoints.cli.main", None).unwrap();
+    assert_eq!(module.interpreter().unwrap(), ["env", "A=1", "python"]);
+    let script = parse("uv run vllm serve", None).unwrap();
+    assert_eq!(script.interpreter().unwrap()[..3], ["uv", "run", "/bin/sh"]);
+    assert_eq!(parse("uvx vllm serve", None).unwrap().interpreter(), None);
+}
+
+#[test]
+fn native_lease_follows_the_engine_and_cannot_exceed_it() {
+    const LEASE: Key = Key::NativeLeaseSecs;
+    for (config, secs) in [
+        (
+            r#"={"kv_connector_extra_config":{"kv_lease_duration":10}}"#,
+            "10",
+        ),
+        (".kv_connector_extra_config.kv_lease_duration 120", "120"),
+        (".kv_connector NixlConnector", "30"),
+    ] {
+        let line = format!("vllm serve a/b --kv-transfer-config{config}");
+        assert_eq!(plan(&line).settings[&LEASE], secs);
+        assert!(try_plan(&line, "", &[(LEASE, secs)]).is_ok());
+        let error = try_plan(&line, "", &[(LEASE, "121")])
+            .err()
+            .unwrap()
+            .to_string();
+        assert!(error.contains("raise kv_lease_duration"), "{error}");
+    }
+}
+
+#[test]
+fn model_aliases_cause_no_warning() {
+    assert!(
+        plan("vllm serve a/b --served-model-name a b")
+            .warnings
+            .is_empty()
+    );
+}
+
+#[test]
+fn whisper_is_recognized_by_its_name() {
+    let is_whisper = |line| parse(line, None).unwrap().serves_whisper();
+    assert!(is_whisper("vllm serve openai/whisper-tiny"));
+    assert!(is_whisper("vllm serve --model /models/Whisper-large/"));
+    assert!(!is_whisper("vllm serve whisper-labs/llama"));
+}
+
+fn group_plan(line: &str, settings: &[(Key, &str)]) -> Result<LaunchPlan, PlanError> {
+    let group = GroupOptions {
+        name: "g".to_owned(),
+        size: 2,
+        rank: None,
+    };
+    plan_in_group(line, "", settings, Some(group))
+}
+
+#[test]
+fn ranks_get_their_engines_flags() {
+    let args = |line, rank| {
+        let rendezvous = "[fd00::1]:15000".parse().unwrap();
+        let group = group_plan(line, &[]).unwrap().group.unwrap();
+        group
+            .rank_args(RankAssignment { rank, rendezvous })
+            .join(" ")
+    };
+
+    assert_eq!(
+        args("vllm serve a/b", 0),
+        "--nnodes 2 --node-rank 0 --master-addr fd00::1 --master-port 15000"
+    );
+    assert!(args("vllm serve a/b -dp 2", 1).ends_with("--data-parallel-rpc-port 15001 --headless"));
+    assert_eq!(
+        args("sglang serve", 1),
+        "--nnodes 2 --node-rank 1 --dist-init-addr [fd00::1]:15000"
+    );
+}
+
+#[test]
+fn group_spec_ignores_order_wrappers_secrets_and_local_flags() {
+    let spec = |line, settings| group_plan(line, settings).unwrap().group.unwrap().spec;
+    let base = spec("vllm serve a/b -tp 2 --max-model-len 8", &[]);
+
+    let same = "env A=1 /venv/vllm serve a/b --max_model_len=8 --port 1 --api-key k -tp 2";
+    assert_eq!(spec(same, &[]), base);
+    assert_ne!(
+        spec("vllm serve a/c -tp 2 --max-model-len 8", &[]).model,
+        base.model
+    );
+    assert_ne!(
+        spec("vllm serve a/b -tp 2 --max-model-len 9", &[]).flags,
+        base.flags
+    );
+    assert_ne!(spec(same, &[(Key::WorkerRole, "decode")]).flags, base.flags);
+}
+
+#[test]
+fn disaggregated_group_uses_nixl_with_the_nodes_lease() {
+    let settings = [(Key::WorkerRole, "prefill"), (Key::NativeLeaseSecs, "300")];
+    let plan = group_plan("vllm serve a/b", &settings).unwrap();
+
+    let config = flags::EngineFlags::parse(&plan.added_args).object("kv-transfer-config");
+    assert_eq!(config["kv_connector"], "NixlConnector");
+    assert_eq!(
+        config["kv_connector_extra_config"]["kv_lease_duration"],
+        300
+    );
+    assert_eq!(plan.settings[&Key::NativeDisaggregation], "nixl");
+    assert!(plan.warnings[0].contains("uses native disaggregation"));
+
+    let offloading = group_plan("vllm serve a/b --kv-offloading-size 4", &settings);
+    assert!(
+        offloading
+            .err()
+            .unwrap()
+            .to_string()
+            .contains("MultiConnector")
+    );
+
+    let aggregated = group_plan("vllm serve a/b", &[]).unwrap();
+    assert!(
+        !aggregated
+            .added_args
+            .join(" ")
+            .contains("kv-transfer-config")
+    );
+}
+
+#[test]
+fn data_parallel_group_publishes_no_kv_events() {
+    let plan = group_plan("sglang serve --dp-size 2", &[]).unwrap();
+    assert!(!plan.settings.contains_key(&Key::KvEventsEndpoint));
+}
+
+#[test]
+fn ray_data_parallel_ranks_get_no_local_event_sockets() {
+    let plan = plan("vllm serve a/b -dp 2 --data-parallel-backend ray");
+    assert!(!plan.added_args.join(" ").contains("kv-events-config"));
+    assert!(plan.warnings[0].contains("cannot publish KV events"));
+}
+
+#[test]
+fn flags_for_one_machine_do_not_conflict_with_the_connector() {
+    let line = "nice -n 5 vllm serve a/b --nnodes 1 -dp 2 -dpb mp --no-enable-extensible-kv-cache";
+    let probe = parse(line, None).unwrap().connector_probe().unwrap();
+    assert_eq!(probe.conflict, None);
+}
+
+#[test]
+fn unusable_groups_are_rejected_with_a_remedy() {
+    for (line, remedy) in [
+        ("llama-server", "vLLM or SGLang"),
+        (
+            "vllm serve a/b --master-port 1",
+            "remove the engine's --master-port",
+        ),
+    ] {
+        let error = group_plan(line, &[]).err();
+        assert!(error.unwrap().to_string().contains(remedy), "{line}");
+    }
+}
+
+#[test]
+fn runtime_adapters_are_enabled_only_for_one_server_on_loopback() {
+    assert_eq!(plan("vllm serve a/b --enable-lora").env.len(), 1);
+    for line in [
+        "vllm serve a/b",
+        "vllm serve a/b --enable-lora --host 0.0.0.0",
+        "vllm serve a/b --enable-lora -dp 2",
+        "env VLLM_ALLOW_RUNTIME_LORA_UPDATING=0 vllm serve a/b --enable-lora",
+    ] {
+        let is_enabled = |(name, _): &(&str, String)| *name == "VLLM_ALLOW_RUNTIME_LORA_UPDATING";
+        assert!(!plan(line).env.iter().any(is_enabled), "{line}");
+    }
+}
+
+#[test]
+fn development_routes_must_stay_on_loopback() {
+    for (mode, host, is_allowed) in [(1, "::1", true), (0, "::", true), (1, "::", false)] {
+        let line = format!("env VLLM_SERVER_DEV_MODE={mode} vllm serve a/b --host {host}");
+        assert_eq!(try_plan(&line, "", &[]).is_ok(), is_allowed, "{line}");
+    }
+}
+
+#[test]
+fn node_has_sglangs_admin_key_or_names_the_remedy() {
+    for (line, warns) in [
+        ("env SGLANG_ADMIN_API_KEY=a sglang serve", false),
+        ("sglang serve --api-key a --admin-api-key a", false),
+        ("sglang serve --api-key a --admin-api-key b", true),
+        ("sglang serve --api-key a", true),
+    ] {
+        let plan = plan(line);
+        assert!(plan.env.iter().all(|(_, key)| key == "a"), "{line}");
+        assert_eq!(plan.api_key.as_deref(), Some("a"), "{line}");
+        assert_eq!(plan.warnings.concat().contains("--admin-api-key"), warns);
+    }
+}
+
+#[test]
+fn engine_gets_a_private_socket_unless_it_needs_tcp() {
+    for (line, flag) in [
+        ("vllm serve a/b --host 127.0.0.1", "--uds"),
+        ("llama-server", "--host"),
+    ] {
+        let plan = plan(line);
+        assert_eq!(plan.added_args[..2], [flag, "/run/s/http.sock"]);
+        assert!(plan.address.is_none() && plan.warnings.is_empty(), "{line}");
+    }
+
+    for (line, url) in [
+        ("vllm serve a/b --port 1", "http://127.0.0.1:1"),
+        ("vllm serve a/b --ssl-certfile c", "https://127.0.0.1:9000"),
+        ("llama-server --api-prefix /p", "http://127.0.0.1:9000/p"),
+        ("sglang serve", "http://127.0.0.1:9000"),
+    ] {
+        let plan = plan(line);
+        assert_eq!(plan.added_args[..2], ["--host", "127.0.0.1"]);
+        assert_eq!(plan.settings[&Key::EngineUrl], url);
+    }
+}
+
+#[test]
+fn tcp_port_gets_a_key_that_is_not_in_the_command() {
+    for (line, variable) in [
+        ("vllm serve a/b --port 1", "VLLM_API_KEY"),
+        ("llama-server --port 1", "LLAMA_API_KEY"),
+        ("sglang serve", "SGLANG_ADMIN_API_KEY"),
+        ("sglang serve --host 0.0.0.0", "SGLANG_ADMIN_API_KEY"),
+    ] {
+        let plan = plan(line);
+        let key = plan.api_key.unwrap();
+
+        assert!(plan.settings.contains_key(&Key::EngineApiKeyFile));
+        assert!(!plan.added_args.concat().contains(&key), "{line}");
+        assert_eq!(plan.env, [(variable, key)]);
+    }
+}
+
+#[test]
+fn sglang_reads_its_key_and_the_users_config_from_one_file() {
+    let plain = plan("sglang serve --admin-api-key a");
+    let added = flags::EngineFlags::parse(&plain.added_args);
+    assert_eq!(added.value(&["config"]), Some("/run/s/config.yaml"));
+    assert_eq!(plain.files[0].1, "api-key: \"a\"\n");
+
+    let yaml = "---\nadmin-api-key: a\ntp-size: 2\n";
+    let merged = try_plan("sglang serve --config c.yaml", yaml, &[]).unwrap();
+    assert_eq!(merged.argv[2..], ["--config", "/run/s/config.yaml"]);
+    assert!(!merged.added_args.contains(&"--config".to_owned()));
+    assert_eq!(
+        merged.files[0].1,
+        "api-key: \"a\"\n<<:\n  admin-api-key: a\n  tp-size: 2\n"
+    );
+}
+
+#[test]
+fn routes_that_no_key_guards_are_reported() {
+    let sharing = [(Key::SharedDevices, "/gpu0")];
+    let publisher = r#"sglang serve --kv-events-config {"publisher":"zmq"}"#;
+    for (line, settings, warning) in [
+        ("vllm serve a/b --port 1", &[][..], "/invocations"),
+        ("vllm serve a/b --port 1", &sharing, "replace its weights"),
+        (
+            "env VLLM_SERVER_DEV_MODE=1 vllm serve a/b --port 1",
+            &[],
+            "replace its weights",
+        ),
+        ("sglang serve --grpc-port 1", &[], "cannot give this engine"),
+        ("trtllm-serve a/b", &[], "cannot give this engine"),
+        (publisher, &[], "tokens of prompts"),
+    ] {
+        let plan = try_plan(line, "", settings).unwrap();
+        assert!(plan.warnings.concat().contains(warning), "{line}");
+    }
+}

@@ -1,0 +1,142 @@
+//! TensorRT-LLM's `trtllm-serve`.
+
+mod completions;
+mod disagg;
+mod events;
+mod launch;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use serde_json::{Value, json};
+use starling_engine::structured_output::xgrammar;
+use starling_engine::{CacheIsolation, SequenceRequest, SubmitError};
+use starling_protocol::pass_through::{EngineApi, NAMED_TOOL_CHOICE, PassThroughRequest};
+
+use crate::http::HttpClient;
+use crate::protocol::json_fields::parse_positive;
+use crate::protocol::types::{HttpRequest, RequestContext, RequestError, ResponseParser};
+use crate::server_api::capabilities::{HealthRoutes, KvEventSource, Param, ServerCapabilities};
+use crate::server_api::constraint::{Constraint, Field, parse_schema};
+use crate::server_api::metadata::ServerMetadata;
+use crate::server_api::monitor::{HealthOnly, ServerMonitor};
+use crate::server_api::query::{DiscoveryError, get_json};
+use crate::server_api::{ServerApi, ServerKind};
+use crate::tokenizer::TextCodec;
+
+pub(super) const SERVER: ServerKind = ServerKind {
+    name: "trtllm",
+    owners: &["tensorrt_llm"],
+    api: &Trtllm,
+    capabilities: &ServerCapabilities {
+        params: &[
+            Param::MinTokens,
+            Param::IgnoreEos,
+            Param::StopTokenIds,
+            Param::LogitBias,
+            Param::TopK,
+            Param::MinP,
+            Param::RepetitionPenalty,
+        ],
+        extra_params: &[],
+        is_text_only: false,
+        penalizes_prompt: false,
+        reports_template_errors_as_500: false,
+        keeps_connections: true,
+        batch_limits: Some((256, 8_192)),
+        uses_shared_memory: true,
+        health: HealthRoutes::new("/health"),
+        cache_isolation: CacheIsolation::Unsupported,
+        keeps_stale_blocks: false,
+        lists_adapters: false,
+        kv_events: Some(KvEventSource::Polled(events::create_poller)),
+        media: None,
+        grammar_deferral: None,
+        data_parallel: None,
+        connector: None,
+        native_disagg: Some(disagg::PROTOCOL),
+        control: None,
+        launcher: &launch::TrtllmLauncher,
+    },
+};
+
+struct Trtllm;
+
+#[async_trait]
+impl ServerApi for Trtllm {
+    async fn discover(
+        &self,
+        client: &HttpClient,
+        _: &[&Value],
+        metadata: &mut ServerMetadata,
+    ) -> Result<(), DiscoveryError> {
+        let server = get_json(client, "/server_info").await?;
+        metadata.set_block_size(parse_positive(&server["tokens_per_block"]));
+        Ok(())
+    }
+
+    /// `/metrics` is a queue of iteration statistics that each request drains, so it is not polled.
+    fn monitor(&self) -> Box<dyn ServerMonitor> {
+        Box::new(HealthOnly)
+    }
+
+    fn build_request(
+        &self,
+        request: &SequenceRequest,
+        context: &RequestContext<'_>,
+    ) -> Result<HttpRequest, RequestError> {
+        Ok(completions::build_request(request, context))
+    }
+
+    fn response_parser(
+        &self,
+        _: &SequenceRequest,
+        codec: &Arc<TextCodec>,
+    ) -> Box<dyn ResponseParser> {
+        Box::new(completions::TrtllmParser::new(codec.clone()))
+    }
+
+    fn encode_constraint(&self, constraint: Constraint<'_>) -> Result<Option<Field>, SubmitError> {
+        let value = match constraint {
+            Constraint::Schema(text) => json!({"type": "json", "schema": parse_schema(text)?}),
+            Constraint::Object => json!({"type": "json_object"}),
+            Constraint::Regex(pattern) => json!({"type": "regex", "regex": pattern}),
+            Constraint::Format(format) => xgrammar::lower(format)?,
+            Constraint::Choice(_) | Constraint::Grammar(_) => return Ok(None),
+        };
+        Ok(Some((&["response_format"], value)))
+    }
+
+    fn tokenize_body(&self, _: Option<&str>, _: &str) -> Option<Value> {
+        None
+    }
+
+    fn serves(&self, api: EngineApi) -> bool {
+        !api.is_tokenization()
+    }
+
+    fn honors_field(&self, field: &str, request: &PassThroughRequest) -> bool {
+        PASS_THROUGH_FIELDS.contains(&field)
+            || (field == "echo" && request.api == EngineApi::Completions)
+    }
+
+    fn complete_pass_through(
+        &self,
+        _: &mut HttpRequest,
+        _: &SequenceRequest,
+        _: &RequestContext<'_>,
+    ) {
+    }
+}
+
+const PASS_THROUGH_FIELDS: &[&str] = &[
+    NAMED_TOOL_CHOICE,
+    "dimensions",
+    "ignore_eos",
+    "min_p",
+    "min_tokens",
+    "repetition_penalty",
+    "skip_special_tokens",
+    "stop_token_ids",
+    "top_k",
+];

@@ -1,0 +1,364 @@
+//! Completes a `vllm serve` command.
+
+use serde_json::{Value, json};
+
+use crate::launch::command::EngineCommand;
+use crate::launch::error::PlanError;
+use crate::launch::flags::EngineFlags;
+use crate::launch::group::{GroupFlags, RankAssignment};
+use crate::launch::launcher::{ConnectorProbe, Launcher, OptionalFlag};
+use crate::launch::plan::{LaunchPlan, LaunchResources, PREFIX_CACHE_OFF};
+use crate::launch::settings::LaunchSetting::{
+    ChatTemplate, KvConnector, KvConnectorSocket, NativeDisaggregation, NativeLeaseSecs,
+    SharedDevices, WorkerRole,
+};
+use crate::launch::settings::MAX_NATIVE_LEASE_SECS;
+use crate::launch::{PublisherFormat, configure_events};
+use crate::server_state::configuration::MODEL_SETTINGS;
+
+const KEY_VARIABLE: &str = "VLLM_API_KEY";
+const DEV_MODE_VARIABLE: &str = "VLLM_SERVER_DEV_MODE";
+const DEV_MODE_FLAG: &str = "server-dev-mode";
+const LORA_VARIABLE: &str = "VLLM_ALLOW_RUNTIME_LORA_UPDATING";
+const LORA_FLAG: &str = "allow-runtime-lora-updating";
+const TRANSFER_FLAG: &str = "kv-transfer-config";
+/// Default `kv_lease_duration` of the NIXL connector.
+const DEFAULT_NIXL_LEASE_SECS: u64 = 30;
+/// Default `--native-disaggregation` of an engine group.
+const NIXL_GROUP: &str = "nixl";
+
+/// Does not import vLLM, which is slow.
+const CONNECTOR_PROBE: &str = "
+import os, sys
+from importlib import metadata, util
+if not (util.find_spec('starling') and util.find_spec('starling.vllm')):
+    sys.exit(3)
+from starling.vllm.releases import Release, UnsupportedEngineError
+try:
+    Release.parse(metadata.version('vllm'))
+except UnsupportedEngineError:
+    sys.exit(4)
+except metadata.PackageNotFoundError:
+    pass
+for name in ('PYTORCH_CUDA_ALLOC_CONF', 'PYTORCH_ALLOC_CONF'):
+    if 'expandable_segments:True' in os.environ.get(name, ''):
+        sys.exit(5)
+";
+
+const SCALE_OUT_PROBE: &str = "
+import pathlib, sys
+from importlib import util
+api = pathlib.Path(util.find_spec('vllm').origin).parent / 'entrypoints'
+sys.exit(not any(b'enable_scale_out' in path.read_bytes() for path in api.rglob('cli_args.py')))
+";
+
+pub(super) struct VllmLauncher;
+
+impl Launcher for VllmLauncher {
+    fn entry_points(&self) -> &'static [(&'static str, &'static str)] {
+        &[("vllm", "serve")]
+    }
+
+    fn python_module(&self) -> Option<&'static str> {
+        Some("vllm")
+    }
+
+    fn flag_variables(&self) -> &'static [(&'static str, &'static str)] {
+        &[
+            (KEY_VARIABLE, "api-key"),
+            (DEV_MODE_VARIABLE, DEV_MODE_FLAG),
+            (LORA_VARIABLE, LORA_FLAG),
+        ]
+    }
+
+    fn reads_flag_file(&self) -> bool {
+        true
+    }
+
+    /// Makes vLLM take media along with token IDs.
+    fn optional_flag(&self) -> Option<OptionalFlag> {
+        Some(OptionalFlag {
+            name: "enable-scale-out",
+            probe: SCALE_OUT_PROBE,
+        })
+    }
+
+    fn connector_probe(&self, command: &EngineCommand) -> Option<ConnectorProbe> {
+        (!has_own_connector(&command.flags)).then(|| ConnectorProbe {
+            conflict: find_connector_conflict(&command.flags),
+            script: CONNECTOR_PROBE,
+            obstacles: &[
+                (4, "KV transfer and offloading are unavailable: this vLLM version is too old for the connector; install a release from docs/engines/vllm-connector.md, or pass --kv-connector off"),
+                (5, "KV transfer and offloading are unavailable: KV connectors do not work with expandable_segments:True; remove it from PYTORCH_CUDA_ALLOC_CONF and PYTORCH_ALLOC_CONF, or pass --kv-connector off"),
+            ],
+        })
+    }
+
+    fn group_flags(&self) -> Option<&'static GroupFlags> {
+        Some(&GroupFlags {
+            assigned: &[
+                "master-addr",
+                "master-port",
+                "data-parallel-address",
+                "data-parallel-rpc-port",
+            ],
+            rendezvous_args,
+            address_variables: &["VLLM_HOST_IP", "VLLM_NIXL_SIDE_CHANNEL_HOST"],
+        })
+    }
+
+    fn sleep_flags(&self) -> Option<&'static [&'static str]> {
+        Some(&["enable-sleep-mode"])
+    }
+
+    fn configure(
+        &self,
+        plan: &mut LaunchPlan,
+        command: &EngineCommand,
+        resources: &LaunchResources<'_>,
+    ) -> Result<(), PlanError> {
+        let flags = &command.flags;
+        configure_access(plan, command, resources)?;
+        plan.model_settings = model_settings(flags);
+        if let Some(template) = flags.value(&["chat-template"]) {
+            plan.set_default(ChatTemplate, template);
+        }
+        plan.enable(command, "enable-prompt-tokens-details");
+
+        let format = PublisherFormat {
+            extra_fields: json!({"enable_kv_cache_events": true}),
+            is_enabled: |config| {
+                config["enable_kv_cache_events"] == true && config["publisher"] != "null"
+            },
+            places_ranks: has_ray_data_parallelism(flags),
+        };
+        configure_events(plan, command, resources.runtime_dir, format)?;
+
+        if plan.group.is_some() {
+            configure_group_transfer(plan, flags)?;
+        }
+        configure_connector(plan, flags, resources);
+        configure_lease(plan, flags)?;
+
+        if flags.switch("enable-prefix-caching") == Some(false) {
+            plan.warnings.push(PREFIX_CACHE_OFF);
+        }
+        Ok(())
+    }
+}
+
+/// Lets the node control vLLM, and keeps everyone else away.
+fn configure_access(
+    plan: &mut LaunchPlan,
+    command: &EngineCommand,
+    resources: &LaunchResources<'_>,
+) -> Result<(), PlanError> {
+    let flags = &command.flags;
+    let is_loopback = command.is_on_loopback();
+    let is_dev_mode = flags.switch(DEV_MODE_FLAG) == Some(true);
+    if flags.contains("uds") {
+        return refuse("the node chooses the engine's socket; remove --uds");
+    }
+    if flags.contains("headless") {
+        return refuse(
+            "the engine must serve HTTP; remove --headless (for an engine that spans machines, pass --engine-group)",
+        );
+    }
+    if is_dev_mode && !is_loopback {
+        return refuse(
+            "VLLM_SERVER_DEV_MODE opens routes that ignore the API key; unset it or omit --host",
+        );
+    }
+
+    let has_socket = is_loopback && !flags.contains("data-parallel-multi-port-external-lb");
+    plan.listen(command, resources, has_socket.then_some("uds"))?;
+
+    // With these, the variable can keep vLLM from starting.
+    let counts = ["api-server-count", "asc", "data-parallel-size", "dp"];
+    if is_loopback
+        && flags.switch("enable-lora") == Some(true)
+        && !flags.contains(LORA_FLAG)
+        && flags.values(&counts).all(|count| count == "1")
+    {
+        plan.env.push((LORA_VARIABLE, "1".to_owned()));
+    }
+
+    // Development mode on a port is how a trainer drives vLLM directly. A key would leave the
+    // routes that matter open.
+    if let Some(key) = plan
+        .adopt_api_key(command, resources)
+        .filter(|_| !is_dev_mode)
+    {
+        plan.set_api_key(KEY_VARIABLE, &key);
+    }
+
+    let must_sleep = plan.get(SharedDevices).is_some();
+    if must_sleep {
+        plan.env.push((DEV_MODE_VARIABLE, "1".to_owned()));
+    }
+    if plan.address.is_some() {
+        plan.warnings.push(if is_dev_mode || must_sleep {
+            "other users of this host and web pages can pause vLLM and replace its weights through its TCP port, because the routes of VLLM_SERVER_DEV_MODE ignore API keys; omit the engine's --port to use a private socket"
+        } else {
+            "any program that reaches vLLM's TCP port can bypass the gateway, because routes such as /invocations ignore API keys; omit the engine's --host and --port to use a private socket"
+        });
+    }
+    Ok(())
+}
+
+/// Returns an object with the command's [`MODEL_SETTINGS`] and its limit on adapters.
+fn model_settings(flags: &EngineFlags) -> Value {
+    let read = |setting: &str| match &*setting.replace('_', "-") {
+        flag @ "hf-overrides" => flags.object(flag),
+        flag @ "disable-sliding-window" => flags.switch(flag).into(),
+        flag @ "quantization" => flags.value(&[flag, "q"]).into(),
+        flag => flags.value(&[flag]).into(),
+    };
+
+    let mut settings = Value::from_iter(MODEL_SETTINGS.map(|setting| (setting, read(setting))));
+    if let Some(Ok(count)) = flags.value(&["max-cpu-loras"]).map(str::parse::<u32>) {
+        settings["max_cpu_loras"] = count.into();
+    }
+    settings
+}
+
+/// vLLM accepts one connector, and `--kv-offloading-size` already selects one.
+fn has_own_connector(flags: &EngineFlags) -> bool {
+    flags.contains(TRANSFER_FLAG) || flags.contains("kv-offloading-size")
+}
+
+fn has_ray_data_parallelism(flags: &EngineFlags) -> bool {
+    flags.value(&["data-parallel-backend", "dpb"]) == Some("ray")
+}
+
+fn find_connector_conflict(flags: &EngineFlags) -> Option<&'static str> {
+    let num_nodes = flags.value(&["nnodes", "n"]);
+    let executor = flags.value(&["distributed-executor-backend"]);
+
+    let warning = if num_nodes.is_some_and(|count| count != "1") {
+        "KV transfer and offloading are unavailable: Starling's KV connector cannot serve ranks on several machines (--nnodes); see docs/engines/multi-node.md, or pass --kv-connector off"
+    } else if executor == Some("ray") || has_ray_data_parallelism(flags) {
+        // A Ray worker that cannot import the connector would stop the engine.
+        "KV transfer and offloading are unavailable: Ray may place ranks on other machines; pass --kv-connector on if all run on this one, or --kv-connector off"
+    } else if flags.switch("enable-extensible-kv-cache") == Some(true) {
+        "KV transfer and offloading are unavailable: CUDA IPC cannot share the cache of --enable-extensible-kv-cache; remove that flag, or pass --kv-connector off"
+    } else if flags.switch("disable-log-stats") == Some(true) {
+        "KV transfer and offloading are unavailable: --disable-log-stats hides vLLM's block size; remove that flag, or pass --kv-connector off"
+    } else {
+        return None;
+    };
+    Some(warning)
+}
+
+fn configure_connector(
+    plan: &mut LaunchPlan,
+    flags: &EngineFlags,
+    resources: &LaunchResources<'_>,
+) {
+    let user_config = flags.object(TRANSFER_FLAG);
+    if user_config["kv_connector"] == "StarlingConnector"
+        && let Some(socket) = user_config["kv_connector_extra_config"]["socket"].as_str()
+    {
+        plan.set_default(KvConnectorSocket, socket);
+    } else if resources.connector {
+        let config = json!({
+            "kv_connector": "StarlingConnector",
+            "kv_connector_module_path": "starling.vllm",
+            "kv_role": "kv_both",
+            "kv_load_failure_policy": "recompute",
+            "kv_connector_extra_config": {"socket": plan.connector_socket(resources)},
+        });
+        plan.add_flag(TRANSFER_FLAG, config);
+    } else if has_own_connector(flags)
+        && plan.group.is_none()
+        && plan.get(KvConnector).is_none()
+        && plan.get(NativeDisaggregation).is_none()
+    {
+        plan.warnings.push("vLLM runs the KV connector in its command and not Starling's, so peer pulls, live migration and Starling's offloading are unavailable; remove --kv-transfer-config and --kv-offloading-size to use them, or pass --kv-connector off");
+    }
+}
+
+/// Selects native disaggregation for a group that runs only one phase.
+fn configure_group_transfer(plan: &mut LaunchPlan, flags: &EngineFlags) -> Result<(), PlanError> {
+    let is_disaggregated = match plan.get(NativeDisaggregation) {
+        Some(group) => group != "off",
+        None => plan.get(WorkerRole).is_some_and(|role| role != "both"),
+    };
+    if is_disaggregated && flags.contains("kv-offloading-size") {
+        return refuse(
+            "--kv-offloading-size would replace the NixlConnector that a prefill or decode group needs; remove it, or combine both in a MultiConnector with --kv-transfer-config",
+        );
+    }
+
+    if flags.contains(TRANSFER_FLAG) {
+        if is_disaggregated && flags.object(TRANSFER_FLAG)["kv_connector"] == "NixlConnector" {
+            plan.set_default(NativeDisaggregation, NIXL_GROUP);
+        }
+    } else if is_disaggregated {
+        let lease = plan.get(NativeLeaseSecs).and_then(|secs| secs.parse().ok());
+        let config = json!({
+            "kv_connector": "NixlConnector",
+            "kv_role": "kv_both",
+            "kv_load_failure_policy": "recompute",
+            "kv_connector_extra_config": {
+                "kv_lease_duration": lease.unwrap_or(DEFAULT_NIXL_LEASE_SECS),
+            },
+        });
+        plan.add_flag(TRANSFER_FLAG, config);
+        plan.set_default(NativeDisaggregation, NIXL_GROUP);
+        plan.warnings.push("Starling's KV connector cannot serve ranks on several machines, so this group uses native disaggregation through vLLM's NixlConnector; its peers need the same --native-disaggregation (nixl by default)");
+    } else if plan.get(KvConnector) != Some("off") {
+        plan.warnings.push("KV transfer and offloading are unavailable: Starling's KV connector cannot serve ranks on several machines; pass --worker-role prefill or decode for native disaggregation, or --kv-connector off");
+    }
+    Ok(())
+}
+
+/// Keeps the node's lease within vLLM's, after which a read returns another prompt's blocks.
+fn configure_lease(plan: &mut LaunchPlan, flags: &EngineFlags) -> Result<(), PlanError> {
+    let config = flags.object(TRANSFER_FLAG);
+    let default = (config["kv_connector"] == "NixlConnector").then_some(DEFAULT_NIXL_LEASE_SECS);
+    let Some(limit) = shortest_lease_secs(&config).or(default) else {
+        return Ok(());
+    };
+
+    if let Some(Ok(lease)) = plan.get(NativeLeaseSecs).map(str::parse::<u64>)
+        && lease > limit
+    {
+        return refuse(format!(
+            "--{NativeLeaseSecs} {lease} exceeds the engine's kv_lease_duration of {limit}; remove --{NativeLeaseSecs}, or raise kv_lease_duration in --kv-transfer-config"
+        ));
+    }
+    plan.set_default(NativeLeaseSecs, limit.min(MAX_NATIVE_LEASE_SECS));
+    Ok(())
+}
+
+/// Finds `kv_lease_duration` at any depth, which covers dotted flags and `MultiConnector`.
+fn shortest_lease_secs(config: &Value) -> Option<u64> {
+    let field_lease = |(name, value): (&String, &Value)| match value.as_f64() {
+        Some(secs) if name.ends_with("kv_lease_duration") => Some(secs as u64),
+        _ => shortest_lease_secs(value),
+    };
+    match config {
+        Value::Object(fields) => fields.iter().filter_map(field_lease).min(),
+        Value::Array(items) => items.iter().filter_map(shortest_lease_secs).min(),
+        _ => None,
+    }
+}
+
+fn rendezvous_args(assignment: RankAssignment, is_data_parallel: bool) -> String {
+    let RankAssignment { rank, rendezvous } = assignment;
+    let port = rendezvous.port();
+
+    let mut args = format!("--master-addr {} --master-port {port}", rendezvous.ip());
+    if is_data_parallel {
+        args += &format!(" --data-parallel-rpc-port {}", port.saturating_add(1));
+    }
+    if rank > 0 {
+        args += " --headless";
+    }
+    args
+}
+
+fn refuse(reason: impl Into<String>) -> Result<(), PlanError> {
+    Err(PlanError::Flags(reason.into()))
+}

@@ -1,0 +1,176 @@
+//! vLLM, from release 0.10.2.
+
+mod completions;
+mod control;
+mod disagg;
+mod launch;
+mod media;
+mod metrics;
+mod monitor;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use serde_json::{Value, json};
+use starling_engine::structured_output::xgrammar;
+use starling_engine::{CacheIsolation, SequenceRequest, SubmitError};
+use starling_protocol::extra_params::{VLLM_PARAMS, all_params};
+use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
+use strum::VariantArray;
+
+use crate::http::HttpClient;
+use crate::protocol::json_fields::{cache_salt, parse_text};
+use crate::protocol::types::{HttpRequest, RequestContext, RequestError, ResponseParser};
+use crate::server_api::capabilities::{
+    ConnectorSupport, DataParallelSupport, HealthRoutes, KvEventSource, Param, ServerCapabilities,
+};
+use crate::server_api::constraint::{Constraint, Field, parse_schema};
+use crate::server_api::metadata::ServerMetadata;
+use crate::server_api::monitor::ServerMonitor;
+use crate::server_api::query::{DiscoveryError, get, get_metrics};
+use crate::server_api::{ServerApi, ServerKind};
+use crate::server_metrics::Samples;
+use crate::tokenizer::TextCodec;
+
+pub(super) const SERVER: ServerKind = ServerKind {
+    name: "vllm",
+    owners: &["vllm", "vllm-frontend-rs"],
+    api: &Vllm,
+    capabilities: &ServerCapabilities {
+        params: Param::VARIANTS,
+        extra_params: VLLM_PARAMS,
+        is_text_only: false,
+        penalizes_prompt: false,
+        reports_template_errors_as_500: false,
+        keeps_connections: true,
+        batch_limits: Some((256, 8_192)),
+        uses_shared_memory: true,
+        health: HealthRoutes::new("/health"),
+        cache_isolation: CacheIsolation::Salted,
+        keeps_stale_blocks: true,
+        lists_adapters: true,
+        kv_events: Some(KvEventSource::Zmq),
+        media: Some(media::SUPPORT),
+        grammar_deferral: Some(completions::GRAMMAR_DEFERRAL),
+        data_parallel: Some(DataParallelSupport {
+            rank_fields: &[],
+            splits_ipc_path: |path| path.contains("inproc"),
+        }),
+        connector: Some(ConnectorSupport {
+            params_field: &["kv_transfer_params"],
+            restores_output: true,
+            saves_running_output: true,
+        }),
+        native_disagg: Some(disagg::PROTOCOL),
+        control: Some(&control::API),
+        launcher: &launch::VllmLauncher,
+    },
+};
+
+struct Vllm;
+
+#[async_trait]
+impl ServerApi for Vllm {
+    async fn discover(
+        &self,
+        client: &HttpClient,
+        base_models: &[&Value],
+        metadata: &mut ServerMetadata,
+    ) -> Result<(), DiscoveryError> {
+        metadata.is_pooling = serves_instead_of_text(client, "/pooling").await?;
+        metadata.is_speech_only =
+            serves_instead_of_text(client, EngineApi::Transcription.path()).await?;
+
+        let text = get_metrics(client).await?;
+        let samples = Samples::parse(&text);
+        metadata.set_block_size(metrics::block_size(&samples));
+        metadata.ranks = metrics::ranks(&samples);
+        if metrics::is_prefix_cache_disabled(&samples) && !metadata.is_pooling {
+            metadata.warnings.push("the engine's prefix cache is off, so every prompt is recomputed; start it with --enable-prefix-caching");
+        }
+
+        // vLLM lists its one model under each name. Other servers may list different models.
+        let others = base_models.iter().skip(1);
+        metadata.aliases = others
+            .filter(|other| other["root"] == base_models[0]["root"])
+            .filter_map(|other| parse_text(&other["id"]))
+            .collect();
+        Ok(())
+    }
+
+    fn monitor(&self) -> Box<dyn ServerMonitor> {
+        Box::<monitor::VllmMonitor>::default()
+    }
+
+    fn build_request(
+        &self,
+        request: &SequenceRequest,
+        context: &RequestContext<'_>,
+    ) -> Result<HttpRequest, RequestError> {
+        Ok(completions::build_request(request, context))
+    }
+
+    fn response_parser(
+        &self,
+        request: &SequenceRequest,
+        _: &Arc<TextCodec>,
+    ) -> Box<dyn ResponseParser> {
+        Box::new(completions::VllmParser::new(request))
+    }
+
+    /// Releases before 0.11 ignore the field.
+    fn encode_constraint(&self, constraint: Constraint<'_>) -> Result<Option<Field>, SubmitError> {
+        let value = match constraint {
+            Constraint::Schema(text) => json!({"json": parse_schema(text)?}),
+            Constraint::Object => json!({"json_object": true}),
+            Constraint::Regex(pattern) => json!({"regex": pattern}),
+            Constraint::Choice(choices) => json!({"choice": choices}),
+            Constraint::Grammar(text) => json!({"grammar": text}),
+            Constraint::Format(format) => {
+                json!({"structural_tag": xgrammar::lower(format)?.to_string()})
+            }
+        };
+        Ok(Some((&["structured_outputs"], value)))
+    }
+
+    fn tokenize_body(&self, model: Option<&str>, text: &str) -> Option<Value> {
+        Some(json!({"model": model, "prompt": text, "add_special_tokens": false}))
+    }
+
+    fn serves(&self, _: EngineApi) -> bool {
+        true
+    }
+
+    /// The gateway's API is vLLM's, plus a few fields of other servers.
+    fn honors_field(&self, field: &str, _: &PassThroughRequest) -> bool {
+        let is_foreign_param =
+            |(name, value)| name == field && !VLLM_PARAMS.contains(&(name, value));
+        !matches!(field, "no_stop_trim" | "instruct" | "repeat_penalty")
+            && !all_params().any(is_foreign_param)
+    }
+
+    fn complete_pass_through(
+        &self,
+        http_request: &mut HttpRequest,
+        sequence: &SequenceRequest,
+        context: &RequestContext<'_>,
+    ) {
+        let body = &mut http_request.body;
+        if let Some(adapter) = &sequence.adapter {
+            body["model"] = json!(adapter);
+        }
+        if let Some(salt) = cache_salt(sequence, context.seed) {
+            body["cache_salt"] = json!(salt);
+        }
+        // A canceled request never receives the final usage, but must still be charged.
+        if let Some(options) = body.get_mut("stream_options") {
+            options["continuous_usage_stats"] = json!(true);
+        }
+    }
+}
+
+/// Returns whether vLLM serves `path` but no text completions. vLLM registers only the POST routes
+/// that its model supports.
+async fn serves_instead_of_text(client: &HttpClient, path: &str) -> Result<bool, DiscoveryError> {
+    Ok(get(client, path).await?.0 == 405 && get(client, "/v1/completions").await?.0 == 404)
+}
