@@ -340,7 +340,6 @@ pub mod admin;
 pub mod cli;
 pub mod config;
 mod doctor;
-mod engines;
 #[cfg(test)]
 mod golden_tests;
 mod gpu_check;

@@ -119,6 +119,19 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "planner",
         ],
     ),
+    (
+        "managed-engine",
+        &[
+            "ids",
+            "codec",
+            "metrics",
+            "platform",
+            "cluster",
+            "protocol",
+            "backend-remote",
+            "actors",
+        ],
+    ),
     ("membership-scale", &["ids", "cluster"]),
 ];
 
@@ -138,6 +151,8 @@ const RUNTIME_CRATES: &[&str] = &[
 /// Files and folders that must use neither [`RUNTIME_CRATES`] nor [`IO_PATHS`], so that they can be
 /// simulated and tested deterministically.
 const IO_FREE: &[&str] = &[
+    "actors/engines/managed/src/group/formation",
+    "actors/engines/managed/src/watchdog.rs",
     "actors/engines/remote/src/kv_connector/self_check/plan.rs",
     "actors/engines/remote/src/kv_connector/self_check/verdict.rs",
     "actors/engines/remote/src/kv_connector/startup_gate.rs",
@@ -203,8 +218,6 @@ const IO_FREE: &[&str] = &[
     "src/admin/traffic/snapshot.rs",
     "src/config/layers.rs",
     "src/config/settings.rs",
-    "src/engines/managed/group/formation",
-    "src/engines/managed/watchdog.rs",
 ];
 
 /// Files under [`IO_FREE`] that are exempt.

@@ -34,7 +34,7 @@ use super::responses::{
     QuarantineResponse, RequestRow, RequestsResponse, WorkersResponse, actor_rows, node_rows,
     request_row, worker_rows,
 };
-use crate::engines::managed::group;
+use starling_managed_engine::group;
 
 const MAX_CONCURRENT_CALLS: usize = 16;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);

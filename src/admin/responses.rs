@@ -27,7 +27,7 @@ use starling_protocol::status::{NodeStatus, WorkerStatus};
 use starling_router::catalog::Catalog;
 
 use super::status_fields::{node_fields, worker_fields};
-use crate::engines::managed::group;
+use starling_managed_engine::group;
 
 /// A cluster member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -9,10 +9,10 @@ use starling_sdk::Mesh;
 use super::error::CliError;
 use super::node_flags::NodeFlags;
 use crate::config::{Config, EngineKind, MergedSettings, launch_options};
-use crate::engines::managed::{EngineLaunch, LaunchError, ManagedEngine, RunOptions};
 use crate::node::logging::{self, LogGuard};
 use crate::node::shutdown_signals::ShutdownSignals;
 use crate::node::{ExitReason, Node, StartError, systemd};
+use starling_managed_engine::{EngineLaunch, LaunchError, ManagedEngine, RunOptions};
 
 const EXAMPLES: &str = "\
 Examples:

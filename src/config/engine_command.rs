@@ -7,7 +7,7 @@ use super::layers::parse_setting;
 use super::parsers::{CONNECTOR_MODES, GROUP_NAME, GROUP_RANK, GROUP_SIZE, Optional};
 use super::settings::setting;
 use super::{ConfigError, Key, MergedSettings, SettingSource, SettingValue, require};
-use crate::engines::managed::LaunchOptions;
+use starling_managed_engine::LaunchOptions;
 
 /// Parses only what a launch needs, because the other settings are not complete yet.
 pub(crate) fn launch_options(merged: &MergedSettings) -> Result<LaunchOptions, ConfigError> {

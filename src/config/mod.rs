@@ -43,7 +43,7 @@ use starling_router::policy::PolicyConfig;
 pub use telemetry::TraceEndpoint;
 pub use values::{EngineKind, HttpListener, LogFormat, NodeRoles, ServedNames};
 
-use crate::engines::managed::EngineLaunch;
+use starling_managed_engine::EngineLaunch;
 
 /// The default model: a small chat model under the Apache-2.0 license.
 pub const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";

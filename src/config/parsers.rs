@@ -19,7 +19,7 @@ use starling_kv_transport::TransportKind;
 use tracing_subscriber::EnvFilter;
 
 use super::values::{EngineKind, HttpListener, NodeRoles};
-use crate::engines::managed::ConnectorMode;
+use starling_managed_engine::ConnectorMode;
 
 pub(super) const KIB: u64 = 1 << 10;
 pub(super) const MIB: u64 = 1 << 20;

@@ -44,7 +44,7 @@ use super::layers::{MergedSettings, parse_setting};
 use super::parsers::*;
 use super::values::*;
 use super::{ConfigError, TraceEndpoint};
-use crate::engines::managed::ConnectorMode;
+use starling_managed_engine::ConnectorMode;
 
 /// Describes a setting with the flag `--name`, the file key `name` and the environment variable
 /// `STARLING_NAME`.

@@ -12,8 +12,8 @@ use tokio::time::timeout;
 
 use super::finding::Finding;
 use crate::config::{Config, EngineKind, env_var};
-use crate::engines::managed::EngineLaunch;
 use crate::node::engine_discovery;
+use starling_managed_engine::EngineLaunch;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 

@@ -15,8 +15,8 @@ mod running;
 pub(crate) use finding::{Finding, Status};
 
 use crate::config::{Config, ConfigError, MergedSettings, launch_options};
-use crate::engines::managed::EngineLaunch;
 use crate::node::data_dir;
+use starling_managed_engine::EngineLaunch;
 
 /// Runs every check that applies. `join` and `engine_command` are those of `up` and `join`.
 pub(crate) async fn diagnose(

@@ -74,7 +74,7 @@ use thiserror::Error;
 
 use crate::admin;
 use crate::config::Config;
-use crate::engines::managed::group::{EngineGroup, GroupRole};
+use starling_managed_engine::group::{EngineGroup, GroupRole};
 
 /// Interval for aggregating histogram samples, which otherwise accumulate between scrapes.
 const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);

@@ -12,7 +12,7 @@ use starling_protocol::status::WorkerStatus;
 use super::cluster_auth;
 use crate::admin::MISSING_KEY_FILE;
 use crate::config::Config;
-use crate::engines::managed::group;
+use starling_managed_engine::group;
 
 const NO_PEERS: &str = "the node has no peers; check its seeds and cluster key";
 

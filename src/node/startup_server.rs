@@ -8,7 +8,7 @@ use metrics_exporter_prometheus::PrometheusHandle;
 use starling_gateway::{Gateway, GatewayConfig, GatewayError};
 use tokio::task::JoinSet;
 
-use crate::engines::managed::group::EngineGroup;
+use starling_managed_engine::group::EngineGroup;
 
 /// Stops serving when dropped. The default value serves nothing.
 #[derive(Debug, Default)]

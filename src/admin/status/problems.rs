@@ -14,7 +14,7 @@ use super::{
 use crate::admin::responses::{
     NodeFailure, NodeRow, WorkerRow, instance_rows, is_waiting_for_engine,
 };
-use crate::engines::managed::group;
+use starling_managed_engine::group;
 
 /// States that are part of normal operations. They are listed after faults.
 const PLANNED_STATES: &[&str] = &["joining", "starting", "draining", "paused", "updating"];

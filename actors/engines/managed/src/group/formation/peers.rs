@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use starling_ids::NodeId;
 
 use super::announcement::Member;
-use crate::engines::managed::watchdog::Stopwatch;
+use crate::watchdog::Stopwatch;
 
 #[derive(Debug)]
 pub(super) struct KnownPeers {

@@ -13,8 +13,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use actor::{GroupActor, GroupContext, GroupStatus};
-pub(crate) use directory::{is_member, is_standby, leader_of, unready_reason};
-pub(crate) use formation::GroupRole;
+pub use directory::{is_member, is_standby, leader_of, unready_reason};
+pub use formation::GroupRole;
 use starling_actors::worker::context::WorkerContext;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::{Handle, Restart, SupervisorError, child};
@@ -27,7 +27,7 @@ use starling_backend_remote::GroupPlan;
 /// A node's membership in an engine group. Cheap to clone.
 #[derive(Clone, derive_more::Debug)]
 #[debug("EngineGroup({})", context.plan.name)]
-pub(crate) struct EngineGroup {
+pub struct EngineGroup {
     context: Arc<GroupContext>,
 }
 
@@ -50,7 +50,7 @@ impl EngineGroup {
     }
 
     /// Starts the actor that runs this node's rank. It stops when the node leaves the cluster.
-    pub(crate) async fn join(&self, mesh: &Mesh) -> Result<(), SupervisorError> {
+    pub async fn join(&self, mesh: &Mesh) -> Result<(), SupervisorError> {
         let supervisor = mesh.supervisor();
         let mesh = mesh.clone();
         let context = self.context.clone();
@@ -67,7 +67,7 @@ impl EngineGroup {
 
     /// Waits until this node starts rank 0, or runs another rank of an engine that serves. There is
     /// no deadline, because a standby may never get a rank.
-    pub(crate) async fn wait_for_role(&self) -> GroupRole {
+    pub async fn wait_for_role(&self) -> GroupRole {
         let mut status = self.context.status.subscribe();
         loop {
             if let Some(role) = status.borrow_and_update().role {
@@ -79,18 +79,18 @@ impl EngineGroup {
     }
 
     /// Lets the group suspend the leader's workers while it drains or restarts.
-    pub(crate) fn attach_workers(&self, workers: &[Arc<WorkerContext>]) {
+    pub fn attach_workers(&self, workers: &[Arc<WorkerContext>]) {
         self.context.workers.get_or_init(|| workers.to_vec());
     }
 
     /// Names the group and says what it is doing or waiting for.
-    pub(crate) fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let status = self.context.status.borrow();
         directory::describe(&self.context.plan.name, &status.summary)
     }
 
     /// Has the leader drain, and waits until `deadline` for this node's rank to exit.
-    pub(crate) async fn leave(&self, deadline: Instant) {
+    pub async fn leave(&self, deadline: Instant) {
         self.context.is_leaving.store(true, Ordering::Relaxed);
 
         let mut status = self.context.status.subscribe();

@@ -14,7 +14,7 @@ use super::watchdog::{EngineStatus, EngineTimeouts, Hang, Watchdog};
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The state that outlives the restarts of an engine and of its actor.
-pub(crate) struct EngineMonitor {
+pub struct EngineMonitor {
     pub(super) timeouts: EngineTimeouts,
     watchdog: Mutex<Watchdog>,
     /// `None` until the node first starts its workers.
@@ -33,7 +33,7 @@ impl EngineMonitor {
     }
 
     /// Sets the workers that use the engine.
-    pub(crate) fn set_workers(&self, workers: &[Arc<WorkerContext>]) {
+    pub fn set_workers(&self, workers: &[Arc<WorkerContext>]) {
         *self.workers.lock() = Some(workers.to_vec());
     }
 

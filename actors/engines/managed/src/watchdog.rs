@@ -58,8 +58,10 @@ pub(super) enum EngineStatus {
     Exempt,
 }
 
+/// How an engine hangs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
-pub(crate) enum Hang {
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum Hang {
     #[display("the engine was unavailable for {_0:?}")]
     Unavailable(Duration),
     #[display("the engine did not start within {_0:?} (--engine-start-timeout-secs)")]

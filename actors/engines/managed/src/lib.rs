@@ -4,9 +4,11 @@
 //! left, so it has its own supervisor. The node treats it like any other remote engine. An
 //! engine that spans machines is the exception: its [`group`] starts it after the node has joined.
 
+#![forbid(unsafe_code)]
+
 mod actor;
 mod error;
-pub(crate) mod group;
+pub mod group;
 mod log;
 mod monitor;
 mod options;
@@ -21,9 +23,9 @@ use std::net::TcpListener;
 use std::sync::Arc;
 
 use actor::EngineProcess;
-pub(crate) use error::LaunchError;
+pub use error::LaunchError;
 use group::EngineGroup;
-use monitor::EngineMonitor;
+pub use monitor::EngineMonitor;
 use options::env_var;
 pub use options::{ConnectorMode, LaunchOptions, RunOptions};
 use process::{ACTOR_KIND, ProcessSpec, restart_policy};
@@ -35,9 +37,10 @@ use starling_backend_remote::{
 use starling_cluster::supervision::{ActorRegistry, Handle, Restart, SupervisorHandle, child};
 use tokio::sync::mpsc;
 use watchdog::EngineTimeouts;
+pub use watchdog::Hang;
 
 /// A planned engine that has not started yet.
-pub(crate) struct EngineLaunch {
+pub struct EngineLaunch {
     plan: LaunchPlan,
     secrets: Vec<String>,
     runtime_dir: RuntimeDir,
@@ -46,10 +49,7 @@ pub(crate) struct EngineLaunch {
 
 impl EngineLaunch {
     /// Plans the launch of `argv`, which must not be empty, and reserves its resources.
-    pub(crate) async fn prepare(
-        argv: Vec<String>,
-        options: LaunchOptions,
-    ) -> Result<Self, LaunchError> {
+    pub async fn prepare(argv: Vec<String>, options: LaunchOptions) -> Result<Self, LaunchError> {
         let engine = options.settings.get(&LaunchSetting::Engine);
         let mut command = ServerCommand::parse(argv, engine.map(String::as_str))?;
         let yaml = match command.config_file() {
@@ -110,12 +110,12 @@ impl EngineLaunch {
     }
 
     /// Returns the completed command and settings.
-    pub(crate) fn plan(&self) -> &LaunchPlan {
+    pub fn plan(&self) -> &LaunchPlan {
         &self.plan
     }
 
     /// Fails if another server has the engine's TCP address.
-    pub(crate) fn check_address(&self) -> Result<(), LaunchError> {
+    pub fn check_address(&self) -> Result<(), LaunchError> {
         if let Some(address) = &self.plan.address
             && TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
         {
@@ -125,7 +125,7 @@ impl EngineLaunch {
     }
 
     /// Starts the engine without waiting for it to become ready, unless its group starts it.
-    pub(crate) async fn start(self, options: RunOptions) -> Result<ManagedEngine, LaunchError> {
+    pub async fn start(self, options: RunOptions) -> Result<ManagedEngine, LaunchError> {
         self.check_address()?;
 
         let plan = self.plan;
@@ -164,7 +164,7 @@ impl EngineLaunch {
 }
 
 /// A supervised engine. Unless stopped first, it is killed when the node's process exits.
-pub(crate) struct ManagedEngine {
+pub struct ManagedEngine {
     supervisor: SupervisorHandle,
     escalations: mpsc::Receiver<LaunchError>,
     process: ProcessSpec,
@@ -189,23 +189,24 @@ impl ManagedEngine {
         started.map_err(|error| self.escalations.try_recv().unwrap_or(error.into()))
     }
 
-    pub(crate) fn monitor(&self) -> Arc<EngineMonitor> {
+    /// Returns the watchdog, which needs to be told of the node's workers.
+    pub fn monitor(&self) -> Arc<EngineMonitor> {
         self.monitor.clone()
     }
 
     /// Creates this node's member of the engine group, if the engine spans machines.
-    pub(crate) fn group(&self) -> Option<EngineGroup> {
+    pub fn group(&self) -> Option<EngineGroup> {
         let plan = self.group.clone()?;
         Some(EngineGroup::new(plan, self.process.clone(), self.monitor()))
     }
 
     /// Waits for a failure that restarts are unlikely to cure. Cancel-safe.
-    pub(crate) async fn next_escalation(&mut self) -> Option<LaunchError> {
+    pub async fn next_escalation(&mut self) -> Option<LaunchError> {
         self.escalations.recv().await
     }
 
     /// Terminates the engine and waits for its processes to exit.
-    pub(crate) async fn stop(self) {
+    pub async fn stop(self) {
         if let Err(error) = self.supervisor.stop_all().await {
             tracing::warn!(%error, "failed to stop the engine cleanly");
         }

@@ -8,7 +8,7 @@ use rand::{RngExt, SeedableRng};
 use starling_ids::NodeId;
 
 use super::*;
-use crate::engines::managed::process::restart_policy;
+use crate::process::restart_policy;
 use starling_backend_remote::GroupSpec;
 
 const TICK: Duration = Duration::from_millis(250);

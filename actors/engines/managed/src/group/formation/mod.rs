@@ -22,14 +22,14 @@ mod view;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-pub(crate) use announcement::GroupRole;
+pub use announcement::GroupRole;
 pub(super) use announcement::{Announcement, Generation, Member, Phase, Ticket};
 use itertools::Itertools;
 use peers::KnownPeers;
 use starling_cluster::supervision::RestartPolicy;
 use view::GroupView;
 
-use crate::engines::managed::watchdog::Hang;
+use crate::watchdog::Hang;
 use starling_backend_remote::RankAssignment;
 
 /// A source of values that no earlier generation has used.

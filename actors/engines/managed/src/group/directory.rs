@@ -35,7 +35,7 @@ pub(super) fn members(snapshot: &Snapshot, name: &str) -> Vec<Member> {
 }
 
 /// Returns the node that runs the worker of `node`, if `node` is a follower in an engine group.
-pub(crate) fn leader_of(snapshot: &Snapshot, node: &NodeId) -> Option<NodeId> {
+pub fn leader_of(snapshot: &Snapshot, node: &NodeId) -> Option<NodeId> {
     let (group, state) = membership(&snapshot.node(node)?.record)?;
     let Phase::Following { generation: id, .. } = state.phase else {
         return None;
@@ -47,12 +47,12 @@ pub(crate) fn leader_of(snapshot: &Snapshot, node: &NodeId) -> Option<NodeId> {
 }
 
 /// Whether a node belongs to an engine group.
-pub(crate) fn is_member(record: &NodeRecord) -> bool {
+pub fn is_member(record: &NodeRecord) -> bool {
     membership(record).is_some()
 }
 
 /// Whether a node could run a rank, but its group serves without it.
-pub(crate) fn is_standby(snapshot: &Snapshot, record: &NodeRecord) -> bool {
+pub fn is_standby(snapshot: &Snapshot, record: &NodeRecord) -> bool {
     let Some((group, state)) = membership(record) else {
         return false;
     };
@@ -63,7 +63,7 @@ pub(crate) fn is_standby(snapshot: &Snapshot, record: &NodeRecord) -> bool {
 }
 
 /// Explains why a node's engine group cannot serve. `None` if it can, or if the node has no group.
-pub(crate) fn unready_reason(record: &NodeRecord) -> Option<String> {
+pub fn unready_reason(record: &NodeRecord) -> Option<String> {
     let (group, state) = membership(record)?;
     (!state.is_serving).then(|| describe(&group.name, &group.summary))
 }

@@ -25,8 +25,10 @@ pub(crate) struct Generation {
 
 /// Whether a node runs the group's worker. A node starts its workers once, so the role is final.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum GroupRole {
+pub enum GroupRole {
+    /// Runs rank 0 and the worker.
     Leader,
+    /// Runs another rank, or stands by.
     Follower,
 }
 

@@ -18,12 +18,12 @@ use super::formation::{
     Action, Allocator, Announcement, Formation, GroupRole, Member, Observation, Phase, StopReason,
     Ticket,
 };
-use crate::engines::managed::LaunchError;
-use crate::engines::managed::monitor::{CHECK_INTERVAL, EngineMonitor};
-use crate::engines::managed::options::env_var;
-use crate::engines::managed::process::{ACTOR_KIND, ProcessSpec, RunningEngine, restart_policy};
-use crate::engines::managed::resources::{RendezvousPorts, random};
-use crate::engines::managed::watchdog::Hang;
+use crate::LaunchError;
+use crate::monitor::{CHECK_INTERVAL, EngineMonitor};
+use crate::options::env_var;
+use crate::process::{ACTOR_KIND, ProcessSpec, RunningEngine, restart_policy};
+use crate::resources::{RendezvousPorts, random};
+use crate::watchdog::Hang;
 use starling_backend_remote::{GroupPlan, RankAssignment};
 
 /// State that the node shares with the actor, and that survives the actor's restarts.

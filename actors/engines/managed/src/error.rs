@@ -8,8 +8,10 @@ use starling_cluster::supervision::SupervisorError;
 
 use super::watchdog::{Hang, MAX_FAILED_STARTS};
 
+/// Why a managed engine cannot start.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum LaunchError {
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum LaunchError {
     #[error(transparent)]
     Plan(#[from] PlanError),
     #[error("cannot read the engine's --config {0}: {1}")]

@@ -1,3 +1,0 @@
-//! Engines that run in a child process of the node.
-
-pub(crate) mod managed;
