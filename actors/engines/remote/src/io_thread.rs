@@ -5,9 +5,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::thread::JoinHandle;
+use std::time::Duration;
 
 use starling_engine::Waker;
+use starling_platform::thread::Thread;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
@@ -18,6 +19,8 @@ use crate::{completion_call, health, http, kv_events};
 
 const MAX_PENDING_EVENTS: usize = 4_096;
 const MAX_PENDING_REQUESTS: usize = 1_024;
+/// How long to wait for the thread to close its connections.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Cancels a request on drop.
 pub(crate) type CancelGuard = oneshot::Sender<()>;
@@ -34,7 +37,7 @@ pub(crate) struct IoThread {
     requests: Option<mpsc::Sender<Submission>>,
     events: mpsc::Receiver<IoEvent>,
     notifier: Arc<EngineNotifier>,
-    thread: Option<JoinHandle<()>>,
+    thread: Thread,
 }
 
 impl IoThread {
@@ -51,26 +54,18 @@ impl IoThread {
             notifier: notifier.clone(),
         };
 
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()?;
         let context = Arc::new(context);
         let task_context = context.clone();
-        let work = move || {
-            runtime.block_on(serve(task_context, request_rx, event_sender));
-            // Dropping the tasks closes their connections.
-            runtime.shutdown_background();
-        };
-        let thread = std::thread::Builder::new()
-            .name("remote-io".to_owned())
-            .spawn(work)?;
+        let thread = Thread::spawn_with_runtime("remote-io".to_owned(), async move || {
+            serve(task_context, request_rx, event_sender).await;
+        })?;
 
         Ok(Self {
             context,
             requests: Some(requests),
             events,
             notifier,
-            thread: Some(thread),
+            thread,
         })
     }
 
@@ -99,7 +94,7 @@ impl IoThread {
 
     /// Whether the thread has exited, which only a panic causes.
     pub(crate) fn has_failed(&self) -> bool {
-        self.thread.as_ref().is_some_and(JoinHandle::is_finished)
+        self.requests.as_ref().is_some_and(mpsc::Sender::is_closed)
     }
 
     /// Returns pending events. The next event to arrive wakes the engine thread again.
@@ -115,10 +110,8 @@ impl Drop for IoThread {
         drop(self.requests.take());
         // Unblock tasks that are waiting for channel capacity.
         self.events.close();
-        if let Some(thread) = self.thread.take()
-            && thread.join().is_err()
-        {
-            tracing::error!("remote engine I/O thread panicked");
+        if !self.thread.join(STOP_TIMEOUT) {
+            tracing::warn!("abandoning an unresponsive I/O thread");
         }
     }
 }

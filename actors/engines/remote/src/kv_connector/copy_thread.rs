@@ -1,38 +1,35 @@
 //! A thread that runs disk reads or checksums in order, so that they do not delay token streams.
 
-use std::sync::mpsc::{Receiver, Sender, channel};
-use std::thread::JoinHandle;
+use std::sync::mpsc::{Receiver, channel};
 
 use starling_engine::Waker;
+use starling_platform::thread::Thread;
+use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 type Task<T> = Box<dyn FnOnce() -> T + Send>;
 
 /// Each task belongs to a job, so the connection's job limit bounds both channels.
 pub(super) struct CopyThread<T> {
-    tasks: Sender<Task<T>>,
+    tasks: UnboundedSender<Task<T>>,
     results: Receiver<T>,
-    thread: JoinHandle<()>,
 }
 
 impl<T: Send + 'static> CopyThread<T> {
     /// Starts a thread that calls `waker` after each task and exits when this handle is dropped.
     pub(super) fn start(name: &str, waker: Waker) -> std::io::Result<Self> {
-        let (tasks, queue) = channel::<Task<T>>();
+        let (tasks, mut queue) = unbounded_channel::<Task<T>>();
         let (sender, results) = channel();
-        let run = move || {
-            for task in queue {
+        let run = async move || {
+            while let Some(task) = queue.recv().await {
                 if sender.send(task()).is_err() {
                     return;
                 }
                 waker();
             }
         };
-        let builder = std::thread::Builder::new().name(name.to_owned());
-        Ok(Self {
-            tasks,
-            results,
-            thread: builder.spawn(run)?,
-        })
+
+        Thread::spawn_with_runtime(name.to_owned(), run)?;
+        Ok(Self { tasks, results })
     }
 
     pub(super) fn submit(&self, task: impl FnOnce() -> T + Send + 'static) {
@@ -54,6 +51,6 @@ impl<T: Send + 'static> CopyThread<T> {
     }
 
     pub(super) fn has_panicked(&self) -> bool {
-        self.thread.is_finished()
+        self.tasks.is_closed()
     }
 }

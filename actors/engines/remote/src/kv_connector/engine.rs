@@ -139,7 +139,7 @@ impl ConnectorEngine {
     }
 
     fn receive_events(&mut self) -> Result<Vec<ConnectorEvent>, EngineError> {
-        if let Some(listener) = &self.listener {
+        if let Some(listener) = &mut self.listener {
             return listener.take_events();
         }
         let block_size = self.capabilities().card.block_size;

@@ -1,36 +1,32 @@
 //! Accepts one connector at a time and forwards its messages to the engine thread.
 
 use std::fs::{self, Permissions};
-use std::io::{self, BufRead, BufReader, ErrorKind, IoSliceMut, Read};
-use std::mem::MaybeUninit;
+use std::io::{self, ErrorKind};
 use std::net::Shutdown;
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, sync_channel};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg, sockopt};
-use serde::de::DeserializeOwned;
 use starling_engine::{EngineError, SequenceId, Waker};
+use starling_platform::thread::Thread;
+use tokio::sync::mpsc::error::TryRecvError;
+use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::time::{sleep, timeout};
 
 use super::connection::{AckGuard, Connection, EngineProcess, Job, JobKind, send};
-use super::messages::{EngineMessage, EngineStatus, Hello, NodeMessage, PROTOCOL_VERSION};
+use super::messages::{EngineMessage, EngineStatus, Hello, NodeMessage};
+use super::reader::{MessageReader, SessionError};
 use super::registration::{Registrar, Registration};
 use super::rejection::Rejection;
 use crate::server_state::report::StateReport;
 
-/// How often a blocked listener thread checks whether its worker has stopped.
-const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 const REGISTRATION_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
-const MAX_MESSAGE_BYTES: usize = 16 << 20;
 const MAX_QUEUED_EVENTS: usize = 1_024;
-const MAX_RANKS: usize = 64;
 
 /// A bound socket. It stays bound while the worker restarts and is removed on drop.
 #[derive(Debug)]
@@ -49,7 +45,7 @@ impl ConnectorSocket {
         }
         let listener = UnixListener::bind(path)?;
         fs::set_permissions(path, Permissions::from_mode(0o600))?;
-        sockopt::set_socket_timeout(&listener, sockopt::Timeout::Recv, Some(STOP_CHECK_INTERVAL))?;
+        listener.set_nonblocking(true)?;
         let path = path.to_owned();
         Ok(Self { listener, path })
     }
@@ -76,10 +72,9 @@ pub(super) enum ConnectorEvent {
     Rejected(String),
 }
 
-/// Handle to the listener thread, which stops soon after the handle is dropped.
+/// Handle to the listener thread, which stops when the handle is dropped.
 pub(super) struct Listener {
     events: Receiver<ConnectorEvent>,
-    stopped: Arc<AtomicBool>,
 }
 
 impl Listener {
@@ -88,30 +83,33 @@ impl Listener {
         registrar: Registrar,
         waker: Waker,
     ) -> io::Result<Self> {
-        let (sender, events) = sync_channel(MAX_QUEUED_EVENTS);
-        let stopped = Arc::<AtomicBool>::default();
+        let (sender, events) = channel(MAX_QUEUED_EVENTS);
         let listener = socket.listener.try_clone()?;
         let thread = ListenerThread {
             registrar,
-            events: sender,
+            events: sender.clone(),
             waker,
-            stopped: stopped.clone(),
             last_rejection: None,
         };
-        std::thread::Builder::new()
-            .name("kv-connector".to_owned())
-            .spawn(move || thread.run(&listener))?;
-        Ok(Self { events, stopped })
+
+        Thread::spawn_with_runtime("kv-connector".to_owned(), async move || {
+            tokio::select! {
+                biased;
+                () = sender.closed() => {}
+                Err(error) = thread.run(listener) => tracing::error!(%error, "failed to await KV connectors"),
+            }
+        })?;
+        Ok(Self { events })
     }
 
-    pub(super) fn take_events(&self) -> Result<Vec<ConnectorEvent>, EngineError> {
+    pub(super) fn take_events(&mut self) -> Result<Vec<ConnectorEvent>, EngineError> {
         let mut events = Vec::new();
         while events.len() < MAX_QUEUED_EVENTS {
             match self.events.try_recv() {
                 Ok(event) => events.push(event),
                 Err(TryRecvError::Empty) => break,
                 Err(TryRecvError::Disconnected) => {
-                    let reason = "the KV connector thread panicked";
+                    let reason = "the KV connector thread failed";
                     return Err(EngineError::Step(reason.to_owned()));
                 }
             }
@@ -120,69 +118,54 @@ impl Listener {
     }
 }
 
-impl Drop for Listener {
-    fn drop(&mut self) {
-        self.stopped.store(true, Ordering::Relaxed);
-    }
-}
-
 struct ListenerThread {
     registrar: Registrar,
-    events: SyncSender<ConnectorEvent>,
+    events: Sender<ConnectorEvent>,
     waker: Waker,
-    stopped: Arc<AtomicBool>,
     last_rejection: Option<String>,
 }
 
-#[derive(Debug, derive_more::From)]
-enum SessionError {
-    /// The connection ended, and the engine will reconnect if it is still running.
-    Io(io::Error),
-    /// A configuration or protocol error, which is logged and sent to the engine.
-    Rejected(Rejection),
-}
-
 impl ListenerThread {
-    fn run(mut self, listener: &UnixListener) {
-        while !self.stopped.load(Ordering::Relaxed) {
-            let stream = match listener.accept() {
-                Ok((stream, _)) => Arc::new(stream),
-                Err(error) if error.kind() == ErrorKind::WouldBlock => continue,
+    async fn run(mut self, listener: UnixListener) -> io::Result<()> {
+        let listener = tokio::net::UnixListener::from_std(listener)?;
+        loop {
+            let accepted = listener.accept().await;
+            let stream = match accepted.and_then(|(stream, _)| stream.into_std()) {
+                Ok(stream) => Arc::new(stream),
                 Err(error) => {
                     tracing::debug!(%error, "failed to accept a KV connector");
-                    #[allow(clippy::disallowed_methods, reason = "this is not a runtime thread")]
-                    std::thread::sleep(STOP_CHECK_INTERVAL);
+                    sleep(ACCEPT_RETRY_INTERVAL).await;
                     continue;
                 }
             };
 
-            match self.serve(&stream) {
+            match self.serve(&stream).await {
                 Ok(()) => {}
                 Err(SessionError::Io(error)) => {
                     tracing::debug!(%error, "KV connector session ended");
                     self.last_rejection = None;
                 }
-                Err(SessionError::Rejected(rejection)) => self.reject(&stream, &rejection),
+                Err(SessionError::Rejected(rejection)) => self.reject(&stream, &rejection).await,
             }
 
             stream.shutdown(Shutdown::Read).ok();
-            self.emit(ConnectorEvent::Disconnected);
+            self.emit(ConnectorEvent::Disconnected).await;
         }
     }
 
-    fn serve(&mut self, stream: &Arc<UnixStream>) -> Result<(), SessionError> {
+    async fn serve(&mut self, stream: &Arc<UnixStream>) -> Result<(), SessionError> {
+        // Jobs write to the socket when they are dropped, from any thread.
         stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
-        stream.set_read_timeout(Some(HELLO_TIMEOUT))?;
-        let fds = receive_preamble(stream)?;
-        stream.set_read_timeout(Some(STOP_CHECK_INTERVAL))?;
 
-        let mut reader = BufReader::new(&**stream);
-        let hello: Hello = self.read_message(&mut reader, Some(Instant::now() + HELLO_TIMEOUT))?;
+        let mut reader = MessageReader::new(&stream)?;
+        let greeting = timeout(HELLO_TIMEOUT, reader.read_greeting::<Hello>());
+        let (fds, hello) = greeting.await.map_err(io::Error::from)??;
         let weights = match &hello.state {
             Some(state) => self.registrar.check_weights(&state.model),
             None => Err(Rejection::UnknownWeights),
         };
-        self.emit(ConnectorEvent::Registering(hello.state.map(Arc::new)));
+        self.emit(ConnectorEvent::Registering(hello.state.map(Arc::new)))
+            .await;
 
         let process = EngineProcess {
             id: hello.process_id,
@@ -197,18 +180,21 @@ impl ListenerThread {
         let copier = match registration {
             Ok(Registration::Accepted(copier)) => copier,
             Ok(Registration::LayoutChanged) => {
-                self.emit(ConnectorEvent::LayoutChanged);
+                self.emit(ConnectorEvent::LayoutChanged).await;
                 return Ok(());
             }
             Err(rejection) => {
-                self.reject(stream, &rejection);
+                self.reject(stream, &rejection).await;
 
                 // Streams still must not fail over across a change of weights.
-                let retry_at = rejection
-                    .is_transient()
-                    .then(|| Instant::now() + REGISTRATION_RETRY_INTERVAL);
-                while let Ok(report) = self.read_message(&mut reader, retry_at) {
-                    self.emit(state_changed(report, stream));
+                let forward = async {
+                    while let Ok(report) = reader.read().await {
+                        self.emit(state_changed(report, stream)).await;
+                    }
+                };
+                tokio::select! {
+                    () = forward => {}
+                    () = sleep(REGISTRATION_RETRY_INTERVAL), if rejection.is_transient() => {}
                 }
                 return Ok(());
             }
@@ -216,54 +202,35 @@ impl ListenerThread {
 
         let connection = Connection::new(process, hello.session, *copier, stream.clone());
         let connection = Arc::new(connection);
-        self.emit(ConnectorEvent::Connected(connection.clone()));
+        self.emit(ConnectorEvent::Connected(connection.clone()))
+            .await;
         send(stream, &NodeMessage::Registered);
 
         let job = |kind, request| Job::new(kind, request, &connection).map(ConnectorEvent::Job);
         loop {
-            self.emit(match self.read_message(&mut reader, None)? {
+            let event = match reader.read().await? {
                 EngineMessage::Save(request) => job(JobKind::Save, request)?,
                 EngineMessage::Load(request) => job(JobKind::Load, request)?,
                 EngineMessage::State(report) => state_changed(report, stream),
                 EngineMessage::Finish { sequence } => {
                     ConnectorEvent::SequenceFinished(SequenceId(sequence))
                 }
-            });
+            };
+            self.emit(event).await;
         }
     }
 
-    fn reject(&mut self, stream: &UnixStream, rejection: &Rejection) {
+    async fn reject(&mut self, stream: &UnixStream, rejection: &Rejection) {
         let reason = rejection.to_string();
         send(stream, &NodeMessage::Rejected { reason: &reason });
         if self.last_rejection.replace(reason.clone()).as_ref() != Some(&reason) {
             tracing::error!(reason, "KV transfer and offloading are disabled");
         }
-        self.emit(ConnectorEvent::Rejected(reason));
+        self.emit(ConnectorEvent::Rejected(reason)).await;
     }
 
-    fn read_message<T: DeserializeOwned>(
-        &self,
-        reader: &mut impl BufRead,
-        deadline: Option<Instant>,
-    ) -> Result<T, SessionError> {
-        let mut line = Vec::new();
-        while !line.ends_with(b"\n") {
-            let is_late = deadline.is_some_and(|deadline| Instant::now() >= deadline);
-            if is_late || self.stopped.load(Ordering::Relaxed) {
-                return Err(io::Error::from(ErrorKind::ConnectionAborted).into());
-            }
-            let remaining = (MAX_MESSAGE_BYTES - line.len()) as u64;
-            match reader.take(remaining).read_until(b'\n', &mut line) {
-                Ok(0) => return Err(io::Error::from(ErrorKind::UnexpectedEof).into()),
-                Err(error) if error.kind() != ErrorKind::WouldBlock => return Err(error.into()),
-                _ => {}
-            }
-        }
-        serde_json::from_slice(&line).map_err(|error| Rejection::InvalidMessage(error).into())
-    }
-
-    fn emit(&self, event: ConnectorEvent) {
-        if self.events.send(event).is_ok() {
+    async fn emit(&self, event: ConnectorEvent) {
+        if self.events.send(event).await.is_ok() {
             (self.waker)();
         }
     }
@@ -275,33 +242,4 @@ fn state_changed(report: StateReport, stream: &Arc<UnixStream>) -> ConnectorEven
         stream: stream.clone(),
     };
     ConnectorEvent::StateChanged(Arc::new(report), guard)
-}
-
-/// Checks the peer's user and protocol version, and returns its file descriptors.
-fn receive_preamble(stream: &UnixStream) -> Result<Vec<OwnedFd>, SessionError> {
-    let peer = sockopt::socket_peercred(stream).map_err(io::Error::from)?;
-    if peer.uid != rustix::process::geteuid() {
-        return Err(Rejection::OtherUser.into());
-    }
-
-    let mut version = [0];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_RANKS))];
-    let mut control = RecvAncillaryBuffer::new(&mut space);
-    let buffers = &mut [IoSliceMut::new(&mut version)];
-    let received = recvmsg(stream, buffers, &mut control, RecvFlags::CMSG_CLOEXEC);
-    if received.map_err(io::Error::from)?.bytes == 0 {
-        return Err(io::Error::from(ErrorKind::UnexpectedEof).into());
-    }
-
-    if version != [PROTOCOL_VERSION] {
-        return Err(Rejection::Protocol(version[0]).into());
-    }
-
-    let mut fds = Vec::new();
-    for message in control.drain() {
-        if let RecvAncillaryMessage::ScmRights(rights) = message {
-            fds.extend(rights);
-        }
-    }
-    Ok(fds)
 }

@@ -24,6 +24,7 @@ mod engine;
 mod host_cache;
 mod listener;
 mod messages;
+mod reader;
 mod registration;
 mod rejection;
 mod self_check;
