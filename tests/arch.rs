@@ -132,6 +132,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "actors",
         ],
     ),
+    ("fake-server", &["ids", "kv", "protocol", "engine"]),
     ("membership-scale", &["ids", "cluster"]),
 ];
 

@@ -1,0 +1,190 @@
+//! The HTTP routes that vLLM and SGLang have in common.
+
+mod sglang;
+mod vllm;
+
+use std::convert::Infallible;
+use std::sync::Arc;
+
+use axum::body::Body;
+use axum::extract::State;
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use axum::routing::{MethodRouter, get, post};
+use axum::{Json, Router};
+use futures::stream;
+use serde_json::{Value, json};
+use starling_engine::{SequenceId, SequenceRequest};
+use starling_ids::TokenId;
+use starling_kv::hash::HashSeed;
+use starling_protocol::sampling::{SamplingParams, StopParams};
+use tokio::sync::mpsc::UnboundedReceiver;
+use tokio::time::sleep;
+
+use crate::control::Command;
+use crate::options::{Dialect, Fault, MODEL_NAME};
+use crate::request::{Output, Submission};
+use crate::state::Shared;
+
+const CONTEXT_LENGTH: u32 = 32_768;
+
+type App = State<Arc<Shared>>;
+
+pub(crate) fn router(shared: Arc<Shared>) -> Router {
+    let dialect = shared.options.dialect;
+    let routes = match dialect {
+        Dialect::Vllm => vllm::routes(),
+        Dialect::Sglang | Dialect::SglangCumulative => sglang::routes(),
+    };
+
+    let receive_tensors =
+        |body: &Value| Command::ReceiveTensors(body["weights"].as_u64().unwrap() as u32);
+    let declare_version = |body: &Value| Command::DeclareVersion(text(&body["new_version"]));
+    routes
+        .route("/v1/models", get(list_models))
+        .route("/tokenize", post(tokenize))
+        .route("/update_weight_version", control(declare_version))
+        .route(dialect.transfer_route(), control(receive_tensors))
+        .fallback((StatusCode::NOT_FOUND, Json(json!({"detail": "Not Found"}))))
+        .with_state(shared)
+}
+
+/// Serves a POST route that runs the command which `parse` reads from the body.
+fn control(parse: fn(&Value) -> Command) -> MethodRouter<Arc<Shared>> {
+    post(async move |State(shared): App, Json(body): Json<Value>| {
+        match shared.submit(parse(&body)).await.unwrap() {
+            Ok(()) => Json(json!({"success": true})).into_response(),
+            Err(reason) => error(400, reason),
+        }
+    })
+}
+
+fn load_adapter(body: &Value) -> Command {
+    Command::LoadAdapter {
+        name: text(&body["lora_name"]),
+        path: text(&body["lora_path"]),
+    }
+}
+
+fn unload_adapter(body: &Value) -> Command {
+    Command::UnloadAdapter(text(&body["lora_name"]))
+}
+
+async fn list_models(State(shared): App) -> Json<Value> {
+    let options = &shared.options;
+    let describe = |id: &str, root: &str, parent: Option<&str>| {
+        json!({
+            "id": id,
+            "object": "model",
+            "owned_by": options.dialect.name(),
+            "root": root,
+            "parent": parent,
+            "max_model_len": CONTEXT_LENGTH,
+        })
+    };
+
+    let mut models = vec![describe(MODEL_NAME, options.model.to_str().unwrap(), None)];
+    for (name, path) in &shared.state.lock().weights.listed_adapters {
+        models.push(describe(name, path, Some(MODEL_NAME)));
+    }
+    Json(json!({"object": "list", "data": models}))
+}
+
+async fn tokenize(State(shared): App, Json(body): Json<Value>) -> Json<Value> {
+    let encoding = shared
+        .tokenizer
+        .encode_fast(text(&body["prompt"]), false)
+        .unwrap();
+    Json(json!({"count": encoding.len(), "tokens": encoding.get_ids()}))
+}
+
+fn text(value: &Value) -> String {
+    value.as_str().unwrap().to_owned()
+}
+
+fn error(status: u16, message: &str) -> Response {
+    let body = json!({"error": {"message": message, "code": status}});
+    (StatusCode::from_u16(status).unwrap(), Json(body)).into_response()
+}
+
+/// Builds a greedy request from the fields that both servers name alike.
+fn build_sequence(prompt: &Value, params: &Value, max_tokens: &Value) -> SequenceRequest {
+    let tokens =
+        |list: &Value| serde_json::from_value::<Vec<TokenId>>(list.clone()).unwrap_or_default();
+    SequenceRequest {
+        id: SequenceId(0),
+        prompt: tokens(prompt).into(),
+        resumed_tokens: 0,
+        adapter: None,
+        hash_seed: HashSeed(0),
+        sampling: SamplingParams::greedy(),
+        stop: StopParams {
+            max_tokens: max_tokens.as_u64().unwrap() as u32,
+            min_tokens: 0,
+            token_ids: tokens(&params["stop_token_ids"]),
+            ignore_eos: params["ignore_eos"] == true,
+        },
+        logprobs: None,
+        priority: 0,
+        structured_output: None,
+        pass_through: None,
+        media: Vec::new(),
+        trace_parent: None,
+    }
+}
+
+/// Hands a request to a rank. `unknown_adapter` is the status for an adapter that is not loaded.
+fn submit(
+    shared: &Shared,
+    rank: usize,
+    submission: Submission,
+    unknown_adapter: u16,
+) -> Result<UnboundedReceiver<Output>, Box<Response>> {
+    let mut state = shared.state.lock();
+    if let Fault::Status(status) = state.fault {
+        return Err(error(status, "injected failure").into());
+    }
+    if let Some(name) = &submission.sequence.adapter
+        && !state.weights.listed_adapters.contains_key(name)
+    {
+        return Err(error(unknown_adapter, "The model does not exist.").into());
+    }
+
+    shared.wakeups[rank].notify_one();
+    Ok(state.ranks[rank].add_request(submission))
+}
+
+/// Streams the events that `encode` makes of the outputs which have arrived since the last ones.
+fn stream_events(
+    shared: &Shared,
+    outputs: UnboundedReceiver<Output>,
+    encode: impl FnMut(&[Output]) -> Vec<Value> + Send + 'static,
+) -> Response {
+    let lag = shared.options.stream_lag;
+    let chunks = stream::unfold(
+        (outputs, encode),
+        move |(mut outputs, mut encode)| async move {
+            let mut batch = vec![outputs.recv().await?];
+            if !lag.is_zero() {
+                sleep(lag.mul_f64(rand::random())).await;
+            }
+            batch.extend(std::iter::from_fn(|| outputs.try_recv().ok()));
+
+            let events = encode(&batch).into_iter();
+            let mut chunk: String = events.map(|event| format!("data: {event}\n\n")).collect();
+            if batch.iter().any(|output| output.finish.is_some()) {
+                chunk += "data: [DONE]\n\n";
+            }
+            Some((Ok::<_, Infallible>(chunk), (outputs, encode)))
+        },
+    );
+
+    let content_type = [("content-type", "text/event-stream; charset=utf-8")];
+    (content_type, Body::from_stream(chunks)).into_response()
+}
+
+/// Returns the two most likely tokens. The simulated model has no logits, but the node's
+/// self-check needs another output to have other log probabilities.
+fn top_logprobs(token: TokenId) -> [(TokenId, f64); 2] {
+    [(token, -0.1), (token ^ 1, -2.5)]
+}
