@@ -21,11 +21,12 @@ use crate::multimodal::MultimodalModel;
 use crate::oracle::Oracle;
 use crate::os::{self, HTTP_PORT, KV_PORT, Machine, Network, Process};
 use crate::scenario::{NodeSpec, Scenario, pick};
+use crate::server::{self, Server};
 
 const CLUSTER_PORT: u16 = 7400;
 const API_KEYS_FILE: &str = "api-keys";
 /// How long the load balancer goes on using a gateway that was told to stop.
-const DEREGISTRATION_DELAY: Duration = Duration::from_secs(1);
+pub(crate) const DEREGISTRATION_DELAY: Duration = Duration::from_secs(1);
 pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(150);
@@ -48,6 +49,7 @@ pub(crate) struct Member {
     pub(crate) machine: Rc<Machine>,
     pub(crate) spec: NodeSpec,
     pub(crate) http: http::Client,
+    pub(crate) server: Option<Server>,
     /// The latest process, and its SIGTERM.
     process: RefCell<Option<(Rc<Process>, CancellationToken)>>,
     /// Whether the orchestrator keeps the node running.
@@ -59,11 +61,12 @@ pub(crate) struct Member {
 }
 
 impl Member {
-    fn new(machine: Rc<Machine>, spec: NodeSpec) -> Self {
+    fn new(machine: Rc<Machine>, spec: NodeSpec, server: Option<Server>) -> Self {
         Self {
             http: http::Client::new(SocketAddr::new(machine.ip, HTTP_PORT)),
             machine,
             spec,
+            server,
             process: RefCell::default(),
             is_wanted: Cell::new(false),
             is_ready: Cell::new(false),
@@ -169,12 +172,16 @@ impl Cluster {
         });
         std::fs::write(directory.join(API_KEYS_FILE), api_keys.concat()).unwrap();
 
+        if scenario.server.is_some() {
+            server::write_models(directory);
+        }
+
         let network = Network::default();
         let members = scenario.nodes.iter().zip(1..).map(|(spec, number)| {
-            Member::new(
-                network.add_machine(kernels, &format!("n{number}")),
-                spec.clone(),
-            )
+            let machine = network.add_machine(kernels, &format!("n{number}"));
+            let server = Server::new(&scenario, directory, &machine, spec.num_workers);
+            let server = server.filter(|_| spec.roles.contains("worker"));
+            Member::new(machine, spec.clone(), server)
         });
 
         Self {
@@ -256,8 +263,22 @@ impl Cluster {
             .unwrap()
     }
 
-    /// Restarts `member` when it exits, and probes it until it is ready. Never returns.
+    /// Keeps the processes of `member` running. Never returns.
     pub(crate) async fn supervise(&self, member: &Member) {
+        tokio::join!(self.supervise_server(member), self.supervise_node(member));
+    }
+
+    async fn supervise_server(&self, member: &Member) {
+        while let Some(server) = &member.server {
+            if member.is_wanted() {
+                server.keep_running(&member.machine, self.weights.get());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Restarts the node when it exits, and probes it until it is ready.
+    async fn supervise_node(&self, member: &Member) {
         loop {
             if member.process().is_none() {
                 let has_exited = member.process.take().is_some();
@@ -294,17 +315,27 @@ impl Cluster {
                 history::violate(Invariant::NodesKeepRunning, error);
             }
         });
+        if let Some(server) = &member.server {
+            process.own_unix_listeners(server.connector_sockets());
+        }
         member.process.replace(Some((process, terminate)));
     }
 
     fn config(&self, member: &Member) -> Config {
         let seeds: Vec<_> = self.members.iter().map(Member::address).collect();
         let mut flags = common_flags(&member.machine, &self.directory, &self.key_file);
-        flags.extend([
-            (Key::fault, format!("weights={}", self.weights.get())),
-            (Key::workers, member.spec.num_workers.to_string()),
-            (Key::worker_role, member.spec.worker_role.to_string()),
-        ]);
+        flags.push((Key::worker_role, member.spec.worker_role.to_string()));
+        flags.extend(member.server.as_ref().map_or_else(
+            || {
+                vec![
+                    (Key::fault, format!("weights={}", self.weights.get())),
+                    (Key::workers, member.spec.num_workers.to_string()),
+                    (Key::adapters, "adapter".to_owned()),
+                ]
+            },
+            Server::node_flags,
+        ));
+
         let has_peers = seeds.len() > 1;
         if has_peers {
             flags.push((Key::seeds, seeds.join(",")));
@@ -319,12 +350,8 @@ impl Cluster {
             flags.push((Key::allow_unencrypted_kv, "on".to_owned()));
         }
 
-        let fixed = [
-            (Key::roles, member.spec.roles),
-            (Key::adapters, "adapter"),
-            (Key::drain_timeout, "100"),
-        ];
-        flags.extend(fixed.map(|(key, value)| (key, value.to_owned())));
+        flags.push((Key::roles, member.spec.roles.to_owned()));
+        flags.push((Key::drain_timeout, "100".to_owned()));
         flags.extend(self.scenario.features.clone());
 
         let mut config = self.load_config.get()(has_peers, &flags);

@@ -41,14 +41,30 @@ const RECOVERY_PATHS: &[&str] = &[
 /// Clients count the right answers, and engines the sequences on the token path.
 const REQUEST_PATHS: &[&str] = &[
     "answered after a pass-through restart",
+    "answered on a new connection",
     "answered with an adapter",
     "answered with several choices",
+    "cache probed",
+    "response hidden from a tenant",
     "sequence with adapter resumed",
     "sequence with grammar resumed",
     "sequence with image prefilled remotely",
     "sequence with image resumed from blocks",
     "sequence with image resumed from tokens",
     "sequence with penalty resumed",
+];
+
+const SERVER_EVENTS: &[&str] = &[
+    "server DropEvents",
+    "server Hang",
+    "server Sglang, connector=false",
+    "server Sglang, connector=true",
+    "server SglangCumulative, connector=true",
+    "server Slow",
+    "server Status",
+    "server Vllm, connector=false",
+    "server Vllm, connector=true",
+    "server reloaded under load",
 ];
 
 const DESIRED_STATE_EVENTS: &[&str] = &[
@@ -92,6 +108,7 @@ pub(crate) fn check(counts: &BTreeMap<String, u64>) {
         ChatKind::VARIANTS
             .iter()
             .map(|kind| format!("answered {kind:?}")),
+        SERVER_EVENTS.iter().map(|event| (*event).to_owned()),
         REQUEST_PATHS.iter().map(|path| (*path).to_owned()),
         DESIRED_STATE_EVENTS.iter().map(|event| (*event).to_owned()),
         RECOVERY_PATHS.iter().map(|path| (*path).to_owned()),

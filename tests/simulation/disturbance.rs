@@ -3,18 +3,25 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use futures::future::{join, join_all, join3};
+use futures::future::{OptionFuture, join, join_all, join3};
 use serde::Serialize;
+use serde_json::json;
 use starling::admin::{ActorRow, op};
 use starling_engine::simulated::faults::InjectedFault;
+use starling_fake_server::Fault as ServerFault;
 use starling_protocol::disagg::WorkerRole;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::{Cluster, Member, eventually};
+use crate::cluster::{Cluster, DEREGISTRATION_DELAY, Member, eventually};
 use crate::history::{self, Invariant};
+use crate::http;
 use crate::operator::{UpdateKind, update_weights};
 use crate::os::SegmentFault;
 use crate::scenario::{Change, Fault, NUM_WEIGHTS, TransferFault, pick, random_ms};
+use crate::server::Server;
+
+/// Longer than a node takes to notice that a server without the connector has other weights.
+const SERVER_POLL_DELAY: Duration = Duration::from_secs(3);
 
 /// Applies all disturbances of the scenario.
 pub(crate) async fn run(cluster: &Cluster) {
@@ -57,14 +64,18 @@ async fn apply(cluster: &Cluster, change: Change) {
 
             let member = pick(&members);
             record(member);
-            member.stop().await;
+            stop_node(cluster, member).await;
+            if rand::random_bool(0.5) {
+                stop_server(member).await;
+            }
             member.start().await;
         }
         Change::Rollout => {
             draw_weights(cluster);
             for member in cluster.with_role("worker") {
                 record(member);
-                member.stop().await;
+                stop_node(cluster, member).await;
+                stop_server(member).await;
                 member.start().await;
             }
         }
@@ -72,8 +83,12 @@ async fn apply(cluster: &Cluster, change: Change) {
             let weights = draw_weights(cluster);
             for member in cluster.with_role("worker") {
                 record(member);
-                for worker in member.workers() {
-                    reload(cluster, member, &worker, weights).await;
+                if let Some(server) = &member.server {
+                    reload_server(cluster, member, server, weights).await;
+                } else {
+                    for worker in member.workers() {
+                        reload(cluster, member, &worker, weights).await;
+                    }
                 }
                 sleep(duration / 2).await;
             }
@@ -88,7 +103,8 @@ async fn apply(cluster: &Cluster, change: Change) {
             let spare = cluster.members.last().unwrap();
             record(spare);
             if spare.is_wanted() {
-                spare.stop().await;
+                stop_node(cluster, spare).await;
+                stop_server(spare).await;
             } else {
                 spare.start().await;
             }
@@ -101,7 +117,10 @@ async fn apply(cluster: &Cluster, change: Change) {
         }
         Change::Pause => {
             record(worker);
-            set_engine_fault(cluster, worker, InjectedFault::Pause, duration).await;
+            match &worker.server {
+                Some(server) => pause_server(server, duration).await,
+                None => set_engine_fault(cluster, worker, InjectedFault::Pause, duration).await,
+            }
         }
         Change::Update => update(UpdateKind::Checkpoint).await,
         Change::FailedUpdate => {
@@ -112,17 +131,76 @@ async fn apply(cluster: &Cluster, change: Change) {
     }
 }
 
+/// Stops a node gracefully. A load balancer that has not learned of it opens one more connection.
+async fn stop_node(cluster: &Cluster, member: &Member) {
+    if !member.has_role("gateway") {
+        return member.stop().await;
+    }
+
+    let send_on_new_connection = async || {
+        let body = json!({"model": "simulated", "prompt": "late", "max_tokens": 1});
+        let request = http::request("POST", "/v1/completions", Some(body));
+        match member.http.without_connections().send(request).await {
+            Ok(_) => history::count("answered on a new connection", 1),
+            Err(error) => cluster.record_failure("late connection", error),
+        }
+    };
+
+    // A gateway that nobody has used leaves at once.
+    send_on_new_connection().await;
+    join(member.stop(), async {
+        sleep(DEREGISTRATION_DELAY.mul_f64(rand::random())).await;
+        send_on_new_connection().await;
+    })
+    .await;
+}
+
+async fn stop_server(member: &Member) {
+    if let Some(server) = &member.server {
+        server.crash(random_ms(100..3_000)).await;
+    }
+}
+
+async fn pause_server(server: &Server, duration: Duration) {
+    if let Some((_, server)) = server.current() {
+        server.set_paused(true);
+        sleep(duration).await;
+        server.set_paused(false);
+    }
+}
+
+async fn drain(cluster: &Cluster, member: &Member, worker: &str) {
+    eventually(Invariant::RequestsEnd, async || {
+        match cluster.admin(member, op::DRAIN, (worker, ())).await {
+            Ok(count) if starling_codec::decode::<u64>(&count).unwrap() > 0 => Err(worker),
+            _ => Ok(()),
+        }
+    })
+    .await;
+}
+
+async fn reload_server(cluster: &Cluster, member: &Member, server: &Server, weights: u32) {
+    // Weights that the operator has named must change through the cluster only.
+    if cluster.scenario.has_updates() {
+        return;
+    }
+
+    let workers = member.workers();
+    join_all(workers.iter().map(|worker| drain(cluster, member, worker))).await;
+    server.reload(weights).await;
+    sleep(SERVER_POLL_DELAY).await;
+
+    for worker in &workers {
+        command_to(cluster, member, worker, op::UNDRAIN, ()).await;
+    }
+    sleep(Duration::from_secs(1)).await;
+}
+
 async fn reload(cluster: &Cluster, member: &Member, worker: &str, weights: u32) {
     // An engine finishes the streams that it runs. Only a drain also finishes those that wait.
     let must_drain = cluster.scenario.has_waiting_streams;
     if must_drain {
-        eventually(Invariant::RequestsEnd, async || {
-            match cluster.admin(member, op::DRAIN, (worker, ())).await {
-                Ok(count) if starling_codec::decode::<u64>(&count).unwrap() > 0 => Err(worker),
-                _ => Ok(()),
-            }
-        })
-        .await;
+        drain(cluster, member, worker).await;
     }
 
     command_to(
@@ -148,7 +226,9 @@ fn draw_weights(cluster: &Cluster) -> u32 {
 
 async fn inject(cluster: &Cluster, fault: Fault) {
     let mut members = match fault {
-        Fault::EngineHang | Fault::SickEngine => cluster.with_role("worker"),
+        Fault::EngineHang | Fault::SickEngine | Fault::ServerCrash | Fault::HotReload => {
+            cluster.with_role("worker")
+        }
         _ => cluster.wanted(),
     };
     if cluster.scenario.harms_one_worker {
@@ -178,9 +258,10 @@ async fn inject(cluster: &Cluster, fault: Fault) {
     match fault {
         Fault::Crash => member.crash(duration).await,
         Fault::PowerLoss => {
-            join(
+            join3(
                 network.cut(both_ways(&[ip], &peers), duration),
                 member.crash(duration),
+                OptionFuture::from(member.server.as_ref().map(|server| server.crash(duration))),
             )
             .await;
         }
@@ -213,13 +294,48 @@ async fn inject(cluster: &Cluster, fault: Fault) {
         Fault::ActorPanic => {
             panic_an_actor(cluster, member, "panic", |kind| kind != "supervisor").await
         }
-        Fault::EngineHang => process.hang_engines(duration).await,
-        Fault::SickEngine => {
-            use InjectedFault::{Crash, Fail, Reject, Slow, WrongEvents};
-            let sickness = pick(&[Crash, Fail, Reject, Slow(10.0), WrongEvents]);
-            set_engine_fault(cluster, member, sickness, duration).await;
+        Fault::EngineHang | Fault::SickEngine | Fault::ServerCrash | Fault::HotReload => {
+            match &member.server {
+                Some(server) => disturb_server(cluster, server, fault, duration).await,
+                None if fault == Fault::EngineHang => process.hang_engines(duration).await,
+                None => {
+                    use InjectedFault::{Crash, Fail, Reject, Slow, WrongEvents};
+                    let sickness = pick(&[Crash, Fail, Reject, Slow(10.0), WrongEvents]);
+                    set_engine_fault(cluster, member, sickness, duration).await;
+                }
+            }
         }
     }
+}
+
+async fn disturb_server(cluster: &Cluster, server: &Server, fault: Fault, duration: Duration) {
+    use ServerFault::{DropEvents, Hang, Slow, Status};
+
+    let Some((process, handle)) = server.current() else {
+        return;
+    };
+    let sickness = match fault {
+        Fault::ServerCrash => return server.crash(duration).await,
+        // Streams on the old weights fail unless another worker has them too.
+        Fault::HotReload
+            if !cluster.scenario.has_updates() && !cluster.scenario.harms_one_worker =>
+        {
+            for _ in 0..rand::random_range(1..4) {
+                history::count("server reloaded under load", 1);
+                server.reload(draw_weights(cluster)).await;
+                sleep(duration / 4).await;
+            }
+            return;
+        }
+        Fault::EngineHang if rand::random_bool(0.5) => return process.freeze(duration).await,
+        Fault::EngineHang => Hang,
+        _ => pick(&[Slow(10.0), Status(500), Status(503), DropEvents, DropEvents]),
+    };
+
+    history::record(&format!("server {sickness:?}"), format!("for {duration:?}"));
+    handle.set_fault(sickness);
+    sleep(duration).await;
+    handle.set_fault(ServerFault::None);
 }
 
 async fn disturb_transfers(cluster: &Cluster, fault: TransferFault) {

@@ -18,6 +18,8 @@ thread_local! {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Invariant {
     AnswersMatch,
+    UsageIsExact,
+    TenantsAreIsolated,
     WeightsAreCurrent,
     DesiredStateConverges,
     RequestsEnd,

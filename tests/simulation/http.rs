@@ -107,6 +107,10 @@ impl Client {
         }
     }
 
+    pub(crate) fn without_connections(&self) -> Self {
+        Self::new(self.address)
+    }
+
     /// Fails unless the status is 200.
     pub(crate) async fn send(
         &self,

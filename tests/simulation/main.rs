@@ -1,8 +1,9 @@
 //! Deterministic simulation of real nodes. See `docs/testing.md`.
 //!
-//! A seed draws a [`scenario`]. The [`cluster`] runs `Node::start` on a simulated [`os`], while the
-//! [`workload`] checks every answer and [`disturbance`]s are applied. Each seed has a process of its
-//! own, because the clock, the random numbers and ractor's registries are global. The [`judge`]
+//! A seed draws a [`scenario`]. The [`cluster`] runs `Node::start` on a simulated [`os`], in most
+//! seeds beside a [`server`] that speaks vLLM's or SGLang's protocols. The [`workload`] checks every
+//! answer while [`disturbance`]s are applied. Each seed has a process of its own, because
+//! the clock, the random numbers and ractor's registries are global. The [`judge`]
 //! runs fixed workloads on the same cluster, to compare the scheduler's mechanisms. The named
 //! [`scenarios`] each check one behavior on nodes of their own choice.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
@@ -24,6 +25,7 @@ mod run;
 mod runner;
 mod scenario;
 mod scenarios;
+mod server;
 mod shared_devices;
 mod workload;
 

@@ -6,6 +6,7 @@ use itertools::Itertools;
 use rand::random_bool;
 use serde_json::{Value, json};
 use starling_actors::reconciler::UpdateStatus;
+use starling_fake_server::{Dialect, files};
 use starling_protocol::model::hash_fields;
 use starling_protocol::weights::UpdateStage;
 use tokio::time::sleep;
@@ -36,16 +37,34 @@ struct WeightFiles {
 }
 
 impl WeightFiles {
-    fn write(cluster: &Cluster, prefix: &str, is_broken: bool) -> Self {
+    fn checkpoint(cluster: &Cluster, is_broken: bool) -> Self {
+        Self::write(cluster, is_broken, "", files::write_model)
+    }
+
+    fn adapter(cluster: &Cluster, is_broken: bool) -> Self {
+        Self::write(cluster, is_broken, "adapter_", files::write_adapter)
+    }
+
+    /// A server reads the weights from the files. An engine in a node takes the files' hash.
+    fn write(
+        cluster: &Cluster,
+        is_broken: bool,
+        prefix: &str,
+        write_for_server: fn(&Path, u32, bool),
+    ) -> Self {
         let config = "{}";
         let condition = if is_broken { "broken" } else { "intact" };
         let tensors = format!("{condition} {}", rand::random::<u64>());
         let weights = hash_fields([config, tensors.as_str()]) as u32;
 
         let path = cluster.directory.join(weights.to_string());
-        std::fs::create_dir(&path).unwrap();
-        std::fs::write(path.join(format!("{prefix}config.json")), config).unwrap();
-        std::fs::write(path.join(format!("{prefix}model.safetensors")), tensors).unwrap();
+        if cluster.scenario.server.is_some() {
+            write_for_server(&path, weights, is_broken);
+        } else {
+            std::fs::create_dir(&path).unwrap();
+            std::fs::write(path.join(format!("{prefix}config.json")), config).unwrap();
+            std::fs::write(path.join(format!("{prefix}model.safetensors")), tensors).unwrap();
+        }
         Self { path, weights }
     }
 
@@ -81,7 +100,7 @@ pub(crate) async fn add_adapter(cluster: &Cluster, name: &str) {
         Some(_) => "adapter replaced",
         None => "adapter registered",
     };
-    let files = WeightFiles::write(cluster, "adapter_", false);
+    let files = WeightFiles::adapter(cluster, false);
     let body = json!({"name": name, "model": MODEL, "source": files.path});
 
     adapter.begin_write(Some(files.weights));
@@ -115,7 +134,7 @@ async fn remove_adapter(cluster: &Cluster, name: &str) {
 
 /// No client asks for this adapter, because it is accepted untried while no worker serves.
 async fn add_broken_adapter(cluster: &Cluster) {
-    let files = WeightFiles::write(cluster, "adapter_", true);
+    let files = WeightFiles::adapter(cluster, true);
     let body = json!({"name": "broken", "model": MODEL, "source": files.path});
     if let Err(HttpError::Status(400, _)) = call_any(cluster, "adapters/add", body).await {
         history::record("adapter refused", files.weights);
@@ -125,7 +144,7 @@ async fn add_broken_adapter(cluster: &Cluster) {
 /// Runs an update until it has settled.
 pub(crate) async fn update_weights(cluster: &Cluster, kind: UpdateKind) {
     let oracle = &cluster.oracle;
-    let files = WeightFiles::write(cluster, "", kind == UpdateKind::BrokenCheckpoint);
+    let files = WeightFiles::checkpoint(cluster, kind == UpdateKind::BrokenCheckpoint);
     let version = oracle.add_version(files.weights);
     let previous = oracle.settled_version.get();
     let expected = match kind {
@@ -146,9 +165,7 @@ pub(crate) async fn update_weights(cluster: &Cluster, kind: UpdateKind) {
         _ => send_checkpoint(cluster, kind, &files, body).await,
     };
     if let Err(error) = result {
-        // The directory differs between two runs of a seed.
-        let directory = cluster.directory.display().to_string();
-        cluster.record_failure("update command", error.to_string().replace(&directory, ""));
+        cluster.record_failure("update command", error);
     }
 
     eventually(Invariant::DesiredStateConverges, async || {
@@ -201,7 +218,11 @@ async fn send_tensors(
     let id = status["update"]["id"].as_u64().unwrap();
 
     let tensors = json!({"weights": files.weights});
-    let body = json!({"model": MODEL, "id": id, "route": "/update_weights", "body": tensors});
+    let server = cluster.scenario.server;
+    let route = server
+        .map_or(Dialect::Vllm, |server| server.dialect)
+        .transfer_route();
+    let body = json!({"model": MODEL, "id": id, "route": route, "body": tensors});
     call_any(cluster, "weights/call", body).await?;
     sleep(random_ms(0..2_000)).await;
 

@@ -22,8 +22,10 @@ use crate::oracle::ADAPTERS;
 use crate::os::{self, Process};
 use crate::scenario::{Scenario, random_ms};
 use crate::scenarios::{harness, hostile_tenant};
+use crate::server::Server;
 use crate::workload::actors::Counters;
 use crate::workload::chat::Chats;
+use crate::workload::isolation;
 use crate::workload::prompt::Prompt;
 use crate::workload::responses::Responses;
 
@@ -77,7 +79,10 @@ pub(crate) fn simulate_with(
         }
     }));
 
+    // Paths reach the network and the models' versions, so they must be the same in every run.
     let directory = tempfile::tempdir().unwrap();
+    std::env::set_current_dir(&directory).unwrap();
+
     // The first recorder calibrates a timer. That takes 200 ms of real time, and differs between runs.
     os::simulate_clock_and_entropy(seed);
     starling::node::prometheus::install().unwrap();
@@ -86,7 +91,7 @@ pub(crate) fn simulate_with(
     let thread = std::thread::Builder::new()
         .stack_size(STACK_BYTES)
         .spawn(move || {
-            let report = run(seed, directory.path(), scenario, exercise);
+            let report = run(seed, Path::new("/proc/self/cwd"), scenario, exercise);
             drop(directory);
             println!("{REPORT_PREFIX}{}", serde_json::to_string(&report).unwrap());
             std::process::exit(report.violation.is_some().into());
@@ -157,6 +162,11 @@ fn count_series(series: &str, value: f64) {
 
 async fn exercise(cluster: &Cluster) {
     let scenario = &cluster.scenario;
+    if let Some(server) = &scenario.server {
+        let (dialect, has_connector) = (server.dialect, server.has_connector);
+        history::count(&format!("server {dialect:?}, connector={has_connector}"), 1);
+    }
+
     let (_spare, initial) = cluster.members.split_last().unwrap();
     join_all(initial.iter().map(Member::start)).await;
     let mesh = OptionFuture::from(scenario.has_actors.then(|| cluster.join())).await;
@@ -181,6 +191,7 @@ async fn exercise(cluster: &Cluster) {
         }
     };
     join_all((0..INITIAL_RESPONSES).map(|_| create_response())).await;
+    isolation::probe_caches(cluster).await;
 
     let is_done = Cell::new(false);
     futures::join!(
@@ -230,8 +241,26 @@ async fn exercise(cluster: &Cluster) {
         .features
         .contains(&(Key::kv_events, "on".to_owned()))
     {
-        eventually(Invariant::IndexConverges, async || check_indexes(cluster)).await;
+        check_cache_reports(cluster).await;
     }
+}
+
+/// Checks that what the engines cache reaches the indexes, and that nothing else stays there.
+async fn check_cache_reports(cluster: &Cluster) {
+    let converge = async || {
+        eventually(Invariant::IndexConverges, async || {
+            check_inventories(cluster)?;
+            check_indexes(cluster)
+        })
+        .await;
+    };
+    converge().await;
+
+    let servers = cluster.wanted().into_iter();
+    for (_, server) in servers.filter_map(|member| member.server.as_ref()?.current()) {
+        server.evict_all();
+    }
+    converge().await;
 }
 
 async fn change_adapters(cluster: &Cluster, is_done: &Cell<bool>) {
@@ -302,11 +331,29 @@ fn check_resources(cluster: &Cluster) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that each router's index has as many blocks as the workers have cached.
+/// Checks each worker node's count of cached blocks against its server's.
+fn check_inventories(cluster: &Cluster) -> Result<(), String> {
+    for member in cluster.wanted() {
+        let Some((_, server)) = member.server.as_ref().and_then(Server::current) else {
+            continue;
+        };
+
+        let (min, max) = server.announced_blocks();
+        let known = gauge(member, Metric::WorkerKvBlocksCached) as usize;
+        if !(min..=max).contains(&known) {
+            let name = &member.machine.name;
+            return Err(format!("{name} knows {known} blocks, not {min} to {max}"));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that each router's index has as many blocks as the workers have in all tiers.
 fn check_indexes(cluster: &Cluster) -> Result<(), String> {
     let workers = cluster.with_role("worker").into_iter();
-    let cached: f64 = workers
-        .map(|member| gauge(member, Metric::WorkerKvBlocksCached))
+    let tiers = [Metric::WorkerKvBlocksCached, Metric::KvTierBlocks];
+    let cached: f64 = itertools::iproduct!(workers, tiers)
+        .map(|(member, tier)| gauge(member, tier))
         .sum();
     for router in cluster.with_role("router") {
         let indexed = gauge(router, Metric::IndexBlocks);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use rand::{random_bool, random_range};
 use starling::config::Key;
 use starling_engine::simulated::TimingModel;
+use starling_fake_server::Dialect;
 use starling_protocol::disagg::WorkerRole;
 use starling_router::mechanisms::Mechanism;
 use strum::VariantArray;
@@ -39,7 +40,7 @@ pub(crate) fn random_ms(range: Range<u64>) -> Duration {
 }
 
 /// What operators do on purpose. On their own, these must fail no request.
-#[derive(Debug, Clone, Copy, VariantArray)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 pub(crate) enum Change {
     Restart,
     /// Restarts each worker with other weights.
@@ -77,6 +78,10 @@ pub(crate) enum Fault {
     ActorPanic,
     EngineHang,
     SickEngine,
+    /// Kills a server, but not its node.
+    ServerCrash,
+    /// Changes a server's weights under its running requests.
+    HotReload,
 }
 
 /// Transfers are so short that a [`Fault`] rarely hits one. These wait for a transfer instead.
@@ -95,12 +100,38 @@ pub(crate) struct NodeSpec {
     pub(crate) worker_role: WorkerRole,
 }
 
+/// The servers of all worker nodes. Each worker of a node is a data-parallel rank.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct ServerSpec {
+    pub(crate) dialect: Dialect,
+    pub(crate) max_num_seqs: u32,
+    pub(crate) has_connector: bool,
+    /// How many KV event messages can be replayed, if any.
+    pub(crate) replay_capacity: Option<usize>,
+    pub(crate) stream_lag: Duration,
+}
+
+impl ServerSpec {
+    fn draw(max_num_seqs: u32, needs_connector: bool) -> Self {
+        use Dialect::{Sglang, SglangCumulative, Vllm};
+        Self {
+            dialect: pick(&[Vllm, Vllm, Vllm, Sglang, SglangCumulative]),
+            max_num_seqs,
+            has_connector: needs_connector || random_bool(0.7),
+            replay_capacity: pick(&[None, Some(2), Some(1_000), Some(1_000)]),
+            stream_lag: Duration::from_millis(pick(&[0, 0, 400])),
+        }
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Scenario {
     /// In a drawn scenario, the last is a spare, which does not run at first.
     pub(crate) nodes: Vec<NodeSpec>,
     /// The flags of all nodes.
     pub(crate) features: Vec<(Key, String)>,
+    /// Without servers, the simulated engine runs in the nodes.
+    pub(crate) server: Option<ServerSpec>,
     pub(crate) timing: TimingModel,
     /// Applied one after another.
     pub(crate) changes: Vec<Change>,
@@ -126,13 +157,17 @@ pub(crate) struct Scenario {
 
 impl Scenario {
     pub(crate) fn has_desired_state(&self) -> bool {
+        self.has_adapters || self.has_updates()
+    }
+
+    pub(crate) fn has_updates(&self) -> bool {
         let is_update = |change: &Change| {
             matches!(
                 change,
                 Change::Update | Change::FailedUpdate | Change::Train
             )
         };
-        self.has_adapters || self.changes.iter().any(is_update)
+        self.changes.iter().any(is_update)
     }
 
     pub(crate) fn draw() -> Self {
@@ -180,15 +215,27 @@ impl Scenario {
 
         let has_actors = faults.contains(&Fault::StoreOutage) || random_bool(0.35);
         let has_waiting_streams = random_bool(0.7);
+        let has_adapters = !changes.is_empty() && random_bool(0.35);
+        let needs_connector = is_disaggregated
+            || has_transfer_fault
+            || changes.contains(&Change::RoleSwitch)
+            || faults.contains(&Fault::HotReload);
+        let server = random_bool(0.75)
+            .then(|| ServerSpec::draw(max_num_seqs.parse().unwrap(), needs_connector));
+
+        // SGLang cannot load adapters into several ranks.
+        let is_sglang = server.is_some_and(|server| server.dialect != Dialect::Vllm);
+        let max_workers = if is_sglang && has_adapters { 1 } else { 2 };
         Self {
-            nodes: draw_nodes(is_disaggregated),
+            nodes: draw_nodes(is_disaggregated, max_workers),
+            server,
             features: features.collect(),
             timing: TimingModel {
                 speedup: ENGINE_SPEEDUP,
                 ..TimingModel::default()
             },
             harms_one_worker: changes.is_empty(),
-            has_adapters: !changes.is_empty() && random_bool(0.35),
+            has_adapters,
             changes,
             faults,
             transfer_fault,
@@ -197,7 +244,7 @@ impl Scenario {
             max_chat_gap_ms,
             has_responses: random_bool(0.5),
             has_actors,
-            is_multimodal: random_bool(0.7),
+            is_multimodal: server.is_none(),
             sheds,
             has_tenants: has_waiting_streams && random_bool(0.4),
             has_waiting_streams,
@@ -210,7 +257,7 @@ fn draw_modes() -> String {
     OPTIONAL_MECHANISMS.map(draw).join(",")
 }
 
-fn draw_nodes(is_disaggregated: bool) -> Vec<NodeSpec> {
+fn draw_nodes(is_disaggregated: bool, max_workers: u16) -> Vec<NodeSpec> {
     let frontend = |roles| NodeSpec {
         roles,
         num_workers: 1,
@@ -218,7 +265,7 @@ fn draw_nodes(is_disaggregated: bool) -> Vec<NodeSpec> {
     };
     let worker = |roles, worker_role| NodeSpec {
         roles,
-        num_workers: pick(&[1, 1, 2]),
+        num_workers: pick(&[1, 1, max_workers]),
         worker_role,
     };
 

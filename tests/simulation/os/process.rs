@@ -3,6 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
@@ -37,6 +38,7 @@ pub(crate) struct Process {
     /// `None` after the exit.
     executor: RefCell<Option<Executor>>,
     sockets: Sockets,
+    unix_listeners: RefCell<Vec<PathBuf>>,
     recorder: PrometheusRecorder,
     frozen_until: Cell<Instant>,
     /// Time that has passed since the process last ran.
@@ -66,6 +68,7 @@ impl Process {
         Self {
             executor: RefCell::new(Some(Executor { threads, runtime })),
             sockets: Sockets { machine, exit },
+            unix_listeners: RefCell::default(),
             recorder: PrometheusBuilder::new()
                 .set_buckets(&[1.0])
                 .unwrap()
@@ -79,6 +82,12 @@ impl Process {
     /// Returns the machine of the running process.
     pub(crate) fn current_machine() -> Option<Rc<Machine>> {
         CURRENT.with_borrow(|process| Some(process.as_ref()?.sockets.machine.clone()))
+    }
+
+    /// Makes these sockets unreachable at the exit. Their descriptors are real, and stay open if the
+    /// process leaks them.
+    pub(crate) fn own_unix_listeners(&self, paths: Vec<PathBuf>) {
+        self.unix_listeners.replace(paths);
     }
 
     pub(crate) fn kill(&self) {
@@ -153,6 +162,10 @@ impl Process {
             // Destructors may spawn tasks, which never run.
             let _context = runtime.enter();
             drop(threads);
+        }
+
+        for path in self.unix_listeners.take() {
+            std::fs::remove_file(path).ok();
         }
     }
 }

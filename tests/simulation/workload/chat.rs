@@ -13,7 +13,7 @@ use strum::VariantArray;
 use tokio::time::{Instant, timeout};
 
 use super::expectation::Expectation;
-use super::prompt::Prompt;
+use super::prompt::{Answer, Prompt};
 use crate::cluster::{Cluster, Member, eventually};
 use crate::history::{self, Invariant};
 use crate::http::{self, HttpError};
@@ -186,14 +186,15 @@ impl<'a> Chats<'a> {
             history::violate(Invariant::RequestsEnd, detail);
         }
 
-        let parsed = response.and_then(|reply| Ok((parse_choices(&body, reply.body())?, reply)));
+        let parsed = response.and_then(|reply| Ok((parse_completion(&body, reply.body())?, reply)));
         if parsed.as_ref().is_err_and(HttpError::is_not_found) && expectation.may_be_unregistered()
         {
             history::count("unregistered adapter requested", 1);
             return Ok(());
         }
 
-        let (choices, response) = parsed?;
+        let (completion, response) = parsed?;
+        let choices = &completion.choices;
         count_answer(kind, &body, choices.len());
         let candidates = expectation.check_version(response.headers());
 
@@ -205,7 +206,12 @@ impl<'a> Chats<'a> {
             return Ok(());
         }
 
-        let weights = prompt.check_answer(&choices, &candidates, &expectation.adapters());
+        let answer = prompt.check_answer(choices, &candidates, &expectation.adapters());
+        if let Some(answer) = &answer {
+            completion.check_accounting(answer);
+        }
+
+        let weights = answer.map(|answer| answer.weights);
         // A stream may move to other weights between its headers and its first token.
         if body["stream"] == false {
             let version = &response.headers()["x-starling-model-version"];
@@ -265,7 +271,11 @@ fn draw_body(kind: ChatKind, model: &str, prompt: &Prompt, scenario: &Scenario) 
     if random_bool(0.3) {
         body["cache_salt"] = json!(rand::random::<u32>().to_string());
     }
+
     add_parameters(kind, &mut body);
+    if body["stream"] == true {
+        body["stream_options"] = json!({"include_usage": true});
+    }
     body
 }
 
@@ -299,9 +309,39 @@ fn add_parameters(kind: ChatKind, body: &mut Value) {
     }
 }
 
-/// Returns the text or tool arguments of each choice in the `response` to `request`.
-fn parse_choices(request: &Value, response: &str) -> Result<Vec<String>, HttpError> {
+struct Completion {
+    /// The text or tool arguments of each choice.
+    choices: Vec<String>,
+    /// One for each choice, in any order.
+    finish_reasons: Vec<String>,
+    usage: Value,
+}
+
+impl Completion {
+    /// Failovers, migrations and preemptions must not show in what the client pays for.
+    fn check_accounting(&self, answer: &Answer) {
+        let num_choices = self.choices.len();
+        let completion_tokens = num_choices * answer.completion_tokens;
+        let usage = &self.usage;
+        let cached_tokens = usage["prompt_tokens_details"]["cached_tokens"].as_u64();
+
+        let is_exact = self.finish_reasons == vec![answer.finish_reason; num_choices]
+            && usage["prompt_tokens"] == answer.prompt_tokens
+            && usage["completion_tokens"] == completion_tokens
+            && usage["total_tokens"] == answer.prompt_tokens + completion_tokens
+            && cached_tokens.unwrap_or(0) <= answer.prompt_tokens as u64;
+        if !is_exact {
+            let reasons = &self.finish_reasons;
+            let detail = format!("{num_choices} of {answer:?} ended with {reasons:?} and {usage}");
+            history::violate(Invariant::UsageIsExact, detail);
+        }
+    }
+}
+
+fn parse_completion(request: &Value, response: &str) -> Result<Completion, HttpError> {
     let mut answers = vec![String::new(); request["n"].as_u64().unwrap() as usize];
+    let mut finish_reasons = Vec::new();
+    let mut usage = Value::Null;
     let (documents, field) = if request["stream"] == true {
         let events = response
             .lines()
@@ -324,7 +364,14 @@ fn parse_choices(request: &Value, response: &str) -> Result<Vec<String>, HttpErr
             answers[index] += choice[field]["content"].as_str().unwrap_or_default();
             let arguments = &choice[field]["tool_calls"][0]["function"]["arguments"];
             answers[index] += arguments.as_str().unwrap_or_default();
+            finish_reasons.extend(choice["finish_reason"].as_str().map(str::to_owned));
         }
+        usage = document["usage"].clone();
     }
-    Ok(answers)
+
+    Ok(Completion {
+        choices: answers,
+        finish_reasons,
+        usage,
+    })
 }

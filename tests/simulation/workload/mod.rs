@@ -3,5 +3,6 @@
 pub(crate) mod actors;
 pub(crate) mod chat;
 mod expectation;
+pub(crate) mod isolation;
 pub(crate) mod prompt;
 pub(crate) mod responses;

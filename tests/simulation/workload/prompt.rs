@@ -9,7 +9,7 @@ use rand::random_range;
 use serde_json::{Value, json};
 use starling_engine::simulated::SimulatedModel;
 use starling_engine::{LoadedModel, ModelOptions, SequenceId, SequenceRequest};
-use starling_protocol::sampling::{SamplingParams, StopParams};
+use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
 use crate::history::{self, Invariant};
 use crate::multimodal::MultimodalModel;
@@ -24,6 +24,17 @@ struct ModelWeights {
     adapter: Option<u32>,
 }
 
+/// One choice of a response.
+#[derive(Debug, Clone)]
+pub(crate) struct Answer {
+    /// The base weights that give it.
+    pub(crate) weights: u32,
+    text: String,
+    pub(crate) prompt_tokens: usize,
+    pub(crate) completion_tokens: usize,
+    pub(crate) finish_reason: &'static str,
+}
+
 #[derive(Clone)]
 pub(crate) struct Prompt {
     pub(crate) text: String,
@@ -31,7 +42,7 @@ pub(crate) struct Prompt {
     pub(crate) max_tokens: u32,
     model: Rc<MultimodalModel>,
     /// The answers that have been computed so far.
-    answers: Rc<RefCell<HashMap<ModelWeights, String>>>,
+    answers: Rc<RefCell<HashMap<ModelWeights, Answer>>>,
 }
 
 impl Prompt {
@@ -75,24 +86,24 @@ impl Prompt {
         }
     }
 
-    /// Checks that one of `weights` with one of `adapters` gives all `choices`, and returns the former.
+    /// Checks that one of `weights` with one of `adapters` gives all `choices`, and returns that answer.
     pub(crate) fn check_answer(
         &self,
         choices: &[String],
         weights: &[u32],
         adapters: &[Option<u32>],
-    ) -> Option<u32> {
+    ) -> Option<Answer> {
         let mut answers = self.answers.borrow_mut();
         let mut expected = Vec::new();
         for (&base, &adapter) in itertools::iproduct!(weights, adapters) {
             let weights = ModelWeights { base, adapter };
-            let answer: &String = answers
+            let answer: &Answer = answers
                 .entry(weights)
                 .or_insert_with(|| generate(&self.model, weights, &self.messages, self.max_tokens));
-            if choices.iter().all(|choice| choice == answer) {
-                return Some(base);
+            if choices.iter().all(|choice| *choice == answer.text) {
+                return Some(answer.clone());
             }
-            expected.push((weights, answer.clone()));
+            expected.push((weights, answer.text.clone()));
         }
 
         let detail = format!("expected one of {expected:?}, got {choices:?}");
@@ -122,7 +133,7 @@ fn generate(
     weights: ModelWeights,
     messages: &Value,
     max_tokens: u32,
-) -> String {
+) -> Answer {
     let name = "adapter";
     let request = SequenceRequest {
         id: SequenceId(1),
@@ -144,18 +155,26 @@ fn generate(
         media: Vec::new(),
         trace_parent: None,
     };
+    let prompt_tokens = request.prompt.len();
     let mut engine = model.create_engine();
     let adapter = weights.adapter.map(|number| (name.to_owned(), number));
     engine.set_simulated_weights(weights.base, &adapter.into_iter().collect());
     engine.submit(request).unwrap();
 
     let steps = std::iter::repeat_with(|| engine.step().unwrap());
-    let deltas = steps
-        .take_while(|step| !step.idle)
-        .flat_map(|step| step.deltas);
-    let tokens: Vec<_> = deltas
-        .flat_map(|delta| delta.tokens)
-        .map(|token| token.id)
-        .collect();
-    model.processor.decode(&tokens)
+    let steps = steps.take_while(|step| !step.idle);
+    let deltas: Vec<_> = steps.flat_map(|step| step.deltas).collect();
+    let tokens = deltas.iter().flat_map(|delta| &delta.tokens);
+    let tokens: Vec<_> = tokens.map(|token| token.id).collect();
+
+    Answer {
+        weights: weights.base,
+        text: model.processor.decode(&tokens),
+        prompt_tokens,
+        completion_tokens: tokens.len(),
+        finish_reason: match deltas.last().unwrap().finish {
+            Some(FinishReason::Length) => "length",
+            _ => "stop",
+        },
+    }
 }

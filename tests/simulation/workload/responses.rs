@@ -4,6 +4,7 @@ use std::cell::{Cell, OnceCell, RefCell};
 use std::rc::Rc;
 
 use futures::future::join_all;
+use hyper::header::AUTHORIZATION;
 use rand::random_bool;
 use serde_json::{Value, json};
 
@@ -62,6 +63,31 @@ impl Response {
         }
     }
 
+    /// Checks that another tenant can neither read nor change the response.
+    async fn check_privacy(&self, gateway: &Member, operation: Operation) {
+        let mut request = self.request(operation);
+        let key = http::bearer(http::TENANTS[1]);
+        request.headers_mut().insert(AUTHORIZATION, key);
+
+        match gateway.http.send(request).await {
+            Err(HttpError::Status(404, _)) => history::count("response hidden from a tenant", 1),
+            Ok(_) | Err(HttpError::Status(400, _)) => {
+                let detail = format!("another tenant's {operation:?} found {}", self.id);
+                history::violate(Invariant::TenantsAreIsolated, detail);
+            }
+            Err(_) => {}
+        }
+    }
+
+    fn request(&self, operation: Operation) -> hyper::Request<String> {
+        let (method, suffix) = match operation {
+            Operation::Get => ("GET", ""),
+            Operation::Cancel => ("POST", "/cancel"),
+            Operation::Delete => ("DELETE", ""),
+        };
+        http::request(method, &format!("/v1/responses/{}{suffix}", self.id), None)
+    }
+
     /// Returns whether the response exists.
     async fn apply(
         &self,
@@ -73,15 +99,10 @@ impl Response {
         let was_deleted = self.is_deleted.get();
         let was_final = self.final_status.get().is_some();
 
-        let (method, suffix) = match operation {
-            Operation::Get => ("GET", ""),
-            Operation::Cancel => ("POST", "/cancel"),
-            Operation::Delete => {
-                self.may_be_deleted.set(true);
-                ("DELETE", "")
-            }
-        };
-        let request = http::request(method, &format!("/v1/responses/{}{suffix}", self.id), None);
+        if operation == Operation::Delete {
+            self.may_be_deleted.set(true);
+        }
+        let request = self.request(operation);
         let target = format!("{} on {}", self.id, gateway.machine.name);
 
         let document: Value = match gateway.http.send(request).await {
@@ -180,6 +201,11 @@ impl Responses {
                 cluster.record_failure(&format!("response {operation:?}"), detail);
             }
         };
+
+        if cluster.scenario.has_tenants && random_bool(0.3) {
+            let gateway = cluster.pick_gateway().await;
+            return response.check_privacy(gateway, operation).await;
+        }
 
         send(operation).await;
         if operation != Operation::Get {

@@ -1,5 +1,6 @@
 //! The HTTP routes that vLLM and SGLang have in common.
 
+mod constraint;
 mod sglang;
 mod vllm;
 

@@ -11,11 +11,10 @@ use axum::{Json, Router};
 use serde_json::{Value, json};
 use starling_engine::Engine;
 use starling_ids::TokenId;
-use starling_protocol::structured_output::StructuredOutput;
 
 use super::{
-    App, build_sequence, control, load_adapter, stream_events, submit, text, top_logprobs,
-    unload_adapter,
+    App, build_sequence, constraint, control, load_adapter, stream_events, submit, text,
+    top_logprobs, unload_adapter,
 };
 use crate::control::Command;
 use crate::options::{BLOCK_SIZE, Dialect, Fault, MODEL_NAME};
@@ -113,14 +112,8 @@ async fn generate(State(shared): App, Json(body): Json<Value>) -> Response {
     let params = &body["sampling_params"];
     let mut sequence = build_sequence(&body["input_ids"], params, &params["max_new_tokens"]);
     sequence.adapter = body.get("lora_path").map(text);
-    sequence.structured_output = params
-        .get("json_schema")
-        .map(text)
-        .map(StructuredOutput::Schema);
-    assert!(
-        params["structural_tag"].is_null(),
-        "only JSON schemas are supported"
-    );
+    sequence.structured_output =
+        constraint::parse(&params["json_schema"], &params["structural_tag"]);
 
     let mut encoder = Encoder {
         is_cumulative: shared.options.dialect == Dialect::SglangCumulative,

@@ -10,11 +10,10 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde_json::{Value, json};
 use starling_engine::Engine;
-use starling_protocol::structured_output::StructuredOutput;
 
 use super::{
-    App, build_sequence, control, load_adapter, stream_events, submit, text, top_logprobs,
-    unload_adapter,
+    App, build_sequence, constraint, control, load_adapter, stream_events, submit, text,
+    top_logprobs, unload_adapter,
 };
 use crate::control::Command;
 use crate::options::{BLOCK_SIZE, MODEL_NAME};
@@ -74,12 +73,8 @@ async fn metrics(State(shared): App) -> String {
 async fn complete(State(shared): App, headers: HeaderMap, Json(body): Json<Value>) -> Response {
     let mut sequence = build_sequence(&body["prompt"], &body, &body["max_tokens"]);
     sequence.adapter = Some(text(&body["model"])).filter(|name| name != MODEL_NAME);
-    sequence.structured_output = body.get("structured_outputs").map(|constraint| {
-        let schema = constraint
-            .get("json")
-            .expect("only JSON schemas are supported");
-        StructuredOutput::Schema(schema.to_string())
-    });
+    let outputs = &body["structured_outputs"];
+    sequence.structured_output = constraint::parse(&outputs["json"], &outputs["structural_tag"]);
 
     let params = &body["kv_transfer_params"];
     if shared.options.has_connector {
