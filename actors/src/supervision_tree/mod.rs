@@ -277,7 +277,7 @@ impl Node {
             "transfer",
             "transfer-agent",
             Permanent,
-            &Handle::new(),
+            &agent.actor,
             factory,
         );
         supervisor.add(spec).await?;

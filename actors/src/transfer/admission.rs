@@ -1,10 +1,7 @@
-//! Limits the outbound transfers of one cache, and lets a retry replace its predecessor.
+//! Limits the outbound transfers of each cache, and lets a retry replace its predecessor.
 
 use std::collections::HashMap;
-use std::convert::Infallible;
-use std::sync::Arc;
 
-use parking_lot::Mutex;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_ids::{AttemptId, RequestId};
 use tokio::sync::oneshot;
@@ -17,35 +14,38 @@ pub(super) const MAX_TRANSFERS_PER_PEER: usize = 128;
 
 /// At most one transfer with the same key is open.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub(super) struct TransferKey {
+pub(crate) struct TransferKey {
+    /// Identifies the sender's cache.
+    pub(super) cache: u64,
     pub(super) receiver: TransferPeer,
     pub(super) request: RequestId,
     pub(super) choice: Option<u32>,
 }
 
+/// Receives a value when a later attempt has been admitted, and closes when the table is gone.
+pub(super) type Superseded = oneshot::Receiver<()>;
+
 struct OpenTransfer {
     attempt: AttemptId,
-    /// Dropping it ends the transfer.
-    supersede: oneshot::Sender<Infallible>,
+    supersede: oneshot::Sender<()>,
 }
 
 #[derive(Default)]
-pub(super) struct OpenTransfers(Mutex<HashMap<TransferKey, OpenTransfer>>);
+pub(super) struct OpenTransfers(HashMap<TransferKey, OpenTransfer>);
 
 impl OpenTransfers {
     /// Opens a transfer, and ends that of an earlier attempt. Fails without effect if too many
     /// transfers are open, or if the same or a later attempt has one.
     pub(super) fn admit(
-        self: &Arc<Self>,
+        &mut self,
         key: TransferKey,
         attempt: AttemptId,
-    ) -> Result<Admission, RpcError> {
-        let mut open = self.0.lock();
-        let num_of_peer = open
-            .keys()
-            .filter(|other| other.receiver == key.receiver)
-            .count();
-        match open.get(&key) {
+    ) -> Result<Superseded, RpcError> {
+        let of_cache = self.0.keys().filter(|other| other.cache == key.cache);
+        let of_peer = of_cache
+            .clone()
+            .filter(|other| other.receiver == key.receiver);
+        match self.0.get(&key) {
             Some(newest) if newest.attempt >= attempt => {
                 let message = format!(
                     "attempt {} of this request has an open KV transfer",
@@ -53,46 +53,33 @@ impl OpenTransfers {
                 );
                 return Err(RpcError::new(RpcErrorKind::StaleIncarnation, message));
             }
-            None if open.len() >= MAX_TRANSFERS || num_of_peer >= MAX_TRANSFERS_PER_PEER => {
+            None if of_cache.count() >= MAX_TRANSFERS
+                || of_peer.count() >= MAX_TRANSFERS_PER_PEER =>
+            {
                 return Err(RpcError::overloaded("too many open KV transfers"));
             }
             _ => {}
         }
 
         let (supersede, superseded) = oneshot::channel();
-        open.insert(key.clone(), OpenTransfer { attempt, supersede });
-        Ok(Admission {
-            transfers: self.clone(),
-            key,
-            superseded,
-        })
-    }
-
-    #[cfg(test)]
-    pub(super) fn len(&self) -> usize {
-        self.0.lock().len()
-    }
-}
-
-/// Counts a transfer as open until it is dropped.
-pub(super) struct Admission {
-    transfers: Arc<OpenTransfers>,
-    key: TransferKey,
-    /// Resolves when a later attempt has been admitted.
-    pub(super) superseded: oneshot::Receiver<Infallible>,
-}
-
-impl Drop for Admission {
-    fn drop(&mut self) {
-        // Tells this transfer's entry from that of a successor.
-        self.superseded.close();
-
-        let mut open = self.transfers.0.lock();
-        if open
-            .get(&self.key)
-            .is_some_and(|entry| entry.supersede.is_closed())
-        {
-            open.remove(&self.key);
+        if let Some(earlier) = self.0.insert(key, OpenTransfer { attempt, supersede }) {
+            earlier.supersede.send(()).ok();
         }
+        Ok(superseded)
+    }
+
+    /// Forgets a transfer whose [`Superseded`] has been closed, but not its successor.
+    pub(super) fn close(&mut self, key: &TransferKey) {
+        if self
+            .0
+            .get(key)
+            .is_some_and(|open| open.supersede.is_closed())
+        {
+            self.0.remove(key);
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
     }
 }

@@ -1,6 +1,7 @@
-//! The transfer agent: one actor per node that serves the slices of its pools over TCP.
+//! The transfer agent: one actor per node that admits its outbound transfers, serves the slices of
+//! its pools over TCP, and tracks their bandwidth.
 //!
-//! A restart closes the data connections and changes the keys, so peers connect anew. The
+//! A restart ends the outbound transfers and changes the keys, so peers connect anew. The
 //! [device actors](super::device_actor) do all other copies.
 
 use std::io;
@@ -9,14 +10,19 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use itertools::Itertools;
-use parking_lot::Mutex;
-use ractor::{Actor, ActorProcessingErr, ActorRef};
+use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use starling_cluster::mesh::Mesh;
-use starling_cluster::supervision::{SupervisorHandle, TaskOwner};
+use starling_cluster::supervision::{Handle, SupervisorHandle, TaskOwner};
+use starling_cluster::transport::stream::RpcError;
+use starling_ids::AttemptId;
 use starling_kv_direct::{SliceServer, SliceTable, TcpOffer, has_rdma_device};
 use starling_kv_transport::{TransportKind, TransportPreference};
 use starling_platform::net::TcpListener;
 use tokio::sync::watch;
+
+use super::admission::{OpenTransfers, Superseded, TransferKey};
+
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Assumed bandwidth before the first transfer, in bytes per second: about 10 Gbit/s.
 const DEFAULT_BANDWIDTH: f64 = 1e9;
@@ -49,6 +55,7 @@ impl BandwidthSample {
 
 /// What the workers of a node share for their transfers. It stays valid across agent restarts.
 pub(crate) struct TransferAgentHandle {
+    pub(crate) actor: Handle<AgentMsg>,
     pub(super) mesh: Mesh,
     pub(super) transports: TransportPreference,
     /// Supervises the agent and the device actors.
@@ -56,7 +63,8 @@ pub(crate) struct TransferAgentHandle {
     pub(super) slices: Arc<SliceTable>,
     /// `None` unless the agent listens.
     pub(super) tcp_offer: watch::Sender<Option<TcpOffer>>,
-    bandwidth: Mutex<BandwidthSample>,
+    pub(super) num_open_transfers: watch::Sender<usize>,
+    bandwidth: watch::Sender<BandwidthSample>,
 }
 
 impl TransferAgentHandle {
@@ -66,12 +74,14 @@ impl TransferAgentHandle {
         transports: TransportPreference,
     ) -> Arc<Self> {
         Arc::new(Self {
+            actor: Handle::new(),
             mesh: mesh.clone(),
             transports,
             supervisor: supervisor.clone(),
             slices: Arc::default(),
             tcp_offer: watch::Sender::new(None),
-            bandwidth: Mutex::new(BandwidthSample::new(DEFAULT_BANDWIDTH)),
+            num_open_transfers: watch::Sender::new(0),
+            bandwidth: watch::Sender::new(BandwidthSample::new(DEFAULT_BANDWIDTH)),
         })
     }
 
@@ -92,13 +102,24 @@ impl TransferAgentHandle {
         kinds
     }
 
+    /// See [`OpenTransfers::admit`].
+    pub(super) async fn admit(
+        &self,
+        key: TransferKey,
+        attempt: AttemptId,
+    ) -> Result<Admission, RpcError> {
+        let build = |reply| AgentMsg::Admit(key, attempt, reply);
+        let reply = self.actor.call(build, ADMISSION_TIMEOUT).await;
+        reply.map_err(|error| RpcError::unavailable(error.to_string()))?
+    }
+
     /// Records the bandwidth between pools in bytes per second.
     pub(crate) fn record_bandwidth(&self, bandwidth: f64) {
-        *self.bandwidth.lock() = BandwidthSample::new(bandwidth);
+        self.actor.cast(AgentMsg::Measured(bandwidth)).ok();
     }
 
     pub(super) fn bandwidth(&self) -> f64 {
-        self.bandwidth.lock().estimate(Instant::now())
+        self.bandwidth.borrow().estimate(Instant::now())
     }
 
     /// Listens on the mesh address, or on all interfaces if that address cannot be bound.
@@ -138,23 +159,53 @@ impl TransferAgentHandle {
     }
 }
 
+/// Counts a transfer as open until it is dropped.
+pub(crate) struct Admission {
+    agent: Handle<AgentMsg>,
+    key: TransferKey,
+    pub(super) superseded: Superseded,
+}
+
+impl Drop for Admission {
+    fn drop(&mut self) {
+        self.superseded.close();
+        self.agent.cast(AgentMsg::Close(self.key.clone())).ok();
+    }
+}
+
 pub(crate) struct TransferAgent;
 
-/// The agent only owns its server, and takes no messages.
-pub(crate) enum AgentMsg {}
+pub(crate) enum AgentMsg {
+    /// A receiver asks for blocks. The limit on a worker's tasks bounds these.
+    Admit(
+        TransferKey,
+        AttemptId,
+        RpcReplyPort<Result<Admission, RpcError>>,
+    ),
+    /// A transfer has ended or was canceled.
+    Close(TransferKey),
+    /// A pull has reached this many bytes per second.
+    Measured(f64),
+}
 
 impl ractor::Message for AgentMsg {}
 
+pub(crate) struct AgentState {
+    shared: Arc<TransferAgentHandle>,
+    open: OpenTransfers,
+    _server: TaskOwner,
+}
+
 impl Actor for TransferAgent {
     type Msg = AgentMsg;
-    type State = TaskOwner;
+    type State = AgentState;
     type Arguments = Arc<TransferAgentHandle>;
 
     async fn pre_start(
         &self,
         myself: ActorRef<AgentMsg>,
         shared: Arc<TransferAgentHandle>,
-    ) -> Result<TaskOwner, ActorProcessingErr> {
+    ) -> Result<AgentState, ActorProcessingErr> {
         let server = shared.listen().map_err(|error| {
             let port = shared.transports.port;
             format!("failed to start KV transports (--kv-port {port}): {error}")
@@ -165,8 +216,45 @@ impl Actor for TransferAgent {
             shared.tcp_offer.send_replace(Some(server.offer().clone()));
             tasks.spawner().spawn(server.serve(shared.slices.clone()));
         }
+
+        shared.num_open_transfers.send_replace(0);
         shared.log_transports();
-        Ok(tasks)
+        Ok(AgentState {
+            shared,
+            open: OpenTransfers::default(),
+            _server: tasks,
+        })
+    }
+
+    async fn handle(
+        &self,
+        _myself: ActorRef<AgentMsg>,
+        message: AgentMsg,
+        state: &mut AgentState,
+    ) -> Result<(), ActorProcessingErr> {
+        let AgentState { shared, open, .. } = state;
+        match message {
+            AgentMsg::Admit(key, attempt, reply) => {
+                let admission = open
+                    .admit(key.clone(), attempt)
+                    .map(|superseded| Admission {
+                        agent: shared.actor.clone(),
+                        key,
+                        superseded,
+                    });
+                // If the caller has left, the dropped guard closes the transfer.
+                reply.send(admission).ok();
+            }
+            AgentMsg::Close(key) => open.close(&key),
+            AgentMsg::Measured(bandwidth) => {
+                shared
+                    .bandwidth
+                    .send_replace(BandwidthSample::new(bandwidth));
+            }
+        }
+
+        shared.num_open_transfers.send_replace(open.len());
+        Ok(())
     }
 }
 

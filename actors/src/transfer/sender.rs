@@ -23,8 +23,8 @@ use starling_platform::thread::spawn_blocking;
 use tokio::sync::Notify;
 use tokio::time::{Instant, MissedTickBehavior, timeout};
 
-use super::admission::{Admission, OpenTransfers, TransferKey};
-use super::agent::TransferAgentHandle;
+use super::admission::TransferKey;
+use super::agent::{Admission, TransferAgentHandle};
 use super::devices::{EngineDevices, RunningDevices, SendSlot};
 use super::outcome::{OutcomeGuard, TransferOutcome};
 use super::wire::{
@@ -69,9 +69,8 @@ impl BlockSource {
 
 /// Serves the streams that receivers open to one cache.
 pub(crate) struct Sender {
-    agent: Arc<TransferAgentHandle>,
+    pub(super) agent: Arc<TransferAgentHandle>,
     devices: Arc<EngineDevices>,
-    pub(super) open: Arc<OpenTransfers>,
     /// Notified when a block of the host cache turns out to have changed since it was saved.
     pub(crate) corruption: Arc<Notify>,
 }
@@ -81,7 +80,6 @@ impl Sender {
         Self {
             agent: agent.clone(),
             devices: devices.clone(),
-            open: Arc::default(),
             corruption: Arc::default(),
         }
     }
@@ -175,12 +173,13 @@ impl Sender {
         let plan = plan.map_err(|error| RpcError::invalid(error.to_string()))?;
 
         let key = TransferKey {
+            cache: devices.id(),
             receiver: request.receiver.clone(),
             request: context.request,
             choice: request.query.choice,
         };
         Ok(OutboundTransfer {
-            admission: Some(self.open.admit(key, context.attempt)?),
+            admission: Some(self.agent.admit(key, context.attempt).await?),
             wanted: request.wanted.iter().copied().collect(),
             ..self.new_transfer(devices, request.choice, plan)
         })
@@ -267,7 +266,11 @@ impl OutboundTransfer {
             .map(|admission| &mut admission.superseded);
         let result = tokio::select! {
             biased;
-            Some(_) = OptionFuture::from(superseded) => Err(TransferOutcome::Superseded),
+            Some(ended) = OptionFuture::from(superseded) => Err(match ended {
+                Ok(()) => TransferOutcome::Superseded,
+                // The agent has restarted.
+                Err(_) => TransferOutcome::Failed,
+            }),
             result = self.run(&tx, &mut rx, source) => result,
         };
 

@@ -1,7 +1,5 @@
 //! Which transfers a sender admits.
 
-use std::sync::Arc;
-
 use starling_cluster::transport::stream::RpcErrorKind;
 use starling_ids::{AttemptId, Incarnation, NodeId, RequestId, WorkerId};
 
@@ -16,6 +14,7 @@ fn key(peer: usize, request: usize) -> TransferKey {
         index: peer as u16,
     };
     TransferKey {
+        cache: 0,
         receiver: TransferPeer {
             worker,
             incarnation: Incarnation(1),
@@ -27,8 +26,8 @@ fn key(peer: usize, request: usize) -> TransferKey {
 
 #[test]
 fn transfers_are_limited_per_peer_and_in_total() {
-    let open = Arc::new(OpenTransfers::default());
-    let admit = |peer, request| {
+    let mut open = OpenTransfers::default();
+    let mut admit = |peer, request| {
         open.admit(key(peer, request), AttemptId(1))
             .map_err(|error| error.kind)
     };
@@ -48,15 +47,34 @@ fn transfers_are_limited_per_peer_and_in_total() {
     let retry = open.admit(key(0, 0), AttemptId(2)).unwrap();
     assert_eq!(open.len(), MAX_TRANSFERS);
 
+    assert_eq!(admitted[0].try_recv(), Ok(()));
+
     drop(admitted);
+    for (peer, request) in itertools::iproduct!(0..num_peers, 0..MAX_TRANSFERS_PER_PEER) {
+        open.close(&key(peer, request));
+    }
     assert_eq!(open.len(), 1);
+
     drop(retry);
+    open.close(&key(0, 0));
     assert_eq!(open.len(), 0);
 }
 
 #[test]
+fn each_cache_has_its_own_limits() {
+    let mut open = OpenTransfers::default();
+    for (cache, request) in itertools::iproduct!(0..2, 0..MAX_TRANSFERS_PER_PEER) {
+        let key = TransferKey {
+            cache,
+            ..key(0, request)
+        };
+        open.admit(key, AttemptId(1)).unwrap();
+    }
+}
+
+#[test]
 fn each_choice_of_a_request_has_its_own_transfer() {
-    let open = Arc::new(OpenTransfers::default());
+    let mut open = OpenTransfers::default();
     let _admitted = [None, Some(0), Some(1)].map(|choice| {
         open.admit(
             TransferKey {

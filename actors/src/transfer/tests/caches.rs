@@ -323,7 +323,7 @@ impl TestCache {
 
     pub(super) async fn wait_until_released(&self) {
         eventually("all transfers end and release their blocks", || {
-            let num_open = self.endpoint.sender.open.len();
+            let num_open = *self.endpoint.sender.agent.num_open_transfers.borrow();
             // The lock keeps a delayed request from filling blocks during the scan.
             let free = self.blocks.free.lock();
             let is_released = num_open == 0 && free.len() == CACHE_BLOCKS as usize;

@@ -130,9 +130,7 @@ fn kv_pool(harness: &TestNode, index: usize) -> Arc<KvPoolHandle> {
 }
 
 fn num_outbound_transfers(harness: &TestNode) -> usize {
-    let workers = harness.node.workers().iter();
-    let pools = workers.filter_map(|worker| worker.kv_pool.get());
-    pools.map(|kv| kv.endpoint.sender.open.len()).sum()
+    *harness.node.workers()[0].agent.num_open_transfers.borrow()
 }
 
 /// Waits until no transfer is open and no block is pinned or reserved.

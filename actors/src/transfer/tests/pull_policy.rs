@@ -130,6 +130,7 @@ async fn pulls_only_when_faster_than_recomputing() {
     let kv = harness.node.workers()[1].kv_pool.get().expect("KV pool");
     let spec = cache_on_peer("slow").await;
     kv.agent.record_bandwidth(1.0);
+    eventually("the agent takes the sample", || kv.agent.bandwidth() <= 1.0).await;
     assert_eq!(
         count_prefilled(&harness, 1, spec, true).await,
         700,
