@@ -182,6 +182,7 @@ const IO_FREE: &[&str] = &[
     "actors/src/reconciler/plan.rs",
     "actors/src/reconciler/sleep_plan.rs",
     "actors/src/worker/adapters/table.rs",
+    "actors/src/worker/engine_driver/watchdog.rs",
     "actors/src/worker/state.rs",
     "cluster/common/balance",
     "cluster/common/codec",

@@ -1,20 +1,18 @@
-//! Commands that the engine thread applies between steps.
+//! Commands that a worker applies to its engine between steps.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use starling_engine::StepMeasurement;
+use starling_engine::backend::BlockId;
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::hash::HashSeed;
 use starling_protocol::worker_events::{ResyncRequest, SubscribeRequest};
 use tokio::sync::{mpsc, oneshot};
 
 use super::block_guards::BlockGuard;
-use super::migration::{InboundMigration, OutboundMigration};
-use super::request::EngineRequest;
-
-/// Capacity of the command channel, which is drained between steps.
-pub(crate) const MAX_QUEUED_COMMANDS: usize = 1_024;
+use super::migration::{InboundMigration, MigrationStage, OutboundMigration};
+use super::request::{EngineRequest, EngineRequestId};
 
 pub(crate) type SubscriberChannel = (SubscriberId, mpsc::Receiver<Bytes>);
 
@@ -22,6 +20,8 @@ pub(crate) type SubscriberChannel = (SubscriberId, mpsc::Receiver<Bytes>);
 pub(crate) enum EngineCommand {
     /// Queues a request.
     Submit(Box<EngineRequest>),
+    /// Aborts a request.
+    Cancel(EngineRequestId),
     /// Subscribes to KV events, starting with a replay or a cache snapshot.
     Subscribe(SubscribeRequest, oneshot::Sender<Option<SubscriberChannel>>),
     /// Repairs a subscriber's view of the cache by resending the block hashes in the hash buckets
@@ -33,14 +33,18 @@ pub(crate) enum EngineCommand {
     ReserveBlocks(Box<ReserveRequest>),
     /// Adds transferred blocks to the prefix cache, then optionally queues a request.
     ImportBlocks(Box<BlockImport>),
+    /// Unpins or frees blocks.
+    ReleaseBlocks(Vec<BlockId>),
     /// Starts migrating a running sequence to another worker.
     MigrateOut(Box<OutboundMigration>),
     /// Resumes a request migrated from another worker.
     MigrateIn(Box<InboundMigration>),
+    /// Reports on a sequence that is about to migrate here.
+    TrackMigration(MigrationStage),
+    /// Replies once the engine has run its next step.
+    AwaitStep(oneshot::Sender<()>),
     /// Replaces the estimates of the engine's speed.
     Calibrate(Vec<StepMeasurement>),
-    /// Wakes the thread to check cancellations, released blocks and the stop flag.
-    Wake,
 }
 
 /// Identifies a KV event subscriber within a worker.

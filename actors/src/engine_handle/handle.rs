@@ -1,13 +1,9 @@
-//! State shared between a worker's tasks and its engine thread.
-//!
-//! Cancellations bypass the bounded command channel, so they cannot be rejected. Their queue holds
-//! at most one entry per request.
+//! How a worker's tasks reach its engine.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::mpsc::SyncSender;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
-use parking_lot::Mutex;
 use starling_cluster::supervision::TaskSpawner;
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::offload::OffloadStats;
@@ -15,27 +11,22 @@ use starling_protocol::load::LoadReport;
 use starling_protocol::model::EngineLimits;
 use tokio::sync::{oneshot, watch};
 
-use super::block_guards::{BlockGuard, BlockReleaser};
+use super::block_guards::BlockGuard;
 use super::command::{BlockReservation, EngineCommand, PinRequest, ReserveRequest};
-use super::migration::{ActiveRequests, PendingMigrations};
+use super::mailbox::Mailbox;
+use super::migration::ActiveRequests;
 use super::request::EngineRequestId;
 use super::response_streams::ResponseStreams;
-use super::watchdog::Watchdog;
 
 /// Handle to a running engine. Each worker restart creates a new one.
 #[derive(Debug)]
 pub(crate) struct EngineHandle {
-    pub(crate) commands: SyncSender<EngineCommand>,
-    pub(crate) cancels: Arc<CancelQueue>,
+    pub(crate) mailbox: Mailbox,
     pub(crate) load: watch::Receiver<LoadReport>,
     /// Offload tier statistics as of the last step; `None` without offloading.
     pub(crate) tier_stats: watch::Receiver<Option<OffloadStats>>,
-    pub(crate) watchdog: Arc<Watchdog>,
     /// Set when the engine is built.
     pub(crate) limits: Arc<OnceLock<EngineLimits>>,
-    pub(crate) release_queue: Arc<BlockReleaser>,
-    /// Requests that are migrating to this engine.
-    pub(crate) pending_migrations: Arc<PendingMigrations>,
     /// Spawns the worker's tasks, which are aborted when the worker actor stops.
     pub(crate) tasks: TaskSpawner,
     pub(crate) response_streams: ResponseStreams,
@@ -57,7 +48,7 @@ impl EngineHandle {
     ) -> Result<Option<BlockReservation>, oneshot::error::RecvError> {
         let (reply, response) = oneshot::channel();
         // If the send fails, `reply` is dropped with the command and `response` returns an error.
-        self.commands
+        self.mailbox
             .try_send(EngineCommand::ReserveBlocks(Box::new(ReserveRequest {
                 hashes,
                 tokens,
@@ -81,36 +72,18 @@ impl EngineHandle {
             reply,
         };
         let command = EngineCommand::PinPrefix(Box::new(request));
-        self.commands.try_send(command).ok();
+        self.mailbox.try_send(command).ok();
         response.await
+    }
+
+    /// Returns how long the running step has made no progress.
+    pub(crate) fn time_since_progress(&self) -> Duration {
+        Duration::from_millis(self.load.borrow().heartbeat_age_ms)
     }
 
     /// Returns a request ID that is unique until the engine restarts.
     pub(crate) fn allocate_request_id(&self) -> EngineRequestId {
         EngineRequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed))
-    }
-}
-
-/// Canceled requests that the engine thread has yet to abort.
-#[derive(Debug, Default)]
-pub(crate) struct CancelQueue {
-    keys: Mutex<Vec<EngineRequestId>>,
-    non_empty: AtomicBool,
-}
-
-impl CancelQueue {
-    fn push(&self, key: EngineRequestId) {
-        self.keys.lock().push(key);
-        self.non_empty.store(true, Ordering::Release);
-    }
-
-    /// Drains the queue. Cheap when empty.
-    pub(crate) fn take(&self) -> Vec<EngineRequestId> {
-        if self.non_empty.swap(false, Ordering::Acquire) {
-            std::mem::take(&mut *self.keys.lock())
-        } else {
-            Vec::new()
-        }
     }
 }
 
@@ -135,25 +108,8 @@ impl CancelGuard {
 impl Drop for CancelGuard {
     fn drop(&mut self) {
         if !self.finished {
-            self.engine.cancels.push(self.key);
-            // Send errors are harmless. If the channel is full, the queued commands will wake the
-            // engine thread. If it is closed, the engine has stopped.
-            self.engine.commands.try_send(EngineCommand::Wake).ok();
+            let command = EngineCommand::Cancel(self.key);
+            self.engine.mailbox.send_from_guard(command);
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn take_drains_the_cancel_queue() {
-        let cancels = CancelQueue::default();
-        assert!(cancels.take().is_empty());
-        cancels.push(EngineRequestId(3));
-        cancels.push(EngineRequestId(4));
-        assert_eq!(cancels.take(), [EngineRequestId(3), EngineRequestId(4)]);
-        assert!(cancels.take().is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! Migration state exchanged with the engine thread.
+//! Migration state exchanged with the worker actor.
 //!
 //! KV blocks are copied while a sequence keeps running on the source worker. At cutover, the source
 //! stops the sequence and the target takes over.
@@ -13,6 +13,8 @@ use starling_ids::{AttemptId, RequestId, TokenId};
 use tokio::sync::mpsc;
 
 use super::block_guards::BlockGuard;
+use super::command::EngineCommand;
+use super::mailbox::Mailbox;
 use super::request::{EngineRequest, EngineRequestId};
 
 /// Maps cluster-wide request and attempt IDs to engine-local request IDs.
@@ -70,13 +72,13 @@ pub(crate) struct OutboundMigration {
     /// Set when the target has received the initial blocks and requests cutover. `None` for
     /// disaggregated prefill, which cuts over after the first token.
     pub(crate) cutover: Option<Arc<AtomicBool>>,
-    /// Sized for one update per block plus two, so that the engine thread never finds it full.
+    /// Sized for one update per block plus two, so that the worker actor never finds it full.
     pub(crate) updates: mpsc::Sender<MigrationUpdate>,
     /// Whether the initial blocks have been sent.
     pub(crate) started: bool,
 }
 
-/// Progress of an outbound migration, reported by the engine thread.
+/// Progress of an outbound migration, reported by the worker actor.
 #[derive(Debug)]
 pub(crate) enum MigrationUpdate {
     /// Newly filled blocks. The `initial` update holds those that were full when migration started.
@@ -113,19 +115,24 @@ pub(crate) struct InboundMigration {
     /// Lower bound, on the local clock, of when the source stopped the request. `None` for
     /// disaggregated prefill.
     pub(crate) paused_at: Option<Instant>,
-    /// Keeps the migration pending until the engine thread handles it.
+    /// Keeps the migration pending until the worker actor handles it.
     pub(crate) pending: Vec<PendingMigrationGuard>,
+}
+
+/// How far a sequence that migrates here has come.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum MigrationStage {
+    CutoverRequested,
+    /// The source has stopped it.
+    Paused,
+    /// It has resumed or failed.
+    Ended,
 }
 
 /// Tracks sequences that are about to resume on this worker. The engine briefly delays its next
 /// step so that they can join that batch instead of waiting a whole step.
 #[derive(Debug, Default)]
 pub(crate) struct PendingMigrations {
-    state: Mutex<PendingState>,
-}
-
-#[derive(Debug, Default)]
-struct PendingState {
     /// Sequences that have started cutover but not yet resumed.
     count: usize,
     /// When this worker first learned that a source had stopped one of these sequences.
@@ -133,42 +140,46 @@ struct PendingState {
 }
 
 impl PendingMigrations {
-    /// Returns how late the engine may delay its next step, or `None` if no incoming sequence has
-    /// been stopped by its source.
-    pub(crate) fn deadline(&self, timeout: Duration) -> Option<Instant> {
-        let mut state = self.state.lock();
-        if state.count == 0 {
-            state.paused_since = None;
+    pub(crate) fn record(&mut self, stage: MigrationStage, now: Instant) {
+        match stage {
+            MigrationStage::CutoverRequested => self.count += 1,
+            MigrationStage::Paused => self.paused_since = self.paused_since.or(Some(now)),
+            MigrationStage::Ended => self.count = self.count.saturating_sub(1),
         }
-        Some(state.paused_since? + timeout)
     }
 
-    /// Stops delaying steps until another sequence pauses.
-    pub(crate) fn clear_deadline(&self) {
-        self.state.lock().paused_since = None;
+    /// Returns until when the next step must wait. Once that time has passed, no step waits until
+    /// another sequence pauses.
+    pub(crate) fn deadline(&mut self, timeout: Duration, now: Instant) -> Option<Instant> {
+        let is_awaited = |since: &Instant| self.count > 0 && now < *since + timeout;
+        self.paused_since = self.paused_since.filter(is_awaited);
+        Some(self.paused_since? + timeout)
     }
 }
 
 /// Counts a migration as pending from its cutover request until it resumes or fails.
 #[derive(Debug)]
-pub(crate) struct PendingMigrationGuard(Arc<PendingMigrations>);
+pub(crate) struct PendingMigrationGuard(Mailbox);
 
 impl PendingMigrationGuard {
-    pub(crate) fn new(pending_migrations: &Arc<PendingMigrations>) -> Self {
-        pending_migrations.state.lock().count += 1;
-        Self(pending_migrations.clone())
+    pub(crate) fn new(mailbox: &Mailbox) -> Self {
+        let guard = Self(mailbox.clone());
+        guard.report(MigrationStage::CutoverRequested);
+        guard
     }
 
     /// Records that the source has stopped the sequence.
     pub(crate) fn mark_paused(&self) {
-        let mut state = self.0.state.lock();
-        state.paused_since.get_or_insert_with(Instant::now);
+        self.report(MigrationStage::Paused);
+    }
+
+    fn report(&self, stage: MigrationStage) {
+        self.0.send_from_guard(EngineCommand::TrackMigration(stage));
     }
 }
 
 impl Drop for PendingMigrationGuard {
     fn drop(&mut self) {
-        let mut state = self.0.state.lock();
-        state.count -= 1;
+        self.report(MigrationStage::Ended);
     }
 }

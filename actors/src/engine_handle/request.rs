@@ -1,4 +1,4 @@
-//! Requests submitted to the engine thread, and their outputs.
+//! Requests submitted to the worker actor, and their outputs.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ pub(crate) enum RequestOutput {
     MigratedIn(u32),
 }
 
-/// A request submitted to the engine thread.
+/// A request submitted to the worker actor.
 #[derive(Debug)]
 pub(crate) struct EngineRequest {
     pub(crate) key: EngineRequestId,
@@ -54,7 +54,7 @@ pub(crate) struct EngineRequest {
     pub(crate) pass_through: Option<Arc<PassThroughRequest>>,
     pub(crate) media: Vec<MediaItem>,
     pub(crate) trace_parent: Option<String>,
-    /// Output channel, sized for the request's maximum output so that the engine thread never
+    /// Output channel, sized for the request's maximum output so that the worker actor never
     /// blocks.
     pub(crate) outbox: mpsc::Sender<RequestOutput>,
     /// Reports whether the engine admitted the request; see [`AdmissionReceiver`].

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::supervision::{Handle, Restart, SupervisorHandle, child};
+use starling_cluster::supervision::{Restart, SupervisorHandle, child};
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::ModelId;
 use starling_kv::offload::OffloadOptions;
@@ -99,8 +99,9 @@ impl DynamicWorkers {
             workers: self.clone(),
         };
         let name = context.id.index.to_string();
+        let actor = context.actor.clone();
         let factory = move || (Worker, context.clone());
-        let spec = child(name, "worker", Restart::Permanent, &Handle::new(), factory);
+        let spec = child(name, "worker", Restart::Permanent, &actor, factory);
         let started = supervisor.add(spec).await;
         started.map_err(|error| RpcError::unavailable(error.to_string()))?;
         Ok(worker)

@@ -305,9 +305,10 @@ impl Node {
 
         for (index, shared) in self.workers.clone().into_iter().enumerate() {
             register_endpoints(&shared);
+            let actor = shared.actor.clone();
             let factory = move || (Worker, shared.clone());
             let name = index.to_string();
-            let spec = child(name, "worker", Permanent, &Handle::new(), factory);
+            let spec = child(name, "worker", Permanent, &actor, factory);
             supervisor.add(spec).await?;
         }
 

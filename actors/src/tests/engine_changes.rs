@@ -318,7 +318,7 @@ async fn engine_thread_refuses_a_request_validated_before_a_change() {
             outbox,
         );
         engine
-            .commands
+            .mailbox
             .try_send(EngineCommand::Submit(Box::new(request)))
             .unwrap();
         let admission = with_timeout("admission", admission).await.unwrap();

@@ -62,7 +62,7 @@ impl Prefill {
 
         let cancel = CancelGuard::new(engine, key);
         engine
-            .commands
+            .mailbox
             .try_send(EngineCommand::Submit(Box::new(request)))
             .ok()?;
         Some(Self {

@@ -36,7 +36,7 @@ pub(super) fn is_needed(worker: &WorkerContext) -> bool {
 /// Replaces the engine's rate estimates with new measurements.
 pub(super) async fn calibrate(worker: &WorkerContext, engine: &Arc<EngineHandle>) {
     match timeout(TIMEOUT, measure(worker, engine)).await {
-        Ok(Some(steps)) => drop(engine.commands.try_send(EngineCommand::Calibrate(steps))),
+        Ok(Some(steps)) => drop(engine.mailbox.try_send(EngineCommand::Calibrate(steps))),
         _ => {
             tracing::warn!(worker = %worker.id, "failed to measure the engine's speed; routers learn it from requests instead")
         }
@@ -133,7 +133,7 @@ async fn run_prompt(
     let _cancel = CancelGuard::new(engine, key);
     let mut last_output = Instant::now();
     engine
-        .commands
+        .mailbox
         .try_send(EngineCommand::Submit(Box::new(request)))
         .ok()?;
     admitted.await.ok()?.ok()?;

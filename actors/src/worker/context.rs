@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use starling_cluster::blobs::BlobDigest;
 use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
+use starling_cluster::supervision::Handle;
 use starling_engine::LoadedModel;
 use starling_engine::simulated::TimingModel;
 use starling_engine::simulated::faults::{FaultSwitch, InjectedFault};
@@ -31,6 +32,7 @@ use crate::catalog::instance_registration::{deregister_instance, replace_instanc
 use crate::catalog::model_cards;
 use crate::desired_state::DesiredStore;
 use crate::engine_handle::handle::EngineHandle;
+use crate::engine_handle::mailbox::WorkerMsg;
 use crate::handle_slot::HandleSlot;
 use crate::kv_cache_stats;
 use crate::kv_cache_stats::CacheTierStats;
@@ -75,6 +77,7 @@ pub struct WorkerContext {
     pub(crate) simulated_timing: TimingModel,
     /// When a request last ended.
     last_request_at: Mutex<Option<Instant>>,
+    pub(crate) actor: Handle<WorkerMsg>,
     pub(crate) engine_handle: Arc<HandleSlot<EngineHandle>>,
     pub(crate) kv_pool: Arc<HandleSlot<KvPoolHandle>>,
     /// Set while an external engine is connected.
@@ -147,6 +150,7 @@ impl WorkerContext {
             faults,
             simulated_timing: options.timing,
             last_request_at: Mutex::default(),
+            actor: Handle::new(),
             engine_handle: Arc::default(),
             kv_pool: Arc::default(),
             direct: Arc::default(),

@@ -33,7 +33,7 @@ pub(crate) const MAX_SUBSCRIBERS: usize = 256;
 pub(crate) const DIGEST_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The time between digests grows by one [`DIGEST_INTERVAL`] per this many cached blocks, because
-/// computing them takes time away from the engine thread.
+/// computing them takes time away from the engine's steps.
 const BLOCKS_PER_DIGEST_INTERVAL: usize = 65_536;
 
 pub(crate) const MAX_REPLAY_BYTES: usize = 1 << 20;

@@ -1,8 +1,8 @@
 //! The worker actor: owns one engine, admits requests, streams their output and publishes KV events
 //! and load.
 //!
-//! The mailbox carries only engine lifecycle events. Requests use the bounded command channel of
-//! [`EngineHandle`].
+//! Requests, cancellations and the engine's events arrive as [`WorkerMsg`]s. Tokens leave on each
+//! request's own stream.
 //!
 //! A restart loses the KV cache and fails open streams with a typed error. Indexers then
 //! resubscribe and receive a new snapshot.
@@ -14,7 +14,7 @@ mod calibration;
 pub mod config;
 pub mod context;
 mod disagg;
-mod engine_loop;
+mod engine_driver;
 mod errors;
 pub(crate) mod handlers;
 mod kv_event_publisher;
@@ -29,13 +29,11 @@ mod structured_output;
 mod tests;
 
 use std::sync::atomic::AtomicU64;
-use std::sync::mpsc::sync_channel;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use context::WorkerContext;
-use engine_loop::thread::EngineThread;
-use engine_loop::{EngineArgs, EngineLoopEvent};
+use engine_driver::EngineDriver;
+use engine_driver::serving::{EngineChange, Published, Serving};
 use handlers::generate::GenerateHandler;
 use handlers::kv_events::KvEventsHandler;
 use handlers::kv_transfer::KvTransferHandler;
@@ -49,9 +47,9 @@ use starling_protocol::load::{EngineLoad, LoadReport};
 use state::{DrainStage, EngineReport, StateEvent};
 use tokio::sync::watch;
 
-use crate::engine_handle::block_guards::{BlockReleaser, KvPoolInfo};
-use crate::engine_handle::command::MAX_QUEUED_COMMANDS;
-use crate::engine_handle::handle::{CancelQueue, EngineHandle};
+use crate::engine_handle::block_guards::KvPoolInfo;
+use crate::engine_handle::handle::EngineHandle;
+use crate::engine_handle::mailbox::{Mailbox, WorkerMsg};
 use crate::engine_handle::response_streams::ResponseStreams;
 use crate::handle_slot::SlotGuard;
 use crate::transfer::{CacheEndpoint, EndpointGuard, KvPoolHandle, TransferPeer};
@@ -103,22 +101,6 @@ pub(crate) async fn wait_drained(worker: &WorkerContext) {
     worker.wait_idle().await;
 }
 
-#[derive(Debug)]
-pub(crate) enum WorkerMsg {
-    /// A lifecycle event from the engine thread.
-    Engine(EngineLoopEvent),
-    /// The engine thread has stopped making progress.
-    Stalled,
-    /// A block of the host cache does not match its checksum.
-    HostCacheCorrupt,
-    /// The first measurement of the engine's speed has ended.
-    Calibrated,
-    /// The peers' shared prefixes have been loaded.
-    CacheWarmed,
-}
-
-impl ractor::Message for WorkerMsg {}
-
 pub(crate) struct Worker;
 
 /// What one actor run owns. Field order sets the drop order: the shared handles are withdrawn
@@ -131,7 +113,7 @@ pub(crate) struct WorkerResources {
     calibration: Calibration,
     is_warming_cache: bool,
     engine: Arc<EngineHandle>,
-    _engine_thread: EngineThread,
+    driver: EngineDriver,
     _tasks: TaskOwner,
     routing_guard: RoutingGuard,
 }
@@ -155,7 +137,21 @@ impl WorkerResources {
         }
     }
 
-    fn set_kv_pool(&mut self, info: KvPoolInfo, myself: ActorRef<WorkerMsg>) {
+    fn apply_change(&mut self, change: EngineChange) {
+        match change {
+            EngineChange::KvPool(pool) => self.set_kv_pool(*pool),
+            EngineChange::Report(report) => self.apply_report(*report),
+            EngineChange::EngineCache(cache) => {
+                if cache.is_some() && self.calibration == Calibration::NotNeeded {
+                    self.calibration = Calibration::Pending;
+                }
+                self.set_engine_cache(cache);
+                self.calibrate_if_ready();
+            }
+        }
+    }
+
+    fn set_kv_pool(&mut self, info: KvPoolInfo) {
         let block_bytes = info.memory.block_bytes;
         let pool = Pool {
             region: info.memory.region.clone(),
@@ -173,9 +169,10 @@ impl WorkerResources {
         let (endpoint, guard) =
             CacheEndpoint::start(self.peer_id(), &worker.pool_actors, Arc::new(cache));
         let corruption = endpoint.sender.corruption.clone();
+        let mailbox = self.engine.mailbox.clone();
         self.engine.tasks.spawn(async move {
             corruption.notified().await;
-            myself.send_message(WorkerMsg::HostCacheCorrupt).ok();
+            mailbox.notify(WorkerMsg::HostCacheCorrupt);
         });
 
         let handle = KvPoolHandle::new(info, self.engine.clone(), endpoint, worker.agent.clone());
@@ -194,7 +191,7 @@ impl WorkerResources {
         });
     }
 
-    fn calibrate_if_ready(&mut self, myself: ActorRef<WorkerMsg>) {
+    fn calibrate_if_ready(&mut self) {
         let worker = self.routing_guard.0.clone();
         if self.calibration != Calibration::Pending || !worker.state().is_engine_available() {
             return;
@@ -206,12 +203,12 @@ impl WorkerResources {
             if calibration::is_needed(&worker) {
                 calibration::calibrate(&worker, &engine).await;
             }
-            myself.send_message(WorkerMsg::Calibrated).ok();
+            engine.mailbox.notify(WorkerMsg::Calibrated);
             calibration::refresh_periodically(worker, engine).await;
         });
     }
 
-    fn apply_report(&mut self, report: EngineReport, myself: ActorRef<WorkerMsg>) {
+    fn apply_report(&mut self, report: EngineReport) {
         let worker = &self.routing_guard.0;
         let was_warming_up = worker.state().is_warming_up();
         worker.apply(StateEvent::Engine(report));
@@ -221,17 +218,18 @@ impl WorkerResources {
         worker.recent_prompts.lock().retain(is_served);
 
         if state.is_warming_up() && !was_warming_up && !self.is_warming_cache {
-            self.warm_cache(myself.clone());
+            self.warm_cache();
         }
-        self.calibrate_if_ready(myself);
+        self.calibrate_if_ready();
         self.finish_warmup_if_idle();
     }
 
-    fn warm_cache(&mut self, myself: ActorRef<WorkerMsg>) {
+    fn warm_cache(&mut self) {
         if let Some(warmup) = warmup::prepare(&self.routing_guard.0) {
+            let mailbox = self.engine.mailbox.clone();
             self.is_warming_cache = self.engine.tasks.spawn(async move {
                 warmup.await;
-                myself.send_message(WorkerMsg::CacheWarmed).ok();
+                mailbox.notify(WorkerMsg::CacheWarmed);
             });
         }
     }
@@ -266,49 +264,28 @@ impl Actor for Worker {
         worker.apply(StateEvent::ActorStarted);
 
         let tasks = TaskOwner::new(MAX_TASKS, &myself);
-        let (commands, inbox) = sync_channel(MAX_QUEUED_COMMANDS);
-        let (load_sender, load) = watch::channel(initial_load_report(&worker));
-        let (tier_stats_tx, tier_stats_rx) = watch::channel(None);
+        let mailbox = Mailbox::new(worker.actor.pinned_to(myself));
+        let published = Published {
+            load: watch::Sender::new(initial_load_report(&worker)),
+            tier_stats: watch::Sender::new(None),
+            limits: Arc::new(OnceLock::new()),
+        };
+
         let (response_streams, stream_driver) = ResponseStreams::new(MAX_RESPONSE_STREAMS);
         let engine = Arc::new(EngineHandle {
-            commands: commands.clone(),
-            cancels: Arc::new(CancelQueue::default()),
-            load,
-            tier_stats: tier_stats_rx,
-            watchdog: Arc::default(),
-            limits: Arc::new(OnceLock::new()),
-            release_queue: BlockReleaser::new(commands.clone()),
-            pending_migrations: Arc::default(),
+            mailbox: mailbox.clone(),
+            load: published.load.subscribe(),
+            tier_stats: published.tier_stats.subscribe(),
+            limits: published.limits.clone(),
             tasks: tasks.spawner(),
             response_streams,
             next_request_id: AtomicU64::new(0),
             active_requests: Arc::default(),
         });
-        let watchdog = report_stall(engine.clone(), worker.stall_timeout, myself.clone());
-        engine.tasks.spawn(watchdog);
         engine.tasks.spawn(stream_driver);
         engine.tasks.spawn(handover::run(worker.clone()));
 
-        let args = EngineArgs {
-            worker: worker.id.clone(),
-            incarnation: worker.incarnation,
-            model: worker.model.clone(),
-            commands: inbox,
-            cancels: engine.cancels.clone(),
-            load: load_sender,
-            watchdog: engine.watchdog.clone(),
-            limits: engine.limits.clone(),
-            tiers: worker.tiers.clone(),
-            tier_stats_tx,
-            epoch: worker.state().epoch,
-            kv_events_disabled: worker.kv_events_disabled,
-            faults: worker.faults.clone(),
-            release_queue: engine.release_queue.clone(),
-            pending_migrations: engine.pending_migrations.clone(),
-            notify: Box::new(move |event| drop(myself.send_message(WorkerMsg::Engine(event)))),
-        };
-        let engine_thread = EngineThread::start(args, commands, worker.engine_permits.clone())?;
-
+        let serving = Serving::new(&worker, mailbox.clone(), published);
         Ok(WorkerResources {
             _handle_guard: worker.engine_handle.install(engine.clone()),
             _kv_pool: None,
@@ -316,7 +293,7 @@ impl Actor for Worker {
             calibration: Calibration::NotNeeded,
             is_warming_cache: false,
             engine,
-            _engine_thread: engine_thread,
+            driver: EngineDriver::new(worker.clone(), mailbox, serving),
             _tasks: tasks,
             routing_guard: RoutingGuard(worker),
         })
@@ -324,65 +301,34 @@ impl Actor for Worker {
 
     async fn handle(
         &self,
-        myself: ActorRef<WorkerMsg>,
+        _myself: ActorRef<WorkerMsg>,
         message: WorkerMsg,
         state: &mut WorkerResources,
     ) -> Result<(), ActorProcessingErr> {
-        let worker = &state.routing_guard.0;
-
         match message {
-            WorkerMsg::Engine(EngineLoopEvent::KvPool(pool)) => {
-                state.set_kv_pool(*pool, myself);
-                Ok(())
-            }
-            WorkerMsg::Engine(EngineLoopEvent::EngineCache(cache)) => {
-                if cache.is_some() && state.calibration == Calibration::NotNeeded {
-                    state.calibration = Calibration::Pending;
-                }
-                state.set_engine_cache(cache);
-                state.calibrate_if_ready(myself);
-                Ok(())
-            }
-            WorkerMsg::Engine(EngineLoopEvent::Report(report)) => {
-                state.apply_report(*report, myself);
-                Ok(())
-            }
+            WorkerMsg::Command(command) => state.driver.handle_command(command),
+            WorkerMsg::EngineEvent => state.driver.handle_engine_event()?,
+            WorkerMsg::ThreadFinished => state.driver.advance()?,
+            WorkerMsg::Timer => state.driver.handle_timer()?,
             WorkerMsg::Calibrated => {
                 state.calibration = Calibration::Finished;
                 state.finish_warmup_if_idle();
-                Ok(())
             }
             WorkerMsg::CacheWarmed => {
                 state.is_warming_cache = false;
                 state.finish_warmup_if_idle();
-                Ok(())
             }
             // The restart replaces the host cache.
             WorkerMsg::HostCacheCorrupt => {
-                Err("the host cache is corrupt; check this machine's memory".into())
-            }
-            WorkerMsg::Stalled => {
-                worker.model.recover_from_stall();
-                let timeout = worker.stall_timeout;
-                Err(format!(
-                    "the engine made no progress within --engine-stall-timeout-secs ({timeout:?})"
-                )
-                .into())
-            }
-            WorkerMsg::Engine(EngineLoopEvent::Exited(reason)) => {
-                Err(format!("engine thread exited: {reason}").into())
+                return Err("the host cache is corrupt; check this machine's memory".into());
             }
         }
-    }
-}
 
-async fn report_stall(engine: Arc<EngineHandle>, timeout: Duration, worker: ActorRef<WorkerMsg>) {
-    engine
-        .watchdog
-        .wait_for_stall(timeout, &engine.commands)
-        .await;
-    // Fails only if the worker has already stopped.
-    worker.send_message(WorkerMsg::Stalled).ok();
+        for change in std::mem::take(&mut state.driver.serving.changes) {
+            state.apply_change(change);
+        }
+        Ok(())
+    }
 }
 
 fn initial_load_report(worker: &WorkerContext) -> LoadReport {

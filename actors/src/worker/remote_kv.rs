@@ -5,7 +5,6 @@
 
 use std::ops::Range;
 use std::sync::Arc;
-use std::sync::mpsc::TrySendError;
 
 use starling_cluster::transport::stream::{Context, RpcError};
 use starling_engine::SubmitError;
@@ -19,6 +18,7 @@ use super::context::WorkerContext;
 use super::errors::{admission_error, restarting};
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::EngineHandle;
+use crate::engine_handle::mailbox::MailboxError;
 use crate::engine_handle::request::{AdmissionReceiver, EngineRequestId, RequestOutput};
 use crate::transfer::{KvPoolHandle, PullRequest};
 
@@ -60,10 +60,10 @@ impl RemoteKvRequest {
 }
 
 pub(super) fn send_command(engine: &EngineHandle, command: EngineCommand) -> Result<(), RpcError> {
-    match engine.commands.try_send(command) {
+    match engine.mailbox.try_send(command) {
         Ok(()) => Ok(()),
-        Err(TrySendError::Full(_)) => Err(RpcError::unavailable("engine command queue is full")),
-        Err(TrySendError::Disconnected(_)) => Err(restarting()),
+        Err(MailboxError::Full) => Err(RpcError::unavailable("engine command queue is full")),
+        Err(MailboxError::Stopped) => Err(restarting()),
     }
 }
 

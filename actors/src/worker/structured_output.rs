@@ -1,4 +1,4 @@
-//! Compiles structured output grammars before admission, off the engine thread.
+//! Compiles structured output grammars before admission, outside the worker actor.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -554,7 +554,7 @@ async fn kv_transfer_without_a_step_is_followed_by_digests() {
     };
     let (reply, subscribed) = oneshot::channel();
     let subscribe = EngineCommand::Subscribe(options, reply);
-    assert!(engine.commands.try_send(subscribe).is_ok());
+    assert!(engine.mailbox.try_send(subscribe).is_ok());
     let (_, mut frames) = subscribed.await.expect("a reply").expect("subscribed");
 
     let reserved = engine.reserve_blocks(Vec::new(), Vec::new().into(), 1);

@@ -12,12 +12,6 @@
 
 mod block_state;
 mod eviction;
-mod release_queue;
-/// Synchronization primitives, aliased so that the loom test can replace them.
-mod sync {
-    pub(super) use std::sync::atomic::{AtomicBool, Ordering};
-    pub(super) use std::sync::{Mutex, MutexGuard, PoisonError};
-}
 #[cfg(test)]
 mod tests;
 
@@ -26,7 +20,6 @@ use std::collections::{BTreeSet, HashMap};
 use block_state::BlockTransition;
 pub use block_state::{BlockCounts, BlockId, BlockState};
 pub use eviction::EvictedBlock;
-pub use release_queue::ReleaseQueue;
 use starling_ids::{BlockHash, TokenId};
 
 use crate::events::KvEvent;

@@ -231,27 +231,6 @@ fn discarded_blocks_are_not_kept() {
     pool.check_invariants();
 }
 
-#[test]
-fn release_queue_delivers_each_slot_once() {
-    let queue = ReleaseQueue::default();
-    let mut released = Vec::new();
-    std::thread::scope(|scope| {
-        for thread in 0..3_u32 {
-            let queue = &queue;
-            scope.spawn(move || {
-                (0..20).for_each(|offset| queue.push(&[BlockId(thread * 20 + offset)], || ()))
-            });
-        }
-        while released.len() < 60 {
-            released.extend(queue.take().into_iter().map(|block_id| block_id.0));
-            std::thread::yield_now();
-        }
-    });
-    released.sort_unstable();
-    assert!(released.into_iter().eq(0..60) && queue.take().is_empty());
-    queue.push(&[], || panic!("an empty push must not wake the owner"));
-}
-
 proptest! {
     /// A two-token vocabulary makes random sequences share prefixes often.
     #[test]

@@ -90,6 +90,11 @@ pub trait LoadedModel: Send + Sync {
     fn can_crash_node(&self) -> bool {
         true
     }
+    /// Returns whether a step computes, and so needs a thread. Other engines run in their worker's
+    /// actor, and must never block.
+    fn computes(&self) -> bool {
+        true
+    }
     /// Replaces shared resources that a hung engine may hold forever, so that other engines can
     /// run.
     fn recover_from_stall(&self) {}

@@ -5,7 +5,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{self, Poll, Wake};
 
 use bytes::Bytes;
@@ -45,8 +44,6 @@ pub(super) struct EngineContext {
     pub(super) codec: TextCodec,
     pub(super) text_encoding: TextEncoding,
     pub(super) handler: PythonHandler,
-    /// Drives the sockets that the engine thread polls.
-    pub(super) runtime: tokio::runtime::Handle,
 }
 
 /// The argument of the generator: `starling.GenerateRequest`.
@@ -193,20 +190,13 @@ fn classify(error: RpcError) -> SequenceError {
     }
 }
 
-/// Wakes the engine thread at most once per step, so that wakeups cannot fill its command queue.
+/// Requests a step when a polled stream can go on.
 #[derive(Default)]
-struct StepWaker {
-    waker: Option<Waker>,
-    woken: AtomicBool,
-}
+struct StepWaker(Option<Waker>);
 
 impl Wake for StepWaker {
     fn wake(self: Arc<Self>) {
-        if let Some(waker) = &self.waker
-            && !self.woken.swap(true, Ordering::SeqCst)
-        {
-            waker();
-        }
+        self.0.iter().for_each(|wake| wake());
     }
 }
 
@@ -257,8 +247,6 @@ impl Engine for PythonEngine {
     }
 
     fn step(&mut self) -> Result<StepOutput, EngineError> {
-        let _runtime = self.context.runtime.enter();
-        self.waker.woken.store(false, Ordering::SeqCst);
         let waker = self.waker.clone().into();
         let mut cx = task::Context::from_waker(&waker);
 
@@ -313,10 +301,7 @@ impl Engine for PythonEngine {
     }
 
     fn set_waker(&mut self, waker: Waker) {
-        self.waker = Arc::new(StepWaker {
-            waker: Some(waker),
-            woken: AtomicBool::new(false),
-        });
+        self.waker = Arc::new(StepWaker(Some(waker)));
     }
 
     fn check_available(&self) -> Result<(), UnavailableError> {

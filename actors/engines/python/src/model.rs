@@ -13,7 +13,6 @@ use starling_ids::ModelId;
 use starling_platform::thread::spawn_blocking;
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard, PYTHON_ARCHITECTURE};
 use starling_protocol::tokenizer::TokenizerBundle;
-use tokio::runtime::Handle;
 
 use super::engine::{ENGINE_NAME, EngineContext, PythonEngine, TextEncoding};
 use super::handler::PythonHandler;
@@ -60,7 +59,6 @@ impl PythonModel {
                 codec,
                 text_encoding,
                 handler,
-                runtime: Handle::current(),
             };
             Ok(Self {
                 context: Arc::new(context),
@@ -76,6 +74,10 @@ impl PythonModel {
 impl LoadedModel for PythonModel {
     fn card(&self) -> &ModelCard {
         &self.context.capabilities.card
+    }
+
+    fn computes(&self) -> bool {
+        false
     }
 
     fn can_crash_node(&self) -> bool {

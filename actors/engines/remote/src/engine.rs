@@ -1,6 +1,6 @@
 //! [`Engine`] implementation that forwards requests to a remote server and tracks their load.
 //!
-//! Steps never block: the I/O thread wakes the engine when events arrive. Requests beyond the
+//! Steps never block: the I/O tasks wake the engine when events arrive. Requests beyond the
 //! concurrency limit wait in a bounded local queue, lowest priority value first. Priorities are
 //! applied here because each kind of server interprets them differently.
 
@@ -25,7 +25,7 @@ use starling_protocol::media::toggle_marks;
 use starling_protocol::model::Capabilities;
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
-use crate::io_thread::{CancelGuard, IoThread};
+use crate::io_tasks::{CancelGuard, IoTasks};
 use crate::kv_events::cached_blocks::{BlockInventory, PrefixHit};
 use crate::native_disagg::NativeDisagg;
 use crate::pass_through;
@@ -53,7 +53,7 @@ struct InflightRequest {
     _cancel: CancelGuard,
 }
 
-/// Why a request was not passed to the I/O thread.
+/// Why a request was not passed to the I/O tasks.
 #[derive(derive_more::From)]
 enum SendError {
     /// The channel is full or closed.
@@ -74,7 +74,7 @@ pub(crate) struct RemoteEngine {
     max_model_len: u32,
     pub(crate) kind: ServerKind,
     codec: Arc<TextCodec>,
-    pub(crate) io: std::io::Result<IoThread>,
+    pub(crate) io: std::io::Result<IoTasks>,
     /// `None` while the server is healthy.
     unavailable_reason: Option<UnavailableError>,
     server_info: ServerInfo,
@@ -111,7 +111,7 @@ pub(crate) struct RemoteEngine {
 }
 
 impl RemoteEngine {
-    /// Starts the I/O thread, which begins health checks immediately.
+    /// Starts the I/O tasks, which begin health checks immediately.
     pub(crate) fn start(
         capabilities: Capabilities,
         context: TaskContext,
@@ -150,7 +150,7 @@ impl RemoteEngine {
             watchdog: ServerWatchdog::new(options.stall),
             probes: Vec::new(),
             max_model_len: max_model_len.unwrap_or(u32::MAX),
-            io: IoThread::start(context),
+            io: IoTasks::start(context),
             capabilities,
         }
     }
@@ -402,7 +402,7 @@ impl RemoteEngine {
         self.probes = payloads.into_iter().filter_map(send).collect();
     }
 
-    /// Encodes a request and passes it to the I/O thread.
+    /// Encodes a request and passes it to the I/O tasks.
     fn try_send(&mut self, request: &SequenceRequest) -> Result<CancelGuard, SendError> {
         let io = self.io.as_ref().map_err(|_| SendError::Full)?;
         let context = RequestContext {
@@ -847,11 +847,11 @@ impl Engine for RemoteEngine {
 
     fn step(&mut self) -> Result<StepOutput, EngineError> {
         let io = self.io.as_mut().map_err(|error| {
-            EngineError::Step(format!("failed to start the I/O thread: {error}"))
+            EngineError::Step(format!("failed to start the I/O tasks: {error}"))
         })?;
         if io.has_failed() {
             return Err(EngineError::Step(
-                "the remote engine I/O thread panicked".to_owned(),
+                "an I/O task of the remote engine panicked".to_owned(),
             ));
         }
 

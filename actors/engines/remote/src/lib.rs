@@ -1,7 +1,7 @@
 //! Backend for remote engines: vLLM, SGLang, llama.cpp or any OpenAI-compatible completions server.
 //!
 //! Requests and responses carry token IDs where the protocol allows, which keeps routers' block
-//! hashes exact and lets failed requests resume elsewhere. A dedicated I/O thread runs HTTP
+//! hashes exact and lets failed requests resume elsewhere. Background tasks run HTTP
 //! requests, health checks and the KV event subscription, so [`Engine`] steps never block.
 //!
 //! KV transfer and offloading need the KV connector; see [`kv_connector`]. If the
@@ -21,7 +21,7 @@ mod engine;
 pub mod fuzzing;
 mod health;
 mod http;
-mod io_thread;
+mod io_tasks;
 mod kv_connector;
 mod kv_events;
 mod launch;
@@ -314,6 +314,10 @@ fn bind_connector(options: &ServerOptions) -> Result<Option<Arc<ConnectorSocket>
 impl LoadedModel for RemoteModel {
     fn card(&self) -> &ModelCard {
         &self.card
+    }
+
+    fn computes(&self) -> bool {
+        false
     }
 
     fn can_crash_node(&self) -> bool {

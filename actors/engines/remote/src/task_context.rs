@@ -1,6 +1,6 @@
-//! State shared by the I/O thread's tasks, and the messages they exchange with the engine.
+//! State shared by the I/O tasks, and the messages they exchange with the engine.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -39,7 +39,7 @@ pub(crate) struct ServerInfo {
     pub(crate) context_length: Option<u32>,
 }
 
-/// An event sent from the I/O thread to the engine.
+/// An event sent from the I/O tasks to the engine.
 pub(crate) enum IoEvent {
     Chunk(SequenceId, ResponseChunk),
     Available(ServerInfo),
@@ -53,7 +53,7 @@ pub(crate) enum IoEvent {
     CacheGroups(CacheGroups),
 }
 
-/// A completion request for the I/O thread to run.
+/// A completion request for the I/O tasks to run.
 pub(crate) struct IoRequest {
     pub(crate) id: SequenceId,
     pub(crate) has_adapter: bool,
@@ -133,19 +133,16 @@ impl TaskContext {
     }
 }
 
-/// Coalesces wakeups of the engine thread.
+/// Requests steps of the engine.
 #[derive(Default)]
 pub(crate) struct EngineNotifier {
-    pub(crate) notified: AtomicBool,
     pub(crate) waker: OnceLock<Waker>,
     wakeup_requested: Notify,
 }
 
 impl EngineNotifier {
     fn wake(&self) {
-        if !self.notified.swap(true, Ordering::SeqCst) {
-            self.waker.get().inspect(|wake| wake());
-        }
+        self.waker.get().inspect(|wake| wake());
     }
 
     /// Wakes the engine for batched events, at most once per [`BATCH_INTERVAL`]. The first event
@@ -207,11 +204,10 @@ mod tests {
             for _ in 0..10 {
                 let event = IoEvent::Load(ServerLoad::default());
                 sender.send_batched(event).await;
-                assert!(!sender.notifier.notified.load(Ordering::SeqCst));
+                assert!(!std::pin::pin!(woken.notified()).enable());
             }
             let wakeup = tokio::time::timeout(Duration::from_secs(30), woken.notified());
             wakeup.await.expect("the engine should be woken");
-            sender.notifier.notified.store(false, Ordering::SeqCst);
             assert_eq!(std::iter::from_fn(|| received.try_recv().ok()).count(), 10);
         }
         assert!(start.elapsed() >= 2 * BATCH_INTERVAL);

@@ -132,6 +132,7 @@ struct Fixture {
     errors: HashMap<SequenceId, SequenceError>,
     adapters: LoraAdapters,
     _folder: tempfile::TempDir,
+    _runtime: tokio::runtime::Runtime,
 }
 
 impl Fixture {
@@ -153,7 +154,8 @@ impl Fixture {
         let model = RemoteModel::load(&options, server, &discover(server), &mut |_| {})
             .expect("model should load");
 
-        let mut engine = model.create_engine();
+        let runtime = tokio::runtime::Runtime::new().expect("runtime should start");
+        let mut engine = runtime.block_on(async { model.create_engine() });
         let (wake_tx, wake_rx) = sync_channel(1);
         // A full channel means that a wakeup is already pending.
         engine.set_waker(Arc::new(move || wake_tx.try_send(()).unwrap_or_default()));
@@ -173,6 +175,7 @@ impl Fixture {
             errors,
             adapters: LoraAdapters::new(),
             _folder: folder,
+            _runtime: runtime,
         }
     }
 

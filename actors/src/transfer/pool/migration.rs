@@ -25,7 +25,7 @@ use crate::transfer::wire::{BlockQuery, SequenceEvent};
 /// The target's request to stop the sequence.
 #[derive(Clone, Default)]
 struct CutoverRequest {
-    /// Read by the engine thread.
+    /// Read by the worker actor.
     is_received: Arc<AtomicBool>,
     received_at: Arc<OnceLock<Instant>>,
 }
@@ -40,12 +40,11 @@ pub(crate) fn migrating_blocks(
     let cutover = CutoverRequest::default();
     let items = migrate_out(kv, query, key, Some(cutover.clone()))?;
 
-    let commands = kv.engine.commands.clone();
+    let mailbox = kv.engine.mailbox.clone();
     let on_cutover = move || {
         cutover.received_at.get_or_init(Instant::now);
         cutover.is_received.store(true, Ordering::Release);
-        // If the channel is full, the queued commands will wake the engine thread.
-        commands.try_send(EngineCommand::Wake).ok();
+        mailbox.wake();
     };
     Some(BlockSource {
         on_cutover: Some(Box::new(on_cutover)),
@@ -86,7 +85,7 @@ fn migrate_out(
         started: false,
     };
     kv.engine
-        .commands
+        .mailbox
         .try_send(EngineCommand::MigrateOut(Box::new(migration)))
         .ok()?;
 

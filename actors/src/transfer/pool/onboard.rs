@@ -1,7 +1,7 @@
 //! Onboards offloaded blocks (copies them from host memory or disk into the device pool) so that
 //! another worker, the consumer, can pull them, or ahead of a local request.
 //!
-//! The engine thread only reserves blocks. A blocking thread checks each block against the
+//! The worker actor only reserves blocks. A blocking thread checks each block against the
 //! requested prefix, and copies it. The device copies are released when the consumer has
 //! fetched them. On any failure onboarding stops and the consumer recomputes the rest.
 //! [`KvPoolHandle::onboard_permits`] limits concurrency.

@@ -34,7 +34,7 @@ pub(crate) fn cached_blocks(
         reply,
     };
     kv.engine
-        .commands
+        .mailbox
         .try_send(EngineCommand::PinPrefix(Box::new(request)))
         .ok()?;
 

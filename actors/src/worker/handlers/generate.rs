@@ -4,7 +4,6 @@
 //! waiting queue bound admission.
 
 use std::sync::Arc;
-use std::sync::mpsc::TrySendError;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -30,6 +29,7 @@ use tokio::time::{Instant, timeout};
 use super::response_stream::{MigrationTrigger, RequestStream, StreamTxGuard, forward_outputs};
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::{CancelGuard, EngineHandle};
+use crate::engine_handle::mailbox::MailboxError;
 use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, EngineRequest, RequestOutput};
 use crate::transfer::KvPoolHandle;
 use crate::worker::adapters::AdapterError;
@@ -158,7 +158,7 @@ async fn admit(
         RpcError::invalid(format!("failed to decode generate request: {error}"))
     })?;
     let (engine, capabilities) = validate_request(worker, &request)?;
-    // The engine thread and the sources of KV blocks check the version again.
+    // The actor and the sources of KV blocks check the version again.
     request.spec.version = Some(capabilities.version);
     disable_transfer_for_prompt_logprobs(worker, &mut request)?;
     if request.spec.cache_salt.is_some() {
@@ -282,10 +282,10 @@ async fn submit(
 ) -> Result<Admission, RpcError> {
     let outbox = engine_request.outbox.clone();
     let command = EngineCommand::Submit(Box::new(engine_request));
-    let sent = engine.commands.try_send(command);
+    let sent = engine.mailbox.try_send(command);
     sent.map_err(|error| match error {
-        TrySendError::Full(_) => overloaded("engine command queue is full"),
-        TrySendError::Disconnected(_) => restarting(),
+        MailboxError::Full => overloaded("engine command queue is full"),
+        MailboxError::Stopped => restarting(),
     })?;
 
     match timeout(ADMISSION_TIMEOUT, &mut admission).await {

@@ -20,7 +20,7 @@ use crate::worker::context::WorkerContext;
 use crate::worker::errors::{overloaded, restarting};
 use crate::worker::kv_event_publisher::encode;
 
-/// The engine thread handles subscriptions only between steps.
+/// The worker handles subscriptions only between steps.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) struct KvEventsHandler(pub(crate) Arc<WorkerContext>);
@@ -54,7 +54,7 @@ async fn subscribe(
     let engine = worker.engine_handle.get().ok_or_else(restarting)?;
     let (reply, response) = oneshot::channel();
     engine
-        .commands
+        .mailbox
         .try_send(EngineCommand::Subscribe(options, reply))
         .map_err(|_| restarting())?;
     let Ok(Ok(queue)) = timeout(SUBSCRIBE_TIMEOUT, response).await else {
@@ -128,7 +128,7 @@ fn handle_resync_request(engine: &EngineHandle, id: SubscriberId, frame: &[u8]) 
         // If the channel is full, the next digest mismatch triggers a retry.
         Ok(request) => {
             let command = EngineCommand::ResyncBuckets(id, request);
-            engine.commands.try_send(command).ok();
+            engine.mailbox.try_send(command).ok();
         }
         Err(error) => tracing::debug!(%error, "ignoring unknown subscriber request"),
     }
@@ -140,8 +140,6 @@ fn encode_load_report(
     worker: &WorkerContext,
 ) -> Bytes {
     let mut report = load.borrow_and_update().clone();
-    report.heartbeat_age_ms =
-        u64::try_from(engine.watchdog.time_since_progress().as_millis()).unwrap_or(u64::MAX);
     report.transfer_rate = worker.kv_pool_of(engine).map(|kv| kv.link_estimate());
     if let Some(direct) = worker.direct.get() {
         report.direct_rates = direct.paths.rates();

@@ -1,6 +1,7 @@
 //! The endpoints at which other workers connect to this worker's caches and ask for blocks.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -20,6 +21,9 @@ use crate::transfer::{
 use crate::worker::context::{InFlightGuard, WorkerContext};
 use crate::worker::errors::{adapter_error, check_admitting, overloaded};
 use crate::worker::structured_output::compile_grammar;
+
+/// After this long without progress, a peer is better off computing the blocks that it waits for.
+const ENGINE_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(crate) enum KvTransferHandler {
     /// Serves the worker's pool.
@@ -182,7 +186,7 @@ impl ServedCache {
     }
 
     async fn engine_stalled(&self) {
-        while !self.kv.engine.watchdog.should_abandon_transfers() {
+        while self.kv.engine.time_since_progress() < ENGINE_STALL_TIMEOUT {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
     }

@@ -158,9 +158,9 @@ async fn pull_sequence(
     let mut pending = None::<PendingMigrationGuard>;
     let mut finished = false;
     let (received, outcome) = pull_blocks(&pull, reserved, |event| match event {
-        PullEvent::CutoverRequested => pending = Some(PendingMigrationGuard::new(&engine.pending_migrations)),
+        PullEvent::CutoverRequested => pending = Some(PendingMigrationGuard::new(&engine.mailbox)),
         PullEvent::Cutover { tokens, num_computed_tokens, paused_at } => {
-            pending.get_or_insert_with(|| PendingMigrationGuard::new(&engine.pending_migrations)).mark_paused();
+            pending.get_or_insert_with(|| PendingMigrationGuard::new(&engine.mailbox)).mark_paused();
             tracing::debug!(request = %context.request, paused = ?paused_at.elapsed(), "migrating sequence stopped on source");
             cutover = Some((tokens, num_computed_tokens, paused_at));
         }

@@ -1,11 +1,10 @@
-//! The engine thread's part of migrating sequences to another worker: pins their blocks for
+//! The worker actor's part of migrating sequences to another worker: pins their blocks for
 //! transfer as they fill, then performs cutover, which stops a sequence here so that the target can
 //! resume it.
 //!
 //! Cutover happens at most once per sequence, between steps, after all its tokens were sent to the
 //! request's output channel.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
@@ -13,14 +12,15 @@ use itertools::Itertools;
 use starling_engine::KvCache;
 use tokio::sync::mpsc;
 
-use crate::engine_handle::block_guards::{BlockGuard, BlockReleaser};
+use crate::engine_handle::block_guards::BlockGuard;
+use crate::engine_handle::mailbox::Mailbox;
 use crate::engine_handle::migration::{MigrationUpdate, OutboundMigration};
 use crate::engine_handle::request::{EngineRequestId, RequestOutput};
 use crate::worker::request_table::RequestTable;
 
 #[derive(Debug)]
 pub(crate) struct OutboundMigrations {
-    release_queue: Arc<BlockReleaser>,
+    mailbox: Mailbox,
     migrations: Vec<OutboundMigration>,
     /// When the oldest pending cutover request was first seen.
     batching_since: Option<Instant>,
@@ -31,9 +31,9 @@ pub(crate) struct OutboundMigrations {
 const CUTOVER_BATCH_WINDOW: Duration = Duration::from_millis(250);
 
 impl OutboundMigrations {
-    pub(crate) fn new(release_queue: Arc<BlockReleaser>) -> Self {
+    pub(crate) fn new(mailbox: Mailbox) -> Self {
         Self {
-            release_queue,
+            mailbox,
             migrations: Vec::new(),
             batching_since: None,
         }
@@ -106,7 +106,7 @@ impl OutboundMigrations {
             }
         }
 
-        let release_queue = &self.release_queue;
+        let mailbox = &self.mailbox;
         self.migrations.retain_mut(|migration| {
             // Returning `false` drops the migration and closes its channel, which notifies the task
             // that serves the transfer.
@@ -145,7 +145,7 @@ impl OutboundMigrations {
                 }
 
                 let update = MigrationUpdate::Cutover {
-                    pins: BlockGuard::new(exported.block_ids, release_queue),
+                    pins: BlockGuard::new(exported.block_ids, mailbox),
                     tokens: exported.tokens,
                     num_computed_tokens: exported.num_computed_tokens,
                     paused_at: step_end,
@@ -165,7 +165,7 @@ impl OutboundMigrations {
                 return true;
             }
 
-            let pins = BlockGuard::new(block_ids, release_queue);
+            let pins = BlockGuard::new(block_ids, mailbox);
             let update = MigrationUpdate::FullBlocks { pins, initial };
             migration.updates.try_send(update).is_ok()
         });

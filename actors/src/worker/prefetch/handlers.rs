@@ -10,9 +10,11 @@ use tokio::sync::oneshot;
 use super::commands::{PoolUsage, PrefetchRequest};
 use super::load::{self, pool_usage};
 use super::recent_prompts::shared_prefixes;
+use crate::engine_handle::command::EngineCommand;
 use crate::transfer::KvPoolHandle;
 use crate::worker::context::WorkerContext;
 use crate::worker::errors::{check_admitting, restarting};
+use crate::worker::remote_kv::send_command;
 
 pub(crate) async fn prefetch(
     worker: Arc<WorkerContext>,
@@ -33,9 +35,10 @@ pub(crate) async fn report_usage(
 ) -> Result<PoolUsage, RpcError> {
     let kv = admitting_pool(&worker)?;
 
-    // A round trip to the engine keeps a hung worker from offering its room.
-    let pinned = kv.engine.pin_prefix(Vec::new(), Arc::default());
-    pinned.await.map_err(|_| restarting())?;
+    // A hung worker must not offer its room.
+    let (waiter, stepped) = oneshot::channel();
+    send_command(&kv.engine, EngineCommand::AwaitStep(waiter))?;
+    stepped.await.map_err(|_| restarting())?;
     Ok(pool_usage(&kv))
 }
 

@@ -3,17 +3,14 @@
 //! The body of a thread is a future, so that a simulation can run it as a task.
 
 use std::io;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError, sync_channel};
-use std::time::{Duration, Instant};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::time::Duration;
 
 use futures::FutureExt;
 use tokio::runtime::{Builder, Handle};
 use tokio::task::JoinHandle;
 
 use crate::simulator;
-
-/// How often a simulated thread checks the channel on which it waits.
-const POLL_INTERVAL: Duration = Duration::from_millis(4);
 
 /// A running thread. Dropping the handle detaches it.
 #[derive(Debug)]
@@ -23,17 +20,14 @@ pub struct Thread {
 }
 
 impl Thread {
-    /// Starts a thread without a runtime. `body` may block, and may await only [`recv`].
+    /// Starts a thread without a runtime. `body` may block, and may await only channels.
     pub fn spawn(name: String, body: impl AsyncFnOnce() + Send + 'static) -> io::Result<Self> {
         if let Some(simulator) = simulator::current() {
             simulator.spawn_thread(name, Box::new(|| body().boxed_local()));
             return Ok(Self { exited: None });
         }
 
-        Self::spawn_os(name, || {
-            let finished = body().now_or_never();
-            finished.expect("a thread without a runtime awaits only `recv`");
-        })
+        Self::spawn_os(name, || futures::executor::block_on(body()))
     }
 
     /// Starts a thread that runs `body` on a tokio runtime of its own.
@@ -69,35 +63,6 @@ impl Thread {
     pub fn join(&self, timeout: Duration) -> bool {
         let exited = self.exited.as_ref();
         exited.is_none_or(|exited| exited.recv_timeout(timeout) != Err(RecvTimeoutError::Timeout))
-    }
-}
-
-/// Blocks a thread of [`Thread::spawn`] until a message arrives or `timeout` has passed.
-pub async fn recv<T>(
-    channel: &Receiver<T>,
-    timeout: Option<Duration>,
-) -> Result<T, RecvTimeoutError> {
-    match timeout {
-        _ if simulator::current().is_some() => {
-            poll(channel, timeout.unwrap_or(Duration::MAX)).await
-        }
-        Some(timeout) => channel.recv_timeout(timeout),
-        None => Ok(channel.recv()?),
-    }
-}
-
-async fn poll<T>(channel: &Receiver<T>, timeout: Duration) -> Result<T, RecvTimeoutError> {
-    let start = Instant::now();
-    loop {
-        match channel.try_recv() {
-            Ok(message) => return Ok(message),
-            Err(TryRecvError::Disconnected) => return Err(RecvTimeoutError::Disconnected),
-            Err(TryRecvError::Empty) => {}
-        }
-
-        let remaining = timeout.checked_sub(start.elapsed());
-        let remaining = remaining.ok_or(RecvTimeoutError::Timeout)?;
-        tokio::time::sleep(remaining.min(POLL_INTERVAL)).await;
     }
 }
 

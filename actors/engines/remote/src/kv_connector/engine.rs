@@ -23,6 +23,8 @@ use starling_protocol::adapters::is_on_demand;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::Capabilities;
 use starling_protocol::sampling::FinishReason;
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::task::block_in_place;
 
 use super::block_manager::BlockManager;
 use super::block_table::BlockTable;
@@ -318,7 +320,13 @@ impl ConnectorEngine {
             layout_digest: self.capabilities().layout_digest?,
             seed: self.inner.unsalted_seed,
         };
-        OffloadStore::open(&options, spec).unwrap_or_else(|error| {
+
+        // Scanning a large directory takes long, and steps run on the node's runtime.
+        let opened = match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
+            Ok(RuntimeFlavor::MultiThread) => block_in_place(|| OffloadStore::open(&options, spec)),
+            _ => OffloadStore::open(&options, spec),
+        };
+        opened.unwrap_or_else(|error| {
             tracing::error!(%error, "failed to open disk tier; continuing without it");
             None
         })

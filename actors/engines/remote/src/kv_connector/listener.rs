@@ -1,4 +1,4 @@
-//! Accepts one connector at a time and forwards its messages to the engine thread.
+//! Accepts one connector at a time and forwards its messages to the engine.
 
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind};
@@ -157,7 +157,7 @@ impl ListenerThread {
         // Jobs write to the socket when they are dropped, from any thread.
         stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
 
-        let mut reader = MessageReader::new(&stream)?;
+        let mut reader = MessageReader::new(stream)?;
         let greeting = timeout(HELLO_TIMEOUT, reader.read_greeting::<Hello>());
         let (fds, hello) = greeting.await.map_err(io::Error::from)??;
         let weights = match &hello.state {

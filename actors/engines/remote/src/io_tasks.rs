@@ -1,14 +1,11 @@
-//! The I/O thread: a single-threaded runtime for HTTP requests, health checks and KV events.
+//! The tasks that run an engine's HTTP requests, health checks and KV event subscriptions.
 //!
-//! The channels to and from the engine thread are bounded. When the event channel is full, tasks
-//! stop reading their sockets, which applies backpressure to the server.
+//! The channels to and from the engine are bounded. When the event channel is full, tasks stop
+//! reading their sockets, which applies backpressure to the server.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use starling_engine::Waker;
-use starling_platform::thread::Thread;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
@@ -19,8 +16,6 @@ use crate::{completion_call, health, http, kv_events};
 
 const MAX_PENDING_EVENTS: usize = 4_096;
 const MAX_PENDING_REQUESTS: usize = 1_024;
-/// How long to wait for the thread to close its connections.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Cancels a request on drop.
 pub(crate) type CancelGuard = oneshot::Sender<()>;
@@ -31,16 +26,17 @@ struct Submission {
     canceled: oneshot::Receiver<()>,
 }
 
-/// Dropping this handle stops the thread and closes its connections.
-pub(crate) struct IoThread {
+/// Dropping this handle stops the tasks and closes their connections.
+pub(crate) struct IoTasks {
     pub(crate) context: Arc<TaskContext>,
-    requests: Option<mpsc::Sender<Submission>>,
+    requests: mpsc::Sender<Submission>,
     events: mpsc::Receiver<IoEvent>,
     notifier: Arc<EngineNotifier>,
-    thread: Thread,
+    _task: JoinSet<()>,
 }
 
-impl IoThread {
+impl IoTasks {
+    /// Spawns the tasks on the current runtime.
     pub(crate) fn start(mut context: TaskContext) -> std::io::Result<Self> {
         if context.kind.capabilities.keeps_connections {
             context.client = Arc::new(context.client.with_pool().map_err(std::io::Error::other)?);
@@ -55,17 +51,15 @@ impl IoThread {
         };
 
         let context = Arc::new(context);
-        let task_context = context.clone();
-        let thread = Thread::spawn_with_runtime("remote-io".to_owned(), async move || {
-            serve(task_context, request_rx, event_sender).await;
-        })?;
+        let mut task = JoinSet::new();
+        task.spawn(serve(context.clone(), request_rx, event_sender));
 
         Ok(Self {
             context,
-            requests: Some(requests),
+            requests,
             events,
             notifier,
-            thread,
+            _task: task,
         })
     }
 
@@ -88,31 +82,19 @@ impl IoThread {
             native,
             canceled,
         };
-        self.requests.as_ref()?.try_send(submission).ok()?;
+        self.requests.try_send(submission).ok()?;
         Some(cancel)
     }
 
-    /// Whether the thread has exited, which only a panic causes.
+    /// Whether the tasks have ended, which only a panic causes.
     pub(crate) fn has_failed(&self) -> bool {
-        self.requests.as_ref().is_some_and(mpsc::Sender::is_closed)
+        self.requests.is_closed()
     }
 
-    /// Returns pending events. The next event to arrive wakes the engine thread again.
+    /// Returns pending events.
     pub(crate) fn drain_events(&mut self) -> Vec<IoEvent> {
-        self.notifier.notified.store(false, Ordering::SeqCst);
         let pending = std::iter::from_fn(|| self.events.try_recv().ok());
         pending.take(MAX_PENDING_EVENTS).collect()
-    }
-}
-
-impl Drop for IoThread {
-    fn drop(&mut self) {
-        drop(self.requests.take());
-        // Unblock tasks that are waiting for channel capacity.
-        self.events.close();
-        if !self.thread.join(STOP_TIMEOUT) {
-            tracing::warn!("abandoning an unresponsive I/O thread");
-        }
     }
 }
 
@@ -131,7 +113,7 @@ async fn serve(
             received = requests.recv() => received,
             Some(result) = tasks.join_next() => match result {
                 Ok(()) => continue,
-                // A task panicked. Ending the thread fails the engine's next step.
+                // A task panicked. Closing `requests` fails the engine's next step.
                 Err(_) => return,
             },
         };

@@ -166,7 +166,6 @@ impl LoadMetrics {
                 load,
                 admitted,
                 rates: self.rates.rates(),
-                heartbeat_age_ms: 0,
                 tiers: tier_rates(&self.tiers, self.serves_offloaded)
                     .or_else(|| self.engine_tier_rates()),
                 cache_groups: self.cache_groups().cloned(),

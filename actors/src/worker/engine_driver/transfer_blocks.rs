@@ -1,34 +1,29 @@
 //! Pins, reserves and imports KV blocks for transfers, handing them out in guards that release them
-//! on drop. Runs on the engine thread between steps.
-
-use std::sync::Arc;
+//! on drop.
 
 use starling_engine::KvCache;
 
-use crate::engine_handle::block_guards::{BlockGuard, BlockReleaser};
+use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::{BlockImport, BlockReservation, PinRequest, ReserveRequest};
+use crate::engine_handle::mailbox::Mailbox;
 
 /// Pins the cached part of a prefix.
-pub(crate) fn pin_prefix(kv: &mut dyn KvCache, releaser: &Arc<BlockReleaser>, request: PinRequest) {
+pub(crate) fn pin_prefix(kv: &mut dyn KvCache, mailbox: &Mailbox, request: PinRequest) {
     if !request.reply.is_closed() {
         let block_ids = kv.pin_prefix(&request.hashes, &request.tokens);
-        let pins = BlockGuard::new(block_ids, releaser);
+        let pins = BlockGuard::new(block_ids, mailbox);
         // If the caller was canceled meanwhile, the dropped guard unpins the blocks.
         request.reply.send(pins).ok();
     }
 }
 
 /// Pins the cached part of a prefix and reserves blocks for the rest.
-pub(crate) fn reserve(
-    kv: &mut dyn KvCache,
-    releaser: &Arc<BlockReleaser>,
-    request: ReserveRequest,
-) {
+pub(crate) fn reserve(kv: &mut dyn KvCache, mailbox: &Mailbox, request: ReserveRequest) {
     let block_ids = kv.pin_prefix(&request.hashes, &request.tokens);
-    let cached = BlockGuard::new(block_ids, releaser);
+    let cached = BlockGuard::new(block_ids, mailbox);
     let missing = request.hashes.len() - cached.block_ids().len();
     let reservation = kv.reserve(missing + request.extra).map(|block_ids| {
-        let reserved = BlockGuard::new(block_ids, releaser);
+        let reserved = BlockGuard::new(block_ids, mailbox);
         BlockReservation { cached, reserved }
     });
     // If the caller was canceled, the dropped guards release the blocks.

@@ -1,0 +1,343 @@
+//! Decides when a worker's engine runs a step, and where.
+//!
+//! The engine of a server only handles events, so the actor steps it in place. An engine that
+//! computes is lent to a thread for each step. Commands then wait for its return, and the actor
+//! watches for a hang.
+
+mod load_metrics;
+pub(super) mod serving;
+mod thread;
+mod transfer_blocks;
+mod watchdog;
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use serving::Serving;
+use starling_engine::simulated::faults::FaultyEngine;
+use starling_engine::{Engine, EngineError, StepOutput};
+use thread::{EngineThread, Outcome};
+use tokio::sync::oneshot::{self, error::TryRecvError};
+use tokio::task::JoinSet;
+use watchdog::Watchdog;
+
+use super::context::{MAX_ENGINES, WorkerContext};
+use crate::engine_handle::mailbox::{Mailbox, QueuedCommand, WorkerMsg};
+
+/// How often an idle engine runs a step, in which it checks its own deadlines.
+const IDLE_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How long a step may be delayed so that sequences migrating to this worker can join it. Also
+/// capped at half the previous step's duration.
+const MAX_MIGRATION_WAIT: Duration = Duration::from_millis(40);
+
+/// How late tokio's timers fire on an idle machine. The next simulated step makes up for it.
+const TIMER_LAG: Duration = Duration::from_millis(2);
+
+/// Time allowed for flushing persistent state on graceful shutdown.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Restarts the worker.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum EngineFailure {
+    #[error("the engine failed: {0}")]
+    Engine(#[from] EngineError),
+    #[error("the engine made no progress within --engine-stall-timeout-secs ({0:?})")]
+    Stalled(Duration),
+    #[error("failed to start the engine's thread: {0}")]
+    Thread(#[from] std::io::Error),
+}
+
+/// Where the engine is.
+enum Place {
+    /// It has yet to be built, or has failed.
+    Nowhere,
+    Actor(Box<dyn Engine>),
+    /// It is being built, or runs a step.
+    Thread(oneshot::Receiver<Outcome>, Option<Watchdog>),
+}
+
+pub(super) struct EngineDriver {
+    worker: Arc<WorkerContext>,
+    mailbox: Mailbox,
+    pub(super) serving: Serving,
+    place: Place,
+    /// `None` unless the engine computes.
+    thread: Option<EngineThread>,
+    /// Commands that arrived while the thread had the engine.
+    deferred: Vec<QueuedCommand>,
+    /// Whether anything has happened since the last step began.
+    has_events: bool,
+    /// The output of a simulated step whose time has not passed yet.
+    held_output: Option<StepOutput>,
+    step_start: Instant,
+    step_end: Instant,
+    /// Zero after an idle step.
+    step_time: Duration,
+    /// Dropping the task cancels the timer.
+    timer: Option<(Instant, JoinSet<()>)>,
+}
+
+impl EngineDriver {
+    pub(super) fn new(worker: Arc<WorkerContext>, mailbox: Mailbox, serving: Serving) -> Self {
+        if worker.engine_permits.available_permits() == 0 {
+            tracing::error!(worker = %worker.id, "{MAX_ENGINES} engine threads are hung; restart the process");
+        }
+
+        mailbox.wake();
+        Self {
+            worker,
+            mailbox,
+            serving,
+            place: Place::Nowhere,
+            thread: None,
+            deferred: Vec::new(),
+            has_events: false,
+            held_output: None,
+            step_start: Instant::now(),
+            step_end: Instant::now(),
+            step_time: Duration::ZERO,
+            timer: None,
+        }
+    }
+
+    pub(super) fn handle_command(&mut self, queued: QueuedCommand) {
+        match &mut self.place {
+            Place::Actor(engine) => self.serving.apply(engine.as_mut(), queued.command),
+            Place::Thread(..) => self.deferred.push(queued),
+            // The sender sees a closed reply channel, and reports the worker as unavailable.
+            Place::Nowhere => return,
+        }
+        // The step follows the commands that are already queued, so that they share a batch.
+        self.mailbox.wake();
+    }
+
+    pub(super) fn handle_engine_event(&mut self) -> Result<(), EngineFailure> {
+        self.mailbox.acknowledge_wake();
+        self.has_events = true;
+        self.advance()
+    }
+
+    pub(super) fn handle_timer(&mut self) -> Result<(), EngineFailure> {
+        self.timer = None;
+        self.advance()
+    }
+
+    /// Does what is due, and arranges for the next message.
+    pub(super) fn advance(&mut self) -> Result<(), EngineFailure> {
+        match std::mem::replace(&mut self.place, Place::Nowhere) {
+            Place::Nowhere => self.build(),
+            Place::Actor(engine) if self.held_output.is_some() => {
+                self.resume(engine);
+                Ok(())
+            }
+            Place::Actor(engine) => self.start_step(engine),
+            Place::Thread(mut outcome, watchdog) => match outcome.try_recv() {
+                Ok(outcome) => self.take_back(outcome),
+                Err(TryRecvError::Empty) => self.watch_thread(outcome, watchdog),
+                Err(TryRecvError::Closed) => {
+                    Err(EngineError::Step("its thread has exited".to_owned()).into())
+                }
+            },
+        }
+    }
+
+    fn build(&mut self) -> Result<(), EngineFailure> {
+        let (worker, mailbox) = (self.worker.clone(), self.mailbox.clone());
+        let build = move || Ok((build_engine(&worker, &mailbox), None));
+        if !self.worker.model.computes() {
+            return self.take_back(build());
+        }
+
+        let Ok(permit) = self.worker.engine_permits.clone().try_acquire_owned() else {
+            self.wake_at(Instant::now() + IDLE_INTERVAL);
+            return Ok(());
+        };
+        let thread = EngineThread::start(self.worker.id.index, self.mailbox.clone(), permit)?;
+
+        // Loading a model or a disk tier may take any time.
+        self.place = Place::Thread(thread.run(build), None);
+        self.thread = Some(thread);
+        Ok(())
+    }
+
+    fn start_step(&mut self, mut engine: Box<dyn Engine>) -> Result<(), EngineFailure> {
+        let now = Instant::now();
+        self.serving
+            .advance_migrations(engine.as_mut(), self.step_end);
+        if let Some(deadline) = self.migration_deadline(now) {
+            self.place = Place::Actor(engine);
+            self.wake_at(deadline);
+            return Ok(());
+        }
+
+        let is_paced = !self.step_time.is_zero() && self.step_end < now;
+        self.step_start = if is_paced && now < self.step_end + TIMER_LAG {
+            self.step_end
+        } else {
+            now
+        };
+        self.has_events = false;
+
+        let step = move || {
+            let output = engine.step()?;
+            Ok((engine, Some(output)))
+        };
+        match &self.thread {
+            None => self.take_back(step()),
+            Some(thread) => {
+                let watchdog = Watchdog::new(thread.heartbeat.count(), now);
+                self.watch_thread(thread.run(step), Some(watchdog))
+            }
+        }
+    }
+
+    /// Returns until when to wait for sequences that their source worker has already stopped. If
+    /// they missed this step, they would stay paused until the next.
+    fn migration_deadline(&mut self, now: Instant) -> Option<Instant> {
+        let timeout = if self.step_time.is_zero() {
+            MAX_MIGRATION_WAIT
+        } else {
+            MAX_MIGRATION_WAIT.min(self.step_time / 2)
+        };
+        self.serving.inbound.deadline(timeout, now)
+    }
+
+    fn watch_thread(
+        &mut self,
+        outcome: oneshot::Receiver<Outcome>,
+        mut watchdog: Option<Watchdog>,
+    ) -> Result<(), EngineFailure> {
+        if let (Some(watchdog), Some(thread)) = (&mut watchdog, &self.thread) {
+            let silence = watchdog.check(thread.heartbeat.count(), Instant::now());
+            self.serving.report_silence(silence);
+
+            if silence > self.worker.stall_timeout {
+                self.thread = None;
+                warn_of_abandoned_thread();
+                self.worker.model.recover_from_stall();
+                return Err(EngineFailure::Stalled(self.worker.stall_timeout));
+            }
+            self.wake_at(watchdog.next_check);
+        }
+
+        self.place = Place::Thread(outcome, watchdog);
+        Ok(())
+    }
+
+    fn take_back(&mut self, outcome: Outcome) -> Result<(), EngineFailure> {
+        let (mut engine, output) = outcome?;
+        match output {
+            Some(mut output) => {
+                self.serving
+                    .publish_step(engine.as_mut(), &mut output, self.step_start);
+                self.held_output = Some(output);
+            }
+            None => {
+                self.serving.introduce(engine.as_mut());
+                self.mailbox.wake();
+            }
+        }
+
+        self.resume(engine);
+        Ok(())
+    }
+
+    /// Delivers the last step's output once its time has passed, and applies the deferred commands.
+    fn resume(&mut self, mut engine: Box<dyn Engine>) {
+        let now = Instant::now();
+        let end_of = |output: &StepOutput| self.step_start + output.simulated_time;
+
+        match self.held_output.as_ref().map(end_of) {
+            Some(end) if now < end => self.wake_at(end),
+            _ => self.finish_step(engine.as_mut(), now),
+        }
+
+        for queued in std::mem::take(&mut self.deferred) {
+            self.serving.apply(engine.as_mut(), queued.command);
+        }
+        self.place = Place::Actor(engine);
+    }
+
+    fn finish_step(&mut self, engine: &mut dyn Engine, now: Instant) {
+        let Some(output) = self.held_output.take() else {
+            return;
+        };
+
+        let is_idle = output.idle;
+        let elapsed = if output.simulated_time.is_zero() {
+            now.saturating_duration_since(self.step_start)
+        } else {
+            output.simulated_time
+        };
+        self.step_end = (self.step_start + elapsed).max(now - TIMER_LAG);
+        self.step_time = if is_idle { Duration::ZERO } else { elapsed };
+        self.serving
+            .deliver_step(engine, output, self.step_start, elapsed);
+
+        if self.has_events || !self.deferred.is_empty() || !is_idle {
+            self.mailbox.wake();
+        } else {
+            let timeout = self.serving.idle_timeout(now).unwrap_or(IDLE_INTERVAL);
+            self.wake_at(now + timeout.min(IDLE_INTERVAL));
+        }
+    }
+
+    /// Has a [`WorkerMsg::Timer`] arrive at `time` or earlier.
+    fn wake_at(&mut self, time: Instant) {
+        if self.timer.as_ref().is_some_and(|(due, _)| *due <= time) {
+            return;
+        }
+
+        let mailbox = self.mailbox.clone();
+        let sleep = tokio::time::sleep(time.saturating_duration_since(Instant::now()));
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            sleep.await;
+            mailbox.notify(WorkerMsg::Timer);
+        });
+        self.timer = Some((time, task));
+    }
+}
+
+impl Drop for EngineDriver {
+    /// Flushes the disk tier, and frees the engine before a successor is built.
+    fn drop(&mut self) {
+        if self.thread.take().is_some_and(|thread| !thread.join()) {
+            warn_of_abandoned_thread();
+        }
+
+        let engine = match std::mem::replace(&mut self.place, Place::Nowhere) {
+            Place::Nowhere => None,
+            Place::Actor(engine) => Some(engine),
+            Place::Thread(mut outcome, _) => {
+                let outcome = outcome.try_recv().ok().and_then(Result::ok);
+                outcome.map(|(engine, _)| engine)
+            }
+        };
+        if let Some(mut engine) = engine
+            && let Some(kv) = engine.kv()
+        {
+            kv.close_tiers(CLOSE_TIMEOUT);
+        }
+    }
+}
+
+fn build_engine(worker: &WorkerContext, mailbox: &Mailbox) -> Box<dyn Engine> {
+    let mut engine = worker.model.create_worker_engine(worker.id.index);
+    if let Some(switch) = &worker.faults {
+        engine = Box::new(FaultyEngine::new(engine, switch.clone()));
+    }
+    if let Some(Err(error)) = engine.kv().map(|kv| kv.open_tiers(&worker.tiers)) {
+        tracing::error!(worker = %worker.id, %error, "failed to open disk tier; continuing without it");
+    }
+
+    engine.set_waker(mailbox.waker());
+    engine
+}
+
+fn warn_of_abandoned_thread() {
+    tracing::warn!(
+        "abandoning an unresponsive engine thread; its memory is released when the thread exits"
+    );
+}

@@ -1,0 +1,558 @@
+//! The requests that an engine serves: applies commands to it, and publishes what its steps produce.
+//!
+//! Nothing here waits for a client or subscriber.
+
+use std::collections::HashMap;
+use std::iter::zip;
+use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
+
+use itertools::izip;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
+use starling_engine::{
+    CacheInventory, Engine, IncomingBlocks, SequenceDelta, SequenceError, SequenceId,
+    SequenceRequest, StepOutput, SubmitError,
+};
+use starling_kv::offload::OffloadStats;
+use starling_kv_transport::EngineCache;
+use starling_protocol::load::LoadReport;
+use starling_protocol::media::MEDIA_PARAM;
+use starling_protocol::model::EngineLimits;
+use starling_protocol::routing::{
+    DIVERGED_PARAM, ENGINE_PARAM, INTERRUPTED_PARAM, NOT_STARTED_PARAM,
+};
+use tokio::sync::{mpsc, oneshot, watch};
+
+use super::load_metrics::LoadMetrics;
+use super::transfer_blocks;
+use crate::engine_handle::block_guards::{BlockGuard, KvPoolInfo};
+use crate::engine_handle::command::EngineCommand;
+use crate::engine_handle::mailbox::Mailbox;
+use crate::engine_handle::migration::{InboundMigration, MigratedBlocks, PendingMigrations};
+use crate::engine_handle::request::{ChoiceInput, EngineRequest, EngineRequestId, RequestOutput};
+use crate::worker::context::WorkerContext;
+use crate::worker::errors::WEIGHTS_CHANGED;
+use crate::worker::kv_event_publisher::KvEventPublisher;
+use crate::worker::migration::outbound::OutboundMigrations;
+use crate::worker::request_table::{DeltaOutcome, RequestTable};
+use crate::worker::state::{EngineReport, VersionedCapabilities, has_adapter};
+
+/// Poll interval while the engine reports idle but still has requests.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A change of the engine that concerns the rest of the worker.
+#[derive(Debug)]
+pub(crate) enum EngineChange {
+    /// The engine has a KV pool that transports can access. Happens at most once.
+    KvPool(Box<KvPoolInfo>),
+    /// An external engine has connected with this cache, or has disconnected.
+    EngineCache(Option<Arc<EngineCache>>),
+    /// The engine has started, or its availability, capabilities, identity or connector changed.
+    Report(Box<EngineReport>),
+}
+
+/// What the worker's tasks read without sending a message.
+pub(crate) struct Published {
+    pub(crate) load: watch::Sender<LoadReport>,
+    pub(crate) tier_stats: watch::Sender<Option<OffloadStats>>,
+    pub(crate) limits: Arc<OnceLock<EngineLimits>>,
+}
+
+pub(crate) struct Serving {
+    mailbox: Mailbox,
+    published: Published,
+    is_restart: bool,
+    requests: RequestTable<mpsc::Sender<RequestOutput>>,
+    publisher: KvEventPublisher,
+    load_metrics: LoadMetrics,
+    outbound: OutboundMigrations,
+    pub(super) inbound: PendingMigrations,
+    /// When each migrated request stopped on its source. Removed at its first local output.
+    paused_at: HashMap<EngineRequestId, Instant>,
+    step_waiters: Vec<oneshot::Sender<()>>,
+    /// Total number of admitted requests.
+    admitted: u64,
+    /// The engine as of its last step.
+    report: Option<EngineReport>,
+    reported_kv_pool: bool,
+    reported_cache: Option<Arc<EngineCache>>,
+    /// The actor takes these after each message.
+    pub(crate) changes: Vec<EngineChange>,
+}
+
+impl Serving {
+    pub(crate) fn new(worker: &WorkerContext, mailbox: Mailbox, published: Published) -> Self {
+        let epoch = worker.state().epoch;
+        let publisher = KvEventPublisher::new(
+            worker.id.clone(),
+            worker.incarnation,
+            epoch,
+            worker.kv_events_disabled,
+        );
+
+        Self {
+            published,
+            is_restart: epoch > 1,
+            requests: RequestTable::new(),
+            publisher,
+            load_metrics: LoadMetrics::new(&worker.id),
+            outbound: OutboundMigrations::new(mailbox.clone()),
+            inbound: PendingMigrations::default(),
+            paused_at: HashMap::new(),
+            step_waiters: Vec::new(),
+            admitted: 0,
+            report: None,
+            reported_kv_pool: false,
+            reported_cache: None,
+            changes: Vec::new(),
+            mailbox,
+        }
+    }
+
+    /// Reports a new engine. After a restart it must complete a step before it counts as ready, so
+    /// that an engine that hangs again never becomes routable.
+    pub(super) fn introduce(&mut self, engine: &mut dyn Engine) {
+        self.report_kv_pool(engine);
+        if !self.is_restart {
+            self.report_state(engine, &mut StepOutput::default());
+        }
+    }
+
+    fn report_kv_pool(&mut self, engine: &mut dyn Engine) {
+        if !self.reported_kv_pool
+            && let Some(layout_digest) = engine.capabilities().layout_digest
+            && let Some(kv) = engine.kv()
+            && let Some(memory) = kv.memory()
+        {
+            let groups = kv.groups();
+            let tier_reader = kv.tier_reader();
+            let is_host_cache = kv.engine_cache().is_some();
+            self.reported_kv_pool = true;
+            self.load_metrics.serves_offloaded = true;
+            self.load_metrics.pool_groups = Some(groups.clone());
+            self.changes.push(EngineChange::KvPool(Box::new(KvPoolInfo {
+                layout_digest,
+                memory,
+                is_host_cache,
+                groups,
+                tier_reader,
+            })));
+        }
+    }
+
+    fn report_engine_cache(&mut self, engine: &mut dyn Engine) {
+        let cache = engine.kv().and_then(|kv| kv.engine_cache());
+        if cache.map(Arc::as_ptr) != self.reported_cache.as_ref().map(Arc::as_ptr) {
+            self.reported_cache = cache.cloned();
+            self.changes
+                .push(EngineChange::EngineCache(self.reported_cache.clone()));
+        }
+    }
+
+    /// Reports all of a step's changes at once, so that the worker never publishes a mix of old and
+    /// new.
+    fn report_state(&mut self, engine: &dyn Engine, output: &mut StepOutput) {
+        let availability = engine.check_available();
+        let capabilities = engine.capabilities();
+        if let Some(report) = &self.report
+            && availability == report.availability
+            && *capabilities == report.capabilities.capabilities
+            && output.identity.is_none()
+            && output.connector.is_none()
+        {
+            return;
+        }
+
+        if availability.is_ok() {
+            self.published
+                .limits
+                .get_or_init(|| capabilities.limits.clone());
+        }
+        let previous = self.report.take();
+        let (identity, connector) = previous.map(|old| (old.identity, old.connector)).unzip();
+        let report = EngineReport {
+            availability,
+            capabilities: VersionedCapabilities::new(capabilities.clone()),
+            identity: output.identity.take().or(identity.flatten()),
+            connector: output.connector.take().or(connector.flatten()),
+        };
+
+        self.changes
+            .push(EngineChange::Report(Box::new(report.clone())));
+        self.report = Some(report);
+    }
+
+    /// Tells subscribers and transfers how long the running step has made no progress.
+    pub(super) fn report_silence(&self, silence: Duration) {
+        // The next periodic report carries it.
+        self.published.load.send_if_modified(|report| {
+            report.heartbeat_age_ms = u64::try_from(silence.as_millis()).unwrap_or(u64::MAX);
+            false
+        });
+    }
+
+    /// Refuses a request that was validated for weights which the engine has since replaced. The
+    /// engine would store its blocks under the old weights' hashes.
+    fn check_weights(&self, request: &EngineRequest) -> Result<(), SubmitError> {
+        let Some(report) = &self.report else {
+            return Err(SubmitError::Unavailable(
+                "the engine is restarting".to_owned(),
+            ));
+        };
+
+        let version = report.capabilities.version;
+        let is_current = request.version.is_none_or(|requested| requested == version)
+            && report.identity.as_ref().is_none_or(|identity| {
+                has_adapter(
+                    identity,
+                    request.adapter.as_ref(),
+                    request.adapter_digest.as_ref(),
+                )
+            });
+        is_current
+            .then_some(())
+            .ok_or_else(|| SubmitError::Interrupted(WEIGHTS_CHANGED.to_owned()))
+    }
+
+    /// Advances outbound migrations. Sequences can be handed to another worker only between steps.
+    pub(super) fn advance_migrations(&mut self, engine: &mut dyn Engine, step_end: Instant) {
+        if let Some(kv) = engine.kv() {
+            self.outbound.advance(kv, &mut self.requests, step_end);
+        }
+    }
+
+    /// Publishes a step's changes and KV events.
+    pub(super) fn publish_step(
+        &mut self,
+        engine: &mut dyn Engine,
+        output: &mut StepOutput,
+        now: Instant,
+    ) {
+        self.report_silence(Duration::ZERO);
+        for waiter in self.step_waiters.drain(..) {
+            waiter.send(()).ok();
+        }
+
+        if let Some(info) = output.remote_cache.take() {
+            self.load_metrics.remote_cache = Some(info);
+        }
+        self.report_kv_pool(engine);
+        self.report_engine_cache(engine);
+        self.report_state(engine, output);
+
+        self.publisher.publish(std::mem::take(&mut output.events));
+        if !output.idle {
+            self.publisher.mark_dirty();
+        }
+        self.publish_digests_if_due(engine, now);
+    }
+
+    /// Delivers a step's tokens and reports the load.
+    pub(super) fn deliver_step(
+        &mut self,
+        engine: &mut dyn Engine,
+        output: StepOutput,
+        step_start: Instant,
+        elapsed: Duration,
+    ) {
+        for delta in output.deltas {
+            let error = output.errors.get(&delta.id);
+            self.deliver(engine, delta, error, step_start);
+        }
+
+        let timed_locally = output.measurements.is_none() && !output.idle;
+        for step in output.measurements.iter().flatten() {
+            self.load_metrics.observe_remote_step(step);
+        }
+
+        if let Some(stats) = engine.kv().and_then(|kv| kv.tier_stats()) {
+            self.load_metrics.observe_tiers(&stats);
+            self.published.tier_stats.send_replace(Some(stats));
+        }
+        self.load_metrics.observe(
+            &self.published.load,
+            engine.load(),
+            self.admitted,
+            timed_locally.then_some(elapsed),
+        );
+    }
+
+    fn publish_digests_if_due(&mut self, engine: &mut dyn Engine, now: Instant) {
+        if self.publisher.time_until_digests(now) == Some(Duration::ZERO) {
+            self.publisher.publish(engine.take_events());
+            let CacheInventory { device, offloaded } = engine.inventory();
+            self.publisher.publish_digests(&device, &offloaded, now);
+        }
+    }
+
+    /// Returns how long an idle engine may wait for a command, or `None` if there is no limit.
+    pub(super) fn idle_timeout(&self, now: Instant) -> Option<Duration> {
+        if self.requests.len() > 0 {
+            return Some(IDLE_POLL_INTERVAL);
+        }
+        self.publisher.time_until_digests(now)
+    }
+
+    pub(super) fn apply(&mut self, engine: &mut dyn Engine, command: EngineCommand) {
+        if matches!(
+            command,
+            EngineCommand::ReserveBlocks(_)
+                | EngineCommand::ImportBlocks(_)
+                | EngineCommand::MigrateIn(_)
+        ) {
+            // These evict or store blocks, and no step may follow.
+            self.publisher.mark_dirty();
+        }
+
+        match command {
+            EngineCommand::Submit(engine_request) => self.submit(engine, *engine_request),
+            EngineCommand::Subscribe(options, reply) => {
+                let queue = self.publisher.resume(options).or_else(|| {
+                    let CacheInventory { device, offloaded } = engine.inventory();
+                    self.publisher.subscribe(&device, &offloaded, options)
+                });
+                // If the subscriber has disconnected, publishing the next KV events removes its
+                // queue.
+                reply.send(queue).ok();
+            }
+            EngineCommand::ResyncBuckets(subscriber, request) => {
+                self.publisher.publish(engine.take_events());
+                let CacheInventory { device, offloaded } = engine.inventory();
+                self.publisher
+                    .send_buckets(subscriber, request, &device, &offloaded);
+            }
+            // Without a KV cache, dropping these requests fails their callers.
+            EngineCommand::PinPrefix(request) => {
+                if let Some(kv) = engine.kv() {
+                    transfer_blocks::pin_prefix(kv, &self.mailbox, *request);
+                }
+            }
+            EngineCommand::ReserveBlocks(request) => {
+                if let Some(kv) = engine.kv() {
+                    transfer_blocks::reserve(kv, &self.mailbox, *request);
+                } else {
+                    request.reply.send(None).ok();
+                }
+            }
+            EngineCommand::ImportBlocks(mut import) => {
+                if let Some(kv) = engine.kv() {
+                    transfer_blocks::import_blocks(kv, &mut import);
+                }
+                self.publisher.publish(engine.take_events());
+                if let Some(engine_request) = import.engine_request {
+                    self.submit(engine, *engine_request);
+                }
+            }
+            EngineCommand::MigrateOut(migration) => self.outbound.add(*migration),
+            EngineCommand::MigrateIn(migration) => self.migrate_in(engine, *migration),
+            EngineCommand::Calibrate(steps) => {
+                self.load_metrics.calibrate(&self.published.load, &steps)
+            }
+            EngineCommand::AwaitStep(waiter) => self.step_waiters.push(waiter),
+            EngineCommand::Cancel(key) => self.abort_request(engine, key, None),
+            EngineCommand::ReleaseBlocks(block_ids) => {
+                if let Some(kv) = engine.kv() {
+                    kv.release_blocks(&block_ids);
+                }
+            }
+            EngineCommand::TrackMigration(stage) => self.inbound.record(stage, Instant::now()),
+        }
+    }
+
+    /// Admits either all choices of a request or none.
+    fn submit(&mut self, engine: &mut dyn Engine, mut engine_request: EngineRequest) {
+        if let Err(error) = self.check_weights(&engine_request) {
+            return self.finish_admission(engine, engine_request, Err(error));
+        }
+
+        let mut phases = std::mem::take(&mut engine_request.phases).into_iter();
+        let ids = self.register_request(&engine_request);
+        let result = zip(ids, &engine_request.choices).try_for_each(|(id, input)| {
+            let request = build_sequence_request(&engine_request, id, input);
+            match phases.next() {
+                Some(phase) => engine.submit_phase(request, phase),
+                None => engine.submit(request),
+            }
+        });
+        self.finish_admission(engine, engine_request, result);
+    }
+
+    /// Adds a request to the table and returns one sequence ID per choice.
+    fn register_request(&mut self, engine_request: &EngineRequest) -> Vec<SequenceId> {
+        let choices = engine_request.choices.iter().map(|input| input.choice);
+        self.requests
+            .insert(engine_request.key, choices, engine_request.outbox.clone())
+    }
+
+    /// Reports the admission result. Aborts the request if it was rejected or its caller was
+    /// canceled.
+    fn finish_admission(
+        &mut self,
+        engine: &mut dyn Engine,
+        engine_request: EngineRequest,
+        result: Result<(), SubmitError>,
+    ) {
+        let key = engine_request.key;
+        if let Err(error) = result {
+            self.abort_request(engine, key, None);
+            engine_request.admission.send(Err(error)).ok();
+        } else {
+            self.admitted += 1;
+            if engine_request.admission.send(Ok(self.admitted)).is_err() {
+                self.abort_request(engine, key, None);
+            }
+        }
+    }
+
+    /// Resumes a request migrated from another worker.
+    fn migrate_in(&mut self, engine: &mut dyn Engine, migration: InboundMigration) {
+        drop(migration.pending);
+        let engine_request = migration.engine_request;
+        if let Some(paused_at) = migration.paused_at {
+            self.paused_at.insert(engine_request.key, paused_at);
+        }
+
+        let result = self.resume_choices(engine, &engine_request, migration.migrated_blocks);
+        self.publisher.publish(engine.take_events());
+        self.finish_admission(engine, engine_request, result);
+    }
+
+    /// Hands each choice and its blocks to the engine. On failure, the remaining guards release theirs.
+    fn resume_choices(
+        &mut self,
+        engine: &mut dyn Engine,
+        engine_request: &EngineRequest,
+        blocks: Vec<MigratedBlocks>,
+    ) -> Result<(), SubmitError> {
+        self.check_weights(engine_request)?;
+
+        let ids = self.register_request(engine_request);
+        if ids.len() != blocks.len() || ids.is_empty() {
+            return Err(SubmitError::MigrationMismatch {
+                choices: ids.len(),
+                with_blocks: blocks.len(),
+            });
+        }
+
+        let kv = engine.kv();
+        let kv = kv.ok_or(SubmitError::UnsupportedTransfer("migration"))?;
+        for (id, input, migrated) in izip!(ids, &engine_request.choices, blocks) {
+            let received = migrated.received.map(BlockGuard::into_block_ids);
+            let incoming = IncomingBlocks {
+                local: migrated.cached.into_block_ids(),
+                received: received.unwrap_or_default(),
+                num_computed_tokens: migrated.num_computed_tokens,
+            };
+            kv.migrate_in(build_sequence_request(engine_request, id, input), incoming)?;
+        }
+        Ok(())
+    }
+
+    /// Sends a sequence's step output to its response stream.
+    fn deliver(
+        &mut self,
+        engine: &mut dyn Engine,
+        delta: SequenceDelta,
+        error: Option<&SequenceError>,
+        step_start: Instant,
+    ) {
+        match self.requests.apply(delta) {
+            DeltaOutcome::Unknown => {}
+            DeltaOutcome::Frame { key, frame, last } => {
+                if let Some(paused_at) = self.paused_at.remove(&key) {
+                    self.load_metrics
+                        .observe_migration_pause(step_start.saturating_duration_since(paused_at));
+                }
+
+                let try_send = |outbox: &mpsc::Sender<RequestOutput>| {
+                    outbox.try_send(RequestOutput::Frame(frame)).is_ok()
+                };
+                if !self.requests.outbox(key).is_some_and(try_send) {
+                    self.abort_request(engine, key, None);
+                } else if last && let Some((outbox, _)) = self.requests.remove(key) {
+                    outbox.try_send(RequestOutput::End).ok();
+                }
+            }
+            DeltaOutcome::Failed { key } => {
+                let error = match error {
+                    Some(error) => to_rpc_error(error),
+                    None => RpcError::internal("the engine failed on this request"),
+                };
+                self.abort_request(engine, key, Some(error));
+            }
+        }
+    }
+
+    /// Cancels a request's sequences, which releases their blocks, and sends `error` to the client.
+    fn abort_request(
+        &mut self,
+        engine: &mut dyn Engine,
+        key: EngineRequestId,
+        error: Option<RpcError>,
+    ) {
+        self.paused_at.remove(&key);
+        let Some((outbox, unfinished)) = self.requests.remove(key) else {
+            return;
+        };
+        for id in unfinished {
+            // No effect if the sequence was rejected or has finished.
+            engine.cancel(id);
+        }
+        if let Some(error) = error {
+            outbox.try_send(RequestOutput::Fail(error)).ok();
+        }
+        self.load_metrics
+            .observe(&self.published.load, engine.load(), self.admitted, None);
+    }
+}
+
+fn to_rpc_error(error: &SequenceError) -> RpcError {
+    let (kind, param) = match error {
+        SequenceError::Unavailable(_) => (RpcErrorKind::Unavailable, None),
+        SequenceError::NotStarted(_) => (RpcErrorKind::Unavailable, Some(NOT_STARTED_PARAM)),
+        SequenceError::Interrupted(_) => (RpcErrorKind::Draining, Some(INTERRUPTED_PARAM)),
+        SequenceError::Failed(_) => (RpcErrorKind::Internal, None),
+        SequenceError::Diverged => (RpcErrorKind::Internal, Some(DIVERGED_PARAM)),
+        SequenceError::Busy(_) => (RpcErrorKind::Overloaded, None),
+        SequenceError::Rejected(_) => (RpcErrorKind::Invalid, Some(ENGINE_PARAM)),
+        SequenceError::Media(_) => (RpcErrorKind::Invalid, Some(MEDIA_PARAM)),
+    };
+    RpcError {
+        param: param.map(str::to_owned),
+        ..RpcError::new(kind, error.to_string())
+    }
+}
+
+/// Builds the sequence for one choice, with its own seed and its remaining token budget.
+fn build_sequence_request(
+    engine_request: &EngineRequest,
+    id: SequenceId,
+    input: &ChoiceInput,
+) -> SequenceRequest {
+    let mut sampling = engine_request.sampling.clone();
+    sampling.seed = sampling.seed.wrapping_add(u64::from(input.choice));
+    if input.num_output_tokens > 0 {
+        // The client received the prompt logprobs with the first token.
+        sampling.prompt_logprobs = None;
+    }
+
+    let mut stop = engine_request.stop.clone();
+    let remaining = stop.max_tokens.saturating_sub(input.num_output_tokens);
+    stop.max_tokens = remaining.max(1);
+
+    SequenceRequest {
+        id,
+        prompt: input.tokens.clone(),
+        resumed_tokens: input.num_output_tokens,
+        adapter: engine_request.adapter.clone(),
+        hash_seed: engine_request.hash_seed,
+        sampling,
+        stop,
+        logprobs: engine_request.logprobs,
+        priority: engine_request.priority,
+        structured_output: engine_request.structured_output.clone(),
+        pass_through: engine_request.pass_through.clone(),
+        media: engine_request.media.clone(),
+        trace_parent: engine_request.trace_parent.clone(),
+    }
+}
