@@ -45,6 +45,7 @@ const RESOURCE_GAUGES: &[Metric] = &[
     Metric::WorkerSequencesRunning,
     Metric::WorkerSequencesWaiting,
     Metric::WorkerKvBlocksPinned,
+    Metric::KvConnectorBlocksPinned,
     Metric::TransferLeasesOpen,
     Metric::StreamsOpen,
 ];
