@@ -2,10 +2,10 @@
 //!
 //! A seed draws a [`scenario`]. The [`cluster`] runs `Node::start` on a simulated [`os`], in most
 //! seeds beside a [`server`] that speaks vLLM's or SGLang's protocols. The [`workload`] checks every
-//! answer while [`disturbance`]s are applied. Each seed has a process of its own, because
-//! the clock, the random numbers and ractor's registries are global. The [`judge`]
-//! runs fixed workloads on the same cluster, to compare the scheduler's mechanisms. The named
-//! [`scenarios`] each check one behavior on nodes of their own choice.
+//! answer while [`disturbance`]s are applied. Each seed has a process of its own, because the clock,
+//! the random numbers and ractor's registries are global. The [`judge`] runs fixed workloads on the
+//! same cluster, to compare the scheduler's mechanisms. The named [`scenarios`] each check one
+//! behavior on nodes of their own choice.
 #![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod application;
