@@ -188,7 +188,10 @@ impl ActorRegistry {
         // An idle actor must be woken to panic, but its message type is unknown here. Spawning a
         // short-lived child sends it a supervision event instead.
         let spawned = Actor::spawn_linked(None, PassiveActor(|_: &ActorCell| ()), (), cell).await;
+
+        // A busy actor may panic before the child is linked to it.
         spawned.map(|(wakeup, _)| wakeup.stop(None)).is_ok()
+            || !stats.panic_next.load(Ordering::Relaxed)
     }
 
     pub(crate) fn insert(
