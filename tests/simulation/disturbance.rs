@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
-use futures::future::{OptionFuture, join, join_all, join3};
+use futures::future::{OptionFuture, join, join_all, join3, join4};
 use serde::Serialize;
 use serde_json::json;
 use starling::admin::{ActorRow, op};
@@ -42,7 +42,30 @@ pub(crate) async fn run(cluster: &Cluster) {
             disturb_transfers(cluster, fault).await;
         }
     };
-    join3(changes, join_all(faults), transfer_fault).await;
+    join4(
+        changes,
+        join_all(faults),
+        transfer_fault,
+        lose_events(cluster),
+    )
+    .await;
+}
+
+/// A healthy server drops KV events for a slow subscriber, so this is no fault and must fail nothing.
+async fn lose_events(cluster: &Cluster) {
+    let member = pick(&cluster.with_role("worker"));
+    sleep(random_ms(3_000..15_000)).await;
+
+    if let Some((_, server)) = member.server.as_ref().and_then(Server::current) {
+        history::record("server DropEvents", &member.machine.name);
+        server.set_fault(ServerFault::DropEvents);
+        // A lost removal does the most harm, and the cache may not be full yet.
+        for _ in 0..4 {
+            sleep(random_ms(500..2_000)).await;
+            server.evict_all();
+        }
+        server.set_fault(ServerFault::None);
+    }
 }
 
 async fn apply(cluster: &Cluster, change: Change) {
@@ -309,7 +332,7 @@ async fn inject(cluster: &Cluster, fault: Fault) {
 }
 
 async fn disturb_server(cluster: &Cluster, server: &Server, fault: Fault, duration: Duration) {
-    use ServerFault::{DropEvents, Hang, Slow, Status};
+    use ServerFault::{Hang, Slow, Status};
 
     let Some((process, handle)) = server.current() else {
         return;
@@ -329,7 +352,7 @@ async fn disturb_server(cluster: &Cluster, server: &Server, fault: Fault, durati
         }
         Fault::EngineHang if rand::random_bool(0.5) => return process.freeze(duration).await,
         Fault::EngineHang => Hang,
-        _ => pick(&[Slow(10.0), Status(500), Status(503), DropEvents, DropEvents]),
+        _ => pick(&[Slow(10.0), Status(500), Status(503)]),
     };
 
     history::record(&format!("server {sickness:?}"), format!("for {duration:?}"));
