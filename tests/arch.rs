@@ -10,9 +10,10 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 
 use arch::cycles::forbidden_cycles;
-use arch::modules::ModuleTree;
+use arch::modules::{Module, ModuleTree};
 use arch::server_names::{SERVERS_FOLDER, find_foreign_names};
 use serde::Deserialize;
 
@@ -285,6 +286,25 @@ impl Package {
     }
 }
 
+/// The module trees of the workspace with their packages' names, which take seconds to parse.
+static MODULE_TREES: LazyLock<Vec<(String, ModuleTree)>> = LazyLock::new(|| {
+    let mut trees = Vec::new();
+    for package in workspace_packages() {
+        trees.extend(
+            package
+                .module_trees()
+                .map(|tree| (package.name.clone(), tree)),
+        );
+    }
+    trees
+});
+
+fn all_modules() -> impl Iterator<Item = &'static Module> {
+    MODULE_TREES
+        .iter()
+        .flat_map(|(_, tree)| tree.modules.values())
+}
+
 fn cargo(arguments: &str) -> String {
     let output = Command::new(env!("CARGO"))
         .args(arguments.split(' '))
@@ -431,11 +451,7 @@ fn io_free_modules_use_no_io_clock_or_unseeded_randomness() {
         violations.push(format!("{path} is listed but does not exist"));
     }
 
-    for module in workspace_packages()
-        .iter()
-        .flat_map(Package::module_trees)
-        .flat_map(|tree| tree.modules.into_values())
-    {
+    for module in all_modules() {
         if !is_under(&module.file, IO_FREE) || is_under(&module.file, IO_FREE_EXCEPTIONS) {
             continue;
         }
@@ -467,12 +483,7 @@ fn only_a_servers_folder_depends_on_its_kind() {
         "bench",
         "tests",
     ];
-    let packages = workspace_packages();
-    let modules = packages
-        .iter()
-        .flat_map(Package::module_trees)
-        .flat_map(|tree| tree.modules.into_values());
-    let files: BTreeSet<_> = modules.map(|module| module.file).collect();
+    let files: BTreeSet<_> = all_modules().map(|module| &module.file).collect();
 
     let violations: Vec<_> = files
         .iter()
@@ -535,12 +546,9 @@ fn crates_without_doc_tests_have_no_examples() {
 #[test]
 fn modules_have_no_forbidden_import_cycles() {
     let mut violations = Vec::new();
-    for package in workspace_packages() {
-        for cycle in package
-            .module_trees()
-            .flat_map(|tree| forbidden_cycles(&tree))
-        {
-            violations.push(format!("{}: {cycle}", package.name));
+    for (package, tree) in MODULE_TREES.iter() {
+        for cycle in forbidden_cycles(tree) {
+            violations.push(format!("{package}: {cycle}"));
         }
     }
     assert!(violations.is_empty(), "{}", violations.join("\n"));

@@ -18,8 +18,7 @@ pub(crate) fn find_foreign_names(file: &Path) -> Vec<String> {
         .split("#[cfg(test)]\nmod tests {")
         .next()
         .unwrap_or_default();
-    let mut words = Vec::new();
-    collect_words(product.parse().expect("invalid Rust"), &mut words);
+    let normalized = normalize(product);
 
     let mut found = Vec::new();
     // The generic server is named after the API that the gateway serves too.
@@ -30,6 +29,13 @@ pub(crate) fn find_foreign_names(file: &Path) -> Vec<String> {
         }
 
         let name = normalize(kind.name());
+        // Tokenizing is slow, and most files name no server at all.
+        if !normalized.contains(&name) {
+            continue;
+        }
+
+        let mut words = Vec::new();
+        collect_words(product.parse().expect("invalid Rust"), &mut words);
         let is_named = |word: &&String| match word.strip_prefix('"') {
             Some(_) => normalize(word) == name,
             None => normalize(word).contains(&name),
