@@ -66,15 +66,9 @@ DEPENDENT_TESTS = {
         "::system kv_transfer::",
         "::system managed_engine::(?!launch_errors)",
         "::system model_download::cached_model",
-        "::system multi_tenancy::engine_without_cache_control",
-        "::system partial_failures::(?!blocked_log_reader|quarantine_command)",
-        "::system remote_engine::",
         "::system rollout::disk_tier",
-        "::system rollout::external_engine",
         "::system rollout::rolling_update",
         "::system rollout::worker_with_another_template",
-        "::system status::engine_is_reported",
-        "::system supervision::hung_external_server",
     ],
 }
 

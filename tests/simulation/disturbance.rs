@@ -58,13 +58,13 @@ async fn lose_events(cluster: &Cluster) {
 
     if let Some((_, server)) = member.server.as_ref().and_then(Server::current) {
         history::record("server DropEvents", &member.machine.name);
-        server.set_fault(ServerFault::DropEvents);
+        server.set_lossy(true);
         // A lost removal does the most harm, and the cache may not be full yet.
         for _ in 0..4 {
             sleep(random_ms(500..2_000)).await;
             server.evict_all();
         }
-        server.set_fault(ServerFault::None);
+        server.set_lossy(false);
     }
 }
 

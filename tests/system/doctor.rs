@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use tokio::process::Command;
 use tokio::task::JoinSet;
 
-use crate::support::fake_engine::FakeEngine;
 use crate::support::harness::{Cluster, binary};
 use crate::support::ports::free_addresses;
+use crate::support::server::Server;
 
 /// Runs the doctor in the cluster's directory, with at most 1,024 open files. The defaults are
 /// environment variables, so the flags in `line` override them.
@@ -81,7 +81,7 @@ fn write_file(cluster: &Cluster, name: &str, text: &str, mode: u32) {
 async fn valid_settings_pass_and_leave_no_trace() {
     let cluster = Cluster::new().await;
     let seed = cluster.up("seed", &[]).await;
-    let engine = FakeEngine::start();
+    let engine = Server::start(&cluster);
     write_file(&cluster, "vllm", "#!/bin/sh\ntouch started\n", 0o700);
     let list_files = || fs::read_dir(cluster.path()).unwrap().count();
     let files_before = list_files();
@@ -89,9 +89,9 @@ async fn valid_settings_pass_and_leave_no_trace() {
         "--data-dir new --kv-disk-dir disk --kv-disk-size 1MiB".to_owned(),
         format!("{} --name b", seed.address),
         format!(
-            "--engine vllm --engine-url {} --kv-events-endpoint tcp://{}",
+            "--engine vllm --engine-url {} --kv-events-endpoint {}",
             engine.url(),
-            engine.events
+            engine.events_endpoint()
         ),
         "--kv-connector off -- ./vllm serve org/name".to_owned(),
     ] {
@@ -233,7 +233,7 @@ async fn kv_port_is_checked_only_if_tcp_is_allowed() {
 #[tokio::test]
 async fn running_engine_is_checked() {
     let cluster = Cluster::new().await;
-    let engine = FakeEngine::start();
+    let engine = Server::start(&cluster);
     let [free] = free_addresses();
 
     let models = json!({"data": [{"id": "org/name", "owned_by": "vllm"}]});
@@ -247,7 +247,7 @@ async fn running_engine_is_checked() {
     tasks.spawn(axum::serve(listener, app).into_future());
 
     let vllm = format!("--engine vllm --engine-url {}", engine.url());
-    let events = format!("--kv-events-endpoint tcp://{}", engine.events);
+    let events = format!("--kv-events-endpoint {}", engine.events_endpoint());
     for (line, expected, remedy) in [
         (
             format!("--engine-url http://{free}"),

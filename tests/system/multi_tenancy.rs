@@ -6,8 +6,8 @@ use std::os::unix::fs::symlink;
 use serde_json::{Value, json};
 
 use crate::batch_admission::fast_node;
-use crate::support::fake_engine::FakeEngine;
-use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, client, model_path, wait_until};
+use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, client, wait_until};
+use crate::support::server::Server;
 
 fn key_file(cluster: &Cluster, lines: &[&str]) -> String {
     let path = cluster.path().join("api-keys");
@@ -88,7 +88,7 @@ async fn prefix_cache_is_shared_only_within_a_tenant_or_cache_group() {
 #[tokio::test(flavor = "multi_thread")]
 async fn engine_without_cache_control_serves_only_keys_that_opt_out_of_isolation() {
     let cluster = Cluster::new().await;
-    let server = FakeEngine::start();
+    let server = Server::start(&cluster);
     let keys = key_file(
         &cluster,
         &[
@@ -97,14 +97,13 @@ async fn engine_without_cache_control_serves_only_keys_that_opt_out_of_isolation
         ],
     );
 
-    let model = model_path();
     let engine = [
         "--engine",
         "openai",
         "--engine-url",
         &server.url(),
         "--model",
-        model.to_str().unwrap(),
+        server.model.to_str().unwrap(),
     ];
     let node = cluster
         .up("a", &[&engine[..], &["--api-keys-file", &keys]].concat())

@@ -6,13 +6,13 @@ use std::os::unix::fs::PermissionsExt;
 use futures::future::join_all;
 use serde_json::{Value, json};
 
-use crate::support::fake_engine::FakeEngine;
 use crate::support::harness::{
     Cluster, Node, SseStream, WAIT_TIMEOUT, client, endless_request, fixed_length_request,
-    model_path, wait_until,
+    wait_until,
 };
 use crate::support::otlp_receiver::{OtlpReceiver, ReceivedSpan};
 use crate::support::ports::free_addresses;
+use crate::support::server::Server;
 
 const TRACE_ID: &str = "0af7651916cd43dd8448eb211c80319c";
 const CLIENT_SPAN_ID: &str = "b7ad6b7169203331";
@@ -182,20 +182,12 @@ async fn queued_request_has_a_queue_span_and_unsampled_request_has_no_spans() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn remote_engine_continues_the_trace_with_the_real_model_tokenizer() {
+async fn remote_engine_continues_the_trace() {
     let cluster = Cluster::new().await;
     let receiver = OtlpReceiver::start().await;
-    let engine = FakeEngine::start();
-    let url = engine.url();
-    let model = model_path();
-    let flags = [
-        "--engine",
-        "vllm",
-        "--engine-url",
-        &url,
-        "--model",
-        model.to_str().unwrap(),
-    ];
+    let engine = Server::start(&cluster);
+    let flags = engine.node_flags();
+    let flags = flags.each_ref().map(String::as_str);
     let tracing = ["--otlp-traces-endpoint", &receiver.url];
     for (name, extra) in [("untraced", &[][..]), ("traced", &tracing)] {
         let mut node = cluster.up(name, &[&flags, extra].concat()).await;
@@ -204,7 +196,11 @@ async fn remote_engine_continues_the_trace_with_the_real_model_tokenizer() {
     }
     let spans = receiver.spans();
     let worker_span = format!("00-{TRACE_ID}-{}-01", find(&spans, "generate").id);
-    assert_eq!(engine.trace_parents(), [trace_parent("01"), worker_span]);
+    let requests = engine.requests();
+    let parents = requests
+        .iter()
+        .filter_map(|request| request.headers.get("traceparent"));
+    assert_eq!(Vec::from_iter(parents), [&trace_parent("01"), &worker_span]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,37 +3,34 @@
 //! The simulation's scenarios cover the policies. These tests cover their wiring.
 
 use std::process::Stdio;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 use futures::future::join_all;
 use serde_json::{Value, json};
+use starling_fake_server::Fault;
 
-use crate::support::fake_engine::{FakeEngine, InjectedFault};
 use crate::support::harness::{
-    Cluster, Node, WAIT_TIMEOUT, chat_request, client, fixed_length_request, model_path, post,
-    wait_until,
+    Cluster, Node, WAIT_TIMEOUT, chat_request, client, fixed_length_request, post, wait_until,
 };
 use crate::support::ports::free_address;
+use crate::support::server::Server;
 
 /// A node with a gateway and a router, and one worker node `w<INDEX>` for each fake engine.
 struct Fleet {
     cluster: Cluster,
     gateway: Node,
     workers: Vec<Node>,
-    engines: Vec<FakeEngine>,
+    engines: Vec<Server>,
 }
 
 impl Fleet {
     async fn start(num_engines: usize) -> Self {
         let cluster = Cluster::new().await;
         let gateway = cluster.up("g", &["--role", "gateway,router"]).await;
-        let engines: Vec<_> = (0..num_engines).map(|_| FakeEngine::start()).collect();
+        let engines: Vec<_> = (0..num_engines).map(|_| Server::start(&cluster)).collect();
 
-        let model = model_path();
-        let join = async |(index, engine): (usize, &FakeEngine)| {
-            let flags = ["--engine", "vllm", "--engine-url", &engine.url()];
-            let flags = [&flags[..], &["--model", model.to_str().unwrap()]].concat();
+        let join = async |(index, engine): (usize, &Server)| {
+            let flags = engine.node_flags();
+            let flags = flags.each_ref().map(String::as_str);
             let name = format!("w{index}");
             cluster.join(&name, &[&gateway.address], &flags).await
         };
@@ -99,7 +96,7 @@ async fn check_ejection_and_recovery(status: u16) {
         }
     };
 
-    fleet.engines[0].set_fault(InjectedFault::Status(status));
+    fleet.engines[0].set_fault(Fault::Status(status));
     wait_until("the worker is ejected", WAIT_TIMEOUT, async || {
         send_batch().await;
         fleet.worker_stats().await[0]["ejection"]["reason"] == "errors"
@@ -114,7 +111,7 @@ async fn check_ejection_and_recovery(status: u16) {
         "{report}"
     );
 
-    fleet.engines[0].set_fault(InjectedFault::None);
+    fleet.engines[0].set_fault(Fault::None);
     wait_until("the worker has recovered", WAIT_TIMEOUT, async || {
         send_batch().await;
         fleet.worker_stats().await[0]["ejection"].is_null()
@@ -126,13 +123,13 @@ async fn check_ejection_and_recovery(status: u16) {
 async fn request_that_every_engine_rejects_gets_its_error_and_ejects_none() {
     let fleet = Fleet::start(3).await;
     for engine in &fleet.engines {
-        engine.set_fault(InjectedFault::Status(400));
+        engine.set_fault(Fault::Status(400));
     }
 
     for id in 0..30 {
         let (status, body) = post(&fleet.url(), &fleet.request(id, 4)).await;
         assert_eq!(status, 400, "{body}");
-        assert!(body.to_string().contains("as you wished"), "{body}");
+        assert!(body.to_string().contains("injected failure"), "{body}");
     }
 
     wait_until("a probe has failed", WAIT_TIMEOUT, async || {
@@ -197,31 +194,26 @@ async fn failing_health_checks_do_not_end_a_flowing_stream() {
     let mut stream = fleet.gateway.stream(&request).await;
     stream.first_text().await;
 
-    engine.set_fault(InjectedFault::Unhealthy);
-    let num_checks = || engine.shared.health_checks.load(Ordering::SeqCst);
-    let checks_before = num_checks();
+    engine.set_unhealthy(true);
+    let checks_before = engine.num_health_checks();
     wait_until("five checks have failed", WAIT_TIMEOUT, async || {
-        num_checks() > checks_before + 5
+        engine.num_health_checks() > checks_before + 5
     })
     .await;
-    engine.set_fault(InjectedFault::None);
-    engine.set_token_delay(Duration::ZERO);
+    engine.set_unhealthy(false);
+    engine.set_fault(Fault::None);
 
     assert_eq!(stream.read_to_end().await.finish_reason.unwrap(), "length");
-    assert_eq!(engine.calls().len(), 1);
+    assert_eq!(engine.requests().len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn errors_name_no_worker_or_address() {
     let fleet = Fleet::start(2).await;
-    let faults = [
-        InjectedFault::Disconnect(0),
-        InjectedFault::Malformed(0),
-        InjectedFault::Status(500),
-    ];
+    let faults = [Fault::CutStreams, Fault::GarbleStreams, Fault::Status(500)];
     for (id, fault) in (0..).zip(faults) {
         for engine in &fleet.engines {
-            engine.set_fault(fault.clone());
+            engine.set_fault(fault);
         }
 
         let (status, body) = post(&fleet.url(), &fleet.request(id, 4)).await;

@@ -1,41 +1,26 @@
 //! Remote engines: failover, KV-aware routing and error propagation.
 
-use std::path::PathBuf;
-
 use serde_json::{Value, json};
+use starling_fake_server::Fault;
 
-use crate::support::fake_engine::{FakeEngine, InjectedFault, expected_tokens};
-use crate::support::harness::{
-    Cluster, Node, WAIT_TIMEOUT, model_path, open_stream, post, wait_until,
-};
+use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, open_stream, post, wait_until};
+use crate::support::server::{Server, shared_model};
 
 /// Two nodes, each with one worker backed by a fake engine.
 struct Fixture {
     cluster: Cluster,
     nodes: [Node; 2],
-    servers: [FakeEngine; 2],
+    servers: [Server; 2],
 }
 
-fn engine_flags(server: &FakeEngine) -> Vec<String> {
-    let events = format!("tcp://{}", server.events);
-    let replay = format!("tcp://{}", server.replay);
-    let model: PathBuf = model_path();
-    let model = model.to_str().unwrap();
-    let flags = [
-        "--engine",
-        "vllm",
-        "--engine-url",
-        &server.url(),
-        "--kv-events-endpoint",
-        &events,
-        "--kv-events-replay-endpoint",
-        &replay,
-    ];
+fn engine_flags(server: &Server) -> Vec<String> {
+    let mut flags = server.node_flags().to_vec();
+    flags.push(format!("--kv-events-endpoint={}", server.events_endpoint()));
+    flags.push(format!(
+        "--kv-events-replay-endpoint=tcp://{}",
+        server.addresses[2]
+    ));
     flags
-        .into_iter()
-        .chain(["--model", model])
-        .map(str::to_owned)
-        .collect()
 }
 
 impl Fixture {
@@ -45,7 +30,7 @@ impl Fixture {
 
     async fn with_policy(policy: &str) -> Self {
         let cluster = Cluster::new().await;
-        let servers = [FakeEngine::start(), FakeEngine::start()];
+        let servers = [Server::start(&cluster), Server::start(&cluster)];
         let [first, second] = [&servers[0], &servers[1]].map(engine_flags);
         let first: Vec<&str> = first.iter().map(String::as_str).collect();
         let second: Vec<&str> = second.iter().map(String::as_str).collect();
@@ -82,9 +67,9 @@ impl Fixture {
 
     fn count_requests_with_prefix(&self, server: usize, prefix: &[u64]) -> usize {
         let prompts = self.servers[server]
-            .calls()
+            .requests()
             .into_iter()
-            .map(|(_, body)| body["prompt"].clone());
+            .map(|request| request.body["prompt"].clone());
         let has_prefix = |prompt: &Value| {
             let ids: Vec<u64> = prompt
                 .as_array()
@@ -129,8 +114,9 @@ async fn stream_fails_over_when_remote_engine_dies() {
 
     // The first engine cannot finish the stream before it is killed.
     for server in &fixture.servers {
-        server.set_fault(InjectedFault::Hang(50));
+        server.set_fault(Fault::StallStreams(50));
     }
+    let num_requests = fixture.servers[0].requests().len();
     let mut request = fixture.completion_request(&prompt(1, 40), 60);
     request["stream_options"] = json!({"include_usage": true});
     let mut events = open_stream(&fixture.url(), &request).await;
@@ -152,25 +138,21 @@ async fn stream_fails_over_when_remote_engine_dies() {
             .or(finish);
 
         if killed.is_none() && text.len() > 20 {
-            let busy = fixture
-                .servers
-                .iter()
-                .position(|server| server.active_requests() > 0)
-                .expect("one engine should be streaming");
-            let ports = fixture.servers[busy].ports();
-            fixture.servers[1 - busy].set_fault(InjectedFault::None);
+            let busy = usize::from(fixture.servers[0].requests().len() == num_requests);
+            let addresses = fixture.servers[busy].addresses;
+            fixture.servers[1 - busy].set_fault(Fault::None);
 
             // Kill the engine by dropping it. Its replacement listens on other ports, so the worker
             // cannot reach it.
             drop(std::mem::replace(
                 &mut fixture.servers[busy],
-                FakeEngine::start(),
+                Server::start(&fixture.cluster),
             ));
-            killed = Some((busy, ports));
+            killed = Some((busy, addresses));
         }
     }
 
-    let (busy, ports) = killed.expect("the engine should be killed mid-stream");
+    let (busy, addresses) = killed.expect("the engine should be killed mid-stream");
     assert_eq!((text, finish.as_deref()), (expected, Some("length")));
     assert!(
         fixture.count_requests_with_prefix(1 - busy, &prompt(1, 40)) > 1,
@@ -191,7 +173,7 @@ async fn stream_fails_over_when_remote_engine_dies() {
     })
     .await;
 
-    fixture.servers[busy] = FakeEngine::start_on_ports(ports);
+    fixture.servers[busy] = Server::start_at(addresses, shared_model(&fixture.cluster));
     wait_until("the worker is serving again", WAIT_TIMEOUT, async || {
         fixture.serving_workers().await == 2
     })
@@ -205,7 +187,7 @@ async fn adapters_follow_the_engine_at_run_time() {
     let mut request = fixture.completion_request(&prompt(1, 40), 2);
     request["model"] = json!("law");
     let status = async || post(&fixture.url(), &request).await.0;
-    let last_body = || server.calls().pop().unwrap().1;
+    let last_body = || server.requests().pop().unwrap().body;
 
     server.set_adapters(&[("law", "org/law-1")]);
     wait_until("the adapter is served", WAIT_TIMEOUT, async || {
@@ -227,7 +209,7 @@ async fn adapters_follow_the_engine_at_run_time() {
         status().await == 404
     })
     .await;
-    assert_eq!(fixture.servers[0].calls(), []);
+    assert!(fixture.servers[0].requests().is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -256,7 +238,7 @@ async fn kv_events_route_requests_to_the_cached_prefix() {
         wait_until(
             "the worker subscribes to KV events",
             WAIT_TIMEOUT,
-            async || server.subscriber_count() == 1,
+            async || server.has_subscriber(),
         )
         .await;
     }
@@ -274,7 +256,7 @@ async fn kv_events_route_requests_to_the_cached_prefix() {
 
     for turn in 0..4 {
         let mut longer = shared.clone();
-        longer.extend(expected_tokens(&prompt(turn, 8), 12));
+        longer.extend(prompt(turn, 12));
         let (status, response) =
             post(&fixture.url(), &fixture.completion_request(&longer, 4)).await;
         assert_eq!(status, 200, "{response}");
@@ -295,7 +277,7 @@ async fn remote_400_is_propagated_and_503_is_retried() {
     fixture
         .servers
         .iter()
-        .for_each(|server| server.set_fault(InjectedFault::Status(400)));
+        .for_each(|server| server.set_fault(Fault::Status(400)));
 
     let (status, response) = post(
         &fixture.url(),
@@ -311,12 +293,12 @@ async fn remote_400_is_propagated_and_503_is_retried() {
     let calls: usize = fixture
         .servers
         .iter()
-        .map(|server| server.calls().len())
+        .map(|server| server.requests().len())
         .sum();
     assert_eq!(calls, 2, "an invalid request goes to one other engine");
 
-    fixture.servers[0].set_fault(InjectedFault::None);
-    fixture.servers[1].set_fault(InjectedFault::Status(503));
+    fixture.servers[0].set_fault(Fault::None);
+    fixture.servers[1].set_fault(Fault::Status(503));
     for seed in 0..6 {
         let (status, response) = post(
             &fixture.url(),

@@ -7,12 +7,14 @@ use std::path::{Path, PathBuf};
 
 use futures::future::{join, join_all};
 use serde_json::{Value, json};
+use starling_fake_server::files::write_model;
 
-use crate::support::fake_engine::FakeEngine;
 use crate::support::harness::{
     Cluster, HOLD_REQUESTS, Node, WAIT_TIMEOUT, chat_request, client, endless_request,
     fixed_length_request, model_path, wait_until,
 };
+use crate::support::ports::free_addresses;
+use crate::support::server::Server;
 
 const MODEL: &str = "model";
 
@@ -441,28 +443,22 @@ async fn request_queued_for_a_draining_version_is_served_by_its_successor() {
 #[tokio::test(flavor = "multi_thread")]
 async fn external_engine_with_new_weights_never_serves_as_the_old_version() {
     let deployment = Deployment::start().await;
-    let directory = copy_model(&deployment.cluster, "external", false);
-    fs::write(directory.join("model.safetensors"), "old").unwrap();
-    let engine = FakeEngine::start();
-    let args = [
-        "--engine",
-        "vllm",
-        "--engine-url",
-        &engine.url(),
-        "--model",
-        directory.to_str().unwrap(),
-    ];
+    let directory = deployment.cluster.path().join("external");
+    write_model(&directory, 1, false);
+    let addresses = free_addresses();
+    let engine = Server::start_at(addresses, directory.clone());
+    let args = engine.node_flags();
+    let args = args.each_ref().map(String::as_str);
     let worker = deployment.add_worker("worker", &args).await;
     let before = deployment.complete(&chat_request(MODEL, "hello", 2)).await;
 
-    let ports = engine.ports();
     drop(engine);
     wait_until("the engine is down", WAIT_TIMEOUT, async || {
         deployment.routable_version("worker").await.is_none()
     })
     .await;
-    fs::write(directory.join("model.safetensors"), "new").unwrap();
-    let _engine = FakeEngine::start_on_ports(ports);
+    write_model(&directory, 2, false);
+    let _engine = Server::start_at(addresses, directory);
     wait_until("the change is detected", WAIT_TIMEOUT, async || {
         worker.log_tail().contains("the model files changed")
     })

@@ -6,9 +6,9 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::support::fake_engine::FakeEngine;
-use crate::support::harness::{Cluster, WAIT_TIMEOUT, endless_request, model_path, post};
+use crate::support::harness::{Cluster, WAIT_TIMEOUT, endless_request, post};
 use crate::support::ports::free_addresses;
+use crate::support::server::{Server, shared_model};
 
 const HEALTHY: i32 = 0;
 const UNAVAILABLE: i32 = 1;
@@ -52,9 +52,9 @@ fn has_problem(name: &str, state: &str) -> impl Fn(&Value) -> bool {
 async fn engine_is_reported_from_before_its_start_until_after_its_failure() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("g", &["--role", "gateway,router"]).await;
-    let ports = free_addresses().map(|address| address.port());
-    let url = format!("http://127.0.0.1:{}", ports[0]);
-    let model = format!("--model={}", model_path().display());
+    let addresses = free_addresses();
+    let url = format!("http://{}", addresses[0]);
+    let model = format!("--model={}", shared_model(&cluster).display());
 
     let flags = ["--engine", "vllm", "--engine-url", &url, &model];
     let worker = cluster.launch("w", &["join", &gateway.address], &flags);
@@ -66,7 +66,7 @@ async fn engine_is_reported_from_before_its_start_until_after_its_failure() {
     assert_eq!(local.status.code(), Some(UNREACHABLE));
     assert!(String::from_utf8_lossy(&local.stderr).contains("still starting"));
 
-    let engine = FakeEngine::start_on_ports(ports);
+    let engine = Server::start_at(addresses, shared_model(&cluster));
     let _worker = worker.ready().await;
     wait_for_status(&cluster, HEALTHY, |status| status["nodes"] == 2).await;
 

@@ -4,12 +4,13 @@
 use std::time::Duration;
 
 use serde_json::Value;
+use starling_fake_server::Fault;
 
-use crate::support::fake_engine::{FakeEngine, InjectedFault};
 use crate::support::harness::{
     Cluster, HOLD_REQUESTS, NO_MECHANISMS, Node, WAIT_TIMEOUT, chat_request, client,
-    fixed_length_request, held_request, model_path, wait_until,
+    fixed_length_request, held_request, wait_until,
 };
+use crate::support::server::Server;
 
 async fn actors(cluster: &Cluster, node: &Node) -> Vec<Value> {
     let all = cluster.inspect("actors", node).await;
@@ -181,17 +182,9 @@ async fn hung_external_server_is_out_of_service_until_a_probe_completes() {
     let frontend = cluster
         .up("front", &["--role", "router,gateway", NO_MECHANISMS])
         .await;
-    let join = async |name, server: &FakeEngine, flags: &[&str]| {
-        let url = server.url();
-        let path = model_path();
-        let engine = [
-            "--engine",
-            "vllm",
-            "--engine-url",
-            &url,
-            "--model",
-            path.to_str().unwrap(),
-        ];
+    let join = async |name, server: &Server, flags: &[&str]| {
+        let engine = server.node_flags();
+        let engine = engine.each_ref().map(String::as_str);
         cluster
             .join(
                 name,
@@ -200,7 +193,7 @@ async fn hung_external_server_is_out_of_service_until_a_probe_completes() {
             )
             .await
     };
-    let hung_server = FakeEngine::start();
+    let hung_server = Server::start(&cluster);
     // The stream outlasts every wait of this test.
     hung_server.set_token_delay(Duration::from_millis(300));
     let hung = join("hung", &hung_server, &[SHORT_STALL_TIMEOUT]).await;
@@ -209,16 +202,16 @@ async fn hung_external_server_is_out_of_service_until_a_probe_completes() {
         .stream(&fixed_length_request(&hung.model, "a story", 500))
         .await;
     stream.first_text().await;
-    let healthy_server = FakeEngine::start();
+    let healthy_server = Server::start(&cluster);
     let healthy = join("healthy", &healthy_server, &[]).await;
     wait_for_readiness(&cluster, &frontend, &healthy, true).await;
 
-    hung_server.set_fault(InjectedFault::Hang(0));
+    hung_server.set_fault(Fault::Hang);
     let rest = stream.read_to_end().await;
     assert!(rest.done && rest.error.is_none(), "{rest:?}");
     wait_for_readiness(&cluster, &frontend, &hung, false).await;
 
-    hung_server.set_fault(InjectedFault::None);
+    hung_server.set_fault(Fault::None);
     wait_for_readiness(&cluster, &frontend, &hung, true).await;
 }
 

@@ -61,6 +61,10 @@ impl Publisher {
         }
     }
 
+    pub(crate) fn has_subscriber(&self) -> bool {
+        !self.subscribers.is_empty()
+    }
+
     pub(crate) fn describe_blocks(&mut self, request: &Request) {
         let mut parent = None;
         for (&hash, tokens) in request

@@ -30,6 +30,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::control::Command;
 pub use crate::options::{Dialect, Fault, MODEL_NAME, STATIC_ADAPTER, ServerOptions};
+pub use crate::request::ReceivedRequest;
 use crate::state::Shared;
 
 /// How often an idle engine checks the deadlines of its connector's jobs.
@@ -65,12 +66,43 @@ impl FakeServer {
 
     /// Replaces the active fault.
     pub fn set_fault(&self, fault: Fault) {
-        let mut state = self.0.state.lock();
-        for rank in &mut state.ranks {
-            rank.publisher.set_lossy(fault == Fault::DropEvents);
-        }
-        state.fault = fault;
+        self.0.state.lock().fault = fault;
         self.0.wake_all();
+    }
+
+    /// Sets whether subscribers miss half of the KV event messages.
+    pub fn set_lossy(&self, is_lossy: bool) {
+        for rank in &mut self.0.state.lock().ranks {
+            rank.publisher.set_lossy(is_lossy);
+        }
+    }
+
+    /// Sets whether `/health` fails, whatever the engines do.
+    pub fn set_unhealthy(&self, is_unhealthy: bool) {
+        self.0.state.lock().is_unhealthy = is_unhealthy;
+    }
+
+    /// Replaces the listed adapters, given as names and paths. They change no output.
+    pub fn set_adapters(&self, adapters: &[(&str, &str)]) {
+        let adapters = adapters
+            .iter()
+            .map(|&(name, path)| (name.into(), path.into()));
+        self.0.state.lock().weights.listed_adapters = adapters.collect();
+    }
+
+    /// Returns the generation requests so far, including the refused ones.
+    pub fn requests(&self) -> Vec<ReceivedRequest> {
+        self.0.state.lock().requests.clone()
+    }
+
+    /// Returns how often `/health` has been requested.
+    pub fn num_health_checks(&self) -> usize {
+        self.0.state.lock().num_health_checks
+    }
+
+    /// Returns whether a subscriber gets the first rank's KV events.
+    pub fn has_subscriber(&self) -> bool {
+        self.0.state.lock().ranks[0].publisher.has_subscriber()
     }
 
     /// Pauses or resumes generation, as another client of the server would. Requests are kept.

@@ -53,8 +53,12 @@ pub enum Fault {
     Slow(f64),
     /// Generation requests get this status.
     Status(u16),
-    /// Subscribers miss half of the KV event messages.
-    DropEvents,
+    /// Streams stop for good after this many tokens.
+    StallStreams(usize),
+    /// Streams lose their connection.
+    CutStreams,
+    /// Streams have events that are not JSON.
+    GarbleStreams,
 }
 
 /// How to run a server.

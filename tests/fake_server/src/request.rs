@@ -1,5 +1,6 @@
 //! A request in a rank, and its output.
 
+use axum::http::HeaderMap;
 use serde_json::Value;
 use starling_engine::SequenceRequest;
 use starling_ids::TokenId;
@@ -46,6 +47,15 @@ impl Transfer {
             num_saved_tokens: 0,
         })
     }
+}
+
+/// A generation request as it arrived.
+#[derive(Debug, Clone)]
+pub struct ReceivedRequest {
+    /// The HTTP headers.
+    pub headers: HeaderMap,
+    /// The JSON body.
+    pub body: Value,
 }
 
 /// A request as the API hands it to a rank.

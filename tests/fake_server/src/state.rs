@@ -11,6 +11,7 @@ use tokio::sync::{Notify, RwLock, mpsc, oneshot};
 use crate::control::{Command, Outcome};
 use crate::options::{Fault, ServerOptions};
 use crate::rank::Rank;
+use crate::request::ReceivedRequest;
 use crate::weights::Weights;
 
 /// Gives 256 blocks, which a few prompts fill.
@@ -36,6 +37,9 @@ pub(crate) struct State {
     pub(crate) weights: Weights,
     pub(crate) is_paused: bool,
     pub(crate) fault: Fault,
+    pub(crate) is_unhealthy: bool,
+    pub(crate) num_health_checks: usize,
+    pub(crate) requests: Vec<ReceivedRequest>,
 }
 
 impl Shared {
@@ -58,6 +62,9 @@ impl Shared {
             weights: Weights::new(&options.model),
             is_paused: false,
             fault: Fault::None,
+            is_unhealthy: false,
+            num_health_checks: 0,
+            requests: Vec::new(),
         };
         state.apply_weights();
 

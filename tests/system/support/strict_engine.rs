@@ -18,8 +18,6 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::fake_engine::expected_tokens;
-
 /// The fields that TensorRT-LLM 1.0 accepts in a completion request.
 const TRTLLM_FIELDS: &str = "add_special_tokens best_of detokenize disaggregated_params \
     early_stopping echo frequency_penalty ignore_eos include_stop_str_in_output length_penalty \
@@ -232,6 +230,13 @@ async fn generate_sglang(
 
     let meta = json!({"completion_tokens": tokens.len(), "finish_reason": {"type": "length"}});
     Ok(stream(&json!({"output_ids": tokens, "meta_info": meta})))
+}
+
+/// Returns the first `count` tokens that follow from the KV data of a prompt.
+fn expected_tokens(kv: &[u64], count: usize) -> Vec<u64> {
+    let next = |token: &u64| Some((token * 7 + 3) % 200);
+    let first = next(kv.last().unwrap_or(&0));
+    std::iter::successors(first, next).take(count).collect()
 }
 
 fn stream(event: &Value) -> Response {

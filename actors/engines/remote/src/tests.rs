@@ -23,7 +23,6 @@ use super::*;
 use crate::servers::tests::{LLAMA_CPP, OPENAI, SGLANG, VLLM};
 
 mod control;
-#[path = "../../../../tests/system/support/fake_engine.rs"]
 mod fake_engine;
 #[allow(dead_code, reason = "the system tests use the rest")]
 #[path = "../../../../tests/system/support/ports.rs"]

@@ -4,7 +4,7 @@ mod constraint;
 mod sglang;
 mod vllm;
 
-use std::convert::Infallible;
+use std::io;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -24,7 +24,7 @@ use tokio::time::sleep;
 
 use crate::control::Command;
 use crate::options::{Dialect, Fault, MODEL_NAME};
-use crate::request::{Output, Submission};
+use crate::request::{Output, ReceivedRequest, Submission};
 use crate::state::Shared;
 
 const CONTEXT_LENGTH: u32 = 32_768;
@@ -42,6 +42,7 @@ pub(crate) fn router(shared: Arc<Shared>) -> Router {
         |body: &Value| Command::ReceiveTensors(body["weights"].as_u64().unwrap() as u32);
     let declare_version = |body: &Value| Command::DeclareVersion(text(&body["new_version"]));
     routes
+        .route("/health", get(health))
         .route("/v1/models", get(list_models))
         .route("/tokenize", post(tokenize))
         .route("/update_weight_version", control(declare_version))
@@ -69,6 +70,18 @@ fn load_adapter(body: &Value) -> Command {
 
 fn unload_adapter(body: &Value) -> Command {
     Command::UnloadAdapter(text(&body["lora_name"]))
+}
+
+async fn health(State(shared): App) -> StatusCode {
+    let mut state = shared.state.lock();
+    state.num_health_checks += 1;
+
+    // SGLang's route generates a token.
+    let is_stuck = state.is_paused || state.fault == Fault::Hang;
+    if state.is_unhealthy || (is_stuck && shared.options.dialect != Dialect::Vllm) {
+        return StatusCode::SERVICE_UNAVAILABLE;
+    }
+    StatusCode::OK
 }
 
 async fn list_models(State(shared): App) -> Json<Value> {
@@ -138,10 +151,13 @@ fn build_sequence(prompt: &Value, params: &Value, max_tokens: &Value) -> Sequenc
 fn submit(
     shared: &Shared,
     rank: usize,
+    received: ReceivedRequest,
     submission: Submission,
     unknown_adapter: u16,
 ) -> Result<UnboundedReceiver<Output>, Box<Response>> {
     let mut state = shared.state.lock();
+    state.requests.push(received);
+
     if let Fault::Status(status) = state.fault {
         return Err(error(status, "injected failure").into());
     }
@@ -157,26 +173,42 @@ fn submit(
 
 /// Streams the events that `encode` makes of the outputs which have arrived since the last ones.
 fn stream_events(
-    shared: &Shared,
+    shared: Arc<Shared>,
     outputs: UnboundedReceiver<Output>,
     encode: impl FnMut(&[Output]) -> Vec<Value> + Send + 'static,
 ) -> Response {
-    let lag = shared.options.stream_lag;
-    let chunks = stream::unfold(
-        (outputs, encode),
-        move |(mut outputs, mut encode)| async move {
-            let mut batch = vec![outputs.recv().await?];
+    let chunks = stream::try_unfold(
+        (shared, outputs, encode, 0),
+        |(shared, mut outputs, mut encode, num_sent)| async move {
+            let fault = shared.state.lock().fault;
+            let limit = match fault {
+                Fault::CutStreams => return Err(io::Error::other("injected failure")),
+                Fault::StallStreams(limit) if num_sent >= limit => std::future::pending().await,
+                Fault::StallStreams(limit) => limit - num_sent,
+                _ => usize::MAX,
+            };
+
+            let Some(first) = outputs.recv().await else {
+                return Ok(None);
+            };
+            let lag = shared.options.stream_lag;
             if !lag.is_zero() {
                 sleep(lag.mul_f64(rand::random())).await;
             }
-            batch.extend(std::iter::from_fn(|| outputs.try_recv().ok()));
+            let mut batch = vec![first];
+            batch.extend(std::iter::from_fn(|| outputs.try_recv().ok()).take(limit - 1));
 
             let events = encode(&batch).into_iter();
             let mut chunk: String = events.map(|event| format!("data: {event}\n\n")).collect();
-            if batch.iter().any(|output| output.finish.is_some()) {
+            if fault == Fault::GarbleStreams {
+                chunk = "data: {\"choices\": [\n\n".to_owned();
+            } else if batch.iter().any(|output| output.finish.is_some()) {
                 chunk += "data: [DONE]\n\n";
             }
-            Some((Ok::<_, Infallible>(chunk), (outputs, encode)))
+            Ok(Some((
+                chunk,
+                (shared, outputs, encode, num_sent + batch.len()),
+            )))
         },
     );
 

@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::sync::Arc;
 
 use axum::extract::State;
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -17,14 +17,13 @@ use super::{
     top_logprobs, unload_adapter,
 };
 use crate::control::Command;
-use crate::options::{BLOCK_SIZE, Dialect, Fault, MODEL_NAME};
-use crate::request::{Finish, Output, Submission, Transfer};
+use crate::options::{BLOCK_SIZE, Dialect, MODEL_NAME};
+use crate::request::{Finish, Output, ReceivedRequest, Submission, Transfer};
 use crate::state::Shared;
 
 pub(super) fn routes() -> Router<Arc<Shared>> {
     let reload = |body: &Value| Command::Reload(text(&body["model_path"]).into());
     Router::new()
-        .route("/health", get(health))
         .route("/ready", get(ready))
         .route("/model_info", get(model_info))
         .route("/server_info", get(server_info))
@@ -38,15 +37,6 @@ pub(super) fn routes() -> Router<Arc<Shared>> {
             control(|_| Command::SetPaused(false)),
         )
         .route("/update_weights_from_disk", control(reload))
-}
-
-/// The real route generates a token.
-async fn health(State(shared): App) -> StatusCode {
-    let state = shared.state.lock();
-    if state.is_paused || state.fault == Fault::Hang {
-        return StatusCode::SERVICE_UNAVAILABLE;
-    }
-    StatusCode::OK
 }
 
 async fn ready(State(shared): App) -> StatusCode {
@@ -108,7 +98,7 @@ async fn metrics(State(shared): App) -> String {
     text
 }
 
-async fn generate(State(shared): App, Json(body): Json<Value>) -> Response {
+async fn generate(State(shared): App, headers: HeaderMap, Json(body): Json<Value>) -> Response {
     let params = &body["sampling_params"];
     let mut sequence = build_sequence(&body["input_ids"], params, &params["max_new_tokens"]);
     sequence.adapter = body.get("lora_path").map(text);
@@ -127,12 +117,19 @@ async fn generate(State(shared): App, Json(body): Json<Value>) -> Response {
         transfer: Transfer::parse(&params["custom_params"]["starling"]),
     };
     let rank = body["routed_dp_rank"].as_u64().unwrap_or(0) as usize;
-    let mut outputs = match submit(&shared, rank, submission, 400) {
+    let is_streamed = body["stream"] == true;
+    let mut outputs = match submit(
+        &shared,
+        rank,
+        ReceivedRequest { headers, body },
+        submission,
+        400,
+    ) {
         Ok(outputs) => outputs,
         Err(response) => return *response,
     };
-    if body["stream"] == true {
-        return stream_events(&shared, outputs, move |batch| encoder.encode(batch));
+    if is_streamed {
+        return stream_events(shared, outputs, move |batch| encoder.encode(batch));
     }
 
     let mut all = Vec::new();

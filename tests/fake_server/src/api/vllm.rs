@@ -10,6 +10,7 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde_json::{Value, json};
 use starling_engine::Engine;
+use starling_engine::simulated::{byte_to_token, token_to_byte};
 
 use super::{
     App, build_sequence, constraint, control, load_adapter, stream_events, submit, text,
@@ -17,7 +18,7 @@ use super::{
 };
 use crate::control::Command;
 use crate::options::{BLOCK_SIZE, MODEL_NAME};
-use crate::request::{Finish, Output, Submission, Transfer};
+use crate::request::{Finish, Output, ReceivedRequest, Submission, Transfer};
 use crate::state::Shared;
 
 pub(super) fn routes() -> Router<Arc<Shared>> {
@@ -29,7 +30,6 @@ pub(super) fn routes() -> Router<Arc<Shared>> {
     let reload = |body: &Value| Command::Reload(text(&body["kwargs"]["weights_path"]).into());
 
     Router::new()
-        .route("/health", get(()))
         .route("/version", get(Json(json!({"version": "0.36.0"}))))
         .route("/server_info", get(Json(json!({"vllm_config": {}}))))
         .route("/is_paused", get(is_paused))
@@ -72,6 +72,9 @@ async fn metrics(State(shared): App) -> String {
 
 async fn complete(State(shared): App, headers: HeaderMap, Json(body): Json<Value>) -> Response {
     let mut sequence = build_sequence(&body["prompt"], &body, &body["max_tokens"]);
+    if let Some(prompt) = body["prompt"].as_str() {
+        sequence.prompt = prompt.bytes().map(byte_to_token).collect();
+    }
     sequence.adapter = Some(text(&body["model"])).filter(|name| name != MODEL_NAME);
     let outputs = &body["structured_outputs"];
     sequence.structured_output = constraint::parse(&outputs["json"], &outputs["structural_tag"]);
@@ -95,8 +98,14 @@ async fn complete(State(shared): App, headers: HeaderMap, Json(body): Json<Value
     };
     let rank = headers.get("x-data-parallel-rank");
     let rank = rank.map_or(0, |rank| rank.to_str().unwrap().parse().unwrap());
-    match submit(&shared, rank, submission, 404) {
-        Ok(outputs) => stream_events(&shared, outputs, move |batch| encoder.encode(batch)),
+    match submit(
+        &shared,
+        rank,
+        ReceivedRequest { headers, body },
+        submission,
+        404,
+    ) {
+        Ok(outputs) => stream_events(shared, outputs, move |batch| encoder.encode(batch)),
         Err(response) => *response,
     }
 }
@@ -129,7 +138,9 @@ impl Encoder {
             Finish::Stop => "stop",
             Finish::Abort => "abort",
         });
-        let choice = json!({"index": 0, "logprobs": logprobs, "finish_reason": finish_reason, "token_ids": tokens});
+        let bytes = Vec::from_iter(tokens.iter().copied().filter_map(token_to_byte));
+        let text = String::from_utf8_lossy(&bytes);
+        let choice = json!({"index": 0, "text": text, "logprobs": logprobs, "finish_reason": finish_reason, "token_ids": tokens});
         let mut events = vec![json!({"object": "text_completion", "choices": [choice]})];
 
         if last.finish.is_some() {

@@ -1,10 +1,9 @@
-//! A fake inference server with fault injection for the vLLM, SGLang, llama.cpp and OpenAI
-//! protocols.
+//! A scripted server for the vLLM, SGLang, llama.cpp and OpenAI protocols, which can also send what
+//! no real server would. Tests of whole nodes use `starling-fake-server` instead.
 //!
 //! Each token is a function of the previous one, so a resumed request produces the same output on
 //! any instance. KV events use vLLM's format over a minimal ZeroMQ implementation with a replay
 //! socket.
-#![allow(dead_code, reason = "each test crate uses a subset")]
 
 use std::collections::HashMap;
 use std::io;
@@ -15,7 +14,7 @@ use std::time::Duration;
 
 use axum::body::{Body, Bytes};
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::serve::ListenerExt;
@@ -69,8 +68,6 @@ pub(crate) enum InjectedFault {
 pub(crate) struct FakeEngineState {
     fault: Mutex<InjectedFault>,
     calls: Mutex<Vec<(String, Value)>>,
-    trace_parents: Mutex<Vec<String>>,
-    token_delay: Mutex<Duration>,
     /// The LoRA entries of `/v1/models`.
     adapters: Mutex<Vec<Value>>,
     /// Further GET routes, by path.
@@ -139,8 +136,6 @@ impl FakeEngine {
         let shared = Arc::new(FakeEngineState {
             fault: Mutex::new(InjectedFault::None),
             calls: Mutex::default(),
-            trace_parents: Mutex::default(),
-            token_delay: Mutex::default(),
             adapters: Mutex::default(),
             routes: Mutex::default(),
             active_requests: AtomicUsize::new(0),
@@ -205,18 +200,9 @@ impl FakeEngine {
         *lock(&self.shared.adapters) = entries.collect();
     }
 
-    pub(crate) fn set_token_delay(&self, token_delay: Duration) {
-        *lock(&self.shared.token_delay) = token_delay;
-    }
-
     /// Returns the path and body of each generation request received.
     pub(crate) fn calls(&self) -> Vec<(String, Value)> {
         lock(&self.shared.calls).clone()
-    }
-
-    /// Returns the `traceparent` headers of the generation requests received.
-    pub(crate) fn trace_parents(&self) -> Vec<String> {
-        lock(&self.shared.trace_parents).clone()
     }
 
     /// Returns the number of KV event subscribers.
@@ -318,15 +304,15 @@ fn router() -> Router<Arc<FakeEngineState>> {
         .fallback(serve_added_route)
         .route(
             "/v1/completions",
-            post(|state, headers, body| handle_generate(state, headers, "/v1/completions", body)),
+            post(|state, body| handle_generate(state, "/v1/completions", body)),
         )
         .route(
             "/generate",
-            post(|state, headers, body| handle_generate(state, headers, "/generate", body)),
+            post(|state, body| handle_generate(state, "/generate", body)),
         )
         .route(
             "/completion",
-            post(|state, headers, body| handle_generate(state, headers, "/completion", body)),
+            post(|state, body| handle_generate(state, "/completion", body)),
         )
 }
 
@@ -383,13 +369,9 @@ impl Drop for Generation {
 
 async fn handle_generate(
     State(shared): State<Arc<FakeEngineState>>,
-    headers: HeaderMap,
     path: &'static str,
     Json(body): Json<Value>,
 ) -> Response {
-    if let Some(value) = headers.get("traceparent") {
-        lock(&shared.trace_parents).push(value.to_str().unwrap().to_owned());
-    }
     lock(&shared.calls).push((path.to_owned(), body.clone()));
 
     let fault = lock(&shared.fault).clone();
@@ -523,7 +505,6 @@ impl Generation {
 
 async fn next_chunk(mut generation: Generation) -> Option<(Result<Bytes, io::Error>, Generation)> {
     let fault = lock(&generation.shared.fault).clone();
-    let token_delay = *lock(&generation.shared.token_delay);
     let sent_tokens = generation.sent_tokens;
     let disconnect = |generation| Some((Err(io::Error::other("cut")), generation));
 
@@ -545,7 +526,8 @@ async fn next_chunk(mut generation: Generation) -> Option<(Result<Bytes, io::Err
         return Some((Ok(text.into()), generation));
     }
 
-    tokio::time::sleep(token_delay).await;
+    // Lets the events so far reach the client before a fault ends the connection.
+    tokio::time::sleep(Duration::ZERO).await;
     let text = format!("data: {}\n\n", generation.event(sent_tokens));
     generation.sent_tokens += 1;
     Some((Ok(text.into()), generation))
