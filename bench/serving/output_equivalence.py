@@ -19,8 +19,7 @@ from harness import (
     serving_parser,
 )
 
-HOST_BLOCKS = 'starling_transfer_onboarded_blocks_total{outcome="host"}'
-DISK_BLOCKS = "starling_kv_tier_fetched_blocks_total"
+TIER_BLOCKS = "starling_kv_tier_fetched_blocks_total"
 KV_CACHE = ["--kv-cache-memory-mib", 256]
 MIGRATION_BATCH = 8
 # Generations must run long enough to be migrated.
@@ -85,7 +84,7 @@ def run_disk(cluster, prompts, max_tokens):
     cluster.stop("w0")
     cluster.add_worker("w0", *flags)
     cluster.wait_ready(1)
-    return complete_all(cluster, prompts, max_tokens, DISK_BLOCKS)
+    return complete_all(cluster, prompts, max_tokens, TIER_BLOCKS)
 
 
 def start_peers(cluster, *producer_flags):
@@ -113,7 +112,7 @@ def run_peer_host(cluster, prompts, max_tokens):
     for prompt in prompts + [random_prompt(280, 9_000 + index) for index in range(20)]:
         cluster.complete(prompt, 1, worker="producer")
     time.sleep(0.5)
-    return complete_all(cluster, prompts, max_tokens, HOST_BLOCKS, min_increase=15, worker="consumer")
+    return complete_all(cluster, prompts, max_tokens, TIER_BLOCKS, min_increase=15, worker="consumer")
 
 
 PATHS = {

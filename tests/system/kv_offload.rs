@@ -199,6 +199,14 @@ async fn assert_pulls_from_tier(tier: &str, expected_explanation: &str) {
             .metric("starling_worker_tokens_prefilled_total", "")
             .await
     };
+    let labels = format!("tier=\"{tier}\"");
+    let fetched = async || {
+        producer
+            .metric("starling_kv_tier_fetched_blocks_total", &labels)
+            .await
+    };
+    let fetched_before = fetched().await;
+
     let mut explanation = String::new();
     for (text, body) in offloaded {
         let before = prefilled().await;
@@ -227,16 +235,12 @@ async fn assert_pulls_from_tier(tier: &str, expected_explanation: &str) {
     );
     assert!(explanation.contains(expected_explanation), "{explanation}");
 
-    let onboarded = producer
-        .metric(
-            "starling_transfer_onboarded_blocks_total",
-            &format!("outcome=\"{tier}\""),
-        )
-        .await;
-    assert!(
-        onboarded > 16.0,
-        "only {onboarded} blocks were onboarded for the consumer"
-    );
+    wait_until(
+        "the producer counts the blocks that it loaded",
+        WAIT_TIMEOUT,
+        async || fetched().await > fetched_before + 16.0,
+    )
+    .await;
 
     fixture.wait_for_lease_release(&[producer, consumer]).await;
 }

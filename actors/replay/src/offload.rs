@@ -40,8 +40,7 @@ impl WorkerTiers {
         let host = Link::new(block_bytes, config.host_bandwidth);
         let disk = Link::new(block_bytes, config.disk_bandwidth);
         let mut store = SimulatedTiers::new(spec, config.host_bytes, config.disk_bytes);
-        store.record_read(Tier::Host, host.block_time(), Duration::ZERO);
-        store.record_read(Tier::Disk, disk.block_time(), Duration::ZERO);
+        store.record_read(disk.block_time(), Duration::ZERO);
         Some(Self { store, host, disk })
     }
 
@@ -67,7 +66,7 @@ impl WorkerTiers {
             let tier = self.store.tier_of(*hash)?;
             if tier == Tier::Disk {
                 arrives_at = arrives_at.max(self.disk.send_block(now));
-                self.store.record_read(tier, self.disk.block_time(), now);
+                self.store.record_read(self.disk.block_time(), now);
             }
             arrives_at = arrives_at.max(self.host.send_block(now));
             (arrives_at <= deadline).then_some((tier, arrives_at))
@@ -79,7 +78,7 @@ impl WorkerTiers {
     pub(crate) fn rates(&self, now: Duration) -> TierRates {
         let stats = self.store.stats(now);
         TierRates {
-            host_ms: stats.host.block_ms,
+            host_ms: self.host.block_time().as_secs_f64() * 1e3,
             disk_ms: stats.disk.block_ms,
             disk_wait_ms: stats.disk_wait_ms + self.disk.backlog(now).as_secs_f64() * 1e3,
             serves_peers: true,

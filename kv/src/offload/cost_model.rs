@@ -1,10 +1,8 @@
-//! Cost model that chooses between fetching offloaded blocks and recomputing them.
+//! Cost model that chooses between reading blocks from disk and recomputing them.
 //!
-//! Prefill, host copy and disk read times are tracked as EWMAs. The caller supplies the clock.
+//! Prefill and disk read times are tracked as EWMAs. The caller supplies the clock.
 
 use std::time::Duration;
-
-use crate::tier::Tier;
 
 /// EWMA of a unit cost. The first sample replaces the prior.
 #[derive(Debug, Clone, Copy)]
@@ -34,9 +32,8 @@ impl CostEwma {
 
 /// Candidate blocks for a fetch, and the current disk backlog.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct FetchQuery<'a> {
-    /// Tier of each block, in prompt order.
-    pub(super) chain: &'a [Tier],
+pub(super) struct FetchQuery {
+    pub(super) num_blocks: usize,
     pub(super) block_bytes: usize,
     pub(super) block_size: usize,
     pub(super) queued_reads: usize,
@@ -58,8 +55,6 @@ pub struct FetchPlan {
 pub(super) struct FetchCostModel {
     /// Milliseconds to compute one prompt token.
     compute: CostEwma,
-    /// Milliseconds to copy one MiB from the host's memory.
-    host: CostEwma,
     /// Milliseconds to read one MiB from disk, amortized over concurrent reads.
     disk: CostEwma,
     /// Time of the last disk measurement or probe.
@@ -67,11 +62,10 @@ pub(super) struct FetchCostModel {
 }
 
 impl Default for FetchCostModel {
-    /// Priors: host 4 GB/s, disk 250 MB/s.
+    /// Assumes that the disk reads 250 MB/s.
     fn default() -> Self {
         Self {
             compute: CostEwma::with_prior(0.0),
-            host: CostEwma::with_prior(0.25),
             disk: CostEwma::with_prior(4.0),
             last_disk_probe: Duration::ZERO,
         }
@@ -83,7 +77,7 @@ const DISK_LATENCY_MS: f64 = 0.5;
 /// How often a disk estimated to be too slow is measured again.
 const DISK_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 const MIN_FETCH_TIMEOUT: Duration = Duration::from_millis(100);
-const MAX_FETCH_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const MAX_FETCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl FetchCostModel {
     pub(super) fn record_prefill(&mut self, tokens: usize, elapsed: Duration) {
@@ -95,42 +89,22 @@ impl FetchCostModel {
     }
 
     /// Records a read. `elapsed` must already be divided by the number of concurrent reads.
-    pub(super) fn record_read(
-        &mut self,
-        tier: Tier,
-        bytes: usize,
-        elapsed: Duration,
-        now: Duration,
-    ) {
+    pub(super) fn record_read(&mut self, bytes: usize, elapsed: Duration, now: Duration) {
         let ms = elapsed.as_secs_f64() * 1e3 / mib(bytes).max(1e-6);
-        match tier {
-            Tier::Device => {}
-            Tier::Host => self.host.observe(ms),
-            Tier::Disk => {
-                self.disk.observe(ms);
-                self.last_disk_probe = now;
-            }
-        }
+        self.disk.observe(ms);
+        self.last_disk_probe = now;
     }
 
-    /// Returns a tier's read throughput, or `None` until measured.
-    pub(super) fn bytes_per_second(&self, tier: Tier) -> Option<f64> {
-        let rate = match tier {
-            Tier::Device => return None,
-            Tier::Host => self.host,
-            Tier::Disk => self.disk,
-        };
+    /// Returns the read throughput, or `None` until measured.
+    pub(super) fn bytes_per_second(&self) -> Option<f64> {
+        let rate = self.disk;
         rate.measured
             .then(|| f64::from(1 << 20) * 1e3 / rate.ms.max(1e-9))
     }
 
-    /// Estimates the time to fetch one block from `tier`.
-    pub(super) fn block_ms(&self, tier: Tier, block_bytes: usize) -> f64 {
-        match tier {
-            Tier::Device => 0.0,
-            Tier::Host => mib(block_bytes) * self.host.ms,
-            Tier::Disk => mib(block_bytes) * self.disk.ms,
-        }
+    /// Estimates the time to read one block.
+    pub(super) fn block_ms(&self, block_bytes: usize) -> f64 {
+        mib(block_bytes) * self.disk.ms
     }
 
     /// Estimates the queueing delay of a new disk read.
@@ -142,58 +116,40 @@ impl FetchCostModel {
     ) -> f64 {
         DISK_LATENCY_MS
             + oldest_read_age.as_secs_f64() * 1e3
-            + queued_reads as f64 * self.block_ms(Tier::Disk, block_bytes)
+            + queued_reads as f64 * self.block_ms(block_bytes)
     }
 
-    /// Picks the prefix length that saves the most time. Returns `None` if recomputing is faster.
-    pub(super) fn plan_fetch(&mut self, query: FetchQuery<'_>) -> Option<FetchPlan> {
-        // Prefill speeds span four orders of magnitude, so there is no useful prior. The first cache
-        // miss measures the speed.
-        if !self.compute.measured {
-            let is_disk_responsive = query.oldest_read_age < MAX_FETCH_TIMEOUT;
-            return (is_disk_responsive && !query.chain.is_empty()).then_some(FetchPlan {
-                blocks: query.chain.len(),
-                deadline: query.now + MAX_FETCH_TIMEOUT,
-            });
-        }
-
-        let compute = self.compute.ms * query.block_size as f64;
-        let latency =
-            self.disk_wait_ms(query.block_bytes, query.queued_reads, query.oldest_read_age);
-
-        let mut cost = 0.0;
-        let mut saved = 0.0;
-        let mut best_gain = 0.0;
-        let mut blocks = 0;
-        let mut disk_used = false;
-        for (index, tier) in query.chain.iter().enumerate() {
-            cost += self.block_ms(*tier, query.block_bytes);
-            if *tier == Tier::Disk && !disk_used {
-                cost += latency;
-                disk_used = true;
-            }
-            saved += compute;
-            if saved - cost > best_gain {
-                best_gain = saved - cost;
-                blocks = index + 1;
-            }
-        }
-
-        // The disk is measured only when it is read, so a too-slow estimate would never be
-        // corrected. Occasionally fetch every block regardless of cost.
-        if blocks < query.chain.len()
-            && query.oldest_read_age.is_zero()
-            && query.now.saturating_sub(self.last_disk_probe) > DISK_PROBE_INTERVAL
-        {
-            self.last_disk_probe = query.now;
-            blocks = query.chain.len();
-        }
-
+    /// Plans to read all of the blocks. Returns `None` if recomputing them is faster.
+    pub(super) fn plan_fetch(&mut self, query: FetchQuery) -> Option<FetchPlan> {
+        let blocks = query.num_blocks;
         if blocks == 0 {
             return None;
         }
 
-        let timeout = Duration::try_from_secs_f64(compute * blocks as f64 / 1e3)
+        // Prefill speeds span four orders of magnitude, so there is no useful prior. The first cache
+        // miss measures the speed.
+        if !self.compute.measured {
+            let is_disk_responsive = query.oldest_read_age < MAX_FETCH_TIMEOUT;
+            return is_disk_responsive.then_some(FetchPlan {
+                blocks,
+                deadline: query.now + MAX_FETCH_TIMEOUT,
+            });
+        }
+
+        let compute_ms = self.compute.ms * (blocks * query.block_size) as f64;
+        let wait_ms =
+            self.disk_wait_ms(query.block_bytes, query.queued_reads, query.oldest_read_age);
+        if wait_ms + blocks as f64 * self.block_ms(query.block_bytes) >= compute_ms {
+            // The disk is measured only when it is read, so a too-slow estimate would never be
+            // corrected. Occasionally fetch regardless of cost.
+            let is_probe_due = query.now.saturating_sub(self.last_disk_probe) > DISK_PROBE_INTERVAL;
+            if !is_probe_due || !query.oldest_read_age.is_zero() {
+                return None;
+            }
+            self.last_disk_probe = query.now;
+        }
+
+        let timeout = Duration::try_from_secs_f64(compute_ms / 1e3)
             .unwrap_or(MAX_FETCH_TIMEOUT)
             .clamp(MIN_FETCH_TIMEOUT, MAX_FETCH_TIMEOUT);
         Some(FetchPlan {
@@ -211,11 +167,11 @@ fn mib(bytes: usize) -> f64 {
 mod tests {
     use super::*;
 
-    fn query(chain: &[Tier]) -> FetchQuery<'_> {
+    fn query(num_blocks: usize) -> FetchQuery {
         let oldest_read_age = Duration::ZERO;
         let now = Duration::from_secs(1);
         FetchQuery {
-            chain,
+            num_blocks,
             block_bytes: 1 << 20,
             block_size: 16,
             queued_reads: 0,
@@ -228,34 +184,21 @@ mod tests {
         let mut model = FetchCostModel::default();
         let now = Duration::from_secs(1);
         model.record_prefill(16, Duration::from_millis(16 * compute_ms));
-        model.record_read(Tier::Host, 1 << 20, Duration::from_millis(1), now);
-        model.record_read(Tier::Disk, 1 << 20, Duration::from_millis(disk_ms), now);
+        model.record_read(1 << 20, Duration::from_millis(disk_ms), now);
         model
     }
 
     #[test]
-    fn plan_maximizes_time_saved() {
-        let chain = [Tier::Host, Tier::Disk, Tier::Disk];
-        assert_eq!(
-            trained_model(1, 4)
-                .plan_fetch(query(&chain))
-                .map(|plan| plan.blocks),
-            Some(3)
-        );
-        assert_eq!(
-            trained_model(1, 40)
-                .plan_fetch(query(&chain))
-                .map(|plan| plan.blocks),
-            Some(1),
-            "the disk is too slow"
-        );
-        assert_eq!(trained_model(1, 40).plan_fetch(query(&chain[1..])), None);
-        assert_eq!(trained_model(1, 4).plan_fetch(query(&[])), None);
+    fn blocks_are_read_only_if_that_saves_time() {
+        let plan = trained_model(1, 4).plan_fetch(query(3));
+        assert_eq!(plan.map(|plan| plan.blocks), Some(3));
+        assert_eq!(trained_model(1, 40).plan_fetch(query(2)), None);
+        assert_eq!(trained_model(1, 4).plan_fetch(query(0)), None);
     }
 
     #[test]
     fn fetches_with_longest_timeout_until_prefill_is_measured() {
-        let query = query(&[Tier::Disk; 8]);
+        let query = query(8);
         let expected = FetchPlan {
             blocks: 8,
             deadline: query.now + MAX_FETCH_TIMEOUT,
@@ -265,20 +208,19 @@ mod tests {
 
     #[test]
     fn disk_backlog_adds_to_fetch_cost() {
-        let chain = [Tier::Disk; 2];
         let mut model = trained_model(1, 4);
-        assert!(model.plan_fetch(query(&chain)).is_some());
+        assert!(model.plan_fetch(query(2)).is_some());
         assert_eq!(
             model.plan_fetch(FetchQuery {
                 queued_reads: 10,
-                ..query(&chain)
+                ..query(2)
             }),
             None
         );
         assert_eq!(
             model.plan_fetch(FetchQuery {
                 oldest_read_age: Duration::from_secs(60),
-                ..query(&chain)
+                ..query(2)
             }),
             None
         );
@@ -289,7 +231,7 @@ mod tests {
         let mut model = trained_model(1, 400);
         let later = FetchQuery {
             now: Duration::from_secs(60),
-            ..query(&[Tier::Disk])
+            ..query(1)
         };
         assert!(model.plan_fetch(later).is_some());
         assert_eq!(model.plan_fetch(later), None, "only one probe per interval");
@@ -298,12 +240,12 @@ mod tests {
     #[test]
     fn timeout_equals_clamped_recompute_time() {
         let plan = trained_model(10, 1)
-            .plan_fetch(query(&[Tier::Disk; 4]))
+            .plan_fetch(query(4))
             .expect("fetch is planned");
         assert_eq!(plan.deadline, Duration::from_millis(1_000 + 640));
         assert_eq!(
             trained_model(1, 1)
-                .plan_fetch(query(&[Tier::Disk]))
+                .plan_fetch(query(1))
                 .expect("fetch is planned")
                 .deadline,
             Duration::from_millis(1_100)

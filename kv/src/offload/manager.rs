@@ -1,4 +1,4 @@
-//! I/O-free offloading state: block placement, disk queues and fetch decisions.
+//! I/O-free state of the disk tier: block placement, queues and fetch decisions.
 //!
 //! The write queue is bounded by [`MAX_WRITE_QUEUE_BYTES`]. The read queue has no limit of its own,
 //! because callers request only as many blocks as they have space for.
@@ -54,10 +54,8 @@ pub(super) enum ReadError {
 }
 
 #[derive(Debug)]
-pub(super) struct OffloadManager {
+pub(super) struct DiskManager {
     spec: OffloadBlockSpec,
-    host: TierSlots,
-    host_blocks: Vec<Option<Arc<OffloadedBlock>>>,
     disk: TierSlots,
     write_queue: VecDeque<BlockHash>,
     /// Blocks queued or being written. These can still be fetched from memory.
@@ -73,15 +71,11 @@ pub(super) struct OffloadManager {
     stats: OffloadStats,
 }
 
-impl OffloadManager {
-    pub(super) fn new(spec: OffloadBlockSpec, host_bytes: u64, disk: TierSlots) -> Self {
+impl DiskManager {
+    pub(super) fn new(spec: OffloadBlockSpec, disk: TierSlots) -> Self {
         let bytes_per_block = (spec.block_bytes + 4 * spec.block_size).max(1);
-        let host =
-            TierSlots::new(u32::try_from(host_bytes / bytes_per_block as u64).unwrap_or(u32::MAX));
         Self {
             spec,
-            host,
-            host_blocks: Vec::new(),
             disk,
             write_queue: VecDeque::new(),
             pending_writes: HashMap::default(),
@@ -104,34 +98,33 @@ impl OffloadManager {
     /// Updates the recency of a request's blocks.
     pub(super) fn record_access(&mut self, chain: &[BlockHash]) {
         for hash in chain.iter().rev() {
-            self.host.touch(*hash);
             self.disk.touch(*hash);
         }
     }
 
-    pub(super) fn tier_of(&self, hash: BlockHash) -> Option<Tier> {
-        if self.host.get(hash).is_some() || self.pending_writes.contains_key(&hash) {
-            return Some(Tier::Host);
-        }
-        self.disk.get(hash).map(|_| Tier::Disk)
+    pub(super) fn contains(&self, hash: BlockHash) -> bool {
+        self.pending_writes.contains_key(&hash) || self.disk.get(hash).is_some()
+    }
+
+    fn count_stored(&self, chain: &[BlockHash]) -> usize {
+        let stored = chain.iter().take_while(|hash| self.contains(**hash));
+        stored.count()
     }
 
     /// Decides how many leading blocks of `chain` (consecutive blocks of a prompt) are faster to
-    /// fetch than to recompute, and updates the lookup statistics.
+    /// fetch than to recompute, and counts the others as skipped.
     pub(super) fn plan_fetch(&mut self, chain: &[BlockHash], now: Duration) -> Option<FetchPlan> {
-        self.stats.lookups += chain.len() as u64;
-        let tiers: Vec<Tier> = chain.iter().map_while(|hash| self.tier_of(*hash)).collect();
-        self.stats.hits += tiers.len() as u64;
+        let num_blocks = self.count_stored(chain);
         let oldest_read_age = self.oldest_read_age(now);
         let plan = self.cost_model.plan_fetch(FetchQuery {
-            chain: &tiers,
+            num_blocks,
             block_bytes: self.spec.block_bytes,
             block_size: self.spec.block_size,
             queued_reads: self.read_queue.len(),
             oldest_read_age,
             now,
         });
-        let skipped = (tiers.len() - plan.map_or(0, |plan| plan.blocks)) as u64;
+        let skipped = (num_blocks - plan.map_or(0, |plan| plan.blocks)) as u64;
         if oldest_read_age > DISK_STALL_THRESHOLD {
             self.stats.skipped_stalled += skipped;
         } else {
@@ -141,15 +134,14 @@ impl OffloadManager {
     }
 
     /// Returns how many leading blocks can be served to another worker, bypassing the cost model.
-    /// Stops at the first disk block if the disk is stalled.
+    /// None can if the disk is stalled.
     pub(super) fn readable_prefix_len(&mut self, chain: &[BlockHash], now: Duration) -> usize {
-        let tiers: Vec<Tier> = chain.iter().map_while(|hash| self.tier_of(*hash)).collect();
+        let num_blocks = self.count_stored(chain);
         if self.oldest_read_age(now) <= DISK_STALL_THRESHOLD {
-            return tiers.len();
+            return num_blocks;
         }
-        let host = tiers.iter().take_while(|tier| **tier == Tier::Host).count();
-        self.stats.skipped_stalled += (tiers.len() - host) as u64;
-        host
+        self.stats.skipped_stalled += num_blocks as u64;
+        0
     }
 
     fn oldest_read_age(&self, now: Duration) -> Duration {
@@ -159,13 +151,8 @@ impl OffloadManager {
             .map_or(Duration::ZERO, |oldest| now.saturating_sub(*oldest))
     }
 
-    fn host_block(&self, hash: BlockHash) -> Option<Arc<OffloadedBlock>> {
-        let slot = self.host.get(hash)?.slot;
-        self.host_blocks.get(slot as usize)?.clone()
-    }
-
     /// Starts fetching `chain`; result indices start at `first`. Returns the results for blocks
-    /// that are in memory or on no tier, and queues the rest as disk reads for [`Self::next_read`].
+    /// that are missing or still being written, and queues the rest for [`Self::next_read`].
     pub(super) fn fetch(
         &mut self,
         fetch_id: FetchId,
@@ -175,11 +162,10 @@ impl OffloadManager {
         let mut ready = Vec::new();
 
         for (index, hash) in (first..).zip(chain.iter().copied()) {
-            let pending_write = || self.pending_writes.get(&hash).cloned();
-            let block = self.host_block(hash).or_else(pending_write);
-            let tier = if block.is_some() {
-                Tier::Host
-            } else if let Some(entry) = self.disk.pin(hash) {
+            let block = self.pending_writes.get(&hash).cloned();
+            if block.is_none()
+                && let Some(entry) = self.disk.pin(hash)
+            {
                 self.last_read_id += 1;
                 self.read_queue.push_back(ReadJob {
                     id: self.last_read_id,
@@ -189,14 +175,11 @@ impl OffloadManager {
                     entry,
                 });
                 continue;
-            } else {
-                Tier::Disk
-            };
+            }
 
             ready.push(FetchResult {
                 fetch_id,
                 index,
-                tier,
                 block,
             });
         }
@@ -218,12 +201,8 @@ impl OffloadManager {
         self.stats.timeouts += 1;
     }
 
-    pub(super) fn record_fetched(&mut self, tier: Tier) {
-        self.stats.fetched += 1;
-        match tier {
-            Tier::Disk => self.stats.disk.fetched += 1,
-            Tier::Host | Tier::Device => self.stats.host.fetched += 1,
-        }
+    pub(super) fn record_fetched(&mut self, num_blocks: usize) {
+        self.stats.disk.fetched += num_blocks as u64;
     }
 
     pub(super) fn next_read(&mut self, now: Duration) -> Option<ReadJob> {
@@ -244,7 +223,7 @@ impl OffloadManager {
         let elapsed =
             now.saturating_sub(started_at) / u32::try_from(concurrency).unwrap_or(u32::MAX);
         self.cost_model
-            .record_read(Tier::Disk, self.spec.block_bytes, elapsed, now);
+            .record_read(self.spec.block_bytes, elapsed, now);
         self.disk.unpin(job.entry.slot);
 
         let mut record = None;
@@ -257,7 +236,7 @@ impl OffloadManager {
             // read.
             if self.disk.get(job.hash) == Some(job.entry) {
                 self.disk.remove(job.hash);
-                self.emit_removed(Tier::Disk, job.hash);
+                self.emit_removed(job.hash);
                 record = Some(IndexRecord::Remove(job.hash));
             }
         }
@@ -265,7 +244,6 @@ impl OffloadManager {
         let result = FetchResult {
             fetch_id: job.fetch_id,
             index: job.index,
-            tier: Tier::Disk,
             block: read.ok().map(Arc::new),
         };
         (result, record)
@@ -273,17 +251,8 @@ impl OffloadManager {
 
     // Write path.
 
-    /// Returns whether to offload a block evicted from the device. Refreshes an existing copy's
-    /// recency.
+    /// Returns whether to write a block. Refreshes an existing copy's recency.
     pub(super) fn should_offload(&mut self, hash: BlockHash, now: Duration) -> bool {
-        if self.host.get(hash).is_some() {
-            self.host.touch(hash);
-            return false;
-        }
-        self.host.capacity() > 0 || self.should_write_to_disk(hash, now)
-    }
-
-    fn should_write_to_disk(&mut self, hash: BlockHash, now: Duration) -> bool {
         if self.disk.capacity() == 0 || self.pending_writes.contains_key(&hash) {
             return false;
         }
@@ -302,64 +271,12 @@ impl OffloadManager {
         self.stats.disk.dropped += num_blocks;
     }
 
-    /// Stores a block in host memory. Blocks that the host tier evicts or rejects are queued for
-    /// disk.
+    /// Queues a block for writing, unless it is stored or the queue is full.
     pub(super) fn offload(&mut self, block: Arc<OffloadedBlock>, now: Duration) {
-        let hash = block.hash;
-        let slot = match self.host.allocate(hash) {
-            SlotAllocation::Free(slot) => slot,
-            SlotAllocation::Replaced(slot, evicted) => {
-                self.stats.host.evicted += 1;
-                self.emit_removed(Tier::Host, evicted);
-                let replaced = self.host_blocks.get_mut(slot as usize);
-                if let Some(evicted) = replaced.and_then(Option::take) {
-                    self.enqueue_write(evicted, now);
-                }
-                slot
-            }
-            SlotAllocation::Rejected => {
-                self.stats.host.rejected +=
-                    u64::from(self.host.capacity() > 0 && self.host.get(hash).is_none());
-                return self.enqueue_write(block, now);
-            }
-        };
-
-        if self.host_blocks.len() <= slot as usize {
-            self.host_blocks.resize(slot as usize + 1, None);
-        }
-
-        let parent = block.parent;
-        self.host_blocks[slot as usize] = Some(block);
-        self.host.commit_write(slot, parent, 0);
-        self.stats.host.stored += 1;
-        self.emit_stored(Tier::Host, parent, hash);
-    }
-
-    fn enqueue_write(&mut self, block: Arc<OffloadedBlock>, now: Duration) {
-        if self.should_write_to_disk(block.hash, now) {
+        if self.should_offload(block.hash, now) {
             self.write_queue.push_back(block.hash);
             self.pending_writes.insert(block.hash, block);
         }
-    }
-
-    /// Moves host-only blocks to the write queue in LRU order. Returns `false` if the queue fills
-    /// up first.
-    pub(super) fn flush(&mut self, now: Duration) -> bool {
-        let is_host_only = |hash: &BlockHash| {
-            self.disk.get(*hash).is_none() && !self.pending_writes.contains_key(hash)
-        };
-        let host_hashes: Vec<_> = self.host.hashes().filter(is_host_only).collect();
-        for hash in host_hashes {
-            if self.write_queue.len() >= self.max_queued_writes {
-                return false;
-            }
-            if let Some(block) = self.host_block(hash) {
-                self.enqueue_write(block, now);
-            }
-            // Remove the block even if the disk rejects it, so the next flush does not retry it.
-            self.host.remove(hash);
-        }
-        true
     }
 
     pub(super) fn has_write_capacity(&self) -> bool {
@@ -380,7 +297,7 @@ impl OffloadManager {
                 SlotAllocation::Free(slot) => (slot, None),
                 SlotAllocation::Replaced(slot, evicted) => {
                     self.stats.disk.evicted += 1;
-                    self.emit_removed(Tier::Disk, evicted);
+                    self.emit_removed(evicted);
                     (slot, Some(evicted))
                 }
                 SlotAllocation::Rejected => {
@@ -416,7 +333,7 @@ impl OffloadManager {
         match written {
             Some(checksum) if self.disk.commit_write(job.slot, parent, checksum) => {
                 self.stats.disk.stored += 1;
-                self.emit_stored(Tier::Disk, parent, hash);
+                self.emit_stored(parent, hash);
                 let entry = SlotEntry {
                     slot: job.slot,
                     parent,
@@ -449,17 +366,9 @@ impl OffloadManager {
         self.disk.len()
     }
 
-    pub(super) fn inventory(&self) -> Vec<TierInventory> {
-        let list = |slots: &TierSlots| {
-            slots
-                .iter()
-                .map(|(hash, entry)| (entry.parent, hash))
-                .collect()
-        };
-        vec![
-            (Tier::Host, list(&self.host)),
-            (Tier::Disk, list(&self.disk)),
-        ]
+    pub(super) fn inventory(&self) -> TierInventory {
+        let blocks = self.disk.iter().map(|(hash, entry)| (entry.parent, hash));
+        (Tier::Disk, blocks.collect())
     }
 
     pub(super) fn take_events(&mut self) -> Vec<KvEvent> {
@@ -467,13 +376,6 @@ impl OffloadManager {
     }
 
     pub(super) fn stats(&self, now: Duration) -> OffloadStats {
-        let usage = |usage: TierUsage, slots: &TierSlots, tier| TierUsage {
-            block_ms: self.cost_model.block_ms(tier, self.spec.block_bytes),
-            blocks: slots.len() as u64,
-            max_blocks: u64::from(slots.capacity()),
-            bytes_per_second: self.cost_model.bytes_per_second(tier),
-            ..usage
-        };
         OffloadStats {
             pending_reads: (self.read_queue.len() + self.inflight_reads.len()) as u64,
             pending_writes: self.pending_writes.len() as u64,
@@ -482,51 +384,52 @@ impl OffloadManager {
                 self.read_queue.len(),
                 self.oldest_read_age(now),
             ),
-            host: usage(self.stats.host, &self.host, Tier::Host),
-            disk: usage(self.stats.disk, &self.disk, Tier::Disk),
+            disk: TierUsage {
+                block_ms: self.cost_model.block_ms(self.spec.block_bytes),
+                blocks: self.disk.len() as u64,
+                max_blocks: u64::from(self.disk.capacity()),
+                bytes_per_second: self.cost_model.bytes_per_second(),
+                ..self.stats.disk
+            },
             ..self.stats
         }
     }
 
-    fn emit_stored(&mut self, tier: Tier, parent: Option<BlockHash>, hash: BlockHash) {
+    fn emit_stored(&mut self, parent: Option<BlockHash>, hash: BlockHash) {
         match self.events.last_mut() {
-            Some(KvEvent::OffloadStored {
-                tier: last, blocks, ..
-            }) if *last == tier && parent.is_some() && blocks.last().copied() == parent => {
+            Some(KvEvent::OffloadStored { blocks, .. })
+                if parent.is_some() && blocks.last().copied() == parent =>
+            {
                 blocks.push(hash);
             }
             _ => self.events.push(KvEvent::OffloadStored {
-                tier,
+                tier: Tier::Disk,
                 parent,
                 blocks: vec![hash],
             }),
         }
     }
 
-    fn emit_removed(&mut self, tier: Tier, hash: BlockHash) {
+    fn emit_removed(&mut self, hash: BlockHash) {
         match self.events.last_mut() {
-            Some(KvEvent::OffloadRemoved { tier: last, blocks }) if *last == tier => {
-                blocks.push(hash)
-            }
+            Some(KvEvent::OffloadRemoved { blocks, .. }) => blocks.push(hash),
             _ => self.events.push(KvEvent::OffloadRemoved {
-                tier,
+                tier: Tier::Disk,
                 blocks: vec![hash],
             }),
         }
     }
 
-    /// Asserts that slot tables, host blocks and queues agree and that no slot has leaked.
+    /// Asserts that the slot table and the queues agree and that no slot has leaked.
     pub(super) fn check_invariants(&self) {
-        self.host.check_invariants();
         self.disk.check_invariants();
-        assert_eq!(self.host_blocks.iter().flatten().count(), self.host.len());
         assert!(self.write_queue.len() <= self.pending_writes.len());
         assert!(self.write_queue.len() <= self.max_queued_writes);
 
         let idle = self.read_queue.is_empty()
             && self.inflight_reads.is_empty()
             && self.pending_writes.is_empty();
-        let busy = self.host.num_busy() + self.disk.num_busy();
+        let busy = self.disk.num_busy();
         assert!(!idle || busy == 0, "{busy} busy slots without I/O");
     }
 }

@@ -1,17 +1,19 @@
 //! KV cache offloading to host memory and disk.
 //!
-//! Blocks evicted from the device are offloaded, then onboarded (copied back to the device) when
-//! that is predicted to be faster than recomputing them. Engines call [`OffloadStore`] between
-//! steps, and background threads do the block I/O. Any read error or corruption is counted and
-//! treated as a cache miss.
+//! [`HostCache`] is the host tier and [`DiskStore`] the disk tier. Engines call them between steps,
+//! and background threads do the disk I/O. Any read error or corruption is counted and treated as
+//! a cache miss. A block on disk is onboarded (copied back to the device) only if that is predicted
+//! to be faster than recomputing it.
 //!
-//! Tiers are inclusive: an onboarded block keeps its offloaded copy, so evicting it again needs no
-//! write. Usage is bounded by each tier's capacity plus [`MAX_WRITE_QUEUE_BYTES`] queued for disk.
+//! Tiers are inclusive: a block that enters host memory is also written to disk, and an onboarded
+//! block keeps its offloaded copies. Usage is bounded by each tier's capacity plus
+//! [`MAX_WRITE_QUEUE_BYTES`] queued for disk.
 
 mod aligned_buffer;
 mod cost_model;
 mod disk;
 mod disk_format;
+mod host_cache;
 mod manager;
 mod reader;
 mod simulated;
@@ -26,12 +28,13 @@ use std::sync::Arc;
 pub use aligned_buffer::{AlignedBuffer, DIRECT_IO_ALIGN};
 pub use cost_model::FetchPlan;
 pub use disk::{BlockFile, DiskError, create_private_dir};
+pub use host_cache::{BlockLabel, HostCache, PendingWrite};
 pub use manager::MAX_WRITE_QUEUE_BYTES;
 pub use reader::{BlockReadStream, TierReader};
 use serde::{Deserialize, Serialize};
 pub use simulated::SimulatedTiers;
 use starling_ids::{BlockHash, TokenId};
-pub use store::{OffloadStore, TierWriter};
+pub use store::{DiskStore, TierWriter};
 
 use crate::hash::HashSeed;
 use crate::tier::Tier;
@@ -58,13 +61,6 @@ pub struct OffloadOptions {
     pub disk: Option<DiskOptions>,
 }
 
-impl OffloadOptions {
-    /// Returns whether no tier is configured.
-    pub fn is_disabled(&self) -> bool {
-        self.host_bytes == 0 && self.disk.is_none()
-    }
-}
-
 /// Configuration of the disk tier.
 #[derive(Debug, Clone)]
 pub struct DiskOptions {
@@ -76,7 +72,7 @@ pub struct DiskOptions {
     pub file: Option<Arc<dyn BlockFile>>,
 }
 
-/// A KV block on an offload tier.
+/// A KV block on the disk tier.
 #[derive(Debug, PartialEq, Eq)]
 pub struct OffloadedBlock {
     /// Chained block hash.
@@ -103,8 +99,6 @@ pub struct FetchResult {
     pub fetch_id: FetchId,
     /// Index of the block in the list of hashes that the fetch requested.
     pub index: usize,
-    /// Source tier.
-    pub tier: Tier,
     /// `None` if the block was evicted, unreadable or corrupt.
     pub block: Option<Arc<OffloadedBlock>>,
 }
@@ -145,10 +139,6 @@ pub struct OffloadStats {
     pub block_bytes: u64,
     /// Prompt blocks looked up after a device cache miss.
     pub lookups: u64,
-    /// Lookups found on an offload tier.
-    pub hits: u64,
-    /// Blocks fetched before their deadline.
-    pub fetched: u64,
     /// Hits skipped because recomputing was predicted to be faster.
     pub skipped_slow: u64,
     /// Hits skipped because the disk was unresponsive.

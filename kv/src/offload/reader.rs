@@ -1,4 +1,4 @@
-//! Reads offloaded blocks from outside the engine thread, for transfer to other workers.
+//! Reads blocks on disk from outside the engine thread, for transfer to other workers.
 //!
 //! Each stream has its own result channel, a deadline and bounded read-ahead. It ends at the first
 //! missing or corrupt block, or when the store shuts down.
@@ -12,11 +12,10 @@ use starling_ids::BlockHash;
 
 use super::store::{STREAM_ID_BIT, SharedStore};
 use super::{FetchId, FetchResult, OffloadedBlock};
-use crate::tier::Tier;
 
 const READ_AHEAD_BLOCKS: usize = 8;
 
-/// A thread-safe read handle to an engine's offload tiers.
+/// A thread-safe read handle to an engine's disk tier.
 #[derive(Debug, Clone)]
 pub struct TierReader {
     shared: Arc<SharedStore>,
@@ -28,8 +27,8 @@ impl TierReader {
     }
 
     /// Opens a stream over the offloaded prefix of `chain` (consecutive blocks of a prompt), even
-    /// if recomputing would be faster. Blocks on a stalled disk are excluded. Returns `None` if no
-    /// block is available.
+    /// if recomputing would be faster. Returns `None` if no block is available or the disk is
+    /// stalled.
     pub fn read(&self, chain: &[BlockHash], timeout: Duration) -> Option<BlockReadStream> {
         let now = self.shared.now();
         let (sender, results) = channel();
@@ -50,7 +49,7 @@ impl TierReader {
             results,
             reorder_buffer: BTreeMap::new(),
             requested: 0,
-            delivered_tiers: Vec::new(),
+            delivered: 0,
             deadline: now + timeout,
         })
     }
@@ -65,8 +64,7 @@ pub struct BlockReadStream {
     results: Receiver<FetchResult>,
     reorder_buffer: BTreeMap<usize, FetchResult>,
     requested: usize,
-    /// Source tier of each block returned so far.
-    delivered_tiers: Vec<Tier>,
+    delivered: usize,
     deadline: Duration,
 }
 
@@ -76,28 +74,25 @@ impl BlockReadStream {
         self.chain.len()
     }
 
-    /// Waits for the next block and its source tier. Returns `None` at the end, on error or on
-    /// timeout.
-    pub fn next_block(&mut self) -> Option<(Tier, Arc<OffloadedBlock>)> {
-        let index = self.delivered_tiers.len();
+    /// Waits for the next block. Returns `None` at the end, on error or on timeout.
+    pub fn next_block(&mut self) -> Option<Arc<OffloadedBlock>> {
+        let index = self.delivered;
         self.request_up_to(index + READ_AHEAD_BLOCKS);
         while !self.reorder_buffer.contains_key(&index) && index < self.chain.len() {
             let remaining = self.deadline.saturating_sub(self.shared.now());
             let result = self.results.recv_timeout(remaining).ok()?;
             self.reorder_buffer.insert(result.index, result);
         }
-        let FetchResult { tier, block, .. } = self.reorder_buffer.remove(&index)?;
-        let block = block?;
-        self.delivered_tiers.push(tier);
-        Some((tier, block))
+        let block = self.reorder_buffer.remove(&index)?.block?;
+        self.delivered += 1;
+        Some(block)
     }
 
     /// Returns whether the next result is available without blocking.
     pub fn is_next_ready(&mut self) -> bool {
         self.reorder_buffer
             .extend(self.results.try_iter().map(|result| (result.index, result)));
-        self.reorder_buffer
-            .contains_key(&self.delivered_tiers.len())
+        self.reorder_buffer.contains_key(&self.delivered)
     }
 
     fn request_up_to(&mut self, end: usize) {
@@ -122,8 +117,6 @@ impl Drop for BlockReadStream {
         let mut state = self.shared.lock();
         state.streams.remove(&self.fetch_id);
         state.manager.cancel_fetch(self.fetch_id);
-        self.delivered_tiers
-            .iter()
-            .for_each(|tier| state.manager.record_fetched(*tier));
+        state.manager.record_fetched(self.delivered);
     }
 }

@@ -1,4 +1,4 @@
-//! Runs the offload manager behind a mutex, with [`READER_THREADS`] disk readers and one writer.
+//! Runs the disk tier's manager behind a mutex, with [`READER_THREADS`] disk readers and one writer.
 //!
 //! The mutex is never held during I/O, and threads are never joined, so a hung read cannot block
 //! the engine. If a thread hangs or dies, the affected request times out and recomputes its blocks.
@@ -15,15 +15,13 @@ use super::aligned_buffer::AlignedBuffer;
 use super::cost_model::FetchPlan;
 use super::disk::DiskTier;
 use super::disk_format::{IndexRecord, decode_block, encode_block};
-use super::manager::{OffloadManager, ReadError, WriteJob};
+use super::manager::{DiskManager, ReadError, WriteJob};
 use super::reader::TierReader;
-use super::tier_slots::TierSlots;
 use super::{
-    DiskError, FetchId, FetchResult, OffloadBlockSpec, OffloadOptions, OffloadStats,
-    OffloadedBlock, TierInventory,
+    DiskError, DiskOptions, FetchId, FetchResult, OffloadBlockSpec, OffloadStats, OffloadedBlock,
+    TierInventory,
 };
 use crate::events::KvEvent;
-use crate::tier::Tier;
 
 /// Number of disk reader threads. A single reader would leave the disk idle between reads.
 const READER_THREADS: usize = 4;
@@ -37,7 +35,7 @@ pub(super) const STREAM_ID_BIT: u64 = 1 << 63;
 
 #[derive(Debug)]
 pub(super) struct StoreState {
-    pub(super) manager: OffloadManager,
+    pub(super) manager: DiskManager,
     pub(super) is_stopping: bool,
     running_threads: usize,
     thread_panicked: bool,
@@ -57,35 +55,24 @@ pub(super) struct SharedStore {
     write_ready: Condvar,
     /// Signaled when a write completes or a thread exits.
     progress: Condvar,
-    disk: Option<DiskTier>,
+    disk: DiskTier,
 }
 
-/// The host memory and disk tiers of one engine.
+/// The disk tier of one engine.
 #[derive(Debug)]
-pub struct OffloadStore {
+pub struct DiskStore {
     shared: Arc<SharedStore>,
     results: Receiver<FetchResult>,
     result_tx: Sender<FetchResult>,
 }
 
-impl OffloadStore {
-    /// Opens the store and recovers blocks persisted on disk. Returns `None` if offloading is
-    /// disabled.
-    pub fn open(
-        options: &OffloadOptions,
-        spec: OffloadBlockSpec,
-    ) -> Result<Option<Self>, DiskError> {
-        if options.is_disabled() {
-            return Ok(None);
-        }
-
-        let (disk, disk_slots) = match &options.disk {
-            Some(disk) => DiskTier::open(disk, &spec).map(|(disk, slots)| (Some(disk), slots))?,
-            None => (None, TierSlots::new(0)),
-        };
+impl DiskStore {
+    /// Opens the store and recovers the blocks persisted on disk.
+    pub fn open(options: &DiskOptions, spec: OffloadBlockSpec) -> Result<Self, DiskError> {
+        let (disk, disk_slots) = DiskTier::open(options, &spec)?;
 
         let state = StoreState {
-            manager: OffloadManager::new(spec, options.host_bytes, disk_slots),
+            manager: DiskManager::new(spec, disk_slots),
             is_stopping: false,
             running_threads: 0,
             thread_panicked: false,
@@ -109,10 +96,8 @@ impl OffloadStore {
             result_tx,
         };
 
-        if store.shared.disk.is_some() {
-            store.start_threads();
-        }
-        Ok(Some(store))
+        store.start_threads();
+        Ok(store)
     }
 
     /// Spawns the disk I/O threads. A spawn failure is only logged: fetches then time out, as with
@@ -149,9 +134,9 @@ impl OffloadStore {
         self.shared.lock().manager.record_access(chain);
     }
 
-    /// Returns whether a tier has the block, without updating its recency.
+    /// Returns whether the tier has the block, without updating its recency.
     pub fn contains(&self, hash: BlockHash) -> bool {
-        self.shared.lock().manager.tier_of(hash).is_some()
+        self.shared.lock().manager.contains(hash)
     }
 
     /// Feeds a prefill measurement to the cost model.
@@ -166,10 +151,10 @@ impl OffloadStore {
         self.shared.lock().manager.plan_fetch(chain, now)
     }
 
-    /// Starts a fetch. Each block yields one result from [`Self::poll_results`], unless the disk
-    /// hangs.
-    pub fn fetch(&self, fetch_id: FetchId, chain: &[BlockHash]) {
-        let ready = self.shared.lock().manager.fetch(fetch_id, 0, chain);
+    /// Starts a fetch whose result indices start at `first`. Each block yields one result from
+    /// [`Self::poll_results`], unless the disk hangs.
+    pub fn fetch(&self, fetch_id: FetchId, first: usize, chain: &[BlockHash]) {
+        let ready = self.shared.lock().manager.fetch(fetch_id, first, chain);
         for result in ready {
             // Cannot fail, because `self` owns the receiver.
             self.result_tx.send(result).ok();
@@ -182,17 +167,15 @@ impl OffloadStore {
         TierReader::new(Arc::clone(&self.shared))
     }
 
-    /// Ends a fetch and cancels its queued reads. `onboarded` lists the source tier of each block
+    /// Ends a fetch and cancels its queued reads. `num_onboarded` of its blocks were
     /// copied to the device. The caller must ignore late results.
-    pub fn finish_fetch(&self, fetch_id: FetchId, timed_out: bool, onboarded: &[Tier]) {
+    pub fn finish_fetch(&self, fetch_id: FetchId, timed_out: bool, num_onboarded: usize) {
         let mut state = self.shared.lock();
         state.manager.cancel_fetch(fetch_id);
         if timed_out {
             state.manager.record_timeout();
         }
-        onboarded
-            .iter()
-            .for_each(|tier| state.manager.record_fetched(*tier));
+        state.manager.record_fetched(num_onboarded);
     }
 
     /// Returns all available fetch results, waiting up to `timeout` for the first.
@@ -205,38 +188,17 @@ impl OffloadStore {
         first.into_iter().chain(self.results.try_iter()).collect()
     }
 
-    /// Feeds the time of one host-to-device block copy to the cost model.
-    pub fn record_copy(&self, tier: Tier, elapsed: Duration) {
-        if tier == Tier::Host {
-            let now = self.now();
-            let cost_model = &mut self.shared.lock().manager.cost_model;
-            cost_model.record_read(tier, self.shared.spec.block_bytes, elapsed, now);
-        }
-    }
-
     /// Returns whether a block evicted from the device should be passed to [`Self::offload`].
     pub fn should_offload(&self, hash: BlockHash) -> bool {
         let now = self.now();
         self.shared.lock().manager.should_offload(hash, now)
     }
 
-    /// Offloads a block without waiting. The block is dropped if no tier admits it.
+    /// Offloads a block without waiting. The block is dropped if the write queue is full.
     pub fn offload(&self, block: OffloadedBlock) {
         let now = self.now();
         self.shared.lock().manager.offload(Arc::new(block), now);
         self.shared.write_ready.notify_one();
-    }
-
-    /// Like [`Self::offload`], but waits for write queue capacity and calls `block` only if needed.
-    /// Returns `false` if `deadline` passes first.
-    pub fn offload_blocking(
-        &self,
-        hash: BlockHash,
-        deadline: Duration,
-        block: impl FnOnce() -> Option<OffloadedBlock>,
-    ) -> bool {
-        let timeout = deadline.saturating_sub(self.now());
-        self.writer().offload(hash, timeout, block)
     }
 
     /// Returns a write handle for use on other threads.
@@ -249,8 +211,8 @@ impl OffloadStore {
         self.shared.lock().manager.take_events()
     }
 
-    /// Lists the blocks on each tier.
-    pub fn inventory(&self) -> Vec<TierInventory> {
+    /// Lists the stored blocks.
+    pub fn inventory(&self) -> TierInventory {
         self.shared.lock().manager.inventory()
     }
 
@@ -269,27 +231,15 @@ impl OffloadStore {
             .map_or(true, |state| state.thread_panicked)
     }
 
-    /// Flushes host-only blocks to disk and shuts down. Blocks not written within `timeout` are
-    /// lost.
+    /// Finishes the queued writes and shuts down. Blocks not written within `timeout` are lost.
     pub fn close(self, timeout: Duration) {
-        let Some(disk) = &self.shared.disk else {
-            return;
-        };
         let deadline = self.now() + timeout;
-        loop {
-            let now = self.now();
-            let all_queued = self.shared.lock().manager.flush(now);
-            self.shared.write_ready.notify_one();
-            if all_queued || !self.shared.wait_for_write_capacity(deadline) {
-                break;
-            }
-        }
         let is_flushed = |state: &StoreState| state.manager.is_flushed();
         if !self.shared.wait_until(deadline, is_flushed) {
             let pending = self.stats().pending_writes;
             tracing::warn!(pending, "timed out flushing KV blocks to disk");
         }
-        if let Err(error) = disk.sync() {
+        if let Err(error) = self.shared.disk.sync() {
             tracing::warn!(%error, "failed to sync disk tier index");
         }
     }
@@ -300,7 +250,7 @@ impl OffloadStore {
     }
 }
 
-impl Drop for OffloadStore {
+impl Drop for DiskStore {
     fn drop(&mut self) {
         let mut state = self.shared.lock();
         state.is_stopping = true;
@@ -315,20 +265,20 @@ impl Drop for OffloadStore {
             .wait_until(deadline, |state| state.running_threads == 0)
         {
             tracing::warn!("disk tier I/O threads did not stop in time; detaching them");
-        } else if let Some(disk) = &self.shared.disk {
+        } else {
             // Unlock explicitly, because an exiting thread may briefly keep the lock file open.
-            disk.unlock();
+            self.shared.disk.unlock();
         }
     }
 }
 
-/// A thread-safe write handle to an engine's offload tiers.
+/// A thread-safe write handle to an engine's disk tier.
 #[derive(Debug, Clone)]
 pub struct TierWriter(Arc<SharedStore>);
 
 impl TierWriter {
-    /// Waits for write queue capacity, then offloads the result of `block` unless the tiers already
-    /// have `hash`. Returns `false` on timeout.
+    /// Waits for write queue capacity, then offloads the result of `block` unless the tier already
+    /// has `hash`. Returns `false` on timeout.
     pub fn offload(
         &self,
         hash: BlockHash,
@@ -391,12 +341,12 @@ impl SharedStore {
     }
 
     fn append_to_index(&self, records: &[IndexRecord]) {
-        let Some(disk) = self.disk.as_ref().filter(|_| !records.is_empty()) else {
+        if records.is_empty() {
             return;
-        };
+        }
         let count = self.lock().manager.disk_len();
         let live = || self.lock().manager.disk_entries();
-        if let Err(error) = disk.append(&self.spec, records, live, count) {
+        if let Err(error) = self.disk.append(&self.spec, records, live, count) {
             tracing::warn!(%error, "failed to write disk tier index; new blocks will not survive a restart");
             self.lock().manager.record_write_error();
         }
@@ -404,8 +354,6 @@ impl SharedStore {
 }
 
 fn read_loop(shared: &SharedStore, results: &Sender<FetchResult>) {
-    let Some(disk) = &shared.disk else { return };
-
     loop {
         let mut state = shared.lock();
         let job = loop {
@@ -422,7 +370,7 @@ fn read_loop(shared: &SharedStore, results: &Sender<FetchResult>) {
         };
         drop(state);
 
-        let read = match disk.read(job.entry.slot) {
+        let read = match shared.disk.read(job.entry.slot) {
             Ok(buffer) => decode_block(buffer, &shared.spec, job.hash, job.entry.checksum)
                 .ok_or(ReadError::Corrupt),
             Err(error) => {
@@ -446,8 +394,7 @@ fn read_loop(shared: &SharedStore, results: &Sender<FetchResult>) {
 }
 
 fn write_loop(shared: &SharedStore) {
-    let Some(disk) = &shared.disk else { return };
-    let mut buffer = AlignedBuffer::new(disk.slot_bytes());
+    let mut buffer = AlignedBuffer::new(shared.disk.slot_bytes());
 
     loop {
         let mut state = shared.lock();
@@ -468,7 +415,7 @@ fn write_loop(shared: &SharedStore) {
         };
         drop(state);
 
-        let written = execute_write(shared, disk, &job, &mut buffer);
+        let written = execute_write(shared, &job, &mut buffer);
 
         let mut state = shared.lock();
         let records = state.manager.complete_write(&job, shared.now(), written);
@@ -479,14 +426,9 @@ fn write_loop(shared: &SharedStore) {
 }
 
 /// Returns the block's checksum, or `None` on failure.
-fn execute_write(
-    shared: &SharedStore,
-    disk: &DiskTier,
-    job: &WriteJob,
-    buffer: &mut AlignedBuffer,
-) -> Option<u64> {
+fn execute_write(shared: &SharedStore, job: &WriteJob, buffer: &mut AlignedBuffer) -> Option<u64> {
     let checksum = encode_block(&job.block, &shared.spec, buffer)?;
-    match disk.write(job.slot, buffer) {
+    match shared.disk.write(job.slot, buffer) {
         Ok(()) => Some(checksum),
         Err(error) => {
             tracing::warn!(%error, "failed to write KV block to disk");

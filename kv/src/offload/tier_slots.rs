@@ -1,4 +1,4 @@
-//! Slot allocator for one offload tier, with LRU eviction.
+//! Slot allocator for the disk tier, with LRU eviction.
 //!
 //! Every block is admitted. A block is useless without its predecessors, so an admission filter that
 //! rejects single blocks also wastes the rest of their prompt.
@@ -150,10 +150,6 @@ impl TierSlots {
             let meta = self.metadata.get(*slot as usize)?;
             Some((meta.hash, meta.entry(*slot)))
         })
-    }
-
-    pub(super) fn hashes(&self) -> impl Iterator<Item = BlockHash> + '_ {
-        self.iter().map(|(hash, _)| hash)
     }
 
     /// Marks a block as most recently used. Touch a prompt's blocks from last to first, so that

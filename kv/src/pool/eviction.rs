@@ -77,6 +77,7 @@ impl BlockPool {
         let parent = block.parent.take();
         if let Some(hash) = hash {
             self.cached.remove(&hash);
+            self.detached.remove(&block_id);
             self.emit_removed(hash);
         }
         if let Some(parent) = parent {

@@ -3,7 +3,8 @@
 //! The pool manages block IDs only, not KV data, at O(log n) per block. A block has either one
 //! writer or any number of readers, and cache hits are verified against the parent and tokens. A
 //! sequence pins its whole prefix and only *leaves* (blocks with no cached child) are evicted, so a
-//! cached block's ancestors are always cached.
+//! cached block's ancestors are always cached. The exception is a *detached* block, whose prefix
+//! may be on another tier.
 //!
 //! Eviction is LRU with a frequency bonus, measured in *turnovers*: the time it takes to release as
 //! many blocks as the pool holds. A block with 1, 3 or 7 cache hits is treated as if it was last
@@ -78,6 +79,8 @@ pub struct BlockPool {
     tokens: Vec<TokenId>,
     free: Vec<BlockId>,
     cached: HashMap<BlockHash, BlockId, BuildFoldHasher>,
+    /// The parent hashes of detached blocks.
+    detached: HashMap<BlockId, BlockHash>,
     /// Unpinned leaves, in eviction order.
     evictable: BTreeSet<(u64, BlockId)>,
     counts: BlockCounts,
@@ -109,6 +112,7 @@ impl BlockPool {
             // The lowest block ID is allocated first.
             free: (0..blocks).rev().map(BlockId).collect(),
             cached: HashMap::default(),
+            detached: HashMap::new(),
             evictable: BTreeSet::new(),
             counts: BlockCounts {
                 free: blocks,
@@ -175,10 +179,8 @@ impl BlockPool {
 
     /// Returns a block's parent hash and tokens, or `None` if the block is not cached.
     pub fn content(&self, block_id: BlockId) -> Option<(Option<BlockHash>, &[TokenId])> {
-        let block = self.blocks.get(block_id.0 as usize)?;
-        block.hash?;
-        let parent = block.parent.and_then(|parent| self.hash_of(parent));
-        Some((parent, self.tokens_of(block_id)))
+        self.hash_of(block_id)?;
+        Some((self.parent_hash(block_id), self.tokens_of(block_id)))
     }
 
     /// Pins a cached block and counts a hit. Pin a block's parent before the block itself.
@@ -225,6 +227,35 @@ impl BlockPool {
         CommitOutcome::Stored
     }
 
+    /// Caches the written block `block_id` as an unpinned copy of a block that another pool evicted.
+    /// Its parent need not be cached, so only [`BlockPool::find_by_hash`] finds it. Frees `block_id`
+    /// and returns false if the hash is already cached.
+    pub fn commit_detached(&mut self, block_id: BlockId, block: &EvictedBlock) -> bool {
+        if block.tokens.len() != self.block_size || self.cached.contains_key(&block.hash) {
+            self.release(block_id);
+            return false;
+        }
+
+        self.detached
+            .extend(block.parent.map(|parent| (block_id, parent)));
+        let key = BlockKey {
+            hash: block.hash,
+            parent: None,
+            tokens: &block.tokens,
+        };
+        self.register(block_id, key);
+        self.touch(block_id);
+        true
+    }
+
+    /// Marks a cached block as just used, without counting a hit.
+    pub fn touch(&mut self, block_id: BlockId) {
+        self.unmark_evictable(block_id);
+        self.tick += 1;
+        self.blocks[block_id.0 as usize].last_used = self.tick;
+        self.mark_evictable(block_id);
+    }
+
     /// Releases one reference: frees an uncommitted block or unpins a cached one.
     pub fn release(&mut self, block_id: BlockId) {
         self.tick += 1;
@@ -251,14 +282,10 @@ impl BlockPool {
 
     /// Lists cached blocks as `(parent, hash)`, parents first.
     pub fn inventory(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
-        let cached = self.blocks.iter().filter(|block| block.hash.is_some());
-        let mut blocks: Vec<&Block> = cached.collect();
-        blocks.sort_by_key(|block| (block.depth, block.hash));
-        let entry = |block: &Block| {
-            let parent = block.parent.and_then(|parent| self.hash_of(parent));
-            Some((parent, block.hash?))
-        };
-        blocks.into_iter().filter_map(entry).collect()
+        let mut blocks = Vec::from_iter(self.cached.iter().map(|(hash, id)| (*hash, *id)));
+        blocks.sort_by_key(|(hash, id)| (self.blocks[id.0 as usize].depth, *hash));
+        let entry = |(hash, block_id)| (self.parent_hash(block_id), hash);
+        blocks.into_iter().map(entry).collect()
     }
 
     /// Drains the KV events emitted since the last call.
@@ -296,7 +323,7 @@ impl BlockPool {
         let offset = block_id.0 as usize * self.block_size;
         self.tokens[offset..offset + self.block_size].copy_from_slice(key.tokens);
         self.cached.insert(key.hash, block_id);
-        self.emit_stored(key.parent.and_then(|parent| self.hash_of(parent)), key.hash);
+        self.emit_stored(self.parent_hash(block_id), key.hash);
     }
 
     fn emit_stored(&mut self, parent: Option<BlockHash>, hash: BlockHash) {
@@ -315,7 +342,15 @@ impl BlockPool {
 
     fn matches_key(&self, block_id: BlockId, key: BlockKey<'_>) -> bool {
         self.blocks[block_id.0 as usize].parent == key.parent
+            && !self.detached.contains_key(&block_id)
             && self.tokens_of(block_id) == key.tokens
+    }
+
+    fn parent_hash(&self, block_id: BlockId) -> Option<BlockHash> {
+        match self.blocks[block_id.0 as usize].parent {
+            Some(parent) => self.hash_of(parent),
+            None => self.detached.get(&block_id).copied(),
+        }
     }
 
     fn hash_of(&self, block_id: BlockId) -> Option<BlockHash> {

@@ -25,7 +25,7 @@ pub trait KvCache {
     fn groups(&self) -> CacheGroups;
     /// Returns the cached blocks of the prefix of `tokens` and pins them against eviction. A block
     /// matches only if both its tokens and its entry in `hashes` do. `hashes` may end with a
-    /// checkpoint; see [`CacheGroups::append_checkpoint`].
+    /// checkpoint; see [`CacheGroups::append_checkpoint`]. This covers the host tier, but not the disk.
     fn pin_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId]) -> Vec<BlockId>;
     /// Releases pinned or reserved blocks, each exactly once and after all writes to it have ended.
     fn release_blocks(&mut self, block_ids: &[BlockId]);
@@ -58,8 +58,7 @@ pub trait KvCache {
     fn open_tiers(&mut self, options: &OffloadOptions) -> Result<(), DiskError>;
     /// Returns offloading statistics, or `None` if offloading is disabled.
     fn tier_stats(&self) -> Option<OffloadStats>;
-    /// Returns a reader for serving offloaded blocks to other workers, or `None` if no blocks are
-    /// stored outside [`KvCache::memory`].
+    /// Returns a reader for serving blocks on disk to other workers, or `None` without a disk tier.
     fn tier_reader(&self) -> Option<TierReader>;
     /// Flushes cached blocks to the disk tier within `timeout`, on graceful shutdown.
     fn close_tiers(&mut self, timeout: Duration);

@@ -1,4 +1,4 @@
-//! Onboards offloaded blocks (copies them from host memory or disk into the device pool) so that
+//! Onboards offloaded blocks (copies them from disk into the worker's pool) so that
 //! another worker, the consumer, can pull them, or ahead of a local request.
 //!
 //! The worker actor only reserves blocks. A blocking thread checks each block against the
@@ -13,7 +13,6 @@ use futures::{Stream, StreamExt, stream};
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::groups::is_sparse;
-use starling_kv::index::Tier;
 use starling_kv::offload::{BlockReadStream, OffloadedBlock};
 use starling_metrics::Metric;
 use starling_platform::thread::spawn_blocking;
@@ -157,14 +156,12 @@ fn copy_to_device(
 
     while copied < total {
         let block_id = reserved.block_ids()[batch_len];
-        let next = reader.next_block().and_then(|(tier, block)| {
-            job.write_block(job.first_block + copied, &block, block_id)?;
-            Some(tier)
-        });
-        let Some(tier) = next else { break };
+        let write = |block: Arc<_>| job.write_block(job.first_block + copied, &block, block_id);
+        if reader.next_block().and_then(write).is_none() {
+            break;
+        }
 
-        metrics::counter!(Metric::TransferOnboardedBlocks.name(), "outcome" => tier_label(tier))
-            .increment(1);
+        metrics::counter!(Metric::TransferOnboardedBlocks.name(), "outcome" => "disk").increment(1);
         batch_len += 1;
         copied += 1;
 
@@ -185,13 +182,5 @@ fn copy_to_device(
             total,
             "failed to onboard all blocks requested by a peer"
         );
-    }
-}
-
-const fn tier_label(tier: Tier) -> &'static str {
-    match tier {
-        Tier::Device => "device",
-        Tier::Host => "host",
-        Tier::Disk => "disk",
     }
 }

@@ -1,4 +1,4 @@
-//! Yields a cached prefix in order: first the blocks in the pool, then those in the offload tiers.
+//! Yields a cached prefix in order: first the blocks in memory, then those on disk.
 //! For a hybrid model, the checkpoint at the end of the prefix follows its blocks.
 
 use std::sync::Arc;

@@ -135,7 +135,7 @@ metrics! {
     KvTierErrors Counter "starling_kv_tier_errors_total" "KV blocks with read, write or checksum errors, by `worker` and `tier`."
     KvTierTimeouts Counter "starling_kv_tier_timeouts_total" "Sequences that timed out waiting for an offload tier and recomputed, by `worker`."
     KvTierSkippedBlocks Counter "starling_kv_tier_skipped_blocks_total" "Offloaded blocks not loaded because recomputing was faster or the disk stalled, by `worker` and `reason`."
-    TransferOnboardedBlocks Counter "starling_transfer_onboarded_blocks_total" "Offloaded KV blocks loaded for another worker, by `outcome` (the source tier, or `lost`)."
+    TransferOnboardedBlocks Counter "starling_transfer_onboarded_blocks_total" "KV blocks read from disk for another worker or a prefetch, by `outcome` (`disk` or `lost`)."
     TransferLeasesOpen Gauge "starling_transfer_leases_open" "Open KV transfers by `side` (`producer` or `consumer`)."
     TransferLeasesClosed Counter "starling_transfer_leases_closed_total" "Ended KV transfers by `side` and `outcome`."
     TransferPathFailures Counter "starling_transfer_path_failures_total" "Failures of a KV path, each followed by a fallback, by `transport`."

@@ -1,4 +1,4 @@
-//! Tests the offload store with real files and with fault injection.
+//! Tests the disk store with real files and with fault injection.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -11,6 +11,7 @@ use super::*;
 use crate::events::KvEvent;
 use crate::hash::block_hash;
 
+mod host_cache;
 mod reader;
 
 const BLOCK_SIZE: usize = 4;
@@ -63,32 +64,26 @@ fn block(from: u32, index: u32) -> OffloadedBlock {
     }
 }
 
-fn options(dir: &Path, host_blocks: u64, disk_blocks: u64) -> OffloadOptions {
-    let disk = (disk_blocks > 0).then(|| DiskOptions {
+fn options(dir: &Path, disk_blocks: u64) -> DiskOptions {
+    DiskOptions {
         dir: dir.to_owned(),
         bytes: disk_blocks * SLOT_BYTES,
         file: None,
-    });
-    OffloadOptions {
-        host_bytes: host_blocks * (BLOCK_BYTES + 4 * BLOCK_SIZE) as u64,
-        disk,
     }
 }
 
-fn open(options: &OffloadOptions) -> OffloadStore {
+fn open(options: &DiskOptions) -> DiskStore {
     open_with_spec(options, SPEC)
 }
 
 /// A dropped store whose threads are slow to stop keeps the directory locked until they have.
-fn open_with_spec(options: &OffloadOptions, spec: OffloadBlockSpec) -> OffloadStore {
-    let mut opened = Ok(None);
+fn open_with_spec(options: &DiskOptions, spec: OffloadBlockSpec) -> DiskStore {
+    let mut opened = Err(DiskError::InUse(options.dir.clone()));
     wait_until("the directory is unlocked", || {
-        opened = OffloadStore::open(options, spec);
+        opened = DiskStore::open(options, spec);
         !matches!(opened, Err(DiskError::InUse(_)))
     });
-    opened
-        .expect("open offload store")
-        .expect("offloading is enabled")
+    opened.expect("open offload store")
 }
 
 fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
@@ -100,7 +95,7 @@ fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
 }
 
 /// Offloads a chain tail first, in the block pool's eviction order.
-fn offload_chain(store: &OffloadStore, from: u32, count: u32) {
+fn offload_chain(store: &DiskStore, from: u32, count: u32) {
     for index in (0..count).rev() {
         let block = block(from, index);
         if store.should_offload(block.hash) {
@@ -109,7 +104,7 @@ fn offload_chain(store: &OffloadStore, from: u32, count: u32) {
     }
 }
 
-fn wait_idle(store: &OffloadStore) {
+fn wait_idle(store: &DiskStore) {
     wait_until("pending I/O completes", || {
         store.stats().pending_writes == 0 && store.stats().pending_reads == 0
     });
@@ -118,11 +113,11 @@ fn wait_idle(store: &OffloadStore) {
 
 /// Fetches a chain and waits for every result. Misses are `None`.
 fn fetch(
-    store: &OffloadStore,
+    store: &DiskStore,
     fetch_id: u64,
     chain: &[BlockHash],
 ) -> Vec<Option<Arc<OffloadedBlock>>> {
-    store.fetch(FetchId(fetch_id), chain);
+    store.fetch(FetchId(fetch_id), 0, chain);
     let mut found: HashMap<usize, Option<Arc<OffloadedBlock>>> = HashMap::new();
     wait_until("every block arrives or fails", || {
         let results = store.poll_results(Duration::from_millis(20)).into_iter();
@@ -146,17 +141,13 @@ fn assert_intact(found: &[Option<Arc<OffloadedBlock>>], from: u32) {
 }
 
 #[test]
-fn host_spills_to_disk_and_both_serve_fetches() {
+fn written_blocks_are_published_and_fetched() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let store = open(&options(dir.path(), 2, 8));
+    let store = open(&options(dir.path(), 8));
     offload_chain(&store, 0, 6);
     wait_idle(&store);
 
-    let stats = store.stats();
-    assert_eq!(
-        (stats.host.blocks, stats.disk.blocks, stats.host.evicted),
-        (2, 4, 4)
-    );
+    assert_eq!(store.stats().disk.blocks, 6);
 
     let hashes = chain(0, 6);
     assert_eq!(store.plan_fetch(&hashes).map(|plan| plan.blocks), Some(6));
@@ -180,29 +171,23 @@ fn host_spills_to_disk_and_both_serve_fetches() {
         }
     }
 
-    for (tier, stored) in store.inventory() {
-        let mut stored: Vec<BlockHash> = stored.into_iter().map(|(_, hash)| hash).collect();
-        let published = published.get_mut(&tier).expect("tier has events");
-        stored.sort_unstable();
-        published.sort_unstable();
-        assert_eq!(&stored, published, "{tier:?}");
-    }
+    let (tier, stored) = store.inventory();
+    let mut stored: Vec<BlockHash> = stored.into_iter().map(|(_, hash)| hash).collect();
+    let published = published.get_mut(&tier).expect("tier has events");
+    stored.sort_unstable();
+    published.sort_unstable();
+    assert_eq!(&stored, published);
 }
 
 #[test]
 fn disk_tier_persists_and_respects_capacity() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let store = open(&options(dir.path(), 3, 8));
+    let store = open(&options(dir.path(), 8));
     offload_chain(&store, 0, 6);
     store.close(TIMEOUT);
 
-    let store = open(&options(dir.path(), 0, 8));
-    let stored: usize = store
-        .inventory()
-        .iter()
-        .map(|(_, stored)| stored.len())
-        .sum();
-    assert_eq!(stored, 6, "close flushes host blocks to disk");
+    let store = open(&options(dir.path(), 8));
+    assert_eq!(store.inventory().1.len(), 6, "close finishes the writes");
     assert_intact(&fetch(&store, 1, &chain(0, 6)), 0);
 
     offload_chain(&store, 100, 6);
@@ -220,7 +205,7 @@ fn disk_tier_persists_and_respects_capacity() {
     assert_intact(&fetch(&store, 2, &chain(100, 6)), 100);
     drop(store);
 
-    let store = open(&options(dir.path(), 0, 2));
+    let store = open(&options(dir.path(), 2));
     assert_eq!(
         store.stats().disk.blocks,
         2,
@@ -237,28 +222,23 @@ fn disk_tier_persists_and_respects_capacity() {
 #[test]
 fn open_checks_lock_capacity_and_spec() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let settings = options(dir.path(), 0, 4);
+    let settings = options(dir.path(), 4);
     let store = open(&settings);
     offload_chain(&store, 0, 2);
     wait_idle(&store);
 
     assert!(matches!(
-        OffloadStore::open(&settings, SPEC),
+        DiskStore::open(&settings, SPEC),
         Err(DiskError::InUse(_))
     ));
     drop(store);
 
-    let small = options(dir.path(), 0, 0);
-    let small = OffloadOptions {
-        disk: Some(DiskOptions {
-            dir: dir.path().into(),
-            bytes: 100,
-            file: None,
-        }),
-        ..small
+    let small = DiskOptions {
+        bytes: 100,
+        ..settings.clone()
     };
     assert!(matches!(
-        OffloadStore::open(&small, SPEC),
+        DiskStore::open(&small, SPEC),
         Err(DiskError::TooSmall {
             slot_bytes: 8_192,
             ..
@@ -275,18 +255,12 @@ fn open_checks_lock_capacity_and_spec() {
         0,
         "blocks of another layout are discarded"
     );
-
-    assert!(
-        OffloadStore::open(&OffloadOptions::default(), SPEC)
-            .expect("open with offloading disabled")
-            .is_none()
-    );
 }
 
 #[test]
 fn full_tier_admits_a_whole_chain_over_frequently_used_blocks() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let store = open(&options(dir.path(), 0, 4));
+    let store = open(&options(dir.path(), 4));
     offload_chain(&store, 0, 4);
     wait_idle(&store);
     (0..5).for_each(|_| store.record_access(&chain(0, 4)));
@@ -298,7 +272,7 @@ fn full_tier_admits_a_whole_chain_over_frequently_used_blocks() {
 #[test]
 fn torn_index_and_corrupt_blocks_are_misses() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let settings = options(dir.path(), 0, 8);
+    let settings = options(dir.path(), 8);
     let store = open(&settings);
     offload_chain(&store, 0, 4);
     store.close(TIMEOUT);
@@ -424,20 +398,14 @@ impl BlockFile for FaultyFile {
     }
 }
 
-fn open_faulty(dir: &Path) -> (OffloadStore, Arc<FaultyFile>) {
+fn open_faulty(dir: &Path) -> (DiskStore, Arc<FaultyFile>) {
     let file = FaultyFile::new();
     let disk = DiskOptions {
         dir: dir.to_owned(),
         bytes: 64 * SLOT_BYTES,
         file: Some(file.clone()),
     };
-    (
-        open(&OffloadOptions {
-            host_bytes: 0,
-            disk: Some(disk),
-        }),
-        file,
-    )
+    (open(&disk), file)
 }
 
 #[test]
@@ -484,7 +452,7 @@ fn hung_disk_does_not_block_callers() {
 
     file.set(FaultMode::Hangs);
     assert!(store.plan_fetch(&hashes).is_some());
-    store.fetch(FetchId(1), &hashes);
+    store.fetch(FetchId(1), 0, &hashes);
     wait_until("readers hang", || store.stats().pending_reads == 8);
     // Queued reads also count as pending.
     wait_until("a read is in flight", || {
@@ -493,7 +461,7 @@ fn hung_disk_does_not_block_callers() {
     assert!(store.poll_results(Duration::from_millis(1)).is_empty());
 
     // A timeout cancels the queued reads. Only those in flight remain.
-    store.finish_fetch(FetchId(1), true, &[]);
+    store.finish_fetch(FetchId(1), true, 0);
     wait_until("the queue is empty", || store.stats().pending_reads <= 4);
 
     // Writes beyond the queue limit are dropped.
@@ -530,7 +498,7 @@ fn hung_disk_does_not_block_callers() {
     store.check_invariants();
 
     file.set(FaultMode::Hangs);
-    store.fetch(FetchId(3), &chain(500, 1));
+    store.fetch(FetchId(3), 0, &chain(500, 1));
     wait_until("readers hang", || store.stats().pending_reads > 0);
     // Closing and dropping the store must return despite the hung disk.
     store.close(Duration::from_millis(50));
@@ -540,7 +508,7 @@ fn hung_disk_does_not_block_callers() {
 #[test]
 fn index_log_is_compacted() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let settings = options(dir.path(), 0, 2);
+    let settings = options(dir.path(), 2);
     let store = open(&settings);
     for round in 0..1_100 {
         offload_chain(&store, round * 10, 2);

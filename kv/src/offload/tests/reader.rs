@@ -4,20 +4,10 @@ use super::*;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Verifies every block of the stream and returns the source tiers.
-fn read_to_end(stream: &mut BlockReadStream, from: u32) -> Vec<Tier> {
-    let mut tiers = Vec::new();
-    while let Some((tier, found)) = stream.next_block() {
-        assert_eq!(*found, block(from, tiers.len() as u32));
-        tiers.push(tier);
-    }
-    tiers
-}
-
 #[test]
-fn stream_reads_both_tiers_concurrently_with_engine_fetch() {
+fn stream_reads_concurrently_with_engine_fetch() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let store = open(&options(dir.path(), 4, 60));
+    let store = open(&options(dir.path(), 60));
     offload_chain(&store, 0, 40);
     wait_idle(&store);
 
@@ -36,29 +26,14 @@ fn stream_reads_both_tiers_concurrently_with_engine_fetch() {
 
     // This engine fetch and the stream are both numbered 1, but must not receive each other's
     // results.
-    let reader_thread = std::thread::spawn(move || (read_to_end(&mut stream, 0), stream));
+    let reader_thread = std::thread::spawn(move || (read_from(&mut stream, 0), stream));
     assert_intact(&fetch(&store, 1, &chain(0, 40)), 0);
-    let (source_tiers, stream) = reader_thread.join().expect("reader thread panicked");
-    assert_eq!((source_tiers.len(), stream.num_blocks()), (40, 40));
-    let host = source_tiers
-        .iter()
-        .filter(|tier| **tier == Tier::Host)
-        .count();
-    assert!(
-        (1..=4).contains(&host),
-        "the latest blocks should be on the host: {source_tiers:?}"
-    );
+    let (num_read, stream) = reader_thread.join().expect("reader thread panicked");
+    assert_eq!((num_read, stream.num_blocks()), (40, 40));
 
     let before = store.stats();
     drop(stream);
-    let stats = store.stats();
-    assert_eq!(
-        (
-            stats.fetched - before.fetched,
-            stats.host.fetched - before.host.fetched
-        ),
-        (40, host as u64)
-    );
+    assert_eq!(store.stats().disk.fetched - before.disk.fetched, 40);
 
     // Dropping a stream early must not leak pins.
     let mut partial = reader
@@ -127,7 +102,7 @@ fn stream_ends_at_unreadable_or_corrupt_block() {
 
 fn read_from(stream: &mut BlockReadStream, first: u32) -> u32 {
     let mut index = first;
-    while let Some((_, found)) = stream.next_block() {
+    while let Some(found) = stream.next_block() {
         assert_eq!(*found, block(0, index));
         index += 1;
     }
@@ -162,14 +137,13 @@ fn stream_times_out_on_hung_disk() {
     file.set(FaultMode::Healthy);
     wait_until("reads resume", || store.stats().pending_reads == 0);
     assert_eq!(
-        read_to_end(
+        read_from(
             &mut store
                 .reader()
                 .read(&chain(0, 8), READ_TIMEOUT)
                 .expect("chain is offloaded"),
             0
-        )
-        .len(),
+        ),
         8
     );
     wait_idle(&store);

@@ -9,7 +9,9 @@ use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
-use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierReader};
+use starling_kv::offload::{
+    DiskError, DiskStore, HostCache, OffloadOptions, OffloadStats, TierReader,
+};
 use starling_kv::pool::BlockId;
 use starling_kv_transport::EngineCache;
 use starling_protocol::load::EngineLoad;
@@ -30,6 +32,8 @@ use crate::structured_output::GrammarCache;
 
 mod offload;
 
+use offload::Offloader;
+
 /// An [`Engine`] that combines the scheduler and sampler with a [`Backend`].
 #[derive(Debug)]
 pub struct CoreEngine<B> {
@@ -41,7 +45,8 @@ pub struct CoreEngine<B> {
     sampling_states: HashMap<SequenceId, SamplingState>,
     /// With `None`, structured output requests are rejected.
     grammars: Option<Arc<GrammarCache>>,
-    offloader: offload::Offloader,
+    /// `None` if offloading is disabled.
+    offloader: Option<Offloader>,
 }
 
 impl<B: Backend> CoreEngine<B> {
@@ -53,7 +58,7 @@ impl<B: Backend> CoreEngine<B> {
             sampler: Sampler::default(),
             sampling_states: HashMap::new(),
             grammars: None,
-            offloader: offload::Offloader::default(),
+            offloader: None,
             memory: backend.memory(),
             backend,
             capabilities,
@@ -237,8 +242,7 @@ impl<B: Backend> Engine for CoreEngine<B> {
         let state = self.prepare_sampling(&mut request)?;
         self.scheduler.submit(&request)?;
         self.sampling_states.insert(request.id, state);
-        self.offloader
-            .record_access(self.scheduler.sequence(request.id));
+        self.record_access(request.id);
         Ok(())
     }
 
@@ -264,7 +268,7 @@ impl<B: Backend> Engine for CoreEngine<B> {
     }
 
     fn step(&mut self) -> Result<StepOutput, EngineError> {
-        if self.offloader.has_failed() {
+        if self.disk().is_some_and(DiskStore::has_failed) {
             return Err(EngineError::Step(
                 "a KV offloading thread panicked".to_owned(),
             ));
@@ -273,15 +277,22 @@ impl<B: Backend> Engine for CoreEngine<B> {
         self.discard_stale_evictions();
         self.poll_fetches(Duration::ZERO);
 
-        let scheduled = self.scheduler.schedule(&mut self.offloader);
+        let scheduled = match &mut self.offloader {
+            Some(offloader) => self.scheduler.schedule(offloader),
+            None => self.scheduler.schedule(&mut ()),
+        };
         self.offload_evicted();
-        self.offloader.start_fetches(&scheduled.fetches);
+        // A fetch from host memory ends at once, and its sequence runs in the next step.
+        let is_fetching = self.scheduler.num_fetching() > 0;
+        self.start_fetches(&scheduled.fetches);
 
         if scheduled.items.is_empty() {
-            let is_fetching = self.scheduler.num_fetching() > 0;
-            if is_fetching {
+            if self.scheduler.num_fetching() > 0 {
                 self.poll_fetches(offload::FETCH_POLL_TIMEOUT);
-            } else if !self.scheduler.is_idle() && self.scheduler.num_transfer_blocks() == 0 {
+            } else if !is_fetching
+                && !self.scheduler.is_idle()
+                && self.scheduler.num_transfer_blocks() == 0
+            {
                 // Sequences are pending and no KV transfer is holding blocks, so at least one
                 // should have been scheduled. This is a scheduler bug: fail the step so that the
                 // worker restarts instead of hanging.
@@ -299,10 +310,9 @@ impl<B: Backend> Engine for CoreEngine<B> {
 
         let mut errors = BTreeMap::new();
 
-        let started_at = self.offloader.now();
+        let started_at = self.disk().map_or(Duration::ZERO, DiskStore::now);
         let (sampled, simulated_time) = self.execute_model(&scheduled, &mut errors)?;
-        self.offloader
-            .record_step(&scheduled, started_at, simulated_time);
+        self.record_step(&scheduled, started_at, simulated_time);
 
         Ok(StepOutput {
             deltas: self.update_from_output(&scheduled, sampled),
@@ -329,10 +339,12 @@ impl<B: Backend> Engine for CoreEngine<B> {
     fn set_waker(&mut self, _waker: Waker) {}
 
     fn inventory(&self) -> CacheInventory {
-        let tiers = self.offloader.tiers.iter();
         CacheInventory {
             device: self.scheduler.pool().inventory(),
-            offloaded: tiers.flat_map(|tiers| tiers.inventory()).collect(),
+            offloaded: self
+                .host_cache()
+                .map(HostCache::inventory)
+                .unwrap_or_default(),
         }
     }
 
@@ -360,6 +372,7 @@ impl<B: Backend> KvCache for CoreEngine<B> {
     }
 
     fn pin_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId]) -> Vec<BlockId> {
+        self.onboard_prefix(hashes, tokens);
         self.scheduler.pin_prefix(hashes, tokens)
     }
 
@@ -408,8 +421,7 @@ impl<B: Backend> KvCache for CoreEngine<B> {
         })?;
         self.scheduler.migrate_in(&request, incoming)?;
         self.sampling_states.insert(request.id, state);
-        self.offloader
-            .record_access(self.scheduler.sequence(request.id));
+        self.record_access(request.id);
         Ok(())
     }
 
@@ -418,11 +430,11 @@ impl<B: Backend> KvCache for CoreEngine<B> {
     }
 
     fn tier_stats(&self) -> Option<OffloadStats> {
-        Some(self.offloader.tiers.as_ref()?.stats())
+        self.host_cache().map(HostCache::stats)
     }
 
     fn tier_reader(&self) -> Option<TierReader> {
-        Some(self.offloader.tiers.as_ref()?.reader())
+        self.disk().map(DiskStore::reader)
     }
 
     fn close_tiers(&mut self, timeout: Duration) {

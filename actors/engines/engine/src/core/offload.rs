@@ -1,166 +1,198 @@
-//! Offloads evicted KV blocks to host memory and disk (the offload tiers), and copies them back to
-//! device memory ("onboards" them) when the scheduler requests a fetch.
+//! Copies blocks between an in-process engine's memory and its [`HostCache`] and disk tier.
 //!
 //! An evicted block is copied out after scheduling and before the forward pass overwrites it. A
-//! fetched block is written to device memory only if a sequence still waits for it and its tokens
-//! and parent match. Steps never block on disk I/O, and every fetch has a deadline.
+//! block is copied back ("onboarded") only if its tokens and parent match. Steps never block on
+//! disk I/O, and every disk read has a deadline.
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use starling_ids::BlockHash;
+use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
-use starling_kv::index::Tier;
 use starling_kv::offload::{
-    DiskError, FetchId, FetchPlan, FetchResult, OffloadBlockSpec, OffloadOptions, OffloadStore,
-    OffloadedBlock,
+    DiskError, DiskStore, FetchId, FetchPlan, FetchResult, HostCache, OffloadBlockSpec,
+    OffloadOptions, OffloadedBlock,
 };
+use starling_kv_transport::Region;
 
 use super::CoreEngine;
-use crate::backend::Backend;
-use crate::scheduler::{FetchRequest, OffloadLookup, SchedulerOutput, Sequence};
+use crate::backend::{Backend, KvMemory};
+use crate::interface::SequenceId;
+use crate::kv_cache::KvCache;
+use crate::scheduler::{FetchRequest, OffloadLookup, OnboardTarget, SchedulerOutput};
 
-/// How long a step with nothing to compute waits for fetched blocks.
+/// How long a step with nothing to compute waits for blocks from disk.
 pub(super) const FETCH_POLL_TIMEOUT: Duration = Duration::from_millis(5);
 
-/// An engine's offload tiers and in-flight fetches.
-#[derive(Debug, Default)]
+/// An engine's offload tiers and in-flight disk reads.
+#[derive(Debug)]
 pub(super) struct Offloader {
-    pub(super) tiers: Option<OffloadStore>,
-    /// Per-block status of each fetch.
+    cache: HostCache,
+    /// The bytes of the cache's blocks.
+    host: KvMemory,
+    device: KvMemory,
+    /// Per-block status of each fetch that reads from disk.
     pending: HashMap<FetchId, Vec<FetchStatus>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FetchStatus {
     Pending,
-    /// Copied from this tier to device memory.
-    Loaded(Tier),
+    FromHost,
+    FromDisk,
     Failed,
+}
+
+impl FetchStatus {
+    fn is_loaded(self) -> bool {
+        matches!(self, Self::FromHost | Self::FromDisk)
+    }
 }
 
 impl OffloadLookup for Offloader {
     fn plan_fetch(&mut self, chain: &[BlockHash]) -> Option<FetchPlan> {
-        self.tiers.as_ref()?.plan_fetch(chain)
+        self.cache.num_lookups += chain.len() as u64;
+        let disk = self.cache.disk.as_ref();
+        let now = disk.map_or(Duration::ZERO, DiskStore::now);
+        self.cache
+            .plan_fetch(chain, now, |rest| disk?.plan_fetch(rest))
     }
 }
 
 impl Offloader {
-    /// Records an access to each of a new sequence's blocks.
-    pub(super) fn record_access(&self, sequence: Option<&Sequence>) {
-        if let (Some(tiers), Some(sequence)) = (&self.tiers, sequence) {
-            tiers.record_access(sequence.hashes());
+    /// Copies the host block with `hash` to `target`. Returns `None` if it is missing or mismatched.
+    fn load_from_host(&mut self, hash: BlockHash, target: OnboardTarget<'_>) -> Option<()> {
+        let block_id = self.cache.pool().find_by_hash(hash)?;
+        if self.cache.pool().content(block_id)? != (target.parent, target.tokens) {
+            return None;
         }
+
+        let started_at = Instant::now();
+        let bytes = self.host.read_block(block_id)?;
+        let is_written = self.device.write_block(target.block_id, &bytes);
+        is_written.then(|| self.cache.record_load(1, 1, started_at.elapsed()))
     }
 
-    /// Returns the current time on the offload store's clock, or zero if offloading is disabled.
-    pub(super) fn now(&self) -> Duration {
-        self.tiers
+    /// Records a block from disk, and writes it to `target` unless it is missing, mismatched or no
+    /// longer needed. Returns true if its fetch can end.
+    fn load_from_disk(&mut self, fetched: &FetchResult, target: Option<OnboardTarget<'_>>) -> bool {
+        let Some(statuses) = self.pending.get_mut(&fetched.fetch_id) else {
+            return false;
+        };
+        statuses[fetched.index] = match (&fetched.block, target) {
+            (Some(block), Some(target))
+                if (block.parent, &*block.tokens) == (target.parent, target.tokens)
+                    && self.device.write_block(target.block_id, &block.bytes) =>
+            {
+                FetchStatus::FromDisk
+            }
+            _ => FetchStatus::Failed,
+        };
+
+        // Only a contiguous prefix is usable, so do not wait for blocks after a failed one.
+        statuses.iter().find(|status| !status.is_loaded()) != Some(&FetchStatus::Pending)
+    }
+
+    /// Ends a fetch from disk and returns the number of leading blocks loaded.
+    fn finish_fetch(&mut self, fetch_id: FetchId, timed_out: bool) -> usize {
+        let statuses = self.pending.remove(&fetch_id).unwrap_or_default();
+        let loaded = statuses.iter().take_while(|status| status.is_loaded());
+        if let Some(disk) = &self.cache.disk {
+            let from_disk = loaded
+                .clone()
+                .filter(|status| **status == FetchStatus::FromDisk);
+            disk.finish_fetch(fetch_id, timed_out, from_disk.count());
+        }
+        loaded.count()
+    }
+}
+
+impl<B: Backend> CoreEngine<B> {
+    pub(super) fn host_cache(&self) -> Option<&HostCache> {
+        Some(&self.offloader.as_ref()?.cache)
+    }
+
+    pub(super) fn disk(&self) -> Option<&DiskStore> {
+        self.host_cache()?.disk.as_ref()
+    }
+
+    /// Opens the offload tiers. If the disk is unusable, returns the error and keeps the host tier.
+    pub(super) fn open_offload_tiers(&mut self, options: &OffloadOptions) -> Result<(), DiskError> {
+        let (Some(device), Some(layout_digest)) = (self.memory(), self.capabilities.layout_digest)
+        else {
+            return Ok(());
+        };
+
+        let card = &self.capabilities.card;
+        let block_bytes = device.block_bytes;
+        let spec = OffloadBlockSpec {
+            block_bytes: block_bytes as usize,
+            block_size: card.block_size as usize,
+            layout_digest,
+            seed: card.hash_seed,
+        };
+        let (disk, result) = match options
+            .disk
             .as_ref()
-            .map_or(Duration::ZERO, OffloadStore::now)
+            .map(|disk| DiskStore::open(disk, spec))
+        {
+            Some(Err(error)) => (None, Err(error)),
+            opened => (opened.and_then(Result::ok), Ok(())),
+        };
+        if options.host_bytes == 0 && disk.is_none() {
+            return result;
+        }
+
+        // The kernel backs a page only once a block is written to it.
+        match Region::private(options.host_bytes as usize) {
+            Ok(region) => {
+                self.scheduler.pool_mut().track_evictions();
+                self.offloader = Some(Offloader {
+                    cache: HostCache::new(options.host_bytes, block_bytes, self.groups(), disk),
+                    host: KvMemory {
+                        region,
+                        block_bytes,
+                    },
+                    device,
+                    pending: HashMap::new(),
+                });
+            }
+            Err(error) => {
+                tracing::error!(%error, "cannot allocate the host tier, so offloading is off; lower --kv-host-size");
+            }
+        }
+        result
     }
 
-    pub(super) fn start_fetches(&mut self, fetches: &[FetchRequest]) {
-        let Some(tiers) = &self.tiers else { return };
-        for fetch in fetches {
-            let statuses = vec![FetchStatus::Pending; fetch.chain.len()];
-            self.pending.insert(fetch.fetch_id, statuses);
-            tiers.fetch(fetch.fetch_id, &fetch.chain);
+    /// Records an access to each of a new sequence's blocks.
+    pub(super) fn record_access(&mut self, id: SequenceId) {
+        if let (Some(offloader), Some(sequence)) =
+            (&mut self.offloader, self.scheduler.sequence(id))
+        {
+            offloader.cache.record_access(sequence.hashes());
         }
     }
 
-    /// Updates the estimated prefill time per token, which decides whether fetching a block is
-    /// faster than recomputing it. Steps dominated by decode are ignored.
+    /// Updates the estimated prefill time per token, which decides whether reading a block from disk
+    /// is faster than recomputing it. Steps dominated by decode are ignored.
     pub(super) fn record_step(
         &self,
         scheduled: &SchedulerOutput,
         started_at: Duration,
         simulated_time: Duration,
     ) {
-        let Some(tiers) = &self.tiers else { return };
+        let Some(disk) = self.disk() else { return };
         let chunk_sizes = scheduled.items.iter().map(|item| item.num_tokens);
         let total_tokens: usize = chunk_sizes.clone().sum();
         let prefill_tokens: usize = chunk_sizes.filter(|count| *count > 1).sum();
         if 2 * prefill_tokens > total_tokens {
             let elapsed = if simulated_time.is_zero() {
-                tiers.now().saturating_sub(started_at)
+                disk.now().saturating_sub(started_at)
             } else {
                 simulated_time
             };
-            tiers.record_prefill(total_tokens, elapsed);
+            disk.record_prefill(total_tokens, elapsed);
         }
-    }
-
-    pub(super) fn has_failed(&self) -> bool {
-        self.tiers.as_ref().is_some_and(OffloadStore::has_failed)
-    }
-
-    /// Records one block's status. Returns true if the fetch can end: every block is loaded, or
-    /// every block before the first failed one is.
-    fn record_status(&mut self, fetch_id: FetchId, index: usize, status: FetchStatus) -> bool {
-        let Some(blocks) = self.pending.get_mut(&fetch_id) else {
-            return false;
-        };
-        if let Some(block) = blocks.get_mut(index) {
-            *block = status;
-        }
-        // Only a contiguous prefix is usable, so do not wait for blocks after a failed one.
-        blocks
-            .iter()
-            .find(|block| !matches!(block, FetchStatus::Loaded(_)))
-            .is_none_or(|block| *block == FetchStatus::Failed)
-    }
-
-    /// Ends a fetch and returns the number of leading blocks loaded.
-    fn finish_fetch(&mut self, fetch_id: FetchId, timed_out: bool) -> usize {
-        let blocks = self.pending.remove(&fetch_id).unwrap_or_default();
-        let tier = |block: &FetchStatus| match block {
-            FetchStatus::Loaded(tier) => Some(*tier),
-            _ => None,
-        };
-        let source_tiers: Vec<Tier> = blocks.iter().map_while(tier).collect();
-        if let Some(tiers) = &self.tiers {
-            tiers.finish_fetch(fetch_id, timed_out, &source_tiers);
-        }
-        source_tiers.len()
-    }
-}
-
-impl<B: Backend> CoreEngine<B> {
-    /// Opens the offload tiers. If the disk is unusable, returns the error and keeps the host tier.
-    pub(super) fn open_offload_tiers(&mut self, options: &OffloadOptions) -> Result<(), DiskError> {
-        let (Some(memory), Some(layout_digest)) = (&self.memory, self.capabilities.layout_digest)
-        else {
-            return Ok(());
-        };
-
-        let card = &self.capabilities.card;
-        let spec = OffloadBlockSpec {
-            block_bytes: memory.block_bytes as usize,
-            block_size: card.block_size as usize,
-            layout_digest,
-            seed: card.hash_seed,
-        };
-
-        let (opened, result) = match OffloadStore::open(options, spec) {
-            Ok(tiers) => (tiers, Ok(())),
-            Err(error) => {
-                let host = OffloadOptions {
-                    host_bytes: options.host_bytes,
-                    disk: None,
-                };
-                (OffloadStore::open(&host, spec).ok().flatten(), Err(error))
-            }
-        };
-
-        if opened.is_some() {
-            self.scheduler.pool_mut().track_evictions();
-        }
-        self.offloader = Offloader {
-            tiers: opened,
-            pending: HashMap::new(),
-        };
-        result
     }
 
     /// Forgets blocks that were evicted before this step but not offloaded then. Their memory may
@@ -172,14 +204,26 @@ impl<B: Backend> CoreEngine<B> {
     /// Offloads the blocks evicted since the last call. Must run after every allocation, before the
     /// allocated blocks are written.
     pub(super) fn offload_evicted(&mut self) {
-        let (Some(tiers), Some(memory)) = (&self.offloader.tiers, &self.memory) else {
+        let Some(Offloader {
+            cache,
+            host,
+            device,
+            ..
+        }) = &mut self.offloader
+        else {
             return;
         };
         for evicted in self.scheduler.pool_mut().take_evicted() {
-            if tiers.should_offload(evicted.hash)
-                && let Some(bytes) = memory.read_block(evicted.block_id)
+            let read = || device.read_block(evicted.block_id);
+            cache.offload(&evicted, |block_id| {
+                read().is_some_and(|bytes| host.write_block(block_id, &bytes))
+            });
+
+            if let Some(disk) = &cache.disk
+                && disk.should_offload(evicted.hash)
+                && let Some(bytes) = read()
             {
-                tiers.offload(OffloadedBlock {
+                disk.offload(OffloadedBlock {
                     hash: evicted.hash,
                     parent: evicted.parent,
                     tokens: evicted.tokens,
@@ -189,103 +233,151 @@ impl<B: Backend> CoreEngine<B> {
         }
     }
 
-    /// Onboards fetched blocks, waiting up to `timeout` for the first. Ends canceled and expired
-    /// fetches.
-    pub(super) fn poll_fetches(&mut self, timeout: Duration) {
-        for fetch_id in self.scheduler.take_canceled_fetches() {
-            self.offloader.finish_fetch(fetch_id, false);
-        }
-
-        let Some(tiers) = &self.offloader.tiers else {
+    /// Onboards the leading blocks of each fetch from host memory, and starts reading the others.
+    pub(super) fn start_fetches(&mut self, fetches: &[FetchRequest]) {
+        let Some(offloader) = &mut self.offloader else {
             return;
         };
-
-        for fetched in tiers.poll_results(timeout) {
-            let fetch_id = fetched.fetch_id;
-            let index = fetched.index;
-            let status = if self.onboard_block(&fetched) {
-                FetchStatus::Loaded(fetched.tier)
-            } else {
-                FetchStatus::Failed
+        for FetchRequest { fetch_id, chain } in fetches {
+            let load = |(index, hash): (usize, &BlockHash)| {
+                offloader.load_from_host(*hash, self.scheduler.onboard_target(*fetch_id, index)?)
             };
-            if self.offloader.record_status(fetch_id, index, status) {
-                let blocks = self.offloader.finish_fetch(fetch_id, false);
+            let num_loaded = chain.iter().enumerate().map_while(load).count();
+
+            match &offloader.cache.disk {
+                Some(disk) if num_loaded < chain.len() => {
+                    let mut statuses = vec![FetchStatus::FromHost; num_loaded];
+                    statuses.resize(chain.len(), FetchStatus::Pending);
+                    offloader.pending.insert(*fetch_id, statuses);
+                    disk.fetch(*fetch_id, num_loaded, &chain[num_loaded..]);
+                }
+                _ => self.scheduler.complete_fetch(*fetch_id, num_loaded),
+            }
+        }
+    }
+
+    /// Onboards blocks from disk, waiting up to `timeout` for the first. Ends canceled and expired
+    /// fetches.
+    pub(super) fn poll_fetches(&mut self, timeout: Duration) {
+        let Some(offloader) = &mut self.offloader else {
+            return;
+        };
+        for fetch_id in self.scheduler.take_canceled_fetches() {
+            offloader.finish_fetch(fetch_id, false);
+        }
+
+        let Some(disk) = &offloader.cache.disk else {
+            return;
+        };
+        let results = disk.poll_results(timeout);
+        let now = disk.now();
+
+        for fetched in results {
+            let fetch_id = fetched.fetch_id;
+            let target = self.scheduler.onboard_target(fetch_id, fetched.index);
+            if offloader.load_from_disk(&fetched, target) {
+                let blocks = offloader.finish_fetch(fetch_id, false);
                 self.scheduler.complete_fetch(fetch_id, blocks);
             }
         }
 
-        for fetch_id in self.scheduler.expired_fetches(self.offloader.now()) {
-            let blocks = self.offloader.finish_fetch(fetch_id, true);
+        for fetch_id in self.scheduler.expired_fetches(now) {
+            let blocks = offloader.finish_fetch(fetch_id, true);
             tracing::debug!(
                 blocks,
-                "offload tier fetch timed out; recomputing the remaining blocks"
+                "disk tier fetch timed out; recomputing the remaining blocks"
             );
             self.scheduler.complete_fetch(fetch_id, blocks);
         }
     }
 
-    /// Writes a fetched block to device memory. Returns false if the block is missing, mismatched
-    /// or no longer needed.
-    fn onboard_block(&mut self, fetched: &FetchResult) -> bool {
-        let (Some(block), Some(memory)) = (&fetched.block, &self.memory) else {
-            return false;
+    /// Extends the prefix of `tokens` that the device has with the blocks in host memory, because
+    /// transfers read only device memory.
+    pub(super) fn onboard_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId]) {
+        let Some(offloader) = &mut self.offloader else {
+            return;
         };
-        let Some(target) = self
+        let first = self.scheduler.pool().match_prefix(hashes, tokens).len();
+        let num_cached = offloader.cache.count_cached(&hashes[first..]);
+        if num_cached == 0 {
+            return;
+        }
+
+        // Keep the prefix from being evicted, on either tier, by the reservation.
+        offloader.cache.record_access(hashes);
+        let pinned = self.scheduler.pin_prefix(hashes, tokens);
+        let pool = self.scheduler.pool();
+        let block_size = pool.block_size();
+        let room = self
             .scheduler
-            .onboard_target(fetched.fetch_id, fetched.index)
-        else {
-            return false;
+            .transfer_capacity()
+            .min(pool.available() as usize);
+        let block_ids = self.reserve(num_cached.min(room)).unwrap_or_default();
+
+        let load = |(index, block_id): (usize, &_)| {
+            let target = OnboardTarget {
+                block_id: *block_id,
+                parent: hashes[..index].last().copied(),
+                tokens: tokens.get(index * block_size..(index + 1) * block_size)?,
+            };
+            self.offloader
+                .as_mut()?
+                .load_from_host(hashes[index], target)
         };
-        if block.parent != target.parent || *block.tokens != *target.tokens {
-            return false;
-        }
-        let started_at = self.offloader.now();
-        let written = memory.write_block(target.block_id, &block.bytes);
-        if written && let Some(tiers) = &self.offloader.tiers {
-            tiers.record_copy(fetched.tier, tiers.now().saturating_sub(started_at));
-        }
-        written
+        let num_loaded = (first..).zip(&block_ids).map_while(load).count();
+
+        let (loaded, unused) = block_ids.split_at(num_loaded);
+        self.scheduler
+            .commit_hashed_blocks(hashes, tokens, first, loaded);
+        self.scheduler.release_blocks(unused);
+        self.scheduler.release_blocks(&pinned);
     }
 
     /// Drains the KV events of all tiers.
     pub(super) fn collect_events(&mut self) -> Vec<KvEvent> {
         let mut events = self.scheduler.pool_mut().take_events();
-        if let Some(tiers) = &self.offloader.tiers {
-            events.extend(tiers.take_events());
+        if let Some(offloader) = &mut self.offloader {
+            events.extend(offloader.cache.take_events());
         }
         events
     }
 
-    /// Flushes device and host blocks to disk, parents first, until the timeout expires or the disk
-    /// is full.
+    /// Writes the blocks that the disk lacks, until the timeout expires. Device blocks come last, so
+    /// that a small disk keeps them.
     pub(super) fn close_offload_tiers(&mut self, timeout: Duration) {
-        let Some(tiers) = self.offloader.tiers.take() else {
+        let Some(mut offloader) = self.offloader.take() else {
+            return;
+        };
+        let Some(disk) = offloader.cache.disk.take() else {
             return;
         };
 
-        let deadline = tiers.now() + timeout;
-        let disk_capacity = tiers.stats().disk.max_blocks as usize;
-        let pool = self.scheduler.pool();
+        let deadline = disk.now() + timeout;
+        let remaining = || deadline.saturating_sub(disk.now());
+        let disk_capacity = disk.stats().disk.max_blocks as usize;
 
-        for (parent, hash) in pool.inventory().into_iter().take(disk_capacity) {
-            let block = || {
-                let block_id = pool.find_by_hash(hash)?;
-                let (_, tokens) = pool.content(block_id)?;
-                let bytes = self.memory.as_ref()?.read_block(block_id)?.into();
-                Some(OffloadedBlock {
-                    hash,
-                    parent,
-                    tokens: tokens.into(),
-                    bytes,
-                })
-            };
-            if !tiers.offload_blocking(hash, deadline, block) {
-                break;
+        for (pool, memory) in [
+            (offloader.cache.pool(), &offloader.host),
+            (self.scheduler.pool(), &offloader.device),
+        ] {
+            for (parent, hash) in pool.inventory().into_iter().take(disk_capacity) {
+                let block = || {
+                    let block_id = pool.find_by_hash(hash)?;
+                    Some(OffloadedBlock {
+                        hash,
+                        parent,
+                        tokens: pool.content(block_id)?.1.into(),
+                        bytes: memory.read_block(block_id)?.into(),
+                    })
+                };
+                if !disk.writer().offload(hash, remaining(), block) {
+                    break;
+                }
             }
         }
 
-        let remaining = deadline.saturating_sub(tiers.now());
-        tiers.close(remaining);
+        let remaining = remaining();
+        disk.close(remaining);
     }
 }
 

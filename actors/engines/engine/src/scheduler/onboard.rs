@@ -16,8 +16,8 @@ use super::{Scheduler, SchedulerOutput};
 
 /// The scheduler's view of the offload tiers.
 pub trait OffloadLookup {
-    /// Given the hashes of consecutive prompt blocks, returns how many leading ones are faster to
-    /// fetch than to recompute, and the fetch deadline.
+    /// Given the hashes of consecutive prompt blocks, returns how many leading ones to fetch
+    /// instead of recomputing them, and the fetch deadline.
     fn plan_fetch(&mut self, chain: &[BlockHash]) -> Option<FetchPlan>;
 }
 

@@ -51,8 +51,19 @@ impl Scheduler {
         first: usize,
         block_ids: &[BlockId],
     ) {
+        let hashes = block_hashes(seed, tokens, self.pool.block_size());
+        self.commit_hashed_blocks(&hashes, tokens, first, block_ids);
+    }
+
+    /// Like [`Scheduler::commit_blocks`], given the block hashes of `tokens`.
+    pub(crate) fn commit_hashed_blocks(
+        &mut self,
+        hashes: &[BlockHash],
+        tokens: &[TokenId],
+        first: usize,
+        block_ids: &[BlockId],
+    ) {
         let block_size = self.pool.block_size();
-        let hashes = block_hashes(seed, tokens, block_size);
         let mut pinned = self
             .pool
             .match_prefix(hashes.get(..first).unwrap_or_default(), tokens);
@@ -90,7 +101,8 @@ impl Scheduler {
         self.num_transfer_blocks
     }
 
-    fn transfer_capacity(&self) -> usize {
+    /// Returns how many more blocks transfers may hold.
+    pub(crate) fn transfer_capacity(&self) -> usize {
         (self.limits.kv_blocks as usize / 2).saturating_sub(self.num_transfer_blocks)
     }
 }

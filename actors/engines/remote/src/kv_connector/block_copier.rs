@@ -9,18 +9,12 @@ use std::sync::Arc;
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_ids::BlockHash;
 use starling_kv::groups::CacheGroups;
+use starling_kv::offload::BlockLabel;
 use starling_kv_direct::{CopyKind, DirectError, HostBlock, HostCopy, HostPath};
 use starling_kv_transport::{EngineCache, Segment, TRAILER_BYTES, TRAILER_CHECKSUM, page_checksum};
 
 /// Little-endian: hash (16 bytes), parent (16), checksum (8), whether there is a parent (1).
 type Trailer = [u8; TRAILER_BYTES as usize];
-
-/// Says which block the bytes of a host block belong to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct BlockLabel {
-    pub(super) hash: BlockHash,
-    pub(super) parent: Option<BlockHash>,
-}
 
 /// The engine's side of a copy.
 #[derive(Debug, Clone)]

@@ -8,19 +8,20 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-use starling_engine::backend::BlockId;
+use starling_engine::backend::{BlockId, KvMemory};
 use starling_engine::{BlockSink, DisaggPhase, EngineError, SequenceId, SequenceRequest, Waker};
-use starling_kv::offload::OffloadStore;
+use starling_kv::groups::CacheGroups;
+use starling_kv::offload::{DiskStore, HostCache};
 use starling_kv_direct::{CopyKind, DirectError};
 use starling_kv_transport::{EngineCache, HeldBlocks};
 use starling_metrics::Metric;
 
-use super::block_copier::{BlockCopier, BlockMapping, EnginePart};
+use super::block_copier::{BlockCopier, BlockMapping, EnginePart, read_label, read_verified};
 use super::block_table::{BlockTable, SequenceBlock};
 use super::connection::{Job, JobKind};
 use super::copy_thread::CopyThread;
 use super::copy_watchdog::CopyWatchdog;
-use super::host_cache::HostCache;
+use super::disk_writer::DiskWriter;
 
 /// Time limit for reading a load's blocks: a base and an allowance per block. Both are less than the
 /// connector's, so that a slow disk does not end the session.
@@ -86,6 +87,9 @@ enum CopyResult {
 
 pub(super) struct BlockManager {
     pub(super) cache: HostCache,
+    /// The bytes of the cache's blocks.
+    pub(super) memory: KvMemory,
+    disk_writer: Option<DiskWriter>,
     sequences: HashMap<SequenceId, SequenceState>,
     watchdog: Option<CopyWatchdog>,
     /// Completes the copies for which a request waits.
@@ -95,9 +99,21 @@ pub(super) struct BlockManager {
 }
 
 impl BlockManager {
-    pub(super) fn start(cache: HostCache, waker: &Waker) -> io::Result<Self> {
+    pub(super) fn start(
+        memory: KvMemory,
+        groups: CacheGroups,
+        disk: Option<DiskStore>,
+        waker: &Waker,
+    ) -> io::Result<Self> {
+        let cache = HostCache::new(memory.region.len() as u64, memory.block_bytes, groups, disk);
+        let num_blocks = cache.pool().available() as usize;
+        let start_writer =
+            |disk: &DiskStore| DiskWriter::start(memory.clone(), disk.writer(), num_blocks);
+
         Ok(Self {
+            disk_writer: cache.disk.as_ref().map(start_writer).transpose()?,
             cache,
+            memory,
             sequences: HashMap::new(),
             watchdog: None,
             foreground: CopyThread::start("kv-hand-off", waker.clone())?,
@@ -289,7 +305,7 @@ impl BlockManager {
         let threads = [&self.foreground, &self.background, &self.disk_reads];
         let disk = self.cache.disk.as_ref();
         if threads.into_iter().any(CopyThread::has_panicked)
-            || disk.is_some_and(OffloadStore::has_failed)
+            || disk.is_some_and(DiskStore::has_failed)
         {
             return Err(EngineError::Step("a KV copy thread panicked".to_owned()));
         }
@@ -314,8 +330,10 @@ impl BlockManager {
             sequence.table.release(&mut self.cache);
         }
 
+        self.queue_disk_writes();
+
         // Loads do not hash host memory, so the engine would compute with the wrong bytes.
-        if self.cache.find_corrupt_block().is_some() {
+        if self.find_corrupt_block().is_some() {
             metrics::counter!(Metric::KvConnectorCopyFailures.name(), "kind" => "corrupt")
                 .increment(1);
             let message = "the host cache is corrupt; check this machine's memory";
@@ -324,6 +342,35 @@ impl BlockManager {
 
         self.check_progress(now)?;
         Ok(has_results)
+    }
+
+    /// Finishes the pending disk writes, for at most `timeout`.
+    pub(super) fn close_disk_tier(&mut self, timeout: Duration) {
+        self.queue_disk_writes();
+        if let (Some(disk), Some(writer)) = (self.cache.disk.take(), self.disk_writer.take()) {
+            let deadline = disk.now() + timeout;
+            writer.finish(timeout);
+            let remaining = deadline.saturating_sub(disk.now());
+            disk.close(remaining);
+        }
+    }
+
+    fn queue_disk_writes(&mut self) {
+        if let Some(writer) = &self.disk_writer {
+            for write in self.cache.take_disk_writes() {
+                writer.queue(write);
+            }
+        }
+    }
+
+    /// Rechecks a block that the disk writer skipped. Nothing writes to a block while it is cached.
+    fn find_corrupt_block(&self) -> Option<BlockId> {
+        let mut skipped = self.disk_writer.as_ref()?.skipped.try_iter();
+        let block_id = skipped.find(|id| self.cache.pool().content(*id).is_some())?;
+
+        let label = read_label(&self.memory, block_id)?;
+        let bytes = read_verified(&self.memory, block_id, label);
+        bytes.is_none().then_some(block_id)
     }
 
     /// Keeps the engine from timing out jobs that wait for their turn. Fails if a copy is stuck,
@@ -430,7 +477,7 @@ impl BlockManager {
         let hashes: Vec<_> = missing.iter().map(|block| block.label.hash).collect();
         let num_blocks = u32::try_from(load.request.blocks.len()).unwrap_or(u32::MAX);
         let timeout = DISK_READ_TIMEOUT + DISK_READ_TIME_PER_BLOCK * num_blocks;
-        let reader = self.cache.disk.as_ref().map(OffloadStore::reader);
+        let reader = self.cache.disk.as_ref().map(DiskStore::reader);
         let Some(mut stream) = reader.and_then(|reader| reader.read(&hashes, timeout)) else {
             return self.start_load(id, sequence, load, load_blocks);
         };
@@ -441,7 +488,7 @@ impl BlockManager {
         self.disk_reads.submit(move || {
             let host = &load.connection.copier.host;
             let read_block = |block_id: &BlockId| {
-                let (_, block) = stream.next_block()?;
+                let block = stream.next_block()?;
                 host.region.write(host.offset(*block_id), &block.bytes)
             };
             let num_read = block_ids.iter().map_while(read_block).count();

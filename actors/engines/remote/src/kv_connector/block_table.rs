@@ -4,13 +4,13 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::ops::Range;
 
-use starling_engine::backend::BlockId;
+use starling_engine::backend::{BlockId, KvMemory};
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::groups::{SparsePart, is_sparse};
 use starling_kv::hash::{BlockHasher, HashSeed, block_hash};
+use starling_kv::offload::{BlockLabel, HostCache};
 
-use super::block_copier::{BlockLabel, read_label};
-use super::host_cache::HostCache;
+use super::block_copier::read_label;
 
 /// Fills a partial block, and stands for the tokens of a sparse one. Outside every vocabulary.
 const PADDING_TOKEN: TokenId = TokenId::MAX;
@@ -167,14 +167,20 @@ impl BlockTable {
 
     /// Commits blocks that a peer has sent: the prefix from block `first` on, then a checkpoint.
     /// The peer chooses where the checkpoint is, so blocks are identified by their labels.
-    pub(super) fn commit_received(&mut self, cache: &mut HostCache, first: usize, ids: &[BlockId]) {
+    pub(super) fn commit_received(
+        &mut self,
+        cache: &mut HostCache,
+        memory: &KvMemory,
+        first: usize,
+        ids: &[BlockId],
+    ) {
         let prefix = self.blocks(self.tokens.len().saturating_sub(1));
         for block in prefix.iter().take(first) {
             self.pin(cache, block);
         }
 
         for (index, &block_id) in (first..).zip(ids) {
-            match (read_label(&cache.memory, block_id), prefix.get(index)) {
+            match (read_label(memory, block_id), prefix.get(index)) {
                 (Some(label), Some(block)) if label == block.label => {
                     self.commit(cache, block, block_id);
                 }

@@ -9,19 +9,12 @@ use std::sync::mpsc::{Receiver, SyncSender, channel, sync_channel};
 use std::time::Duration;
 
 use starling_engine::backend::{BlockId, KvMemory};
-use starling_ids::TokenId;
-use starling_kv::offload::{OffloadedBlock, TierWriter};
+use starling_kv::offload::{BlockLabel, OffloadedBlock, PendingWrite, TierWriter};
 
-use super::block_copier::{BlockLabel, read_verified};
+use super::block_copier::read_verified;
 
 /// How long to wait for a slow disk before discarding the backlog.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
-
-pub(super) struct PendingWrite {
-    pub(super) block_id: BlockId,
-    pub(super) label: BlockLabel,
-    pub(super) tokens: Box<[TokenId]>,
-}
 
 pub(super) struct DiskWriter {
     writes: SyncSender<PendingWrite>,

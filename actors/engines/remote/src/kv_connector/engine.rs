@@ -15,7 +15,7 @@ use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::{
-    DiskError, OffloadBlockSpec, OffloadOptions, OffloadStats, OffloadStore, TierReader,
+    DiskError, DiskStore, HostCache, OffloadBlockSpec, OffloadOptions, OffloadStats, TierReader,
 };
 use starling_kv_transport::EngineCache;
 use starling_metrics::Metric;
@@ -29,7 +29,6 @@ use tokio::task::block_in_place;
 use super::block_manager::BlockManager;
 use super::block_table::BlockTable;
 use super::connection::Connection;
-use super::host_cache::HostCache;
 use super::listener::{ConnectorEvent, ConnectorSocket, Listener};
 use super::registration::Registrar;
 use super::self_check::SelfCheck;
@@ -298,8 +297,8 @@ impl ConnectorEngine {
         );
         if self.blocks.is_none() {
             self.inner.set_layout_digest(engine_cache.layout_digest);
-            let cache = HostCache::new(host.clone(), groups.clone(), self.open_disk_tier(host));
-            let blocks = cache.and_then(|cache| BlockManager::start(cache, &self.waker));
+            let disk = self.open_disk_tier(host);
+            let blocks = BlockManager::start(host.clone(), groups.clone(), disk, &self.waker);
             self.blocks = Some(blocks.map_err(thread_error)?);
         }
         if let Some(blocks) = &mut self.blocks {
@@ -309,27 +308,25 @@ impl ConnectorEngine {
         Ok(())
     }
 
-    fn open_disk_tier(&self, host: &KvMemory) -> Option<OffloadStore> {
-        let options = OffloadOptions {
-            host_bytes: 0,
-            disk: self.tiers.disk.clone(),
-        };
+    fn open_disk_tier(&self, host: &KvMemory) -> Option<DiskStore> {
         let spec = OffloadBlockSpec {
             block_bytes: host.block_bytes as usize,
             block_size: self.block_size(),
             layout_digest: self.capabilities().layout_digest?,
             seed: self.inner.unsalted_seed,
         };
+        let options = self.tiers.disk.as_ref()?;
 
         // Scanning a large directory takes long, and steps run on the node's runtime.
         let opened = match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-            Ok(RuntimeFlavor::MultiThread) => block_in_place(|| OffloadStore::open(&options, spec)),
-            _ => OffloadStore::open(&options, spec),
+            Ok(RuntimeFlavor::MultiThread) => block_in_place(|| DiskStore::open(options, spec)),
+            _ => DiskStore::open(options, spec),
         };
-        opened.unwrap_or_else(|error| {
-            tracing::error!(%error, "failed to open disk tier; continuing without it");
-            None
-        })
+        opened
+            .inspect_err(|error| {
+                tracing::error!(%error, "failed to open disk tier; continuing without it");
+            })
+            .ok()
     }
 
     fn record_output(&mut self, output: &mut StepOutput) {
@@ -525,7 +522,7 @@ impl Engine for ConnectorEngine {
 
 impl KvCache for ConnectorEngine {
     fn memory(&self) -> Option<KvMemory> {
-        Some(self.cache()?.memory.clone())
+        Some(self.blocks.as_ref()?.memory.clone())
     }
 
     fn engine_cache(&self) -> Option<&Arc<EngineCache>> {
@@ -566,8 +563,8 @@ impl KvCache for ConnectorEngine {
 
     fn commit_blocks(&mut self, seed: HashSeed, tokens: &[TokenId], first: usize, ids: &[BlockId]) {
         let mut table = BlockTable::new(seed, self.block_size(), tokens);
-        if let Some(cache) = self.cache_mut() {
-            table.commit_received(cache, first, ids);
+        if let Some(BlockManager { cache, memory, .. }) = &mut self.blocks {
+            table.commit_received(cache, memory, first, ids);
             table.release(cache);
         }
     }
@@ -650,12 +647,12 @@ impl KvCache for ConnectorEngine {
     }
 
     fn tier_reader(&self) -> Option<TierReader> {
-        self.cache()?.disk.as_ref().map(OffloadStore::reader)
+        self.cache()?.disk.as_ref().map(DiskStore::reader)
     }
 
     fn close_tiers(&mut self, timeout: Duration) {
-        if let Some(cache) = self.cache_mut() {
-            cache.close(timeout);
+        if let Some(blocks) = &mut self.blocks {
+            blocks.close_disk_tier(timeout);
         }
     }
 }

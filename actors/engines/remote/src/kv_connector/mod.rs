@@ -1,8 +1,9 @@
 //! The node's side of the KV connector for vLLM and SGLang (`python/src/starling/connector`).
 //!
 //! The engine registers its KV cache over a Unix socket. As it fills blocks, the node *saves* them:
-//! it gathers their segments from the ranks into a write-through cache in host memory. When a request
-//! has a prefix in that cache or on disk, the node *loads* it into blocks that the engine allocated.
+//! it gathers their segments from the ranks into the [host cache](starling_kv::offload::HostCache).
+//! When a request has a prefix in that cache or on disk, the node *loads* it into blocks that the
+//! engine allocated.
 //!
 //! In a *direct transfer*, the blocks of a prefill worker's saves and of a decode worker's load are
 //! handed to the transfer instead, which moves them from engine to engine.
@@ -21,7 +22,6 @@ mod copy_thread;
 mod copy_watchdog;
 mod disk_writer;
 mod engine;
-mod host_cache;
 mod listener;
 mod messages;
 mod reader;

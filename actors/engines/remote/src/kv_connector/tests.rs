@@ -6,6 +6,7 @@ use std::io::{BufRead, BufReader, Read, Write};
 use std::net::Shutdown;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
@@ -15,7 +16,7 @@ use serde_json::{Value, json};
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_engine::{IdentityOptions, SequenceId, Waker};
 use starling_kv::hash::HashSeed;
-use starling_kv::offload::{OffloadBlockSpec, OffloadOptions, OffloadStore};
+use starling_kv::offload::{DiskOptions, DiskStore, OffloadBlockSpec, PendingWrite};
 use starling_kv_direct::HostCopyThread;
 
 use super::ConnectorSocket;
@@ -23,8 +24,7 @@ use super::block_copier::{is_intact, read_label};
 use super::block_manager::BlockManager;
 use super::block_table::BlockTable;
 use super::connection::{Connection, EngineProcess, Job, JobKind};
-use super::disk_writer::{DiskWriter, PendingWrite};
-use super::host_cache::HostCache;
+use super::disk_writer::DiskWriter;
 use super::listener::Listener;
 use super::messages::PROTOCOL_VERSION;
 use super::registration::{Registrar, Registration};
@@ -143,9 +143,9 @@ impl Fixture {
         let (node_socket, engine_socket) = UnixStream::pair().unwrap();
         let (wake, wakeups) = channel();
         let waker: Waker = Arc::new(move || wake.send(()).unwrap());
-        let cache = HostCache::new(copier.host.clone(), copier.groups.clone(), None).unwrap();
 
-        let mut manager = BlockManager::start(cache, &waker).unwrap();
+        let mut manager =
+            BlockManager::start(copier.host.clone(), copier.groups.clone(), None, &waker).unwrap();
         manager.connect(&copier.cache, Instant::now());
         let spawn = |rank| HostCopyThread::spawn(copier.cache.clone(), rank, ()).unwrap();
 
@@ -248,7 +248,7 @@ fn replicated_pages_are_stored_once_and_loaded_into_every_rank() {
     fixture.run(JobKind::Load, 2, &prefix(&[4]));
 
     assert_eq!(
-        fixture.manager.cache.memory.block_bytes,
+        fixture.manager.memory.block_bytes,
         2 * PAGE_BYTES as u64 + 64
     );
     assert_eq!(
@@ -308,16 +308,16 @@ fn received_blocks_are_committed_by_their_labels() {
 
     for (prompt, hit) in [(PROMPT, 6), ([1, 2, 3, 4, 0, 0, 0, 0, 0], 0)] {
         let mut consumer = Fixture::with_groups(hybrid_groups());
-        let cache = &mut consumer.manager.cache;
+        let BlockManager { cache, memory, .. } = &mut consumer.manager;
         let block_ids = cache.allocate(7);
         for block_id in &block_ids {
-            let bytes = producer.manager.cache.memory.read_block(*block_id).unwrap();
-            assert!(cache.memory.write_block(*block_id, &bytes));
+            let bytes = producer.manager.memory.read_block(*block_id).unwrap();
+            assert!(memory.write_block(*block_id, &bytes));
         }
 
         let seed = crate::tests::request(0, &prompt).hash_seed;
         let mut table = BlockTable::new(seed, BLOCK_SIZE as usize, &prompt);
-        table.commit_received(cache, 0, &block_ids);
+        table.commit_received(cache, memory, 0, &block_ids);
         table.release(cache);
         assert_eq!(consumer.hit(&prompt), hit);
     }
@@ -337,7 +337,7 @@ fn partial_block_matches_only_the_same_prefix() {
 fn block_with_a_changed_byte_or_another_label_is_not_intact() {
     let mut fixture = Fixture::new();
     fixture.run(JobKind::Save, 6, &prefix(&[0, 1, 2]));
-    let memory = &fixture.manager.cache.memory;
+    let memory = &fixture.manager.memory;
     let label = |index| read_label(memory, BlockId(index)).unwrap();
     let mut bytes = memory.read_block(BlockId(1)).unwrap();
 
@@ -347,11 +347,11 @@ fn block_with_a_changed_byte_or_another_label_is_not_intact() {
     assert!(!is_intact(&bytes, label(1)));
 }
 
-/// A tier in memory lists its blocks as soon as it has accepted them.
-fn memory_tier(memory: &KvMemory) -> OffloadStore {
-    let options = OffloadOptions {
-        host_bytes: 1 << 20,
-        disk: None,
+fn disk_tier(dir: &Path, memory: &KvMemory) -> DiskStore {
+    let options = DiskOptions {
+        dir: dir.to_owned(),
+        bytes: 1 << 20,
+        file: None,
     };
     let spec = OffloadBlockSpec {
         block_bytes: memory.block_bytes as usize,
@@ -359,28 +359,30 @@ fn memory_tier(memory: &KvMemory) -> OffloadStore {
         layout_digest: 0,
         seed: HashSeed(0),
     };
-    OffloadStore::open(&options, spec).unwrap().unwrap()
+    DiskStore::open(&options, spec).unwrap()
 }
 
 #[test]
 fn corrupt_block_on_its_way_to_disk_fails_the_worker() {
     let mut fixture = Fixture::new();
     fixture.run(JobKind::Save, 6, &prefix(&[0, 1, 2]));
-    let memory = fixture.manager.cache.memory.clone();
+    let memory = fixture.manager.memory.clone();
     let label = read_label(&memory, BlockId(0)).unwrap();
     let flipped = [!memory.read_block(BlockId(0)).unwrap()[0]];
     memory.region.write(0, &flipped).unwrap();
 
     let groups = fixture.manager.cache.groups.clone();
-    let store = memory_tier(&memory);
-    let mut cache = HostCache::new(memory, groups, Some(store)).unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Some(disk_tier(dir.path(), &memory));
+    let waker: Waker = Arc::new(|| {});
+    let mut manager = BlockManager::start(memory, groups, disk, &waker).unwrap();
+    let cache = &mut manager.cache;
     assert_eq!(cache.allocate(1), [BlockId(0)]);
     cache.commit(BlockId(0), label, &PROMPT[..2]).unwrap();
-    fixture.manager.cache = cache;
 
     let deadline = Instant::now() + Duration::from_secs(30);
     let error = loop {
-        if let Err(error) = fixture.manager.poll(Instant::now()) {
+        if let Err(error) = manager.poll(Instant::now()) {
             break error;
         }
         assert!(Instant::now() < deadline, "the corruption went unnoticed");
@@ -393,7 +395,7 @@ fn corrupt_block_on_its_way_to_disk_fails_the_worker() {
 fn disk_writer_skips_a_corrupt_host_block() {
     let mut fixture = Fixture::new();
     fixture.run(JobKind::Save, 6, &prefix(&[0, 1, 2]));
-    let memory = &fixture.manager.cache.memory;
+    let memory = &fixture.manager.memory;
     let label = |index| read_label(memory, BlockId(index)).unwrap();
     let flipped = [!memory.read_block(BlockId(1)).unwrap()[0]];
     memory
@@ -401,19 +403,24 @@ fn disk_writer_skips_a_corrupt_host_block() {
         .write(memory.offset(BlockId(1)), &flipped)
         .unwrap();
 
-    let store = memory_tier(memory);
+    let dir = tempfile::tempdir().unwrap();
+    let store = disk_tier(dir.path(), memory);
     let writer = DiskWriter::start(memory.clone(), store.writer(), 2).unwrap();
     for index in [1, 0] {
         writer.queue(PendingWrite {
             block_id: BlockId(index),
             label: label(index),
-            tokens: Box::default(),
+            tokens: PROMPT[..2].into(),
         });
     }
     writer.finish(Duration::from_secs(30));
 
-    let tiers = store.inventory().into_iter();
-    let written: Vec<_> = tiers.flat_map(|(_, blocks)| blocks).collect();
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while store.stats().pending_writes > 0 {
+        assert!(Instant::now() < deadline, "the write did not finish");
+        std::thread::yield_now();
+    }
+    let (_, written) = store.inventory();
     assert_eq!(written, [(label(0).parent, label(0).hash)]);
 }
 

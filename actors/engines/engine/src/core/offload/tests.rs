@@ -167,7 +167,7 @@ fn tiers(dir: &Path, host_blocks: u64, disk_blocks: u64) -> OffloadOptions {
         bytes: disk_blocks * DISK_SLOT_BYTES,
         file: None,
     };
-    let host_bytes = host_blocks * (BLOCK_BYTES + 4 * BLOCK_SIZE) as u64;
+    let host_bytes = host_blocks * BLOCK_BYTES as u64;
     OffloadOptions {
         host_bytes,
         disk: (disk_blocks > 0).then_some(disk),
@@ -280,6 +280,7 @@ fn assert_idle(engine: &CoreEngine<VerifyingBackend>) {
         std::thread::park_timeout(Duration::from_millis(1));
     }
 
+    let offloader = engine.offloader.as_ref().expect("offloading is enabled");
     engine
         .scheduler
         .check_invariants()
@@ -291,17 +292,13 @@ fn assert_idle(engine: &CoreEngine<VerifyingBackend>) {
     assert_eq!(
         (
             engine.scheduler.num_fetching(),
-            engine.offloader.pending.len(),
+            offloader.pending.len(),
             engine.sampling_states.len()
         ),
         (0, 0, 0)
     );
-    engine
-        .offloader
-        .tiers
-        .as_ref()
-        .expect("offloading is enabled")
-        .check_invariants();
+    offloader.cache.pool().check_invariants();
+    engine.disk().inspect(|disk| disk.check_invariants());
 }
 
 #[test]
@@ -398,13 +395,40 @@ fn cancellations_under_load_leak_no_blocks() {
     }
 
     assert_idle(&engine);
-    assert!(engine.tier_stats().expect("offloading is enabled").fetched > 0);
+    let stats = engine.tier_stats().expect("offloading is enabled");
+    assert!(stats.host.fetched + stats.disk.fetched > 0);
     while (0..48).any(|id| engine.scheduler.pool_mut().try_evict(BlockId(id))) {}
     assert_eq!(
         engine.scheduler.pool().counts().free,
         48,
         "all blocks are free"
     );
+}
+
+#[test]
+fn prefix_in_host_memory_is_pinned_for_a_transfer_only_if_its_tokens_match() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let mut engine = engine(16, &tiers(dir.path(), 64, 0));
+    for family in 0..4 {
+        run_one(&mut engine, family.into(), &prompt(family, 30));
+    }
+
+    let tokens = prompt(0, 30);
+    let hashes = starling_kv::hash::block_hashes(HashSeed(1), &tokens, BLOCK_SIZE);
+    let mut changed = tokens.clone();
+    changed[2 * BLOCK_SIZE] += 1;
+    for (tokens, num_blocks) in [(&changed, 2), (&tokens, 7)] {
+        let pinned = engine.pin_prefix(&hashes, tokens);
+        assert_eq!(pinned.len(), num_blocks);
+        engine.release_blocks(&pinned);
+    }
+
+    let expected = (expected_output(&tokens, 3), 28);
+    assert_eq!(run_one(&mut engine, 4, &tokens), expected);
+    let stats = engine.tier_stats().expect("offloading is enabled");
+    assert_eq!(stats.host.fetched, 7);
+    assert_eq!(engine.scheduler.num_transfer_blocks(), 0);
+    assert_idle(&engine);
 }
 
 #[test]
@@ -473,7 +497,7 @@ fn corrupt_disk_block_is_recomputed() {
         (expected_output(&long_prompt, 3), 6 * BLOCK_SIZE as u32)
     );
     let stats = second.tier_stats().expect("offloading is enabled");
-    assert_eq!((stats.disk.corrupt, stats.fetched), (1, 6));
+    assert_eq!((stats.disk.corrupt, stats.disk.fetched), (1, 6));
     assert_idle(&second);
 }
 

@@ -16,6 +16,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 use starling_engine::backend::BlockId;
 use starling_engine::{Engine, EngineError, StepOutput, Waker};
+use starling_kv::offload::HostCache;
 use starling_kv_transport::Segment;
 use starling_metrics::Metric;
 
@@ -24,7 +25,6 @@ use self::plan::{Capacity, Plan, count_host_blocks};
 pub(super) use self::verdict::CheckError;
 use self::verdict::Tally;
 use super::connection::{Connection, Job};
-use super::host_cache::HostCache;
 use crate::engine::RemoteEngine;
 use crate::sequence::is_self_check;
 

@@ -3,12 +3,13 @@
 
 use starling_engine::backend::BlockId;
 use starling_ids::BlockHash;
+use starling_kv::offload::BlockLabel;
 use starling_kv_direct::{CopyKind, DirectError};
 use starling_kv_transport::{DeviceError, HeldBlocks};
 
 use super::plan::{PrefixPart, Run};
 use super::verdict::CheckError;
-use crate::kv_connector::block_copier::{BlockLabel, BlockMapping, EnginePart};
+use crate::kv_connector::block_copier::{BlockMapping, EnginePart};
 use crate::kv_connector::connection::{Job, JobKind};
 
 const LABEL: BlockLabel = BlockLabel {

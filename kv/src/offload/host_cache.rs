@@ -1,0 +1,311 @@
+//! The host tier of every engine: a prefix cache in host memory, with the disk tier below it.
+//!
+//! Like a [`BlockPool`], it manages block IDs only, and its owner copies the bytes. A KV connector
+//! [commits](HostCache::commit) a sequence's blocks as they fill, and pins them for copies and
+//! transfers. An in-process engine [offloads](HostCache::offload) the blocks that it evicts.
+
+use std::time::Duration;
+
+use starling_ids::{BlockHash, TokenId};
+
+use super::cost_model::{FetchPlan, MAX_FETCH_TIMEOUT};
+use super::{DiskStore, OffloadStats, TierInventory, TierUsage};
+use crate::events::KvEvent;
+use crate::groups::{CacheGroups, is_later_part, is_sparse};
+use crate::pool::{BlockId, BlockKey, BlockPool, BlockState, CommitOutcome, EvictedBlock};
+use crate::tier::Tier;
+
+/// Load bandwidth assumed until the first measurement, in bytes per second.
+const DEFAULT_BANDWIDTH: f64 = 4e9;
+/// Weight of a new measurement in the moving average of the load bandwidth.
+const BANDWIDTH_SMOOTHING: f64 = 0.25;
+
+/// Says which block the bytes of a host block belong to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BlockLabel {
+    /// Chained block hash.
+    pub hash: BlockHash,
+    /// Parent hash; `None` for a root block.
+    pub parent: Option<BlockHash>,
+}
+
+/// A host block to write to disk. It is not pinned, so its bytes must be verified.
+#[derive(Debug)]
+pub struct PendingWrite {
+    /// Where the block was when the write was requested.
+    pub block_id: BlockId,
+    /// Its identity.
+    pub label: BlockLabel,
+    /// Its token IDs.
+    pub tokens: Box<[TokenId]>,
+}
+
+/// One worker's blocks in host memory.
+#[derive(Debug)]
+pub struct HostCache {
+    /// The model's cache groups.
+    pub groups: CacheGroups,
+    /// The disk tier, if enabled.
+    pub disk: Option<DiskStore>,
+    /// Total number of prompt blocks looked up, the denominator of both tiers' hit rates.
+    pub num_lookups: u64,
+    block_bytes: u64,
+    pool: BlockPool,
+    usage: TierUsage,
+    disk_writes: Vec<PendingWrite>,
+}
+
+impl HostCache {
+    /// Creates an empty cache of as many blocks as fit in `bytes`, which may be none.
+    pub fn new(bytes: u64, block_bytes: u64, groups: CacheGroups, disk: Option<DiskStore>) -> Self {
+        let num_blocks = u32::try_from(bytes / block_bytes.max(1)).unwrap_or(u32::MAX);
+        Self {
+            pool: BlockPool::new(num_blocks, groups.block_size),
+            usage: TierUsage {
+                max_blocks: num_blocks.into(),
+                ..TierUsage::default()
+            },
+            groups,
+            disk,
+            num_lookups: 0,
+            block_bytes,
+            disk_writes: Vec::new(),
+        }
+    }
+
+    /// Returns the block pool for inspection.
+    pub fn pool(&self) -> &BlockPool {
+        &self.pool
+    }
+
+    /// Pins cached blocks, parents first.
+    pub fn pin(&mut self, block_ids: &[BlockId]) {
+        for block_id in block_ids {
+            self.pool.pin(*block_id);
+        }
+    }
+
+    /// Releases pinned or allocated blocks.
+    pub fn release(&mut self, block_ids: &[BlockId]) {
+        self.pool.release_all(block_ids);
+    }
+
+    /// Releases a pinned block and evicts it unless it is in use.
+    pub fn discard(&mut self, block_id: BlockId) {
+        self.pool.discard_all(&[block_id]);
+    }
+
+    /// Pins the block with `label` and `tokens`, if it is cached and its parent is pinned.
+    pub fn pin_block(&mut self, label: BlockLabel, tokens: &[TokenId]) -> Option<BlockId> {
+        let block_id = self.pool.find(self.key(label, tokens)?)?;
+        self.pool.pin(block_id);
+        Some(block_id)
+    }
+
+    /// Pins the leading cached blocks of `hashes`: those of `tokens`, then sparse blocks.
+    pub fn pin_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId]) -> Vec<BlockId> {
+        let mut block_ids = self.pool.match_prefix(hashes, tokens);
+        let rest = hashes[block_ids.len()..].iter().copied();
+        let checkpoint = rest.take_while(|hash| is_sparse(*hash));
+        block_ids.extend(checkpoint.map_while(|hash| self.pool.find_by_hash(hash)));
+
+        self.pin(&block_ids);
+        block_ids
+    }
+
+    /// Returns `None` unless the block's parent, if it has one, is pinned.
+    fn key<'a>(&self, label: BlockLabel, tokens: &'a [TokenId]) -> Option<BlockKey<'a>> {
+        let is_pinned = |id: &BlockId| matches!(self.pool.state(*id), BlockState::Pinned(_));
+        let parent = match label.parent {
+            Some(parent) => Some(self.pool.find_by_hash(parent).filter(is_pinned)?),
+            None => None,
+        };
+        Some(BlockKey {
+            hash: label.hash,
+            parent,
+            tokens,
+        })
+    }
+
+    /// Allocates up to `count` blocks, evicting unpinned ones if necessary.
+    pub fn allocate(&mut self, count: usize) -> Vec<BlockId> {
+        let num_free = self.pool.counts().free as usize;
+        let block_ids: Vec<_> = (0..count).map_while(|_| self.pool.allocate()).collect();
+        self.usage.dropped += (count - block_ids.len()) as u64;
+        self.usage.evicted += block_ids.len().saturating_sub(num_free) as u64;
+        block_ids
+    }
+
+    /// Caches and pins the allocated block `block_id`. Returns it, or an equal block that was
+    /// already cached. Releases it if its parent is not pinned.
+    pub fn commit(
+        &mut self,
+        block_id: BlockId,
+        label: BlockLabel,
+        tokens: &[TokenId],
+    ) -> Option<BlockId> {
+        let key = self.key(label, tokens);
+        match key.map(|key| self.pool.commit(block_id, key)) {
+            Some(CommitOutcome::Stored) => {
+                self.usage.stored += 1;
+                // Most sparse blocks of an output are superseded; their table writes the others.
+                if !is_sparse(label.hash) {
+                    self.write_to_disk(block_id, label.hash);
+                }
+                Some(block_id)
+            }
+            Some(CommitOutcome::Shared(existing)) => Some(existing),
+            Some(CommitOutcome::Private) | None => {
+                self.pool.release(block_id);
+                None
+            }
+        }
+    }
+
+    /// Caches a block that the device evicted, without its prefix. Unless the block is already cached
+    /// or there is no room, `write` copies its bytes to a host block and returns whether it did.
+    pub fn offload(&mut self, block: &EvictedBlock, write: impl FnOnce(BlockId) -> bool) {
+        if let Some(block_id) = self.pool.find_by_hash(block.hash) {
+            return self.pool.touch(block_id);
+        }
+        if self.usage.max_blocks == 0 {
+            return;
+        }
+
+        match self.allocate(1).pop() {
+            Some(block_id) if write(block_id) => {
+                self.usage.stored += u64::from(self.pool.commit_detached(block_id, block));
+            }
+            Some(block_id) => self.pool.release(block_id),
+            None => {}
+        }
+    }
+
+    /// Marks `chain`, a request's block hashes in prompt order, as used on both tiers. Later blocks
+    /// are then evicted before the prefix that they depend on.
+    pub fn record_access(&mut self, chain: &[BlockHash]) {
+        for hash in chain.iter().rev() {
+            if let Some(block_id) = self.pool.find_by_hash(*hash) {
+                self.pool.touch(block_id);
+            }
+        }
+        if let Some(disk) = &self.disk {
+            disk.record_access(chain);
+        }
+    }
+
+    /// Returns how many leading blocks of `chain` are in host memory.
+    pub fn count_cached(&self, chain: &[BlockHash]) -> usize {
+        let cached = chain.iter().map_while(|hash| self.pool.find_by_hash(*hash));
+        cached.count()
+    }
+
+    /// Plans to fetch the leading blocks of `chain` that are in host memory, and then those that
+    /// `plan_disk` chooses from the rest.
+    pub fn plan_fetch(
+        &self,
+        chain: &[BlockHash],
+        now: Duration,
+        plan_disk: impl FnOnce(&[BlockHash]) -> Option<FetchPlan>,
+    ) -> Option<FetchPlan> {
+        let num_cached = self.count_cached(chain);
+        let mut plan = plan_disk(&chain[num_cached..]).unwrap_or(FetchPlan {
+            blocks: 0,
+            deadline: now + MAX_FETCH_TIMEOUT,
+        });
+        plan.blocks += num_cached;
+        (plan.blocks > 0).then_some(plan)
+    }
+
+    /// Counts blocks that were not saved, because saves were too far behind.
+    pub fn record_skipped(&mut self, num_blocks: usize) {
+        self.usage.dropped += num_blocks as u64;
+    }
+
+    /// Records a load of `num_blocks`, of which `num_hits` are full-attention blocks.
+    pub fn record_load(&mut self, num_blocks: usize, num_hits: usize, elapsed: Duration) {
+        self.usage.fetched += num_hits as u64;
+
+        let measured = num_blocks as f64 * self.block_bytes as f64 / elapsed.as_secs_f64();
+        if measured.is_normal() {
+            let average = self.usage.bytes_per_second.get_or_insert(DEFAULT_BANDWIDTH);
+            *average += BANDWIDTH_SMOOTHING * (measured - *average);
+        }
+    }
+
+    /// Returns a snapshot of both tiers' statistics.
+    pub fn stats(&self) -> OffloadStats {
+        let counts = self.pool.counts();
+        let block_bytes = self.block_bytes;
+        let bandwidth = self.usage.bytes_per_second.unwrap_or(DEFAULT_BANDWIDTH);
+        let disk_stats = self.disk.as_ref().map(DiskStore::stats);
+
+        OffloadStats {
+            block_bytes,
+            lookups: self.num_lookups,
+            host: TierUsage {
+                blocks: u64::from(counts.ready + counts.pinned),
+                bytes_per_second: Some(bandwidth),
+                block_ms: 1e3 * block_bytes as f64 / bandwidth,
+                ..self.usage
+            },
+            ..disk_stats.unwrap_or_default()
+        }
+    }
+
+    /// Drains the events of both tiers. Like the inventory, they name a sparse block by its first part.
+    pub fn take_events(&mut self) -> Vec<KvEvent> {
+        let tier = Tier::Host;
+        // The pool reports its blocks as device blocks.
+        let to_host_event = |event| match event {
+            KvEvent::Stored { parent, blocks } => KvEvent::OffloadStored {
+                tier,
+                parent,
+                blocks,
+            },
+            KvEvent::Removed { blocks } => KvEvent::OffloadRemoved { tier, blocks },
+            KvEvent::Cleared => KvEvent::OffloadCleared { tier },
+            other => other,
+        };
+        let host_events = self.pool.take_events().into_iter().map(to_host_event);
+        let disk_events = self.disk.iter().flat_map(DiskStore::take_events);
+
+        let mut events: Vec<_> = host_events.chain(disk_events).collect();
+        events.retain_mut(|event| {
+            event.blocks_mut().is_none_or(|blocks| {
+                blocks.retain(|hash| !is_later_part(*hash));
+                !blocks.is_empty()
+            })
+        });
+        events
+    }
+
+    /// Lists the blocks on each tier.
+    pub fn inventory(&self) -> Vec<TierInventory> {
+        let mut tiers = vec![(Tier::Host, self.pool.inventory())];
+        tiers.extend(self.disk.as_ref().map(DiskStore::inventory));
+
+        for (_, blocks) in &mut tiers {
+            blocks.retain(|(_, hash)| !is_later_part(*hash));
+        }
+        tiers
+    }
+
+    /// Requests a write of the cached block `block_id` to the disk tier, if there is one.
+    pub fn write_to_disk(&mut self, block_id: BlockId, hash: BlockHash) {
+        if self.disk.is_some()
+            && let Some((parent, tokens)) = self.pool.content(block_id)
+        {
+            self.disk_writes.push(PendingWrite {
+                block_id,
+                label: BlockLabel { hash, parent },
+                tokens: tokens.into(),
+            });
+        }
+    }
+
+    /// Drains the writes requested since the last call, including those of committed blocks.
+    pub fn take_disk_writes(&mut self) -> Vec<PendingWrite> {
+        std::mem::take(&mut self.disk_writes)
+    }
+}
