@@ -76,7 +76,7 @@ pub(crate) fn collect_tier_stats(
         hits: load.fetched,
         stored: load.stored,
         evicted: load.evicted,
-        rejected: load.rejected + load.dropped,
+        rejected: load.dropped,
         errors: load.read_errors + load.corrupt + load.write_errors,
         timeouts: stats.timeouts,
         bytes_per_second: load.bytes_per_second,

@@ -74,6 +74,50 @@ impl KvEvent {
             Self::Cleared | Self::OffloadCleared { .. } => None,
         }
     }
+
+    /// Turns an event of an [`EventLog`] into that of the offload tier `tier`.
+    pub(crate) fn offloaded(self, tier: Tier) -> Self {
+        match self {
+            Self::Stored { parent, blocks } => Self::OffloadStored {
+                tier,
+                parent,
+                blocks,
+            },
+            Self::Removed { blocks } => Self::OffloadRemoved { tier, blocks },
+            other => other,
+        }
+    }
+}
+
+/// Collects the changes of one tier as device events, and merges consecutive ones.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct EventLog(Vec<KvEvent>);
+
+impl EventLog {
+    pub(crate) fn record_stored(&mut self, parent: Option<BlockHash>, hash: BlockHash) {
+        match self.0.last_mut() {
+            Some(KvEvent::Stored { blocks, .. })
+                if parent.is_some() && blocks.last().copied() == parent =>
+            {
+                blocks.push(hash);
+            }
+            _ => self.0.push(KvEvent::Stored {
+                parent,
+                blocks: vec![hash],
+            }),
+        }
+    }
+
+    pub(crate) fn record_removed(&mut self, hash: BlockHash) {
+        match self.0.last_mut() {
+            Some(KvEvent::Removed { blocks }) => blocks.push(hash),
+            _ => self.0.push(KvEvent::Removed { blocks: vec![hash] }),
+        }
+    }
+
+    pub(crate) fn take(&mut self) -> Vec<KvEvent> {
+        std::mem::take(&mut self.0)
+    }
 }
 
 /// Consecutive events from one worker. The next batch starts at `seq + events.len()`.

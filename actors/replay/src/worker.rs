@@ -139,7 +139,7 @@ impl ReplayWorker {
 
     fn record_admission(&mut self, hashes: &[BlockHash]) -> u64 {
         if let Some(tiers) = &mut self.tiers {
-            tiers.store.record_access(hashes);
+            tiers.record_access(hashes);
         }
         self.admitted += 1;
         self.admitted
@@ -175,20 +175,16 @@ impl ReplayWorker {
             return None;
         }
 
-        // The scheduler ignores the completion of a canceled fetch.
-        drop(self.scheduler.take_canceled_fetches());
         let mut planner = FetchPlanner {
             tiers: self.tiers.as_mut(),
             now,
-            deadline: now,
         };
         let scheduled = self.scheduler.schedule(&mut planner);
-        let deadline = planner.deadline;
 
         self.offload_evicted(now);
         let fetches = scheduled.fetches.iter();
         let fetches = fetches
-            .filter_map(|fetch| self.start_fetch(fetch, now, deadline))
+            .filter_map(|fetch| self.start_fetch(fetch, now))
             .collect();
 
         let scheduler = &self.scheduler;
@@ -206,19 +202,17 @@ impl ReplayWorker {
         })
     }
 
-    fn start_fetch(
-        &mut self,
-        fetch: &FetchRequest,
-        now: Duration,
-        deadline: Duration,
-    ) -> Option<Fetch> {
+    fn start_fetch(&mut self, fetch: &FetchRequest, now: Duration) -> Option<Fetch> {
         let first_block = self.scheduler.onboard_target(fetch.fetch_id, 0)?.block_id;
         let is_target = |id: &SequenceId| {
             let sequence = self.scheduler.sequence(*id);
             sequence.is_some_and(|sequence| sequence.blocks().contains(&first_block))
         };
         let sequence = self.queued.iter().copied().find(is_target);
-        let blocks = self.tiers.as_mut()?.read(&fetch.chain, now, deadline);
+        let blocks = self
+            .tiers
+            .as_mut()?
+            .read(&fetch.chain, now, now + fetch.timeout);
         let on_disk = blocks.iter().filter(|(tier, _)| *tier == Tier::Disk);
         let disk_blocks = on_disk.count();
         Some(Fetch {
@@ -258,7 +252,7 @@ impl ReplayWorker {
         if let Some(tiers) = &mut self.tiers
             && 2 * self.inflight_prefill_tokens > total_tokens as u64
         {
-            tiers.store.record_prefill(total_tokens, duration);
+            tiers.disk.cost_model.record_prefill(total_tokens, duration);
         }
 
         let tokens = std::iter::zip(tokens, updates).map(|(id, update)| StepToken { id, update });
@@ -281,7 +275,7 @@ impl ReplayWorker {
         }
         let mut events = self.scheduler.pool_mut().take_events();
         if let Some(tiers) = &mut self.tiers {
-            events.extend(tiers.store.take_events());
+            events.extend(tiers.take_events());
         }
         events
     }
@@ -289,7 +283,7 @@ impl ReplayWorker {
     /// Lists the cached blocks of all tiers.
     pub(crate) fn inventory(&self) -> Vec<TierInventory> {
         let mut inventory = vec![(Tier::Device, self.scheduler.pool().inventory())];
-        inventory.extend(self.tiers.iter().flat_map(|tiers| tiers.store.inventory()));
+        inventory.extend(self.tiers.iter().flat_map(WorkerTiers::inventory));
         inventory
     }
 

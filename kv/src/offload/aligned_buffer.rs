@@ -5,7 +5,7 @@ use std::ops::Deref;
 /// Alignment of addresses, lengths and offsets for `O_DIRECT`.
 pub const DIRECT_IO_ALIGN: usize = 4_096;
 
-/// An owned byte buffer, aligned to [`DIRECT_IO_ALIGN`] if created by [`AlignedBuffer::new`].
+/// An owned byte buffer, aligned to [`DIRECT_IO_ALIGN`] until it is narrowed.
 #[derive(derive_more::Debug)]
 #[debug("{} bytes", self.len())]
 pub struct AlignedBuffer {
@@ -42,17 +42,6 @@ impl AlignedBuffer {
     }
 }
 
-impl From<Vec<u8>> for AlignedBuffer {
-    fn from(memory: Vec<u8>) -> Self {
-        let end = memory.len();
-        Self {
-            memory,
-            start: 0,
-            end,
-        }
-    }
-}
-
 impl Deref for AlignedBuffer {
     type Target = [u8];
 
@@ -60,11 +49,3 @@ impl Deref for AlignedBuffer {
         &self.memory[self.start..self.end]
     }
 }
-
-impl PartialEq for AlignedBuffer {
-    fn eq(&self, other: &Self) -> bool {
-        **self == **other
-    }
-}
-
-impl Eq for AlignedBuffer {}

@@ -1,6 +1,6 @@
 //! File I/O for the disk tier.
 //!
-//! The directory contains `blocks` (fixed-size slots), `index` (an append-only log, compacted at
+//! The directory contains `blocks` (fixed-size slots), `index` (a log of the writes, compacted at
 //! about twice its live size) and `lock`. A crash loses only the latest writes: a slot that
 //! disagrees with its index record fails checksum verification. Blocks reveal their prompts, so
 //! only the owner may access the directory and its files.
@@ -12,14 +12,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, fs, io};
 
-use parking_lot::Mutex;
 use starling_ids::BlockHash;
 use thiserror::Error;
 
 use super::aligned_buffer::{AlignedBuffer, DIRECT_IO_ALIGN};
-use super::disk_format::{
-    IndexRecord, RECORD_BYTES, index_header, parse_index, replay_records, slot_bytes,
-};
+use super::disk_format::{ParsedIndex, encode_record, index_header, parse_index, slot_bytes};
 use super::tier_slots::{SlotEntry, TierSlots};
 use super::{DiskOptions, OffloadBlockSpec};
 
@@ -78,39 +75,32 @@ impl BlockFile for File {
     }
 }
 
-/// The open files of one worker's disk tier.
+/// The block file of one worker's disk tier.
 #[derive(Debug)]
 pub(super) struct DiskTier {
-    pub(super) blocks: Arc<dyn BlockFile>,
+    blocks: Arc<dyn BlockFile>,
     slot_bytes: u64,
-    index: Mutex<IndexLog>,
     /// Exclusive lock on the directory.
     lock: File,
 }
 
+/// The index file, which belongs to the thread that writes blocks.
 #[derive(Debug)]
-struct IndexLog {
+pub(super) struct IndexLog {
     dir: PathBuf,
+    spec: OffloadBlockSpec,
     /// `None` after a failed append. Appends are then skipped until the next rewrite, because the
-    /// log is missing records.
+    /// log may end with a torn record.
     file: Option<File>,
     records: usize,
 }
 
-/// Index contents recovered at startup.
-#[derive(Debug, Default)]
-struct RecoveredIndex {
-    /// Oldest first.
-    entries: Vec<(BlockHash, SlotEntry)>,
-    corrupt_records: usize,
-}
-
 impl DiskTier {
-    /// Opens or creates a tier. Also returns its slot table, with the recovered blocks.
+    /// Opens or creates a tier. Also returns its index, and its slot table with the recovered blocks.
     pub(super) fn open(
         options: &DiskOptions,
         spec: &OffloadBlockSpec,
-    ) -> Result<(Self, TierSlots), DiskError> {
+    ) -> Result<(Self, IndexLog, TierSlots), DiskError> {
         let DiskOptions { dir, bytes, file } = options;
         let slot_size = slot_bytes(spec);
         let num_slots = u32::try_from(bytes / slot_size as u64).unwrap_or(u32::MAX);
@@ -125,7 +115,8 @@ impl DiskTier {
         let lock = lock_dir(dir)?;
 
         let path = dir.join("index");
-        let recovered = recover_index(&path, spec, num_slots).map_err(io_error(&path))?;
+        let recovered = read_index(&path, spec).map_err(io_error(&path))?;
+        let slots = TierSlots::new(num_slots, &recovered.records);
         let blocks = match file {
             Some(file) => Arc::clone(file),
             None => open_blocks(&dir.join("blocks"), u64::from(num_slots) * slot_size as u64)?,
@@ -133,17 +124,18 @@ impl DiskTier {
 
         let mut index = IndexLog {
             dir: dir.to_owned(),
+            spec: *spec,
             file: None,
             records: 0,
         };
         index
-            .rewrite(spec, &recovered.entries)
+            .rewrite(&Vec::from_iter(slots.iter()))
             .map_err(io_error(&path))?;
 
         tracing::info!(
             dir = %dir.display(),
             slots = num_slots,
-            recovered_blocks = recovered.entries.len(),
+            recovered_blocks = slots.len(),
             corrupt_records = recovered.corrupt_records,
             "disk tier opened"
         );
@@ -151,10 +143,9 @@ impl DiskTier {
         let tier = Self {
             blocks,
             slot_bytes: slot_size as u64,
-            index: Mutex::new(index),
             lock,
         };
-        Ok((tier, TierSlots::from_entries(num_slots, &recovered.entries)))
+        Ok((tier, index, slots))
     }
 
     pub(super) fn read(&self, slot: u32) -> io::Result<AlignedBuffer> {
@@ -169,76 +160,44 @@ impl DiskTier {
             .store_at(buffer, u64::from(slot) * self.slot_bytes)
     }
 
-    pub(super) fn slot_bytes(&self) -> usize {
-        self.slot_bytes as usize
-    }
-
-    /// Appends `records` to the index. If the log is due for compaction, rewrites it instead from
-    /// `live`, which lists the `live_count` blocks currently stored.
-    pub(super) fn append(
-        &self,
-        spec: &OffloadBlockSpec,
-        records: &[IndexRecord],
-        live: impl FnOnce() -> Vec<(BlockHash, SlotEntry)>,
-        live_count: usize,
-    ) -> io::Result<()> {
-        let mut index = self.index.lock();
-        if index.records + records.len() > 2 * live_count + COMPACTION_SLACK_RECORDS {
-            // The live snapshot already reflects `records`.
-            return index.rewrite(spec, &live());
-        }
-        index.append(records)
-    }
-
     /// Unlocks the directory. All I/O threads must have finished.
     pub(super) fn unlock(&self) {
         if let Err(error) = self.lock.unlock() {
             tracing::debug!(%error, "failed to unlock disk tier directory; it stays locked until the lock file is closed");
         }
     }
-
-    /// Flushes the index to stable storage.
-    pub(super) fn sync(&self) -> io::Result<()> {
-        let index = self.index.lock();
-        index.file.as_ref().map_or(Ok(()), File::sync_data)
-    }
 }
 
 impl IndexLog {
-    fn append(&mut self, records: &[IndexRecord]) -> io::Result<()> {
-        let Some(file) = &mut self.file else {
-            return Ok(());
-        };
-        let bytes: Vec<u8> = records
-            .iter()
-            .flat_map(|record| record.to_bytes())
-            .collect();
-        if let Err(error) = file.write_all(&bytes) {
-            self.file = None;
-            return Err(error);
+    /// Returns whether to rewrite the log of a tier that stores `num_blocks`.
+    pub(super) fn is_due_for_compaction(&self, num_blocks: usize) -> bool {
+        self.records >= 2 * num_blocks + COMPACTION_SLACK_RECORDS
+    }
+
+    /// Logs a write, which also supersedes the block that had the slot before.
+    pub(super) fn append(&mut self, hash: BlockHash, entry: SlotEntry) -> io::Result<()> {
+        self.records += 1;
+        if let Some(mut file) = self.file.take() {
+            file.write_all(&encode_record(hash, entry))?;
+            self.file = Some(file);
         }
-        self.records += records.len();
         Ok(())
     }
 
     /// Atomically replaces the log with a snapshot of `entries`.
-    fn rewrite(
-        &mut self,
-        spec: &OffloadBlockSpec,
-        entries: &[(BlockHash, SlotEntry)],
-    ) -> io::Result<()> {
+    pub(super) fn rewrite(&mut self, entries: &[(BlockHash, SlotEntry)]) -> io::Result<()> {
+        let mut bytes = index_header(&self.spec).to_vec();
+        for (hash, entry) in entries {
+            bytes.extend(encode_record(*hash, *entry));
+        }
+
         let temp_path = self.dir.join("index.new");
-        let path = self.dir.join("index");
-        let mut bytes = Vec::with_capacity((entries.len() + 1) * RECORD_BYTES);
-        bytes.extend(index_header(spec));
-        entries
-            .iter()
-            .for_each(|(hash, stored)| bytes.extend(IndexRecord::Put(*hash, *stored).to_bytes()));
         let mut file = open_private(OpenOptions::new().append(true), &temp_path)?;
         file.set_len(0)?;
         file.write_all(&bytes)?;
         file.sync_data()?;
-        fs::rename(&temp_path, &path)?;
+        fs::rename(&temp_path, self.dir.join("index"))?;
+
         self.file = Some(file);
         self.records = entries.len();
         Ok(())
@@ -271,28 +230,16 @@ fn lock_dir(dir: &Path) -> Result<File, DiskError> {
     }
 }
 
-fn recover_index(
-    path: &Path,
-    spec: &OffloadBlockSpec,
-    num_slots: u32,
-) -> io::Result<RecoveredIndex> {
+fn read_index(path: &Path, spec: &OffloadBlockSpec) -> io::Result<ParsedIndex> {
     let bytes = match fs::read(path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            return Ok(RecoveredIndex::default());
-        }
-        Err(error) => return Err(error),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(ParsedIndex::default()),
+        read => read?,
     };
-    let Some(replay) = parse_index(&bytes, spec) else {
+
+    Ok(parse_index(&bytes, spec).unwrap_or_else(|| {
         tracing::warn!(path = %path.display(), "discarding disk tier blocks from a different model or KV layout");
-        return Ok(RecoveredIndex::default());
-    };
-    let mut entries = replay_records(&replay.records);
-    entries.retain(|(_, stored)| stored.slot < num_slots);
-    Ok(RecoveredIndex {
-        entries,
-        corrupt_records: replay.corrupt_records,
-    })
+        ParsedIndex::default()
+    }))
 }
 
 /// Opens the block file, with direct I/O if supported, and truncates it to `max_bytes`.

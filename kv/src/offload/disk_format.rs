@@ -3,21 +3,20 @@
 //! Integers are little-endian. Each record starts with an xxh3-64 checksum, which is verified
 //! before any field is trusted.
 
-use std::collections::HashMap;
-
 use starling_ids::{BlockHash, TokenId};
 use twox_hash::XxHash3_64;
 
 use super::aligned_buffer::{AlignedBuffer, DIRECT_IO_ALIGN};
 use super::tier_slots::{SlotEntry, SlotId};
-use super::{OffloadBlockSpec, OffloadedBlock};
-use crate::hash::BuildFoldHasher;
+use super::{BlockLabel, BlockWrite, OffloadBlockSpec, OffloadedBlock};
 
 /// Size of an index record and of the index header.
 pub(super) const RECORD_BYTES: usize = 64;
 const BLOCK_HEADER_BYTES: usize = 64;
 const INDEX_MAGIC: [u8; 8] = *b"starkv-1";
 const BLOCK_MAGIC: [u8; 4] = *b"skvb";
+/// The kind of the index records that describe a write. Others are skipped.
+const WRITE_RECORD: u8 = 1;
 
 /// Returns the size of a slot: header, tokens and KV data, padded for direct I/O.
 pub(super) fn slot_bytes(spec: &OffloadBlockSpec) -> usize {
@@ -46,35 +45,32 @@ fn write_checksum(bytes: &mut [u8]) -> u64 {
     checksum
 }
 
-/// Serializes a block into `buffer`. Returns its checksum, or `None` if it does not match `spec`.
+/// Serializes a block into `buffer`, which is one slot long. Returns its checksum, or `None` if it
+/// does not match `spec` or its source has lost it.
 pub(super) fn encode_block(
-    block: &OffloadedBlock,
+    block: BlockWrite,
     spec: &OffloadBlockSpec,
     buffer: &mut AlignedBuffer,
 ) -> Option<u64> {
-    let fits = block.bytes.len() == spec.block_bytes && block.tokens.len() == spec.block_size;
-    let out = buffer.as_mut_slice();
-    if !fits || out.len() < slot_bytes(spec) {
+    let tokens_end = BLOCK_HEADER_BYTES + 4 * spec.block_size;
+    let out = &mut buffer.as_mut_slice()[..tokens_end + spec.block_bytes];
+    if block.tokens.len() != spec.block_size || !(block.source)(&mut out[tokens_end..]) {
         return None;
     }
 
+    let BlockLabel { hash, parent } = block.label;
     write_bytes(out, 8, &BLOCK_MAGIC);
-    write_bytes(out, 12, &u32::from(block.parent.is_some()).to_le_bytes());
-    write_bytes(out, 16, &block.hash.0.to_le_bytes());
-    write_parent(out, block.parent);
-    write_bytes(out, 48, &(block.tokens.len() as u32).to_le_bytes());
-    write_bytes(out, 52, &(block.bytes.len() as u32).to_le_bytes());
+    write_bytes(out, 12, &u32::from(parent.is_some()).to_le_bytes());
+    write_bytes(out, 16, &hash.0.to_le_bytes());
+    write_parent(out, parent);
+    write_bytes(out, 48, &(spec.block_size as u32).to_le_bytes());
+    write_bytes(out, 52, &(spec.block_bytes as u32).to_le_bytes());
     write_bytes(out, 56, &spec.layout_digest.to_le_bytes());
 
     for (index, token) in block.tokens.iter().enumerate() {
         write_bytes(out, BLOCK_HEADER_BYTES + 4 * index, &token.to_le_bytes());
     }
-    let offset = BLOCK_HEADER_BYTES + 4 * block.tokens.len();
-    write_bytes(out, offset, &block.bytes);
-
-    let end = offset + block.bytes.len();
-    out[end..].fill(0);
-    Some(write_checksum(&mut out[..end]))
+    Some(write_checksum(out))
 }
 
 /// Deserializes a block. Returns `None` unless it matches `spec`, `hash` and `checksum`.
@@ -126,61 +122,40 @@ pub(super) fn index_header(spec: &OffloadBlockSpec) -> [u8; RECORD_BYTES] {
     record
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum IndexRecord {
-    Put(BlockHash, SlotEntry),
-    Remove(BlockHash),
+/// Serializes the index record of a block's write.
+pub(super) fn encode_record(hash: BlockHash, entry: SlotEntry) -> [u8; RECORD_BYTES] {
+    let mut record = [0; RECORD_BYTES];
+    record[8] = WRITE_RECORD;
+    record[9] = u8::from(entry.parent.is_some());
+    write_bytes(&mut record, 12, &entry.slot.to_le_bytes());
+    write_bytes(&mut record, 16, &hash.0.to_le_bytes());
+    write_parent(&mut record, entry.parent);
+    write_bytes(&mut record, 48, &entry.checksum.to_le_bytes());
+    write_checksum(&mut record);
+    record
 }
 
-impl IndexRecord {
-    pub(super) fn to_bytes(self) -> [u8; RECORD_BYTES] {
-        let mut record = [0; RECORD_BYTES];
-        match self {
-            Self::Put(hash, stored) => {
-                record[8] = 1;
-                record[9] = u8::from(stored.parent.is_some());
-                write_bytes(&mut record, 12, &stored.slot.to_le_bytes());
-                write_bytes(&mut record, 16, &hash.0.to_le_bytes());
-                write_parent(&mut record, stored.parent);
-                write_bytes(&mut record, 48, &stored.checksum.to_le_bytes());
-            }
-            Self::Remove(hash) => {
-                record[8] = 2;
-                write_bytes(&mut record, 16, &hash.0.to_le_bytes());
-            }
-        }
-        write_checksum(&mut record);
-        record
+fn decode_record(record: &[u8]) -> Option<(BlockHash, SlotEntry)> {
+    if record.len() != RECORD_BYTES
+        || u64::from_le_bytes(read_array(record, 0)) != XxHash3_64::oneshot(&record[8..])
+        || record[8] != WRITE_RECORD
+    {
+        return None;
     }
 
-    fn from_bytes(record: &[u8]) -> Option<Self> {
-        if record.len() != RECORD_BYTES
-            || u64::from_le_bytes(read_array(record, 0)) != XxHash3_64::oneshot(&record[8..])
-        {
-            return None;
-        }
-        let hash = BlockHash(u128::from_le_bytes(read_array(record, 16)));
-        match record[8] {
-            1 => {
-                let parent = (record[9] == 1)
-                    .then(|| BlockHash(u128::from_le_bytes(read_array(record, 32))));
-                let entry = SlotEntry {
-                    slot: SlotId::from_le_bytes(read_array(record, 12)),
-                    parent,
-                    checksum: u64::from_le_bytes(read_array(record, 48)),
-                };
-                Some(Self::Put(hash, entry))
-            }
-            2 => Some(Self::Remove(hash)),
-            _ => None,
-        }
-    }
+    let hash_at = |offset| BlockHash(u128::from_le_bytes(read_array(record, offset)));
+    let entry = SlotEntry {
+        slot: SlotId::from_le_bytes(read_array(record, 12)),
+        parent: (record[9] == 1).then(|| hash_at(32)),
+        checksum: u64::from_le_bytes(read_array(record, 48)),
+    };
+    Some((hash_at(16), entry))
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ParsedIndex {
     /// Valid records in log order.
-    pub(super) records: Vec<IndexRecord>,
+    pub(super) records: Vec<(BlockHash, SlotEntry)>,
     /// Number of torn or corrupt records skipped.
     pub(super) corrupt_records: usize,
 }
@@ -194,47 +169,12 @@ pub(super) fn parse_index(bytes: &[u8], spec: &OffloadBlockSpec) -> Option<Parse
     }
     let mut parsed = ParsedIndex::default();
     for record in rest.chunks(RECORD_BYTES) {
-        match IndexRecord::from_bytes(record) {
+        match decode_record(record) {
             Some(record) => parsed.records.push(record),
             None => parsed.corrupt_records += 1,
         }
     }
     Some(parsed)
-}
-
-/// Returns the live entries, oldest first. The last write wins, both per slot and per block.
-pub(super) fn replay_records(records: &[IndexRecord]) -> Vec<(BlockHash, SlotEntry)> {
-    let mut live: HashMap<BlockHash, (usize, SlotEntry), BuildFoldHasher> = HashMap::default();
-    let mut owners: HashMap<SlotId, BlockHash> = HashMap::new();
-
-    for (seq, record) in records.iter().enumerate() {
-        match record {
-            IndexRecord::Put(hash, stored) => {
-                if let Some(previous) = owners
-                    .insert(stored.slot, *hash)
-                    .filter(|previous| previous != hash)
-                {
-                    live.remove(&previous);
-                }
-                if let Some((_, moved)) = live.insert(*hash, (seq, *stored))
-                    && moved.slot != stored.slot
-                {
-                    owners.remove(&moved.slot);
-                }
-            }
-            IndexRecord::Remove(hash) => {
-                if let Some((_, removed)) = live.remove(hash) {
-                    owners.remove(&removed.slot);
-                }
-            }
-        }
-    }
-
-    let mut live: Vec<_> = live.into_iter().collect();
-    live.sort_unstable_by_key(|(_, (seq, _))| *seq);
-    live.into_iter()
-        .map(|(hash, (_, stored))| (hash, stored))
-        .collect()
 }
 
 #[cfg(test)]
@@ -251,21 +191,23 @@ mod tests {
         seed: HashSeed(9),
     };
 
-    fn block() -> OffloadedBlock {
-        let bytes: Vec<u8> = (0..100).collect();
-        let hash = BlockHash(5);
-        let parent = Some(BlockHash(4));
-        OffloadedBlock {
-            hash,
-            parent,
+    fn block() -> BlockWrite {
+        BlockWrite {
+            label: BlockLabel {
+                hash: BlockHash(5),
+                parent: Some(BlockHash(4)),
+            },
             tokens: vec![1, 2, 3].into(),
-            bytes: bytes.into(),
+            source: Box::new(|bytes: &mut [u8]| {
+                bytes.copy_from_slice(&Vec::from_iter(0..100u8));
+                true
+            }),
         }
     }
 
     fn encoded_block() -> (AlignedBuffer, u64) {
         let mut buffer = AlignedBuffer::new(slot_bytes(&SPEC));
-        let checksum = encode_block(&block(), &SPEC, &mut buffer).expect("block matches the spec");
+        let checksum = encode_block(block(), &SPEC, &mut buffer).expect("block matches the spec");
         (buffer, checksum)
     }
 
@@ -277,16 +219,18 @@ mod tests {
             checksum, 3_715_720_889_340_810_495,
             "the disk format changed; bump its version"
         );
-        assert_eq!(
-            decode_block(buffer, &SPEC, BlockHash(5), checksum),
-            Some(block())
-        );
-        let other = OffloadedBlock {
+        let decoded = decode_block(buffer, &SPEC, BlockHash(5), checksum).expect("block is intact");
+        assert_eq!(decoded.hash, BlockHash(5));
+        assert_eq!(decoded.parent, Some(BlockHash(4)));
+        assert_eq!(*decoded.tokens, [1, 2, 3]);
+        assert_eq!(decoded.bytes.to_vec(), Vec::from_iter(0..100u8));
+
+        let other = BlockWrite {
             tokens: vec![1].into(),
             ..block()
         };
         assert_eq!(
-            encode_block(&other, &SPEC, &mut AlignedBuffer::new(DIRECT_IO_ALIGN)),
+            encode_block(other, &SPEC, &mut AlignedBuffer::new(DIRECT_IO_ALIGN)),
             None
         );
     }
@@ -294,16 +238,10 @@ mod tests {
     #[test]
     fn wrong_hash_checksum_or_length_is_rejected() {
         let (buffer, checksum) = encoded_block();
-        assert_eq!(decode_block(buffer, &SPEC, BlockHash(6), checksum), None);
+        assert!(decode_block(buffer, &SPEC, BlockHash(6), checksum).is_none());
         let (buffer, checksum) = encoded_block();
-        assert_eq!(
-            decode_block(buffer, &SPEC, BlockHash(5), checksum ^ 1),
-            None
-        );
-        assert_eq!(
-            decode_block(AlignedBuffer::new(10), &SPEC, BlockHash(5), checksum),
-            None
-        );
+        assert!(decode_block(buffer, &SPEC, BlockHash(5), checksum ^ 1).is_none());
+        assert!(decode_block(AlignedBuffer::new(10), &SPEC, BlockHash(5), checksum).is_none());
     }
 
     #[test]
@@ -323,68 +261,22 @@ mod tests {
         assert_eq!(parse_index(&header[..63], &SPEC), None);
     }
 
-    #[test]
-    fn last_record_wins_per_slot_and_block() {
-        let put = |hash, slot| {
-            IndexRecord::Put(
-                BlockHash(hash),
-                SlotEntry {
-                    slot,
-                    parent: None,
-                    checksum: 0,
-                },
-            )
-        };
-        let remove = |hash| IndexRecord::Remove(BlockHash(hash));
-        let replayed = |records: &[IndexRecord]| -> Vec<(u128, SlotId)> {
-            replay_records(records)
-                .into_iter()
-                .map(|(hash, stored)| (hash.0, stored.slot))
-                .collect()
-        };
-
-        assert_eq!(
-            replayed(&[put(1, 2), put(2, 0), put(3, 2), put(2, 1)]),
-            [(3, 2), (2, 1)]
-        );
-        assert_eq!(
-            replayed(&[put(1, 0), remove(1), put(2, 0), remove(1), remove(7)]),
-            [(2, 0)]
-        );
-        assert_eq!(
-            replayed(&[put(1, 0), put(1, 1), put(2, 0), put(3, 1)]),
-            [(2, 0), (3, 1)]
-        );
-    }
-
-    fn record() -> impl Strategy<Value = IndexRecord> {
-        let put = (
-            any::<u128>(),
-            any::<Option<u128>>(),
-            any::<u32>(),
-            any::<u64>(),
-        )
-            .prop_map(|(hash, parent, slot, checksum)| {
-                IndexRecord::Put(
-                    BlockHash(hash),
-                    SlotEntry {
-                        slot,
-                        parent: parent.map(BlockHash),
-                        checksum,
-                    },
-                )
-            });
-        prop_oneof![
-            put,
-            any::<u128>().prop_map(|hash| IndexRecord::Remove(BlockHash(hash)))
-        ]
+    fn record() -> impl Strategy<Value = (BlockHash, SlotEntry)> {
+        any::<(u128, Option<u128>, u32, u64)>().prop_map(|(hash, parent, slot, checksum)| {
+            let entry = SlotEntry {
+                slot,
+                parent: parent.map(BlockHash),
+                checksum,
+            };
+            (BlockHash(hash), entry)
+        })
     }
 
     proptest! {
         #[test]
         fn truncated_index_loses_only_the_torn_record(records in prop::collection::vec(record(), 0..8), cut in 0usize..RECORD_BYTES * 9) {
             let mut bytes = index_header(&SPEC).to_vec();
-            records.iter().for_each(|record| bytes.extend(record.to_bytes()));
+            records.iter().for_each(|(hash, entry)| bytes.extend(encode_record(*hash, *entry)));
             bytes.truncate(cut.max(RECORD_BYTES));
             let complete = bytes.len() / RECORD_BYTES - 1;
             let read = parse_index(&bytes, &SPEC).expect("header matches the spec");
@@ -396,7 +288,7 @@ mod tests {
         fn bit_flip_is_detected(offset in 0usize..176, bit in 0u8..8) {
             let (mut buffer, checksum) = encoded_block();
             buffer.as_mut_slice()[offset] ^= 1 << bit;
-            prop_assert_eq!(decode_block(buffer, &SPEC, BlockHash(5), checksum), None);
+            prop_assert!(decode_block(buffer, &SPEC, BlockHash(5), checksum).is_none());
         }
 
         #[test]
@@ -415,11 +307,7 @@ mod tests {
             parent: Some(BlockHash(4)),
             checksum,
         };
-        let index = [
-            index_header(&SPEC),
-            IndexRecord::Put(BlockHash(5), entry).to_bytes(),
-            IndexRecord::Remove(BlockHash(6)).to_bytes(),
-        ];
+        let index = [index_header(&SPEC), encode_record(BlockHash(5), entry)];
         starling_golden::Fixtures::check("disk_tier", |fixtures| {
             // The rest of the slot is padding.
             fixtures.exact("block", &buffer[..256]);

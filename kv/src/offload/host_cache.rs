@@ -4,12 +4,13 @@
 //! [commits](HostCache::commit) a sequence's blocks as they fill, and pins them for copies and
 //! transfers. An in-process engine [offloads](HostCache::offload) the blocks that it evicts.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use starling_ids::{BlockHash, TokenId};
 
-use super::cost_model::{FetchPlan, MAX_FETCH_TIMEOUT};
-use super::{DiskStore, OffloadStats, TierInventory, TierUsage};
+use super::cost_model::MAX_FETCH_TIMEOUT;
+use super::{BlockLabel, BlockWrite, DiskStore, FetchPlan, OffloadStats, TierInventory, TierUsage};
 use crate::events::KvEvent;
 use crate::groups::{CacheGroups, is_later_part, is_sparse};
 use crate::pool::{BlockId, BlockKey, BlockPool, BlockState, CommitOutcome, EvictedBlock};
@@ -20,28 +21,11 @@ const DEFAULT_BANDWIDTH: f64 = 4e9;
 /// Weight of a new measurement in the moving average of the load bandwidth.
 const BANDWIDTH_SMOOTHING: f64 = 0.25;
 
-/// Says which block the bytes of a host block belong to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BlockLabel {
-    /// Chained block hash.
-    pub hash: BlockHash,
-    /// Parent hash; `None` for a root block.
-    pub parent: Option<BlockHash>,
-}
-
-/// A host block to write to disk. It is not pinned, so its bytes must be verified.
-#[derive(Debug)]
-pub struct PendingWrite {
-    /// Where the block was when the write was requested.
-    pub block_id: BlockId,
-    /// Its identity.
-    pub label: BlockLabel,
-    /// Its token IDs.
-    pub tokens: Box<[TokenId]>,
-}
+/// See [`HostCache::write_through`].
+type BlockReader = dyn Fn(BlockId, BlockLabel, &mut [u8]) -> bool + Send + Sync;
 
 /// One worker's blocks in host memory.
-#[derive(Debug)]
+#[derive(derive_more::Debug)]
 pub struct HostCache {
     /// The model's cache groups.
     pub groups: CacheGroups,
@@ -52,7 +36,8 @@ pub struct HostCache {
     block_bytes: u64,
     pool: BlockPool,
     usage: TierUsage,
-    disk_writes: Vec<PendingWrite>,
+    #[debug(skip)]
+    block_reader: Option<Arc<BlockReader>>,
 }
 
 impl HostCache {
@@ -69,8 +54,18 @@ impl HostCache {
             disk,
             num_lookups: 0,
             block_bytes,
-            disk_writes: Vec::new(),
+            block_reader: None,
         }
+    }
+
+    /// Has committed blocks written to disk in the background, because writes on eviction would
+    /// stall the engine and arrive in bursts. A queued block is not pinned, so `read`, which copies
+    /// it to a buffer, must return false unless the bytes still belong to the label.
+    pub fn write_through(
+        &mut self,
+        read: impl Fn(BlockId, BlockLabel, &mut [u8]) -> bool + Send + Sync + 'static,
+    ) {
+        self.block_reader = Some(Arc::new(read));
     }
 
     /// Returns the block pool for inspection.
@@ -205,13 +200,13 @@ impl HostCache {
     pub fn plan_fetch(
         &self,
         chain: &[BlockHash],
-        now: Duration,
         plan_disk: impl FnOnce(&[BlockHash]) -> Option<FetchPlan>,
     ) -> Option<FetchPlan> {
         let num_cached = self.count_cached(chain);
         let mut plan = plan_disk(&chain[num_cached..]).unwrap_or(FetchPlan {
             blocks: 0,
-            deadline: now + MAX_FETCH_TIMEOUT,
+            // The disk supplies the blocks that host memory loses before the fetch starts.
+            timeout: MAX_FETCH_TIMEOUT,
         });
         plan.blocks += num_cached;
         (plan.blocks > 0).then_some(plan)
@@ -255,19 +250,8 @@ impl HostCache {
 
     /// Drains the events of both tiers. Like the inventory, they name a sparse block by its first part.
     pub fn take_events(&mut self) -> Vec<KvEvent> {
-        let tier = Tier::Host;
-        // The pool reports its blocks as device blocks.
-        let to_host_event = |event| match event {
-            KvEvent::Stored { parent, blocks } => KvEvent::OffloadStored {
-                tier,
-                parent,
-                blocks,
-            },
-            KvEvent::Removed { blocks } => KvEvent::OffloadRemoved { tier, blocks },
-            KvEvent::Cleared => KvEvent::OffloadCleared { tier },
-            other => other,
-        };
-        let host_events = self.pool.take_events().into_iter().map(to_host_event);
+        let host_events = self.pool.take_events().into_iter();
+        let host_events = host_events.map(|event| event.offloaded(Tier::Host));
         let disk_events = self.disk.iter().flat_map(DiskStore::take_events);
 
         let mut events: Vec<_> = host_events.chain(disk_events).collect();
@@ -291,21 +275,18 @@ impl HostCache {
         tiers
     }
 
-    /// Requests a write of the cached block `block_id` to the disk tier, if there is one.
-    pub fn write_to_disk(&mut self, block_id: BlockId, hash: BlockHash) {
-        if self.disk.is_some()
+    /// Queues the cached block `block_id` for the disk tier; see [`HostCache::write_through`].
+    pub fn write_to_disk(&self, block_id: BlockId, hash: BlockHash) {
+        if let Some(disk) = &self.disk
+            && let Some(read) = self.block_reader.clone()
             && let Some((parent, tokens)) = self.pool.content(block_id)
         {
-            self.disk_writes.push(PendingWrite {
-                block_id,
-                label: BlockLabel { hash, parent },
+            let label = BlockLabel { hash, parent };
+            disk.write(BlockWrite {
+                label,
                 tokens: tokens.into(),
+                source: Box::new(move |buffer: &mut [u8]| read(block_id, label, buffer)),
             });
         }
-    }
-
-    /// Drains the writes requested since the last call, including those of committed blocks.
-    pub fn take_disk_writes(&mut self) -> Vec<PendingWrite> {
-        std::mem::take(&mut self.disk_writes)
     }
 }

@@ -6,8 +6,8 @@
 //! to be faster than recomputing it.
 //!
 //! Tiers are inclusive: a block that enters host memory is also written to disk, and an onboarded
-//! block keeps its offloaded copies. Usage is bounded by each tier's capacity plus
-//! [`MAX_WRITE_QUEUE_BYTES`] queued for disk.
+//! block keeps its offloaded copies. Usage is bounded by each tier's capacity plus the copies that
+//! are [queued for disk](DiskStore::write_copy).
 
 mod aligned_buffer;
 mod cost_model;
@@ -16,7 +16,6 @@ mod disk_format;
 mod host_cache;
 mod manager;
 mod reader;
-mod simulated;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -26,15 +25,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 pub use aligned_buffer::{AlignedBuffer, DIRECT_IO_ALIGN};
-pub use cost_model::FetchPlan;
+pub use cost_model::{FetchCostModel, FetchPlan};
 pub use disk::{BlockFile, DiskError, create_private_dir};
-pub use host_cache::{BlockLabel, HostCache, PendingWrite};
-pub use manager::MAX_WRITE_QUEUE_BYTES;
+pub use host_cache::HostCache;
+pub use manager::DiskManager;
 pub use reader::{BlockReadStream, TierReader};
-use serde::{Deserialize, Serialize};
-pub use simulated::SimulatedTiers;
 use starling_ids::{BlockHash, TokenId};
-pub use store::{DiskStore, TierWriter};
+pub use store::DiskStore;
 
 use crate::hash::HashSeed;
 use crate::tier::Tier;
@@ -72,8 +69,32 @@ pub struct DiskOptions {
     pub file: Option<Arc<dyn BlockFile>>,
 }
 
-/// A KV block on the disk tier.
-#[derive(Debug, PartialEq, Eq)]
+/// Says which block some KV bytes belong to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BlockLabel {
+    /// Chained block hash.
+    pub hash: BlockHash,
+    /// Parent hash; `None` for a root block.
+    pub parent: Option<BlockHash>,
+}
+
+/// Fills a buffer of one block with its KV bytes. Returns false if they are no longer available.
+pub type BlockSource = Box<dyn FnOnce(&mut [u8]) -> bool + Send>;
+
+/// A KV block to write to the disk tier.
+#[derive(derive_more::Debug)]
+pub struct BlockWrite {
+    /// Its identity.
+    pub label: BlockLabel,
+    /// Its token IDs.
+    pub tokens: Box<[TokenId]>,
+    /// Called on the disk's writer thread, when the block's turn has come.
+    #[debug(skip)]
+    pub source: BlockSource,
+}
+
+/// A KV block that was read from the disk tier.
+#[derive(Debug)]
 pub struct OffloadedBlock {
     /// Chained block hash.
     pub hash: BlockHash,
@@ -92,19 +113,8 @@ pub type TierInventory = (Tier, Vec<(Option<BlockHash>, BlockHash)>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FetchId(pub u64);
 
-/// The outcome of fetching one block.
-#[derive(Debug)]
-pub struct FetchResult {
-    /// The fetch that requested the block.
-    pub fetch_id: FetchId,
-    /// Index of the block in the list of hashes that the fetch requested.
-    pub index: usize,
-    /// `None` if the block was evicted, unreadable or corrupt.
-    pub block: Option<Arc<OffloadedBlock>>,
-}
-
 /// Statistics of one tier. Counters are cumulative since the engine started.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct TierUsage {
     /// Blocks currently stored.
     pub blocks: u64,
@@ -116,9 +126,7 @@ pub struct TierUsage {
     pub fetched: u64,
     /// Blocks evicted.
     pub evicted: u64,
-    /// Blocks rejected because every eviction candidate was being read.
-    pub rejected: u64,
-    /// Blocks dropped because the write queue was full or a write recently failed.
+    /// Blocks dropped because the tier had no room, was too far behind or recently failed a write.
     pub dropped: u64,
     /// Blocks that could not be read.
     pub read_errors: u64,
@@ -133,7 +141,7 @@ pub struct TierUsage {
 }
 
 /// Offloading statistics of one engine.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub struct OffloadStats {
     /// KV bytes per block.
     pub block_bytes: u64,
@@ -143,7 +151,7 @@ pub struct OffloadStats {
     pub skipped_slow: u64,
     /// Hits skipped because the disk was unresponsive.
     pub skipped_stalled: u64,
-    /// Requests that timed out and fell back to recomputing.
+    /// Reads that timed out, so that their request recomputed the blocks.
     pub timeouts: u64,
     /// Disk reads queued or in flight.
     pub pending_reads: u64,

@@ -1,17 +1,17 @@
-//! Reads blocks on disk from outside the engine thread, for transfer to other workers.
+//! Reads a prefix from the disk tier, for the engine or for a transfer to another worker.
 //!
-//! Each stream has its own result channel, a deadline and bounded read-ahead. It ends at the first
-//! missing or corrupt block, or when the store shuts down.
+//! Each stream has a deadline and bounded read-ahead. It ends at the first missing or corrupt block,
+//! or when the store shuts down.
 
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::mpsc::{Receiver, channel};
 use std::time::Duration;
 
 use starling_ids::BlockHash;
 
-use super::store::{STREAM_ID_BIT, SharedStore};
-use super::{FetchId, FetchResult, OffloadedBlock};
+use super::OffloadedBlock;
+use super::manager::ReadResult;
+use super::store::{SharedStore, StoreState};
 
 const READ_AHEAD_BLOCKS: usize = 8;
 
@@ -31,24 +31,17 @@ impl TierReader {
     /// stalled.
     pub fn read(&self, chain: &[BlockHash], timeout: Duration) -> Option<BlockReadStream> {
         let now = self.shared.now();
-        let (sender, results) = channel();
         let mut state = self.shared.lock();
-        let blocks = state.manager.readable_prefix_len(chain, now);
+        let blocks = state.manager.count_readable(chain, now);
         if blocks == 0 || state.is_stopping {
             return None;
         }
         state.manager.record_access(&chain[..blocks]);
-        state.last_stream_id += 1;
-        let fetch_id = FetchId(STREAM_ID_BIT | state.last_stream_id);
-        state.streams.insert(fetch_id, sender);
-        drop(state);
+
         Some(BlockReadStream {
             shared: Arc::clone(&self.shared),
-            fetch_id,
             chain: chain[..blocks].into(),
-            results,
-            reorder_buffer: BTreeMap::new(),
-            requested: 0,
+            results: VecDeque::new(),
             delivered: 0,
             deadline: now + timeout,
         })
@@ -59,11 +52,9 @@ impl TierReader {
 #[derive(Debug)]
 pub struct BlockReadStream {
     shared: Arc<SharedStore>,
-    fetch_id: FetchId,
     chain: Box<[BlockHash]>,
-    results: Receiver<FetchResult>,
-    reorder_buffer: BTreeMap<usize, FetchResult>,
-    requested: usize,
+    /// The reads of the blocks that follow the delivered ones.
+    results: VecDeque<Arc<ReadResult>>,
     delivered: usize,
     deadline: Duration,
 }
@@ -76,47 +67,47 @@ impl BlockReadStream {
 
     /// Waits for the next block. Returns `None` at the end, on error or on timeout.
     pub fn next_block(&mut self) -> Option<Arc<OffloadedBlock>> {
-        let index = self.delivered;
-        self.request_up_to(index + READ_AHEAD_BLOCKS);
-        while !self.reorder_buffer.contains_key(&index) && index < self.chain.len() {
-            let remaining = self.deadline.saturating_sub(self.shared.now());
-            let result = self.results.recv_timeout(remaining).ok()?;
-            self.reorder_buffer.insert(result.index, result);
-        }
-        let block = self.reorder_buffer.remove(&index)?.block?;
+        self.wait_ready(Duration::MAX);
+        let Some(result) = self.results.front()?.get() else {
+            self.shared.lock().manager.stats.timeouts += 1;
+            return None;
+        };
+
+        let block = result.clone()?;
+        self.results.pop_front();
         self.delivered += 1;
         Some(block)
     }
 
-    /// Returns whether the next result is available without blocking.
-    pub fn is_next_ready(&mut self) -> bool {
-        self.reorder_buffer
-            .extend(self.results.try_iter().map(|result| (result.index, result)));
-        self.reorder_buffer.contains_key(&self.delivered)
+    /// Waits for at most `timeout`, and returns whether [`Self::next_block`] would return at once.
+    pub fn wait_ready(&mut self, timeout: Duration) -> bool {
+        self.read_ahead(READ_AHEAD_BLOCKS);
+        let Some(result) = self.results.front() else {
+            return true;
+        };
+
+        let time_left = self.deadline.saturating_sub(self.shared.now());
+        let has_ended = |state: &StoreState| state.is_stopping || result.get().is_some();
+        self.shared.wait_until(timeout.min(time_left), has_ended) || time_left <= timeout
     }
 
-    fn request_up_to(&mut self, end: usize) {
-        let end = end.min(self.chain.len());
-        if self.requested >= end {
-            return;
+    /// Starts the reads of the next `num_blocks` blocks, which stay in memory until delivered.
+    pub fn read_ahead(&mut self, num_blocks: usize) {
+        let wanted = self.chain[self.delivered..].iter().take(num_blocks);
+        for hash in wanted.skip(self.results.len()) {
+            let result = self.shared.lock().manager.queue_read(*hash);
+            self.results.push_back(result);
+            self.shared.read_ready.notify_one();
         }
-        let ready = self.shared.lock().manager.fetch(
-            self.fetch_id,
-            self.requested,
-            &self.chain[self.requested..end],
-        );
-        self.requested = end;
-        self.reorder_buffer
-            .extend(ready.into_iter().map(|result| (result.index, result)));
-        self.shared.read_ready.notify_all();
     }
 }
 
 impl Drop for BlockReadStream {
     fn drop(&mut self) {
+        self.results.clear();
+
         let mut state = self.shared.lock();
-        state.streams.remove(&self.fetch_id);
-        state.manager.cancel_fetch(self.fetch_id);
-        state.manager.record_fetched(self.delivered);
+        state.manager.cancel_abandoned_reads();
+        state.manager.stats.disk.fetched += self.delivered as u64;
     }
 }

@@ -3,8 +3,6 @@
 //! The mutex is never held during I/O, and threads are never joined, so a hung read cannot block
 //! the engine. If a thread hangs or dies, the affected request times out and recomputes its blocks.
 
-use std::collections::HashMap;
-use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -13,15 +11,16 @@ use starling_ids::BlockHash;
 
 use super::aligned_buffer::AlignedBuffer;
 use super::cost_model::FetchPlan;
-use super::disk::DiskTier;
-use super::disk_format::{IndexRecord, decode_block, encode_block};
-use super::manager::{DiskManager, ReadError, WriteJob};
+use super::disk::{DiskTier, IndexLog};
+use super::disk_format::{decode_block, encode_block, slot_bytes};
+use super::manager::{DiskManager, ReadError};
 use super::reader::TierReader;
+use super::tier_slots::SlotEntry;
 use super::{
-    DiskError, DiskOptions, FetchId, FetchResult, OffloadBlockSpec, OffloadStats, OffloadedBlock,
-    TierInventory,
+    BlockLabel, BlockWrite, DiskError, DiskOptions, OffloadBlockSpec, OffloadStats, TierInventory,
 };
 use crate::events::KvEvent;
+use crate::pool::EvictedBlock;
 
 /// Number of disk reader threads. A single reader would leave the disk idle between reads.
 const READER_THREADS: usize = 4;
@@ -30,8 +29,11 @@ const READER_THREADS: usize = 4;
 /// they do.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Distinguishes fetch IDs of [`TierReader`] streams from the engine's.
-pub(super) const STREAM_ID_BIT: u64 = 1 << 63;
+/// Limit on queued writes. Excess blocks are dropped.
+const MAX_QUEUED_WRITES: usize = 1 << 18;
+
+/// Limit on the memory of queued copies, clamped to between 8 and 4,096 blocks.
+pub(super) const MAX_WRITE_QUEUE_BYTES: usize = 64 << 20;
 
 #[derive(Debug)]
 pub(super) struct StoreState {
@@ -39,9 +41,6 @@ pub(super) struct StoreState {
     pub(super) is_stopping: bool,
     running_threads: usize,
     thread_panicked: bool,
-    /// Result channels of open [`TierReader`] streams.
-    pub(super) streams: HashMap<FetchId, Sender<FetchResult>>,
-    pub(super) last_stream_id: u64,
 }
 
 #[derive(Debug)]
@@ -53,7 +52,7 @@ pub(super) struct SharedStore {
     pub(super) read_ready: Condvar,
     /// Signaled when a write is queued and on shutdown.
     write_ready: Condvar,
-    /// Signaled when a write completes or a thread exits.
+    /// Signaled when a read or write completes or a thread exits.
     progress: Condvar,
     disk: DiskTier,
 }
@@ -62,22 +61,18 @@ pub(super) struct SharedStore {
 #[derive(Debug)]
 pub struct DiskStore {
     shared: Arc<SharedStore>,
-    results: Receiver<FetchResult>,
-    result_tx: Sender<FetchResult>,
 }
 
 impl DiskStore {
     /// Opens the store and recovers the blocks persisted on disk.
     pub fn open(options: &DiskOptions, spec: OffloadBlockSpec) -> Result<Self, DiskError> {
-        let (disk, disk_slots) = DiskTier::open(options, &spec)?;
+        let (disk, index, slots) = DiskTier::open(options, &spec)?;
 
         let state = StoreState {
-            manager: DiskManager::new(spec, disk_slots),
+            manager: DiskManager::with_slots(spec, slots),
             is_stopping: false,
             running_threads: 0,
             thread_panicked: false,
-            streams: HashMap::new(),
-            last_stream_id: 0,
         };
         let shared = Arc::new(SharedStore {
             spec,
@@ -89,44 +84,28 @@ impl DiskStore {
             disk,
         });
 
-        let (result_tx, results) = channel();
-        let store = Self {
-            shared,
-            results,
-            result_tx,
-        };
-
-        store.start_threads();
+        let store = Self { shared };
+        for number in 0..READER_THREADS {
+            store.start_thread(format!("kv-read-{number}"), read_loop);
+        }
+        store.start_thread("kv-write".to_owned(), move |shared| {
+            write_loop(shared, index)
+        });
         Ok(store)
     }
 
-    /// Spawns the disk I/O threads. A spawn failure is only logged: fetches then time out, as with
-    /// a slow disk.
-    fn start_threads(&self) {
-        let start = |name: String, run: Box<dyn FnOnce(&SharedStore) + Send>| {
-            let shared = Arc::clone(&self.shared);
-            shared.lock().running_threads += 1;
-            let guarded = move || {
-                let guard = ThreadGuard(shared);
-                run(&guard.0);
-            };
-            if let Err(error) = thread::Builder::new().name(name).spawn(guarded) {
-                tracing::error!(%error, "failed to spawn disk tier I/O thread");
-            }
+    /// A spawn failure is only logged: fetches then time out, as with a slow disk.
+    fn start_thread(&self, name: String, run: impl FnOnce(&SharedStore) + Send + 'static) {
+        let shared = Arc::clone(&self.shared);
+        shared.lock().running_threads += 1;
+        let guarded = move || {
+            let guard = ThreadGuard(shared);
+            run(&guard.0);
         };
-        for index in 0..READER_THREADS {
-            let results = self.result_tx.clone();
-            start(
-                format!("kv-read-{index}"),
-                Box::new(move |shared| read_loop(shared, &results)),
-            );
-        }
-        start("kv-write".to_owned(), Box::new(write_loop));
-    }
 
-    /// Returns the time since the store was opened. All deadlines use this clock.
-    pub fn now(&self) -> Duration {
-        self.shared.now()
+        if let Err(error) = thread::Builder::new().name(name).spawn(guarded) {
+            tracing::error!(%error, "failed to spawn disk tier I/O thread");
+        }
     }
 
     /// Updates the recency of `chain`, a request's block hashes in prompt order.
@@ -147,63 +126,52 @@ impl DiskStore {
 
     /// Decides how many leading blocks of `chain` are faster to fetch than to recompute.
     pub fn plan_fetch(&self, chain: &[BlockHash]) -> Option<FetchPlan> {
-        let now = self.now();
+        let now = self.shared.now();
         self.shared.lock().manager.plan_fetch(chain, now)
     }
 
-    /// Starts a fetch whose result indices start at `first`. Each block yields one result from
-    /// [`Self::poll_results`], unless the disk hangs.
-    pub fn fetch(&self, fetch_id: FetchId, first: usize, chain: &[BlockHash]) {
-        let ready = self.shared.lock().manager.fetch(fetch_id, first, chain);
-        for result in ready {
-            // Cannot fail, because `self` owns the receiver.
-            self.result_tx.send(result).ok();
-        }
-        self.shared.read_ready.notify_all();
-    }
-
-    /// Returns a read handle for use on other threads.
+    /// Returns a read handle, which other threads may use.
     pub fn reader(&self) -> TierReader {
         TierReader::new(Arc::clone(&self.shared))
     }
 
-    /// Ends a fetch and cancels its queued reads. `num_onboarded` of its blocks were
-    /// copied to the device. The caller must ignore late results.
-    pub fn finish_fetch(&self, fetch_id: FetchId, timed_out: bool, num_onboarded: usize) {
-        let mut state = self.shared.lock();
-        state.manager.cancel_fetch(fetch_id);
-        if timed_out {
-            state.manager.record_timeout();
+    /// Queues a block without waiting, unless the tier has it or the queue is full.
+    pub fn write(&self, block: BlockWrite) {
+        if self.should_write(block.label.hash, MAX_QUEUED_WRITES) {
+            self.shared.lock().manager.queue_write(block);
+            self.shared.write_ready.notify_one();
         }
-        state.manager.record_fetched(num_onboarded);
     }
 
-    /// Returns all available fetch results, waiting up to `timeout` for the first.
-    pub fn poll_results(&self, timeout: Duration) -> Vec<FetchResult> {
-        let first = if timeout.is_zero() {
-            None
-        } else {
-            self.results.recv_timeout(timeout).ok()
-        };
-        first.into_iter().chain(self.results.try_iter()).collect()
+    /// Like [`Self::write`], for a block that is about to be overwritten. Calls `copy` for its bytes
+    /// at once, so only a few such blocks can be queued.
+    pub fn write_copy(&self, block: EvictedBlock, copy: impl FnOnce() -> Option<Vec<u8>>) {
+        let block_bytes = self.shared.spec.block_bytes;
+        let max_queued = (MAX_WRITE_QUEUE_BYTES / block_bytes.max(1)).clamp(8, 4_096);
+        if !self.should_write(block.hash, max_queued) {
+            return;
+        }
+
+        if let Some(bytes) = copy().filter(|bytes| bytes.len() == block_bytes) {
+            self.write(BlockWrite {
+                label: BlockLabel {
+                    hash: block.hash,
+                    parent: block.parent,
+                },
+                tokens: block.tokens,
+                source: Box::new(move |buffer: &mut [u8]| {
+                    buffer.copy_from_slice(&bytes);
+                    true
+                }),
+            });
+        }
     }
 
-    /// Returns whether a block evicted from the device should be passed to [`Self::offload`].
-    pub fn should_offload(&self, hash: BlockHash) -> bool {
-        let now = self.now();
-        self.shared.lock().manager.should_offload(hash, now)
-    }
-
-    /// Offloads a block without waiting. The block is dropped if the write queue is full.
-    pub fn offload(&self, block: OffloadedBlock) {
-        let now = self.now();
-        self.shared.lock().manager.offload(Arc::new(block), now);
-        self.shared.write_ready.notify_one();
-    }
-
-    /// Returns a write handle for use on other threads.
-    pub fn writer(&self) -> TierWriter {
-        TierWriter(Arc::clone(&self.shared))
+    fn should_write(&self, hash: BlockHash, max_queued: usize) -> bool {
+        let mut state = self.shared.lock();
+        state
+            .manager
+            .should_write(hash, max_queued, self.shared.now())
     }
 
     /// Drains the KV events emitted since the last call.
@@ -218,7 +186,7 @@ impl DiskStore {
 
     /// Returns a snapshot of the statistics.
     pub fn stats(&self) -> OffloadStats {
-        let now = self.now();
+        let now = self.shared.now();
         self.shared.lock().manager.stats(now)
     }
 
@@ -233,73 +201,32 @@ impl DiskStore {
 
     /// Finishes the queued writes and shuts down. Blocks not written within `timeout` are lost.
     pub fn close(self, timeout: Duration) {
-        let deadline = self.now() + timeout;
-        let is_flushed = |state: &StoreState| state.manager.is_flushed();
-        if !self.shared.wait_until(deadline, is_flushed) {
+        let is_flushed = |state: &StoreState| state.manager.stats.pending_writes == 0;
+        if !self.shared.wait_until(timeout, is_flushed) {
             let pending = self.stats().pending_writes;
             tracing::warn!(pending, "timed out flushing KV blocks to disk");
         }
-        if let Err(error) = self.shared.disk.sync() {
-            tracing::warn!(%error, "failed to sync disk tier index");
-        }
     }
 
-    /// Asserts that slot accounting is consistent, for tests.
+    /// Asserts that no slot has leaked, for tests. No write may be pending.
     pub fn check_invariants(&self) {
-        self.shared.lock().manager.check_invariants();
+        self.shared.lock().manager.slots.check_invariants();
     }
 }
 
 impl Drop for DiskStore {
     fn drop(&mut self) {
-        let mut state = self.shared.lock();
-        state.is_stopping = true;
-        // Dropping the senders ends all open streams.
-        state.streams.clear();
-        drop(state);
+        self.shared.lock().is_stopping = true;
         self.shared.read_ready.notify_all();
         self.shared.write_ready.notify_all();
-        let deadline = self.now() + SHUTDOWN_TIMEOUT;
-        if !self
-            .shared
-            .wait_until(deadline, |state| state.running_threads == 0)
-        {
-            tracing::warn!("disk tier I/O threads did not stop in time; detaching them");
-        } else {
+
+        let has_stopped = |state: &StoreState| state.running_threads == 0;
+        if self.shared.wait_until(SHUTDOWN_TIMEOUT, has_stopped) {
             // Unlock explicitly, because an exiting thread may briefly keep the lock file open.
             self.shared.disk.unlock();
+        } else {
+            tracing::warn!("disk tier I/O threads did not stop in time; detaching them");
         }
-    }
-}
-
-/// A thread-safe write handle to an engine's disk tier.
-#[derive(Debug, Clone)]
-pub struct TierWriter(Arc<SharedStore>);
-
-impl TierWriter {
-    /// Waits for write queue capacity, then offloads the result of `block` unless the tier already
-    /// has `hash`. Returns `false` on timeout.
-    pub fn offload(
-        &self,
-        hash: BlockHash,
-        timeout: Duration,
-        block: impl FnOnce() -> Option<OffloadedBlock>,
-    ) -> bool {
-        let shared = &self.0;
-        if !shared.wait_for_write_capacity(shared.now() + timeout) {
-            return false;
-        }
-        let is_needed = shared.lock().manager.should_offload(hash, shared.now());
-        if is_needed && let Some(block) = block() {
-            shared.lock().manager.offload(Arc::new(block), shared.now());
-            shared.write_ready.notify_one();
-        }
-        true
-    }
-
-    /// Counts blocks that were meant for the disk tier, but that it was too slow to accept.
-    pub fn record_dropped(&self, num_blocks: u64) {
-        self.0.lock().manager.record_dropped_writes(num_blocks);
     }
 }
 
@@ -325,13 +252,12 @@ impl SharedStore {
         self.opened_at.elapsed()
     }
 
-    fn wait_for_write_capacity(&self, deadline: Duration) -> bool {
-        self.wait_until(deadline, |state| state.manager.has_write_capacity())
-    }
-
-    /// Returns `false` if `condition` does not hold by `deadline`.
-    fn wait_until(&self, deadline: Duration, condition: impl Fn(&StoreState) -> bool) -> bool {
-        let timeout = deadline.saturating_sub(self.now());
+    /// Returns `false` if `condition` does not hold within `timeout`.
+    pub(super) fn wait_until(
+        &self,
+        timeout: Duration,
+        condition: impl Fn(&StoreState) -> bool,
+    ) -> bool {
         let state = self.lock();
         let waited = self
             .progress
@@ -340,36 +266,27 @@ impl SharedStore {
         condition(&state)
     }
 
-    fn append_to_index(&self, records: &[IndexRecord]) {
-        if records.is_empty() {
-            return;
+    /// Waits on `ready` until `take` finds a job. Returns `None` on shutdown.
+    fn next_job<T>(
+        &self,
+        ready: &Condvar,
+        take: impl Fn(&mut DiskManager) -> Option<T>,
+    ) -> Option<T> {
+        let mut state = self.lock();
+        while !state.is_stopping {
+            if let Some(job) = take(&mut state.manager) {
+                return Some(job);
+            }
+            state = ready.wait(state).unwrap_or_else(PoisonError::into_inner);
         }
-        let count = self.lock().manager.disk_len();
-        let live = || self.lock().manager.disk_entries();
-        if let Err(error) = self.disk.append(&self.spec, records, live, count) {
-            tracing::warn!(%error, "failed to write disk tier index; new blocks will not survive a restart");
-            self.lock().manager.record_write_error();
-        }
+        None
     }
 }
 
-fn read_loop(shared: &SharedStore, results: &Sender<FetchResult>) {
-    loop {
-        let mut state = shared.lock();
-        let job = loop {
-            if state.is_stopping {
-                return;
-            }
-            if let Some(job) = state.manager.next_read(shared.now()) {
-                break job;
-            }
-            state = shared
-                .read_ready
-                .wait(state)
-                .unwrap_or_else(PoisonError::into_inner);
-        };
-        drop(state);
+fn read_loop(shared: &SharedStore) {
+    let next_read = |manager: &mut DiskManager| manager.next_read(shared.now());
 
+    while let Some(job) = shared.next_job(&shared.read_ready, next_read) {
         let read = match shared.disk.read(job.entry.slot) {
             Ok(buffer) => decode_block(buffer, &shared.spec, job.hash, job.entry.checksum)
                 .ok_or(ReadError::Corrupt),
@@ -379,60 +296,67 @@ fn read_loop(shared: &SharedStore, results: &Sender<FetchResult>) {
             }
         };
 
-        let mut state = shared.lock();
-        let (result, record) = state.manager.complete_read(&job, shared.now(), read);
-        let stream = (result.fetch_id.0 & STREAM_ID_BIT != 0)
-            .then(|| state.streams.get(&result.fetch_id).cloned());
-        drop(state);
-
-        match stream {
-            None => results.send(result).ok(),
-            Some(stream) => stream.and_then(|stream| stream.send(result).ok()),
-        };
-        shared.append_to_index(record.as_slice());
-    }
-}
-
-fn write_loop(shared: &SharedStore) {
-    let mut buffer = AlignedBuffer::new(shared.disk.slot_bytes());
-
-    loop {
-        let mut state = shared.lock();
-        let job = loop {
-            if state.is_stopping {
-                return;
-            }
-            if let Some(job) = state.manager.next_write() {
-                break job;
-            }
-            // `next_write` may have emptied the queue by discarding blocks that the disk tier did
-            // not admit, so wake callers waiting for queue capacity.
-            shared.progress.notify_all();
-            state = shared
-                .write_ready
-                .wait(state)
-                .unwrap_or_else(PoisonError::into_inner);
-        };
-        drop(state);
-
-        let written = execute_write(shared, &job, &mut buffer);
-
-        let mut state = shared.lock();
-        let records = state.manager.complete_write(&job, shared.now(), written);
-        drop(state);
-        shared.append_to_index(&records);
+        let now = shared.now();
+        shared.lock().manager.complete_read(&job, now, read);
         shared.progress.notify_all();
     }
 }
 
-/// Returns the block's checksum, or `None` on failure.
-fn execute_write(shared: &SharedStore, job: &WriteJob, buffer: &mut AlignedBuffer) -> Option<u64> {
-    let checksum = encode_block(&job.block, &shared.spec, buffer)?;
-    match shared.disk.write(job.slot, buffer) {
-        Ok(()) => Some(checksum),
-        Err(error) => {
-            tracing::warn!(%error, "failed to write KV block to disk");
-            None
+fn write_loop(shared: &SharedStore, mut index: IndexLog) {
+    let mut buffer = AlignedBuffer::new(slot_bytes(&shared.spec));
+
+    while let Some(block) = shared.next_job(&shared.write_ready, DiskManager::next_write) {
+        let hash = block.label.hash;
+        if let Some(entry) = write_block(shared, block, &mut buffer) {
+            log_write(shared, &mut index, hash, entry);
         }
+
+        shared.lock().manager.end_write();
+        shared.progress.notify_all();
+    }
+}
+
+/// Returns where the block is now, unless it was skipped or the write failed.
+fn write_block(
+    shared: &SharedStore,
+    block: BlockWrite,
+    buffer: &mut AlignedBuffer,
+) -> Option<SlotEntry> {
+    // The source is read first, so that a block which it has lost evicts nothing.
+    let BlockLabel { hash, parent } = block.label;
+    let Some(checksum) = encode_block(block, &shared.spec, buffer) else {
+        shared.lock().manager.stats.disk.dropped += 1;
+        return None;
+    };
+
+    let slot = shared.lock().manager.allocate_slot(hash)?;
+    if let Err(error) = shared.disk.write(slot, buffer) {
+        tracing::warn!(%error, "failed to write KV block to disk");
+        shared.lock().manager.abort_slot(slot, shared.now());
+        return None;
+    }
+
+    let entry = SlotEntry {
+        slot,
+        parent,
+        checksum,
+    };
+    shared.lock().manager.commit_slot(hash, entry);
+    Some(entry)
+}
+
+/// Appends a committed write to the index, or rewrites the index if it has grown too long.
+fn log_write(shared: &SharedStore, index: &mut IndexLog, hash: BlockHash, entry: SlotEntry) {
+    let num_blocks = shared.lock().manager.slots.len();
+    let logged = if index.is_due_for_compaction(num_blocks) {
+        let entries: Vec<_> = shared.lock().manager.slots.iter().collect();
+        index.rewrite(&entries)
+    } else {
+        index.append(hash, entry)
+    };
+
+    if let Err(error) = logged {
+        tracing::warn!(%error, "failed to write disk tier index; new blocks will not survive a restart");
+        shared.lock().manager.stats.disk.write_errors += 1;
     }
 }

@@ -5,7 +5,6 @@ use starling_ids::{BlockHash, TokenId};
 
 use super::block_state::{BlockCounts, BlockTransition};
 use super::{Block, BlockId, BlockPool, BlockState};
-use crate::events::KvEvent;
 
 /// Maximum eviction delay that cache hits can earn, in turnovers. One turnover is as many block
 /// releases as the pool has blocks.
@@ -78,7 +77,7 @@ impl BlockPool {
         if let Some(hash) = hash {
             self.cached.remove(&hash);
             self.detached.remove(&block_id);
-            self.emit_removed(hash);
+            self.events.record_removed(hash);
         }
         if let Some(parent) = parent {
             self.blocks[parent.0 as usize].children -= 1;
@@ -109,13 +108,6 @@ impl BlockPool {
     pub(super) fn unmark_evictable(&mut self, block_id: BlockId) {
         if let Some(block) = self.blocks.get(block_id.0 as usize) {
             self.evictable.remove(&(self.eviction_key(block), block_id));
-        }
-    }
-
-    fn emit_removed(&mut self, hash: BlockHash) {
-        match self.events.last_mut() {
-            Some(KvEvent::Removed { blocks }) => blocks.push(hash),
-            _ => self.events.push(KvEvent::Removed { blocks: vec![hash] }),
         }
     }
 

@@ -23,7 +23,7 @@ pub use block_state::{BlockCounts, BlockId, BlockState};
 pub use eviction::EvictedBlock;
 use starling_ids::{BlockHash, TokenId};
 
-use crate::events::KvEvent;
+use crate::events::{EventLog, KvEvent};
 use crate::hash::BuildFoldHasher;
 
 /// The identity of a full block.
@@ -86,7 +86,7 @@ pub struct BlockPool {
     counts: BlockCounts,
     /// Logical clock: the number of blocks released so far.
     tick: u64,
-    events: Vec<KvEvent>,
+    events: EventLog,
     /// Evictions not yet drained; `None` if tracking is disabled.
     evicted: Option<Vec<EvictedBlock>>,
 }
@@ -119,7 +119,7 @@ impl BlockPool {
                 ..BlockCounts::default()
             },
             tick: 0,
-            events: Vec::new(),
+            events: EventLog::default(),
             evicted: None,
         }
     }
@@ -228,7 +228,7 @@ impl BlockPool {
     }
 
     /// Caches the written block `block_id` as an unpinned copy of a block that another pool evicted.
-    /// Its parent need not be cached, so only [`BlockPool::find_by_hash`] finds it. Frees `block_id`
+    /// Its parent need not be cached, so look it up with [`BlockPool::find_by_hash`]. Frees `block_id`
     /// and returns false if the hash is already cached.
     pub fn commit_detached(&mut self, block_id: BlockId, block: &EvictedBlock) -> bool {
         if block.tokens.len() != self.block_size || self.cached.contains_key(&block.hash) {
@@ -290,7 +290,7 @@ impl BlockPool {
 
     /// Drains the KV events emitted since the last call.
     pub fn take_events(&mut self) -> Vec<KvEvent> {
-        std::mem::take(&mut self.events)
+        self.events.take()
     }
 
     fn release_ref(&mut self, block_id: BlockId) {
@@ -323,21 +323,8 @@ impl BlockPool {
         let offset = block_id.0 as usize * self.block_size;
         self.tokens[offset..offset + self.block_size].copy_from_slice(key.tokens);
         self.cached.insert(key.hash, block_id);
-        self.emit_stored(self.parent_hash(block_id), key.hash);
-    }
-
-    fn emit_stored(&mut self, parent: Option<BlockHash>, hash: BlockHash) {
-        match self.events.last_mut() {
-            Some(KvEvent::Stored { blocks, .. })
-                if parent.is_some() && blocks.last().copied() == parent =>
-            {
-                blocks.push(hash);
-            }
-            _ => self.events.push(KvEvent::Stored {
-                parent,
-                blocks: vec![hash],
-            }),
-        }
+        let parent = self.parent_hash(block_id);
+        self.events.record_stored(parent, key.hash);
     }
 
     fn matches_key(&self, block_id: BlockId, key: BlockKey<'_>) -> bool {

@@ -60,7 +60,7 @@ pub trait KvCache {
     fn tier_stats(&self) -> Option<OffloadStats>;
     /// Returns a reader for serving blocks on disk to other workers, or `None` without a disk tier.
     fn tier_reader(&self) -> Option<TierReader>;
-    /// Flushes cached blocks to the disk tier within `timeout`, on graceful shutdown.
+    /// Flushes cached blocks to the disk tier within `timeout`. No step may follow.
     fn close_tiers(&mut self, timeout: Duration);
 }
 

@@ -184,7 +184,7 @@ impl ReplayCluster<'_> {
         let mut blocks = Vec::new();
         if let Some(tiers) = &mut worker.tiers {
             blocks = tiers.read(chain, self.now, transfer.deadline);
-            tiers.store.record_access(&chain[..blocks.len()]);
+            tiers.record_access(&chain[..blocks.len()]);
         }
         let reserved = worker.reserve(blocks.len(), self.now).unwrap_or_default();
         let ready = blocks.into_iter().take(reserved.len()).map(|(_, at)| at);

@@ -165,7 +165,7 @@ fn copy_to_device(
         batch_len += 1;
         copied += 1;
 
-        if batch_len == MAX_BATCH_BLOCKS || copied == total || !reader.is_next_ready() {
+        if batch_len == MAX_BATCH_BLOCKS || copied == total || !reader.wait_ready(Duration::ZERO) {
             let blocks = reserved.split_front(std::mem::take(&mut batch_len));
             if sender.blocking_send(blocks).is_err() {
                 // The transfer has ended.

@@ -90,7 +90,7 @@ impl LoadMetrics {
             increment(Metric::KvTierStoredBlocks, |load| load.stored);
             increment(Metric::KvTierFetchedBlocks, |load| load.fetched);
             increment(Metric::KvTierDroppedBlocks, |load| {
-                load.evicted + load.rejected + load.dropped
+                load.evicted + load.dropped
             });
             increment(Metric::KvTierErrors, |load| {
                 load.read_errors + load.corrupt + load.write_errors

@@ -2,17 +2,9 @@
 
 use super::*;
 use crate::groups::CacheGroups;
-use crate::pool::{BlockId, EvictedBlock};
 
 fn offload(cache: &mut HostCache, from: u32, index: u32, is_written: bool) {
-    let block = block(from, index);
-    let evicted = EvictedBlock {
-        block_id: BlockId(0),
-        hash: block.hash,
-        parent: block.parent,
-        tokens: block.tokens,
-    };
-    cache.offload(&evicted, |_| is_written);
+    cache.offload(&block(from, index), |_| is_written);
     cache.pool().check_invariants();
 }
 

@@ -7,9 +7,12 @@ use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use super::manager::ReadError;
+use super::store::MAX_WRITE_QUEUE_BYTES;
 use super::*;
 use crate::events::KvEvent;
 use crate::hash::block_hash;
+use crate::pool::{BlockId, EvictedBlock};
 
 mod host_cache;
 mod reader;
@@ -50,17 +53,16 @@ fn chain(from: u32, count: u32) -> Vec<BlockHash> {
     hashes
 }
 
-fn block(from: u32, index: u32) -> OffloadedBlock {
+fn block(from: u32, index: u32) -> EvictedBlock {
     let hashes = chain(from, index + 1);
     let parent = index
         .checked_sub(1)
         .map(|parent_index| hashes[parent_index as usize]);
-    let n = from + index;
-    OffloadedBlock {
+    EvictedBlock {
+        block_id: BlockId(0),
         hash: hashes[index as usize],
         parent,
-        tokens: tokens(n).into(),
-        bytes: content(n).into(),
+        tokens: tokens(from + index).into(),
     }
 }
 
@@ -97,10 +99,7 @@ fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
 /// Offloads a chain tail first, in the block pool's eviction order.
 fn offload_chain(store: &DiskStore, from: u32, count: u32) {
     for index in (0..count).rev() {
-        let block = block(from, index);
-        if store.should_offload(block.hash) {
-            store.offload(block);
-        }
+        store.write_copy(block(from, index), || Some(content(from + index)));
     }
 }
 
@@ -111,32 +110,35 @@ fn wait_idle(store: &DiskStore) {
     store.check_invariants();
 }
 
-/// Fetches a chain and waits for every result. Misses are `None`.
-fn fetch(
-    store: &DiskStore,
-    fetch_id: u64,
-    chain: &[BlockHash],
-) -> Vec<Option<Arc<OffloadedBlock>>> {
-    store.fetch(FetchId(fetch_id), 0, chain);
-    let mut found: HashMap<usize, Option<Arc<OffloadedBlock>>> = HashMap::new();
-    wait_until("every block arrives or fails", || {
-        let results = store.poll_results(Duration::from_millis(20)).into_iter();
-        found.extend(
-            results
-                .filter(|result| result.fetch_id == FetchId(fetch_id))
-                .map(|result| (result.index, result.block)),
-        );
-        found.len() == chain.len()
-    });
-    (0..chain.len())
-        .map(|index| found.remove(&index).expect("every block has a result"))
-        .collect()
+/// Opens a stream whose reads have all been queued.
+fn start_fetch(store: &DiskStore, chain: &[BlockHash], timeout: Duration) -> BlockReadStream {
+    let stream = store.reader().read(chain, timeout);
+    let mut stream = stream.expect("chain is offloaded");
+    stream.read_ahead(chain.len());
+    stream
+}
+
+/// Reads each block of a chain by itself, last first, which keeps their recency in order. Misses
+/// are `None`.
+fn fetch(store: &DiskStore, chain: &[BlockHash]) -> Vec<Option<Arc<OffloadedBlock>>> {
+    let read = |hash: &BlockHash| store.reader().read(&[*hash], TIMEOUT)?.next_block();
+    let mut found: Vec<_> = chain.iter().rev().map(read).collect();
+    found.reverse();
+    found
+}
+
+fn assert_block(found: &OffloadedBlock, from: u32, index: u32) {
+    let expected = block(from, index);
+    assert_eq!(
+        (found.hash, found.parent, &found.tokens),
+        (expected.hash, expected.parent, &expected.tokens)
+    );
+    assert_eq!(found.bytes.to_vec(), content(from + index), "block {index}");
 }
 
 fn assert_intact(found: &[Option<Arc<OffloadedBlock>>], from: u32) {
-    for (index, found) in found.iter().enumerate() {
-        let expected = block(from, index as u32);
-        assert_eq!(found.as_deref(), Some(&expected), "block {index}");
+    for (index, found) in (0..).zip(found) {
+        assert_block(found.as_ref().expect("block is read"), from, index);
     }
 }
 
@@ -151,7 +153,7 @@ fn written_blocks_are_published_and_fetched() {
 
     let hashes = chain(0, 6);
     assert_eq!(store.plan_fetch(&hashes).map(|plan| plan.blocks), Some(6));
-    assert_intact(&fetch(&store, 1, &hashes), 0);
+    assert_intact(&fetch(&store, &hashes), 0);
     wait_idle(&store);
     assert!(store.stats().disk.bytes_per_second > Some(0.0));
 
@@ -188,7 +190,7 @@ fn disk_tier_persists_and_respects_capacity() {
 
     let store = open(&options(dir.path(), 8));
     assert_eq!(store.inventory().1.len(), 6, "close finishes the writes");
-    assert_intact(&fetch(&store, 1, &chain(0, 6)), 0);
+    assert_intact(&fetch(&store, &chain(0, 6)), 0);
 
     offload_chain(&store, 100, 6);
     wait_idle(&store);
@@ -202,7 +204,7 @@ fn disk_tier_persists_and_respects_capacity() {
             .len()
             <= 8 * SLOT_BYTES
     );
-    assert_intact(&fetch(&store, 2, &chain(100, 6)), 100);
+    assert_intact(&fetch(&store, &chain(100, 6)), 100);
     drop(store);
 
     let store = open(&options(dir.path(), 2));
@@ -266,7 +268,7 @@ fn full_tier_admits_a_whole_chain_over_frequently_used_blocks() {
     (0..5).for_each(|_| store.record_access(&chain(0, 4)));
     offload_chain(&store, 100, 4);
     wait_idle(&store);
-    assert_intact(&fetch(&store, 1, &chain(100, 4)), 100);
+    assert_intact(&fetch(&store, &chain(100, 4)), 100);
 }
 
 #[test]
@@ -290,7 +292,7 @@ fn torn_index_and_corrupt_blocks_are_misses() {
 
     let store = open(&settings);
     assert_eq!(store.stats().disk.blocks, 3);
-    let found = fetch(&store, 1, &chain(0, 4));
+    let found = fetch(&store, &chain(0, 4));
     let intact: Vec<bool> = found.iter().map(Option::is_some).collect();
     assert_eq!(intact, [false, true, false, true]);
     assert_eq!(
@@ -300,18 +302,18 @@ fn torn_index_and_corrupt_blocks_are_misses() {
     assert_eq!(store.stats().disk.blocks, 2, "the corrupt block is removed");
     drop(store);
 
-    // Truncate the block file in the middle of a slot.
+    // Truncate the block file in the middle of a slot. The index still lists the corrupt block.
     fs::write(&blocks, &content[..SLOT_BYTES as usize / 2]).expect("write truncated block file");
     let store = open(&settings);
-    assert!(fetch(&store, 1, &chain(0, 4)).iter().all(Option::is_none));
+    assert!(fetch(&store, &chain(0, 4)).iter().all(Option::is_none));
     assert_eq!(
         (store.stats().disk.read_errors, store.stats().disk.blocks),
-        (2, 0)
+        (3, 0)
     );
 
     offload_chain(&store, 0, 4);
     wait_idle(&store);
-    assert_intact(&fetch(&store, 2, &chain(0, 4)), 0);
+    assert_intact(&fetch(&store, &chain(0, 4)), 0);
 }
 
 /// An in-memory block file with fault injection.
@@ -415,7 +417,7 @@ fn read_error_is_a_miss() {
     offload_chain(&store, 0, 3);
     wait_idle(&store);
     file.set(FaultMode::Unreadable);
-    assert!(fetch(&store, 1, &chain(0, 3)).iter().all(Option::is_none));
+    assert!(fetch(&store, &chain(0, 3)).iter().all(Option::is_none));
     wait_idle(&store);
     assert_eq!(
         (store.stats().disk.read_errors, store.stats().disk.blocks),
@@ -430,10 +432,9 @@ fn full_disk_drops_blocks_and_backs_off() {
     file.set(FaultMode::Full);
     offload_chain(&store, 0, 1);
     wait_until("the write failed", || store.stats().disk.write_errors == 1);
-    assert!(
-        !store.should_offload(block(50, 0).hash),
-        "writes are paused after a write error"
-    );
+    store.write_copy(block(50, 0), || {
+        panic!("writes are paused after a write error")
+    });
     wait_idle(&store);
     assert_eq!(
         (store.stats().disk.blocks, store.stats().disk.dropped),
@@ -452,16 +453,16 @@ fn hung_disk_does_not_block_callers() {
 
     file.set(FaultMode::Hangs);
     assert!(store.plan_fetch(&hashes).is_some());
-    store.fetch(FetchId(1), 0, &hashes);
+    let mut stream = start_fetch(&store, &hashes, TIMEOUT);
     wait_until("readers hang", || store.stats().pending_reads == 8);
     // Queued reads also count as pending.
     wait_until("a read is in flight", || {
         file.has_hung.load(Ordering::Relaxed)
     });
-    assert!(store.poll_results(Duration::from_millis(1)).is_empty());
+    assert!(!stream.wait_ready(Duration::from_millis(1)));
 
-    // A timeout cancels the queued reads. Only those in flight remain.
-    store.finish_fetch(FetchId(1), true, 0);
+    // Dropping the stream cancels the queued reads. Only those in flight remain.
+    drop(stream);
     wait_until("the queue is empty", || store.stats().pending_reads <= 4);
 
     // Writes beyond the queue limit are dropped.
@@ -488,30 +489,73 @@ fn hung_disk_does_not_block_callers() {
 
     file.set(FaultMode::Healthy);
     wait_until("reads resume", || store.stats().pending_reads == 0);
-    assert_eq!(store.stats().timeouts, 1);
     wait_idle(&store);
 
     // The queued writes have evicted the first chain.
     offload_chain(&store, 500, 1);
     wait_idle(&store);
-    assert_intact(&fetch(&store, 2, &chain(500, 1)), 500);
+    assert_intact(&fetch(&store, &chain(500, 1)), 500);
     store.check_invariants();
 
     file.set(FaultMode::Hangs);
-    store.fetch(FetchId(3), 0, &chain(500, 1));
+    let mut stream = start_fetch(&store, &chain(500, 1), TIMEOUT);
     wait_until("readers hang", || store.stats().pending_reads > 0);
     // Closing and dropping the store must return despite the hung disk.
     store.close(Duration::from_millis(50));
+    assert!(stream.wait_ready(Duration::ZERO) && stream.next_block().is_none());
     file.set(FaultMode::Healthy);
+}
+
+#[test]
+fn block_that_its_source_has_lost_is_dropped_and_evicts_nothing() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let store = open(&options(dir.path(), 1));
+    offload_chain(&store, 0, 1);
+
+    let lost = block(100, 0);
+    store.write(BlockWrite {
+        label: BlockLabel {
+            hash: lost.hash,
+            parent: None,
+        },
+        tokens: lost.tokens,
+        source: Box::new(|_: &mut [u8]| false),
+    });
+    wait_idle(&store);
+
+    assert_eq!(store.stats().disk.dropped, 1);
+    assert_intact(&fetch(&store, &chain(0, 1)), 0);
+}
+
+#[test]
+fn block_evicted_during_its_read_is_a_miss_but_no_error() {
+    let label = |hash| BlockLabel {
+        hash: BlockHash(hash),
+        parent: None,
+    };
+    let mut manager = DiskManager::new(SPEC, 1);
+    manager.simulate_write(label(1));
+    let result = manager.queue_read(BlockHash(1));
+    let job = manager.next_read(Duration::ZERO).expect("a read is queued");
+
+    assert!(manager.simulate_write(label(2)));
+    manager.complete_read(&job, Duration::ZERO, Err(ReadError::Corrupt));
+
+    assert!(matches!(result.get(), Some(None)));
+    assert_eq!(manager.stats(Duration::ZERO).disk.corrupt, 0);
+    assert!(manager.contains(BlockHash(2)));
 }
 
 #[test]
 fn index_log_is_compacted() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let settings = options(dir.path(), 2);
+    let settings = DiskOptions {
+        file: Some(FaultyFile::new()),
+        ..options(dir.path(), 2)
+    };
     let store = open(&settings);
-    for round in 0..1_100 {
-        offload_chain(&store, round * 10, 2);
+    for round in 0..550 {
+        offload_chain(&store, round * 10, 8);
         wait_idle(&store);
     }
     store.close(TIMEOUT);

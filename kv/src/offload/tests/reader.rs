@@ -1,11 +1,11 @@
-//! Tests reading offloaded blocks from outside the engine thread.
+//! Tests streams of blocks from the disk tier.
 
 use super::*;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 #[test]
-fn stream_reads_concurrently_with_engine_fetch() {
+fn streams_read_concurrently() {
     let dir = tempfile::tempdir().expect("temp dir");
     let store = open(&options(dir.path(), 60));
     offload_chain(&store, 0, 40);
@@ -24,10 +24,11 @@ fn stream_reads_concurrently_with_engine_fetch() {
         .expect("chain is offloaded");
     assert_eq!(stream.num_blocks(), 40);
 
-    // This engine fetch and the stream are both numbered 1, but must not receive each other's
-    // results.
     let reader_thread = std::thread::spawn(move || (read_from(&mut stream, 0), stream));
-    assert_intact(&fetch(&store, 1, &chain(0, 40)), 0);
+    assert_eq!(
+        read_from(&mut start_fetch(&store, &hashes, READ_TIMEOUT), 0),
+        40
+    );
     let (num_read, stream) = reader_thread.join().expect("reader thread panicked");
     assert_eq!((num_read, stream.num_blocks()), (40, 40));
 
@@ -35,7 +36,7 @@ fn stream_reads_concurrently_with_engine_fetch() {
     drop(stream);
     assert_eq!(store.stats().disk.fetched - before.disk.fetched, 40);
 
-    // Dropping a stream early must not leak pins.
+    // Dropping a stream early must leave no read pending.
     let mut partial = reader
         .read(&hashes, READ_TIMEOUT)
         .expect("chain is offloaded");
@@ -103,7 +104,7 @@ fn stream_ends_at_unreadable_or_corrupt_block() {
 fn read_from(stream: &mut BlockReadStream, first: u32) -> u32 {
     let mut index = first;
     while let Some(found) = stream.next_block() {
-        assert_eq!(*found, block(0, index));
+        assert_block(&found, 0, index);
         index += 1;
     }
     index - first
@@ -121,7 +122,8 @@ fn stream_times_out_on_hung_disk() {
         .reader()
         .read(&chain(0, 8), Duration::from_millis(50))
         .expect("stall is not yet detected");
-    assert!(!stream.is_next_ready() && stream.next_block().is_none());
+    assert!(stream.next_block().is_none());
+    assert_eq!(store.stats().timeouts, 1);
     // Dropping the stream cancels the reads that have not started.
     wait_until("a read is in flight", || {
         file.has_hung.load(Ordering::Relaxed)

@@ -274,7 +274,6 @@ impl<B: Backend> Engine for CoreEngine<B> {
             ));
         }
 
-        self.discard_stale_evictions();
         self.poll_fetches(Duration::ZERO);
 
         let scheduled = match &mut self.offloader {
@@ -287,12 +286,9 @@ impl<B: Backend> Engine for CoreEngine<B> {
         self.start_fetches(&scheduled.fetches);
 
         if scheduled.items.is_empty() {
-            if self.scheduler.num_fetching() > 0 {
+            if is_fetching {
                 self.poll_fetches(offload::FETCH_POLL_TIMEOUT);
-            } else if !is_fetching
-                && !self.scheduler.is_idle()
-                && self.scheduler.num_transfer_blocks() == 0
-            {
+            } else if !self.scheduler.is_idle() && self.scheduler.num_transfer_blocks() == 0 {
                 // Sequences are pending and no KV transfer is holding blocks, so at least one
                 // should have been scheduled. This is a scheduler bug: fail the step so that the
                 // worker restarts instead of hanging.
@@ -310,7 +306,7 @@ impl<B: Backend> Engine for CoreEngine<B> {
 
         let mut errors = BTreeMap::new();
 
-        let started_at = self.disk().map_or(Duration::ZERO, DiskStore::now);
+        let started_at = Instant::now();
         let (sampled, simulated_time) = self.execute_model(&scheduled, &mut errors)?;
         self.record_step(&scheduled, started_at, simulated_time);
 

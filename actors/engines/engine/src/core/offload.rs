@@ -4,14 +4,14 @@
 //! block is copied back ("onboarded") only if its tokens and parent match. Steps never block on
 //! disk I/O, and every disk read has a deadline.
 
-use std::collections::HashMap;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
 use starling_kv::offload::{
-    DiskError, DiskStore, FetchId, FetchPlan, FetchResult, HostCache, OffloadBlockSpec,
-    OffloadOptions, OffloadedBlock,
+    BlockLabel, BlockReadStream, BlockWrite, DiskError, DiskStore, FetchId, FetchPlan, HostCache,
+    OffloadBlockSpec, OffloadOptions,
 };
 use starling_kv_transport::Region;
 
@@ -31,31 +31,22 @@ pub(super) struct Offloader {
     /// The bytes of the cache's blocks.
     host: KvMemory,
     device: KvMemory,
-    /// Per-block status of each fetch that reads from disk.
-    pending: HashMap<FetchId, Vec<FetchStatus>>,
+    pending: BTreeMap<FetchId, DiskFetch>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum FetchStatus {
-    Pending,
-    FromHost,
-    FromDisk,
-    Failed,
-}
-
-impl FetchStatus {
-    fn is_loaded(self) -> bool {
-        matches!(self, Self::FromHost | Self::FromDisk)
-    }
+/// A fetch that reads its remaining blocks from disk.
+#[derive(Debug)]
+struct DiskFetch {
+    stream: BlockReadStream,
+    /// Includes the blocks from host memory.
+    num_loaded: usize,
 }
 
 impl OffloadLookup for Offloader {
     fn plan_fetch(&mut self, chain: &[BlockHash]) -> Option<FetchPlan> {
         self.cache.num_lookups += chain.len() as u64;
         let disk = self.cache.disk.as_ref();
-        let now = disk.map_or(Duration::ZERO, DiskStore::now);
-        self.cache
-            .plan_fetch(chain, now, |rest| disk?.plan_fetch(rest))
+        self.cache.plan_fetch(chain, |rest| disk?.plan_fetch(rest))
     }
 }
 
@@ -72,38 +63,17 @@ impl Offloader {
         let is_written = self.device.write_block(target.block_id, &bytes);
         is_written.then(|| self.cache.record_load(1, 1, started_at.elapsed()))
     }
+}
 
-    /// Records a block from disk, and writes it to `target` unless it is missing, mismatched or no
-    /// longer needed. Returns true if its fetch can end.
-    fn load_from_disk(&mut self, fetched: &FetchResult, target: Option<OnboardTarget<'_>>) -> bool {
-        let Some(statuses) = self.pending.get_mut(&fetched.fetch_id) else {
-            return false;
-        };
-        statuses[fetched.index] = match (&fetched.block, target) {
-            (Some(block), Some(target))
-                if (block.parent, &*block.tokens) == (target.parent, target.tokens)
-                    && self.device.write_block(target.block_id, &block.bytes) =>
-            {
-                FetchStatus::FromDisk
-            }
-            _ => FetchStatus::Failed,
-        };
-
-        // Only a contiguous prefix is usable, so do not wait for blocks after a failed one.
-        statuses.iter().find(|status| !status.is_loaded()) != Some(&FetchStatus::Pending)
-    }
-
-    /// Ends a fetch from disk and returns the number of leading blocks loaded.
-    fn finish_fetch(&mut self, fetch_id: FetchId, timed_out: bool) -> usize {
-        let statuses = self.pending.remove(&fetch_id).unwrap_or_default();
-        let loaded = statuses.iter().take_while(|status| status.is_loaded());
-        if let Some(disk) = &self.cache.disk {
-            let from_disk = loaded
-                .clone()
-                .filter(|status| **status == FetchStatus::FromDisk);
-            disk.finish_fetch(fetch_id, timed_out, from_disk.count());
-        }
-        loaded.count()
+impl DiskFetch {
+    /// Copies the next block to `target`. Returns false if it is late, missing or mismatched.
+    fn load_next(&mut self, device: &KvMemory, target: OnboardTarget<'_>) -> bool {
+        let is_loaded = self.stream.next_block().is_some_and(|block| {
+            (block.parent, &*block.tokens) == (target.parent, target.tokens)
+                && device.write_block(target.block_id, &block.bytes)
+        });
+        self.num_loaded += usize::from(is_loaded);
+        is_loaded
     }
 }
 
@@ -131,13 +101,13 @@ impl<B: Backend> CoreEngine<B> {
             layout_digest,
             seed: card.hash_seed,
         };
-        let (disk, result) = match options
+        let opened = options
             .disk
             .as_ref()
-            .map(|disk| DiskStore::open(disk, spec))
-        {
-            Some(Err(error)) => (None, Err(error)),
-            opened => (opened.and_then(Result::ok), Ok(())),
+            .map(|disk| DiskStore::open(disk, spec));
+        let (disk, result) = match opened.transpose() {
+            Ok(disk) => (disk, Ok(())),
+            Err(error) => (None, Err(error)),
         };
         if options.host_bytes == 0 && disk.is_none() {
             return result;
@@ -154,7 +124,7 @@ impl<B: Backend> CoreEngine<B> {
                         block_bytes,
                     },
                     device,
-                    pending: HashMap::new(),
+                    pending: BTreeMap::new(),
                 });
             }
             Err(error) => {
@@ -178,7 +148,7 @@ impl<B: Backend> CoreEngine<B> {
     pub(super) fn record_step(
         &self,
         scheduled: &SchedulerOutput,
-        started_at: Duration,
+        started_at: Instant,
         simulated_time: Duration,
     ) {
         let Some(disk) = self.disk() else { return };
@@ -187,7 +157,7 @@ impl<B: Backend> CoreEngine<B> {
         let prefill_tokens: usize = chunk_sizes.filter(|count| *count > 1).sum();
         if 2 * prefill_tokens > total_tokens {
             let elapsed = if simulated_time.is_zero() {
-                disk.now().saturating_sub(started_at)
+                started_at.elapsed()
             } else {
                 simulated_time
             };
@@ -195,40 +165,21 @@ impl<B: Backend> CoreEngine<B> {
         }
     }
 
-    /// Forgets blocks that were evicted before this step but not offloaded then. Their memory may
-    /// have been overwritten since.
-    pub(super) fn discard_stale_evictions(&mut self) {
-        drop(self.scheduler.pool_mut().take_evicted());
-    }
-
     /// Offloads the blocks evicted since the last call. Must run after every allocation, before the
     /// allocated blocks are written.
     pub(super) fn offload_evicted(&mut self) {
-        let Some(Offloader {
-            cache,
-            host,
-            device,
-            ..
-        }) = &mut self.offloader
-        else {
+        let Some(offloader) = &mut self.offloader else {
             return;
         };
         for evicted in self.scheduler.pool_mut().take_evicted() {
-            let read = || device.read_block(evicted.block_id);
-            cache.offload(&evicted, |block_id| {
-                read().is_some_and(|bytes| host.write_block(block_id, &bytes))
+            let device_block = evicted.block_id;
+            let read = || offloader.device.read_block(device_block);
+            offloader.cache.offload(&evicted, |host_block| {
+                read().is_some_and(|bytes| offloader.host.write_block(host_block, &bytes))
             });
 
-            if let Some(disk) = &cache.disk
-                && disk.should_offload(evicted.hash)
-                && let Some(bytes) = read()
-            {
-                disk.offload(OffloadedBlock {
-                    hash: evicted.hash,
-                    parent: evicted.parent,
-                    tokens: evicted.tokens,
-                    bytes: bytes.into(),
-                });
+            if let Some(disk) = &offloader.cache.disk {
+                disk.write_copy(evicted, read);
             }
         }
     }
@@ -238,57 +189,47 @@ impl<B: Backend> CoreEngine<B> {
         let Some(offloader) = &mut self.offloader else {
             return;
         };
-        for FetchRequest { fetch_id, chain } in fetches {
+        for fetch in fetches {
+            let fetch_id = fetch.fetch_id;
             let load = |(index, hash): (usize, &BlockHash)| {
-                offloader.load_from_host(*hash, self.scheduler.onboard_target(*fetch_id, index)?)
+                offloader.load_from_host(*hash, self.scheduler.onboard_target(fetch_id, index)?)
             };
-            let num_loaded = chain.iter().enumerate().map_while(load).count();
+            let num_loaded = fetch.chain.iter().enumerate().map_while(load).count();
 
-            match &offloader.cache.disk {
-                Some(disk) if num_loaded < chain.len() => {
-                    let mut statuses = vec![FetchStatus::FromHost; num_loaded];
-                    statuses.resize(chain.len(), FetchStatus::Pending);
-                    offloader.pending.insert(*fetch_id, statuses);
-                    disk.fetch(*fetch_id, num_loaded, &chain[num_loaded..]);
+            let rest = &fetch.chain[num_loaded..];
+            let disk = offloader.cache.disk.as_ref();
+            match disk.and_then(|disk| disk.reader().read(rest, fetch.timeout)) {
+                Some(mut stream) => {
+                    // Blocks are taken only between steps, which must not hold up the reads.
+                    stream.read_ahead(rest.len());
+                    let fetch = DiskFetch { stream, num_loaded };
+                    offloader.pending.insert(fetch_id, fetch);
                 }
-                _ => self.scheduler.complete_fetch(*fetch_id, num_loaded),
+                None => self.scheduler.complete_fetch(fetch_id, num_loaded),
             }
         }
     }
 
-    /// Onboards blocks from disk, waiting up to `timeout` for the first. Ends canceled and expired
-    /// fetches.
-    pub(super) fn poll_fetches(&mut self, timeout: Duration) {
+    /// Onboards the blocks that have been read from disk, waiting up to `timeout` for the first. A
+    /// fetch ends at its first missing block, because only a contiguous prefix is usable.
+    pub(super) fn poll_fetches(&mut self, mut timeout: Duration) {
         let Some(offloader) = &mut self.offloader else {
             return;
         };
-        for fetch_id in self.scheduler.take_canceled_fetches() {
-            offloader.finish_fetch(fetch_id, false);
-        }
 
-        let Some(disk) = &offloader.cache.disk else {
-            return;
-        };
-        let results = disk.poll_results(timeout);
-        let now = disk.now();
-
-        for fetched in results {
-            let fetch_id = fetched.fetch_id;
-            let target = self.scheduler.onboard_target(fetch_id, fetched.index);
-            if offloader.load_from_disk(&fetched, target) {
-                let blocks = offloader.finish_fetch(fetch_id, false);
-                self.scheduler.complete_fetch(fetch_id, blocks);
+        offloader.pending.retain(|fetch_id, fetch| {
+            while let Some(target) = self.scheduler.onboard_target(*fetch_id, fetch.num_loaded) {
+                if !fetch.stream.wait_ready(std::mem::take(&mut timeout)) {
+                    return true;
+                }
+                if !fetch.load_next(&offloader.device, target) {
+                    break;
+                }
             }
-        }
 
-        for fetch_id in self.scheduler.expired_fetches(now) {
-            let blocks = offloader.finish_fetch(fetch_id, true);
-            tracing::debug!(
-                blocks,
-                "disk tier fetch timed out; recomputing the remaining blocks"
-            );
-            self.scheduler.complete_fetch(fetch_id, blocks);
-        }
+            self.scheduler.complete_fetch(*fetch_id, fetch.num_loaded);
+            false
+        });
     }
 
     /// Extends the prefix of `tokens` that the device has with the blocks in host memory, because
@@ -352,32 +293,34 @@ impl<B: Backend> CoreEngine<B> {
             return;
         };
 
-        let deadline = disk.now() + timeout;
-        let remaining = || deadline.saturating_sub(disk.now());
         let disk_capacity = disk.stats().disk.max_blocks as usize;
 
         for (pool, memory) in [
             (offloader.cache.pool(), &offloader.host),
             (self.scheduler.pool(), &offloader.device),
         ] {
-            for (parent, hash) in pool.inventory().into_iter().take(disk_capacity) {
-                let block = || {
-                    let block_id = pool.find_by_hash(hash)?;
-                    Some(OffloadedBlock {
-                        hash,
-                        parent,
-                        tokens: pool.content(block_id)?.1.into(),
-                        bytes: memory.read_block(block_id)?.into(),
-                    })
-                };
-                if !disk.writer().offload(hash, remaining(), block) {
-                    break;
-                }
+            let to_write = |(parent, hash): (Option<BlockHash>, BlockHash)| {
+                let block_id = pool.find_by_hash(hash)?;
+                let memory = memory.clone();
+                Some(BlockWrite {
+                    label: BlockLabel { hash, parent },
+                    tokens: pool.content(block_id)?.1.into(),
+                    // The engine has stopped, so the block stays as it is.
+                    source: Box::new(move |buffer: &mut [u8]| {
+                        memory
+                            .region
+                            .read(memory.offset(block_id), buffer)
+                            .is_some()
+                    }),
+                })
+            };
+            let blocks = pool.inventory().into_iter().take(disk_capacity);
+            for block in blocks.filter_map(to_write) {
+                disk.write(block);
             }
         }
 
-        let remaining = remaining();
-        disk.close(remaining);
+        disk.close(timeout);
     }
 }
 

@@ -27,7 +27,6 @@ pub use schedule::{ScheduledChunk, SchedulerOutput};
 use sequence::PriorityKey;
 pub use sequence::Sequence;
 use starling_ids::{BlockHash, TokenId};
-use starling_kv::offload::FetchId;
 use starling_kv::pool::BlockPool;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::{Capabilities, EngineLimits};
@@ -59,8 +58,6 @@ pub struct Scheduler {
     running: BTreeSet<PriorityKey>,
     /// Admitted sequences waiting for offloaded KV blocks to be fetched from host memory or disk.
     fetching: BTreeMap<PriorityKey, PendingFetch>,
-    /// Fetches whose sequence was removed or preempted. The engine drains this list to abort them.
-    canceled_fetches: Vec<FetchId>,
     last_fetch_id: u64,
     /// Prompt blocks that an admitted sequence has yet to compute, mapped to that sequence. Other
     /// sequences with the same prefix wait for them instead of computing them too.
@@ -89,7 +86,6 @@ impl Scheduler {
             waiting: BTreeSet::new(),
             running: BTreeSet::new(),
             fetching: BTreeMap::new(),
-            canceled_fetches: Vec::new(),
             last_fetch_id: 0,
             inflight_blocks: HashMap::new(),
             arrival_counter: 0,
@@ -161,7 +157,7 @@ impl Scheduler {
         let sequence = self.sequences.remove(&id)?;
         self.waiting.remove(&sequence.key());
         self.running.remove(&sequence.key());
-        self.cancel_fetch(sequence.key());
+        self.fetching.remove(&sequence.key());
         self.clear_inflight_blocks(&sequence);
         Some(sequence)
     }

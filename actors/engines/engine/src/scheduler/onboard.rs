@@ -17,7 +17,7 @@ use super::{Scheduler, SchedulerOutput};
 /// The scheduler's view of the offload tiers.
 pub trait OffloadLookup {
     /// Given the hashes of consecutive prompt blocks, returns how many leading ones to fetch
-    /// instead of recomputing them, and the fetch deadline.
+    /// instead of recomputing them, and how long to wait for the disk.
     fn plan_fetch(&mut self, chain: &[BlockHash]) -> Option<FetchPlan>;
 }
 
@@ -35,6 +35,8 @@ pub struct FetchRequest {
     pub fetch_id: FetchId,
     /// Hashes of consecutive blocks.
     pub chain: Vec<BlockHash>,
+    /// How long to wait for those on disk.
+    pub timeout: Duration,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -43,7 +45,6 @@ pub(super) struct PendingFetch {
     /// Index of the first fetched block within the sequence.
     first_block: usize,
     num_blocks: usize,
-    deadline: Duration,
 }
 
 /// Destination and expected identity of a block being fetched.
@@ -101,10 +102,13 @@ impl Scheduler {
             fetch_id,
             first_block,
             num_blocks: chain.len(),
-            deadline: fetch_plan.deadline,
         };
         self.fetching.insert(key, pending);
-        output.fetches.push(FetchRequest { fetch_id, chain });
+        output.fetches.push(FetchRequest {
+            fetch_id,
+            chain,
+            timeout: fetch_plan.timeout,
+        });
         true
     }
 
@@ -113,7 +117,8 @@ impl Scheduler {
         fetches.find(|(_, fetch)| fetch.fetch_id == fetch_id)
     }
 
-    /// Returns the destination of a fetch's block `index`, or `None` if the fetch has ended.
+    /// Returns the destination of a fetch's block `index`. Returns `None` after the last block, and
+    /// once the fetch has ended or its sequence was removed or preempted.
     pub fn onboard_target(&self, fetch_id: FetchId, index: usize) -> Option<OnboardTarget<'_>> {
         let (key, fetching) = self.find_fetch(fetch_id)?;
         let sequence = self
@@ -154,27 +159,8 @@ impl Scheduler {
         self.running.insert(key);
     }
 
-    /// Returns the fetches whose deadline has passed.
-    pub fn expired_fetches(&self, now: Duration) -> Vec<FetchId> {
-        let expired = self
-            .fetching
-            .values()
-            .filter(|fetching| fetching.deadline <= now);
-        expired.map(|fetching| fetching.fetch_id).collect()
-    }
-
     /// Returns the number of sequences waiting for offloaded blocks.
     pub fn num_fetching(&self) -> usize {
         self.fetching.len()
-    }
-
-    /// Drains the fetches canceled since the last call.
-    pub fn take_canceled_fetches(&mut self) -> Vec<FetchId> {
-        std::mem::take(&mut self.canceled_fetches)
-    }
-
-    pub(super) fn cancel_fetch(&mut self, key: PriorityKey) {
-        self.canceled_fetches
-            .extend(self.fetching.remove(&key).map(|fetching| fetching.fetch_id));
     }
 }

@@ -153,14 +153,14 @@ pub(super) fn read_label(host: &KvMemory, block_id: BlockId) -> Option<BlockLabe
     })
 }
 
-/// Copies a host block, or returns `None` unless it holds the data of the block with `label`.
+/// Copies a host block to `buffer`. Returns whether it holds the data of the block with `label`.
 pub(super) fn read_verified(
     host: &KvMemory,
     block_id: BlockId,
     label: BlockLabel,
-) -> Option<Vec<u8>> {
-    host.read_block(block_id)
-        .filter(|bytes| is_intact(bytes, label))
+    buffer: &mut [u8],
+) -> bool {
+    host.region.read(host.offset(block_id), buffer).is_some() && is_intact(buffer, label)
 }
 
 /// Returns whether `bytes` are a host block that matches `label` and its checksum.

@@ -5,6 +5,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
+use std::sync::mpsc::{Receiver, sync_channel};
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
@@ -16,12 +17,13 @@ use starling_kv_direct::{CopyKind, DirectError};
 use starling_kv_transport::{EngineCache, HeldBlocks};
 use starling_metrics::Metric;
 
-use super::block_copier::{BlockCopier, BlockMapping, EnginePart, read_label, read_verified};
+use super::block_copier::{
+    BlockCopier, BlockMapping, EnginePart, is_intact, read_label, read_verified,
+};
 use super::block_table::{BlockTable, SequenceBlock};
 use super::connection::{Job, JobKind};
 use super::copy_thread::CopyThread;
 use super::copy_watchdog::CopyWatchdog;
-use super::disk_writer::DiskWriter;
 
 /// Time limit for reading a load's blocks: a base and an allowance per block. Both are less than the
 /// connector's, so that a slow disk does not end the session.
@@ -89,7 +91,8 @@ pub(super) struct BlockManager {
     pub(super) cache: HostCache,
     /// The bytes of the cache's blocks.
     pub(super) memory: KvMemory,
-    disk_writer: Option<DiskWriter>,
+    /// The blocks that failed verification on their way to disk: overwritten, or corrupt.
+    skipped_writes: Receiver<BlockId>,
     sequences: HashMap<SequenceId, SequenceState>,
     watchdog: Option<CopyWatchdog>,
     /// Completes the copies for which a request waits.
@@ -105,13 +108,21 @@ impl BlockManager {
         disk: Option<DiskStore>,
         waker: &Waker,
     ) -> io::Result<Self> {
-        let cache = HostCache::new(memory.region.len() as u64, memory.block_bytes, groups, disk);
-        let num_blocks = cache.pool().available() as usize;
-        let start_writer =
-            |disk: &DiskStore| DiskWriter::start(memory.clone(), disk.writer(), num_blocks);
+        let host_bytes = memory.region.len() as u64;
+        let mut cache = HostCache::new(host_bytes, memory.block_bytes, groups, disk);
+
+        let (skipped, skipped_writes) = sync_channel(cache.pool().available() as usize);
+        let host = memory.clone();
+        cache.write_through(move |block_id, label, buffer| {
+            let is_read = read_verified(&host, block_id, label, buffer);
+            if !is_read {
+                skipped.try_send(block_id).ok();
+            }
+            is_read
+        });
 
         Ok(Self {
-            disk_writer: cache.disk.as_ref().map(start_writer).transpose()?,
+            skipped_writes,
             cache,
             memory,
             sequences: HashMap::new(),
@@ -330,8 +341,6 @@ impl BlockManager {
             sequence.table.release(&mut self.cache);
         }
 
-        self.queue_disk_writes();
-
         // Loads do not hash host memory, so the engine would compute with the wrong bytes.
         if self.find_corrupt_block().is_some() {
             metrics::counter!(Metric::KvConnectorCopyFailures.name(), "kind" => "corrupt")
@@ -344,33 +353,14 @@ impl BlockManager {
         Ok(has_results)
     }
 
-    /// Finishes the pending disk writes, for at most `timeout`.
-    pub(super) fn close_disk_tier(&mut self, timeout: Duration) {
-        self.queue_disk_writes();
-        if let (Some(disk), Some(writer)) = (self.cache.disk.take(), self.disk_writer.take()) {
-            let deadline = disk.now() + timeout;
-            writer.finish(timeout);
-            let remaining = deadline.saturating_sub(disk.now());
-            disk.close(remaining);
-        }
-    }
-
-    fn queue_disk_writes(&mut self) {
-        if let Some(writer) = &self.disk_writer {
-            for write in self.cache.take_disk_writes() {
-                writer.queue(write);
-            }
-        }
-    }
-
     /// Rechecks a block that the disk writer skipped. Nothing writes to a block while it is cached.
     fn find_corrupt_block(&self) -> Option<BlockId> {
-        let mut skipped = self.disk_writer.as_ref()?.skipped.try_iter();
+        let mut skipped = self.skipped_writes.try_iter();
         let block_id = skipped.find(|id| self.cache.pool().content(*id).is_some())?;
 
         let label = read_label(&self.memory, block_id)?;
-        let bytes = read_verified(&self.memory, block_id, label);
-        bytes.is_none().then_some(block_id)
+        let bytes = self.memory.read_block(block_id)?;
+        (!is_intact(&bytes, label)).then_some(block_id)
     }
 
     /// Keeps the engine from timing out jobs that wait for their turn. Fails if a copy is stuck,

@@ -651,8 +651,8 @@ impl KvCache for ConnectorEngine {
     }
 
     fn close_tiers(&mut self, timeout: Duration) {
-        if let Some(blocks) = &mut self.blocks {
-            blocks.close_disk_tier(timeout);
+        if let Some(disk) = self.cache_mut().and_then(|cache| cache.disk.take()) {
+            disk.close(timeout);
         }
     }
 }

@@ -20,7 +20,6 @@ mod block_table;
 mod connection;
 mod copy_thread;
 mod copy_watchdog;
-mod disk_writer;
 mod engine;
 mod listener;
 mod messages;

@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_engine::{IdentityOptions, SequenceId, Waker};
 use starling_kv::hash::HashSeed;
-use starling_kv::offload::{DiskOptions, DiskStore, OffloadBlockSpec, PendingWrite};
+use starling_kv::offload::{DiskOptions, DiskStore, OffloadBlockSpec};
 use starling_kv_direct::HostCopyThread;
 
 use super::ConnectorSocket;
@@ -24,7 +24,6 @@ use super::block_copier::{is_intact, read_label};
 use super::block_manager::BlockManager;
 use super::block_table::BlockTable;
 use super::connection::{Connection, EngineProcess, Job, JobKind};
-use super::disk_writer::DiskWriter;
 use super::listener::Listener;
 use super::messages::PROTOCOL_VERSION;
 use super::registration::{Registrar, Registration};
@@ -397,31 +396,27 @@ fn disk_writer_skips_a_corrupt_host_block() {
     fixture.run(JobKind::Save, 6, &prefix(&[0, 1, 2]));
     let memory = &fixture.manager.memory;
     let label = |index| read_label(memory, BlockId(index)).unwrap();
-    let flipped = [!memory.read_block(BlockId(1)).unwrap()[0]];
-    memory
-        .region
-        .write(memory.offset(BlockId(1)), &flipped)
-        .unwrap();
+    let flipped = [!memory.read_block(BlockId(0)).unwrap()[0]];
+    memory.region.write(0, &flipped).unwrap();
 
+    let groups = fixture.manager.cache.groups.clone();
     let dir = tempfile::tempdir().unwrap();
-    let store = disk_tier(dir.path(), memory);
-    let writer = DiskWriter::start(memory.clone(), store.writer(), 2).unwrap();
-    for index in [1, 0] {
-        writer.queue(PendingWrite {
-            block_id: BlockId(index),
-            label: label(index),
-            tokens: PROMPT[..2].into(),
-        });
+    let disk = Some(disk_tier(dir.path(), memory));
+    let waker: Waker = Arc::new(|| {});
+    let mut manager = BlockManager::start(memory.clone(), groups, disk, &waker).unwrap();
+    let cache = &mut manager.cache;
+    for (block_id, tokens) in cache.allocate(2).into_iter().zip(PROMPT.chunks(2)) {
+        cache.commit(block_id, label(block_id.0), tokens).unwrap();
     }
-    writer.finish(Duration::from_secs(30));
 
+    let store = cache.disk.as_ref().unwrap();
     let deadline = Instant::now() + Duration::from_secs(30);
     while store.stats().pending_writes > 0 {
         assert!(Instant::now() < deadline, "the write did not finish");
         std::thread::yield_now();
     }
     let (_, written) = store.inventory();
-    assert_eq!(written, [(label(0).parent, label(0).hash)]);
+    assert_eq!(written, [(label(1).parent, label(1).hash)]);
 }
 
 #[test]

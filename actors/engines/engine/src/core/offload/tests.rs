@@ -319,6 +319,8 @@ fn onboarded_blocks_match_offloaded_blocks() {
                 .expect("has capacity");
         }
         run(&mut engine, &mut results, |_, _| ());
+        // A block can be read from disk only once it is written.
+        assert_idle(&engine);
     }
 
     for (id, prompt) in prompts.iter().enumerate() {
@@ -333,6 +335,13 @@ fn onboarded_blocks_match_offloaded_blocks() {
             "{cached} of {}",
             prompt.len()
         );
+    }
+
+    // The first of these returns when it has left the device, but not yet host memory.
+    for (id, family) in (1_000..).zip([20, 21, 22, 23, 20]) {
+        let tokens = prompt(family, 48);
+        let (output, _) = run_one(&mut engine, id, &tokens);
+        assert_eq!(output, expected_output(&tokens, 3));
     }
 
     assert_idle(&engine);
@@ -379,6 +388,7 @@ fn cancellations_under_load_leak_no_blocks() {
                 cancelled.insert(id);
             }
         });
+        assert_idle(&engine);
     }
 
     assert!(cancelled.len() > 50, "{}", cancelled.len());
@@ -394,7 +404,6 @@ fn cancellations_under_load_leak_no_blocks() {
         );
     }
 
-    assert_idle(&engine);
     let stats = engine.tier_stats().expect("offloading is enabled");
     assert!(stats.host.fetched + stats.disk.fetched > 0);
     while (0..48).any(|id| engine.scheduler.pool_mut().try_evict(BlockId(id))) {}
@@ -429,6 +438,29 @@ fn prefix_in_host_memory_is_pinned_for_a_transfer_only_if_its_tokens_match() {
     assert_eq!(stats.host.fetched, 7);
     assert_eq!(engine.scheduler.num_transfer_blocks(), 0);
     assert_idle(&engine);
+}
+
+#[test]
+fn offloaded_blocks_are_not_reused_under_another_hash_seed() {
+    for (host_blocks, disk_blocks) in [(64, 0), (0, 64)] {
+        let dir = tempfile::tempdir().expect("temp dir");
+        let mut engine = engine(16, &tiers(dir.path(), host_blocks, disk_blocks));
+        for family in 0..4 {
+            run_one(&mut engine, family.into(), &prompt(family, 30));
+        }
+        assert_idle(&engine);
+
+        let salted = SequenceRequest {
+            hash_seed: HashSeed(2),
+            ..request(4, &prompt(0, 30), 3)
+        };
+        let mut results = RunResults::default();
+        engine.submit(salted).expect("has capacity");
+        run(&mut engine, &mut results, |_, _| ());
+
+        assert_eq!(results.cached[&4], 0);
+        assert_eq!(run_one(&mut engine, 5, &prompt(0, 30)).1, 28);
+    }
 }
 
 #[test]

@@ -115,9 +115,9 @@ impl OffloadLookup for FakeTier {
             .iter()
             .take_while(|hash| self.blocks.contains_key(hash))
             .count();
-        (self.enabled && blocks > 0).then(|| FetchPlan {
+        (self.enabled && blocks > 0).then_some(FetchPlan {
             blocks,
-            deadline: Duration::from_secs(1 + self.random() % 3),
+            timeout: Duration::ZERO,
         })
     }
 }
@@ -207,10 +207,9 @@ impl Harness {
     }
 
     fn poll_fetches(&mut self) {
-        let canceled = self.scheduler.take_canceled_fetches();
         self.tier
             .in_flight
-            .retain(|(_, fetch)| !canceled.contains(&fetch.fetch_id));
+            .retain(|(_, fetch)| self.scheduler.onboard_target(fetch.fetch_id, 0).is_some());
 
         let (due, later) = std::mem::take(&mut self.tier.in_flight)
             .into_iter()
@@ -238,17 +237,6 @@ impl Harness {
             self.tier.fetched += num_loaded;
             self.scheduler.complete_fetch(fetch.fetch_id, num_loaded);
             assert_eq!(self.scheduler.onboard_target(fetch.fetch_id, 0), None);
-        }
-
-        let now = Duration::from_secs(self.steps as u64);
-        for fetch_id in self
-            .scheduler
-            .expired_fetches(now.saturating_sub(Duration::from_secs(3)))
-        {
-            self.tier
-                .in_flight
-                .retain(|(_, fetch)| fetch.fetch_id != fetch_id);
-            self.scheduler.complete_fetch(fetch_id, 0);
         }
     }
 
