@@ -6,18 +6,21 @@
 //! - The engine half-closes it before reusing the blocks of an unfinished save. A save is therefore
 //!   valid if the connection [is open](Connection::is_open) after the copy.
 
-use std::io::Write;
+use std::io::{self, ErrorKind};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::net::{SendFlags, send};
 use serde_json::json;
 use starling_engine::SequenceId;
 use starling_kv_transport::{BlockPosition, EngineBlock, EngineCache, HeldBlocks};
+use tokio::io::Interest;
+use tokio::sync::mpsc::{Receiver, Sender, channel};
+use tokio::time::timeout;
 
 use super::block_copier::BlockCopier;
 use super::messages::{BlockEntry, JobRequest, NodeMessage, RequestParams};
@@ -27,8 +30,72 @@ use crate::engine::{ConnectorParams, RemoteEngine};
 /// Limit on unfinished jobs, which bounds all queues of the connector. The Python side's
 /// `MAX_JOBS` is lower.
 const MAX_JOBS: usize = 4_096;
+/// How long a message waits for room in the socket before the session ends.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_millis(500);
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The node's end of a session. Any thread may send on it, and none blocks.
+pub(super) struct SessionSocket {
+    pub(super) stream: UnixStream,
+    /// The messages for which the socket had no room. Later ones may overtake them.
+    backlog: Sender<Vec<u8>>,
+}
+
+impl SessionSocket {
+    /// Also returns the queue for [`Self::write_backlog`].
+    pub(super) fn new(stream: UnixStream) -> (Arc<Self>, Receiver<Vec<u8>>) {
+        let (backlog, queue) = channel(2 * MAX_JOBS);
+        (Arc::new(Self { stream, backlog }), queue)
+    }
+
+    /// Sends or queues a message, or else ends the session.
+    pub(super) fn send(&self, message: &NodeMessage<'_>) {
+        let mut line = serde_json::to_vec(message).unwrap_or_default();
+        line.push(b'\n');
+
+        let is_accepted = match self.try_write(&line) {
+            Ok(()) => true,
+            Err(error) => {
+                error.kind() == ErrorKind::WouldBlock && self.backlog.try_send(line).is_ok()
+            }
+        };
+        if !is_accepted {
+            self.stream.shutdown(Shutdown::Read).ok();
+        }
+    }
+
+    /// Writes queued messages until the engine stops reading. `registered` is the same socket.
+    pub(super) async fn write_backlog(
+        &self,
+        registered: &tokio::net::UnixStream,
+        mut queue: Receiver<Vec<u8>>,
+    ) -> io::Result<()> {
+        while let Some(line) = queue.recv().await {
+            let write = registered.async_io(Interest::WRITABLE, || self.try_write(&line));
+            timeout(WRITE_TIMEOUT, write).await??;
+        }
+        Ok(())
+    }
+
+    /// Messages are short enough for the kernel to write them atomically.
+    fn try_write(&self, line: &[u8]) -> io::Result<()> {
+        let written = send(
+            &self.stream,
+            line,
+            SendFlags::DONTWAIT | SendFlags::NOSIGNAL,
+        )?;
+        if written < line.len() {
+            return Err(ErrorKind::WriteZero.into());
+        }
+        Ok(())
+    }
+
+    fn is_open(&self) -> bool {
+        let mut fds = [PollFd::new(&self.stream, PollFlags::RDHUP)];
+        poll(&mut fds, Some(&Timespec::default())) == Ok(0)
+    }
+}
 
 /// The engine at the other end of a connection.
 #[derive(Debug, Default)]
@@ -41,7 +108,7 @@ pub(super) struct Connection {
     pub(super) process: EngineProcess,
     pub(super) session: String,
     pub(super) copier: Arc<BlockCopier>,
-    stream: Arc<UnixStream>,
+    socket: Arc<SessionSocket>,
     num_jobs: AtomicUsize,
 }
 
@@ -50,13 +117,13 @@ impl Connection {
         process: EngineProcess,
         session: String,
         copier: BlockCopier,
-        stream: Arc<UnixStream>,
+        socket: Arc<SessionSocket>,
     ) -> Self {
         Self {
             process,
             session,
             copier: Arc::new(copier),
-            stream,
+            socket,
             num_jobs: AtomicUsize::new(0),
         }
     }
@@ -86,42 +153,27 @@ impl Connection {
 
     /// Returns false once either side has shut the connection down, even with unread messages.
     pub(super) fn is_open(&self) -> bool {
-        is_open(&self.stream)
+        self.socket.is_open()
     }
-}
-
-fn is_open(stream: &UnixStream) -> bool {
-    let mut fds = [PollFd::new(stream, PollFlags::RDHUP)];
-    poll(&mut fds, Some(&Timespec::default())) == Ok(0)
 }
 
 /// Keeps the engine from running a step after a state report. Dropping it sends `Acknowledged`.
 pub(super) struct AckGuard {
     pub(super) serial: u64,
-    pub(super) stream: Arc<UnixStream>,
+    pub(super) socket: Arc<SessionSocket>,
 }
 
 impl AckGuard {
     /// Returns false if the engine has timed out and gone ahead.
     pub(super) fn is_awaited(&self) -> bool {
-        is_open(&self.stream)
+        self.socket.is_open()
     }
 }
 
 impl Drop for AckGuard {
     fn drop(&mut self) {
         let serial = self.serial;
-        send(&self.stream, &NodeMessage::Acknowledged { serial });
-    }
-}
-
-/// Sends a message, or ends the session if the engine does not accept it within the write timeout.
-/// Messages are short enough for the kernel to write them atomically.
-pub(super) fn send(mut stream: &UnixStream, message: &NodeMessage<'_>) {
-    let mut line = serde_json::to_vec(message).unwrap_or_default();
-    line.push(b'\n');
-    if stream.write_all(&line).is_err() {
-        stream.shutdown(Shutdown::Read).ok();
+        self.socket.send(&NodeMessage::Acknowledged { serial });
     }
 }
 
@@ -139,8 +191,8 @@ pub(super) struct Job {
     pub(super) request: JobRequest,
     pub(super) connection: Arc<Connection>,
     pub(super) received_at: Instant,
-    /// When a transfer last said that it needs the blocks.
-    kept_alive_at: Mutex<Instant>,
+    /// When a transfer last said that it needs the blocks, in milliseconds since `received_at`.
+    kept_alive_ms: AtomicU64,
     /// Reported in [`NodeMessage::Done`].
     num_loadable_tokens: AtomicUsize,
 }
@@ -160,21 +212,26 @@ impl Job {
             request,
             connection: connection.clone(),
             received_at: Instant::now(),
-            kept_alive_at: Mutex::new(Instant::now()),
+            kept_alive_ms: AtomicU64::new(0),
             num_loadable_tokens: AtomicUsize::new(0),
         })
     }
 
+    fn time_since_keep_alive(&self) -> Duration {
+        let kept_alive = Duration::from_millis(self.kept_alive_ms.load(Ordering::Relaxed));
+        self.received_at.elapsed().saturating_sub(kept_alive)
+    }
+
     /// Returns false once only a stuck copy holds the job.
     pub(super) fn is_kept_alive(&self) -> bool {
-        self.kept_alive_at.lock().elapsed() < KEEP_ALIVE_TIMEOUT
+        self.time_since_keep_alive() < KEEP_ALIVE_TIMEOUT
     }
 
     /// Restarts the engine's timeout for a job that waits for its turn. Skips that if the socket is
     /// filling up, as it could with hundreds of jobs.
     pub(super) fn keep_alive_if_due(&self) {
-        let is_due = self.kept_alive_at.lock().elapsed() >= KEEP_ALIVE_INTERVAL;
-        let mut fds = [PollFd::new(&self.connection.stream, PollFlags::OUT)];
+        let is_due = self.time_since_keep_alive() >= KEEP_ALIVE_INTERVAL;
+        let mut fds = [PollFd::new(&self.connection.socket.stream, PollFlags::OUT)];
         if is_due && poll(&mut fds, Some(&Timespec::default())) == Ok(1) {
             self.keep_alive();
         }
@@ -221,11 +278,12 @@ impl HeldBlocks for Job {
     }
 
     fn keep_alive(&self) {
-        *self.kept_alive_at.lock() = Instant::now();
+        let age_ms = self.received_at.elapsed().as_millis() as u64;
+        self.kept_alive_ms.store(age_ms, Ordering::Relaxed);
 
         let job = self.request.job;
         if self.is_held() {
-            send(&self.connection.stream, &NodeMessage::Pending { job });
+            self.connection.socket.send(&NodeMessage::Pending { job });
         }
     }
 
@@ -247,7 +305,7 @@ impl Drop for Job {
                 job: self.request.job,
                 num_tokens: *self.num_loadable_tokens.get_mut(),
             };
-            send(&self.connection.stream, &done);
+            self.connection.socket.send(&done);
         }
     }
 }

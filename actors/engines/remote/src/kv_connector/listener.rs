@@ -15,7 +15,7 @@ use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::time::{sleep, timeout};
 
-use super::connection::{AckGuard, Connection, EngineProcess, Job, JobKind, send};
+use super::connection::{AckGuard, Connection, EngineProcess, Job, JobKind, SessionSocket};
 use super::messages::{EngineMessage, EngineStatus, Hello, NodeMessage};
 use super::reader::{MessageReader, SessionError};
 use super::registration::{Registrar, Registration};
@@ -25,7 +25,6 @@ use crate::server_state::report::StateReport;
 const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(200);
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 const REGISTRATION_RETRY_INTERVAL: Duration = Duration::from_secs(5);
-const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 const MAX_QUEUED_EVENTS: usize = 1_024;
 
 /// A bound socket. It stays bound while the worker restarts and is removed on drop.
@@ -130,8 +129,8 @@ impl ListenerThread {
         let listener = tokio::net::UnixListener::from_std(listener)?;
         loop {
             let accepted = listener.accept().await;
-            let stream = match accepted.and_then(|(stream, _)| stream.into_std()) {
-                Ok(stream) => Arc::new(stream),
+            let (socket, backlog) = match accepted.and_then(|(stream, _)| stream.into_std()) {
+                Ok(stream) => SessionSocket::new(stream),
                 Err(error) => {
                     tracing::debug!(%error, "failed to accept a KV connector");
                     sleep(ACCEPT_RETRY_INTERVAL).await;
@@ -139,25 +138,39 @@ impl ListenerThread {
                 }
             };
 
-            match self.serve(&stream).await {
+            match self.serve(&socket, backlog).await {
                 Ok(()) => {}
                 Err(SessionError::Io(error)) => {
                     tracing::debug!(%error, "KV connector session ended");
                     self.last_rejection = None;
                 }
-                Err(SessionError::Rejected(rejection)) => self.reject(&stream, &rejection).await,
+                Err(SessionError::Rejected(rejection)) => self.reject(&socket, &rejection).await,
             }
 
-            stream.shutdown(Shutdown::Read).ok();
+            socket.stream.shutdown(Shutdown::Read).ok();
             self.emit(ConnectorEvent::Disconnected).await;
         }
     }
 
-    async fn serve(&mut self, stream: &Arc<UnixStream>) -> Result<(), SessionError> {
-        // Jobs write to the socket when they are dropped, from any thread.
-        stream.set_write_timeout(Some(WRITE_TIMEOUT))?;
+    async fn serve(
+        &mut self,
+        socket: &Arc<SessionSocket>,
+        backlog: Receiver<Vec<u8>>,
+    ) -> Result<(), SessionError> {
+        let registered = tokio::net::UnixStream::from_std(socket.stream.try_clone()?)?;
 
-        let mut reader = MessageReader::new(stream)?;
+        tokio::select! {
+            biased;
+            Err(error) = socket.write_backlog(&registered, backlog) => Err(error.into()),
+            result = self.read_messages(socket, MessageReader::new(&registered)) => result,
+        }
+    }
+
+    async fn read_messages(
+        &mut self,
+        socket: &Arc<SessionSocket>,
+        mut reader: MessageReader<'_>,
+    ) -> Result<(), SessionError> {
         let greeting = timeout(HELLO_TIMEOUT, reader.read_greeting::<Hello>());
         let (fds, hello) = greeting.await.map_err(io::Error::from)??;
         let weights = match &hello.state {
@@ -184,12 +197,12 @@ impl ListenerThread {
                 return Ok(());
             }
             Err(rejection) => {
-                self.reject(stream, &rejection).await;
+                self.reject(socket, &rejection).await;
 
                 // Streams still must not fail over across a change of weights.
                 let forward = async {
                     while let Ok(report) = reader.read().await {
-                        self.emit(state_changed(report, stream)).await;
+                        self.emit(state_changed(report, socket)).await;
                     }
                 };
                 tokio::select! {
@@ -200,18 +213,18 @@ impl ListenerThread {
             }
         };
 
-        let connection = Connection::new(process, hello.session, *copier, stream.clone());
+        let connection = Connection::new(process, hello.session, *copier, socket.clone());
         let connection = Arc::new(connection);
         self.emit(ConnectorEvent::Connected(connection.clone()))
             .await;
-        send(stream, &NodeMessage::Registered);
+        socket.send(&NodeMessage::Registered);
 
         let job = |kind, request| Job::new(kind, request, &connection).map(ConnectorEvent::Job);
         loop {
             let event = match reader.read().await? {
                 EngineMessage::Save(request) => job(JobKind::Save, request)?,
                 EngineMessage::Load(request) => job(JobKind::Load, request)?,
-                EngineMessage::State(report) => state_changed(report, stream),
+                EngineMessage::State(report) => state_changed(report, socket),
                 EngineMessage::Finish { sequence } => {
                     ConnectorEvent::SequenceFinished(SequenceId(sequence))
                 }
@@ -220,9 +233,9 @@ impl ListenerThread {
         }
     }
 
-    async fn reject(&mut self, stream: &UnixStream, rejection: &Rejection) {
+    async fn reject(&mut self, socket: &SessionSocket, rejection: &Rejection) {
         let reason = rejection.to_string();
-        send(stream, &NodeMessage::Rejected { reason: &reason });
+        socket.send(&NodeMessage::Rejected { reason: &reason });
         if self.last_rejection.replace(reason.clone()).as_ref() != Some(&reason) {
             tracing::error!(reason, "KV transfer and offloading are disabled");
         }
@@ -236,10 +249,10 @@ impl ListenerThread {
     }
 }
 
-fn state_changed(report: StateReport, stream: &Arc<UnixStream>) -> ConnectorEvent {
+fn state_changed(report: StateReport, socket: &Arc<SessionSocket>) -> ConnectorEvent {
     let guard = AckGuard {
         serial: report.serial,
-        stream: stream.clone(),
+        socket: socket.clone(),
     };
     ConnectorEvent::StateChanged(Arc::new(report), guard)
 }

@@ -3,12 +3,12 @@
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::OwnedFd;
-use std::os::unix::net::UnixStream;
 
 use bytes::BytesMut;
 use rustix::net::{RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, recvmsg, sockopt};
 use serde::de::DeserializeOwned;
 use tokio::io::Interest;
+use tokio::net::UnixStream;
 
 use super::messages::PROTOCOL_VERSION;
 use super::rejection::Rejection;
@@ -25,24 +25,17 @@ pub(super) enum SessionError {
     Rejected(Rejection),
 }
 
-/// Reads without blocking from a socket whose writes block.
-pub(super) struct MessageReader {
-    socket: tokio::net::UnixStream,
+pub(super) struct MessageReader<'a> {
+    socket: &'a UnixStream,
     unread: BytesMut,
 }
 
-impl MessageReader {
-    /// Also makes the writes to `socket` block.
-    pub(super) fn new(socket: &UnixStream) -> io::Result<Self> {
-        // tokio only registers a non-blocking socket. Each read has `DONTWAIT` instead.
-        socket.set_nonblocking(true)?;
-        let registered = tokio::net::UnixStream::from_std(socket.try_clone()?)?;
-        socket.set_nonblocking(false)?;
-
-        Ok(Self {
-            socket: registered,
+impl<'a> MessageReader<'a> {
+    pub(super) fn new(socket: &'a UnixStream) -> Self {
+        Self {
+            socket,
             unread: BytesMut::new(),
-        })
+        }
     }
 
     /// Checks the peer's user and protocol version, and returns its file descriptors and its first
@@ -50,7 +43,7 @@ impl MessageReader {
     pub(super) async fn read_greeting<T: DeserializeOwned>(
         &mut self,
     ) -> Result<(Vec<OwnedFd>, T), SessionError> {
-        let peer = sockopt::socket_peercred(&self.socket).map_err(io::Error::from)?;
+        let peer = sockopt::socket_peercred(self.socket).map_err(io::Error::from)?;
         if peer.uid != rustix::process::geteuid() {
             return Err(Rejection::OtherUser.into());
         }
@@ -86,7 +79,7 @@ impl MessageReader {
     /// Appends at least one byte to the unread ones, and returns the descriptors attached to them.
     async fn receive(&mut self) -> io::Result<Vec<OwnedFd>> {
         let Self { socket, unread } = self;
-        let socket = &*socket;
+        let socket = *socket;
         let try_receive = || {
             let mut bytes = [0; READ_BYTES];
             let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(MAX_RANKS))];

@@ -4,6 +4,7 @@
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::Shutdown;
+use std::os::fd::AsFd;
 use std::os::unix::fs::FileExt;
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
@@ -18,14 +19,15 @@ use starling_engine::{IdentityOptions, SequenceId, Waker};
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::{DiskOptions, DiskStore, OffloadBlockSpec};
 use starling_kv_direct::HostCopyThread;
+use tokio::io::AsyncBufReadExt;
 
 use super::ConnectorSocket;
 use super::block_copier::{is_intact, read_label};
 use super::block_manager::BlockManager;
 use super::block_table::BlockTable;
-use super::connection::{Connection, EngineProcess, Job, JobKind};
+use super::connection::{Connection, EngineProcess, Job, JobKind, SessionSocket};
 use super::listener::Listener;
-use super::messages::PROTOCOL_VERSION;
+use super::messages::{NodeMessage, PROTOCOL_VERSION};
 use super::registration::{Registrar, Registration};
 use crate::server_state::report::ModelReport;
 
@@ -155,7 +157,7 @@ impl Fixture {
                 EngineProcess::default(),
                 String::new(),
                 *copier,
-                node_socket.into(),
+                SessionSocket::new(node_socket).0,
             )),
             engine_socket,
             ranks,
@@ -482,6 +484,31 @@ fn engine_reads_eof_only_after_the_last_job_has_ended() {
     assert!(fixture.engine_socket.read(&mut [0]).is_err());
     drop(job);
     assert_eq!(fixture.engine_socket.read(&mut [0]).unwrap(), 0);
+}
+
+#[tokio::test]
+async fn messages_to_an_engine_that_reads_late_neither_block_nor_get_lost() {
+    let (registered, engine) = tokio::net::UnixStream::pair().unwrap();
+    let stream = registered.as_fd().try_clone_to_owned().unwrap();
+    let (socket, backlog) = SessionSocket::new(stream.into());
+
+    let mut num_sent = 0;
+    while backlog.len() < 100 {
+        socket.send(&NodeMessage::Pending { job: num_sent });
+        num_sent += 1;
+    }
+
+    let read_all = async {
+        let mut lines = tokio::io::BufReader::new(engine).lines();
+        for job in 0..num_sent {
+            let line = lines.next_line().await.unwrap().unwrap();
+            assert_eq!(serde_json::from_str::<Value>(&line).unwrap()["job"], job);
+        }
+    };
+    tokio::select! {
+        () = read_all => {}
+        result = socket.write_backlog(&registered, backlog) => panic!("{result:?}"),
+    }
 }
 
 #[test]
