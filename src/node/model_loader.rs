@@ -104,6 +104,7 @@ pub(crate) async fn load(
 
     let mut result = load_files(config, reported.clone(), data_dir).await;
     if let Err(error @ (StartError::Model(_) | StartError::Hub(_))) = &result
+        && !matches!(error, StartError::Model(LoadError::Connection(_)))
         && engine_discovery::fall_back_to_engine(config, error)
     {
         config.model = None;
@@ -113,7 +114,9 @@ pub(crate) async fn load(
     let ask_for_model = |error| StartError::Discovery(EngineSetupError::Tokenizer(error));
 
     match result {
-        Err(error @ StartError::Model(LoadError::Options(_))) => Err(error),
+        Err(error @ StartError::Model(LoadError::Options(_) | LoadError::Connection(_))) => {
+            Err(error)
+        }
         Err(StartError::Model(error)) if is_model_detected => Err(ask_for_model(error.into())),
         Err(StartError::Hub(error)) if is_model_detected => Err(ask_for_model(error.into())),
         result => result.map(Some),

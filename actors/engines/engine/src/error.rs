@@ -209,6 +209,9 @@ pub enum LoadError {
     /// The options are invalid or conflict.
     #[error("{0}")]
     Options(String),
+    /// A connection to a remote engine cannot be set up, whatever the model's files are.
+    #[error("{0}")]
+    Connection(String),
 }
 
 impl LoadError {

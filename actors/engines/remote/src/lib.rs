@@ -125,9 +125,9 @@ impl RemoteModel {
     /// optional if the server does all the processing.
     ///
     /// # Errors
-    /// Fails if the files cannot be read. Returns [`LoadError::Options`] for a missing path, an
-    /// invalid API key file, colliding event sockets, or a tokenizer that is incompatible with a
-    /// text-only server.
+    /// Fails if the files cannot be read. Returns [`LoadError::Options`] for a missing path or a
+    /// tokenizer that is incompatible with a text-only server, and [`LoadError::Connection`] for an
+    /// invalid API key file, colliding event sockets or a connector socket that cannot be bound.
     pub fn load(
         options: &ModelOptions,
         server: &ServerOptions,
@@ -136,7 +136,8 @@ impl RemoteModel {
     ) -> Result<Self, LoadError> {
         let (metadata, codec) = load_tokenizer(options, server, reported)?;
         let id = served_name(options, reported)?;
-        let ranks = connect_ranks(server, &reported.ranks).map_err(LoadError::options)?;
+        let ranks = connect_ranks(server, &reported.ranks)
+            .map_err(|error| LoadError::Connection(error.to_string()))?;
         let bundle_digest = metadata.bundle.digest();
 
         let mut on_hashed = |fraction| {

@@ -327,6 +327,21 @@ fn token_protocols_relay_server_output() {
 }
 
 #[test]
+fn connector_socket_that_cannot_be_bound_is_no_fault_of_the_model() {
+    let server = FakeEngine::start();
+    let folder = model_dir();
+    let server = ServerOptions {
+        connector_socket: Some(folder.path().join("missing/socket")),
+        ..server_options(VLLM, &server.url())
+    };
+
+    let options = options(Some(folder.path().to_owned()));
+    let error = RemoteModel::load(&options, &server, &discover(&server), &mut |_| {}).unwrap_err();
+    assert!(matches!(error, LoadError::Connection(_)), "{error}");
+    assert!(error.to_string().contains("--kv-connector-socket"));
+}
+
+#[test]
 fn sglang_incremental_streaming_is_supported() {
     let server = FakeEngine::start();
     server.shared.cumulative_output.store(0, Ordering::SeqCst);
