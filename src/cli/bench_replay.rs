@@ -51,7 +51,6 @@ Columns (times in milliseconds):
   hit        prefix cache hit rate
   follow-up  prefix cache hit rate of follow-up requests
   cov        coefficient of variation of worker busy time
-  regret     mean TTFT saving of the best alternative worker
   fallbacks  decisions made without a router shard
 
 With offloading or KV transfers, a second table splits the hit rate by source and
@@ -705,7 +704,6 @@ fn print_results(points: &[SweepPoint]) {
         "hit",
         "follow-up",
         "cov",
-        "regret",
         "fallbacks",
         "failed",
     ];
@@ -734,7 +732,6 @@ fn print_results(points: &[SweepPoint]) {
             Some(summary.load_cov),
         ];
         row.extend(ratios.map(|ratio| table::or_dash(ratio.map(|ratio| format!("{ratio:.3}")))));
-        row.push(format!("{:.1}", summary.regret.mean));
         row.extend([summary.fallbacks, summary.failed].map(|count| count.to_string()));
         out.add_row(row);
     }

@@ -144,24 +144,6 @@ async fn request_that_every_engine_rejects_gets_its_error_and_ejects_none() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn removed_model_leaves_no_gauge_with_an_old_value() {
-    let mut fleet = Fleet::start(1).await;
-    let gauge = "starling_router_ttft_error_seconds";
-    wait_until("the gauge has a value", WAIT_TIMEOUT, async || {
-        post(&fleet.url(), &fleet.request(0, 4)).await;
-        fleet.gateway.metric(gauge, "").await > 0.0
-    })
-    .await;
-
-    fleet.engines.clear();
-
-    wait_until("the gauge is zero", WAIT_TIMEOUT, async || {
-        fleet.gateway.metric(gauge, "").await == 0.0
-    })
-    .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn quarantine_command_lists_and_clears_a_poison_request() {
     let cluster = Cluster::new().await;
     let flags = ["--workers", "4", "--fault", "poison=3"];

@@ -144,9 +144,6 @@ pub struct DecisionRecord {
     /// Set if prefix KV blocks come from another worker: the worker that decodes, and the source of
     /// those blocks.
     pub source: Option<(WorkerId, KvSource)>,
-    /// How much faster the best candidate would have been in hindsight. Set only for sampled
-    /// decisions.
-    pub regret_ms: Option<f64>,
     /// Set if the router asked to migrate the request to even out load: `(best target, step time on
     /// the current worker, step time on the target)`, in milliseconds.
     pub migration: Option<(WorkerId, f64, f64)>,

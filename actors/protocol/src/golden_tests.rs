@@ -148,7 +148,7 @@ fn route_messages() {
         "prompt_tokens": 5, "candidates": [candidate], "chosen": 0, "num_ties": 6,
         "outcome": outcome(), "tenant": "t", "status": "preempted",
         "ejections": [[worker(2), {"reason": "errors", "is_recovering": true}]], "waited_ms": 7.5,
-        "source": [worker(3), source()], "regret_ms": 8.5, "migration": [worker(4), 9.5, 10.5],
+        "source": [worker(3), source()], "migration": [worker(4), 9.5, 10.5],
         "queue_reason": "busy",
     });
 

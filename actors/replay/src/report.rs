@@ -112,8 +112,6 @@ pub struct ReplaySummary {
     pub request_cov: f64,
     /// Mean fraction of time that workers were busy.
     pub utilisation: f64,
-    /// TTFT that the best worker would have saved, over sampled decisions.
-    pub regret: Quantiles,
     /// Microseconds of wall time for each decision, lookup included.
     pub decision_us: f64,
 }
@@ -181,7 +179,6 @@ pub fn summarize(
         load_cov: coefficient_of_variation(&busy),
         request_cov: coefficient_of_variation(&request_counts),
         utilisation: busy.iter().sum::<f64>() / (duration_secs * busy.len().max(1) as f64),
-        regret: quantiles(result.regrets_ms.iter().copied()),
         decision_us: result.routing_time.as_secs_f64() * 1e6 / total,
     }
 }

@@ -65,8 +65,6 @@ pub(crate) struct ReplayWorker {
     pub(crate) tiers: Option<WorkerTiers>,
     /// Output of the running step, withheld until the step ends.
     pub(crate) current_step: Option<Vec<StepToken>>,
-    /// Virtual time at which the running step ends.
-    pub(crate) step_ends_at: Duration,
     /// Time spent in steps.
     pub(crate) busy_time: Duration,
     timing: TimingModel,
@@ -100,7 +98,6 @@ impl ReplayWorker {
             scheduler,
             tiers,
             current_step: None,
-            step_ends_at: Duration::ZERO,
             busy_time: Duration::ZERO,
             timing: config.timing,
             cache_tokens: config.kv_blocks as usize * BLOCK_SIZE as usize,
@@ -196,7 +193,7 @@ impl ReplayWorker {
         let started = self.queued.extract_if(.., is_scheduled).collect();
 
         Some(StepStart {
-            duration: (!scheduled.items.is_empty()).then(|| self.execute(&scheduled, now)),
+            duration: (!scheduled.items.is_empty()).then(|| self.execute(&scheduled)),
             started,
             fetches,
         })
@@ -225,7 +222,7 @@ impl ReplayWorker {
     }
 
     /// Computes a batch and returns its duration.
-    fn execute(&mut self, scheduled: &SchedulerOutput, now: Duration) -> Duration {
+    fn execute(&mut self, scheduled: &SchedulerOutput) -> Duration {
         let items = scheduled.items.iter();
         let chunks = items
             .clone()
@@ -258,7 +255,6 @@ impl ReplayWorker {
         let tokens = std::iter::zip(tokens, updates).map(|(id, update)| StepToken { id, update });
         self.current_step = Some(tokens.collect());
         self.busy_time += duration;
-        self.step_ends_at = now + duration;
         duration
     }
 

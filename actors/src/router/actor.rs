@@ -21,7 +21,6 @@ use starling_router::sharding::partitioning::WINDOW;
 use super::handle::ShardHandle;
 use super::message::{ShardMsg, ShardQuery};
 use super::probes::{register_metrics, send_pair};
-use super::regret_gauges::RegretGauges;
 use super::rejection::to_rpc_error;
 use super::route_stream::RouteStreams;
 use super::shard_ownership::{WARMUP_POLL_INTERVAL, WARMUP_TIMEOUT, is_ready};
@@ -44,7 +43,6 @@ pub(crate) struct ShardState {
     /// cannot reach a restarted actor.
     mailbox: Handle<ShardMsg>,
     tasks: TaskOwner,
-    regret: RegretGauges,
     is_queue_timer_armed: bool,
     warmup_deadline: Duration,
     next_health_scan: Duration,
@@ -79,7 +77,6 @@ impl Actor for RouterShard {
             shared,
             mailbox,
             tasks,
-            regret: RegretGauges::default(),
             is_queue_timer_armed: false,
             next_health_scan: Duration::ZERO,
             next_keepalive: Duration::ZERO,
@@ -166,8 +163,6 @@ impl ShardState {
         self.core.tick(&*self.shared.index, now);
         self.core.rebalance(now);
 
-        self.regret
-            .clear_removed(&self.shared.catalog_cache.catalog());
         metrics::gauge!(Metric::RouterWorkersEjected.name()).set(self.core.num_ejected(now) as f64);
         metrics::gauge!(Metric::RouterSessionsWaiting.name())
             .set(self.core.num_waiting_sessions() as f64);
@@ -329,7 +324,6 @@ impl ShardState {
                 engines = entry.workers.len(),
                 "quarantined a request that crashes engines; see `starling quarantine`"
             ),
-            Effect::RegretUpdated(model, regret) => self.regret.publish(model, regret),
         }
         Ok(())
     }

@@ -14,7 +14,6 @@ mod admin_ops;
 mod handle;
 mod message;
 mod probes;
-mod regret_gauges;
 mod rejection;
 mod route_spans;
 mod route_stream;

@@ -199,7 +199,6 @@ fn decision_record(worker: &str) -> DecisionRecord {
         status: Default::default(),
         waited_ms: 0.0,
         source: None,
-        regret_ms: None,
         migration: None,
         queue_reason: String::new(),
         gateway_ms: 0.0,

@@ -149,9 +149,6 @@ pub struct ReplayResult {
     pub duration: Duration,
     /// Total wall-clock time spent routing, including index lookups.
     pub routing_time: Duration,
-    /// For sampled decisions, the TTFT that the best worker would have saved, given the actual
-    /// queues and caches.
-    pub regrets_ms: Vec<f64>,
     /// Virtual time of each completion, in ascending order.
     pub completion_times: Vec<Duration>,
 }

@@ -12,15 +12,13 @@ use starling_kv::hash::block_hashes;
 use starling_router::core::decision::RoutingDecision;
 use starling_router::sharding::rendezvous::{partition_for, rank_routers};
 
-use super::{Event, ReplayCluster, RequestState, RequestStats, RouterState};
+use super::{Event, ReplayCluster, RequestStats, RouterState};
 use crate::config::{BLOCK_SIZE, VOCAB_SIZE};
 use crate::trace::{mix, write_tokens};
 
 const MAX_ROUTE_ATTEMPTS: usize = 2;
 /// Time until the load balancer stops sending requests to a frozen gateway.
 const GATEWAY_EJECTION_DELAY: Duration = Duration::from_secs(2);
-/// Regret (TTFT lost by not choosing the best worker) is measured for one in this many requests.
-const REGRET_SAMPLE_INTERVAL: usize = 8;
 
 impl ReplayCluster<'_> {
     /// Ranks the routers that `gateway` considers alive by rendezvous hashing.
@@ -156,32 +154,6 @@ impl ReplayCluster<'_> {
         state.source.clone_from(&decision.source);
         state.stats.worker = worker;
         state.stats.predicted_cached_tokens = decision.hit_blocks * BLOCK_SIZE;
-        if request.is_multiple_of(REGRET_SAMPLE_INTERVAL) {
-            self.record_regret(request);
-        }
-    }
-
-    /// Records the TTFT gap between the chosen and the best worker, using actual engine state.
-    fn record_regret(&mut self, request: usize) {
-        let RequestState { hashes, stats, .. } = &self.requests[request];
-        let matches = self.index.matches(hashes, usize::MAX);
-        let ttft_ms = |index: usize| {
-            let worker = &self.workers[index];
-            let overlap = matches.iter().find(|hit| hit.worker == worker.id);
-            let hit = overlap.map_or(0, |hit| hit.depth as u32 * BLOCK_SIZE);
-            let step_remaining = if worker.current_step.is_some() {
-                worker.step_ends_at.saturating_sub(self.now)
-            } else {
-                Duration::ZERO
-            };
-            let queued = u32::try_from(worker.scheduler.load().prefill_tokens).unwrap_or(u32::MAX);
-            let uncached = stats.prompt_tokens.saturating_sub(hit).max(1);
-            let prefill_tokens = uncached.saturating_add(queued);
-            step_remaining.as_secs_f64() * 1e3 + self.config.unloaded_ttft_ms(prefill_tokens)
-        };
-        let best = (0..self.workers.len()).map(ttft_ms).min_by(f64::total_cmp);
-        let regret = ttft_ms(stats.worker) - best.unwrap_or_default();
-        self.result.regrets_ms.push(regret);
     }
 
     fn route_fallback(&mut self, request: usize) {

@@ -9,7 +9,6 @@ use starling_protocol::model::VersionedModel;
 use starling_protocol::routing::PrefetchPlan;
 
 use super::decision::RoutingDecision;
-use crate::explain::regret::RegretStats;
 use crate::mechanisms::{Mechanism, Mode};
 use crate::queue::QueueRejection;
 use crate::request::RouteId;
@@ -40,9 +39,6 @@ pub enum Effect {
     Probe(Probe),
     /// A request or a tenant was found to crash engines.
     Quarantined(QuarantineEntry),
-    /// A completed request updated the model's regret estimate: how much faster the best worker
-    /// would have been than the selected one.
-    RegretUpdated(ModelId, RegretStats),
 }
 
 /// A routing decision and its diagnostics.

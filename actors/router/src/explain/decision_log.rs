@@ -39,7 +39,6 @@ pub(crate) struct Annotations {
     pub(crate) tenant: Option<Arc<str>>,
     pub(crate) status: AttemptStatus,
     pub(crate) outcome: Option<RequestOutcome>,
-    pub(crate) regret_ms: Option<f64>,
     /// The time from the request's arrival at the gateway to its arrival at the router.
     pub(crate) gateway_time: Duration,
     pub(crate) waits: Vec<(QueueReason, Duration)>,
@@ -117,7 +116,6 @@ impl LogEntry {
             chosen: self.header.selected_index,
             num_ties: self.header.num_ties,
             outcome: self.annotations.outcome,
-            regret_ms: self.annotations.regret_ms,
             ejections: self.ejections.clone(),
             tenant: self.annotations.tenant.as_deref().unwrap_or("").to_owned(),
             status: self.annotations.status,

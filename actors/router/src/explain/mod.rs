@@ -1,6 +1,4 @@
-//! Records of recent routing decisions, the reasons for their cache misses, and estimates of their
-//! regret (time lost compared with the best worker in hindsight).
+//! Records of recent routing decisions, and the reasons for their cache misses.
 
 pub(crate) mod cache_miss;
 pub mod decision_log;
-pub mod regret;

@@ -41,15 +41,13 @@
 //!
 //! See [`crate::workers::offloaded_hits`] for `kv_load`.
 
-use std::time::Duration;
-
 use twox_hash::XxHash3_64;
 
 use super::{Params, PolicyError, Scorer, ScoringContext};
 use crate::integer_hash::mix;
 use crate::request::SchedulingRequest;
-use crate::workers::cost_coefficients::{CostColumns, WorkerCosts, WorkerLoad, fast_max, fast_min};
-use crate::workers::table::{WorkerSlot, WorkerTable};
+use crate::workers::cost_coefficients::{WorkerCosts, fast_max, fast_min};
+use crate::workers::table::WorkerSlot;
 
 /// A prefill stalls every sequence in the batch, for at most one chunk at a time. A higher weight
 /// lowers inter-token latency and raises the TTFT of long prompts.
@@ -139,40 +137,6 @@ impl CostTerms {
     fn base_total(&self) -> f64 {
         self.base_ttft_ms() + self.interference + self.recompute + self.decode
     }
-}
-
-/// Predicts TTFT in milliseconds from the worker's last load report, ignoring reservations.
-pub(crate) fn ttft_from_report(
-    workers: &WorkerTable,
-    slot: WorkerSlot,
-    prefill_tokens: u32,
-    output_tokens: f64,
-) -> f64 {
-    let report = &workers.reports[slot];
-    let load = WorkerLoad {
-        in_flight: report.running + report.waiting,
-        queued_tokens: report.prefill_tokens,
-        used_blocks: report.blocks_pinned.into(),
-        output_tokens,
-        since_turnover: Duration::ZERO,
-        lateness_ms: workers.lateness_ms[slot],
-    };
-
-    let mut columns = CostColumns::default();
-    columns.push_slot();
-    columns.refresh(0, workers.rates[slot], workers.limits[slot], load);
-
-    let factors = RequestFactors {
-        output_tokens: output_tokens.max(1.0),
-        interference_weight: 0.0,
-        recompute_weight: 0.0,
-        min_prefill_tokens: 0.0,
-        cached_share: 0.0,
-        blocks: 0.0,
-    };
-    factors
-        .cost_terms(columns.worker(0), f64::from(prefill_tokens), 0.0)
-        .ttft_ms()
 }
 
 /// The cost inputs that do not depend on the worker.

@@ -28,7 +28,6 @@ pub use filters::{
     TopologyFilter,
 };
 pub use latency_cost::LatencyScorer;
-pub(super) use latency_cost::ttft_from_report;
 pub use params::{Params, PolicyError, Table, Value};
 use pickers::SCAN_CHUNK_SIZE;
 pub use pickers::{BalancedPicker, LowestCostPicker, PowerOfTwoChoices, Softmin};

@@ -28,7 +28,6 @@ use super::effect::Effect;
 use crate::disagg;
 use crate::explain::cache_miss::PromptHistory;
 use crate::explain::decision_log::{DecisionHeader, DecisionLog};
-use crate::explain::regret::{PrefillWork, RegretEstimator, RegretStats, SAMPLE_INTERVAL};
 use crate::integer_hash::mix;
 use crate::mechanisms::{Interventions, Mechanism};
 use crate::policy::{LatencyScorer, Policy, ScoringBuffers, ScoringContext, Selection};
@@ -79,7 +78,6 @@ pub struct ModelRouter {
     prompt_history: PromptHistory,
     eligibility: Eligibility,
     pub(crate) interventions: Interventions,
-    regret_estimator: RegretEstimator,
     rebalancer: Rebalancer,
     rate_probes: RateProbes,
     service_times: ServiceTimeModel,
@@ -121,7 +119,6 @@ impl ModelRouter {
             prompt_history: PromptHistory::default(),
             eligibility: Eligibility::default(),
             interventions: Interventions::default(),
-            regret_estimator: RegretEstimator::default(),
             rebalancer: Rebalancer::default(),
             rate_probes: RateProbes::default(),
             service_times: ServiceTimeModel::default(),
@@ -254,7 +251,7 @@ impl ModelRouter {
         let selection = self.policy.select(&ctx, &self.eligible, &mut self.scratch);
         let decision = selection.and_then(|selection| {
             let source = self.plan_kv_source(&request, selection.slot, probed, seed);
-            let ttft_ms = self.log_decision(&scored, selection, source.is_some(), now, seed);
+            let ttft_ms = self.log_decision(&scored, selection, now, seed);
             let ttft_ms = source.map_or(ttft_ms, |source| source.cost_ms.max(ttft_ms));
             self.reserve(&request, selection, source, ttft_ms, now)
         });
@@ -528,12 +525,6 @@ impl ModelRouter {
         self.decision_log.get(reservation)
     }
 
-    /// Returns regret statistics for sampled decisions: how much faster the best worker would have
-    /// been than the selected one.
-    pub fn regret(&self) -> RegretStats {
-        self.regret_estimator.stats()
-    }
-
     /// Returns the retained decision records of a request.
     pub fn explain(&self, request: RequestId) -> Vec<DecisionRecord> {
         self.decision_log.for_request(request)
@@ -550,7 +541,6 @@ impl ModelRouter {
         &mut self,
         request: &SchedulingRequest<'_>,
         selection: Selection,
-        has_kv_source: bool,
         now: Duration,
         seed: u64,
     ) -> f64 {
@@ -604,23 +594,6 @@ impl ModelRouter {
             entry.add_candidate(candidate, |emit| self.policy.explain(&ctx, *slot, emit));
         }
 
-        // Sample decisions for the regret estimate, except those with a KV transfer or an
-        // on-demand adapter, which load reports do not cover.
-        let is_covered = !has_kv_source && request.on_demand_adapter().is_none();
-        if is_covered && reservation.0.is_multiple_of(SAMPLE_INTERVAL) {
-            let others = candidates.iter().filter(|other| !is_selected(other));
-            let work = |slot| PrefillWork {
-                prefill_tokens: ctx.prefill_tokens(slot),
-                onboard_ms: ctx.kv_load_plan(slot).duration_ms,
-            };
-            let others = others.map(|(slot, _)| (*slot, work(*slot)));
-            self.regret_estimator.track(
-                reservation,
-                now,
-                predicted_ttft_ms(selection.slot),
-                others,
-            );
-        }
         predicted_ttft_ms(selection.slot)
     }
 }

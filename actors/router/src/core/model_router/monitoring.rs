@@ -255,10 +255,8 @@ impl ModelRouter {
     pub fn record_outcome(&mut self, id: ReservationId, outcome: RequestOutcome, now: Duration) {
         self.mean_output_tokens +=
             (f64::from(outcome.output_tokens) - self.mean_output_tokens) * OUTPUT_EWMA_ALPHA;
-        let regret_ms = self.regret_estimator.record_outcome(id, outcome.ttft_ms);
         if let Some(annotations) = self.decision_log.annotations_mut(id) {
             annotations.outcome = Some(outcome);
-            annotations.regret_ms = regret_ms;
             annotations.status = outcome.status();
         }
 

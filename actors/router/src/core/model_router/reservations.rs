@@ -17,7 +17,7 @@ use crate::core::decision::RoutingDecision;
 use crate::disagg::KvSourcePlan;
 use crate::explain::cache_miss::{CacheState, Checkpoint};
 use crate::mechanisms::Mechanism;
-use crate::policy::{ScoringContext, Selection, ttft_from_report};
+use crate::policy::{ScoringContext, Selection};
 use crate::request::{ReservationId, SchedulingRequest, uncached_demand};
 use crate::workers::offloaded_hits::OffloadedHits;
 use crate::workers::rebalance::{RebalancePlan, StepEstimate};
@@ -86,7 +86,6 @@ impl ModelRouter {
         for scorer in self.policy.scorers_mut() {
             scorer.on_worker_removed(slot);
         }
-        self.regret_estimator.remove_worker(slot);
     }
 
     /// Applies a load report. Reservations that the report includes, or whose confirmation timed
@@ -110,15 +109,6 @@ impl ModelRouter {
         }
         self.workers.update_load(slot, report);
         self.eligibility.on_load_report(slot);
-        self.regret_estimator
-            .on_load_report(slot, report.received_at, |uncached_tokens| {
-                ttft_from_report(
-                    &self.workers,
-                    slot,
-                    uncached_tokens,
-                    self.mean_output_tokens,
-                )
-            });
 
         let mut unreported = std::mem::take(&mut self.unreported[slot]);
         unreported.retain(|pending| {

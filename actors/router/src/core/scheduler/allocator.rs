@@ -532,8 +532,6 @@ impl Allocator {
                 self.settle(id, &outcome);
 
                 shared.traffic_of(model).record_completion(&outcome);
-                let effect = Effect::RegretUpdated(model.clone(), self.router.regret());
-                shared.effects.push_back(effect);
             }
         }
     }
