@@ -3,12 +3,12 @@
 //! Run `cargo run --example custom_scorer -- HOST:PORT KEY_FILE`.
 #![allow(clippy::print_stdout)]
 
-use starling::routing::{Scorer, ScoringContext, WorkerSlot};
+use starling::routing::{PolicyConfig, Scorer, ScoringContext, WorkerSlot};
 use starling::worker::{Node, NodeOptions};
-use starling::{JoinConfig, Mesh, routing};
+use starling::{JoinConfig, Mesh};
 
 /// Routing cost, in milliseconds, added to workers without solar power.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct GridPenalty(f64);
 
 impl Scorer for GridPenalty {
@@ -35,10 +35,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let [seed, key] = &args[..] else {
         return Err("usage: custom_scorer HOST:PORT KEY_FILE".into());
     };
-    let policy = routing::policy("scorers = ['latency', { name = 'grid', ms = 2000 }]")?
-        .with_scorer("grid", |settings| {
-            Ok(GridPenalty(settings.number("ms", 0.0..=60_000.0, 50.0)?))
-        });
+    let policy = PolicyConfig::default().with_scorer(GridPenalty(2_000.0));
     let mesh = Mesh::join(JoinConfig::new("solar-router").key_file(key).seed(seed)).await?;
     let node = Node::start(
         &mesh,

@@ -21,7 +21,7 @@ use starling_replay::trace::{TraceRequest, read_mooncake};
 use starling_replay::workload::{
     AgentWorkload, SessionWorkload, generate_agents, generate_sessions,
 };
-use starling_router::policy::{PolicyName, Value};
+use starling_router::policy::{DynamoWeights, PolicyName};
 
 use super::error::CliError;
 use super::table;
@@ -150,8 +150,8 @@ struct ReplayArgs {
         default_value = "starling,dynamo,p2c,round-robin,prefix-hash", help_heading = "Cluster")]
     policy: Vec<PolicyName>,
     /// Weights of the dynamo policy: overlap, overlap-decay, host, disk, prefill, request
-    #[arg(long, value_name = "NAME=W,..", value_delimiter = ',', value_parser = parse_weight, help_heading = "Cluster")]
-    dynamo_weights: Vec<(String, Value)>,
+    #[arg(long, value_name = "NAME=W,..", value_parser = DynamoWeights::from_str, help_heading = "Cluster")]
+    dynamo_weights: Option<DynamoWeights>,
     /// Arrival rates as fractions of capacity [default for a trace: 0.5,0.7,0.8,0.9,1.0,1.2]
     #[arg(long, value_name = "L,..", value_delimiter = ',', conflicts_with_all = ["speedup", "concurrency"], help_heading = "Workload")]
     load: Vec<f64>,
@@ -484,7 +484,7 @@ impl ReplayArgs {
             workers,
             gateways,
             prefill_workers: self.kv.prefill_workers.unwrap_or(0),
-            dynamo_weights: self.dynamo_weights.iter().cloned().collect(),
+            dynamo_weights: self.dynamo_weights.unwrap_or_default(),
             kv_blocks: self.blocks,
             kv: self.kv.config(),
             max_num_seqs: self.max_num_seqs.max(1),
@@ -621,13 +621,6 @@ fn parse_freeze(text: &str) -> Result<(f64, f64), String> {
         .split_once(':')
         .and_then(|(at, duration)| Some((number(at)?, number(duration)?)));
     parts.ok_or_else(|| "must be SECS:FOR, for example 90:60".to_owned())
-}
-
-fn parse_weight(text: &str) -> Result<(String, Value), String> {
-    let weight = text
-        .split_once('=')
-        .and_then(|(name, weight)| Some((name.to_owned(), Value::Float(weight.parse().ok()?))));
-    weight.ok_or_else(|| "must be NAME=NUMBER, for example prefill=8".to_owned())
 }
 
 fn parse_bandwidth(text: &str) -> Result<f64, String> {

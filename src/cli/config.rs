@@ -20,11 +20,9 @@ The configuration file has one key per flag:
   http = \"0.0.0.0:8000\"
   workers = 4
   role = [\"router\", \"gateway\"]
-The routing policy is a preset name or a table of filters, scorers and a picker:
+The routing policy is a preset name. A table selects dynamo with other weights:
   [policy]
-  filters = [{ name = \"topology\", label = \"zone\", prefer = true }]
-  scorers = [{ name = \"prefix\" }, { name = \"batch-utilization\", weight = 0.5 }]
-  picker = { name = \"softmin\", temperature = 0.1 }
+  scorers = [{ name = \"dynamo\", prefill = 8.0, overlap = 2.0 }]
 
 Flags override environment variables, which override the file. Unknown keys are
 rejected. Secrets are read from separate files and are never printed.

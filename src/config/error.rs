@@ -39,6 +39,11 @@ pub enum ConfigError {
     /// The routing policy is invalid.
     #[error("{0} ({1})")]
     Policy(PolicyError, SettingSource),
+    /// The routing policy is a table that does more than set the weights of `dynamo`.
+    #[error(
+        "policy ({0}): filters, scorers and pickers can no longer be combined; replace the table with a preset, such as policy = \"starling\". A table may only set the weights of dynamo, as `starling config --help` shows"
+    )]
+    PolicyTable(SettingSource),
     /// The simulated engine's latency model is unreadable or invalid.
     #[error("timing {0}: {1}")]
     Timing(String, TimingFileError),

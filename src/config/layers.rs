@@ -239,11 +239,11 @@ mod tests {
 
     #[test]
     fn policy_table_is_serialized_inline() {
-        let text = "[policy]\nscorers = [\"latency\", { name = \"load\", weight = 2 }]\n[policy.picker]\nname = \"softmin\"";
+        let text = "[policy]\nscorers = [{ name = \"dynamo\", prefill = 2 }]";
         let values = merge(false, file(text), &empty_env, &[]).unwrap();
         let line = &values[&Key::policy].text;
         assert!(
-            line.starts_with('{') && !line.contains('\n') && line.contains("weight = 2"),
+            line.starts_with('{') && !line.contains('\n') && line.contains("prefill = 2"),
             "{line}"
         );
         assert!(

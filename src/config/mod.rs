@@ -140,8 +140,7 @@ impl Config {
             None if roles.gateway => Some(SocketAddr::from(([127, 0, 0, 1], 0))),
             Some(HttpListener::Disabled) | None => None,
         };
-        let policy = options::parse_policy(&settings.policy)
-            .map_err(|error| ConfigError::Policy(error, merged[&Key::policy].source.clone()))?;
+        let policy = options::parse_policy(&settings.policy, &merged[&Key::policy].source)?;
         let hub_endpoint = settings.hub_endpoint.clone();
         let traces_url = settings.otlp_traces_endpoint.clone();
 
@@ -782,33 +781,37 @@ mod tests {
     }
 
     #[test]
-    fn policy_accepts_preset_or_table_and_errors_name_the_key() {
+    fn policy_is_a_preset_or_the_weights_of_dynamo() {
         let policy = |text: &str| {
             parse_config(false, &[("engine", "simulated"), ("policy", text)])
                 .map(|config| config.policy)
         };
 
         assert_eq!(policy("p2c").unwrap().label(), "p2c");
-        let composed = policy("{ scorers = ['prefix', { name = 'batch-utilization', weight = 2.0 }], picker = 'softmin' }").unwrap();
-        assert_eq!((composed.label(), composed.scorers.len()), ("composed", 2));
+        let tuned =
+            policy("{ scorers = [{ name = 'dynamo', prefill = 8.0, overlap = 2 }] }").unwrap();
+        assert_eq!(tuned.label(), "dynamo");
+        assert!(format!("{tuned:?}").contains("prefill: 8.0"), "{tuned:?}");
 
-        for (text, key, hint) in [
-            ("robin", "policy.name", "round-robin"),
+        let removed = "replace the table with a preset";
+        for (text, hint) in [
+            ("robin", "round-robin"),
             (
-                "{ scorers = ['prefx'] }",
-                "policy.scorers[0].name",
-                "did you mean prefix?",
+                "{ scorers = [{ name = 'dynamo', prefil = 8 }] }",
+                "prefil=8",
             ),
+            ("{ scorers = [{ name = 'dynamo' }, 'load'] }", removed),
             (
-                "{ picker = { name = 'softmin', temperature = 'hot' } }",
-                "policy.picker.temperature",
-                "a number",
+                "{ scorers = [{ name = 'dynamo' }], picker = 'p2c' }",
+                removed,
             ),
-            ("{ scorers = ", "policy", ""),
+            ("{ scorers = [{ name = 'latency' }] }", removed),
+            ("{ filters = ['topology'] }", removed),
+            ("{ scorers = ", removed),
         ] {
             let error = policy(text).unwrap_err().to_string();
             assert!(
-                error.contains(key) && error.contains(hint) && error.contains("flag"),
+                error.contains("policy") && error.contains(hint) && error.contains("flag"),
                 "{error}"
             );
         }

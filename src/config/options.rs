@@ -1,16 +1,14 @@
 //! Converts settings to the options of the gateway, the router and the workers.
 
-use std::collections::BTreeMap;
-
 use starling_actors::worker::config::EngineOptions;
 use starling_engine::stall::StallConfig;
 use starling_gateway::{Limits, RequestLimits, TlsFiles};
-use starling_router::policy::{PolicyConfig, PolicyError, Table};
+use starling_router::policy::{DynamoWeights, PolicyConfig, PolicyName};
 use starling_router::queue::QueueConfig;
 use starling_router::sharding::partitioning::PartitionConfig;
 use starling_router::workers::saturation_thresholds::AdmissionThresholds;
 
-use super::{ConfigError, Key, Settings};
+use super::{ConfigError, SettingSource, Settings};
 
 impl Settings {
     pub(crate) fn gateway_limits(&self) -> Limits {
@@ -113,19 +111,37 @@ impl Settings {
     }
 }
 
-/// Parses a routing policy, given as a preset name or an inline TOML table.
-pub(super) fn parse_policy(text: &str) -> Result<PolicyConfig, PolicyError> {
-    let config = if text.starts_with('{') {
-        let document = toml::from_str::<BTreeMap<String, Table>>(&format!("policy = {text}"));
-        let mut document = document.map_err(|error| PolicyError {
-            key: Key::policy.to_string(),
-            reason: error.message().to_owned(),
-        })?;
-        PolicyConfig::try_from(document.remove("policy").unwrap_or_default())?
-    } else {
-        PolicyConfig::named(text.parse()?)
-    };
+/// Parses a routing policy: a preset's name, or an inline TOML table with the weights of `dynamo`.
+pub(super) fn parse_policy(
+    text: &str,
+    source: &SettingSource,
+) -> Result<PolicyConfig, ConfigError> {
+    let invalid = |error| ConfigError::Policy(error, source.clone());
+    if !text.starts_with('{') {
+        return text.parse().map(PolicyConfig::named).map_err(invalid);
+    }
 
-    config.build()?;
-    Ok(config)
+    let list = list_dynamo_weights(text).ok_or_else(|| ConfigError::PolicyTable(source.clone()))?;
+    let weights: DynamoWeights = list.parse().map_err(invalid)?;
+    Ok(PolicyConfig::named(PolicyName::Dynamo).with_dynamo_weights(weights))
+}
+
+/// Converts `{ scorers = [{ name = "dynamo", prefill = 8 }] }` to `prefill=8`. Returns `None` for a
+/// table of any other form.
+fn list_dynamo_weights(table: &str) -> Option<String> {
+    let document: toml::Table = format!("policy = {table}").parse().ok()?;
+    let policy = document.get("policy")?.as_table()?;
+    let [scorer] = policy.get("scorers")?.as_array()?.as_slice() else {
+        return None;
+    };
+    if policy.len() > 1 || scorer.get("name")?.as_str() != Some("dynamo") {
+        return None;
+    }
+
+    let weights = scorer.as_table()?.iter();
+    let entries: Vec<String> = weights
+        .filter(|(name, _)| name.as_str() != "name")
+        .map(|(name, weight)| format!("{name}={weight}"))
+        .collect();
+    Some(entries.join(","))
 }

@@ -413,7 +413,7 @@ settings! {
         /// Routing policy; the default is KV-aware and minimizes estimated latency. Use the same
         /// policy on all routers
         policy: String = "policy" "POLICY",
-            Described(|| PolicyName::ALL.map(PolicyName::as_str).join(", ") + ", or a TOML table", from_str), Fixed("starling");
+            Described(|| PolicyName::ALL.map(PolicyName::as_str).join(", ") + ", or a TOML table with the weights of dynamo", from_str), Fixed("starling");
         /// Request header that identifies a session for session affinity
         session_header: String = "session-header" "HEADER", HEADER_NAME, Fixed("x-session-id");
         /// Routing decisions per second per model above which the number of router shards doubles

@@ -406,7 +406,7 @@ async fn custom_scorer_determines_routing() {
         .await
         .expect("timed out waiting for the router to discover both workers");
     for _ in 0..8 {
-        assert_eq!(record["policy"], "composed");
+        assert_eq!(record["policy"], "custom");
         let candidates = record["candidates"]
             .as_array()
             .expect("candidates should be an array");

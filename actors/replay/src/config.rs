@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use starling_engine::simulated::TimingModel;
-use starling_router::policy::{ComponentConfig, PolicyConfig, PolicyName, Table};
+use starling_router::policy::{DynamoWeights, PolicyConfig, PolicyName};
 use starling_router::queue::QueueConfig;
 
 /// Tokens per block.
@@ -24,8 +24,8 @@ pub struct ReplayConfig {
     pub gateways: usize,
     /// Routing policy.
     pub policy: PolicyConfig,
-    /// Settings of the `dynamo` scorer, applied by [`Self::with_policy`].
-    pub dynamo_weights: Table,
+    /// Weights of the `dynamo` policy, applied by [`Self::with_policy`].
+    pub dynamo_weights: DynamoWeights,
     /// Whether each gateway routes independently instead of through one shared router.
     pub per_gateway_routing: bool,
     /// The shared router's queue. With `None`, requests queue at the workers.
@@ -109,7 +109,7 @@ impl Default for ReplayConfig {
             prefill_workers: 0,
             gateways: 1,
             policy: PolicyConfig::default(),
-            dynamo_weights: Table::new(),
+            dynamo_weights: DynamoWeights::default(),
             per_gateway_routing: false,
             queue: Some(unbounded_queue()),
             kv_blocks: 65_536,
@@ -133,15 +133,8 @@ impl ReplayConfig {
     pub fn with_policy(&self, name: PolicyName) -> Self {
         let per_gateway_routing = name != PolicyName::Starling;
         let queue = self.queue.clone().filter(|_| !per_gateway_routing);
-        let mut policy = PolicyConfig::named(name);
-        if name == PolicyName::Dynamo {
-            policy.scorers = vec![ComponentConfig {
-                settings: self.dynamo_weights.clone(),
-                ..ComponentConfig::named("dynamo")
-            }];
-        }
         Self {
-            policy,
+            policy: PolicyConfig::named(name).with_dynamo_weights(self.dynamo_weights),
             per_gateway_routing,
             queue,
             ..self.clone()

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use starling_ids::{BlockHash, RequestId, WorkerId};
 use starling_protocol::adapters::is_on_demand;
-use starling_protocol::constraints::{Labels, RoutingConstraints};
+use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::routing::BlamedWorker;
 use twox_hash::XxHash3_64;
 
@@ -43,8 +43,6 @@ pub struct SchedulingRequest<'a> {
     pub exclusions_recorded: bool,
     /// The client's routing constraints.
     pub constraints: Option<&'a RoutingConstraints>,
-    /// Labels of the node that received the request.
-    pub origin: Option<&'a Labels>,
     /// Whether the request has queued long enough to go to a worker that is short of KV blocks.
     /// This keeps large prompts from starving.
     pub overdue: bool,
@@ -134,7 +132,6 @@ impl Default for SchedulingRequest<'_> {
             migration_source: None,
             exclusions_recorded: false,
             constraints: None,
-            origin: None,
             overdue: false,
             tenant: None,
             is_resumed: false,

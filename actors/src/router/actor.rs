@@ -71,7 +71,7 @@ impl Actor for RouterShard {
                 shared.config.policy.clone(),
                 Some(shared.config.queue.clone()),
                 rand::random(),
-            )?,
+            ),
             streams: RouteStreams::new(mailbox.clone(), tasks.spawner()),
             warmup_deadline: shared.index.now() + WARMUP_TIMEOUT,
             shared,

@@ -17,7 +17,7 @@ use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints;
 use starling_protocol::routing::RouteRequest;
 use starling_router::core::RouteInput;
-use starling_router::policy::{PolicyConfig, PolicyError};
+use starling_router::policy::PolicyConfig;
 use starling_router::queue::QueueConfig;
 use starling_router::sharding::partitioning::PartitionConfig;
 use starling_router::stats::traffic::TrafficSnapshot;
@@ -66,8 +66,7 @@ impl ShardHandle {
         catalog_cache: &Arc<CatalogCache>,
         index: &Arc<IndexHandle>,
         config: ShardConfig,
-    ) -> Result<Arc<Self>, PolicyError> {
-        config.policy.build()?;
+    ) -> Arc<Self> {
         let shared = Arc::new(Self {
             catalog_cache: catalog_cache.clone(),
             index: index.clone(),
@@ -84,7 +83,7 @@ impl ShardHandle {
             endpoints::router_route(),
             Arc::new(RouteHandler(shared.clone())),
         );
-        Ok(shared)
+        shared
     }
 
     pub(crate) fn handle(&self) -> &Handle<ShardMsg> {
@@ -116,15 +115,12 @@ impl ShardHandle {
 
         let spans = RouteSpans::start(&context);
         let overlaps = self.index.overlaps(&request.hashes, request.prompt_tokens);
-        let snapshot = self.catalog_cache.mesh().snapshot();
-        let origin = snapshot.node(&incoming.peer);
 
         let input = Box::new(RouteInput {
             request,
             tenant: context.tenant.as_str().into(),
             priority: context.priority,
             deadline: self.index.now().saturating_add(context.time_left),
-            origin: origin.map(|node| node.record.labels.clone()),
         });
         let stream = PendingStream {
             acceptor,

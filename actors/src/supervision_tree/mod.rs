@@ -38,7 +38,7 @@ use starling_kv::offload::OffloadOptions;
 use starling_kv_transport::TransportPreference;
 use starling_protocol::endpoints;
 use starling_protocol::phase::WorkerPhase;
-use starling_router::policy::{PolicyConfig, PolicyError};
+use starling_router::policy::PolicyConfig;
 use starling_router::queue::QueueConfig;
 use starling_router::sharding::partitioning::PartitionConfig;
 use thiserror::Error;
@@ -98,9 +98,6 @@ pub enum NodeError {
     /// An actor did not start.
     #[error(transparent)]
     Actor(#[from] SupervisorError),
-    /// The routing policy configuration is invalid.
-    #[error(transparent)]
-    Policy(#[from] PolicyError),
     /// The model's tokenizer could not be published as a blob.
     #[error("failed to publish the tokenizer bundle; see the log for details")]
     Bundle,
@@ -335,7 +332,7 @@ impl Node {
         let spec = child("indexer", "indexer", Permanent, &Handle::new(), factory);
         supervisor.add(spec).await?;
 
-        let shared = ShardHandle::new(catalog_cache, index, config)?;
+        let shared = ShardHandle::new(catalog_cache, index, config);
         crate::router::register_admin_ops(&self.mesh, &shared);
         self.shard = Some(shared.clone());
         let shard = shared.clone();

@@ -114,7 +114,7 @@ impl ReplayCluster<'_> {
         if self.subscriptions.iter().all(is_synced)
             && let Some(router) = self.routers.iter().position(is_rebuilding)
         {
-            self.routers[router] = RouterState::Active(self.start_shard()?);
+            self.routers[router] = RouterState::Active(self.start_shard());
         }
 
         Ok(())

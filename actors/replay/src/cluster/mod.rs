@@ -28,7 +28,6 @@ use starling_protocol::model::{Capabilities, EngineLimits, ModelCard, VersionedM
 use starling_protocol::routing::RequestProgress;
 use starling_router::catalog::{Catalog, CatalogModel, CatalogWorker};
 use starling_router::core::RouterCore;
-use starling_router::policy::PolicyError;
 use thiserror::Error;
 use transfers::Transfers;
 
@@ -42,9 +41,6 @@ const MAX_WAITING: u32 = u32::MAX / 2;
 /// An error in configuring or running a replay.
 #[derive(Debug, Error)]
 pub enum ReplayError {
-    /// The routing policy is invalid.
-    #[error(transparent)]
-    Policy(#[from] PolicyError),
     /// The simulated model failed to load.
     #[error(transparent)]
     Model(#[from] LoadError),
@@ -234,7 +230,7 @@ impl<'a> ReplayCluster<'a> {
     /// Creates an idle cluster for `trace`.
     ///
     /// # Errors
-    /// Fails if the policy, model options or configuration are invalid.
+    /// Fails if the model options or the configuration are invalid.
     pub fn new(config: &'a ReplayConfig, trace: &'a [TraceRequest]) -> Result<Self, ReplayError> {
         validate(config, trace)?;
 
@@ -310,11 +306,11 @@ impl<'a> ReplayCluster<'a> {
         }
         if self.config.per_gateway_routing {
             for _ in 0..self.config.gateways {
-                self.start_shard()?;
+                self.start_shard();
             }
         } else {
             let owner = self.ranked_routers(0).first().copied().unwrap_or_default();
-            self.routers[owner] = RouterState::Active(self.start_shard()?);
+            self.routers[owner] = RouterState::Active(self.start_shard());
         }
         Ok(())
     }
@@ -332,7 +328,7 @@ impl<'a> ReplayCluster<'a> {
     /// time.
     ///
     /// # Errors
-    /// Propagates index and policy errors.
+    /// Propagates index errors.
     pub fn run(
         mut self,
         mut progress: impl FnMut(usize, Duration),

@@ -9,7 +9,6 @@ use starling_protocol::routing::{RequestProgress, RouteRequest};
 use starling_router::core::CacheIndex;
 use starling_router::core::decision::RoutingDecision;
 use starling_router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouteInput, RouterCore};
-use starling_router::policy::PolicyError;
 use starling_router::request::SchedulingRequest;
 
 use super::{Event, ReplayCluster, RouterState, WORKER_INCARNATION};
@@ -39,11 +38,10 @@ impl CacheIndex for IndexLookup<'_> {
 
 impl ReplayCluster<'_> {
     /// Starts a shard with the workers' latest load reports and returns its index.
-    pub(super) fn start_shard(&mut self) -> Result<usize, PolicyError> {
+    pub(super) fn start_shard(&mut self) -> usize {
         let shard = self.shards.len();
         let seed = self.config.seed.wrapping_add(shard as u64);
-        let mut core =
-            RouterCore::new(self.config.policy.clone(), self.config.queue.clone(), seed)?;
+        let mut core = RouterCore::new(self.config.policy.clone(), self.config.queue.clone(), seed);
         core.update_catalog(self.catalog.clone(), self.now);
         for (worker, latest) in self.workers.iter().zip(&self.load_reports) {
             if let Some((received_at, report)) = latest {
@@ -51,7 +49,7 @@ impl ReplayCluster<'_> {
             }
         }
         self.shards.push(Some(core));
-        Ok(shard)
+        shard
     }
 
     /// Stops a shard. Gateways resubmit its queued requests to the next router.
@@ -88,7 +86,6 @@ impl ReplayCluster<'_> {
             tenant: Arc::default(),
             priority: 0,
             deadline: self.now + REQUEST_TIMEOUT,
-            origin: None,
         };
 
         let started = Instant::now();

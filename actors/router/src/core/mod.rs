@@ -32,7 +32,7 @@ use starling_protocol::routing::RequestProgress;
 use crate::catalog::Catalog;
 use crate::mechanisms::{Mechanism, Mode};
 use crate::poison::Verdict;
-use crate::policy::{PolicyConfig, PolicyError};
+use crate::policy::PolicyConfig;
 use crate::queue::QueueConfig;
 pub use crate::request::RouteId;
 use crate::sharding::partitioning::{PartitionConfig, PartitionScaler};
@@ -62,27 +62,20 @@ impl RouterCore {
     /// Creates a router with no workers. Without `queue`, no admission thresholds apply and
     /// requests wait at the workers instead. `seed` breaks ties and identifies this instance in
     /// [`Self::traffic`].
-    ///
-    /// # Errors
-    /// Returns an error if `policy` is invalid.
-    pub fn new(
-        policy: PolicyConfig,
-        queue: Option<QueueConfig>,
-        seed: u64,
-    ) -> Result<Self, PolicyError> {
+    pub fn new(policy: PolicyConfig, queue: Option<QueueConfig>, seed: u64) -> Self {
         let modes = queue
             .as_ref()
             .map(|queue| queue.mechanisms)
             .unwrap_or_default();
-        Ok(Self {
+        Self {
             catalog: Arc::default(),
-            models: ModelRegistry::new(policy, queue, seed)?,
+            models: ModelRegistry::new(policy, queue, seed),
             routes: HashMap::new(),
             shared: SharedState::default(),
             is_quarantine_enforced: modes.get(Mechanism::Quarantine) == Mode::Act,
             partitions: HashMap::new(),
             epoch: seed,
-        })
+        }
     }
 
     /// Removes and returns the oldest pending effect.

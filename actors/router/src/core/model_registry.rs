@@ -13,7 +13,7 @@ use super::model_router::ModelRouter;
 use super::scheduler::Scheduler;
 use crate::catalog::{Catalog, CatalogWorker};
 use crate::mechanisms::{Mechanism, Mode};
-use crate::policy::{PolicyConfig, PolicyError};
+use crate::policy::PolicyConfig;
 use crate::queue::QueueConfig;
 use crate::workers::saturation_thresholds::AdmissionThresholds;
 use crate::workers::table::{WorkerHealth, WorkerLimits};
@@ -35,19 +35,14 @@ pub(super) struct ModelRegistry {
 }
 
 impl ModelRegistry {
-    /// Creates an empty registry, or fails if `policy` is invalid. `seed` breaks ties.
-    pub(super) fn new(
-        policy: PolicyConfig,
-        queue: Option<QueueConfig>,
-        seed: u64,
-    ) -> Result<Self, PolicyError> {
-        policy.build()?;
-        Ok(Self {
+    /// Creates an empty registry. `seed` breaks ties.
+    pub(super) fn new(policy: PolicyConfig, queue: Option<QueueConfig>, seed: u64) -> Self {
+        Self {
             policy,
             seed,
             queue,
             ..Self::default()
-        })
+        }
     }
 
     pub(super) fn routers(&self) -> impl Iterator<Item = (&VersionedModel, &ModelRouter)> {
@@ -70,9 +65,8 @@ impl ModelRegistry {
         self.remove_departed(catalog);
 
         for (model, catalog_model) in &catalog.models {
-            if !self.schedulers.contains_key(model)
-                && let Some(scheduler) = self.new_scheduler(catalog_model.card.block_size)
-            {
+            if !self.schedulers.contains_key(model) {
+                let scheduler = self.new_scheduler(catalog_model.card.block_size);
                 self.schedulers.insert(model.clone(), scheduler);
             }
             let Some(router) = self.schedulers.get_mut(model).map(Scheduler::router_mut) else {
@@ -96,9 +90,8 @@ impl ModelRegistry {
         }
     }
 
-    fn new_scheduler(&self, block_size: u32) -> Option<Scheduler> {
-        // `new` validated the policy.
-        let mut router = ModelRouter::new(self.policy.build().ok()?, self.seed);
+    fn new_scheduler(&self, block_size: u32) -> Scheduler {
+        let mut router = ModelRouter::new(self.policy.build(), self.seed);
         if let Some(queue) = &self.queue {
             router = router.with_thresholds(match queue.mechanisms.get(Mechanism::Saturation) {
                 Mode::Act => queue.thresholds,
@@ -106,7 +99,7 @@ impl ModelRegistry {
             });
         }
         let config = self.queue.clone().unwrap_or_default();
-        Some(Scheduler::new(router, config, block_size))
+        Scheduler::new(router, config, block_size)
     }
 
     /// Sets a worker's health. If its node is suspected to have failed, the worker stays `Suspect`

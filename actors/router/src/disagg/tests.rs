@@ -24,7 +24,7 @@ fn new_router(roles: &[WorkerRole]) -> ModelRouter {
 }
 
 fn router_with_policy(policy: PolicyName, roles: &[WorkerRole]) -> ModelRouter {
-    let policy = PolicyConfig::named(policy).build().expect("valid policy");
+    let policy = PolicyConfig::named(policy).build();
     let mut router = ModelRouter::new(policy, 1);
     for (index, role) in (0..).zip(roles) {
         let limits = WorkerLimits {

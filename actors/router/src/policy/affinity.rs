@@ -1,30 +1,33 @@
 //! Session and prefix affinity by rendezvous hashing with bounded loads (Mirrokni, Thorup,
 //! Zadimoghaddam 2018).
 
-use super::{Params, PolicyError, Scorer, ScoringContext, prefix_key};
+use starling_ids::BlockHash;
+
+use super::{Scorer, ScoringContext};
 use crate::integer_hash::mix;
 use crate::workers::table::WorkerSlot;
 
 /// A worker with at most this many sequences is never considered overloaded.
 const MIN_LOAD_BOUND: f64 = 4.0;
-const DEFAULT_LOAD_FACTOR: f64 = 1.25;
+/// The multiple of the mean load above which requests spill to the next worker.
+const LOAD_FACTOR: f64 = 1.25;
+/// The leading blocks that identify a prompt's prefix.
+const PREFIX_BLOCKS: usize = 16;
 
 /// What ties a request to a worker.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Affinity {
-    /// The session key. With `hard`, a session stays on its worker regardless of load.
-    Session { hard: bool },
+    /// The session key.
+    Session,
     /// The hash of the prompt's leading blocks.
-    Prefix { blocks: usize },
+    Prefix,
 }
 
 /// The `session` and `prefix-hash` scorers: route requests with the same key to the same worker
 /// unless that worker is overloaded. Requests without a key go to the least loaded worker.
 #[derive(Debug, Clone, Copy)]
-pub struct AffinityScorer {
+pub(super) struct AffinityScorer {
     affinity: Affinity,
-    /// The multiple of the mean load above which requests spill to the next worker; at least 1.
-    load_factor: f64,
     /// The current request's affinity key.
     key: Option<u64>,
     /// In-flight sequences above which a worker counts as overloaded for the current request.
@@ -32,33 +35,29 @@ pub struct AffinityScorer {
 }
 
 impl AffinityScorer {
-    pub(super) fn new(affinity: Affinity, params: &mut Params) -> Result<Self, PolicyError> {
-        Ok(Self {
+    pub(super) fn new(affinity: Affinity) -> Self {
+        Self {
             affinity,
-            load_factor: params.number("overload", 1.0..=100.0, DEFAULT_LOAD_FACTOR)?,
             key: None,
             max_load: 0.0,
-        })
+        }
     }
 }
 
 impl Scorer for AffinityScorer {
     fn name(&self) -> &'static str {
         match self.affinity {
-            Affinity::Session { .. } => "session",
-            Affinity::Prefix { .. } => "prefix-hash",
+            Affinity::Session => "session",
+            Affinity::Prefix => "prefix-hash",
         }
     }
 
     fn prepare(&mut self, ctx: &ScoringContext<'_>) {
         self.key = match self.affinity {
-            Affinity::Session { .. } => ctx.request.session_key(),
-            Affinity::Prefix { blocks } => prefix_key(ctx.request.hashes, blocks),
+            Affinity::Session => ctx.request.session_key(),
+            Affinity::Prefix => prefix_key(ctx.request.hashes),
         };
-        self.max_load = match self.affinity {
-            Affinity::Session { hard: true } => f64::MAX,
-            _ => load_bound(ctx, self.load_factor),
-        };
+        self.max_load = load_bound(ctx);
     }
 
     /// Returns the rendezvous rank in `[0, 1)`, plus 1 if the worker is overloaded. Without a key,
@@ -75,7 +74,13 @@ impl Scorer for AffinityScorer {
     }
 }
 
-fn load_bound(ctx: &ScoringContext<'_>, load_factor: f64) -> f64 {
+fn load_bound(ctx: &ScoringContext<'_>) -> f64 {
     let mean = (ctx.workers.in_flight_total() + 1) as f64 / ctx.workers.len().max(1) as f64;
-    (mean * load_factor).ceil().max(MIN_LOAD_BOUND)
+    (mean * LOAD_FACTOR).ceil().max(MIN_LOAD_BOUND)
+}
+
+/// Returns a hash of the prompt's first [`PREFIX_BLOCKS`] blocks, or of all if there are fewer.
+fn prefix_key(hashes: &[BlockHash]) -> Option<u64> {
+    let BlockHash(hash) = hashes[PREFIX_BLOCKS.min(hashes.len()).checked_sub(1)?];
+    Some((hash >> 64) as u64 ^ hash as u64)
 }

@@ -14,16 +14,18 @@
 //! toward `D` until it ends.
 
 use std::collections::HashMap;
+use std::str::FromStr;
 
 use starling_ids::{BlockHash, RequestId};
 
-use super::{Params, PolicyError, Scorer, ScoringContext};
+use super::{PolicyError, Scorer, ScoringContext};
 use crate::request::SchedulingRequest;
 use crate::workers::table::WorkerSlot;
 
-/// Weights of the cost function.
-#[derive(Debug)]
-struct DynamoWeights {
+/// Weights of the `dynamo` policy's cost function. Parsed from a list such as `prefill=8,overlap=2`;
+/// the others keep Dynamo's defaults.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct DynamoWeights {
     /// Credit per cached block, in blocks; at least 0.
     overlap: f64,
     /// How fast the credit decays with a worker's excess prefill backlog; 0 disables decay.
@@ -36,6 +38,46 @@ struct DynamoWeights {
     prefill: f64,
     /// Cost per active request, in blocks.
     request: f64,
+}
+
+impl Default for DynamoWeights {
+    fn default() -> Self {
+        Self {
+            overlap: 1.0,
+            overlap_decay: 0.0,
+            host: 0.75,
+            disk: 0.25,
+            prefill: 1.0,
+            request: 0.0,
+        }
+    }
+}
+
+impl FromStr for DynamoWeights {
+    type Err = PolicyError;
+
+    fn from_str(list: &str) -> Result<Self, PolicyError> {
+        let mut weights = Self::default();
+        for entry in list.split_terminator(',') {
+            let invalid = || PolicyError::InvalidWeight(entry.to_owned());
+            let (name, text) = entry.split_once('=').ok_or_else(invalid)?;
+            let weight = match name {
+                "overlap" => &mut weights.overlap,
+                "overlap-decay" => &mut weights.overlap_decay,
+                "host" => &mut weights.host,
+                "disk" => &mut weights.disk,
+                "prefill" => &mut weights.prefill,
+                "request" => &mut weights.request,
+                _ => return Err(invalid()),
+            };
+
+            let number = text.parse::<f64>().ok();
+            *weight = number
+                .filter(|number| (0.0..=1e6).contains(number))
+                .ok_or_else(invalid)?;
+        }
+        Ok(weights)
+    }
 }
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -56,9 +98,9 @@ struct ActiveRequest {
     blocks: Vec<BlockHash>,
 }
 
-/// `dynamo`: scores workers by their potential prefill and decode blocks.
-#[derive(Debug)]
-pub struct DynamoScorer {
+/// Scores workers by their potential prefill and decode blocks.
+#[derive(Debug, Default)]
+pub(super) struct DynamoScorer {
     weights: DynamoWeights,
     loads: Vec<WorkerLoad>,
     active: HashMap<(RequestId, WorkerSlot), ActiveRequest>,
@@ -68,22 +110,11 @@ pub struct DynamoScorer {
 }
 
 impl DynamoScorer {
-    /// Unset weights take Dynamo's defaults.
-    pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
-        Ok(Self {
-            weights: DynamoWeights {
-                overlap: params.number("overlap", 0.0..=1e6, 1.0)?,
-                overlap_decay: params.number("overlap-decay", 0.0..=1e6, 0.0)?,
-                host: params.number("host", 0.0..=1e6, 0.75)?,
-                disk: params.number("disk", 0.0..=1e6, 0.25)?,
-                prefill: params.number("prefill", 0.0..=1e6, 1.0)?,
-                request: params.number("request", 0.0..=1e6, 0.0)?,
-            },
-            loads: Vec::new(),
-            active: HashMap::new(),
-            ref_counts: HashMap::new(),
-            min_prefill_tokens: 0,
-        })
+    pub(super) fn new(weights: DynamoWeights) -> Self {
+        Self {
+            weights,
+            ..Self::default()
+        }
     }
 
     fn load_mut(&mut self, slot: WorkerSlot) -> &mut WorkerLoad {

@@ -43,7 +43,7 @@
 
 use twox_hash::XxHash3_64;
 
-use super::{Params, PolicyError, Scorer, ScoringContext};
+use super::{Scorer, ScoringContext};
 use crate::integer_hash::mix;
 use crate::request::SchedulingRequest;
 use crate::workers::cost_coefficients::{WorkerCosts, fast_max, fast_min};
@@ -51,22 +51,20 @@ use crate::workers::table::WorkerSlot;
 
 /// A prefill stalls every sequence in the batch, for at most one chunk at a time. A higher weight
 /// lowers inter-token latency and raises the TTFT of long prompts.
-const DEFAULT_INTERFERENCE_WEIGHT: f64 = 0.16;
+const INTERFERENCE_WEIGHT: f64 = 0.16;
 /// Cap on the prefill tokens in the interference term. Without it, the longest prompts are routed to
 /// workers with small batches but long queues, which raises tail TTFT.
 const MAX_INTERFERENCE_TOKENS: f64 = 4_096.0;
 /// Recomputing a prefix that another worker has cached adds work to the cluster, which delays later
 /// requests too, and evicts other prefixes.
-const DEFAULT_RECOMPUTE_WEIGHT: f64 = 1.0;
+const RECOMPUTE_WEIGHT: f64 = 1.0;
 
 /// The assumed probability that a prefix which two prompts share is used again.
 const BRANCH_REUSE_PROBABILITY: f64 = 0.5;
 
-/// `latency`: scores workers by predicted TTFT plus the delay to other requests, in milliseconds.
+/// Scores workers by predicted TTFT plus the delay to other requests, in milliseconds.
 #[derive(Debug, Clone)]
 pub struct LatencyScorer {
-    interference_weight: f64,
-    recompute_weight: f64,
     /// The fewest tokens that any worker would prefill for the current request.
     min_prefill_tokens: u32,
     /// The longest branch point of the current request, in blocks.
@@ -75,7 +73,10 @@ pub struct LatencyScorer {
 
 impl Default for LatencyScorer {
     fn default() -> Self {
-        Self::new(DEFAULT_INTERFERENCE_WEIGHT, DEFAULT_RECOMPUTE_WEIGHT)
+        Self {
+            min_prefill_tokens: u32::MAX,
+            max_branch_point: 0,
+        }
     }
 }
 
@@ -143,8 +144,6 @@ impl CostTerms {
 #[derive(Debug, Clone, Copy)]
 struct RequestFactors {
     output_tokens: f64,
-    interference_weight: f64,
-    recompute_weight: f64,
     min_prefill_tokens: f64,
     /// The fraction of the prompt that the best worker does not have to prefill.
     cached_share: f64,
@@ -161,8 +160,6 @@ impl RequestFactors {
         let prompt_tokens = f64::from(request.max_prefill_tokens().max(1));
         Self {
             output_tokens,
-            interference_weight: scorer.interference_weight,
-            recompute_weight: scorer.recompute_weight,
             min_prefill_tokens,
             cached_share: match request.on_demand_adapter() {
                 // A loaded adapter attracts requests as a cached prompt does.
@@ -191,8 +188,8 @@ impl RequestFactors {
             kv_wait: fast_max(block_shortfall, 0.0) * worker.block_wait_ms,
             interference: worker.batch_delay_ms_per_token
                 * interference_tokens
-                * self.interference_weight,
-            recompute: worker.batch_delay_ms_per_token * recomputed_tokens * self.recompute_weight,
+                * INTERFERENCE_WEIGHT,
+            recompute: worker.batch_delay_ms_per_token * recomputed_tokens * RECOMPUTE_WEIGHT,
             decode: worker.batch_decode_ms * self.output_tokens * self.cached_share,
             ..CostTerms::default()
         }
@@ -229,23 +226,6 @@ fn fast_ceil(number: f64) -> f64 {
 }
 
 impl LatencyScorer {
-    /// Creates a scorer with the given weights, each from 0 to 10.
-    pub fn new(interference_weight: f64, recompute_weight: f64) -> Self {
-        Self {
-            interference_weight,
-            recompute_weight,
-            min_prefill_tokens: u32::MAX,
-            max_branch_point: 0,
-        }
-    }
-
-    pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
-        let interference =
-            params.number("interference", 0.0..=10.0, DEFAULT_INTERFERENCE_WEIGHT)?;
-        let recompute = params.number("recompute", 0.0..=10.0, DEFAULT_RECOMPUTE_WEIGHT)?;
-        Ok(Self::new(interference, recompute))
-    }
-
     /// Returns the cost breakdown for one worker. `recompute` and `decode` are 0 until
     /// [`Scorer::prepare`] has run.
     pub fn cost_terms(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> CostTerms {
@@ -281,7 +261,7 @@ impl LatencyScorer {
         let tokens = tokens_after(branch_point).saturating_sub(tokens_after(self.max_branch_point));
         let worker = ctx.workers.columns.worker(slot);
         let ms_per_token =
-            worker.prefill_ms_per_token + worker.batch_delay_ms_per_token * self.recompute_weight;
+            worker.prefill_ms_per_token + worker.batch_delay_ms_per_token * RECOMPUTE_WEIGHT;
         BRANCH_REUSE_PROBABILITY * f64::from(tokens) * ms_per_token
     }
 }
@@ -308,7 +288,7 @@ impl Scorer for LatencyScorer {
         self.max_branch_point = branch_points.max().unwrap_or_default();
     }
 
-    fn add_costs(&self, ctx: &ScoringContext<'_>, weight: f64, costs: &mut [f64]) {
+    fn add_costs(&self, ctx: &ScoringContext<'_>, costs: &mut [f64]) {
         let factors = RequestFactors::new(ctx.request, self);
         let prompt_tokens = f64::from(ctx.request.max_prefill_tokens());
         let block_size = f64::from(ctx.request.block_size);
@@ -324,21 +304,21 @@ impl Scorer for LatencyScorer {
         ctx.workers.columns.accumulate(costs, hits, |worker, hits| {
             let hits = f64::from(hits);
             let terms = factors.cost_terms(worker, uncached_tokens(hits), hits);
-            weight * terms.base_total()
+            terms.base_total()
         });
         let adapter_terms = (0..num_slots).map_while(|slot| adapter_costs(ctx, slot));
         for (cost, (load_ms, placement_ms)) in costs.iter_mut().zip(adapter_terms) {
-            *cost += weight * (load_ms + placement_ms);
+            *cost += load_ms + placement_ms;
         }
         let num_branch_points = ctx.request.branch_points.len();
         for (slot, cost) in costs.iter_mut().enumerate().take(num_branch_points) {
-            *cost += weight * self.checkpoint_cost(ctx, slot);
+            *cost += self.checkpoint_cost(ctx, slot);
         }
 
         // The vectorized loop ignores offloaded blocks, so recompute the cost of the few workers
         // that have some.
         for (slot, base_cost) in onboarding {
-            costs[slot] = base_cost + weight * self.cost(ctx, slot);
+            costs[slot] = base_cost + self.cost(ctx, slot);
         }
     }
 

@@ -1,37 +1,25 @@
-//! Routing policies: [`Filter`]s exclude workers, [`Scorer`]s assign costs, and a [`Picker`]
-//! selects one worker.
+//! Routing policies: filters exclude workers, [`Scorer`]s assign costs, and a picker selects one
+//! worker.
 //!
-//! To write a custom policy, implement one of these traits and combine it with the built-in
-//! components; [`LoadScorer`] is a minimal example. Policies do no I/O and take all randomness from
-//! [`ScoringContext::seed`].
+//! To adapt a preset, implement [`Scorer`] and pass it to [`PolicyConfig::with_scorer`]. Policies do
+//! no I/O and take all randomness from [`ScoringContext::seed`].
 
 mod affinity;
-mod baselines;
 mod config;
 mod dynamo;
 mod filters;
 mod latency_cost;
-mod params;
+mod load;
 mod pickers;
 
 use std::fmt::Debug;
 
-pub use affinity::AffinityScorer;
-pub use baselines::{
-    BatchUtilizationScorer, KvUtilizationScorer, LoadScorer, PrefixMissScorer, Random, RoundRobin,
-    TopologyScorer,
-};
-pub use config::{ComponentConfig, CustomComponents, PolicyConfig, PolicyName};
-pub use dynamo::DynamoScorer;
-pub use filters::{
-    ConstraintFilter, ExclusionFilter, KvCapacityFilter, LabelFilter, PinnedWorkerFilter,
-    TopologyFilter,
-};
+pub use config::{PolicyConfig, PolicyError, PolicyName};
+pub use dynamo::DynamoWeights;
+pub(crate) use filters::apply_filters;
 pub use latency_cost::LatencyScorer;
-pub use params::{Params, PolicyError, Table, Value};
-use pickers::SCAN_CHUNK_SIZE;
-pub use pickers::{BalancedPicker, LowestCostPicker, PowerOfTwoChoices, Softmin};
-use starling_ids::{BlockHash, RequestId};
+use pickers::{Picker, SCAN_CHUNK_SIZE};
+use starling_ids::RequestId;
 
 use crate::request::SchedulingRequest;
 use crate::workers::offloaded_hits::{KvLoadPlan, OffloadedHits};
@@ -133,34 +121,17 @@ impl<'a> ScoringContext<'a> {
     }
 }
 
-/// Excludes workers from selection.
-pub trait Filter: Debug + Send {
-    /// Returns the filter's name.
-    fn name(&self) -> &'static str;
-    /// Prepares for a request. Returning `false` skips the filter, accepting all workers.
-    fn prepare(&mut self, _ctx: &ScoringContext<'_>) -> bool {
-        true
-    }
-    /// Returns whether the worker may serve the request.
-    fn accepts(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> bool;
-    /// Returns whether the filter is only a preference, ignored if it would exclude every
-    /// candidate.
-    fn is_soft(&self) -> bool {
-        false
-    }
-}
-
 /// Computes the cost of a request on a worker. Lower is better; scorers of one policy should share
 /// a unit.
 pub trait Scorer: Debug + Send {
     /// Returns the name shown in decision records.
     fn name(&self) -> &'static str;
-    /// Returns the unweighted cost on one worker.
+    /// Returns the cost on one worker.
     fn cost(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64;
-    /// Adds `weight * cost` to each slot of `costs`. Override this to vectorize scoring.
-    fn add_costs(&self, ctx: &ScoringContext<'_>, weight: f64, costs: &mut [f64]) {
+    /// Adds the cost on each worker to its slot of `costs`. Override this to vectorize scoring.
+    fn add_costs(&self, ctx: &ScoringContext<'_>, costs: &mut [f64]) {
         for (slot, cost) in costs.iter_mut().enumerate() {
-            *cost += weight * self.cost(ctx, slot);
+            *cost += self.cost(ctx, slot);
         }
     }
     /// Emits the cost breakdown for decision records; by default a single term.
@@ -190,29 +161,16 @@ pub trait Scorer: Debug + Send {
     fn on_worker_removed(&mut self, _slot: WorkerSlot) {}
 }
 
-/// Selects one of the scored candidates.
-pub trait Picker: Debug + Send {
-    /// Returns the selected slot and the number of tied candidates. `slots` and `costs` are
-    /// parallel and not empty.
-    fn pick(
-        &mut self,
-        ctx: &ScoringContext<'_>,
-        slots: &[WorkerSlot],
-        costs: &[f64],
-    ) -> (WorkerSlot, usize);
-}
-
-/// A pipeline of filters, weighted scorers and a picker.
+/// Scorers and a picker, built from a [`PolicyConfig`].
 #[derive(Debug)]
 pub struct Policy {
-    /// The name shown in decision records and metrics.
-    pub name: &'static str,
-    /// Filters that a worker must all pass.
-    pub filters: Vec<Box<dyn Filter>>,
-    /// Weights and scorers. A worker's cost is the weighted sum.
-    pub scorers: Vec<(f64, Box<dyn Scorer>)>,
-    /// Selects a worker from the costs.
-    pub picker: Box<dyn Picker>,
+    /// The name shown in decision records.
+    pub(crate) name: &'static str,
+    /// Whether the cost includes [`LatencyScorer`]'s.
+    pub(crate) uses_latency_cost: bool,
+    /// A worker's cost is the sum over these.
+    pub(crate) scorers: Vec<Box<dyn Scorer>>,
+    picker: Picker,
 }
 
 /// The result of running a policy.
@@ -220,7 +178,7 @@ pub struct Policy {
 pub struct Selection {
     /// The selected worker's slot.
     pub slot: WorkerSlot,
-    /// The weighted cost, in the scorers' unit.
+    /// The cost, in the scorers' unit.
     pub cost: f64,
     /// The number of candidates that the picker considered equal, including this one.
     pub num_ties: usize,
@@ -263,17 +221,7 @@ impl ScoringBuffers {
 }
 
 impl Policy {
-    /// Removes the slots that a hard filter rejects.
-    pub fn apply_hard_filters(&mut self, ctx: &ScoringContext<'_>, slots: &mut Vec<WorkerSlot>) {
-        for filter in self.filters.iter_mut().filter(|filter| !filter.is_soft()) {
-            if filter.prepare(ctx) {
-                slots.retain(|slot| filter.accepts(ctx, *slot));
-            }
-        }
-    }
-
-    /// Runs the soft filters, scorers and picker on the result of [`Self::apply_hard_filters`].
-    /// Returns `None` if `allowed` is empty.
+    /// Scores the `allowed` workers and picks one. Returns `None` if there is none.
     pub fn select(
         &mut self,
         ctx: &ScoringContext<'_>,
@@ -288,28 +236,21 @@ impl Policy {
 
         slots.clear();
         slots.extend_from_slice(allowed);
-        for filter in self.filters.iter_mut().filter(|filter| filter.is_soft()) {
-            if filter.prepare(ctx) && slots.iter().any(|slot| filter.accepts(ctx, *slot)) {
-                slots.retain(|slot| filter.accepts(ctx, *slot));
-            }
-        }
         if slots.is_empty() {
             return None;
         }
 
         costs.clear();
         costs.resize(ctx.workers.num_slots(), 0.0);
-        for (weight, scorer) in &mut self.scorers {
+        for scorer in &mut self.scorers {
             scorer.prepare(ctx);
-            scorer.add_costs(ctx, *weight, costs);
+            scorer.add_costs(ctx, costs);
         }
 
         // Vectorized scoring ignores peer pulls, so rescore the few workers that have one.
         for pull in ctx.request.peer_pulls {
             let scorers = self.scorers.iter();
-            costs[pull.consumer] = scorers
-                .map(|(weight, scorer)| weight * scorer.cost(ctx, pull.consumer))
-                .sum();
+            costs[pull.consumer] = scorers.map(|scorer| scorer.cost(ctx, pull.consumer)).sum();
         }
 
         candidate_costs.clear();
@@ -330,27 +271,17 @@ impl Policy {
         })
     }
 
-    /// Emits the weighted cost terms of one worker.
+    /// Emits the cost terms of one worker.
     pub fn explain(
         &self,
         ctx: &ScoringContext<'_>,
         slot: WorkerSlot,
         emit: &mut dyn FnMut(&'static str, f64),
     ) {
-        for (weight, scorer) in &self.scorers {
-            scorer.terms(ctx, slot, &mut |name, cost| emit(name, weight * cost));
+        for scorer in &self.scorers {
+            scorer.terms(ctx, slot, emit);
         }
     }
-
-    pub(super) fn scorers_mut(&mut self) -> impl Iterator<Item = &mut Box<dyn Scorer>> {
-        self.scorers.iter_mut().map(|(_, scorer)| scorer)
-    }
-}
-
-/// Returns a hash of the prompt's first `blocks` blocks, or of all if there are fewer.
-pub(super) fn prefix_key(hashes: &[BlockHash], blocks: usize) -> Option<u64> {
-    let BlockHash(hash) = hashes[blocks.min(hashes.len()).checked_sub(1)?];
-    Some((hash >> 64) as u64 ^ hash as u64)
 }
 
 #[cfg(test)]

@@ -1,96 +1,97 @@
-//! Pickers that select a worker by cost. Workers are identified by slot, their row in the worker
-//! table. Each picker's description starts with its name in the configuration.
+//! The rules that select a worker by cost. Workers are identified by slot, their row in the worker
+//! table.
 
-use super::{Params, Picker, PolicyError, ScoringContext};
+use super::ScoringContext;
 use crate::integer_hash::mix;
 use crate::workers::table::WorkerSlot;
 
 /// Elements per vectorized comparison.
 pub(super) const SCAN_CHUNK_SIZE: usize = 16;
 
-/// `lowest`: picks the cheapest worker, breaking ties randomly.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct LowestCostPicker;
+/// Costs count as equal within this fraction of the request's prefill time on the cheapest worker.
+const BALANCE_TOLERANCE: f64 = 0.05;
+const MIN_BALANCE_TOLERANCE_MS: f64 = 0.5;
 
-impl Picker for LowestCostPicker {
-    fn pick(
-        &mut self,
+/// Selects one of the scored candidates.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Picker {
+    /// Among the workers within a tolerance of the lowest cost, the one that has been assigned the
+    /// least work lately. This spreads light traffic and steers new requests away from workers that
+    /// host long conversations. Costs must be in milliseconds.
+    Balanced,
+    /// The cheapest worker. Ties are broken randomly.
+    LowestCost,
+    /// The cheaper of two random workers, which avoids herding among independent routers.
+    PowerOfTwoChoices,
+    /// The least recently selected worker. Unlike a rotating index, this stays fair when workers
+    /// join and leave.
+    RoundRobin,
+    /// A uniformly random worker.
+    Random,
+}
+
+impl Picker {
+    /// Returns the selected slot and the number of tied candidates. `slots` and `costs` are
+    /// parallel and not empty.
+    pub(super) fn pick(
+        self,
         ctx: &ScoringContext<'_>,
         slots: &[WorkerSlot],
         costs: &[f64],
     ) -> (WorkerSlot, usize) {
-        let best = argmin(costs).map_or(f64::MAX, |index| costs[index]);
-        pick_within_limit(slots, costs, best, |slot| mix(ctx.seed, slot as u64))
-    }
-}
-
-/// `balanced`: among the workers within a tolerance of the lowest cost, picks the one that has been
-/// assigned the least work lately. This spreads light traffic and steers new requests away from
-/// workers that host long conversations.
-///
-/// The tolerance is `max(tolerance_ms, tolerance * prefill_ms)` and absorbs noise in the workers'
-/// measured speeds. It does not scale with queueing time: under load it would then exceed the time
-/// that a cache hit saves, and hits would be ignored.
-#[derive(Debug, Clone, Copy)]
-pub struct BalancedPicker {
-    /// A fraction of the request's prefill time on the cheapest worker, from 0 to 1.
-    pub tolerance: f64,
-    /// The minimum tolerance in milliseconds.
-    pub tolerance_ms: f64,
-}
-
-impl Default for BalancedPicker {
-    fn default() -> Self {
-        Self {
-            tolerance: 0.05,
-            tolerance_ms: 0.5,
+        match self {
+            Self::Balanced => pick_balanced(ctx, slots, costs),
+            Self::LowestCost => {
+                let best = argmin(costs).map_or(f64::MAX, |index| costs[index]);
+                pick_within_limit(slots, costs, best, |slot| mix(ctx.seed, slot as u64))
+            }
+            Self::PowerOfTwoChoices => pick_cheaper_of_two(ctx.seed, slots, costs),
+            Self::RoundRobin => {
+                let oldest = slots
+                    .iter()
+                    .min_by_key(|slot| (ctx.workers.last_selected[**slot], **slot));
+                (oldest.copied().unwrap_or_default(), slots.len())
+            }
+            Self::Random => {
+                let index = mix(ctx.seed, 1) % slots.len() as u64;
+                (slots[index as usize], slots.len())
+            }
         }
     }
 }
 
-impl Picker for BalancedPicker {
-    fn pick(
-        &mut self,
-        ctx: &ScoringContext<'_>,
-        slots: &[WorkerSlot],
-        costs: &[f64],
-    ) -> (WorkerSlot, usize) {
-        let Some(cheapest) = argmin(costs) else {
-            return (slots.first().copied().unwrap_or_default(), slots.len());
-        };
-        let slot = slots[cheapest];
-        let prefill =
-            f64::from(ctx.uncached_tokens(slot)) * ctx.workers.rates[slot].prefill_ms_per_token;
-        let limit = costs[cheapest] + self.tolerance_ms.max(prefill * self.tolerance);
-        pick_within_limit(slots, costs, limit, |slot| {
-            ctx.workers.recent_load_rank(slot)
-        })
-    }
+/// The tolerance absorbs noise in the workers' measured speeds. It does not scale with queueing
+/// time: under load it would then exceed the time that a cache hit saves, and hits would be ignored.
+fn pick_balanced(
+    ctx: &ScoringContext<'_>,
+    slots: &[WorkerSlot],
+    costs: &[f64],
+) -> (WorkerSlot, usize) {
+    let Some(cheapest) = argmin(costs) else {
+        return (slots[0], slots.len());
+    };
+
+    let slot = slots[cheapest];
+    let prefill_ms =
+        f64::from(ctx.uncached_tokens(slot)) * ctx.workers.rates[slot].prefill_ms_per_token;
+    let limit = costs[cheapest] + MIN_BALANCE_TOLERANCE_MS.max(prefill_ms * BALANCE_TOLERANCE);
+    pick_within_limit(slots, costs, limit, |slot| {
+        ctx.workers.recent_load_rank(slot)
+    })
 }
 
-/// `p2c`: picks the cheaper of two random workers, which avoids herding among independent routers.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct PowerOfTwoChoices;
+fn pick_cheaper_of_two(seed: u64, slots: &[WorkerSlot], costs: &[f64]) -> (WorkerSlot, usize) {
+    let count = slots.len() as u64;
+    let first = (mix(seed, 1) % count) as usize;
+    let step = 1 + mix(seed, 2) % (count - 1).max(1);
+    let second = ((first as u64 + step) % count) as usize;
 
-impl Picker for PowerOfTwoChoices {
-    fn pick(
-        &mut self,
-        ctx: &ScoringContext<'_>,
-        slots: &[WorkerSlot],
-        costs: &[f64],
-    ) -> (WorkerSlot, usize) {
-        let count = slots.len().max(1) as u64;
-        let first = (mix(ctx.seed, 1) % count) as usize;
-        let step = 1 + mix(ctx.seed, 2) % (count - 1).max(1);
-        let second = ((first as u64 + step) % count) as usize;
-        let chosen = if costs[second] < costs[first] {
-            second
-        } else {
-            first
-        };
-        let slot = slots.get(chosen).copied().unwrap_or_default();
-        (slot, slots.len().min(2))
-    }
+    let chosen = if costs[second] < costs[first] {
+        second
+    } else {
+        first
+    };
+    (slots[chosen], slots.len().min(2))
 }
 
 /// Returns the index of the first minimum, ignoring NaNs.
@@ -141,50 +142,4 @@ pub(super) fn pick_within_limit<R: Ord>(
         || (slots.first().copied().unwrap_or_default(), slots.len()),
         |(_, slot)| (slot, count),
     )
-}
-
-/// `softmin`: samples a worker with probability proportional to
-/// `exp(-(cost - min) / ((max - min) * temperature))`. Temperature 0 is equivalent to
-/// [`LowestCostPicker`].
-#[derive(Debug, Clone, Copy)]
-pub struct Softmin {
-    temperature: f64,
-}
-
-impl Softmin {
-    pub(super) fn from_params(params: &mut Params) -> Result<Self, PolicyError> {
-        Ok(Self {
-            temperature: params.number("temperature", 0.0..=100.0, 0.1)?,
-        })
-    }
-}
-
-impl Picker for Softmin {
-    fn pick(
-        &mut self,
-        ctx: &ScoringContext<'_>,
-        slots: &[WorkerSlot],
-        costs: &[f64],
-    ) -> (WorkerSlot, usize) {
-        let low = costs.iter().copied().fold(f64::INFINITY, f64::min);
-        let high = costs.iter().copied().fold(f64::NEG_INFINITY, f64::max);
-        let scale = (high - low) * self.temperature;
-        if scale.is_nan() || scale <= 0.0 {
-            return LowestCostPicker.pick(ctx, slots, costs);
-        }
-
-        let weight = |cost: &f64| ((low - cost) / scale).exp();
-        let total: f64 = costs.iter().map(weight).sum();
-        let mut remaining = (mix(ctx.seed, 3) >> 11) as f64 / (1u64 << 53) as f64 * total;
-        let sampled = costs.iter().position(|cost| {
-            remaining -= weight(cost);
-            remaining < 0.0
-        });
-
-        // Fall back to the last slot if rounding leaves a remainder.
-        let slot = sampled
-            .or(slots.len().checked_sub(1))
-            .and_then(|index| slots.get(index));
-        (slot.copied().unwrap_or_default(), slots.len())
-    }
 }

@@ -258,7 +258,7 @@ impl Fleet {
     pub(super) fn new(num_engines: usize, max_num_seqs: u32, seed: u64) -> Self {
         let queue = Some(QueueConfig::default());
         let mut fleet = Self {
-            core: RouterCore::new(PolicyConfig::default(), queue, seed).unwrap(),
+            core: RouterCore::new(PolicyConfig::default(), queue, seed),
             engines: (0..num_engines).map(|_| Engine::default()).collect(),
             clients: Vec::new(),
             now: secs(1),
@@ -604,7 +604,6 @@ impl Fleet {
             tenant: request.tenant.into(),
             priority: request.priority,
             deadline: client.arrived_at + secs(3_600),
-            origin: None,
         };
 
         if request.is_cached {

@@ -167,7 +167,7 @@ mod tests {
 
     /// Two identical workers that support KV transfer, with the default policy.
     fn new_router() -> ModelRouter {
-        let policy = PolicyConfig::default().build().expect("valid policy");
+        let policy = PolicyConfig::default().build();
         let mut router = ModelRouter::new(policy, 1);
         let transfer_rate = Some(KvTransferRate {
             block_bytes: 1_000,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::generate::GenerateError;
-use starling_router::policy::{ComponentConfig, PolicyConfig, Scorer, ScoringContext};
+use starling_router::policy::{PolicyConfig, Scorer, ScoringContext};
 use starling_router::workers::table::WorkerSlot;
 
 use crate::supervision_tree::NodeOptions;
@@ -18,7 +18,7 @@ use crate::test_harness::{
 use crate::worker::config::WorkerConfig;
 
 /// Panics until its counter reaches zero.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct PanickingScorer(Arc<AtomicUsize>);
 
 impl Scorer for PanickingScorer {
@@ -59,11 +59,7 @@ async fn start(name: &str, model: TestModel, options: NodeOptions) -> TestNode {
 }
 
 fn with_panicking_scorer(panics: Arc<AtomicUsize>) -> NodeOptions {
-    let policy = PolicyConfig {
-        scorers: vec![ComponentConfig::named("panicking")],
-        ..PolicyConfig::default()
-    };
-    let policy = policy.with_scorer("panicking", move |_| Ok(PanickingScorer(panics.clone())));
+    let policy = PolicyConfig::default().with_scorer(PanickingScorer(panics));
     NodeOptions {
         policy,
         ..NodeOptions::default()

@@ -115,9 +115,7 @@ impl RouterFixture {
     }
 
     fn new(policy: PolicyName, workers: usize, tokens: u32) -> Result<Self, String> {
-        let policy = PolicyConfig::named(policy)
-            .build()
-            .map_err(|error| error.to_string())?;
+        let policy = PolicyConfig::named(policy).build();
         let mut router =
             ModelRouter::new(policy, 7).with_thresholds(AdmissionThresholds::default());
 

@@ -93,9 +93,7 @@ fn row(
 
 fn measure_policy(policy: PolicyName, workers: usize, samples: usize) -> Result<Vec<u64>, String> {
     let fixture = RouterFixture::dynamo_workload(PolicyName::Starling, workers)?;
-    let mut policy = PolicyConfig::named(policy)
-        .build()
-        .map_err(|error| error.to_string())?;
+    let mut policy = PolicyConfig::named(policy).build();
     let mut scratch = ScoringBuffers::default();
     let hits = fixture.hits_by_slot();
     let eligible: Vec<usize> = (0..workers).collect();

@@ -121,7 +121,6 @@ fn route_input(
         tenant: "".into(),
         priority: 0,
         deadline: now + Duration::from_secs(60),
-        origin: None,
     }
 }
 

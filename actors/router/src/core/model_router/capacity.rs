@@ -7,7 +7,7 @@ use starling_kv::index::{CacheOwner, Overlap};
 
 use super::ModelRouter;
 use crate::disagg::native::retain_decode_capable;
-use crate::policy::ScoringContext;
+use crate::policy::{ScoringContext, apply_filters};
 use crate::request::{Placement, SchedulingRequest};
 use crate::workers::saturation_thresholds::{QueueReason, best_effort_limit};
 use crate::workers::table::WorkerSlot;
@@ -65,7 +65,7 @@ impl ModelRouter {
         let ctx = ScoringContext::new(&request, &self.workers, &self.hits, &self.offloaded, 0);
         self.eligible.clear();
         self.eligible.extend(self.workers.occupied_slots());
-        self.policy.apply_hard_filters(&ctx, &mut self.eligible);
+        apply_filters(&ctx, &mut self.eligible);
         retain_decode_capable(&self.workers, &mut self.eligible);
         !self.eligible.is_empty()
     }
@@ -188,9 +188,8 @@ mod tests {
     type WorkerSpec = (u32, u64, u32, u8, u32, u32, u32);
 
     fn new_router(specs: &[WorkerSpec]) -> ModelRouter {
-        let mut router =
-            ModelRouter::new(PolicyConfig::default().build().expect("valid policy"), 1)
-                .with_thresholds(AdmissionThresholds::default());
+        let mut router = ModelRouter::new(PolicyConfig::default().build(), 1)
+            .with_thresholds(AdmissionThresholds::default());
 
         for (index, (running, queued, free, role, speed, ..)) in specs.iter().enumerate() {
             let worker = WorkerId {

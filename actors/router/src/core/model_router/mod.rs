@@ -30,7 +30,9 @@ use crate::explain::cache_miss::PromptHistory;
 use crate::explain::decision_log::{DecisionHeader, DecisionLog};
 use crate::integer_hash::mix;
 use crate::mechanisms::{Interventions, Mechanism};
-use crate::policy::{LatencyScorer, Policy, ScoringBuffers, ScoringContext, Selection};
+use crate::policy::{
+    LatencyScorer, Policy, ScoringBuffers, ScoringContext, Selection, apply_filters,
+};
 use crate::request::{PeerPull, Placement, ReservationId, SchedulingRequest};
 use crate::stats::service_time::ServiceTimeModel;
 use crate::workers::cost_coefficients::OwnerSlotCache;
@@ -53,7 +55,6 @@ const MAX_PROBE_RECOMPUTE_TOKENS: u32 = 1_024;
 pub struct ModelRouter {
     workers: WorkerTable,
     policy: Policy,
-    uses_latency_cost: bool,
     reservations: HashMap<ReservationId, Reservation>,
     /// Reservations not yet included in a load report, oldest first. Indexed by worker slot (the
     /// worker's row in `workers`).
@@ -94,15 +95,9 @@ pub struct ModelRouter {
 impl ModelRouter {
     /// Creates a router with no workers. `seed` breaks ties.
     pub fn new(policy: Policy, seed: u64) -> Self {
-        let uses_latency_cost = policy
-            .scorers
-            .iter()
-            .any(|(_, scorer)| scorer.name() == "latency");
-
         Self {
             workers: WorkerTable::default(),
             policy,
-            uses_latency_cost,
             reservations: HashMap::new(),
             unreported: Vec::new(),
             hits: Vec::new(),
@@ -238,7 +233,8 @@ impl ModelRouter {
 
         let seed = mix(self.seed, self.num_decisions);
         // Only the latency cost includes the wait for KV blocks.
-        let allow_kv_overcommit = self.uses_latency_cost && request.migration_source.is_none();
+        let allow_kv_overcommit =
+            self.policy.uses_latency_cost && request.migration_source.is_none();
         self.collect_available(&request, allow_kv_overcommit, seed, now);
         let probed = self.apply_rate_probe(&request, now);
 
@@ -278,7 +274,7 @@ impl ModelRouter {
                 *hit = (*hit).max(*depth);
             }
         }
-        if self.uses_latency_cost {
+        if self.policy.uses_latency_cost {
             self.add_inflight_hits(request);
         }
     }
@@ -338,7 +334,7 @@ impl ModelRouter {
 
     /// Returns the pulls that the available workers would make, if the cost includes them.
     fn plan_peer_pulls(&mut self, request: &SchedulingRequest<'_>) -> Vec<PeerPull> {
-        if !self.uses_latency_cost {
+        if !self.policy.uses_latency_cost {
             return Vec::new();
         }
         self.with_indexed_hits(None, |router| {
@@ -354,7 +350,7 @@ impl ModelRouter {
         request: &SchedulingRequest<'_>,
         now: Duration,
     ) -> Option<WorkerSlot> {
-        if !self.uses_latency_cost || request.is_resumed || !request.exclude.is_empty() {
+        if !self.policy.uses_latency_cost || request.is_resumed || !request.exclude.is_empty() {
             return None;
         }
 
@@ -446,7 +442,7 @@ impl ModelRouter {
         let ctx = ScoringContext::new(request, &self.workers, &self.hits, &self.offloaded, seed);
         for last_resort in [false, true] {
             collect_candidates(request, &self.workers, last_resort, &mut self.eligible);
-            self.policy.apply_hard_filters(&ctx, &mut self.eligible);
+            apply_filters(&ctx, &mut self.eligible);
             if request.confinement.is_some() {
                 self.eligible.retain(|slot| !ctx.is_off_limits(*slot));
             }

@@ -83,7 +83,7 @@ impl ModelRouter {
         self.outliers.reset_slot(slot);
         self.measurements[slot] = Measurements::default();
         self.owner_slots.clear();
-        for scorer in self.policy.scorers_mut() {
+        for scorer in &mut self.policy.scorers {
             scorer.on_worker_removed(slot);
         }
     }
@@ -163,7 +163,7 @@ impl ModelRouter {
             pending.admission_seq.get_or_insert(0);
         }
 
-        for scorer in self.policy.scorers_mut() {
+        for scorer in &mut self.policy.scorers {
             scorer.on_first_token(reservation.request_id, slot);
         }
         if let Some(remote_prefill) = remote_prefill {
@@ -264,7 +264,7 @@ impl ModelRouter {
             "unreported load outlived its reservation"
         );
 
-        for scorer in self.policy.scorers_mut() {
+        for scorer in &mut self.policy.scorers {
             scorer.on_release(reservation.request_id, slot);
         }
         if let Some(remote_prefill) = reservation.remote_prefill {
@@ -301,7 +301,7 @@ impl ModelRouter {
         let hit_blocks = self.hits[slot];
         let (mut tokens, blocks) = uncached_demand(request, hit_blocks);
         let offloaded = self.offloaded.get(slot);
-        if self.uses_latency_cost && offloaded.is_some_and(OffloadedHits::has_blocks) {
+        if self.policy.uses_latency_cost && offloaded.is_some_and(OffloadedHits::has_blocks) {
             // Blocks loaded from host memory or disk need KV capacity but no prefill.
             let ctx = ScoringContext::new(request, &self.workers, &self.hits, &self.offloaded, 0);
             tokens = u64::from(ctx.prefill_tokens(slot));
@@ -353,12 +353,12 @@ impl ModelRouter {
             reservation.new_prefixes = new_prefixes;
         }
 
-        if self.uses_latency_cost && source.is_none() {
+        if self.policy.uses_latency_cost && source.is_none() {
             self.inflight.insert(id, slot, request.hashes);
         }
         let pull = source.filter(|source| !source.remote_prefill);
         let reused_blocks = pull.map_or(hit_blocks, |pull| pull.blocks);
-        for scorer in self.policy.scorers_mut() {
+        for scorer in &mut self.policy.scorers {
             scorer.on_reserve(request, slot, reused_blocks);
         }
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 use foldhash::quality::FixedState;
 use starling_ids::WorkerId;
 use starling_protocol::adapters::is_on_demand;
-use starling_protocol::constraints::Labels;
 use starling_protocol::routing::RouteRequest;
 
 use super::waits::Waits;
@@ -21,7 +20,7 @@ use crate::workers::table::WorkerSlot;
 /// How long a request waits for a worker with enough free KV blocks for its whole prompt.
 const KV_WAIT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A route request with the caller's tenant, priority, deadline and location.
+/// A route request with the caller's tenant, priority and deadline.
 #[derive(Debug)]
 pub struct RouteInput {
     /// The request as sent by the client.
@@ -32,8 +31,6 @@ pub struct RouteInput {
     pub priority: i32,
     /// The deadline, on the same clock as the `now` arguments passed to the router.
     pub deadline: Duration,
-    /// Labels of the client's node, for topology-aware policies.
-    pub origin: Option<Labels>,
 }
 
 impl RouteInput {
@@ -124,12 +121,7 @@ impl PendingRoute {
                 &constraints.tolerations,
             ),
             (&constraints.revision, adapter, constraints.token_media),
-            (
-                &request.failed,
-                blamed,
-                &request.migrate_from,
-                &self.input.origin,
-            ),
+            (&request.failed, blamed, &request.migrate_from),
         ))
     }
 
@@ -153,7 +145,6 @@ impl PendingRoute {
             migration_source: request.migrate_from.as_ref(),
             exclusions_recorded: self.is_queued(),
             constraints: Some(&request.constraints),
-            origin: self.input.origin.as_ref(),
             overdue: now >= self.arrived_at + KV_WAIT_TIMEOUT,
             tenant: Some(&self.input.tenant),
             is_resumed: request.is_resumed || request.is_preempted,

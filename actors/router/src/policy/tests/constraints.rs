@@ -19,18 +19,13 @@ fn set_labels(fixture: &mut Fixture, index: usize, pairs: &[(&str, &str)]) {
 }
 
 /// Routes 40 requests and returns the workers that received any.
-fn selected_workers(
-    fixture: &mut Fixture,
-    constraints: &RoutingConstraints,
-    origin: Option<&Labels>,
-) -> Vec<usize> {
+fn selected_workers(fixture: &mut Fixture, constraints: &RoutingConstraints) -> Vec<usize> {
     let mut seen = std::collections::BTreeSet::new();
     for request_id in 0..40 {
         let request = SchedulingRequest {
             id: RequestId(request_id),
             prompt_tokens: 16,
             constraints: Some(constraints),
-            origin,
             ..SchedulingRequest::default()
         };
         let decision = fixture.router.select_worker(&request, &[], fixture.now);
@@ -57,16 +52,13 @@ fn constraints_and_taints_exclude_workers() {
         ..RoutingConstraints::default()
     };
     assert_eq!(
-        selected_workers(&mut fixture, &RoutingConstraints::default(), None),
+        selected_workers(&mut fixture, &RoutingConstraints::default()),
         [0, 2, 3]
     );
+    assert_eq!(selected_workers(&mut fixture, &select("zone=north")), [0]);
+    assert_eq!(selected_workers(&mut fixture, &select("!zone")), [3]);
     assert_eq!(
-        selected_workers(&mut fixture, &select("zone=north"), None),
-        [0]
-    );
-    assert_eq!(selected_workers(&mut fixture, &select("!zone"), None), [3]);
-    assert_eq!(
-        selected_workers(&mut fixture, &select("zone=east"), None),
+        selected_workers(&mut fixture, &select("zone=east")),
         Vec::<usize>::new()
     );
 
@@ -74,15 +66,15 @@ fn constraints_and_taints_exclude_workers() {
         tolerations: vec!["batch".to_owned()],
         ..select("zone=north")
     };
-    assert_eq!(selected_workers(&mut fixture, &tolerating, None), [0, 1]);
+    assert_eq!(selected_workers(&mut fixture, &tolerating), [0, 1]);
 
     let pinned = |index| RoutingConstraints {
         worker: Some(worker(index)),
         ..RoutingConstraints::default()
     };
-    assert_eq!(selected_workers(&mut fixture, &pinned(2), None), [2]);
+    assert_eq!(selected_workers(&mut fixture, &pinned(2)), [2]);
     assert_eq!(
-        selected_workers(&mut fixture, &pinned(8), None),
+        selected_workers(&mut fixture, &pinned(8)),
         Vec::<usize>::new()
     );
 
@@ -91,27 +83,21 @@ fn constraints_and_taints_exclude_workers() {
         revision: Some(revision.to_owned()),
         ..RoutingConstraints::default()
     };
+    assert_eq!(selected_workers(&mut fixture, &with_revision("2")), [3]);
     assert_eq!(
-        selected_workers(&mut fixture, &with_revision("2"), None),
-        [3]
-    );
-    assert_eq!(
-        selected_workers(&mut fixture, &with_revision("1"), None),
+        selected_workers(&mut fixture, &with_revision("1")),
         Vec::<usize>::new()
     );
     set_labels(&mut fixture, 3, &[]);
 
     // A suspect worker is selected if no other is eligible.
     fixture.router.set_health(&worker(2), WorkerHealth::Suspect);
-    assert_eq!(selected_workers(&mut fixture, &pinned(2), None), [2]);
+    assert_eq!(selected_workers(&mut fixture, &pinned(2)), [2]);
 
     // Label changes apply immediately, and a new worker does not inherit the labels of the removed
     // worker whose table slot it reuses.
     set_labels(&mut fixture, 0, &[("zone", "south")]);
-    assert_eq!(
-        selected_workers(&mut fixture, &select("zone=south"), None),
-        [0]
-    );
+    assert_eq!(selected_workers(&mut fixture, &select("zone=south")), [0]);
 
     fixture.router.remove_worker(&worker(0));
     fixture.router.add_worker(
@@ -120,121 +106,28 @@ fn constraints_and_taints_exclude_workers() {
         WorkerLimits::default(),
         WorkerHealth::Healthy,
     );
-    assert_eq!(
-        selected_workers(&mut fixture, &select("zone=south"), None),
-        [2]
-    );
-    assert_eq!(
-        selected_workers(&mut fixture, &select("!zone"), None),
-        [3, 5]
-    );
+    assert_eq!(selected_workers(&mut fixture, &select("zone=south")), [2]);
+    assert_eq!(selected_workers(&mut fixture, &select("!zone")), [3, 5]);
 }
 
 #[test]
-fn configured_filters_are_hard_or_soft() {
-    let fixture_with = |text: &str| {
-        let mut fixture = Fixture::with_policy(
-            parse_config(text)
-                .expect("valid config")
-                .build()
-                .expect("valid policy"),
-            3,
-        );
-        set_labels(&mut fixture, 0, &[("zone", "north"), ("gpu", "a")]);
-        set_labels(&mut fixture, 1, &[("zone", "south"), ("gpu", "b")]);
-        fixture
-    };
-    let origin = |zone: &str| Labels::from([("zone".to_owned(), zone.to_owned())]);
-    let unconstrained = RoutingConstraints::default();
-    let base_config = "picker = 'round-robin'\nfilters = ";
-
-    let mut required = fixture_with(&format!(
-        "{base_config}[{{ name = 'labels', selector = 'gpu=a|b' }}]"
-    ));
-    assert_eq!(
-        selected_workers(&mut required, &unconstrained, None),
-        [0, 1]
-    );
-
-    let mut unmatched = fixture_with(&format!(
-        "{base_config}[{{ name = 'labels', selector = 'gpu=c' }}]"
-    ));
-    assert_eq!(
-        selected_workers(&mut unmatched, &unconstrained, None),
-        Vec::<usize>::new()
-    );
-
-    let mut preferred = fixture_with(&format!(
-        "{base_config}[{{ name = 'labels', selector = 'gpu=c', prefer = true }}]"
-    ));
-    assert_eq!(
-        selected_workers(&mut preferred, &unconstrained, None),
-        [0, 1, 2]
-    );
-
-    let mut zone = fixture_with(&format!("{base_config}['topology']"));
-    assert_eq!(
-        selected_workers(&mut zone, &unconstrained, Some(&origin("south"))),
-        [1]
-    );
-    assert_eq!(
-        selected_workers(&mut zone, &unconstrained, Some(&origin("east"))),
-        Vec::<usize>::new()
-    );
-    assert_eq!(selected_workers(&mut zone, &unconstrained, None), [0, 1, 2]);
-
-    let mut zone = fixture_with(&format!(
-        "{base_config}[{{ name = 'topology', prefer = true }}]"
-    ));
-    assert_eq!(
-        selected_workers(&mut zone, &unconstrained, Some(&origin("north"))),
-        [0]
-    );
-    assert_eq!(
-        selected_workers(&mut zone, &unconstrained, Some(&origin("east"))),
-        [0, 1, 2]
-    );
-
-    // As a scorer, leaving the zone costs as much as 30 in-flight requests.
-    let mut weighted = fixture_with("scorers = ['load', { name = 'topology', weight = 30 }]");
-    assert_eq!(
-        selected_workers(&mut weighted, &unconstrained, Some(&origin("north"))),
-        [0, 1, 2]
-    );
-    assert_eq!(weighted.router.workers().requests, [33, 4, 3]);
-}
-
-#[test]
-fn hard_constraint_waits_and_soft_filter_spills_over() {
-    let text = "picker = 'round-robin'\nfilters = [{ name = 'topology', prefer = true }]";
-    let mut fixture = Fixture::with_policy(
-        parse_config(text)
-            .expect("valid config")
-            .build()
-            .expect("valid policy"),
-        2,
-    );
+fn hard_constraint_waits_and_preference_spills_over() {
+    let config = PolicyConfig::named(PolicyName::LeastLoaded).with_scorer(SlotPenalty(1_000.0));
+    let mut fixture = Fixture::with_policy(config.build(), 2);
     let thresholds = crate::workers::saturation_thresholds::AdmissionThresholds::default();
-    fixture.router = std::mem::replace(
-        &mut fixture.router,
-        ModelRouter::new(PolicyConfig::default().build().expect("valid policy"), 1),
-    )
-    .with_thresholds(thresholds);
-    set_labels(&mut fixture, 0, &[("zone", "north")]);
+    fixture.router = fixture.router.with_thresholds(thresholds);
 
     let pinned = RoutingConstraints {
         worker: Some(worker(0)),
         ..RoutingConstraints::default()
     };
     let unconstrained = RoutingConstraints::default();
-    let north = Labels::from([("zone".to_owned(), "north".to_owned())]);
 
     // Ten requests saturate a worker: eight in the batch and two waiting.
     let mut route = |constraints| {
         let request = SchedulingRequest {
             prompt_tokens: 16,
             constraints: Some(constraints),
-            origin: Some(&north),
             ..SchedulingRequest::default()
         };
         fixture

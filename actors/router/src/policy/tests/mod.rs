@@ -16,7 +16,7 @@ use crate::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits};
 mod adapters;
 mod branch_points;
 mod cache_misses;
-mod composition;
+mod config;
 mod constraints;
 mod latency_cost;
 mod offload_tiers;
@@ -45,10 +45,7 @@ struct Fixture {
 
 impl Fixture {
     fn new(name: PolicyName, workers: usize) -> Self {
-        Self::with_policy(
-            PolicyConfig::named(name).build().expect("valid policy"),
-            workers,
-        )
+        Self::with_policy(PolicyConfig::named(name).build(), workers)
     }
 
     fn with_policy(policy: Policy, workers: usize) -> Self {
@@ -152,8 +149,18 @@ impl Fixture {
     }
 }
 
-fn parse_config(text: &str) -> Result<PolicyConfig, String> {
-    toml::from_str(text).map_err(|error| error.to_string())
+/// Costs this much more for each higher slot.
+#[derive(Debug, Clone)]
+struct SlotPenalty(f64);
+
+impl Scorer for SlotPenalty {
+    fn name(&self) -> &'static str {
+        "slot"
+    }
+
+    fn cost(&self, _ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
+        self.0 * slot as f64
+    }
 }
 
 #[test]

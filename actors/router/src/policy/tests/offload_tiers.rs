@@ -506,7 +506,6 @@ proptest! {
     fn offloaded_hits_never_raise_cost_and_match_vectorized_path(
         workers in prop::collection::vec((0u64..3_000, 0u32..17, 0u32..16, 0u32..17, prop::bool::ANY), 1..40),
         (host_ms, disk_ms, disk_wait_ms) in (0.0f64..6.0, 0.0f64..6.0, 0.0f64..200.0),
-        (interference, recompute) in (0.0f64..3.0, 0.0f64..3.0),
     ) {
         let mut fixture = Fixture::new(PolicyName::Starling, workers.len());
         let mut hits = Vec::new();
@@ -521,10 +520,10 @@ proptest! {
         let request = SchedulingRequest { prompt_tokens: 811, expected_output_tokens: 70.0, ..SchedulingRequest::default() };
         let without_tiers = ScoringContext { request: &request, workers: fixture.router.workers(), hits: &hits, offloaded: &[], seed: 0 };
         let with_tiers = ScoringContext { offloaded: &offloaded, ..without_tiers };
-        let mut scorer = LatencyScorer::new(interference, recompute);
+        let mut scorer = LatencyScorer::default();
         scorer.prepare(&with_tiers);
         let mut costs = vec![1.0; hits.len()];
-        scorer.add_costs(&with_tiers, 1.0, &mut costs);
+        scorer.add_costs(&with_tiers, &mut costs);
         for (slot, vectorized) in costs.iter().enumerate() {
             prop_assert_eq!(vectorized.to_bits(), (1.0 + scorer.cost(&with_tiers, slot)).to_bits(), "worker {}", slot);
             let onboarded = scorer.cost_terms(&with_tiers, slot);

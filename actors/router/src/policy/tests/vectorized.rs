@@ -11,12 +11,7 @@ use crate::workers::saturation_thresholds::reference::ResourceDemand;
 type WorkerSpec = (u32, u32, u64, u32, u32, u32);
 
 fn new_router(specs: &[WorkerSpec]) -> ModelRouter {
-    let mut router = ModelRouter::new(
-        PolicyConfig::named(PolicyName::Starling)
-            .build()
-            .expect("valid policy"),
-        7,
-    );
+    let mut router = ModelRouter::new(PolicyConfig::named(PolicyName::Starling).build(), 7);
 
     for (index, (running, waiting, queued, used_blocks, speed, max_num_seqs)) in
         specs.iter().copied().enumerate()
@@ -61,16 +56,15 @@ proptest! {
     fn vectorized_costs_match_scalar_costs(
         specs in prop::collection::vec((0u32..9, 0u32..4, 0u64..3_000, 0u32..1_200, 1u32..5, 0u32..8), 1..70),
         depths in prop::collection::vec(0u32..20, 70),
-        interference in 0.0f64..3.0,
     ) {
         let router = new_router(&specs);
         let request = SchedulingRequest { prompt_tokens: 311, block_size: 16, expected_output_tokens: 70.0, ..SchedulingRequest::default() };
         let hits = &depths[..router.workers().num_slots()];
         let ctx = ScoringContext { request: &request, workers: router.workers(), hits, offloaded: &[], seed: 0 };
-        let mut scorer = LatencyScorer::new(interference, 2.0);
+        let mut scorer = LatencyScorer::default();
         scorer.prepare(&ctx);
         let mut costs = vec![0.0; hits.len()];
-        scorer.add_costs(&ctx, 1.0, &mut costs);
+        scorer.add_costs(&ctx, &mut costs);
         for (slot, vectorized) in costs.iter().enumerate() {
             prop_assert_eq!(vectorized.to_bits(), scorer.cost(&ctx, slot).to_bits(), "worker {}", slot);
         }

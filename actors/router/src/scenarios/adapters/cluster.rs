@@ -14,6 +14,7 @@ use starling_protocol::routing::{ClientTimeouts, RequestProgress, RouteRequest};
 use super::engine::{Engine, Job, LIMITS, RATES};
 use crate::catalog::{Catalog, CatalogModel, CatalogWorker};
 use crate::core::{Effect, RouteId, RouteInput, RouterCore, TICK_INTERVAL};
+use crate::policy::PolicyConfig;
 use crate::queue::QueueConfig;
 use crate::scenarios::fleet::{CachedPrompts, card, model, secs, worker};
 
@@ -32,9 +33,14 @@ pub(super) struct Summary {
     pub(super) ttft_p99_ms: f64,
 }
 
-pub(super) fn replay(trace: &[Job], policy: &str, num_slots: usize, seed: u64) -> Summary {
-    let config = toml::from_str(policy).unwrap();
-    let mut core = RouterCore::new(config, Some(QueueConfig::default()), seed).unwrap();
+pub(super) fn replay(
+    trace: &[Job],
+    policy: PolicyConfig,
+    is_sticky: bool,
+    num_slots: usize,
+    seed: u64,
+) -> Summary {
+    let mut core = RouterCore::new(policy, Some(QueueConfig::default()), seed);
     let mut engines: Vec<_> = (0..NUM_WORKERS).map(|_| Engine::new(num_slots)).collect();
     let caches = CachedPrompts::default();
     let mut gossip = catalog(&engines);
@@ -58,7 +64,7 @@ pub(super) fn replay(trace: &[Job], policy: &str, num_slots: usize, seed: u64) -
         core.tick_queues(&caches, now);
 
         while let Some(job) = arrivals.next_if(|job| job.arrived_at <= now) {
-            let input = route_input(job, policy.contains("session"));
+            let input = route_input(job, is_sticky);
             core.route(RouteId(job.index as u64), input, &[], &caches, now);
         }
         while let Some(effect) = core.poll_effect() {
@@ -174,6 +180,5 @@ fn route_input(job: &Job, hashes_adapter: bool) -> RouteInput {
         tenant: "".into(),
         priority: 0,
         deadline: secs(3_600),
-        origin: None,
     }
 }

@@ -11,17 +11,38 @@ use self::cluster::{NUM_WARMUP_REQUESTS, NUM_WORKERS, replay};
 use self::engine::Job;
 use super::fleet::secs;
 use crate::integer_hash::mix;
+use crate::policy::{PolicyConfig, PolicyName, Scorer, ScoringContext};
+use crate::workers::table::WorkerSlot;
 
 const NUM_ADAPTERS: usize = 1_000;
 const NUM_REQUESTS: usize = NUM_WARMUP_REQUESTS + 5_000;
 
-/// The last two hash the adapter's name, without and with bounded loads.
-const POLICIES: [&str; 4] = [
-    "name = 'starling'",
-    "name = 'least-loaded'",
-    "scorers = [{ name = 'session', hard = true }]",
-    "name = 'session'",
-];
+/// Rendezvous hashing of the session's name, with costs that outweigh any load.
+#[derive(Debug, Clone)]
+struct ConsistentHashing;
+
+impl Scorer for ConsistentHashing {
+    fn name(&self) -> &'static str {
+        "hash"
+    }
+
+    fn cost(&self, ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
+        let key = ctx.request.session_key().unwrap();
+        mix(ctx.workers.hash_key(slot), key) as f64
+    }
+}
+
+/// Returns each policy, and whether it hashes the adapter's name. The last two do, without and with
+/// bounded loads.
+fn policies() -> [(PolicyConfig, bool); 4] {
+    let least_loaded = PolicyConfig::named(PolicyName::LeastLoaded);
+    [
+        (PolicyConfig::default(), false),
+        (least_loaded.clone(), false),
+        (least_loaded.with_scorer(ConsistentHashing), true),
+        (PolicyConfig::named(PolicyName::Session), true),
+    ]
+}
 
 #[derive(Debug, Clone, Copy)]
 struct Workload {
@@ -87,7 +108,8 @@ impl Workload {
     /// least-loaded routing, and the lowest TTFT p99.
     fn compare(self, seed: u64) -> bool {
         let trace = self.trace(seed);
-        let results = POLICIES.map(|policy| replay(&trace, policy, self.num_slots, seed));
+        let results = policies()
+            .map(|(policy, is_sticky)| replay(&trace, policy, is_sticky, self.num_slots, seed));
         let [own, least_loaded, ..] = &results;
         let is_met = 2.0 * own.loads_percent <= least_loaded.loads_percent
             && results

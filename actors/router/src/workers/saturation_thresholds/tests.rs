@@ -153,7 +153,7 @@ proptest! {
         pool in 64u32..400,
     ) {
         use crate::{core::model_router::ModelRouter, request::SchedulingRequest, workers::table::{ReportedLoad, WorkerLimits, WorkerHealth}, policy::PolicyConfig};
-        let policy = PolicyConfig::default().build().expect("valid policy");
+        let policy = PolicyConfig::default().build();
         let thresholds = AdmissionThresholds { kv_percent: 100, lookahead_percent: 1_000, prefill_steps: 0 };
         let mut router = ModelRouter::new(policy, 3).with_thresholds(thresholds);
                 let worker = |index| starling_ids::WorkerId { node: starling_ids::NodeId::new("n").expect("valid name"), index };
@@ -210,8 +210,8 @@ fn migrations_do_not_count_as_prefill_backlog() {
         index,
     };
     let incarnation = starling_ids::Incarnation(1);
-    let mut router = ModelRouter::new(PolicyConfig::default().build().expect("valid policy"), 3)
-        .with_thresholds(AdmissionThresholds {
+    let mut router =
+        ModelRouter::new(PolicyConfig::default().build(), 3).with_thresholds(AdmissionThresholds {
             prefill_steps: 3,
             ..AdmissionThresholds::default()
         });

@@ -52,7 +52,6 @@ fn with_prompt(tenant: &str, hashes: Vec<BlockHash>) -> RouteInput {
         tenant: tenant.into(),
         priority: 0,
         deadline: secs(3_600),
-        origin: None,
     }
 }
 
@@ -110,7 +109,7 @@ impl Fixture {
         edit(&mut config);
 
         let index = PrefixIndex::new(IndexLimits::default());
-        let policy = PolicyConfig::default().build().unwrap();
+        let policy = PolicyConfig::default().build();
         let mut router = ModelRouter::new(policy, 1).with_thresholds(config.thresholds);
         let limits = WorkerLimits {
             max_num_seqs: 64,
