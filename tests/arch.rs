@@ -90,10 +90,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "protocol",
         ],
     ),
-    (
-        "replay",
-        &["ids", "balance", "kv", "protocol", "router", "engine"],
-    ),
+    ("replay", &["ids", "kv", "protocol", "router", "engine"]),
     (
         "response-store",
         &["ids", "metrics", "platform", "cluster", "sdk", "gateway"],

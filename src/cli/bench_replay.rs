@@ -13,7 +13,7 @@ use serde::Serialize;
 use starling_replay::agent_sessions::{
     AgentClients, AgentSession, read_agent_sessions, replay_sessions,
 };
-use starling_replay::config::{FaultSchedule, KvConfig, ReplayConfig};
+use starling_replay::config::{KvConfig, ReplayConfig};
 use starling_replay::plot::render_svg;
 use starling_replay::report::{Quantiles, Slo};
 use starling_replay::sweep::{ArrivalMode, Sweep, SweepPoint};
@@ -39,7 +39,6 @@ Examples:
   starling bench replay --agent-sessions sessions.jsonl --concurrency 200,400 --policy starling,dynamo
   starling bench replay --sessions 20000 --rate 50 --turns 4 --workers 32 --gateways 1,8
   starling bench replay --agentic 500 --rate 2 --workers 8
-  starling bench replay --sessions 20000 --rate 50 --gateways 8 --kill-owner-at 60 --freeze-gateway-at 90:60
 
 The production router, index, scheduler and block pool run on a virtual clock
 with simulated engines and networking. Results are deterministic. The `starling`
@@ -51,7 +50,6 @@ Columns (times in milliseconds):
   hit        prefix cache hit rate
   follow-up  prefix cache hit rate of follow-up requests
   cov        coefficient of variation of worker busy time
-  fallbacks  decisions made without a router shard
 
 With offloading or KV transfers, a second table splits the hit rate by source and
 compares it with that of an unbounded cache shared by all workers.
@@ -234,21 +232,6 @@ struct ReplayArgs {
         help_heading = "Cluster"
     )]
     link_us: u64,
-    /// Time for a router failure to propagate to all gateways
-    #[arg(
-        long,
-        value_name = "MS",
-        default_value_t = 200,
-        help_heading = "Cluster"
-    )]
-    gossip_ms: u64,
-    /// Kill the router that owns the shard at this time (requires the starling policy and two or
-    /// more gateways)
-    #[arg(long, value_name = "SECS", help_heading = "Fault injection")]
-    kill_owner_at: Option<f64>,
-    /// Pause a gateway at SECS for FOR seconds (requires two or more gateways)
-    #[arg(long, value_name = "SECS:FOR", value_parser = parse_freeze, help_heading = "Fault injection")]
-    freeze_gateway_at: Option<(f64, f64)>,
     /// Random seed
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Workload")]
     seed: u64,
@@ -404,21 +387,6 @@ impl ReplayArgs {
             }
         }
 
-        let injects_faults = self.kill_owner_at.is_some() || self.freeze_gateway_at.is_some();
-        if injects_faults && self.gateways.iter().any(|gateways| *gateways < 2) {
-            let message = "--kill-owner-at and --freeze-gateway-at need --gateways 2 or more";
-            return Err(CliError::Usage(message.to_owned()));
-        }
-
-        if self
-            .kill_owner_at
-            .is_some_and(|at| !(0.0..=1e9).contains(&at))
-        {
-            return Err(CliError::Usage(
-                "--kill-owner-at: must be a non-negative number of seconds".to_owned(),
-            ));
-        }
-
         Ok(())
     }
 
@@ -474,7 +442,6 @@ impl ReplayArgs {
     }
 
     fn replay_config(&self, workers: usize, gateways: usize) -> Result<ReplayConfig, CliError> {
-        let seconds = Duration::from_secs_f64;
         let mut defaults = ReplayConfig::default();
         if let Some((queue, secs)) = defaults.queue.as_mut().zip(self.max_session_wait_secs) {
             queue.max_session_wait_ms = Some(secs * 1_000);
@@ -491,14 +458,7 @@ impl ReplayArgs {
             max_num_batched_tokens: self.max_num_batched_tokens.max(16),
             timing: load_timing(&self.timing)?,
             network_latency: Duration::from_micros(self.link_us),
-            max_gossip_delay: Duration::from_millis(self.gossip_ms),
             seed: self.seed,
-            faults: FaultSchedule {
-                kill_owner: self.kill_owner_at.map(seconds),
-                freeze_gateway: self
-                    .freeze_gateway_at
-                    .map(|(at, duration)| (seconds(at), seconds(duration))),
-            },
             ..defaults
         })
     }
@@ -615,14 +575,6 @@ fn progress_reporter(name: &str, total: usize) -> impl FnMut(usize, Duration) + 
     }
 }
 
-fn parse_freeze(text: &str) -> Result<(f64, f64), String> {
-    let number = |part: &str| part.parse().ok().filter(|secs| (0.0..=1e9).contains(secs));
-    let parts = text
-        .split_once(':')
-        .and_then(|(at, duration)| Some((number(at)?, number(duration)?)));
-    parts.ok_or_else(|| "must be SECS:FOR, for example 90:60".to_owned())
-}
-
 fn parse_bandwidth(text: &str) -> Result<f64, String> {
     let rate = text.parse().ok().filter(|rate| (1e-3..=1e6).contains(rate));
     rate.ok_or_else(|| "must be a number from 0.001 to 1000000".to_owned())
@@ -697,7 +649,6 @@ fn print_results(points: &[SweepPoint]) {
         "hit",
         "follow-up",
         "cov",
-        "fallbacks",
         "failed",
     ];
     let mut out = table::with_columns(&columns);
@@ -725,24 +676,9 @@ fn print_results(points: &[SweepPoint]) {
             Some(summary.load_cov),
         ];
         row.extend(ratios.map(|ratio| table::or_dash(ratio.map(|ratio| format!("{ratio:.3}")))));
-        row.extend([summary.fallbacks, summary.failed].map(|count| count.to_string()));
+        row.push(summary.failed.to_string());
         out.add_row(row);
     }
 
     table::print(out);
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parses_freeze_start_and_duration() {
-        assert_eq!(parse_freeze("90:60"), Ok((90.0, 60.0)));
-        assert!(
-            parse_freeze("90").is_err()
-                && parse_freeze("-1:2").is_err()
-                && parse_freeze("a:b").is_err()
-        );
-    }
 }

@@ -1,4 +1,4 @@
-//! Replay parameters: cluster size, network delays and injected faults.
+//! Replay parameters: cluster size, engine limits and network delays.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -42,16 +42,12 @@ pub struct ReplayConfig {
     pub timing: TimingModel,
     /// One-way latency between nodes.
     pub network_latency: Duration,
-    /// Maximum time for a detected router failure to reach a gateway.
-    pub max_gossip_delay: Duration,
     /// Random seed.
     pub seed: u64,
     /// Closed-loop concurrency. With `None`, arrivals follow the trace timestamps.
     pub concurrency: Option<usize>,
     /// If set, only the requests that complete in this interval are measured, and the run ends with it.
     pub window: Option<Range<Duration>>,
-    /// Faults to inject.
-    pub faults: FaultSchedule,
 }
 
 /// Each worker's offload tiers and links. Bandwidths are positive, in bytes per second.
@@ -93,15 +89,6 @@ impl Default for KvConfig {
     }
 }
 
-/// Faults to inject, in virtual time.
-#[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct FaultSchedule {
-    /// When to kill the active router, forcing a failover to the next one in rendezvous hash order.
-    pub kill_owner: Option<Duration>,
-    /// When and for how long to freeze a gateway on a node other than the active router's.
-    pub freeze_gateway: Option<(Duration, Duration)>,
-}
-
 impl Default for ReplayConfig {
     fn default() -> Self {
         Self {
@@ -118,11 +105,9 @@ impl Default for ReplayConfig {
             max_num_batched_tokens: 8_192,
             timing: TimingModel::dynamo_mocker(),
             network_latency: Duration::from_micros(200),
-            max_gossip_delay: Duration::from_millis(200),
             seed: 1,
             concurrency: None,
             window: None,
-            faults: FaultSchedule::default(),
         }
     }
 }

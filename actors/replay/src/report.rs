@@ -39,19 +39,6 @@ pub struct Quantiles {
     pub mean: f64,
 }
 
-/// Mean TTFT breakdown of the slowest 1% of requests, in milliseconds.
-#[derive(Debug, Clone, Copy, Default, Serialize)]
-pub struct TailBreakdown {
-    /// Time before entering a batch.
-    pub queued: f64,
-    /// Prefill time of the uncached tokens on an idle worker.
-    pub prefill: f64,
-    /// Remaining time, spent on other requests in the same batches.
-    pub interference: f64,
-    /// Uncached tokens.
-    pub uncached: f64,
-}
-
 /// Fractions of prompt tokens by where their KV blocks were found.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct HitSources {
@@ -72,8 +59,6 @@ pub struct ReplaySummary {
     pub requests: usize,
     /// Requests that never completed.
     pub failed: usize,
-    /// Requests for which the gateway picked a worker itself, because no router was available.
-    pub fallbacks: usize,
     /// Throughput in requests per virtual second.
     pub per_second: f64,
     /// Time to first token.
@@ -88,8 +73,6 @@ pub struct ReplaySummary {
     pub chat_ttft: Quantiles,
     /// Fraction of requests whose session waited for KV memory.
     pub session_waits: f64,
-    /// Breakdown of tail TTFT.
-    pub slowest: TailBreakdown,
     /// Fraction of prompt tokens served from cache.
     pub hit_rate: f64,
     /// The parts of `hit_rate`.
@@ -112,8 +95,6 @@ pub struct ReplaySummary {
     pub request_cov: f64,
     /// Mean fraction of time that workers were busy.
     pub utilisation: f64,
-    /// Microseconds of wall time for each decision, lookup included.
-    pub decision_us: f64,
 }
 
 /// Summarizes a replay. `ideal_cached` holds each request's cached tokens under a perfect
@@ -152,7 +133,6 @@ pub fn summarize(
     ReplaySummary {
         requests: completed.len(),
         failed: result.failed,
-        fallbacks: result.fallbacks,
         per_second: completed.len() as f64 / duration_secs,
         ttft: quantiles(completed.iter().map(|request| ms(request.ttft))),
         ttft_ideal: quantiles(completed.iter().map(ideal)),
@@ -160,7 +140,6 @@ pub fn summarize(
         e2e: quantiles(completed.iter().map(|request| ms(request.e2e))),
         chat_ttft: quantiles(chats.map(|request| ms(request.ttft))),
         session_waits: waited.count() as f64 / total,
-        slowest: tail_breakdown(completed, config),
         hit_rate: prompt_fraction(completed, |request| request.cached_tokens),
         hit_sources: HitSources {
             device: prompt_fraction(completed, RequestStats::device_tokens),
@@ -179,7 +158,6 @@ pub fn summarize(
         load_cov: coefficient_of_variation(&busy),
         request_cov: coefficient_of_variation(&request_counts),
         utilisation: busy.iter().sum::<f64>() / (duration_secs * busy.len().max(1) as f64),
-        decision_us: result.routing_time.as_secs_f64() * 1e6 / total,
     }
 }
 
@@ -198,25 +176,6 @@ fn prompt_fraction<'a>(
         total += f64::from(request.prompt_tokens);
     }
     if total > 0.0 { part / total } else { 0.0 }
-}
-
-fn tail_breakdown(completed: &[RequestStats], config: &ReplayConfig) -> TailBreakdown {
-    let mut tail: Vec<&RequestStats> = completed.iter().collect();
-    tail.sort_by_key(|request| std::cmp::Reverse(request.ttft));
-    tail.truncate(completed.len().div_ceil(100));
-    let count = tail.len().max(1) as f64;
-    let mean = |metric: &dyn Fn(&RequestStats) -> f64| {
-        tail.iter().map(|request| metric(request)).sum::<f64>() / count
-    };
-    let uncached =
-        |request: &RequestStats| request.prompt_tokens.saturating_sub(request.cached_tokens);
-    let prefill = |request: &RequestStats| config.unloaded_ttft_ms(uncached(request));
-    TailBreakdown {
-        queued: mean(&|request| ms(request.queue_time)),
-        prefill: mean(&prefill),
-        interference: mean(&|request| ms(request.ttft) - ms(request.queue_time) - prefill(request)),
-        uncached: mean(&|request| f64::from(uncached(request))),
-    }
 }
 
 /// Returns the standard deviation divided by the mean, or 0 if the mean is 0.

@@ -10,7 +10,7 @@ use starling_router::policy::PolicyName;
 use super::cluster::{ReplayCluster, ReplayError};
 use super::report::{ReplaySummary, Slo, summarize};
 use super::trace::{TraceRequest, ideal_cached_tokens, request_rate, scale_arrivals};
-use crate::config::{FaultSchedule, ReplayConfig};
+use crate::config::ReplayConfig;
 
 /// How request arrivals are timed.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -78,7 +78,6 @@ impl<'a> Sweep<'a> {
         let max_inflight = self.base.workers * self.base.max_num_seqs as usize;
         let config = ReplayConfig {
             concurrency: Some(max_inflight),
-            faults: FaultSchedule::default(),
             ..self.base.with_policy(PolicyName::Dynamo)
         };
         let completion_times = ReplayCluster::new(&config, self.trace)?

@@ -9,7 +9,7 @@ use super::report::{ReplaySummary, Slo, summarize};
 use super::sweep::{ArrivalMode, Sweep};
 use super::trace::{PromptSegment, TraceRequest, ideal_cached_tokens, read_mooncake};
 use super::workload::{AgentWorkload, SessionWorkload, generate_agents, generate_sessions};
-use crate::config::{FaultSchedule, ReplayConfig};
+use crate::config::ReplayConfig;
 
 mod agent_sessions;
 mod kv_tiers;
@@ -179,10 +179,7 @@ fn cache_affinity_and_balance_are_independent_of_gateway_count() {
     let eight = stats_for(8);
 
     for stats in [&one, &eight] {
-        assert_eq!(
-            (stats.requests, stats.failed, stats.fallbacks),
-            (trace.len(), 0, 0)
-        );
+        assert_eq!((stats.requests, stats.failed), (trace.len(), 0));
         assert!(
             stats.follow_up_share > stats.follow_up_ideal - 0.02,
             "{stats:?}"
@@ -200,75 +197,13 @@ fn cache_affinity_and_balance_are_independent_of_gateway_count() {
 }
 
 #[test]
-fn no_request_fails_on_router_kill_and_gateway_freeze() {
-    let trace = chat_trace(300, 20.0);
-    let baseline = run_and_summarize(
-        &ReplayConfig {
-            gateways: 4,
-            ..small_config()
-        },
-        &trace,
-    );
-    assert_eq!(baseline.fallbacks, 0);
-
-    let faults = FaultSchedule {
-        kill_owner: Some(Duration::from_secs(5)),
-        freeze_gateway: Some((Duration::from_secs(7), Duration::from_secs(6))),
-    };
-    let degraded = run_and_summarize(
-        &ReplayConfig {
-            gateways: 4,
-            faults,
-            ..small_config()
-        },
-        &trace,
-    );
-
-    assert_eq!((degraded.requests, degraded.failed), (trace.len(), 0));
-    assert!(
-        degraded.fallbacks > 0,
-        "gateways should use fallback routing during failover"
-    );
-    assert!(
-        (degraded.fallbacks as f64) < 0.2 * trace.len() as f64,
-        "{degraded:?}"
-    );
-    assert!(
-        degraded.follow_up_share > baseline.follow_up_share - 0.1,
-        "{} {}",
-        degraded.follow_up_share,
-        baseline.follow_up_share
-    );
-    assert!(
-        degraded.ttft.p99 > baseline.ttft.p99,
-        "the frozen gateway should delay its requests"
-    );
-}
-
-#[test]
-fn invalid_faults_and_oversized_prompts_are_rejected() {
+fn oversized_prompts_are_rejected() {
     let config_error = |config: &ReplayConfig, trace: &[TraceRequest]| {
         ReplayCluster::new(config, trace)
             .err()
             .expect("invalid config")
             .to_string()
     };
-
-    let faults = FaultSchedule {
-        kill_owner: Some(Duration::from_secs(1)),
-        ..FaultSchedule::default()
-    };
-    assert!(
-        config_error(
-            &ReplayConfig {
-                gateways: 1,
-                faults,
-                ..small_config()
-            },
-            &chat_trace(1, 1.0)
-        )
-        .contains("two gateways")
-    );
 
     let long = TraceRequest {
         prompt_tokens: 100_000,
@@ -446,28 +381,5 @@ fn router_queue_improves_hit_rate_under_overload() {
         router_queue.ttft.p50 < 0.9 * worker_queue.ttft.p50
             && router_queue.ttft.p99 < 0.9 * worker_queue.ttft.p99,
         "{router_queue:?} {worker_queue:?}"
-    );
-}
-
-#[test]
-fn queued_requests_survive_router_failover() {
-    let trace = overload_trace();
-    let faults = FaultSchedule {
-        kill_owner: Some(Duration::from_secs(2)),
-        ..FaultSchedule::default()
-    };
-    let run = run(
-        &ReplayConfig {
-            faults,
-            ..overload_config()
-        },
-        &trace,
-    );
-    assert_eq!((run.failed, run.completed.len()), (0, trace.len()));
-    assert!(
-        run.num_queued > 50 && run.fallbacks > 50,
-        "{} waited, {} fell back",
-        run.num_queued,
-        run.fallbacks
     );
 }

@@ -10,7 +10,7 @@ use starling_engine::{IncomingBlocks, SequenceId, SequenceRequest, SubmitError};
 use starling_ids::{BlockHash, Incarnation, TokenId, WorkerId};
 use starling_kv::events::KvEvent;
 use starling_kv::index::Tier;
-use starling_kv::offload::{FetchId, TierInventory};
+use starling_kv::offload::FetchId;
 use starling_kv::pool::BlockId;
 use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::load::{EngineLoad, LoadReport, StepMeasurement};
@@ -33,8 +33,6 @@ pub(crate) const WORKER_INCARNATION: Incarnation = Incarnation(1);
 pub(crate) struct StepStart {
     /// The duration of the step, or `None` if there is nothing to compute.
     pub(crate) duration: Option<Duration>,
-    /// Sequences scheduled for the first time.
-    pub(crate) started: Vec<SequenceId>,
     pub(crate) fetches: Vec<Fetch>,
 }
 
@@ -185,16 +183,13 @@ impl ReplayWorker {
             .collect();
 
         let scheduler = &self.scheduler;
-        let is_scheduled = |id: &mut SequenceId| {
-            scheduler
-                .sequence(*id)
-                .is_none_or(|sequence| !sequence.blocks().is_empty())
-        };
-        let started = self.queued.extract_if(.., is_scheduled).collect();
+        self.queued.retain(|id| {
+            let sequence = scheduler.sequence(*id);
+            sequence.is_some_and(|sequence| sequence.blocks().is_empty())
+        });
 
         Some(StepStart {
             duration: (!scheduled.items.is_empty()).then(|| self.execute(&scheduled)),
-            started,
             fetches,
         })
     }
@@ -274,13 +269,6 @@ impl ReplayWorker {
             events.extend(tiers.take_events());
         }
         events
-    }
-
-    /// Lists the cached blocks of all tiers.
-    pub(crate) fn inventory(&self) -> Vec<TierInventory> {
-        let mut inventory = vec![(Tier::Device, self.scheduler.pool().inventory())];
-        inventory.extend(self.tiers.iter().flat_map(WorkerTiers::inventory));
-        inventory
     }
 
     /// Returns the engine load. The engine executes a step as soon as it begins, so its prefill

@@ -12,7 +12,7 @@ use starling_protocol::sampling::{SamplingParams, StopParams};
 use starling_protocol::session::TurnEnding;
 
 use super::events::Command;
-use super::{Event, ReplayCluster, ReplayError, SubscriptionState, WORKER_INCARNATION};
+use super::{Event, ReplayCluster, ReplayError, WORKER_INCARNATION};
 use crate::config::BLOCK_SIZE;
 use crate::trace::RequestKind;
 use crate::worker::{HEARTBEAT_INTERVAL, StepToken};
@@ -106,10 +106,6 @@ impl ReplayCluster<'_> {
         let Some(step) = self.workers[worker].begin_step(self.now) else {
             return;
         };
-        for id in step.started {
-            let stats = &mut self.requests[id.0 as usize].stats;
-            stats.queue_time = self.now.saturating_sub(stats.arrived_at);
-        }
         for fetch in step.fetches {
             if let Some(id) = fetch.sequence {
                 let stats = &mut self.requests[id.0 as usize].stats;
@@ -133,12 +129,10 @@ impl ReplayCluster<'_> {
         self.advance(worker);
     }
 
-    /// Delivers a token to the request's gateway. If fault injection has frozen the gateway, it
-    /// arrives when it resumes.
+    /// Delivers a token to the request's gateway.
     fn deliver(&mut self, token: &StepToken) {
         let request = token.update.id.0 as usize;
-        let gateway = self.requests[request].gateway;
-        let arrived = self.resumes_at(gateway) + self.config.network_latency;
+        let arrived = self.now + self.config.network_latency;
         let state = &mut self.requests[request];
         state.stats.output_tokens += 1;
         if !state.dependents.is_empty() {
@@ -183,8 +177,6 @@ impl ReplayCluster<'_> {
             output_tokens: state.stats.output_tokens,
             ..RequestOutcome::default()
         };
-        let inflight = &mut self.gateways[state.gateway].inflight[state.stats.worker];
-        *inflight = inflight.saturating_sub(1);
         self.record_progress(request, RequestProgress::Completed(outcome));
         self.requests[request].hashes = Arc::default();
         for dependent in self.requests[request].dependents.clone() {
@@ -221,20 +213,13 @@ impl ReplayCluster<'_> {
         report: Option<Box<LoadReport>>,
     ) -> Result<(), ReplayError> {
         let id = &self.workers[worker].id;
-        match &mut self.subscriptions[worker] {
-            SubscriptionState::Unsubscribed => {}
-            SubscriptionState::Syncing(buffered) => buffered.extend(events),
-            SubscriptionState::Synced => {
-                for event in &events {
-                    self.index.apply(id, WORKER_INCARNATION, event)?;
-                }
-            }
+        for event in &events {
+            self.index.apply(id, WORKER_INCARNATION, event)?;
         }
         if let Some(report) = report {
-            for core in self.shards.iter_mut().flatten() {
+            for core in &mut self.shards {
                 core.update_load(id, WORKER_INCARNATION, self.now, &report);
             }
-            self.load_reports[worker] = Some((self.now, *report));
         }
         Ok(())
     }

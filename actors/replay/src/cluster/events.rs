@@ -1,7 +1,7 @@
-//! Simulation events. Requests, workers, routers and gateways are identified by index.
+//! Simulation events. Requests, workers and shards are identified by index.
 
 use starling_kv::events::KvEvent;
-use starling_kv::offload::{FetchId, TierInventory};
+use starling_kv::offload::FetchId;
 use starling_kv::pool::BlockId;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::load::LoadReport;
@@ -9,15 +9,10 @@ use starling_protocol::load::LoadReport;
 #[derive(Debug)]
 pub(super) enum Event {
     Arrive(usize),
-    /// The gateway sends a route request to the router at index `attempt` of its preference order.
-    SendRouteRequest {
+    /// A request reaches the shard that routes it.
+    Route {
         request: usize,
-        attempt: usize,
-    },
-    RouteRequestReceived {
-        request: usize,
-        router: usize,
-        attempt: usize,
+        shard: usize,
     },
     TickQueues {
         shard: usize,
@@ -45,23 +40,6 @@ pub(super) enum Event {
     },
     Prefilled(usize),
     Completed(usize),
-    KillActiveRouter,
-    /// A gateway learns of a router failure.
-    RouterDown {
-        gateway: usize,
-        router: usize,
-    },
-    /// The successor of a failed router starts rebuilding the KV index.
-    StartFailover {
-        router: usize,
-    },
-    SnapshotRequested {
-        worker: usize,
-    },
-    SnapshotReceived {
-        worker: usize,
-        tiers: Vec<TierInventory>,
-    },
 }
 
 /// An operation that a worker applies between steps.

@@ -1,11 +1,10 @@
 //! Simulated cluster state and the event loop that advances its virtual clock.
 //!
-//! A shard is a running `RouterCore`. Either one active router holds the shard for all gateways, or
-//! each gateway has its own.
+//! A shard is a running `RouterCore`. Either one router holds the shard for all gateways, or each
+//! gateway has its own.
 
 mod engine_steps;
 mod events;
-mod failover;
 mod routing;
 mod shard;
 mod transfers;
@@ -18,22 +17,21 @@ use std::time::Duration;
 use events::{Command, Event};
 use starling_engine::simulated::{LAYOUT_DIGEST, SimulatedModel};
 use starling_engine::{LoadError, LoadedModel, ModelOptions};
-use starling_ids::{BlockHash, NameError, NodeId, TokenId, WorkerId};
-use starling_kv::events::KvEvent;
+use starling_ids::{BlockHash, ModelId, NameError, NodeId, TokenId, WorkerId};
 use starling_kv::hash::HashSeed;
 use starling_kv::index::{IndexError, IndexLimits, PrefixIndex};
 use starling_protocol::disagg::{KvSource, WorkerRole};
-use starling_protocol::load::LoadReport;
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard, VersionedModel};
 use starling_protocol::routing::RequestProgress;
 use starling_router::catalog::{Catalog, CatalogModel, CatalogWorker};
 use starling_router::core::RouterCore;
+use starling_router::sharding::rendezvous::rank_routers;
 use thiserror::Error;
 use transfers::Transfers;
 
 use super::trace::{RequestKind, TraceRequest};
 use super::worker::{ReplayWorker, WORKER_INCARNATION};
-use crate::config::{BLOCK_SIZE, FaultSchedule, ReplayConfig};
+use crate::config::{BLOCK_SIZE, ReplayConfig};
 
 /// Worker queue limit, high enough that no request is rejected.
 const MAX_WAITING: u32 = u32::MAX / 2;
@@ -77,9 +75,7 @@ pub struct RequestStats {
     pub ttft: Duration,
     /// End-to-end latency.
     pub e2e: Duration,
-    /// Time until the request first entered a batch.
-    pub queue_time: Duration,
-    /// The part of `queue_time` in which the request's session waited for KV memory.
+    /// Time for which the request's session waited for KV memory.
     pub session_wait: Duration,
     /// Mean inter-token latency; zero for single-token outputs.
     pub itl_mean: Duration,
@@ -131,8 +127,6 @@ pub struct ReplayResult {
     pub completed: Vec<RequestStats>,
     /// Number of requests that never completed or, with a window, that were rejected.
     pub failed: usize,
-    /// Requests for which the gateway picked a worker itself, because no router was available.
-    pub fallbacks: usize,
     /// Number of times a request entered the router queue.
     pub num_queued: usize,
     /// Requests that a prefill worker passed to a decode worker.
@@ -143,8 +137,6 @@ pub struct ReplayResult {
     pub busy_time: Vec<Duration>,
     /// Virtual time from the first arrival to the last token, or the length of the window.
     pub duration: Duration,
-    /// Total wall-clock time spent routing, including index lookups.
-    pub routing_time: Duration,
     /// Virtual time of each completion, in ascending order.
     pub completion_times: Vec<Duration>,
 }
@@ -157,40 +149,14 @@ struct RequestState {
     output: Vec<TokenId>,
     dependents: Vec<usize>,
     pending_dependencies: usize,
-    gateway: usize,
+    /// Network hops between the request's gateway and its router.
+    router_hops: u32,
     shard: Option<usize>,
     /// The peer that supplies KV blocks, until the request reaches its worker.
     source: Option<KvSource>,
     has_first_token: bool,
     done: bool,
     stats: RequestStats,
-}
-
-/// A gateway's view of the live routers and its in-flight request count per worker.
-#[derive(Debug, Clone)]
-struct Gateway {
-    routers: Vec<NodeId>,
-    inflight: Vec<u32>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RouterState {
-    /// Does not route and receives no KV events until it takes over from a failed router.
-    Standby,
-    /// Waiting for the workers' KV snapshots.
-    Rebuilding,
-    /// Routes with the shard at this index.
-    Active(usize),
-    Dead,
-}
-
-/// State of the index's subscription to a worker's KV events.
-#[derive(Debug, Clone)]
-enum SubscriptionState {
-    Synced,
-    /// Buffers events until the snapshot arrives.
-    Syncing(Vec<KvEvent>),
-    Unsubscribed,
 }
 
 /// Simulated gateways, routers and workers that replay one trace.
@@ -202,27 +168,19 @@ pub struct ReplayCluster<'a> {
     queue: BTreeMap<(Duration, u64), Event>,
     next_seq: u64,
     model: VersionedModel,
-    catalog: Arc<Catalog>,
-    gateways: Vec<Gateway>,
-    nodes: Vec<NodeId>,
-    routers: Vec<RouterState>,
-    /// Every shard started so far; `None` once its router is killed.
-    shards: Vec<Option<RouterCore>>,
+    /// The gateway whose node runs the only shard; `None` if each gateway has its own.
+    owner: Option<usize>,
+    shards: Vec<RouterCore>,
     index: PrefixIndex,
-    subscriptions: Vec<SubscriptionState>,
     workers: Vec<ReplayWorker>,
     /// Commands that wait for each worker's running step to end.
     commands: Vec<Vec<Command>>,
     transfers: Transfers,
-    /// Each worker's latest load report and its arrival time.
-    load_reports: Vec<Option<(Duration, LoadReport)>>,
     requests: Vec<RequestState>,
     next_arrival: usize,
     seed: HashSeed,
     context_length: u32,
     result: ReplayResult,
-    /// The gateway to freeze and the interval of the freeze.
-    frozen: Option<(usize, Range<Duration>)>,
     is_queue_timer_armed: bool,
 }
 
@@ -246,19 +204,23 @@ impl<'a> ReplayCluster<'a> {
             limits: engine_limits(config),
         };
 
+        let index = PrefixIndex::new(IndexLimits::default());
         let mut workers = Vec::with_capacity(config.workers);
         for number in 0..config.workers {
             let node = NodeId::new(&format!("w{number}"))?;
             let id = WorkerId { node, index: 0 };
+            index.add_worker(id.clone(), WORKER_INCARNATION)?;
             workers.push(ReplayWorker::new(id, &capabilities, config));
         }
 
-        let nodes: Vec<NodeId> = (0..config.gateways)
-            .map(|index| NodeId::new(&format!("g{index}")))
-            .collect::<Result<_, _>>()?;
-        let gateway = Gateway {
-            routers: nodes.clone(),
-            inflight: vec![0; config.workers],
+        let owner = find_owner(config, &model.card().id)?;
+        let num_shards = if owner.is_some() { 1 } else { config.gateways };
+        let catalog = Arc::new(build_catalog(config, model.card(), &workers));
+        let start_shard = |shard: usize| {
+            let seed = config.seed.wrapping_add(shard as u64);
+            let mut core = RouterCore::new(config.policy.clone(), config.queue.clone(), seed);
+            core.update_catalog(catalog.clone(), Duration::ZERO);
+            core
         };
 
         let mut cluster = Self {
@@ -268,14 +230,9 @@ impl<'a> ReplayCluster<'a> {
             queue: BTreeMap::new(),
             next_seq: 0,
             model: VersionedModel::from_card(model.card()),
-            catalog: Arc::new(build_catalog(config, model.card(), &workers)),
-            gateways: vec![gateway; config.gateways],
-            routers: vec![RouterState::Standby; config.gateways],
-            nodes,
-            shards: Vec::new(),
-            index: PrefixIndex::new(IndexLimits::default()),
-            subscriptions: vec![SubscriptionState::Synced; config.workers],
-            load_reports: vec![None; config.workers],
+            owner,
+            shards: (0..num_shards).map(start_shard).collect(),
+            index,
             commands: workers.iter().map(|_| Vec::new()).collect(),
             transfers: Transfers::new(config),
             workers,
@@ -284,35 +241,15 @@ impl<'a> ReplayCluster<'a> {
             seed: model.card().hash_seed,
             context_length,
             result: ReplayResult::default(),
-            frozen: None,
             is_queue_timer_armed: false,
         };
 
-        cluster.init_routing()?;
         if config.kv.network_bandwidth.is_some() {
             // Routers learn from load reports that a worker can transfer blocks.
             (0..config.workers).for_each(|worker| cluster.send_worker_update(worker));
         }
         cluster.link_dependencies();
-        cluster.schedule_faults();
         Ok(cluster)
-    }
-
-    /// Registers the workers in the index and starts the router shards.
-    fn init_routing(&mut self) -> Result<(), ReplayError> {
-        for worker in &self.workers {
-            self.index
-                .add_worker(worker.id.clone(), WORKER_INCARNATION)?;
-        }
-        if self.config.per_gateway_routing {
-            for _ in 0..self.config.gateways {
-                self.start_shard();
-            }
-        } else {
-            let owner = self.ranked_routers(0).first().copied().unwrap_or_default();
-            self.routers[owner] = RouterState::Active(self.start_shard());
-        }
-        Ok(())
     }
 
     fn link_dependencies(&mut self) {
@@ -414,14 +351,7 @@ impl<'a> ReplayCluster<'a> {
                     self.schedule_next_arrival();
                 }
             }
-            Event::SendRouteRequest { request, attempt } => {
-                self.send_route_request(request, attempt)
-            }
-            Event::RouteRequestReceived {
-                request,
-                router,
-                attempt,
-            } => self.on_route_request(request, router, attempt),
+            Event::Route { request, shard } => self.route(request, shard),
             Event::TickQueues { shard } => self.tick_queues(shard),
             Event::Submit { worker, request } => self.submit(worker, request),
             Event::StepFinished { worker } => self.on_step_finished(worker),
@@ -440,15 +370,23 @@ impl<'a> ReplayCluster<'a> {
                 self.on_completed(request);
                 self.release(request);
             }
-            Event::KillActiveRouter => self.kill_active_router(),
-            Event::RouterDown { gateway, router } => self.on_router_down(gateway, router),
-            Event::StartFailover { router } => self.start_failover(router)?,
-            Event::SnapshotRequested { worker } => self.send_snapshot(worker),
-            Event::SnapshotReceived { worker, tiers } => self.apply_snapshot(worker, &tiers)?,
         }
 
         Ok(())
     }
+}
+
+/// Returns the gateway whose node routes for all, unless each routes for itself.
+fn find_owner(config: &ReplayConfig, model: &ModelId) -> Result<Option<usize>, NameError> {
+    if config.per_gateway_routing {
+        return Ok(None);
+    }
+
+    let nodes: Vec<NodeId> = (0..config.gateways)
+        .map(|index| NodeId::new(&format!("g{index}")))
+        .collect::<Result<_, _>>()?;
+    let ranking = rank_routers(model, 0, nodes.clone());
+    Ok(nodes.iter().position(|node| Some(node) == ranking.first()))
 }
 
 fn engine_limits(config: &ReplayConfig) -> EngineLimits {
@@ -507,9 +445,6 @@ fn validate(config: &ReplayConfig, trace: &[TraceRequest]) -> Result<(), ReplayE
     let invalid = |rule| Err(ReplayError::InvalidConfig(rule));
     if config.workers == 0 || config.gateways == 0 {
         return invalid("at least one worker and one gateway are needed");
-    }
-    if config.gateways == 1 && config.faults != FaultSchedule::default() {
-        return invalid("fault injection requires at least two gateways");
     }
     if config.prefill_workers >= config.workers {
         return invalid("at least one worker must decode; use fewer prefill workers");

@@ -1,37 +1,16 @@
 //! Simulates the request path from the load balancer through a gateway and router to a worker.
-//!
-//! A gateway tries its two highest-ranked routers, then falls back to power of two choices on
-//! reported load.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use starling_balance::PickStrategy;
 use starling_ids::{TokenId, WorkerId};
 use starling_kv::hash::block_hashes;
 use starling_router::core::decision::RoutingDecision;
-use starling_router::sharding::rendezvous::{partition_for, rank_routers};
 
-use super::{Event, ReplayCluster, RequestStats, RouterState};
+use super::{Event, ReplayCluster, RequestStats};
 use crate::config::{BLOCK_SIZE, VOCAB_SIZE};
 use crate::trace::{mix, write_tokens};
 
-const MAX_ROUTE_ATTEMPTS: usize = 2;
-/// Time until the load balancer stops sending requests to a frozen gateway.
-const GATEWAY_EJECTION_DELAY: Duration = Duration::from_secs(2);
-
 impl ReplayCluster<'_> {
-    /// Ranks the routers that `gateway` considers alive by rendezvous hashing.
-    pub(super) fn ranked_routers(&self, gateway: usize) -> Vec<usize> {
-        let partition = partition_for(None, None, 1);
-        let alive = self.gateways[gateway].routers.clone();
-        let index_of = |node| self.nodes.iter().position(|candidate| *candidate == node);
-        rank_routers(&self.model.name, partition, alive)
-            .into_iter()
-            .filter_map(index_of)
-            .collect()
-    }
-
     pub(super) fn on_arrival(&mut self, request: usize) {
         let spec = &self.trace[request];
         let tokens = self.build_prompt(request);
@@ -48,13 +27,13 @@ impl ReplayCluster<'_> {
         };
         state.hashes = block_hashes(self.seed, &tokens, BLOCK_SIZE as usize).into();
         state.tokens = Some(tokens);
-        state.gateway = gateway;
-        let delay = self.resumes_at(gateway) - self.now;
-        let event = Event::SendRouteRequest {
-            request,
-            attempt: 0,
+
+        let (shard, hops) = match self.owner {
+            Some(owner) => (0, u32::from(owner != gateway)),
+            None => (gateway, 0),
         };
-        self.schedule(delay, event);
+        state.router_hops = hops;
+        self.send(hops, Event::Route { request, shard });
     }
 
     /// Concatenates the previous turn's prompt and output with the request's own prompt segments.
@@ -86,61 +65,9 @@ impl ReplayCluster<'_> {
         }
     }
 
-    /// Picks a random gateway, skipping one the load balancer has ejected.
+    /// Picks a random gateway, as a load balancer would.
     fn pick_gateway(&self, request: usize) -> usize {
-        let count = self.gateways.len() as u64;
-        let sampled = (mix(self.config.seed ^ 0xba1a, request as u64) % count) as usize;
-        if let Some((gateway, freeze)) = &self.frozen
-            && *gateway == sampled
-            && (freeze.start + GATEWAY_EJECTION_DELAY..freeze.end).contains(&self.now)
-            && count > 1
-        {
-            let skip = (mix(request as u64, 7) % (count - 1)) as usize;
-            return (sampled + 1 + skip) % count as usize;
-        }
-        sampled
-    }
-
-    /// Returns the end of the gateway's freeze, or the current time if it is not frozen.
-    pub(super) fn resumes_at(&self, gateway: usize) -> Duration {
-        match &self.frozen {
-            Some((frozen, freeze)) if *frozen == gateway && freeze.contains(&self.now) => {
-                freeze.end
-            }
-            _ => self.now,
-        }
-    }
-
-    pub(super) fn send_route_request(&mut self, request: usize, attempt: usize) {
-        let gateway = self.requests[request].gateway;
-        if self.config.per_gateway_routing {
-            self.route(request, gateway);
-            return;
-        }
-        match self.ranked_routers(gateway).get(attempt) {
-            Some(&router) if attempt < MAX_ROUTE_ATTEMPTS => {
-                let event = Event::RouteRequestReceived {
-                    request,
-                    router,
-                    attempt,
-                };
-                self.send(u32::from(router != gateway), event);
-            }
-            _ => self.route_fallback(request),
-        }
-    }
-
-    pub(super) fn on_route_request(&mut self, request: usize, router: usize, attempt: usize) {
-        match self.routers[router] {
-            RouterState::Active(shard) => self.route(request, shard),
-            // Requests to these routers fail immediately, so the gateway tries the next one without
-            // waiting for a timeout.
-            RouterState::Dead | RouterState::Standby | RouterState::Rebuilding => {
-                let hops = u32::from(router != self.requests[request].gateway);
-                let attempt = attempt + 1;
-                self.send(hops, Event::SendRouteRequest { request, attempt });
-            }
-        }
+        (mix(self.config.seed ^ 0xba1a, request as u64) % self.config.gateways as u64) as usize
     }
 
     pub(super) fn worker_index(&self, id: &WorkerId) -> usize {
@@ -148,32 +75,15 @@ impl ReplayCluster<'_> {
         index.unwrap_or_default()
     }
 
+    /// Sends a request to its worker, once the decision has returned to the gateway.
     pub(super) fn on_routed(&mut self, request: usize, decision: &RoutingDecision) {
         let worker = self.worker_index(&decision.worker);
         let state = &mut self.requests[request];
         state.source.clone_from(&decision.source);
         state.stats.worker = worker;
         state.stats.predicted_cached_tokens = decision.hit_blocks * BLOCK_SIZE;
-    }
 
-    fn route_fallback(&mut self, request: usize) {
-        self.result.fallbacks += 1;
-        let inflight = &self.gateways[self.requests[request].gateway].inflight;
-        let load = |worker: usize| match &self.load_reports[worker] {
-            Some((_, report)) => inflight[worker].max(report.load.running + report.load.waiting),
-            None => inflight[worker],
-        };
-        let random = mix(self.config.seed ^ 0xfa11, request as u64);
-        if let Some(worker) = PickStrategy::PowerOfTwoChoices(random).pick(inflight.len(), load) {
-            self.requests[request].stats.worker = worker;
-            self.send_to_worker(request, 1);
-        }
-    }
-
-    pub(super) fn send_to_worker(&mut self, request: usize, hops: u32) {
-        let state = &self.requests[request];
-        let worker = state.stats.worker;
-        self.gateways[state.gateway].inflight[worker] += 1;
+        let hops = state.router_hops + 1;
         self.send(hops, Event::Submit { worker, request });
     }
 }

@@ -162,7 +162,7 @@ fn remote_prefill_delays_the_second_token_by_the_transfer() {
 }
 
 #[test]
-fn router_failover_loses_no_request_or_block() {
+fn overload_loses_no_request_or_block() {
     let trace = scale_arrivals(&overload_trace(), 4.0);
     for prefill_workers in [0, 1] {
         let config = ReplayConfig {
@@ -175,10 +175,6 @@ fn router_failover_loses_no_request_or_block() {
                 disk_bytes: 4 * DOCUMENT_BYTES,
                 disk_bandwidth: 20e9,
                 ..with_network(10e9)
-            },
-            faults: FaultSchedule {
-                kill_owner: Some(Duration::from_secs(2)),
-                ..FaultSchedule::default()
             },
             ..overload_config()
         };
