@@ -71,7 +71,6 @@ impl Settings {
                 kv_percent: self.queue_kv_percent,
                 ..defaults.thresholds
             },
-            ..defaults
         }
     }
 

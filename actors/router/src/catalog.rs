@@ -330,8 +330,8 @@ impl Catalog {
         self.on_demand.contains(name) && !self.serves(name)
     }
 
-    /// Returns the nodes that may lead a model's planner: healthy routers or, if there are none,
-    /// those suspected to have failed.
+    /// Returns the nodes that may lead a planner or own a quota: healthy routers or, if there are
+    /// none, those suspected to have failed.
     pub fn live_routers(&self) -> &[NodeId] {
         if self.routers.is_empty() {
             &self.suspect_routers

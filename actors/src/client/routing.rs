@@ -391,7 +391,7 @@ fn route_locally(
         .iter()
         .map(|worker| (&worker.id, worker.incarnation));
     let statuses = match &client.index {
-        Some(index) => index.worker_statuses(incarnations, &[]),
+        Some(index) => index.worker_statuses(incarnations),
         None => vec![None; workers.len()],
     };
     let loads: Vec<u32> = workers

@@ -28,11 +28,9 @@ pub(super) const STALL_THRESHOLD_MS: u64 = 10_000;
 /// How long a newly discovered worker counts as healthy before its first event.
 const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// A worker's prefix overlap, load and health at the time of a query.
+/// A worker's load and health at the time of a query.
 #[derive(Debug, Clone, PartialEq)]
 pub struct IndexedWorker {
-    /// Prefix blocks of the prompt cached on the worker.
-    pub hit_blocks: u32,
     /// The latest load report and its arrival time on [`IndexHandle::now`]'s clock.
     pub report: Option<(Duration, LoadReport)>,
     /// Whether the worker is responsive and neither stalled nor draining. Newly discovered workers
@@ -103,30 +101,18 @@ impl IndexHandle {
         self.created_at.elapsed()
     }
 
-    /// Returns each worker's status for a prompt, in input order, using one index lookup. Untracked
-    /// workers yield `None`.
+    /// Returns each worker's status, in input order. Untracked workers yield `None`.
     pub fn worker_statuses<'a>(
         &self,
         workers: impl IntoIterator<Item = (&'a WorkerId, Incarnation)>,
-        hashes: &[BlockHash],
     ) -> Vec<Option<IndexedWorker>> {
         let now = self.now();
-        let mut depths: HashMap<(WorkerId, Incarnation), usize> = HashMap::new();
-        for prefix_match in self.index.matches(hashes, usize::MAX) {
-            let deepest = depths
-                .entry((prefix_match.worker, prefix_match.incarnation))
-                .or_default();
-            *deepest = prefix_match.depth.max(*deepest);
-        }
-
         let statuses = self.statuses.borrow();
         let status = |(worker, incarnation): (&WorkerId, Incarnation)| {
             let status = statuses
                 .get(worker)
                 .filter(|status| status.incarnation == incarnation)?;
-            let depth = *depths.get(&(worker.clone(), incarnation)).unwrap_or(&0);
             Some(IndexedWorker {
-                hit_blocks: u32::try_from(depth).unwrap_or(u32::MAX),
                 report: status.report.clone(),
                 is_healthy: status.is_healthy(now),
             })

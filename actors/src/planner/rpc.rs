@@ -109,7 +109,7 @@ pub(super) async fn build_snapshot(
     let incarnations = workers
         .iter()
         .map(|worker| (&worker.id, worker.incarnation));
-    let statuses = shared.shard.index.worker_statuses(incarnations, &[]);
+    let statuses = shared.shard.index.worker_statuses(incarnations);
     let snapshot = shared.catalog_cache.mesh().snapshot();
     let worker = |(worker, status): (&CatalogWorker, _)| {
         let removable =

@@ -334,12 +334,7 @@ impl RateLimiter {
 
     async fn request_lease(&self, request: &LeaseRequest) -> Option<QuotaLease> {
         let catalog = self.catalog_cache.catalog();
-        let live = if catalog.routers.is_empty() {
-            &catalog.suspect_routers
-        } else {
-            &catalog.routers
-        };
-        let owners = rank_owners(&request.tenant, live.clone());
+        let owners = rank_owners(&request.tenant, catalog.live_routers().to_vec());
         let owner = owners.first()?;
         let client = self.lease_client.clone().on_node(owner);
         let lease = client.unary(request).await;

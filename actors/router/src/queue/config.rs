@@ -7,7 +7,7 @@ use crate::workers::saturation_thresholds::AdmissionThresholds;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum QueueOrder {
     /// Earliest deadline first, favoring cached prompts so that they run before eviction. The sort
-    /// key is `deadline + min(prefill_penalty * prefill_time, reorder_window, max_wait / 4)`.
+    /// key is `deadline + min(10 * prefill_time, reorder_window, max_wait / 4)`.
     #[default]
     Cached,
     /// Earliest deadline first.
@@ -29,13 +29,8 @@ pub struct QueueConfig {
     /// The wait target: the time in milliseconds after which a held agent takes the place of a
     /// resident. `None` derives it from the workers' speed and cache size.
     pub max_session_wait_ms: Option<u64>,
-    /// Queue time in milliseconds after which a request may overtake higher priorities.
-    pub aging_threshold_ms: u64,
     /// The order of requests within a tenant.
     pub order: QueueOrder,
-    /// For [`QueueOrder::Cached`]: milliseconds added to the sort key per millisecond of remaining
-    /// prefill.
-    pub prefill_penalty: u32,
     /// For [`QueueOrder::Cached`]: a request never overtakes one of the same tenant and priority whose
     /// deadline is earlier by more than this.
     pub reorder_window_ms: u64,
@@ -52,9 +47,7 @@ impl Default for QueueConfig {
             tenant_capacity: 512,
             max_wait_ms: 300_000,
             max_session_wait_ms: None,
-            aging_threshold_ms: 5_000,
             order: QueueOrder::Cached,
-            prefill_penalty: 10,
             reorder_window_ms: 10_000,
             thresholds: AdmissionThresholds::default(),
             mechanisms: MechanismModes::default(),

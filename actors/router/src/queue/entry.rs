@@ -8,6 +8,9 @@ use starling_ids::BlockHash;
 use super::budget::WaitBudget;
 use super::config::{QueueConfig, QueueOrder};
 
+/// For [`QueueOrder::Cached`]: the multiple of its remaining prefill time by which a request moves back.
+const PREFILL_PENALTY: u32 = 10;
+
 /// What an entry waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Lane {
@@ -86,7 +89,7 @@ impl<T> Entry<T> {
                 let time_left = deadline.saturating_sub(self.enqueued_at);
                 let max_penalty = time_left.min(Duration::from_millis(config.max_wait_ms)) / 4;
                 let window = Duration::from_millis(config.reorder_window_ms);
-                let penalty = self.work.prefill.saturating_mul(config.prefill_penalty);
+                let penalty = self.work.prefill.saturating_mul(PREFILL_PENALTY);
                 deadline.saturating_add(penalty.min(window).min(max_penalty))
             }
         }

@@ -6,13 +6,10 @@
 //! stall it for KV blocks; only a longer cached prefix justifies such a stall. Both checks use the
 //! worker's last load report plus the routed requests that it does not include yet.
 
-use serde::{Deserialize, Serialize};
-
 use super::table::{WorkerSlot, WorkerTable};
 
 /// Per-worker load limits above which requests queue at the router.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields, default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AdmissionThresholds {
     /// Sequences allowed to wait on the worker beyond a full batch, as a percentage of
     /// `max_num_seqs`; at least one. They let the engine refill its batch without waiting for the

@@ -39,8 +39,6 @@ pub enum WorkerHealth {
     /// The worker is unresponsive, disconnected or on a node suspected to have failed. It is
     /// selected only as a last resort.
     Suspect,
-    /// The worker accepts no new requests.
-    Draining,
 }
 
 /// The engine limits and role that a worker advertises.

@@ -59,21 +59,19 @@ fn removed(seq: u64, hash: u128) -> EventBatch {
     }
 }
 
-fn status(
-    writer: &IndexWriter,
-    incarnation: Incarnation,
-    chain: &[BlockHash],
-) -> Option<IndexedWorker> {
+fn status(writer: &IndexWriter, incarnation: Incarnation) -> Option<IndexedWorker> {
     writer
         .handle
-        .worker_statuses([(&worker(), incarnation)], chain)
+        .worker_statuses([(&worker(), incarnation)])
         .pop()
         .flatten()
 }
 
 fn hits(writer: &IndexWriter, chain: &[u128]) -> Option<u32> {
     let chain: Vec<_> = chain.iter().map(|hash| BlockHash(*hash)).collect();
-    status(writer, INCARNATION, &chain).map(|status| status.hit_blocks)
+    let matches = writer.handle.index.matches(&chain, usize::MAX);
+    let depth = matches.iter().map(|found| found.depth as u32).max();
+    status(writer, INCARNATION).map(|_| depth.unwrap_or(0))
 }
 
 fn connected_writer() -> (IndexWriter, SubscriptionToken) {
@@ -202,11 +200,8 @@ fn snapshot_applies_only_after_last_part() {
 #[test]
 fn disconnected_draining_or_stalled_worker_is_unhealthy() {
     let (mut writer, token) = connected_writer();
-    let is_healthy = |writer: &IndexWriter| {
-        status(writer, INCARNATION, &[])
-            .expect("tracked")
-            .is_healthy
-    };
+    let is_healthy =
+        |writer: &IndexWriter| status(writer, INCARNATION).expect("tracked").is_healthy;
     assert!(
         is_healthy(&writer),
         "a new worker is healthy before its first event"
@@ -271,7 +266,7 @@ fn worker_becomes_unhealthy_after_event_timeout() {
 #[test]
 fn other_incarnation_has_no_status() {
     let (writer, _) = connected_writer();
-    assert_eq!(status(&writer, Incarnation(2), &[]), None);
+    assert_eq!(status(&writer, Incarnation(2)), None);
 }
 
 #[test]

@@ -23,6 +23,13 @@ use super::observation::{DrainState, Observation, WorkerObservation};
 use super::replica_estimate;
 use super::replica_estimate::{ReplicaEstimate, RequestProfile};
 
+/// Intervals for which demand must stay high before a scale-up.
+const SCALE_UP_INTERVALS: usize = 2;
+/// Intervals for which demand must stay low before a scale-down. This is the longer window.
+const SCALE_DOWN_INTERVALS: usize = 12;
+/// Maximum replicas added per decision.
+const MAX_SCALE_UP_STEP: u32 = 8;
+
 /// Load ratio (demand divided by capacity) above which capacity is added.
 const SCALE_UP_THRESHOLD: f64 = 1.05;
 /// Maximum projected load ratio after a scale-down. It can be close to 1, because the demand is the
@@ -152,9 +159,7 @@ impl Autoscaler {
                 demand: estimate.demand,
                 steady_demand: estimate.steady_demand,
             });
-            let config = &self.config;
-            let max_samples = config.scale_down_intervals.max(config.scale_up_intervals);
-            while self.history.len() > max_samples.max(1) {
+            while self.history.len() > SCALE_DOWN_INTERVALS {
                 self.history.pop_front();
             }
         }
@@ -343,7 +348,7 @@ impl Autoscaler {
             return ScalingDecision::hold(format!("cooldown active: {secs} s remaining"));
         }
 
-        if self.history.len() < self.config.scale_up_intervals {
+        if self.history.len() < SCALE_UP_INTERVALS {
             return ScalingDecision::hold(
                 "waiting for metrics to fill the scale-up stabilization window",
             );
@@ -360,7 +365,7 @@ impl Autoscaler {
 
         let missing_role = self.role_under_minimum(replicas);
         let min_demand = self.stabilized_demand(
-            self.config.scale_up_intervals,
+            SCALE_UP_INTERVALS,
             |sample| sample.demand,
             PhaseReplicas::min,
         );
@@ -498,10 +503,7 @@ impl Autoscaler {
         min_demand: PhaseReplicas,
         headroom: u32,
     ) -> ReplicaCounts {
-        let step = replicas
-            .total()
-            .clamp(1, self.config.max_scale_up_step.max(1))
-            .min(headroom);
+        let step = replicas.total().clamp(1, MAX_SCALE_UP_STEP).min(headroom);
         if let Some(role) = missing_role {
             return replicas.with_added(role);
         }
@@ -540,7 +542,7 @@ impl Autoscaler {
             return None;
         }
 
-        let window = self.config.scale_up_intervals;
+        let window = SCALE_UP_INTERVALS;
         let steady = |sample: &DemandSample| sample.steady_demand;
         let min_demand = self.stabilized_demand(window, steady, PhaseReplicas::min);
         let max_demand = self.stabilized_demand(window, steady, PhaseReplicas::max);
@@ -595,7 +597,7 @@ impl Autoscaler {
     /// Removes one replica if the rest cover peak demand over the stabilization window.
     fn scale_down(&self, observation: &Observation, replicas: ReplicaCounts) -> ScalingDecision {
         let max_demand = self.stabilized_demand(
-            self.config.scale_down_intervals,
+            SCALE_DOWN_INTERVALS,
             |sample| sample.demand,
             PhaseReplicas::max,
         );
@@ -633,11 +635,11 @@ impl Autoscaler {
             ));
         }
 
-        if self.history.len() < self.config.scale_down_intervals {
+        if self.history.len() < SCALE_DOWN_INTERVALS {
             return ScalingDecision::hold(format!(
                 "scale-down to {after} pending: stabilization window {} s of {} s",
                 self.config.interval.as_secs() * self.history.len() as u64,
-                self.config.interval.as_secs() * self.config.scale_down_intervals as u64,
+                self.config.interval.as_secs() * SCALE_DOWN_INTERVALS as u64,
             ));
         }
 

@@ -1,4 +1,4 @@
-//! Autoscaler configuration: latency targets, replica limits and stabilization windows.
+//! Autoscaler configuration: latency targets and replica limits.
 
 use std::time::Duration;
 
@@ -7,6 +7,11 @@ use starling_protocol::disagg::WorkerRole;
 
 use super::capacity::ReplicaCounts;
 use super::load_predictor::PredictorKind;
+
+/// Intervals without action after a replica change.
+const COOLDOWN_INTERVALS: u32 = 3;
+/// Intervals after which a pending action is abandoned.
+pub(super) const ACTION_TIMEOUT_INTERVALS: u32 = 30;
 
 /// Whether the planner runs and applies its decisions.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::Display)]
@@ -45,18 +50,6 @@ pub struct AutoscalerConfig {
     pub interval: Duration,
     /// Request rate forecasting method.
     pub predictor: PredictorKind,
-    /// Target worker utilization, 0 to 1. The remainder is headroom for bursts.
-    pub target_utilization: f64,
-    /// Intervals for which demand must stay high before a scale-up.
-    pub scale_up_intervals: usize,
-    /// Intervals for which demand must stay low before a scale-down.
-    pub scale_down_intervals: usize,
-    /// Intervals without action after a replica change.
-    pub cooldown_intervals: u32,
-    /// Intervals after which a pending action is abandoned.
-    pub action_timeout_intervals: u32,
-    /// Maximum replicas added per decision.
-    pub max_scale_up_step: u32,
 }
 
 impl Default for AutoscalerConfig {
@@ -72,12 +65,6 @@ impl Default for AutoscalerConfig {
             max_replicas: 8,
             interval: Duration::from_secs(10),
             predictor: PredictorKind::default(),
-            target_utilization: 0.8,
-            scale_up_intervals: 2,
-            scale_down_intervals: 12,
-            cooldown_intervals: 3,
-            action_timeout_intervals: 30,
-            max_scale_up_step: 8,
         }
     }
 }
@@ -85,11 +72,11 @@ impl Default for AutoscalerConfig {
 impl AutoscalerConfig {
     /// Returns the cooldown period after a replica change.
     pub fn cooldown(&self) -> Duration {
-        self.interval * self.cooldown_intervals
+        self.interval * COOLDOWN_INTERVALS
     }
 
     /// Returns the time after which a pending action is abandoned.
     pub fn action_timeout(&self) -> Duration {
-        self.interval * self.action_timeout_intervals
+        self.interval * ACTION_TIMEOUT_INTERVALS
     }
 }

@@ -12,6 +12,8 @@ use super::capacity::{PhaseReplicas, ReplicaCounts};
 use super::config::AutoscalerConfig;
 use super::observation::{Observation, WorkerObservation};
 
+/// Target worker utilization. The remainder is headroom for bursts.
+const TARGET_UTILIZATION: f64 = 0.8;
 /// Intervals within which a backlog should clear.
 const BACKLOG_DRAIN_INTERVALS: f64 = 6.0;
 /// A backlog raises demand by at most this factor or one replica, whichever is larger.
@@ -136,7 +138,7 @@ pub fn estimate_replicas(
             decode: generated as f64
                 / seconds
                 / decode_model.tokens_per_second
-                / decode_model.target_utilization,
+                / TARGET_UTILIZATION,
         });
     }
 
@@ -254,7 +256,7 @@ impl PrefillModel {
         Self {
             work_ms,
             unloaded_ttft_ms,
-            max_utilization: max_utilization.clamp(0.3, config.target_utilization),
+            max_utilization: max_utilization.clamp(0.3, TARGET_UTILIZATION),
         }
     }
 
@@ -271,7 +273,6 @@ struct DecodeModel {
     running: f64,
     kv_utilization: f64,
     num_workers: f64,
-    target_utilization: f64,
 }
 
 impl DecodeModel {
@@ -318,7 +319,6 @@ impl DecodeModel {
                 0.0
             },
             num_workers,
-            target_utilization: config.target_utilization,
         }
     }
 
@@ -326,7 +326,7 @@ impl DecodeModel {
     /// known, estimates them from the running sequences instead.
     fn replicas_for_rate(&self, rate: f64, profile: &RequestProfile) -> f64 {
         if profile.output_tokens.mean > 0.0 {
-            rate * profile.output_tokens.mean / self.tokens_per_second / self.target_utilization
+            rate * profile.output_tokens.mean / self.tokens_per_second / TARGET_UTILIZATION
         } else {
             self.replicas_for_running()
         }
@@ -338,7 +338,7 @@ impl DecodeModel {
         } else {
             0.0
         };
-        (self.running / self.batch_size / self.target_utilization).max(by_kv)
+        (self.running / self.batch_size / TARGET_UTILIZATION).max(by_kv)
     }
 }
 

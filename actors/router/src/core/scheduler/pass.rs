@@ -21,8 +21,9 @@ use crate::workers::saturation_thresholds::QueueReason;
 pub const QUEUE_TICK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// One in this many dispatches goes to the oldest request, whatever its priority, if that has waited
-/// for the aging threshold.
+/// for [`AGING_THRESHOLD`].
 pub(super) const AGING_INTERVAL: u64 = 8;
+const AGING_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// Before a dispatch, this many requests are rescored at the head of the flow, and as many elsewhere.
 pub(super) const RESCORE_WINDOW: usize = 12;
@@ -178,12 +179,11 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
             return None;
         }
 
-        let threshold = Duration::from_millis(self.queue.config().aging_threshold_ms);
         let waiting =
             [Lane::Capacity, Lane::Session].map(|lane| self.queue.lane(lane).take(LOOKAHEAD));
         let overdue = waiting.into_iter().flatten().filter_map(|id| {
             let entry = self.queue.get(id)?;
-            let is_overdue = self.cx.now >= entry.ready_at().saturating_add(threshold);
+            let is_overdue = self.cx.now >= entry.ready_at().saturating_add(AGING_THRESHOLD);
             let is_untried = !self.is_blocked(&entry.flow) && !self.cursor.has_skipped(id);
             (is_overdue && is_untried && self.is_promising(id)).then_some((entry.ready_at(), id))
         });

@@ -394,7 +394,7 @@ fn busy_and_manually_drained_workers_are_not_removed() {
 fn acknowledged_removal_is_repeated_while_the_worker_runs() {
     let mut cluster = cluster_with_drained_worker();
     let draining = cluster.simulate_interval(IDLE).draining;
-    for _ in 0..=cluster.config.action_timeout_intervals {
+    for _ in 0..=crate::planner::policy::config::ACTION_TIMEOUT_INTERVALS {
         let mut observation = cluster.simulate_interval(IDLE);
         observation.draining.clone_from(&draining);
         cluster.evaluate(&observation);
