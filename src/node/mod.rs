@@ -762,7 +762,7 @@ async fn start_http(
     let serve_api = config.roles.gateway;
     let client = actors.client().clone();
     let backend = Arc::new(ClusterBackend {
-        activator: Arc::new(client.model_activator()),
+        activator: client.model_activator(),
         client,
         mesh: starling_cluster::mesh::Mesh::clone(mesh),
         readiness,

@@ -20,7 +20,7 @@ mod routing;
 mod state;
 #[cfg(test)]
 mod test_harness;
-mod tokenizer_cache;
+mod tokenizer;
 mod weights_pin;
 
 use std::collections::BTreeMap;
@@ -36,7 +36,6 @@ use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
 use starling_router::catalog::Catalog;
 use state::ClientState;
-use tokenizer_cache::TokenizerCache;
 use tokio::time::Instant;
 
 use crate::catalog::cache::{CatalogCache, MODEL_WAIT_TIMEOUT};
@@ -47,7 +46,6 @@ use crate::rate_limit::limiter::RateLimiter;
 #[derive(Debug, Clone)]
 pub struct ClusterClient {
     inner: Arc<ClientState>,
-    tokenizers: Arc<TokenizerCache>,
     rate_limiter: Arc<RateLimiter>,
 }
 
@@ -56,7 +54,6 @@ impl ClusterClient {
     /// responds.
     pub fn new(catalog_cache: Arc<CatalogCache>, index: Option<Arc<IndexHandle>>) -> Self {
         Self {
-            tokenizers: Arc::default(),
             rate_limiter: RateLimiter::new(catalog_cache.clone()),
             inner: ClientState::new(catalog_cache, index),
         }
@@ -136,9 +133,9 @@ impl ClusterClient {
             .await;
     }
 
-    /// Creates an activator for models that are scaled to zero.
-    pub fn model_activator(&self) -> ModelActivator {
-        ModelActivator::new(self.inner.catalog_cache.clone())
+    /// Returns the activator for models that are scaled to zero.
+    pub fn model_activator(&self) -> Arc<ModelActivator> {
+        self.inner.activator.clone()
     }
 
     /// Returns whether at least one model is routable, paused or started on demand.
@@ -147,13 +144,13 @@ impl ClusterClient {
         !catalog.models.is_empty() || !catalog.paused.is_empty() || !catalog.on_demand.is_empty()
     }
 
-    /// Fetches a model's tokenizer and chat template. Results are cached by digest, and concurrent
-    /// calls share one fetch.
+    /// Fetches a model's tokenizer and chat template. The node's blob store keeps the bytes, and
+    /// concurrent calls share one download.
     pub async fn tokenizer_bundle(
         &self,
         card: &ModelCard,
     ) -> Result<Arc<TokenizerBundle>, GenerateError> {
-        self.tokenizers.get(&self.inner.catalog_cache, card).await
+        tokenizer::fetch_bundle(&self.inner.catalog_cache, card).await
     }
 
     /// Routes a request and returns its output stream once a worker accepts it. Dropping the future

@@ -17,7 +17,7 @@ pub(super) struct ClientState {
     pub(super) index: Option<Arc<IndexHandle>>,
     pub(super) in_flight: InFlightCounts<(WorkerId, Incarnation)>,
     pub(super) failures: FailureTracker,
-    pub(super) activator: ModelActivator,
+    pub(super) activator: Arc<ModelActivator>,
 }
 
 impl ClientState {
@@ -26,7 +26,7 @@ impl ClientState {
         index: Option<Arc<IndexHandle>>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            activator: ModelActivator::new(catalog_cache.clone()),
+            activator: Arc::new(ModelActivator::new(catalog_cache.clone())),
             catalog_cache,
             index,
             in_flight: InFlightCounts::default(),

@@ -396,9 +396,7 @@ async fn streams_and_new_requests_outlast_a_pause_of_the_only_worker() {
         eventually("the request waits", || call.origin.take_pause()).await;
         let client = fixture.gateway.node.client();
         assert!(client.is_ready() && client.models().len() == 1);
-        let held = Arc::new(client.model_activator())
-            .activate(call.spec.model)
-            .await;
+        let held = client.model_activator().activate(call.spec.model).await;
 
         fixture.model.edit(0, resume);
         with_timeout("the end of the gateway's wait", held.unwrap()).await;
