@@ -21,7 +21,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use policy::{
     Autoscaler, AutoscalerConfig, DeltaTracker, DrainState, Evaluation, Observation, PlannerMode,
     ReplicaCounts, ScalingAction,
@@ -36,6 +35,7 @@ use starling_protocol::disagg::WorkerRole;
 use starling_router::catalog::Catalog;
 use starling_router::sharding::rendezvous;
 use status::{ModelScalingStatus, PlannerStatus};
+use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 use crate::catalog::cache::CatalogCache;
@@ -88,10 +88,11 @@ pub(crate) struct PlannerShared {
     shard: Arc<ShardHandle>,
     options: PlannerOptions,
     started_at: Instant,
-    status: Mutex<PlannerStatus>,
-    /// Models for which a gateway has held a request since their last evaluation. A subset of
-    /// [`PlannerOptions::models`].
-    held_requests: Mutex<BTreeSet<ModelId>>,
+    /// A copy of the actor's status, because its mailbox does not move while it waits for an RPC.
+    status: watch::Sender<PlannerStatus>,
+    /// For each of [`PlannerOptions::models`], whether a gateway has held a request since the last
+    /// evaluation.
+    held_requests: BTreeMap<ModelId, AtomicBool>,
 }
 
 impl PlannerShared {
@@ -101,13 +102,15 @@ impl PlannerShared {
         shard: &Arc<ShardHandle>,
         options: PlannerOptions,
     ) -> Arc<Self> {
+        let no_request = |model: &ModelId| (model.clone(), AtomicBool::new(false));
+        let held_requests = options.models.iter().map(no_request).collect();
         let shared = Arc::new(Self {
             catalog_cache: catalog_cache.clone(),
             shard: shard.clone(),
             options,
             started_at: Instant::now(),
-            status: Mutex::default(),
-            held_requests: Mutex::default(),
+            status: watch::Sender::default(),
+            held_requests,
         });
         rpc::serve(&shared);
         shared
@@ -131,13 +134,14 @@ impl PlannerShared {
     }
 
     fn record_held_request(&self, model: ModelId) {
-        if self.options.models.contains(&model) {
-            self.held_requests.lock().insert(model);
+        if let Some(is_held) = self.held_requests.get(&model) {
+            is_held.store(true, Ordering::Relaxed);
         }
     }
 
     fn take_held_requests(&self, model: &ModelId) -> bool {
-        self.held_requests.lock().remove(model)
+        let is_held = self.held_requests.get(model);
+        is_held.is_some_and(|is_held| is_held.swap(false, Ordering::Relaxed))
     }
 
     pub(crate) fn is_enabled(&self) -> bool {
@@ -147,7 +151,7 @@ impl PlannerShared {
     /// Returns the status of each model this node leads.
     pub(crate) fn model_statuses(&self) -> Vec<ModelScalingStatus> {
         self.status
-            .lock()
+            .borrow()
             .model_statuses(self.catalog_cache.mesh().node(), self.started_at.elapsed())
     }
 }
@@ -165,6 +169,7 @@ pub(crate) struct Planner;
 pub(crate) struct PlannerState {
     shared: Arc<PlannerShared>,
     models: BTreeMap<ModelId, ModelState>,
+    status: PlannerStatus,
     /// Set while a tick is queued or running, so ticks never accumulate in the mailbox.
     tick_pending: Arc<AtomicBool>,
     /// Requests waiting for the scaler, at most one per model.
@@ -192,7 +197,7 @@ impl Actor for Planner {
         myself: ActorRef<PlannerMsg>,
         shared: Arc<PlannerShared>,
     ) -> Result<PlannerState, ActorProcessingErr> {
-        *shared.status.lock() = PlannerStatus::default();
+        shared.status.send_replace(PlannerStatus::default());
         // Three tasks: the ticker, the running scale request, and the previous one as it exits.
         let tasks = TaskOwner::new(3, &myself);
         let tick_pending = Arc::<AtomicBool>::default();
@@ -203,6 +208,7 @@ impl Actor for Planner {
         Ok(PlannerState {
             shared,
             models: BTreeMap::new(),
+            status: PlannerStatus::default(),
             tick_pending,
             scale_requests: VecDeque::new(),
             is_scaling: false,
@@ -227,6 +233,7 @@ impl Actor for Planner {
             }
         }
         state.start_next_scale_request(&myself);
+        state.shared.status.send_replace(state.status.clone());
         Ok(())
     }
 }
@@ -312,12 +319,11 @@ impl PlannerState {
             .cloned()
             .collect();
 
-        let mut status = self.shared.status.lock();
         self.models.retain(|model, _| {
             let is_owned = owned.contains(model);
             if !is_owned {
                 tracing::info!(%model, "released planner leadership");
-                status.remove_model(model);
+                self.status.remove_model(model);
                 publish_metrics(model, ReplicaCounts::default(), 0.0);
             }
             is_owned
@@ -331,7 +337,7 @@ impl PlannerState {
             let abilities = (config.can_scale, config.initial_replicas);
             if self.models.get(&model).map(|state| state.abilities) != Some(abilities) {
                 tracing::info!(%model, mode = %self.shared.options.config.mode, "acquired planner leadership");
-                status.add_model(&model, config, now);
+                self.status.add_model(&model, config, now);
                 let state = ModelState {
                     autoscaler: Autoscaler::new(config, now),
                     tracker: DeltaTracker::default(),
@@ -346,13 +352,11 @@ impl PlannerState {
     }
 
     /// Updates the status, and logs and counts the decision if it is new.
-    fn record_decision(&self, model: &ModelId, evaluation: &Evaluation, should_apply: bool) {
-        let is_new = self.shared.status.lock().record_evaluation(
-            model,
-            evaluation,
-            should_apply,
-            self.now(),
-        );
+    fn record_decision(&mut self, model: &ModelId, evaluation: &Evaluation, should_apply: bool) {
+        let now = self.now();
+        let is_new = self
+            .status
+            .record_evaluation(model, evaluation, should_apply, now);
         if is_new {
             let outcome = if should_apply { "started" } else { "advised" };
             let action: &'static str = (&evaluation.decision.action).into();
@@ -387,7 +391,7 @@ impl PlannerState {
                 self.scale_requests.push_back(ScaleRequest {
                     model: model.clone(),
                     leader: mesh.node().clone(),
-                    sequence: self.shared.status.lock().next_request_id(),
+                    sequence: self.status.next_request_id(),
                     reason: evaluation.decision.reason.clone(),
                     desired: *desired,
                     workers: observation.workers.clone(),
@@ -413,7 +417,7 @@ impl PlannerState {
                 model_state.autoscaler.on_action_failed(now);
             }
         }
-        self.shared.status.lock().record_result(model, result);
+        self.status.record_result(model, result);
     }
 
     /// Passes the next request to the scaler unless it is still applying one.

@@ -58,7 +58,7 @@ pub struct ScalingEvent {
     pub outcome: String,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct HistoryEntry {
     at: Duration,
     action: ScalingAction,
@@ -66,7 +66,7 @@ struct HistoryEntry {
     outcome: String,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 struct ModelEntry {
     config: AutoscalerConfig,
     leader_since: Duration,
@@ -75,7 +75,7 @@ struct ModelEntry {
     history: VecDeque<HistoryEntry>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct PlannerStatus {
     entries: BTreeMap<ModelId, ModelEntry>,
     last_request_id: u64,

@@ -1,6 +1,5 @@
 //! Serves the launcher's endpoint, and owns the tasks of its workers.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -31,8 +30,6 @@ struct Workers {
     mesh: Mesh,
     parent: ParentNode,
     slots: Mutex<Slots>,
-    /// By slot. Closed once the slot's process has exited.
-    stop_signals: Mutex<HashMap<usize, watch::Sender<bool>>>,
     tasks: TaskSpawner,
 }
 
@@ -60,7 +57,6 @@ impl Launcher {
             mesh: mesh.clone(),
             parent,
             slots: Mutex::new(Slots::new(mesh.node().clone(), config)),
-            stop_signals: Mutex::default(),
             tasks,
         });
         workers.publish(&workers.slots.lock());
@@ -86,7 +82,13 @@ impl Launcher {
     /// Drains and stops all workers.
     pub async fn shut_down(self) {
         self.endpoint.drain().await;
-        let signals: Vec<_> = self.workers.stop_signals.lock().values().cloned().collect();
+        let signals: Vec<_> = {
+            let slots = self.workers.slots.lock();
+            slots
+                .occupied()
+                .map(|slot| slot.stop_signal.clone())
+                .collect()
+        };
         for signal in &signals {
             signal.send_replace(true);
         }
@@ -131,8 +133,7 @@ impl Workers {
             return Ok(());
         }
         let (slot, profile) = slots.allocate(profile, id)?;
-        let (signal, stop) = watch::channel(false);
-        self.stop_signals.lock().insert(slot.number, signal);
+        let stop = slot.stop_signal.subscribe();
         self.publish(&slots);
         drop(slots);
 
@@ -158,11 +159,9 @@ impl Workers {
     fn stop(&self, node: &NodeId) {
         let mut slots = self.slots.lock();
         let slot = slots.occupied().find(|slot| slot.worker.node == *node);
-        if let Some(number) = slot.map(|slot| slot.number)
-            && let Some(signal) = self.stop_signals.lock().get(&number)
-        {
-            slots.set_state(number, WorkerState::Stopping);
-            signal.send_replace(true);
+        if let Some(slot) = slot.cloned() {
+            slots.set_state(slot.number, WorkerState::Stopping);
+            slot.stop_signal.send_replace(true);
         }
     }
 }

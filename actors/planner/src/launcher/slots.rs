@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use starling_ids::NodeId;
 use starling_sdk::{LaunchedWorker, ProfileStatus, RpcError, WorkerState};
+use tokio::sync::watch;
 
 use super::profiles::{WorkerProfile, WorkerProfiles};
 
@@ -13,6 +14,8 @@ pub(super) struct Slot {
     pub(super) number: usize,
     pub(super) gpus: Vec<String>,
     pub(super) worker: LaunchedWorker,
+    /// Tells the process to stop. Closed once it has exited.
+    pub(super) stop_signal: watch::Sender<bool>,
 }
 
 #[derive(Debug)]
@@ -64,6 +67,7 @@ impl Slots {
                 profile: name.to_owned(),
                 state: WorkerState::Starting,
             },
+            stop_signal: watch::Sender::new(false),
         };
         self.occupied.insert(number, slot.clone());
         Ok((slot, profile.clone()))
