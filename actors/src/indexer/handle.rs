@@ -8,13 +8,13 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use starling_ids::{BlockHash, Incarnation, WorkerId};
 use starling_kv::index::{CacheOwner, IndexLimits, Overlap, PrefixIndex};
 use starling_kv::tagged_index::TaggedIndex;
 use starling_protocol::load::LoadReport;
 use starling_router::request::SchedulingRequest;
-use tokio::sync::watch;
+use tokio::sync::broadcast::error::TryRecvError;
+use tokio::sync::{broadcast, watch};
 
 use super::message::{IndexerMsg, IndexerSender};
 use crate::handle_slot::HandleSlot;
@@ -27,6 +27,9 @@ pub(super) const STALL_THRESHOLD_MS: u64 = 10_000;
 
 /// How long a newly discovered worker counts as healthy before its first event.
 const FIRST_EVENT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// A reader that falls further behind reads every worker's latest report instead.
+pub(super) const MAX_UNREAD_REPORTS: usize = 1_024;
 
 /// A worker's load and health at the time of a query.
 #[derive(Debug, Clone, PartialEq)]
@@ -76,9 +79,8 @@ pub struct IndexHandle {
     pub(super) index: PrefixIndex,
     pub(super) tagged: TaggedIndex,
     pub(super) statuses: watch::Sender<HashMap<WorkerId, PublishedStatus>>,
-    /// Coalescing queue from the indexer to the router: the workers whose latest load report is
-    /// unread.
-    pub(super) unread_reports: Mutex<HashSet<WorkerId>>,
+    /// Names the sender of each new load report.
+    pub(super) reporters: broadcast::Sender<WorkerId>,
     pub(super) indexer: Arc<HandleSlot<IndexerSender>>,
 }
 
@@ -89,7 +91,7 @@ impl Default for IndexHandle {
             index: PrefixIndex::new(IndexLimits::default()),
             tagged: TaggedIndex::default(),
             statuses: watch::Sender::default(),
-            unread_reports: Mutex::default(),
+            reporters: broadcast::Sender::new(MAX_UNREAD_REPORTS),
             indexer: Arc::default(),
         }
     }
@@ -119,28 +121,6 @@ impl IndexHandle {
         };
 
         workers.into_iter().map(status).collect()
-    }
-
-    /// Returns the latest unread load report of each worker and marks it read.
-    pub(crate) fn take_reports(&self) -> Vec<ReceivedReport> {
-        let unread = std::mem::take(&mut *self.unread_reports.lock());
-        if unread.is_empty() {
-            return Vec::new();
-        }
-        let statuses = self.statuses.borrow();
-        let latest_report = |worker: WorkerId| {
-            let status = statuses.get(&worker)?;
-            let (received_at, report) = status.report.clone()?;
-            Some((worker, status.incarnation, received_at, report))
-        };
-        unread.into_iter().filter_map(latest_report).collect()
-    }
-
-    /// Marks every worker's latest load report unread, so that a restarted router shard receives it
-    /// again.
-    pub(crate) fn mark_reports_unread(&self) {
-        let workers: Vec<_> = self.statuses.borrow().keys().cloned().collect();
-        self.unread_reports.lock().extend(workers);
     }
 
     /// Returns each tracked worker and whether it is healthy.
@@ -220,6 +200,45 @@ impl IndexHandle {
         if let Some(indexer) = self.indexer.get() {
             indexer.send_or_drop(message);
         }
+    }
+}
+
+/// A position in the stream of load reports.
+pub(crate) struct ReportReader {
+    reporters: broadcast::Receiver<WorkerId>,
+    /// Whether the reader is new or has missed reports.
+    is_behind: bool,
+}
+
+impl ReportReader {
+    pub(crate) fn new(index: &IndexHandle) -> Self {
+        Self {
+            reporters: index.reporters.subscribe(),
+            is_behind: true,
+        }
+    }
+
+    /// Returns the latest load report of each worker that has reported since the last call.
+    pub(crate) fn take_unread(&mut self, index: &IndexHandle) -> Vec<ReceivedReport> {
+        let mut unread = HashSet::new();
+        loop {
+            match self.reporters.try_recv() {
+                Ok(worker) => _ = unread.insert(worker),
+                Err(TryRecvError::Lagged(_)) => self.is_behind = true,
+                Err(TryRecvError::Empty | TryRecvError::Closed) => break,
+            }
+        }
+
+        let statuses = index.statuses.borrow();
+        if std::mem::take(&mut self.is_behind) {
+            unread.extend(statuses.keys().cloned());
+        }
+        let latest_report = |worker: WorkerId| {
+            let status = statuses.get(&worker)?;
+            let (received_at, report) = status.report.clone()?;
+            Some((worker, status.incarnation, received_at, report))
+        };
+        unread.into_iter().filter_map(latest_report).collect()
     }
 }
 

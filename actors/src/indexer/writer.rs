@@ -452,7 +452,8 @@ impl IndexWriter {
             status.last_event_at = Some(now);
             status.report = Some((now, report));
         });
-        self.handle.unread_reports.lock().insert(worker.clone());
+        // Sending fails only while no shard runs, and a new shard reads every report.
+        self.handle.reporters.send(worker.clone()).ok();
         Ok(())
     }
 

@@ -23,9 +23,10 @@ use super::message::{ShardMsg, ShardQuery};
 use super::probes::{register_metrics, send_pair};
 use super::rejection::to_rpc_error;
 use super::route_stream::RouteStreams;
-use super::shard_ownership::{WARMUP_POLL_INTERVAL, WARMUP_TIMEOUT, is_ready};
+use super::shard_ownership::{WARMUP_POLL_INTERVAL, WARMUP_TIMEOUT, is_ready, merge_partitions};
 use super::{MIGRATE_FRAME, PREEMPT_FRAME, PREFETCH_TAG};
-use crate::indexer::handle::IndexHandle;
+use crate::indexer::handle::{IndexHandle, ReportReader};
+use crate::node_status::update_node_status;
 
 /// Minimum time between scans of worker health.
 const HEALTH_SCAN_INTERVAL: Duration = Duration::from_millis(100);
@@ -38,6 +39,7 @@ pub(crate) struct RouterShard;
 pub(crate) struct ShardState {
     core: RouterCore,
     streams: RouteStreams,
+    reports: ReportReader,
     shared: Arc<ShardHandle>,
     /// Sends to this actor instance only, so that messages from its timers and closing streams
     /// cannot reach a restarted actor.
@@ -63,7 +65,6 @@ impl Actor for RouterShard {
         // task, and spawning a timer must not fail.
         let tasks = TaskOwner::new(usize::MAX, &myself);
         let mailbox = shared.handle().pinned_to(myself);
-        shared.index.mark_reports_unread();
         register_metrics();
 
         Ok(ShardState {
@@ -73,6 +74,7 @@ impl Actor for RouterShard {
                 rand::random(),
             ),
             streams: RouteStreams::new(mailbox.clone(), tasks.spawner()),
+            reports: ReportReader::new(&shared.index),
             warmup_deadline: shared.index.now() + WARMUP_TIMEOUT,
             shared,
             mailbox,
@@ -145,7 +147,7 @@ impl ShardState {
         let index = &self.shared.index;
         self.core
             .update_catalog(self.shared.catalog_cache.catalog(), now);
-        for (worker, incarnation, received_at, report) in index.take_reports() {
+        for (worker, incarnation, received_at, report) in self.reports.take_unread(index) {
             self.core
                 .update_load(&worker, incarnation, received_at, &report);
         }
@@ -215,9 +217,9 @@ impl ShardState {
         self.core
             .update_catalog(shared.catalog_cache.catalog(), now);
         let desired = self.core.update_partitions(shared.config.partitioning, now);
-        if shared.ownership.update_partitions(desired) {
-            shared.publish();
-        }
+        update_node_status(shared.catalog_cache.mesh(), |status| {
+            merge_partitions(&mut status.partitions, &desired);
+        });
         self.schedule(WINDOW, ShardMsg::UpdateOwnership);
     }
 

@@ -31,7 +31,6 @@ use super::shard_ownership::OwnershipState;
 use crate::catalog::cache::CatalogCache;
 use crate::catalog::instance_registration::{deregister_instance, replace_instance};
 use crate::indexer::handle::IndexHandle;
-use crate::node_status::update_node_status;
 
 const MAX_ROUTE_STREAMS: usize = 65_536;
 const MAX_PENDING_QUERIES: usize = 16;
@@ -200,12 +199,10 @@ impl ShardHandle {
         self.publish();
     }
 
-    /// Publishes the shard's lifecycle state and partition counts to service discovery.
+    /// Publishes the shard's lifecycle state to service discovery.
     pub(super) fn publish(&self) {
         let mesh = self.catalog_cache.mesh();
-        let (lifecycle, partitions) = self.ownership.directory_entry();
-        update_node_status(mesh, |status| status.partitions.clone_from(&partitions));
-
+        let lifecycle = self.ownership.lifecycle();
         let entry = Instance::new(endpoints::router_route(), InstanceKind::Router, lifecycle);
         replace_instance(mesh, entry);
     }

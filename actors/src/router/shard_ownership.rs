@@ -8,9 +8,9 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use starling_cluster::discovery::Lifecycle;
 use starling_ids::{ModelId, NodeId};
 use starling_router::catalog::Catalog;
@@ -22,52 +22,42 @@ pub(super) const WARMUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) const WARMUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The state that a shard advertises through service discovery. Survives actor restarts.
+/// A shard's progress through its lifecycle. Each flag is set once, and survives actor restarts.
 #[derive(Debug, Default)]
-pub(super) struct OwnershipState(Mutex<Inner>);
-
-#[derive(Debug, Default)]
-struct Inner {
-    warm: bool,
-    draining: bool,
-    /// Desired partition counts of models that have ever needed more than one.
-    partitions: BTreeMap<ModelId, u32>,
+pub(super) struct OwnershipState {
+    is_warm: AtomicBool,
+    is_draining: AtomicBool,
 }
 
 impl OwnershipState {
     pub(super) fn drain(&self) {
-        self.0.lock().draining = true;
+        self.is_draining.store(true, Ordering::SeqCst);
     }
 
-    /// Returns the lifecycle state and partition counts to publish.
-    pub(super) fn directory_entry(&self) -> (Lifecycle, BTreeMap<ModelId, u32>) {
-        let inner = self.0.lock();
-        let lifecycle = match (inner.draining, inner.warm) {
+    pub(super) fn lifecycle(&self) -> Lifecycle {
+        match (self.is_draining.load(Ordering::SeqCst), self.is_warm()) {
             (true, _) => Lifecycle::Draining,
             (false, true) => Lifecycle::Serving,
             (false, false) => Lifecycle::Warming,
-        };
-        (lifecycle, inner.partitions.clone())
+        }
     }
 
     pub(super) fn mark_warm(&self) {
-        self.0.lock().warm = true;
+        self.is_warm.store(true, Ordering::SeqCst);
     }
 
     pub(super) fn is_warm(&self) -> bool {
-        self.0.lock().warm
+        self.is_warm.load(Ordering::SeqCst)
     }
+}
 
-    /// Stores the desired partition counts and returns whether any changed.
-    pub(super) fn update_partitions(&self, desired: Vec<(ModelId, u32)>) -> bool {
-        let mut inner = self.0.lock();
-        let mut changed = false;
-        for (model, partitions) in desired {
-            if partitions > 1 || inner.partitions.contains_key(&model) {
-                changed |= inner.partitions.insert(model, partitions) != Some(partitions);
-            }
+/// Updates the `published` partition counts, which list the models that have ever needed more than
+/// one.
+pub(super) fn merge_partitions(published: &mut BTreeMap<ModelId, u32>, desired: &[(ModelId, u32)]) {
+    for (model, count) in desired {
+        if *count > 1 || published.contains_key(model) {
+            published.insert(model.clone(), *count);
         }
-        changed
     }
 }
 
@@ -138,35 +128,26 @@ mod tests {
     }
 
     #[test]
-    fn directory_entry_reflects_lifecycle_and_partition_counts() {
+    fn shard_warms_up_serves_and_drains() {
         let ownership = OwnershipState::default();
-        let model = ModelId::new("m").expect("name");
-        assert_eq!(
-            ownership.directory_entry(),
-            (Lifecycle::Warming, BTreeMap::new())
-        );
+        assert_eq!(ownership.lifecycle(), Lifecycle::Warming);
 
         ownership.mark_warm();
-        assert!(
-            !ownership.update_partitions(vec![(model.clone(), 1)]),
-            "one partition is the default"
-        );
-        assert!(
-            ownership.update_partitions(vec![(model.clone(), 4)])
-                && !ownership.update_partitions(vec![(model.clone(), 4)])
-        );
-        assert_eq!(ownership.directory_entry().1[&model], 4);
-
-        assert!(
-            ownership.update_partitions(vec![(model.clone(), 1)]),
-            "a return to 1 must be published"
-        );
-        assert_eq!(
-            ownership.directory_entry(),
-            (Lifecycle::Serving, BTreeMap::from([(model, 1)]))
-        );
+        assert_eq!(ownership.lifecycle(), Lifecycle::Serving);
 
         ownership.drain();
-        assert_eq!(ownership.directory_entry().0, Lifecycle::Draining);
+        assert_eq!(ownership.lifecycle(), Lifecycle::Draining);
+    }
+
+    #[test]
+    fn partition_count_is_published_once_it_has_exceeded_one() {
+        let model = ModelId::new("m").expect("name");
+        let mut published = BTreeMap::new();
+        let counts = [1, 4, 1].map(|count| {
+            merge_partitions(&mut published, &[(model.clone(), count)]);
+            published.get(&model).copied()
+        });
+
+        assert_eq!(counts, [None, Some(4), Some(1)]);
     }
 }

@@ -9,7 +9,9 @@ use starling_protocol::load::EngineLoad;
 
 use super::*;
 use crate::indexer::approx_index::APPROX_TTL;
-use crate::indexer::handle::{EVENT_TIMEOUT, IndexedWorker, STALL_THRESHOLD_MS};
+use crate::indexer::handle::{
+    EVENT_TIMEOUT, IndexedWorker, MAX_UNREAD_REPORTS, ReportReader, STALL_THRESHOLD_MS,
+};
 
 const INCARNATION: Incarnation = Incarnation(1);
 
@@ -56,6 +58,22 @@ fn removed(seq: u64, hash: u128) -> EventBatch {
         incarnation: INCARNATION,
         seq,
         events,
+    }
+}
+
+fn load_report(worker: WorkerId) -> LoadReport {
+    LoadReport {
+        worker,
+        incarnation: INCARNATION,
+        draining: false,
+        load: EngineLoad::default(),
+        rates: None,
+        heartbeat_age_ms: 0,
+        admitted: 0,
+        transfer_rate: None,
+        tiers: None,
+        cache_groups: None,
+        direct_rates: Vec::new(),
     }
 }
 
@@ -219,17 +237,8 @@ fn disconnected_draining_or_stalled_worker_is_unhealthy() {
         .mark_connected(&worker(), token)
         .expect("current token");
     let report = LoadReport {
-        worker: worker(),
-        incarnation: INCARNATION,
         draining: true,
-        load: EngineLoad::default(),
-        rates: None,
-        heartbeat_age_ms: 0,
-        admitted: 0,
-        transfer_rate: None,
-        tiers: None,
-        cache_groups: None,
-        direct_rates: Vec::new(),
+        ..load_report(worker())
     };
     writer
         .apply_load_report(&worker(), token, report.clone())
@@ -261,6 +270,35 @@ fn worker_becomes_unhealthy_after_event_timeout() {
     let last_event_at = published.last_event_at.expect("an event arrived");
     assert!(published.is_healthy(last_event_at + EVENT_TIMEOUT - Duration::from_millis(1)));
     assert!(!published.is_healthy(last_event_at + EVENT_TIMEOUT));
+}
+
+#[test]
+fn reader_that_is_new_or_far_behind_misses_no_workers_report() {
+    let mut writer = IndexWriter::new(Arc::default());
+    let index = writer.handle.clone();
+    let [quiet, busy] = [0, 1].map(|index| {
+        let id = WorkerId { index, ..worker() };
+        let token = writer.add_worker(&id, INCARNATION, false);
+        (id, token.expect("index has capacity"))
+    });
+    let mut report = |(id, token): &(WorkerId, SubscriptionToken)| {
+        writer
+            .apply_load_report(id, *token, load_report(id.clone()))
+            .expect("current token");
+    };
+
+    report(&quiet);
+    let mut reader = ReportReader::new(&index);
+    assert_eq!(reader.take_unread(&index).len(), 1);
+    assert_eq!(reader.take_unread(&index).len(), 0);
+
+    report(&busy);
+    report(&busy);
+    assert_eq!(reader.take_unread(&index).len(), 1);
+
+    report(&quiet);
+    (0..MAX_UNREAD_REPORTS).for_each(|_| report(&busy));
+    assert_eq!(reader.take_unread(&index).len(), 2);
 }
 
 #[test]
