@@ -9,7 +9,7 @@
 //!
 //! queue        = Q * r + ceil(Q / T) * s + measured lateness
 //! prefill      = P * r + ceil(P / T) * s
-//! slot_wait    = max(0, in_flight + 1 - max_num_seqs) * max(G, R * s / max_num_seqs)
+//! slot_wait    = B + max(0, in_flight + 1 - max_num_seqs) * max(G, R * s / max_num_seqs)
 //! kv_wait      = max(0, needed_blocks - free_blocks) / used_blocks * R * s
 //! interference = w_interference * N * min(P, T, 4096) * r
 //! recompute    = w_recompute * N * (P - P_min) * r
@@ -23,6 +23,7 @@
 //! L  prompt tokens               d  step time per running sequence (ms)
 //! R  expected output tokens of the running requests
 //! G  how long the batch has been full without a request ending
+//! B  if a burst filled the idle worker and none of it has ended, the rest of one generation
 //! C  P_min or, if fewer, the tokens after the worker's branch point
 //! C_min  the smallest C among all workers
 //! ```

@@ -83,6 +83,8 @@ pub(crate) struct WorkerLoad {
     pub(crate) output_tokens: f64,
     /// How long the batch has been full without a request ending.
     pub(crate) since_turnover: Duration,
+    /// If a burst filled the idle worker and none of its requests has ended, the time since it began.
+    pub(crate) burst_age: Option<Duration>,
     pub(crate) lateness_ms: f64,
 }
 
@@ -325,8 +327,13 @@ impl CostColumns {
         self.step_tokens[slot] = step_tokens;
         self.slot_wait_ms[slot] = if max_num_seqs > 0.0 && excess_seqs > 0.0 {
             // Requests that started together end together, so the mean gap can be far too short.
+            let mean_gap_ms = generation_ms / max_num_seqs;
             let gap_ms = load.since_turnover.as_secs_f64() * 1e3;
-            excess_seqs * gap_ms.max(generation_ms / max_num_seqs)
+            // After a burst, the first slot frees up only when a whole generation has passed.
+            let burst_ms = load.burst_age.map_or(0.0, |age| {
+                (generation_ms - mean_gap_ms - age.as_secs_f64() * 1e3).max(0.0)
+            });
+            burst_ms + excess_seqs * gap_ms.max(mean_gap_ms)
         } else {
             0.0
         };

@@ -127,6 +127,8 @@ pub struct WorkerTable {
     pub(crate) output_tokens: Vec<u64>,
     /// When a request last got a sequence slot, and how long ago that was at the last update.
     turnover: Vec<(Duration, Duration)>,
+    /// When the worker last got a request while it had none; `None` once a request has ended.
+    pub(crate) burst_started_at: Vec<Option<Duration>>,
     /// Whether the worker is ejected.
     pub(crate) is_ejected: Vec<bool>,
     /// Reserved sequences not yet included in a load report.
@@ -278,6 +280,7 @@ impl WorkerTable {
                 requests => self.output_tokens[slot] as f64 / f64::from(requests),
             },
             since_turnover: self.turnover[slot].1,
+            burst_age: self.burst_age(slot),
             lateness_ms: self.lateness_ms[slot],
         };
         self.columns
@@ -288,6 +291,15 @@ impl WorkerTable {
         let available = thresholds.available_blocks(self, slot, block_size);
         let has_capacity = thresholds.has_capacity(self, slot, block_size);
         self.columns.set_capacity(slot, available, has_capacity);
+    }
+
+    /// Returns the age of the burst that fills the worker, as of the last update of its turnover.
+    fn burst_age(&self, slot: WorkerSlot) -> Option<Duration> {
+        let started_at = self.burst_started_at[slot]?;
+        let (last, elapsed) = self.turnover[slot];
+        // Requests from other routers may be about to end.
+        let fills_batch = self.sequences[slot] >= self.limits[slot].max_num_seqs;
+        fills_batch.then(|| (last + elapsed).saturating_sub(started_at))
     }
 
     /// Records that a request got a sequence slot on the worker.
@@ -571,6 +583,7 @@ impl WorkerTable {
         self.sequences.push(0);
         self.output_tokens.push(0);
         self.turnover.push(Default::default());
+        self.burst_started_at.push(None);
         self.is_ejected.push(false);
         self.unreported_seqs.push(0);
         self.unreported_tokens.push(0);
@@ -597,6 +610,7 @@ impl WorkerTable {
         self.requests[slot] = 0;
         self.sequences[slot] = 0;
         self.output_tokens[slot] = 0;
+        self.burst_started_at[slot] = None;
         self.is_ejected[slot] = false;
         self.unreported_seqs[slot] = 0;
         self.unreported_tokens[slot] = 0;

@@ -255,6 +255,7 @@ impl ModelRouter {
         if let Some(name) = &reservation.on_demand_adapter {
             self.workers.adapters[slot].release(name);
         }
+        self.workers.burst_started_at[slot] = None;
         self.workers.requests[slot] -= 1;
         self.workers.sequences[slot] -= reservation.sequences;
         self.workers.output_tokens[slot] -= reservation.output_tokens;
@@ -436,6 +437,9 @@ impl ModelRouter {
         };
         if let Some(name) = request.on_demand_adapter() {
             self.workers.adapters[slot].reserve(name);
+        }
+        if self.workers.requests[slot] == 0 {
+            self.workers.burst_started_at[slot] = Some(now);
         }
         self.workers.output_tokens[slot] += output_tokens;
         self.workers.requests[slot] += 1;

@@ -359,6 +359,31 @@ fn report(fixture: &mut Fixture, index: usize, rates: StepRates, prefill_tokens:
         .update_load(&worker(index), Incarnation(1), load);
 }
 
+/// Recomputing the prompt takes 1.1 s and a response 3.2 s, so with an even turnover a slot would be
+/// free in 0.4 s.
+#[test]
+fn cached_request_does_not_wait_for_a_burst_to_end_beside_an_idle_worker() {
+    let mut fixture = Fixture::new(PolicyName::Starling, 2);
+    let rates = StepRates {
+        prefill_ms_per_token: 1.0,
+        decode_ms_per_sequence: 0.0,
+        step_ms: 50.0,
+    };
+    (0..2).for_each(|index| report(&mut fixture, index, rates, 0));
+    let route = |fixture: &mut Fixture| fixture.route(&hashes(1, 64), &[(0, 64)], None);
+
+    let burst: Vec<_> = (0..8).map(|_| route(&mut fixture)).collect();
+    assert!(burst.iter().all(|decision| decision.worker == worker(0)));
+    let next = route(&mut fixture);
+    assert_eq!(next.worker, worker(1));
+    fixture.router.release(next.reservation);
+
+    // Once requests have begun to end, the cache is worth the wait for a slot.
+    fixture.router.release(burst[0].reservation);
+    assert_eq!(route(&mut fixture).worker, worker(0));
+    assert_eq!(route(&mut fixture).worker, worker(0));
+}
+
 #[test]
 fn worker_that_has_only_prefilled_is_not_taken_for_faster() {
     let mut fixture = Fixture::new(PolicyName::Starling, 4);
