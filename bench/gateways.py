@@ -69,7 +69,7 @@ PEER_COMMANDS = {
 }
 DYNAMO_TOKENIZERS = {"dynamo": "default", "dynamo-fastokens": "fastokens"}
 # Aliases of --max-num-seqs and --max-num-batched-tokens that older baseline binaries also accept.
-BATCH_FLAGS = ["--sequences-max", 512, "--batch-tokens-max", 65536]
+BATCH_FLAGS = ["--max-num-seqs", 512, "--max-num-batched-tokens", 65536]
 
 
 @contextlib.contextmanager

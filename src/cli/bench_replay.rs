@@ -198,18 +198,11 @@ struct ReplayArgs {
     )]
     blocks: u32,
     /// Maximum number of sequences per batch
-    #[arg(
-        long,
-        alias = "sequences-max",
-        value_name = "N",
-        default_value_t = 256,
-        help_heading = "Engine"
-    )]
+    #[arg(long, value_name = "N", default_value_t = 256, help_heading = "Engine")]
     max_num_seqs: u32,
     /// Maximum number of tokens per engine step
     #[arg(
         long,
-        alias = "batch-tokens-max",
         value_name = "N",
         default_value_t = 8_192,
         help_heading = "Engine"

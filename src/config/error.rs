@@ -23,9 +23,6 @@ pub enum ConfigError {
     /// The file of `--worker-profiles` is invalid, for this reason.
     #[error("{0}: {1}")]
     WorkerProfiles(PathBuf, String),
-    /// An environment variable and its alias have different values.
-    #[error("{0} conflicts with its alias {1}; unset {1}")]
-    AliasConflict(String, String),
     /// A setting has an invalid value.
     #[error("{key} = {text:?} ({origin}): must be {}", .key.setting().rule)]
     Value {
@@ -100,9 +97,6 @@ pub enum ConfigFileError {
     /// A key is probably a misspelling of the given setting.
     #[error("unknown key `{0}`: did you mean `{1}`?")]
     MisspelledKey(String, &'static str),
-    /// Both a setting and its alias are present.
-    #[error("`{0}` conflicts with its alias `{1}`; remove `{1}`")]
-    AliasConflict(Key, String),
     /// A key has the given TOML type, which its setting does not accept.
     #[error("key `{0}` is a {1}; it must be {rule}", rule = .2.setting().rule)]
     Type(String, &'static str, Key),

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use super::parsers::Parser;
-use super::settings::{DefaultValue, SETTINGS, env_var_name, setting, suggest};
+use super::settings::{DefaultValue, SETTINGS, setting, suggest};
 use super::{ConfigError, ConfigFileError, Key};
 
 /// The layer that supplied a value, in increasing order of precedence.
@@ -66,17 +66,10 @@ pub(super) fn merge(
     }
 
     for setting in SETTINGS {
-        let mut defined = setting.names().map(env_var_name).filter_map(|name| {
-            let text = env_var(&name).filter(|text| !text.is_empty())?;
-            Some((name, text))
-        });
-        let Some((name, text)) = defined.next() else {
-            continue;
-        };
-        if let Some((alias, _)) = defined.find(|(_, other)| *other != text) {
-            return Err(ConfigError::AliasConflict(name, alias));
+        let name = setting.env_var();
+        if let Some(text) = env_var(&name).filter(|text| !text.is_empty()) {
+            set(setting.key, text, SettingSource::Environment(name));
         }
-        set(setting.key, text, SettingSource::Environment(name));
     }
 
     for (key, text) in flags {
@@ -122,9 +115,6 @@ pub(super) fn parse_table(table: &toml::Table) -> Result<Vec<(Key, String)>, Con
             Some(suggestion) => ConfigFileError::MisspelledKey(name.clone(), suggestion),
             None => ConfigFileError::UnknownKey(name.clone()),
         })?;
-        if name != setting.name && table.contains_key(setting.name) {
-            return Err(ConfigFileError::AliasConflict(setting.key, name.clone()));
-        }
 
         let text = match value {
             // Only `policy` may be a table. Its contents are validated later.
@@ -259,38 +249,5 @@ mod tests {
         let empty = |_: &str| Some(String::new());
         let values = merge(true, file("role = [\"router\", \"gateway\"]"), &empty, &[]).unwrap();
         assert_eq!(values[&Key::roles].text, "router,gateway");
-    }
-
-    #[test]
-    fn aliases_work_in_the_file_and_the_environment() {
-        for setting in SETTINGS {
-            if let Some(alias) = setting.alias {
-                let env = |name: &str| (name == env_var_name(alias)).then(|| "77".to_owned());
-                for values in [
-                    merge(false, file(&format!("{alias} = 77")), &empty_env, &[]),
-                    merge(false, None, &env, &[]),
-                ] {
-                    assert_eq!(values.unwrap()[&setting.key].text, "77", "{alias}");
-                }
-            }
-        }
-    }
-
-    #[test]
-    fn conflicting_name_and_alias_are_rejected() {
-        let alias = Key::max_num_seqs.setting().alias.unwrap();
-        let both_keys = file(&format!("max-num-seqs = 1\n{alias} = 2"));
-        let distinct_values = |name: &str| Some(name.to_owned());
-        for result in [
-            merge(false, both_keys, &empty_env, &[]),
-            merge(false, None, &distinct_values, &[]),
-        ] {
-            assert!(
-                result
-                    .unwrap_err()
-                    .to_string()
-                    .contains("conflicts with its alias")
-            );
-        }
     }
 }

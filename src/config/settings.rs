@@ -55,7 +55,7 @@ pub struct Setting {
     pub key: Key,
     /// Canonical name in kebab case.
     pub name: &'static str,
-    /// A former name that is still accepted, but hidden from `--help`.
+    /// A former name of the flag that is still accepted, but hidden from `--help`.
     pub alias: Option<&'static str>,
     /// Heading in `--help` and in the settings reference.
     pub topic: &'static str,
@@ -83,11 +83,11 @@ pub enum DefaultValue {
 impl Setting {
     /// Returns the name of the environment variable.
     pub fn env_var(&self) -> String {
-        env_var_name(self.name)
+        format!("STARLING_{}", self.name.to_uppercase().replace('-', "_"))
     }
 
     /// Returns the canonical name followed by the alias.
-    pub fn names(&self) -> impl Iterator<Item = &'static str> {
+    fn names(&self) -> impl Iterator<Item = &'static str> {
         std::iter::once(self.name).chain(self.alias)
     }
 
@@ -188,7 +188,7 @@ settings! {
         worker_profiles: Option<PathBuf> = "worker-profiles" "FILE", optional("a path to a TOML file", path),
             Unset("none");
         /// Grace period for in-flight requests after Ctrl-C or SIGTERM
-        drain_timeout: Duration = "drain-timeout-secs" "SECS" alias "drain-secs", Seconds(0..=86_400), Fixed("600");
+        drain_timeout: Duration = "drain-timeout-secs" "SECS", Seconds(0..=86_400), Fixed("600");
         /// How long a gateway accepts new connections after SIGTERM, while its load balancer
         /// notices that it is not ready
         drain_delay: Duration = "drain-delay-secs" "SECS", Seconds(0..=3_600), Fixed("5");
@@ -254,7 +254,7 @@ settings! {
             optional("an address such as https://huggingface.co", http_url),
             Unset("HF_ENDPOINT, else https://huggingface.co");
         /// Hugging Face cache directory; cached models load without network access
-        download_dir: Option<PathBuf> = "download-dir" "DIR" alias "hub-cache", optional("a writable directory", path),
+        download_dir: Option<PathBuf> = "download-dir" "DIR", optional("a writable directory", path),
             Unset("HF_HUB_CACHE, else HF_HOME/hub, else ~/.cache/huggingface/hub");
     }
 
@@ -274,14 +274,14 @@ settings! {
         max_num_seqs: Option<u32> = "max-num-seqs" "N" alias "sequences-max", Optional(Integer(1..=MAX_NUM_SEQS)),
             Unset("16; 256 for vLLM, SGLang and TensorRT-LLM");
         /// Maximum number of prefill and decode tokens per engine step
-        max_num_batched_tokens: Option<u32> = "max-num-batched-tokens" "N" alias "batch-tokens-max",
+        max_num_batched_tokens: Option<u32> = "max-num-batched-tokens" "N",
             Optional(Integer(16..=65_536)), Unset("512; 8192 for vLLM, SGLang and TensorRT-LLM");
         /// Maximum number of sequences queued at a worker; further requests get 503 with
         /// Retry-After
-        max_num_waiting_seqs: u32 = "max-num-waiting-seqs" "N" alias "waiting-max", Integer(1..=65_536), Fixed("256");
+        max_num_waiting_seqs: u32 = "max-num-waiting-seqs" "N", Integer(1..=65_536), Fixed("256");
         /// Time without progress after which an engine is considered hung; its requests fail over
         /// and an in-process engine restarts
-        engine_stall_timeout: Duration = "engine-stall-timeout-secs" "SECS" alias "engine-stall-timeout",
+        engine_stall_timeout: Duration = "engine-stall-timeout-secs" "SECS",
             Seconds(1..=86_400), Fixed("20");
     }
 
@@ -309,7 +309,7 @@ settings! {
             optional("absolute paths separated by commas, optionally followed by ,min-stay-secs=N", SharedDevices::parse),
             Unset("none");
         /// File containing the bearer token for the remote engine
-        engine_api_key_file: Option<PathBuf> = "engine-api-key-file" "FILE" alias "engine-key-file",
+        engine_api_key_file: Option<PathBuf> = "engine-api-key-file" "FILE",
             optional("a path to a file with one key", path), Unset("none");
         /// CA certificates to trust for an HTTPS --engine-url
         engine_ca_file: Option<PathBuf> = "engine-ca-file" "FILE", optional("a path to a PEM file", path),
@@ -320,7 +320,7 @@ settings! {
             optional("an address such as tcp://127.0.0.1:5557 or ipc:///run/kv-events", from_str),
             Unset("none: routers approximate cache contents");
         /// ZeroMQ endpoint from which vLLM or SGLang replays missed KV cache events
-        kv_events_replay_endpoint: Option<ZmqEndpoint> = "kv-events-replay-endpoint" "ENDPOINT" alias "engine-replay",
+        kv_events_replay_endpoint: Option<ZmqEndpoint> = "kv-events-replay-endpoint" "ENDPOINT",
             optional("an address such as tcp://127.0.0.1:5657 or ipc:///run/kv-replay", from_str),
             Unset("none: an event gap clears the worker's index entries");
         /// Unix socket on which to accept the engine's KV connector, which enables KV transfer and
@@ -386,7 +386,7 @@ settings! {
         /// Host memory per worker for KV cache offloading; 0 disables the host tier, except with
         /// the KV connector, where it selects twice the engine's cache, up to 1/16 of memory per
         /// rank
-        kv_host_size: u64 = "kv-host-size" "BYTES" alias "kv-host", Bytes(0..=1024 * TIB), Fixed("0");
+        kv_host_size: u64 = "kv-host-size" "BYTES", Bytes(0..=1024 * TIB), Fixed("0");
         /// Local directory for KV cache offloading; blocks persist across restarts
         kv_disk_dir: Option<PathBuf> = "kv-disk-dir" "DIR" alias "kv-disk", optional("a writable directory", path),
             Unset("none");
@@ -417,14 +417,14 @@ settings! {
         /// Request header that identifies a session for session affinity
         session_header: String = "session-header" "HEADER", HEADER_NAME, Fixed("x-session-id");
         /// Routing decisions per second per model above which the number of router shards doubles
-        max_shard_decisions_per_sec: u32 = "max-shard-decisions-per-sec" "N" alias "shard-decisions",
+        max_shard_decisions_per_sec: u32 = "max-shard-decisions-per-sec" "N",
             Integer(1..=1_000_000), Fixed("4000");
     }
 
     "Router queue" {
         /// Maximum requests per model queued at the router while all workers are busy; 0 disables
         /// queueing
-        max_queued_requests: usize = "max-queued-requests" "N" alias "queue-max", Integer(0..=1_048_576), Fixed("1024");
+        max_queued_requests: usize = "max-queued-requests" "N", Integer(0..=1_048_576), Fixed("1024");
         /// Maximum wait for a worker, counted from a request's arrival and including a cold start;
         /// requests predicted to exceed it are rejected immediately
         queue_timeout: Duration = "queue-timeout-secs" "SECS" alias "queue-secs", Seconds(1..=86_400), Fixed("300");
@@ -442,7 +442,7 @@ settings! {
             Fixed("cached");
         /// Maximum deadline difference across which the cached order may reorder requests; 0 gives
         /// deadline order
-        queue_reorder_window: Duration = "queue-reorder-window-secs" "SECS" alias "queue-ahead-secs", Seconds(0..=3600),
+        queue_reorder_window: Duration = "queue-reorder-window-secs" "SECS", Seconds(0..=3600),
             Fixed("10");
         /// Prefill backlog per worker, in engine steps, above which requests queue at the router; 0
         /// means unlimited
@@ -464,11 +464,11 @@ settings! {
         planner_itl_ms: u32 = "planner-itl-ms" "MS", Integer(1..=60_000), Fixed("50");
         /// Minimum number of prefill-capable and of decode-capable workers per model; 0 scales idle
         /// models to zero
-        planner_min_replicas: u32 = "planner-min-replicas" "N" alias "planner-min", Integer(0..=1024), Fixed("1");
+        planner_min_replicas: u32 = "planner-min-replicas" "N", Integer(0..=1024), Fixed("1");
         /// Maximum number of workers per model across all roles
-        planner_max_replicas: u32 = "planner-max-replicas" "N" alias "planner-max", Integer(1..=65_536), Fixed("8");
+        planner_max_replicas: u32 = "planner-max-replicas" "N", Integer(1..=65_536), Fixed("8");
         /// Interval between planner evaluations; the cooldown after a change is three intervals
-        planner_interval: Duration = "planner-interval-secs" "SECS" alias "planner-interval", Seconds(1..=3600),
+        planner_interval: Duration = "planner-interval-secs" "SECS", Seconds(1..=3600),
             Fixed("10");
         /// Load predictor: constant repeats the last interval, and trend uses double exponential
         /// smoothing
@@ -494,7 +494,7 @@ settings! {
         planner_hook: Option<PathBuf> = "planner-hook" "FILE", optional("a path to an executable file", executable),
             Unset("none: the planner uses the nodes' --worker-profiles");
         /// Time after which the planner hook is killed and later retried
-        planner_hook_timeout: Duration = "planner-hook-timeout-secs" "SECS" alias "planner-hook-secs",
+        planner_hook_timeout: Duration = "planner-hook-timeout-secs" "SECS",
             Seconds(1..=3600), Fixed("60");
     }
 
@@ -525,7 +525,7 @@ settings! {
             Unset("none: authentication is disabled");
         /// Tool call parser of this worker's model, or the default on a node without workers; auto
         /// detects the format from the chat template, and none disables parsing
-        tool_call_parser: ParserChoice<ToolFormat> = "tool-call-parser" "NAME" alias "tool-parser",
+        tool_call_parser: ParserChoice<ToolFormat> = "tool-call-parser" "NAME",
             Described(parser_names::<ToolFormat>, from_str), Fixed("auto");
         /// Reasoning parser of this worker's model, or the default on a node without workers; auto
         /// detects the format from the chat template, and none disables parsing
@@ -538,11 +538,11 @@ settings! {
 
     "Gateway limits" {
         /// Maximum completion requests in flight at this gateway
-        max_concurrent_requests: usize = "max-concurrent-requests" "N" alias "requests-max", Integer(1..=1_000_000),
+        max_concurrent_requests: usize = "max-concurrent-requests" "N", Integer(1..=1_000_000),
             Fixed("4096");
         /// Maximum client connections; idle ones are evicted at the limit, which is lowered to fit
         /// the open file limit
-        max_connections: usize = "max-connections" "N" alias "connections-max", Integer(1..=1_000_000), Fixed("8192");
+        max_connections: usize = "max-connections" "N", Integer(1..=1_000_000), Fixed("8192");
         /// Memory for the bodies, prompts and non-streaming responses of all requests in flight
         request_memory: u64 = "request-memory" "BYTES", Bytes(MIB..=TIB), Fixed("1GiB");
         /// Total memory for output buffered for slow clients
@@ -558,23 +558,23 @@ settings! {
         /// that can be preempted may exceed it
         tenant_slots_percent: u8 = "tenant-slots-percent" "PERCENT", Integer(1..=100), Fixed("90");
         /// Maximum concurrent streams of one HTTP/2 connection
-        max_http2_streams: u32 = "max-http2-streams" "N" alias "http2-streams-max", Integer(1..=65_536), Fixed("256");
+        max_http2_streams: u32 = "max-http2-streams" "N", Integer(1..=65_536), Fixed("256");
         /// Maximum size of a request's headers
-        max_header_size: u64 = "max-header-size" "BYTES" alias "header-size-max", Bytes(8 * KIB..=MIB), Fixed("16KiB");
+        max_header_size: u64 = "max-header-size" "BYTES", Bytes(8 * KIB..=MIB), Fixed("16KiB");
         /// Maximum size of a request body
-        max_body_size: u64 = "max-body-size" "BYTES" alias "body-size-max", Bytes(KIB..=64 * MIB), Fixed("64MiB");
+        max_body_size: u64 = "max-body-size" "BYTES", Bytes(KIB..=64 * MIB), Fixed("64MiB");
         /// Maximum JSON array elements and object members in a request, not counting prompt token
         /// ids
-        max_json_values: usize = "max-json-values" "N" alias "json-values-max", Integer(64..=10_000_000),
+        max_json_values: usize = "max-json-values" "N", Integer(64..=10_000_000),
             Fixed("65536");
         /// Maximum messages in a chat request
-        max_messages: usize = "max-messages" "N" alias "messages-max", Integer(1..=1_000_000), Fixed("4096");
+        max_messages: usize = "max-messages" "N", Integer(1..=1_000_000), Fixed("4096");
         /// Maximum tools in a chat request
-        max_tools: usize = "max-tools" "N" alias "tools-max", Integer(0..=65_536), Fixed("1024");
+        max_tools: usize = "max-tools" "N", Integer(0..=65_536), Fixed("1024");
         /// Maximum prompts in a completion request
-        max_prompts: usize = "max-prompts" "N" alias "prompts-max", Integer(1..=4096), Fixed("128");
+        max_prompts: usize = "max-prompts" "N", Integer(1..=4096), Fixed("128");
         /// Maximum prompts times n in a completion request
-        max_choices: usize = "max-choices" "N" alias "choices-max", Integer(16..=65_536), Fixed("256");
+        max_choices: usize = "max-choices" "N", Integer(16..=65_536), Fixed("256");
         /// Instruction budget (MiniJinja fuel) for rendering a chat template: one unit per
         /// instruction or per 64 bytes processed
         template_fuel: u64 = "template-fuel" "N", Integer(10_000..=10_000_000_000), Fixed("5000000");
@@ -601,23 +601,18 @@ settings! {
     }
 }
 
-/// Converts a setting name or alias to its environment variable.
-pub(super) fn env_var_name(name: &str) -> String {
-    format!("STARLING_{}", name.to_uppercase().replace('-', "_"))
-}
-
-/// Looks up a setting by name or alias.
+/// Looks up a setting by name.
 pub fn setting(name: &str) -> Option<&'static Setting> {
-    SETTINGS
-        .iter()
-        .find(|setting| setting.names().any(|candidate| candidate == name))
+    SETTINGS.iter().find(|setting| setting.name == name)
 }
 
 /// Returns the setting that `text` most likely misspells, if any.
 pub fn suggest(text: &str) -> Option<&'static str> {
     let normalized = text.to_lowercase().replace('_', "-");
     let candidates = similar(&normalized, SETTINGS.iter().flat_map(Setting::names));
-    setting(candidates.first()?).map(|found| found.name)
+    let best = candidates.first()?;
+    let is_best = |setting: &&Setting| setting.names().any(|name| name == *best);
+    SETTINGS.iter().find(is_best).map(|found| found.name)
 }
 
 #[cfg(test)]

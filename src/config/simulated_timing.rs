@@ -4,13 +4,12 @@ use starling_engine::simulated::TimingModel;
 
 use super::{ConfigError, TimingFileError};
 
-/// Loads the latency model `analytical` (alias `terms`), `dynamo` (alias `published`), or one from
-/// a TOML file.
+/// Loads the latency model `analytical`, `dynamo`, or one from a TOML file.
 pub(crate) fn load_timing(text: &str) -> Result<TimingModel, ConfigError> {
     let load = || -> Result<_, TimingFileError> {
         let timing = match text {
-            "dynamo" | "published" => TimingModel::dynamo_mocker(),
-            "analytical" | "terms" => TimingModel::default(),
+            "dynamo" => TimingModel::dynamo_mocker(),
+            "analytical" => TimingModel::default(),
             path => toml::from_str(&std::fs::read_to_string(path)?).map_err(Box::new)?,
         };
         Ok(timing.validated()?)
@@ -24,18 +23,8 @@ mod tests {
 
     #[test]
     fn loads_presets_and_validates_files() {
-        assert_eq!(
-            load_timing("published").unwrap(),
-            TimingModel::dynamo_mocker()
-        );
-        assert_eq!(
-            load_timing("dynamo").unwrap(),
-            load_timing("published").unwrap()
-        );
-        assert_eq!(
-            load_timing("analytical").unwrap(),
-            load_timing("terms").unwrap()
-        );
+        assert_eq!(load_timing("dynamo").unwrap(), TimingModel::dynamo_mocker());
+        assert_eq!(load_timing("analytical").unwrap(), TimingModel::default());
 
         let error = load_timing("/nowhere/rates.toml").unwrap_err().to_string();
         assert!(error.contains("timing /nowhere/rates.toml"), "{error}");
