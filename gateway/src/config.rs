@@ -4,21 +4,17 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use hyper::header::HeaderName;
-use serde::{Deserialize, Serialize};
+use thiserror::Error;
 
 use crate::Limits;
 use crate::auth::allowlist::{AllowedHost, AllowedOrigin};
-use crate::auth::api_keys;
 use crate::auth::api_keys::ApiKeys;
-use crate::limits::{ConfigError, check_range};
 use crate::parser_choice::ParserChoice;
 use crate::postprocess::reasoning_parser::ReasoningFormat;
 use crate::postprocess::tool_parsers::ToolFormat;
 
-/// Settings of one gateway. [`GatewayConfig::validate`] checks the bounds.
-#[derive(derive_more::Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+/// Settings of one gateway. The node's settings table checks their bounds.
+#[derive(derive_more::Debug, Clone)]
 pub struct GatewayConfig {
     /// Listen address. Port 0 selects a free port.
     pub http: SocketAddr,
@@ -26,20 +22,19 @@ pub struct GatewayConfig {
     pub tls: Option<TlsFiles>,
     /// Bounds on what clients can consume.
     pub limits: Limits,
-    /// Total timeout of a request in milliseconds; 0 for none. At most 86,400,000.
-    pub request_timeout_ms: u64,
-    /// Milliseconds that a request may wait for its first or next token. 100 to 86,400,000.
-    pub stream_idle_timeout_ms: u64,
+    /// Total timeout of a request.
+    pub request_timeout: Option<Duration>,
+    /// Time that a request may wait for its first or next token.
+    pub stream_idle_timeout: Duration,
     /// Whether completion responses include a `metrics` object with their timing.
     pub per_request_metrics: bool,
     /// Whether to log one line per API request.
     pub access_log: bool,
     /// Bytes of output buffered for slow readers, over all streams.
     pub max_stream_buffer_bytes: usize,
-    /// Grace period for in-flight requests at shutdown, in milliseconds. At most 86,400,000.
-    pub drain_timeout_ms: u64,
-    /// Accepted bearer tokens. An empty set disables authentication. Never serialized.
-    #[serde(skip_serializing)]
+    /// Grace period for in-flight requests at shutdown.
+    pub drain_timeout: Duration,
+    /// Accepted bearer tokens. An empty set disables authentication.
     #[debug("{}", api_keys.load().len())]
     pub api_keys: ApiKeys,
     /// Web origins that may call the gateway, in addition to loopback origins.
@@ -58,8 +53,7 @@ pub struct GatewayConfig {
 }
 
 /// The PEM files of an HTTPS listener.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {
     /// The certificate chain, leaf first.
     pub cert_file: PathBuf,
@@ -73,12 +67,12 @@ impl Default for GatewayConfig {
             http: SocketAddr::from((Ipv4Addr::LOCALHOST, 8000)),
             tls: None,
             limits: Limits::default(),
-            request_timeout_ms: 0,
-            stream_idle_timeout_ms: 600_000,
+            request_timeout: None,
+            stream_idle_timeout: Duration::from_secs(600),
             per_request_metrics: false,
             access_log: false,
             max_stream_buffer_bytes: 64 << 20,
-            drain_timeout_ms: 600_000,
+            drain_timeout: Duration::from_secs(600),
             api_keys: ApiKeys::default(),
             allowed_origins: Vec::new(),
             allowed_hosts: Vec::new(),
@@ -90,36 +84,14 @@ impl Default for GatewayConfig {
     }
 }
 
-impl GatewayConfig {
-    pub(crate) fn stream_idle_timeout(&self) -> Duration {
-        Duration::from_millis(self.stream_idle_timeout_ms)
-    }
-
-    /// Checks every bound.
-    pub fn validate(&self) -> Result<(), ConfigError> {
-        self.limits.validate()?;
-        let idle_timeout_ms = self.stream_idle_timeout_ms;
-        check_range("request_timeout_ms", self.request_timeout_ms, 0, 86_400_000)?;
-        check_range("stream_idle_timeout_ms", idle_timeout_ms, 100, 86_400_000)?;
-        check_range("drain_timeout_ms", self.drain_timeout_ms, 0, 86_400_000)?;
-        if HeaderName::from_lowercase(self.session_header.as_bytes()).is_err() {
-            return Err(ConfigError {
-                field: "session_header",
-                rule: "must be a lowercase header name".to_owned(),
-            });
-        }
-        api_keys::validate(&self.api_keys.load())
-    }
-
-    /// The total timeout of a request, if one is set.
-    pub fn request_timeout(&self) -> Option<Duration> {
-        (self.request_timeout_ms > 0).then(|| Duration::from_millis(self.request_timeout_ms))
-    }
-
-    /// The grace period for in-flight requests at shutdown.
-    pub fn drain_timeout(&self) -> Duration {
-        Duration::from_millis(self.drain_timeout_ms)
-    }
+/// An invalid API key, origin or host name.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("gateway.{field}: {rule}")]
+pub struct ConfigError {
+    /// Name of the setting.
+    pub field: &'static str,
+    /// The violated constraint.
+    pub rule: String,
 }
 
 #[cfg(test)]
@@ -127,25 +99,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn validation_error_names_the_setting() {
-        assert_eq!(GatewayConfig::default().validate(), Ok(()));
-        let error = GatewayConfig {
-            limits: Limits {
-                max_requests: 0,
-                ..Limits::default()
-            },
-            ..GatewayConfig::default()
-        }
-        .validate()
-        .expect_err("max_requests of 0 should be rejected");
-        assert_eq!(
-            error.to_string(),
-            "gateway.max_requests: must be between 1 and 1000000, not 0"
-        );
+    fn debug_output_omits_api_keys() {
         let keyed = GatewayConfig {
             api_keys: vec!["secret-key".into()].into(),
             ..GatewayConfig::default()
         };
-        assert!(keyed.validate().is_ok() && !format!("{keyed:?}").contains("secret"));
+        assert!(!format!("{keyed:?}").contains("secret"));
     }
 }

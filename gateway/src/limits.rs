@@ -2,15 +2,11 @@
 
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use thiserror::Error;
-
 /// Bounds the text in a body that is sized for media. Tokenizing takes about 50 times as much memory.
 pub(crate) const MAX_TEXT_BYTES: usize = 8 << 20;
 
 /// Bounds on the connections, memory and CPU time that clients can consume.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Maximum completion requests in flight.
     pub max_requests: usize,
@@ -61,8 +57,7 @@ pub struct Limits {
 }
 
 /// Bounds on the contents of one request body.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default, deny_unknown_fields)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RequestLimits {
     /// Maximum JSON array elements and object members, not counting the token IDs of `prompt`.
     pub max_json_values: usize,
@@ -115,66 +110,6 @@ impl Default for RequestLimits {
             max_choices: 256,
         }
     }
-}
-
-impl Limits {
-    /// Rejects values that the server cannot run with.
-    pub(crate) fn validate(&self) -> Result<(), ConfigError> {
-        check_range("max_requests", self.max_requests, 1, 1_000_000)?;
-        check_range("max_connections", self.max_connections, 1, 1_000_000)?;
-        check_range("max_http2_streams", self.max_http2_streams, 1, 65_536)?;
-        check_range("max_header_size", self.max_header_size, 8 << 10, 1 << 20)?;
-        check_range("max_body_size", self.max_body_size, 1 << 10, 64 << 20)?;
-        check_range(
-            "request_memory",
-            self.request_memory as u64,
-            1 << 20,
-            1 << 40,
-        )?;
-        check_range("tenant_share_percent", self.tenant_share_percent, 1, 100)?;
-        check_range("tenant_slots_percent", self.tenant_slots_percent, 1, 100)?;
-        check_range("tokenizer_threads", self.tokenizer_threads, 0, 1_024)?;
-        check_range("queue_timeout", self.queue_timeout.as_secs(), 1, 86_400)?;
-
-        let durations = [
-            ("header_timeout", self.header_timeout),
-            ("connection_idle_timeout", self.connection_idle_timeout),
-            ("body_timeout", self.body_timeout),
-            ("write_timeout", self.write_timeout),
-            ("sse_keep_alive", self.sse_keep_alive),
-        ];
-        for (field, duration) in durations {
-            if !(100..=3_600_000).contains(&duration.as_millis()) {
-                let rule = format!("must be between 100ms and 1h, not {duration:?}");
-                return Err(ConfigError { field, rule });
-            }
-        }
-
-        Ok(())
-    }
-}
-
-/// A setting outside its bounds.
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("gateway.{field}: {rule}")]
-pub struct ConfigError {
-    /// Name of the setting.
-    pub field: &'static str,
-    /// The violated constraint.
-    pub rule: String,
-}
-
-pub(crate) fn check_range<T: Ord + std::fmt::Display>(
-    field: &'static str,
-    value: T,
-    min: T,
-    max: T,
-) -> Result<(), ConfigError> {
-    if min <= value && value <= max {
-        return Ok(());
-    }
-    let rule = format!("must be between {min} and {max}, not {value}");
-    Err(ConfigError { field, rule })
 }
 
 /// The most urgent priority value.

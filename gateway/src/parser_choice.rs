@@ -2,11 +2,8 @@
 
 use std::str::FromStr;
 
-use serde::{Deserialize, Serialize};
-
 /// Selects a tool call or reasoning parser.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum ParserChoice<F> {
     /// Detect the format from the model's chat template.
     #[default]
@@ -14,7 +11,6 @@ pub enum ParserChoice<F> {
     /// Disable parsing and leave the text in the content.
     None,
     /// Use this format.
-    #[serde(untagged)]
     Fixed(F),
 }
 

@@ -24,6 +24,7 @@ use tokio::sync::Semaphore;
 use tower::{Layer as _, ServiceExt as _};
 
 use crate::admission::AdmissionController;
+use crate::auth::api_keys;
 use crate::error::HttpError;
 use crate::generation::waiting_stream;
 use crate::http::connection::Connections;
@@ -55,7 +56,7 @@ const PRELOAD_INTERVAL: Duration = Duration::from_millis(500);
 /// A gateway startup error.
 #[derive(Debug, Error)]
 pub enum GatewayError {
-    /// A setting is out of bounds.
+    /// An API key is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The certificate or its key is unusable.
@@ -89,13 +90,13 @@ pub struct Gateway {
 }
 
 impl Gateway {
-    /// Validates `config` and binds the listener. The metrics recorder must already be installed.
+    /// Validates the API keys and binds the listener. The metrics recorder must already be installed.
     pub async fn bind(
         config: GatewayConfig,
         backend: Arc<dyn Backend>,
         render_metrics: MetricsRenderer,
     ) -> Result<Self, GatewayError> {
-        config.validate()?;
+        api_keys::validate(&config.api_keys.load())?;
         let tls = match &config.tls {
             Some(files) => Some(Box::pin(ServerTls::load(files)).await?),
             None => None,
@@ -210,7 +211,7 @@ async fn serve_and_drain(
         app.admission.wait_idle().await;
     };
     tokio::select! {
-        _ = tokio::time::timeout(app.config.drain_timeout(), drained) => {}
+        _ = tokio::time::timeout(app.config.drain_timeout, drained) => {}
         () = log_drain_progress(app) => {}
     }
 }

@@ -81,7 +81,7 @@ impl HttpServer {
         // Replace a configured port 0 with the bound port, so that a restarted actor listens on the
         // same address.
         settings.config.http = address;
-        let drain_timeout = settings.config.drain_timeout();
+        let drain_timeout = settings.config.drain_timeout;
         let has_api_keys = settings.keys_file.is_some();
         let actor = HttpActor {
             prebound: Arc::new(Mutex::new(Some(gateway))),

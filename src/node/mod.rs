@@ -716,7 +716,7 @@ fn gateway_config(config: &Config, http: SocketAddr) -> Result<GatewayConfig, St
     Ok(GatewayConfig {
         http,
         tls: config.tls.clone(),
-        drain_timeout_ms: config.drain_timeout.as_secs() * 1_000,
+        drain_timeout: config.drain_timeout,
         limits: Limits {
             max_connections,
             ..config.gateway_limits()
@@ -737,8 +737,8 @@ fn gateway_config(config: &Config, http: SocketAddr) -> Result<GatewayConfig, St
         } else {
             config.reasoning_parser
         },
-        request_timeout_ms: config.request_timeout.as_secs() * 1_000,
-        stream_idle_timeout_ms: config.stream_idle_timeout.as_secs() * 1_000,
+        request_timeout: Some(config.request_timeout).filter(|timeout| !timeout.is_zero()),
+        stream_idle_timeout: config.stream_idle_timeout,
         per_request_metrics: config.per_request_metrics,
         access_log: config.access_log,
         max_stream_buffer_bytes: config.stream_buffer_size as usize,

@@ -3,15 +3,13 @@
 use std::str::FromStr;
 
 use hyper::http::uri::Authority;
-use serde::{Deserialize, Serialize};
 
 use crate::ConfigError;
 
 const WILDCARD: &str = "*";
 
 /// A web origin such as `https://chat.example.com`, or `*` for every origin.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AllowedOrigin(String);
 
 impl AllowedOrigin {
@@ -43,8 +41,7 @@ impl TryFrom<String> for AllowedOrigin {
 }
 
 /// A host name without a port, or `*` for every name.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String")]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AllowedHost(String);
 
 impl AllowedHost {

@@ -5,7 +5,6 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use serde::Deserialize;
 use sha2::{Digest, Sha256};
 
 use super::identity::{Caller, is_visible_ascii};
@@ -17,8 +16,7 @@ const DIGEST_PREFIX: &str = "sha256:";
 
 /// A shared set of API keys; clones observe [`ApiKeys::replace`]. An empty set disables
 /// authentication.
-#[derive(Debug, Clone, Default, Deserialize)]
-#[serde(from = "Vec<ApiKey>")]
+#[derive(Debug, Clone, Default)]
 pub struct ApiKeys(Arc<ArcSwap<Vec<ApiKey>>>);
 
 impl ApiKeys {
@@ -75,14 +73,6 @@ impl From<Vec<ApiKey>> for ApiKeys {
         Self(Arc::new(ArcSwap::from_pointee(keys)))
     }
 }
-
-impl PartialEq for ApiKeys {
-    fn eq(&self, other: &Self) -> bool {
-        self.load() == other.load()
-    }
-}
-
-impl Eq for ApiKeys {}
 
 /// Checks every key. Errors identify a key by its position, never by its value.
 pub(crate) fn validate(keys: &[ApiKey]) -> Result<(), ConfigError> {

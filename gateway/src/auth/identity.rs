@@ -68,14 +68,12 @@ impl Default for Caller {
 }
 
 /// One key that clients may present. `Debug` omits the key.
-#[derive(derive_more::Debug, Clone, PartialEq, Eq, Deserialize)]
+#[derive(derive_more::Debug, Clone, PartialEq, Eq)]
 #[debug("ApiKey({caller:?})")]
-#[serde(deny_unknown_fields)]
 pub struct ApiKey {
     /// The bearer token of 8 to 512 visible ASCII characters, or `sha256:` and its digest in hex.
     pub key: String,
     /// The key's identity and permissions.
-    #[serde(default)]
     pub caller: Caller,
 }
 

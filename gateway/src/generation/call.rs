@@ -28,7 +28,7 @@ pub(crate) fn build_call(
         },
         deadline: NO_DEADLINE,
         timeouts: permit.client_timeouts(ClientTimeouts {
-            idle: Some(app.config.stream_idle_timeout()),
+            idle: Some(app.config.stream_idle_timeout),
             ..routing.timeouts.to_client_timeouts(is_streaming)
         }),
         trace_parent: context.trace_parent.clone(),

@@ -129,10 +129,10 @@ impl OutputStream {
         let OutputStreamParams { app, meta, .. } = params;
         let choices_per_prompt = specs.first().map_or(1, |spec| spec.choices);
         let headers = meta.routing.timeouts;
-        let idle_timeout = app.config.stream_idle_timeout();
+        let idle_timeout = app.config.stream_idle_timeout;
         let to_deadline = |timeout| Instant::from(permit.arrived_at() + timeout);
         // Routers order requests by `deadline`, so a client's own would let it jump the queue.
-        let deadline = app.config.request_timeout().map(to_deadline);
+        let deadline = app.config.request_timeout.map(to_deadline);
         let expiry = headers
             .deadline
             .map(to_deadline)

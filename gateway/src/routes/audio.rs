@@ -114,7 +114,7 @@ async fn prepare(
     spec.cache_salt = caller.cache_salt(None);
     permit.set_memory(body_bytes(&spec))?;
 
-    let limits = [routing.timeouts.deadline, app.config.request_timeout()];
+    let limits = [routing.timeouts.deadline, app.config.request_timeout];
     Ok(AudioCall {
         call: build_call(
             app,
@@ -169,7 +169,7 @@ async fn respond_streaming(app: &AppState, permit: AdmissionPermit, audio: Audio
         frames,
         pending: BytesMut::new(),
         name: audio.name,
-        idle_timeout: app.config.stream_idle_timeout(),
+        idle_timeout: app.config.stream_idle_timeout,
         expiry: (arrived_at + audio.limit.unwrap_or(NO_DEADLINE)).into(),
         has_ended: false,
         permit,

@@ -40,10 +40,7 @@ pub(super) async fn wait_for_model(
 
     let _reservation = permit.reserve_cold_start()?;
     let timeout = app.config.limits.queue_timeout;
-    let total = deadline
-        .into_iter()
-        .chain(app.config.request_timeout())
-        .min();
+    let total = deadline.into_iter().chain(app.config.request_timeout).min();
     let total = total.unwrap_or(Duration::MAX);
     tokio::select! {
         result = ready => result,

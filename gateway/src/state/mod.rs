@@ -259,10 +259,10 @@ impl AppState {
         deadline: Option<Duration>,
         work: impl Future<Output = Result<T, RequestError>>,
     ) -> Result<T, RequestError> {
-        let idle = self.config.stream_idle_timeout();
+        let idle = self.config.stream_idle_timeout;
         let total = deadline
             .into_iter()
-            .chain(self.config.request_timeout())
+            .chain(self.config.request_timeout)
             .min();
         let limit = total.map_or(idle, |total| {
             total.saturating_sub(arrival.elapsed()).min(idle)

@@ -10,7 +10,7 @@ use tower::ServiceExt as _;
 
 use super::harness::{TestGateway, TestResponse, chat_body};
 use crate::fixtures::cluster::{MockCluster, MockResponse};
-use crate::{GatewayConfig, server};
+use crate::{AllowedHost, GatewayConfig, server};
 
 const CHAT: &str = "/v1/chat/completions";
 const ALLOW_ORIGIN: &str = "access-control-allow-origin";
@@ -20,8 +20,21 @@ fn cluster() -> Arc<MockCluster> {
     MockCluster::new(|_| MockResponse::text("x", FinishReason::Stop))
 }
 
-fn gateway_with(settings: serde_json::Value) -> TestGateway {
-    let config = serde_json::from_value(settings).expect("valid settings");
+fn allowing_origin(origin: &str) -> TestGateway {
+    let config = GatewayConfig {
+        allowed_origins: vec![origin.to_owned().try_into().expect("valid origin")],
+        ..GatewayConfig::default()
+    };
+    TestGateway::with_config(&cluster(), config)
+}
+
+fn on_all_addresses(allowed_hosts: &[&str]) -> TestGateway {
+    let parse = |host: &&str| AllowedHost::try_from((*host).to_owned()).expect("valid host");
+    let config = GatewayConfig {
+        http: ([0, 0, 0, 0], 0).into(),
+        allowed_hosts: allowed_hosts.iter().map(parse).collect(),
+        ..GatewayConfig::default()
+    };
     TestGateway::with_config(&cluster(), config)
 }
 
@@ -87,7 +100,7 @@ async fn foreign_origins_start_no_work() {
 
 #[tokio::test]
 async fn listed_origins_match_by_scheme_host_and_port() {
-    let gateway = gateway_with(json!({"allowed_origins": ["https://App.example:443/"]}));
+    let gateway = allowing_origin("https://App.example:443/");
     for (origin, status) in [
         ("https://app.example", 200),
         ("http://localhost", 200),
@@ -100,7 +113,7 @@ async fn listed_origins_match_by_scheme_host_and_port() {
             "{origin}"
         );
     }
-    let open = gateway_with(json!({"allowed_origins": ["*"]}));
+    let open = allowing_origin("*");
     assert_eq!(chat(&open, &[("origin", "null")]).await.status, 200);
 }
 
@@ -154,7 +167,7 @@ async fn keyless_loopback_listeners_reject_foreign_hosts() {
 
 #[tokio::test]
 async fn public_listener_accepts_any_host_but_no_post_from_a_rebound_page() {
-    let gateway = gateway_with(json!({"http": "0.0.0.0:0"}));
+    let gateway = on_all_addresses(&[]);
     let headers = [("host", "evil.example"), ("origin", "http://evil.example")];
     assert_eq!(chat(&gateway, &headers[..1]).await.status, 200);
     assert_eq!(chat(&gateway, &headers).await.status, 403);
@@ -162,7 +175,7 @@ async fn public_listener_accepts_any_host_but_no_post_from_a_rebound_page() {
 
 #[tokio::test]
 async fn same_origin_pages_work_behind_a_proxy() {
-    let gateway = gateway_with(json!({"http": "0.0.0.0:0", "allowed_hosts": ["llm.example"]}));
+    let gateway = on_all_addresses(&["llm.example"]);
     let origin = ("origin", "https://llm.example");
     assert_eq!(
         chat(&gateway, &[origin, ("host", "llm.example")])

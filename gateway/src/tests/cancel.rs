@@ -1,5 +1,7 @@
 //! Tests for cancellation and permit release on client disconnect.
 
+use std::time::Duration;
+
 use serde_json::{Value, json};
 use starling_protocol::sampling::FinishReason;
 use tokio::net::TcpStream;
@@ -68,7 +70,7 @@ async fn status_200_is_sent_only_after_a_worker_accepts() {
         frames: MockFrames::List(Vec::new()),
     });
     let config = GatewayConfig {
-        request_timeout_ms: 200,
+        request_timeout: Some(Duration::from_millis(200)),
         ..Default::default()
     };
     let reply = TestGateway::with_config(&cluster, config)

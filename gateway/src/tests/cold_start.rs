@@ -93,7 +93,7 @@ async fn request_is_retryable_if_none_may_be_held() {
 #[tokio::test(start_paused = true)]
 async fn held_requests_outlast_the_stream_idle_timeout() {
     let mut config = GatewayConfig {
-        stream_idle_timeout_ms: 1_000,
+        stream_idle_timeout: Duration::from_secs(1),
         ..GatewayConfig::default()
     };
     config.limits.queue_timeout = Duration::from_secs(2);
@@ -139,7 +139,7 @@ async fn client_deadline_applies_while_workers_reconnect() {
 #[tokio::test]
 async fn total_timeout_applies_to_held_requests() {
     let config = GatewayConfig {
-        request_timeout_ms: 200,
+        request_timeout: Some(Duration::from_millis(200)),
         ..GatewayConfig::default()
     };
     let gateway = TestGateway::with_config(&cold_cluster(), config);
@@ -165,7 +165,7 @@ async fn drain_serves_held_requests() {
 async fn drain_timeout_rejects_held_requests_with_a_retryable_error() {
     let cluster = cold_cluster();
     let config = GatewayConfig {
-        drain_timeout_ms: 0,
+        drain_timeout: Duration::ZERO,
         ..GatewayConfig::default()
     };
     let mut server = TestServer::new(&cluster, config).await;

@@ -58,7 +58,7 @@ async fn send_keep_alive_chat(connection: &mut TcpStream, version: &str, is_stre
 
 async fn server_without_drain_time(cluster: &Arc<MockCluster>) -> TestServer {
     let config = GatewayConfig {
-        drain_timeout_ms: 0,
+        drain_timeout: Duration::ZERO,
         ..Default::default()
     };
     TestServer::new(cluster, config).await

@@ -66,18 +66,6 @@ async fn session_is_read_from_the_configured_header() {
         200
     );
     assert_eq!(cluster.calls()[2].session.as_deref(), Some("t"));
-
-    let invalid = GatewayConfig {
-        session_header: "X Thread".to_owned(),
-        ..Default::default()
-    };
-    assert!(
-        invalid
-            .validate()
-            .expect_err("invalid header name should be rejected")
-            .to_string()
-            .contains("session_header")
-    );
 }
 
 #[tokio::test]

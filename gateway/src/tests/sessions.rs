@@ -117,7 +117,7 @@ async fn text_completion_ends_as_raw_text() {
 
 #[tokio::test]
 async fn router_is_told_the_stream_idle_timeout() {
-    let expected = GatewayConfig::default().stream_idle_timeout();
+    let expected = GatewayConfig::default().stream_idle_timeout;
     assert_eq!(routed(&[], json!({})).await.timeouts.idle, Some(expected));
 }
 

@@ -1,6 +1,7 @@
 //! Tests that streaming and non-streaming responses are well formed and agree.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde_json::{Value, json};
 use starling_protocol::generate::GenerateFrame;
@@ -307,7 +308,7 @@ async fn idle_stream_gets_keep_alives_until_the_deadline() {
             sse_keep_alive: std::time::Duration::from_millis(100),
             ..Limits::default()
         },
-        request_timeout_ms: 1_000,
+        request_timeout: Some(Duration::from_secs(1)),
         ..Default::default()
     };
     let gateway = TestGateway::with_config(&cluster, config);

@@ -26,7 +26,7 @@ async fn silent_generation_hits_the_idle_timeout() {
     let gateway = TestGateway::with_config(
         &cluster,
         GatewayConfig {
-            stream_idle_timeout_ms: 1_000,
+            stream_idle_timeout: Duration::from_secs(1),
             ..GatewayConfig::default()
         },
     );
@@ -47,7 +47,7 @@ async fn idle_timeout_spares_a_queued_request_within_its_wait_budget() {
     });
     let budget = Duration::from_secs(3);
     let mut config = GatewayConfig {
-        stream_idle_timeout_ms: 1_000,
+        stream_idle_timeout: Duration::from_secs(1),
         ..GatewayConfig::default()
     };
     config.limits.queue_timeout = budget;

@@ -1,14 +1,10 @@
 //! The reasoning formats, their delimiters and their detection.
 
-use serde::{Deserialize, Serialize};
 use strum::{Display, EnumString, VariantArray};
 
 /// How a model delimits reasoning. Parses from the name of the matching vLLM parser.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, EnumString, Display, VariantArray,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, EnumString, Display, VariantArray)]
 #[strum(serialize_all = "snake_case")]
-#[serde(rename_all = "snake_case")]
 pub enum ReasoningFormat {
     /// `<think>`, with an optional opening tag: DeepSeek R1.
     DeepseekR1,

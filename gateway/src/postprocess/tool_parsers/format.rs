@@ -2,7 +2,6 @@
 
 use std::sync::Arc;
 
-use serde::{Deserialize, Serialize};
 use strum::{Display, EnumString, VariantArray};
 
 use super::argument_stream::ArgumentTags;
@@ -13,11 +12,8 @@ use super::{
 };
 
 /// A model's tool call syntax. Parses from the name of the matching vLLM parser.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, EnumString, Display, VariantArray,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, EnumString, Display, VariantArray)]
 #[strum(serialize_all = "snake_case")]
-#[serde(rename_all = "snake_case")]
 pub enum ToolFormat {
     /// `<tool_call>{"name": …, "arguments": …}</tool_call>`: Hermes, Qwen 2.5 and 3, Granite 4.
     #[strum(to_string = "hermes", serialize = "qwen3_json", serialize = "granite4")]
