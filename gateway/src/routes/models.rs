@@ -6,7 +6,6 @@ use std::sync::Arc;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::response::Response;
-use bytes::BytesMut;
 use hyper::HeaderMap;
 use serde_json::{Value, json};
 use starling_ids::ModelId;
@@ -16,9 +15,7 @@ use crate::anthropic;
 use crate::error::RequestError;
 use crate::http::json_response;
 use crate::metrics::Route;
-use crate::openai::json_writer;
-use crate::openai::json_writer::write_comma_separated;
-use crate::state::{AppState, response_buffer};
+use crate::state::AppState;
 
 /// A base model, or one of its aliases or LoRA adapters.
 #[derive(Clone)]
@@ -102,22 +99,19 @@ pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -
     }
     entries.extend(aliases);
 
-    if headers.contains_key(anthropic::VERSION_HEADER) {
+    let list = if headers.contains_key(anthropic::VERSION_HEADER) {
         let data: Vec<_> = entries.iter().map(anthropic_model).collect();
-        let list = json!({
+        json!({
             "first_id": data.first().map(|model| &model["id"]),
             "last_id": data.last().map(|model| &model["id"]),
             "has_more": false,
             "data": data,
-        });
-        return json_response::ok(list.to_string().into(), permit);
-    }
-
-    let mut out = response_buffer();
-    out.extend_from_slice(b"{\"object\":\"list\",\"data\":[");
-    write_comma_separated(&mut out, entries, |out, entry| write_model(out, &entry));
-    out.extend_from_slice(b"]}");
-    json_response::ok(out.freeze(), permit)
+        })
+    } else {
+        let data: Vec<_> = entries.iter().map(openai_model).collect();
+        json!({"object": "list", "data": data})
+    };
+    json_response::ok(list.to_string().into(), permit)
 }
 
 /// Returns one model. Slashes in its name may be literal or `%2F`.
@@ -136,11 +130,7 @@ pub(crate) async fn retrieve(
         Ok(entry) if headers.contains_key(anthropic::VERSION_HEADER) => {
             json_response::ok(anthropic_model(&entry).to_string().into(), permit)
         }
-        Ok(entry) => {
-            let mut out = response_buffer();
-            write_model(&mut out, &entry);
-            json_response::ok(out.freeze(), permit)
-        }
+        Ok(entry) => json_response::ok(openai_model(&entry).to_string().into(), permit),
         Err(error) => json_response::reject(&error, permit),
     }
 }
@@ -177,21 +167,18 @@ fn anthropic_model(entry: &ModelEntry) -> Value {
     })
 }
 
-fn write_model(out: &mut BytesMut, entry: &ModelEntry) {
-    out.extend_from_slice(b"{\"id\":");
-    json_writer::write_string(out, entry.id());
-    if entry.adapter.is_some() {
-        out.extend_from_slice(b",\"parent\":");
-        json_writer::write_string(out, entry.model.as_str());
-    } else if entry.alias.is_some() {
-        out.extend_from_slice(b",\"root\":");
-        json_writer::write_string(out, entry.model.as_str());
-    }
+fn openai_model(entry: &ModelEntry) -> Value {
     // Models have no creation time, but clients require the field.
-    out.extend_from_slice(b",\"object\":\"model\",\"created\":0,\"owned_by\":\"starling\"");
-    if let Some(length) = entry.context_length {
-        out.extend_from_slice(b",\"max_model_len\":");
-        json_writer::write_integer(out, u64::from(length));
+    let mut model =
+        json!({"id": entry.id(), "object": "model", "created": 0, "owned_by": "starling"});
+
+    if entry.adapter.is_some() {
+        model["parent"] = entry.model.as_str().into();
+    } else if entry.alias.is_some() {
+        model["root"] = entry.model.as_str().into();
     }
-    out.extend_from_slice(b"}");
+    if let Some(length) = entry.context_length {
+        model["max_model_len"] = length.into();
+    }
+    model
 }
