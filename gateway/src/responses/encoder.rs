@@ -1,18 +1,17 @@
 //! Encodes the output as a response object or its event stream.
 
 use std::mem::take;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use async_openai::types::responses::{
     InputTokenDetails, LogProb, OutputStatus, OutputTokenDetails, ResponseUsage, TopLogProb,
 };
 use bytes::{Bytes, BytesMut};
-use parking_lot::Mutex;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::output_item::{EventSequence, ItemKind, OutputItem};
-use super::store::ResponseId;
+use super::store::{LogWriter, ResponseId, Section};
 use super::tools::ToolTable;
 use crate::error::{ApiError, RefusalWriter};
 use crate::generation::encoder::{ApiAdapter, ResponseEncoder};
@@ -39,9 +38,20 @@ pub(crate) struct ResponseTarget {
 
 /// What remains to be stored once a response has ended.
 pub(super) struct FinishedResponse {
-    pub(super) document: Bytes,
+    document: Bytes,
     /// Without logprobs, as input for later requests.
-    pub(super) output_items: Vec<Bytes>,
+    output_items: Vec<Bytes>,
+}
+
+impl FinishedResponse {
+    /// Adds the output and the final document to a log, and ends it.
+    pub(super) fn end_log(&self, writer: &mut LogWriter) {
+        for item in &self.output_items {
+            writer.push(Section::OutputItem, item.clone());
+        }
+        writer.push(Section::Document, self.document.clone());
+        writer.end();
+    }
 }
 
 /// The parts of a request that its response depends on.
@@ -55,7 +65,8 @@ pub(crate) struct ResponseContext {
     pub(super) reasoning_as_summary: bool,
     /// Set for a background response.
     pub(super) recorder: Option<Arc<Recorder>>,
-    pub(super) finished: Mutex<Option<FinishedResponse>>,
+    /// The result of a response to store, once its last bytes have been encoded.
+    pub(super) finished: OnceLock<FinishedResponse>,
 }
 
 impl ResponseContext {
@@ -72,11 +83,6 @@ impl ResponseContext {
 
     pub(super) fn is_background(&self) -> bool {
         self.recorder.is_some()
-    }
-
-    /// Returns the result of a response to store, once its last bytes have been encoded.
-    pub(super) fn take_finished(&self) -> Option<FinishedResponse> {
-        self.finished.lock().take()
     }
 
     pub(super) fn queued_document(&self) -> Bytes {
@@ -310,7 +316,7 @@ impl ResponsesApiEncoder {
         let context = &self.context;
         let document = context.document(status, &self.output, Some(usage));
         if context.is_stored(status) {
-            *context.finished.lock() = Some(FinishedResponse {
+            context.finished.get_or_init(|| FinishedResponse {
                 document: document.clone(),
                 output_items: take(&mut self.history),
             });

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use hyper::header::CONTENT_TYPE;
 
-use super::encoder::{FinishedResponse, ResponseContext, mark_not_stored};
+use super::encoder::{ResponseContext, mark_not_stored};
 use super::store::{LogHandle, Position, Section};
 use crate::error::JSON_CONTENT_TYPE;
 use crate::fallback::Fallback;
@@ -45,11 +45,7 @@ pub(super) async fn save_before_end(
 
 /// Returns false if the response has finished and could not be stored.
 async fn save_if_finished(context: &ResponseContext, log: &LogHandle) -> bool {
-    let Some(FinishedResponse {
-        document,
-        output_items,
-    }) = context.take_finished()
-    else {
+    let Some(finished) = context.finished.get() else {
         return true;
     };
 
@@ -57,11 +53,7 @@ async fn save_if_finished(context: &ResponseContext, log: &LogHandle) -> bool {
     for item in &context.input_items {
         writer.push(Section::InputItem, item.clone());
     }
-    for item in output_items {
-        writer.push(Section::OutputItem, item);
-    }
-    writer.push(Section::Document, document);
-    writer.end();
+    finished.end_log(&mut writer);
 
     let saved = Box::pin(writer.flush()).await;
     if let Err(error) = saved {

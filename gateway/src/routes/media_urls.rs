@@ -76,9 +76,11 @@ pub(super) async fn inline_messages(
     let fetcher = Fetcher {
         client,
         downloads: Semaphore::new(MAX_REQUEST_DOWNLOADS),
-        max_size: app.config.limits.max_body_size,
-        size: Mutex::new(size),
-        permit: Mutex::new(permit),
+        budget: Mutex::new(DownloadBudget {
+            size,
+            max_size: app.config.limits.max_body_size,
+            permit,
+        }),
     };
 
     let mut downloads = Vec::new();
@@ -102,7 +104,7 @@ pub(super) async fn inline_messages(
     }
 
     try_join_all(downloads).await?;
-    Ok(*fetcher.size.lock())
+    Ok(fetcher.budget.into_inner().size)
 }
 
 async fn tenant_client(
@@ -126,10 +128,15 @@ async fn tenant_client(
 struct Fetcher<'a> {
     client: Arc<MediaClient>,
     downloads: Semaphore,
-    max_size: usize,
+    budget: Mutex<DownloadBudget<'a>>,
+}
+
+/// Counts downloaded bytes against the body size limit and the request's memory.
+struct DownloadBudget<'a> {
     /// The size of the request with the media received so far.
-    size: Mutex<usize>,
-    permit: Mutex<&'a mut AdmissionPermit>,
+    size: usize,
+    max_size: usize,
+    permit: &'a mut AdmissionPermit,
 }
 
 impl Fetcher<'_> {
@@ -156,21 +163,23 @@ impl Fetcher<'_> {
         let mut encoder = EncoderStringWriter::from_consumer(prefix, &STANDARD);
         let to_error = |error: reqwest::Error| fetch_error(param, &error);
         while let Some(chunk) = response.chunk().await.map_err(to_error)? {
-            self.charge(param, (4 * chunk.len()).div_ceil(3))?;
+            let encoded_bytes = (4 * chunk.len()).div_ceil(3);
+            self.budget.lock().charge(param, encoded_bytes)?;
             encoder.write_all(&chunk).map_err(internal_error)?;
         }
         Ok(encoder.into_inner())
     }
+}
 
-    fn charge(&self, param: &str, bytes: usize) -> Result<(), RequestError> {
+impl DownloadBudget<'_> {
+    fn charge(&mut self, param: &str, bytes: usize) -> Result<(), RequestError> {
         let max = self.max_size;
-        let mut size = self.size.lock();
-        *size += bytes;
-        if *size > max {
+        self.size += bytes;
+        if self.size > max {
             let rule = format!("expands the request beyond {max} bytes (--max-body-size)");
             return Err(invalid_value(param, rule).into());
         }
-        Ok(self.permit.lock().add_memory(bytes)?)
+        Ok(self.permit.add_memory(bytes)?)
     }
 }
 

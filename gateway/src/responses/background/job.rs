@@ -114,12 +114,8 @@ impl Job {
                 }
             }
 
-            if let Some(finished) = context.take_finished() {
-                for item in finished.output_items {
-                    self.writer.push(Section::OutputItem, item);
-                }
-                self.writer.push(Section::Document, finished.document);
-                self.writer.end();
+            if let Some(finished) = context.finished.get() {
+                finished.end_log(&mut self.writer);
                 return Ok(self.flush().await?);
             }
 

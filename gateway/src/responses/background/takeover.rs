@@ -7,11 +7,13 @@ use std::time::{Duration, Instant};
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
 use hyper::Request;
-use parking_lot::Mutex;
 use starling_ids::baggage::Baggage;
 use starling_metrics::Metric;
-use tokio::time::sleep;
+use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::job::{Job, JobError, LEASE, SavedRequest, not_resumable};
 use crate::error::{ApiError, RequestError};
@@ -20,7 +22,9 @@ use crate::metrics::Route;
 use crate::responses::encoder::{ResponseContext, ResponseTarget};
 use crate::responses::request::{ResponsesRequest, TranslatedRequest};
 use crate::responses::storage::{ResponseStorage, to_lines};
-use crate::responses::store::{LogError, LogHandle, Orphan, ResponseId, Section, Selection};
+use crate::responses::store::{
+    LogError, LogHandle, LogWriter, Orphan, ResponseId, Section, Selection,
+};
 use crate::routes::dispatch::ReceivedRequest;
 use crate::routes::translated;
 use crate::state::{AppState, RequestContext};
@@ -36,9 +40,25 @@ pub(crate) async fn maintain(app: &Arc<AppState>, storage: &ResponseStorage) {
     let (Some(table), Some(logs)) = (&storage.table, &storage.logs) else {
         return std::future::pending().await;
     };
-    let claiming = Arc::new(Mutex::new(HashSet::<ResponseId>::new()));
+
+    let mut claiming = HashSet::new();
+    let mut claims = FuturesUnordered::<BoxFuture<'static, (Orphan, Option<LogWriter>)>>::new();
+    let mut scans = interval(SCAN_INTERVAL);
+    scans.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
     loop {
+        tokio::select! {
+            biased;
+            Some((orphan, writer)) = claims.next() => {
+                claiming.remove(&orphan.id);
+                if let Some(writer) = writer {
+                    storage.spawn(take_over(app.clone(), writer, orphan));
+                }
+                continue;
+            }
+            _ = scans.tick() => {}
+        }
+
         let bytes = table.remove_expired(Instant::now());
         metrics::gauge!(Metric::GatewayResponseStoreBytes.name()).set(bytes as f64);
 
@@ -46,31 +66,28 @@ pub(crate) async fn maintain(app: &Arc<AppState>, storage: &ResponseStorage) {
             |id, writer: &_, silence| silence > LEASE || logs.should_take_over(id, writer);
         for orphan in table.orphans(Instant::now(), is_lost) {
             if let Some(log) = storage.open(orphan.id, &orphan.tenant)
-                && claiming.lock().insert(orphan.id)
+                && claiming.insert(orphan.id)
             {
-                storage.spawn(take_over(app.clone(), log, orphan, claiming.clone()));
+                claims.push(claim(log, orphan).boxed());
             }
         }
-        sleep(SCAN_INTERVAL).await;
     }
 }
 
-async fn take_over(
-    app: Arc<AppState>,
-    log: LogHandle,
-    orphan: Orphan,
-    claiming: Arc<Mutex<HashSet<ResponseId>>>,
-) {
-    // After the lease, every gateway with a copy tries this, and one succeeds.
+/// After the lease, every gateway with a copy tries this, and one gets the writer.
+async fn claim(log: LogHandle, orphan: Orphan) -> (Orphan, Option<LogWriter>) {
     let mut writer = log.writer(orphan.position);
-    let claimed = writer.reclaim().await;
-    claiming.lock().remove(&orphan.id);
-    if let Err(error) = claimed {
-        return tracing::debug!(%error, "did not take over a background response");
+    if let Err(error) = writer.reclaim().await {
+        tracing::debug!(%error, "did not take over a background response");
+        return (orphan, None);
     }
+    (orphan, Some(writer))
+}
+
+async fn take_over(app: Arc<AppState>, writer: LogWriter, orphan: Orphan) {
     metrics::counter!(Metric::GatewayResponseTakeovers.name()).increment(1);
 
-    let history = match History::read(&log).await {
+    let history = match History::read(&writer.log).await {
         Ok(history) => history,
         // The lease runs out, and the response is taken over again.
         Err(error) => return tracing::warn!(%error, "failed to read a background response"),
