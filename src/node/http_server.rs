@@ -1,14 +1,13 @@
 //! The supervised actor that runs and drains a node's HTTP server.
 //!
 //! A restart closes all connections and binds the same address again. The mailbox carries only
-//! shutdown messages; the gateway's own limits bound requests and connections.
+//! the request to drain; the gateway's own limits bound requests and connections.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use parking_lot::Mutex;
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use starling_cluster::supervision::{
     FailureSignal, Handle, Restart, SupervisorError, SupervisorHandle, child,
@@ -51,48 +50,47 @@ impl HttpSettings {
     }
 }
 
+/// Asks the server to drain after `delay`, and to reply when the drain completes or times out.
 #[derive(Debug)]
-pub(crate) enum HttpMsg {
-    /// Drains with this delay, and replies when the drain completes or times out.
-    Drain(Duration, RpcReplyPort<DrainReport>),
-    /// The server task has finished.
-    Stopped(DrainReport),
+struct Drain {
+    delay: Duration,
+    reply: RpcReplyPort<DrainReport>,
 }
 
-impl ractor::Message for HttpMsg {}
+impl ractor::Message for Drain {}
 
 /// A running HTTP server.
 #[derive(Debug, Clone)]
 pub(crate) struct HttpServer {
-    handle: Handle<HttpMsg>,
+    handle: Handle<Drain>,
     address: SocketAddr,
     drain_timeout: Duration,
     has_api_keys: bool,
 }
 
 impl HttpServer {
-    /// Binds the listener and spawns the actor under `supervisor`.
+    /// Spawns the actor under `supervisor`, and returns once it listens.
     pub(crate) async fn start(
         supervisor: &SupervisorHandle,
-        mut settings: HttpSettings,
-    ) -> Result<Self, HttpError> {
-        let gateway = settings.bind().await?;
-        let address = gateway.local_addr();
-        // Replace a configured port 0 with the bound port, so that a restarted actor listens on the
-        // same address.
-        settings.config.http = address;
+        settings: HttpSettings,
+    ) -> Result<Self, SupervisorError> {
         let drain_timeout = settings.config.drain_timeout;
         let has_api_keys = settings.keys_file.is_some();
+        let address = Arc::new(OnceLock::new());
         let actor = HttpActor {
-            prebound: Arc::new(Mutex::new(Some(gateway))),
+            address: address.clone(),
         };
+
         let handle = Handle::new();
         let factory = move || (actor.clone(), settings.clone());
         let spec = child("http", "http-server", Restart::Permanent, &handle, factory);
         supervisor.add(spec).await?;
+
         Ok(Self {
             handle,
-            address,
+            address: *address
+                .get()
+                .expect("a started actor has bound its address"),
             drain_timeout,
             has_api_keys,
         })
@@ -111,7 +109,7 @@ impl HttpServer {
         // The server enforces `drain_timeout` itself. Wait slightly longer so that it can close its
         // connections and reply.
         let timeout = self.drain_timeout + Duration::from_secs(5);
-        let message = |reply| HttpMsg::Drain(delay, reply);
+        let message = |reply| Drain { delay, reply };
         match self.handle.call(message, timeout).await {
             Ok(DrainReport { aborted: 0 }) => tracing::info!("gateway drained"),
             Ok(DrainReport { aborted }) => {
@@ -122,100 +120,73 @@ impl HttpServer {
     }
 }
 
-/// An error from starting the HTTP server.
-#[derive(Debug, thiserror::Error)]
-pub enum HttpError {
-    /// The listener or its configuration is unusable.
-    #[error(transparent)]
-    Gateway(#[from] GatewayError),
-    /// The server's actor failed to start.
-    #[error(transparent)]
-    Supervise(#[from] SupervisorError),
-}
-
 #[derive(Clone)]
 struct HttpActor {
-    /// The server for the actor's first start, bound in advance so that a bind error fails node
-    /// startup. Restarts find `None` and bind again.
-    prebound: Arc<Mutex<Option<Gateway>>>,
+    /// Set by the first start. Restarts bind it again, even if the configured port is 0.
+    address: Arc<OnceLock<SocketAddr>>,
 }
 
 struct HttpActorState {
-    /// Takes the drain delay. `None` once the drain has begun.
-    stop: Option<oneshot::Sender<Duration>>,
-    drain_waiters: Vec<RpcReplyPort<DrainReport>>,
-    drain_report: Option<DrainReport>,
+    /// Hands the request to the server task. `None` once the drain has begun.
+    stop: Option<oneshot::Sender<Drain>>,
     /// Aborts the server task on drop, however the actor exits.
     _server_task: JoinSet<()>,
 }
 
 impl Actor for HttpActor {
-    type Msg = HttpMsg;
+    type Msg = Drain;
     type State = HttpActorState;
     type Arguments = HttpSettings;
 
     async fn pre_start(
         &self,
-        myself: ActorRef<HttpMsg>,
-        settings: HttpSettings,
+        myself: ActorRef<Drain>,
+        mut settings: HttpSettings,
     ) -> Result<HttpActorState, ActorProcessingErr> {
-        let prebound = self.prebound.lock().take();
-        let gateway = match prebound {
-            Some(gateway) => gateway,
-            None => settings.bind().await?,
-        };
+        if let Some(address) = self.address.get() {
+            settings.config.http = *address;
+        }
+        let gateway = settings.bind().await?;
+        self.address.get_or_init(|| gateway.local_addr());
         let reload_keys = api_keys_file::watch(settings.keys_file, settings.config.api_keys)?;
 
         let (stop, stopped) = oneshot::channel();
         let mut server_task = JoinSet::new();
         server_task.spawn(FailureSignal::new(&myself).monitor(reload_keys));
-        server_task.spawn(FailureSignal::new(&myself).monitor(async move {
-            // `stop` is dropped only with the actor's state, which also aborts this task.
-            let shutdown = async move { stopped.await.unwrap_or_default() };
-            let report = Box::pin(gateway.serve(shutdown)).await;
-            if myself.send_message(HttpMsg::Stopped(report)).is_err() {
-                tracing::debug!("HTTP server stopped after its actor exited");
-            }
-        }));
+        server_task.spawn(FailureSignal::new(&myself).monitor(serve(gateway, stopped)));
 
         Ok(HttpActorState {
             stop: Some(stop),
-            drain_waiters: Vec::new(),
-            drain_report: None,
             _server_task: server_task,
         })
     }
 
     async fn handle(
         &self,
-        _myself: ActorRef<HttpMsg>,
-        message: HttpMsg,
+        _myself: ActorRef<Drain>,
+        drain: Drain,
         state: &mut HttpActorState,
     ) -> Result<(), ActorProcessingErr> {
-        match (message, state.drain_report) {
-            (HttpMsg::Drain(delay, reply), None) => {
-                state.drain_waiters.push(reply);
-                if let Some(stop) = state.stop.take() {
-                    stop.send(delay).ok();
-                }
-            }
-            (HttpMsg::Drain(_, reply), Some(report)) => send_report(reply, report),
-            (HttpMsg::Stopped(_), _) if state.stop.is_some() => {
-                return Err("HTTP server stopped unexpectedly".into());
-            }
-            (HttpMsg::Stopped(report), _) => {
-                state.drain_report = Some(report);
-                for reply in state.drain_waiters.drain(..) {
-                    send_report(reply, report);
-                }
-            }
+        if let Some(stop) = state.stop.take() {
+            stop.send(drain).ok();
         }
         Ok(())
     }
 }
 
-fn send_report(reply: RpcReplyPort<DrainReport>, report: DrainReport) {
-    if reply.send(report).is_err() {
-        tracing::debug!("drain report receiver was dropped");
+async fn serve(gateway: Gateway, stopped: oneshot::Receiver<Drain>) {
+    let mut requester = None;
+    let shutdown = async {
+        // The sender is dropped only with the actor's state, which also aborts this task.
+        let Ok(Drain { delay, reply }) = stopped.await else {
+            return Duration::ZERO;
+        };
+        requester = Some(reply);
+        delay
+    };
+
+    let report = Box::pin(gateway.serve(shutdown)).await;
+    if let Some(reply) = requester {
+        reply.send(report).ok();
     }
 }

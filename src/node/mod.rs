@@ -35,7 +35,6 @@ use data_dir::{DataDir, DataDirError, NodeFile};
 pub use engine_discovery::EngineSetupError;
 use futures::future::OptionFuture;
 use gateway_backend::ClusterBackend;
-pub use http_server::HttpError;
 use http_server::{HttpServer, HttpSettings};
 use metrics_exporter_prometheus::PrometheusHandle;
 use readiness::ReadinessProbe;
@@ -58,7 +57,7 @@ use starling_cluster::security::{KeyFileError, KeyRing};
 use starling_cluster::supervision::{RestartPolicy, SupervisorError};
 use starling_engine::{LoadError, LoadedModel};
 use starling_gateway::preprocess::chat_template::ChatTemplate;
-use starling_gateway::{GatewayConfig, Limits};
+use starling_gateway::{GatewayConfig, GatewayError, Limits};
 use starling_hub::{Hub, HubError};
 use starling_kv::offload::{DiskOptions, OffloadOptions, create_private_dir};
 use starling_kv_transport::TransportPreference;
@@ -76,9 +75,6 @@ use crate::admin;
 use crate::config::Config;
 use starling_managed_engine::group::{EngineGroup, GroupRole};
 
-/// Interval for aggregating histogram samples, which otherwise accumulate between scrapes.
-const METRICS_UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
-
 /// An error during node startup.
 #[derive(Debug, Error)]
 pub enum StartError {
@@ -87,7 +83,7 @@ pub enum StartError {
     ApiKeys(#[from] ApiKeysError),
     /// The global metrics recorder could not be installed.
     #[error("metrics: {0}")]
-    Metrics(#[from] metrics_exporter_prometheus::BuildError),
+    Metrics(&'static metrics_exporter_prometheus::BuildError),
     /// The data directory is unusable.
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -137,7 +133,7 @@ pub enum StartError {
     Kubernetes(#[from] KubernetesError),
     /// The HTTP server failed to start.
     #[error("HTTP: {0}")]
-    Http(#[from] HttpError),
+    Http(#[from] GatewayError),
     /// A fatal error occurred before the node was ready.
     #[error("node failed during startup: {0}")]
     Aborted(FatalError),
@@ -221,7 +217,7 @@ impl Node {
         cancel: impl Future<Output = ()>,
     ) -> Result<Self, StartError> {
         let mut cancel = std::pin::pin!(cancel);
-        let metrics = prometheus::install()?;
+        let metrics = prometheus::install().map_err(StartError::Metrics)?;
         open_file_limit::raise();
 
         let data_dir = DataDir::acquire(&config)?;
@@ -233,7 +229,7 @@ impl Node {
             .map(|http| gateway_config(&config, http))
             .transpose()?;
 
-        let starting = start_startup_server(gateway.clone(), &metrics, group.clone());
+        let starting = StartupServer::start(gateway.clone(), metrics.clone(), group.clone());
         let startup_server = Box::pin(starting).await?;
 
         let mesh = tokio::select! {
@@ -339,10 +335,7 @@ impl Node {
         signals: &mut ShutdownSignals,
         failure: impl Future<Output = ()>,
     ) -> ExitReason {
-        let mut record_metrics = futures::future::select(
-            Box::pin(self.traffic.run(&self.metrics)),
-            Box::pin(run_metrics_upkeep(self.metrics.clone())),
-        );
+        let mut record_metrics = Box::pin(self.traffic.run(&self.metrics));
         let reason = tokio::select! {
             signal = signals.recv() => {
                 // A user at a terminal is not waiting for a load balancer.
@@ -381,7 +374,7 @@ impl Node {
             launcher,
             readiness,
         } = self.services;
-        readiness.set_lifecycle(Lifecycle::Draining);
+        readiness.mark_stopping();
         publish_gateway(&self.mesh, http.as_ref(), Lifecycle::Draining);
 
         // A node without a gateway serves its probes and metrics until it leaves the cluster.
@@ -493,7 +486,7 @@ impl Node {
             fatal_error = mesh.failed() => return Err(aborted(fatal_error)),
         }
 
-        readiness.set_lifecycle(Lifecycle::Serving);
+        readiness.mark_started();
         publish_gateway(mesh, http.as_ref(), Lifecycle::Serving);
         Ok(Services {
             actors,
@@ -502,14 +495,6 @@ impl Node {
             launcher: start_launcher(config, data_dir, mesh).await?,
             readiness,
         })
-    }
-}
-
-async fn run_metrics_upkeep(metrics: PrometheusHandle) {
-    let mut ticks = tokio::time::interval(METRICS_UPKEEP_INTERVAL);
-    loop {
-        ticks.tick().await;
-        metrics.run_upkeep();
     }
 }
 
@@ -691,19 +676,6 @@ pub(crate) fn default_bind_address(seeds: &[SocketAddr]) -> SocketAddr {
         .filter_map(source)
         .min_by_key(|source| source.ip().is_loopback())
         .unwrap_or_else(|| SocketAddr::from(([0, 0, 0, 0], 0)))
-}
-
-/// Answers probes on the HTTP address until the node's HTTP server takes it over.
-async fn start_startup_server(
-    gateway: Option<GatewayConfig>,
-    metrics: &PrometheusHandle,
-    group: Option<EngineGroup>,
-) -> Result<StartupServer, HttpError> {
-    // Skip port 0: probes cannot know an ephemeral port before the node reports it.
-    let Some(gateway) = gateway.filter(|gateway| gateway.http.port() != 0) else {
-        return Ok(StartupServer::default());
-    };
-    Ok(StartupServer::start(gateway, metrics.clone(), group).await?)
 }
 
 fn gateway_config(config: &Config, http: SocketAddr) -> Result<GatewayConfig, StartError> {

@@ -2,8 +2,9 @@
 //!
 //! Installation must precede the first recorded metric.
 
+use std::sync::OnceLock;
+
 use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
-use parking_lot::Mutex;
 use starling_metrics::{Metric, MetricKind};
 
 /// TTFT buckets in seconds, from a cache hit to a long prefill on a slow machine.
@@ -24,14 +25,10 @@ const STEP_BUCKETS: &[f64] = &[
     0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0, 5.0,
 ];
 
-/// Installs the global recorder. Later calls return the same handle.
-pub fn install() -> Result<PrometheusHandle, BuildError> {
-    static INSTALLED: Mutex<Option<PrometheusHandle>> = Mutex::new(None);
-    let mut installed = INSTALLED.lock();
-    if let Some(handle) = &*installed {
-        return Ok(handle.clone());
-    }
-    Ok(installed.insert(build()?).clone())
+/// Installs the global recorder. Later calls return the same result.
+pub fn install() -> Result<PrometheusHandle, &'static BuildError> {
+    static INSTALLED: OnceLock<Result<PrometheusHandle, BuildError>> = OnceLock::new();
+    INSTALLED.get_or_init(build).as_ref().cloned()
 }
 
 fn build() -> Result<PrometheusHandle, BuildError> {

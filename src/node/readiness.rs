@@ -2,7 +2,6 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use parking_lot::Mutex;
 use starling_actors::client::ClusterClient;
 use starling_cluster::discovery::{InstanceKind, Lifecycle, NodeState};
 use starling_cluster::mesh::Mesh;
@@ -24,7 +23,8 @@ pub(super) struct ReadinessProbe {
     is_gateway: bool,
     has_seeds: bool,
     has_api_keys: bool,
-    lifecycle: Mutex<Lifecycle>,
+    has_started: AtomicBool,
+    is_stopping: AtomicBool,
     /// Stays set, so that a node that joins does not make every gateway unready at once.
     has_synced: AtomicBool,
 }
@@ -37,22 +37,29 @@ impl ReadinessProbe {
             is_gateway: config.roles.gateway,
             has_seeds: !config.seeds.is_empty(),
             has_api_keys: config.api_keys_file.is_some(),
-            lifecycle: Mutex::new(Lifecycle::Warming),
+            has_started: AtomicBool::new(false),
+            is_stopping: AtomicBool::new(false),
             has_synced: AtomicBool::new(false),
         }
     }
 
-    pub(super) fn set_lifecycle(&self, lifecycle: Lifecycle) {
-        *self.lifecycle.lock() = lifecycle;
+    pub(super) fn mark_started(&self) {
+        self.has_started.store(true, Ordering::Relaxed);
+    }
+
+    pub(super) fn mark_stopping(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn check(&self) -> Readiness {
-        let lifecycle = *self.lifecycle.lock();
-        let obstacle = match lifecycle {
-            Lifecycle::Warming => Some("the node is starting".to_owned()),
-            Lifecycle::Serving if self.is_gateway => self.gateway_obstacle().map(str::to_owned),
-            Lifecycle::Serving => self.backend_obstacle(),
-            _ => Some("shutting down".to_owned()),
+        let obstacle = if self.is_stopping.load(Ordering::Relaxed) {
+            Some("shutting down".to_owned())
+        } else if !self.has_started.load(Ordering::Relaxed) {
+            Some("the node is starting".to_owned())
+        } else if self.is_gateway {
+            self.gateway_obstacle().map(str::to_owned)
+        } else {
+            self.backend_obstacle()
         };
         obstacle.map_or(Readiness::Ready, Readiness::NotReady)
     }

@@ -1,6 +1,7 @@
 //! Serves the probes and `/metrics` while the node waits for its model or engine.
 //!
-//! The supervision tree does not exist yet, so the server is a plain task.
+//! The supervision tree does not exist yet, so the server is a plain task. Starting it also reports
+//! an unusable address, certificate or API key before the model loads.
 
 use std::sync::Arc;
 
@@ -18,10 +19,14 @@ pub(super) struct StartupServer {
 
 impl StartupServer {
     pub(super) async fn start(
-        config: GatewayConfig,
+        config: Option<GatewayConfig>,
         metrics: PrometheusHandle,
         group: Option<EngineGroup>,
     ) -> Result<Self, GatewayError> {
+        let Some(config) = config else {
+            return Ok(Self::default());
+        };
+
         let render_metrics = Arc::new(move || metrics.render());
         let reason = move || group.as_ref().map(EngineGroup::describe);
         let gateway = Gateway::bind_starting(config, render_metrics, reason).await?;

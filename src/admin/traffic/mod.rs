@@ -47,7 +47,8 @@ impl TrafficRecorder {
         Self { history }
     }
 
-    /// Samples `metrics` until the future is dropped.
+    /// Samples `metrics` until the future is dropped. Rendering also aggregates the histograms'
+    /// samples, which would otherwise accumulate between scrapes.
     pub(crate) fn run(&self, metrics: &PrometheusHandle) -> impl Future<Output = ()> + use<> {
         let history = self.history.clone();
         let metrics = metrics.clone();
