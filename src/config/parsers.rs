@@ -183,22 +183,13 @@ pub(super) const fn optional<T>(
 
 pub(super) const SWITCH: Custom<bool> = Custom("on or off; the flag alone means on", on_or_off);
 
-pub(super) struct Engines;
-
-impl Parser for Engines {
-    type Value = EngineKind;
-
-    fn parse(&self, text: &str) -> Option<EngineKind> {
-        EngineKind::choices().find(|kind| kind.name() == text.trim())
-    }
-}
-
-impl Display for Engines {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+pub(super) const ENGINES: Described<EngineKind> = Described(
+    || {
         let names = EngineKind::choices().map(EngineKind::name);
-        write!(f, "one of {}", names.format(", "))
-    }
-}
+        format!("one of {}", names.format(", "))
+    },
+    |text| EngineKind::choices().find(|kind| kind.name() == text.trim()),
+);
 
 pub(super) const CONNECTOR_MODES: Choice<ConnectorMode> = Choice(&[
     ("auto", ConnectorMode::Auto),

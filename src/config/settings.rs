@@ -261,7 +261,7 @@ settings! {
     "Engine" {
         /// Inference engine: embedded (CPU), simulated, or a remote vllm, sglang, trtllm, llama.cpp
         /// or openai-compatible server
-        engine: Option<EngineKind> = "engine" "KIND", Optional(Engines),
+        engine: Option<EngineKind> = "engine" "KIND", Optional(ENGINES),
             Unset("detected from --engine-url, else embedded");
         /// Number of workers in this process; workers share weights and have separate KV caches,
         /// and a remote engine has one worker per data-parallel rank

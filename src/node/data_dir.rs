@@ -4,7 +4,6 @@
 //! a crash.
 
 use std::fs::{File, TryLockError};
-use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -299,13 +298,9 @@ fn sanitize_host_name(host: &str) -> String {
 /// Appends four random letters to the host name, so that nodes with the same host name get distinct
 /// names.
 pub(crate) fn random_node_name() -> String {
-    let mut random = RandomState::new().hash_one(std::process::id());
-    let mut name = host_name() + "-";
-    for _ in 0..4 {
-        name.push(char::from(b'a' + (random % 26) as u8));
-        random /= 26;
-    }
-    name
+    let letter = |_| char::from(rand::random_range(b'a'..=b'z'));
+    let suffix: String = (0..4).map(letter).collect();
+    format!("{}-{suffix}", host_name())
 }
 
 /// Returns the key file and whether it may be generated. Tries `--key-file`, `dir`, then the
