@@ -7,8 +7,8 @@ use starling_sdk::ActorInfo;
 
 use super::admin_args::{AdminArgs, print_failures, print_json};
 use super::error::CliError;
-use super::table;
-use crate::admin::{ActorsResponse, op};
+use super::table::{self, Column, or_dash};
+use crate::admin::{ActorRow, ActorsResponse, op};
 
 /// Listing a kind reads all its states.
 const LIST_TIMEOUT: Duration = Duration::from_secs(70);
@@ -48,22 +48,8 @@ impl ActorsArgs {
         if self.admin.json {
             return print_json(&response);
         }
-        let mut out = table::with_columns(&[
-            "node", "actor", "kind", "state", "restarts", "mailbox", "uptime", "owner",
-        ]);
-        for row in response.actors {
-            out.add_row([
-                row.node,
-                indent_by_depth(&row.path),
-                row.kind,
-                row.state,
-                row.restarts.to_string(),
-                row.mailbox_depth.to_string(),
-                table::format_duration(row.uptime_secs),
-                table::or_dash(row.owner),
-            ]);
-        }
-        table::print(out);
+
+        table::print_line(&table::format(ACTOR_COLUMNS, &response.actors));
         print_failures("", &response.missing);
         Ok(())
     }
@@ -74,33 +60,38 @@ impl ActorsArgs {
             .admin
             .call_with_timeout(op::KEYED_ACTORS, body, LIST_TIMEOUT);
         let actors: Vec<ActorInfo> = listing.await?;
-        if self.admin.json {
-            return print_json(&actors);
-        }
 
-        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
-        let time_until = |due: u64| table::format_duration(due.saturating_sub(now));
-        let mut out = table::with_columns(&[
-            "key",
-            "host",
-            "queued",
-            "running",
-            "state bytes",
-            "reminder in",
-        ]);
-        for actor in actors {
-            out.add_row([
-                actor.key.escape_debug().to_string(),
-                table::or_dash(actor.host),
-                actor.queued.to_string(),
-                table::or_dash(actor.running),
-                table::or_dash(actor.state_bytes),
-                table::or_dash(actor.next_reminder.map(time_until)),
-            ]);
-        }
-        table::print(out);
-        Ok(())
+        let text = table::format(KEY_COLUMNS, &actors);
+        self.admin.print_result(&actors, &text)
     }
+}
+
+const ACTOR_COLUMNS: &[Column<ActorRow>] = &[
+    ("node", |row| row.node.clone()),
+    ("actor", |row| indent_by_depth(&row.path)),
+    ("kind", |row| row.kind.clone()),
+    ("state", |row| row.state.clone()),
+    ("restarts", |row| row.restarts.to_string()),
+    ("mailbox", |row| row.mailbox_depth.to_string()),
+    ("uptime", |row| table::format_duration(row.uptime_secs)),
+    ("owner", |row| or_dash(row.owner.as_ref())),
+];
+
+const KEY_COLUMNS: &[Column<ActorInfo>] = &[
+    ("key", |row| row.key.escape_debug().to_string()),
+    ("host", |row| or_dash(row.host.as_ref())),
+    ("queued", |row| row.queued.to_string()),
+    ("running", |row| or_dash(row.running.as_ref())),
+    ("state bytes", |row| or_dash(row.state_bytes)),
+    ("reminder in", |row| {
+        or_dash(row.next_reminder.map(time_until))
+    }),
+];
+
+/// Formats the time until `due`, in Unix seconds.
+fn time_until(due: u64) -> String {
+    let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    table::format_duration(due.saturating_sub(now))
 }
 
 /// Returns the last path segment, indented so that the column forms a tree.

@@ -2,9 +2,9 @@
 
 use clap::Args;
 
-use super::admin_args::{AdminArgs, print_json};
+use super::admin_args::AdminArgs;
 use super::error::CliError;
-use super::table;
+use super::table::{self, Column, or_dash};
 use crate::admin::{InstanceRow, op};
 
 const EXAMPLES: &str = "\
@@ -34,44 +34,27 @@ pub(super) struct InstancesArgs {
 impl InstancesArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
         let rows: Vec<InstanceRow> = self.admin.call(op::INSTANCES, Vec::new()).await?;
-        if self.admin.json {
-            return print_json(&rows);
-        }
-
-        let columns = [
-            "name",
-            "node",
-            "kind",
-            "lifecycle",
-            "node state",
-            "routable",
-            "capacity",
-            "model",
-            "version",
-            "processing",
-            "status",
-            "labels",
-        ];
-        let mut out = table::with_columns(&columns);
-        for row in rows {
-            out.add_row([
-                row.worker.unwrap_or(row.endpoint),
-                row.node,
-                row.kind,
-                row.lifecycle,
-                row.node_state,
-                row.excluded
-                    .map_or(row.routable, |reason| format!("no: {reason}")),
-                table::or_dash(row.capacity),
-                table::or_dash(row.model),
-                table::or_dash(row.version),
-                table::or_dash(row.processing),
-                table::labels(&row.status),
-                table::labels(&row.labels),
-            ]);
-        }
-
-        table::print(out);
-        Ok(())
+        self.admin
+            .print_result(&rows, &table::format(COLUMNS, &rows))
     }
 }
+
+const COLUMNS: &[Column<InstanceRow>] = &[
+    ("name", |row| {
+        row.worker.as_ref().unwrap_or(&row.endpoint).clone()
+    }),
+    ("node", |row| row.node.clone()),
+    ("kind", |row| row.kind.clone()),
+    ("lifecycle", |row| row.lifecycle.clone()),
+    ("node state", |row| row.node_state.clone()),
+    ("routable", |row| match &row.excluded {
+        Some(reason) => format!("no: {reason}"),
+        None => row.routable.clone(),
+    }),
+    ("capacity", |row| or_dash(row.capacity)),
+    ("model", |row| or_dash(row.model.as_ref())),
+    ("version", |row| or_dash(row.version.as_ref())),
+    ("processing", |row| or_dash(row.processing.as_ref())),
+    ("status", |row| table::labels(&row.status)),
+    ("labels", |row| table::labels(&row.labels)),
+];

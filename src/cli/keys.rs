@@ -156,7 +156,7 @@ async fn list_keys(admin: &AdminArgs) -> Result<(), CliError> {
             row.node.clone(),
             table::or_dash(row.version),
             table::or_dash(row.primary.as_ref()),
-            table::or_dash((!row.keys.is_empty()).then(|| row.keys.join(" "))),
+            table::text_or_dash(&row.keys.join(" ")),
             row.result.clone(),
         ]);
     }

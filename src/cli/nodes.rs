@@ -2,9 +2,9 @@
 
 use clap::Args;
 
-use super::admin_args::{AdminArgs, print_json};
+use super::admin_args::AdminArgs;
 use super::error::CliError;
-use super::table;
+use super::table::{self, Column, or_dash};
 use crate::admin::{NodeRow, op};
 
 const EXAMPLES: &str = "\
@@ -36,44 +36,24 @@ pub(super) struct NodesArgs {
 impl NodesArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
         let rows: Vec<NodeRow> = self.admin.call(op::NODES, Vec::new()).await?;
-        if self.admin.json {
-            return print_json(&rows);
-        }
-
-        let columns = [
-            "name",
-            "state",
-            "lifecycle",
-            "incarnation",
-            "address",
-            "http",
-            "roles",
-            "instances",
-            "status",
-            "labels",
-            "software",
-        ];
-        let mut out = table::with_columns(&columns);
-        for row in rows {
-            let name = row.name_conflict.map_or(row.name.clone(), |conflict| {
-                format!("{} (also {conflict})", row.name)
-            });
-            out.add_row([
-                name,
-                row.state,
-                row.lifecycle,
-                row.incarnation.to_string(),
-                row.address,
-                table::or_dash(row.http),
-                row.roles.join(","),
-                row.instances.to_string(),
-                table::labels(&row.status),
-                table::labels(&row.labels),
-                row.software,
-            ]);
-        }
-
-        table::print(out);
-        Ok(())
+        self.admin
+            .print_result(&rows, &table::format(COLUMNS, &rows))
     }
 }
+
+const COLUMNS: &[Column<NodeRow>] = &[
+    ("name", |row| match &row.name_conflict {
+        Some(conflict) => format!("{} (also {conflict})", row.name),
+        None => row.name.clone(),
+    }),
+    ("state", |row| row.state.clone()),
+    ("lifecycle", |row| row.lifecycle.clone()),
+    ("incarnation", |row| row.incarnation.to_string()),
+    ("address", |row| row.address.clone()),
+    ("http", |row| or_dash(row.http.as_ref())),
+    ("roles", |row| row.roles.join(",")),
+    ("instances", |row| row.instances.to_string()),
+    ("status", |row| table::labels(&row.status)),
+    ("labels", |row| table::labels(&row.labels)),
+    ("software", |row| row.software.clone()),
+];

@@ -6,7 +6,7 @@ use starling_protocol::health::{ConfinedTenant, Fingerprint, QuarantinedRequest}
 
 use super::admin_args::{AdminArgs, print_failures, print_json};
 use super::error::CliError;
-use super::table;
+use super::table::{self, Column};
 use crate::admin::{QuarantineResponse, op};
 
 const EXAMPLES: &str = "\
@@ -66,61 +66,29 @@ impl QuarantineArgs {
             return Ok(());
         }
 
-        print_requests(response.requests);
+        table::print_line(&table::format(REQUEST_COLUMNS, &response.requests));
         if !response.tenants.is_empty() {
             println!();
-            print_tenants(response.tenants);
+            table::print_line(&table::format(TENANT_COLUMNS, &response.tenants));
         }
         Ok(())
     }
 }
 
-fn print_requests(requests: Vec<QuarantinedRequest>) {
-    let columns = [
-        "fingerprint",
-        "tenant",
-        "model",
-        "last request",
-        "crashed",
-        "expires in",
-    ];
-    let mut out = table::with_columns(&columns);
-    for entry in requests {
-        out.add_row([
-            entry.fingerprint,
-            tenant_cell(entry.tenant),
-            entry.model.to_string(),
-            entry.request.to_string(),
-            entry.workers.iter().join(" "),
-            format!("{} s", entry.expires_in_secs),
-        ]);
-    }
-    table::print(out);
-}
+const REQUEST_COLUMNS: &[Column<QuarantinedRequest>] = &[
+    ("fingerprint", |row| row.fingerprint.clone()),
+    ("tenant", |row| table::text_or_dash(&row.tenant)),
+    ("model", |row| row.model.to_string()),
+    ("last request", |row| row.request.to_string()),
+    ("crashed", |row| row.workers.iter().join(" ")),
+    ("expires in", |row| format!("{} s", row.expires_in_secs)),
+];
 
-fn print_tenants(tenants: Vec<ConfinedTenant>) {
-    let columns = [
-        "fingerprint",
-        "tenant",
-        "model",
-        "crashed",
-        "confined to",
-        "expires in",
-    ];
-    let mut out = table::with_columns(&columns);
-    for entry in tenants {
-        out.add_row([
-            entry.fingerprint,
-            tenant_cell(entry.tenant),
-            entry.model.to_string(),
-            entry.crashed.iter().join(" "),
-            entry.confined_to.iter().join(" "),
-            format!("{} s", entry.expires_in_secs),
-        ]);
-    }
-    table::print(out);
-}
-
-fn tenant_cell(tenant: String) -> String {
-    table::or_dash(Some(tenant).filter(|tenant| !tenant.is_empty()))
-}
+const TENANT_COLUMNS: &[Column<ConfinedTenant>] = &[
+    ("fingerprint", |row| row.fingerprint.clone()),
+    ("tenant", |row| table::text_or_dash(&row.tenant)),
+    ("model", |row| row.model.to_string()),
+    ("crashed", |row| row.crashed.iter().join(" ")),
+    ("confined to", |row| row.confined_to.iter().join(" ")),
+    ("expires in", |row| format!("{} s", row.expires_in_secs)),
+];

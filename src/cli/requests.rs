@@ -3,10 +3,10 @@
 use clap::Args;
 use starling_ids::RequestId;
 
-use super::admin_args::{AdminArgs, print_failures, print_json};
+use super::admin_args::{AdminArgs, print_failures};
 use super::error::CliError;
 use super::explain::explain_request;
-use super::table;
+use super::table::{self, Column, or_dash};
 use crate::admin::{RequestRow, op};
 
 const EXAMPLES: &str = "\
@@ -51,45 +51,33 @@ impl RequestsArgs {
         let body = rmp_serde::to_vec(&self.last).map_err(CliError::failed)?;
         let response: crate::admin::RequestsResponse = self.admin.call(op::REQUESTS, body).await?;
         print_failures("router ", &response.missing);
-        if self.admin.json {
-            return print_json(&response);
-        }
-        let columns = [
-            "request",
-            "age",
-            "worker",
-            "tenant",
-            "status",
-            "prompt",
-            "hit blocks",
-            "queued",
-            "predicted ttft",
-            "ttft",
-            "output",
-            "e2e",
-        ];
-        let mut out = table::with_columns(&columns);
-        out.add_rows(response.requests.iter().map(format_row));
-        table::print(out);
-        Ok(())
+
+        let text = table::format(COLUMNS, &response.requests);
+        self.admin.print_result(&response, &text)
     }
 }
 
-fn format_row(row: &RequestRow) -> [String; 12] {
-    let ms = |value: f64| format!("{value:.0} ms");
-    let outcome = row.outcome;
-    [
-        row.request.clone(),
-        format!("{:.0} s", row.ago_ms / 1e3),
-        row.worker.clone(),
-        table::or_dash(Some(&row.tenant).filter(|tenant| !tenant.is_empty())),
-        row.status.to_string(),
-        row.prompt_tokens.to_string(),
-        row.hit_blocks.to_string(),
-        table::or_dash((row.waited_ms > 0.0).then(|| ms(row.waited_ms))),
-        ms(row.predicted_ttft_ms),
-        table::or_dash(outcome.map(|outcome| ms(outcome.ttft_ms))),
-        table::or_dash(outcome.map(|outcome| outcome.output_tokens)),
-        table::or_dash(outcome.map(|outcome| ms(outcome.total_ms))),
-    ]
+const COLUMNS: &[Column<RequestRow>] = &[
+    ("request", |row| row.request.clone()),
+    ("age", |row| format!("{:.0} s", row.ago_ms / 1e3)),
+    ("worker", |row| row.worker.clone()),
+    ("tenant", |row| table::text_or_dash(&row.tenant)),
+    ("status", |row| row.status.to_string()),
+    ("prompt", |row| row.prompt_tokens.to_string()),
+    ("hit blocks", |row| row.hit_blocks.to_string()),
+    ("queued", |row| {
+        format_ms(Some(row.waited_ms).filter(|ms| *ms > 0.0))
+    }),
+    ("predicted ttft", |row| {
+        format_ms(Some(row.predicted_ttft_ms))
+    }),
+    ("ttft", |row| format_ms(row.outcome.map(|end| end.ttft_ms))),
+    ("output", |row| {
+        or_dash(row.outcome.map(|end| end.output_tokens))
+    }),
+    ("e2e", |row| format_ms(row.outcome.map(|end| end.total_ms))),
+];
+
+fn format_ms(ms: Option<f64>) -> String {
+    or_dash(ms.map(|ms| format!("{ms:.0} ms")))
 }

@@ -6,6 +6,19 @@ use std::io::{IsTerminal, Write};
 use comfy_table::{ContentArrangement, Table, presets};
 use itertools::Itertools;
 
+/// A column's heading, and the function that formats its cell for a row.
+pub(super) type Column<T> = (&'static str, fn(&T) -> String);
+
+/// Formats a table with one line for each of `rows`.
+pub(super) fn format<T>(columns: &[Column<T>], rows: &[T]) -> String {
+    let headings = columns.iter().map(|(heading, _)| *heading).collect_vec();
+    let mut table = with_columns(&headings);
+    for row in rows {
+        table.add_row(columns.iter().map(|(_, cell)| cell(row)).collect_vec());
+    }
+    render(table)
+}
+
 pub(super) fn with_columns(columns: &[&str]) -> Table {
     let mut table = Table::new();
     let is_terminal = std::io::stdout().is_terminal();
@@ -39,6 +52,10 @@ pub(super) fn print_line(text: &str) {
 
 pub(super) fn or_dash<T: ToString>(value: Option<T>) -> String {
     value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+pub(super) fn text_or_dash(text: &str) -> String {
+    or_dash(Some(text).filter(|text| !text.is_empty()))
 }
 
 /// Formats labels or status fields as `key=value` pairs, or a dash if there are none.

@@ -3,9 +3,9 @@
 use starling_actors::kv_cache_stats::CacheTierStats;
 
 use crate::admin::{CachesResponse, op};
-use crate::cli::admin_args::{AdminArgs, print_failures, print_json};
+use crate::cli::admin_args::{AdminArgs, print_failures};
 use crate::cli::error::CliError;
-use crate::cli::table;
+use crate::cli::table::{self, Column, or_dash};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -27,48 +27,37 @@ Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 pub(super) async fn list_caches(admin: &AdminArgs) -> Result<(), CliError> {
     let response: CachesResponse = admin.call(op::CACHES, Vec::new()).await?;
     print_failures("", &response.missing);
-    if admin.json {
-        return print_json(&response);
-    }
-    let columns = [
-        "worker",
-        "tier",
-        "blocks",
-        "capacity",
-        "size",
-        "hit rate",
-        "stored",
-        "dropped",
-        "errors",
-        "timeouts",
-        "load bandwidth",
-    ];
-    let mut out = table::with_columns(&columns);
-    out.add_rows(response.caches.iter().map(format_row));
-    table::print(out);
-    Ok(())
+    admin.print_result(&response, &table::format(COLUMNS, &response.caches))
 }
 
-fn format_row(row: &CacheTierStats) -> [String; 11] {
-    let is_offload_tier = row.tier != "device";
-    let offload_cell = |value: u64| table::or_dash(is_offload_tier.then_some(value));
-    let size = row
-        .block_bytes
-        .map(|bytes| row.blocks as f64 * bytes as f64);
-    let bandwidth = row.bytes_per_second.map(format_bytes);
-    [
-        row.worker.clone(),
-        row.tier.clone(),
-        row.blocks.to_string(),
-        row.max_blocks.to_string(),
-        table::or_dash(size.map(format_bytes)),
-        table::or_dash(row.hit_rate().map(|rate| format!("{:.1} %", rate * 100.0))),
-        offload_cell(row.stored),
-        offload_cell(row.evicted + row.rejected),
-        offload_cell(row.errors),
-        offload_cell(row.timeouts),
-        table::or_dash(bandwidth.map(|bytes| format!("{bytes}/s"))),
-    ]
+const COLUMNS: &[Column<CacheTierStats>] = &[
+    ("worker", |row| row.worker.clone()),
+    ("tier", |row| row.tier.clone()),
+    ("blocks", |row| row.blocks.to_string()),
+    ("capacity", |row| row.max_blocks.to_string()),
+    ("size", |row| {
+        let size = row
+            .block_bytes
+            .map(|bytes| row.blocks as f64 * bytes as f64);
+        or_dash(size.map(format_bytes))
+    }),
+    ("hit rate", |row| {
+        or_dash(row.hit_rate().map(|rate| format!("{:.1} %", rate * 100.0)))
+    }),
+    ("stored", |row| if_offloaded(row, row.stored)),
+    ("dropped", |row| {
+        if_offloaded(row, row.evicted + row.rejected)
+    }),
+    ("errors", |row| if_offloaded(row, row.errors)),
+    ("timeouts", |row| if_offloaded(row, row.timeouts)),
+    ("load bandwidth", |row| {
+        or_dash(row.bytes_per_second.map(|rate| format_bytes(rate) + "/s"))
+    }),
+];
+
+/// Formats a counter that the device tier does not have.
+fn if_offloaded(row: &CacheTierStats, value: u64) -> String {
+    or_dash((row.tier != "device").then_some(value))
 }
 
 /// Formats a size with a binary unit, such as `368 KiB` or `1.2 GiB`.

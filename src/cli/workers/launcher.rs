@@ -78,7 +78,7 @@ pub(super) async fn list_profiles(admin: &AdminArgs) -> Result<(), CliError> {
                 profile.model.clone(),
                 profile.role.clone(),
                 profile.available.to_string(),
-                table::or_dash((!workers.is_empty()).then_some(workers)),
+                table::text_or_dash(&workers),
             ]);
         }
     }

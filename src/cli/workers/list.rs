@@ -3,7 +3,7 @@
 use crate::admin::{WorkerRow, WorkersResponse, op};
 use crate::cli::admin_args::{AdminArgs, print_failures, print_json};
 use crate::cli::error::CliError;
-use crate::cli::table;
+use crate::cli::table::{self, Column, or_dash};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -24,24 +24,7 @@ pub(super) async fn list_workers(admin: &AdminArgs) -> Result<(), CliError> {
         return print_json(&response);
     }
 
-    let columns = [
-        "worker",
-        "model",
-        "phase",
-        "state",
-        "requests",
-        "errors",
-        "ttft",
-        "itl",
-        "running",
-        "waiting",
-        "kv",
-        "connector",
-    ];
-    let mut out = table::with_columns(&columns);
-    out.add_rows(response.workers.iter().map(format_row));
-    table::print(out);
-
+    table::print_line(&table::format(COLUMNS, &response.workers));
     for row in &response.workers {
         let worker = &row.stats.worker;
         if let Some(reason) = &row.phase_reason {
@@ -60,26 +43,38 @@ fn split_connector_status(row: &WorkerRow) -> Option<(&str, Option<&str>)> {
     Some((parts.next()?, parts.next()))
 }
 
-fn format_row(row: &WorkerRow) -> [String; 12] {
-    let stats = &row.stats;
-    let if_routed = |text: String| table::or_dash(row.is_routed.then_some(text));
-    let state = match stats.ejection {
-        Some(ejection) => ejection.to_string(),
-        None if stats.is_slow => "slow".to_owned(),
-        None => "ok".to_owned(),
-    };
-    [
-        stats.worker.clone(),
-        stats.model.to_string(),
-        table::or_dash(row.phase.clone()),
-        if_routed(state),
-        if_routed(stats.requests.to_string()),
-        if_routed(stats.errors.to_string()),
-        table::or_dash(stats.ttft_ms.map(|ms| format!("{ms:.0} ms"))),
-        table::or_dash(stats.itl_ms.map(|ms| format!("{ms:.1} ms"))),
-        if_routed(stats.running.to_string()),
-        if_routed(stats.waiting.to_string()),
-        table::or_dash(stats.kv_usage.map(|usage| format!("{:.0}%", usage * 100.0))),
-        table::or_dash(split_connector_status(row).map(|(status, _)| status.to_owned())),
-    ]
+const COLUMNS: &[Column<WorkerRow>] = &[
+    ("worker", |row| row.stats.worker.clone()),
+    ("model", |row| row.stats.model.to_string()),
+    ("phase", |row| or_dash(row.phase.as_ref())),
+    ("state", |row| match row.stats.ejection {
+        Some(ejection) => if_routed(row, ejection),
+        None if row.stats.is_slow => if_routed(row, "slow"),
+        None => if_routed(row, "ok"),
+    }),
+    ("requests", |row| if_routed(row, row.stats.requests)),
+    ("errors", |row| if_routed(row, row.stats.errors)),
+    ("ttft", |row| {
+        or_dash(row.stats.ttft_ms.map(|ms| format!("{ms:.0} ms")))
+    }),
+    ("itl", |row| {
+        or_dash(row.stats.itl_ms.map(|ms| format!("{ms:.1} ms")))
+    }),
+    ("running", |row| if_routed(row, row.stats.running)),
+    ("waiting", |row| if_routed(row, row.stats.waiting)),
+    ("kv", |row| {
+        or_dash(
+            row.stats
+                .kv_usage
+                .map(|usage| format!("{:.0}%", usage * 100.0)),
+        )
+    }),
+    ("connector", |row| {
+        or_dash(split_connector_status(row).map(|(status, _)| status))
+    }),
+];
+
+/// Formats a value that only a router reports.
+fn if_routed(row: &WorkerRow, value: impl ToString) -> String {
+    or_dash(row.is_routed.then_some(value))
 }
