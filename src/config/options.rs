@@ -91,17 +91,13 @@ impl Settings {
             aliases: (self.served_model_name.as_ref())
                 .map(|names| names.aliases.clone())
                 .unwrap_or_default(),
-            stall: self.stall_config(),
+            stall: StallConfig {
+                timeout: self.engine_stall_timeout,
+                min_prefill_rate: self.engine_min_prefill_rate,
+            },
             shared_devices: self.shared_devices.clone(),
             ..EngineOptions::default()
         })
-    }
-
-    pub(super) fn stall_config(&self) -> StallConfig {
-        StallConfig {
-            timeout: self.engine_stall_timeout,
-            min_prefill_rate: self.engine_min_prefill_rate,
-        }
     }
 
     /// Returns the KV cache size per worker in bytes.

@@ -68,7 +68,6 @@ pub(super) fn options(
         connector_socket: settings.kv_connector_socket.clone(),
         key_file: settings.engine_api_key_file.clone(),
         ca_file: settings.engine_ca_file.clone(),
-        stall: settings.stall_config(),
         pause_timeout: settings.engine_pause_timeout,
         is_managed: false,
         launch_settings: serde_json::Value::Null,

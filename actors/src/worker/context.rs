@@ -12,6 +12,7 @@ use starling_cluster::supervision::Handle;
 use starling_engine::LoadedModel;
 use starling_engine::simulated::TimingModel;
 use starling_engine::simulated::faults::{FaultSwitch, InjectedFault};
+use starling_engine::stall::StallConfig;
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::offload::OffloadOptions;
 use starling_protocol::adapters::split_versioned;
@@ -87,7 +88,7 @@ pub struct WorkerContext {
     pub(crate) agent: Arc<TransferAgentHandle>,
     /// Number of requests admitted or being admitted.
     pub(crate) in_flight: watch::Sender<usize>,
-    pub(super) stall_timeout: Duration,
+    pub(super) stall: StallConfig,
     /// Bounds the memory held by abandoned engine threads.
     pub(super) engine_permits: Arc<Semaphore>,
     pub(super) recent_prompts: Mutex<RecentPrompts>,
@@ -158,7 +159,7 @@ impl WorkerContext {
             pool_actors: DeviceActors::new(agent, format!("transfer-{index}-pool-")),
             agent: agent.clone(),
             in_flight: watch::Sender::new(0),
-            stall_timeout: options.stall.timeout,
+            stall: options.stall,
             engine_permits: Arc::new(Semaphore::new(MAX_ENGINES)),
             recent_prompts: Mutex::default(),
             prefetch_permits: Semaphore::new(MAX_CONCURRENT_PREFETCHES),

@@ -20,6 +20,7 @@ use starling_protocol::structured_output::StructuredOutput;
 use crate::error::{EngineError, SequenceError, SubmitError, UnavailableError};
 use crate::kv_cache::KvCache;
 use crate::native_disagg::NativePhase;
+use crate::stall::{Progress, Stall};
 
 /// Identifies a sequence within one engine. The caller assigns IDs and must not reuse them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -207,8 +208,8 @@ pub struct CacheInventory {
 
 /// An inference engine: scheduler, KV cache and model executor.
 ///
-/// A single thread drives the engine. While serving, only [`Engine::step`] blocks. No method has a
-/// default, so a wrapper cannot forget to forward one.
+/// A single thread drives the engine. While serving, only [`Engine::step`] blocks. No method that
+/// every engine needs has a default, so a wrapper cannot forget to forward one.
 pub trait Engine: Send {
     /// Returns the model card, KV layout digest and limits. Any step may change them, including the
     /// hash seed and the model version.
@@ -238,6 +239,12 @@ pub trait Engine: Send {
     fn take_events(&mut self) -> Vec<KvEvent>;
     /// Returns access to the KV blocks, or `None` if the engine can never transfer or offload them.
     fn kv(&mut self) -> Option<&mut dyn KvCache>;
+    /// Returns the progress of an external server since the last call.
+    fn take_progress(&mut self) -> Progress {
+        Progress::default()
+    }
+    /// Has the next step act on the worker's verdict on that progress.
+    fn handle_stall(&mut self, _stall: Stall) {}
     /// Selects the weights of a simulated model and of its adapters, which change its KV values and
     /// output. Cached blocks are kept.
     fn set_simulated_weights(&mut self, _weights: u32, _adapters: &BTreeMap<String, u32>) {}

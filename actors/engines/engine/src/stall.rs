@@ -1,21 +1,14 @@
-//! Stall detection: distinguishes a hung engine from a slow one by measuring time without progress.
+//! The progress that an engine reports, by which its worker tells a hung engine from a slow one.
 
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// How often a [`StallTimer`] is ticked.
+use crate::interface::SequenceId;
+
+/// How often a worker checks its engine's progress.
 pub const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-
-/// Prompts extend the stall timeout only if they are pending within this long after the last
-/// progress. Otherwise, new requests to a hung engine would keep postponing detection.
-const ALLOWANCE_WINDOW: Duration = Duration::from_secs(1);
-
-/// Maximum extension of the stall timeout for prefill. A stall must be detected before the
-/// gateway's default stream idle timeout, so that requests move to another worker instead of timing
-/// out.
-const MAX_ALLOWANCE: Duration = Duration::from_secs(480);
 
 /// Thresholds for declaring an engine hung.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,53 +28,48 @@ impl Default for StallConfig {
     }
 }
 
-impl StallConfig {
-    /// Returns how long an external server may take to prefill `tokens`.
-    pub fn prefill_allowance(&self, tokens: u64) -> Duration {
-        Duration::from_millis(tokens.saturating_mul(1_000) / self.min_prefill_rate.max(1))
-            .min(MAX_ALLOWANCE)
-    }
-}
-
-/// Measures time without progress. It counts ticks instead of reading a clock, so that suspending
-/// this process does not look like a stall.
+/// What an external server has done since it was last asked, and what it has left to do.
 #[derive(Debug, Default)]
-pub struct StallTimer {
-    time_since_progress: Duration,
-    /// The part of `time_since_progress` that had passed at the last pause.
-    paused_at: Duration,
-    allowance: Duration,
+pub struct Progress {
+    /// Whether the model has produced part of a response.
+    pub has_output: bool,
+    /// Whether there is an indirect sign of work, such as a KV event or a changed token counter.
+    pub has_activity: bool,
+    /// Whether a request was answered with an error, which the HTTP frontend of a hung server can
+    /// still do.
+    pub has_refused: bool,
+    /// Whether the server is paused, asleep or loading weights.
+    pub is_paused: bool,
+    /// Whether the server has yet to complete a probe after a [`Stall::Server`].
+    pub is_stalled: bool,
+    /// The requests that the server is running.
+    pub requests: Vec<RequestProgress>,
+    /// For each device, the number of turns that its saves and loads have had so far, or `None` if
+    /// it has none to run.
+    pub copy_turns: Vec<Option<u64>>,
 }
 
-impl StallTimer {
-    /// Records progress.
-    pub fn reset(&mut self) {
-        *self = Self::default();
-    }
+/// One request's part of [`Progress`].
+#[derive(Debug)]
+pub struct RequestProgress {
+    /// The request's sequence.
+    pub id: SequenceId,
+    /// Whether part of the response has arrived.
+    pub has_chunk: bool,
+    /// The length of the prompt, until the first token has arrived.
+    pub pending_prompt_tokens: Option<u64>,
+    /// Whether the server may withhold output, as its tool parser does until a call is complete.
+    pub may_buffer: bool,
+}
 
-    /// Records that no work is pending. The next prompts extend the timeout again.
-    pub fn pause(&mut self) {
-        self.paused_at = self.time_since_progress;
-    }
-
-    /// Adds one [`CHECK_INTERVAL`] without progress. `allowance` extends the timeout for pending
-    /// prefill.
-    pub fn tick(&mut self, allowance: Duration) {
-        if self.time_since_progress < self.paused_at + ALLOWANCE_WINDOW {
-            self.allowance = self.allowance.max(allowance);
-        }
-        self.time_since_progress += CHECK_INTERVAL;
-    }
-
-    /// Returns the time since the last progress.
-    pub fn time_since_progress(&self) -> Duration {
-        self.time_since_progress
-    }
-
-    /// Whether the time without progress exceeds `timeout` plus the allowance.
-    pub fn exceeds(&self, timeout: Duration) -> bool {
-        self.time_since_progress > timeout.saturating_add(self.allowance)
-    }
+/// A worker's verdict on the [`Progress`] of a server.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Stall {
+    /// The server, or its last probe, has exceeded the stall timeout. The engine must fail every
+    /// request, send a new probe, and stay unavailable until one completes.
+    Server(Duration),
+    /// The engine must fail these requests, which timed out individually.
+    Requests(Vec<SequenceId>),
 }
 
 thread_local! {
@@ -112,34 +100,4 @@ pub fn report_progress() {
             heartbeat.0.fetch_add(1, Ordering::Relaxed);
         }
     });
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Returns the seconds until a stall is declared, given the pending prompt tokens at each
-    /// second.
-    fn seconds_until_stall(pending_tokens: impl Fn(u64) -> u64) -> u64 {
-        let config = StallConfig::default();
-        let mut timer = StallTimer::default();
-        while !timer.exceeds(config.timeout) {
-            timer.tick(
-                config.prefill_allowance(pending_tokens(timer.time_since_progress().as_secs())),
-            );
-        }
-        timer.time_since_progress().as_secs()
-    }
-
-    #[test]
-    fn pending_prefill_extends_the_timeout() {
-        assert_eq!(seconds_until_stall(|_| 0), 20);
-        assert_eq!(seconds_until_stall(|_| 5_000), 120);
-        assert_eq!(seconds_until_stall(|_| 1_000_000), 500);
-    }
-
-    #[test]
-    fn requests_sent_to_a_hung_engine_do_not_delay_detection() {
-        assert_eq!(seconds_until_stall(|second| second.min(100) * 5_000), 20);
-    }
 }

@@ -1,7 +1,6 @@
-//! Sends one completion request to the remote server and forwards the response chunks to the engine
-//! thread.
+//! Sends one completion request to the remote server and forwards the response chunks to the engine.
 //!
-//! Unless canceled, the task always sends a final chunk. [`super::watchdog`] enforces the timeouts.
+//! Unless canceled, the task always sends a final chunk. The worker's watchdog enforces the timeouts.
 
 mod structural_tag;
 

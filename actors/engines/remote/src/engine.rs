@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use starling_engine::identity::KvIdentity;
+use starling_engine::stall::{Progress, Stall};
 use starling_engine::{
     CacheInventory, CacheIsolation, DisaggPhase, Engine, EngineError, KvCache, RemoteCacheInfo,
     SequenceDelta, SequenceError, SequenceId, SequenceRequest, StepMeasurement, StepOutput,
@@ -31,17 +32,16 @@ use crate::native_disagg::NativeDisagg;
 use crate::pass_through;
 use crate::pass_through::stream_parser::StreamParser;
 use crate::protocol::json_fields::{epoch_salt, field_mut};
-use crate::protocol::types::{RequestContext, RequestError, ResponseChunk};
+use crate::protocol::types::{RequestContext, RequestError, ResponseChunk, StreamEnd};
 use crate::resume::{self, ResumeMethod};
 use crate::sent_prefixes::SentPrefixes;
-use crate::sequence::{RemoteSequence, is_self_check};
+use crate::sequence::{PROBE_ID, RemoteSequence, is_self_check};
 use crate::server_api::{ServerKind, constraint, requests};
 use crate::server_metrics::ServerLoad;
 use crate::server_state::report::StateReport;
 use crate::server_state::{Change, ServerPhase, ServerState, StateTracker};
 use crate::task_context::{IoEvent, IoRequest, ServerInfo, TaskContext};
 use crate::tokenizer::TextCodec;
-use crate::watchdog::{PROBE_ID, ServerWatchdog, WatchdogAction};
 
 /// Output tokens of the probe request that checks whether a stalled server has recovered: enough to
 /// exercise both prefill and decode.
@@ -105,7 +105,12 @@ pub(crate) struct RemoteEngine {
     last_prefill_end: Option<Instant>,
     /// Whether a request with a cache salt (tenant isolation) has been sent to the server.
     has_salted_prompts: Arc<AtomicBool>,
-    watchdog: ServerWatchdog,
+    /// The signs of progress that the worker has not taken yet.
+    progress: Progress,
+    /// The worker's verdict, on which the next step acts.
+    new_stall: Option<Stall>,
+    /// Set from a stall until a probe completes.
+    stall_reason: Option<UnavailableError>,
     /// Cancels the latest probe requests when dropped.
     probes: Vec<CancelGuard>,
 }
@@ -147,7 +152,9 @@ impl RemoteEngine {
             totals: EngineLoad::default(),
             last_prefill_end: None,
             has_salted_prompts,
-            watchdog: ServerWatchdog::new(options.stall),
+            progress: Progress::default(),
+            new_stall: None,
+            stall_reason: None,
             probes: Vec::new(),
             max_model_len: max_model_len.unwrap_or(u32::MAX),
             io: IoTasks::start(context),
@@ -168,7 +175,7 @@ impl RemoteEngine {
 
     /// Tells the watchdog that the server's silence has a cause other than a stall.
     pub(crate) fn record_activity(&mut self) {
-        self.watchdog.record_activity();
+        self.progress.has_activity = true;
     }
 
     pub(crate) fn set_layout_digest(&mut self, digest: u64) {
@@ -216,10 +223,7 @@ impl RemoteEngine {
             }
             IoEvent::State(state) => self.update_state(*state, now, output),
             IoEvent::Load(load) => {
-                if load.progress != self.server_load.progress {
-                    self.watchdog.record_activity();
-                }
-
+                self.progress.has_activity |= load.progress != self.server_load.progress;
                 self.server_load = load;
                 if let Some(blocks) = self.server_kv_blocks() {
                     self.capabilities.limits.kv_blocks = blocks;
@@ -232,7 +236,7 @@ impl RemoteEngine {
 
                 self.server_info = server_info;
                 self.unavailable_reason = None;
-                if self.watchdog.stall_reason().is_some() {
+                if self.stall_reason.is_some() {
                     self.send_probe();
                 }
             }
@@ -249,7 +253,7 @@ impl RemoteEngine {
 
         for event in &events {
             match event {
-                KvEvent::Stored { .. } => self.watchdog.record_activity(),
+                KvEvent::Stored { .. } => self.record_activity(),
                 // A weight update clears the cache.
                 KvEvent::Cleared => self.trigger_health_check(),
                 KvEvent::OffloadStored { .. } if !self.cache_info.has_offload_tiers => {
@@ -335,34 +339,43 @@ impl RemoteEngine {
         Ok(())
     }
 
-    fn check_for_stall(&mut self, now: Instant, output: &mut StepOutput) {
-        if self.state.check_serving().is_err() {
-            return self.watchdog.record_activity();
-        }
-
-        let sequences = self.running.values_mut().map(|entry| &mut entry.sequence);
-        match self.watchdog.check(now, sequences) {
-            None => {}
-            Some(WatchdogAction::FailAll) => {
-                let reason = self.watchdog.stall_reason();
-                let reason = reason.map(|stall| stall.to_string()).unwrap_or_default();
-                tracing::error!(engine = %self.kind, reason, "engine stalled; restart the server if it does not recover");
+    fn apply_stall(&mut self, stall: Stall, output: &mut StepOutput) {
+        match stall {
+            Stall::Server(timeout) => {
+                let error = UnavailableError::Stalled(timeout);
+                let reason = error.to_string();
+                if self.stall_reason.replace(error).is_none() {
+                    tracing::error!(engine = %self.kind, reason, "engine stalled; restart the server if it does not recover");
+                }
                 self.fail_all(&reason, output);
                 self.send_probe();
             }
-            Some(WatchdogAction::Fail(expired)) => {
+            Stall::Requests(expired) => {
                 for id in expired {
                     self.remove_sequence(id);
                     let reason = "timed out waiting for the server's next token";
                     self.fail(id, SequenceError::Unavailable(reason.to_owned()), output);
                 }
             }
-            Some(WatchdogAction::Probe) => self.send_probe(),
+        }
+    }
+
+    /// Records a chunk as progress. The last chunk of a probe ends a stall.
+    fn record_chunk(&mut self, id: SequenceId, chunk: &ResponseChunk) {
+        if matches!(chunk.end, Some(StreamEnd::Error(_))) {
+            self.progress.has_refused = true;
+            return;
+        }
+
+        self.progress.has_output = true;
+        if id == PROBE_ID && chunk.end.is_some() && self.stall_reason.take().is_some() {
+            tracing::info!(engine = %self.kind, "probe request completed; the server has recovered");
+            self.update_up_gauge();
         }
     }
 
     /// Sends a short completion request to check whether a stalled server has recovered. The
-    /// watchdog retries a probe that fails or is not sent.
+    /// watchdog asks for another if it fails or is not sent.
     fn send_probe(&mut self) {
         self.update_up_gauge();
 
@@ -467,7 +480,7 @@ impl RemoteEngine {
 
     fn update_up_gauge(&self) {
         metrics::gauge!(Metric::EngineUp.name(), "engine" => self.kind.name).set(f64::from(
-            self.unavailable_reason.is_none() && self.watchdog.stall_reason().is_none(),
+            self.unavailable_reason.is_none() && self.stall_reason.is_none(),
         ));
     }
 
@@ -511,10 +524,8 @@ impl RemoteEngine {
         output: &mut StepOutput,
     ) {
         let inflight = self.running.get(&id);
-        let runs_model = inflight.is_none_or(|inflight| inflight.sequence.runs_model());
-        if runs_model && self.watchdog.record_chunk(id, &chunk) {
-            tracing::info!(engine = %self.kind, "probe request completed; the server has recovered");
-            self.update_up_gauge();
+        if inflight.is_none_or(|inflight| inflight.sequence.runs_model()) {
+            self.record_chunk(id, &chunk);
         }
 
         // The request may have been canceled.
@@ -862,12 +873,14 @@ impl Engine for RemoteEngine {
             idle: events.is_empty(),
             ..StepOutput::default()
         };
+        if let Some(stall) = self.new_stall.take() {
+            self.apply_stall(stall, &mut output);
+        }
         for event in events {
             self.handle_event(event, now, &mut output);
         }
 
         self.dispatch_waiting(now, &mut output);
-        self.check_for_stall(now, &mut output);
 
         if let Ok(io) = &self.io {
             let has_requests = !self.running.is_empty();
@@ -921,7 +934,7 @@ impl Engine for RemoteEngine {
         self.unavailable_reason
             .clone()
             .or_else(|| self.state.check_serving().err())
-            .or_else(|| self.watchdog.stall_reason())
+            .or_else(|| self.stall_reason.clone())
             .map_or(Ok(()), Err)
     }
 
@@ -944,5 +957,19 @@ impl Engine for RemoteEngine {
 
     fn kv(&mut self) -> Option<&mut dyn KvCache> {
         None
+    }
+
+    fn take_progress(&mut self) -> Progress {
+        let sequences = self.running.values_mut().map(|entry| &mut entry.sequence);
+        Progress {
+            requests: sequences.map(RemoteSequence::take_progress).collect(),
+            is_paused: self.state.check_serving().is_err(),
+            is_stalled: self.stall_reason.is_some(),
+            ..std::mem::take(&mut self.progress)
+        }
+    }
+
+    fn handle_stall(&mut self, stall: Stall) {
+        self.new_stall = Some(stall);
     }
 }

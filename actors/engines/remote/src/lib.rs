@@ -43,7 +43,6 @@ mod task_context;
 #[cfg(test)]
 mod tests;
 mod tokenizer;
-mod watchdog;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;

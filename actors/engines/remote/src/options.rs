@@ -3,7 +3,6 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use starling_engine::stall::StallConfig;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::pass_through::ProcessingMode;
 
@@ -100,8 +99,6 @@ pub struct ServerOptions {
     pub key_file: Option<PathBuf>,
     /// PEM file with the CA certificates to trust for HTTPS, instead of the system's.
     pub ca_file: Option<PathBuf>,
-    /// Stall detection thresholds.
-    pub stall: StallConfig,
     /// How long the server may be paused, asleep or updating before it counts as down.
     pub pause_timeout: Duration,
     /// Whether this process started the server, so that only its descendants may listen for it.

@@ -5,7 +5,7 @@
 
 use std::time::Instant;
 
-use starling_engine::stall::StallTimer;
+use starling_engine::stall::RequestProgress;
 use starling_engine::{SequenceDelta, SequenceError, SequenceId, SequenceRequest, StepMeasurement};
 use starling_metrics::Metric;
 use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
@@ -14,6 +14,9 @@ use starling_protocol::sampling::{FinishReason, SampledToken};
 use crate::protocol::types::{ResponseChunk, StreamEnd};
 use crate::resume::ResumeMethod;
 use crate::tokenizer::TextCodec;
+
+/// The sequence ID reserved for the requests that probe a stalled server.
+pub(crate) const PROBE_ID: SequenceId = SequenceId(u64::MAX);
 
 /// The sequence IDs reserved for the KV connector's self-check.
 pub(crate) const SELF_CHECK_IDS: std::ops::Range<u64> = 1 << 62..1 << 63;
@@ -47,8 +50,8 @@ pub(crate) struct RemoteSequence {
     pub(crate) last_token_at: Option<Instant>,
     /// The time to the first token, until it is known how many tokens were cached.
     pub(crate) prefill_step: Option<StepMeasurement>,
-    /// Time since the last chunk.
-    pub(crate) stall_timer: StallTimer,
+    /// Whether a chunk has arrived since [`Self::take_progress`].
+    has_chunk: bool,
 }
 
 impl RemoteSequence {
@@ -67,7 +70,7 @@ impl RemoteSequence {
             sent_at: now,
             last_token_at: None,
             prefill_step: None,
-            stall_timer: StallTimer::default(),
+            has_chunk: false,
         }
     }
 
@@ -110,6 +113,16 @@ impl RemoteSequence {
         self.last_token_at.is_none() && !self.is_mostly_loaded()
     }
 
+    pub(crate) fn take_progress(&mut self) -> RequestProgress {
+        let is_pending = self.last_token_at.is_none();
+        RequestProgress {
+            id: self.request.id,
+            has_chunk: std::mem::take(&mut self.has_chunk),
+            pending_prompt_tokens: is_pending.then_some(self.num_prompt_tokens),
+            may_buffer: self.request.pass_through.is_some(),
+        }
+    }
+
     /// Validates a response chunk and converts it to a delta. Returns `None` if the chunk has
     /// neither tokens nor a finish reason.
     pub(crate) fn apply_chunk(
@@ -117,7 +130,7 @@ impl RemoteSequence {
         chunk: ResponseChunk,
         codec: &TextCodec,
     ) -> Result<Option<SequenceDelta>, SequenceError> {
-        self.stall_timer.reset();
+        self.has_chunk = true;
         if self.request.pass_through.is_some() {
             return self.apply_pass_through(chunk);
         }

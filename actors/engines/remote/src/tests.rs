@@ -103,7 +103,6 @@ pub(crate) fn server_options(kind: ServerKind, url: &str) -> ServerOptions {
         connector_socket: None,
         key_file: None,
         ca_file: None,
-        stall: starling_engine::stall::StallConfig::default(),
         pause_timeout: Duration::from_secs(3_600),
         is_managed: false,
         launch_settings: serde_json::Value::Null,

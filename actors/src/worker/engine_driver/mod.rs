@@ -1,8 +1,8 @@
 //! Decides when a worker's engine runs a step, and where.
 //!
 //! The engine of a server only handles events, so the actor steps it in place. An engine that
-//! computes is lent to a thread for each step. Commands then wait for its return, and the actor
-//! watches for a hang.
+//! computes is lent to a thread for each step. Commands then wait for its return. In both cases
+//! the [`watchdog`] decides whether the engine hangs.
 
 mod load_metrics;
 pub(super) mod serving;
@@ -16,10 +16,11 @@ use std::time::{Duration, Instant};
 use serving::Serving;
 use starling_engine::simulated::faults::FaultyEngine;
 use starling_engine::{Engine, EngineError, StepOutput};
+use starling_metrics::Metric;
 use thread::{EngineThread, Outcome};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::task::JoinSet;
-use watchdog::Watchdog;
+use watchdog::{Hang, Watchdog};
 
 use super::context::{MAX_ENGINES, WorkerContext};
 use crate::engine_handle::mailbox::{Mailbox, QueuedCommand, WorkerMsg};
@@ -42,8 +43,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) enum EngineFailure {
     #[error("the engine failed: {0}")]
     Engine(#[from] EngineError),
-    #[error("the engine made no progress within --engine-stall-timeout-secs ({0:?})")]
-    Stalled(Duration),
+    #[error(transparent)]
+    Hung(#[from] Hang),
     #[error("failed to start the engine's thread: {0}")]
     Thread(#[from] std::io::Error),
 }
@@ -53,8 +54,8 @@ enum Place {
     /// It has yet to be built, or has failed.
     Nowhere,
     Actor(Box<dyn Engine>),
-    /// It is being built, or runs a step.
-    Thread(oneshot::Receiver<Outcome>, Option<Watchdog>),
+    /// The thread builds it, or runs a step.
+    Thread(oneshot::Receiver<Outcome>),
 }
 
 pub(super) struct EngineDriver {
@@ -64,6 +65,9 @@ pub(super) struct EngineDriver {
     place: Place,
     /// `None` unless the engine computes.
     thread: Option<EngineThread>,
+    /// Whether the engine has been built. Loading a model or a disk tier may take any time.
+    is_built: bool,
+    watchdog: Watchdog,
     /// Commands that arrived while the thread had the engine.
     deferred: Vec<QueuedCommand>,
     /// Whether anything has happened since the last step began.
@@ -86,6 +90,8 @@ impl EngineDriver {
 
         mailbox.wake();
         Self {
+            is_built: false,
+            watchdog: Watchdog::new(worker.stall, Instant::now()),
             worker,
             mailbox,
             serving,
@@ -104,7 +110,7 @@ impl EngineDriver {
     pub(super) fn handle_command(&mut self, queued: QueuedCommand) {
         match &mut self.place {
             Place::Actor(engine) => self.serving.apply(engine.as_mut(), queued.command),
-            Place::Thread(..) => self.deferred.push(queued),
+            Place::Thread(_) => self.deferred.push(queued),
             // The sender sees a closed reply channel, and reports the worker as unavailable.
             Place::Nowhere => return,
         }
@@ -132,9 +138,9 @@ impl EngineDriver {
                 Ok(())
             }
             Place::Actor(engine) => self.start_step(engine),
-            Place::Thread(mut outcome, watchdog) => match outcome.try_recv() {
+            Place::Thread(mut outcome) => match outcome.try_recv() {
                 Ok(outcome) => self.take_back(outcome),
-                Err(TryRecvError::Empty) => self.watch_thread(outcome, watchdog),
+                Err(TryRecvError::Empty) => self.watch_thread(outcome),
                 Err(TryRecvError::Closed) => {
                     Err(EngineError::Step("its thread has exited".to_owned()).into())
                 }
@@ -155,8 +161,7 @@ impl EngineDriver {
         };
         let thread = EngineThread::start(self.worker.id.index, self.mailbox.clone(), permit)?;
 
-        // Loading a model or a disk tier may take any time.
-        self.place = Place::Thread(thread.run(build), None);
+        self.place = Place::Thread(thread.run(build));
         self.thread = Some(thread);
         Ok(())
     }
@@ -178,6 +183,9 @@ impl EngineDriver {
             now
         };
         self.has_events = false;
+        if self.thread.is_none() && now >= self.watchdog.next_check() {
+            self.watch_server(engine.as_mut(), now)?;
+        }
 
         let step = move || {
             let output = engine.step()?;
@@ -186,8 +194,8 @@ impl EngineDriver {
         match &self.thread {
             None => self.take_back(step()),
             Some(thread) => {
-                let watchdog = Watchdog::new(thread.heartbeat.count(), now);
-                self.watch_thread(thread.run(step), Some(watchdog))
+                self.watchdog.begin_step(thread.heartbeat.count(), now);
+                self.watch_thread(thread.run(step))
             }
         }
     }
@@ -203,25 +211,35 @@ impl EngineDriver {
         self.serving.inbound.deadline(timeout, now)
     }
 
-    fn watch_thread(
-        &mut self,
-        outcome: oneshot::Receiver<Outcome>,
-        mut watchdog: Option<Watchdog>,
-    ) -> Result<(), EngineFailure> {
-        if let (Some(watchdog), Some(thread)) = (&mut watchdog, &self.thread) {
-            let silence = watchdog.check(thread.heartbeat.count(), Instant::now());
-            self.serving.report_silence(silence);
-
-            if silence > self.worker.stall_timeout {
-                self.thread = None;
-                warn_of_abandoned_thread();
-                self.worker.model.recover_from_stall();
-                return Err(EngineFailure::Stalled(self.worker.stall_timeout));
-            }
-            self.wake_at(watchdog.next_check);
+    fn watch_server(&mut self, engine: &mut dyn Engine, now: Instant) -> Result<(), Hang> {
+        let verdict = self.watchdog.check_server(&engine.take_progress(), now);
+        if verdict == Err(Hang::Copy) {
+            metrics::counter!(Metric::KvConnectorCopyFailures.name(), "kind" => "stuck")
+                .increment(1);
         }
 
-        self.place = Place::Thread(outcome, watchdog);
+        if let Some(stall) = verdict? {
+            engine.handle_stall(stall);
+        }
+        Ok(())
+    }
+
+    fn watch_thread(&mut self, outcome: oneshot::Receiver<Outcome>) -> Result<(), EngineFailure> {
+        if let Some(thread) = self.thread.as_ref().filter(|_| self.is_built) {
+            let num_heartbeats = thread.heartbeat.count();
+            match self.watchdog.check_step(num_heartbeats, Instant::now()) {
+                Ok(silence) => self.serving.report_silence(silence),
+                Err(hang) => {
+                    self.thread = None;
+                    warn_of_abandoned_thread();
+                    self.worker.model.recover_from_stall();
+                    return Err(hang.into());
+                }
+            }
+            self.wake_at(self.watchdog.next_check());
+        }
+
+        self.place = Place::Thread(outcome);
         Ok(())
     }
 
@@ -234,6 +252,7 @@ impl EngineDriver {
                 self.held_output = Some(output);
             }
             None => {
+                self.is_built = true;
                 self.serving.introduce(engine.as_mut());
                 self.mailbox.wake();
             }
@@ -310,7 +329,7 @@ impl Drop for EngineDriver {
         let engine = match std::mem::replace(&mut self.place, Place::Nowhere) {
             Place::Nowhere => None,
             Place::Actor(engine) => Some(engine),
-            Place::Thread(mut outcome, _) => {
+            Place::Thread(mut outcome) => {
                 let outcome = outcome.try_recv().ok().and_then(Result::ok);
                 outcome.map(|(engine, _)| engine)
             }

@@ -22,8 +22,8 @@ use super::block_copier::{
 };
 use super::block_table::{BlockTable, SequenceBlock};
 use super::connection::{Job, JobKind};
+use super::copy_queues::CopyQueues;
 use super::copy_thread::CopyThread;
-use super::copy_watchdog::CopyWatchdog;
 
 /// Time limit for reading a load's blocks: a base and an allowance per block. Both are less than the
 /// connector's, so that a slow disk does not end the session.
@@ -94,7 +94,7 @@ pub(super) struct BlockManager {
     /// The blocks that failed verification on their way to disk: overwritten, or corrupt.
     skipped_writes: Receiver<BlockId>,
     sequences: HashMap<SequenceId, SequenceState>,
-    watchdog: Option<CopyWatchdog>,
+    queues: Option<CopyQueues>,
     /// Completes the copies for which a request waits.
     foreground: CopyThread<(SequenceId, CopyResult)>,
     background: CopyThread<(SequenceId, CopyResult)>,
@@ -126,7 +126,7 @@ impl BlockManager {
             cache,
             memory,
             sequences: HashMap::new(),
-            watchdog: None,
+            queues: None,
             foreground: CopyThread::start("kv-hand-off", waker.clone())?,
             background: CopyThread::start("kv-checksum", waker.clone())?,
             disk_reads: CopyThread::start("kv-onboard", waker.clone())?,
@@ -135,7 +135,13 @@ impl BlockManager {
 
     /// Prepares for the jobs of a new connection to the engine.
     pub(super) fn connect(&mut self, cache: &Arc<EngineCache>, now: Instant) {
-        self.watchdog = Some(CopyWatchdog::new(cache, now));
+        self.queues = Some(CopyQueues::new(cache, now));
+    }
+
+    /// See [`CopyQueues::count_turns`].
+    pub(super) fn count_copy_turns(&self) -> Vec<Option<u64>> {
+        let turns = self.queues.as_ref().map(CopyQueues::count_turns);
+        turns.unwrap_or_default()
     }
 
     /// Pins the request's cached prefix. Returns how many leading tokens the engine can load.
@@ -254,7 +260,7 @@ impl BlockManager {
     }
 
     pub(super) fn cancel_all_jobs(&mut self) {
-        self.watchdog.iter().for_each(CopyWatchdog::cancel_copies);
+        self.queues.iter().for_each(CopyQueues::close);
         for sequence in self.sequences.values_mut() {
             sequence.expects_saves = false;
             sequence.direct = None;
@@ -349,7 +355,7 @@ impl BlockManager {
             return Err(EngineError::Step(message.to_owned()));
         }
 
-        self.check_progress(now)?;
+        self.keep_jobs_alive(now);
         Ok(has_results)
     }
 
@@ -363,17 +369,11 @@ impl BlockManager {
         (!is_intact(&bytes, label)).then_some(block_id)
     }
 
-    /// Keeps the engine from timing out jobs that wait for their turn. Fails if a copy is stuck,
-    /// which restarts the worker, so that its requests fail over.
-    fn check_progress(&mut self, now: Instant) -> Result<(), EngineError> {
-        let checked = self.watchdog.as_mut().map(|watchdog| watchdog.check(now));
-        match checked {
-            None | Some(Ok(false)) => return Ok(()),
-            Some(Ok(true)) => {}
-            Some(Err(error)) => {
-                record_failure("stuck", &error);
-                return Err(EngineError::Step(error.to_string()));
-            }
+    /// Keeps the engine from timing out jobs that wait for their turn, unless a device is stuck.
+    fn keep_jobs_alive(&mut self, now: Instant) {
+        let queues = self.queues.as_mut();
+        if !queues.is_some_and(|queues| queues.have_advanced(now)) {
+            return;
         }
 
         for sequence in self
@@ -386,7 +386,6 @@ impl BlockManager {
                 job.keep_alive_if_due();
             }
         }
-        Ok(())
     }
 
     fn start_next_job(&mut self, id: SequenceId, sequence: &mut SequenceState) {

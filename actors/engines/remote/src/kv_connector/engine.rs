@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use starling_engine::backend::{BlockId, KvMemory};
+use starling_engine::stall::{Progress, Stall};
 use starling_engine::{
     CacheInventory, ConnectorStatus, DisaggPhase, Engine, EngineError, IdentityOptions,
     IncomingBlocks, KvCache, MigratedSequence, SequenceId, SequenceRequest, StepOutput,
@@ -517,6 +518,18 @@ impl Engine for ConnectorEngine {
 
     fn kv(&mut self) -> Option<&mut dyn KvCache> {
         Some(self)
+    }
+
+    fn take_progress(&mut self) -> Progress {
+        let turns = self.blocks.as_ref().map(BlockManager::count_copy_turns);
+        Progress {
+            copy_turns: turns.unwrap_or_default(),
+            ..self.inner.take_progress()
+        }
+    }
+
+    fn handle_stall(&mut self, stall: Stall) {
+        self.inner.handle_stall(stall);
     }
 }
 

@@ -432,18 +432,15 @@ fn load_fails_as_a_whole_if_one_rank_does_not_copy() {
 }
 
 #[test]
-fn stuck_device_fails_the_worker_but_a_pause_of_the_node_does_not() {
+fn stuck_device_reports_a_job_without_turns() {
     let mut fixture = Fixture::new();
     fixture.threads.pop();
     fixture.add_sequence(0, &PROMPT);
     let job = fixture.job(JobKind::Save, 0, 6, &prefix(&[0, 1, 2]));
     fixture.manager.add_job(job);
 
-    let start = Instant::now();
-    let mut poll = |seconds| fixture.manager.poll(start + Duration::from_secs(seconds));
-    assert!(poll(1).is_ok() && poll(100).is_ok());
-    let error = (101..110).find_map(|seconds| poll(seconds).err()).unwrap();
-    assert!(error.to_string().contains("stuck"), "{error}");
+    fixture.manager.poll(Instant::now()).unwrap();
+    assert_eq!(fixture.manager.count_copy_turns()[1], Some(0));
 }
 
 #[test]

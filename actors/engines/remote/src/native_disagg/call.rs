@@ -25,10 +25,10 @@ use crate::protocol::json_fields::{
     epoch_salt, merge, parse_count, parse_token_ids, without_logprobs,
 };
 use crate::protocol::types::{HttpRequest, ResponseChunk, StreamEnd};
+use crate::sequence::PROBE_ID;
 use crate::server_api::disagg::{DisaggProtocol, PullProtocol, PushProtocol};
 use crate::server_api::requests::convert_media;
 use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
-use crate::watchdog::PROBE_ID;
 
 /// A request is sent again after its own lease, or that of a request with the same prefix, expires.
 const MAX_ATTEMPTS: usize = 3;

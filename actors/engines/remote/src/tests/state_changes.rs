@@ -1,6 +1,7 @@
-//! Pauses and changes of weights that only the server's HTTP API shows.
+//! Pauses, stalls and changes of weights that only the server's HTTP API shows.
 
 use starling_engine::UnavailableError;
+use starling_engine::stall::Stall;
 
 use super::*;
 
@@ -42,7 +43,6 @@ fn assert_interrupted(fixture: &Fixture, id: u64) {
 fn check_pause_until_its_deadline(kind: ServerKind) {
     let server = start_server();
     let mut options = server_options(kind, &server.url());
-    options.stall.timeout = Duration::from_secs(3);
     options.pause_timeout = Duration::from_secs(4);
     let mut fixture = Fixture::with_options(&options);
     wait_for(&mut fixture, &Ok(()));
@@ -55,6 +55,7 @@ fn check_pause_until_its_deadline(kind: ServerKind) {
     set_paused(&server, true);
 
     wait_for(&mut fixture, &Err(UnavailableError::Paused));
+    assert!(fixture.engine.take_progress().is_paused);
     assert_interrupted(&fixture, 2);
     let refusal = fixture.engine.submit(request(3, &prompt(5)));
     assert!(matches!(refusal, Err(SubmitError::Interrupted(_))));
@@ -77,6 +78,27 @@ fn paused_vllm_keeps_its_streams_until_the_pause_timeout() {
 #[test]
 fn paused_sglang_keeps_its_streams_until_the_pause_timeout() {
     check_pause_until_its_deadline(SGLANG);
+}
+
+#[test]
+fn stalled_server_fails_its_requests_and_serves_again_after_a_probe() {
+    let server = start_server();
+    let mut fixture = Fixture::connect(VLLM, &server);
+    server.set_fault(InjectedFault::Hang(0));
+    fixture.submit(request(1, &prompt(5)));
+    fixture.step_until("the request is sent", |_| server.active_requests() == 1);
+    let progress = fixture.engine.take_progress();
+    assert!(!progress.has_output);
+    assert_eq!(progress.requests[0].pending_prompt_tokens, Some(5));
+
+    fixture.engine.handle_stall(Stall::Server(TIMEOUT));
+    wait_for(&mut fixture, &Err(UnavailableError::Stalled(TIMEOUT)));
+    assert_eq!(fixture.finish_reason(1), Some(FinishReason::Error));
+    assert!(fixture.engine.take_progress().is_stalled);
+
+    server.set_fault(InjectedFault::None);
+    fixture.engine.handle_stall(Stall::Server(TIMEOUT));
+    wait_for(&mut fixture, &Ok(()));
 }
 
 #[test]
