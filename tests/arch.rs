@@ -151,7 +151,7 @@ const RUNTIME_CRATES: &[&str] = &[
 /// simulated and tested deterministically.
 const IO_FREE: &[&str] = &[
     "actors/engines/managed/src/group/formation",
-    "actors/engines/managed/src/watchdog.rs",
+    "actors/engines/managed/src/run_history.rs",
     "actors/engines/remote/src/kv_connector/self_check/plan.rs",
     "actors/engines/remote/src/kv_connector/self_check/verdict.rs",
     "actors/engines/remote/src/kv_connector/startup_gate.rs",

@@ -136,10 +136,10 @@ async fn run_once(
     signals: &mut ShutdownSignals,
 ) -> Result<ExitReason, CliError> {
     let show_banner = !config.join;
-    let monitor = engine.as_ref().map(|engine| engine.monitor());
+    let publish = engine.as_ref().map(|engine| engine.worker_publisher());
     let set_workers = |workers: &[_]| {
-        if let Some(monitor) = &monitor {
-            monitor.set_workers(workers);
+        if let Some(publish) = &publish {
+            publish(workers);
         }
     };
 

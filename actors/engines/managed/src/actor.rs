@@ -11,6 +11,7 @@ use tokio::task::JoinSet;
 use super::LaunchError;
 use super::monitor::{CHECK_INTERVAL, EngineMonitor};
 use super::process::{ProcessSpec, RunningEngine, SHUTDOWN_GRACE};
+use super::run_history::Run;
 
 #[derive(Clone)]
 pub(super) struct EngineProcess {
@@ -35,6 +36,7 @@ pub(super) struct EngineRun {
     engine: Option<RunningEngine>,
     lock: Option<Arc<DeviceLock>>,
     acquiring: JoinSet<()>,
+    course: Run,
 }
 
 impl EngineProcess {
@@ -54,12 +56,12 @@ impl EngineProcess {
         Ok(())
     }
 
-    fn fail_start(&self, error: LaunchError) -> ActorProcessingErr {
+    fn fail_start(&self, run: &EngineRun, error: LaunchError) -> ActorProcessingErr {
         let message = error.to_string();
         if self.monitor.is_first_start() {
             self.monitor.escalate(error);
         } else {
-            self.monitor.record_failure(error);
+            self.monitor.record_failure(&run.course, error);
         }
         message.into()
     }
@@ -75,17 +77,15 @@ impl Actor for EngineProcess {
         myself: ActorRef<EngineMsg>,
         (): (),
     ) -> Result<EngineRun, ActorProcessingErr> {
-        self.monitor.begin_run();
-
         let mut run = EngineRun::default();
         if let Some(devices) = self.devices.clone() {
-            let limit = self.monitor.timeouts.start;
+            let limit = self.monitor.history.timeouts.start;
             run.acquiring.spawn(async move {
                 let lock = devices.acquire(limit).await;
                 myself.send_message(EngineMsg::Acquired(lock)).ok();
             });
         } else if let Err(error) = self.spawn(myself, &mut run) {
-            return Err(self.fail_start(error));
+            return Err(self.fail_start(&run, error));
         }
         Ok(run)
     }
@@ -102,7 +102,7 @@ impl Actor for EngineProcess {
                     run.lock = Some(lock);
                     self.spawn(myself, run)
                 });
-                return started.map_err(|error| self.fail_start(error));
+                return started.map_err(|error| self.fail_start(run, error));
             }
             (_, None) => return Ok(()),
             (EngineMsg::Check, Some(engine)) => {
@@ -110,7 +110,8 @@ impl Actor for EngineProcess {
                     engine.abort().await;
                     return Err(format!("the engine did not sleep or wake: {error}").into());
                 }
-                let Some(hang) = self.monitor.check(engine.take_has_printed()) else {
+                let has_printed = engine.take_has_printed();
+                let Some(hang) = self.monitor.check(&mut run.course, has_printed) else {
                     myself.send_after(CHECK_INTERVAL, || EngineMsg::Check);
                     return Ok(());
                 };
@@ -130,7 +131,7 @@ impl Actor for EngineProcess {
             myself.stop(None);
             return Ok(());
         }
-        self.monitor.record_failure(error);
+        self.monitor.record_failure(&run.course, error);
         Err(summary.into())
     }
 

@@ -6,7 +6,7 @@ use std::ops::Range;
 use starling_backend_remote::PlanError;
 use starling_cluster::supervision::SupervisorError;
 
-use super::watchdog::{Hang, MAX_FAILED_STARTS};
+use super::run_history::{Hang, MAX_FAILED_STARTS};
 
 /// Why a managed engine cannot start.
 #[derive(Debug, thiserror::Error)]

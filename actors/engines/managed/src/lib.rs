@@ -15,8 +15,8 @@ mod options;
 mod probes;
 mod process;
 mod resources;
+mod run_history;
 mod search_paths;
-mod watchdog;
 
 use std::io::ErrorKind;
 use std::net::TcpListener;
@@ -25,19 +25,20 @@ use std::sync::Arc;
 use actor::EngineProcess;
 pub use error::LaunchError;
 use group::EngineGroup;
-pub use monitor::EngineMonitor;
+use monitor::{EngineMonitor, Workers};
 use options::env_var;
 pub use options::{ConnectorMode, LaunchOptions, RunOptions};
 use process::{ACTOR_KIND, ProcessSpec, restart_policy};
 use resources::{PortReservation, RuntimeDir};
+pub use run_history::Hang;
+use run_history::{EngineTimeouts, RunHistory};
 use starling_actors::shared_devices::SharedDevices;
+use starling_actors::worker::context::WorkerContext;
 use starling_backend_remote::{
     GroupPlan, LaunchPlan, LaunchResources, LaunchSetting, ServerCommand,
 };
 use starling_cluster::supervision::{ActorRegistry, Handle, Restart, SupervisorHandle, child};
-use tokio::sync::mpsc;
-use watchdog::EngineTimeouts;
-pub use watchdog::Hang;
+use tokio::sync::{mpsc, watch};
 
 /// A planned engine that has not started yet.
 pub struct EngineLaunch {
@@ -142,11 +143,18 @@ impl EngineLaunch {
         };
         let timeouts = EngineTimeouts::new(options.start_timeout, options.stall_timeout);
         let (sender, escalations) = mpsc::channel(1);
+        let workers = watch::Sender::new(None);
+        let monitor = EngineMonitor {
+            history: RunHistory::new(timeouts),
+            workers: workers.subscribe(),
+            escalations: sender,
+        };
         let mut engine = ManagedEngine {
             supervisor: SupervisorHandle::root(ActorRegistry::default(), restart_policy()).await?,
             escalations,
             process,
-            monitor: Arc::new(EngineMonitor::new(timeouts, sender)),
+            monitor: Arc::new(monitor),
+            workers,
             group: plan.group,
             _runtime_dir: self.runtime_dir,
             _port: self.port,
@@ -169,6 +177,7 @@ pub struct ManagedEngine {
     escalations: mpsc::Receiver<LaunchError>,
     process: ProcessSpec,
     monitor: Arc<EngineMonitor>,
+    workers: watch::Sender<Workers>,
     group: Option<GroupPlan>,
     _runtime_dir: RuntimeDir,
     _port: PortReservation,
@@ -189,15 +198,20 @@ impl ManagedEngine {
         started.map_err(|error| self.escalations.try_recv().unwrap_or(error.into()))
     }
 
-    /// Returns the watchdog, which needs to be told of the node's workers.
-    pub fn monitor(&self) -> Arc<EngineMonitor> {
-        self.monitor.clone()
+    /// Returns the function that publishes the node's workers, which tell whether the engine hangs.
+    pub fn worker_publisher(&self) -> impl Fn(&[Arc<WorkerContext>]) + use<> {
+        let sender = self.workers.clone();
+        move |workers: &[Arc<WorkerContext>]| drop(sender.send_replace(Some(workers.to_vec())))
     }
 
     /// Creates this node's member of the engine group, if the engine spans machines.
     pub fn group(&self) -> Option<EngineGroup> {
         let plan = self.group.clone()?;
-        Some(EngineGroup::new(plan, self.process.clone(), self.monitor()))
+        Some(EngineGroup::new(
+            plan,
+            self.process.clone(),
+            self.monitor.clone(),
+        ))
     }
 
     /// Waits for a failure that restarts are unlikely to cure. Cancel-safe.

@@ -23,7 +23,7 @@ use crate::monitor::{CHECK_INTERVAL, EngineMonitor};
 use crate::options::env_var;
 use crate::process::{ACTOR_KIND, ProcessSpec, RunningEngine, restart_policy};
 use crate::resources::{RendezvousPorts, random};
-use crate::watchdog::Hang;
+use crate::run_history::{Hang, Run};
 use starling_backend_remote::{GroupPlan, RankAssignment};
 
 /// State that the node shares with the actor, and that survives the actor's restarts.
@@ -63,6 +63,7 @@ pub(super) struct GroupState {
     ports: RendezvousPorts,
     exit_probes: ExitProbes,
     engine: Option<RunningEngine>,
+    run: Run,
     has_started: bool,
 }
 
@@ -101,12 +102,14 @@ impl Actor for GroupActor {
             },
         };
 
+        let silence_timeout = self.context.monitor.history.timeouts.hang;
         myself.send_after(Duration::ZERO, || GroupMsg::Tick);
         Ok(GroupState {
-            formation: Formation::new(local, restart_policy(), self.context.monitor.timeouts.hang),
+            formation: Formation::new(local, restart_policy(), silence_timeout),
             exit_probes: ExitProbes::default(),
             ports: RendezvousPorts::new(),
             engine: None,
+            run: Run::default(),
             has_started: false,
         })
     }
@@ -138,7 +141,7 @@ impl Actor for GroupActor {
             Some(Action::Start(assignment)) => self.start_rank(&myself, state, assignment),
             Some(Action::Stop(reason)) => {
                 let tail = stop_rank(state, &reason).await;
-                self.record_failure(reason, tail);
+                self.record_failure(&state.run, reason, tail);
             }
             None => {}
         }
@@ -189,24 +192,24 @@ impl GroupActor {
         state.formation.step(&observation, &mut state.ports)
     }
 
-    fn find_hang(&self, state: &GroupState) -> Option<Hang> {
+    fn find_hang(&self, state: &mut GroupState) -> Option<Hang> {
         let monitor = &self.context.monitor;
         let engine = state.engine.as_ref()?;
         let announcement = state.formation.announcement();
         match announcement.phase {
-            Phase::Leading(_) => monitor.check(engine.take_has_printed()),
-            _ => monitor.check_follower(announcement.is_serving),
+            Phase::Leading(_) => monitor.check(&mut state.run, engine.take_has_printed()),
+            _ => monitor.check_follower(&mut state.run, announcement.is_serving),
         }
     }
 
     /// Counts only this node's own failures, so that healthy members stay up.
-    fn record_failure(&self, reason: StopReason, tail: String) {
+    fn record_failure(&self, run: &Run, reason: StopReason, tail: String) {
         let error = match reason {
             StopReason::Exited(status) => LaunchError::Exited { status, tail },
             StopReason::Hung(hang) => LaunchError::Hung { hang, tail },
             StopReason::RankLost(_) | StopReason::Drained => return,
         };
-        self.context.monitor.record_failure(error);
+        self.context.monitor.record_failure(run, error);
     }
 
     fn publish(&self, formation: &Formation, summary: &str) {
@@ -241,7 +244,7 @@ impl GroupActor {
         let plan = &self.context.plan;
         let args = plan.rank_args(assignment);
         tracing::info!(added_flags = %args.join(" "), "starting the engine");
-        self.context.monitor.begin_run();
+        state.run = Run::default();
         if std::mem::replace(&mut state.has_started, true) {
             metrics::counter!(Metric::ActorRestarts.name(), "kind" => ACTOR_KIND).increment(1);
         }

@@ -29,7 +29,7 @@ use peers::KnownPeers;
 use starling_cluster::supervision::RestartPolicy;
 use view::GroupView;
 
-use crate::watchdog::Hang;
+use crate::run_history::Hang;
 use starling_backend_remote::RankAssignment;
 
 /// A source of values that no earlier generation has used.

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use starling_ids::NodeId;
 
 use super::announcement::Member;
-use crate::watchdog::Stopwatch;
+use crate::run_history::Stopwatch;
 
 #[derive(Debug)]
 pub(super) struct KnownPeers {

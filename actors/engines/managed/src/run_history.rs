@@ -1,9 +1,13 @@
-//! Decides when a managed engine hangs, and when restarting it is futile. I/O-free.
+//! Decides when to kill a managed engine, and when restarting it is futile. I/O-free.
+//!
+//! The workers decide whether a running engine hangs. Only the deadlines for its start and for its
+//! recovery are here.
 //!
 //! Some faults, such as a container that has lost its GPU, outlast any restart of the engine. The
 //! node then exits, which escalates the fault to its orchestrator. A crash after serving is never
 //! escalated, because a request can cause it.
 
+use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// Consecutive runs that never served before the node gives up.
@@ -77,17 +81,18 @@ impl Hang {
     }
 }
 
-/// The history of an engine's runs.
+/// What outlives the runs of an engine. Only the current run changes it.
 #[derive(Debug)]
-pub(super) struct Watchdog {
-    timeouts: EngineTimeouts,
-    longest_start: Option<Duration>,
-    failed_starts: u32,
-    run: Run,
+pub(super) struct RunHistory {
+    pub(super) timeouts: EngineTimeouts,
+    /// 0 until a run has served.
+    longest_start_ms: AtomicU64,
+    failed_starts: AtomicU32,
 }
 
+/// The course of one run, owned by the actor that has its process.
 #[derive(Debug, Default)]
-struct Run {
+pub(super) struct Run {
     stopwatch: Stopwatch,
     status: EngineStatus,
     /// Time since the start, unless exempt.
@@ -97,36 +102,26 @@ struct Run {
     /// Time since the last answer. `None` before the first.
     downtime: Option<Duration>,
     has_been_down: bool,
-    has_served: bool,
+    pub(super) has_served: bool,
 }
 
-impl Watchdog {
+impl RunHistory {
     pub(super) fn new(timeouts: EngineTimeouts) -> Self {
         Self {
             timeouts,
-            longest_start: None,
-            failed_starts: 0,
-            run: Run::default(),
+            longest_start_ms: AtomicU64::new(0),
+            failed_starts: AtomicU32::new(0),
         }
-    }
-
-    pub(super) fn begin_run(&mut self) {
-        self.run = Run::default();
-    }
-
-    /// Whether the current run has served.
-    pub(super) fn has_served(&self) -> bool {
-        self.run.has_served
     }
 
     /// Checks the current run. `has_printed` covers the time since the last call.
     pub(super) fn observe(
-        &mut self,
+        &self,
+        run: &mut Run,
         status: EngineStatus,
         has_printed: bool,
         now: Instant,
     ) -> Option<Hang> {
-        let run = &mut self.run;
         let lap = run.stopwatch.lap(now);
         run.status = status;
         if status == EngineStatus::Exempt {
@@ -148,34 +143,35 @@ impl Watchdog {
             run.downtime = Some(Duration::ZERO);
             if status == EngineStatus::Serving && !run.has_served {
                 run.has_served = true;
-                self.longest_start = self.longest_start.max(Some(run.age));
-                self.failed_starts = 0;
+                let start_ms = run.age.as_millis() as u64;
+                self.longest_start_ms.fetch_max(start_ms, Ordering::Relaxed);
+                self.failed_starts.store(0, Ordering::Relaxed);
             }
         }
-        self.find_hang()
+        self.find_missed_deadline(run)
     }
 
-    /// Records that the current run exited or hung. Returns whether to escalate.
-    pub(super) fn record_failure(&mut self) -> bool {
-        if self.run.has_served || self.run.status == EngineStatus::Exempt {
+    /// Records that `run` exited or hung. Returns whether to escalate.
+    pub(super) fn record_failure(&self, run: &Run) -> bool {
+        if run.has_served || run.status == EngineStatus::Exempt {
             return false;
         }
-        self.failed_starts += 1;
-        self.failed_starts >= MAX_FAILED_STARTS
+        self.failed_starts.fetch_add(1, Ordering::Relaxed) + 1 >= MAX_FAILED_STARTS
     }
 
-    fn find_hang(&self) -> Option<Hang> {
+    fn find_missed_deadline(&self, run: &Run) -> Option<Hang> {
         let EngineTimeouts { start, hang } = self.timeouts;
-        if !self.run.has_served && self.run.age >= start {
+        if !run.has_served && run.age >= start {
             return Some(Hang::StartTimedOut(start));
         }
-        if let Some(downtime) = self.run.downtime {
+        if let Some(downtime) = run.downtime {
             return (downtime >= hang).then_some(Hang::Unavailable(hang));
         }
 
         // A first start may download its model in silence.
-        let limit = (start / MIN_SILENCE_DIVISOR).max(self.longest_start? * SILENCE_FACTOR);
-        (self.run.silence >= limit).then_some(Hang::SilentRestart(limit))
+        let longest_start = Duration::from_millis(self.longest_start_ms.load(Ordering::Relaxed));
+        let limit = (start / MIN_SILENCE_DIVISOR).max(longest_start * SILENCE_FACTOR);
+        (!longest_start.is_zero() && run.silence >= limit).then_some(Hang::SilentRestart(limit))
     }
 }
 
@@ -188,7 +184,8 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     struct Engine {
-        watchdog: Watchdog,
+        history: RunHistory,
+        run: Run,
         now: Instant,
         is_printing: bool,
     }
@@ -196,7 +193,8 @@ mod tests {
     impl Engine {
         fn new() -> Self {
             Self {
-                watchdog: Watchdog::new(EngineTimeouts::new(3_600 * SECOND, 20 * SECOND)),
+                history: RunHistory::new(EngineTimeouts::new(3_600 * SECOND, 20 * SECOND)),
+                run: Run::default(),
                 now: Instant::now(),
                 is_printing: false,
             }
@@ -212,17 +210,18 @@ mod tests {
         fn stay(&mut self, status: EngineStatus, secs: u32) -> Option<Hang> {
             (0..secs).find_map(|_| {
                 self.now += SECOND;
-                self.watchdog.observe(status, self.is_printing, self.now)
+                self.history
+                    .observe(&mut self.run, status, self.is_printing, self.now)
             })
         }
 
         /// Restarts, passes through `statuses` and exits. Returns whether that is escalated.
         fn crash_after(&mut self, statuses: &[EngineStatus]) -> bool {
-            self.watchdog.begin_run();
+            self.run = Run::default();
             for status in statuses {
                 self.stay(*status, 1);
             }
-            self.watchdog.record_failure()
+            self.history.record_failure(&self.run)
         }
     }
 
@@ -259,7 +258,7 @@ mod tests {
     fn slow_restart_hangs_only_once_it_is_silent() {
         for (first_start, limit) in [(10, 180), (200, 600)] {
             let mut engine = Engine::serving_after(first_start);
-            engine.watchdog.begin_run();
+            engine.run = Run::default();
             engine.is_printing = true;
             assert_eq!(engine.stay(Down, 2_000), None);
 
