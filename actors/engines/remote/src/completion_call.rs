@@ -132,7 +132,7 @@ async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSend
         Err(error) => Err(error.clone()),
     };
     let final_chunk = result.unwrap_or_else(|error| {
-        context.health_check_trigger.notify_one();
+        context.trigger_health_check();
         let reason = context.describe_error(&error);
         match error {
             HttpError::Connect(_) => ResponseChunk::error(SequenceError::NotStarted(reason)),

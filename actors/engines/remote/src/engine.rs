@@ -4,12 +4,13 @@
 //! concurrency limit wait in a bounded local queue, lowest priority value first. Priorities are
 //! applied here because each kind of server interprets them differently.
 
-use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use starling_engine::identity::KvIdentity;
+use starling_engine::native_disagg::NativePhase;
 use starling_engine::stall::{Progress, Stall};
 use starling_engine::{
     CacheInventory, CacheIsolation, DisaggPhase, Engine, EngineError, KvCache, RemoteCacheInfo,
@@ -28,7 +29,7 @@ use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
 use crate::io_tasks::{CancelGuard, IoTasks};
 use crate::kv_events::cached_blocks::{BlockInventory, PrefixHit};
-use crate::native_disagg::NativeDisagg;
+use crate::native_disagg::call::{NativeCall, NativeDisagg};
 use crate::pass_through;
 use crate::pass_through::stream_parser::StreamParser;
 use crate::protocol::json_fields::{epoch_salt, field_mut};
@@ -40,8 +41,7 @@ use crate::server_api::{ServerKind, constraint, requests};
 use crate::server_metrics::ServerLoad;
 use crate::server_state::report::StateReport;
 use crate::server_state::{Change, ServerPhase, ServerState, StateTracker};
-use crate::task_context::{IoEvent, IoRequest, ServerInfo, TaskContext};
-use crate::tokenizer::TextCodec;
+use crate::task_context::{IoEvent, IoRequest, TaskContext};
 
 /// Output tokens of the probe request that checks whether a stalled server has recovered: enough to
 /// exercise both prefill and decode.
@@ -53,12 +53,11 @@ struct InflightRequest {
     _cancel: CancelGuard,
 }
 
-/// Why a request was not passed to the I/O tasks.
-#[derive(derive_more::From)]
-enum SendError {
-    /// The channel is full or closed.
-    Full,
-    Encode(RequestError),
+/// A request in the local queue.
+struct WaitingRequest {
+    request: SequenceRequest,
+    connector: Option<ConnectorParams>,
+    phase: Option<NativePhase>,
 }
 
 /// What the KV connector adds to a request.
@@ -73,38 +72,34 @@ pub(crate) struct RemoteEngine {
     /// Caps the context length that the server reports.
     max_model_len: u32,
     pub(crate) kind: ServerKind,
-    codec: Arc<TextCodec>,
-    pub(crate) io: std::io::Result<IoTasks>,
+    context: Arc<TaskContext>,
+    io: IoTasks,
     /// `None` while the server is healthy.
     unavailable_reason: Option<UnavailableError>,
-    server_info: ServerInfo,
+    /// The server's name for the model.
+    served_name: Option<String>,
+    /// See [`IoRequest::defers_grammar`].
+    defers_grammar: Arc<OnceLock<bool>>,
     server_load: ServerLoad,
     inventory: BlockInventory,
     /// `None` once the server has reported a cache hit count.
     sent_prefixes: Option<SentPrefixes>,
     cache_info: RemoteCacheInfo,
-    /// Whether to drop the events of the server's own offload tiers.
-    ignores_offload_events: bool,
     /// Whether a KV connector that has passed the self-check is connected.
     pub(crate) has_connector: bool,
     state: StateTracker,
     /// The hash seed of requests without a cache salt: that of the weights at start-up.
     pub(crate) unsalted_seed: HashSeed,
-    revision: Option<String>,
     /// Keyed by priority, then arrival order.
-    waiting: BTreeMap<(i32, u64), SequenceRequest>,
-    /// Has entries only for waiting requests.
-    connector_params: HashMap<SequenceId, ConnectorParams>,
+    waiting: BTreeMap<(i32, u64), WaitingRequest>,
     arrival_counter: u64,
-    native: NativeDisagg,
+    native: Option<Arc<NativeDisagg>>,
     running: BTreeMap<SequenceId, InflightRequest>,
     /// Only the cumulative token counters are kept here. `load` computes the other fields on
     /// demand.
     totals: EngineLoad,
     /// The last time a sequence received its first token, which marks the end of its prefill.
     last_prefill_end: Option<Instant>,
-    /// Whether a request with a cache salt (tenant isolation) has been sent to the server.
-    has_salted_prompts: Arc<AtomicBool>,
     /// The signs of progress that the worker has not taken yet.
     progress: Progress,
     /// The worker's verdict, on which the next step acts.
@@ -119,18 +114,17 @@ impl RemoteEngine {
     /// Starts the I/O tasks, which begin health checks immediately.
     pub(crate) fn start(
         capabilities: Capabilities,
-        context: TaskContext,
+        context: Arc<TaskContext>,
         max_model_len: Option<u32>,
-        has_salted_prompts: Arc<AtomicBool>,
     ) -> Self {
         let options = &context.options;
         let card = &capabilities.card;
 
         Self {
             kind: options.kind,
-            codec: context.codec.clone(),
             unavailable_reason: Some(UnavailableError::Starting(options.url.to_string())),
-            server_info: ServerInfo::default(),
+            served_name: None,
+            defers_grammar: Arc::default(),
             server_load: ServerLoad::default(),
             inventory: BlockInventory::default(),
             sent_prefixes: Some(SentPrefixes::default()),
@@ -139,38 +133,32 @@ impl RemoteEngine {
                 has_offload_tiers: false,
                 offload_capacity: None,
             },
-            ignores_offload_events: false,
             has_connector: false,
             state: StateTracker::default(),
             unsalted_seed: card.hash_seed,
-            revision: context.checkpoint.options.revision.clone(),
             waiting: BTreeMap::new(),
-            connector_params: HashMap::new(),
             arrival_counter: 0,
-            native: NativeDisagg::new(options),
+            native: NativeDisagg::new(options).map(Arc::new),
             running: BTreeMap::new(),
             totals: EngineLoad::default(),
             last_prefill_end: None,
-            has_salted_prompts,
             progress: Progress::default(),
             new_stall: None,
             stall_reason: None,
             probes: Vec::new(),
             max_model_len: max_model_len.unwrap_or(u32::MAX),
-            io: IoTasks::start(context),
+            io: IoTasks::start(context.clone()),
+            context,
             capabilities,
         }
     }
 
     /// Attaches connector parameters to a request. Call after `submit` and before the next step.
     pub(crate) fn set_connector_params(&mut self, id: SequenceId, params: ConnectorParams) {
-        self.connector_params.insert(id, params);
-    }
-
-    /// Reserves the host and disk tiers for the KV connector. Routers send peers to pull from these
-    /// tiers, and the connector cannot serve the blocks of the server's own.
-    pub(crate) fn ignore_offload_events(&mut self) {
-        self.ignores_offload_events = true;
+        let mut entries = self.waiting.values_mut();
+        if let Some(entry) = entries.rfind(|entry| entry.request.id == id) {
+            entry.connector = Some(params);
+        }
     }
 
     /// Tells the watchdog that the server's silence has a cause other than a stall.
@@ -193,19 +181,11 @@ impl RemoteEngine {
         valid_until: Option<Instant>,
         output: &mut StepOutput,
     ) {
-        if let Ok(io) = &self.io {
-            io.context.report.lock().clone_from(&report);
-        }
-        self.trigger_health_check();
+        self.io.report.send_replace(report.clone());
+        self.context.trigger_health_check();
 
         let change = self.state.apply_report(report, valid_until);
         self.end_affected_requests(&change, output);
-    }
-
-    fn trigger_health_check(&self) {
-        if let Ok(io) = &self.io {
-            io.context.health_check_trigger.notify_one();
-        }
     }
 
     /// Maximum number of prompt plus output tokens.
@@ -229,33 +209,41 @@ impl RemoteEngine {
                     self.capabilities.limits.kv_blocks = blocks;
                 }
             }
-            IoEvent::Available(server_info) => {
+            IoEvent::Available(metadata) => {
                 let card = &mut self.capabilities.card;
-                let reported = server_info.context_length.unwrap_or(card.context_length);
+                let reported = metadata.context_length.unwrap_or(card.context_length);
                 card.context_length = reported.min(self.max_model_len);
 
-                self.server_info = server_info;
+                self.served_name = metadata.served_name;
                 self.unavailable_reason = None;
+                self.update_up_gauge();
                 if self.stall_reason.is_some() {
                     self.send_probe();
                 }
             }
             IoEvent::Unavailable(reason) => {
+                // A restarted server may have other flags.
+                self.defers_grammar = Arc::default();
                 self.server_load = ServerLoad::default();
                 self.fail_all(&reason, output);
                 self.unavailable_reason = Some(UnavailableError::Unhealthy(reason));
+                self.update_up_gauge();
             }
         }
     }
 
     fn handle_kv_events(&mut self, mut events: Vec<KvEvent>, output: &mut StepOutput) {
-        events.retain(|event| event.tier() == Tier::Device || !self.ignores_offload_events);
+        // The host and disk tiers are reserved for the KV connector. Routers send peers to pull from
+        // these tiers, and the connector cannot serve the blocks of the server's own.
+        if self.context.options.connector_socket.is_some() {
+            events.retain(|event| event.tier() == Tier::Device);
+        }
 
         for event in &events {
             match event {
                 KvEvent::Stored { .. } => self.record_activity(),
                 // A weight update clears the cache.
-                KvEvent::Cleared => self.trigger_health_check(),
+                KvEvent::Cleared => self.context.trigger_health_check(),
                 KvEvent::OffloadStored { .. } if !self.cache_info.has_offload_tiers => {
                     self.cache_info.has_offload_tiers = true;
                     output.remote_cache = Some(self.cache_info.clone());
@@ -292,7 +280,7 @@ impl RemoteEngine {
                 checkpoint: &state.weights,
                 numerics: self.kind.name,
                 bundle_digest: &card.bundle_digest,
-                revision: self.revision.as_deref(),
+                revision: self.context.checkpoint.options.revision.as_deref(),
             };
             card.hash_seed = identity.hash_seed();
         }
@@ -305,7 +293,7 @@ impl RemoteEngine {
         let running = self.running.values().map(|entry| &entry.sequence);
         let errors: Vec<_> = running
             .map(|sequence| (&sequence.request, sequence.last_token_at))
-            .chain(self.waiting.values().map(|request| (request, None)))
+            .chain(self.waiting.values().map(|entry| (&entry.request, None)))
             .filter_map(|(request, last_token_at)| {
                 Some((
                     request.id,
@@ -316,8 +304,75 @@ impl RemoteEngine {
 
         for (id, error) in errors {
             self.cancel(id);
-            self.fail(id, error, output);
+            fail(id, error, output);
         }
+    }
+
+    /// Validates a request and adds it to the local queue.
+    fn enqueue(
+        &mut self,
+        mut request: SequenceRequest,
+        phase: Option<NativePhase>,
+    ) -> Result<(), SubmitError> {
+        requests::strip_model_defaults(
+            self.kind,
+            &mut request,
+            self.context.codec.sampling_defaults,
+        );
+        if resume::depends_on_output(self.kind, &request)
+            && !self.state.observed().traits.has_seed_bug
+        {
+            // Another server may have to regenerate the output, for which it needs the same seed.
+            request.sampling.is_seed_generated = false;
+        }
+
+        let prompt = request.prompt.len();
+        let context = self.max_context();
+        let vocab = self.context.codec.vocab_size;
+        if prompt == 0 && request.pass_through.is_none() {
+            return Err(SubmitError::EmptyPrompt);
+        }
+        if prompt >= context {
+            return Err(SubmitError::TooLong { prompt, context });
+        }
+        let unmarked = toggle_marks(&request.prompt, &request.media);
+        if let Some(id) = unmarked.iter().copied().find(|id| *id >= vocab) {
+            return Err(SubmitError::UnknownToken { id, vocab });
+        }
+
+        let seed = self.unsalted_seed;
+        if let Some(param) = requests::unsupported_param(self.kind, &request, seed) {
+            return Err(SubmitError::Unsupported {
+                param,
+                engine: self.kind.name,
+            });
+        }
+
+        if let Some(structured_output) = &request.structured_output {
+            structured_output.validate()?;
+            constraint::request_field(self.kind, structured_output)?;
+        }
+
+        self.check_admissible(&request)?;
+        let waiting = self.waiting.len();
+        let limit = self.capabilities.limits.max_waiting as usize;
+        if waiting >= limit {
+            return Err(SubmitError::QueueFull { waiting, limit });
+        }
+
+        self.arrival_counter += 1;
+        let priority = if needs_slot(&request) {
+            request.priority
+        } else {
+            i32::MIN
+        };
+        let entry = WaitingRequest {
+            request,
+            connector: None,
+            phase,
+        };
+        self.waiting.insert((priority, self.arrival_counter), entry);
+        Ok(())
     }
 
     /// Fails unless the server is serving with the weights that `request` was routed to.
@@ -347,6 +402,7 @@ impl RemoteEngine {
                 if self.stall_reason.replace(error).is_none() {
                     tracing::error!(engine = %self.kind, reason, "engine stalled; restart the server if it does not recover");
                 }
+                self.update_up_gauge();
                 self.fail_all(&reason, output);
                 self.send_probe();
             }
@@ -354,7 +410,7 @@ impl RemoteEngine {
                 for id in expired {
                     self.remove_sequence(id);
                     let reason = "timed out waiting for the server's next token";
-                    self.fail(id, SequenceError::Unavailable(reason.to_owned()), output);
+                    fail(id, SequenceError::Unavailable(reason.to_owned()), output);
                 }
             }
         }
@@ -375,13 +431,16 @@ impl RemoteEngine {
     }
 
     /// Sends a short completion request to check whether a stalled server has recovered. The
-    /// watchdog asks for another if it fails or is not sent.
+    /// watchdog asks for another if it fails.
     fn send_probe(&mut self) {
-        self.update_up_gauge();
-
-        let mut request = SequenceRequest {
+        let request = SequenceRequest {
             id: PROBE_ID,
-            prompt: self.codec.encode("1, 2, 3,").unwrap_or_default().into(),
+            prompt: self
+                .context
+                .codec
+                .encode("1, 2, 3,")
+                .unwrap_or_default()
+                .into(),
             resumed_tokens: 0,
             adapter: None,
             hash_seed: self.capabilities.card.hash_seed,
@@ -408,21 +467,28 @@ impl RemoteEngine {
                 .map(Some)
                 .collect()
         };
-        let send = |payload| {
-            request.pass_through = payload;
-            self.try_send(&request).ok()
+        let send = |pass_through| {
+            let probe = SequenceRequest {
+                pass_through,
+                ..request.clone()
+            };
+            self.send(&probe, None, None).ok()
         };
         self.probes = payloads.into_iter().filter_map(send).collect();
     }
 
     /// Encodes a request and passes it to the I/O tasks.
-    fn try_send(&mut self, request: &SequenceRequest) -> Result<CancelGuard, SendError> {
-        let io = self.io.as_ref().map_err(|_| SendError::Full)?;
+    fn send(
+        &mut self,
+        request: &SequenceRequest,
+        connector: Option<ConnectorParams>,
+        phase: Option<NativePhase>,
+    ) -> Result<CancelGuard, RequestError> {
         let context = RequestContext {
-            model: self.server_info.model.as_deref(),
-            codec: &self.codec,
+            model: self.served_name.as_deref(),
+            codec: &self.context.codec,
             seed: self.unsalted_seed,
-            has_salted_prompts: self.has_salted_prompts.load(Ordering::Relaxed),
+            has_salted_prompts: self.context.has_salted_prompts.load(Ordering::Relaxed),
         };
 
         let is_resumed = request.resumed_tokens > 0;
@@ -434,24 +500,30 @@ impl RemoteEngine {
         let adapter = request.adapter.as_deref();
         let epoch = self.state.cache_epoch(adapter).unwrap_or_else(rand::random);
 
+        let defers_grammar = self.defers_grammar.clone();
         let mut native = None;
         let mut call = if let Some(payload) = &request.pass_through {
             let http_request =
                 pass_through::request::build_request(self.kind, request, payload, &context)?;
+            let parser = Box::<StreamParser>::default();
             IoRequest {
                 pass_through: Some(payload.clone()),
                 constrained: None,
-                ..IoRequest::new(request, http_request, Box::<StreamParser>::default())
+                ..IoRequest::new(request, http_request, parser, defers_grammar)
             }
         } else {
-            native = self
-                .native
-                .take_call(request, epoch, || estimate_queue_delay(&self.running));
-            IoRequest::new(
-                request,
-                requests::build_request(self.kind, request, &context)?,
-                self.kind.api.response_parser(request, &self.codec),
-            )
+            native = self.native.clone().map(|shared| {
+                Box::new(NativeCall {
+                    shared,
+                    phase,
+                    weights_epoch: epoch,
+                    sequence: request.clone(),
+                    queue_delay: estimate_queue_delay(&self.running),
+                })
+            });
+            let http_request = requests::build_request(self.kind, request, &context)?;
+            let parser = self.kind.api.response_parser(request, context.codec);
+            IoRequest::new(request, http_request, parser, defers_grammar)
         };
 
         let body = &mut call.http_request.body;
@@ -461,11 +533,11 @@ impl RemoteEngine {
             body["cache_salt"] = epoch_salt(request.hash_seed, epoch).into();
         }
         // The connector's parameters describe the prompt with the earlier output.
-        if let Some(params) = self.connector_params.get(&request.id)
-            && let Some(connector) = &capabilities.connector
+        if let Some(params) = connector
+            && let Some(support) = &capabilities.connector
             && original.is_none()
         {
-            *field_mut(body, connector.params_field) = params.kv_transfer_params.clone();
+            *field_mut(body, support.params_field) = params.kv_transfer_params;
         }
         if method == ResumeMethod::Connector {
             resume::mark_output(self.kind, body, request);
@@ -475,7 +547,7 @@ impl RemoteEngine {
         call.adapter_files = adapter.and_then(|name| state.adapters.get(name)?.files.clone());
         let is_polled = state.are_weights_polled || (adapter.is_some() && state.report.is_none());
         call.needs_confirmation = is_resumed && is_polled;
-        io.try_submit(call, native).ok_or(SendError::Full)
+        Ok(self.io.submit(call, native))
     }
 
     fn update_up_gauge(&self) {
@@ -494,26 +566,12 @@ impl RemoteEngine {
     /// Fails all running and waiting requests.
     fn fail_all(&mut self, reason: &str, output: &mut StepOutput) {
         for id in std::mem::take(&mut self.running).into_keys() {
-            self.fail(id, SequenceError::Unavailable(reason.to_owned()), output);
+            fail(id, SequenceError::Unavailable(reason.to_owned()), output);
         }
-        for request in std::mem::take(&mut self.waiting).into_values() {
-            self.fail(
-                request.id,
-                SequenceError::NotStarted(reason.to_owned()),
-                output,
-            );
+        for entry in std::mem::take(&mut self.waiting).into_values() {
+            let error = SequenceError::NotStarted(reason.to_owned());
+            fail(entry.request.id, error, output);
         }
-    }
-
-    fn fail(&mut self, id: SequenceId, error: SequenceError, output: &mut StepOutput) {
-        self.connector_params.remove(&id);
-        self.native.waiting.remove(&id);
-        output.errors.insert(id, error);
-        output.deltas.push(SequenceDelta {
-            id,
-            finish: Some(FinishReason::Error),
-            ..SequenceDelta::default()
-        });
     }
 
     fn handle_chunk(
@@ -536,15 +594,15 @@ impl RemoteEngine {
             // Regenerated tokens yield no delta, but their time is not prefill time.
             inflight.sequence.last_token_at = Some(now);
         }
-        let delta = match inflight.sequence.apply_chunk(chunk, &self.codec) {
+        let delta = match inflight.sequence.apply_chunk(chunk, &self.context.codec) {
             Ok(Some(delta)) => delta,
             Ok(None) => return,
             Err(error) => {
                 if matches!(error, SequenceError::Interrupted(_)) {
-                    self.trigger_health_check();
+                    self.context.trigger_health_check();
                 }
                 self.remove_sequence(id);
-                return self.fail(id, error, output);
+                return fail(id, error, output);
             }
         };
 
@@ -665,64 +723,70 @@ impl RemoteEngine {
             let has_slot =
                 self.running.len() < max_num_seqs || self.num_used_slots() < max_num_seqs;
             let next = self.waiting.first_entry();
-            let Some(next) = next.filter(|next| has_slot || !needs_slot(next.get())) else {
+            let Some(next) = next.filter(|next| has_slot || !needs_slot(&next.get().request))
+            else {
                 return;
             };
-            let (queue_key, mut request) = next.remove_entry();
 
-            let remaining_context = self.max_context().saturating_sub(request.prompt.len());
-            let remaining_context = u32::try_from(remaining_context).unwrap_or(u32::MAX);
-            request.stop.max_tokens = request.stop.max_tokens.min(remaining_context).max(1);
-
-            let seed = self.unsalted_seed;
-            let id = request.id;
-            let is_first_salted =
-                request.hash_seed != seed && !self.has_salted_prompts.swap(true, Ordering::Relaxed);
-            let isolation = self.kind.capabilities.cache_isolation;
-            if is_first_salted && isolation == CacheIsolation::DisablesCache {
-                tracing::warn!(
-                    "prefix caching disabled: {} cannot isolate tenants (see cache-group=public)",
-                    self.kind
-                );
-            }
-
-            let has_ticket = self.native.has_ticket(id);
-            let is_prefill_only = self.native.is_prefill(id);
-            let method = ResumeMethod::select(self.kind, &request, self.has_connector);
-            match self.try_send(&request) {
-                Ok(_cancel) => {
-                    let connector = self.connector_params.remove(&id);
-                    let hit = self.estimate_hit(&request);
-                    let [cached, offloaded] = [hit.device, hit.offloaded]
-                        .map(|tokens| u32::try_from(tokens).unwrap_or(u32::MAX));
-                    let loadable = connector.map_or(offloaded, |params| params.num_loadable_tokens);
-
-                    let mut sequence = RemoteSequence::new(request, cached.max(loadable), now);
-                    sequence.num_loaded_tokens = loadable.saturating_sub(cached);
-                    sequence.is_prefilled_remotely = has_ticket;
-                    if sequence.request.resumed_tokens > 0 && !is_prefill_only {
-                        sequence.resume(method);
-                    }
-                    if let Some(sent) = &mut self.sent_prefixes {
-                        sequence.has_new_prompt = match &sequence.request.pass_through {
-                            Some(request) => !request.has_media && sent.insert_json(&request.body),
-                            None => {
-                                self.inventory.len() == 0 && sent.insert(&sequence.request.prompt)
-                            }
-                        };
-                    }
-                    self.running
-                        .insert(id, InflightRequest { sequence, _cancel });
-                }
-                Err(SendError::Full) => {
-                    self.waiting.insert(queue_key, request);
-                    return;
-                }
-                Err(SendError::Encode(error)) => {
-                    self.fail(id, SequenceError::rejected(error), output)
-                }
+            let entry = next.remove();
+            let id = entry.request.id;
+            if let Err(error) = self.dispatch(entry, now) {
+                fail(id, SequenceError::rejected(error), output);
             }
         }
+    }
+
+    fn dispatch(&mut self, entry: WaitingRequest, now: Instant) -> Result<(), RequestError> {
+        let WaitingRequest {
+            mut request,
+            connector,
+            phase,
+        } = entry;
+        let remaining_context = self.max_context().saturating_sub(request.prompt.len());
+        let remaining_context = u32::try_from(remaining_context).unwrap_or(u32::MAX);
+        request.stop.max_tokens = request.stop.max_tokens.min(remaining_context).max(1);
+
+        let is_first_salted = request.hash_seed != self.unsalted_seed
+            && !self
+                .context
+                .has_salted_prompts
+                .swap(true, Ordering::Relaxed);
+        let isolation = self.kind.capabilities.cache_isolation;
+        if is_first_salted && isolation == CacheIsolation::DisablesCache {
+            tracing::warn!(
+                "prefix caching disabled: {} cannot isolate tenants (see cache-group=public)",
+                self.kind
+            );
+        }
+
+        let has_ticket = matches!(phase, Some(NativePhase::Decode(_)));
+        let is_prefill_only = matches!(phase, Some(NativePhase::Prefill(_)));
+        let loadable = connector.as_ref().map(|params| params.num_loadable_tokens);
+        let method = ResumeMethod::select(self.kind, &request, self.has_connector);
+        let _cancel = self.send(&request, connector, phase)?;
+
+        let hit = self.estimate_hit(&request);
+        let [cached, offloaded] =
+            [hit.device, hit.offloaded].map(|tokens| u32::try_from(tokens).unwrap_or(u32::MAX));
+        let loadable = loadable.unwrap_or(offloaded);
+
+        let mut sequence = RemoteSequence::new(request, cached.max(loadable), now);
+        sequence.num_loaded_tokens = loadable.saturating_sub(cached);
+        sequence.is_prefilled_remotely = has_ticket;
+        if sequence.request.resumed_tokens > 0 && !is_prefill_only {
+            sequence.resume(method);
+        }
+        if let Some(sent) = &mut self.sent_prefixes {
+            sequence.has_new_prompt = match &sequence.request.pass_through {
+                Some(request) => !request.has_media && sent.insert_json(&request.body),
+                None => self.inventory.len() == 0 && sent.insert(&sequence.request.prompt),
+            };
+        }
+
+        let id = sequence.request.id;
+        self.running
+            .insert(id, InflightRequest { sequence, _cancel });
+        Ok(())
     }
 
     /// Estimates the cached prefix length from the server's KV events.
@@ -734,6 +798,15 @@ impl RemoteEngine {
         let hashes = block_hashes(request.hash_seed, &request.prompt, groups.block_size);
         self.inventory.hit(groups, &hashes, request.prompt.len())
     }
+}
+
+fn fail(id: SequenceId, error: SequenceError, output: &mut StepOutput) {
+    output.errors.insert(id, error);
+    output.deltas.push(SequenceDelta {
+        id,
+        finish: Some(FinishReason::Error),
+        ..SequenceDelta::default()
+    });
 }
 
 fn needs_slot(request: &SequenceRequest) -> bool {
@@ -776,58 +849,8 @@ impl Engine for RemoteEngine {
         &self.capabilities
     }
 
-    fn submit(&mut self, mut request: SequenceRequest) -> Result<(), SubmitError> {
-        requests::strip_model_defaults(self.kind, &mut request, self.codec.sampling_defaults);
-        if resume::depends_on_output(self.kind, &request)
-            && !self.state.observed().traits.has_seed_bug
-        {
-            // Another server may have to regenerate the output, for which it needs the same seed.
-            request.sampling.is_seed_generated = false;
-        }
-
-        let prompt = request.prompt.len();
-        let context = self.max_context();
-        let vocab = self.codec.vocab_size;
-        if prompt == 0 && request.pass_through.is_none() {
-            return Err(SubmitError::EmptyPrompt);
-        }
-        if prompt >= context {
-            return Err(SubmitError::TooLong { prompt, context });
-        }
-        let unmarked = toggle_marks(&request.prompt, &request.media);
-        if let Some(id) = unmarked.iter().copied().find(|id| *id >= vocab) {
-            return Err(SubmitError::UnknownToken { id, vocab });
-        }
-
-        let seed = self.unsalted_seed;
-        if let Some(param) = requests::unsupported_param(self.kind, &request, seed) {
-            return Err(SubmitError::Unsupported {
-                param,
-                engine: self.kind.name,
-            });
-        }
-
-        if let Some(structured_output) = &request.structured_output {
-            structured_output.validate()?;
-            constraint::request_field(self.kind, structured_output)?;
-        }
-
-        self.check_admissible(&request)?;
-        let waiting = self.waiting.len();
-        let limit = self.capabilities.limits.max_waiting as usize;
-        if waiting >= limit {
-            return Err(SubmitError::QueueFull { waiting, limit });
-        }
-
-        self.arrival_counter += 1;
-        let priority = if needs_slot(&request) {
-            request.priority
-        } else {
-            i32::MIN
-        };
-        self.waiting
-            .insert((priority, self.arrival_counter), request);
-        Ok(())
+    fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
+        self.enqueue(request, None)
     }
 
     fn submit_phase(
@@ -841,32 +864,18 @@ impl Engine for RemoteEngine {
             ));
         };
 
-        let id = request.id;
-        self.submit(request)?;
-        self.native.waiting.insert(id, phase);
-        Ok(())
+        self.enqueue(request, Some(phase))
     }
 
     fn cancel(&mut self, id: SequenceId) -> bool {
-        self.connector_params.remove(&id);
-        self.native.waiting.remove(&id);
         let count_before = self.waiting.len() + self.running.len();
-        self.waiting.retain(|_, request| request.id != id);
+        self.waiting.retain(|_, entry| entry.request.id != id);
         self.remove_sequence(id);
         self.waiting.len() + self.running.len() < count_before
     }
 
     fn step(&mut self) -> Result<StepOutput, EngineError> {
-        let io = self.io.as_mut().map_err(|error| {
-            EngineError::Step(format!("failed to start the I/O tasks: {error}"))
-        })?;
-        if io.has_failed() {
-            return Err(EngineError::Step(
-                "an I/O task of the remote engine panicked".to_owned(),
-            ));
-        }
-
-        let events = io.drain_events();
+        let events = self.io.drain_events()?;
         let now = Instant::now();
         let mut output = StepOutput {
             measurements: Some(Vec::new()),
@@ -882,12 +891,10 @@ impl Engine for RemoteEngine {
 
         self.dispatch_waiting(now, &mut output);
 
-        if let Ok(io) = &self.io {
-            let has_requests = !self.running.is_empty();
-            io.context
-                .has_requests
-                .store(has_requests, Ordering::Relaxed);
-        }
+        let has_requests = !self.running.is_empty();
+        self.context
+            .has_requests
+            .store(has_requests, Ordering::Relaxed);
         Ok(output)
     }
 
@@ -916,7 +923,7 @@ impl Engine for RemoteEngine {
         let queued_tokens: u64 = self
             .waiting
             .values()
-            .map(|request| request.num_prompt_tokens() as u64)
+            .map(|entry| entry.request.num_prompt_tokens() as u64)
             .sum();
 
         EngineLoad {
@@ -939,9 +946,7 @@ impl Engine for RemoteEngine {
     }
 
     fn set_waker(&mut self, waker: Waker) {
-        if let Ok(io) = &self.io {
-            io.set_waker(waker);
-        }
+        self.io.set_waker(waker);
     }
 
     fn inventory(&self) -> CacheInventory {

@@ -18,8 +18,8 @@ use serde_json::Value;
 use starling_engine::SequenceError;
 use starling_engine::identity::Checkpoint;
 use starling_ids::TokenId;
-use starling_metrics::Metric;
 use starling_platform::thread::spawn_blocking;
+use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use self::observer::{ObserveError, Observer};
@@ -28,7 +28,8 @@ use crate::http::{HttpError, read_body};
 use crate::server_api::capabilities::HealthRoutes;
 use crate::server_api::metadata::ServerMetadata;
 use crate::server_api::query::{DiscoveryError, POLL_TIMEOUT};
-use crate::task_context::{EventSender, IoEvent, ServerInfo, TaskContext};
+use crate::server_state::report::StateReport;
+use crate::task_context::{EventSender, IoEvent, TaskContext};
 use crate::tokenizer::{CodecError, TOKENIZER_PROBE};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,13 +61,18 @@ enum ValidationError {
     TokenizerMismatch,
 }
 
-/// Runs health checks until the runtime shuts down.
-pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
+/// Runs health checks until the engine is dropped.
+pub(crate) async fn monitor(
+    context: Arc<TaskContext>,
+    sender: EventSender,
+    reports: watch::Receiver<Option<Arc<StateReport>>>,
+) {
+    let mut trigger = context.health_check_trigger.subscribe();
     let mut is_up = false;
     let mut failures = 0;
     let mut checks_while_down = 0u32;
     let mut last_reason = String::new();
-    let mut observer = Observer::new(&context, &sender);
+    let mut observer = Observer::new(&context, &sender, reports.clone());
 
     loop {
         let started_at = Instant::now();
@@ -76,24 +82,22 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
                 .map_err(|error| HealthError::Unavailable(error.to_string())),
             Err(error @ HealthError::Unavailable(_)) => {
                 // The server that comes back is another process.
-                observer = Observer::new(&context, &sender);
+                observer = Observer::new(&context, &sender, reports.clone());
                 Err(error)
             }
             Err(error) => Err(error),
         };
 
         let is_generating = context.has_new_tokens.swap(false, Ordering::Relaxed);
-        let gauge = metrics::gauge!(Metric::EngineUp.name(), "engine" => context.kind.name);
         match result {
-            Ok(server_info) => {
+            Ok(metadata) => {
                 failures = 0;
                 checks_while_down = 0;
 
-                if let Some(server_info) = server_info {
-                    tracing::info!(engine = %context.kind, url = %context.options.url, model = ?server_info.model, "remote engine is available");
+                if let Some(metadata) = metadata {
+                    tracing::info!(engine = %context.kind, url = %context.options.url, model = ?metadata.served_name, "remote engine is available");
                     is_up = true;
-                    gauge.set(1.0);
-                    sender.send(IoEvent::Available(server_info)).await;
+                    sender.send(IoEvent::Available(Box::new(metadata))).await;
                 }
             }
             Err(HealthError::Transient(_)) if is_up && is_generating => failures = 0,
@@ -112,10 +116,7 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
                 {
                     tracing::warn!(engine = %context.kind, url = %context.options.url, reason, "remote engine is unavailable");
                 }
-                gauge.set(0.0);
 
-                // A restarted server may have other flags.
-                *context.defers_grammar.lock() = None;
                 failures = 0;
                 checks_while_down = checks_while_down.wrapping_add(1);
 
@@ -131,7 +132,7 @@ pub(crate) async fn monitor(context: Arc<TaskContext>, sender: EventSender) {
         };
         tokio::select! {
             () = tokio::time::sleep(interval) => {}
-            () = context.health_check_trigger.notified(), if is_up => {}
+            _ = trigger.changed(), if is_up => {}
         }
     }
 }
@@ -156,7 +157,7 @@ pub(crate) async fn confirm_weights(
         }
 
         let now = Some(Instant::now().into_std());
-        context.health_check_trigger.notify_one();
+        context.trigger_health_check();
         // The sender lives in `context`, so waiting cannot fail.
         context
             .confirmed_at
@@ -176,19 +177,15 @@ async fn inspect(
     observer: &mut Observer,
     is_up: bool,
     is_ready: bool,
-) -> Result<Option<ServerInfo>, ValidationError> {
-    let mut server_info = None;
+) -> Result<Option<ServerMetadata>, ValidationError> {
+    let mut metadata = None;
     if !is_up {
-        let metadata = fetch_metadata(context).await?;
-        observer.connect(metadata.model_path).await?;
-        server_info = Some(ServerInfo {
-            model: metadata.served_name,
-            context_length: metadata.context_length,
-        });
+        let fetched = metadata.insert(fetch_metadata(context).await?);
+        observer.connect(fetched.model_path.clone()).await?;
     }
 
     observer.poll(is_ready).await?;
-    Ok(server_info)
+    Ok(metadata)
 }
 
 /// Returns `false` for a server that is up but not ready, as in a pause.

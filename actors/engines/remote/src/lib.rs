@@ -77,7 +77,7 @@ use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
 use starling_protocol::tokenizer::TokenizerBundle;
 pub use tokenizer::{CodecError, TextCodec};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 
 use self::control::ServerControl;
 use self::engine::RemoteEngine;
@@ -105,17 +105,11 @@ pub struct RemoteModel {
     limits: EngineLimits,
     /// Caps the context length that the server reports.
     max_model_len: Option<u32>,
-    /// Indexed by worker.
-    ranks: Vec<RankConnection>,
-    /// What the server reported at startup, without its model name if that is overridden.
-    expected: ServerMetadata,
-    codec: Arc<TextCodec>,
+    /// Indexed by worker, like `connectors`. Not empty.
+    ranks: Vec<Arc<TaskContext>>,
+    connectors: Vec<Option<Arc<ConnectorSocket>>>,
     options: ServerOptions,
-    source: CheckpointSource,
     control: Option<Arc<ServerControl>>,
-    /// Whether a request with a cache salt (tenant isolation) has been sent to the server. Stored
-    /// in the model so that it survives worker restarts, as the server's cache does.
-    has_salted_prompts: Arc<AtomicBool>,
 }
 
 impl RemoteModel {
@@ -135,7 +129,7 @@ impl RemoteModel {
     ) -> Result<Self, LoadError> {
         let (metadata, codec) = load_tokenizer(options, server, reported)?;
         let id = served_name(options, reported)?;
-        let ranks = connect_ranks(server, &reported.ranks)
+        let connections = connect_ranks(server, &reported.ranks)
             .map_err(|error| LoadError::Connection(error.to_string()))?;
         let bundle_digest = metadata.bundle.digest();
 
@@ -158,20 +152,37 @@ impl RemoteModel {
             bundle_digest: &bundle_digest,
             revision: options.identity.revision.as_deref(),
         };
+        let hash_seed = identity.hash_seed();
 
         let mut expected = reported.clone();
         if options.served_name.is_some() {
             expected.served_name = None;
         }
 
+        let codec = Arc::new(codec);
+        let create_context = |rank: &RankConnection| TaskContext {
+            kind: server.kind,
+            client: rank.client.clone(),
+            codec: codec.clone(),
+            hash_seed,
+            options: rank.options.clone(),
+            expected: expected.clone(),
+            checkpoint: source.clone(),
+            health_check_trigger: watch::Sender::default(),
+            confirmed_at: watch::Sender::default(),
+            adapter_digests: watch::Sender::default(),
+            has_new_tokens: AtomicBool::new(false),
+            has_requests: AtomicBool::new(false),
+            is_put_to_sleep: AtomicBool::new(false),
+            has_salted_prompts: AtomicBool::new(false),
+        };
+        let ranks = Vec::from_iter(connections.iter().map(create_context).map(Arc::new));
+
         let control = match server.kind.capabilities.control {
             Some(api) => Some(Arc::new(ServerControl {
-                kind: server.kind,
                 api,
                 client: server.http_client().map_err(LoadError::options)?,
-                is_loopback: server.url.is_loopback(),
-                source: source.clone(),
-                ranks: Default::default(),
+                ranks: ranks.clone(),
                 has_open_transfer: AtomicBool::new(false),
             })),
             None => None,
@@ -186,7 +197,7 @@ impl RemoteModel {
 
         Ok(Self {
             card: ModelCard {
-                hash_seed: identity.hash_seed(),
+                hash_seed,
                 id,
                 architecture: server.kind.name.to_owned(),
                 checkpoint,
@@ -203,12 +214,9 @@ impl RemoteModel {
             limits: options.limits(blocks),
             max_model_len: options.overrides.max_model_len,
             ranks,
-            expected,
-            codec: Arc::new(codec),
+            connectors: connections.into_iter().map(|rank| rank.connector).collect(),
             options: server.clone(),
             control,
-            source,
-            has_salted_prompts: Arc::default(),
         })
     }
 }
@@ -285,11 +293,15 @@ fn connect_ranks(
     ranks: &[u32],
 ) -> Result<Vec<RankConnection>, OptionsError> {
     let connect = |options: ServerOptions| {
-        let client = Arc::new(options.http_client()?);
+        let mut client = options.http_client()?;
+        if options.kind.capabilities.keeps_connections {
+            client = client.with_pool()?;
+        }
+
         let connector = bind_connector(&options)?;
         Ok(RankConnection {
             options,
-            client,
+            client: Arc::new(client),
             connector,
         })
     };
@@ -350,45 +362,18 @@ impl LoadedModel for RemoteModel {
     }
 
     fn create_worker_engine(&self, index: u16) -> Box<dyn Engine> {
-        let rank = &self.ranks[usize::from(index)];
+        let context = &self.ranks[usize::from(index)];
         // The layout digest is set when a KV connector registers.
         let capabilities = Capabilities {
             card: self.card.clone(),
             layout_digest: None,
             limits: self.limits.clone(),
         };
-        let context = TaskContext {
-            kind: rank.options.kind,
-            client: rank.client.clone(),
-            codec: self.codec.clone(),
-            hash_seed: self.card.hash_seed,
-            options: rank.options.clone(),
-            expected: self.expected.clone(),
-            checkpoint: self.source.clone(),
-            health_check_trigger: Notify::new(),
-            confirmed_at: watch::Sender::new(None),
-            adapter_digests: watch::Sender::default(),
-            report: None.into(),
-            has_new_tokens: AtomicBool::new(false),
-            has_requests: AtomicBool::new(false),
-            is_put_to_sleep: AtomicBool::new(false),
-            defers_grammar: None.into(),
-        };
+        let engine = RemoteEngine::start(capabilities, context.clone(), self.max_model_len);
 
-        let engine = RemoteEngine::start(
-            capabilities,
-            context,
-            self.max_model_len,
-            self.has_salted_prompts.clone(),
-        );
-        if let (Ok(io), Some(control)) = (&engine.io, &self.control) {
-            let context = Arc::downgrade(&io.context);
-            control.ranks.lock().insert(index, context);
-        }
-
-        let identity = self.source.options.clone();
-        let support = rank.options.kind.capabilities.connector.as_ref();
-        match support.zip(rank.connector.clone()) {
+        let identity = context.checkpoint.options.clone();
+        let support = context.kind.capabilities.connector.as_ref();
+        match support.zip(self.connectors[usize::from(index)].clone()) {
             Some((support, socket)) => Box::new(ConnectorEngine::new(
                 engine, support, index, socket, identity,
             )),
@@ -401,7 +386,7 @@ impl LoadedModel for RemoteModel {
     fn transfer_support(&self, spec: &GenerateSpec) -> TransferSupport {
         let adapter = spec.adapter.as_deref();
         let blocks = spec.pass_through.is_none()
-            && ConnectorEngine::can_share_blocks(&self.source.options, adapter);
+            && ConnectorEngine::can_share_blocks(&self.ranks[0].checkpoint.options, adapter);
         TransferSupport {
             blocks,
             first_token: false,

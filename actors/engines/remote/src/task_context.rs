@@ -4,7 +4,6 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use parking_lot::Mutex;
 use starling_engine::identity::Checkpoint;
 use starling_engine::{SequenceId, SequenceRequest, Waker};
 use starling_kv::events::KvEvent;
@@ -23,26 +22,16 @@ use crate::server_api::ServerKind;
 use crate::server_api::metadata::ServerMetadata;
 use crate::server_metrics::ServerLoad;
 use crate::server_state::ServerState;
-use crate::server_state::report::StateReport;
 use crate::tokenizer::TextCodec;
 
 /// Minimum interval between engine wakeups for decode tokens. The tokens of one engine step arrive on
-/// separate connections; batching them amortizes the thread wakeup and the network write.
+/// separate connections; batching them amortizes the step and the network write.
 const BATCH_INTERVAL: Duration = Duration::from_millis(1);
-
-/// Model metadata fetched when the server becomes available.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct ServerInfo {
-    /// The served model name.
-    pub(crate) model: Option<String>,
-    /// Maximum number of prompt plus output tokens.
-    pub(crate) context_length: Option<u32>,
-}
 
 /// An event sent from the I/O tasks to the engine.
 pub(crate) enum IoEvent {
     Chunk(SequenceId, ResponseChunk),
-    Available(ServerInfo),
+    Available(Box<ServerMetadata>),
     /// Holds the reason the health check failed.
     Unavailable(String),
     Load(ServerLoad),
@@ -69,6 +58,8 @@ pub(crate) struct IoRequest {
     /// Holds the client's fields, which are sent along with those of `http_request`.
     pub(crate) pass_through: Option<Arc<PassThroughRequest>>,
     pub(crate) media: Vec<MediaItem>,
+    /// Whether this run of the server applies grammars only after the reasoning, once probed.
+    pub(crate) defers_grammar: Arc<OnceLock<bool>>,
     /// The sequence, if it has a structured output constraint and may have to be resent.
     pub(crate) constrained: Option<Box<SequenceRequest>>,
     pub(crate) trace_parent: Option<String>,
@@ -80,6 +71,7 @@ impl IoRequest {
         sequence: &SequenceRequest,
         http_request: HttpRequest,
         parser: Box<dyn ResponseParser>,
+        defers_grammar: Arc<OnceLock<bool>>,
     ) -> Self {
         let is_constrained = sequence.structured_output.is_some();
         Self {
@@ -92,12 +84,14 @@ impl IoRequest {
             parser,
             pass_through: None,
             media: sequence.media.clone(),
+            defers_grammar,
             constrained: is_constrained.then(|| Box::new(sequence.clone())),
             trace_parent: sequence.trace_parent.clone(),
         }
     }
 }
 
+/// One data-parallel rank of a server. Outlives the restarts of its worker.
 pub(crate) struct TaskContext {
     pub(crate) kind: ServerKind,
     pub(crate) client: Arc<HttpClient>,
@@ -108,25 +102,28 @@ pub(crate) struct TaskContext {
     /// What the server reported when the model was loaded.
     pub(crate) expected: ServerMetadata,
     pub(crate) checkpoint: CheckpointSource,
-    /// Requests an immediate health check.
-    pub(crate) health_check_trigger: Notify,
+    /// Has a receiver only while the worker's health checks run.
+    pub(crate) health_check_trigger: watch::Sender<()>,
     /// The [`ServerState::confirmed_at`] of the last state in the event channel.
     pub(crate) confirmed_at: watch::Sender<Option<Instant>>,
     /// The digests of the loaded LoRA adapters, by name.
     pub(crate) adapter_digests: watch::Sender<LoraAdapters>,
-    /// The KV connector's latest report, for the health check to identify.
-    pub(crate) report: Mutex<Option<Arc<StateReport>>>,
     /// Set when a token arrives, and cleared by the health check.
     pub(crate) has_new_tokens: AtomicBool,
     /// Whether the engine waits for the server to finish a request.
     pub(crate) has_requests: AtomicBool,
     /// Whether the server sleeps at this node's request.
     pub(crate) is_put_to_sleep: AtomicBool,
-    /// Whether the server applies grammars only after the reasoning; `None` until probed.
-    pub(crate) defers_grammar: Mutex<Option<bool>>,
+    /// Whether a request with a cache salt (tenant isolation) has been sent to the server.
+    pub(crate) has_salted_prompts: AtomicBool,
 }
 
 impl TaskContext {
+    /// Requests an immediate health check.
+    pub(crate) fn trigger_health_check(&self) {
+        self.health_check_trigger.send_replace(());
+    }
+
     /// Prefixes `error` with the server's kind and URL.
     pub(crate) fn describe_error(&self, error: impl std::fmt::Display) -> String {
         format!("{} at {}: {error}", self.kind, self.options.url)

@@ -130,7 +130,7 @@ struct Fixture {
     errors: HashMap<SequenceId, SequenceError>,
     adapters: LoraAdapters,
     _folder: tempfile::TempDir,
-    _runtime: tokio::runtime::Runtime,
+    runtime: tokio::runtime::Runtime,
 }
 
 impl Fixture {
@@ -173,7 +173,7 @@ impl Fixture {
             errors,
             adapters: LoraAdapters::new(),
             _folder: folder,
-            _runtime: runtime,
+            runtime,
         }
     }
 
@@ -186,6 +186,7 @@ impl Fixture {
     }
 
     fn step(&mut self) {
+        let _runtime = self.runtime.enter();
         let output = self.engine.step().expect("step should succeed");
         self.errors.extend(output.errors);
         if let Some(identity) = output.identity {

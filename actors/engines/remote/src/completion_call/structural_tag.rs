@@ -9,7 +9,7 @@
 //! is resent with an empty block appended to the prompt. A resumed request's earlier output shows
 //! whether it needs that block.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use serde_json::Value;
 use starling_engine::{SequenceError, SequenceRequest, SubmitError};
@@ -40,7 +40,7 @@ pub(super) async fn run(
 ) -> Result<Attempt, SequenceError> {
     let mut deferred = None;
     if let Some(block) = &tag.reasoning
-        && defers_grammar(context, block).await?
+        && defers_grammar(context, &request.defers_grammar, block).await?
     {
         deferred = tag.reasoning.take();
         if let Some(block) =
@@ -104,12 +104,13 @@ fn prepare_request(
 /// the request's first token also bounds the probe.
 async fn defers_grammar(
     context: &TaskContext,
+    probed: &OnceLock<bool>,
     block: &ReasoningBlock,
 ) -> Result<bool, SequenceError> {
     let Some(deferral) = &context.kind.capabilities.grammar_deferral else {
         return Ok(false);
     };
-    if let Some(known) = *context.defers_grammar.lock() {
+    if let Some(&known) = probed.get() {
         return Ok(known);
     }
 
@@ -128,10 +129,7 @@ async fn defers_grammar(
 
     let body = read_body(response).await.map_err(unavailable)?;
     let body: Value = serde_json::from_slice(&body).unwrap_or_default();
-    let defers = (deferral.is_deferred)(&body);
-
-    *context.defers_grammar.lock() = Some(defers);
-    Ok(defers)
+    Ok(*probed.get_or_init(|| (deferral.is_deferred)(&body)))
 }
 
 /// Returns whether the sequence has earlier output that does not begin with reasoning.

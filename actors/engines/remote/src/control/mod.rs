@@ -2,26 +2,22 @@
 
 mod validation;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::{BoxFuture, try_join_all};
 use itertools::Itertools;
-use parking_lot::Mutex;
 use serde_json::{Value, json};
 use starling_engine::control::{ControlError, EngineAction, EngineControl};
 use starling_platform::thread::spawn_blocking;
 use starling_protocol::weights::WeightsTag;
 
 use self::validation::{check_adapter, check_checkpoint, rejected};
-use crate::checkpoint_identity::CheckpointSource;
 use crate::discovery::fetch_metadata;
 use crate::health::confirm_weights;
 use crate::http::{HttpClient, read_body};
-use crate::server_api::ServerKind;
 use crate::server_api::control::{ControlApi, Precondition};
 use crate::task_context::TaskContext;
 
@@ -31,21 +27,18 @@ const GET_TIMEOUT: Duration = Duration::from_secs(60);
 type Outcome = Result<String, ControlError>;
 
 pub(crate) struct ServerControl {
-    pub(crate) kind: ServerKind,
     pub(crate) api: &'static ControlApi,
     /// Has no connection pool, and so never repeats a request.
     pub(crate) client: HttpClient,
-    pub(crate) is_loopback: bool,
-    pub(crate) source: CheckpointSource,
-    /// By worker index.
-    pub(crate) ranks: Mutex<BTreeMap<u16, Weak<TaskContext>>>,
+    /// Not empty.
+    pub(crate) ranks: Vec<Arc<TaskContext>>,
     pub(crate) has_open_transfer: AtomicBool,
 }
 
 impl EngineControl for ServerControl {
     fn perform(&self, action: EngineAction) -> BoxFuture<'_, Outcome> {
         Box::pin(async move {
-            if !self.is_loopback {
+            if !self.server().options.url.is_loopback() {
                 return Err(rejected("--engine-url must be a loopback address"));
             }
             let result = self.execute(action).await;
@@ -54,8 +47,10 @@ impl EngineControl for ServerControl {
             }
 
             // Waiting keeps the health checks from missing a state between two actions.
-            let ranks = self.list_ranks();
-            let checks = Vec::from_iter(ranks.iter().map(|rank| confirm_weights(rank, true, None)));
+            let mut checks = Vec::new();
+            for rank in self.running_ranks() {
+                checks.push(confirm_weights(rank, true, None));
+            }
             match try_join_all(checks).await {
                 Ok(_) => result,
                 // A dying server also refuses valid input.
@@ -119,7 +114,7 @@ impl ServerControl {
         }
 
         let model = self.find_startup_model().await?;
-        let source = self.source.clone();
+        let source = self.server().checkpoint.clone();
         let check = spawn_blocking(move || check_checkpoint(path.as_deref(), &model, &source));
         check.await.map_err(unavailable)?
     }
@@ -167,26 +162,32 @@ impl ServerControl {
     }
 
     fn set_asleep(&self, is_asleep: bool) {
-        for rank in self.list_ranks() {
+        for rank in &self.ranks {
             rank.is_put_to_sleep.store(is_asleep, Ordering::Relaxed);
         }
     }
 
     fn has_adapter(&self, name: &str) -> bool {
-        let mut ranks = self.list_ranks().into_iter();
+        let mut ranks = self.running_ranks();
         ranks.any(|rank| rank.adapter_digests.borrow().contains_key(name))
     }
 
-    fn list_ranks(&self) -> Vec<Arc<TaskContext>> {
-        let ranks = self.ranks.lock();
-        ranks.values().filter_map(Weak::upgrade).collect()
+    /// Returns a rank, for the settings that all have in common.
+    fn server(&self) -> &TaskContext {
+        &self.ranks[0]
+    }
+
+    /// Returns the ranks whose workers check their health.
+    fn running_ranks(&self) -> impl Iterator<Item = &Arc<TaskContext>> {
+        let ranks = self.ranks.iter();
+        ranks.filter(|rank| rank.health_check_trigger.receiver_count() > 0)
     }
 
     /// Asks the server, which may have restarted with another model.
     async fn find_startup_model(&self) -> Result<PathBuf, ControlError> {
-        let metadata = fetch_metadata(&self.client, Some(self.kind)).await;
+        let metadata = fetch_metadata(&self.client, Some(self.server().kind)).await;
         let path = metadata.map_err(unavailable)?.model_path;
-        Ok(self.source.resolve(path.as_deref()))
+        Ok(self.server().checkpoint.resolve(path.as_deref()))
     }
 
     async fn require(&self, precondition: &Precondition) -> Result<(), ControlError> {

@@ -8,12 +8,14 @@ use starling_engine::LoadError;
 use starling_platform::thread::spawn_blocking;
 use starling_protocol::adapters::is_on_demand;
 use starling_protocol::weights::WeightsTag;
+use tokio::sync::watch;
 use tokio::task::JoinError;
 
 use super::adapters::{AdapterPaths, AdapterTracker, parse_listing};
 use crate::server_api::monitor::{MonitorContext, PolledWeights, ServerMonitor};
 use crate::server_api::query::{DiscoveryError, poll_json};
 use crate::server_state::provenance::{Provenance, WeightInfo};
+use crate::server_state::report::StateReport;
 use crate::server_state::{ServerPhase, ServerState, configuration};
 use crate::task_context::{EventSender, IoEvent, TaskContext};
 
@@ -43,6 +45,7 @@ pub(super) enum ObserveError {
 pub(super) struct Observer {
     context: Arc<TaskContext>,
     sender: EventSender,
+    reports: watch::Receiver<Option<Arc<StateReport>>>,
     state: ServerState,
     monitor: Box<dyn ServerMonitor>,
     model_path: Option<String>,
@@ -55,10 +58,15 @@ pub(super) struct Observer {
 }
 
 impl Observer {
-    pub(super) fn new(context: &Arc<TaskContext>, sender: &EventSender) -> Self {
+    pub(super) fn new(
+        context: &Arc<TaskContext>,
+        sender: &EventSender,
+        reports: watch::Receiver<Option<Arc<StateReport>>>,
+    ) -> Self {
         Self {
             context: context.clone(),
             sender: sender.clone(),
+            reports,
             state: ServerState::default(),
             monitor: context.kind.api.monitor(),
             model_path: None,
@@ -81,7 +89,8 @@ impl Observer {
         self.provenance
             .take_if(|provenance| matches!(provenance, Provenance::Startup(_)));
 
-        let context = monitor_context(&self.context, true);
+        let has_report = self.reports.borrow().is_some();
+        let context = monitor_context(&self.context, has_report, true);
         self.state.traits = self.monitor.connect(&context).await?;
         Ok(())
     }
@@ -90,7 +99,8 @@ impl Observer {
     /// route.
     pub(super) async fn poll(&mut self, is_ready: bool) -> Result<(), ObserveError> {
         let started_at = Instant::now();
-        let context = monitor_context(&self.context, is_ready);
+        let has_report = self.reports.borrow().is_some();
+        let context = monitor_context(&self.context, has_report, is_ready);
         let observed = self.monitor.poll(&context).await;
         let observed = observed.ok_or(ObserveError::NotReady)?;
         let mut phase = if context.is_put_to_sleep {
@@ -109,7 +119,7 @@ impl Observer {
             self.sender.send(IoEvent::Load(load)).await;
         }
 
-        let report = self.context.report.lock().clone();
+        let report = self.reports.borrow().clone();
         let model = report.as_ref().map(|report| &report.model);
         if let Some(model) = model {
             let tag = model.version.as_deref().and_then(WeightsTag::parse);
@@ -262,7 +272,7 @@ impl Observer {
     }
 }
 
-fn monitor_context(context: &TaskContext, is_ready: bool) -> MonitorContext<'_> {
+fn monitor_context(context: &TaskContext, has_report: bool, is_ready: bool) -> MonitorContext<'_> {
     let options = &context.options;
     MonitorContext {
         client: &context.client,
@@ -270,7 +280,7 @@ fn monitor_context(context: &TaskContext, is_ready: bool) -> MonitorContext<'_> 
         pause_timeout: options.pause_timeout,
         launch_settings: &options.launch_settings,
         expects_connector: options.connector_socket.is_some(),
-        has_report: context.report.lock().is_some(),
+        has_report,
         is_ready,
         has_requests: context.has_requests.load(Ordering::Relaxed),
         is_put_to_sleep: context.is_put_to_sleep.load(Ordering::Relaxed),

@@ -92,14 +92,12 @@ pub(crate) struct ConnectorEngine {
 
 impl ConnectorEngine {
     pub(crate) fn new(
-        mut inner: RemoteEngine,
+        inner: RemoteEngine,
         support: &'static ConnectorSupport,
         worker: u16,
         socket: Arc<ConnectorSocket>,
         identity: IdentityOptions,
     ) -> Self {
-        inner.ignore_offload_events();
-
         let gauge = |metric: Metric| metrics::gauge!(metric.name(), "worker" => worker.to_string());
         Self {
             inner,

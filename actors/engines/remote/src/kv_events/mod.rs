@@ -12,7 +12,7 @@ use self::subscriber::MAX_TRACKED_BLOCKS;
 use crate::server_api::capabilities::KvEventSource;
 use crate::task_context::{EventSender, IoEvent, TaskContext};
 
-/// Sends the server's KV events to the engine until the runtime shuts down.
+/// Sends the server's KV events to the engine until the engine is dropped.
 pub(crate) async fn follow(context: Arc<TaskContext>, sender: EventSender) {
     let create_poller = match context.kind.capabilities.kv_events {
         None => return,

@@ -43,7 +43,7 @@ const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(5);
 /// Sequence number that marks the end of a replay.
 const REPLAY_END: u64 = u64::MAX;
 
-/// Runs until the runtime shuts down or the server's block size proves incompatible.
+/// Runs until the engine is dropped or the server's block size proves incompatible.
 pub(crate) async fn run(context: Arc<TaskContext>, sender: EventSender) {
     let Some(endpoint) = &context.options.events else {
         return;

@@ -20,7 +20,7 @@ use tokio::time::timeout_at;
 use super::cache_epochs::CacheEpochs;
 use crate::completion_call;
 use crate::http::read_body;
-use crate::options::NativeDisaggOptions;
+use crate::options::{NativeDisaggOptions, ServerOptions};
 use crate::protocol::json_fields::{
     epoch_salt, merge, parse_count, parse_token_ids, without_logprobs,
 };
@@ -36,16 +36,34 @@ const MAX_ATTEMPTS: usize = 3;
 /// server's queueing delay, because an expiry inside the server invalidates a cache partition.
 const LEASE_MARGIN_DIVISOR: u32 = 5;
 
+/// What the calls of one engine share.
+pub(crate) struct NativeDisagg {
+    options: NativeDisaggOptions,
+    protocol: &'static DisaggProtocol,
+    epochs: Mutex<CacheEpochs>,
+}
+
+impl NativeDisagg {
+    /// Returns `None` if native disaggregation is off.
+    pub(crate) fn new(server: &ServerOptions) -> Option<Self> {
+        Some(Self {
+            options: server.native_disagg.clone()?,
+            protocol: server.kind.capabilities.native_disagg.as_ref()?,
+            // Use a random epoch: a worker restart loses the epochs but not the server's cache.
+            epochs: Mutex::new(CacheEpochs::new(rand::random())),
+        })
+    }
+}
+
+/// Runs one sequence. One without a phase needs it too, because it shares the server's prefix cache.
 pub(crate) struct NativeCall {
-    pub(super) phase: Option<NativePhase>,
-    pub(super) options: Arc<NativeDisaggOptions>,
-    pub(super) protocol: &'static DisaggProtocol,
-    pub(super) epochs: Arc<Mutex<CacheEpochs>>,
+    pub(crate) shared: Arc<NativeDisagg>,
+    pub(crate) phase: Option<NativePhase>,
     /// See [`crate::server_state::StateTracker::cache_epoch`].
-    pub(super) weights_epoch: u64,
-    pub(super) sequence: SequenceRequest,
+    pub(crate) weights_epoch: u64,
+    pub(crate) sequence: SequenceRequest,
     /// How long the request is expected to wait inside the server.
-    pub(super) queue_delay: Duration,
+    pub(crate) queue_delay: Duration,
 }
 
 impl NativeCall {
@@ -57,7 +75,7 @@ impl NativeCall {
         sender: &EventSender,
         canceled: oneshot::Receiver<()>,
     ) {
-        let result = match (self.protocol, self.phase.take()) {
+        let result = match (self.shared.protocol, self.phase.take()) {
             (DisaggProtocol::Push(push), phase) => tokio::select! {
                 _ = canceled => return,
                 result = self.run_paired(push, context, request, phase, sender) => result,
@@ -71,7 +89,7 @@ impl NativeCall {
                     Some(NativePhase::Decode(ticket)) => Some(ticket),
                     _ => None,
                 };
-                self.generate(context, request.http_request, ticket, sender, canceled)
+                self.generate(context, request, ticket, sender, canceled)
                     .await
             }
         };
@@ -97,7 +115,7 @@ impl NativeCall {
     ) -> Result<(), SequenceError> {
         let params = match phase {
             Some(NativePhase::Prefill(on_ticket)) => {
-                let address = self.options.bootstrap.as_ref();
+                let address = self.shared.options.bootstrap.as_ref();
                 let address =
                     address.ok_or_else(|| unavailable("--native-bootstrap-address is not set"))?;
                 let params = (protocol.pair_params)(address, context.options.rank);
@@ -143,7 +161,7 @@ impl NativeCall {
         }
 
         let transport_error = |error| {
-            context.health_check_trigger.notify_one();
+            context.trigger_health_check();
             unavailable(context.describe_error(error))
         };
 
@@ -187,14 +205,14 @@ impl NativeCall {
     async fn generate(
         &self,
         context: &TaskContext,
-        template: HttpRequest,
+        template: IoRequest,
         mut ticket: Option<PrefillTicket>,
         sender: &EventSender,
         mut canceled: oneshot::Receiver<()>,
     ) -> Result<(), SequenceError> {
         let id = self.sequence.id;
         for _ in 0..MAX_ATTEMPTS {
-            let mut http_request = template.clone();
+            let mut http_request = template.http_request.clone();
             let deadline = ticket
                 .take()
                 .and_then(|ticket| self.attach_ticket(ticket, &mut http_request));
@@ -204,9 +222,10 @@ impl NativeCall {
                 .kind
                 .api
                 .response_parser(&self.sequence, &context.codec);
+            let defers_grammar = template.defers_grammar.clone();
             let request = IoRequest {
                 is_single_use: deadline.is_some(),
-                ..IoRequest::new(&self.sequence, http_request, parser)
+                ..IoRequest::new(&self.sequence, http_request, parser, defers_grammar)
             };
             let (events, chunks) = mpsc::channel(1);
             let mut response = ChunkStream {
@@ -257,7 +276,8 @@ impl NativeCall {
     /// Adds a ticket's parameters to `request` and returns its expiry, unless that is too close.
     fn attach_ticket(&self, ticket: PrefillTicket, request: &mut HttpRequest) -> Option<Instant> {
         let expires_at = ticket.expires_at();
-        let read_by = Instant::now() + self.queue_delay + self.options.lease / LEASE_MARGIN_DIVISOR;
+        let read_by =
+            Instant::now() + self.queue_delay + self.shared.options.lease / LEASE_MARGIN_DIVISOR;
         let Some(params) = redeem(ticket, read_by) else {
             record_recompute("expired_in_queue");
             return None;
@@ -297,10 +317,9 @@ impl NativeCall {
 
     /// Salts a request with the current cache epoch and returns it, if the server needs epochs.
     fn begin_request(&self, request: &mut HttpRequest, deadline: Option<Instant>) -> Option<u64> {
-        let needs_epochs =
-            matches!(self.protocol, DisaggProtocol::Pull(pull) if pull.has_unsafe_late_reads);
+        let needs_epochs = matches!(self.shared.protocol, DisaggProtocol::Pull(pull) if pull.has_unsafe_late_reads);
         needs_epochs.then(|| {
-            let mut epochs = self.epochs.lock();
+            let mut epochs = self.shared.epochs.lock();
             let epoch = epochs
                 .partition(&self.sequence, Instant::now())
                 .begin_request(deadline);
@@ -312,7 +331,7 @@ impl NativeCall {
 
     fn confirm_request(&self, epoch: Option<u64>, deadline: Option<Instant>) -> bool {
         epoch.is_none_or(|epoch| {
-            let mut epochs = self.epochs.lock();
+            let mut epochs = self.shared.epochs.lock();
             epochs
                 .partition(&self.sequence, Instant::now())
                 .confirm_request(epoch, deadline)
@@ -370,14 +389,16 @@ mod tests {
         let lease = Duration::from_secs(1_000);
         for (delay_secs, is_sent) in [(500, true), (900, false)] {
             let call = NativeCall {
-                phase: None,
-                protocol: VLLM.capabilities.native_disagg.as_ref().unwrap(),
-                options: Arc::new(NativeDisaggOptions {
-                    group: "main".to_owned(),
-                    lease,
-                    bootstrap: None,
+                shared: Arc::new(NativeDisagg {
+                    protocol: VLLM.capabilities.native_disagg.as_ref().unwrap(),
+                    options: NativeDisaggOptions {
+                        group: "main".to_owned(),
+                        lease,
+                        bootstrap: None,
+                    },
+                    epochs: Mutex::new(CacheEpochs::new(0)),
                 }),
-                epochs: Arc::new(Mutex::new(CacheEpochs::new(0))),
+                phase: None,
                 weights_epoch: 0,
                 sequence: request(1, &[1]),
                 queue_delay: Duration::from_secs(delay_secs),
