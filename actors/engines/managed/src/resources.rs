@@ -1,7 +1,6 @@
 //! Guards for the engine's runtime directory and ports.
 
 use std::fs::DirBuilder;
-use std::hash::{BuildHasher, RandomState};
 use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
 use std::os::linux::net::SocketAddrExt;
@@ -26,7 +25,7 @@ impl RuntimeDir {
         let parent =
             env_var("TMPDIR").filter(|dir| dir.starts_with('/') && dir.len() <= MAX_PARENT_BYTES);
         let parent = parent.as_deref().unwrap_or("/tmp");
-        let path = format!("{parent}/starling-{:016x}", random());
+        let path = format!("{parent}/starling-{:016x}", rand::random::<u64>());
 
         match DirBuilder::new().mode(0o700).create(&path) {
             Ok(()) => Ok(Self { path }),
@@ -50,7 +49,7 @@ pub(super) struct PortReservation {
 
 impl PortReservation {
     pub(super) fn acquire() -> Result<Self, LaunchError> {
-        let offset = random() as usize % PORTS.len();
+        let offset = rand::random_range(0..PORTS.len());
         let mut ports = PORTS.cycle().skip(offset).take(PORTS.len());
         ports
             .find_map(Self::try_acquire)
@@ -79,7 +78,7 @@ impl RendezvousPorts {
 
     pub(super) fn new() -> Self {
         Self {
-            next_block: random() as u16 % Self::NUM_BLOCKS,
+            next_block: rand::random_range(0..Self::NUM_BLOCKS),
             reserved: Vec::new(),
         }
     }
@@ -98,10 +97,6 @@ impl RendezvousPorts {
         }
         Err(LaunchError::NoFreePort(PORTS))
     }
-}
-
-pub(super) fn random() -> u64 {
-    RandomState::new().hash_one(())
 }
 
 #[cfg(test)]

@@ -22,7 +22,7 @@ use crate::protocol::media::ExpectedPrompt;
 use crate::protocol::types::{HttpRequest, ResponseChunk, ResponseError, StreamEnd};
 use crate::server_api::ServerKind;
 use crate::server_api::requests::{convert_media, pin_rank};
-use crate::sse::SseDecoder;
+use crate::sse::{MAX_EVENT_BYTES, SseDecoder};
 use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
 
 /// Timeout for reading the body of an error response.
@@ -220,7 +220,7 @@ async fn stream_response(
     'stream: while let Some(bytes) = response.chunk().await? {
         decoder
             .push(&bytes, &mut events)
-            .map_err(|_| HttpError::BodyTooLarge)?;
+            .map_err(|_| HttpError::BodyTooLarge(MAX_EVENT_BYTES + entry_bytes))?;
         for event in events.drain(..) {
             if event == b"[DONE]" {
                 break 'stream;

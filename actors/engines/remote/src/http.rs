@@ -147,8 +147,8 @@ pub(crate) enum HttpError {
     Broken(String),
     #[error("request timed out after {} s", .0.as_secs())]
     Timeout(Duration),
-    #[error("response exceeds {MAX_BODY_BYTES} bytes")]
-    BodyTooLarge,
+    #[error("response exceeds {0} bytes")]
+    BodyTooLarge(usize),
 }
 
 impl From<reqwest::Error> for HttpError {
@@ -225,13 +225,19 @@ struct Payload<'a> {
 }
 
 /// Reads the remaining body, up to [`MAX_BODY_BYTES`].
-pub(crate) async fn read_body(
+pub(crate) async fn read_body(response: impl BorrowMut<Response>) -> Result<Vec<u8>, HttpError> {
+    read_body_up_to(response, MAX_BODY_BYTES).await
+}
+
+/// Like [`read_body`], for a response that may be larger.
+pub(crate) async fn read_body_up_to(
     mut response: impl BorrowMut<Response>,
+    max_bytes: usize,
 ) -> Result<Vec<u8>, HttpError> {
     let mut body = Vec::new();
     while let Some(bytes) = response.borrow_mut().chunk().await? {
-        if body.len() + bytes.len() > MAX_BODY_BYTES {
-            return Err(HttpError::BodyTooLarge);
+        if body.len() + bytes.len() > max_bytes {
+            return Err(HttpError::BodyTooLarge(max_bytes));
         }
         body.extend_from_slice(&bytes);
     }

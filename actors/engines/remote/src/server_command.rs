@@ -63,13 +63,13 @@ impl ServerCommand {
     /// Returns the path of the YAML file from which the engine reads more flags.
     pub fn config_file(&self) -> Option<&str> {
         let path = self.command.flags.value(&["config"]);
-        path.filter(|_| self.launcher().reads_flag_file())
+        path.filter(|_| self.launcher().reads_flag_file)
     }
 
     /// Adds the flags that the engine takes from its [configuration file](Self::config_file) and
     /// its environment, including assignments in an `env` wrapper.
     pub fn add_defaults(&mut self, yaml: &str, env_var: &dyn Fn(&str) -> Option<String>) {
-        let variables = self.launcher().flag_variables();
+        let variables = self.launcher().flag_variables;
         let command = &mut self.command;
         yaml.clone_into(&mut command.yaml);
         command.flags.add_yaml(yaml);
@@ -107,12 +107,12 @@ impl ServerCommand {
 
     /// Returns `None` if the command leaves no room for Starling's KV connector.
     pub fn connector_probe(&self) -> Option<ConnectorProbe> {
-        self.launcher().connector_probe(&self.command)
+        (self.launcher().connector_probe)(&self.command)
     }
 
     /// Returns the flag to add that only newer releases have, unless the user has set it.
     pub fn optional_flag(&self) -> Option<OptionalFlag> {
-        let flag = self.launcher().optional_flag();
+        let flag = self.launcher().optional_flag;
         flag.filter(|flag| !self.command.flags.contains(flag.name))
     }
 
@@ -154,15 +154,15 @@ impl ServerCommand {
         plan.copy_model_flags(command);
 
         if let Some(options) = group {
-            let flags = self.launcher().group_flags();
+            let flags = self.launcher().group_flags;
             let flags = flags.ok_or(PlanError::GroupUnsupported)?;
             plan.group = Some(GroupPlan::new(options, flags, command, &plan.settings)?);
         }
-        self.launcher().configure(&mut plan, command, resources)?;
+        (self.launcher().configure)(&mut plan, command, resources)?;
 
         if plan.get(LaunchSetting::SharedDevices).is_some() {
             let is_local = command.is_on_loopback() && plan.group.is_none();
-            let flags = self.launcher().sleep_flags().filter(|_| is_local);
+            let flags = self.launcher().sleep_flags.filter(|_| is_local);
             for flag in flags.ok_or(PlanError::SharingUnsupported)? {
                 plan.enable(command, flag);
             }
@@ -177,7 +177,7 @@ impl ServerCommand {
         Ok(plan)
     }
 
-    fn launcher(&self) -> &'static dyn Launcher {
+    fn launcher(&self) -> &'static Launcher {
         self.kind.capabilities.launcher
     }
 }
@@ -194,15 +194,15 @@ fn detect_server(argv: &[String]) -> Option<ServerKind> {
 
     SERVERS.iter().copied().find(|kind| {
         let launcher = kind.capabilities.launcher;
-        launcher.entry_points().iter().any(is_entry_point)
-            || launcher.python_module().is_some_and(is_module)
+        launcher.entry_points.iter().any(is_entry_point)
+            || launcher.python_module.is_some_and(is_module)
     })
 }
 
 fn unknown_command() -> PlanError {
     let launchers = SERVERS.iter().map(|kind| kind.capabilities.launcher);
     let mut commands = launchers
-        .flat_map(Launcher::entry_points)
+        .flat_map(|launcher| launcher.entry_points)
         .map(|(program, argument)| format!("`{}`", format!("{program} {argument}").trim_end()));
     PlanError::UnknownCommand(commands.join(", "))
 }

@@ -22,7 +22,7 @@ use crate::LaunchError;
 use crate::monitor::{CHECK_INTERVAL, EngineMonitor};
 use crate::options::env_var;
 use crate::process::{ACTOR_KIND, ProcessSpec, RunningEngine, restart_policy};
-use crate::resources::{RendezvousPorts, random};
+use crate::resources::RendezvousPorts;
 use crate::run_history::{Hang, Run};
 use starling_backend_remote::{GroupPlan, RankAssignment};
 
@@ -69,7 +69,7 @@ pub(super) struct GroupState {
 
 impl Allocator for RendezvousPorts {
     fn ticket(&mut self) -> Ticket {
-        Ticket(random() as u32)
+        Ticket(rand::random())
     }
 
     fn port(&mut self) -> Option<u16> {

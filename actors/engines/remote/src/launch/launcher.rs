@@ -6,52 +6,48 @@ use super::group::GroupFlags;
 use super::plan::{LaunchPlan, LaunchResources};
 
 /// The command line of one kind of server.
-pub(crate) trait Launcher: Sync {
+pub(crate) struct Launcher {
     /// The programs and first arguments that start the server. An empty argument matches any.
-    fn entry_points(&self) -> &'static [(&'static str, &'static str)];
-
+    pub(crate) entry_points: &'static [(&'static str, &'static str)],
     /// The package whose modules start the server under `python -m`, or one such module.
-    fn python_module(&self) -> Option<&'static str> {
-        None
-    }
-
+    pub(crate) python_module: Option<&'static str>,
     /// The environment variables that the server reads in place of a flag, each with that flag.
-    fn flag_variables(&self) -> &'static [(&'static str, &'static str)] {
-        &[]
-    }
-
+    pub(crate) flag_variables: &'static [(&'static str, &'static str)],
     /// Whether `--config` names a YAML file with more flags.
-    fn reads_flag_file(&self) -> bool {
-        false
-    }
-
+    pub(crate) reads_flag_file: bool,
     /// A flag to add that only newer releases have.
-    fn optional_flag(&self) -> Option<OptionalFlag> {
-        None
-    }
-
+    pub(crate) optional_flag: Option<OptionalFlag>,
     /// Returns `None` if the command leaves no room for Starling's KV connector.
-    fn connector_probe(&self, _: &EngineCommand) -> Option<ConnectorProbe> {
-        None
-    }
-
-    /// Returns `None` if the server cannot span machines.
-    fn group_flags(&self) -> Option<&'static GroupFlags> {
-        None
-    }
-
+    pub(crate) connector_probe: fn(&EngineCommand) -> Option<ConnectorProbe>,
+    /// `None` if the server cannot span machines.
+    pub(crate) group_flags: Option<&'static GroupFlags>,
     /// The flags that let the server free its devices' memory and keep its weights.
-    fn sleep_flags(&self) -> Option<&'static [&'static str]> {
-        None
-    }
+    pub(crate) sleep_flags: Option<&'static [&'static str]>,
+    pub(crate) configure: Configure,
+}
 
-    /// Adds the server's flags, and the settings that connect the node to it.
-    fn configure(
-        &self,
-        plan: &mut LaunchPlan,
-        command: &EngineCommand,
-        resources: &LaunchResources<'_>,
-    ) -> Result<(), PlanError>;
+/// Adds the server's flags, and the settings that connect the node to it.
+type Configure = fn(&mut LaunchPlan, &EngineCommand, &LaunchResources<'_>) -> Result<(), PlanError>;
+
+impl Launcher {
+    /// Runs any program that takes `--host` and `--port`.
+    pub(crate) const GENERIC: Self = Self {
+        entry_points: &[],
+        python_module: None,
+        flag_variables: &[],
+        reads_flag_file: false,
+        optional_flag: None,
+        connector_probe: |_| None,
+        group_flags: None,
+        sleep_flags: None,
+        configure: |plan, command, resources| {
+            plan.listen(command, resources, None)?;
+            plan.adopt_api_key(command, resources);
+            plan.report_open_port();
+            plan.copy_jinja_template(command);
+            Ok(())
+        },
+    };
 }
 
 /// A flag that only newer releases have. Engines exit on an unknown flag.

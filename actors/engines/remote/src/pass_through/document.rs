@@ -12,7 +12,7 @@ use starling_protocol::pass_through::{
     DOCUMENT_CHUNK_BYTES, MAX_DOCUMENT_BYTES, MAX_TRANSCRIPT_CHUNKS, PassThroughOutput,
 };
 
-use crate::http::HttpError;
+use crate::http::{HttpError, read_body_up_to};
 use crate::protocol::json_fields::parse_count;
 use crate::protocol::types::{ResponseChunk, StreamEnd};
 use crate::task_context::{EventSender, IoEvent};
@@ -24,15 +24,13 @@ pub(crate) async fn relay(
     id: SequenceId,
     sender: &EventSender,
 ) -> Result<ResponseChunk, HttpError> {
-    let mut body = Vec::new();
-    while let Some(bytes) = response.chunk().await? {
-        if body.len() + bytes.len() > MAX_DOCUMENT_BYTES {
-            return Ok(ResponseChunk::error(SequenceError::Rejected(format!(
-                "the response exceeds {MAX_DOCUMENT_BYTES} bytes; send fewer inputs"
-            ))));
+    let body = match read_body_up_to(response, MAX_DOCUMENT_BYTES).await {
+        Err(error @ HttpError::BodyTooLarge(_)) => {
+            let reason = format!("the {error}; send fewer inputs");
+            return Ok(ResponseChunk::error(SequenceError::Rejected(reason)));
         }
-        body.extend_from_slice(&bytes);
-    }
+        result => result?,
+    };
 
     let mut rest = Bytes::from(body);
     let document = rest.clone();

@@ -51,7 +51,7 @@ pub(crate) struct ServerCapabilities {
     pub(crate) connector: Option<ConnectorSupport>,
     pub(crate) native_disagg: Option<DisaggProtocol>,
     pub(crate) control: Option<&'static ControlApi>,
-    pub(crate) launcher: &'static dyn Launcher,
+    pub(crate) launcher: &'static Launcher,
 }
 
 /// A request parameter that not every server takes.

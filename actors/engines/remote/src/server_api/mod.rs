@@ -20,7 +20,7 @@ use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
 use self::capabilities::{KvEventSource, ServerCapabilities};
 use self::constraint::{Constraint, Field};
 use self::metadata::ServerMetadata;
-use self::monitor::ServerMonitor;
+use self::monitor::{HealthOnly, ServerMonitor};
 use self::query::DiscoveryError;
 use crate::http::HttpClient;
 use crate::protocol::types::{HttpRequest, RequestContext, RequestError, ResponseParser};
@@ -69,19 +69,24 @@ impl PartialEq for ServerKind {
 
 impl Eq for ServerKind {}
 
-/// The HTTP API of one kind of server. Optional features are in [`ServerCapabilities`].
+/// The HTTP API of one kind of server. The defaults are those of a server that has only
+/// OpenAI's API. Optional features are in [`ServerCapabilities`].
 #[async_trait]
 pub(crate) trait ServerApi: Sync {
     /// Completes `metadata`, which holds what the first of the `base_models` in `/v1/models` says.
     async fn discover(
         &self,
-        client: &HttpClient,
-        base_models: &[&Value],
-        metadata: &mut ServerMetadata,
-    ) -> Result<(), DiscoveryError>;
+        _client: &HttpClient,
+        _base_models: &[&Value],
+        _metadata: &mut ServerMetadata,
+    ) -> Result<(), DiscoveryError> {
+        Ok(())
+    }
 
     /// Creates the monitor for one run of the server.
-    fn monitor(&self) -> Box<dyn ServerMonitor>;
+    fn monitor(&self) -> Box<dyn ServerMonitor> {
+        Box::new(HealthOnly)
+    }
 
     /// Builds a streaming completion request, without its constraint, media and extra parameters.
     fn build_request(
@@ -97,14 +102,20 @@ pub(crate) trait ServerApi: Sync {
         codec: &Arc<TextCodec>,
     ) -> Box<dyn ResponseParser>;
 
-    /// Returns the request field that holds `constraint`, or `None` if there is none.
-    fn encode_constraint(&self, constraint: Constraint<'_>) -> Result<Option<Field>, SubmitError>;
+    /// Returns the request field that holds a constraint, or `None` if there is none.
+    fn encode_constraint(&self, _: Constraint<'_>) -> Result<Option<Field>, SubmitError> {
+        Ok(None)
+    }
 
     /// Returns the body for `/tokenize`, or `None` if the server has no such endpoint.
-    fn tokenize_body(&self, model: Option<&str>, text: &str) -> Option<Value>;
+    fn tokenize_body(&self, _model: Option<&str>, _text: &str) -> Option<Value> {
+        None
+    }
 
     /// Returns whether requests for `api` may be passed through.
-    fn serves(&self, api: EngineApi) -> bool;
+    fn serves(&self, api: EngineApi) -> bool {
+        !api.is_tokenization()
+    }
 
     /// Returns whether the server honors `field`, one of the extensions in a pass-through request.
     fn honors_field(&self, field: &str, request: &PassThroughRequest) -> bool;
@@ -112,8 +123,9 @@ pub(crate) trait ServerApi: Sync {
     /// Adds the adapter, the cache isolation and the usage reports to a pass-through request.
     fn complete_pass_through(
         &self,
-        http_request: &mut HttpRequest,
-        sequence: &SequenceRequest,
-        context: &RequestContext<'_>,
-    );
+        _: &mut HttpRequest,
+        _: &SequenceRequest,
+        _: &RequestContext<'_>,
+    ) {
+    }
 }

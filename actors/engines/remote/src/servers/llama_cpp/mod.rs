@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use starling_engine::structured_output::ebnf::{self, Dialect};
 use starling_engine::{CacheIsolation, SequenceRequest, SubmitError};
 use starling_protocol::extra_params::LLAMA_CPP_PARAMS;
-use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
+use starling_protocol::pass_through::PassThroughRequest;
 use starling_protocol::structured_output::Format;
 
 use crate::http::HttpClient;
@@ -58,7 +58,7 @@ pub(super) const SERVER: ServerKind = ServerKind {
         connector: None,
         native_disagg: None,
         control: None,
-        launcher: &launch::LlamaCppLauncher,
+        launcher: &launch::LAUNCHER,
     },
 };
 
@@ -119,10 +119,6 @@ impl ServerApi for LlamaCpp {
 
     fn tokenize_body(&self, _: Option<&str>, text: &str) -> Option<Value> {
         Some(json!({"content": text, "add_special": false}))
-    }
-
-    fn serves(&self, api: EngineApi) -> bool {
-        !api.is_tokenization()
     }
 
     fn honors_field(&self, field: &str, _: &PassThroughRequest) -> bool {

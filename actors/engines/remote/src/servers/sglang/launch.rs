@@ -36,82 +36,61 @@ sources = [(api / name).read_bytes() for name in ('serving_chat.py', 'serving_co
 sys.exit(not all(b'incremental_streaming_output' in source for source in sources))
 ";
 
-pub(super) struct SglangLauncher;
+pub(super) const LAUNCHER: Launcher = Launcher {
+    entry_points: &[("sglang", "serve")],
+    python_module: Some("sglang.launch_server"),
+    flag_variables: &[
+        (ADMIN_KEY_VARIABLE, "admin-api-key"),
+        ("SGLANG_GRPC_PORT", "grpc-port"),
+    ],
+    reads_flag_file: true,
+    // Makes SGLang send only the new tokens in each event.
+    optional_flag: Some(OptionalFlag {
+        name: "incremental-streaming-output",
+        probe: INCREMENTAL_STREAMING_PROBE,
+    }),
+    connector_probe,
+    group_flags: Some(&GroupFlags {
+        assigned: &["dist-init-addr", "nccl-init-addr"],
+        rendezvous_args: |assignment, _| format!("--dist-init-addr {}", assignment.rendezvous),
+        address_variables: &["SGLANG_HOST_IP"],
+    }),
+    sleep_flags: Some(&["enable-memory-saver", "enable-weights-cpu-backup"]),
+    configure,
+};
 
-impl Launcher for SglangLauncher {
-    fn entry_points(&self) -> &'static [(&'static str, &'static str)] {
-        &[("sglang", "serve")]
+fn connector_probe(command: &EngineCommand) -> Option<ConnectorProbe> {
+    let has_room = has_prefix_cache(command) && linker::find_conflict(&command.flags).is_none();
+    has_room.then_some(ConnectorProbe {
+        conflict: None,
+        script: CONNECTOR_PROBE,
+        obstacles: &[(6, "KV transfer and offloading are unavailable: this SGLang version cannot load the connector; install a release from docs/engines/sglang-connector.md, or pass --kv-connector off")],
+    })
+}
+
+fn configure(
+    plan: &mut LaunchPlan,
+    command: &EngineCommand,
+    resources: &LaunchResources<'_>,
+) -> Result<(), PlanError> {
+    plan.listen(command, resources, None)?;
+    configure_api_key(plan, command, resources);
+    plan.copy_jinja_template(command);
+    plan.enable(command, "enable-metrics");
+
+    let format = PublisherFormat {
+        // Only this format identifies images. Releases without it ignore the key.
+        extra_fields: json!({"format": "dynamo"}),
+        is_enabled: |config| config["publisher"] == "zmq",
+        places_ranks: false,
+    };
+    configure_events(plan, command, resources.runtime_dir, format)?;
+    configure_linker(plan, command, resources);
+
+    if !has_prefix_cache(command) {
+        plan.warnings.push(PREFIX_CACHE_OFF);
     }
-
-    fn python_module(&self) -> Option<&'static str> {
-        Some("sglang.launch_server")
-    }
-
-    fn flag_variables(&self) -> &'static [(&'static str, &'static str)] {
-        &[
-            (ADMIN_KEY_VARIABLE, "admin-api-key"),
-            ("SGLANG_GRPC_PORT", "grpc-port"),
-        ]
-    }
-
-    fn reads_flag_file(&self) -> bool {
-        true
-    }
-
-    /// Makes SGLang send only the new tokens in each event.
-    fn optional_flag(&self) -> Option<OptionalFlag> {
-        Some(OptionalFlag {
-            name: "incremental-streaming-output",
-            probe: INCREMENTAL_STREAMING_PROBE,
-        })
-    }
-
-    fn connector_probe(&self, command: &EngineCommand) -> Option<ConnectorProbe> {
-        let has_room = has_prefix_cache(command) && linker::find_conflict(&command.flags).is_none();
-        has_room.then_some(ConnectorProbe {
-            conflict: None,
-            script: CONNECTOR_PROBE,
-            obstacles: &[(6, "KV transfer and offloading are unavailable: this SGLang version cannot load the connector; install a release from docs/engines/sglang-connector.md, or pass --kv-connector off")],
-        })
-    }
-
-    fn group_flags(&self) -> Option<&'static GroupFlags> {
-        Some(&GroupFlags {
-            assigned: &["dist-init-addr", "nccl-init-addr"],
-            rendezvous_args: |assignment, _| format!("--dist-init-addr {}", assignment.rendezvous),
-            address_variables: &["SGLANG_HOST_IP"],
-        })
-    }
-
-    fn sleep_flags(&self) -> Option<&'static [&'static str]> {
-        Some(&["enable-memory-saver", "enable-weights-cpu-backup"])
-    }
-
-    fn configure(
-        &self,
-        plan: &mut LaunchPlan,
-        command: &EngineCommand,
-        resources: &LaunchResources<'_>,
-    ) -> Result<(), PlanError> {
-        plan.listen(command, resources, None)?;
-        configure_api_key(plan, command, resources);
-        plan.copy_jinja_template(command);
-        plan.enable(command, "enable-metrics");
-
-        let format = PublisherFormat {
-            // Only this format identifies images. Releases without it ignore the key.
-            extra_fields: json!({"format": "dynamo"}),
-            is_enabled: |config| config["publisher"] == "zmq",
-            places_ranks: false,
-        };
-        configure_events(plan, command, resources.runtime_dir, format)?;
-        configure_linker(plan, command, resources);
-
-        if !has_prefix_cache(command) {
-            plan.warnings.push(PREFIX_CACHE_OFF);
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 fn has_prefix_cache(command: &EngineCommand) -> bool {

@@ -77,7 +77,7 @@ pub(super) const SERVER: ServerKind = ServerKind {
             probe_params: || json!({"bootstrap_host": "2.2.2.2", "bootstrap_room": 0}),
         })),
         control: Some(&control::API),
-        launcher: &launch::SglangLauncher,
+        launcher: &launch::LAUNCHER,
     },
 };
 

@@ -48,11 +48,11 @@ const ROWS: &[Row] = &[
     }),
     (
         "Recognized as a [managed engine](engines/managed.md)",
-        |kind| !kind.capabilities.launcher.entry_points().is_empty(),
+        |kind| !kind.capabilities.launcher.entry_points.is_empty(),
     ),
     (
         "[One engine on several machines](engines/multi-node.md)",
-        |kind| kind.capabilities.launcher.group_flags().is_some(),
+        |kind| kind.capabilities.launcher.group_flags.is_some(),
     ),
     (
         "[Native disaggregation](native-disaggregation.md)",

@@ -19,7 +19,7 @@ use starling_metrics::Metric;
 use starling_protocol::model::hash_fields;
 use tokio::time::{sleep, timeout};
 
-use crate::http::HttpClient;
+use crate::http::{HttpClient, read_body_up_to};
 use crate::server_api::capabilities::EventPoller;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -75,14 +75,7 @@ impl EventPoller for Poller {
 
 async fn fetch_events(client: &HttpClient) -> Result<Vec<Event>, Box<dyn Error + Send + Sync>> {
     let response = client.post("/kv_cache_events", &Value::Null).await?;
-    let mut response = response.error_for_status()?;
-    let mut body = Vec::new();
-    while let Some(bytes) = response.chunk().await? {
-        if body.len() + bytes.len() > MAX_RESPONSE_BYTES {
-            return Err(format!("response exceeds {MAX_RESPONSE_BYTES} bytes").into());
-        }
-        body.extend_from_slice(&bytes);
-    }
+    let body = read_body_up_to(response.error_for_status()?, MAX_RESPONSE_BYTES).await?;
     Ok(serde_json::from_slice(&body)?)
 }
 

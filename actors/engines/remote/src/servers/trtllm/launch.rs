@@ -6,36 +6,30 @@ use crate::launch::launcher::Launcher;
 use crate::launch::plan::{LaunchPlan, LaunchResources};
 use crate::launch::settings::LaunchSetting::{KvEvents, Model};
 
-pub(super) struct TrtllmLauncher;
+pub(super) const LAUNCHER: Launcher = Launcher {
+    entry_points: &[("trtllm-serve", "")],
+    configure,
+    ..Launcher::GENERIC
+};
 
-impl Launcher for TrtllmLauncher {
-    fn entry_points(&self) -> &'static [(&'static str, &'static str)] {
-        &[("trtllm-serve", "")]
+fn configure(
+    plan: &mut LaunchPlan,
+    command: &EngineCommand,
+    resources: &LaunchResources<'_>,
+) -> Result<(), PlanError> {
+    (Launcher::GENERIC.configure)(plan, command, resources)?;
+
+    // The server does not report its model's path.
+    if let Some(model) = command.model() {
+        plan.set_default(Model, model);
     }
-
-    fn configure(
-        &self,
-        plan: &mut LaunchPlan,
-        command: &EngineCommand,
-        resources: &LaunchResources<'_>,
-    ) -> Result<(), PlanError> {
-        plan.listen(command, resources, None)?;
-        plan.adopt_api_key(command, resources);
-        plan.report_open_port();
-        plan.copy_jinja_template(command);
-
-        // The server does not report its model's path.
-        if let Some(model) = command.model() {
-            plan.set_default(Model, model);
-        }
-        // It publishes events only if an options file enables them.
-        if command
-            .flags
-            .value(&["extra-llm-api-options", "config"])
-            .is_none()
-        {
-            plan.set_default(KvEvents, "off");
-        }
-        Ok(())
+    // It publishes events only if an options file enables them.
+    if command
+        .flags
+        .value(&["extra-llm-api-options", "config"])
+        .is_none()
+    {
+        plan.set_default(KvEvents, "off");
     }
+    Ok(())
 }

@@ -19,7 +19,6 @@ use crate::protocol::types::{HttpRequest, RequestContext, RequestError, Response
 use crate::server_api::capabilities::{HealthRoutes, KvEventSource, Param, ServerCapabilities};
 use crate::server_api::constraint::{Constraint, Field, parse_schema};
 use crate::server_api::metadata::ServerMetadata;
-use crate::server_api::monitor::{HealthOnly, ServerMonitor};
 use crate::server_api::query::{DiscoveryError, get_json};
 use crate::server_api::{ServerApi, ServerKind};
 use crate::tokenizer::TextCodec;
@@ -56,10 +55,11 @@ pub(super) const SERVER: ServerKind = ServerKind {
         connector: None,
         native_disagg: Some(disagg::PROTOCOL),
         control: None,
-        launcher: &launch::TrtllmLauncher,
+        launcher: &launch::LAUNCHER,
     },
 };
 
+/// Its `/metrics` is a queue of iteration statistics that each request drains, so it has no monitor.
 struct Trtllm;
 
 #[async_trait]
@@ -73,11 +73,6 @@ impl ServerApi for Trtllm {
         let server = get_json(client, "/server_info").await?;
         metadata.set_block_size(parse_positive(&server["tokens_per_block"]));
         Ok(())
-    }
-
-    /// `/metrics` is a queue of iteration statistics that each request drains, so it is not polled.
-    fn monitor(&self) -> Box<dyn ServerMonitor> {
-        Box::new(HealthOnly)
     }
 
     fn build_request(
@@ -107,25 +102,9 @@ impl ServerApi for Trtllm {
         Ok(Some((&["response_format"], value)))
     }
 
-    fn tokenize_body(&self, _: Option<&str>, _: &str) -> Option<Value> {
-        None
-    }
-
-    fn serves(&self, api: EngineApi) -> bool {
-        !api.is_tokenization()
-    }
-
     fn honors_field(&self, field: &str, request: &PassThroughRequest) -> bool {
         PASS_THROUGH_FIELDS.contains(&field)
             || (field == "echo" && request.api == EngineApi::Completions)
-    }
-
-    fn complete_pass_through(
-        &self,
-        _: &mut HttpRequest,
-        _: &SequenceRequest,
-        _: &RequestContext<'_>,
-    ) {
     }
 }
 

@@ -52,99 +52,78 @@ api = pathlib.Path(util.find_spec('vllm').origin).parent / 'entrypoints'
 sys.exit(not any(b'enable_scale_out' in path.read_bytes() for path in api.rglob('cli_args.py')))
 ";
 
-pub(super) struct VllmLauncher;
+pub(super) const LAUNCHER: Launcher = Launcher {
+    entry_points: &[("vllm", "serve")],
+    python_module: Some("vllm"),
+    flag_variables: &[
+        (KEY_VARIABLE, "api-key"),
+        (DEV_MODE_VARIABLE, DEV_MODE_FLAG),
+        (LORA_VARIABLE, LORA_FLAG),
+    ],
+    reads_flag_file: true,
+    // Makes vLLM take media along with token IDs.
+    optional_flag: Some(OptionalFlag {
+        name: "enable-scale-out",
+        probe: SCALE_OUT_PROBE,
+    }),
+    connector_probe,
+    group_flags: Some(&GroupFlags {
+        assigned: &[
+            "master-addr",
+            "master-port",
+            "data-parallel-address",
+            "data-parallel-rpc-port",
+        ],
+        rendezvous_args,
+        address_variables: &["VLLM_HOST_IP", "VLLM_NIXL_SIDE_CHANNEL_HOST"],
+    }),
+    sleep_flags: Some(&["enable-sleep-mode"]),
+    configure,
+};
 
-impl Launcher for VllmLauncher {
-    fn entry_points(&self) -> &'static [(&'static str, &'static str)] {
-        &[("vllm", "serve")]
+fn connector_probe(command: &EngineCommand) -> Option<ConnectorProbe> {
+    (!has_own_connector(&command.flags)).then(|| ConnectorProbe {
+        conflict: find_connector_conflict(&command.flags),
+        script: CONNECTOR_PROBE,
+        obstacles: &[
+            (4, "KV transfer and offloading are unavailable: this vLLM version is too old for the connector; install a release from docs/engines/vllm-connector.md, or pass --kv-connector off"),
+            (5, "KV transfer and offloading are unavailable: KV connectors do not work with expandable_segments:True; remove it from PYTORCH_CUDA_ALLOC_CONF and PYTORCH_ALLOC_CONF, or pass --kv-connector off"),
+        ],
+    })
+}
+
+fn configure(
+    plan: &mut LaunchPlan,
+    command: &EngineCommand,
+    resources: &LaunchResources<'_>,
+) -> Result<(), PlanError> {
+    let flags = &command.flags;
+    configure_access(plan, command, resources)?;
+    plan.model_settings = model_settings(flags);
+    if let Some(template) = flags.value(&["chat-template"]) {
+        plan.set_default(ChatTemplate, template);
     }
+    plan.enable(command, "enable-prompt-tokens-details");
 
-    fn python_module(&self) -> Option<&'static str> {
-        Some("vllm")
+    let format = PublisherFormat {
+        extra_fields: json!({"enable_kv_cache_events": true}),
+        is_enabled: |config| {
+            config["enable_kv_cache_events"] == true && config["publisher"] != "null"
+        },
+        places_ranks: has_ray_data_parallelism(flags),
+    };
+    configure_events(plan, command, resources.runtime_dir, format)?;
+
+    if plan.group.is_some() {
+        configure_group_transfer(plan, flags)?;
     }
+    configure_connector(plan, flags, resources);
+    configure_lease(plan, flags)?;
 
-    fn flag_variables(&self) -> &'static [(&'static str, &'static str)] {
-        &[
-            (KEY_VARIABLE, "api-key"),
-            (DEV_MODE_VARIABLE, DEV_MODE_FLAG),
-            (LORA_VARIABLE, LORA_FLAG),
-        ]
+    if flags.switch("enable-prefix-caching") == Some(false) {
+        plan.warnings.push(PREFIX_CACHE_OFF);
     }
-
-    fn reads_flag_file(&self) -> bool {
-        true
-    }
-
-    /// Makes vLLM take media along with token IDs.
-    fn optional_flag(&self) -> Option<OptionalFlag> {
-        Some(OptionalFlag {
-            name: "enable-scale-out",
-            probe: SCALE_OUT_PROBE,
-        })
-    }
-
-    fn connector_probe(&self, command: &EngineCommand) -> Option<ConnectorProbe> {
-        (!has_own_connector(&command.flags)).then(|| ConnectorProbe {
-            conflict: find_connector_conflict(&command.flags),
-            script: CONNECTOR_PROBE,
-            obstacles: &[
-                (4, "KV transfer and offloading are unavailable: this vLLM version is too old for the connector; install a release from docs/engines/vllm-connector.md, or pass --kv-connector off"),
-                (5, "KV transfer and offloading are unavailable: KV connectors do not work with expandable_segments:True; remove it from PYTORCH_CUDA_ALLOC_CONF and PYTORCH_ALLOC_CONF, or pass --kv-connector off"),
-            ],
-        })
-    }
-
-    fn group_flags(&self) -> Option<&'static GroupFlags> {
-        Some(&GroupFlags {
-            assigned: &[
-                "master-addr",
-                "master-port",
-                "data-parallel-address",
-                "data-parallel-rpc-port",
-            ],
-            rendezvous_args,
-            address_variables: &["VLLM_HOST_IP", "VLLM_NIXL_SIDE_CHANNEL_HOST"],
-        })
-    }
-
-    fn sleep_flags(&self) -> Option<&'static [&'static str]> {
-        Some(&["enable-sleep-mode"])
-    }
-
-    fn configure(
-        &self,
-        plan: &mut LaunchPlan,
-        command: &EngineCommand,
-        resources: &LaunchResources<'_>,
-    ) -> Result<(), PlanError> {
-        let flags = &command.flags;
-        configure_access(plan, command, resources)?;
-        plan.model_settings = model_settings(flags);
-        if let Some(template) = flags.value(&["chat-template"]) {
-            plan.set_default(ChatTemplate, template);
-        }
-        plan.enable(command, "enable-prompt-tokens-details");
-
-        let format = PublisherFormat {
-            extra_fields: json!({"enable_kv_cache_events": true}),
-            is_enabled: |config| {
-                config["enable_kv_cache_events"] == true && config["publisher"] != "null"
-            },
-            places_ranks: has_ray_data_parallelism(flags),
-        };
-        configure_events(plan, command, resources.runtime_dir, format)?;
-
-        if plan.group.is_some() {
-            configure_group_transfer(plan, flags)?;
-        }
-        configure_connector(plan, flags, resources);
-        configure_lease(plan, flags)?;
-
-        if flags.switch("enable-prefix-caching") == Some(false) {
-            plan.warnings.push(PREFIX_CACHE_OFF);
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
 /// Lets the node control vLLM, and keeps everyone else away.

@@ -63,7 +63,7 @@ pub(super) const SERVER: ServerKind = ServerKind {
         }),
         native_disagg: Some(disagg::PROTOCOL),
         control: Some(&control::API),
-        launcher: &launch::VllmLauncher,
+        launcher: &launch::LAUNCHER,
     },
 };
 
