@@ -522,7 +522,7 @@ impl RemoteEngine {
                 })
             });
             let http_request = requests::build_request(self.kind, request, &context)?;
-            let parser = self.kind.api.response_parser(request, context.codec);
+            let parser = self.kind.response_parser(request, context.codec);
             IoRequest::new(request, http_request, parser, defers_grammar)
         };
 

@@ -21,7 +21,7 @@ pub fn parse_response(
 ) -> Vec<SequenceDelta> {
     let mut parser = match request.pass_through {
         Some(_) => Box::new(StreamParser::default()),
-        None => kind.api.response_parser(request, codec),
+        None => kind.response_parser(request, codec),
     };
     let mut sequence = RemoteSequence::new(request.clone(), 0, Instant::now());
 

@@ -178,6 +178,8 @@ pub(crate) struct ConnectionOptions {
     pub(crate) roots: Option<Vec<Certificate>>,
     /// Set for a managed engine that listens on TCP.
     pub(crate) verifier: Option<ListenerVerifier>,
+    /// The data-parallel rank to which a header pins POST requests.
+    pub(crate) rank: Option<u16>,
 }
 
 impl ConnectionOptions {
@@ -215,7 +217,6 @@ pub(crate) struct HttpClient {
     /// Opens a connection for each request.
     unpooled: Client,
     pooled: Option<Client>,
-    rank: Option<u16>,
 }
 
 /// The body of a POST request.
@@ -256,7 +257,6 @@ impl HttpClient {
         let unpooled = options.client_builder().pool_max_idle_per_host(0).build()?;
         Ok(Self {
             options,
-            rank: None,
             unpooled,
             pooled: None,
         })
@@ -283,11 +283,6 @@ impl HttpClient {
             pooled: None,
             ..self.clone()
         }
-    }
-
-    /// Pins POST requests to a data-parallel rank with a header.
-    pub(crate) fn with_rank(self, rank: Option<u16>) -> Self {
-        Self { rank, ..self }
     }
 
     /// Sends a GET request with timeout `limit` and returns the status and body.
@@ -377,7 +372,7 @@ impl HttpClient {
             if let Some(value) = &trace_parent {
                 request = request.header("traceparent", value);
             }
-            match self.rank {
+            match self.options.rank {
                 Some(rank) => request.header("x-data-parallel-rank", rank),
                 None => request,
             }
@@ -428,6 +423,7 @@ mod tests {
             key: Some(HeaderValue::from_static("Bearer key")),
             roots: None,
             verifier: None,
+            rank: None,
         }
     }
 

@@ -154,12 +154,12 @@ impl ServerOptions {
     /// Reads the credentials and creates a client for the server.
     pub(crate) fn http_client(&self) -> Result<HttpClient, OptionsError> {
         let managed_port = self.url.port().filter(|_| self.is_managed);
-        let client = HttpClient::new(ConnectionOptions {
+        Ok(HttpClient::new(ConnectionOptions {
             base_url: self.url.clone(),
             key: self.key_file.as_deref().map(read_api_key).transpose()?,
             roots: self.ca_file.as_deref().map(read_ca_file).transpose()?,
             verifier: managed_port.map(ListenerVerifier::new),
-        })?;
-        Ok(client.with_rank(self.rank.map(|rank| rank.index)))
+            rank: self.rank.map(|rank| rank.index),
+        })?)
     }
 }

@@ -86,7 +86,7 @@ fn prepare_request(
     constraint::insert(context.kind, &constraint, &mut request.http_request.body)
         .map_err(SequenceError::rejected)?;
 
-    let inner = context.kind.api.response_parser(sequence, &context.codec);
+    let inner = context.kind.response_parser(sequence, &context.codec);
     request.parser = match deferred {
         Some(block) if !block.is_open && sequence.resumed_tokens == 0 => Box::new(ReasoningGuard {
             inner,

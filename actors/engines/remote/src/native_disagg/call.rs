@@ -218,10 +218,7 @@ impl NativeCall {
                 .and_then(|ticket| self.attach_ticket(ticket, &mut http_request));
             let epoch = self.begin_request(&mut http_request, deadline);
 
-            let parser = context
-                .kind
-                .api
-                .response_parser(&self.sequence, &context.codec);
+            let parser = context.kind.response_parser(&self.sequence, &context.codec);
             let defers_grammar = template.defers_grammar.clone();
             let request = IoRequest {
                 is_single_use: deadline.is_some(),

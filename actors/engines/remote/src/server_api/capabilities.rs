@@ -1,11 +1,12 @@
 //! The table of what a kind of server can do. It has no defaults, so that a new server takes a
 //! position on every feature.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use serde_json::Value;
-use starling_engine::{CacheIsolation, SequenceError};
+use starling_engine::{CacheIsolation, SequenceError, SequenceRequest};
 use starling_ids::TokenId;
 use starling_kv::engine_events::EventTranslator;
 use starling_kv::events::KvEvent;
@@ -17,11 +18,19 @@ use super::disagg::DisaggProtocol;
 use crate::http::HttpClient;
 use crate::launch::launcher::Launcher;
 use crate::protocol::media::ExpectedPrompt;
-use crate::protocol::types::{FieldPath, HttpRequest};
+use crate::protocol::types::{
+    FieldPath, HttpRequest, RequestContext, RequestError, ResponseParser,
+};
+use crate::tokenizer::TextCodec;
 
 /// The features of one kind of server. The support matrix in `docs/engines.md` is generated from
 /// these tables.
 pub(crate) struct ServerCapabilities {
+    /// Builds a streaming completion request, without its constraint, media and extra parameters.
+    pub(crate) build_request:
+        fn(&SequenceRequest, &RequestContext<'_>) -> Result<HttpRequest, RequestError>,
+    /// Creates the parser for the response to that request.
+    pub(crate) create_parser: fn(&SequenceRequest, &Arc<TextCodec>) -> Box<dyn ResponseParser>,
     /// The optional parameters that the token endpoint takes.
     pub(crate) params: &'static [Param],
     /// The server's own sampling parameters, which are forwarded unchanged.
@@ -51,6 +60,7 @@ pub(crate) struct ServerCapabilities {
     pub(crate) connector: Option<ConnectorSupport>,
     pub(crate) native_disagg: Option<DisaggProtocol>,
     pub(crate) control: Option<&'static ControlApi>,
+    /// [`Launcher::GENERIC`] suits any server that takes `--host` and `--port`.
     pub(crate) launcher: &'static Launcher,
 }
 

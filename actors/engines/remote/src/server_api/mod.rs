@@ -23,7 +23,7 @@ use self::metadata::ServerMetadata;
 use self::monitor::{HealthOnly, ServerMonitor};
 use self::query::DiscoveryError;
 use crate::http::HttpClient;
-use crate::protocol::types::{HttpRequest, RequestContext, RequestError, ResponseParser};
+use crate::protocol::types::{HttpRequest, RequestContext, ResponseParser};
 use crate::tokenizer::TextCodec;
 
 /// A kind of inference server, such as vLLM.
@@ -59,6 +59,14 @@ impl ServerKind {
     pub fn uses_shared_memory(self) -> bool {
         self.capabilities.uses_shared_memory
     }
+
+    pub(crate) fn response_parser(
+        self,
+        request: &SequenceRequest,
+        codec: &Arc<TextCodec>,
+    ) -> Box<dyn ResponseParser> {
+        (self.capabilities.create_parser)(request, codec)
+    }
 }
 
 impl PartialEq for ServerKind {
@@ -87,20 +95,6 @@ pub(crate) trait ServerApi: Sync {
     fn monitor(&self) -> Box<dyn ServerMonitor> {
         Box::new(HealthOnly)
     }
-
-    /// Builds a streaming completion request, without its constraint, media and extra parameters.
-    fn build_request(
-        &self,
-        request: &SequenceRequest,
-        context: &RequestContext<'_>,
-    ) -> Result<HttpRequest, RequestError>;
-
-    /// Creates the parser for the response to [`Self::build_request`].
-    fn response_parser(
-        &self,
-        request: &SequenceRequest,
-        codec: &Arc<TextCodec>,
-    ) -> Box<dyn ResponseParser>;
 
     /// Returns the request field that holds a constraint, or `None` if there is none.
     fn encode_constraint(&self, _: Constraint<'_>) -> Result<Option<Field>, SubmitError> {

@@ -91,7 +91,7 @@ pub(crate) fn build_request(
     request: &SequenceRequest,
     context: &RequestContext<'_>,
 ) -> Result<HttpRequest, RequestError> {
-    let mut http_request = kind.api.build_request(request, context)?;
+    let mut http_request = (kind.capabilities.build_request)(request, context)?;
     if let Some(constraint) = &request.structured_output {
         constraint::insert(kind, constraint, &mut http_request.body)?;
     }

@@ -305,7 +305,7 @@ fn cache_salt_round_trips_hash_seed() {
 
 #[test]
 fn vllm_final_chunk_waits_for_usage() {
-    let mut parser = VLLM.api.response_parser(&request(1, &[3]), &codec());
+    let mut parser = VLLM.response_parser(&request(1, &[3]), &codec());
     let event = |ids: Value, logprobs: Value, reason: Value| {
         json!({"id": "cmpl-1", "choices": [{
             "index": 0, "text": "x", "logprobs": logprobs, "finish_reason": reason, "stop_reason": null, "token_ids": ids,
@@ -357,7 +357,7 @@ fn vllm_final_chunk_waits_for_usage() {
 
 #[test]
 fn vllm_invalid_events_are_reported() {
-    let mut parser = VLLM.api.response_parser(&request(1, &[3]), &codec());
+    let mut parser = VLLM.response_parser(&request(1, &[3]), &codec());
     let old = json!({"choices": [{"text": "Hi", "finish_reason": null}]});
     assert!(
         parser
@@ -402,7 +402,7 @@ fn vllm_invalid_events_are_reported() {
 #[test]
 fn sglang_parses_cumulative_and_incremental_streams() {
     for cumulative in [true, false] {
-        let mut parser = SGLANG.api.response_parser(&request(1, &[3]), &codec());
+        let mut parser = SGLANG.response_parser(&request(1, &[3]), &codec());
         let event = |ids: &[u32], total: usize, reason: Value| {
             let meta = json!({"finish_reason": reason, "prompt_tokens": 1, "completion_tokens": total, "cached_tokens": 16});
             json!({"text": "", "output_ids": ids, "meta_info": meta})
@@ -435,7 +435,7 @@ fn sglang_parses_cumulative_and_incremental_streams() {
         );
     }
 
-    let mut parser = SGLANG.api.response_parser(&request(1, &[3]), &codec());
+    let mut parser = SGLANG.response_parser(&request(1, &[3]), &codec());
     let abort = json!({"type": "abort", "message": "too long", "status_code": 400});
     let event = json!({"text": "", "output_ids": [], "meta_info": {"finish_reason": abort, "completion_tokens": 0}});
     let end = parser.parse_event(&event).expect("event should parse").end;
@@ -459,7 +459,7 @@ fn sglang_parses_cumulative_and_incremental_streams() {
 #[test]
 fn llama_cpp_recovers_tokens_of_multi_token_characters() {
     let codec = codec();
-    let mut parser = LLAMA_CPP.api.response_parser(&request(1, &[3]), &codec);
+    let mut parser = LLAMA_CPP.response_parser(&request(1, &[3]), &codec);
     let event = |text: &str, ids: &[u32], total: usize| json!({"content": text, "tokens": ids, "stop": false, "tokens_predicted": total, "timings": {"cache_n": 3}});
     let emoji_tokens = codec.encode("🌟").expect("text should encode");
     assert_eq!(emoji_tokens.len(), 4);
@@ -498,7 +498,7 @@ fn llama_cpp_recovers_tokens_of_multi_token_characters() {
 #[test]
 fn llama_cpp_emits_buffered_token_with_next_chunk() {
     let codec = codec();
-    let mut parser = LLAMA_CPP.api.response_parser(&request(1, &[3]), &codec);
+    let mut parser = LLAMA_CPP.response_parser(&request(1, &[3]), &codec);
     let event = |text: &str, id: u32, total: usize| json!({"content": text, "tokens": [id], "stop": false, "tokens_predicted": total});
     assert!(
         parser
@@ -523,7 +523,7 @@ fn llama_cpp_emits_buffered_token_with_next_chunk() {
 #[test]
 fn openai_text_is_retokenized_locally() {
     let codec = codec();
-    let mut parser = OPENAI.api.response_parser(&request(1, &[3]), &codec);
+    let mut parser = OPENAI.response_parser(&request(1, &[3]), &codec);
     let event = |text: &str, reason: Value| json!({"choices": [{"index": 0, "text": text, "finish_reason": reason}]});
     let chunk = parser
         .parse_event(&event(" naïve", Value::Null))

@@ -15,14 +15,15 @@ use crate::protocol::json_fields::{
     without_logprobs,
 };
 use crate::protocol::types::{
-    HttpRequest, RequestContext, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
+    HttpRequest, RequestContext, RequestError, ResponseChunk, ResponseError, ResponseParser,
+    StreamEnd,
 };
 use crate::tokenizer::TextCodec;
 
 pub(super) fn build_request(
     request: &SequenceRequest,
     context: &RequestContext<'_>,
-) -> HttpRequest {
+) -> Result<HttpRequest, RequestError> {
     let sampling = &request.sampling;
     let stop = &request.stop;
     let mut body = json!({
@@ -58,13 +59,13 @@ pub(super) fn build_request(
         body["n_probs"] = json!(top.max(1));
     }
 
-    HttpRequest {
+    Ok(HttpRequest {
         path: "/completion",
         body,
-    }
+    })
 }
 
-pub(super) struct LlamaCppParser {
+struct LlamaCppParser {
     codec: Arc<TextCodec>,
     logprobs: Option<u8>,
     num_received: u32,
@@ -73,17 +74,20 @@ pub(super) struct LlamaCppParser {
     pending_eos: Option<SampledToken>,
 }
 
-impl LlamaCppParser {
-    pub(super) fn new(codec: Arc<TextCodec>, logprobs: Option<u8>) -> Self {
-        Self {
-            codec,
-            logprobs,
-            num_received: 0,
-            cached_reported: false,
-            pending_eos: None,
-        }
-    }
+pub(super) fn create_parser(
+    request: &SequenceRequest,
+    codec: &Arc<TextCodec>,
+) -> Box<dyn ResponseParser> {
+    Box::new(LlamaCppParser {
+        codec: codec.clone(),
+        logprobs: request.logprobs,
+        num_received: 0,
+        cached_reported: false,
+        pending_eos: None,
+    })
+}
 
+impl LlamaCppParser {
     /// Returns an event's tokens, including any that the server omitted.
     fn parse_new_tokens(&mut self, data: &Value) -> Result<Vec<SampledToken>, ResponseError> {
         let ids = parse_token_ids(&data["tokens"])?;

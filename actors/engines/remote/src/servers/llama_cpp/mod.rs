@@ -3,8 +3,6 @@
 mod completions;
 mod launch;
 
-use std::sync::Arc;
-
 use async_trait::async_trait;
 use serde_json::{Value, json};
 use starling_engine::structured_output::ebnf::{self, Dialect};
@@ -15,7 +13,7 @@ use starling_protocol::structured_output::Format;
 
 use crate::http::HttpClient;
 use crate::protocol::json_fields::{parse_positive, parse_text};
-use crate::protocol::types::{HttpRequest, RequestContext, RequestError, ResponseParser};
+use crate::protocol::types::{HttpRequest, RequestContext};
 use crate::server_api::capabilities::{HealthRoutes, Param, ServerCapabilities};
 use crate::server_api::constraint::{Constraint, Field, parse_schema};
 use crate::server_api::metadata::ServerMetadata;
@@ -23,13 +21,14 @@ use crate::server_api::monitor::{MonitorContext, Observation, ServerMonitor};
 use crate::server_api::query::{DiscoveryError, get_json, poll_metrics};
 use crate::server_api::{ServerApi, ServerKind};
 use crate::server_metrics::{Samples, ServerLoad};
-use crate::tokenizer::TextCodec;
 
 pub(super) const SERVER: ServerKind = ServerKind {
     name: "llama.cpp",
     owners: &["llamacpp"],
     api: &LlamaCpp,
     capabilities: &ServerCapabilities {
+        build_request: completions::build_request,
+        create_parser: completions::create_parser,
         params: &[
             Param::IgnoreEos,
             Param::StopTokenIds,
@@ -80,25 +79,6 @@ impl ServerApi for LlamaCpp {
 
     fn monitor(&self) -> Box<dyn ServerMonitor> {
         Box::new(LoadMonitor)
-    }
-
-    fn build_request(
-        &self,
-        request: &SequenceRequest,
-        context: &RequestContext<'_>,
-    ) -> Result<HttpRequest, RequestError> {
-        Ok(completions::build_request(request, context))
-    }
-
-    fn response_parser(
-        &self,
-        request: &SequenceRequest,
-        codec: &Arc<TextCodec>,
-    ) -> Box<dyn ResponseParser> {
-        Box::new(completions::LlamaCppParser::new(
-            codec.clone(),
-            request.logprobs,
-        ))
     }
 
     fn encode_constraint(&self, constraint: Constraint<'_>) -> Result<Option<Field>, SubmitError> {

@@ -36,14 +36,17 @@ pub(super) fn build_request(
     })
 }
 
-pub(super) struct OpenAiParser {
+struct OpenAiParser {
     codec: Arc<TextCodec>,
 }
 
-impl OpenAiParser {
-    pub(super) fn new(codec: Arc<TextCodec>) -> Self {
-        Self { codec }
-    }
+pub(super) fn create_parser(
+    _: &SequenceRequest,
+    codec: &Arc<TextCodec>,
+) -> Box<dyn ResponseParser> {
+    Box::new(OpenAiParser {
+        codec: codec.clone(),
+    })
 }
 
 impl ResponseParser for OpenAiParser {

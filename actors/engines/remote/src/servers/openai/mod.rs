@@ -2,22 +2,20 @@
 
 mod completions;
 
-use std::sync::Arc;
-
-use starling_engine::{CacheIsolation, SequenceRequest};
+use starling_engine::CacheIsolation;
 use starling_protocol::pass_through::{EngineApi, NAMED_TOOL_CHOICE, PassThroughRequest};
 
 use crate::launch::launcher::Launcher;
-use crate::protocol::types::{HttpRequest, RequestContext, RequestError, ResponseParser};
 use crate::server_api::capabilities::{HealthRoutes, ServerCapabilities};
 use crate::server_api::{ServerApi, ServerKind};
-use crate::tokenizer::TextCodec;
 
 pub(super) const SERVER: ServerKind = ServerKind {
     name: "openai",
     owners: &[],
     api: &OpenAi,
     capabilities: &ServerCapabilities {
+        build_request: completions::build_request,
+        create_parser: completions::create_parser,
         params: &[],
         extra_params: &[],
         is_text_only: true,
@@ -44,22 +42,6 @@ pub(super) const SERVER: ServerKind = ServerKind {
 struct OpenAi;
 
 impl ServerApi for OpenAi {
-    fn build_request(
-        &self,
-        request: &SequenceRequest,
-        context: &RequestContext<'_>,
-    ) -> Result<HttpRequest, RequestError> {
-        completions::build_request(request, context)
-    }
-
-    fn response_parser(
-        &self,
-        _: &SequenceRequest,
-        codec: &Arc<TextCodec>,
-    ) -> Box<dyn ResponseParser> {
-        Box::new(completions::OpenAiParser::new(codec.clone()))
-    }
-
     fn honors_field(&self, field: &str, request: &PassThroughRequest) -> bool {
         matches!(field, NAMED_TOOL_CHOICE | "dimensions")
             || (field == "echo" && request.api == EngineApi::Completions)

@@ -8,6 +8,7 @@
 //! Priority is not sent because servers without priority scheduling reject it.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use serde_json::{Value, json};
 use starling_engine::{SequenceError, SequenceRequest};
@@ -19,8 +20,10 @@ use crate::protocol::json_fields::{
     max_event_entries, num_top_logprobs, parse_count, parse_token_id, remaining_min_tokens,
 };
 use crate::protocol::types::{
-    HttpRequest, RequestContext, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
+    HttpRequest, RequestContext, RequestError, ResponseChunk, ResponseError, ResponseParser,
+    StreamEnd,
 };
+use crate::tokenizer::TextCodec;
 
 /// Number of prompt tokens with which some old releases start `output_ids`.
 const DETOKENIZER_CONTEXT_TOKENS: usize = 5;
@@ -30,7 +33,7 @@ const OLD_RELEASE: ResponseError =
 pub(super) fn build_request(
     request: &SequenceRequest,
     context: &RequestContext<'_>,
-) -> HttpRequest {
+) -> Result<HttpRequest, RequestError> {
     let stop = &request.stop;
     let mut params = json!({
         "max_new_tokens": stop.max_tokens,
@@ -56,10 +59,10 @@ pub(super) fn build_request(
 
     select_cache(&mut body, request, context);
 
-    HttpRequest {
+    Ok(HttpRequest {
         path: "/generate",
         body,
-    }
+    })
 }
 
 /// Sets the adapter and the cache salt.
@@ -81,7 +84,7 @@ pub(super) fn select_cache(
 }
 
 #[derive(Debug)]
-pub(super) struct SglangParser {
+struct SglangParser {
     num_received: usize,
     last_token: Option<TokenId>,
     prompt_suffix: Vec<TokenId>,
@@ -91,23 +94,26 @@ pub(super) struct SglangParser {
     max_event_entries: usize,
 }
 
-impl SglangParser {
-    pub(super) fn new(request: &SequenceRequest) -> Self {
-        let suffix_start = request
-            .prompt
-            .len()
-            .saturating_sub(DETOKENIZER_CONTEXT_TOKENS);
-        Self {
-            num_received: 0,
-            last_token: None,
-            prompt_suffix: request.prompt[suffix_start..].to_vec(),
-            cached_reported: false,
-            logprobs: request.logprobs,
-            scores_prompt: request.sampling.prompt_logprobs.is_some(),
-            max_event_entries: max_event_entries(request),
-        }
-    }
+pub(super) fn create_parser(
+    request: &SequenceRequest,
+    _: &Arc<TextCodec>,
+) -> Box<dyn ResponseParser> {
+    let suffix_start = request
+        .prompt
+        .len()
+        .saturating_sub(DETOKENIZER_CONTEXT_TOKENS);
+    Box::new(SglangParser {
+        num_received: 0,
+        last_token: None,
+        prompt_suffix: request.prompt[suffix_start..].to_vec(),
+        cached_reported: false,
+        logprobs: request.logprobs,
+        scores_prompt: request.sampling.prompt_logprobs.is_some(),
+        max_event_entries: max_event_entries(request),
+    })
+}
 
+impl SglangParser {
     /// Returns the tokens from `num_received` up to `total`, with their logprobs.
     fn parse_new_tokens(
         &mut self,

@@ -8,7 +8,6 @@ mod media;
 mod monitor;
 mod phase;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -24,7 +23,7 @@ use self::monitor::get_info;
 use crate::addresses::{BootstrapAddress, DataParallelRank};
 use crate::http::HttpClient;
 use crate::protocol::json_fields::{parse_positive, parse_text};
-use crate::protocol::types::{HttpRequest, RequestContext, RequestError, ResponseParser};
+use crate::protocol::types::{HttpRequest, RequestContext};
 use crate::server_api::capabilities::{
     ConnectorSupport, DataParallelSupport, HealthRoutes, KvEventSource, Param, ServerCapabilities,
 };
@@ -34,13 +33,14 @@ use crate::server_api::metadata::{MAX_RANKS, ServerMetadata};
 use crate::server_api::monitor::ServerMonitor;
 use crate::server_api::query::DiscoveryError;
 use crate::server_api::{ServerApi, ServerKind};
-use crate::tokenizer::TextCodec;
 
 pub(super) const SERVER: ServerKind = ServerKind {
     name: "sglang",
     owners: &["sglang"],
     api: &Sglang,
     capabilities: &ServerCapabilities {
+        build_request: completions::build_request,
+        create_parser: completions::create_parser,
         params: Param::VARIANTS,
         extra_params: &[],
         is_text_only: false,
@@ -116,22 +116,6 @@ impl ServerApi for Sglang {
 
     fn monitor(&self) -> Box<dyn ServerMonitor> {
         Box::<monitor::SglangMonitor>::default()
-    }
-
-    fn build_request(
-        &self,
-        request: &SequenceRequest,
-        context: &RequestContext<'_>,
-    ) -> Result<HttpRequest, RequestError> {
-        Ok(completions::build_request(request, context))
-    }
-
-    fn response_parser(
-        &self,
-        request: &SequenceRequest,
-        _: &Arc<TextCodec>,
-    ) -> Box<dyn ResponseParser> {
-        Box::new(completions::SglangParser::new(request))
     }
 
     fn encode_constraint(&self, constraint: Constraint<'_>) -> Result<Option<Field>, SubmitError> {

@@ -13,7 +13,7 @@ fn parser(kind: ServerKind) -> Box<dyn ResponseParser> {
         logprobs: Some(1),
         ..request(1, &[3, 4])
     };
-    kind.api.response_parser(&request, &codec())
+    kind.response_parser(&request, &codec())
 }
 
 /// Builds an event in which the logprob of each token in `scored` is its negated ID.

@@ -22,10 +22,7 @@ fn scoring_request() -> SequenceRequest {
 
 fn first_delta(kind: ServerKind, event: &Value) -> Result<Option<SequenceDelta>, SequenceError> {
     let request = scoring_request();
-    let chunk = kind
-        .api
-        .response_parser(&request, &codec())
-        .parse_event(event);
+    let chunk = kind.response_parser(&request, &codec()).parse_event(event);
     RemoteSequence::new(request, 0, Instant::now()).apply_chunk(chunk.expect("parses"), &codec())
 }
 

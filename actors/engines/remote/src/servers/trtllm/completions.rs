@@ -13,14 +13,15 @@ use crate::protocol::json_fields::{
     without_logprobs,
 };
 use crate::protocol::types::{
-    HttpRequest, RequestContext, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
+    HttpRequest, RequestContext, RequestError, ResponseChunk, ResponseError, ResponseParser,
+    StreamEnd,
 };
 use crate::tokenizer::TextCodec;
 
 pub(super) fn build_request(
     request: &SequenceRequest,
     context: &RequestContext<'_>,
-) -> HttpRequest {
+) -> Result<HttpRequest, RequestError> {
     let stop = &request.stop;
     let mut body = json!({
         "model": context.model.unwrap_or_default(),
@@ -36,26 +37,27 @@ pub(super) fn build_request(
         "add_special_tokens": false,
     });
     add_extended_sampling(&mut body, request, "seed");
-    HttpRequest {
+    Ok(HttpRequest {
         path: "/v1/completions",
         body,
-    }
+    })
 }
 
-pub(super) struct TrtllmParser {
+struct TrtllmParser {
     codec: Arc<TextCodec>,
     num_received: usize,
     cached_reported: bool,
 }
 
-impl TrtllmParser {
-    pub(super) fn new(codec: Arc<TextCodec>) -> Self {
-        Self {
-            codec,
-            num_received: 0,
-            cached_reported: false,
-        }
-    }
+pub(super) fn create_parser(
+    _: &SequenceRequest,
+    codec: &Arc<TextCodec>,
+) -> Box<dyn ResponseParser> {
+    Box::new(TrtllmParser {
+        codec: codec.clone(),
+        num_received: 0,
+        cached_reported: false,
+    })
 }
 
 impl ResponseParser for TrtllmParser {
@@ -95,11 +97,11 @@ mod tests {
     use starling_engine::LoadedModel;
 
     use super::*;
-    use crate::tests::simulated;
+    use crate::tests::{request, simulated};
 
     fn parse_end(choice: Value) -> Result<Option<StreamEnd>, ResponseError> {
         let codec = TextCodec::new(simulated().bundle(), &[257], 258)?;
-        let mut parser = TrtllmParser::new(Arc::new(codec));
+        let mut parser = create_parser(&request(1, &[1]), &Arc::new(codec));
         Ok(parser.parse_event(&json!({"choices": [choice]}))?.end)
     }
 

@@ -5,29 +5,27 @@ mod disagg;
 mod events;
 mod launch;
 
-use std::sync::Arc;
-
 use async_trait::async_trait;
 use serde_json::{Value, json};
 use starling_engine::structured_output::xgrammar;
-use starling_engine::{CacheIsolation, SequenceRequest, SubmitError};
+use starling_engine::{CacheIsolation, SubmitError};
 use starling_protocol::pass_through::{EngineApi, NAMED_TOOL_CHOICE, PassThroughRequest};
 
 use crate::http::HttpClient;
 use crate::protocol::json_fields::parse_positive;
-use crate::protocol::types::{HttpRequest, RequestContext, RequestError, ResponseParser};
 use crate::server_api::capabilities::{HealthRoutes, KvEventSource, Param, ServerCapabilities};
 use crate::server_api::constraint::{Constraint, Field, parse_schema};
 use crate::server_api::metadata::ServerMetadata;
 use crate::server_api::query::{DiscoveryError, get_json};
 use crate::server_api::{ServerApi, ServerKind};
-use crate::tokenizer::TextCodec;
 
 pub(super) const SERVER: ServerKind = ServerKind {
     name: "trtllm",
     owners: &["tensorrt_llm"],
     api: &Trtllm,
     capabilities: &ServerCapabilities {
+        build_request: completions::build_request,
+        create_parser: completions::create_parser,
         params: &[
             Param::MinTokens,
             Param::IgnoreEos,
@@ -73,22 +71,6 @@ impl ServerApi for Trtllm {
         let server = get_json(client, "/server_info").await?;
         metadata.set_block_size(parse_positive(&server["tokens_per_block"]));
         Ok(())
-    }
-
-    fn build_request(
-        &self,
-        request: &SequenceRequest,
-        context: &RequestContext<'_>,
-    ) -> Result<HttpRequest, RequestError> {
-        Ok(completions::build_request(request, context))
-    }
-
-    fn response_parser(
-        &self,
-        _: &SequenceRequest,
-        codec: &Arc<TextCodec>,
-    ) -> Box<dyn ResponseParser> {
-        Box::new(completions::TrtllmParser::new(codec.clone()))
     }
 
     fn encode_constraint(&self, constraint: Constraint<'_>) -> Result<Option<Field>, SubmitError> {

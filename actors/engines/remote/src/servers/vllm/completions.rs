@@ -4,6 +4,8 @@
 //! `--enable-prompt-tokens-details`. Priority is not sent because servers without priority
 //! scheduling reject it.
 
+use std::sync::Arc;
+
 use itertools::Itertools;
 use serde_json::{Value, json};
 use starling_engine::{SequenceError, SequenceRequest};
@@ -16,9 +18,11 @@ use crate::protocol::json_fields::{
     parse_token_ids, remaining_min_tokens,
 };
 use crate::protocol::types::{
-    HttpRequest, RequestContext, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
+    HttpRequest, RequestContext, RequestError, ResponseChunk, ResponseError, ResponseParser,
+    StreamEnd,
 };
 use crate::server_api::capabilities::GrammarDeferral;
+use crate::tokenizer::TextCodec;
 
 const PATH: &str = "/v1/completions";
 /// The only output that the grammar probe allows. No model starts its reasoning with it.
@@ -29,7 +33,7 @@ const OLD_RELEASE: ResponseError =
 pub(super) fn build_request(
     request: &SequenceRequest,
     context: &RequestContext<'_>,
-) -> HttpRequest {
+) -> Result<HttpRequest, RequestError> {
     let stop = &request.stop;
     let mut body = json!({
         "prompt": &*request.prompt,
@@ -61,7 +65,7 @@ pub(super) fn build_request(
         body["return_tokens_as_token_ids"] = json!(true);
     }
 
-    HttpRequest { path: PATH, body }
+    Ok(HttpRequest { path: PATH, body })
 }
 
 /// With `--reasoning-parser`, vLLM defers a grammar until the reasoning has ended.
@@ -90,7 +94,7 @@ pub(super) const GRAMMAR_DEFERRAL: GrammarDeferral = GrammarDeferral {
 /// Response parser that holds back the final chunk until the trailing usage event has supplied the
 /// cached token count.
 #[derive(Debug)]
-pub(super) struct VllmParser {
+struct VllmParser {
     final_chunk: Option<ResponseChunk>,
     cached: Option<u32>,
     num_received: usize,
@@ -98,17 +102,20 @@ pub(super) struct VllmParser {
     max_event_entries: usize,
 }
 
-impl VllmParser {
-    pub(super) fn new(request: &SequenceRequest) -> Self {
-        Self {
-            final_chunk: None,
-            cached: None,
-            num_received: 0,
-            echoes_prompt: request.sampling.prompt_logprobs.is_some(),
-            max_event_entries: max_event_entries(request),
-        }
-    }
+pub(super) fn create_parser(
+    request: &SequenceRequest,
+    _: &Arc<TextCodec>,
+) -> Box<dyn ResponseParser> {
+    Box::new(VllmParser {
+        final_chunk: None,
+        cached: None,
+        num_received: 0,
+        echoes_prompt: request.sampling.prompt_logprobs.is_some(),
+        max_event_entries: max_event_entries(request),
+    })
+}
 
+impl VllmParser {
     /// Checks the trailing usage event, which may count a stop token that the server did not send.
     fn check_usage(&self, usage: &Value) -> Result<(), ResponseError> {
         let end = self

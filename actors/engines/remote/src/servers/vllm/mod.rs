@@ -8,8 +8,6 @@ mod media;
 mod metrics;
 mod monitor;
 
-use std::sync::Arc;
-
 use async_trait::async_trait;
 use serde_json::{Value, json};
 use starling_engine::structured_output::xgrammar;
@@ -20,7 +18,7 @@ use strum::VariantArray;
 
 use crate::http::HttpClient;
 use crate::protocol::json_fields::{cache_salt, parse_text};
-use crate::protocol::types::{HttpRequest, RequestContext, RequestError, ResponseParser};
+use crate::protocol::types::{HttpRequest, RequestContext};
 use crate::server_api::capabilities::{
     ConnectorSupport, DataParallelSupport, HealthRoutes, KvEventSource, Param, ServerCapabilities,
 };
@@ -30,13 +28,14 @@ use crate::server_api::monitor::ServerMonitor;
 use crate::server_api::query::{DiscoveryError, get, get_metrics};
 use crate::server_api::{ServerApi, ServerKind};
 use crate::server_metrics::Samples;
-use crate::tokenizer::TextCodec;
 
 pub(super) const SERVER: ServerKind = ServerKind {
     name: "vllm",
     owners: &["vllm", "vllm-frontend-rs"],
     api: &Vllm,
     capabilities: &ServerCapabilities {
+        build_request: completions::build_request,
+        create_parser: completions::create_parser,
         params: Param::VARIANTS,
         extra_params: VLLM_PARAMS,
         is_text_only: false,
@@ -100,22 +99,6 @@ impl ServerApi for Vllm {
 
     fn monitor(&self) -> Box<dyn ServerMonitor> {
         Box::<monitor::VllmMonitor>::default()
-    }
-
-    fn build_request(
-        &self,
-        request: &SequenceRequest,
-        context: &RequestContext<'_>,
-    ) -> Result<HttpRequest, RequestError> {
-        Ok(completions::build_request(request, context))
-    }
-
-    fn response_parser(
-        &self,
-        request: &SequenceRequest,
-        _: &Arc<TextCodec>,
-    ) -> Box<dyn ResponseParser> {
-        Box::new(completions::VllmParser::new(request))
     }
 
     /// Releases before 0.11 ignore the field.
