@@ -11,7 +11,7 @@ use starling_protocol::worker_events::{ResyncRequest, SubscribeRequest};
 use tokio::sync::{mpsc, oneshot};
 
 use super::block_guards::BlockGuard;
-use super::migration::{InboundMigration, MigrationStage, OutboundMigration};
+use super::migration::{InboundMigration, OutboundMigration};
 use super::request::{EngineRequest, EngineRequestId};
 
 pub(crate) type SubscriberChannel = (SubscriberId, mpsc::Receiver<Bytes>);
@@ -39,8 +39,6 @@ pub(crate) enum EngineCommand {
     MigrateOut(Box<OutboundMigration>),
     /// Resumes a request migrated from another worker.
     MigrateIn(Box<InboundMigration>),
-    /// Reports on a sequence that is about to migrate here.
-    TrackMigration(MigrationStage),
     /// Replies once the engine has run its next step.
     AwaitStep(oneshot::Sender<()>),
     /// Replaces the estimates of the engine's speed.

@@ -4,17 +4,14 @@
 //! stops the sequence and the target takes over.
 
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
-use std::time::{Duration, Instant};
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use parking_lot::Mutex;
 use starling_ids::{AttemptId, RequestId, TokenId};
 use tokio::sync::mpsc;
 
 use super::block_guards::BlockGuard;
-use super::command::EngineCommand;
-use super::mailbox::Mailbox;
 use super::request::{EngineRequest, EngineRequestId};
 
 /// Maps cluster-wide request and attempt IDs to engine-local request IDs.
@@ -69,9 +66,9 @@ pub(crate) struct OutboundMigration {
     pub(crate) next_block: usize,
     /// Blocks available on the target. Cutover happens before the sequence exceeds them.
     pub(crate) max_blocks: usize,
-    /// Set when the target has received the initial blocks and requests cutover. `None` for
+    /// When the target, having received the initial blocks, requested cutover. `None` for
     /// disaggregated prefill, which cuts over after the first token.
-    pub(crate) cutover: Option<Arc<AtomicBool>>,
+    pub(crate) cutover: Option<Arc<OnceLock<Instant>>>,
     /// Sized for one update per block plus two, so that the worker actor never finds it full.
     pub(crate) updates: mpsc::Sender<MigrationUpdate>,
     /// Whether the initial blocks have been sent.
@@ -115,71 +112,4 @@ pub(crate) struct InboundMigration {
     /// Lower bound, on the local clock, of when the source stopped the request. `None` for
     /// disaggregated prefill.
     pub(crate) paused_at: Option<Instant>,
-    /// Keeps the migration pending until the worker actor handles it.
-    pub(crate) pending: Vec<PendingMigrationGuard>,
-}
-
-/// How far a sequence that migrates here has come.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum MigrationStage {
-    CutoverRequested,
-    /// The source has stopped it.
-    Paused,
-    /// It has resumed or failed.
-    Ended,
-}
-
-/// Tracks sequences that are about to resume on this worker. The engine briefly delays its next
-/// step so that they can join that batch instead of waiting a whole step.
-#[derive(Debug, Default)]
-pub(crate) struct PendingMigrations {
-    /// Sequences that have started cutover but not yet resumed.
-    count: usize,
-    /// When this worker first learned that a source had stopped one of these sequences.
-    paused_since: Option<Instant>,
-}
-
-impl PendingMigrations {
-    pub(crate) fn record(&mut self, stage: MigrationStage, now: Instant) {
-        match stage {
-            MigrationStage::CutoverRequested => self.count += 1,
-            MigrationStage::Paused => self.paused_since = self.paused_since.or(Some(now)),
-            MigrationStage::Ended => self.count = self.count.saturating_sub(1),
-        }
-    }
-
-    /// Returns until when the next step must wait. Once that time has passed, no step waits until
-    /// another sequence pauses.
-    pub(crate) fn deadline(&mut self, timeout: Duration, now: Instant) -> Option<Instant> {
-        let is_awaited = |since: &Instant| self.count > 0 && now < *since + timeout;
-        self.paused_since = self.paused_since.filter(is_awaited);
-        Some(self.paused_since? + timeout)
-    }
-}
-
-/// Counts a migration as pending from its cutover request until it resumes or fails.
-#[derive(Debug)]
-pub(crate) struct PendingMigrationGuard(Mailbox);
-
-impl PendingMigrationGuard {
-    pub(crate) fn new(mailbox: &Mailbox) -> Self {
-        let guard = Self(mailbox.clone());
-        guard.report(MigrationStage::CutoverRequested);
-        guard
-    }
-
-    /// Records that the source has stopped the sequence.
-    pub(crate) fn mark_paused(&self) {
-        self.report(MigrationStage::Paused);
-    }
-
-    fn report(&self, stage: MigrationStage) {
-        self.0.send_from_guard(EngineCommand::TrackMigration(stage));
-    }
-}
-
-impl Drop for PendingMigrationGuard {
-    fn drop(&mut self) {
-        self.report(MigrationStage::Ended);
-    }
 }

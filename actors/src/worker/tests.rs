@@ -594,7 +594,6 @@ async fn migration_without_blocks_for_a_choice_fails_over_instead_of_blaming_the
         engine_request,
         migrated_blocks: Vec::new(),
         paused_at: None,
-        pending: Vec::new(),
     };
     remote_kv::send_command(&engine, EngineCommand::MigrateIn(Box::new(migration)))
         .expect("the queue has room");

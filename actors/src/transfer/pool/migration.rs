@@ -5,7 +5,6 @@
 //! failure before cutover leaves the request running on this worker. A remote prefill takes the same
 //! steps, and cuts over by itself after the first token.
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
@@ -22,14 +21,6 @@ use crate::transfer::prefill::Prefill;
 use crate::transfer::sender::{BlockSource, SourceItem};
 use crate::transfer::wire::{BlockQuery, SequenceEvent};
 
-/// The target's request to stop the sequence.
-#[derive(Clone, Default)]
-struct CutoverRequest {
-    /// Read by the worker actor.
-    is_received: Arc<AtomicBool>,
-    received_at: Arc<OnceLock<Instant>>,
-}
-
 /// Yields the blocks of the running request `key`. Returns `None` if the engine's command queue is
 /// full or closed.
 pub(crate) fn migrating_blocks(
@@ -37,13 +28,12 @@ pub(crate) fn migrating_blocks(
     query: &BlockQuery,
     key: EngineRequestId,
 ) -> Option<BlockSource> {
-    let cutover = CutoverRequest::default();
+    let cutover = Arc::new(OnceLock::new());
     let items = migrate_out(kv, query, key, Some(cutover.clone()))?;
 
     let mailbox = kv.engine.mailbox.clone();
     let on_cutover = move || {
-        cutover.received_at.get_or_init(Instant::now);
-        cutover.is_received.store(true, Ordering::Release);
+        cutover.get_or_init(Instant::now);
         mailbox.wake();
     };
     Some(BlockSource {
@@ -70,7 +60,7 @@ fn migrate_out(
     kv: &KvPoolHandle,
     query: &BlockQuery,
     key: EngineRequestId,
-    cutover: Option<CutoverRequest>,
+    cutover: Option<Arc<OnceLock<Instant>>>,
 ) -> Option<impl Stream<Item = Result<SourceItem, TransferOutcome>> + use<>> {
     let next_block = query.first_block as usize;
     let max_blocks = query.max_blocks as usize;
@@ -80,7 +70,7 @@ fn migrate_out(
         choice: query.choice.unwrap_or(0),
         next_block,
         max_blocks,
-        cutover: cutover.as_ref().map(|cutover| cutover.is_received.clone()),
+        cutover: cutover.clone(),
         updates: sender,
         started: false,
     };
@@ -109,9 +99,7 @@ fn migrate_out(
             num_computed_tokens,
             paused_at,
         } => {
-            let requested_at = cutover
-                .as_ref()
-                .and_then(|cutover| cutover.received_at.get());
+            let requested_at = cutover.as_ref().and_then(|cutover| cutover.get());
             let event = SequenceEvent::Cutover {
                 tokens,
                 num_computed_tokens: u32::try_from(num_computed_tokens).unwrap_or(u32::MAX),

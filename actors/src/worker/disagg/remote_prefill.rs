@@ -308,7 +308,6 @@ async fn submit_to_engine(
                     num_computed_tokens,
                 }],
                 paused_at: None,
-                pending: Vec::new(),
             }))
         }
         (_, cached) => EngineCommand::ImportBlocks(Box::new(BlockImport {

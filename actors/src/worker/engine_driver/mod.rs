@@ -28,10 +28,6 @@ use crate::engine_handle::mailbox::{Mailbox, QueuedCommand, WorkerMsg};
 /// How often an idle engine runs a step, in which it checks its own deadlines.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long a step may be delayed so that sequences migrating to this worker can join it. Also
-/// capped at half the previous step's duration.
-const MAX_MIGRATION_WAIT: Duration = Duration::from_millis(40);
-
 /// How late tokio's timers fire on an idle machine. The next simulated step makes up for it.
 const TIMER_LAG: Duration = Duration::from_millis(2);
 
@@ -170,11 +166,6 @@ impl EngineDriver {
         let now = Instant::now();
         self.serving
             .advance_migrations(engine.as_mut(), self.step_end);
-        if let Some(deadline) = self.migration_deadline(now) {
-            self.place = Place::Actor(engine);
-            self.wake_at(deadline);
-            return Ok(());
-        }
 
         let is_paced = !self.step_time.is_zero() && self.step_end < now;
         self.step_start = if is_paced && now < self.step_end + TIMER_LAG {
@@ -198,17 +189,6 @@ impl EngineDriver {
                 self.watch_thread(thread.run(step))
             }
         }
-    }
-
-    /// Returns until when to wait for sequences that their source worker has already stopped. If
-    /// they missed this step, they would stay paused until the next.
-    fn migration_deadline(&mut self, now: Instant) -> Option<Instant> {
-        let timeout = if self.step_time.is_zero() {
-            MAX_MIGRATION_WAIT
-        } else {
-            MAX_MIGRATION_WAIT.min(self.step_time / 2)
-        };
-        self.serving.inbound.deadline(timeout, now)
     }
 
     fn watch_server(&mut self, engine: &mut dyn Engine, now: Instant) -> Result<(), Hang> {

@@ -28,7 +28,7 @@ use super::transfer_blocks;
 use crate::engine_handle::block_guards::{BlockGuard, KvPoolInfo};
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::mailbox::Mailbox;
-use crate::engine_handle::migration::{InboundMigration, MigratedBlocks, PendingMigrations};
+use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
 use crate::engine_handle::request::{ChoiceInput, EngineRequest, EngineRequestId, RequestOutput};
 use crate::worker::context::WorkerContext;
 use crate::worker::errors::WEIGHTS_CHANGED;
@@ -66,7 +66,6 @@ pub(crate) struct Serving {
     publisher: KvEventPublisher,
     load_metrics: LoadMetrics,
     outbound: OutboundMigrations,
-    pub(super) inbound: PendingMigrations,
     /// When each migrated request stopped on its source. Removed at its first local output.
     paused_at: HashMap<EngineRequestId, Instant>,
     step_waiters: Vec<oneshot::Sender<()>>,
@@ -97,7 +96,6 @@ impl Serving {
             publisher,
             load_metrics: LoadMetrics::new(&worker.id),
             outbound: OutboundMigrations::new(mailbox.clone()),
-            inbound: PendingMigrations::default(),
             paused_at: HashMap::new(),
             step_waiters: Vec::new(),
             admitted: 0,
@@ -355,7 +353,6 @@ impl Serving {
                     kv.release_blocks(&block_ids);
                 }
             }
-            EngineCommand::TrackMigration(stage) => self.inbound.record(stage, Instant::now()),
         }
     }
 
@@ -406,7 +403,6 @@ impl Serving {
 
     /// Resumes a request migrated from another worker.
     fn migrate_in(&mut self, engine: &mut dyn Engine, migration: InboundMigration) {
-        drop(migration.pending);
         let engine_request = migration.engine_request;
         if let Some(paused_at) = migration.paused_at {
             self.paused_at.insert(engine_request.key, paused_at);

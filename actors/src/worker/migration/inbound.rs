@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand};
 use crate::engine_handle::handle::EngineHandle;
-use crate::engine_handle::migration::{InboundMigration, MigratedBlocks, PendingMigrationGuard};
+use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
 use crate::engine_handle::request::{ChoiceInput, EngineRequest, RequestOutput};
 use crate::transfer::{PullEvent, PullRequest, TransferOutcome, pull_blocks};
 use crate::worker::remote_kv::{RemoteKvRequest, send_command, wait_for_admission};
@@ -34,7 +34,6 @@ struct MigratedSequence {
     tokens: Vec<TokenId>,
     migrated_blocks: MigratedBlocks,
     paused_at: std::time::Instant,
-    pending: Option<PendingMigrationGuard>,
 }
 
 /// Migrates the request and resumes it on the local engine.
@@ -155,17 +154,14 @@ async fn pull_sequence(
     };
 
     let mut cutover = None;
-    let mut pending = None::<PendingMigrationGuard>;
     let mut finished = false;
     let (received, outcome) = pull_blocks(&pull, reserved, |event| match event {
-        PullEvent::CutoverRequested => pending = Some(PendingMigrationGuard::new(&engine.mailbox)),
         PullEvent::Cutover { tokens, num_computed_tokens, paused_at } => {
-            pending.get_or_insert_with(|| PendingMigrationGuard::new(&engine.mailbox)).mark_paused();
             tracing::debug!(request = %context.request, paused = ?paused_at.elapsed(), "migrating sequence stopped on source");
             cutover = Some((tokens, num_computed_tokens, paused_at));
         }
         PullEvent::Finished => finished = true,
-        PullEvent::Frame(_) => {}
+        PullEvent::CutoverRequested | PullEvent::Frame(_) => {}
     })
     .await;
 
@@ -195,7 +191,6 @@ async fn pull_sequence(
             num_computed_tokens,
         },
         paused_at,
-        pending,
     }))
 }
 
@@ -229,7 +224,6 @@ async fn resume(
     let paused_at = sequences.iter().map(|sequence| sequence.paused_at).min();
     let mut choices = Vec::new();
     let mut migrated_blocks = Vec::new();
-    let mut pending = Vec::new();
 
     for sequence in sequences {
         let num_output_tokens = sequence.tokens.len().saturating_sub(prompt_len);
@@ -239,7 +233,6 @@ async fn resume(
             num_output_tokens: u32::try_from(num_output_tokens).unwrap_or(u32::MAX),
         });
         migrated_blocks.push(sequence.migrated_blocks);
-        pending.extend(sequence.pending);
     }
 
     let output_lengths = choices.iter().map(|choice| choice.num_output_tokens);
@@ -259,7 +252,6 @@ async fn resume(
         engine_request,
         migrated_blocks,
         paused_at,
-        pending,
     });
     send_command(&request.kv.engine, EngineCommand::MigrateIn(inbound))?;
     wait_for_admission(admission).await

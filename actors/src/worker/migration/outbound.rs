@@ -5,8 +5,7 @@
 //! Cutover happens at most once per sequence, between steps, after all its tokens were sent to the
 //! request's output channel.
 
-use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use itertools::Itertools;
 use starling_engine::KvCache;
@@ -22,43 +21,14 @@ use crate::worker::request_table::RequestTable;
 pub(crate) struct OutboundMigrations {
     mailbox: Mailbox,
     migrations: Vec<OutboundMigration>,
-    /// When the oldest pending cutover request was first seen.
-    batching_since: Option<Instant>,
 }
-
-/// How long a requested cutover waits for the other migrations to request theirs, so that they
-/// happen together.
-const CUTOVER_BATCH_WINDOW: Duration = Duration::from_millis(250);
 
 impl OutboundMigrations {
     pub(crate) fn new(mailbox: Mailbox) -> Self {
         Self {
             mailbox,
             migrations: Vec::new(),
-            batching_since: None,
         }
-    }
-
-    /// Returns whether pending cutovers should run now. Batching lets them join the same step on
-    /// the target; a sequence that arrives mid-step stays paused until the step ends.
-    fn cutover_batch_ready(&mut self, now: Instant) -> bool {
-        let flags = || {
-            self.migrations
-                .iter()
-                .filter_map(|migration| migration.cutover.as_ref())
-                .map(|requested| requested.load(Ordering::Acquire))
-        };
-        if flags().all(|requested| !requested) {
-            self.batching_since = None;
-            return false;
-        }
-        let since = *self.batching_since.get_or_insert(now);
-        let ready = flags().all(|requested| requested)
-            || now.saturating_duration_since(since) >= CUTOVER_BATCH_WINDOW;
-        if ready {
-            self.batching_since = None;
-        }
-        ready
     }
 
     pub(crate) fn add(&mut self, migration: OutboundMigration) {
@@ -72,7 +42,7 @@ impl OutboundMigrations {
     ) -> Vec<EngineRequestId> {
         let requested = self.migrations.iter().filter(|migration| {
             let cutover = migration.cutover.as_ref();
-            cutover.is_some_and(|requested| requested.load(Ordering::Acquire))
+            cutover.is_some_and(|requested_at| requested_at.get().is_some())
         });
         requested
             .filter(|migration| requests.sequence(migration.key, migration.choice).is_some())
@@ -90,11 +60,10 @@ impl OutboundMigrations {
         requests: &mut RequestTable<mpsc::Sender<RequestOutput>>,
         step_end: Instant,
     ) {
-        let ready_keys = if self.cutover_batch_ready(step_end) {
-            self.requests_ready_for_cutover(requests)
-        } else {
-            Vec::new()
-        };
+        if self.migrations.is_empty() {
+            return;
+        }
+        let ready_keys = self.requests_ready_for_cutover(requests);
 
         // The choices of a request cut over together, so one that is not ready delays them all.
         let mut delayed_keys = Vec::new();
