@@ -78,10 +78,8 @@ pub(crate) struct BlockReservation {
 /// Transferred blocks to add to the prefix cache, and an optional request to submit afterwards.
 #[derive(Debug)]
 pub(crate) struct BlockImport {
-    /// Locally cached blocks that precede `received`.
+    /// All blocks of the sequence that precede `received`.
     pub(crate) cached: Option<BlockGuard>,
-    /// Index of the first received block in the sequence.
-    pub(crate) first_block: usize,
     pub(crate) received: Option<BlockGuard>,
     pub(crate) seed: HashSeed,
     pub(crate) tokens: Arc<[TokenId]>,

@@ -41,7 +41,7 @@ pub(crate) use endpoint::{CacheEndpoint, EndpointGuard};
 pub(crate) use outcome::TransferOutcome;
 pub(crate) use pool::handle::KvPoolHandle;
 pub(crate) use pool::onboard::onboard_blocks;
-pub(crate) use pool::pull::{PullEvent, PullRequest, pull_blocks};
+pub(crate) use pool::pull::{PullRequest, pull_blocks};
 pub(crate) use route::{Route, TransferSpan};
 pub(crate) use sender::{BlockSource, OutboundTransfer};
 pub(crate) use wire::{

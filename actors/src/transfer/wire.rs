@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use starling_ids::{AttemptId, Incarnation, TokenId, WorkerId};
 use starling_kv_direct::{RankOffer, RankPair, ReadySlice, TcpOffer};
 use starling_kv_transport::{BlockPosition, CacheLayout, TransportKind};
+use starling_protocol::disagg::KvSource;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 
 /// How often each side tells its peer and its engine that a transfer is alive.
@@ -22,6 +23,15 @@ pub(super) const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) struct TransferPeer {
     pub(crate) worker: WorkerId,
     pub(crate) incarnation: Incarnation,
+}
+
+impl From<&KvSource> for TransferPeer {
+    fn from(source: &KvSource) -> Self {
+        Self {
+            worker: source.worker.clone(),
+            incarnation: source.incarnation,
+        }
+    }
 }
 
 /// Opens a stream.

@@ -10,7 +10,6 @@ use starling_cluster::transport::stream::{Context, RpcError};
 use starling_engine::SubmitError;
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::hash::{HashSeed, block_hashes};
-use starling_protocol::disagg::KvSource;
 use starling_protocol::generate::GenerateSpec;
 use tokio::sync::mpsc;
 
@@ -20,7 +19,7 @@ use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::handle::EngineHandle;
 use crate::engine_handle::mailbox::MailboxError;
 use crate::engine_handle::request::{AdmissionReceiver, EngineRequestId, RequestOutput};
-use crate::transfer::{KvPoolHandle, PullRequest};
+use crate::transfer::{KvPoolHandle, PullRequest, Purpose, TransferPeer};
 
 /// A request that starts with a remote prefill, a prefix pull or a migration.
 pub(crate) struct RemoteKvRequest {
@@ -40,19 +39,20 @@ impl RemoteKvRequest {
     }
 
     /// Describes a pull of `blocks` for the first choice, without a deadline.
-    pub(super) fn pull_from<'a>(
-        &'a self,
-        source: &'a KvSource,
+    pub(super) fn pull_from(
+        &self,
+        source: TransferPeer,
+        purpose: Purpose,
         blocks: Range<usize>,
-    ) -> PullRequest<'a> {
+    ) -> PullRequest<'_> {
         PullRequest {
             kv: &self.kv,
             source,
+            purpose,
             spec: &self.spec,
             context: &self.context,
             first_block: blocks.start,
             max_blocks: blocks.end,
-            migrating_attempt: None,
             choice: Some(0),
             deadline: None,
         }

@@ -26,7 +26,9 @@ use crate::engine_handle::block_guards::BlockGuard;
 use crate::supervision_tree::NodeOptions;
 use crate::test_harness::{HANG_TIMEOUT, TestNode, eventually, with_timeout};
 use crate::transfer::wire::{ReceiverMsg, SenderMsg};
-use crate::transfer::{KvPoolHandle, PullRequest, TransferOutcome, TransferPeer, pull_blocks};
+use crate::transfer::{
+    KvPoolHandle, PullRequest, Purpose, TransferOutcome, TransferPeer, pull_blocks,
+};
 use crate::worker::config::WorkerConfig;
 
 /// Full blocks in a 700-token prompt.
@@ -218,24 +220,14 @@ async fn pull(
     let reservation = kv.engine.reserve_blocks(Vec::new(), Arc::default(), 8);
     let reserved = reservation.await.unwrap().unwrap().reserved;
 
-    let source = KvSource {
-        worker: sender.worker.clone(),
-        incarnation: sender.incarnation,
-        compute: false,
-        blocks: 8,
-        host: 0,
-        disk: 0,
-        read_ms: 0,
-        path: None,
-    };
     let request = PullRequest {
         kv,
-        source: &source,
+        source: sender.clone(),
+        purpose: Purpose::Pull,
         spec: &long_spec(8, 700, "pull"),
         context: &new_context(1),
         first_block: 0,
         max_blocks: 8,
-        migrating_attempt: None,
         choice: Some(0),
         deadline: timeout.map(|timeout| Instant::now() + timeout),
     };

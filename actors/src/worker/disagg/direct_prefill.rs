@@ -14,9 +14,7 @@ use tokio::sync::mpsc;
 use super::outcome::record_outcome;
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, EngineRequest, RequestOutput};
-use crate::transfer::{
-    BlockQuery, Purpose, Route, SequenceEvent, TransferOutcome, TransferPeer, TransferSpan,
-};
+use crate::transfer::{BlockQuery, Purpose, Route, SequenceEvent, TransferOutcome, TransferSpan};
 use crate::worker::remote_kv::{RemoteKvRequest, send_command, wait_for_admission};
 
 /// Returns the direct path from `source`, if it is to prefill and there is one.
@@ -27,11 +25,7 @@ pub(super) async fn find_route(request: &RemoteKvRequest, source: &KvSource) -> 
     }
 
     let direct = request.worker.direct.get()?;
-    let peer = TransferPeer {
-        worker: source.worker.clone(),
-        incarnation: source.incarnation,
-    };
-    direct.paths.route_from(peer).await
+    direct.paths.route_from(source.into()).await
 }
 
 /// Fails only if the local engine rejects the request.

@@ -25,14 +25,13 @@ use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand};
 use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
 use crate::engine_handle::request::{ChoiceInput, EngineRequest, RequestOutput};
-use crate::transfer::{PullEvent, TransferOutcome, pull_blocks};
+use crate::transfer::{Purpose, SequenceEvent, TransferOutcome, pull_blocks};
 use crate::worker::remote_kv::{RemoteKvRequest, send_command, wait_for_admission};
 
 /// What a request has obtained from the local cache and from its source so far.
 #[derive(Default)]
 struct PulledPrefix {
     cached: Option<BlockGuard>,
-    first_block: usize,
     received: Option<BlockGuard>,
     /// The token sampled by the source, and whether it finished the request.
     first_token: Option<(TokenId, bool)>,
@@ -43,17 +42,17 @@ struct PulledPrefix {
 
 impl PulledPrefix {
     /// Records the source's progress, and forwards its first token to the client.
-    fn record_event(&mut self, request: &RemoteKvRequest, event: PullEvent) {
+    fn record_event(&mut self, request: &RemoteKvRequest, event: SequenceEvent) {
         match event {
-            PullEvent::Frame(frame) if self.first_token.is_none() => {
+            SequenceEvent::Frame(frame) if self.first_token.is_none() => {
                 self.first_token = forward_first_token(request, frame)
             }
-            PullEvent::Frame(_) | PullEvent::CutoverRequested | PullEvent::Finished => {}
-            PullEvent::Cutover {
+            SequenceEvent::Frame(_) | SequenceEvent::CaughtUp | SequenceEvent::Finished => {}
+            SequenceEvent::Cutover {
                 tokens,
                 num_computed_tokens,
                 ..
-            } => self.cutover = Some((tokens, num_computed_tokens)),
+            } => self.cutover = Some((tokens, num_computed_tokens as usize)),
         }
     }
 }
@@ -138,7 +137,12 @@ async fn pull_prefix(
         return pulled;
     };
 
-    let mut pull = request.pull_from(source, plan.blocks);
+    let purpose = if source.compute {
+        Purpose::Prefill
+    } else {
+        Purpose::Pull
+    };
+    let mut pull = request.pull_from(source.into(), purpose, plan.blocks);
     pull.deadline = plan.timeout.map(|timeout| Instant::now() + timeout);
     let on_event = |event| pulled.record_event(request, event);
     let (received, mut outcome) = pull_blocks(&pull, plan.reserved, on_event).await;
@@ -196,8 +200,8 @@ async fn prepare_pull(
         return (PulledPrefix::default(), None);
     };
 
+    let blocks = cached.block_ids().len()..max_blocks;
     let pulled = PulledPrefix {
-        first_block: cached.block_ids().len(),
         cached: Some(cached),
         ..PulledPrefix::default()
     };
@@ -225,7 +229,7 @@ async fn prepare_pull(
     }
 
     let plan = PullPlan {
-        blocks: pulled.first_block..max_blocks,
+        blocks,
         reserved,
         timeout,
     };
@@ -312,7 +316,6 @@ async fn submit_to_engine(
         }
         (_, cached) => EngineCommand::ImportBlocks(Box::new(BlockImport {
             cached,
-            first_block: pulled.first_block,
             received: pulled.received,
             seed: request.seed,
             tokens: prompt,

@@ -32,12 +32,12 @@ pub(crate) fn reserve(kv: &mut dyn KvCache, mailbox: &Mailbox, request: ReserveR
 
 /// Adds received blocks to the prefix cache.
 pub(crate) fn import_blocks(kv: &mut dyn KvCache, import: &mut BlockImport) {
+    let cached = import.cached.take().map(BlockGuard::into_block_ids);
+    let cached = cached.unwrap_or_default();
+
     if let Some(received) = import.received.take() {
         let block_ids = received.into_block_ids();
-        kv.commit_blocks(import.seed, &import.tokens, import.first_block, &block_ids);
+        kv.commit_blocks(import.seed, &import.tokens, cached.len(), &block_ids);
     }
-
-    if let Some(cached) = import.cached.take() {
-        kv.release_blocks(&cached.into_block_ids());
-    }
+    kv.release_blocks(&cached);
 }

@@ -7,7 +7,6 @@ use starling_cluster::transport::stream::{Context, RpcError};
 use starling_ids::{BlockHash, RequestId, TokenId};
 use starling_kv::hash::{HashSeed, block_hashes};
 use starling_metrics::Metric;
-use starling_protocol::disagg::KvSource;
 use starling_protocol::generate::GenerateSpec;
 use tokio::time::timeout;
 
@@ -15,7 +14,7 @@ use super::commands::{LOAD_TIMEOUT, PoolUsage, PrefetchReason, PrefetchRequest};
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::{BlockImport, EngineCommand};
 use crate::transfer::{
-    KvPoolHandle, PullRequest, TransferOutcome, TransferPeer, onboard_blocks, pull_blocks,
+    KvPoolHandle, PullRequest, Purpose, TransferOutcome, TransferPeer, onboard_blocks, pull_blocks,
 };
 use crate::worker::context::WorkerContext;
 use crate::worker::errors::{overloaded, restarting};
@@ -153,7 +152,6 @@ async fn load_and_import(
     let received = loaded.received.as_ref();
     let num_blocks = received.map_or(0, |blocks| blocks.block_ids().len());
     let import = BlockImport {
-        first_block: loaded.cached.block_ids().len(),
         cached: Some(loaded.cached),
         received: loaded.received,
         seed: blocks.seed,
@@ -194,24 +192,14 @@ async fn pull(
     let reservation = reservation.await.map_err(|_| restarting())?;
     let reservation = reservation.ok_or_else(|| overloaded("the KV pool has no room"))?;
 
-    let source = KvSource {
-        worker: source.worker,
-        incarnation: source.incarnation,
-        compute: false,
-        blocks: u32::try_from(blocks.num_full).unwrap_or(u32::MAX),
-        host: 0,
-        disk: 0,
-        read_ms: 0,
-        path: None,
-    };
     let request = PullRequest {
         kv,
-        source: &source,
+        source,
+        purpose: Purpose::Pull,
         spec: prefix,
         context: &Context::new(RequestId(rand::random()), LOAD_TIMEOUT),
         first_block: reservation.cached.block_ids().len(),
         max_blocks: blocks.num_full,
-        migrating_attempt: None,
         choice: Some(0),
         deadline: Some(deadline),
     };
