@@ -13,6 +13,7 @@ pub mod adapter_files;
 pub mod catalog;
 pub mod client;
 pub mod desired_state;
+mod encoding;
 mod engine_handle;
 mod handle_slot;
 pub mod indexer;

@@ -71,6 +71,31 @@ pub struct PartialOutput {
 }
 
 impl GenerateSpec {
+    /// Describes a request for one greedy token from the base model.
+    pub fn new(model: ModelId, prompt: Vec<TokenId>) -> Self {
+        Self {
+            model,
+            prompt,
+            choices: 1,
+            sampling: SamplingParams::greedy(),
+            stop: StopParams {
+                max_tokens: 1,
+                min_tokens: 0,
+                token_ids: Vec::new(),
+                ignore_eos: false,
+            },
+            logprobs: None,
+            cache_salt: None,
+            adapter: None,
+            adapter_digest: None,
+            partial_outputs: Vec::new(),
+            structured_output: None,
+            version: None,
+            pass_through: None,
+            media: Vec::new(),
+        }
+    }
+
     /// Derives the block hash seed from the model's seed, the adapter and the cache salt.
     pub fn hash_seed(&self, model_seed: HashSeed) -> HashSeed {
         model_seed
@@ -81,26 +106,13 @@ impl GenerateSpec {
     /// Returns a request that only identifies the KV blocks of the first `num_tokens` prompt tokens.
     #[must_use]
     pub fn to_prefix(&self, num_tokens: usize) -> Self {
+        let prompt = self.prompt[..num_tokens.min(self.prompt.len())].to_vec();
         Self {
-            model: self.model.clone(),
-            prompt: self.prompt[..num_tokens.min(self.prompt.len())].to_vec(),
-            choices: 1,
-            sampling: SamplingParams::greedy(),
-            stop: StopParams {
-                max_tokens: 1,
-                min_tokens: 0,
-                token_ids: Vec::new(),
-                ignore_eos: false,
-            },
-            logprobs: None,
             cache_salt: self.cache_salt.clone(),
             adapter: self.adapter.clone(),
             adapter_digest: self.adapter_digest.clone(),
-            partial_outputs: Vec::new(),
-            structured_output: None,
             version: self.version,
-            pass_through: None,
-            media: Vec::new(),
+            ..Self::new(self.model.clone(), prompt)
         }
     }
 
@@ -194,26 +206,13 @@ impl WorkerMessage {
     }
 }
 
-/// A worker's acknowledgment that it admitted a request.
+/// A worker's acknowledgment that it has accepted a request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdmissionAck {
-    /// The admitting worker.
-    pub worker: WorkerId,
-    /// Incarnation of the worker's node.
-    pub incarnation: Incarnation,
-    /// Whether the engine has admitted the request yet.
-    pub admission: Admission,
-}
-
-/// How far an accepted request has come in the worker's engine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(untagged)]
-pub enum Admission {
     /// The worker's count of admitted requests, including this one. Routers compare it with the
-    /// count in a load report to determine whether the report includes the request.
-    At(u64),
-    /// The request waits for KV blocks or for the end of a long step.
-    Pending,
+    /// count in a load report to determine whether the report includes the request. `None` while
+    /// the request waits for KV blocks, its adapter or the end of a long step.
+    pub position: Option<u64>,
 }
 
 /// The output of one engine step for one choice.

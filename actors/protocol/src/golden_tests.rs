@@ -97,7 +97,7 @@ fn generate_messages() {
         fixtures.positional::<WorkerRequest>("request", request);
         fixtures.positional::<GenerateFrame>("frame", frame);
         fixtures.positional::<Vec<StructuredOutput>>("structured_outputs", structured_outputs);
-        let ack = json!({"worker": worker(1), "incarnation": 2, "admission": 3});
+        let ack = json!({"position": 3});
         fixtures.positional::<AdmissionAck>("admission_ack", ack);
         let events = json!(["Requested", "Completed", {"ResumedAt": 1}]);
         fixtures.positional::<Vec<MigrationEvent>>("migration_events", events);

@@ -26,8 +26,7 @@ use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::{
-    Admission, AdmissionAck, GenerateError, GenerateFrame, GenerateSpec, MigrationSource,
-    PartialOutput,
+    AdmissionAck, GenerateError, GenerateFrame, GenerateSpec, MigrationSource, PartialOutput,
 };
 use starling_protocol::model::{IN_PROCESS_ARCHITECTURES, ModelCard};
 use starling_protocol::origin::{ResponseOrigin, WeightsId};
@@ -814,7 +813,7 @@ impl RequestDispatcher {
         }
         // The position in the engine's admission order matches the request to load reports.
         if let Ok(accepted) = starling_codec::decode::<AdmissionAck>(&opened.reply)
-            && let Admission::At(position) = accepted.admission
+            && let Some(position) = accepted.position
         {
             reservation.report_progress(RequestProgress::Admitted(position));
         }

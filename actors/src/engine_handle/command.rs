@@ -3,23 +3,23 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use starling_engine::StepMeasurement;
 use starling_engine::backend::BlockId;
+use starling_engine::{DisaggPhase, StepMeasurement};
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::hash::HashSeed;
 use starling_protocol::worker_events::{ResyncRequest, SubscribeRequest};
 use tokio::sync::{mpsc, oneshot};
 
 use super::block_guards::BlockGuard;
-use super::migration::{InboundMigration, OutboundMigration};
+use super::migration::{InboundMigration, MigratingRequest, OutboundMigration};
 use super::request::{EngineRequest, EngineRequestId};
 
 pub(crate) type SubscriberChannel = (SubscriberId, mpsc::Receiver<Bytes>);
 
 #[derive(Debug)]
 pub(crate) enum EngineCommand {
-    /// Queues a request.
-    Submit(Box<EngineRequest>),
+    /// Queues a request, with one phase per choice if it is disaggregated.
+    Submit(Box<EngineRequest>, Vec<DisaggPhase>),
     /// Aborts a request.
     Cancel(EngineRequestId),
     /// Subscribes to KV events, starting with a replay or a cache snapshot.
@@ -36,7 +36,7 @@ pub(crate) enum EngineCommand {
     /// Unpins or frees blocks.
     ReleaseBlocks(Vec<BlockId>),
     /// Starts migrating a running sequence to another worker.
-    MigrateOut(Box<OutboundMigration>),
+    MigrateOut(MigratingRequest, Box<OutboundMigration>),
     /// Resumes a request migrated from another worker.
     MigrateIn(Box<InboundMigration>),
     /// Replies once the engine has run its next step.

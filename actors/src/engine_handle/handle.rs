@@ -1,21 +1,23 @@
 //! How a worker's tasks reach its engine.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use starling_cluster::supervision::TaskSpawner;
+use starling_cluster::transport::stream::Context;
+use starling_engine::DisaggPhase;
 use starling_ids::{BlockHash, TokenId};
+use starling_kv::hash::HashSeed;
 use starling_kv::offload::OffloadStats;
+use starling_protocol::generate::GenerateSpec;
 use starling_protocol::load::LoadReport;
-use starling_protocol::model::EngineLimits;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{mpsc, oneshot, watch};
 
 use super::block_guards::BlockGuard;
 use super::command::{BlockReservation, EngineCommand, PinRequest, ReserveRequest};
-use super::mailbox::Mailbox;
-use super::migration::ActiveRequests;
-use super::request::EngineRequestId;
+use super::mailbox::{Mailbox, MailboxError};
+use super::request::{EngineRequest, EngineRequestId, RequestOutput};
 use super::response_streams::ResponseStreams;
 
 /// Handle to a running engine. Each worker restart creates a new one.
@@ -25,14 +27,10 @@ pub(crate) struct EngineHandle {
     pub(crate) load: watch::Receiver<LoadReport>,
     /// Offload tier statistics as of the last step; `None` without offloading.
     pub(crate) tier_stats: watch::Receiver<Option<OffloadStats>>,
-    /// Set when the engine is built.
-    pub(crate) limits: Arc<OnceLock<EngineLimits>>,
     /// Spawns the worker's tasks, which are aborted when the worker actor stops.
     pub(crate) tasks: TaskSpawner,
     pub(crate) response_streams: ResponseStreams,
     pub(crate) next_request_id: AtomicU64,
-    /// Requests eligible for migration.
-    pub(crate) active_requests: Arc<ActiveRequests>,
 }
 
 impl EngineHandle {
@@ -81,35 +79,63 @@ impl EngineHandle {
         Duration::from_millis(self.load.borrow().heartbeat_age_ms)
     }
 
-    /// Returns a request ID that is unique until the engine restarts.
-    pub(crate) fn allocate_request_id(&self) -> EngineRequestId {
-        EngineRequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed))
-    }
-}
+    /// Prepares a request for the unfinished choices of `spec`. Its outputs report whether the
+    /// engine has admitted it.
+    pub(crate) fn new_request(
+        &self,
+        spec: GenerateSpec,
+        hash_seed: HashSeed,
+        context: Context,
+    ) -> (EngineRequest, RequestOutputs) {
+        let key = EngineRequestId(self.next_request_id.fetch_add(1, Ordering::Relaxed));
+        let (request, receiver) = EngineRequest::new(key, spec, hash_seed, context);
 
-/// Cancels an unfinished request on drop.
-#[derive(Debug)]
-pub(crate) struct CancelGuard {
-    pub(crate) engine: Arc<EngineHandle>,
-    pub(crate) key: EngineRequestId,
-    pub(crate) finished: bool,
-}
-
-impl CancelGuard {
-    pub(crate) fn new(engine: &Arc<EngineHandle>, key: EngineRequestId) -> Self {
-        Self {
-            engine: engine.clone(),
+        let outputs = RequestOutputs {
             key,
-            finished: false,
-        }
+            receiver,
+            mailbox: self.mailbox.clone(),
+            is_finished: false,
+        };
+        (request, outputs)
+    }
+
+    /// Sends [`EngineCommand::Submit`].
+    pub(crate) fn submit(
+        &self,
+        request: EngineRequest,
+        phases: Vec<DisaggPhase>,
+    ) -> Result<(), MailboxError> {
+        let command = EngineCommand::Submit(Box::new(request), phases);
+        self.mailbox.try_send(command)
     }
 }
 
-impl Drop for CancelGuard {
+/// Receives a request's outputs. Dropping it cancels an unfinished request.
+#[derive(Debug)]
+pub(crate) struct RequestOutputs {
+    pub(crate) key: EngineRequestId,
+    receiver: mpsc::Receiver<RequestOutput>,
+    mailbox: Mailbox,
+    is_finished: bool,
+}
+
+impl RequestOutputs {
+    /// Returns `None` if the worker has stopped. Cancel safe.
+    pub(crate) async fn recv(&mut self) -> Option<RequestOutput> {
+        let output = self.receiver.recv().await?;
+        // A failure may come from a task, while the engine still has the request.
+        self.is_finished = matches!(output, RequestOutput::End | RequestOutput::MigratedOut);
+        Some(output)
+    }
+}
+
+impl Drop for RequestOutputs {
     fn drop(&mut self) {
-        if !self.finished {
-            let command = EngineCommand::Cancel(self.key);
-            self.engine.mailbox.send_from_guard(command);
+        // A submission that arrives after the cancellation must find the outbox closed.
+        self.receiver.close();
+        if !self.is_finished {
+            self.mailbox
+                .send_from_guard(EngineCommand::Cancel(self.key));
         }
     }
 }

@@ -3,64 +3,27 @@
 //! KV blocks are copied while a sequence keeps running on the source worker. At cutover, the source
 //! stops the sequence and the target takes over.
 
-use std::collections::HashMap;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
-use parking_lot::Mutex;
 use starling_ids::{AttemptId, RequestId, TokenId};
 use tokio::sync::mpsc;
 
 use super::block_guards::BlockGuard;
 use super::request::{EngineRequest, EngineRequestId};
 
-/// Maps cluster-wide request and attempt IDs to engine-local request IDs.
-#[derive(Debug, Default)]
-pub(crate) struct ActiveRequests(Mutex<HashMap<(RequestId, AttemptId), EngineRequestId>>);
-
-impl ActiveRequests {
-    /// Registers a request until the returned guard is dropped.
-    pub(crate) fn register(
-        self: &Arc<Self>,
-        request: RequestId,
-        attempt: AttemptId,
-        key: EngineRequestId,
-    ) -> ActiveRequestGuard {
-        let id = (request, attempt);
-        self.0.lock().insert(id, key);
-        ActiveRequestGuard {
-            active_requests: self.clone(),
-            id,
-            key,
-        }
-    }
-
-    pub(crate) fn find(&self, request: RequestId, attempt: AttemptId) -> Option<EngineRequestId> {
-        self.0.lock().get(&(request, attempt)).copied()
-    }
-}
-
-/// Unregisters a request on drop.
-#[derive(Debug)]
-pub(crate) struct ActiveRequestGuard {
-    active_requests: Arc<ActiveRequests>,
-    id: (RequestId, AttemptId),
-    key: EngineRequestId,
-}
-
-impl Drop for ActiveRequestGuard {
-    fn drop(&mut self) {
-        let mut active_requests = self.active_requests.0.lock();
-        if active_requests.get(&self.id) == Some(&self.key) {
-            active_requests.remove(&self.id);
-        }
-    }
+/// Names the running request that a migration takes.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum MigratingRequest {
+    /// A prefill that the transfer has submitted itself.
+    Prefill(EngineRequestId),
+    /// The [migratable](EngineRequest::is_migratable) request that runs as this attempt.
+    Attempt(RequestId, AttemptId),
 }
 
 /// A sequence migrating to another worker. Its blocks are pinned as they fill, until cutover.
 #[derive(Debug)]
 pub(crate) struct OutboundMigration {
-    pub(crate) key: EngineRequestId,
     pub(crate) choice: u32,
     /// Index of the first block that is neither cached on the target nor pinned for it.
     pub(crate) next_block: usize,

@@ -3,29 +3,28 @@
 use std::sync::Arc;
 
 use starling_cluster::transport::stream::{Context, RpcError};
-use starling_engine::{DisaggPhase, SubmitError};
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
-use starling_protocol::media::MediaItem;
-use starling_protocol::model::ModelVersion;
-use starling_protocol::pass_through::PassThroughRequest;
-use starling_protocol::sampling::{SamplingParams, StopParams};
-use starling_protocol::structured_output::StructuredOutput;
-use tokio::sync::{mpsc, oneshot};
+use starling_protocol::pass_through::{
+    DOCUMENT_CHUNK_BYTES, MAX_DOCUMENT_BYTES, MAX_TRANSCRIPT_CHUNKS,
+};
+use tokio::sync::mpsc;
 
 /// Engine-local request ID, unique until the engine restarts.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct EngineRequestId(pub(crate) u64);
 
 /// An output for a request's response stream.
 #[derive(Debug)]
 pub(crate) enum RequestOutput {
+    /// The engine has admitted this many requests, including this one.
+    Admitted(u64),
     /// New tokens or the finish reason of one choice.
     Frame(GenerateFrame),
     /// All choices have finished.
     End,
-    /// The request failed.
+    /// The request was rejected or has failed.
     Fail(RpcError),
     /// The request migrated to another worker; no further output follows.
     MigratedOut,
@@ -37,66 +36,38 @@ pub(crate) enum RequestOutput {
 #[derive(Debug)]
 pub(crate) struct EngineRequest {
     pub(crate) key: EngineRequestId,
-    /// The model version that `hash_seed` belongs to.
-    pub(crate) version: Option<ModelVersion>,
-    pub(crate) adapter: Option<String>,
-    pub(crate) adapter_digest: Option<String>,
+    pub(crate) spec: GenerateSpec,
+    /// Belongs to the model version in `spec`.
     pub(crate) hash_seed: HashSeed,
+    pub(crate) context: Context,
     /// The unfinished choices.
     pub(crate) choices: Vec<ChoiceInput>,
-    /// One per choice of a disaggregated request, and otherwise empty.
-    pub(crate) phases: Vec<DisaggPhase>,
-    pub(crate) sampling: SamplingParams,
-    pub(crate) stop: StopParams,
-    pub(crate) logprobs: Option<u8>,
-    pub(crate) structured_output: Option<StructuredOutput>,
-    pub(crate) priority: i32,
-    pub(crate) pass_through: Option<Arc<PassThroughRequest>>,
-    pub(crate) media: Vec<MediaItem>,
-    pub(crate) trace_parent: Option<String>,
+    /// Whether another worker may take over the request by naming its attempt.
+    pub(crate) is_migratable: bool,
     /// Output channel, sized for the request's maximum output so that the worker actor never
     /// blocks.
     pub(crate) outbox: mpsc::Sender<RequestOutput>,
-    /// Reports whether the engine admitted the request; see [`AdmissionReceiver`].
-    pub(crate) admission: oneshot::Sender<Result<u64, SubmitError>>,
 }
 
-/// Receives the number of requests the engine has admitted, including this one, or the reason for
-/// rejection. The router uses the number to determine whether a load report includes the request.
-pub(crate) type AdmissionReceiver = oneshot::Receiver<Result<u64, SubmitError>>;
-
 impl EngineRequest {
-    /// Creates an engine request with the generation parameters of `spec`.
-    pub(crate) fn new(
+    /// Also returns the other end of the outbox.
+    pub(super) fn new(
         key: EngineRequestId,
-        hash_seed: HashSeed,
-        choices: Vec<ChoiceInput>,
         spec: GenerateSpec,
-        context: &Context,
-        outbox: mpsc::Sender<RequestOutput>,
-    ) -> (Self, AdmissionReceiver) {
-        let (admission, admission_rx) = oneshot::channel();
-        let engine_request = Self {
+        hash_seed: HashSeed,
+        context: Context,
+    ) -> (Self, mpsc::Receiver<RequestOutput>) {
+        let (outbox, outputs) = mpsc::channel(outbox_capacity(&spec));
+        let request = Self {
             key,
-            version: spec.version,
-            adapter: spec.adapter,
-            adapter_digest: spec.adapter_digest,
+            choices: choice_inputs(&spec),
+            spec,
             hash_seed,
-            choices,
-            phases: Vec::new(),
-            sampling: spec.sampling,
-            stop: spec.stop,
-            logprobs: spec.logprobs,
-            structured_output: spec.structured_output,
-            priority: context.priority,
-            pass_through: spec.pass_through,
-            media: spec.media,
-            trace_parent: context.trace_parent.clone(),
+            context,
+            is_migratable: false,
             outbox,
-            admission,
         };
-
-        (engine_request, admission_rx)
+        (request, outputs)
     }
 }
 
@@ -109,4 +80,39 @@ pub(crate) struct ChoiceInput {
     pub(crate) tokens: Arc<[TokenId]>,
     /// Number of trailing `tokens` that are output.
     pub(crate) num_output_tokens: u32,
+}
+
+/// Returns the unfinished choices with their previous output.
+fn choice_inputs(spec: &GenerateSpec) -> Vec<ChoiceInput> {
+    let prompt: Arc<[TokenId]> = spec.prompt.as_slice().into();
+    let start = |(choice, output): (u32, &[TokenId])| {
+        let num_output_tokens = u32::try_from(output.len()).unwrap_or(u32::MAX);
+        let tokens = if output.is_empty() {
+            prompt.clone()
+        } else {
+            [&spec.prompt, output].concat().into()
+        };
+        ChoiceInput {
+            choice,
+            tokens,
+            num_output_tokens,
+        }
+    };
+    spec.unfinished_choices().map(start).collect()
+}
+
+/// Returns an upper bound on a request's outputs: one per token, plus a finish frame per choice.
+fn outbox_capacity(spec: &GenerateSpec) -> usize {
+    // The context length is no bound, because a remote engine may restart with a longer one. Unused
+    // capacity is never allocated.
+    let mut tokens = spec.stop.max_tokens as usize;
+    if let Some(request) = &spec.pass_through {
+        // An engine may split a token into reasoning, content, a function name and arguments.
+        tokens = 4 * tokens + MAX_DOCUMENT_BYTES / DOCUMENT_CHUNK_BYTES;
+        if request.api.is_audio() {
+            tokens += MAX_TRANSCRIPT_CHUNKS;
+        }
+    }
+    // The extra slots cover admission, migration and end-of-stream messages.
+    spec.choices as usize * (tokens + 2) + 4
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::supervision::{Restart, SupervisorHandle, child};
+use starling_cluster::supervision::SupervisorHandle;
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::ModelId;
 use starling_kv::offload::OffloadOptions;
@@ -19,7 +19,7 @@ use crate::worker::admin::register_admin_ops;
 use crate::worker::config::{EngineOptions, WorkerConfig};
 use crate::worker::context::WorkerContext;
 use crate::worker::state::StateEvent;
-use crate::worker::{Worker, register_endpoints, wait_drained};
+use crate::worker::{self, wait_drained};
 
 /// Limit on a node's running workers, including the configured ones.
 const MAX_WORKERS: usize = 128;
@@ -92,17 +92,12 @@ impl DynamicWorkers {
         options: EngineOptions,
     ) -> Result<DynamicWorker, RpcError> {
         let context = self.insert(config, options)?;
-        register_endpoints(&context);
         let worker = DynamicWorker {
             context: context.clone(),
             supervisor: supervisor.clone(),
             workers: self.clone(),
         };
-        let name = context.id.index.to_string();
-        let actor = context.actor.clone();
-        let factory = move || (Worker, context.clone());
-        let spec = child(name, "worker", Restart::Permanent, &actor, factory);
-        let started = supervisor.add(spec).await;
+        let started = supervisor.add(worker::serve(context)).await;
         started.map_err(|error| RpcError::unavailable(error.to_string()))?;
         Ok(worker)
     }

@@ -59,7 +59,7 @@ use crate::worker::adapters::AdapterFiles;
 use crate::worker::admin::register_admin_ops;
 use crate::worker::config::{EngineOptions, WorkerConfig};
 use crate::worker::context::WorkerContext;
-use crate::worker::{Worker, register_endpoints, wait_drained};
+use crate::worker::{self, wait_drained};
 
 /// Selects and configures the actors that a node runs.
 #[derive(Clone, Default)]
@@ -300,13 +300,8 @@ impl Node {
             supervisor.add(reconciler::child(engine)).await?;
         }
 
-        for (index, shared) in self.workers.clone().into_iter().enumerate() {
-            register_endpoints(&shared);
-            let actor = shared.actor.clone();
-            let factory = move || (Worker, shared.clone());
-            let name = index.to_string();
-            let spec = child(name, "worker", Permanent, &actor, factory);
-            supervisor.add(spec).await?;
+        for context in &self.workers {
+            supervisor.add(worker::serve(context.clone())).await?;
         }
 
         register_admin_ops(&self.mesh, &self.workers);

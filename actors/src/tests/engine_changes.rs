@@ -11,7 +11,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use starling_cluster::discovery::Instance;
 use starling_cluster::transport::stream::Context;
-use starling_engine::{ConnectorStatus, SequenceError, SubmitError, UnavailableError};
+use starling_engine::{ConnectorStatus, SequenceError, UnavailableError};
 use starling_ids::{RequestId, TokenId};
 use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints;
@@ -19,19 +19,17 @@ use starling_protocol::generate::GenerateError;
 use starling_protocol::health::WorkerStats;
 use starling_protocol::media::{Media, MediaDigest, MediaItem, Modality};
 use starling_protocol::phase::WorkerPhase;
+use starling_protocol::routing::INTERRUPTED_PARAM;
 use starling_protocol::status::WorkerStatus;
-use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 
 use super::scripted_engine::{Script, ScriptedModel};
 use crate::catalog::instance_registration::replace_instance;
 use crate::client::{GenerateCall, GenerateStream};
-use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::request::EngineRequest;
+use crate::engine_handle::request::RequestOutput;
 use crate::test_harness::{
     HANG_TIMEOUT, TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
 };
-use crate::worker::handlers::generate::choice_inputs;
 use crate::worker::state::VersionedCapabilities;
 
 const ADAPTER: &str = "law";
@@ -307,25 +305,15 @@ async fn engine_thread_refuses_a_request_validated_before_a_change() {
         })
         .await;
 
-        let (outbox, _outputs) = mpsc::channel(8);
         let context = Context::new(RequestId(1), HANG_TIMEOUT);
-        let (request, admission) = EngineRequest::new(
-            engine.allocate_request_id(),
-            seed,
-            choice_inputs(&spec),
-            spec,
-            &context,
-            outbox,
-        );
-        engine
-            .mailbox
-            .try_send(EngineCommand::Submit(Box::new(request)))
-            .unwrap();
-        let admission = with_timeout("admission", admission).await.unwrap();
-        assert!(
-            matches!(admission, Err(SubmitError::Interrupted(_))),
-            "{admission:?}"
-        );
+        let (request, mut outputs) = engine.new_request(spec, seed, context);
+        engine.submit(request, Vec::new()).unwrap();
+
+        let output = with_timeout("admission", outputs.recv()).await;
+        let Some(RequestOutput::Fail(error)) = output else {
+            panic!("the request is not refused: {output:?}");
+        };
+        assert_eq!(error.param.as_deref(), Some(INTERRUPTED_PARAM));
     }
 }
 

@@ -20,8 +20,9 @@ use super::outcome::TransferOutcome;
 use super::receiver::{Fetcher, InboundTransfer, ReceiveError, TransferStats};
 use super::wire::{
     BlockQuery, BlocksRequest, Offer, PathChoice, ProbePurpose, ProbeRequest, TransferPeer,
-    TransferRequest, encode,
+    TransferRequest,
 };
+use crate::encoding::encode;
 
 /// A healthy sender accepts or rejects a transfer immediately, so a longer wait means it is frozen.
 const OPEN_TIMEOUT: Duration = Duration::from_millis(1_500);

@@ -1,7 +1,5 @@
 //! A prefill that runs on the local engine on behalf of a decode worker.
 
-use std::sync::Arc;
-
 use futures::{Stream, StreamExt, stream};
 use starling_cluster::transport::stream::Context;
 use starling_engine::{BlockSink, DisaggPhase};
@@ -15,17 +13,12 @@ use tracing::Span;
 use super::outcome::TransferOutcome;
 use super::sender::{BlockSource, SourceItem};
 use super::wire::SequenceEvent;
-use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::handle::{CancelGuard, EngineHandle};
-use crate::engine_handle::request::{
-    AdmissionReceiver, ChoiceInput, EngineRequest, EngineRequestId, RequestOutput,
-};
+use crate::engine_handle::handle::{EngineHandle, RequestOutputs};
+use crate::engine_handle::request::{EngineRequestId, RequestOutput};
 
 /// Dropping it cancels the prefill.
 pub(crate) struct Prefill {
-    outbox: mpsc::Receiver<RequestOutput>,
-    admission: Option<AdmissionReceiver>,
-    cancel: CancelGuard,
+    outputs: RequestOutputs,
     /// The `prefill` span, which ends at the first token.
     span: Span,
 }
@@ -33,7 +26,7 @@ pub(crate) struct Prefill {
 impl Prefill {
     /// Submits the prompt of `spec`. Returns `None` if the engine's command queue is full or closed.
     pub(crate) fn submit(
-        engine: &Arc<EngineHandle>,
+        engine: &EngineHandle,
         worker: &WorkerId,
         spec: &GenerateSpec,
         seed: HashSeed,
@@ -48,33 +41,17 @@ impl Prefill {
         );
         starling_telemetry::inject_trace_parent(&span, &mut context.trace_parent);
 
-        let key = engine.allocate_request_id();
-        let (sender, outbox) = mpsc::channel(4);
-        let choice = ChoiceInput {
-            choice: 0,
-            tokens: spec.prompt.as_slice().into(),
-            num_output_tokens: 0,
+        let spec = GenerateSpec {
+            pass_through: None,
+            ..spec.clone()
         };
-        let (mut request, admission) =
-            EngineRequest::new(key, seed, vec![choice], spec.clone(), &context, sender);
-        request.phases = vec![phase];
-        request.pass_through = None;
-
-        let cancel = CancelGuard::new(engine, key);
-        engine
-            .mailbox
-            .try_send(EngineCommand::Submit(Box::new(request)))
-            .ok()?;
-        Some(Self {
-            outbox,
-            admission: Some(admission),
-            cancel,
-            span,
-        })
+        let (request, outputs) = engine.new_request(spec, seed, context);
+        engine.submit(request, vec![phase]).ok()?;
+        Some(Self { outputs, span })
     }
 
     pub(super) fn key(&self) -> EngineRequestId {
-        self.cancel.key
+        self.outputs.key
     }
 
     /// Yields the output frames.
@@ -87,25 +64,17 @@ impl Prefill {
 
     /// Returns the next output frame, or `None` at the end of the prefill.
     async fn next_frame(&mut self) -> Result<Option<GenerateFrame>, TransferOutcome> {
-        if let Some(admission) = &mut self.admission {
-            let is_admitted = admission.await.is_ok_and(|admission| admission.is_ok());
-            self.admission = None;
-            if !is_admitted {
-                return Err(TransferOutcome::Failed);
-            }
-        }
-
-        match self.outbox.recv().await {
-            Some(RequestOutput::Frame(frame)) => {
-                self.span = Span::none();
-                Ok(Some(frame))
-            }
-            Some(RequestOutput::End | RequestOutput::MigratedOut) => {
-                self.cancel.finished = true;
-                Ok(None)
-            }
-            Some(RequestOutput::Fail(_) | RequestOutput::MigratedIn(_)) | None => {
-                Err(TransferOutcome::Failed)
+        loop {
+            match self.outputs.recv().await {
+                Some(RequestOutput::Admitted(_)) => {}
+                Some(RequestOutput::Frame(frame)) => {
+                    self.span = Span::none();
+                    return Ok(Some(frame));
+                }
+                Some(RequestOutput::End | RequestOutput::MigratedOut) => return Ok(None),
+                Some(RequestOutput::Fail(_) | RequestOutput::MigratedIn(_)) | None => {
+                    return Err(TransferOutcome::Failed);
+                }
             }
         }
     }

@@ -29,8 +29,9 @@ use super::devices::{EngineDevices, RunningDevices, SendSlot};
 use super::outcome::{OutcomeGuard, TransferOutcome};
 use super::wire::{
     BlocksRequest, HEARTBEAT_INTERVAL, Offer, PEER_TIMEOUT, PathChoice, ProbePurpose, ProbeRequest,
-    ReceiverMsg, SenderMsg, SequenceEvent, encode,
+    ReceiverMsg, SenderMsg, SequenceEvent,
 };
+use crate::encoding::encode;
 
 /// Exceeds a device's wait for the engine's step.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,7 +5,6 @@
 
 use std::time::Duration;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use starling_ids::{AttemptId, Incarnation, TokenId, WorkerId};
 use starling_kv_direct::{RankOffer, RankPair, ReadySlice, TcpOffer};
@@ -171,9 +170,4 @@ pub(super) enum ReceiverMsg {
     Heartbeat,
     /// Asks the sender to stop a migrating sequence.
     Cutover,
-}
-
-/// An empty result stands for a failure, which these types cannot cause.
-pub(super) fn encode(message: &impl Serialize) -> Bytes {
-    rmp_serde::to_vec(message).unwrap_or_default().into()
 }

@@ -17,6 +17,7 @@ use super::admin_endpoints::WorkerCommand;
 use super::context::WorkerContext;
 use super::prefetch::{commands, handlers, handover};
 use super::state::{DrainStage, StateEvent};
+use crate::encoding::encode;
 
 /// Registers the control operations for this node's workers.
 pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
@@ -24,9 +25,7 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
     let cache_stats_handler =
         move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
             let rows: Vec<_> = all.iter().flat_map(|worker| worker.cache_stats()).collect();
-            let response =
-                rmp_serde::to_vec(&rows).map_err(|error| RpcError::internal(error.to_string()));
-            Box::pin(std::future::ready(response.map(Bytes::from)))
+            Box::pin(std::future::ready(Ok(encode(&rows))))
         };
     mesh.serve_op(endpoints::OP_CACHES, Arc::new(cache_stats_handler));
 

@@ -6,16 +6,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_cluster::transport::stream::Context;
 use starling_engine::StepMeasurement;
+use starling_ids::RequestId;
 use starling_protocol::disagg::WorkerRole;
-use starling_protocol::sampling::{SamplingParams, StopParams};
-use tokio::sync::{mpsc, oneshot};
+use starling_protocol::generate::GenerateSpec;
 use tokio::time::{Instant, timeout};
 
 use super::context::WorkerContext;
 use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::handle::{CancelGuard, EngineHandle};
-use crate::engine_handle::request::{ChoiceInput, EngineRequest, RequestOutput};
+use crate::engine_handle::handle::EngineHandle;
+use crate::engine_handle::request::RequestOutput;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_PROMPT_TOKENS: u32 = 64;
@@ -34,7 +35,7 @@ pub(super) fn is_needed(worker: &WorkerContext) -> bool {
 }
 
 /// Replaces the engine's rate estimates with new measurements.
-pub(super) async fn calibrate(worker: &WorkerContext, engine: &Arc<EngineHandle>) {
+pub(super) async fn calibrate(worker: &WorkerContext, engine: &EngineHandle) {
     match timeout(TIMEOUT, measure(worker, engine)).await {
         Ok(Some(steps)) => drop(engine.mailbox.try_send(EngineCommand::Calibrate(steps))),
         _ => {
@@ -61,10 +62,7 @@ pub(super) async fn refresh_periodically(worker: Arc<WorkerContext>, engine: Arc
     }
 }
 
-async fn measure(
-    worker: &WorkerContext,
-    engine: &Arc<EngineHandle>,
-) -> Option<Vec<StepMeasurement>> {
+async fn measure(worker: &WorkerContext, engine: &EngineHandle) -> Option<Vec<StepMeasurement>> {
     let max_tokens = MAX_PROMPT_TOKENS.min(worker.model.card().context_length / 2);
     let mut num_tokens = MIN_PROMPT_TOKENS.min(max_tokens);
 
@@ -90,7 +88,7 @@ async fn measure(
 /// Returns the prefill of a new prompt, followed by its decode steps.
 async fn run_prompt(
     worker: &WorkerContext,
-    engine: &Arc<EngineHandle>,
+    engine: &EngineHandle,
     num_tokens: u32,
 ) -> Option<Vec<StepMeasurement>> {
     let capabilities = worker.state().capabilities()?.clone();
@@ -98,49 +96,20 @@ async fn run_prompt(
     // Special tokens are at either end of a vocabulary.
     let token = |_| rand::random_range(card.vocab_size / 4..=card.vocab_size / 2);
 
-    let key = engine.allocate_request_id();
-    let (outbox, mut outputs) = mpsc::channel(OUTPUT_TOKENS as usize + 2);
-    let (admission, admitted) = oneshot::channel();
-    let request = EngineRequest {
-        key,
-        version: Some(capabilities.version),
-        adapter: None,
-        adapter_digest: None,
-        hash_seed: card.hash_seed,
-        choices: vec![ChoiceInput {
-            choice: 0,
-            tokens: (0..num_tokens).map(token).collect(),
-            num_output_tokens: 0,
-        }],
-        phases: Vec::new(),
-        sampling: SamplingParams::greedy(),
-        stop: StopParams {
-            max_tokens: OUTPUT_TOKENS,
-            min_tokens: 0,
-            token_ids: Vec::new(),
-            ignore_eos: true,
-        },
-        logprobs: None,
-        structured_output: None,
-        priority: 0,
-        pass_through: None,
-        media: Vec::new(),
-        trace_parent: None,
-        outbox,
-        admission,
-    };
+    let mut spec = GenerateSpec::new(card.id.clone(), (0..num_tokens).map(token).collect());
+    spec.version = Some(capabilities.version);
+    spec.stop.max_tokens = OUTPUT_TOKENS;
+    spec.stop.ignore_eos = true;
 
-    let _cancel = CancelGuard::new(engine, key);
+    let context = Context::new(RequestId::default(), TIMEOUT);
+    let (request, mut outputs) = engine.new_request(spec, card.hash_seed, context);
     let mut last_output = Instant::now();
-    engine
-        .mailbox
-        .try_send(EngineCommand::Submit(Box::new(request)))
-        .ok()?;
-    admitted.await.ok()?.ok()?;
+    engine.submit(request, Vec::new()).ok()?;
 
     let mut steps = Vec::new();
     loop {
         match outputs.recv().await? {
+            RequestOutput::Admitted(_) => {}
             RequestOutput::Frame(frame) if frame.tokens.is_empty() => {}
             RequestOutput::Frame(_) => steps.push(StepMeasurement {
                 duration: std::mem::replace(&mut last_output, Instant::now()).elapsed(),

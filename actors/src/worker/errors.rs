@@ -8,11 +8,21 @@ use starling_protocol::routing::{ENGINE_PARAM, INTERRUPTED_PARAM};
 
 use super::adapters::AdapterError;
 use super::context::WorkerContext;
+use crate::engine_handle::mailbox::MailboxError;
 
 /// Retry delay suggested to clients on overload.
 const RETRY_AFTER_MS: u64 = 1_000;
 
 pub(super) const WEIGHTS_CHANGED: &str = "the weights of the model or its adapter have changed";
+
+impl From<MailboxError> for RpcError {
+    fn from(error: MailboxError) -> Self {
+        match error {
+            MailboxError::Full => overloaded("engine command queue is full"),
+            MailboxError::Stopped => restarting(),
+        }
+    }
+}
 
 pub(super) fn admission_error(error: &SubmitError) -> RpcError {
     match error {

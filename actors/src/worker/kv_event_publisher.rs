@@ -1,5 +1,4 @@
-//! Assigns sequence numbers to a worker's KV events and fans them out without blocking the engine
-//! thread.
+//! Assigns sequence numbers to a worker's KV events and fans them out without blocking.
 //!
 //! A subscriber whose queue overflows is disconnected, so events are never dropped silently. On
 //! resubscribing it resumes from the replay buffer or receives a new snapshot. For anti-entropy,
@@ -21,6 +20,7 @@ use starling_protocol::worker_events::{
 };
 use tokio::sync::mpsc;
 
+use crate::encoding::encode;
 use crate::engine_handle::command::{SubscriberChannel, SubscriberId};
 
 /// Queue capacity beyond the initial snapshot. At one frame per step, this covers several seconds.
@@ -165,7 +165,7 @@ impl KvEventPublisher {
                 tier,
                 epoch: self.epoch,
             });
-            sender.try_send(encode(&event)?).ok()?;
+            sender.try_send(encode(&event)).ok()?;
         }
 
         Some((self.add_subscriber(sender, options), queue))
@@ -191,11 +191,7 @@ impl KvEventPublisher {
             seq,
             events,
         };
-        let Some(frame) = encode(&WorkerEvent::Events(batch)) else {
-            self.replay_buffer.clear();
-            self.subscribers.clear();
-            return;
-        };
+        let frame = encode(&WorkerEvent::Events(batch));
 
         self.buffer_for_replay(seq, frame.clone());
         self.subscribers
@@ -298,12 +294,10 @@ impl KvEventPublisher {
 
     /// Sends `event` to matching subscribers, disconnecting those whose queue is full.
     fn send_to(&mut self, event: &WorkerEvent, filter: impl Fn(&Subscriber) -> bool) {
-        match encode(event) {
-            Some(frame) => self.subscribers.retain(|subscriber| {
-                !filter(subscriber) || subscriber.queue.try_send(frame.clone()).is_ok()
-            }),
-            None => self.subscribers.clear(),
-        }
+        let frame = encode(event);
+        self.subscribers.retain(|subscriber| {
+            !filter(subscriber) || subscriber.queue.try_send(frame.clone()).is_ok()
+        });
     }
 }
 
@@ -318,14 +312,6 @@ fn tier_blocks<'a>(
     }
     let inventory = offloaded.iter().find(|(candidate, _)| *candidate == tier);
     inventory.map_or(&[], |(_, blocks)| blocks)
-}
-
-/// Encodes an event. A failure indicates a bug and is logged.
-pub(crate) fn encode(event: &WorkerEvent) -> Option<Bytes> {
-    rmp_serde::to_vec(event)
-        .inspect_err(|error| tracing::error!(%error, "failed to encode worker event"))
-        .ok()
-        .map(Bytes::from)
 }
 
 #[cfg(test)]

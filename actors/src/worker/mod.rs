@@ -16,11 +16,10 @@ pub mod context;
 mod disagg;
 mod engine_driver;
 mod errors;
-pub(crate) mod handlers;
+mod handlers;
 mod kv_event_publisher;
 mod migration;
 pub(crate) mod prefetch;
-mod remote_kv;
 mod request_spans;
 mod request_table;
 pub(crate) mod state;
@@ -28,21 +27,16 @@ mod structured_output;
 #[cfg(test)]
 mod tests;
 
+use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, OnceLock};
 
 use context::WorkerContext;
 use engine_driver::EngineDriver;
 use engine_driver::serving::{EngineChange, Published, Serving};
-use handlers::generate::GenerateHandler;
-use handlers::kv_events::KvEventsHandler;
-use handlers::kv_transfer::KvTransferHandler;
-use handlers::native_prefill::NativePrefillHandler;
 use prefetch::{handover, warmup};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use starling_cluster::supervision::TaskOwner;
+use starling_cluster::supervision::{ChildSpec, Restart, TaskOwner, child};
 use starling_kv_transport::{EngineCache, Pool};
-use starling_protocol::endpoints;
 use starling_protocol::load::{EngineLoad, LoadReport};
 use state::{DrainStage, EngineReport, StateEvent};
 use tokio::sync::watch;
@@ -58,30 +52,14 @@ use crate::transfer::{CacheEndpoint, EndpointGuard, KvPoolHandle, TransferPeer};
 const MAX_TASKS: usize = 16_384;
 const MAX_RESPONSE_STREAMS: usize = 16_384;
 
-/// Registers a worker's stream endpoints. They stay registered across restarts.
-pub(crate) fn register_endpoints(worker: &Arc<WorkerContext>) {
-    let registry = worker.mesh.endpoints();
-    let index = worker.id.index;
-    registry.serve(
-        endpoints::worker_generate(index),
-        Arc::new(GenerateHandler(worker.clone())),
-    );
-    registry.serve(
-        endpoints::worker_events(index),
-        Arc::new(KvEventsHandler(worker.clone())),
-    );
-    registry.serve(
-        endpoints::worker_kv(index),
-        Arc::new(KvTransferHandler::Pool(worker.clone())),
-    );
-    registry.serve(
-        endpoints::worker_direct_kv(index),
-        Arc::new(KvTransferHandler::Direct(worker.clone())),
-    );
-    registry.serve(
-        endpoints::worker_native_prefill(index),
-        Arc::new(NativePrefillHandler(worker.clone())),
-    );
+/// Serves the endpoints of `worker`, and returns its actor.
+pub(crate) fn serve(worker: Arc<WorkerContext>) -> ChildSpec {
+    handlers::register_endpoints(&worker);
+
+    let name = worker.id.index.to_string();
+    let actor = worker.actor.clone();
+    let factory = move || (Worker, worker.clone());
+    child(name, "worker", Restart::Permanent, &actor, factory)
 }
 
 /// Waits until a draining worker has finished its requests and handed its cache to its peers, then
@@ -268,7 +246,6 @@ impl Actor for Worker {
         let published = Published {
             load: watch::Sender::new(initial_load_report(&worker)),
             tier_stats: watch::Sender::new(None),
-            limits: Arc::new(OnceLock::new()),
         };
 
         let (response_streams, stream_driver) = ResponseStreams::new(MAX_RESPONSE_STREAMS);
@@ -276,11 +253,9 @@ impl Actor for Worker {
             mailbox: mailbox.clone(),
             load: published.load.subscribe(),
             tier_stats: published.tier_stats.subscribe(),
-            limits: published.limits.clone(),
             tasks: tasks.spawner(),
             response_streams,
             next_request_id: AtomicU64::new(0),
-            active_requests: Arc::default(),
         });
         engine.tasks.spawn(stream_driver);
         engine.tasks.spawn(handover::run(worker.clone()));

@@ -1,16 +1,29 @@
 //! Maps engine sequences to requests and choices, and converts step deltas into response frames.
 
 use std::collections::HashMap;
+use std::time::Instant;
 
 use starling_engine::{SequenceDelta, SequenceId};
+use starling_ids::{AttemptId, RequestId};
 use starling_protocol::generate::GenerateFrame;
 use starling_protocol::sampling::FinishReason;
+use tokio::sync::mpsc;
 
-use crate::engine_handle::request::EngineRequestId;
+use crate::engine_handle::request::{EngineRequestId, RequestOutput};
+
+/// What the worker keeps of a request while its engine runs it.
+#[derive(Debug)]
+pub(crate) struct ActiveRequest {
+    pub(crate) outbox: mpsc::Sender<RequestOutput>,
+    /// How other workers name the request, if it may migrate.
+    pub(crate) migratable_as: Option<(RequestId, AttemptId)>,
+    /// When a migrated request stopped on its source. Taken at its first local output.
+    pub(crate) paused_at: Option<Instant>,
+}
 
 #[derive(Debug)]
-struct Entry<O> {
-    outbox: O,
+struct Entry<R> {
+    request: R,
     /// Summed over all choices.
     num_output_tokens: u64,
     unfinished: Vec<SequenceId>,
@@ -30,16 +43,15 @@ pub(crate) enum DeltaOutcome {
     Failed { key: EngineRequestId },
 }
 
-/// The active requests of one engine. `O` is the type of a request's outbox, the channel that
-/// carries its output.
+/// The active requests of one engine.
 #[derive(Debug)]
-pub(crate) struct RequestTable<O> {
+pub(crate) struct RequestTable<R = ActiveRequest> {
     next_id: u64,
     sequences: HashMap<SequenceId, (EngineRequestId, u32)>,
-    requests: HashMap<EngineRequestId, Entry<O>>,
+    requests: HashMap<EngineRequestId, Entry<R>>,
 }
 
-impl<O> RequestTable<O> {
+impl<R> RequestTable<R> {
     pub(crate) fn new() -> Self {
         Self {
             next_id: 0,
@@ -53,7 +65,7 @@ impl<O> RequestTable<O> {
         &mut self,
         key: EngineRequestId,
         choices: impl IntoIterator<Item = u32>,
-        outbox: O,
+        request: R,
     ) -> Vec<SequenceId> {
         let unfinished: Vec<SequenceId> = choices
             .into_iter()
@@ -65,7 +77,7 @@ impl<O> RequestTable<O> {
             })
             .collect();
         let entry = Entry {
-            outbox,
+            request,
             unfinished: unfinished.clone(),
             num_output_tokens: 0,
         };
@@ -86,16 +98,15 @@ impl<O> RequestTable<O> {
             .map_or(0, |entry| entry.unfinished.len())
     }
 
-    /// Removes a migrated sequence. If it was the last, also removes the request and returns its
-    /// outbox.
-    pub(crate) fn remove_sequence(&mut self, key: EngineRequestId, id: SequenceId) -> Option<O> {
+    /// Removes a migrated sequence. If it was the last, also removes and returns the request.
+    pub(crate) fn remove_sequence(&mut self, key: EngineRequestId, id: SequenceId) -> Option<R> {
         self.sequences.remove(&id);
         let entry = self.requests.get_mut(&key)?;
         entry.unfinished.retain(|other| *other != id);
         if !entry.unfinished.is_empty() {
             return None;
         }
-        self.remove(key).map(|(outbox, _)| outbox)
+        self.remove(key).map(|(request, _)| request)
     }
 
     pub(crate) fn num_output_tokens(&self, key: EngineRequestId) -> u64 {
@@ -104,12 +115,19 @@ impl<O> RequestTable<O> {
             .map_or(0, |entry| entry.num_output_tokens)
     }
 
-    pub(crate) fn outbox(&self, key: EngineRequestId) -> Option<&O> {
-        self.requests.get(&key).map(|entry| &entry.outbox)
+    pub(crate) fn get_mut(&mut self, key: EngineRequestId) -> Option<&mut R> {
+        self.requests.get_mut(&key).map(|entry| &mut entry.request)
     }
 
-    /// Removes a request. Returns its outbox and the sequences to cancel.
-    pub(crate) fn remove(&mut self, key: EngineRequestId) -> Option<(O, Vec<SequenceId>)> {
+    /// Returns the newest request that satisfies `predicate`.
+    pub(crate) fn find(&self, predicate: impl Fn(&R) -> bool) -> Option<EngineRequestId> {
+        let entries = self.requests.iter();
+        let matching = entries.filter(|(_, entry)| predicate(&entry.request));
+        matching.map(|(key, _)| *key).max()
+    }
+
+    /// Removes a request. Returns it with the sequences to cancel.
+    pub(crate) fn remove(&mut self, key: EngineRequestId) -> Option<(R, Vec<SequenceId>)> {
         let entry = self.requests.remove(&key)?;
         for id in &entry.unfinished {
             self.sequences.remove(id);
@@ -118,7 +136,7 @@ impl<O> RequestTable<O> {
             !self.requests.is_empty() || self.sequences.is_empty(),
             "a sequence outlived its request"
         );
-        Some((entry.outbox, entry.unfinished))
+        Some((entry.request, entry.unfinished))
     }
 
     /// Applies a step delta. A finished or failed request stays until [`Self::remove`].
@@ -222,7 +240,8 @@ mod tests {
                     },
                     _ => drop(table.remove(request_key)),
                 }
-                prop_assert_eq!(table.outbox(request_key).is_some(), table.requests.contains_key(&request_key));
+                let is_found = table.get_mut(request_key).is_some();
+                prop_assert_eq!(is_found, table.requests.contains_key(&request_key));
             }
             for key in 0..6 {
                 drop(table.remove(EngineRequestId(key)));

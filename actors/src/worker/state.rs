@@ -267,6 +267,11 @@ impl WorkerState {
         }
     }
 
+    /// Returns whether the actor is down, or its engine has yet to report.
+    pub(crate) fn is_starting(&self) -> bool {
+        self.engine == EngineStatus::Starting
+    }
+
     pub(crate) fn is_warming_up(&self) -> bool {
         self.engine == EngineStatus::WarmingUp
     }

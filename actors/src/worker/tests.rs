@@ -7,6 +7,7 @@ use starling_cluster::transport::stream::{
     Context, IncomingStream, RpcErrorKind, StreamError, StreamHandler,
 };
 use starling_ids::{Incarnation, RequestId};
+use starling_protocol::endpoints;
 use starling_protocol::generate::{GenerateError, WorkerRequest};
 use starling_protocol::sampling::FinishReason;
 use starling_protocol::worker_events::{SubscribeRequest, WorkerEvent};
@@ -16,7 +17,7 @@ use tokio::sync::oneshot;
 use super::*;
 use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::migration::InboundMigration;
-use crate::engine_handle::request::EngineRequest;
+use crate::engine_handle::request::RequestOutput;
 use crate::test_harness::{
     ENDLESS, ERROR_TOKEN, HANG_TIMEOUT, PANIC_TOKEN, TestModel, TestNode, collect_frames,
     eventually, prompt, spec, with_timeout,
@@ -579,15 +580,10 @@ async fn migration_without_blocks_for_a_choice_fails_over_instead_of_blaming_the
     let harness = TestNode::start_ready("worker-mismatch", TestModel::new(), 1).await;
     let worker = &harness.node.workers()[0];
     let engine = worker.engine_handle.get().expect("the engine runs");
-    let spec = spec(prompt(1, 40), 5);
-    let (outbox, _outputs) = tokio::sync::mpsc::channel(16);
-    let (engine_request, admission) = EngineRequest::new(
-        engine.allocate_request_id(),
+    let (engine_request, mut outputs) = engine.new_request(
+        spec(prompt(1, 40), 5),
         worker.model.card().hash_seed,
-        handlers::generate::choice_inputs(&spec),
-        spec,
-        &Context::new(RequestId(1), HANG_TIMEOUT),
-        outbox,
+        Context::new(RequestId(1), HANG_TIMEOUT),
     );
 
     let migration = InboundMigration {
@@ -595,15 +591,55 @@ async fn migration_without_blocks_for_a_choice_fails_over_instead_of_blaming_the
         migrated_blocks: Vec::new(),
         paused_at: None,
     };
-    remote_kv::send_command(&engine, EngineCommand::MigrateIn(Box::new(migration)))
+    let command = EngineCommand::MigrateIn(Box::new(migration));
+    engine
+        .mailbox
+        .try_send(command)
         .expect("the queue has room");
-    let result = with_timeout("the rejection", remote_kv::wait_for_admission(admission)).await;
 
-    let error = result.expect_err("the migration is rejected");
+    let output = with_timeout("the rejection", outputs.recv()).await;
+    let Some(RequestOutput::Fail(error)) = output else {
+        panic!("the migration is not rejected: {output:?}");
+    };
     assert_eq!((error.kind, error.param), (RpcErrorKind::Unavailable, None));
     assert_eq!(
         error.message,
         "migrated request has KV blocks for 0 of its 1 choices"
     );
+    harness.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn full_engine_queue_fails_an_accepted_request_as_overloaded_and_not_as_a_crash() {
+    let model = TestModel {
+        max_num_seqs: 1,
+        max_waiting: 1,
+        ..TestModel::slow(5)
+    };
+    let harness = TestNode::start_ready("worker-late-full", model, 1).await;
+    let worker = &harness.node.workers()[0];
+    let engine = worker.engine_handle.get().expect("the engine runs");
+
+    let mut admitted = Vec::new();
+    let error = loop {
+        let (request, mut outputs) = engine.new_request(
+            spec(prompt(1, 20), ENDLESS),
+            worker.model.card().hash_seed,
+            Context::new(RequestId(1), HANG_TIMEOUT),
+        );
+        engine
+            .submit(request, Vec::new())
+            .expect("the mailbox has room");
+
+        let output = with_timeout("the admission", outputs.recv()).await;
+        match output {
+            Some(RequestOutput::Admitted(_)) => admitted.push(outputs),
+            Some(RequestOutput::Fail(error)) => break error,
+            other => panic!("unexpected output: {other:?}"),
+        }
+    };
+    assert_eq!(error.kind, RpcErrorKind::Overloaded);
+
+    drop(admitted);
     harness.shutdown().await;
 }

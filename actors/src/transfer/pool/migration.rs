@@ -9,27 +9,29 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use futures::{Stream, StreamExt, stream};
+use starling_ids::{AttemptId, RequestId};
 use tokio::sync::mpsc;
 
 use super::blocks::number_batches;
 use super::handle::KvPoolHandle;
 use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::migration::{MigrationUpdate, OutboundMigration};
-use crate::engine_handle::request::EngineRequestId;
+use crate::engine_handle::migration::{MigratingRequest, MigrationUpdate, OutboundMigration};
 use crate::transfer::outcome::TransferOutcome;
 use crate::transfer::prefill::Prefill;
 use crate::transfer::sender::{BlockSource, SourceItem};
 use crate::transfer::wire::{BlockQuery, SequenceEvent};
 
-/// Yields the blocks of the running request `key`. Returns `None` if the engine's command queue is
-/// full or closed.
+/// Yields the blocks of a running attempt. Returns `None` if the engine's command queue is full
+/// or closed.
 pub(crate) fn migrating_blocks(
     kv: &KvPoolHandle,
     query: &BlockQuery,
-    key: EngineRequestId,
+    request: RequestId,
+    attempt: AttemptId,
 ) -> Option<BlockSource> {
+    let request = MigratingRequest::Attempt(request, attempt);
     let cutover = Arc::new(OnceLock::new());
-    let items = migrate_out(kv, query, key, Some(cutover.clone()))?;
+    let items = migrate_out(kv, query, request, Some(cutover.clone()))?;
 
     let mailbox = kv.engine.mailbox.clone();
     let on_cutover = move || {
@@ -48,7 +50,7 @@ pub(crate) fn prefilled_blocks(
     query: &BlockQuery,
     prefill: Prefill,
 ) -> Option<BlockSource> {
-    let items = migrate_out(kv, query, prefill.key(), None)?;
+    let items = migrate_out(kv, query, MigratingRequest::Prefill(prefill.key()), None)?;
     Some(BlockSource::new(stream::select(
         prefill.into_events(),
         items,
@@ -59,14 +61,13 @@ pub(crate) fn prefilled_blocks(
 fn migrate_out(
     kv: &KvPoolHandle,
     query: &BlockQuery,
-    key: EngineRequestId,
+    request: MigratingRequest,
     cutover: Option<Arc<OnceLock<Instant>>>,
 ) -> Option<impl Stream<Item = Result<SourceItem, TransferOutcome>> + use<>> {
     let next_block = query.first_block as usize;
     let max_blocks = query.max_blocks as usize;
     let (sender, mut updates) = mpsc::channel(max_blocks.saturating_sub(next_block) + 2);
     let migration = OutboundMigration {
-        key,
         choice: query.choice.unwrap_or(0),
         next_block,
         max_blocks,
@@ -76,7 +77,7 @@ fn migrate_out(
     };
     kv.engine
         .mailbox
-        .try_send(EngineCommand::MigrateOut(Box::new(migration)))
+        .try_send(EngineCommand::MigrateOut(request, Box::new(migration)))
         .ok()?;
 
     // All batches stay pinned until the end, because a pool cannot evict the parent of a pinned block.

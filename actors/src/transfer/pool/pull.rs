@@ -2,6 +2,7 @@
 //!
 //! A failed pull returns the prefix received so far, and the caller recomputes the rest.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -11,6 +12,7 @@ use starling_protocol::generate::GenerateSpec;
 use super::blocks::PoolBlocks;
 use super::handle::KvPoolHandle;
 use crate::engine_handle::block_guards::BlockGuard;
+use crate::engine_handle::request::EngineRequest;
 use crate::transfer::outcome::TransferOutcome;
 use crate::transfer::route::{Received, Route, TransferSpan};
 use crate::transfer::wire::{BlockQuery, Purpose, SequenceEvent, TransferPeer};
@@ -30,7 +32,28 @@ pub(crate) struct PullRequest<'a> {
     pub(crate) deadline: Option<Instant>,
 }
 
-impl PullRequest<'_> {
+impl<'a> PullRequest<'a> {
+    /// Describes a pull of `blocks` for the first choice of `request`, without a deadline.
+    pub(crate) fn new(
+        kv: &'a Arc<KvPoolHandle>,
+        request: &'a EngineRequest,
+        source: TransferPeer,
+        purpose: Purpose,
+        blocks: Range<usize>,
+    ) -> Self {
+        Self {
+            kv,
+            source,
+            purpose,
+            spec: &request.spec,
+            context: &request.context,
+            first_block: blocks.start,
+            max_blocks: blocks.end,
+            choice: Some(0),
+            deadline: None,
+        }
+    }
+
     async fn find_route(&self) -> Result<Arc<Route>, TransferOutcome> {
         let route = self.kv.endpoint.paths.route_from(self.source.clone());
         let route = match self.deadline {

@@ -14,7 +14,8 @@ use starling_cluster::transport::stream::{
 use starling_ids::EndpointName;
 use starling_protocol::endpoints;
 
-use crate::transfer::wire::{ReceiverMsg, SenderMsg, TransferRequest, encode};
+use crate::encoding::encode;
+use crate::transfer::wire::{ReceiverMsg, SenderMsg, TransferRequest};
 
 pub(super) enum Message {
     /// The request for blocks, which is never duplicated or reordered.

@@ -9,23 +9,21 @@ use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
-use starling_cluster::transport::stream::{
-    Context, OpenedStream, RpcError, RpcErrorKind, StreamError,
-};
+use starling_cluster::transport::stream::{OpenedStream, RpcError, RpcErrorKind, StreamError};
 use starling_engine::DisaggPhase;
 use starling_engine::native_disagg::{NativeDisaggSupport, NativePhase, PrefillTicket};
+use starling_ids::RequestId;
 use starling_metrics::Metric;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
-use starling_protocol::generate::{GenerateSpec, WorkerRequest};
+use starling_protocol::generate::WorkerRequest;
 use starling_protocol::routing::{INTERRUPTED_PARAM, PREFILL_WORKER_PARAM};
 use tokio::time::timeout;
 
-use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::handle::{CancelGuard, EngineHandle};
-use crate::engine_handle::request::{AdmissionReceiver, EngineRequest, RequestOutput};
+use crate::encoding::encode;
+use crate::engine_handle::handle::EngineHandle;
+use crate::engine_handle::request::EngineRequest;
 use crate::worker::context::WorkerContext;
-use crate::worker::remote_kv::{send_command, wait_for_admission};
 
 /// The opening message of a native prefill stream.
 #[derive(Serialize, Deserialize)]
@@ -48,34 +46,16 @@ pub(crate) struct NativeDecode {
     pub(crate) engine: Arc<EngineHandle>,
     pub(crate) support: NativeDisaggSupport,
     pub(crate) source: KvSource,
-    pub(crate) spec: GenerateSpec,
-    pub(crate) context: Context,
     pub(crate) is_continuation: bool,
 }
 
 impl NativeDecode {
-    pub(crate) async fn run(self, request: EngineRequest, admission: AdmissionReceiver) {
-        let outbox = request.outbox.clone();
-        let mut cancel = CancelGuard::new(&self.engine, request.key);
-        tokio::select! {
-            biased;
-            () = outbox.closed() => {}
-            result = self.prefill_and_submit(request, admission) => match result {
-                Ok(()) => cancel.finished = true,
-                Err(error) => drop(outbox.try_send(RequestOutput::Fail(error))),
-            },
-        }
-    }
-
-    async fn prefill_and_submit(
-        &self,
-        mut request: EngineRequest,
-        admission: AdmissionReceiver,
-    ) -> Result<(), RpcError> {
+    pub(crate) async fn run(self, request: EngineRequest) -> Result<(), RpcError> {
+        let id = request.context.request;
         let prefills = request
             .choices
             .iter()
-            .map(|input| self.request_ticket(input.choice));
+            .map(|input| self.request_ticket(&request, input.choice));
         let result = timeout(self.support.lease, try_join_all(prefills)).await;
         let result = result.unwrap_or_else(|_| {
             Err(RpcError::unavailable(
@@ -87,34 +67,34 @@ impl NativeDecode {
         metrics::counter!(Metric::WorkerRemoteKvRequests.name(), "kind" => "native_prefill", "outcome" => outcome)
             .increment(1);
 
-        let mut streams = Vec::new();
-        match result {
-            Ok(prefills) => (request.phases, streams) = prefills.into_iter().unzip(),
-            Err(error) => self.handle_failure(error)?,
-        }
-
-        send_command(&self.engine, EngineCommand::Submit(Box::new(request)))?;
-        wait_for_admission(admission).await?;
+        let prefills =
+            result.or_else(|error| self.handle_failure(id, error).map(|()| Vec::new()))?;
+        let (phases, mut streams): (Vec<_>, Vec<_>) = prefills.into_iter().unzip();
+        self.engine.submit(request, phases)?;
 
         // SGLang issues the ticket before it prefills, so the streams must stay open.
         let prefills = streams.iter_mut().map(wait_for_end);
         match try_join_all(prefills).await {
             Ok(_) => Ok(()),
-            Err(error) => self.handle_failure(error),
+            Err(error) => self.handle_failure(id, error),
         }
     }
 
     /// Fails unless the local engine can compute the prompt.
-    fn handle_failure(&self, error: RpcError) -> Result<(), RpcError> {
+    fn handle_failure(&self, request: RequestId, error: RpcError) -> Result<(), RpcError> {
         let source = &self.source.worker;
-        tracing::warn!(request = %self.context.request, %source, %error, "native prefill failed");
+        tracing::warn!(%request, %source, %error, "native prefill failed");
         if self.support.requires_remote_prefill {
             return Err(relay_error(error));
         }
         Ok(())
     }
 
-    async fn request_ticket(&self, choice: u32) -> Result<(DisaggPhase, OpenedStream), RpcError> {
+    async fn request_ticket(
+        &self,
+        request: &EngineRequest,
+        choice: u32,
+    ) -> Result<(DisaggPhase, OpenedStream), RpcError> {
         let requested_at = Instant::now();
         let KvSource {
             worker,
@@ -122,9 +102,9 @@ impl NativeDecode {
             ..
         } = &self.source;
 
-        let request = PrefillRequest {
+        let prefill = PrefillRequest {
             request: WorkerRequest {
-                spec: self.spec.clone(),
+                spec: request.spec.clone(),
                 worker: worker.clone(),
                 incarnation: *incarnation,
                 source: None,
@@ -135,15 +115,14 @@ impl NativeDecode {
             choice,
             group: self.support.group.clone(),
         };
-        let body =
-            rmp_serde::to_vec(&request).map_err(|error| RpcError::internal(error.to_string()))?;
+        let body = encode(&prefill);
 
         let endpoint = endpoints::worker_native_prefill(worker.index);
-        let context = self.context.clone();
-        let opening =
-            self.worker
-                .mesh
-                .open(&worker.node, *incarnation, &endpoint, context, body.into());
+        let context = request.context.clone();
+        let opening = self
+            .worker
+            .mesh
+            .open(&worker.node, *incarnation, &endpoint, context, body);
         let mut stream = opening.await.map_err(to_rpc_error)?;
 
         // The lease bounds the wait for the ticket, and the request's lifetime bounds the rest.

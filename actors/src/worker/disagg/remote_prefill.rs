@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use starling_cluster::transport::stream::RpcError;
 use starling_engine::LoadedModel;
-use starling_ids::{BlockHash, TokenId};
+use starling_ids::TokenId;
 use starling_kv::hash::block_hashes;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
@@ -25,8 +25,17 @@ use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand};
 use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
 use crate::engine_handle::request::{ChoiceInput, EngineRequest, RequestOutput};
-use crate::transfer::{Purpose, SequenceEvent, TransferOutcome, pull_blocks};
-use crate::worker::remote_kv::{RemoteKvRequest, send_command, wait_for_admission};
+use crate::transfer::{
+    KvPoolHandle, PullRequest, Purpose, SequenceEvent, TransferOutcome, pull_blocks,
+};
+use crate::worker::context::WorkerContext;
+
+/// A request on its way to the engine, and the pool that receives its blocks.
+struct RemoteKvRequest {
+    worker: Arc<WorkerContext>,
+    kv: Arc<KvPoolHandle>,
+    inner: EngineRequest,
+}
 
 /// What a request has obtained from the local cache and from its source so far.
 #[derive(Default)]
@@ -87,44 +96,33 @@ pub(crate) fn is_eligible(model: &dyn LoadedModel, spec: &GenerateSpec, kv_block
 }
 
 /// Obtains the prefix from `source`, and has the local engine generate from it.
-pub(crate) async fn run(request: RemoteKvRequest, source: KvSource) {
-    let serve = async {
-        match direct_prefill::find_route(&request, &source).await {
-            Some(route) => direct_prefill::run(&request, &source, &route).await,
-            None => pull_and_submit(&request, &source).await,
+pub(crate) async fn run(
+    worker: Arc<WorkerContext>,
+    kv: Arc<KvPoolHandle>,
+    inner: EngineRequest,
+    source: KvSource,
+) -> Result<(), RpcError> {
+    if let Some(route) = direct_prefill::find_route(&worker, &source).await {
+        return direct_prefill::run(&kv.engine, inner, &source, &route).await;
+    }
+
+    let prompt: Arc<[TokenId]> = inner.spec.prompt.as_slice().into();
+    // Waiting requests resume after the import has been queued, and then find the blocks cached.
+    let mut _inflight = None;
+    if !source.compute {
+        let hashes = block_hashes(inner.hash_seed, &prompt, kv.pool.groups.block_size);
+        if let Some(prefix) = hashes.into_iter().take(source.blocks as usize).next_back() {
+            _inflight = kv.inflight_pulls.register_or_wait(prefix).await;
         }
-    };
-
-    let outbox = &request.outbox;
-    tokio::select! {
-        biased;
-        // The client disconnected; the guards release all blocks.
-        () = outbox.closed() => {}
-        result = serve => if let Err(error) = result {
-            outbox.try_send(RequestOutput::Fail(error)).ok();
-        },
     }
-}
 
-async fn pull_and_submit(request: &RemoteKvRequest, source: &KvSource) -> Result<(), RpcError> {
-    let prompt: Arc<[TokenId]> = request.spec.prompt.as_slice().into();
-    // Waiting requests resume after the blocks are imported, and then find them cached.
-    let _inflight = match pulled_prefix_hash(request, source) {
-        Some(prefix) => request.kv.inflight_pulls.register_or_wait(prefix).await,
-        None => None,
+    let request = RemoteKvRequest {
+        worker,
+        kv: kv.clone(),
+        inner,
     };
-
-    let pulled = pull_prefix(request, source, &prompt).await;
-    submit_to_engine(request, prompt, pulled).await
-}
-
-/// Returns the hash of the last block to pull, or `None` for a remote prefill.
-fn pulled_prefix_hash(request: &RemoteKvRequest, source: &KvSource) -> Option<BlockHash> {
-    if source.compute {
-        return None;
-    }
-    let hashes = request.block_hashes(&request.spec.prompt);
-    hashes.into_iter().take(source.blocks as usize).next_back()
+    let pulled = pull_prefix(&request, &source, &prompt).await;
+    submit_to_engine(request, prompt, pulled)
 }
 
 async fn pull_prefix(
@@ -142,7 +140,13 @@ async fn pull_prefix(
     } else {
         Purpose::Pull
     };
-    let mut pull = request.pull_from(source.into(), purpose, plan.blocks);
+    let mut pull = PullRequest::new(
+        &request.kv,
+        &request.inner,
+        source.into(),
+        purpose,
+        plan.blocks,
+    );
     pull.deadline = plan.timeout.map(|timeout| Instant::now() + timeout);
     let on_event = |event| pulled.record_event(request, event);
     let (received, mut outcome) = pull_blocks(&pull, plan.reserved, on_event).await;
@@ -159,7 +163,7 @@ async fn pull_prefix(
 
     record_outcome(source, outcome.label());
     if outcome != TransferOutcome::Complete {
-        tracing::info!(request = %request.context.request, source = %source.worker, outcome = outcome.label(), "KV pull incomplete; recomputing missing blocks");
+        tracing::info!(request = %request.inner.context.request, source = %source.worker, outcome = outcome.label(), "KV pull incomplete; recomputing missing blocks");
     }
     PulledPrefix { received, ..pulled }
 }
@@ -175,8 +179,8 @@ async fn prepare_pull(
     let groups = &request.kv.pool.groups;
     let model = &request.worker.model;
 
-    let mut hashes = block_hashes(request.seed, prompt, groups.block_size);
-    if !model.transfer_support(&request.spec).first_token {
+    let mut hashes = block_hashes(request.inner.hash_seed, prompt, groups.block_size);
+    if !model.transfer_support(&request.inner.spec).first_token {
         // The local engine computes the last token.
         hashes.truncate(prompt.len().saturating_sub(1) / groups.block_size);
     }
@@ -212,7 +216,8 @@ async fn prepare_pull(
             // The whole prefix is already cached locally.
             return (pulled, None);
         }
-        let limits = engine.limits.get();
+        let state = request.worker.state();
+        let limits = state.capabilities().map(|current| &current.limits);
         let cost_model = PullCostModel {
             link: Some(request.kv.link_estimate()),
             rates: engine.load.borrow().rates,
@@ -243,19 +248,23 @@ fn forward_first_token(
     mut frame: GenerateFrame,
 ) -> Option<(TokenId, bool)> {
     let model = &request.worker.model;
-    if !model.transfer_support(&request.spec).first_token {
+    if !model.transfer_support(&request.inner.spec).first_token {
         // Forward only the cached token count. The local engine would report the transferred
         // blocks as cached, although they were computed for this request.
         frame.tokens.clear();
         frame.finish = None;
-        request.outbox.try_send(RequestOutput::Frame(frame)).ok();
+        request
+            .inner
+            .outbox
+            .try_send(RequestOutput::Frame(frame))
+            .ok();
         return None;
     }
 
     let token = frame.tokens.first()?.id;
     let card = model.card();
-    let at_length_limit = request.spec.stop.max_tokens <= 1
-        || request.spec.prompt.len() + 1 >= card.context_length as usize;
+    let at_length_limit = request.inner.spec.stop.max_tokens <= 1
+        || request.inner.spec.prompt.len() + 1 >= card.context_length as usize;
     // If the source stopped at a length limit of its own rather than the request's, clear the
     // finish reason so that decoding continues here.
     if frame.finish == Some(FinishReason::Length) && !at_length_limit {
@@ -263,13 +272,17 @@ fn forward_first_token(
     }
 
     let finished = frame.finish.is_some();
-    request.outbox.try_send(RequestOutput::Frame(frame)).ok();
+    request
+        .inner
+        .outbox
+        .try_send(RequestOutput::Frame(frame))
+        .ok();
     Some((token, finished))
 }
 
 /// Imports the received blocks and submits the request unless it has already finished.
-async fn submit_to_engine(
-    request: &RemoteKvRequest,
+fn submit_to_engine(
+    request: RemoteKvRequest,
     prompt: Arc<[TokenId]>,
     pulled: PulledPrefix,
 ) -> Result<(), RpcError> {
@@ -281,25 +294,19 @@ async fn submit_to_engine(
     };
 
     let model = &request.worker.model;
-    let samples_locally = !model.transfer_support(&request.spec).first_token;
+    let samples_locally = !model.transfer_support(&request.inner.spec).first_token;
     let cutover = pulled.cutover.filter(|(migrated, _)| match first_token {
         Some(_) => !finished && **migrated == *tokens,
         None => samples_locally && migrated.starts_with(&tokens),
     });
 
-    let choice = ChoiceInput {
+    let mut engine_request = request.inner;
+    let outbox = engine_request.outbox.clone();
+    engine_request.choices = vec![ChoiceInput {
         choice: 0,
         tokens,
         num_output_tokens: u32::from(first_token.is_some()),
-    };
-    let (engine_request, admission) = EngineRequest::new(
-        request.key,
-        request.seed,
-        vec![choice],
-        request.spec.clone(),
-        &request.context,
-        request.outbox.clone(),
-    );
+    }];
 
     let command = match (cutover, pulled.cached) {
         // Resume after the last token that the source computed.
@@ -317,16 +324,15 @@ async fn submit_to_engine(
         (_, cached) => EngineCommand::ImportBlocks(Box::new(BlockImport {
             cached,
             received: pulled.received,
-            seed: request.seed,
+            seed: engine_request.hash_seed,
             tokens: prompt,
             engine_request: (!finished).then(|| Box::new(engine_request)),
         })),
     };
-    send_command(&request.kv.engine, command)?;
+    request.kv.engine.mailbox.try_send(command)?;
 
     if finished {
-        request.outbox.try_send(RequestOutput::End).ok();
-        return Ok(());
+        outbox.try_send(RequestOutput::End).ok();
     }
-    wait_for_admission(admission).await
+    Ok(())
 }

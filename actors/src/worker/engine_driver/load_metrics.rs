@@ -23,8 +23,6 @@ pub(crate) struct LoadMetrics {
     rates: StepTimeModel,
     last: EngineLoad,
     tiers: OffloadStats,
-    /// Whether peers can pull this worker's offloaded blocks.
-    pub(super) serves_offloaded: bool,
     /// The cache groups of the worker's KV pool, if it has one.
     pub(super) pool_groups: Option<CacheGroups>,
     pub(super) remote_cache: Option<RemoteCacheInfo>,
@@ -41,7 +39,6 @@ impl LoadMetrics {
             rates: StepTimeModel::default(),
             last: EngineLoad::default(),
             tiers: OffloadStats::default(),
-            serves_offloaded: false,
             pool_groups: None,
             remote_cache: None,
         }
@@ -166,7 +163,7 @@ impl LoadMetrics {
                 load,
                 admitted,
                 rates: self.rates.rates(),
-                tiers: tier_rates(&self.tiers, self.serves_offloaded)
+                tiers: tier_rates(&self.tiers, self.pool_groups.is_some())
                     .or_else(|| self.engine_tier_rates()),
                 cache_groups: self.cache_groups().cloned(),
                 ..published.clone()

@@ -2,26 +2,24 @@
 //!
 //! Nothing here waits for a client or subscriber.
 
-use std::collections::HashMap;
 use std::iter::zip;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use itertools::izip;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_engine::{
-    CacheInventory, Engine, IncomingBlocks, SequenceDelta, SequenceError, SequenceId,
+    CacheInventory, DisaggPhase, Engine, IncomingBlocks, SequenceDelta, SequenceError, SequenceId,
     SequenceRequest, StepOutput, SubmitError,
 };
 use starling_kv::offload::OffloadStats;
 use starling_kv_transport::EngineCache;
 use starling_protocol::load::LoadReport;
 use starling_protocol::media::MEDIA_PARAM;
-use starling_protocol::model::EngineLimits;
 use starling_protocol::routing::{
     DIVERGED_PARAM, ENGINE_PARAM, INTERRUPTED_PARAM, NOT_STARTED_PARAM,
 };
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 
 use super::load_metrics::LoadMetrics;
 use super::transfer_blocks;
@@ -31,10 +29,10 @@ use crate::engine_handle::mailbox::Mailbox;
 use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
 use crate::engine_handle::request::{ChoiceInput, EngineRequest, EngineRequestId, RequestOutput};
 use crate::worker::context::WorkerContext;
-use crate::worker::errors::WEIGHTS_CHANGED;
+use crate::worker::errors::{WEIGHTS_CHANGED, admission_error};
 use crate::worker::kv_event_publisher::KvEventPublisher;
 use crate::worker::migration::outbound::OutboundMigrations;
-use crate::worker::request_table::{DeltaOutcome, RequestTable};
+use crate::worker::request_table::{ActiveRequest, DeltaOutcome, RequestTable};
 use crate::worker::state::{EngineReport, VersionedCapabilities, has_adapter};
 
 /// Poll interval while the engine reports idle but still has requests.
@@ -55,25 +53,21 @@ pub(crate) enum EngineChange {
 pub(crate) struct Published {
     pub(crate) load: watch::Sender<LoadReport>,
     pub(crate) tier_stats: watch::Sender<Option<OffloadStats>>,
-    pub(crate) limits: Arc<OnceLock<EngineLimits>>,
 }
 
 pub(crate) struct Serving {
     mailbox: Mailbox,
     published: Published,
     is_restart: bool,
-    requests: RequestTable<mpsc::Sender<RequestOutput>>,
+    requests: RequestTable,
     publisher: KvEventPublisher,
     load_metrics: LoadMetrics,
     outbound: OutboundMigrations,
-    /// When each migrated request stopped on its source. Removed at its first local output.
-    paused_at: HashMap<EngineRequestId, Instant>,
     step_waiters: Vec<oneshot::Sender<()>>,
     /// Total number of admitted requests.
     admitted: u64,
     /// The engine as of its last step.
     report: Option<EngineReport>,
-    reported_kv_pool: bool,
     reported_cache: Option<Arc<EngineCache>>,
     /// The actor takes these after each message.
     pub(crate) changes: Vec<EngineChange>,
@@ -96,11 +90,9 @@ impl Serving {
             publisher,
             load_metrics: LoadMetrics::new(&worker.id),
             outbound: OutboundMigrations::new(mailbox.clone()),
-            paused_at: HashMap::new(),
             step_waiters: Vec::new(),
             admitted: 0,
             report: None,
-            reported_kv_pool: false,
             reported_cache: None,
             changes: Vec::new(),
             mailbox,
@@ -117,7 +109,7 @@ impl Serving {
     }
 
     fn report_kv_pool(&mut self, engine: &mut dyn Engine) {
-        if !self.reported_kv_pool
+        if self.load_metrics.pool_groups.is_none()
             && let Some(layout_digest) = engine.capabilities().layout_digest
             && let Some(kv) = engine.kv()
             && let Some(memory) = kv.memory()
@@ -125,8 +117,6 @@ impl Serving {
             let groups = kv.groups();
             let tier_reader = kv.tier_reader();
             let is_host_cache = kv.engine_cache().is_some();
-            self.reported_kv_pool = true;
-            self.load_metrics.serves_offloaded = true;
             self.load_metrics.pool_groups = Some(groups.clone());
             self.changes.push(EngineChange::KvPool(Box::new(KvPoolInfo {
                 layout_digest,
@@ -161,11 +151,6 @@ impl Serving {
             return;
         }
 
-        if availability.is_ok() {
-            self.published
-                .limits
-                .get_or_init(|| capabilities.limits.clone());
-        }
         let previous = self.report.take();
         let (identity, connector) = previous.map(|old| (old.identity, old.connector)).unzip();
         let report = EngineReport {
@@ -199,12 +184,13 @@ impl Serving {
         };
 
         let version = report.capabilities.version;
-        let is_current = request.version.is_none_or(|requested| requested == version)
+        let spec = &request.spec;
+        let is_current = spec.version.is_none_or(|requested| requested == version)
             && report.identity.as_ref().is_none_or(|identity| {
                 has_adapter(
                     identity,
-                    request.adapter.as_ref(),
-                    request.adapter_digest.as_ref(),
+                    spec.adapter.as_ref(),
+                    spec.adapter_digest.as_ref(),
                 )
             });
         is_current
@@ -303,7 +289,7 @@ impl Serving {
         }
 
         match command {
-            EngineCommand::Submit(engine_request) => self.submit(engine, *engine_request),
+            EngineCommand::Submit(request, phases) => self.submit(engine, &request, phases),
             EngineCommand::Subscribe(options, reply) => {
                 let queue = self.publisher.resume(options).or_else(|| {
                     let CacheInventory { device, offloaded } = engine.inventory();
@@ -338,10 +324,12 @@ impl Serving {
                 }
                 self.publisher.publish(engine.take_events());
                 if let Some(engine_request) = import.engine_request {
-                    self.submit(engine, *engine_request);
+                    self.submit(engine, &engine_request, Vec::new());
                 }
             }
-            EngineCommand::MigrateOut(migration) => self.outbound.add(*migration),
+            EngineCommand::MigrateOut(request, migration) => {
+                self.outbound.add(&self.requests, request, *migration)
+            }
             EngineCommand::MigrateIn(migration) => self.migrate_in(engine, *migration),
             EngineCommand::Calibrate(steps) => {
                 self.load_metrics.calibrate(&self.published.load, &steps)
@@ -357,28 +345,42 @@ impl Serving {
     }
 
     /// Admits either all choices of a request or none.
-    fn submit(&mut self, engine: &mut dyn Engine, mut engine_request: EngineRequest) {
-        if let Err(error) = self.check_weights(&engine_request) {
-            return self.finish_admission(engine, engine_request, Err(error));
+    fn submit(
+        &mut self,
+        engine: &mut dyn Engine,
+        request: &EngineRequest,
+        phases: Vec<DisaggPhase>,
+    ) {
+        if let Err(error) = self.check_weights(request) {
+            return self.finish_admission(engine, request, Err(error));
         }
 
-        let mut phases = std::mem::take(&mut engine_request.phases).into_iter();
-        let ids = self.register_request(&engine_request);
-        let result = zip(ids, &engine_request.choices).try_for_each(|(id, input)| {
-            let request = build_sequence_request(&engine_request, id, input);
+        let mut phases = phases.into_iter();
+        let ids = self.register_request(request, None);
+        let result = zip(ids, &request.choices).try_for_each(|(id, input)| {
+            let sequence = build_sequence_request(request, id, input);
             match phases.next() {
-                Some(phase) => engine.submit_phase(request, phase),
-                None => engine.submit(request),
+                Some(phase) => engine.submit_phase(sequence, phase),
+                None => engine.submit(sequence),
             }
         });
-        self.finish_admission(engine, engine_request, result);
+        self.finish_admission(engine, request, result);
     }
 
     /// Adds a request to the table and returns one sequence ID per choice.
-    fn register_request(&mut self, engine_request: &EngineRequest) -> Vec<SequenceId> {
-        let choices = engine_request.choices.iter().map(|input| input.choice);
-        self.requests
-            .insert(engine_request.key, choices, engine_request.outbox.clone())
+    fn register_request(
+        &mut self,
+        request: &EngineRequest,
+        paused_at: Option<Instant>,
+    ) -> Vec<SequenceId> {
+        let attempt = (request.context.request, request.context.attempt);
+        let active = ActiveRequest {
+            outbox: request.outbox.clone(),
+            migratable_as: request.is_migratable.then_some(attempt),
+            paused_at,
+        };
+        let choices = request.choices.iter().map(|input| input.choice);
+        self.requests.insert(request.key, choices, active)
     }
 
     /// Reports the admission result. Aborts the request if it was rejected or its caller was
@@ -386,31 +388,36 @@ impl Serving {
     fn finish_admission(
         &mut self,
         engine: &mut dyn Engine,
-        engine_request: EngineRequest,
+        request: &EngineRequest,
         result: Result<(), SubmitError>,
     ) {
-        let key = engine_request.key;
+        let EngineRequest { key, outbox, .. } = request;
         if let Err(error) = result {
-            self.abort_request(engine, key, None);
-            engine_request.admission.send(Err(error)).ok();
+            self.abort_request(engine, *key, None);
+            outbox
+                .try_send(RequestOutput::Fail(admission_error(&error)))
+                .ok();
         } else {
             self.admitted += 1;
-            if engine_request.admission.send(Ok(self.admitted)).is_err() {
-                self.abort_request(engine, key, None);
+            if outbox
+                .try_send(RequestOutput::Admitted(self.admitted))
+                .is_err()
+            {
+                self.abort_request(engine, *key, None);
             }
         }
     }
 
     /// Resumes a request migrated from another worker.
     fn migrate_in(&mut self, engine: &mut dyn Engine, migration: InboundMigration) {
-        let engine_request = migration.engine_request;
-        if let Some(paused_at) = migration.paused_at {
-            self.paused_at.insert(engine_request.key, paused_at);
-        }
-
-        let result = self.resume_choices(engine, &engine_request, migration.migrated_blocks);
+        let InboundMigration {
+            engine_request,
+            migrated_blocks,
+            paused_at,
+        } = migration;
+        let result = self.resume_choices(engine, &engine_request, migrated_blocks, paused_at);
         self.publisher.publish(engine.take_events());
-        self.finish_admission(engine, engine_request, result);
+        self.finish_admission(engine, &engine_request, result);
     }
 
     /// Hands each choice and its blocks to the engine. On failure, the remaining guards release theirs.
@@ -419,10 +426,11 @@ impl Serving {
         engine: &mut dyn Engine,
         engine_request: &EngineRequest,
         blocks: Vec<MigratedBlocks>,
+        paused_at: Option<Instant>,
     ) -> Result<(), SubmitError> {
         self.check_weights(engine_request)?;
 
-        let ids = self.register_request(engine_request);
+        let ids = self.register_request(engine_request, paused_at);
         if ids.len() != blocks.len() || ids.is_empty() {
             return Err(SubmitError::MigrationMismatch {
                 choices: ids.len(),
@@ -455,18 +463,22 @@ impl Serving {
         match self.requests.apply(delta) {
             DeltaOutcome::Unknown => {}
             DeltaOutcome::Frame { key, frame, last } => {
-                if let Some(paused_at) = self.paused_at.remove(&key) {
+                let Some(request) = self.requests.get_mut(key) else {
+                    return;
+                };
+                if let Some(paused_at) = request.paused_at.take() {
                     self.load_metrics
                         .observe_migration_pause(step_start.saturating_duration_since(paused_at));
                 }
 
-                let try_send = |outbox: &mpsc::Sender<RequestOutput>| {
-                    outbox.try_send(RequestOutput::Frame(frame)).is_ok()
-                };
-                if !self.requests.outbox(key).is_some_and(try_send) {
+                if request
+                    .outbox
+                    .try_send(RequestOutput::Frame(frame))
+                    .is_err()
+                {
                     self.abort_request(engine, key, None);
-                } else if last && let Some((outbox, _)) = self.requests.remove(key) {
-                    outbox.try_send(RequestOutput::End).ok();
+                } else if last && let Some((request, _)) = self.requests.remove(key) {
+                    request.outbox.try_send(RequestOutput::End).ok();
                 }
             }
             DeltaOutcome::Failed { key } => {
@@ -486,8 +498,7 @@ impl Serving {
         key: EngineRequestId,
         error: Option<RpcError>,
     ) {
-        self.paused_at.remove(&key);
-        let Some((outbox, unfinished)) = self.requests.remove(key) else {
+        let Some((request, unfinished)) = self.requests.remove(key) else {
             return;
         };
         for id in unfinished {
@@ -495,7 +506,7 @@ impl Serving {
             engine.cancel(id);
         }
         if let Some(error) = error {
-            outbox.try_send(RequestOutput::Fail(error)).ok();
+            request.outbox.try_send(RequestOutput::Fail(error)).ok();
         }
         self.load_metrics
             .observe(&self.published.load, engine.load(), self.admitted, None);
@@ -525,14 +536,15 @@ fn build_sequence_request(
     id: SequenceId,
     input: &ChoiceInput,
 ) -> SequenceRequest {
-    let mut sampling = engine_request.sampling.clone();
+    let EngineRequest { spec, context, .. } = engine_request;
+    let mut sampling = spec.sampling.clone();
     sampling.seed = sampling.seed.wrapping_add(u64::from(input.choice));
     if input.num_output_tokens > 0 {
         // The client received the prompt logprobs with the first token.
         sampling.prompt_logprobs = None;
     }
 
-    let mut stop = engine_request.stop.clone();
+    let mut stop = spec.stop.clone();
     let remaining = stop.max_tokens.saturating_sub(input.num_output_tokens);
     stop.max_tokens = remaining.max(1);
 
@@ -540,15 +552,15 @@ fn build_sequence_request(
         id,
         prompt: input.tokens.clone(),
         resumed_tokens: input.num_output_tokens,
-        adapter: engine_request.adapter.clone(),
+        adapter: spec.adapter.clone(),
         hash_seed: engine_request.hash_seed,
         sampling,
         stop,
-        logprobs: engine_request.logprobs,
-        priority: engine_request.priority,
-        structured_output: engine_request.structured_output.clone(),
-        pass_through: engine_request.pass_through.clone(),
-        media: engine_request.media.clone(),
-        trace_parent: engine_request.trace_parent.clone(),
+        logprobs: spec.logprobs,
+        priority: context.priority,
+        structured_output: spec.structured_output.clone(),
+        pass_through: spec.pass_through.clone(),
+        media: spec.media.clone(),
+        trace_parent: context.trace_parent.clone(),
     }
 }

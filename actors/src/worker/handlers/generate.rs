@@ -1,47 +1,35 @@
 //! The generate endpoint: validates and admits requests.
 //!
-//! The handler stays registered across worker restarts. The command channel and the engine's
+//! The handler stays registered across worker restarts. The actor's mailbox and the engine's
 //! waiting queue bound admission.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use starling_cluster::transport::stream::{
-    Context, IncomingStream, RpcError, RpcErrorKind, StreamHandler,
-};
+use starling_cluster::transport::stream::{Context, IncomingStream, RpcError, RpcErrorKind};
 use starling_engine::CacheIsolation;
 use starling_engine::native_disagg::NativeDisaggSupport;
-use starling_ids::TokenId;
 use starling_metrics::Metric;
 use starling_protocol::disagg::KvSource;
-use starling_protocol::generate::{
-    Admission, AdmissionAck, GenerateSpec, MigrationSource, WorkerRequest,
-};
-use starling_protocol::pass_through::{
-    DOCUMENT_CHUNK_BYTES, MAX_DOCUMENT_BYTES, MAX_TRANSCRIPT_CHUNKS,
-};
+use starling_protocol::generate::{AdmissionAck, MigrationSource, WorkerRequest};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::response_stream::{MigrationTrigger, RequestStream, StreamTxGuard, forward_outputs};
-use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::handle::{CancelGuard, EngineHandle};
-use crate::engine_handle::mailbox::MailboxError;
-use crate::engine_handle::request::{AdmissionReceiver, ChoiceInput, EngineRequest, RequestOutput};
+use crate::encoding::encode;
+use crate::engine_handle::handle::{EngineHandle, RequestOutputs};
+use crate::engine_handle::request::{EngineRequest, RequestOutput};
 use crate::transfer::KvPoolHandle;
 use crate::worker::adapters::AdapterError;
 use crate::worker::context::{InFlightGuard, WorkerContext};
 use crate::worker::disagg::native::NativeDecode;
 use crate::worker::disagg::remote_prefill;
 use crate::worker::errors::{
-    WEIGHTS_CHANGED, adapter_error, admission_error, check_admitting, interrupted, invalid,
-    overloaded, restarting,
+    WEIGHTS_CHANGED, adapter_error, check_admitting, interrupted, invalid, overloaded, restarting,
 };
 use crate::worker::migration::inbound;
-use crate::worker::remote_kv::RemoteKvRequest;
 use crate::worker::request_spans::RequestSpans;
 use crate::worker::state::VersionedCapabilities;
 use crate::worker::structured_output::compile_grammar;
@@ -52,15 +40,7 @@ const MAX_CHOICES: u32 = 16;
 /// the time a client waits for the stream to be accepted.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(crate) struct GenerateHandler(pub(crate) Arc<WorkerContext>);
-
-impl StreamHandler for GenerateHandler {
-    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
-        serve(self.0.clone(), incoming).boxed()
-    }
-}
-
-async fn serve(worker: Arc<WorkerContext>, incoming: IncomingStream) {
+pub(super) async fn serve(worker: Arc<WorkerContext>, incoming: IncomingStream) {
     let mut context = incoming.context;
     let mut spans = RequestSpans::start(&worker.id, &mut context);
     let admitted = match admit(&worker, &context, &incoming.body, &mut spans).await {
@@ -74,40 +54,36 @@ async fn serve(worker: Arc<WorkerContext>, incoming: IncomingStream) {
     };
 
     // If the client has disconnected, dropping the guards cancels the request.
-    let Some((tx, rx)) = incoming.acceptor.accept(admitted.reply) else {
+    let Some((tx, rx)) = incoming.acceptor.accept(encode(&admitted.ack)) else {
         return;
     };
 
-    let cancel = admitted.cancel;
-    let engine = cancel.engine.clone();
-    let migration = admitted.allow_migration.then(|| {
-        let active_requests = &cancel.engine.active_requests;
-        let registration = active_requests.register(context.request, context.attempt, cancel.key);
-        (MigrationTrigger::new(&worker), registration)
-    });
-
     let stream = forward_outputs(RequestStream {
-        outbox: admitted.outbox,
+        outputs: admitted.outputs,
         tx: StreamTxGuard::new(tx),
         rx,
-        cancel,
         in_flight: admitted.in_flight,
         deadline: Instant::now().checked_add(context.time_left),
-        migration,
+        trigger: admitted
+            .allow_migration
+            .then(|| MigrationTrigger::new(&worker)),
         spans,
     });
 
     // If the worker has stopped, the dropped guards cancel the request and fail the stream.
-    engine.response_streams.push(stream.boxed());
+    admitted.engine.response_streams.push(stream);
 }
 
 struct AdmittedRequest {
-    outbox: mpsc::Receiver<RequestOutput>,
-    cancel: CancelGuard,
+    engine: Arc<EngineHandle>,
+    outputs: RequestOutputs,
     in_flight: InFlightGuard,
-    reply: Bytes,
+    ack: AdmissionAck,
     allow_migration: bool,
 }
+
+/// Obtains a request's KV blocks and submits it, after its stream has been accepted.
+type Submission = BoxFuture<'static, Result<(), RpcError>>;
 
 /// Where the KV blocks of a request's prompt come from.
 enum AdmissionPlan {
@@ -126,6 +102,7 @@ impl AdmissionPlan {
         worker: &WorkerContext,
         request: &WorkerRequest,
         kv: Option<Arc<KvPoolHandle>>,
+        kv_blocks: u32,
     ) -> Result<Self, RpcError> {
         if let Some(source) = request.migrate_from.clone() {
             let kv =
@@ -133,17 +110,40 @@ impl AdmissionPlan {
             return Ok(Self::Migrate(source, kv));
         }
 
-        let is_eligible = |kv: &KvPoolHandle| {
-            let kv_blocks = kv.engine.limits.get().map_or(0, |limits| limits.kv_blocks);
-            remote_prefill::is_eligible(&*worker.model, &request.spec, kv_blocks)
-        };
+        let is_eligible = || remote_prefill::is_eligible(&*worker.model, &request.spec, kv_blocks);
         match (request.source.clone(), worker.model.native_disagg(), kv) {
             (Some(source), Some(support), _) => Ok(Self::NativeDecode(source, support)),
             _ if worker.is_single_phase() => Err(RpcError::unavailable(
                 "no prefill worker is available in this --native-disaggregation group",
             )),
-            (Some(source), None, Some(kv)) if is_eligible(&kv) => Ok(Self::Pull(source, kv)),
+            (Some(source), None, Some(kv)) if is_eligible() => Ok(Self::Pull(source, kv)),
             _ => Ok(Self::Local),
+        }
+    }
+
+    fn into_submission(
+        self,
+        worker: Arc<WorkerContext>,
+        engine: Arc<EngineHandle>,
+        request: EngineRequest,
+        is_continuation: bool,
+    ) -> Submission {
+        match self {
+            Self::Migrate(source, kv) => inbound::run(kv, request, source).boxed(),
+            Self::NativeDecode(source, support) => {
+                let decode = NativeDecode {
+                    worker,
+                    engine,
+                    support,
+                    source,
+                    is_continuation,
+                };
+                decode.run(request).boxed()
+            }
+            Self::Pull(source, kv) => remote_prefill::run(worker, kv, request, source).boxed(),
+            Self::Local => {
+                async move { engine.submit(request, Vec::new()).map_err(RpcError::from) }.boxed()
+            }
         }
     }
 }
@@ -176,83 +176,44 @@ async fn admit(
     let allow_migration = request.supports_migration
         && kv.is_some()
         && worker.model.transfer_support(&request.spec).blocks;
-    let plan = AdmissionPlan::select(worker, &request, kv)?;
+    let plan = AdmissionPlan::select(worker, &request, kv, capabilities.limits.kv_blocks)?;
     let loading = in_flight.lease_adapter(&request.spec);
     let is_moved = matches!(plan, AdmissionPlan::Migrate(..));
     in_flight.record_prompt(&request.spec, is_moved);
 
-    let key = engine.allocate_request_id();
-    let (sender, outbox) = mpsc::channel(outbox_capacity(&request.spec));
-    let cancel = CancelGuard::new(&engine, key);
-
     let spec = request.spec;
     let seed = spec.hash_seed(capabilities.card.hash_seed);
+    let (mut engine_request, mut outputs) = engine.new_request(spec, seed, context.clone());
+    engine_request.is_migratable = allow_migration;
+    if let AdmissionPlan::Local | AdmissionPlan::Pull(KvSource { compute: false, .. }, _) = plan {
+        spans.start_prefill();
+    }
 
-    let remote = |kv, spec| RemoteKvRequest {
-        worker: worker.clone(),
-        kv,
-        spec,
-        context: context.clone(),
-        seed,
-        key,
-        outbox: sender.clone(),
-    };
-
-    let failures = sender.clone();
-    let must_wait = loading.is_some();
-    let defer = |task| {
-        defer_admission(
-            &engine,
-            match loading {
-                Some(loading) => run_with_adapter(loading, task, failures).boxed(),
-                None => task,
-            },
-        )
-    };
-
-    let admission = match plan {
-        AdmissionPlan::Migrate(source, kv) => {
-            defer(inbound::run(remote(kv, spec), source).boxed())?
+    let position = if matches!(plan, AdmissionPlan::Local) && loading.is_none() {
+        engine.submit(engine_request, Vec::new())?;
+        wait_for_admission(&mut outputs).await?
+    } else {
+        let outbox = engine_request.outbox.clone();
+        let submission = plan.into_submission(
+            worker.clone(),
+            engine.clone(),
+            engine_request,
+            request.is_continuation,
+        );
+        if !engine
+            .tasks
+            .spawn(run_deferred(loading, submission, outbox))
+        {
+            return Err(restarting());
         }
-        AdmissionPlan::NativeDecode(source, support) => {
-            let decode = NativeDecode {
-                worker: worker.clone(),
-                engine: engine.clone(),
-                support,
-                source,
-                spec: spec.clone(),
-                context: context.clone(),
-                is_continuation: request.is_continuation,
-            };
-            let (engine_request, admission) =
-                EngineRequest::new(key, seed, choice_inputs(&spec), spec, context, sender);
-            defer(decode.run(engine_request, admission).boxed())?
-        }
-        AdmissionPlan::Pull(source, kv) => {
-            if !source.compute {
-                spans.start_prefill();
-            }
-            let task = remote_prefill::run(remote(kv, spec), source);
-            defer(task.boxed())?
-        }
-        AdmissionPlan::Local => {
-            spans.start_prefill();
-            let choices = choice_inputs(&spec);
-            let (engine_request, admission) =
-                EngineRequest::new(key, seed, choices, spec, context, sender);
-            if must_wait {
-                defer(submit_accepted(engine.clone(), engine_request, admission).boxed())?
-            } else {
-                submit(&engine, engine_request, admission).await?
-            }
-        }
+        None
     };
 
     Ok(AdmittedRequest {
-        outbox,
-        cancel,
+        engine,
+        outputs,
         in_flight,
-        reply: encode_accepted(worker, admission)?,
+        ack: AdmissionAck { position },
         allow_migration,
     })
 }
@@ -274,109 +235,40 @@ fn disable_transfer_for_prompt_logprobs(
     Ok(())
 }
 
-/// Submits a request for local prefill.
-async fn submit(
-    engine: &EngineHandle,
-    engine_request: EngineRequest,
-    mut admission: AdmissionReceiver,
-) -> Result<Admission, RpcError> {
-    let outbox = engine_request.outbox.clone();
-    let command = EngineCommand::Submit(Box::new(engine_request));
-    let sent = engine.mailbox.try_send(command);
-    sent.map_err(|error| match error {
-        MailboxError::Full => overloaded("engine command queue is full"),
-        MailboxError::Stopped => restarting(),
-    })?;
-
-    match timeout(ADMISSION_TIMEOUT, &mut admission).await {
-        Ok(Ok(Ok(position))) => Ok(Admission::At(position)),
-        Ok(Ok(Err(error))) => Err(admission_error(&error)),
-        Ok(Err(_)) => Err(restarting()),
+/// Returns the request's [position](AdmissionAck::position).
+async fn wait_for_admission(outputs: &mut RequestOutputs) -> Result<Option<u64>, RpcError> {
+    match timeout(ADMISSION_TIMEOUT, outputs.recv()).await {
+        Ok(Some(RequestOutput::Admitted(position))) => Ok(Some(position)),
+        Ok(Some(RequestOutput::Fail(error))) => Err(error),
+        Ok(_) => Err(restarting()),
         // The engine is in a long step. Accept now, or the client would count the worker as failed.
-        Err(_) => defer_admission(engine, forward_late_rejection(admission, outbox).boxed()),
+        Err(_) => Ok(None),
     }
 }
 
-/// Like [`submit`], for a request whose stream has been accepted.
-async fn submit_accepted(
-    engine: Arc<EngineHandle>,
-    request: EngineRequest,
-    admission: AdmissionReceiver,
-) {
-    let outbox = request.outbox.clone();
-    if let Err(error) = submit(&engine, request, admission).await {
-        outbox.try_send(RequestOutput::Fail(error)).ok();
-    }
-}
-
-/// Runs `task` once the request's adapter is loaded, unless the request ends before.
-async fn run_with_adapter(
-    loading: impl Future<Output = Result<(), AdapterError>>,
-    task: BoxFuture<'static, ()>,
+/// Runs `submission` once the request's adapter is loaded, unless the request ends before. The
+/// router keeps adding the request to the worker's reported load until a report is expected to
+/// include it.
+async fn run_deferred(
+    loading: Option<impl Future<Output = Result<(), AdapterError>>>,
+    submission: Submission,
     outbox: mpsc::Sender<RequestOutput>,
 ) {
-    let loaded = tokio::select! {
-        biased;
-        () = outbox.closed() => return,
-        loaded = loading => loaded,
-    };
-    match loaded {
-        Ok(()) => task.await,
-        Err(error) => drop(outbox.try_send(RequestOutput::Fail(adapter_error(error)))),
-    }
-}
-
-/// Spawns a task that completes admission after the stream is accepted. The router keeps adding
-/// the request to the worker's reported load until a report is expected to include it.
-fn defer_admission(
-    engine: &EngineHandle,
-    task: BoxFuture<'static, ()>,
-) -> Result<Admission, RpcError> {
-    let is_spawned = engine.tasks.spawn(task);
-    is_spawned
-        .then_some(Admission::Pending)
-        .ok_or_else(restarting)
-}
-
-/// Fails an already accepted stream if the engine rejects its request.
-async fn forward_late_rejection(admission: AdmissionReceiver, outbox: mpsc::Sender<RequestOutput>) {
-    tokio::select! {
-        admission = admission => if let Ok(Err(error)) = admission {
-            // Fails only if the client has disconnected.
-            outbox.try_send(RequestOutput::Fail(admission_error(&error))).ok();
-        },
-        () = outbox.closed() => {}
-    }
-}
-
-fn encode_accepted(worker: &WorkerContext, admission: Admission) -> Result<Bytes, RpcError> {
-    let accepted = AdmissionAck {
-        worker: worker.id.clone(),
-        incarnation: worker.incarnation,
-        admission,
-    };
-    let reply = rmp_serde::to_vec(&accepted)
-        .map_err(|error| RpcError::internal(format!("failed to encode reply: {error}")))?;
-    Ok(reply.into())
-}
-
-/// Returns the unfinished choices with their previous output.
-pub(crate) fn choice_inputs(spec: &GenerateSpec) -> Vec<ChoiceInput> {
-    let prompt: Arc<[TokenId]> = spec.prompt.as_slice().into();
-    let start = |(choice, output): (u32, &[TokenId])| {
-        let num_output_tokens = u32::try_from(output.len()).unwrap_or(u32::MAX);
-        let tokens = if output.is_empty() {
-            prompt.clone()
-        } else {
-            [&spec.prompt, output].concat().into()
-        };
-        ChoiceInput {
-            choice,
-            tokens,
-            num_output_tokens,
+    let submit = async move {
+        if let Some(loading) = loading {
+            loading.await.map_err(adapter_error)?;
         }
+        submission.await
     };
-    spec.unfinished_choices().map(start).collect()
+
+    tokio::select! {
+        biased;
+        // The guards release all blocks.
+        () = outbox.closed() => {}
+        result = submit => if let Err(error) = result {
+            outbox.try_send(RequestOutput::Fail(error)).ok();
+        },
+    }
 }
 
 /// Checks that this worker can serve the request, and returns its engine with the capabilities
@@ -428,9 +320,12 @@ pub(super) fn validate_request(
     }
 
     check_admitting_or_continuing(worker, request)?;
-    let engine = worker.engine_handle.get().ok_or_else(restarting)?;
-    let limits = engine.limits.get().ok_or_else(restarting)?;
-    if engine.load.borrow().load.waiting >= limits.max_waiting {
+    let engine = worker
+        .engine_handle
+        .get()
+        .filter(|_| !worker.state().is_starting());
+    let engine = engine.ok_or_else(restarting)?;
+    if engine.load.borrow().load.waiting >= capabilities.limits.max_waiting {
         return Err(overloaded("the queue is full"));
     }
     Ok((engine, capabilities))
@@ -467,20 +362,4 @@ fn check_cache_isolation(
     };
     let message = format!("engine {engine} cannot isolate its prefix cache; {remedy}");
     Err(invalid(message, "cache_salt"))
-}
-
-/// Returns an upper bound on a request's outputs: one per token, plus a finish frame per choice.
-pub(super) fn outbox_capacity(spec: &GenerateSpec) -> usize {
-    // The context length is no bound, because a remote engine may restart with a longer one. Unused
-    // capacity is never allocated.
-    let mut tokens = spec.stop.max_tokens as usize;
-    if let Some(request) = &spec.pass_through {
-        // An engine may split a token into reasoning, content, a function name and arguments.
-        tokens = 4 * tokens + MAX_DOCUMENT_BYTES / DOCUMENT_CHUNK_BYTES;
-        if request.api.is_audio() {
-            tokens += MAX_TRANSCRIPT_CHUNKS;
-        }
-    }
-    // The extra slots cover migration and end-of-stream messages.
-    spec.choices as usize * (tokens + 2) + 3
 }

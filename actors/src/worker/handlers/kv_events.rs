@@ -4,44 +4,31 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::FutureExt;
-use futures::future::BoxFuture;
-use starling_cluster::transport::stream::{
-    IncomingStream, RpcError, StreamHandler, StreamRx, StreamTx,
-};
+use starling_cluster::transport::stream::{IncomingStream, RpcError, StreamRx, StreamTx};
 use starling_protocol::load::LoadReport;
 use starling_protocol::worker_events::WorkerEvent;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 
+use crate::encoding::encode;
 use crate::engine_handle::command::{EngineCommand, SubscriberChannel, SubscriberId};
 use crate::engine_handle::handle::EngineHandle;
 use crate::worker::context::WorkerContext;
 use crate::worker::errors::{overloaded, restarting};
-use crate::worker::kv_event_publisher::encode;
 
 /// The worker handles subscriptions only between steps.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(20);
 
-pub(crate) struct KvEventsHandler(pub(crate) Arc<WorkerContext>);
+pub(super) async fn open(worker: Arc<WorkerContext>, incoming: IncomingStream) {
+    let (engine, (id, queue)) = match subscribe(&worker, &incoming.body).await {
+        Ok(subscription) => subscription,
+        Err(error) => return incoming.acceptor.reject(error),
+    };
 
-impl StreamHandler for KvEventsHandler {
-    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
-        let worker = self.0.clone();
-        async move {
-            match subscribe(&worker, &incoming.body).await {
-                Err(error) => incoming.acceptor.reject(error),
-                Ok((engine, (id, queue))) => {
-                    let Some((tx, rx)) = incoming.acceptor.accept(Bytes::new()) else {
-                        return;
-                    };
-                    let tasks = engine.tasks.clone();
-                    // If the worker has stopped, the stream breaks and the indexer resubscribes.
-                    tasks.spawn(forward_events(worker, engine, id, queue, tx, rx));
-                }
-            }
-        }
-        .boxed()
+    if let Some((tx, rx)) = incoming.acceptor.accept(Bytes::new()) {
+        // If the worker has stopped, the stream breaks and the indexer resubscribes.
+        let tasks = engine.tasks.clone();
+        tasks.spawn(forward_events(worker, engine, id, queue, tx, rx));
     }
 }
 
@@ -55,8 +42,7 @@ async fn subscribe(
     let (reply, response) = oneshot::channel();
     engine
         .mailbox
-        .try_send(EngineCommand::Subscribe(options, reply))
-        .map_err(|_| restarting())?;
+        .try_send(EngineCommand::Subscribe(options, reply))?;
     let Ok(Ok(queue)) = timeout(SUBSCRIBE_TIMEOUT, response).await else {
         return Err(restarting());
     };
@@ -145,5 +131,5 @@ fn encode_load_report(
         report.direct_rates = direct.paths.rates();
     }
     report.draining = worker.is_draining();
-    encode(&WorkerEvent::Load(report)).unwrap_or_default()
+    encode(&WorkerEvent::Load(report))
 }

@@ -3,11 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::FutureExt;
-use futures::future::BoxFuture;
-use starling_cluster::transport::stream::{
-    Acceptor, Context, IncomingStream, RpcError, StreamHandler,
-};
+use starling_cluster::transport::stream::{Acceptor, Context, IncomingStream, RpcError};
 use starling_engine::DisaggPhase;
 use starling_engine::stall::CHECK_INTERVAL;
 use starling_kv::hash::HashSeed;
@@ -25,40 +21,36 @@ use crate::worker::structured_output::compile_grammar;
 /// After this long without progress, a peer is better off computing the blocks that it waits for.
 const ENGINE_STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
-pub(crate) enum KvTransferHandler {
-    /// Serves the worker's pool.
-    Pool(Arc<WorkerContext>),
-    /// Serves an external engine's own cache.
-    Direct(Arc<WorkerContext>),
+/// Serves the worker's pool.
+pub(super) async fn open_pool(worker: Arc<WorkerContext>, incoming: IncomingStream) {
+    let endpoint = worker.kv_pool.get().map(|kv| kv.endpoint.clone());
+    open(worker, endpoint, incoming);
 }
 
-impl KvTransferHandler {
-    fn find_cache(&self) -> Option<ServedCache> {
-        let (Self::Pool(worker) | Self::Direct(worker)) = self;
-        let kv = worker.kv_pool.get()?;
-        let endpoint = match self {
-            Self::Pool(_) => kv.endpoint.clone(),
-            Self::Direct(_) => worker.direct.get()?,
-        };
-        Some(ServedCache {
-            worker: worker.clone(),
-            kv,
-            endpoint,
-        })
-    }
+/// Serves an external engine's own cache.
+pub(super) async fn open_direct(worker: Arc<WorkerContext>, incoming: IncomingStream) {
+    let endpoint = worker.direct.get();
+    open(worker, endpoint, incoming);
 }
 
-impl StreamHandler for KvTransferHandler {
-    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
-        match self.find_cache() {
-            // If the cache is gone, dropping the task rejects the stream.
-            Some(cache) => _ = cache.endpoint.tasks.clone().spawn(cache.serve(incoming)),
-            None => incoming.acceptor.reject(RpcError::unavailable(
-                "KV transfer is unavailable on this worker",
-            )),
-        }
-        std::future::ready(()).boxed()
-    }
+fn open(
+    worker: Arc<WorkerContext>,
+    endpoint: Option<Arc<CacheEndpoint>>,
+    incoming: IncomingStream,
+) {
+    let Some((kv, endpoint)) = worker.kv_pool.get().zip(endpoint) else {
+        let error = RpcError::unavailable("KV transfer is unavailable on this worker");
+        return incoming.acceptor.reject(error);
+    };
+
+    // If the cache is gone, dropping the task rejects the stream.
+    let tasks = endpoint.tasks.clone();
+    let cache = ServedCache {
+        worker,
+        kv,
+        endpoint,
+    };
+    tasks.spawn(cache.serve(incoming));
 }
 
 struct ServedCache {
@@ -173,9 +165,7 @@ impl ServedCache {
                 .and_then(|prefill| pool::prefilled_blocks(kv, query, prefill)),
             Purpose::Prefill => prefill::engine_blocks(submit),
             Purpose::Migration(attempt) => {
-                let key = kv.engine.active_requests.find(context.request, attempt);
-                let key = key.ok_or_else(|| RpcError::unavailable("the request has ended"))?;
-                pool::migrating_blocks(kv, query, key)
+                pool::migrating_blocks(kv, query, context.request, attempt)
             }
         };
         source.ok_or_else(|| overloaded("engine command queue is full"))

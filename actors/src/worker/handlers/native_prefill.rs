@@ -4,37 +4,24 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::FutureExt;
-use futures::future::BoxFuture;
-use starling_cluster::transport::stream::{
-    Context, IncomingStream, RpcError, StreamHandler, StreamTx,
-};
+use starling_cluster::transport::stream::{Context, IncomingStream, RpcError, StreamTx};
 use starling_engine::DisaggPhase;
 use starling_engine::native_disagg::NativePhase;
 use starling_telemetry::request_span;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::oneshot;
 
-use super::generate::{choice_inputs, outbox_capacity, validate_request};
-use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::handle::CancelGuard;
-use crate::engine_handle::request::{EngineRequest, RequestOutput};
+use super::generate::validate_request;
+use crate::encoding::encode;
+use crate::engine_handle::request::RequestOutput;
 use crate::worker::context::{InFlightGuard, WorkerContext};
 use crate::worker::disagg::native::{PrefillRequest, TicketFrame};
 use crate::worker::errors::{adapter_error, restarting};
-use crate::worker::remote_kv::{send_command, wait_for_admission};
 
-pub(crate) struct NativePrefillHandler(pub(crate) Arc<WorkerContext>);
-
-impl StreamHandler for NativePrefillHandler {
-    fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
-        match self.0.engine_handle.get() {
-            // If the worker has stopped, dropping the task fails the stream.
-            Some(engine) => {
-                engine.tasks.spawn(serve(self.0.clone(), incoming));
-            }
-            None => incoming.acceptor.reject(restarting()),
-        }
-        std::future::ready(()).boxed()
+pub(super) async fn open(worker: Arc<WorkerContext>, incoming: IncomingStream) {
+    match worker.engine_handle.get() {
+        // If the worker has stopped, dropping the task fails the stream.
+        Some(engine) => _ = engine.tasks.spawn(serve(worker, incoming)),
+        None => incoming.acceptor.reject(restarting()),
     }
 }
 
@@ -92,41 +79,30 @@ async fn prefill(
         loading.await.map_err(adapter_error)?;
     }
 
-    let spec = request.spec;
-    let mut choices = choice_inputs(&spec);
-    choices.retain(|input| input.choice == choice);
-    if choices.is_empty() {
+    let seed = request.spec.hash_seed(capabilities.card.hash_seed);
+    let (mut request, mut outputs) = engine.new_request(request.spec, seed, context.clone());
+    request.choices.retain(|input| input.choice == choice);
+    if request.choices.is_empty() {
         return Err(RpcError::invalid(format!(
             "the request has no unfinished choice {choice}"
         )));
     }
 
-    let key = engine.allocate_request_id();
-    let seed = spec.hash_seed(capabilities.card.hash_seed);
-    let (sender, mut outbox) = mpsc::channel(outbox_capacity(&spec));
-    let (mut request, admission) = EngineRequest::new(key, seed, choices, spec, context, sender);
     let (ticket_tx, ticket_rx) = oneshot::channel();
     let on_ticket = Box::new(move |params| {
         ticket_tx.send(params).ok();
     });
-    request.phases = vec![DisaggPhase::Native(NativePhase::Prefill(on_ticket))];
-
-    send_command(&engine, EngineCommand::Submit(Box::new(request)))?;
-    let _cancel = CancelGuard::new(&engine, key);
-    wait_for_admission(admission).await?;
+    let phase = DisaggPhase::Native(NativePhase::Prefill(on_ticket));
+    engine.submit(request, vec![phase])?;
 
     if let Ok(params) = ticket_rx.await {
-        let frame = rmp_serde::to_vec(&TicketFrame {
-            params,
-            lease: support.lease,
-        })
-        .map_err(|error| RpcError::internal(format!("failed to encode ticket: {error}")))?;
-        let sent = tx.send(frame.into()).await;
+        let lease = support.lease;
+        let sent = tx.send(encode(&TicketFrame { params, lease })).await;
         sent.map_err(|error| RpcError::unavailable(error.to_string()))?;
     }
 
     loop {
-        match outbox.recv().await.ok_or_else(restarting)? {
+        match outputs.recv().await.ok_or_else(restarting)? {
             RequestOutput::End => return Ok(()),
             RequestOutput::Fail(error) => return Err(error),
             // The decode engine emits the whole output, including the first token.

@@ -8,14 +8,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use serde::Serialize;
 use starling_cluster::transport::stream::{RpcError, StreamRx, StreamTx};
 use starling_protocol::generate::{MigrationEvent, NO_DEADLINE};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
-use crate::engine_handle::handle::CancelGuard;
-use crate::engine_handle::migration::ActiveRequestGuard;
+use crate::encoding::encode;
+use crate::engine_handle::handle::RequestOutputs;
 use crate::engine_handle::request::RequestOutput;
 use crate::worker::context::{InFlightGuard, WorkerContext};
 use crate::worker::request_spans::RequestSpans;
@@ -92,31 +91,28 @@ impl MigrationTrigger {
 
 /// The state of an accepted request's stream.
 pub(crate) struct RequestStream {
-    pub(crate) outbox: mpsc::Receiver<RequestOutput>,
+    pub(crate) outputs: RequestOutputs,
     pub(crate) tx: StreamTxGuard,
     /// Never read, but dropping it would cancel the client's sending half.
     pub(crate) rx: StreamRx,
-    pub(crate) cancel: CancelGuard,
     pub(crate) in_flight: InFlightGuard,
     pub(crate) deadline: Option<Instant>,
     /// `None` if the request cannot migrate.
-    pub(crate) migration: Option<(MigrationTrigger, ActiveRequestGuard)>,
+    pub(crate) trigger: Option<MigrationTrigger>,
     pub(crate) spans: RequestSpans,
 }
 
 /// Forwards outputs until the request ends, the client disconnects or the deadline passes.
 pub(crate) async fn forward_outputs(stream: RequestStream) {
     let RequestStream {
-        mut outbox,
+        mut outputs,
         tx,
         rx,
-        mut cancel,
         in_flight,
         deadline,
-        migration,
+        mut trigger,
         mut spans,
     } = stream;
-    let (mut trigger, registration) = migration.unzip();
     let Some(sender) = tx.0.as_ref() else { return };
 
     let expiry = sleep_until(deadline.unwrap_or_else(|| Instant::now() + NO_DEADLINE));
@@ -129,38 +125,33 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
             biased;
             _ = sender.cancelled() => break None,
             () = &mut expiry => break Some(RpcError::deadline_exceeded("request deadline exceeded")),
-            output = outbox.recv() => match output {
+            // A send fails only on disconnect or deadline expiry, which the client knows about.
+            output = outputs.recv() => match output {
+                Some(RequestOutput::Admitted(_)) => {}
                 Some(RequestOutput::Frame(frame)) => {
                     spans.record_frame(&frame);
-                    if let Err(error) = send(sender, &frame).await {
-                        break error;
+                    if sender.send(encode(&frame)).await.is_err() {
+                        break None;
                     }
                 }
-                Some(RequestOutput::End) => {
-                    cancel.finished = true;
+                Some(RequestOutput::End) => break None,
+                Some(RequestOutput::Fail(error)) => break Some(error),
+                Some(RequestOutput::MigratedOut) => {
+                    sender.send(encode(&MigrationEvent::Completed)).await.ok();
                     break None;
                 }
-                Some(RequestOutput::Fail(error)) => {
-                    cancel.finished = true;
-                    break Some(error);
-                }
-                Some(RequestOutput::MigratedOut) => {
-                    cancel.finished = true;
-                    break send(sender, &MigrationEvent::Completed).await.err().flatten();
-                }
                 Some(RequestOutput::MigratedIn(num_output_tokens)) => {
-                    if let Err(error) = send(sender, &MigrationEvent::ResumedAt(num_output_tokens)).await {
-                        break error;
+                    let resumed = encode(&MigrationEvent::ResumedAt(num_output_tokens));
+                    if sender.send(resumed).await.is_err() {
+                        break None;
                     }
                 }
                 None => break Some(RpcError::unavailable(WORKER_STOPPED_MESSAGE)),
             },
             () = MigrationTrigger::wait(&mut trigger) => {
-                if let Ok(bytes) = rmp_serde::to_vec(&MigrationEvent::Requested) {
-                    // If the flow-control window is full, the message is dropped and sent again
-                    // after the backoff.
-                    sender.try_send(bytes.into()).ok();
-                }
+                // If the flow-control window is full, the message is dropped and sent again after
+                // the backoff.
+                sender.try_send(encode(&MigrationEvent::Requested)).ok();
             }
             _ = keep_alive.tick() => {
                 // Keep-alives cannot hide a hung engine, because the watchdog then restarts the
@@ -175,19 +166,10 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
         spans.record_error(error);
     }
     drop(spans);
-    drop(registration);
 
     // Cancel the sequences and decrement the in-flight count before the client sees the stream end.
-    drop(cancel);
+    drop(outputs);
     drop(in_flight);
     tx.end(failure);
     drop(rx);
-}
-
-/// Sends one frame. `Err` holds the error, if any, with which to end the stream.
-async fn send(tx: &StreamTx, frame: &impl Serialize) -> Result<(), Option<RpcError>> {
-    let bytes = rmp_serde::to_vec(frame)
-        .map_err(|error| RpcError::internal(format!("failed to encode frame: {error}")))?;
-    // A send fails only on disconnect or deadline expiry, which the client already knows about.
-    tx.send(bytes.into()).await.map_err(|_| None)
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use futures::future::try_join_all;
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::{BlockHash, TokenId};
+use starling_kv::hash::block_hashes;
 use starling_protocol::generate::{GenerateSpec, MigrationSource};
 
 use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand};
@@ -18,9 +19,8 @@ use crate::engine_handle::handle::EngineHandle;
 use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
 use crate::engine_handle::request::{ChoiceInput, EngineRequest, RequestOutput};
 use crate::transfer::{
-    PullRequest, Purpose, SequenceEvent, TransferOutcome, TransferPeer, pull_blocks,
+    KvPoolHandle, PullRequest, Purpose, SequenceEvent, TransferOutcome, TransferPeer, pull_blocks,
 };
-use crate::worker::remote_kv::{RemoteKvRequest, send_command, wait_for_admission};
 
 /// Headroom for blocks filled during pre-copy. A sequence that would exceed it cuts over early.
 const EXTRA_BLOCKS: usize = 6;
@@ -37,48 +37,38 @@ struct MigratedSequence {
 }
 
 /// Migrates the request and resumes it on the local engine.
-pub(crate) async fn run(request: RemoteKvRequest, migration: MigrationSource) {
-    let outbox = request.outbox.clone();
-    let sequences = tokio::select! {
-        biased;
-        // The client disconnected or abandoned the migration; the guards release all blocks.
-        () = outbox.closed() => return,
-        sequences = pull_sequences(&request, &migration) => sequences,
-    };
-    let outcome = match sequences {
-        Ok(sequences) => resume(request, sequences).await,
-        Err(error) => Err(error),
-    };
-    if let Err(error) = outcome {
-        outbox.try_send(RequestOutput::Fail(error)).ok();
-    }
-}
-
-/// Pulls all unfinished choices, which cut over together.
-async fn pull_sequences(
-    request: &RemoteKvRequest,
-    migration: &MigrationSource,
-) -> Result<Vec<MigratedSequence>, RpcError> {
-    let unfinished: Vec<_> = request.spec.unfinished_choices().collect();
-    if unfinished.len() > 1 {
-        pull_shared_prefix(request, migration).await;
+pub(crate) async fn run(
+    kv: Arc<KvPoolHandle>,
+    request: EngineRequest,
+    migration: MigrationSource,
+) -> Result<(), RpcError> {
+    if request.choices.len() > 1 {
+        pull_shared_prefix(&kv, &request, &migration).await;
     }
 
-    let pull = |(choice, output)| pull_sequence(request, migration, choice, output);
-    let pulls: Vec<_> = unfinished.into_iter().map(pull).collect();
+    // All unfinished choices cut over together.
+    let inputs = request.choices.iter();
+    let pulls: Vec<_> = inputs
+        .map(|input| pull_sequence(&kv, &request, &migration, input))
+        .collect();
     let sequences = try_join_all(pulls).await?;
+
     let sequences: Vec<MigratedSequence> = sequences.into_iter().flatten().collect();
     if sequences.is_empty() {
         return Err(RpcError::unavailable(
             "all choices finished on the source worker",
         ));
     }
-    Ok(sequences)
+    resume(&kv.engine, request, sequences)
 }
 
 /// Pulls the prompt blocks once for all choices, on a best-effort basis.
-async fn pull_shared_prefix(request: &RemoteKvRequest, migration: &MigrationSource) -> Option<()> {
-    let engine = &request.kv.engine;
+async fn pull_shared_prefix(
+    kv: &Arc<KvPoolHandle>,
+    request: &EngineRequest,
+    migration: &MigrationSource,
+) -> Option<()> {
+    let engine = &kv.engine;
     let spec = GenerateSpec {
         choices: 1,
         partial_outputs: Vec::new(),
@@ -86,7 +76,7 @@ async fn pull_shared_prefix(request: &RemoteKvRequest, migration: &MigrationSour
     };
 
     let prompt: Arc<[TokenId]> = spec.prompt.as_slice().into();
-    let hashes = request.block_hashes(&prompt);
+    let hashes = block_hashes(request.hash_seed, &prompt, kv.pool.groups.block_size);
     let max_blocks = hashes.len();
     let BlockReservation { cached, reserved } =
         reserve_with_retry(engine, hashes, &prompt, 0).await?;
@@ -98,7 +88,9 @@ async fn pull_shared_prefix(request: &RemoteKvRequest, migration: &MigrationSour
     let pull = PullRequest {
         spec: &spec,
         choice: None,
-        ..request.pull_from(
+        ..PullRequest::new(
+            kv,
+            request,
             source_peer(migration),
             Purpose::Pull,
             first_block..max_blocks,
@@ -109,11 +101,12 @@ async fn pull_shared_prefix(request: &RemoteKvRequest, migration: &MigrationSour
     let import = BlockImport {
         cached: Some(cached),
         received,
-        seed: request.seed,
+        seed: request.hash_seed,
         tokens: prompt,
         engine_request: None,
     };
-    send_command(engine, EngineCommand::ImportBlocks(Box::new(import))).ok()
+    let command = EngineCommand::ImportBlocks(Box::new(import));
+    engine.mailbox.try_send(command).ok()
 }
 
 fn source_peer(migration: &MigrationSource) -> TransferPeer {
@@ -125,28 +118,26 @@ fn source_peer(migration: &MigrationSource) -> TransferPeer {
 
 /// Pulls one choice. Returns `None` if it finished on the source.
 async fn pull_sequence(
-    request: &RemoteKvRequest,
+    kv: &Arc<KvPoolHandle>,
+    request: &EngineRequest,
     migration: &MigrationSource,
-    choice: u32,
-    output: &[TokenId],
+    input: &ChoiceInput,
 ) -> Result<Option<MigratedSequence>, RpcError> {
-    let RemoteKvRequest { spec, context, .. } = request;
-    let engine = &request.kv.engine;
-    let known_tokens: Arc<[TokenId]> = [&spec.prompt, output].concat().into();
-    let hashes = request.block_hashes(&known_tokens);
+    let context = &request.context;
+    let groups = &kv.pool.groups;
+    let hashes = block_hashes(request.hash_seed, &input.tokens, groups.block_size);
     let max_blocks = hashes.len() + EXTRA_BLOCKS;
-    let groups = &request.kv.pool.groups;
     let extra = EXTRA_BLOCKS + groups.max_checkpoint_parts(max_blocks * groups.block_size);
     let BlockReservation { cached, reserved } =
-        reserve_with_retry(engine, hashes, &known_tokens, extra)
+        reserve_with_retry(&kv.engine, hashes, &input.tokens, extra)
             .await
             .ok_or_else(|| RpcError::unavailable("not enough free KV blocks for migration"))?;
 
     let purpose = Purpose::Migration(migration.attempt);
     let blocks = cached.block_ids().len()..max_blocks;
     let pull = PullRequest {
-        choice: Some(choice),
-        ..request.pull_from(source_peer(migration), purpose, blocks)
+        choice: Some(input.choice),
+        ..PullRequest::new(kv, request, source_peer(migration), purpose, blocks)
     };
 
     let mut requested_at = None::<Instant>;
@@ -178,7 +169,7 @@ async fn pull_sequence(
     if outcome != TransferOutcome::Complete {
         tracing::info!(request = %context.request, source = %migration.worker, outcome = outcome.label(), "KV migration incomplete; recomputing missing blocks");
     }
-    if !tokens.starts_with(&known_tokens) {
+    if !tokens.starts_with(&input.tokens) {
         return Err(RpcError::internal(
             "migrated tokens do not match the request",
         ));
@@ -186,7 +177,7 @@ async fn pull_sequence(
 
     tracing::debug!(request = %context.request, paused = ?paused_at.elapsed(), "received final blocks of migrating sequence");
     Ok(Some(MigratedSequence {
-        choice,
+        choice: input.choice,
         tokens,
         migrated_blocks: MigratedBlocks {
             cached,
@@ -240,8 +231,9 @@ async fn reserve_with_retry(
 }
 
 /// Submits the migrated sequences to the engine.
-async fn resume(
-    request: RemoteKvRequest,
+fn resume(
+    engine: &EngineHandle,
+    request: EngineRequest,
     sequences: Vec<MigratedSequence>,
 ) -> Result<(), RpcError> {
     let prompt_len = request.spec.prompt.len();
@@ -264,19 +256,11 @@ async fn resume(
     // The output channel is sized to include this message, so it cannot be full.
     request.outbox.try_send(resumed).ok();
 
-    let (engine_request, admission) = EngineRequest::new(
-        request.key,
-        request.seed,
-        choices,
-        request.spec,
-        &request.context,
-        request.outbox,
-    );
     let inbound = Box::new(InboundMigration {
-        engine_request,
+        engine_request: EngineRequest { choices, ..request },
         migrated_blocks,
         paused_at,
     });
-    send_command(&request.kv.engine, EngineCommand::MigrateIn(inbound))?;
-    wait_for_admission(admission).await
+    let sent = engine.mailbox.try_send(EngineCommand::MigrateIn(inbound));
+    sent.map_err(RpcError::from)
 }

@@ -9,18 +9,17 @@ use std::time::Instant;
 
 use itertools::Itertools;
 use starling_engine::KvCache;
-use tokio::sync::mpsc;
 
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::mailbox::Mailbox;
-use crate::engine_handle::migration::{MigrationUpdate, OutboundMigration};
+use crate::engine_handle::migration::{MigratingRequest, MigrationUpdate, OutboundMigration};
 use crate::engine_handle::request::{EngineRequestId, RequestOutput};
 use crate::worker::request_table::RequestTable;
 
 #[derive(Debug)]
 pub(crate) struct OutboundMigrations {
     mailbox: Mailbox,
-    migrations: Vec<OutboundMigration>,
+    migrations: Vec<(EngineRequestId, OutboundMigration)>,
 }
 
 impl OutboundMigrations {
@@ -31,22 +30,31 @@ impl OutboundMigrations {
         }
     }
 
-    pub(crate) fn add(&mut self, migration: OutboundMigration) {
-        self.migrations.push(migration);
+    /// Drops the migration, which ends its transfer, if the request is not running.
+    pub(crate) fn add(
+        &mut self,
+        requests: &RequestTable,
+        request: MigratingRequest,
+        migration: OutboundMigration,
+    ) {
+        let key = match request {
+            MigratingRequest::Prefill(key) => Some(key),
+            MigratingRequest::Attempt(id, attempt) => {
+                requests.find(|request| request.migratable_as == Some((id, attempt)))
+            }
+        };
+        self.migrations.extend(key.map(|key| (key, migration)));
     }
 
     /// Returns the requests for which the target has requested cutover of every unfinished choice.
-    fn requests_ready_for_cutover(
-        &self,
-        requests: &RequestTable<mpsc::Sender<RequestOutput>>,
-    ) -> Vec<EngineRequestId> {
-        let requested = self.migrations.iter().filter(|migration| {
+    fn requests_ready_for_cutover(&self, requests: &RequestTable) -> Vec<EngineRequestId> {
+        let requested = self.migrations.iter().filter(|(_, migration)| {
             let cutover = migration.cutover.as_ref();
             cutover.is_some_and(|requested_at| requested_at.get().is_some())
         });
         requested
-            .filter(|migration| requests.sequence(migration.key, migration.choice).is_some())
-            .counts_by(|migration| migration.key)
+            .filter(|(key, migration)| requests.sequence(*key, migration.choice).is_some())
+            .counts_by(|(key, _)| *key)
             .into_iter()
             .filter_map(|(key, count)| (count == requests.num_unfinished(key)).then_some(key))
             .collect()
@@ -57,7 +65,7 @@ impl OutboundMigrations {
     pub(crate) fn advance(
         &mut self,
         kv: &mut dyn KvCache,
-        requests: &mut RequestTable<mpsc::Sender<RequestOutput>>,
+        requests: &mut RequestTable,
         step_end: Instant,
     ) {
         if self.migrations.is_empty() {
@@ -67,25 +75,25 @@ impl OutboundMigrations {
 
         // The choices of a request cut over together, so one that is not ready delays them all.
         let mut delayed_keys = Vec::new();
-        for migration in &self.migrations {
-            if let Some(id) = requests.sequence(migration.key, migration.choice)
+        for (key, migration) in &self.migrations {
+            if let Some(id) = requests.sequence(*key, migration.choice)
                 && !kv.poll_cutover(id, step_end)
             {
-                delayed_keys.push(migration.key);
+                delayed_keys.push(*key);
             }
         }
 
         let mailbox = &self.mailbox;
-        self.migrations.retain_mut(|migration| {
+        self.migrations.retain_mut(|(key, migration)| {
             // Returning `false` drops the migration and closes its channel, which notifies the task
             // that serves the transfer.
             if migration.updates.is_closed() {
                 return false;
             }
 
-            let key = migration.key;
+            let key = *key;
             let Some(id) = requests.sequence(key, migration.choice) else {
-                if requests.outbox(key).is_some() {
+                if requests.get_mut(key).is_some() {
                     migration.updates.try_send(MigrationUpdate::Finished).ok();
                 }
                 return false;
@@ -109,8 +117,8 @@ impl OutboundMigrations {
                 let Some(exported) = kv.migrate_out(id, migration.next_block) else {
                     return false;
                 };
-                if let Some(outbox) = requests.remove_sequence(key, id) {
-                    outbox.try_send(RequestOutput::MigratedOut).ok();
+                if let Some(request) = requests.remove_sequence(key, id) {
+                    request.outbox.try_send(RequestOutput::MigratedOut).ok();
                 }
 
                 let update = MigrationUpdate::Cutover {

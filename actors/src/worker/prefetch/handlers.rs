@@ -14,7 +14,6 @@ use crate::engine_handle::command::EngineCommand;
 use crate::transfer::KvPoolHandle;
 use crate::worker::context::WorkerContext;
 use crate::worker::errors::{check_admitting, restarting};
-use crate::worker::remote_kv::send_command;
 
 pub(crate) async fn prefetch(
     worker: Arc<WorkerContext>,
@@ -37,7 +36,9 @@ pub(crate) async fn report_usage(
 
     // A hung worker must not offer its room.
     let (waiter, stepped) = oneshot::channel();
-    send_command(&kv.engine, EngineCommand::AwaitStep(waiter))?;
+    kv.engine
+        .mailbox
+        .try_send(EngineCommand::AwaitStep(waiter))?;
     stepped.await.map_err(|_| restarting())?;
     Ok(pool_usage(&kv))
 }

@@ -18,7 +18,6 @@ use crate::transfer::{
 };
 use crate::worker::context::WorkerContext;
 use crate::worker::errors::{overloaded, restarting};
-use crate::worker::remote_kv::send_command;
 
 /// The blocks that hold a prompt, except for its last token, which an engine always computes.
 pub(super) struct PrefixBlocks {
@@ -158,7 +157,8 @@ async fn load_and_import(
         tokens: blocks.tokens,
         engine_request: None,
     };
-    send_command(&kv.engine, EngineCommand::ImportBlocks(Box::new(import)))?;
+    let command = EngineCommand::ImportBlocks(Box::new(import));
+    kv.engine.mailbox.try_send(command)?;
     Ok((num_blocks as u64, loaded.outcome))
 }
 
