@@ -223,7 +223,7 @@ fn worker_events() {
             fixtures.positional::<WorkerEvent>(name, event.clone());
         }
 
-        let subscribe = json!({"digests": true, "resume_from": {"epoch": 1, "seq": 2}});
+        let subscribe = json!({"resume_from": {"epoch": 1, "seq": 2}});
         fixtures.positional::<SubscribeRequest>("subscribe", subscribe);
         fixtures.positional::<ResyncRequest>("resync", json!({"tier": "Device", "buckets": 1}));
     });

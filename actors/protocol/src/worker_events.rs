@@ -25,7 +25,7 @@ pub enum WorkerEvent {
     Events(EventBatch),
     /// The worker's current load.
     Load(LoadReport),
-    /// Anti-entropy digests of one tier, if the subscriber requested them.
+    /// Anti-entropy digests of one tier.
     Digests(CacheDigests),
     /// The block hashes in one hash bucket, in response to a [`ResyncRequest`].
     Bucket(BucketPart),
@@ -47,8 +47,6 @@ impl WorkerEvent {
 /// The opening message of an event stream. An empty body means the default.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscribeRequest {
-    /// Whether to send anti-entropy digests.
-    pub digests: bool,
     /// Replays events from this position instead of sending a snapshot, if they are still buffered.
     pub resume_from: Option<EventPosition>,
 }

@@ -57,7 +57,6 @@ impl SubscriptionTask {
         let endpoint = endpoints::worker_events(self.worker.index);
         let context = Context::subscription(RequestId::default());
         let body = rmp_serde::to_vec(&SubscribeRequest {
-            digests: true,
             resume_from: self.resume_from,
         })
         .unwrap_or_default();

@@ -42,7 +42,6 @@ pub(crate) const MAX_REPLAY_BYTES: usize = 1 << 20;
 struct Subscriber {
     id: SubscriberId,
     queue: mpsc::Sender<Bytes>,
-    digests: bool,
 }
 
 #[derive(Debug)]
@@ -111,21 +110,13 @@ impl KvEventPublisher {
         }
         // Digests are not replayed, and the subscriber may have missed the last ones.
         self.dirty = true;
-        Some((self.add_subscriber(sender, options), queue))
+        Some((self.add_subscriber(sender), queue))
     }
 
-    fn add_subscriber(
-        &mut self,
-        queue: mpsc::Sender<Bytes>,
-        options: SubscribeRequest,
-    ) -> SubscriberId {
+    fn add_subscriber(&mut self, queue: mpsc::Sender<Bytes>) -> SubscriberId {
         self.last_subscriber_id += 1;
         let id = SubscriberId(self.last_subscriber_id);
-        self.subscribers.push(Subscriber {
-            id,
-            queue,
-            digests: options.digests && !self.disabled,
-        });
+        self.subscribers.push(Subscriber { id, queue });
         id
     }
 
@@ -134,7 +125,6 @@ impl KvEventPublisher {
         &mut self,
         inventory: &[(Option<BlockHash>, BlockHash)],
         offloaded: &[TierInventory],
-        options: SubscribeRequest,
     ) -> Option<SubscriberChannel> {
         self.subscribers
             .retain(|subscriber| !subscriber.queue.is_closed());
@@ -168,7 +158,7 @@ impl KvEventPublisher {
             sender.try_send(encode(&event)).ok()?;
         }
 
-        Some((self.add_subscriber(sender, options), queue))
+        Some((self.add_subscriber(sender), queue))
     }
 
     /// Sends one step's events to all subscribers, disconnecting those whose queue is full.
@@ -213,10 +203,10 @@ impl KvEventPublisher {
         self.dirty = true;
     }
 
-    /// Returns the time until the next digests are due, or `None` if no subscriber requested
-    /// digests or all have received current ones.
+    /// Returns the time until the next digests are due, or `None` if all subscribers have received
+    /// current ones.
     pub(crate) fn time_until_digests(&self, now: Instant) -> Option<Duration> {
-        let needed = self.dirty && self.subscribers.iter().any(|subscriber| subscriber.digests);
+        let needed = self.dirty && !self.disabled && !self.subscribers.is_empty();
         let elapsed = self.last_digest_at.map_or(Duration::MAX, |sent_at| {
             now.saturating_duration_since(sent_at)
         });
@@ -249,7 +239,7 @@ impl KvEventPublisher {
                 tier,
                 digests: digests.buckets().to_vec(),
             });
-            self.send_to(&event, |subscriber| subscriber.digests);
+            self.send_to(&event, |_| true);
         }
     }
 
@@ -321,11 +311,6 @@ mod tests {
 
     use super::*;
 
-    const EVENTS_ONLY: SubscribeRequest = SubscribeRequest {
-        digests: false,
-        resume_from: None,
-    };
-
     fn publisher() -> KvEventPublisher {
         KvEventPublisher::new(
             WorkerId {
@@ -359,10 +344,7 @@ mod tests {
         let blocks: Vec<_> = (0..SNAPSHOT_PART_BLOCKS as u128 + 1)
             .map(|index| (None, BlockHash(index)))
             .collect();
-        let mut queue = publisher
-            .subscribe(&blocks, &[], EVENTS_ONLY)
-            .expect("subscribed")
-            .1;
+        let mut queue = publisher.subscribe(&blocks, &[]).expect("subscribed").1;
         publisher.publish(stored(2));
         let Some(WorkerEvent::Snapshot(first)) = read(&mut queue) else {
             panic!("expected a snapshot part")
@@ -380,10 +362,7 @@ mod tests {
 
     #[test]
     fn empty_snapshot_is_sent() {
-        let mut queue = publisher()
-            .subscribe(&[], &[], EVENTS_ONLY)
-            .expect("subscribed")
-            .1;
+        let mut queue = publisher().subscribe(&[], &[]).expect("subscribed").1;
         assert!(
             matches!(read(&mut queue), Some(WorkerEvent::Snapshot(part)) if !part.has_more && part.blocks.is_empty())
         );
@@ -392,15 +371,9 @@ mod tests {
     #[test]
     fn lagging_subscriber_is_disconnected_without_affecting_others() {
         let mut publisher = publisher();
-        let mut slow = publisher
-            .subscribe(&[], &[], EVENTS_ONLY)
-            .expect("subscribed")
-            .1;
+        let mut slow = publisher.subscribe(&[], &[]).expect("subscribed").1;
         let mut fast_count = 0;
-        let mut fast = publisher
-            .subscribe(&[], &[], EVENTS_ONLY)
-            .expect("subscribed")
-            .1;
+        let mut fast = publisher.subscribe(&[], &[]).expect("subscribed").1;
 
         for index in 0..MAX_QUEUED_FRAMES as u128 + 10 {
             publisher.publish(stored(index));
@@ -429,46 +402,25 @@ mod tests {
     fn subscriber_limit_excludes_closed_queues() {
         let mut publisher = publisher();
         let mut queues: Vec<_> = (0..MAX_SUBSCRIBERS)
-            .map(|_| {
-                publisher
-                    .subscribe(&[], &[], EVENTS_ONLY)
-                    .expect("subscribed")
-                    .1
-            })
+            .map(|_| publisher.subscribe(&[], &[]).expect("subscribed").1)
             .collect();
-        assert!(publisher.subscribe(&[], &[], EVENTS_ONLY).is_none());
+        assert!(publisher.subscribe(&[], &[]).is_none());
         queues.pop();
-        assert!(publisher.subscribe(&[], &[], EVENTS_ONLY).is_some());
+        assert!(publisher.subscribe(&[], &[]).is_some());
     }
 
     #[test]
-    fn digests_and_buckets_go_only_to_requesting_subscribers() {
+    fn digests_go_to_all_subscribers_and_buckets_only_to_the_requester() {
         let mut publisher = publisher();
-        let mut plain = publisher
-            .subscribe(&[], &[], EVENTS_ONLY)
-            .expect("subscribed")
-            .1;
         let now = Instant::now();
         publisher.mark_dirty();
-        assert_eq!(
-            publisher.time_until_digests(now),
-            None,
-            "no subscriber requested digests"
-        );
+        assert_eq!(publisher.time_until_digests(now), None, "no subscriber");
 
-        let (id, mut queue) = publisher
-            .subscribe(
-                &[],
-                &[],
-                SubscribeRequest {
-                    digests: true,
-                    resume_from: None,
-                },
-            )
-            .expect("subscribed");
+        let (_, mut other) = publisher.subscribe(&[], &[]).expect("subscribed");
+        let (id, mut queue) = publisher.subscribe(&[], &[]).expect("subscribed");
         assert_eq!(publisher.time_until_digests(now), Some(Duration::ZERO));
         assert!(
-            read(&mut plain).is_some() && read(&mut queue).is_some(),
+            read(&mut other).is_some() && read(&mut queue).is_some(),
             "initial snapshots"
         );
 
@@ -504,6 +456,11 @@ mod tests {
             "offload tiers are empty"
         );
 
+        assert_eq!(
+            std::iter::from_fn(|| read(&mut other)).count(),
+            Tier::ALL.len()
+        );
+
         publisher.send_buckets(
             id,
             ResyncRequest {
@@ -527,7 +484,7 @@ mod tests {
             (part.bucket, part.has_more, part.blocks),
             (3, false, Vec::new())
         );
-        assert!(read(&mut queue).is_none() && read(&mut plain).is_none());
+        assert!(read(&mut queue).is_none() && read(&mut other).is_none());
     }
 
     #[test]
@@ -536,7 +493,6 @@ mod tests {
         let now = Instant::now();
         publisher.publish_digests(&[], &[], now);
         let resumed = publisher.resume(SubscribeRequest {
-            digests: true,
             resume_from: Some(EventPosition { epoch: 3, seq: 0 }),
         });
         assert!(resumed.is_some());
@@ -547,15 +503,11 @@ mod tests {
     fn subscription_resumes_from_replay_buffer() {
         let mut publisher = publisher();
         let from = |epoch, seq| SubscribeRequest {
-            digests: false,
             resume_from: Some(EventPosition { epoch, seq }),
         };
 
         publisher.publish(stored(1));
-        let mut queue = publisher
-            .subscribe(&[], &[], EVENTS_ONLY)
-            .expect("subscribed")
-            .1;
+        let mut queue = publisher.subscribe(&[], &[]).expect("subscribed").1;
         assert!(
             matches!(read(&mut queue), Some(WorkerEvent::Snapshot(part)) if part.epoch == 3 && part.seq == 1)
         );
@@ -594,16 +546,15 @@ mod tests {
         );
         assert!(resumed(&mut publisher, 2, 3).is_none(), "different epoch");
         assert!(
-            resumed(&mut publisher, 3, 99).is_none() && publisher.resume(EVENTS_ONLY).is_none()
+            resumed(&mut publisher, 3, 99).is_none()
+                && publisher.resume(SubscribeRequest::default()).is_none()
         );
     }
 
     #[test]
     fn replay_buffer_is_bounded() {
         let mut publisher = publisher();
-        let queue = publisher
-            .subscribe(&[], &[], EVENTS_ONLY)
-            .expect("subscribed");
+        let queue = publisher.subscribe(&[], &[]).expect("subscribed");
 
         for index in 0..20_000u128 {
             publisher.publish(vec![KvEvent::Removed {
@@ -627,7 +578,6 @@ mod tests {
         assert!(
             publisher
                 .resume(SubscribeRequest {
-                    digests: false,
                     resume_from: Some(EventPosition {
                         epoch: 3,
                         seq: first - 1
@@ -645,12 +595,8 @@ mod tests {
             index: 0,
         };
         let mut publisher = KvEventPublisher::new(worker, Incarnation(1), 3, true);
-        let options = SubscribeRequest {
-            digests: true,
-            resume_from: None,
-        };
         let mut queue = publisher
-            .subscribe(&[(None, BlockHash(1))], &[], options)
+            .subscribe(&[(None, BlockHash(1))], &[])
             .expect("subscribed")
             .1;
         publisher.publish(stored(2));

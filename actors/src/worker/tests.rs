@@ -549,12 +549,8 @@ async fn kv_transfer_without_a_step_is_followed_by_digests() {
     let worker = &harness.node.workers()[0];
     let engine = worker.engine_handle.get().expect("the worker is running");
 
-    let options = SubscribeRequest {
-        digests: true,
-        resume_from: None,
-    };
     let (reply, subscribed) = oneshot::channel();
-    let subscribe = EngineCommand::Subscribe(options, reply);
+    let subscribe = EngineCommand::Subscribe(SubscribeRequest::default(), reply);
     assert!(engine.mailbox.try_send(subscribe).is_ok());
     let (_, mut frames) = subscribed.await.expect("a reply").expect("subscribed");
 

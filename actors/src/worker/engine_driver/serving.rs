@@ -293,7 +293,7 @@ impl Serving {
             EngineCommand::Subscribe(options, reply) => {
                 let queue = self.publisher.resume(options).or_else(|| {
                     let CacheInventory { device, offloaded } = engine.inventory();
-                    self.publisher.subscribe(&device, &offloaded, options)
+                    self.publisher.subscribe(&device, &offloaded)
                 });
                 // If the subscriber has disconnected, publishing the next KV events removes its
                 // queue.

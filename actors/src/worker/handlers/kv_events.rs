@@ -36,7 +36,7 @@ async fn subscribe(
     worker: &WorkerContext,
     body: &[u8],
 ) -> Result<(Arc<EngineHandle>, SubscriberChannel), RpcError> {
-    // Missing or malformed options default to a snapshot followed by plain events.
+    // Missing or malformed options default to starting with a snapshot.
     let options = starling_codec::decode(body).unwrap_or_default();
     let engine = worker.engine_handle.get().ok_or_else(restarting)?;
     let (reply, response) = oneshot::channel();
