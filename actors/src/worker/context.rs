@@ -26,7 +26,6 @@ use tokio::sync::{Semaphore, watch};
 
 use super::adapters::{AdapterError, AdapterLease, AdapterSlots};
 use super::config::{EngineOptions, WorkerConfig};
-use super::prefetch::budget::HandoverBudget;
 use super::prefetch::recent_prompts::{RecentPrompts, RunningPrompt};
 use super::state::{DrainStage, StateEvent, VersionedCapabilities, WorkerState};
 use crate::catalog::instance_registration::{deregister_instance, replace_instance};
@@ -53,6 +52,14 @@ pub(crate) const SIMULATED_ENGINE: &str = "simulated";
 /// How long after a request has ended its client may send the next part of the response.
 const CONTINUATION_DELAY: Duration = Duration::from_millis(500);
 
+/// The requests that a drain waits for.
+#[derive(Debug, Default)]
+pub(super) struct InFlight {
+    /// Requests that are admitted or being admitted.
+    count: u64,
+    last_ended_at: Option<Instant>,
+}
+
 /// Worker state shared with stream handlers and preserved across actor restarts.
 pub struct WorkerContext {
     pub(crate) id: WorkerId,
@@ -76,8 +83,6 @@ pub struct WorkerContext {
     /// Fault injection; `None` unless the engine is simulated.
     pub(crate) faults: Option<FaultSwitch>,
     pub(crate) simulated_timing: TimingModel,
-    /// When a request last ended.
-    last_request_at: Mutex<Option<Instant>>,
     pub(crate) actor: Handle<WorkerMsg>,
     pub(crate) engine_handle: Arc<HandleSlot<EngineHandle>>,
     pub(crate) kv_pool: Arc<HandleSlot<KvPoolHandle>>,
@@ -86,17 +91,14 @@ pub struct WorkerContext {
     pub(super) device_actors: Arc<DeviceActors>,
     pub(super) pool_actors: Arc<DeviceActors>,
     pub(crate) agent: Arc<TransferAgentHandle>,
-    /// Number of requests admitted or being admitted.
-    pub(crate) in_flight: watch::Sender<usize>,
     pub(super) stall: StallConfig,
+    pub(super) in_flight: watch::Sender<InFlight>,
     /// Bounds the memory held by abandoned engine threads.
     pub(super) engine_permits: Arc<Semaphore>,
     pub(super) recent_prompts: Mutex<RecentPrompts>,
     pub(super) prefetch_permits: Semaphore,
     /// Whether the node has seeds, and so may not know its peers yet.
     pub(super) expects_peers: bool,
-    /// Locked while cached prompts are handed to peers.
-    pub(super) handover: tokio::sync::Mutex<Option<HandoverBudget>>,
 }
 
 impl std::fmt::Debug for WorkerContext {
@@ -150,7 +152,6 @@ impl WorkerContext {
             adapter_slots: OnceLock::new(),
             faults,
             simulated_timing: options.timing,
-            last_request_at: Mutex::default(),
             actor: Handle::new(),
             engine_handle: Arc::default(),
             kv_pool: Arc::default(),
@@ -158,13 +159,12 @@ impl WorkerContext {
             device_actors: DeviceActors::new(agent, format!("transfer-{index}-")),
             pool_actors: DeviceActors::new(agent, format!("transfer-{index}-pool-")),
             agent: agent.clone(),
-            in_flight: watch::Sender::new(0),
             stall: options.stall,
+            in_flight: watch::Sender::default(),
             engine_permits: Arc::new(Semaphore::new(MAX_ENGINES)),
             recent_prompts: Mutex::default(),
             prefetch_permits: Semaphore::new(MAX_CONCURRENT_PREFETCHES),
             expects_peers: options.expects_peers,
-            handover: tokio::sync::Mutex::default(),
         })
     }
 
@@ -278,19 +278,22 @@ impl WorkerContext {
 
     /// Returns the number of requests that are admitted or being admitted.
     pub fn num_in_flight(&self) -> u64 {
-        *self.in_flight.borrow() as u64
+        self.in_flight.borrow().count
     }
 
     /// Waits until no request is in flight.
     pub(super) async fn wait_idle(&self) {
         // The sender of the watch lives in `self`, so waiting cannot fail.
         let mut in_flight = self.in_flight.subscribe();
-        in_flight.wait_for(|count| *count == 0).await.ok();
+        in_flight
+            .wait_for(|requests| requests.count == 0)
+            .await
+            .ok();
     }
 
     /// Returns how much longer an idle worker must expect the next part of a response.
     pub(crate) fn continuation_window(&self) -> Option<Duration> {
-        let idle_time = (*self.last_request_at.lock())?.elapsed();
+        let idle_time = self.in_flight.borrow().last_ended_at?.elapsed();
         (idle_time < CONTINUATION_DELAY).then(|| CONTINUATION_DELAY - idle_time)
     }
 
@@ -391,7 +394,7 @@ pub(crate) struct InFlightGuard {
 
 impl InFlightGuard {
     pub(crate) fn new(worker: &Arc<WorkerContext>) -> Self {
-        worker.in_flight.send_modify(|count| *count += 1);
+        worker.in_flight.send_modify(|requests| requests.count += 1);
         Self {
             worker: worker.clone(),
             prompt: None,
@@ -439,7 +442,9 @@ impl Drop for InFlightGuard {
     fn drop(&mut self) {
         // A drain that sees the new count must find the prompt idle.
         self.prompt = None;
-        *self.worker.last_request_at.lock() = Some(Instant::now());
-        self.worker.in_flight.send_modify(|count| *count -= 1);
+        self.worker.in_flight.send_modify(|requests| {
+            requests.count -= 1;
+            requests.last_ended_at = Some(Instant::now());
+        });
     }
 }

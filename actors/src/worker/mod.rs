@@ -29,6 +29,7 @@ mod tests;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
+use std::time::Duration;
 
 use context::WorkerContext;
 use engine_driver::EngineDriver;
@@ -51,6 +52,7 @@ use crate::transfer::{CacheEndpoint, EndpointGuard, KvPoolHandle, TransferPeer};
 /// Limit on a worker's tasks, such as KV event subscriptions and KV transfers.
 const MAX_TASKS: usize = 16_384;
 const MAX_RESPONSE_STREAMS: usize = 16_384;
+const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Serves the endpoints of `worker`, and returns its actor.
 pub(crate) fn serve(worker: Arc<WorkerContext>) -> ChildSpec {
@@ -66,7 +68,9 @@ pub(crate) fn serve(worker: Arc<WorkerContext>) -> ChildSpec {
 /// publishes the `Drained` state.
 pub(crate) async fn wait_drained(worker: &WorkerContext) {
     worker.wait_idle().await;
-    handover::hand_over_idle_prompts(worker).await;
+    while handover::is_pending(worker) {
+        tokio::time::sleep(HANDOVER_POLL_INTERVAL).await;
+    }
 
     worker.wait_idle().await;
     while let Some(window) = worker.continuation_window() {

@@ -24,7 +24,7 @@ impl Node {
     pub(crate) fn in_flight(&self) -> usize {
         self.workers
             .iter()
-            .map(|worker| *worker.in_flight.borrow())
+            .map(|worker| worker.num_in_flight() as usize)
             .sum()
     }
 

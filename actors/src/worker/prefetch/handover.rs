@@ -13,7 +13,6 @@ use starling_protocol::generate::GenerateSpec;
 use starling_router::disagg::MIN_TRANSFER_TOKENS;
 use tokio::time::timeout_at;
 
-use super::budget::HandoverBudget;
 use super::commands::{self, PrefetchReason, PrefetchRequest};
 use super::load::PrefixBlocks;
 use super::peers::{query_peers, sample_peers};
@@ -32,10 +31,17 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a draining worker that has no peers looks for one.
 const PEER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The time and room that are left to all passes of one drain.
+struct HandoverBudget {
+    deadline: Instant,
+    placement: Placement<TransferPeer>,
+}
+
 /// Hands over prompts whenever the worker is draining, and again as its requests finish.
 pub(crate) async fn run(worker: Arc<WorkerContext>) {
     let mut state = worker.watch_state();
     let mut in_flight = worker.in_flight.subscribe();
+    let mut budget = None;
 
     // The senders of both watches live in `worker`, so waiting cannot fail.
     loop {
@@ -44,7 +50,7 @@ pub(crate) async fn run(worker: Arc<WorkerContext>) {
             .await
             .ok();
         in_flight.mark_unchanged();
-        hand_over_idle_prompts(&worker).await;
+        hand_over_idle_prompts(&worker, &mut budget).await;
 
         tokio::select! {
             _ = in_flight.changed() => {}
@@ -52,33 +58,28 @@ pub(crate) async fn run(worker: Arc<WorkerContext>) {
             () = tokio::time::sleep(PEER_POLL_INTERVAL) => {}
         }
         if !worker.is_draining() {
-            *worker.handover.lock().await = None;
+            budget = None;
         }
     }
 }
 
 /// Returns whether a draining worker still has prompts to hand over.
 pub(crate) fn is_pending(worker: &WorkerContext) -> bool {
-    match worker.handover.try_lock() {
-        Ok(_) => has_work(worker),
-        Err(_) => true,
-    }
-}
-
-fn has_work(worker: &WorkerContext) -> bool {
     let has_prompts = worker.recent_prompts.lock().has_idle();
-    has_prompts && worker.kv_pool.get().is_some() && !sample_peers(worker, 1).is_empty()
+    has_prompts
+        && worker.state().lifecycle() == Lifecycle::Draining
+        && worker.kv_pool.get().is_some()
+        && !sample_peers(worker, 1).is_empty()
 }
 
-/// Waits for the pass in progress, then hands over the prompts that have no running request.
-pub(crate) async fn hand_over_idle_prompts(worker: &WorkerContext) {
-    let mut budget = worker.handover.lock().await;
-    let Some(kv) = worker.kv_pool.get().filter(|_| has_work(worker)) else {
+/// Hands over the prompts that have no running request.
+async fn hand_over_idle_prompts(worker: &WorkerContext, budget: &mut Option<HandoverBudget>) {
+    let Some(kv) = worker.kv_pool.get().filter(|_| is_pending(worker)) else {
         return;
     };
 
     let started_at = Instant::now();
-    let budget = match &mut *budget {
+    let budget = match budget {
         Some(budget) => budget,
         None => {
             let peers = sample_peers(worker, MAX_PEERS);

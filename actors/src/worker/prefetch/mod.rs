@@ -7,7 +7,6 @@
 //! All three end in [`load`], on the worker that receives the blocks. A failure costs only a
 //! recomputation.
 
-pub(crate) mod budget;
 pub(crate) mod commands;
 pub(crate) mod handlers;
 pub(crate) mod handover;

@@ -34,6 +34,7 @@ pub(crate) struct RunningPrompt(Arc<()>);
 pub(super) struct IdlePrompt {
     pub(super) spec: Arc<GenerateSpec>,
     pub(super) is_session: bool,
+    _taken: Arc<()>,
 }
 
 #[derive(Debug)]
@@ -50,6 +51,8 @@ struct Entry {
 pub(crate) struct RecentPrompts {
     entries: Vec<Entry>,
     num_tokens: usize,
+    /// Each [`IdlePrompt`] holds a clone.
+    taken: Arc<()>,
 }
 
 impl RecentPrompts {
@@ -119,12 +122,14 @@ impl RecentPrompts {
         let prompts = recent.map(|entry| IdlePrompt {
             spec: entry.spec,
             is_session: entry.is_session,
+            _taken: self.taken.clone(),
         });
         prompts.sorted_by_key(|prompt| !prompt.is_session).collect()
     }
 
+    /// Returns whether a prompt is idle, or has been taken and not yet dropped.
     pub(super) fn has_idle(&self) -> bool {
-        self.entries.iter().any(Entry::is_idle)
+        Arc::strong_count(&self.taken) > 1 || self.entries.iter().any(Entry::is_idle)
     }
 
     pub(super) fn prompts(&self) -> Vec<Arc<GenerateSpec>> {
