@@ -35,6 +35,22 @@ const MAX_DETACHED_DOWNLOADS: usize = 64;
 
 type Download = Shared<BoxFuture<'static, Result<PathBuf, ControlError>>>;
 
+/// What this process knows of one directory.
+struct LocalCopy {
+    used_at: Instant,
+    /// A finished download stays, so that each copy is verified once per process.
+    download: Option<Download>,
+}
+
+impl LocalCopy {
+    fn new(used_at: Instant) -> Self {
+        Self {
+            used_at,
+            download: None,
+        }
+    }
+}
+
 /// Fetches adapters from their source or a peer, and deletes the unused ones. Cheap to clone.
 #[derive(Clone, derive_more::Debug)]
 #[debug("AdapterCache")]
@@ -42,9 +58,7 @@ pub struct AdapterCache {
     mesh: CoreMesh,
     root: PathBuf,
     hub: Option<Hub>,
-    last_used: Arc<Mutex<BTreeMap<String, Instant>>>,
-    /// A finished download stays, so that each copy is verified once per process.
-    downloads: Arc<Mutex<BTreeMap<String, Download>>>,
+    copies: Arc<Mutex<BTreeMap<String, LocalCopy>>>,
     tasks: Arc<TaskOwner>,
 }
 
@@ -56,8 +70,7 @@ impl AdapterCache {
             mesh: mesh.clone(),
             root,
             hub,
-            last_used: Arc::default(),
-            downloads: Arc::default(),
+            copies: Arc::default(),
             tasks: Arc::new(TaskOwner::isolated(MAX_DETACHED_DOWNLOADS)),
         })
     }
@@ -117,7 +130,7 @@ impl AdapterCache {
     /// Stores the files under their own digest, in place of any damaged copy.
     fn insert(&self, staged: &TempDir) -> io::Result<String> {
         let digest = folder::digest(staged.path())?;
-        self.last_used.lock().insert(digest.clone(), Instant::now());
+        touch(&mut self.copies.lock(), &digest);
         folder::publish(staged.path(), &self.root.join(&digest))?;
         Ok(digest)
     }
@@ -172,21 +185,20 @@ impl AdapterCache {
         let node = self.mesh.node();
         for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
             let digest = entry.file_name().display().to_string();
-            let mut last_used = self.last_used.lock();
-            let used_at = last_used.entry(digest.clone()).or_insert(now);
-            if now < *used_at + RETENTION {
+            let mut copies = self.copies.lock();
+            let copy = copies.entry(digest.clone()).or_insert(LocalCopy::new(now));
+            if now < copy.used_at + RETENTION {
                 continue;
             }
 
             let mut adapters = desired.registered_adapters().map(|(_, adapter)| adapter);
             let is_origin = adapters.any(|each| each.digest == digest && each.origin == *node);
             if is_origin || self.list_holders(&digest).contains(node) {
-                *used_at = now;
+                copy.used_at = now;
                 continue;
             }
 
-            last_used.remove(&digest);
-            self.downloads.lock().remove(&digest);
+            copies.remove(&digest);
             if let Err(error) = fs::remove_dir_all(entry.path()) {
                 tracing::warn!(%digest, %error, "failed to delete an unused LoRA adapter");
             }
@@ -200,15 +212,25 @@ impl AdapterFiles for AdapterCache {
         digest: String,
         registered: Option<RegisteredAdapter>,
     ) -> BoxFuture<'_, Result<PathBuf, ControlError>> {
-        self.last_used.lock().insert(digest.clone(), Instant::now());
+        let mut copies = self.copies.lock();
+        let download = &mut touch(&mut copies, &digest).download;
+        download.take_if(|download| download.peek().is_some_and(Result::is_err));
 
-        let mut downloads = self.downloads.lock();
-        downloads.retain(|_, download| download.peek().is_none_or(Result::is_ok));
-        let download = downloads.entry(digest.clone()).or_insert_with(|| {
+        let download = download.get_or_insert_with(|| {
             let download = self.clone().download(digest, registered).boxed().shared();
             self.tasks.spawner().spawn(download.clone().map(drop));
             download
         });
         download.clone().boxed()
     }
+}
+
+/// Marks a copy as used now.
+fn touch<'a>(copies: &'a mut BTreeMap<String, LocalCopy>, digest: &str) -> &'a mut LocalCopy {
+    let now = Instant::now();
+    let copy = copies
+        .entry(digest.to_owned())
+        .or_insert(LocalCopy::new(now));
+    copy.used_at = now;
+    copy
 }

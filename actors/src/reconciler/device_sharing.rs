@@ -13,15 +13,18 @@ use crate::shared_devices::DeviceLock;
 
 pub(super) fn next_step(engine: &ControlledEngine, lock: &DeviceLock, updating: bool) -> SleepStep {
     let phase = engine.phase();
-    let mut awake_since = lock.awake_since.lock();
+    let awake_since = lock.awake_since();
     // After a restart, the workers may still show the sleep of the previous run.
     if awake_since.is_none() && phase == WorkerPhase::Asleep {
         return SleepStep::StayAsleep;
     }
 
     // The requests that wait for an update get a whole stay after it.
-    awake_since.take_if(|_| updating);
-    let stay = awake_since.get_or_insert_with(Instant::now).elapsed();
+    let awake_since = awake_since
+        .filter(|_| !updating)
+        .unwrap_or_else(Instant::now);
+    lock.set_awake_since(awake_since);
+    let stay = awake_since.elapsed();
 
     let mut should_sleep = engine.should_sleep.lock();
     let usage = DeviceUse {
@@ -50,7 +53,7 @@ pub(super) async fn wake(engine: &ControlledEngine, lock: &DeviceLock) -> io::Re
         let started_at = Instant::now();
         perform(engine, EngineAction::Wake).await?;
         metrics::histogram!(Metric::EngineWakeSeconds.name()).record(started_at.elapsed());
-        *lock.awake_since.lock() = Some(Instant::now());
+        lock.set_awake_since(Instant::now());
     }
     Ok(())
 }

@@ -84,8 +84,6 @@ pub struct DeviceLock {
     pub files: Vec<File>,
     /// Why the engine did not sleep or wake. Only its exit is then sure to free the devices.
     pub failure: OnceLock<io::Error>,
-    /// When the current stay began. `None` while the engine starts.
-    pub(crate) awake_since: Mutex<Option<Instant>>,
     state: Mutex<LockState>,
 }
 
@@ -94,6 +92,7 @@ struct LockState {
     is_held: bool,
     ticket: Option<String>,
     free_since: Option<Instant>,
+    awake_since: Option<Instant>,
 }
 
 impl DeviceLock {
@@ -113,6 +112,15 @@ impl DeviceLock {
 
     pub(crate) fn is_held(&self) -> bool {
         self.state.lock().is_held
+    }
+
+    /// Returns when the last stay began, or `None` while the engine starts.
+    pub(crate) fn awake_since(&self) -> Option<Instant> {
+        self.state.lock().awake_since
+    }
+
+    pub(crate) fn set_awake_since(&self, time: Instant) {
+        self.state.lock().awake_since = Some(time);
     }
 
     /// Takes all devices, or none. Keeps a place in their queues for as long as it is repeated.
@@ -145,7 +153,11 @@ impl DeviceLock {
 
     /// Gives up the devices of an engine that is asleep.
     pub(crate) fn release(&self) -> io::Result<()> {
-        if std::mem::take(&mut *self.state.lock()).is_held {
+        let mut state = self.state.lock();
+        state.ticket = None;
+        state.free_since = None;
+
+        if std::mem::take(&mut state.is_held) {
             for file in &self.files {
                 file.set_len(0)?;
                 file.unlock()?;

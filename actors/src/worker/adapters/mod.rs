@@ -2,7 +2,7 @@
 
 mod table;
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -53,15 +53,21 @@ struct Waiter {
     reply: oneshot::Sender<Result<AdapterLease, ControlError>>,
 }
 
+/// A lease locks this when it is dropped, so none may be dropped under the lock.
+#[derive(Default)]
+struct SlotState {
+    table: SlotTable,
+    /// In order of arrival. Bounded by the workers' tasks.
+    waiters: Vec<Waiter>,
+    rejected: BTreeMap<String, (Instant, ControlError)>,
+}
+
 /// The adapter slots of one engine.
 #[derive(derive_more::Debug)]
 #[debug("AdapterSlots")]
 pub(crate) struct AdapterSlots {
     files: Arc<dyn AdapterFiles>,
-    table: Mutex<SlotTable>,
-    /// In order of arrival. Bounded by the workers' tasks.
-    waiters: Mutex<VecDeque<Waiter>>,
-    rejected: Mutex<BTreeMap<String, (Instant, ControlError)>>,
+    state: Mutex<SlotState>,
     /// Signals that [`Self::next_action`] may have something to do.
     pub(crate) changed: Notify,
 }
@@ -70,20 +76,15 @@ impl AdapterSlots {
     pub(crate) fn new(files: Arc<dyn AdapterFiles>) -> Arc<Self> {
         Arc::new(Self {
             files,
-            table: Mutex::default(),
-            waiters: Mutex::default(),
-            rejected: Mutex::default(),
+            state: Mutex::default(),
             changed: Notify::new(),
         })
     }
 
     /// Leases an adapter that is loaded.
     pub(super) fn try_acquire(self: &Arc<Self>, name: &str) -> Option<AdapterLease> {
-        let is_acquired = self.table.lock().try_acquire(name, Instant::now());
-        is_acquired.then(|| AdapterLease {
-            slots: self.clone(),
-            name: name.to_owned(),
-        })
+        let is_acquired = self.state.lock().table.try_acquire(name, Instant::now());
+        is_acquired.then(|| AdapterLease::new(self, name))
     }
 
     /// Waits until the adapter `NAME@DIGEST` is loaded.
@@ -92,7 +93,7 @@ impl AdapterSlots {
         name: &str,
         registered: Option<RegisteredAdapter>,
     ) -> Result<AdapterLease, AdapterError> {
-        if let Some((_, error)) = self.rejected.lock().get(name) {
+        if let Some((_, error)) = self.state.lock().rejected.get(name) {
             return Err(AdapterError::Engine(error.clone()));
         }
 
@@ -100,7 +101,7 @@ impl AdapterSlots {
             let (_, digest) = split_versioned(name).unwrap_or_default();
             let fetched = self.files.fetch(digest.to_owned(), registered).await;
             let (reply, response) = oneshot::channel();
-            self.waiters.lock().push_back(Waiter {
+            self.state.lock().waiters.push(Waiter {
                 name: name.to_owned(),
                 path: fetched.map_err(AdapterError::Files)?,
                 since: Instant::now(),
@@ -125,17 +126,18 @@ impl AdapterSlots {
 
     /// Leases the loaded adapters to their waiting requests, and returns the next load or unload.
     pub(crate) fn next_action(self: &Arc<Self>, loaded: &LoadedAdapters) -> Option<EngineAction> {
-        self.rejected
-            .lock()
-            .retain(|_, (at, _)| at.elapsed() < REJECTION_TTL);
-        self.answer(|name| self.try_acquire(loaded.names.get(name)?).map(Ok));
+        self.lease_to_waiters(loaded);
 
-        let waiters = self.waiters.lock();
-        let wanted = waiters
-            .iter()
-            .find(|waiter| !loaded.names.contains(&waiter.name));
+        let state = &mut *self.state.lock();
+        state
+            .rejected
+            .retain(|_, (at, _)| at.elapsed() < REJECTION_TTL);
+        state.waiters.retain(|waiter| !waiter.reply.is_closed());
+
+        let mut waiters = state.waiters.iter();
+        let wanted = waiters.find(|waiter| !loaded.names.contains(&waiter.name));
         let since = wanted.map(|waiter| waiter.since);
-        match self.table.lock().plan(loaded, since, Instant::now())? {
+        match state.table.plan(loaded, since, Instant::now())? {
             SlotChange::Unload(name) => Some(EngineAction::UnloadAdapter(name)),
             SlotChange::Load => wanted.map(|waiter| EngineAction::LoadAdapter {
                 name: waiter.name.clone(),
@@ -146,27 +148,33 @@ impl AdapterSlots {
 
     /// Fails the requests that wait for the adapter `failed`.
     pub(crate) fn record_failure(&self, failed: &str, error: &ControlError) {
+        let mut state = self.state.lock();
         if matches!(error, ControlError::Rejected(_)) {
-            self.rejected
-                .lock()
-                .insert(failed.to_owned(), (Instant::now(), error.clone()));
+            let rejection = (Instant::now(), error.clone());
+            state.rejected.insert(failed.to_owned(), rejection);
         }
-        self.answer(|name| (name == failed).then(|| Err(error.clone())));
+        for waiter in state.waiters.extract_if(.., |waiter| waiter.name == failed) {
+            waiter.reply.send(Err(error.clone())).ok();
+        }
     }
 
     /// Sends all waiting requests to other workers.
     pub(crate) fn interrupt(&self) {
-        self.waiters.lock().clear();
+        self.state.lock().waiters.clear();
     }
 
-    fn answer(&self, result_for: impl Fn(&str) -> Option<Result<AdapterLease, ControlError>>) {
-        let mut waiters = self.waiters.lock();
-        for waiter in std::mem::take(&mut *waiters) {
-            match result_for(&waiter.name) {
-                Some(result) => drop(waiter.reply.send(result)),
-                None if waiter.reply.is_closed() => {}
-                None => waiters.push_back(waiter),
-            }
+    fn lease_to_waiters(self: &Arc<Self>, loaded: &LoadedAdapters) {
+        let mut state = self.state.lock();
+        let SlotState { table, waiters, .. } = &mut *state;
+        let acquire = |waiter: &mut Waiter| {
+            loaded.names.contains(&waiter.name) && table.try_acquire(&waiter.name, Instant::now())
+        };
+        let served: Vec<_> = waiters.extract_if(.., acquire).collect();
+        drop(state);
+
+        for waiter in served {
+            let lease = AdapterLease::new(self, &waiter.name);
+            waiter.reply.send(Ok(lease)).ok();
         }
     }
 }
@@ -178,9 +186,20 @@ pub(crate) struct AdapterLease {
     name: String,
 }
 
+impl AdapterLease {
+    /// The table must have counted the request.
+    fn new(slots: &Arc<AdapterSlots>, name: &str) -> Self {
+        Self {
+            slots: slots.clone(),
+            name: name.to_owned(),
+        }
+    }
+}
+
 impl Drop for AdapterLease {
     fn drop(&mut self) {
-        self.slots.table.lock().release(&self.name, Instant::now());
+        let now = Instant::now();
+        self.slots.state.lock().table.release(&self.name, now);
         self.slots.changed.notify_one();
     }
 }
