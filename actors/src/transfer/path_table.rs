@@ -97,7 +97,9 @@ impl PathTable {
         let mut status = self.connect(peer, MAX_PEERS)?;
         let tested = status.wait_for(|status| !matches!(status, PathStatus::Testing(_)));
         match &*timeout(FIRST_CONTACT_TIMEOUT, tested).await.ok()?.ok()? {
-            PathStatus::Open(route) if route.failure.borrow().is_none() => Some(route.clone()),
+            PathStatus::Open(route) if route.health.borrow().failure.is_none() => {
+                Some(route.clone())
+            }
             _ => None,
         }
     }
@@ -332,15 +334,15 @@ impl PathTable {
             MEASUREMENT_INTERVAL
         };
 
-        let mut failure = route.failure.subscribe();
+        let mut health = route.health.subscribe();
         loop {
-            if let Some(error) = failure.borrow_and_update().clone() {
+            if let Some(error) = health.borrow_and_update().failure.clone() {
                 return Some(error);
             }
 
-            let due = *route.refreshed_at.lock() + interval;
+            let due = health.borrow().refreshed_at + interval;
             if Instant::now() < due {
-                tokio::time::timeout_at(due, failure.changed()).await.ok();
+                tokio::time::timeout_at(due, health.changed()).await.ok();
                 continue;
             }
             if is_pool {

@@ -4,7 +4,6 @@ use std::io::ErrorKind;
 use std::sync::Arc;
 
 use futures::future::OptionFuture;
-use parking_lot::Mutex;
 use starling_cluster::transport::stream::Context;
 use starling_ids::WorkerId;
 use starling_kv_direct::{DirectError, Plan};
@@ -85,16 +84,21 @@ impl TransferSpan {
     }
 }
 
+/// What transfers and probes have shown of a path.
+pub(super) struct RouteHealth {
+    /// In bytes per second.
+    bandwidth: Option<f64>,
+    /// When a direct path was last measured, or a path between pools last used.
+    pub(super) refreshed_at: Instant,
+    pub(super) failure: Option<ReceiveError>,
+}
+
 /// A working path from one peer's cache to this worker's.
 pub(crate) struct Route {
     pub(super) path: Path,
     plan: Arc<Plan>,
     receiver: TransferPeer,
-    /// In bytes per second.
-    bandwidth: Mutex<Option<f64>>,
-    /// When a direct path was last measured, or a path between pools last used.
-    pub(super) refreshed_at: Mutex<Instant>,
-    pub(super) failure: watch::Sender<Option<ReceiveError>>,
+    pub(super) health: watch::Sender<RouteHealth>,
 }
 
 impl Route {
@@ -103,9 +107,11 @@ impl Route {
             path,
             plan,
             receiver,
-            bandwidth: Mutex::new(None),
-            refreshed_at: Mutex::new(Instant::now()),
-            failure: watch::Sender::new(None),
+            health: watch::Sender::new(RouteHealth {
+                bandwidth: None,
+                refreshed_at: Instant::now(),
+                failure: None,
+            }),
         }
     }
 
@@ -123,7 +129,7 @@ impl Route {
             return Received::nothing(TransferOutcome::Failed);
         }
         if self.path.devices.is_pool() {
-            *self.refreshed_at.lock() = Instant::now();
+            self.refresh(None);
         }
 
         let mut transfer = self.path.new_transfer(self.plan.clone(), held.clone());
@@ -134,12 +140,12 @@ impl Route {
             let stream = requested.await?;
             transfer.receive(stream, on_event).await
         };
-        let mut failure = self.failure.subscribe();
+        let mut health = self.health.subscribe();
         let result = tokio::select! {
             biased;
             result = receive => result,
             // Otherwise each queued slice would wait for a timeout of its own.
-            _ = failure.wait_for(Option::is_some), if self.path.kind().is_tcp() => {
+            _ = health.wait_for(|health| health.failure.is_some()), if self.path.kind().is_tcp() => {
                 Err(ReceiveError::Peer(TransferOutcome::PeerLost))
             }
             Some(()) = OptionFuture::from(deadline.map(sleep_until)) => {
@@ -179,7 +185,8 @@ impl Route {
             error => error.is_path_failure(),
         };
         if is_path_failure {
-            self.failure.send_replace(Some(error));
+            self.health
+                .send_modify(|health| health.failure = Some(error));
         }
         outcome
     }
@@ -209,13 +216,21 @@ impl Route {
 
     /// Returns the estimate in bytes per second, once there is one.
     pub(super) fn bandwidth(&self) -> Option<f64> {
-        *self.bandwidth.lock()
+        self.health.borrow().bandwidth
     }
 
     pub(super) fn set_bandwidth(&self, bytes_per_second: f64) {
-        *self.bandwidth.lock() = Some(bytes_per_second);
-        *self.refreshed_at.lock() = Instant::now();
+        self.refresh(Some(bytes_per_second));
         metrics::gauge!(Metric::TransferBytesPerSecond.name(), "transport" => self.path.label())
             .set(bytes_per_second);
+    }
+
+    /// Notifies no subscriber, because they wait only for a failure.
+    fn refresh(&self, bandwidth: Option<f64>) {
+        self.health.send_if_modified(|health| {
+            health.bandwidth = bandwidth.or(health.bandwidth);
+            health.refreshed_at = Instant::now();
+            false
+        });
     }
 }

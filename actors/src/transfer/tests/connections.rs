@@ -210,8 +210,8 @@ async fn failed_path_is_dropped_and_replaced() {
     let failed = Arc::downgrade(&pair.route);
 
     pair.route
-        .failure
-        .send_replace(Some(DirectError::Stuck.into()));
+        .health
+        .send_modify(|health| health.failure = Some(DirectError::Stuck.into()));
     pair.route = pair.wait_for_next_route().await;
 
     eventually("the path is dropped", || failed.strong_count() == 0).await;
@@ -225,9 +225,9 @@ async fn idle_connection_is_closed_and_reopened_on_demand() {
     let file = PoolFile::of(&pair.sender.endpoint);
     assert!(file.is_mapped_by_peer());
 
-    *pair.route.refreshed_at.lock() -= Duration::from_secs(3_600);
-    // Makes the path's monitor read the time again.
-    pair.route.failure.send_replace(None);
+    pair.route
+        .health
+        .send_modify(|health| health.refreshed_at -= Duration::from_secs(3_600));
     drop(pair.route);
 
     eventually("the pool is unmapped", || !file.is_mapped_by_peer()).await;

@@ -92,7 +92,7 @@ async fn run_seeds(pair: CachePair, first_seed: u64) {
         .collect()
         .await;
     if kind.is_tcp() {
-        assert_eq!(*pair.route.failure.borrow(), None, "the path failed");
+        assert_eq!(pair.route.health.borrow().failure, None, "the path failed");
     }
 
     let path = pair.route.path.label();

@@ -105,7 +105,7 @@ async fn slice_fetched_after_its_release_is_discarded() {
         let received = pair.transfer(new_context(1), 2, None).await;
         assert_eq!((received.outcome, received.num_blocks), (expected, 0));
         assert!(
-            pair.route.failure.borrow().is_none(),
+            pair.route.health.borrow().failure.is_none(),
             "{kind} is not at fault"
         );
         pair.shutdown().await;
