@@ -10,7 +10,7 @@ const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
 const MAX_MODELS: usize = 1_024;
 
 /// The models that had a worker within the last 24 hours; at most 1,024.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct RecentModels {
     last_seen: BTreeMap<ModelId, Instant>,
 }

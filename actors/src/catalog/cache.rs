@@ -3,13 +3,11 @@
 //!
 //! Background tasks watch the directory and fetch missing cards. Dropping the cache stops them.
 
-use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use parking_lot::Mutex;
 use starling_cluster::blobs::BlobDigest;
 use starling_cluster::discovery::Snapshot;
 use starling_cluster::mesh::Mesh;
@@ -43,8 +41,6 @@ pub struct CatalogCache {
     cached: ArcSwapOption<CachedCatalog>,
     /// Generation counter, incremented on each directory change and completed card fetch.
     changes: watch::Sender<u64>,
-    pending_fetches: Mutex<BTreeSet<BlobDigest>>,
-    recent_models: Mutex<RecentModels>,
     tasks: TaskOwner,
 }
 
@@ -54,6 +50,7 @@ struct CachedCatalog {
     generation: u64,
     catalog: Arc<Catalog>,
     aliases: AliasTable,
+    recent_models: RecentModels,
 }
 
 impl CatalogCache {
@@ -65,8 +62,6 @@ impl CatalogCache {
             cards: ModelCardCache::default(),
             cached: ArcSwapOption::empty(),
             changes: watch::Sender::new(0),
-            pending_fetches: Mutex::default(),
-            recent_models: Mutex::default(),
             tasks: TaskOwner::isolated(MAX_CONCURRENT_FETCHES + 1),
         });
         let watcher = watch_directory(Arc::downgrade(&cache), mesh.watch(), cache.desired.watch());
@@ -84,7 +79,7 @@ impl CatalogCache {
     /// Returns the model that `name` selects through an alias or a pattern.
     pub fn resolve_alias(self: &Arc<Self>, name: &ModelId) -> Option<ModelId> {
         self.with_current(|current| {
-            let is_recent = |model: &ModelId| self.is_recent(model);
+            let is_recent = |model: &ModelId| is_recent(&current.recent_models, model);
             let model = current.aliases.resolve(name, &current.catalog, is_recent);
             model.cloned()
         })
@@ -129,19 +124,16 @@ impl CatalogCache {
             self.spawn_fetch(BlobDigest(*digest));
         }
 
-        // Remember removed models before publishing the new catalog. Otherwise `is_known_model`
-        // could briefly find them in neither place.
-        if let Some(previous) = &previous {
-            for model in previous.catalog.announced.difference(&catalog.announced) {
-                let now = Instant::now().into_std();
-                self.recent_models.lock().record(model, now);
-            }
+        let recent_models = previous.as_ref().map(|cached| cached.recent_models.clone());
+        let mut recent_models = recent_models.unwrap_or_default();
+        for model in known.announced.difference(&catalog.announced) {
+            recent_models.record(model, Instant::now().into_std());
         }
-
-        self.keep_recent_adapters(&mut catalog, &known);
+        keep_recent_adapters(&mut catalog, &known, &recent_models);
 
         let previous = previous.as_ref().map(|cached| &cached.aliases);
-        let aliases = AliasTable::build(&catalog, previous, |model| self.is_recent(model));
+        let aliases =
+            AliasTable::build(&catalog, previous, |model| is_recent(&recent_models, model));
         for (alias, models) in aliases.new_conflicts(previous) {
             tracing::warn!(
                 %alias,
@@ -155,42 +147,28 @@ impl CatalogCache {
             generation,
             catalog: Arc::new(catalog),
             aliases,
+            recent_models,
         });
         self.cached.store(Some(current.clone()));
         read(&current)
     }
 
-    /// Keeps the adapters of models that have lost their workers, so that their requests get a
-    /// retryable error too.
-    fn keep_recent_adapters(&self, catalog: &mut Catalog, previous: &Catalog) {
-        for (adapter, parents) in &previous.adapter_parents {
-            let is_lost = |model| !catalog.has_workers(model) && self.is_recent(model);
-            if parents.iter().all(is_lost) {
-                let entry = catalog.adapter_parents.entry(adapter.clone());
-                entry.or_insert_with(|| parents.clone());
-            }
-        }
-    }
-
-    fn is_recent(&self, model: &ModelId) -> bool {
-        let now = Instant::now().into_std();
-        self.recent_models.lock().contains(model, now)
-    }
-
     /// Returns whether a worker announces this model or recently did, or it is started on demand.
     pub fn is_known_model(self: &Arc<Self>, model: &ModelId) -> bool {
-        let catalog = self.catalog();
-        catalog.announced.contains(model)
-            || catalog.on_demand.contains(model)
-            || self.is_recent(model)
+        self.with_current(|current| {
+            current.catalog.announced.contains(model)
+                || current.catalog.on_demand.contains(model)
+                || is_recent(&current.recent_models, model)
+        })
     }
 
     /// Returns whether any model is known, or has been since this node started.
     pub fn has_seen_models(self: &Arc<Self>) -> bool {
-        let catalog = self.catalog();
-        !catalog.announced.is_empty()
-            || !catalog.on_demand.is_empty()
-            || !self.recent_models.lock().is_empty()
+        self.with_current(|current| {
+            !current.catalog.announced.is_empty()
+                || !current.catalog.on_demand.is_empty()
+                || !current.recent_models.is_empty()
+        })
     }
 
     /// Subscribes to catalog changes.
@@ -216,18 +194,34 @@ impl CatalogCache {
     /// Fetches a card in the background. At the concurrency limit, the fetch is deferred to the
     /// next rebuild.
     fn spawn_fetch(self: &Arc<Self>, digest: BlobDigest) {
-        if !self.pending_fetches.lock().insert(digest) {
+        if !self.cards.begin_fetch(digest) {
             return;
         }
         let fetch = fetch_card(Arc::downgrade(self), digest);
         if !self.tasks.spawner().spawn(fetch) {
-            self.pending_fetches.lock().remove(&digest);
+            self.cards.abandon_fetch(digest);
         }
     }
 
     fn invalidate(self: &Arc<Self>) {
         self.changes.send_modify(|generation| *generation += 1);
     }
+}
+
+/// Keeps the adapters of models that have lost their workers, so that their requests get a
+/// retryable error too.
+fn keep_recent_adapters(catalog: &mut Catalog, previous: &Catalog, recent_models: &RecentModels) {
+    for (adapter, parents) in &previous.adapter_parents {
+        let is_lost = |model| !catalog.has_workers(model) && is_recent(recent_models, model);
+        if parents.iter().all(is_lost) {
+            let entry = catalog.adapter_parents.entry(adapter.clone());
+            entry.or_insert_with(|| parents.clone());
+        }
+    }
+}
+
+fn is_recent(recent_models: &RecentModels, model: &ModelId) -> bool {
+    recent_models.contains(model, Instant::now().into_std())
 }
 
 /// Rebuilds the catalog on every directory change, so that cards are fetched before requests need
@@ -267,10 +261,10 @@ async fn fetch_card(cache: Weak<CatalogCache>, digest: BlobDigest) {
         tokio::time::sleep(FETCH_RETRY_DELAY).await;
     }
     let Some(cache) = cache.upgrade() else { return };
-    if let Ok(bytes) = fetched {
-        cache.cards.decode_and_insert(digest, &bytes);
+    match fetched {
+        Ok(bytes) => drop(cache.cards.decode_and_insert(digest, &bytes)),
+        Err(_) => cache.cards.abandon_fetch(digest),
     }
-    cache.pending_fetches.lock().remove(&digest);
     cache.invalidate();
     drop(cache.catalog());
 }

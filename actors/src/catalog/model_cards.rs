@@ -25,18 +25,31 @@ pub(crate) fn publish_blob<T: serde::Serialize>(mesh: &Mesh, value: &T) -> Optio
 
 #[derive(Debug, Default)]
 pub(crate) struct ModelCardCache {
+    /// A [`CardState::Missing`] marks a fetch in progress.
     decoded: Mutex<BTreeMap<BlobDigest, CardState>>,
 }
 
 impl ModelCardCache {
     /// Looks up a card in the cache, then in the local blob store.
     pub(crate) fn get(&self, blobs: &Blobs, digest: BlobDigest) -> CardState {
-        if let Some(card) = self.decoded.lock().get(&digest) {
+        if let Some(card) = self.decoded.lock().get(&digest)
+            && !matches!(card, CardState::Missing)
+        {
             return card.clone();
         }
         blobs.get_local(digest).map_or(CardState::Missing, |bytes| {
             self.decode_and_insert(digest, &bytes)
         })
+    }
+
+    /// Returns `false` if the card is already being fetched.
+    pub(crate) fn begin_fetch(&self, digest: BlobDigest) -> bool {
+        let previous = self.decoded.lock().insert(digest, CardState::Missing);
+        !matches!(previous, Some(CardState::Missing))
+    }
+
+    pub(crate) fn abandon_fetch(&self, digest: BlobDigest) {
+        self.decoded.lock().remove(&digest);
     }
 
     pub(crate) fn decode_and_insert(&self, digest: BlobDigest, bytes: &[u8]) -> CardState {
