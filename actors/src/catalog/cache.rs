@@ -23,6 +23,7 @@ use super::alias_table::AliasTable;
 use super::builder::build_catalog;
 use super::model_cards::ModelCardCache;
 use crate::desired_state::DesiredStore;
+use crate::node_status::find_newly_unreadable;
 
 /// How long a request waits for temporarily unreachable workers. Long enough to reconnect to their
 /// node or for gossip to declare it dead.
@@ -231,7 +232,14 @@ async fn watch_directory(
     mut snapshots: watch::Receiver<Arc<Snapshot>>,
     mut desired: watch::Receiver<Arc<DesiredState>>,
 ) {
+    let mut previous = Arc::<Snapshot>::default();
     while let Some(strong) = cache.upgrade() {
+        let current = snapshots.borrow().clone();
+        for (node, error) in find_newly_unreadable(&previous, &current) {
+            tracing::warn!(%node, %error, "ignoring a node's unreadable status; run the same Starling release on every node");
+        }
+        previous = current;
+
         strong.invalidate();
         // Catch panics, because no supervisor restarts this task. Continuing is safe: each catalog
         // is built from scratch.
