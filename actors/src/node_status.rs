@@ -1,4 +1,4 @@
-//! Publishes this node's status to service discovery, and reports those of others that it cannot read.
+//! Publishes this node's status to service discovery, and finds unreadable ones of others.
 
 use starling_cluster::discovery::{NodeRecord, Snapshot};
 use starling_cluster::mesh::Mesh;
@@ -76,7 +76,9 @@ mod tests {
 
     #[test]
     fn unreadable_status_is_reported_once() {
-        let count = |previous, current| find_newly_unreadable(&previous, &current).len();
+        let count = |previous: Snapshot, current: Snapshot| {
+            find_newly_unreadable(&previous, &current).len()
+        };
         assert_eq!(count(Snapshot::default(), snapshot(b"")), 0);
         assert_eq!(count(Snapshot::default(), snapshot(b"x")), 1);
         assert_eq!(count(snapshot(b""), snapshot(b"x")), 1);

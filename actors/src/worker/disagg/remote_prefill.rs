@@ -23,19 +23,13 @@ use super::direct_prefill;
 use super::outcome::record_outcome;
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand};
+use crate::engine_handle::handle::EngineHandle;
 use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
 use crate::engine_handle::request::{ChoiceInput, EngineRequest, RequestOutput};
 use crate::transfer::{
     KvPoolHandle, PullRequest, Purpose, SequenceEvent, TransferOutcome, pull_blocks,
 };
 use crate::worker::context::WorkerContext;
-
-/// A request on its way to the engine, and the pool that receives its blocks.
-struct RemoteKvRequest {
-    worker: Arc<WorkerContext>,
-    kv: Arc<KvPoolHandle>,
-    inner: EngineRequest,
-}
 
 /// What a request has obtained from the local cache and from its source so far.
 #[derive(Default)]
@@ -51,10 +45,15 @@ struct PulledPrefix {
 
 impl PulledPrefix {
     /// Records the source's progress, and forwards its first token to the client.
-    fn record_event(&mut self, request: &RemoteKvRequest, event: SequenceEvent) {
+    fn record_event(
+        &mut self,
+        model: &dyn LoadedModel,
+        request: &EngineRequest,
+        event: SequenceEvent,
+    ) {
         match event {
             SequenceEvent::Frame(frame) if self.first_token.is_none() => {
-                self.first_token = forward_first_token(request, frame)
+                self.first_token = forward_first_token(model, request, frame)
             }
             SequenceEvent::Frame(_) | SequenceEvent::CaughtUp | SequenceEvent::Finished => {}
             SequenceEvent::Cutover {
@@ -99,38 +98,35 @@ pub(crate) fn is_eligible(model: &dyn LoadedModel, spec: &GenerateSpec, kv_block
 pub(crate) async fn run(
     worker: Arc<WorkerContext>,
     kv: Arc<KvPoolHandle>,
-    inner: EngineRequest,
+    request: EngineRequest,
     source: KvSource,
 ) -> Result<(), RpcError> {
     if let Some(route) = direct_prefill::find_route(&worker, &source).await {
-        return direct_prefill::run(&kv.engine, inner, &source, &route).await;
+        return direct_prefill::run(&kv.engine, request, &source, &route).await;
     }
 
-    let prompt: Arc<[TokenId]> = inner.spec.prompt.as_slice().into();
+    let prompt: Arc<[TokenId]> = request.spec.prompt.as_slice().into();
     // Waiting requests resume after the import has been queued, and then find the blocks cached.
     let mut _inflight = None;
     if !source.compute {
-        let hashes = block_hashes(inner.hash_seed, &prompt, kv.pool.groups.block_size);
+        let hashes = block_hashes(request.hash_seed, &prompt, kv.pool.groups.block_size);
         if let Some(prefix) = hashes.into_iter().take(source.blocks as usize).next_back() {
             _inflight = kv.inflight_pulls.register_or_wait(prefix).await;
         }
     }
 
-    let request = RemoteKvRequest {
-        worker,
-        kv: kv.clone(),
-        inner,
-    };
-    let pulled = pull_prefix(&request, &source, &prompt).await;
-    submit_to_engine(request, prompt, pulled)
+    let pulled = pull_prefix(&worker, &kv, &request, &source, &prompt).await;
+    submit_to_engine(&*worker.model, &kv.engine, request, prompt, pulled)
 }
 
 async fn pull_prefix(
-    request: &RemoteKvRequest,
+    worker: &WorkerContext,
+    kv: &Arc<KvPoolHandle>,
+    request: &EngineRequest,
     source: &KvSource,
     prompt: &Arc<[TokenId]>,
 ) -> PulledPrefix {
-    let (mut pulled, plan) = prepare_pull(request, source, prompt).await;
+    let (mut pulled, plan) = prepare_pull(worker, kv, request, source, prompt).await;
     let Some(plan) = plan else {
         return pulled;
     };
@@ -140,15 +136,9 @@ async fn pull_prefix(
     } else {
         Purpose::Pull
     };
-    let mut pull = PullRequest::new(
-        &request.kv,
-        &request.inner,
-        source.into(),
-        purpose,
-        plan.blocks,
-    );
+    let mut pull = PullRequest::new(kv, request, source.into(), purpose, plan.blocks);
     pull.deadline = plan.timeout.map(|timeout| Instant::now() + timeout);
-    let on_event = |event| pulled.record_event(request, event);
+    let on_event = |event| pulled.record_event(&*worker.model, request, event);
     let (received, mut outcome) = pull_blocks(&pull, plan.reserved, on_event).await;
 
     // A transfer completes when all announced blocks have arrived, however few they are.
@@ -163,7 +153,7 @@ async fn pull_prefix(
 
     record_outcome(source, outcome.label());
     if outcome != TransferOutcome::Complete {
-        tracing::info!(request = %request.inner.context.request, source = %source.worker, outcome = outcome.label(), "KV pull incomplete; recomputing missing blocks");
+        tracing::info!(request = %request.context.request, source = %source.worker, outcome = outcome.label(), "KV pull incomplete; recomputing missing blocks");
     }
     PulledPrefix { received, ..pulled }
 }
@@ -171,16 +161,18 @@ async fn pull_prefix(
 /// Pins the locally cached prefix and reserves blocks for the rest. Returns no plan if there is
 /// nothing to pull, no room for it, or recomputing is faster.
 async fn prepare_pull(
-    request: &RemoteKvRequest,
+    worker: &WorkerContext,
+    kv: &Arc<KvPoolHandle>,
+    request: &EngineRequest,
     source: &KvSource,
     prompt: &Arc<[TokenId]>,
 ) -> (PulledPrefix, Option<PullPlan>) {
-    let engine = &request.kv.engine;
-    let groups = &request.kv.pool.groups;
-    let model = &request.worker.model;
+    let engine = &kv.engine;
+    let groups = &kv.pool.groups;
+    let model = &worker.model;
 
-    let mut hashes = block_hashes(request.inner.hash_seed, prompt, groups.block_size);
-    if !model.transfer_support(&request.inner.spec).first_token {
+    let mut hashes = block_hashes(request.hash_seed, prompt, groups.block_size);
+    if !model.transfer_support(&request.spec).first_token {
         // The local engine computes the last token.
         hashes.truncate(prompt.len().saturating_sub(1) / groups.block_size);
     }
@@ -216,10 +208,10 @@ async fn prepare_pull(
             // The whole prefix is already cached locally.
             return (pulled, None);
         }
-        let state = request.worker.state();
+        let state = worker.state();
         let limits = state.capabilities().map(|current| &current.limits);
         let cost_model = PullCostModel {
-            link: Some(request.kv.link_estimate()),
+            link: Some(kv.link_estimate()),
             rates: engine.load.borrow().rates,
             block_size: model.card().block_size,
             max_num_batched_tokens: limits.map_or(1, |limits| limits.max_num_batched_tokens),
@@ -244,27 +236,23 @@ async fn prepare_pull(
 /// Sends the first token to the client. Returns the token and whether it finished the request, or
 /// `None` if the local engine samples the first token itself.
 fn forward_first_token(
-    request: &RemoteKvRequest,
+    model: &dyn LoadedModel,
+    request: &EngineRequest,
     mut frame: GenerateFrame,
 ) -> Option<(TokenId, bool)> {
-    let model = &request.worker.model;
-    if !model.transfer_support(&request.inner.spec).first_token {
+    if !model.transfer_support(&request.spec).first_token {
         // Forward only the cached token count. The local engine would report the transferred
         // blocks as cached, although they were computed for this request.
         frame.tokens.clear();
         frame.finish = None;
-        request
-            .inner
-            .outbox
-            .try_send(RequestOutput::Frame(frame))
-            .ok();
+        request.outbox.try_send(RequestOutput::Frame(frame)).ok();
         return None;
     }
 
     let token = frame.tokens.first()?.id;
     let card = model.card();
-    let at_length_limit = request.inner.spec.stop.max_tokens <= 1
-        || request.inner.spec.prompt.len() + 1 >= card.context_length as usize;
+    let at_length_limit = request.spec.stop.max_tokens <= 1
+        || request.spec.prompt.len() + 1 >= card.context_length as usize;
     // If the source stopped at a length limit of its own rather than the request's, clear the
     // finish reason so that decoding continues here.
     if frame.finish == Some(FinishReason::Length) && !at_length_limit {
@@ -272,17 +260,15 @@ fn forward_first_token(
     }
 
     let finished = frame.finish.is_some();
-    request
-        .inner
-        .outbox
-        .try_send(RequestOutput::Frame(frame))
-        .ok();
+    request.outbox.try_send(RequestOutput::Frame(frame)).ok();
     Some((token, finished))
 }
 
 /// Imports the received blocks and submits the request unless it has already finished.
 fn submit_to_engine(
-    request: RemoteKvRequest,
+    model: &dyn LoadedModel,
+    engine: &EngineHandle,
+    mut request: EngineRequest,
     prompt: Arc<[TokenId]>,
     pulled: PulledPrefix,
 ) -> Result<(), RpcError> {
@@ -293,16 +279,14 @@ fn submit_to_engine(
         None => prompt.clone(),
     };
 
-    let model = &request.worker.model;
-    let samples_locally = !model.transfer_support(&request.inner.spec).first_token;
+    let samples_locally = !model.transfer_support(&request.spec).first_token;
     let cutover = pulled.cutover.filter(|(migrated, _)| match first_token {
         Some(_) => !finished && **migrated == *tokens,
         None => samples_locally && migrated.starts_with(&tokens),
     });
 
-    let mut engine_request = request.inner;
-    let outbox = engine_request.outbox.clone();
-    engine_request.choices = vec![ChoiceInput {
+    let outbox = request.outbox.clone();
+    request.choices = vec![ChoiceInput {
         choice: 0,
         tokens,
         num_output_tokens: u32::from(first_token.is_some()),
@@ -312,7 +296,7 @@ fn submit_to_engine(
         // Resume after the last token that the source computed.
         (Some((_, num_computed_tokens)), Some(cached)) => {
             EngineCommand::MigrateIn(Box::new(InboundMigration {
-                engine_request,
+                engine_request: request,
                 migrated_blocks: vec![MigratedBlocks {
                     cached,
                     received: pulled.received,
@@ -324,12 +308,12 @@ fn submit_to_engine(
         (_, cached) => EngineCommand::ImportBlocks(Box::new(BlockImport {
             cached,
             received: pulled.received,
-            seed: engine_request.hash_seed,
+            seed: request.hash_seed,
             tokens: prompt,
-            engine_request: (!finished).then(|| Box::new(engine_request)),
+            engine_request: (!finished).then(|| Box::new(request)),
         })),
     };
-    request.kv.engine.mailbox.try_send(command)?;
+    engine.mailbox.try_send(command)?;
 
     if finished {
         outbox.try_send(RequestOutput::End).ok();
