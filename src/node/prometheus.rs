@@ -40,9 +40,7 @@ fn build() -> Result<PrometheusHandle, BuildError> {
         let buckets = match metric {
             Metric::GatewayTtftSeconds | Metric::RouterQueueWaitSeconds => TTFT_BUCKETS,
             Metric::RouterSessionWaitSeconds => SESSION_WAIT_BUCKETS,
-            Metric::WorkerMigrationPauseSeconds | Metric::GatewayMigrationPauseSeconds => {
-                MIGRATION_PAUSE_BUCKETS
-            }
+            Metric::GatewayMigrationPauseSeconds => MIGRATION_PAUSE_BUCKETS,
             Metric::SdkActorQueueSeconds | Metric::SdkActorTurnSeconds => ACTOR_BUCKETS,
             _ => STEP_BUCKETS,
         };

@@ -11,9 +11,7 @@ use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
 use starling_kv::index::Tier;
-use starling_kv::offload::{
-    BlockLabel, DiskManager, FetchPlan, HostCache, OffloadBlockSpec, TierInventory,
-};
+use starling_kv::offload::{BlockLabel, DiskManager, FetchPlan, HostCache, OffloadBlockSpec};
 use starling_kv::pool::EvictedBlock;
 use starling_protocol::load::TierRates;
 
@@ -110,13 +108,6 @@ impl WorkerTiers {
         let mut events = self.host.take_events();
         events.extend(self.disk.take_events());
         events
-    }
-
-    /// Lists the blocks on each tier.
-    pub(crate) fn inventory(&self) -> Vec<TierInventory> {
-        let mut tiers = self.host.inventory();
-        tiers.push(self.disk.inventory());
-        tiers
     }
 
     /// Returns the read times to report to routers.

@@ -3,8 +3,8 @@
 //! KV blocks are copied while a sequence keeps running on the source worker. At cutover, the source
 //! stops the sequence and the target takes over.
 
-use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 
 use starling_ids::{AttemptId, RequestId, TokenId};
 use tokio::sync::mpsc;
@@ -29,9 +29,9 @@ pub(crate) struct OutboundMigration {
     pub(crate) next_block: usize,
     /// Blocks available on the target. Cutover happens before the sequence exceeds them.
     pub(crate) max_blocks: usize,
-    /// When the target, having received the initial blocks, requested cutover. `None` for
+    /// Whether the target, having received the initial blocks, requested cutover. `None` for
     /// disaggregated prefill, which cuts over after the first token.
-    pub(crate) cutover: Option<Arc<OnceLock<Instant>>>,
+    pub(crate) cutover: Option<Arc<AtomicBool>>,
     /// Sized for one update per block plus two, so that the worker actor never finds it full.
     pub(crate) updates: mpsc::Sender<MigrationUpdate>,
     /// Whether the initial blocks have been sent.
@@ -48,8 +48,6 @@ pub(crate) enum MigrationUpdate {
         pins: BlockGuard,
         tokens: Vec<TokenId>,
         num_computed_tokens: usize,
-        /// End of the sequence's last step on this worker.
-        paused_at: Instant,
     },
     /// This choice finished before cutover; other choices are still running.
     Finished,
@@ -72,7 +70,4 @@ pub(crate) struct InboundMigration {
     pub(crate) engine_request: EngineRequest,
     /// One entry per choice of `engine_request`, in order.
     pub(crate) migrated_blocks: Vec<MigratedBlocks>,
-    /// Lower bound, on the local clock, of when the source stopped the request. `None` for
-    /// disaggregated prefill.
-    pub(crate) paused_at: Option<Instant>,
 }

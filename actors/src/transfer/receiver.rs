@@ -203,10 +203,7 @@ impl InboundTransfer {
                         let fetched = self.target.clone().fetch(ready.clone());
                         fetching.push(fetched.map(move |result| (id, ready, result)));
                     }
-                    SenderMsg::Event(SequenceEvent::CaughtUp) => {
-                        on_event(SequenceEvent::CaughtUp);
-                        send(&tx, ReceiverMsg::Cutover).await?;
-                    }
+                    SenderMsg::Event(SequenceEvent::CaughtUp) => send(&tx, ReceiverMsg::Cutover).await?,
                     SenderMsg::Event(event) => on_event(event),
                     SenderMsg::Heartbeat => {}
                     SenderMsg::Done if fetching.is_empty() && (is_pool || self.missing.is_empty()) => return Ok(()),

@@ -154,10 +154,6 @@ pub(crate) enum SequenceEvent {
         /// The prompt and the output.
         tokens: Vec<TokenId>,
         num_computed_tokens: u32,
-        /// Time from receiving the cutover request to the end of the last step; may be negative.
-        cutover_delay_us: Option<i64>,
-        /// Time from the end of the last step to this message.
-        paused_for_us: u64,
     },
     /// This choice finished before cutover; other choices are still running.
     Finished,

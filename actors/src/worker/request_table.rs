@@ -1,7 +1,6 @@
 //! Maps engine sequences to requests and choices, and converts step deltas into response frames.
 
 use std::collections::HashMap;
-use std::time::Instant;
 
 use starling_engine::{SequenceDelta, SequenceId};
 use starling_ids::{AttemptId, RequestId};
@@ -17,8 +16,6 @@ pub(crate) struct ActiveRequest {
     pub(crate) outbox: mpsc::Sender<RequestOutput>,
     /// How other workers name the request, if it may migrate.
     pub(crate) migratable_as: Option<(RequestId, AttemptId)>,
-    /// When a migrated request stopped on its source. Taken at its first local output.
-    pub(crate) paused_at: Option<Instant>,
 }
 
 #[derive(Debug)]

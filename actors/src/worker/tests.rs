@@ -585,7 +585,6 @@ async fn migration_without_blocks_for_a_choice_fails_over_instead_of_blaming_the
     let migration = InboundMigration {
         engine_request,
         migrated_blocks: Vec::new(),
-        paused_at: None,
     };
     let command = EngineCommand::MigrateIn(Box::new(migration));
     engine

@@ -5,8 +5,8 @@
 //! failure before cutover leaves the request running on this worker. A remote prefill takes the same
 //! steps, and cuts over by itself after the first token.
 
-use std::sync::{Arc, OnceLock};
-use std::time::Instant;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::{Stream, StreamExt, stream};
 use starling_ids::{AttemptId, RequestId};
@@ -30,12 +30,12 @@ pub(crate) fn migrating_blocks(
     attempt: AttemptId,
 ) -> Option<BlockSource> {
     let request = MigratingRequest::Attempt(request, attempt);
-    let cutover = Arc::new(OnceLock::new());
+    let cutover = Arc::new(AtomicBool::new(false));
     let items = migrate_out(kv, query, request, Some(cutover.clone()))?;
 
     let mailbox = kv.engine.mailbox.clone();
     let on_cutover = move || {
-        cutover.get_or_init(Instant::now);
+        cutover.store(true, Ordering::Release);
         mailbox.wake();
     };
     Some(BlockSource {
@@ -62,7 +62,7 @@ fn migrate_out(
     kv: &KvPoolHandle,
     query: &BlockQuery,
     request: MigratingRequest,
-    cutover: Option<Arc<OnceLock<Instant>>>,
+    cutover: Option<Arc<AtomicBool>>,
 ) -> Option<impl Stream<Item = Result<SourceItem, TransferOutcome>> + use<>> {
     let next_block = query.first_block as usize;
     let max_blocks = query.max_blocks as usize;
@@ -98,14 +98,10 @@ fn migrate_out(
             pins,
             tokens,
             num_computed_tokens,
-            paused_at,
         } => {
-            let requested_at = cutover.as_ref().and_then(|cutover| cutover.get());
             let event = SequenceEvent::Cutover {
                 tokens,
                 num_computed_tokens: u32::try_from(num_computed_tokens).unwrap_or(u32::MAX),
-                cutover_delay_us: requested_at.map(|at| signed_diff_us(paused_at, *at)),
-                paused_for_us: u64::try_from(paused_at.elapsed().as_micros()).unwrap_or(u64::MAX),
             };
             // The tokens go first, so that the target can resume even if the blocks fail.
             vec![SourceItem::Event(event), blocks(pins)]
@@ -115,10 +111,4 @@ fn migrate_out(
 
     let updates = stream::poll_fn(move |context| updates.poll_recv(context));
     Some(updates.map(to_items).flat_map(stream::iter).map(Ok))
-}
-
-/// Returns `to - from` in microseconds.
-fn signed_diff_us(to: Instant, from: Instant) -> i64 {
-    let us = |time: std::time::Duration| i64::try_from(time.as_micros()).unwrap_or(i64::MAX);
-    us(to.saturating_duration_since(from)) - us(from.saturating_duration_since(to))
 }

@@ -82,7 +82,7 @@ fn sender_messages() -> Json {
         {"Event": {"Frame": {"choice": 1, "tokens": [], "prompt_logprobs": []}}},
         {"Event": "CaughtUp"},
         {"Event": {"Cutover": {
-            "tokens": [1], "num_computed_tokens": 2, "cutover_delay_us": -3, "paused_for_us": 4,
+            "tokens": [1], "num_computed_tokens": 2,
         }}},
         {"Event": "Finished"},
         "Heartbeat", "Done", {"Failed": "a"},

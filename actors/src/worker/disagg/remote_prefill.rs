@@ -302,7 +302,6 @@ fn submit_to_engine(
                     received: pulled.received,
                     num_computed_tokens,
                 }],
-                paused_at: None,
             }))
         }
         (_, cached) => EngineCommand::ImportBlocks(Box::new(BlockImport {

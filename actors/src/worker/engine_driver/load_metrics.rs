@@ -95,13 +95,6 @@ impl LoadMetrics {
         }
     }
 
-    /// Records how long a migrated request was paused between source and target.
-    pub(crate) fn observe_migration_pause(&self, paused: Duration) {
-        tracing::debug!(?paused, "migrated request resumed");
-        let pause = metrics::histogram!(Metric::WorkerMigrationPauseSeconds.name(), "worker" => self.gauges.worker.clone());
-        pause.record(paused.as_secs_f64());
-    }
-
     /// Updates the step time model with a step measured on a remote engine.
     pub(crate) fn observe_remote_step(&mut self, step: &StepMeasurement) {
         self.rates.observe(*step);

@@ -271,8 +271,7 @@ impl EngineDriver {
         };
         self.step_end = (self.step_start + elapsed).max(now - TIMER_LAG);
         self.step_time = if is_idle { Duration::ZERO } else { elapsed };
-        self.serving
-            .deliver_step(engine, output, self.step_start, elapsed);
+        self.serving.deliver_step(engine, output, elapsed);
 
         if self.has_events || !self.deferred.is_empty() || !is_idle {
             self.mailbox.wake();

@@ -236,12 +236,11 @@ impl Serving {
         &mut self,
         engine: &mut dyn Engine,
         output: StepOutput,
-        step_start: Instant,
         elapsed: Duration,
     ) {
         for delta in output.deltas {
             let error = output.errors.get(&delta.id);
-            self.deliver(engine, delta, error, step_start);
+            self.deliver(engine, delta, error);
         }
 
         let timed_locally = output.measurements.is_none() && !output.idle;
@@ -356,7 +355,7 @@ impl Serving {
         }
 
         let mut phases = phases.into_iter();
-        let ids = self.register_request(request, None);
+        let ids = self.register_request(request);
         let result = zip(ids, &request.choices).try_for_each(|(id, input)| {
             let sequence = build_sequence_request(request, id, input);
             match phases.next() {
@@ -368,16 +367,11 @@ impl Serving {
     }
 
     /// Adds a request to the table and returns one sequence ID per choice.
-    fn register_request(
-        &mut self,
-        request: &EngineRequest,
-        paused_at: Option<Instant>,
-    ) -> Vec<SequenceId> {
+    fn register_request(&mut self, request: &EngineRequest) -> Vec<SequenceId> {
         let attempt = (request.context.request, request.context.attempt);
         let active = ActiveRequest {
             outbox: request.outbox.clone(),
             migratable_as: request.is_migratable.then_some(attempt),
-            paused_at,
         };
         let choices = request.choices.iter().map(|input| input.choice);
         self.requests.insert(request.key, choices, active)
@@ -413,9 +407,8 @@ impl Serving {
         let InboundMigration {
             engine_request,
             migrated_blocks,
-            paused_at,
         } = migration;
-        let result = self.resume_choices(engine, &engine_request, migrated_blocks, paused_at);
+        let result = self.resume_choices(engine, &engine_request, migrated_blocks);
         self.publisher.publish(engine.take_events());
         self.finish_admission(engine, &engine_request, result);
     }
@@ -426,11 +419,10 @@ impl Serving {
         engine: &mut dyn Engine,
         engine_request: &EngineRequest,
         blocks: Vec<MigratedBlocks>,
-        paused_at: Option<Instant>,
     ) -> Result<(), SubmitError> {
         self.check_weights(engine_request)?;
 
-        let ids = self.register_request(engine_request, paused_at);
+        let ids = self.register_request(engine_request);
         if ids.len() != blocks.len() || ids.is_empty() {
             return Err(SubmitError::MigrationMismatch {
                 choices: ids.len(),
@@ -458,7 +450,6 @@ impl Serving {
         engine: &mut dyn Engine,
         delta: SequenceDelta,
         error: Option<&SequenceError>,
-        step_start: Instant,
     ) {
         match self.requests.apply(delta) {
             DeltaOutcome::Unknown => {}
@@ -466,10 +457,6 @@ impl Serving {
                 let Some(request) = self.requests.get_mut(key) else {
                     return;
                 };
-                if let Some(paused_at) = request.paused_at.take() {
-                    self.load_metrics
-                        .observe_migration_pause(step_start.saturating_duration_since(paused_at));
-                }
 
                 if request
                     .outbox

@@ -33,7 +33,6 @@ struct MigratedSequence {
     choice: u32,
     tokens: Vec<TokenId>,
     migrated_blocks: MigratedBlocks,
-    paused_at: Instant,
 }
 
 /// Migrates the request and resumes it on the local engine.
@@ -140,29 +139,22 @@ async fn pull_sequence(
         ..PullRequest::new(kv, request, source_peer(migration), purpose, blocks)
     };
 
-    let mut requested_at = None::<Instant>;
     let mut cutover = None;
     let mut finished = false;
     let on_event = |event| match event {
-        SequenceEvent::CaughtUp => requested_at = Some(Instant::now()),
         SequenceEvent::Cutover {
             tokens,
             num_computed_tokens,
-            cutover_delay_us,
-            paused_for_us,
-        } => {
-            let paused_at = estimate_pause_start(requested_at.zip(cutover_delay_us), paused_for_us);
-            cutover = Some((tokens, num_computed_tokens as usize, paused_at));
-        }
+        } => cutover = Some((tokens, num_computed_tokens as usize)),
         SequenceEvent::Finished => finished = true,
-        SequenceEvent::Frame(_) => {}
+        SequenceEvent::Frame(_) | SequenceEvent::CaughtUp => {}
     };
     let (received, outcome) = pull_blocks(&pull, reserved, on_event).await;
 
     if finished {
         return Ok(None);
     }
-    let Some((tokens, num_computed_tokens, paused_at)) = cutover else {
+    let Some((tokens, num_computed_tokens)) = cutover else {
         let message = format!("migration ended before cutover: {}", outcome.label());
         return Err(RpcError::unavailable(message));
     };
@@ -175,7 +167,7 @@ async fn pull_sequence(
         ));
     }
 
-    tracing::debug!(request = %context.request, paused = ?paused_at.elapsed(), "received final blocks of migrating sequence");
+    tracing::debug!(request = %context.request, "received final blocks of migrating sequence");
     Ok(Some(MigratedSequence {
         choice: input.choice,
         tokens,
@@ -184,29 +176,7 @@ async fn pull_sequence(
             received,
             num_computed_tokens,
         },
-        paused_at,
     }))
-}
-
-/// Estimates, on the local clock, when the source stopped the sequence.
-///
-/// `cutover_at` holds when this side requested cutover and how long after receiving the request the
-/// source stopped. Their sum omits the request's network latency, so it is a lower bound. Without
-/// a cutover request, the source's reported pause is subtracted from the current time.
-fn estimate_pause_start(cutover_at: Option<(Instant, i64)>, paused_for_us: u64) -> Instant {
-    let subtract_us = |instant: Instant, us: u64| {
-        instant
-            .checked_sub(Duration::from_micros(us))
-            .unwrap_or(instant)
-    };
-    let from_now = subtract_us(Instant::now(), paused_for_us);
-    let Some((cutover_at, delay_us)) = cutover_at else {
-        return from_now;
-    };
-    from_now.min(match u64::try_from(delay_us) {
-        Ok(delay_us) => cutover_at + Duration::from_micros(delay_us),
-        Err(_) => subtract_us(cutover_at, delay_us.unsigned_abs()),
-    })
 }
 
 /// Reserves blocks, retrying while the pool is full: concurrent migrations release their spare
@@ -237,7 +207,6 @@ fn resume(
     sequences: Vec<MigratedSequence>,
 ) -> Result<(), RpcError> {
     let prompt_len = request.spec.prompt.len();
-    let paused_at = sequences.iter().map(|sequence| sequence.paused_at).min();
     let mut choices = Vec::new();
     let mut migrated_blocks = Vec::new();
 
@@ -259,7 +228,6 @@ fn resume(
     let inbound = Box::new(InboundMigration {
         engine_request: EngineRequest { choices, ..request },
         migrated_blocks,
-        paused_at,
     });
     let sent = engine.mailbox.try_send(EngineCommand::MigrateIn(inbound));
     sent.map_err(RpcError::from)

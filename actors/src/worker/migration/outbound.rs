@@ -5,6 +5,7 @@
 //! Cutover happens at most once per sequence, between steps, after all its tokens were sent to the
 //! request's output channel.
 
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use itertools::Itertools;
@@ -50,7 +51,7 @@ impl OutboundMigrations {
     fn requests_ready_for_cutover(&self, requests: &RequestTable) -> Vec<EngineRequestId> {
         let requested = self.migrations.iter().filter(|(_, migration)| {
             let cutover = migration.cutover.as_ref();
-            cutover.is_some_and(|requested_at| requested_at.get().is_some())
+            cutover.is_some_and(|is_requested| is_requested.load(Ordering::Acquire))
         });
         requested
             .filter(|(key, migration)| requests.sequence(*key, migration.choice).is_some())
@@ -125,7 +126,6 @@ impl OutboundMigrations {
                     pins: BlockGuard::new(exported.block_ids, mailbox),
                     tokens: exported.tokens,
                     num_computed_tokens: exported.num_computed_tokens,
-                    paused_at: step_end,
                 };
                 // If the target has disconnected, the blocks are unpinned and the client retries
                 // the request.
