@@ -1,21 +1,16 @@
 //! The gateway's interface to the cluster.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use starling_ids::baggage::Baggage;
 use starling_ids::{ModelId, RequestId};
 use starling_protocol::constraints::RoutingConstraints;
-use starling_protocol::decision_trace::DecisionTrace;
-use starling_protocol::generate::{BatchPart, GenerateError, GenerateFrame, GenerateSpec};
+use starling_protocol::generate::{GenerateError, GenerateFrame};
+use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::model::{ModelCard, ServedModel};
-use starling_protocol::origin::ResponseOrigin;
 use starling_protocol::rate_limit::RateLimitStatus;
-use starling_protocol::routing::ClientTimeouts;
-use starling_protocol::session::SharedTurnEnding;
 use starling_protocol::tokenizer::TokenizerBundle;
 
 use crate::auth::identity::RequestIdentity;
@@ -30,38 +25,6 @@ pub type ColdStart = BoxFuture<'static, ()>;
 
 /// The result of an admin command.
 pub type AdminResponse = BoxFuture<'static, Result<Bytes, ApiError>>;
-
-/// One prompt to complete.
-#[derive(Debug, Clone)]
-pub struct BackendRequest {
-    /// ID of the HTTP request, shared by all its prompts.
-    pub request: RequestId,
-    /// Prompt tokens and generation parameters.
-    pub spec: GenerateSpec,
-    /// Identifies this sub-request within an HTTP request with several prompts or `n > 1`, and
-    /// whether it may only use spare worker capacity.
-    pub part: BatchPart,
-    /// Time left until the total timeout, or [`starling_protocol::generate::NO_DEADLINE`].
-    pub deadline: Duration,
-    /// How long the client will wait.
-    pub timeouts: ClientTimeouts,
-    /// The W3C `traceparent` of the gateway's span, or the client's if tracing is off.
-    pub trace_parent: Option<String>,
-    /// The client's W3C `baggage` header, truncated if it is too large.
-    pub baggage: Baggage,
-    /// Tenant, priority and rate limit.
-    pub identity: RequestIdentity,
-    /// The client's name for the session. Names are unique only within a tenant.
-    pub session: Option<String>,
-    /// How the response ends, which the gateway records while it parses the output.
-    pub ending: SharedTurnEnding,
-    /// The weights that answer. Until there is output, they may replace those that `spec` names.
-    pub origin: ResponseOrigin,
-    /// Constraints on worker selection.
-    pub constraints: RoutingConstraints,
-    /// Collects the router's explanations of its worker choices, if the client requested them.
-    pub decision_trace: Option<DecisionTrace>,
-}
 
 /// Whether new requests should be sent here.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -168,7 +131,7 @@ pub trait Backend: Send + Sync + 'static {
     /// future cancels the request.
     fn generate(
         &self,
-        call: BackendRequest,
+        call: GenerateCall,
     ) -> BoxFuture<'static, Result<GenerationStream, GenerateError>>;
 
     /// Fails if a tenant with a limit of `per_minute` tokens has none left.

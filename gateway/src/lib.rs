@@ -47,7 +47,7 @@ mod ui;
 pub use auth::allowlist::{AllowedHost, AllowedOrigin};
 pub use auth::api_keys::ApiKeys;
 pub use auth::identity::{ApiKey, Caller, RequestIdentity, Scope};
-pub use backend::{Backend, BackendRequest, GenerationStream, InspectionQuery, Readiness};
+pub use backend::{Backend, GenerationStream, InspectionQuery, Readiness};
 pub use config::{ConfigError, GatewayConfig, TlsFiles};
 pub use error::ApiError;
 pub use http::tls::TlsError;

@@ -5,11 +5,12 @@ use std::sync::Arc;
 use axum::response::Response;
 use futures::future::BoxFuture;
 use starling_protocol::generate::GenerateError;
+use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::tokenizer::TokenizerBundle;
 
 use crate::error::RequestError;
-use crate::{Backend, BackendRequest, GenerationStream, Readiness};
+use crate::{Backend, GenerationStream, Readiness};
 
 const REASON: &str = "the node is starting";
 
@@ -33,7 +34,7 @@ impl<F: Fn() -> Option<String> + Send + Sync + 'static> Backend for StartingBack
 
     fn generate(
         &self,
-        _call: BackendRequest,
+        _call: GenerateCall,
     ) -> BoxFuture<'static, Result<GenerationStream, GenerateError>> {
         Box::pin(std::future::ready(Err(unavailable())))
     }

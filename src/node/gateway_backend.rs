@@ -6,17 +6,16 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt};
 use reqwest::StatusCode;
-use starling_actors::client;
 use starling_actors::client::{ClusterClient, ModelActivator};
 use starling_cluster::mesh::Mesh;
 use starling_gateway::backend::{AdminResponse, ColdStart};
 use starling_gateway::{
-    ApiError, Backend, BackendRequest, GenerationStream, InspectionQuery, Readiness,
-    RequestIdentity,
+    ApiError, Backend, GenerationStream, InspectionQuery, Readiness, RequestIdentity,
 };
 use starling_ids::ModelId;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
+use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
@@ -127,27 +126,9 @@ impl Backend for ClusterBackend {
 
     fn generate(
         &self,
-        call: BackendRequest,
+        call: GenerateCall,
     ) -> BoxFuture<'static, Result<GenerationStream, GenerateError>> {
         let client = self.client.clone();
-        let call = client::GenerateCall {
-            request: call.request,
-            spec: call.spec,
-            part: call.part,
-            time_left: call.deadline,
-            timeouts: call.timeouts,
-            trace_parent: call.trace_parent,
-            baggage: call.baggage,
-            tenant: call.identity.tenant,
-            priority: call.identity.priority,
-            weight: call.identity.weight,
-            tokens_per_minute: call.identity.tokens_per_minute,
-            session: call.session,
-            ending: call.ending,
-            origin: call.origin,
-            constraints: call.constraints,
-            trace: call.decision_trace,
-        };
         async move { client.generate(call).await.map(StreamExt::boxed) }.boxed()
     }
 

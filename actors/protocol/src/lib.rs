@@ -27,6 +27,7 @@ pub mod disagg;
 pub mod endpoints;
 pub mod extra_params;
 pub mod generate;
+pub mod generate_call;
 #[cfg(test)]
 mod golden_tests;
 pub mod health;

@@ -7,13 +7,13 @@ use starling_ids::{ModelId, RequestId};
 use starling_protocol::adapters::{is_on_demand, versioned_name};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::{GenerateError, NO_DEADLINE};
+use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::model::{ModelCard, ServedModel, VersionedModel};
 use starling_protocol::version_selection;
 use starling_router::catalog::Catalog;
 use tokio::time::{Instant, timeout_at};
 
 use super::dispatcher::RequestDispatcher;
-use super::generate_call::GenerateCall;
 use super::response_stream::GenerateStream;
 use super::route_request::{RouteRequestBuilder, refine_kind, require_token_media, selection_key};
 use super::state::ClientState;

@@ -10,6 +10,7 @@ use starling_kv::hash::{HashSeed, block_hash, block_hashes};
 use starling_protocol::adapters::is_on_demand;
 use starling_protocol::constraints::{REVISION_LABEL, RoutingConstraints, WorkerAttributes};
 use starling_protocol::generate::{GenerateError, GenerateSpec};
+use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::model::{ModelCard, ModelVersion, PYTHON_ARCHITECTURE, VersionedModel};
 use starling_protocol::request_kind::RequestKind;
 use starling_protocol::routing::RouteRequest;
@@ -17,7 +18,6 @@ use starling_router::catalog::Catalog;
 use twox_hash::XxHash3_64;
 
 use super::fingerprint::{fingerprint, shape};
-use super::generate_call::GenerateCall;
 
 /// The model version and block hashing parameters of one request.
 #[derive(Debug, Clone, Copy)]

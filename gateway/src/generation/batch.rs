@@ -25,13 +25,14 @@ use std::time::Duration;
 use futures::stream::BoxStream;
 use futures::{StreamExt, TryFutureExt, TryStreamExt, stream};
 use starling_protocol::generate::{BatchPart, GenerateError, GenerateFrame, NO_DEADLINE};
+use starling_protocol::generate_call::GenerateCall;
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::read_ahead::{BufferBudget, ReadAhead};
 use super::recording::Recorder;
+use crate::Backend;
 use crate::error::RequestError;
 use crate::postprocess::FrameError;
-use crate::{Backend, BackendRequest};
 
 const SLOW_START_GROWTH: usize = 4;
 /// Sequences that one request may have in flight regardless of spare capacity.
@@ -70,7 +71,7 @@ pub(crate) struct BatchDispatcher {
     backend: Arc<dyn Backend>,
     recorder: Option<Arc<Recorder>>,
     /// One request per prompt, covering all `n` choices. Calls are cloned from these.
-    prompts: Vec<BackendRequest>,
+    prompts: Vec<GenerateCall>,
     deadline: Option<Instant>,
     /// When the elapsed time in `prompts` was measured. `None` once the response has output.
     waiting_since: Option<Instant>,
@@ -96,7 +97,7 @@ pub(crate) struct BatchDispatcher {
 impl BatchDispatcher {
     pub(crate) fn new(
         backend: Arc<dyn Backend>,
-        prompts: Vec<BackendRequest>,
+        prompts: Vec<GenerateCall>,
         deadline: Option<Instant>,
         buffer: Option<BufferBudget>,
         max_num_seqs: u32,
@@ -276,7 +277,7 @@ impl BatchDispatcher {
             call.timeouts = Default::default();
         }
         call.timeouts.elapsed = elapsed.unwrap_or_default();
-        call.deadline = self.deadline.map_or(NO_DEADLINE, |deadline| {
+        call.time_left = self.deadline.map_or(NO_DEADLINE, |deadline| {
             deadline.saturating_duration_since(Instant::now())
         });
 

@@ -2,12 +2,13 @@
 
 use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::generate::{BatchPart, GenerateSpec, NO_DEADLINE};
+use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::routing::ClientTimeouts;
 
+use crate::RequestIdentity;
 use crate::admission::AdmissionPermit;
 use crate::http::routing_headers::RoutingHeaders;
 use crate::state::{AppState, RequestContext};
-use crate::{BackendRequest, RequestIdentity};
 
 pub(crate) fn build_call(
     app: &AppState,
@@ -17,27 +18,30 @@ pub(crate) fn build_call(
     routing: &RoutingHeaders,
     mut spec: GenerateSpec,
     is_streaming: bool,
-) -> BackendRequest {
+) -> GenerateCall {
     spec.adapter.clone_from(&routing.adapter);
-    BackendRequest {
+    GenerateCall {
         request: context.request_id,
         spec,
         part: BatchPart {
             is_buffered: !is_streaming,
             ..BatchPart::default()
         },
-        deadline: NO_DEADLINE,
+        time_left: NO_DEADLINE,
         timeouts: permit.client_timeouts(ClientTimeouts {
             idle: Some(app.config.stream_idle_timeout),
             ..routing.timeouts.to_client_timeouts(is_streaming)
         }),
         trace_parent: context.trace_parent.clone(),
         baggage: context.baggage.clone(),
-        identity: identity.clone(),
+        tenant: identity.tenant.clone(),
+        priority: identity.priority,
+        weight: identity.weight,
+        tokens_per_minute: identity.tokens_per_minute,
         session: routing.session.clone(),
         ending: routing.initial_ending(),
         origin: Default::default(),
         constraints: routing.constraints.clone(),
-        decision_trace: routing.constraints.explain.then(DecisionTrace::default),
+        trace: routing.constraints.explain.then(DecisionTrace::default),
     }
 }

@@ -131,7 +131,7 @@ impl OutputStream {
         let headers = meta.routing.timeouts;
         let idle_timeout = app.config.stream_idle_timeout;
         let to_deadline = |timeout| Instant::from(permit.arrived_at() + timeout);
-        // Routers order requests by `deadline`, so a client's own would let it jump the queue.
+        // Routers order requests by `time_left`, so a client's own would let it jump the queue.
         let deadline = app.config.request_timeout.map(to_deadline);
         let expiry = headers
             .deadline
@@ -170,7 +170,7 @@ impl OutputStream {
             );
             call.ending = ending.clone();
             call.origin = meta.origin.clone();
-            decision_traces.extend(call.decision_trace.clone());
+            decision_traces.extend(call.trace.clone());
             calls.push(call);
         }
 

@@ -11,12 +11,13 @@ use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec, PartialOutput};
+use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::model::{ModelVersion, hash_fields};
 use starling_protocol::origin::WeightsId;
 use starling_protocol::sampling::FinishReason;
 use starling_protocol::weights::WeightsTag;
 
-use crate::{Backend, BackendRequest, GenerationStream};
+use crate::{Backend, GenerationStream};
 
 /// Consecutive frames of a request with one choice.
 #[derive(derive_more::Debug, Default, Serialize, Deserialize)]
@@ -112,7 +113,7 @@ impl Recorder {
     pub(crate) fn generate(
         self: Arc<Self>,
         backend: Arc<dyn Backend>,
-        mut call: BackendRequest,
+        mut call: GenerateCall,
     ) -> BoxFuture<'static, Result<GenerationStream, GenerateError>> {
         Box::pin(async move {
             let is_resumed = !self.earlier.frames.is_empty();

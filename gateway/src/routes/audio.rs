@@ -14,6 +14,7 @@ use futures::{TryStreamExt, stream};
 use hyper::Request;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use starling_protocol::generate::{GenerateError, NO_DEADLINE};
+use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::pass_through::{DOCUMENT_CHUNK_BYTES, EngineApi};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -28,7 +29,7 @@ use crate::metrics::{Route, StatusClass};
 use crate::pass_through::audio::AudioRequest;
 use crate::pass_through::request::body_bytes;
 use crate::state::{AppState, RequestContext};
-use crate::{BackendRequest, GenerationStream};
+use crate::{GenerationStream, RequestIdentity};
 
 /// Serves `POST` requests for `api`, and counts them under `route`.
 pub(crate) fn post(route: Route, api: EngineApi) -> MethodRouter<Arc<AppState>> {
@@ -37,7 +38,8 @@ pub(crate) fn post(route: Route, api: EngineApi) -> MethodRouter<Arc<AppState>> 
 
 /// A request that is ready to be routed.
 struct AudioCall {
-    call: BackendRequest,
+    call: GenerateCall,
+    identity: RequestIdentity,
     /// The client's name for the model.
     name: String,
     is_streaming: bool,
@@ -58,7 +60,7 @@ async fn serve(
         Err(error) => return json_response::reject(&error, permit),
     };
 
-    let identity = audio.call.identity.clone();
+    let identity = audio.identity.clone();
     let origin = audio.call.origin.clone();
     let mut response = if audio.is_streaming {
         respond_streaming(&app, permit, audio).await
@@ -125,6 +127,7 @@ async fn prepare(
             spec,
             is_streaming,
         ),
+        identity,
         name,
         is_streaming,
         limit: limits.into_iter().flatten().min(),

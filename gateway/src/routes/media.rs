@@ -10,12 +10,12 @@ use starling_ids::{RequestId, TokenId};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
 use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
+use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::media::{MEDIA_PARAM, Media, MediaDigest, Modality};
 use starling_protocol::model::{ModelCard, ModelVersion};
 use starling_protocol::pass_through::{MAX_CONCURRENT_EXPANSIONS, ProcessingMode};
 use starling_protocol::routing::ClientTimeouts;
 
-use crate::BackendRequest;
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
 use crate::fallback::Fallback;
@@ -134,18 +134,21 @@ impl MediaResolver<'_> {
         spec: GenerateSpec,
     ) -> Result<Vec<TokenId>, GenerateError> {
         let meta = &self.meta;
-        let call = BackendRequest {
+        let call = GenerateCall {
             request: RequestId(rand::random()),
             spec,
             part: BatchPart::default(),
-            deadline: NO_DEADLINE,
+            time_left: NO_DEADLINE,
             timeouts: ClientTimeouts {
                 elapsed: permit.arrived_at().elapsed(),
                 ..ClientTimeouts::default()
             },
             trace_parent: meta.context.trace_parent.clone(),
             baggage: meta.context.baggage.clone(),
-            identity: meta.identity.clone(),
+            tenant: meta.identity.tenant.clone(),
+            priority: meta.identity.priority,
+            weight: meta.identity.weight,
+            tokens_per_minute: meta.identity.tokens_per_minute,
             session: None,
             ending: Default::default(),
             origin: Default::default(),
@@ -153,7 +156,7 @@ impl MediaResolver<'_> {
                 conversation: None,
                 ..meta.routing.constraints.clone()
             },
-            decision_trace: None,
+            trace: None,
         };
 
         let frames = self.app.backend.generate(call).await?;

@@ -8,12 +8,14 @@ use serde_json::value::{RawValue, to_raw_value};
 use starling_ids::ModelId;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
+use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::pass_through::{EngineApi, ProcessingMode};
 use starling_protocol::version_selection;
 
 use super::dispatch::{ReceivedRequest, resolve_model};
 use super::media_urls;
+use crate::GenerationStream;
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
 use crate::generation::call::build_call;
@@ -22,7 +24,6 @@ use crate::http::routing_headers::RoutingHeaders;
 use crate::openai::validate::invalid_value;
 use crate::pass_through::request::{UnaryRequest, body_bytes};
 use crate::state::{AppState, RequestContext};
-use crate::{BackendRequest, GenerationStream};
 
 /// Routes a request to an engine and returns the response. For `model`, see
 /// [`UnaryRequest::parse`].
@@ -91,7 +92,7 @@ pub(super) async fn call_engine(
 /// Routes `call`. An engine's rejection is attributed to the model `name`.
 pub(super) async fn start_call(
     app: &AppState,
-    mut call: BackendRequest,
+    mut call: GenerateCall,
     name: &str,
 ) -> Result<GenerationStream, RequestError> {
     // Nothing was tokenized, so the call need not fail if an update replaces the selected version.
@@ -113,7 +114,7 @@ pub(super) async fn start_call(
 pub(super) async fn fetch_document(
     app: &AppState,
     permit: &mut AdmissionPermit,
-    call: BackendRequest,
+    call: GenerateCall,
     name: &str,
 ) -> Result<Vec<u8>, RequestError> {
     let mut frames = start_call(app, call, name).await?;

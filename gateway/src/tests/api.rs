@@ -491,7 +491,12 @@ async fn api_key_determines_tenant_and_allowed_priority() {
     let identities: Vec<_> = cluster
         .calls()
         .into_iter()
-        .map(|call| call.identity)
+        .map(|call| RequestIdentity {
+            tenant: call.tenant,
+            weight: call.weight,
+            priority: call.priority,
+            tokens_per_minute: call.tokens_per_minute,
+        })
         .collect();
     let identity = |priority| RequestIdentity {
         tenant: "search".into(),

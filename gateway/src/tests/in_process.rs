@@ -50,10 +50,7 @@ async fn request_has_the_limits_of_its_tenant_and_the_context_of_its_caller() {
     let documents = chat(&gateway, "search", json!({})).await.unwrap();
     assert_eq!(documents[0]["choices"][0]["message"]["content"], "ab");
     let call = cluster.calls().remove(0);
-    assert_eq!(
-        (call.identity.tokens_per_minute, call.identity.priority),
-        (Some(600), 3)
-    );
+    assert_eq!((call.tokens_per_minute, call.priority), (Some(600), 3));
     assert_eq!(call.session.as_deref(), Some("conversation"));
     assert_eq!(call.trace_parent.as_deref(), Some(TRACE_PARENT));
     assert_eq!(call.timeouts.total, Some(Duration::from_secs(7)));

@@ -6,12 +6,12 @@ use futures::StreamExt;
 use serde_json::{Value, json};
 use starling_ids::TokenId;
 use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec};
+use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::media::{MEDIA_PARAM, toggle_marks};
 use starling_protocol::pass_through::{EngineApi, PassThroughOutput};
 use starling_protocol::sampling::FinishReason;
 
 use super::harness::TestGateway;
-use crate::BackendRequest;
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockResponse};
 use crate::fixtures::{frame, tokenizer};
 use crate::generation::recording::Recorder;
@@ -132,7 +132,7 @@ async fn other_bytes_or_another_salt_make_another_prompt() {
 async fn recorded_output_is_continued_only_with_the_same_media() {
     let cluster = engine(PROBE, true);
     let [same, other] = serve(&cluster, [chat(&["data:,1"]), chat(&["data:,2"])]).await;
-    let call = |spec: &GenerateSpec| BackendRequest {
+    let call = |spec: &GenerateSpec| GenerateCall {
         spec: spec.clone(),
         ..cluster.calls().remove(1)
     };

@@ -9,11 +9,12 @@ use serde_json::json;
 use starling_ids::{Incarnation, NodeId, RequestId, WorkerId};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::decision::{CandidateScore, DecisionRecord, RequestOutcome};
+use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::sampling::FinishReason;
 
 use super::harness::{TestGateway, TestResponse, chat_body};
 use crate::fixtures::cluster::{MockCluster, MockResponse};
-use crate::{ApiKey, BackendRequest, Caller, GatewayConfig, Scope};
+use crate::{ApiKey, Caller, GatewayConfig, Scope};
 
 fn hello_cluster() -> Arc<MockCluster> {
     MockCluster::new(|_| MockResponse::text("hello", FinishReason::Stop))
@@ -200,8 +201,8 @@ fn decision_record(worker: &str) -> DecisionRecord {
 
 #[tokio::test]
 async fn decision_records_are_returned_on_request() {
-    let cluster = MockCluster::new(|call: &BackendRequest| {
-        if let Some(trace) = &call.decision_trace {
+    let cluster = MockCluster::new(|call: &GenerateCall| {
+        if let Some(trace) = &call.trace {
             trace.push(decision_record("box"));
             trace.set_outcome(RequestOutcome {
                 output_tokens: 5,

@@ -5,12 +5,13 @@ use std::sync::Arc;
 use axum::body::Body;
 use hyper::Request;
 use serde_json::{Value, json};
+use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::sampling::FinishReason;
 use starling_protocol::session::TurnEnding;
 
 use super::harness::{TestGateway, TestResponse, chat_body};
 use crate::fixtures::cluster::{MockCluster, MockResponse};
-use crate::{ApiKey, BackendRequest, Caller, GatewayConfig};
+use crate::{ApiKey, Caller, GatewayConfig};
 
 fn cluster_that_says(text: &'static str) -> Arc<MockCluster> {
     MockCluster::new(move |_| MockResponse::text(text, FinishReason::Stop))
@@ -26,7 +27,7 @@ async fn chat(gateway: &TestGateway, headers: &[(&str, &str)], fields: Value) ->
 }
 
 /// Sends a chat that must succeed, and returns what the backend received.
-async fn routed(headers: &[(&str, &str)], fields: Value) -> BackendRequest {
+async fn routed(headers: &[(&str, &str)], fields: Value) -> GenerateCall {
     let cluster = cluster_that_says("hi");
     let response = chat(&TestGateway::new(&cluster), headers, fields).await;
     assert_eq!(response.status, 200, "{}", response.text());
@@ -127,7 +128,7 @@ async fn priority_hint_is_negated_and_yields_to_the_priority_field() {
         let hints = json!({"priority": hint, "osl": 9, "speculative_prefill": true});
         let fields = json!({"nvext": {"agent_hints": hints}, "priority": field});
         let call = routed(&[("x-starling-priority", "7")], fields).await;
-        assert_eq!(call.identity.priority, expected);
+        assert_eq!(call.priority, expected);
     }
 }
 

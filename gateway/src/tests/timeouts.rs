@@ -16,7 +16,7 @@ use crate::fixtures::{byte_token, frame};
 async fn requests_have_no_total_timeout_by_default() {
     let cluster = MockCluster::new(|_| MockResponse::text("x", FinishReason::Stop));
     assert_eq!(TestGateway::new(&cluster).chat(json!({})).await.status, 200);
-    assert_eq!(cluster.calls()[0].deadline, NO_DEADLINE);
+    assert_eq!(cluster.calls()[0].time_left, NO_DEADLINE);
 }
 
 #[tokio::test(start_paused = true)]

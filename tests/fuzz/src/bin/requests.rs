@@ -20,9 +20,10 @@ use starling_gateway::postprocess::reasoning_parser::ReasoningFormat;
 use starling_gateway::postprocess::tool_parsers::ToolFormat;
 use starling_gateway::preprocess::render_tool_calls::render_tool_call;
 use starling_gateway::{
-    Backend, BackendRequest, Gateway, GatewayConfig, GenerationStream, ParserChoice, Readiness,
+    Backend, Gateway, GatewayConfig, GenerationStream, ParserChoice, Readiness,
 };
 use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec};
+use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::model::{ModelCard, ModelVersion, ServedModel};
 use starling_protocol::multipart::FormWriter;
 use starling_protocol::pass_through::{PassThroughOutput, ProcessingMode};
@@ -292,7 +293,7 @@ impl Backend for ScriptedBackend {
 
     fn generate(
         &self,
-        BackendRequest { spec, .. }: BackendRequest,
+        GenerateCall { spec, .. }: GenerateCall,
     ) -> BoxFuture<'static, Result<GenerationStream, GenerateError>> {
         self.check(&spec);
 

@@ -1,15 +1,16 @@
-//! A generation request as submitted to the client.
+//! A generation request as a gateway submits it to the cluster.
 
 use std::time::Duration;
 
 use starling_ids::RequestId;
 use starling_ids::baggage::Baggage;
-use starling_protocol::constraints::RoutingConstraints;
-use starling_protocol::decision_trace::DecisionTrace;
-use starling_protocol::generate::{BatchPart, GenerateSpec};
-use starling_protocol::origin::ResponseOrigin;
-use starling_protocol::routing::ClientTimeouts;
-use starling_protocol::session::SharedTurnEnding;
+
+use crate::constraints::RoutingConstraints;
+use crate::decision_trace::DecisionTrace;
+use crate::generate::{BatchPart, GenerateSpec};
+use crate::origin::ResponseOrigin;
+use crate::routing::ClientTimeouts;
+use crate::session::SharedTurnEnding;
 
 /// One prompt to complete.
 #[derive(Debug, Clone)]
@@ -21,7 +22,7 @@ pub struct GenerateCall {
     pub spec: GenerateSpec,
     /// This sub-request's position within the API request, and its scheduling class.
     pub part: BatchPart,
-    /// Time left until the total timeout, or [`starling_protocol::generate::NO_DEADLINE`].
+    /// Time left until the total timeout, or [`crate::generate::NO_DEADLINE`].
     pub time_left: Duration,
     /// How long the client will wait, which decides whether the request is worth queueing.
     pub timeouts: ClientTimeouts,
