@@ -174,25 +174,26 @@ impl EngineDriver {
             now
         };
         self.has_events = false;
-        if self.thread.is_none() && now >= self.watchdog.next_check() {
-            self.watch_server(engine.as_mut(), now)?;
-        }
 
-        let step = move || {
+        let Some(thread) = &self.thread else {
+            // The step comes first, because its events may show that the server works.
+            let output = engine.step()?;
+            if now >= self.watchdog.next_check() {
+                self.watch_server(engine.as_mut(), now)?;
+            }
+            return self.take_back(Ok((engine, Some(output))));
+        };
+
+        self.watchdog.begin_step(thread.heartbeat.count(), now);
+        self.watch_thread(thread.run(move || {
             let output = engine.step()?;
             Ok((engine, Some(output)))
-        };
-        match &self.thread {
-            None => self.take_back(step()),
-            Some(thread) => {
-                self.watchdog.begin_step(thread.heartbeat.count(), now);
-                self.watch_thread(thread.run(step))
-            }
-        }
+        }))
     }
 
     fn watch_server(&mut self, engine: &mut dyn Engine, now: Instant) -> Result<(), Hang> {
-        let verdict = self.watchdog.check_server(&engine.take_progress(), now);
+        let progress = engine.take_progress();
+        let verdict = self.watchdog.check_server(&progress, now);
         if verdict == Err(Hang::Copy) {
             metrics::counter!(Metric::KvConnectorCopyFailures.name(), "kind" => "stuck")
                 .increment(1);
@@ -200,6 +201,11 @@ impl EngineDriver {
 
         if let Some(stall) = verdict? {
             engine.handle_stall(stall);
+            self.mailbox.wake();
+        }
+        // The watchdog counts checks, and a stalled server causes few steps.
+        if progress.is_stalled {
+            self.wake_at(self.watchdog.next_check());
         }
         Ok(())
     }
