@@ -133,7 +133,8 @@ impl Drop for RequestOutputs {
     fn drop(&mut self) {
         // A submission that arrives after the cancellation must find the outbox closed.
         self.receiver.close();
-        if !self.is_finished {
+        // Without a sender, the engine does not have the request and never will.
+        if !self.is_finished && self.receiver.sender_strong_count() > 0 {
             self.mailbox
                 .send_from_guard(EngineCommand::Cancel(self.key));
         }

@@ -33,7 +33,13 @@ impl ractor::Message for WorkerMsg {}
 #[derive(Debug)]
 pub(crate) struct QueuedCommand {
     pub(crate) command: EngineCommand,
-    _permit: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
+}
+
+impl QueuedCommand {
+    pub(crate) fn is_from_guard(&self) -> bool {
+        self.permit.is_none()
+    }
 }
 
 /// Why a command was dropped.
@@ -63,16 +69,17 @@ impl Mailbox {
 
     pub(crate) fn try_send(&self, command: EngineCommand) -> Result<(), MailboxError> {
         let permit = self.capacity.clone().try_acquire_owned();
-        let _permit = Some(permit.map_err(|_| MailboxError::Full)?);
+        let permit = Some(permit.map_err(|_| MailboxError::Full)?);
 
-        let message = WorkerMsg::Command(QueuedCommand { command, _permit });
+        let message = WorkerMsg::Command(QueuedCommand { command, permit });
         self.actor.cast(message).map_err(|_| MailboxError::Stopped)
     }
 
-    /// Sends a guard's command, which must not be lost. The number of guards bounds these.
+    /// Sends a guard's command, which must not be lost. Each frees something that an
+    /// accepted command took, which bounds them.
     pub(super) fn send_from_guard(&self, command: EngineCommand) {
-        let _permit = None;
-        self.notify(WorkerMsg::Command(QueuedCommand { command, _permit }));
+        let permit = None;
+        self.notify(WorkerMsg::Command(QueuedCommand { command, permit }));
     }
 
     /// Drops the message if the worker has stopped.

@@ -258,7 +258,9 @@ impl EngineDriver {
             _ => self.finish_step(engine.as_mut(), now),
         }
 
-        for queued in std::mem::take(&mut self.deferred) {
+        // Cancellations and releases make room for the other commands.
+        self.deferred.sort_by_key(|queued| !queued.is_from_guard());
+        for queued in self.deferred.drain(..) {
             self.serving.apply(engine.as_mut(), queued.command);
         }
         self.place = Place::Actor(engine);
