@@ -85,10 +85,11 @@ pub(crate) async fn wait_drained(worker: &WorkerContext) {
 
 pub(crate) struct Worker;
 
-/// What one actor run owns. Field order sets the drop order: the shared handles are withdrawn
-/// first, then stopping the engine closes the requests' output channels, and finally the remaining
-/// tasks and response streams are aborted.
+/// What one actor run owns. Field order sets the drop order: the worker leaves routing and its
+/// shared handles are withdrawn first, then stopping the engine closes the requests' output
+/// channels, and finally the remaining tasks and response streams are aborted.
 pub(crate) struct WorkerResources {
+    routing_guard: RoutingGuard,
     _handle_guard: SlotGuard<EngineHandle>,
     _kv_pool: Option<(SlotGuard<KvPoolHandle>, EndpointGuard)>,
     direct: Option<(SlotGuard<CacheEndpoint>, EndpointGuard)>,
@@ -97,7 +98,6 @@ pub(crate) struct WorkerResources {
     engine: Arc<EngineHandle>,
     driver: EngineDriver,
     _tasks: TaskOwner,
-    routing_guard: RoutingGuard,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
