@@ -24,12 +24,11 @@ use starling_protocol::adapters::is_on_demand;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::Capabilities;
 use starling_protocol::sampling::FinishReason;
-use tokio::runtime::{Handle, RuntimeFlavor};
-use tokio::task::block_in_place;
 
 use super::block_manager::BlockManager;
 use super::block_table::BlockTable;
 use super::connection::Connection;
+use super::copy_thread::CopyThread;
 use super::listener::{ConnectorEvent, ConnectorSocket, Listener};
 use super::registration::Registrar;
 use super::self_check::SelfCheck;
@@ -83,6 +82,10 @@ pub(crate) struct ConnectorEngine {
     new_status: Option<ConnectorStatus>,
     /// Set only for an engine that has passed the self-check.
     connection: Option<Arc<Connection>>,
+    /// An engine that has passed, and waits for the disk tier.
+    passed: Option<Arc<Connection>>,
+    /// Opens the disk tier, which takes long for a large directory.
+    disk_opener: Option<CopyThread<Result<DiskStore, DiskError>>>,
     /// Created when the first engine passes, and kept when the engine restarts.
     blocks: Option<BlockManager>,
     sequences: HashMap<SequenceId, SequenceProgress>,
@@ -112,6 +115,8 @@ impl ConnectorEngine {
             self_check: SelfCheck::default(),
             new_status: None,
             connection: None,
+            passed: None,
+            disk_opener: None,
             blocks: None,
             sequences: HashMap::new(),
             up_gauge: gauge(Metric::KvConnectorUp),
@@ -241,26 +246,25 @@ impl ConnectorEngine {
     }
 
     fn apply_verdict(&mut self) -> Result<(), EngineError> {
-        let status = match self.self_check.take_verdict() {
-            None => return Ok(()),
-            Some(Ok(connection)) => {
-                let is_qualified = connection.process.is_qualified;
-                self.attach(connection)?;
-                if is_qualified {
-                    ConnectorStatus::Qualified
-                } else {
-                    ConnectorStatus::SelfChecked
-                }
-            }
+        match self.self_check.take_verdict() {
+            None => {}
+            Some(Ok(connection)) => self.passed = Some(connection),
             // Restarting the worker withdraws the tiers that it offered for an earlier engine.
             Some(Err(error)) if self.blocks.is_some() => {
                 return Err(EngineError::Step(format!(
                     "the restarted engine failed the self-check: {error}"
                 )));
             }
-            Some(Err(error)) => ConnectorStatus::Off(format!("self-check failed: {error}")),
-        };
-        self.finish_startup(status);
+            Some(Err(error)) => {
+                self.finish_startup(ConnectorStatus::Off(format!("self-check failed: {error}")));
+            }
+        }
+
+        if let Some(connection) = self.passed.clone()
+            && self.poll_tiers(&connection)?
+        {
+            self.attach(connection);
+        }
         Ok(())
     }
 
@@ -272,7 +276,8 @@ impl ConnectorEngine {
         if self.connection.is_some() {
             tracing::warn!("KV connector disconnected; keeping the host cache");
         }
-        if self.connection.take().is_some() || self.self_check.disconnect() {
+        let had_passed = self.connection.take().or(self.passed.take()).is_some();
+        if had_passed || self.self_check.disconnect() {
             self.new_status = Some(ConnectorStatus::Off(
                 "the connector disconnected".to_owned(),
             ));
@@ -282,7 +287,7 @@ impl ConnectorEngine {
         }
     }
 
-    fn attach(&mut self, connection: Arc<Connection>) -> Result<(), EngineError> {
+    fn attach(&mut self, connection: Arc<Connection>) {
         let host = &connection.copier.host;
         let groups = &connection.copier.groups;
         let engine_cache = &connection.copier.cache;
@@ -294,38 +299,62 @@ impl ConnectorEngine {
             layout = format_args!("{:016x}", engine_cache.layout_digest),
             "KV connector registered"
         );
-        if self.blocks.is_none() {
-            self.inner.set_layout_digest(engine_cache.layout_digest);
-            let disk = self.open_disk_tier(host);
-            let blocks = BlockManager::start(host.clone(), groups.clone(), disk, &self.waker);
-            self.blocks = Some(blocks.map_err(thread_error)?);
-        }
         if let Some(blocks) = &mut self.blocks {
             blocks.connect(engine_cache, Instant::now());
         }
+
+        self.finish_startup(if connection.process.is_qualified {
+            ConnectorStatus::Qualified
+        } else {
+            ConnectorStatus::SelfChecked
+        });
+        self.passed = None;
         self.connection = Some(connection);
-        Ok(())
     }
 
-    fn open_disk_tier(&self, host: &KvMemory) -> Option<DiskStore> {
-        let spec = OffloadBlockSpec {
+    /// Creates the host and disk tiers for the first engine. Returns whether they exist.
+    fn poll_tiers(&mut self, connection: &Connection) -> Result<bool, EngineError> {
+        if self.blocks.is_some() {
+            return Ok(true);
+        }
+        let copier = &connection.copier;
+        self.inner.set_layout_digest(copier.cache.layout_digest);
+
+        let disk = if let Some(opener) = &self.disk_opener {
+            let Some(opened) = opener.take_results().next() else {
+                return Ok(false);
+            };
+            self.disk_opener = None;
+            let log = |error: &_| tracing::error!(%error, "failed to open disk tier; continuing without it");
+            opened.inspect_err(log).ok()
+        } else if let Some((options, spec)) =
+            self.tiers.disk.clone().zip(self.block_spec(&copier.host))
+        {
+            let opener = CopyThread::start("kv-open", self.waker.clone()).map_err(thread_error)?;
+            opener.submit(move || DiskStore::open(&options, spec));
+            self.disk_opener = Some(opener);
+            return Ok(false);
+        } else {
+            None
+        };
+
+        let blocks = BlockManager::start(
+            copier.host.clone(),
+            copier.groups.clone(),
+            disk,
+            &self.waker,
+        );
+        self.blocks = Some(blocks.map_err(thread_error)?);
+        Ok(true)
+    }
+
+    fn block_spec(&self, host: &KvMemory) -> Option<OffloadBlockSpec> {
+        Some(OffloadBlockSpec {
             block_bytes: host.block_bytes as usize,
             block_size: self.block_size(),
             layout_digest: self.capabilities().layout_digest?,
             seed: self.inner.unsalted_seed,
-        };
-        let options = self.tiers.disk.as_ref()?;
-
-        // Scanning a large directory takes long, and steps run on the node's runtime.
-        let opened = match Handle::try_current().map(|runtime| runtime.runtime_flavor()) {
-            Ok(RuntimeFlavor::MultiThread) => block_in_place(|| DiskStore::open(options, spec)),
-            _ => DiskStore::open(options, spec),
-        };
-        opened
-            .inspect_err(|error| {
-                tracing::error!(%error, "failed to open disk tier; continuing without it");
-            })
-            .ok()
+        })
     }
 
     fn record_output(&mut self, output: &mut StepOutput) {
