@@ -186,6 +186,9 @@ impl IndexLog {
 
     /// Atomically replaces the log with a snapshot of `entries`.
     pub(super) fn rewrite(&mut self, entries: &[(BlockHash, SlotEntry)]) -> io::Result<()> {
+        // Also after a failure, which would otherwise repeat with every write.
+        self.records = entries.len();
+
         let mut bytes = index_header(&self.spec).to_vec();
         for (hash, entry) in entries {
             bytes.extend(encode_record(*hash, *entry));
@@ -199,8 +202,14 @@ impl IndexLog {
         fs::rename(&temp_path, self.dir.join("index"))?;
 
         self.file = Some(file);
-        self.records = entries.len();
         Ok(())
+    }
+
+    /// Makes the appended records durable. Losing them costs only cache misses.
+    pub(super) fn sync(&self) {
+        if let Some(Err(error)) = self.file.as_ref().map(File::sync_data) {
+            tracing::debug!(%error, "failed to sync disk tier index");
+        }
     }
 }
 

@@ -238,8 +238,12 @@ impl DiskManager {
         self.events.record_stored(entry.parent, hash);
     }
 
-    /// Frees a reserved slot after a failed write, and pauses writes.
+    /// Frees a reserved slot after a failed write, drops the queued writes and pauses new ones.
     pub(super) fn abort_slot(&mut self, slot: SlotId, now: Duration) {
+        let num_dropped = std::mem::take(&mut self.write_queue).len() as u64;
+        self.stats.pending_writes -= num_dropped;
+        self.stats.disk.dropped += num_dropped;
+
         self.slots.release(slot);
         self.stats.disk.write_errors += 1;
         self.writes_paused_until = now + WRITE_ERROR_BACKOFF;

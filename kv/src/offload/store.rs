@@ -29,8 +29,8 @@ const READER_THREADS: usize = 4;
 /// they do.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Limit on queued writes. Excess blocks are dropped.
-const MAX_QUEUED_WRITES: usize = 1 << 18;
+/// Limit on the tokens of queued writes. Excess blocks are dropped.
+const MAX_QUEUED_TOKENS: usize = 1 << 22;
 
 /// Limit on the memory of queued copies, clamped to between 8 and 4,096 blocks.
 pub(super) const MAX_WRITE_QUEUE_BYTES: usize = 64 << 20;
@@ -137,7 +137,8 @@ impl DiskStore {
 
     /// Queues a block without waiting, unless the tier has it or the queue is full.
     pub fn write(&self, block: BlockWrite) {
-        if self.should_write(block.label.hash, MAX_QUEUED_WRITES) {
+        let max_queued = MAX_QUEUED_TOKENS / self.shared.spec.block_size;
+        if self.should_write(block.label.hash, max_queued) {
             self.shared.lock().manager.queue_write(block);
             self.shared.write_ready.notify_one();
         }
@@ -314,6 +315,7 @@ fn write_loop(shared: &SharedStore, mut index: IndexLog) {
         shared.lock().manager.end_write();
         shared.progress.notify_all();
     }
+    index.sync();
 }
 
 /// Returns where the block is now, unless it was skipped or the write failed.

@@ -444,6 +444,20 @@ fn full_disk_drops_blocks_and_backs_off() {
 }
 
 #[test]
+fn failed_write_drops_the_backlog() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let (store, file) = open_faulty(dir.path());
+    file.set(FaultMode::Hangs);
+    offload_chain(&store, 0, 5);
+
+    file.set(FaultMode::Full);
+    wait_idle(&store);
+
+    let disk = store.stats().disk;
+    assert_eq!((disk.write_errors, disk.dropped), (1, 4));
+}
+
+#[test]
 fn hung_disk_does_not_block_callers() {
     let dir = tempfile::tempdir().expect("temp dir");
     let (store, file) = open_faulty(dir.path());

@@ -283,8 +283,8 @@ impl<B: Backend> CoreEngine<B> {
         events
     }
 
-    /// Writes the blocks that the disk lacks, until the timeout expires. Device blocks come last, so
-    /// that a small disk keeps them.
+    /// Writes the blocks that the disk lacks, until the timeout expires. The device's blocks were
+    /// used last, so they come first.
     pub(super) fn close_offload_tiers(&mut self, timeout: Duration) {
         let Some(mut offloader) = self.offloader.take() else {
             return;
@@ -293,11 +293,11 @@ impl<B: Backend> CoreEngine<B> {
             return;
         };
 
-        let disk_capacity = disk.stats().disk.max_blocks as usize;
+        let mut room = disk.stats().disk.max_blocks as usize;
 
         for (pool, memory) in [
-            (offloader.cache.pool(), &offloader.host),
             (self.scheduler.pool(), &offloader.device),
+            (offloader.cache.pool(), &offloader.host),
         ] {
             let to_write = |(parent, hash): (Option<BlockHash>, BlockHash)| {
                 let block_id = pool.find_by_hash(hash)?;
@@ -314,7 +314,8 @@ impl<B: Backend> CoreEngine<B> {
                     }),
                 })
             };
-            let blocks = pool.inventory().into_iter().take(disk_capacity);
+            let blocks = pool.inventory().into_iter().take(room);
+            room -= blocks.len();
             for block in blocks.filter_map(to_write) {
                 disk.write(block);
             }
