@@ -166,7 +166,7 @@ class NodeClient:
                         text = f"the node rejected this engine: {message['reason']}"
                         self._log_once(logging.WARNING, text)
                     elif message["type"] == "acknowledged":
-                        session.acknowledged = message["serial"]
+                        session.acknowledged = max(session.acknowledged, message["serial"])
                     elif message["type"] == "registered":
                         logger.info("Starling: registered the KV cache at %s", self._path)
                         self._last_logged = ""
