@@ -42,10 +42,12 @@ impl ModelCardCache {
         })
     }
 
-    /// Returns `false` if the card is already being fetched.
+    /// Returns `false` if the card is being fetched, or has been.
     pub(crate) fn begin_fetch(&self, digest: BlobDigest) -> bool {
-        let previous = self.decoded.lock().insert(digest, CardState::Missing);
-        !matches!(previous, Some(CardState::Missing))
+        let mut decoded = self.decoded.lock();
+        let is_new = !decoded.contains_key(&digest);
+        decoded.entry(digest).or_insert(CardState::Missing);
+        is_new
     }
 
     pub(crate) fn abandon_fetch(&self, digest: BlobDigest) {
