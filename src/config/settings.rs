@@ -259,8 +259,7 @@ settings! {
     }
 
     "Engine" {
-        /// Inference engine: embedded (CPU), simulated, or a remote vllm, sglang, trtllm, llama.cpp
-        /// or openai-compatible server
+        /// Inference engine: embedded (CPU), simulated, or a kind of remote server
         engine: Option<EngineKind> = "engine" "KIND", Optional(ENGINES),
             Unset("detected from --engine-url, else embedded");
         /// Number of workers in this process; workers share weights and have separate KV caches,
@@ -272,10 +271,10 @@ settings! {
             Fixed("both");
         /// Maximum number of sequences in a worker's batch
         max_num_seqs: Option<u32> = "max-num-seqs" "N" alias "sequences-max", Optional(Integer(1..=MAX_NUM_SEQS)),
-            Unset("16; 256 for vLLM, SGLang and TensorRT-LLM");
+            Unset("16; 256 for GPU servers");
         /// Maximum number of prefill and decode tokens per engine step
         max_num_batched_tokens: Option<u32> = "max-num-batched-tokens" "N",
-            Optional(Integer(16..=65_536)), Unset("512; 8192 for vLLM, SGLang and TensorRT-LLM");
+            Optional(Integer(16..=65_536)), Unset("512; 8192 for GPU servers");
         /// Maximum number of sequences queued at a worker; further requests get 503 with
         /// Retry-After
         max_num_waiting_seqs: u32 = "max-num-waiting-seqs" "N", Integer(1..=65_536), Fixed("256");
