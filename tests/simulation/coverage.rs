@@ -55,7 +55,10 @@ const REQUEST_PATHS: &[&str] = &[
 ];
 
 const SERVER_EVENTS: &[&str] = &[
+    "server CutStreams",
     "server DropEvents",
+    "server EndStreams",
+    "server GarbleStreams",
     "server Hang",
     "server Sglang, connector=false",
     "server Sglang, connector=true",

@@ -332,7 +332,7 @@ async fn inject(cluster: &Cluster, fault: Fault) {
 }
 
 async fn disturb_server(cluster: &Cluster, server: &Server, fault: Fault, duration: Duration) {
-    use ServerFault::{Hang, Slow, Status};
+    use ServerFault::{CutStreams, EndStreams, GarbleStreams, Hang, Slow, Status};
 
     let Some((process, handle)) = server.current() else {
         return;
@@ -352,7 +352,14 @@ async fn disturb_server(cluster: &Cluster, server: &Server, fault: Fault, durati
         }
         Fault::EngineHang if rand::random_bool(0.5) => return process.freeze(duration).await,
         Fault::EngineHang => Hang,
-        _ => pick(&[Slow(10.0), Status(500), Status(503)]),
+        _ => pick(&[
+            Slow(10.0),
+            Status(500),
+            Status(503),
+            CutStreams,
+            EndStreams,
+            GarbleStreams,
+        ]),
     };
 
     history::record(&format!("server {sickness:?}"), format!("for {duration:?}"));

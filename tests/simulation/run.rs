@@ -234,6 +234,11 @@ async fn exercise(cluster: &Cluster) {
         call_actor()
     );
 
+    let servers = cluster
+        .members
+        .iter()
+        .filter_map(|member| member.server.as_ref());
+    servers.for_each(Server::check_penalized_requests);
     eventually(Invariant::ResourcesAreReleased, async || {
         check_resources(cluster)
     })

@@ -9,11 +9,16 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use starling::config::Key;
+use starling_engine::simulated::byte_to_token;
 use starling_fake_server::{FakeServer, ServerOptions, files};
 use tokio::time::{Instant, sleep};
 
+use crate::history::{self, Invariant};
 use crate::os::{self, Machine, Process};
 use crate::scenario::{NUM_WEIGHTS, Scenario, ServerSpec};
+
+/// The length of `<|im_start|>assistant`.
+const HEADER_TOKENS: usize = 10;
 
 pub(crate) fn model_path(directory: &Path, weights: u32) -> PathBuf {
     directory.join(format!("model-{weights}"))
@@ -124,6 +129,32 @@ impl Server {
             process.kill();
         }
         sleep(downtime).await;
+    }
+
+    /// Penalties do not change the simulated output, so this checks what would change a real one:
+    /// earlier output that the server takes for prompt.
+    pub(crate) fn check_penalized_requests(&self) {
+        let requests = self.current().map(|(_, server)| server.requests());
+        for body in requests.into_iter().flatten().map(|request| request.body) {
+            let params = body.get("sampling_params").unwrap_or(&body);
+            if params["presence_penalty"].as_f64().unwrap_or(0.0) == 0.0 {
+                continue;
+            }
+
+            let tokens = body.get("input_ids").unwrap_or(&body["prompt"]);
+            let tokens = tokens.as_array().unwrap();
+            let resume = &body["kv_transfer_params"]["starling_resume"];
+            let num_resumed = resume["num_tokens"].as_u64().unwrap_or(0) as usize;
+
+            // An answer has no line break. A remote prefill omits the one that precedes it.
+            let last_line = tokens[..tokens.len() - num_resumed]
+                .rsplit(|token| *token == byte_to_token(b'\n'))
+                .next();
+            if !matches!(last_line.unwrap().len(), 0 | HEADER_TOKENS) {
+                let detail = format!("a request with penalties has output in its prompt: {body}");
+                history::violate(Invariant::AnswersMatch, detail);
+            }
+        }
     }
 
     /// Loads other weights, as a trainer does that bypasses the node.

@@ -57,6 +57,8 @@ pub enum Fault {
     StallStreams(usize),
     /// Streams lose their connection.
     CutStreams,
+    /// Streams end after some output, without a finish reason.
+    EndStreams,
     /// Streams have events that are not JSON.
     GarbleStreams,
 }

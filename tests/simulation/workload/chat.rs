@@ -1,5 +1,5 @@
 //! Chat completions with shared prefixes, sessions, tenants, adapters, tools, schemas, penalties,
-//! images, pass-through, deadlines and cancellations.
+//! stop strings, log probabilities, images, pass-through, deadlines and cancellations.
 
 use std::cell::RefCell;
 use std::collections::HashMap;
@@ -30,6 +30,9 @@ const CONSTRAINED_ANSWER: &str = r#"{"city":"Oslo"}"#;
 /// Few texts get images, so that one text often meets the cached blocks of its other image.
 const NUM_IMAGE_TEXTS: usize = 2;
 
+/// The first ones occur in answers. The others only begin to, so that text is held back.
+const STOP_STRINGS: [&str; 6] = ["in ", " s", "or", " !", "a!", "r!"];
+
 const STATIC_MODELS: [&str; 4] = ["simulated", "simulated", "simulated", "adapter"];
 
 /// A chat of any kind may also have an adapter and several choices.
@@ -39,18 +42,22 @@ pub(crate) enum ChatKind {
     JsonSchema,
     Tools,
     Penalty,
+    Stop,
+    Logprobs,
     Image,
     PassThrough,
 }
 
 impl ChatKind {
     fn draw(scenario: &Scenario) -> Self {
-        match rand::random_range(0..10) {
+        match rand::random_range(0..12) {
             0 => Self::JsonSchema,
             1 => Self::Tools,
             2 => Self::Penalty,
             3 | 4 if scenario.is_multimodal => Self::Image,
             5 | 6 if scenario.is_multimodal => Self::PassThrough,
+            7 => Self::Stop,
+            8 if scenario.server.is_some() => Self::Logprobs,
             _ => Self::Text,
         }
     }
@@ -206,14 +213,17 @@ impl<'a> Chats<'a> {
             return Ok(());
         }
 
-        let answer = prompt.check_answer(choices, &candidates, &expectation.adapters());
-        if let Some(answer) = &answer {
-            completion.check_accounting(answer);
+        let stop = body["stop"].as_str();
+        let answers = prompt.check_answer(choices, &candidates, &expectation.adapters(), stop);
+        completion.check_accounting(&answers);
+        if matches!(kind, ChatKind::Logprobs) {
+            completion.check_logprobs();
         }
 
-        let weights = answer.map(|answer| answer.weights);
-        // A stream may move to other weights between its headers and its first token.
-        if body["stream"] == false {
+        let weights = answers.first().map(|answer| answer.weights);
+        // A stream may move to other weights between its headers and its first token. A stop string
+        // may leave too little text to tell the weights.
+        if body["stream"] == false && stop.is_none() {
             let version = &response.headers()["x-starling-model-version"];
             if *self
                 .versions
@@ -300,6 +310,11 @@ fn add_parameters(kind: ChatKind, body: &mut Value) {
         }
         // Too small to change the simulated engine's greedy answer.
         ChatKind::Penalty => body["presence_penalty"] = json!(0.1),
+        ChatKind::Stop => body["stop"] = json!(pick(&STOP_STRINGS)),
+        ChatKind::Logprobs => {
+            body["logprobs"] = json!(true);
+            body["top_logprobs"] = json!(2);
+        }
         ChatKind::PassThrough => {
             force_pass_through(body);
             // A stream can restart only for a moment.
@@ -314,32 +329,56 @@ struct Completion {
     choices: Vec<String>,
     /// One for each choice, in any order.
     finish_reasons: Vec<String>,
+    /// For each choice, one entry per token.
+    logprobs: Vec<Vec<Value>>,
     usage: Value,
 }
 
 impl Completion {
     /// Failovers, migrations and preemptions must not show in what the client pays for.
-    fn check_accounting(&self, answer: &Answer) {
+    fn check_accounting(&self, answers: &[Answer]) {
         let num_choices = self.choices.len();
-        let completion_tokens = num_choices * answer.completion_tokens;
         let usage = &self.usage;
         let cached_tokens = usage["prompt_tokens_details"]["cached_tokens"].as_u64();
 
-        let is_exact = self.finish_reasons == vec![answer.finish_reason; num_choices]
-            && usage["prompt_tokens"] == answer.prompt_tokens
-            && usage["completion_tokens"] == completion_tokens
-            && usage["total_tokens"] == answer.prompt_tokens + completion_tokens
-            && cached_tokens.unwrap_or(0) <= answer.prompt_tokens as u64;
-        if !is_exact {
+        let is_exact = |answer: &Answer| {
+            let completion_tokens = num_choices * answer.completion_tokens;
+            self.finish_reasons == vec![answer.finish_reason; num_choices]
+                && usage["prompt_tokens"] == answer.prompt_tokens
+                && usage["completion_tokens"] == completion_tokens
+                && usage["total_tokens"] == answer.prompt_tokens + completion_tokens
+                && cached_tokens.unwrap_or(0) <= answer.prompt_tokens as u64
+        };
+        if !answers.iter().any(is_exact) {
             let reasons = &self.finish_reasons;
-            let detail = format!("{num_choices} of {answer:?} ended with {reasons:?} and {usage}");
+            let detail = format!("{num_choices} of {answers:?} ended with {reasons:?} and {usage}");
             history::violate(Invariant::UsageIsExact, detail);
+        }
+    }
+
+    /// The entries must spell the text, and a greedy token must lead its alternatives.
+    fn check_logprobs(&self) {
+        for (text, entries) in self.choices.iter().zip(&self.logprobs) {
+            let tokens = entries.iter().filter_map(|entry| entry["token"].as_str());
+            let is_greedy = |entry: &Value| {
+                let top = &entry["top_logprobs"];
+                top[0]["token"] == entry["token"]
+                    && top[0]["logprob"] == entry["logprob"]
+                    && top[1].is_object()
+            };
+
+            let spelled = String::from_iter(tokens);
+            if spelled.trim_end_matches("<|im_end|>") != text || !entries.iter().all(is_greedy) {
+                let detail = format!("{text:?} has the log probabilities {}", json!(entries));
+                history::violate(Invariant::AnswersMatch, detail);
+            }
         }
     }
 }
 
 fn parse_completion(request: &Value, response: &str) -> Result<Completion, HttpError> {
     let mut answers = vec![String::new(); request["n"].as_u64().unwrap() as usize];
+    let mut logprobs = vec![Vec::new(); answers.len()];
     let mut finish_reasons = Vec::new();
     let mut usage = Value::Null;
     let (documents, field) = if request["stream"] == true {
@@ -364,6 +403,8 @@ fn parse_completion(request: &Value, response: &str) -> Result<Completion, HttpE
             answers[index] += choice[field]["content"].as_str().unwrap_or_default();
             let arguments = &choice[field]["tool_calls"][0]["function"]["arguments"];
             answers[index] += arguments.as_str().unwrap_or_default();
+            let entries = choice["logprobs"]["content"].as_array();
+            logprobs[index].extend(entries.into_iter().flatten().cloned());
             finish_reasons.extend(choice["finish_reason"].as_str().map(str::to_owned));
         }
         usage = document["usage"].clone();
@@ -372,6 +413,7 @@ fn parse_completion(request: &Value, response: &str) -> Result<Completion, HttpE
     Ok(Completion {
         choices: answers,
         finish_reasons,
+        logprobs,
         usage,
     })
 }

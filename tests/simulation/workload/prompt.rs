@@ -35,6 +35,20 @@ pub(crate) struct Answer {
     pub(crate) finish_reason: &'static str,
 }
 
+impl Answer {
+    /// Ends the answer before `stop`. Each byte is a token.
+    fn stopped_at(mut self, stop: Option<&str>) -> Self {
+        if let Some(stop) = stop
+            && let Some(index) = self.text.find(stop)
+        {
+            self.text.truncate(index);
+            self.completion_tokens = index + stop.len();
+            self.finish_reason = "stop";
+        }
+        self
+    }
+}
+
 #[derive(Clone)]
 pub(crate) struct Prompt {
     pub(crate) text: String,
@@ -86,29 +100,38 @@ impl Prompt {
         }
     }
 
-    /// Checks that one of `weights` with one of `adapters` gives all `choices`, and returns that answer.
+    /// Checks that one of `weights` with one of `adapters` gives all `choices`, and returns such answers.
+    /// Only a `stop` string can make them more than one.
     pub(crate) fn check_answer(
         &self,
         choices: &[String],
         weights: &[u32],
         adapters: &[Option<u32>],
-    ) -> Option<Answer> {
+        stop: Option<&str>,
+    ) -> Vec<Answer> {
         let mut answers = self.answers.borrow_mut();
+        let mut matching = Vec::new();
         let mut expected = Vec::new();
         for (&base, &adapter) in itertools::iproduct!(weights, adapters) {
             let weights = ModelWeights { base, adapter };
             let answer: &Answer = answers
                 .entry(weights)
                 .or_insert_with(|| generate(&self.model, weights, &self.messages, self.max_tokens));
-            if choices.iter().all(|choice| *choice == answer.text) {
-                return Some(answer.clone());
+            let answer = answer.clone().stopped_at(stop);
+            if !choices.iter().all(|choice| *choice == answer.text) {
+                expected.push((weights, answer.text));
+            } else if stop.is_some() {
+                matching.push(answer);
+            } else {
+                return vec![answer];
             }
-            expected.push((weights, answer.text.clone()));
         }
 
-        let detail = format!("expected one of {expected:?}, got {choices:?}");
-        history::violate(Invariant::AnswersMatch, detail);
-        None
+        if matching.is_empty() {
+            let detail = format!("expected one of {expected:?}, got {choices:?}");
+            history::violate(Invariant::AnswersMatch, detail);
+        }
+        matching
     }
 }
 

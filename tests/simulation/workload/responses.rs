@@ -42,6 +42,7 @@ impl Response {
                     &[text.as_str().unwrap_or_default().to_owned()],
                     &cluster.oracle.weights_since(0),
                     &[None],
+                    None,
                 );
             }
             "failed" if self.final_status.get().is_none() => {

@@ -183,6 +183,7 @@ fn stream_events(
             let fault = shared.state.lock().fault;
             let limit = match fault {
                 Fault::CutStreams => return Err(io::Error::other("injected failure")),
+                Fault::EndStreams if num_sent > 0 => return Ok(None),
                 Fault::StallStreams(limit) if num_sent >= limit => std::future::pending().await,
                 Fault::StallStreams(limit) => limit - num_sent,
                 _ => usize::MAX,
