@@ -4,8 +4,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use thiserror::Error;
-
 use crate::Limits;
 use crate::auth::allowlist::{AllowedHost, AllowedOrigin};
 use crate::auth::api_keys::ApiKeys;
@@ -82,16 +80,6 @@ impl Default for GatewayConfig {
             reasoning_parser: ParserChoice::Auto,
         }
     }
-}
-
-/// An invalid API key, origin or host name.
-#[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("gateway.{field}: {rule}")]
-pub struct ConfigError {
-    /// Name of the setting.
-    pub field: &'static str,
-    /// The violated constraint.
-    pub rule: String,
 }
 
 #[cfg(test)]

@@ -46,9 +46,10 @@ mod ui;
 
 pub use auth::allowlist::{AllowedHost, AllowedOrigin};
 pub use auth::api_keys::ApiKeys;
+pub use auth::error::ConfigError;
 pub use auth::identity::{ApiKey, Caller, RequestIdentity, Scope};
 pub use backend::{Backend, GenerationStream, InspectionQuery, Readiness};
-pub use config::{ConfigError, GatewayConfig, TlsFiles};
+pub use config::{GatewayConfig, TlsFiles};
 pub use error::ApiError;
 pub use http::tls::TlsError;
 pub use in_process::{InProcessClient, InProcessRequest, InProcessResponse};

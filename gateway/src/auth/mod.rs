@@ -2,4 +2,5 @@
 
 pub(crate) mod allowlist;
 pub(crate) mod api_keys;
+pub(crate) mod error;
 pub(crate) mod identity;
