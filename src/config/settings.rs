@@ -19,7 +19,7 @@ use std::time::Duration;
 use starling_actors::planner::policy::PlannerMode;
 use starling_actors::planner::policy::load_predictor::PredictorKind;
 use starling_actors::shared_devices::SharedDevices;
-use starling_backend_cpu::{ActivationPrecision, KernelChoice};
+use starling_backend_cpu::KernelChoice;
 use starling_backend_remote::{
     BootstrapAddress, MAX_NATIVE_LEASE_SECS, MAX_NUM_SEQS, ServerUrl, ZmqEndpoint,
 };
@@ -359,9 +359,6 @@ settings! {
         kernel: KernelChoice = "kernel" "KIND",
             Choice(&[("auto", KernelChoice::Auto), ("avx2", KernelChoice::Avx2), ("portable", KernelChoice::Portable)]),
             Fixed("auto");
-        /// Activation precision; int8 is faster but may change the top token when logits are close
-        activations: ActivationPrecision = "activations" "KIND",
-            Choice(&[("int8", ActivationPrecision::Int8), ("int16", ActivationPrecision::Int16)]), Fixed("int16");
     }
 
     "Simulated engine" {

@@ -149,7 +149,6 @@ async fn load_files(
     let cpu = CpuOptions {
         threads: config.threads,
         kernel: config.kernel,
-        activations: config.activations,
     };
 
     let server = config.remote_engine.clone().zip(reported);

@@ -197,7 +197,7 @@ fn story_request(index: usize) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn disk_tier_is_reused_only_by_the_same_weights_revision_and_precision() {
+async fn disk_tier_is_reused_only_by_the_same_weights_and_revision() {
     let deployment = Deployment::start().await;
     let directory = copy_model(&deployment.cluster, "in-place", true);
     let run = async |args: &[&str]| {
@@ -217,8 +217,7 @@ async fn disk_tier_is_reused_only_by_the_same_weights_revision_and_precision() {
     let updated = run(&[]).await;
     assert_eq!(updated.text, original.text);
     let relabeled = run(&["--label", "revision=2"]).await;
-    let quantized = run(&["--label", "revision=2", "--activations", "int8"]).await;
-    let runs = [original, updated, relabeled, quantized];
+    let runs = [original, updated, relabeled];
     assert!(runs.iter().all(|completion| completion.cached_tokens == 0));
     assert_eq!(
         runs.iter()

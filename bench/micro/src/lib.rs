@@ -13,7 +13,6 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use serde::Serialize;
-use starling_backend_cpu::ActivationPrecision;
 use starling_hub::RepoCache;
 
 /// The environment in which a benchmark ran.
@@ -160,20 +159,6 @@ pub fn model_path() -> PathBuf {
     let name = "HuggingFaceTB/SmolLM2-135M-Instruct".parse().ok();
     name.and_then(|name| RepoCache::new(&cache, &name).cached_snapshot("main"))
         .unwrap_or(cache)
-}
-
-/// Parses `--activations`.
-///
-/// # Errors
-/// Fails unless the value is `int8` or `int16`.
-pub fn parse_activations(arguments: &[String]) -> Result<ActivationPrecision, String> {
-    match parse_flag(arguments, "--activations", "int16".to_owned())?.as_str() {
-        "int8" => Ok(ActivationPrecision::Int8),
-        "int16" => Ok(ActivationPrecision::Int16),
-        other => Err(format!(
-            "invalid value {other:?} for --activations: expected int8 or int16"
-        )),
-    }
 }
 
 #[cfg(test)]

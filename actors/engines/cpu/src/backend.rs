@@ -19,7 +19,6 @@ use crate::kernels::{Kernels, QuantizedActivations};
 use crate::kv_cache::{KV_BLOCK_SIZE, KvCache, KvShape};
 use crate::llama_config::LlamaConfig;
 use crate::matmul::MatmulScratch;
-use crate::options::ActivationPrecision;
 use crate::thread_pool::ReplaceablePool;
 use crate::weights::Weights;
 
@@ -34,7 +33,6 @@ pub(crate) struct Model {
     pub(crate) weights: Weights,
     pub(crate) kernels: Kernels,
     pub(crate) pool: ReplaceablePool,
-    pub(crate) activations: ActivationPrecision,
 }
 
 /// One token of a batch.
@@ -103,11 +101,7 @@ impl CpuBackend {
         let num_threads = model.pool.current().num_threads();
         Self {
             cache,
-            buffers: ChunkBuffers {
-                hidden_input: QuantizedActivations::new(model.activations),
-                ffn_input: QuantizedActivations::new(model.activations),
-                ..ChunkBuffers::default()
-            },
+            buffers: ChunkBuffers::default(),
             thread_scratch: (0..num_threads).map(|_| Mutex::default()).collect(),
             matmul_scratch: MatmulScratch::new(num_threads),
             final_hidden_states: Vec::new(),

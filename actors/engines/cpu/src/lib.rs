@@ -37,7 +37,7 @@ pub use kernels::benchmark::{KernelSpeedup, measure_kernel_speedups};
 use kv_cache::{KV_BLOCK_SIZE, KvShape};
 pub use loader::check_supported;
 use loader::open;
-pub use options::{ActivationPrecision, CpuOptions, KernelChoice};
+pub use options::{CpuOptions, KernelChoice};
 use starling_engine::core::CoreEngine;
 use starling_engine::identity::{Checkpoint, KvIdentity};
 use starling_engine::model_files::default_model_name;
@@ -103,7 +103,7 @@ impl EmbeddedModel {
             .clone()
             .map_or_else(|| default_model_name(&path), Ok)?;
         let bundle_digest = parsed.metadata.bundle.digest();
-        let numerics = format!("embedded {NUMERICS_VERSION} {:?}", cpu.activations);
+        let numerics = format!("embedded {NUMERICS_VERSION} Int16");
         let identity = KvIdentity {
             model: &id,
             checkpoint: &checkpoint,
@@ -135,7 +135,6 @@ impl EmbeddedModel {
             weights,
             kernels,
             pool,
-            activations: cpu.activations,
         });
 
         report("checking", 1.0);
@@ -191,10 +190,9 @@ impl EmbeddedModel {
             "be"
         };
         let angles = XxHash3_64::oneshot(&angles);
-        let activations = self.model.activations;
         let text = format!(
             "embedded 1; f16 {endianness}; layer, head, keys [dim][16], values [16][dim]; \
-             {} layers, {} heads, {} dim; pairs {angles:016x}; {activations:?}",
+             {} layers, {} heads, {} dim; pairs {angles:016x}; Int16",
             config.num_layers, config.num_kv_heads, config.head_dim
         );
         XxHash3_64::oneshot(text.as_bytes())

@@ -13,17 +13,6 @@ pub enum KernelChoice {
     Portable,
 }
 
-/// Precision to which activations are quantized, in blocks of 32, before each matmul.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum ActivationPrecision {
-    /// 8 bits, as in llama.cpp. Faster, but may change the top token when logits are close.
-    Int8,
-    /// 16 bits. Picks the same top token as unquantized activations, unless the top two logits are
-    /// within 0.05.
-    #[default]
-    Int16,
-}
-
 /// Options that apply only to the CPU backend.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct CpuOptions {
@@ -31,6 +20,4 @@ pub struct CpuOptions {
     pub threads: usize,
     /// Kernel implementation. Values other than `Auto` are for tests and benchmarks.
     pub kernel: KernelChoice,
-    /// Activation precision in matrix multiplications.
-    pub activations: ActivationPrecision,
 }

@@ -11,7 +11,6 @@ use half::f16;
 use super::float_ops::{AttentionScratch, AttentionTask};
 use super::self_check::{Lcg, quantize_columns};
 use super::{Kernels, dispatch, scalar};
-use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;
 use crate::repack::PANEL_ROWS;
 
@@ -116,7 +115,7 @@ fn matmul_speedup(
     let work = |kernels: &Kernels| {
         let kernels = *kernels;
         let bytes = panel.as_slice();
-        let columns = quantize_columns(&kernels, &x, NUM_COLUMNS, ActivationPrecision::Int16);
+        let columns = quantize_columns(&kernels, &x, NUM_COLUMNS);
         let mut sums = vec![0.0; NUM_COLUMNS * PANEL_ROWS];
         move || {
             for _ in 0..ITERATIONS {

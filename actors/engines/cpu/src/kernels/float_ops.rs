@@ -5,7 +5,6 @@
 //! and combine them pairwise. Attention uses online softmax.
 
 use super::{ActivationWriter, interleaved_index};
-use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;
 
 /// Number of partial sums in a reduction.
@@ -36,9 +35,9 @@ const ROUNDING_MAGIC: f32 = 12_582_912.0;
 /// Blocks with a smaller maximum magnitude quantize to zero, because the reciprocal would overflow.
 const MIN_MAGNITUDE: f32 = 1e-30;
 
-/// 32 quantized activations. i16 values are ordered by [`interleaved_index`].
-pub(super) struct QuantizedBlock<T> {
-    pub(super) quants: [T; QUANT_BLOCK],
+/// 32 quantized activations, ordered by [`interleaved_index`].
+pub(super) struct QuantizedBlock {
+    pub(super) quants: [i16; QUANT_BLOCK],
     pub(super) scale: f32,
 }
 
@@ -103,22 +102,21 @@ pub(super) fn apply_norm(x: &[f32], weight: &[f32], scale: f32, out: &mut [f32])
     }
 }
 
-pub(super) const MAX_QUANT_I8: f32 = 127.0;
-pub(super) const MAX_QUANT_I16: f32 = 32_767.0;
+const MAX_QUANT: f32 = 32_767.0;
 
-/// Returns the dequantization scale that maps `max_quant` to `max_abs`, and its reciprocal.
+/// Returns the dequantization scale that maps `MAX_QUANT` to `max_abs`, and its reciprocal.
 #[inline(always)]
-pub(super) fn scale_and_inverse(max_abs: f32, max_quant: f32) -> (f32, f32) {
+pub(super) fn scale_and_inverse(max_abs: f32) -> (f32, f32) {
     if max_abs > MIN_MAGNITUDE {
-        (max_abs / max_quant, max_quant / max_abs)
+        (max_abs / MAX_QUANT, MAX_QUANT / max_abs)
     } else {
         (0.0, 0.0)
     }
 }
 
-/// Symmetric absmax quantization to at most 22 bits.
+/// Symmetric absmax quantization to 16 bits.
 #[inline(always)]
-fn quantize_block(x: &[f32; QUANT_BLOCK], max_quant: f32) -> QuantizedBlock<i32> {
+fn quantize_block(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock {
     let mut max_abs = [0.0f32; LANES];
     for i in 0..LANES {
         max_abs[i] = fast_max(x[i].abs(), x[i + LANES].abs());
@@ -128,28 +126,13 @@ fn quantize_block(x: &[f32; QUANT_BLOCK], max_quant: f32) -> QuantizedBlock<i32>
             max_abs[i] = fast_max(max_abs[i], max_abs[i + half]);
         }
     }
-    let (scale, inverse) = scale_and_inverse(max_abs[0], max_quant);
+    let (scale, inverse) = scale_and_inverse(max_abs[0]);
     let mut quants = [0i32; QUANT_BLOCK];
     for i in 0..QUANT_BLOCK {
         quants[i] = (x[i] * inverse + ROUNDING_MAGIC)
             .to_bits()
             .wrapping_sub(ROUNDING_MAGIC.to_bits()) as i32;
     }
-    QuantizedBlock { quants, scale }
-}
-
-#[inline(always)]
-pub(super) fn quantize_i8(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock<i8> {
-    let QuantizedBlock { quants, scale } = quantize_block(x, MAX_QUANT_I8);
-    QuantizedBlock {
-        quants: quants.map(|n| n as i8),
-        scale,
-    }
-}
-
-#[inline(always)]
-pub(super) fn quantize_i16(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock<i16> {
-    let QuantizedBlock { quants, scale } = quantize_block(x, MAX_QUANT_I16);
     QuantizedBlock {
         quants: std::array::from_fn(|i| quants[interleaved_index(i)] as i16),
         scale,
@@ -171,16 +154,7 @@ pub(super) unsafe fn quantize_column<S: Simd>(
     let (blocks, _) = x.as_chunks::<QUANT_BLOCK>();
     for (index, block) in blocks.iter().enumerate() {
         // SAFETY: the caller upholds this function's contract.
-        unsafe {
-            match out.precision {
-                ActivationPrecision::Int8 => {
-                    out.write_i8(first + index, column, &S::quantize_i8(block))
-                }
-                ActivationPrecision::Int16 => {
-                    out.write_i16(first + index, column, &S::quantize_i16(block))
-                }
-            }
-        }
+        unsafe { out.write(first + index, column, &S::quantize(block)) };
     }
 }
 
@@ -233,20 +207,13 @@ pub(crate) struct AttentionScratch {
 /// Primitives that an instruction set may override. Overrides must be bit-identical to the
 /// defaults.
 pub(super) trait Simd {
-    /// # Safety
-    /// The CPU supports this instruction set.
-    #[inline(always)]
-    unsafe fn quantize_i8(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock<i8> {
-        quantize_i8(x)
-    }
-
     /// The output is ordered by [`interleaved_index`].
     ///
     /// # Safety
     /// The CPU supports this instruction set.
     #[inline(always)]
-    unsafe fn quantize_i16(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock<i16> {
-        quantize_i16(x)
+    unsafe fn quantize(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock {
+        quantize_block(x)
     }
 
     /// # Safety
@@ -462,11 +429,7 @@ mod tests {
     #[test]
     fn quantization_error_is_bounded() {
         let x: [f32; QUANT_BLOCK] = std::array::from_fn(|i| (i as f32 - 13.7) * 0.37);
-        let quantized = quantize_i8(&x);
-        for (x, n) in x.iter().zip(quantized.quants) {
-            assert!((x - f32::from(n) * quantized.scale).abs() <= quantized.scale * 0.5001);
-        }
-        let quantized = quantize_i16(&x);
+        let quantized = quantize_block(&x);
         for (i, x) in x.iter().enumerate() {
             let n = quantized.quants[interleaved_index(i)];
             assert!(
@@ -474,6 +437,6 @@ mod tests {
                 "{x} became {n}"
             );
         }
-        assert_eq!(quantize_i8(&[0.0; QUANT_BLOCK]).scale, 0.0);
+        assert_eq!(quantize_block(&[0.0; QUANT_BLOCK]).scale, 0.0);
     }
 }

@@ -13,7 +13,6 @@ mod self_check;
 
 use float_ops::{AttentionScratch, AttentionTask, QuantizedBlock};
 
-use super::options::ActivationPrecision;
 use super::repack::{PANEL_BLOCK_BYTES, PANEL_ROWS, STEP_COLUMNS};
 use crate::quantization::QUANT_BLOCK;
 
@@ -21,13 +20,9 @@ use crate::quantization::QUANT_BLOCK;
 /// `[block][column]`.
 #[derive(Debug, Default)]
 pub(crate) struct QuantizedActivations {
-    /// Selects `quants_i8` or `quants_i16`.
-    pub(crate) precision: ActivationPrecision,
-    /// Values in `-127..=127`.
-    pub(crate) quants_i8: Vec<[i8; QUANT_BLOCK]>,
     /// Values in `-32767..=32767`. Each group of four is stored in the order 0, 2, 1, 3 to match
     /// the even and odd bytes of a weight vector.
-    pub(crate) quants_i16: Vec<[i16; QUANT_BLOCK]>,
+    pub(crate) quants: Vec<[i16; QUANT_BLOCK]>,
     /// Dequantization scale of each block.
     pub(crate) scales: Vec<f32>,
     pub(crate) num_columns: usize,
@@ -61,32 +56,19 @@ pub(crate) const fn interleaved_index(i: usize) -> usize {
 }
 
 impl QuantizedActivations {
-    pub(crate) fn new(precision: ActivationPrecision) -> Self {
-        Self {
-            precision,
-            ..Self::default()
-        }
-    }
-
     /// Grows the buffers to `num_columns` columns of `blocks` blocks, without clearing them.
     pub(crate) fn resize(&mut self, num_columns: usize, blocks: usize) {
         let len = num_columns * blocks;
         self.num_columns = num_columns;
         if self.scales.len() < len {
-            match self.precision {
-                ActivationPrecision::Int8 => self.quants_i8.resize(len, [0; QUANT_BLOCK]),
-                ActivationPrecision::Int16 => self.quants_i16.resize(len, [0; QUANT_BLOCK]),
-            }
+            self.quants.resize(len, [0; QUANT_BLOCK]);
             self.scales.resize(len, 0.0);
         }
     }
 
     /// Number of allocated blocks across all columns.
     fn len(&self) -> usize {
-        match self.precision {
-            ActivationPrecision::Int8 => self.quants_i8.len(),
-            ActivationPrecision::Int16 => self.quants_i16.len(),
-        }
+        self.quants.len()
     }
 }
 
@@ -100,9 +82,7 @@ type PanelFn = unsafe fn(&[u8], &QuantizedActivations, usize, &mut [f32]);
 pub(crate) struct Kernels {
     /// `avx2` or `portable`.
     pub(crate) name: &'static str,
-    /// Matmul kernels, by activation precision.
-    matmul_i8: PanelFn,
-    matmul_i16: PanelFn,
+    matmul: PanelFn,
     quantize: QuantizeFn,
     norm_scale: unsafe fn(&[f32], f32) -> f32,
     apply_norm: unsafe fn(&[f32], &[f32], f32, &mut [f32]),
@@ -114,9 +94,7 @@ pub(crate) struct Kernels {
 /// Lets several threads write disjoint blocks of a [`QuantizedActivations`].
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ActivationWriter {
-    precision: ActivationPrecision,
-    quants_i8: *mut [i8; QUANT_BLOCK],
-    quants_i16: *mut [i16; QUANT_BLOCK],
+    quants: *mut [i16; QUANT_BLOCK],
     scales: *mut f32,
     len: usize,
     num_columns: usize,
@@ -131,22 +109,20 @@ impl ActivationWriter {
     /// `columns` must not be accessed while the writer is in use.
     pub(crate) fn new(columns: &mut QuantizedActivations) -> Self {
         Self {
-            precision: columns.precision,
             len: columns.len(),
             num_columns: columns.num_columns,
-            quants_i8: columns.quants_i8.as_mut_ptr(),
-            quants_i16: columns.quants_i16.as_mut_ptr(),
+            quants: columns.quants.as_mut_ptr(),
             scales: columns.scales.as_mut_ptr(),
         }
     }
 
-    /// Writes the scale of one block and returns the block's index.
+    /// Writes one block of one column.
     ///
     /// # Safety
     /// The columns are alive and unmoved, and no other thread writes or reads this block of this
     /// column.
     #[inline(always)]
-    unsafe fn write_scale(&self, block: usize, column: usize, scale: f32) -> usize {
+    unsafe fn write(&self, block: usize, column: usize, quantized: &QuantizedBlock) {
         let index = block * self.num_columns + column;
         assert!(
             index < self.len && column < self.num_columns,
@@ -154,31 +130,9 @@ impl ActivationWriter {
         );
         // SAFETY: the buffers have equal length and `index` is in bounds. The caller guarantees
         // exclusive access.
-        unsafe { *self.scales.add(index) = scale };
-        index
-    }
-
-    /// # Safety
-    /// See `write_scale`. The precision must be `Int8`.
-    #[inline(always)]
-    unsafe fn write_i8(&self, block: usize, column: usize, quantized: &QuantizedBlock<i8>) {
-        test_assert!(self.precision == ActivationPrecision::Int8);
-        // SAFETY: the caller guarantees exclusive access, and `write_scale` checks the bounds.
         unsafe {
-            let index = self.write_scale(block, column, quantized.scale);
-            *self.quants_i8.add(index) = quantized.quants;
-        }
-    }
-
-    /// # Safety
-    /// See `write_scale`. The precision must be `Int16`.
-    #[inline(always)]
-    unsafe fn write_i16(&self, block: usize, column: usize, quantized: &QuantizedBlock<i16>) {
-        test_assert!(self.precision == ActivationPrecision::Int16);
-        // SAFETY: the caller guarantees exclusive access, and `write_scale` checks the bounds.
-        unsafe {
-            let index = self.write_scale(block, column, quantized.scale);
-            *self.quants_i16.add(index) = quantized.quants;
+            *self.scales.add(index) = quantized.scale;
+            *self.quants.add(index) = quantized.quants;
         }
     }
 }
@@ -208,14 +162,9 @@ impl Kernels {
             "panel size must be a multiple of the block size"
         );
 
-        let kernel = match columns.precision {
-            ActivationPrecision::Int8 => self.matmul_i8,
-            ActivationPrecision::Int16 => self.matmul_i16,
-        };
-
         // SAFETY: `dispatch::detect_simd` verified the CPU features, and the assertions check the
         // bounds.
-        unsafe { kernel(panel, columns, first, acc) }
+        unsafe { (self.matmul)(panel, columns, first, acc) }
     }
 
     /// Quantizes `x` into `column`, starting at block `first`. The length must be a multiple of 32.

@@ -6,7 +6,6 @@
 
 use super::float_ops::Simd;
 use super::{Kernels, QuantizedActivations, float_ops, interleaved_index};
-use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;
 use crate::repack::{PANEL_BLOCK_BYTES, PANEL_ROWS, read_quant, read_scale};
 
@@ -16,8 +15,7 @@ impl Simd for Portable {}
 pub(super) fn kernels() -> Kernels {
     Kernels {
         name: "portable",
-        matmul_i8: matmul,
-        matmul_i16: matmul,
+        matmul,
         quantize: float_ops::quantize_column::<Portable>,
         norm_scale: float_ops::norm_scale,
         apply_norm: float_ops::apply_norm,
@@ -29,10 +27,7 @@ pub(super) fn kernels() -> Kernels {
 
 /// Returns quantized value `i` of block `pos`.
 fn activation_at(x: &QuantizedActivations, pos: usize, i: usize) -> i32 {
-    match x.precision {
-        ActivationPrecision::Int8 => i32::from(x.quants_i8[pos][i]),
-        ActivationPrecision::Int16 => i32::from(x.quants_i16[pos][interleaved_index(i)]),
-    }
+    i32::from(x.quants[pos][interleaved_index(i)])
 }
 
 fn matmul(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {

@@ -6,7 +6,6 @@ use half::f16;
 
 use super::float_ops::{AttentionScratch, AttentionTask};
 use super::{ActivationWriter, Kernels, QuantizedActivations};
-use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;
 use crate::repack::{PANEL_ROWS, QUANT_BYTES};
 
@@ -46,13 +45,8 @@ impl Lcg {
 
 const BLOCKS: usize = 5;
 
-pub(super) fn quantize_columns(
-    kernels: &Kernels,
-    x: &[f32],
-    count: usize,
-    precision: ActivationPrecision,
-) -> QuantizedActivations {
-    let mut columns = QuantizedActivations::new(precision);
+pub(super) fn quantize_columns(kernels: &Kernels, x: &[f32], count: usize) -> QuantizedActivations {
+    let mut columns = QuantizedActivations::default();
     columns.resize(count, x.len() / count / QUANT_BLOCK);
     let out = ActivationWriter::new(&mut columns);
     for (column, x) in x.chunks_exact(x.len() / count).enumerate() {
@@ -69,12 +63,9 @@ fn bits_differ(a: &[f32], b: &[f32]) -> bool {
 /// Returns the name of the first operation whose results differ.
 pub(super) fn first_difference(a: &Kernels, b: &Kernels) -> Option<&'static str> {
     let mut rng = Lcg(20);
-    let counts = [1, 2, 3, 4, 5, 8, 13].into_iter();
-    let mut cases = counts.flat_map(|count| {
-        [ActivationPrecision::Int8, ActivationPrecision::Int16].map(|precision| (count, precision))
-    });
-    cases
-        .find_map(|(count, precision)| matmul_difference(a, b, &mut rng, count, precision))
+    [1, 2, 3, 4, 5, 8, 13]
+        .into_iter()
+        .find_map(|count| matmul_difference(a, b, &mut rng, count))
         .or_else(|| elementwise_difference(a, b, &mut rng))
         .or_else(|| attention_difference(a, b, &mut rng))
 }
@@ -84,15 +75,11 @@ fn matmul_difference(
     b: &Kernels,
     rng: &mut Lcg,
     count: usize,
-    precision: ActivationPrecision,
 ) -> Option<&'static str> {
     let x = rng.floats(count * BLOCKS * QUANT_BLOCK, 3.0);
-    let actual = quantize_columns(a, &x, count, precision);
-    let expected = quantize_columns(b, &x, count, precision);
-    if actual.quants_i8 != expected.quants_i8
-        || actual.quants_i16 != expected.quants_i16
-        || bits_differ(&actual.scales, &expected.scales)
-    {
+    let actual = quantize_columns(a, &x, count);
+    let expected = quantize_columns(b, &x, count);
+    if actual.quants != expected.quants || bits_differ(&actual.scales, &expected.scales) {
         return Some("quantized activations");
     }
 
@@ -175,14 +162,11 @@ mod tests {
         let kernels = scalar::kernels();
         let panel = rng.panel(BLOCKS);
 
-        let sums = [ActivationPrecision::Int8, ActivationPrecision::Int16].map(|precision| {
-            let mut sums = vec![0.0; PANEL_ROWS];
-            let columns = quantize_columns(&kernels, &x, 1, precision);
-            kernels.matmul_panel(&panel, &columns, 0, &mut sums);
-            sums
-        });
+        let mut sums = [0.0; PANEL_ROWS];
+        let columns = quantize_columns(&kernels, &x, 1);
+        kernels.matmul_panel(&panel, &columns, 0, &mut sums);
 
-        for row in 0..PANEL_ROWS {
+        for (row, sum) in sums.into_iter().enumerate() {
             let mut expected = 0.0f64;
             for (i, x) in x.iter().enumerate() {
                 let block = &panel[i / QUANT_BLOCK * PANEL_BLOCK_BYTES..];
@@ -194,14 +178,11 @@ mod tests {
                 expected += f64::from(*x) * f64::from(quant) * scale.to_f64();
             }
 
-            // The quantization step is 1/127 or 1/32767 of the block's maximum magnitude.
-            for (sums, tolerance) in sums.iter().zip([2.0, 0.01]) {
-                let sum = sums[row];
-                assert!(
-                    (f64::from(sum) - expected).abs() < tolerance,
-                    "row {row}: got {sum}, expected {expected}"
-                );
-            }
+            // The quantization step is 1/32767 of the block's maximum magnitude.
+            assert!(
+                (f64::from(sum) - expected).abs() < 0.01,
+                "row {row}: got {sum}, expected {expected}"
+            );
         }
     }
 }

@@ -5,7 +5,7 @@ use starling_ids::TokenId;
 
 use super::tiny_model::{TinyModel, VOCAB};
 use super::{bits, block_ids, dense_logits, prefill};
-use crate::options::{ActivationPrecision, KernelChoice};
+use crate::options::KernelChoice;
 
 fn prompt(seed: u32, len: usize) -> Vec<TokenId> {
     (0..len as u32)
@@ -18,40 +18,38 @@ fn logits_are_identical_across_chunk_sizes_threads_and_kernels() {
     let tiny = TinyModel::new(1);
     let tokens = prompt(5, 530);
 
-    for precision in [ActivationPrecision::Int8, ActivationPrecision::Int16] {
-        let model = tiny.load_with(1, KernelChoice::Auto, precision);
-        let expected = bits(&prefill(
-            &mut model.backend().unwrap().0,
-            &block_ids(0, 34),
-            &tokens,
-            0,
-            512,
-        ));
+    let model = tiny.load(1, KernelChoice::Auto);
+    let expected = bits(&prefill(
+        &mut model.backend().unwrap().0,
+        &block_ids(0, 34),
+        &tokens,
+        0,
+        512,
+    ));
 
-        for threads in [1, 2, 3] {
-            let model = tiny.load_with(threads, KernelChoice::Auto, precision);
-            let (mut backend, _) = model.backend().unwrap();
-            for chunk in [1, 7, 16, 100, 512, 4096] {
-                let blocks: Vec<_> = block_ids(threads as u32, 34).into_iter().rev().collect();
-                let logits = prefill(&mut backend, &blocks, &tokens, 0, chunk);
-                assert_eq!(
-                    bits(&logits),
-                    expected,
-                    "{precision:?}, {threads} threads, chunks of {chunk}"
-                );
-            }
+    for threads in [1, 2, 3] {
+        let model = tiny.load(threads, KernelChoice::Auto);
+        let (mut backend, _) = model.backend().unwrap();
+        for chunk in [1, 7, 16, 100, 512, 4096] {
+            let blocks: Vec<_> = block_ids(threads as u32, 34).into_iter().rev().collect();
+            let logits = prefill(&mut backend, &blocks, &tokens, 0, chunk);
+            assert_eq!(
+                bits(&logits),
+                expected,
+                "{threads} threads, chunks of {chunk}"
+            );
         }
-
-        let model = tiny.load_with(2, KernelChoice::Portable, precision);
-        let logits = prefill(
-            &mut model.backend().unwrap().0,
-            &block_ids(0, 34),
-            &tokens,
-            0,
-            100,
-        );
-        assert_eq!(bits(&logits), expected, "{precision:?}, portable kernels");
     }
+
+    let model = tiny.load(2, KernelChoice::Portable);
+    let logits = prefill(
+        &mut model.backend().unwrap().0,
+        &block_ids(0, 34),
+        &tokens,
+        0,
+        100,
+    );
+    assert_eq!(bits(&logits), expected, "portable kernels");
 }
 
 #[test]

@@ -16,7 +16,7 @@ use super::super::EmbeddedModel;
 use super::gguf::tokenizer_gguf;
 use super::{bits, block_ids, dense_logits, prefill};
 use crate::CpuOptions;
-use crate::options::{ActivationPrecision, KernelChoice};
+use crate::options::KernelChoice;
 
 fn model_path() -> PathBuf {
     let from_env = std::env::var_os("STARLING_TEST_MODEL").map(PathBuf::from);
@@ -34,10 +34,6 @@ fn model_path() -> PathBuf {
 }
 
 pub(super) fn model(threads: usize) -> EmbeddedModel {
-    model_with(threads, ActivationPrecision::default())
-}
-
-fn model_with(threads: usize, activations: ActivationPrecision) -> EmbeddedModel {
     let options = ModelOptions {
         path: Some(model_path()),
         overrides: Default::default(),
@@ -51,7 +47,6 @@ fn model_with(threads: usize, activations: ActivationPrecision) -> EmbeddedModel
     let cpu = CpuOptions {
         threads,
         kernel: KernelChoice::Auto,
-        activations,
     };
     EmbeddedModel::load(&options, cpu, &mut |_| {}).unwrap()
 }

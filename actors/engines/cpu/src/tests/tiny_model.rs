@@ -11,7 +11,7 @@ use starling_engine::{LoadError, ModelOptions};
 
 use super::super::EmbeddedModel;
 use crate::CpuOptions;
-use crate::options::{ActivationPrecision, KernelChoice};
+use crate::options::KernelChoice;
 
 pub(super) const LAYERS: usize = 2;
 pub(super) const HIDDEN: usize = 64;
@@ -135,18 +135,9 @@ impl TinyModel {
 
     /// Loads the model from a temporary directory, which is deleted before returning.
     pub(super) fn load(&self, threads: usize, kernel: KernelChoice) -> EmbeddedModel {
-        self.load_with(threads, kernel, ActivationPrecision::default())
-    }
-
-    pub(super) fn load_with(
-        &self,
-        threads: usize,
-        kernel: KernelChoice,
-        activations: ActivationPrecision,
-    ) -> EmbeddedModel {
         let folder = tempfile::tempdir().unwrap();
         self.write_hf_dir(folder.path());
-        load_with(folder.path().to_owned(), threads, kernel, activations).unwrap()
+        load(folder.path().to_owned(), threads, kernel).unwrap()
     }
 }
 
@@ -154,15 +145,6 @@ pub(super) fn load(
     path: PathBuf,
     threads: usize,
     kernel: KernelChoice,
-) -> Result<EmbeddedModel, LoadError> {
-    load_with(path, threads, kernel, ActivationPrecision::default())
-}
-
-pub(super) fn load_with(
-    path: PathBuf,
-    threads: usize,
-    kernel: KernelChoice,
-    activations: ActivationPrecision,
 ) -> Result<EmbeddedModel, LoadError> {
     let options = ModelOptions {
         path: Some(path),
@@ -174,10 +156,6 @@ pub(super) fn load_with(
         max_num_batched_tokens: 64,
         identity: Default::default(),
     };
-    let cpu = CpuOptions {
-        threads,
-        kernel,
-        activations,
-    };
+    let cpu = CpuOptions { threads, kernel };
     EmbeddedModel::load(&options, cpu, &mut |_| {})
 }

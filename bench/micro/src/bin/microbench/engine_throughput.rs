@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! microbench engine [--model DIR] [--threads N] [--kernel auto|avx2|portable]
-//!     [--activations int8|int16] [--runs N] [--only NAME,..] [--json]
+//!     [--runs N] [--only NAME,..] [--json]
 //! ```
 //!
 //! Results are medians and include scheduling and sampling. Sampling is greedy and ignores EOS, as
@@ -15,9 +15,7 @@ use std::time::Instant;
 
 use serde::Serialize;
 use starling_backend_cpu::{CpuOptions, EmbeddedModel, KernelChoice};
-use starling_bench::{
-    RunMetadata, SeededRng, cpu_seconds, median, model_path, parse_activations, parse_flag,
-};
+use starling_bench::{RunMetadata, SeededRng, cpu_seconds, median, model_path, parse_flag};
 use starling_engine::{Engine, LoadedModel, ModelOptions, SequenceId, SequenceRequest};
 use starling_protocol::sampling::{SamplingParams, StopParams};
 use starling_protocol::structured_output::StructuredOutput;
@@ -158,7 +156,6 @@ fn options(arguments: &[String]) -> Result<(ModelOptions, CpuOptions), String> {
     let cpu = CpuOptions {
         threads: parse_flag(arguments, "--threads", 0)?,
         kernel,
-        activations: parse_activations(arguments)?,
     };
 
     Ok((options, cpu))

@@ -2,7 +2,7 @@
 //! divergence.
 //!
 //! ```text
-//! microbench accuracy [--model DIR] [--threads N] [--activations int8|int16] [--golden FILE]
+//! microbench accuracy [--model DIR] [--threads N] [--golden FILE]
 //! ```
 //!
 //! `reference.py` generates the reference, `greedy.jsonl`. Both sides suppress EOS tokens.
@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 use serde::Deserialize;
 use starling_backend_cpu::{CpuOptions, EmbeddedModel, KernelChoice};
-use starling_bench::{model_path, parse_activations, parse_flag};
+use starling_bench::{model_path, parse_flag};
 use starling_engine::{Engine, LoadedModel, ModelOptions, SequenceId, SequenceRequest};
 use starling_protocol::sampling::{SamplingParams, StopParams};
 
@@ -98,7 +98,6 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     let cpu = CpuOptions {
         threads: parse_flag(arguments, "--threads", 0)?,
         kernel: KernelChoice::Auto,
-        activations: parse_activations(arguments)?,
     };
 
     let model = EmbeddedModel::load(&options, cpu, &mut |_| {})?;
@@ -121,8 +120,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<(), Box<dyn Error>> {
     }
 
     println!(
-        "{:?}, {}: {matches} of {} outputs match the reference",
-        cpu.activations,
+        "{}: {matches} of {} outputs match the reference",
         model.kernels(),
         golden.len()
     );

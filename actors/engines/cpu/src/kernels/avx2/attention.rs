@@ -6,12 +6,12 @@ use crate::kernels::float_ops;
 use crate::kernels::float_ops::{KEYS_PER_BLOCK, QuantizedBlock, SCORE_STRIDE, Simd};
 use crate::quantization::QUANT_BLOCK;
 
-/// Quantizes a block to `-max_quant..=max_quant`. Returns the integers and the scale.
+/// Quantizes a block to `-32767..=32767`. Returns the integers and the scale.
 ///
 /// # Safety
 /// The CPU has AVX2.
 #[inline(always)]
-unsafe fn quantize_block(x: &[f32; QUANT_BLOCK], max_quant: f32) -> ([__m256i; 4], f32) {
+unsafe fn quantize_block(x: &[f32; QUANT_BLOCK]) -> ([__m256i; 4], f32) {
     // SAFETY: the block fills four registers, and the caller guarantees AVX2.
     unsafe {
         let x: [__m256; 4] = std::array::from_fn(|i| _mm256_loadu_ps(x.as_ptr().add(i * 8)));
@@ -29,7 +29,7 @@ unsafe fn quantize_block(x: &[f32; QUANT_BLOCK], max_quant: f32) -> ([__m256i; 4
         let lanes2 = _mm_max_ps(_mm_movehl_ps(lanes4, lanes4), lanes4);
         let max_abs = _mm_cvtss_f32(_mm_max_ss(_mm_movehdup_ps(lanes2), lanes2));
 
-        let (scale, inverse) = float_ops::scale_and_inverse(max_abs, max_quant);
+        let (scale, inverse) = float_ops::scale_and_inverse(max_abs);
         let inverse = _mm256_set1_ps(inverse);
         // The conversion rounds ties to even, like the portable kernel.
         let rounded = x.map(|x| _mm256_cvtps_epi32(_mm256_mul_ps(x, inverse)));
@@ -43,26 +43,10 @@ pub(super) struct Avx2;
 
 impl Simd for Avx2 {
     #[inline(always)]
-    unsafe fn quantize_i8(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock<i8> {
-        // SAFETY: the caller guarantees AVX2.
-        unsafe {
-            let (rounded, scale) = quantize_block(x, float_ops::MAX_QUANT_I8);
-            let low = _mm256_packs_epi32(rounded[0], rounded[1]);
-            let high = _mm256_packs_epi32(rounded[2], rounded[3]);
-            // Packing works within 128-bit lanes, so the groups of four need reordering.
-            let order = _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7);
-            let bytes = _mm256_permutevar8x32_epi32(_mm256_packs_epi16(low, high), order);
-            let mut quants = [0i8; QUANT_BLOCK];
-            _mm256_storeu_si256(quants.as_mut_ptr().cast(), bytes);
-            QuantizedBlock { quants, scale }
-        }
-    }
-
-    #[inline(always)]
-    unsafe fn quantize_i16(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock<i16> {
+    unsafe fn quantize(x: &[f32; QUANT_BLOCK]) -> QuantizedBlock {
         // SAFETY: the caller guarantees AVX2, and 32 i16 values fill two registers.
         unsafe {
-            let (rounded, scale) = quantize_block(x, float_ops::MAX_QUANT_I16);
+            let (rounded, scale) = quantize_block(x);
             let mut quants = [0i16; QUANT_BLOCK];
             for half in 0..2 {
                 let packed = _mm256_packs_epi32(rounded[2 * half], rounded[2 * half + 1]);

@@ -1,13 +1,11 @@
 //! AVX2 matmul of a panel (16 weight rows) with activation columns (one per token).
 //!
-//! A register holds eight rows. With i8 activations, each weight's sign moves to the activation
-//! because `vpmaddubsw` needs one unsigned operand. With i16 activations, even and odd weight bytes
-//! are widened separately and `vpmaddwd` sums pairs of products into 32 bits.
+//! A register holds eight rows. Even and odd weight bytes are widened to i16 separately, and
+//! `vpmaddwd` sums pairs of products into 32 bits.
 
 use std::arch::x86_64::*;
 
 use super::super::{QuantizedActivations, prefetch};
-use crate::options::ActivationPrecision;
 use crate::quantization::QUANT_BLOCK;
 use crate::repack::{PANEL_BLOCK_BYTES, PANEL_ROWS, QUANT_BYTES, STEP_COLUMNS, VECTOR_BYTES};
 
@@ -64,19 +62,13 @@ unsafe fn load_f16x8(bytes: &[u8], pos: usize) -> __m256 {
 /// Returns a pointer to the quantized values of block `pos`.
 ///
 /// # Safety
-/// `pos` is in bounds, and the precision of `x` matches `INT16`.
+/// `pos` is in bounds.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-unsafe fn activation_ptr<const INT16: bool>(x: &QuantizedActivations, pos: usize) -> *const i8 {
-    test_assert!(pos < x.len() && INT16 == (x.precision == ActivationPrecision::Int16));
+unsafe fn activation_ptr(x: &QuantizedActivations, pos: usize) -> *const i8 {
+    test_assert!(pos < x.len());
     // SAFETY: the caller upholds this function's contract.
-    unsafe {
-        if INT16 {
-            x.quants_i16.as_ptr().add(pos).cast()
-        } else {
-            x.quants_i8.as_ptr().add(pos).cast()
-        }
-    }
+    unsafe { x.quants.as_ptr().add(pos).cast() }
 }
 
 /// Broadcasts four bytes of activations to every lane.
@@ -130,17 +122,12 @@ fn widen_to_i16(bytes: __m256i) -> [__m256i; 2] {
 }
 
 /// # Safety
-/// The bounds checked by `Kernels::matmul_panel` hold, and `x` has `Int16` precision.
+/// The bounds checked by `Kernels::matmul_panel` hold.
 #[target_feature(enable = "avx2,fma,f16c")]
-pub(super) unsafe fn matmul_i16(
-    panel: &[u8],
-    x: &QuantizedActivations,
-    first: usize,
-    acc: &mut [f32],
-) {
+pub(super) unsafe fn matmul(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     if acc.len() == PANEL_ROWS {
         // SAFETY: the caller upholds this function's contract.
-        return unsafe { matvec_i16(panel, x, first, acc) };
+        return unsafe { matvec(panel, x, first, acc) };
     }
 
     acc.fill(0.0);
@@ -162,7 +149,7 @@ pub(super) unsafe fn matmul_i16(
         // SAFETY: scales follow the quants, and the caller guarantees the bounds of `x`.
         unsafe {
             load_f16x16(block, QUANT_BYTES, &mut w.scales);
-            accumulate_block_i16(&w, x, index * x.num_columns + first, acc);
+            accumulate_block(&w, x, index * x.num_columns + first, acc);
         }
     }
 }
@@ -170,10 +157,10 @@ pub(super) unsafe fn matmul_i16(
 /// Adds one weight block's contribution to every column of `acc`.
 ///
 /// # Safety
-/// Starting at `pos`, `x` has one block per column of `acc`. Its precision is `Int16`.
+/// Starting at `pos`, `x` has one block per column of `acc`.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-unsafe fn accumulate_block_i16(
+unsafe fn accumulate_block(
     w: &UnpackedBlock,
     x: &QuantizedActivations,
     pos: usize,
@@ -184,20 +171,20 @@ unsafe fn accumulate_block_i16(
         // SAFETY: the caller guarantees the bounds of `x`, and the tile width matches `acc`.
         unsafe {
             match acc.len() / PANEL_ROWS {
-                4 => accumulate_tile_i16::<4>(w, x, pos, acc),
-                3 => accumulate_tile_i16::<3>(w, x, pos, acc),
-                2 => accumulate_tile_i16::<2>(w, x, pos, acc),
-                _ => accumulate_tile_i16::<1>(w, x, pos, acc),
+                4 => accumulate_tile::<4>(w, x, pos, acc),
+                3 => accumulate_tile::<3>(w, x, pos, acc),
+                2 => accumulate_tile::<2>(w, x, pos, acc),
+                _ => accumulate_tile::<1>(w, x, pos, acc),
             }
         }
     }
 }
 
 /// # Safety
-/// See `accumulate_block_i16`. `acc` has `C` columns.
+/// See `accumulate_block`. `acc` has `C` columns.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-unsafe fn accumulate_tile_i16<const C: usize>(
+unsafe fn accumulate_tile<const C: usize>(
     w: &UnpackedBlock,
     x: &QuantizedActivations,
     pos: usize,
@@ -206,7 +193,7 @@ unsafe fn accumulate_tile_i16<const C: usize>(
     let mut dots = [[_mm256_setzero_si256(); 2]; C];
     // SAFETY: the caller upholds this function's contract.
     let columns: [*const i8; C] =
-        std::array::from_fn(|column| unsafe { activation_ptr::<true>(x, pos + column) });
+        std::array::from_fn(|column| unsafe { activation_ptr(x, pos + column) });
 
     // `black_box` prevents unrolling, which would reorder the additions and spill registers.
     for step in 0..std::hint::black_box(2 * STEPS_PER_BLOCK) {
@@ -241,10 +228,10 @@ unsafe fn accumulate_tile_i16<const C: usize>(
 /// Single-column fast path that keeps widened weights and sums in registers.
 ///
 /// # Safety
-/// See `matmul_i16`. `acc` has one column.
+/// See `matmul`. `acc` has one column.
 #[target_feature(enable = "avx2,fma,f16c")]
 #[inline]
-unsafe fn matvec_i16(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
+unsafe fn matvec(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     let mut sums = [_mm256_setzero_ps(); 2];
 
     for (index, block) in panel.chunks_exact(PANEL_BLOCK_BYTES).enumerate() {
@@ -254,7 +241,7 @@ unsafe fn matvec_i16(panel: &[u8], x: &QuantizedActivations, first: usize, acc: 
         for step in 0..STEPS_PER_BLOCK {
             // SAFETY: a block has 512 bytes of quants, and the caller guarantees the bounds of `x`.
             unsafe {
-                let column = activation_ptr::<true>(x, pos);
+                let column = activation_ptr(x, pos);
                 let x = [broadcast(column, 2 * step), broadcast(column, 2 * step + 1)];
                 for (half, dots) in dots.iter_mut().enumerate() {
                     let w = widen_to_i16(load(block, step * VECTOR_BYTES + half * 32));
@@ -277,80 +264,5 @@ unsafe fn matvec_i16(panel: &[u8], x: &QuantizedActivations, first: usize, acc: 
     for (half, sum) in sums.iter().enumerate() {
         // SAFETY: `acc` has 16 elements.
         unsafe { _mm256_storeu_ps(acc.as_mut_ptr().add(half * 8), *sum) };
-    }
-}
-
-/// # Safety
-/// The bounds checked by `Kernels::matmul_panel` hold, and `x` has `Int8` precision.
-#[target_feature(enable = "avx2,fma,f16c")]
-pub(super) unsafe fn matmul_i8(
-    panel: &[u8],
-    x: &QuantizedActivations,
-    first: usize,
-    acc: &mut [f32],
-) {
-    acc.fill(0.0);
-    for (index, block) in panel.chunks_exact(PANEL_BLOCK_BYTES).enumerate() {
-        prefetch(block);
-        let pos = index * x.num_columns + first;
-        for (tile, acc) in acc.chunks_mut(TILE_COLUMNS * PANEL_ROWS).enumerate() {
-            let pos = pos + tile * TILE_COLUMNS;
-            // SAFETY: the caller guarantees the bounds of `x`, and the tile width matches `acc`.
-            unsafe {
-                match acc.len() / PANEL_ROWS {
-                    4 => accumulate_tile_i8::<4>(block, x, pos, acc),
-                    3 => accumulate_tile_i8::<3>(block, x, pos, acc),
-                    2 => accumulate_tile_i8::<2>(block, x, pos, acc),
-                    _ => accumulate_tile_i8::<1>(block, x, pos, acc),
-                }
-            }
-        }
-    }
-}
-
-/// # Safety
-/// `acc` has `C` columns, `pos + C <= x.quants_i8.len()`, and `block` holds 16 x 32 packed
-/// weights followed by their scales.
-#[target_feature(enable = "avx2,fma,f16c")]
-#[inline]
-unsafe fn accumulate_tile_i8<const C: usize>(
-    block: &[u8],
-    x: &QuantizedActivations,
-    pos: usize,
-    acc: &mut [f32],
-) {
-    let ones = _mm256_set1_epi16(1);
-    let mut dots = [[_mm256_setzero_si256(); 2]; C];
-
-    for step in 0..std::hint::black_box(STEPS_PER_BLOCK) {
-        // SAFETY: a block has 512 bytes of quants, and the caller guarantees the bounds of `x`.
-        unsafe {
-            let w = [
-                load(block, step * VECTOR_BYTES),
-                load(block, step * VECTOR_BYTES + 32),
-            ];
-            let magnitude = w.map(|w| _mm256_abs_epi8(w));
-            for (column, dots) in dots.iter_mut().enumerate() {
-                let x = broadcast(activation_ptr::<false>(x, pos + column), step);
-                for half in 0..2 {
-                    // |w| is at most 128 and x at most 127: two products fit 16 bits.
-                    let pairs = _mm256_maddubs_epi16(magnitude[half], _mm256_sign_epi8(x, w[half]));
-                    dots[half] = _mm256_add_epi32(dots[half], _mm256_madd_epi16(pairs, ones));
-                }
-            }
-        }
-    }
-
-    for half in 0..2 {
-        // SAFETY: scales follow the quants, and the caller guarantees the bounds of `acc` and `x`.
-        unsafe {
-            let scale = load_f16x8(block, QUANT_BYTES + half * 16);
-            for (column, dots) in dots.iter().enumerate() {
-                let acc = acc.as_mut_ptr().add(column * PANEL_ROWS + half * 8);
-                let x_scale = *x.scales.get_unchecked(pos + column);
-                let sum = scale_add(dots[half], x_scale, scale, _mm256_loadu_ps(acc));
-                _mm256_storeu_ps(acc, sum);
-            }
-        }
     }
 }

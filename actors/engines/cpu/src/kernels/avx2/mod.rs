@@ -10,8 +10,7 @@ use super::{ActivationWriter, Kernels, float_ops};
 pub(super) fn kernels() -> Kernels {
     Kernels {
         name: "avx2",
-        matmul_i8: matmul::matmul_i8,
-        matmul_i16: matmul::matmul_i16,
+        matmul: matmul::matmul,
         quantize,
         norm_scale,
         apply_norm,
