@@ -4,6 +4,7 @@ use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::model::{ModelCard, VersionedModel};
 use starling_protocol::origin::WeightsId;
 use starling_protocol::version_selection;
+use starling_protocol::weights::WeightsTag;
 use starling_router::catalog::{Catalog, CatalogModel};
 
 /// A request's model version and adapter digest.
@@ -68,7 +69,13 @@ impl WeightsPin<'_> {
 
         let name = &self.model.name;
         let is_successor = |(_, model)| self.is_successor(model, &any_digest);
-        if is_paused() || (self.is_movable && catalog.paused_versions(name).any(is_successor)) {
+        // An engine that is loading weights has no version yet.
+        let will_succeed = |(_, model): (_, &CatalogModel)| {
+            self.is_successor(model, &any_digest)
+                || (model.card.weights == WeightsTag::UNKNOWN
+                    && self.is_compatible(model, &any_digest))
+        };
+        if is_paused() || (self.is_movable && catalog.paused_versions(name).any(will_succeed)) {
             PinStatus::Paused
         } else if !self.is_movable && catalog.live_versions(name).any(is_successor) {
             PinStatus::Replaced
@@ -102,17 +109,20 @@ impl WeightsPin<'_> {
         Some(PinStatus::Moved(Box::new(served.card), weights))
     }
 
-    /// Returns whether `model` differs only in its weights, so that preprocessing stays valid.
     fn is_successor(&self, model: &CatalogModel, constraints: &RoutingConstraints) -> bool {
+        model.card.weights.version >= constraints.min_weights_version
+            && self.is_compatible(model, constraints)
+    }
+
+    /// Returns whether `model` differs only in its weights, so that preprocessing stays valid.
+    fn is_compatible(&self, model: &CatalogModel, constraints: &RoutingConstraints) -> bool {
         let expected = ModelCard {
             checkpoint: model.card.checkpoint.clone(),
             hash_seed: model.card.hash_seed,
             weights: model.card.weights,
             ..self.card.clone()
         };
-        model.card == expected
-            && model.card.weights.version >= constraints.min_weights_version
-            && model.has_eligible_worker(constraints)
+        model.card == expected && model.has_eligible_worker(constraints)
     }
 }
 
@@ -175,6 +185,32 @@ mod tests {
         };
         assert_eq!(status(&catalog, true), PinStatus::Draining);
         assert_eq!(status(&catalog, false), PinStatus::Paused);
+    }
+
+    #[test]
+    fn request_with_a_minimum_version_waits_while_the_last_worker_loads_weights() {
+        let card = new_card();
+        let loading = ModelCard {
+            weights: WeightsTag::UNKNOWN,
+            ..new_card()
+        };
+        let catalog = Catalog {
+            paused: one_worker(loading, false),
+            ..Catalog::default()
+        };
+        let pin = WeightsPin {
+            model: &VersionedModel::from_card(&card),
+            constraints: &RoutingConstraints {
+                min_weights_version: NEW_WEIGHTS.version,
+                ..RoutingConstraints::default()
+            },
+            card: &card,
+            key: 0,
+            is_movable: true,
+            is_continuation: false,
+        };
+
+        assert_eq!(pin.status(&catalog), PinStatus::Paused);
     }
 
     #[test]
