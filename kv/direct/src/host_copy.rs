@@ -13,6 +13,7 @@ use starling_kv_transport::{
     CacheLayout, CopyList, DeviceError, EngineCache, HostDevice, JobPriority, MAX_BATCH_COPIES,
     Memory, Region, Segment, SlicedJob, Stream, TurnOutcome,
 };
+use starling_platform::thread::Thread;
 
 use crate::buffer::SLOT_BYTES;
 use crate::error::DirectError;
@@ -382,7 +383,7 @@ impl HostCopyThread {
             is_stopped: is_stopped.clone(),
         };
 
-        let run = move || {
+        let run = async move || {
             let _guard = guard;
             let device = &cache.ranks[rank].device;
             if let Some(address) = device.pci_address() {
@@ -391,16 +392,14 @@ impl HostCopyThread {
 
             let queue = &cache.host_jobs[rank];
             match device.create_stream() {
-                Ok(mut stream) => queue.serve(&mut stream, &is_stopped),
+                Ok(mut stream) => queue.serve(&mut stream, &is_stopped).await,
                 Err(error) => {
                     tracing::warn!(device = device.name(), %error, "KV saves and loads are off until the engine restarts");
                     queue.close();
                 }
             }
         };
-        std::thread::Builder::new()
-            .name(format!("kv-host-{rank}"))
-            .spawn(run)?;
+        Thread::spawn(format!("kv-host-{rank}"), run)?;
         Ok(thread)
     }
 }

@@ -1,10 +1,12 @@
 //! The saves and loads that wait for one rank's device.
 
 use std::collections::VecDeque;
+use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::Mutex;
 
 use crate::device::Stream;
 
@@ -46,9 +48,15 @@ struct QueueState {
     num_turns: u64,
     num_running: usize,
     is_closed: bool,
+    /// The calls of [`JobQueue::serve`] that wait for a job.
+    waiters: Vec<Waker>,
 }
 
 impl QueueState {
+    fn wake_all(&mut self) {
+        self.waiters.drain(..).for_each(Waker::wake);
+    }
+
     fn pop(&mut self) -> Option<(Box<dyn SlicedJob>, JobPriority)> {
         let is_background_turn = self.num_turns.is_multiple_of(BACKGROUND_TURN_INTERVAL);
         if (is_background_turn || self.foreground.is_empty())
@@ -65,7 +73,6 @@ impl QueueState {
 #[debug("JobQueue")]
 pub struct JobQueue {
     state: Mutex<QueueState>,
-    changed: Condvar,
 }
 
 impl JobQueue {
@@ -77,7 +84,7 @@ impl JobQueue {
             JobPriority::Foreground => state.foreground.push_back(job),
             JobPriority::Background => state.background.push_back(job),
         }
-        self.changed.notify_all();
+        state.wake_all();
     }
 
     /// Drops the queued jobs and all later ones. A running job is dropped after its slice.
@@ -95,10 +102,11 @@ impl JobQueue {
         (num_jobs > 0).then_some(state.num_turns)
     }
 
-    /// Runs jobs on the calling thread until [`JobQueue::interrupt`] is called with `is_stopped`.
-    pub fn serve(&self, stream: &mut Stream, is_stopped: &AtomicBool) {
+    /// Runs jobs until [`JobQueue::interrupt`] is called with `is_stopped`. Blocks the thread for as
+    /// long as there are any.
+    pub async fn serve(&self, stream: &mut Stream, is_stopped: &AtomicBool) {
         let mut num_idle_turns = 0;
-        while let Some((mut job, priority)) = self.wait_for_job(is_stopped) {
+        while let Some((mut job, priority)) = poll_fn(|cx| self.poll_job(cx, is_stopped)).await {
             let _turn = Turn(self);
             let outcome = job.copy_slice(stream);
 
@@ -116,28 +124,36 @@ impl JobQueue {
             };
             if num_idle_turns > state.foreground.len() as u64 + BACKGROUND_TURN_INTERVAL {
                 num_idle_turns = 0;
-                self.changed.wait_for(&mut state, POLL_INTERVAL);
+                drop(state);
+                #[expect(clippy::disallowed_methods, reason = "this is not a runtime thread")]
+                std::thread::sleep(POLL_INTERVAL);
             }
         }
     }
 
     /// Ends a call of [`JobQueue::serve`] after its current slice. The jobs stay queued.
     pub fn interrupt(&self, is_stopped: &AtomicBool) {
-        let _state = self.state.lock();
+        let mut state = self.state.lock();
         is_stopped.store(true, Ordering::Relaxed);
-        self.changed.notify_all();
+        state.wake_all();
     }
 
-    fn wait_for_job(&self, is_stopped: &AtomicBool) -> Option<(Box<dyn SlicedJob>, JobPriority)> {
+    fn poll_job(
+        &self,
+        cx: &Context<'_>,
+        is_stopped: &AtomicBool,
+    ) -> Poll<Option<(Box<dyn SlicedJob>, JobPriority)>> {
         let mut state = self.state.lock();
-        while !is_stopped.load(Ordering::Relaxed) {
-            if let Some(next) = state.pop() {
-                state.num_running += 1;
-                return Some(next);
-            }
-            self.changed.wait(&mut state);
+        if is_stopped.load(Ordering::Relaxed) {
+            return Poll::Ready(None);
         }
-        None
+
+        let Some(next) = state.pop() else {
+            state.waiters.push(cx.waker().clone());
+            return Poll::Pending;
+        };
+        state.num_running += 1;
+        Poll::Ready(Some(next))
     }
 }
 
@@ -150,7 +166,7 @@ impl Drop for Turn<'_> {
         state.num_running -= 1;
         state.num_turns += 1;
         // The thread of a restarted actor may be waiting for this job.
-        self.0.changed.notify_all();
+        state.wake_all();
     }
 }
 
@@ -197,7 +213,11 @@ mod tests {
 
         let is_stopped = AtomicBool::new(false);
         std::thread::scope(|scope| {
-            scope.spawn(|| queue.serve(&mut HostDevice.create_stream().unwrap(), &is_stopped));
+            scope.spawn(|| {
+                futures::executor::block_on(
+                    queue.serve(&mut HostDevice.create_stream().unwrap(), &is_stopped),
+                )
+            });
             let order = order.iter().collect();
             queue.interrupt(&is_stopped);
             order
