@@ -9,7 +9,7 @@ use starling_protocol::disagg::WorkerRole;
 use starling_protocol::phase::WorkerPhase;
 use starling_protocol::status::WorkerStatus;
 use starling_protocol::weights::{UpdateStage, WeightUpdate, Weights, WeightsSource, WeightsTag};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::device_sharing;
 use super::engine::{ControlledEngine, TrainerPause};
@@ -42,6 +42,8 @@ struct WeightsReconciler<'a> {
     yielding_since: Option<Instant>,
     /// Whether this loop, or one before a restart, may have paused the engine.
     may_have_paused: bool,
+    /// When an engine that is down was last told to resume.
+    resumed_at: Option<Instant>,
 }
 
 pub(super) async fn run(engine: &ControlledEngine) {
@@ -54,6 +56,7 @@ pub(super) async fn run(engine: &ControlledEngine) {
         ticket: None,
         yielding_since: None,
         may_have_paused: engine.store.get().weights.contains_key(&engine.model),
+        resumed_at: None,
     };
 
     loop {
@@ -145,6 +148,9 @@ impl WeightsReconciler<'_> {
             .any(|(at, _)| at.elapsed() < RETRY_DELAY);
         if is_down || is_backing_off {
             self.publish(is_stale.then_some(Hold::Stale));
+            if is_down && is_stale {
+                self.end_abandoned_pause().await;
+            }
             return Ok(());
         }
 
@@ -159,6 +165,16 @@ impl WeightsReconciler<'_> {
             }
             Some(update) => self.follow_update(update).await,
             None => self.serve().await,
+        }
+    }
+
+    /// Some servers fail their health check while paused, so one that went down in a pause would
+    /// stay down. It gets no requests until its weights have been checked.
+    async fn end_abandoned_pause(&mut self) {
+        if self.may_have_paused && self.resumed_at.is_none_or(|at| at.elapsed() >= RETRY_DELAY) {
+            self.resumed_at = Some(Instant::now());
+            let resume = self.engine.perform(EngineAction::Resume);
+            timeout(IDLE_INTERVAL, resume).await.ok();
         }
     }
 
