@@ -80,7 +80,11 @@ async fn call(gateway: &Member, route: &str, body: Value) -> Result<Value, HttpE
     Ok(serde_json::from_str(response.body()).unwrap_or_default())
 }
 
-async fn call_any(cluster: &Cluster, route: &str, body: Value) -> Result<Value, HttpError> {
+pub(crate) async fn call_any(
+    cluster: &Cluster,
+    route: &str,
+    body: Value,
+) -> Result<Value, HttpError> {
     call(cluster.pick_gateway().await, route, body).await
 }
 

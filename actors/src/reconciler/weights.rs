@@ -55,9 +55,10 @@ pub(super) async fn run(engine: &ControlledEngine) {
         hold: None,
         ticket: None,
         yielding_since: None,
-        may_have_paused: engine.store.get().weights.contains_key(&engine.model),
+        may_have_paused: false,
         resumed_at: None,
     };
+    let mut has_seen_update = false;
 
     loop {
         let update = desired
@@ -65,6 +66,12 @@ pub(super) async fn run(engine: &ControlledEngine) {
             .weights
             .get(&engine.model)
             .cloned();
+        // A node that has lost its saved state learns from its peers of the update that it was in.
+        if update.is_some() && !has_seen_update {
+            has_seen_update = true;
+            reconciler.may_have_paused = true;
+        }
+
         if let Err(error) = reconciler.reconcile(update.as_ref()).await {
             reconciler.record_failure(update.as_ref(), &error).await;
         } else if let Some(update) = engine.store.get().weights.get(&engine.model)

@@ -44,11 +44,16 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs the calling test's `scenario` in a child process. A panic in it or in a node fails the test.
 pub(crate) fn simulate(scenario: impl AsyncFnOnce(Cluster) + Send + 'static) {
+    in_child(|seed| simulate_seed(seed, scenario));
+}
+
+/// Repeats the calling test in a child process, which calls `run` with its seed.
+pub(crate) fn in_child(run: impl FnOnce(u64)) {
     let Some(seed) = env(SEED_VARIABLE) else {
         let thread = std::thread::current();
         return check_in_child(thread.name().expect("libtest names a test's thread"));
     };
-    simulate_seed(seed, scenario);
+    run(seed);
 }
 
 /// Runs `scenario` in this process, prints the nodes' logs and the report, and exits.

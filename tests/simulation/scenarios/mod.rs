@@ -4,6 +4,7 @@
 //! depend on the machine's speed, so it may sleep and assert how long something took.
 
 mod adapters_on_demand;
+mod attached_servers;
 mod autoscaling;
 mod client;
 mod client_isolation;

@@ -1,0 +1,73 @@
+//! Nodes beside a server that outlives them.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use serde_json::json;
+use starling_fake_server::{Dialect, MODEL_NAME};
+use starling_protocol::disagg::WorkerRole;
+
+use super::harness::in_child;
+use crate::cluster::{Cluster, Member, eventually};
+use crate::history::Invariant;
+use crate::operator::call_any;
+use crate::run::{check_workers, simulate_with};
+use crate::scenario::{Change, NodeSpec, Scenario, ServerSpec};
+
+fn gateway_and_worker(dialect: Dialect) -> Scenario {
+    let node = |roles| NodeSpec {
+        roles,
+        num_workers: 1,
+        worker_role: WorkerRole::Both,
+    };
+    Scenario {
+        nodes: vec![node("gateway,router"), node("worker")],
+        server: Some(ServerSpec {
+            dialect,
+            max_num_seqs: 4,
+            has_connector: true,
+            replay_capacity: None,
+            stream_lag: Duration::ZERO,
+        }),
+        // Gives the gateway an admin key.
+        changes: vec![Change::Train],
+        ..Scenario::default()
+    }
+}
+
+async fn wait_for_workers(cluster: &Cluster) {
+    eventually(Invariant::ServiceReturns, async || {
+        check_workers(cluster).await
+    })
+    .await;
+}
+
+/// Replaces the worker's node with one that has an empty disk, while a trainer has paused the server.
+async fn replace_node_in_a_pause(cluster: &Cluster) {
+    join_all(cluster.members.iter().map(Member::start)).await;
+    wait_for_workers(cluster).await;
+    let body = json!({"model": MODEL_NAME});
+    call_any(cluster, "weights/pause", body.clone())
+        .await
+        .unwrap();
+
+    let worker = &cluster.members[1];
+    std::fs::remove_dir_all(cluster.directory.join(&worker.machine.name)).unwrap();
+    worker.crash(Duration::from_secs(1)).await;
+    call_any(cluster, "weights/abort", body).await.ok();
+
+    worker.start().await;
+    wait_for_workers(cluster).await;
+}
+
+#[test]
+fn vllm_resumes_after_its_node_is_replaced_in_a_pause() {
+    let scenario = || gateway_and_worker(Dialect::Vllm);
+    in_child(|seed| simulate_with(seed, scenario, replace_node_in_a_pause));
+}
+
+#[test]
+fn sglang_resumes_after_its_node_is_replaced_in_a_pause() {
+    let scenario = || gateway_and_worker(Dialect::Sglang);
+    in_child(|seed| simulate_with(seed, scenario, replace_node_in_a_pause));
+}
