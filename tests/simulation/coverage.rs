@@ -45,6 +45,7 @@ const REQUEST_PATHS: &[&str] = &[
     "answered with an adapter",
     "answered with several choices",
     "cache probed",
+    "cache reused",
     "response hidden from a tenant",
     "sequence with adapter resumed",
     "sequence with grammar resumed",

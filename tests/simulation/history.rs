@@ -19,6 +19,8 @@ thread_local! {
 pub(crate) enum Invariant {
     AnswersMatch,
     UsageIsExact,
+    ResponsesAreWellFormed,
+    CachesAreUsed,
     TenantsAreIsolated,
     WeightsAreCurrent,
     DesiredStateConverges,

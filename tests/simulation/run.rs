@@ -24,8 +24,8 @@ use crate::scenario::{Scenario, random_ms};
 use crate::scenarios::{harness, hostile_tenant};
 use crate::server::Server;
 use crate::workload::actors::Counters;
+use crate::workload::caching;
 use crate::workload::chat::Chats;
-use crate::workload::isolation;
 use crate::workload::prompt::Prompt;
 use crate::workload::responses::Responses;
 
@@ -192,7 +192,7 @@ async fn exercise(cluster: &Cluster) {
         }
     };
     join_all((0..INITIAL_RESPONSES).map(|_| create_response())).await;
-    isolation::probe_caches(cluster).await;
+    caching::probe_isolation(cluster).await;
 
     let is_done = Cell::new(false);
     futures::join!(
@@ -230,9 +230,12 @@ async fn exercise(cluster: &Cluster) {
     futures::join!(
         chats.send_some(),
         chats.send_to_adapters(),
+        caching::probe_isolation(cluster),
         create_response(),
         call_actor()
     );
+    caching::probe_reuse(cluster).await;
+    chats.abandon_long_request().await;
 
     let servers = cluster
         .members
@@ -330,6 +333,16 @@ fn check_resources(cluster: &Cluster) -> Result<(), String> {
             return Err(format!(
                 "{} is {value} on {}",
                 metric.name(),
+                member.machine.name
+            ));
+        }
+    }
+
+    for member in cluster.wanted() {
+        let server = member.server.as_ref().and_then(Server::current);
+        if server.is_some_and(|(_, server)| server.num_open_requests() > 0) {
+            return Err(format!(
+                "the server of {} has requests",
                 member.machine.name
             ));
         }

@@ -28,6 +28,7 @@ use futures::future::join_all;
 use tokio::net::UnixListener;
 use tokio::time::{sleep, timeout};
 
+pub use crate::api::top_logprobs;
 use crate::control::Command;
 pub use crate::options::{Dialect, Fault, MODEL_NAME, STATIC_ADAPTER, ServerOptions};
 pub use crate::request::ReceivedRequest;
@@ -93,6 +94,12 @@ impl FakeServer {
     /// Returns the generation requests so far, including the refused ones.
     pub fn requests(&self) -> Vec<ReceivedRequest> {
         self.0.state.lock().requests.clone()
+    }
+
+    /// Returns how many requests wait or run.
+    pub fn num_open_requests(&self) -> usize {
+        let state = self.0.state.lock();
+        state.ranks.iter().map(|rank| rank.num_requests()).sum()
     }
 
     /// Returns how often `/health` has been requested.

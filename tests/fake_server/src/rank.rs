@@ -128,6 +128,10 @@ impl Rank {
         receiver
     }
 
+    pub(crate) fn num_requests(&self) -> usize {
+        self.requests.len()
+    }
+
     /// Returns `None` if there is nothing to compute.
     pub(crate) fn start_step(&mut self, weights: &Weights, is_paused: bool) -> Option<StepOutput> {
         self.collect_jobs();

@@ -7,8 +7,11 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use hyper::header::{AUTHORIZATION, HeaderValue};
+use itertools::Itertools;
 use rand::random_bool;
 use serde_json::{Value, json};
+use starling_engine::simulated::byte_to_token;
+use starling_fake_server::top_logprobs;
 use strum::VariantArray;
 use tokio::time::{Instant, timeout};
 
@@ -92,6 +95,27 @@ impl<'a> Chats<'a> {
         if self.cluster.scenario.has_adapters {
             join_all(ADAPTERS.map(|name| self.send_one(name))).await;
         }
+    }
+
+    /// Ends a generation that would outlast the run, by leaving or with a stop string.
+    pub(crate) async fn abandon_long_request(&self) {
+        let mut body = json!({
+            "model": "simulated",
+            "prompt": "Row on.",
+            "max_tokens": 3_000,
+            "ignore_eos": true,
+            "stream": random_bool(0.5),
+        });
+        if random_bool(0.3) {
+            body["stop"] = json!(" ");
+        }
+
+        let mut request = http::request("POST", "/v1/completions", Some(body));
+        request.headers_mut().remove(http::TIMEOUT_HEADER);
+        let gateway = self.cluster.pick_gateway().await;
+        timeout(random_ms(0..2_000), gateway.http.send(request))
+            .await
+            .ok();
     }
 
     fn draw_model(&self) -> &'static str {
@@ -216,6 +240,10 @@ impl<'a> Chats<'a> {
         let stop = body["stop"].as_str();
         let answers = prompt.check_answer(choices, &candidates, &expectation.adapters(), stop);
         completion.check_accounting(&answers);
+        // Later choices, and a retry on the same worker, may find the prompt.
+        if body["cache_salt"].is_string() && choices.len() == 1 && !self.cluster.is_faulty.get() {
+            completion.check_nothing_was_cached();
+        }
         if matches!(kind, ChatKind::Logprobs) {
             completion.check_logprobs();
         }
@@ -356,24 +384,42 @@ impl Completion {
         }
     }
 
-    /// The entries must spell the text, and a greedy token must lead its alternatives.
+    /// A stream that moves finds its own blocks, which are no cache hit.
+    fn check_nothing_was_cached(&self) {
+        if self.usage["prompt_tokens_details"]["cached_tokens"] != 0 {
+            let detail = format!("a new prompt ended with {}", self.usage);
+            history::violate(Invariant::UsageIsExact, detail);
+        }
+    }
+
+    /// The entries must spell the text, have the server's values, and lead their alternatives.
     fn check_logprobs(&self) {
         for (text, entries) in self.choices.iter().zip(&self.logprobs) {
             let tokens = entries.iter().filter_map(|entry| entry["token"].as_str());
-            let is_greedy = |entry: &Value| {
+            let is_exact = |entry: &Value| {
                 let top = &entry["top_logprobs"];
-                top[0]["token"] == entry["token"]
+                let expected = match entry["token"].as_str().unwrap().as_bytes() {
+                    [byte] => json!(top_logprobs(byte_to_token(*byte))[0].1),
+                    _ => entry["logprob"].clone(),
+                };
+                is_close(&entry["logprob"], &expected)
+                    && top[0]["token"] == entry["token"]
                     && top[0]["logprob"] == entry["logprob"]
                     && top[1].is_object()
             };
 
             let spelled = String::from_iter(tokens);
-            if spelled.trim_end_matches("<|im_end|>") != text || !entries.iter().all(is_greedy) {
+            if spelled.trim_end_matches("<|im_end|>") != text || !entries.iter().all(is_exact) {
                 let detail = format!("{text:?} has the log probabilities {}", json!(entries));
                 history::violate(Invariant::AnswersMatch, detail);
             }
         }
     }
+}
+
+/// The gateway prints the shortest decimal of an `f32`.
+fn is_close(one: &Value, other: &Value) -> bool {
+    (one.as_f64().unwrap() - other.as_f64().unwrap()).abs() < 1e-6
 }
 
 fn parse_completion(request: &Value, response: &str) -> Result<Completion, HttpError> {
@@ -389,8 +435,9 @@ fn parse_completion(request: &Value, response: &str) -> Result<Completion, HttpE
     } else {
         (vec![response], "message")
     };
-    for document in documents {
-        let document: Value = serde_json::from_str(document).unwrap();
+    let documents = documents.into_iter().map(serde_json::from_str);
+    let documents: Vec<Value> = documents.map(Result::unwrap).collect();
+    for document in &documents {
         let Some(choices) = document["choices"].as_array() else {
             let has_output = answers.iter().any(|answer| !answer.is_empty());
             if has_output && pass_through_tag(request).is_some() {
@@ -410,10 +457,54 @@ fn parse_completion(request: &Value, response: &str) -> Result<Completion, HttpE
         usage = document["usage"].clone();
     }
 
+    if let Err(problem) = check_framing(request, response, &documents) {
+        let detail = format!("{problem}: {response}");
+        history::violate(Invariant::ResponsesAreWellFormed, detail);
+    }
+
     Ok(Completion {
         choices: answers,
         finish_reasons,
         logprobs,
         usage,
     })
+}
+
+/// Checks what clients rely on to assemble a successful response.
+fn check_framing(request: &Value, response: &str, documents: &[Value]) -> Result<(), &'static str> {
+    let is_streamed = request["stream"] == true;
+    if is_streamed && !response.trim_end().ends_with("data: [DONE]") {
+        return Err("the stream lacks [DONE]");
+    }
+    if !documents.iter().map(|document| &document["id"]).all_equal() {
+        return Err("the ID changes");
+    }
+    if documents
+        .iter()
+        .any(|document| document["model"] != request["model"])
+    {
+        return Err("the model is not the request's");
+    }
+
+    let field = if is_streamed { "delta" } else { "message" };
+    for index in 0..request["n"].as_u64().unwrap() {
+        let choices = documents
+            .iter()
+            .flat_map(|document| document["choices"].as_array().unwrap());
+        let parts = Vec::from_iter(choices.filter(|choice| choice["index"] == index));
+
+        if parts
+            .first()
+            .is_none_or(|part| part[field]["role"] != "assistant")
+        {
+            return Err("a choice does not begin with its role");
+        }
+        let finish = parts
+            .iter()
+            .position(|part| part["finish_reason"].is_string());
+        if finish != Some(parts.len() - 1) {
+            return Err("a choice does not end with its finish reason");
+        }
+    }
+    Ok(())
 }

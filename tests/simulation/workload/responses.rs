@@ -80,6 +80,21 @@ impl Response {
         }
     }
 
+    /// A follow-up is built on the stored input.
+    async fn check_input(&self, gateway: &Member) {
+        let path = format!("/v1/responses/{}/input_items", self.id);
+        if let Ok(items) = gateway.http.send(http::request("GET", &path, None)).await
+            && items
+                .body()
+                .matches(&json!(self.prompt.text).to_string())
+                .count()
+                != 1
+        {
+            let detail = format!("{} has the input {}", self.id, items.body());
+            history::violate(Invariant::AnswersMatch, detail);
+        }
+    }
+
     fn request(&self, operation: Operation) -> hyper::Request<String> {
         let (method, suffix) = match operation {
             Operation::Get => ("GET", ""),
@@ -206,6 +221,10 @@ impl Responses {
         if cluster.scenario.has_tenants && random_bool(0.3) {
             let gateway = cluster.pick_gateway().await;
             return response.check_privacy(gateway, operation).await;
+        }
+
+        if random_bool(0.1) {
+            return response.check_input(cluster.pick_gateway().await).await;
         }
 
         send(operation).await;

@@ -217,8 +217,11 @@ fn stream_events(
     (content_type, Body::from_stream(chunks)).into_response()
 }
 
-/// Returns the two most likely tokens. The simulated model has no logits, but the node's
-/// self-check needs another output to have other log probabilities.
-fn top_logprobs(token: TokenId) -> [(TokenId, f64); 2] {
-    [(token, -0.1), (token ^ 1, -2.5)]
+/// Returns the two most likely tokens. The simulated model has no logits, so the token decides
+/// its log probability, which shows if the two are separated.
+pub fn top_logprobs(token: TokenId) -> [(TokenId, f64); 2] {
+    [
+        (token, -f64::from(token % 256 + 1) / 1024.0),
+        (token ^ 1, -2.5),
+    ]
 }

@@ -1,17 +1,25 @@
-//! Checks that a prompt leaves no trace that another tenant or cache salt can see.
+//! Checks that a prompt is cached, but not for another tenant or cache salt.
+
+use std::time::Duration;
 
 use hyper::header::AUTHORIZATION;
 use rand::distr::{Alphanumeric, SampleString};
 use serde_json::{Value, json};
+use tokio::time::sleep;
 
 use crate::cluster::Cluster;
 use crate::history::{self, Invariant};
 use crate::http::{self, HttpError, TENANTS};
+use crate::server::Server;
 
 const SECRET_CHARS: usize = 200;
+/// The prompt's full blocks.
+const CACHEABLE_TOKENS: u64 = 192;
+/// Time for blocks to reach the host tier and the indexes.
+const PROPAGATION_DELAY: Duration = Duration::from_millis(500);
 
 /// Sends a new prompt from one cache namespace, and then from each of the others.
-pub(crate) async fn probe_caches(cluster: &Cluster) {
+pub(crate) async fn probe_isolation(cluster: &Cluster) {
     let secret = Alphanumeric.sample_string(&mut rand::rng(), SECRET_CHARS);
     let mut namespaces = vec![(TENANTS[0], None), (TENANTS[0], Some("salt"))];
     if cluster.scenario.has_tenants {
@@ -29,6 +37,38 @@ pub(crate) async fn probe_caches(cluster: &Cluster) {
             Err(error) => cluster.record_failure("cache probe", error),
         }
     }
+}
+
+/// Repeats a new prompt until it is cached, which it must be before any worker has had it twice.
+/// Servers with the connector lose their own blocks each time, so the host tier must supply them.
+pub(crate) async fn probe_reuse(cluster: &Cluster) {
+    let prompt = Alphanumeric.sample_string(&mut rand::rng(), SECRET_CHARS);
+    let workers = cluster.with_role("worker");
+    let num_workers: u16 = workers.iter().map(|member| member.spec.num_workers).sum();
+
+    let mut counts = Vec::new();
+    for _ in 0..=num_workers {
+        match count_cached_tokens(cluster, &prompt, TENANTS[0], None).await {
+            Ok(CACHEABLE_TOKENS..) => return history::count("cache reused", 1),
+            Ok(count) => counts.push(count),
+            Err(error) => return cluster.record_failure("cache probe", error),
+        }
+
+        sleep(PROPAGATION_DELAY).await;
+        if cluster
+            .scenario
+            .server
+            .is_some_and(|server| server.has_connector)
+        {
+            let servers = workers.iter().filter_map(|member| member.server.as_ref());
+            for (_, server) in servers.filter_map(Server::current) {
+                server.evict_all();
+            }
+        }
+    }
+
+    let detail = format!("a repeated prompt had {counts:?} cached tokens");
+    history::violate(Invariant::CachesAreUsed, detail);
 }
 
 async fn count_cached_tokens(
