@@ -278,7 +278,10 @@ impl PoisonTracker {
     /// start, because a resumed attempt may have skipped the part that crashes engines.
     pub(crate) fn record_completion(&mut self, attempt: &Attempt) {
         self.tenants.record_success(attempt, Stage::Ended);
+        self.clear_strikes(attempt);
+    }
 
+    fn clear_strikes(&mut self, attempt: &Attempt) {
         let has_few_strikes = |record: &Record| record.strikes.len() < SUSPECT_STRIKES;
         if !attempt.is_resumed || self.records.get(&attempt.key).is_some_and(has_few_strikes) {
             self.records.remove(&attempt.key);
@@ -291,11 +294,19 @@ impl PoisonTracker {
         let lasted = now.saturating_sub(attempt.dispatched_at);
         let has_outlasted =
             |record: &Record| (record.strikes.iter()).all(|strike| lasted > strike.loss.survived());
-        if self.records.get(&attempt.key).is_some_and(has_outlasted) {
-            self.record_completion(attempt);
-        } else {
-            self.tenants.record_success(attempt, Stage::Decoding);
+        let is_cleared = self.records.get(&attempt.key).is_some_and(has_outlasted);
+        if is_cleared {
+            self.clear_strikes(attempt);
         }
+
+        // A slow prefill outlasts a crash too, so leaving after one must not clear the tenant.
+        let is_proven = is_cleared && attempt.stage >= Stage::Decoding;
+        let stage = if is_proven {
+            Stage::Ended
+        } else {
+            Stage::Decoding
+        };
+        self.tenants.record_success(attempt, stage);
     }
 
     pub(crate) fn release(&mut self, attempt: &Attempt, now: Duration) {
@@ -553,6 +564,33 @@ mod tests {
 
         tracker.record_early_stop(&retry, after(&retry, 3));
         assert!(tracker.suspect(&retry.key).is_none());
+    }
+
+    #[test]
+    fn tenant_stays_confined_if_its_client_leaves_a_retry_before_it_decodes() {
+        let secs = Duration::from_secs;
+        for (stage, is_confined) in [(Stage::Dispatched, true), (Stage::Decoding, false)] {
+            let mut tracker = tracker(RUNNING);
+            let attempt = |index, dispatched_at| Attempt {
+                has_other_tenants: true,
+                dispatched_at,
+                ..attempt(index)
+            };
+            for lost in [attempt(1, secs(1)), attempt(2, secs(1))] {
+                tracker.record_dispatch(&lost);
+                tracker.record_loss(&lost, FailureKind::EngineLost, secs(2));
+            }
+            assert_eq!(tracker.review(&catalog(Some(RESTARTED)), secs(2)).len(), 1);
+
+            let retry = Attempt {
+                stage,
+                ..attempt(3, secs(3))
+            };
+            tracker.record_early_stop(&retry, secs(5));
+            tracker.review(&catalog(Some(RESTARTED)), secs(5));
+
+            assert_eq!(tracker.quarantined(secs(5)).count() == 1, is_confined);
+        }
     }
 
     #[test]
