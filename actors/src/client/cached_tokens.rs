@@ -13,6 +13,7 @@ pub(super) struct CachedTokens {
     count: u32,
     is_estimate: bool,
     ignores_reports: bool,
+    limit: Option<u32>,
 }
 
 impl CachedTokens {
@@ -25,10 +26,22 @@ impl CachedTokens {
         self.ignores_reports = true;
     }
 
+    /// Reduces later counts to at most `limit`, or to an earlier and lower limit.
+    pub(super) fn limit_to(&mut self, limit: u32) {
+        self.limit = Some(self.limited(limit));
+    }
+
+    fn limited(&self, count: u32) -> u32 {
+        self.limit.map_or(count, |limit| count.min(limit))
+    }
+
     /// Sets the count of the choice's next frame. Only the first report of a worker is kept,
     /// because a later one includes the blocks of a remote prefill.
     pub(super) fn apply(&mut self, frame: &mut GenerateFrame, predicted: u32) {
+        let predicted = self.limited(predicted);
         let reported = frame.cached_tokens.filter(|_| !self.ignores_reports);
+        let reported = reported.map(|count| self.limited(count));
+
         frame.cached_tokens = if reported.is_some() {
             self.ignores_reports = true;
             self.is_estimate = false;
@@ -54,7 +67,10 @@ mod tests {
 
     /// Applies a response of three frames, for which the router predicted 96 cached tokens.
     fn apply_all(reports: [Option<u32>; 3]) -> [Option<u32>; 3] {
-        let mut cached = CachedTokens::default();
+        apply_to(CachedTokens::default(), reports)
+    }
+
+    fn apply_to(mut cached: CachedTokens, reports: [Option<u32>; 3]) -> [Option<u32>; 3] {
         std::array::from_fn(|index| {
             let mut frame = GenerateFrame {
                 choice: 0,
@@ -77,6 +93,18 @@ mod tests {
             [Some(96), None, Some(64)]
         );
         assert_eq!(apply_all([None; 3]), [Some(96), None, Some(0)]);
+    }
+
+    #[test]
+    fn prefill_of_earlier_attempts_is_not_counted() {
+        let mut cached = CachedTokens::default();
+        cached.limit_to(16);
+        cached.limit_to(80);
+
+        assert_eq!(
+            apply_to(cached, [None, None, Some(64)]),
+            [Some(16), None, Some(16)]
+        );
     }
 
     #[test]

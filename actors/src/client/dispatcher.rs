@@ -449,14 +449,19 @@ impl RequestDispatcher {
         self.route_request.blamed.retain(|blamed| blamed.had_output);
     }
 
+    /// An attempt that was decoding shows that the request did not cause the earlier losses.
+    pub(super) fn record_attempt_end(&mut self, attempt: &Attempt) {
+        if attempt.output.is_decoding() {
+            self.losses_without_progress = 0;
+        }
+    }
+
     /// Reports a failed attempt to the router and releases its reservation.
     pub(super) async fn record_failure(&mut self, attempt: &mut Attempt, error: &StreamError) {
         let kind = failure_kind(error).filter(|_| Instant::now() < self.deadline);
         let is_retryable = self.can_resume(error);
         let reservation = attempt.reservation.take();
-        if attempt.output.is_decoding() {
-            self.losses_without_progress = 0;
-        }
+        self.record_attempt_end(attempt);
 
         if let Some(kind) = kind {
             if is_worker_failure(error) && !attempt.has_first_token {

@@ -226,6 +226,7 @@ impl ResponseReader {
                 if let Some(reservation) = self.attempt.reservation.take() {
                     reservation.release().await;
                 }
+                self.dispatcher.record_attempt_end(&self.attempt);
                 let attempt = self.dispatcher.requeue().await?;
                 self.switch_to(attempt);
             }
@@ -272,6 +273,7 @@ impl ResponseReader {
         };
         count_migration("migrated");
         tracing::debug!(from = %self.attempt.worker, to = %target.worker, num_output_tokens, "request migrated");
+        self.dispatcher.record_attempt_end(&self.attempt);
         self.switch_to(target);
         self.pause.migrated = true;
         Ok(())
@@ -298,11 +300,14 @@ impl ResponseReader {
     /// Switches to a new worker's stream. For choices that already have output, that worker's
     /// `cached_tokens` is ignored, because it could count blocks that this request computed itself.
     /// This holds even if the previous worker reported no count, as remote engines report it only
-    /// at the end.
+    /// at the end. The other choices may find their own prefill, so they count at most what was
+    /// predicted before it.
     fn switch_to(&mut self, attempt: Attempt) {
         for choice in &mut self.choices {
             if choice.num_tokens > 0 {
                 choice.cached.ignore_reports();
+            } else {
+                choice.cached.limit_to(self.attempt.predicted_cached_tokens);
             }
         }
         self.attempt = attempt;
