@@ -594,6 +594,36 @@ mod tests {
     }
 
     #[test]
+    fn tenant_that_is_confined_again_keeps_its_workers() {
+        let secs = Duration::from_secs;
+        let mut tracker = tracker(RUNNING);
+        let crash = |tracker: &mut PoisonTracker, fingerprint, index| {
+            let mut lost = attempt(index);
+            lost.key.fingerprint = Fingerprint(fingerprint);
+            lost.has_other_tenants = true;
+            lost.dispatched_at = secs(1);
+            tracker.record_dispatch(&lost);
+            tracker.record_loss(&lost, FailureKind::EngineLost, secs(2));
+            tracker.review(&catalog(Some(RESTARTED)), secs(2));
+            lost
+        };
+        let key = crash(&mut tracker, 1, 2).key;
+        let bystander = crash(&mut tracker, 2, 3);
+        let first = tracker.tenants.confined(secs(2)).next().unwrap();
+
+        tracker.record_completion(&bystander);
+        tracker.review(&catalog(Some(RESTARTED)), secs(2));
+        assert_eq!(
+            tracker.tenant_verdict(&key, secs(2)),
+            TenantVerdict::Anywhere
+        );
+
+        crash(&mut tracker, 3, 1);
+        let second = tracker.tenants.confined(secs(2)).next().unwrap();
+        assert_eq!(second.confined_to, first.confined_to);
+    }
+
+    #[test]
     fn request_that_crashes_prefill_workers_is_quarantined() {
         let mut tracker = tracker(RUNNING);
         let mut found = Vec::new();

@@ -49,6 +49,9 @@ struct Tenant {
     /// The crashes that count against the tenant, as of the last review.
     crashes: Vec<Crash>,
     confinement: Option<Confinement>,
+    /// The workers of the latest confinement, while any loss is remembered. Another tenant's crashes
+    /// can end a confinement for a moment, and the next must not expose further workers.
+    last_workers: Arc<[WorkerId]>,
     last_dispatch_at: Duration,
 }
 
@@ -263,6 +266,7 @@ impl Tenants {
         for (key, tenant) in &mut self.tenants {
             tenant.crashes.clear();
             if tenant.losses.is_empty() {
+                tenant.last_workers = Arc::default();
                 continue;
             }
 
@@ -291,7 +295,7 @@ impl Tenants {
         let tenant = self.tenants.get(key)?;
         let previous = tenant.confinement.as_ref();
         let workers = Exposure::new(catalog, &key.model, &tenant.crashes)
-            .choose_workers(previous.map_or(&[], |previous| &previous.workers), &taken);
+            .choose_workers(&tenant.last_workers, &taken);
         let mut serving = (catalog.versions(&key.model)).flat_map(|(_, each)| &each.workers);
         let confinement = Confinement {
             has_serving_worker: serving
@@ -301,6 +305,7 @@ impl Tenants {
         };
 
         let tenant = self.tenants.get_mut(key)?;
+        tenant.last_workers = confinement.workers.clone();
         let has_begun = tenant.confinement.replace(confinement).is_none();
         has_begun.then(|| tenant.describe(key, now))?
     }
@@ -324,6 +329,7 @@ impl Tenants {
                 tenant.losses = Losses::default();
                 tenant.crashes.clear();
                 tenant.confinement = None;
+                tenant.last_workers = Arc::default();
             }
         }
         cleared
