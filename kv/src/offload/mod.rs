@@ -69,7 +69,7 @@ pub struct DiskOptions {
     pub file: Option<Arc<dyn BlockFile>>,
 }
 
-/// Says which block some KV bytes belong to.
+/// Identifies the block that a buffer of KV data belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BlockLabel {
     /// Chained block hash.
@@ -88,7 +88,7 @@ pub struct BlockWrite {
     pub label: BlockLabel,
     /// Its token IDs.
     pub tokens: Box<[TokenId]>,
-    /// Called on the disk's writer thread, when the block's turn has come.
+    /// Called on the disk tier's writer thread, just before the block is written.
     #[debug(skip)]
     pub source: BlockSource,
 }

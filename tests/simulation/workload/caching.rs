@@ -40,7 +40,7 @@ pub(crate) async fn probe_isolation(cluster: &Cluster) {
 }
 
 /// Repeats a new prompt until it is cached, which it must be before any worker has had it twice.
-/// Servers with the connector lose their own blocks each time, so the host tier must supply them.
+/// Servers with the connector evict their own blocks before each repeat.
 pub(crate) async fn probe_reuse(cluster: &Cluster) {
     let prompt = Alphanumeric.sample_string(&mut rand::rng(), SECRET_CHARS);
     let workers = cluster.with_role("worker");
