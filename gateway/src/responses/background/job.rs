@@ -28,7 +28,7 @@ pub(super) const LEASE: Duration = Duration::from_secs(30);
 const BATCH_INTERVAL: Duration = Duration::from_millis(25);
 /// A job that writes this much at once is behind, and does not wait.
 const LARGE_BATCH_BYTES: usize = 16 << 10;
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What another gateway needs to run the request again. The input items are stored separately.
 #[derive(Serialize, Deserialize)]

@@ -15,7 +15,7 @@ use starling_ids::baggage::Baggage;
 use starling_metrics::Metric;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use super::job::{Job, JobError, LEASE, SavedRequest, not_resumable};
+use super::job::{Job, JobError, LEASE, RETRY_INTERVAL, SavedRequest, not_resumable};
 use crate::error::{ApiError, RequestError};
 use crate::generation::recording::Recording;
 use crate::metrics::Route;
@@ -85,13 +85,13 @@ async fn claim(log: LogHandle, orphan: Orphan) -> (Orphan, Option<LogWriter>) {
 }
 
 async fn take_over(app: Arc<AppState>, writer: LogWriter, orphan: Orphan) {
-    metrics::counter!(Metric::GatewayResponseTakeovers.name()).increment(1);
-
     let history = match History::read(&writer.log).await {
         Ok(history) => history,
         // The lease runs out, and the response is taken over again.
         Err(error) => return tracing::warn!(%error, "failed to read a background response"),
     };
+    metrics::counter!(Metric::GatewayResponseTakeovers.name()).increment(1);
+
     let mut job = Job::new(writer, history.values(Section::Event).cloned());
     let result = if orphan.num_writers < MAX_WRITERS {
         Box::pin(resume(&app, &mut job, history)).await
@@ -129,11 +129,18 @@ async fn resume(app: &AppState, job: &mut Job, history: History) -> Result<(), J
 struct History(Vec<(Section, Bytes)>);
 
 impl History {
+    /// Retries for as long as the claim holds, because no other gateway takes over before then.
     async fn read(log: &LogHandle) -> Result<Self, LogError> {
+        let deadline = Instant::now() + LEASE;
         let mut reader = log.reader(Selection::All);
         let mut values = Vec::new();
         while reader.has_more() {
-            values.extend(reader.next_page(false).await?);
+            match reader.next_page(false).await {
+                Err(LogError::Unreachable) if Instant::now() < deadline => {
+                    sleep(RETRY_INTERVAL).await
+                }
+                page => values.extend(page?),
+            }
         }
         Ok(Self(values))
     }
@@ -198,5 +205,25 @@ impl History {
             Some(error) => Err(JobError::Request(error.clone())),
             None => Ok((response, context)),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::Ordering;
+
+    use super::*;
+    use crate::responses::store::tests::{SingleCopy, new_log, start};
+
+    #[tokio::test(start_paused = true)]
+    async fn takeover_outlasts_a_store_that_is_briefly_unreachable() {
+        let logs = SingleCopy::new(1 << 20);
+        let log = new_log(&logs, "a");
+        start(&log, b"0").await.unwrap();
+        logs.num_failing_reads.store(3, Ordering::SeqCst);
+
+        let history = History::read(&log).await.unwrap();
+
+        assert_eq!(history.values(Section::Event).collect::<Vec<_>>(), ["0"]);
     }
 }

@@ -19,6 +19,8 @@ const TTL: Duration = Duration::from_secs(60);
 pub(crate) struct SingleCopy {
     pub(crate) table: Arc<ResponseTable>,
     pub(crate) incarnation: AtomicU64,
+    /// How many of the next reads fail with `Unreachable`.
+    pub(crate) num_failing_reads: AtomicU64,
 }
 
 impl SingleCopy {
@@ -26,6 +28,7 @@ impl SingleCopy {
         Arc::new(Self {
             table: Arc::new(ResponseTable::new(capacity, TTL)),
             incarnation: AtomicU64::new(1),
+            num_failing_reads: AtomicU64::new(0),
         })
     }
 }
@@ -55,6 +58,11 @@ impl ResponseLogs for SingleCopy {
 
     fn read(&self, id: ResponseId, read: LogRead) -> BoxFuture<'_, Result<Page, LogError>> {
         Box::pin(async move {
+            if self.num_failing_reads.load(Ordering::SeqCst) > 0 {
+                self.num_failing_reads.fetch_sub(1, Ordering::SeqCst);
+                return Err(LogError::Unreachable);
+            }
+
             let (page, changed) = self.table.read(id, &read, Instant::now())?;
             if let Some(mut changed) = changed {
                 changed.changed().await.ok();
