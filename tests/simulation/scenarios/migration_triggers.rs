@@ -1,9 +1,12 @@
 //! Migration of running requests, triggered by a slow worker or a role change. Outputs must match
 //! those without migration, with no KV blocks recomputed.
 
-use futures::future::join_all;
+use std::time::Duration;
+
+use futures::future::{join, join_all};
 use starling::admin::op;
 use starling_protocol::disagg::WorkerRole;
+use tokio::time::sleep;
 
 use super::client::{SseStream, StreamOutput, fixed_length_request};
 use super::harness::{Cluster, MODEL, Node, WAIT_TIMEOUT, simulate, wait_until};
@@ -34,6 +37,10 @@ async fn open_streams(frontend: &Node, salt: &str) -> Vec<SseStream> {
 
 fn num_running(worker: &Node) -> f64 {
     worker.metric("starling_worker_sequences_running", "")
+}
+
+fn num_migrations(frontend: &Node) -> f64 {
+    frontend.metric("starling_gateway_migrations_total", r#"outcome="migrated""#)
 }
 
 impl Fixture {
@@ -68,11 +75,6 @@ impl Fixture {
         }
     }
 
-    fn num_migrations(&self) -> f64 {
-        let name = "starling_gateway_migrations_total";
-        self.frontend.metric(name, r#"outcome="migrated""#)
-    }
-
     /// Asserts that the outputs match the baseline and that nothing was recomputed or leaked.
     async fn assert_streams_complete(self) {
         for ((first, stream), baseline) in self.streams.into_iter().zip(self.baseline) {
@@ -103,7 +105,7 @@ fn requests_migrate_off_a_slow_worker() {
         fixture.frontend.inject_fault("one/0", "slow=5").await;
         // The router may leave a worker its last request.
         wait_until("requests migrate", WAIT_TIMEOUT, async || {
-            fixture.num_migrations() > 0.0 && num_running(&fixture.workers[0]) <= 1.0
+            num_migrations(&fixture.frontend) > 0.0 && num_running(&fixture.workers[0]) <= 1.0
         })
         .await;
         let rebalanced = "starling_router_rebalanced_total";
@@ -123,10 +125,54 @@ fn requests_migrate_when_worker_role_changes() {
         let change = ("one/0", WorkerRole::Prefill);
         let _previous: WorkerRole = fixture.frontend.admin(op::ROLE, change).await;
         wait_until("all requests migrate", WAIT_TIMEOUT, async || {
-            fixture.num_migrations() == num_streams && num_running(&fixture.workers[0]) == 0.0
+            num_migrations(&fixture.frontend) == num_streams
+                && num_running(&fixture.workers[0]) == 0.0
         })
         .await;
 
         fixture.assert_streams_complete().await;
+    });
+}
+
+#[test]
+fn stream_that_progresses_between_migrations_survives_the_loss_of_each_target() {
+    const NUM_LOSSES: usize = 3;
+
+    simulate(async |cluster| {
+        let frontend = cluster.up("front", &["--role", "router,gateway"]).await;
+        let timing = cluster.write_file("timing.toml", "speedup = 0.1\n");
+        let add_worker = async |name: &str| {
+            let args = ["--timing", &timing];
+            let worker = cluster.join(name, &[&frontend.address], &args).await;
+            frontend.wait_for_workers(name, 1).await;
+            worker
+        };
+
+        let mut source = add_worker("source0").await;
+        let body = fixed_length_request(MODEL, "tell a story of the sea", 1_000);
+        let baseline = frontend.stream(&body).await.read_to_end().await;
+        let stream = frontend.stream(&body).await;
+
+        let lose_targets = async {
+            for round in 1..=NUM_LOSSES {
+                sleep(Duration::from_secs(2)).await;
+                let target = add_worker(&format!("target{round}")).await;
+                let target_id = format!("{}/0", target.name);
+                frontend.inject_fault(&target_id, "slow=100").await;
+
+                source.terminate();
+                wait_until("the stream migrates", WAIT_TIMEOUT, async || {
+                    num_migrations(&frontend) == round as f64
+                })
+                .await;
+
+                // The target is too slow to have decoded by then.
+                source = add_worker(&format!("source{round}")).await;
+                target.kill().await;
+            }
+        };
+        let (output, ()) = join(stream.read_to_end(), lose_targets).await;
+
+        assert_eq!(output, baseline);
     });
 }
