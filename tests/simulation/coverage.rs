@@ -56,6 +56,7 @@ const REQUEST_PATHS: &[&str] = &[
 ];
 
 const SERVER_EVENTS: &[&str] = &[
+    "server AbortRequests",
     "server CutStreams",
     "server DropEvents",
     "server EndStreams",

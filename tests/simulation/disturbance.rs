@@ -332,7 +332,7 @@ async fn inject(cluster: &Cluster, fault: Fault) {
 }
 
 async fn disturb_server(cluster: &Cluster, server: &Server, fault: Fault, duration: Duration) {
-    use ServerFault::{CutStreams, EndStreams, GarbleStreams, Hang, Slow, Status};
+    use ServerFault::{AbortRequests, CutStreams, EndStreams, GarbleStreams, Hang, Slow, Status};
 
     let Some((process, handle)) = server.current() else {
         return;
@@ -356,6 +356,7 @@ async fn disturb_server(cluster: &Cluster, server: &Server, fault: Fault, durati
             Slow(10.0),
             Status(500),
             Status(503),
+            AbortRequests,
             CutStreams,
             EndStreams,
             GarbleStreams,

@@ -53,6 +53,8 @@ pub enum Fault {
     Slow(f64),
     /// Generation requests get this status.
     Status(u16),
+    /// Requests that have begun to decode are aborted, as by another client of the server.
+    AbortRequests,
     /// Streams stop for good after this many tokens.
     StallStreams(usize),
     /// Streams lose their connection.

@@ -191,13 +191,17 @@ impl Rank {
 
     /// Aborts all requests and forgets the cached blocks.
     pub(crate) fn flush(&mut self) {
-        for id in self.select_requests(|_| true) {
-            self.requests[&id].send(None, Some(Finish::Abort));
-            self.remove_request(id);
-        }
+        self.abort_requests(|_| true);
         self.engine.take_events();
         self.hash_seed.0 += 1;
         self.publisher.clear();
+    }
+
+    pub(crate) fn abort_requests(&mut self, is_selected: impl Fn(&Request) -> bool) {
+        for id in self.select_requests(is_selected) {
+            self.requests[&id].send(None, Some(Finish::Abort));
+            self.remove_request(id);
+        }
     }
 
     pub(crate) fn evict_all(&mut self) {

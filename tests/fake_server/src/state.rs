@@ -11,7 +11,7 @@ use tokio::sync::{Notify, RwLock, mpsc, oneshot};
 use crate::control::{Command, Outcome};
 use crate::options::{Fault, ServerOptions};
 use crate::rank::Rank;
-use crate::request::ReceivedRequest;
+use crate::request::{ReceivedRequest, Request};
 use crate::weights::Weights;
 
 /// Gives 256 blocks, which a few prompts fill.
@@ -100,6 +100,12 @@ impl State {
             Fault::Slow(factor) => factor,
             _ => 1.0,
         };
+
+        if self.fault == Fault::AbortRequests {
+            let has_output =
+                |request: &Request| request.tokens.len() > request.sequence.prompt.len();
+            self.ranks[rank].abort_requests(has_output);
+        }
 
         let output = self.ranks[rank].start_step(&self.weights, self.is_paused)?;
         let duration = output.simulated_time.mul_f64(slowdown);
