@@ -47,6 +47,11 @@ impl Losses {
         self.iter().next().is_none()
     }
 
+    /// Returns whether a lost request has yet to run well elsewhere.
+    pub(super) fn has_uncleared_requests(&self) -> bool {
+        self.iter().any(|lost| lost.evidence.is_some())
+    }
+
     fn iter(&self) -> impl Iterator<Item = &LostRequest> + Clone {
         let all = self.requests.values().flat_map(BTreeMap::values);
         all.filter(|lost| !lost.is_pending())

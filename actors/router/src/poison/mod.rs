@@ -594,6 +594,40 @@ mod tests {
     }
 
     #[test]
+    fn distrusted_bystander_does_not_end_a_new_confinement() {
+        let secs = Duration::from_secs;
+        let mut tracker = tracker(RUNNING);
+        let crash_two = |tracker: &mut PoisonTracker, name: &str, has_known_shape| {
+            let attempts = [2, 3].map(|index| {
+                let mut lost = attempt(index);
+                lost.key.tenant.name = name.into();
+                lost.key.fingerprint = Fingerprint(index.into());
+                lost.has_other_tenants = true;
+                lost.dispatched_at = secs(1);
+                lost
+            });
+            for lost in &attempts {
+                tracker.record_dispatch(lost);
+                if has_known_shape {
+                    tracker.record_completion(lost);
+                }
+                tracker.record_loss(lost, FailureKind::EngineLost, secs(2));
+            }
+            tracker.review(&catalog(Some(RESTARTED)), secs(2));
+        };
+        let confined = |tracker: &PoisonTracker, now| -> Vec<_> {
+            tracker.tenants.confined(now).map(|it| it.tenant).collect()
+        };
+
+        crash_two(&mut tracker, "first", true);
+        crash_two(&mut tracker, "second", false);
+        assert_eq!(confined(&tracker, secs(2)), ["first", "second"]);
+
+        tracker.review(&catalog(Some(RESTARTED)), secs(12));
+        assert_eq!(confined(&tracker, secs(12)), ["second"]);
+    }
+
+    #[test]
     fn tenant_that_is_confined_again_keeps_its_workers() {
         let secs = Duration::from_secs;
         let mut tracker = tracker(RUNNING);

@@ -21,6 +21,9 @@ use crate::catalog::Catalog;
 
 /// How long the shapes of an idle tenant are remembered.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
+/// How long other tenants' crashes cannot end a confinement. A bystander is distrusted too, until its
+/// lost requests have run again.
+const MIN_CONFINEMENT: Duration = Duration::from_secs(10);
 
 /// Where a tenant's request may run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -221,7 +224,7 @@ impl Tenants {
             .collect();
 
         self.review_losses(catalog, deaths, now);
-        self.attribute_crashes(catalog);
+        self.attribute_crashes(catalog, now);
 
         let mut to_confine = Vec::new();
         for (key, tenant) in &mut self.tenants {
@@ -260,7 +263,7 @@ impl Tenants {
 
     /// Updates each tenant's crashes. Where a tenant with many crashes has lost a distrusted request,
     /// other requests were bystanders.
-    fn attribute_crashes(&mut self, catalog: &Catalog) {
+    fn attribute_crashes(&mut self, catalog: &Catalog, now: Duration) {
         let is_explanation = |crash: &Crash| crash.evidence >= Evidence::Distrusted;
         let mut explained = BTreeSet::new();
         for (key, tenant) in &mut self.tenants {
@@ -279,6 +282,12 @@ impl Tenants {
         }
 
         for tenant in self.tenants.values_mut() {
+            let confinement = tenant.confinement.as_ref();
+            let is_new = confinement.is_some_and(|it| now < it.since + MIN_CONFINEMENT);
+            if is_new && tenant.losses.has_uncleared_requests() {
+                continue;
+            }
+
             let crashes = &mut tenant.crashes;
             crashes.retain(|crash| is_explanation(crash) || !explained.contains(&crash.worker));
         }
