@@ -26,7 +26,7 @@ impl CachedTokens {
         self.ignores_reports = true;
     }
 
-    /// Reduces later counts to at most `limit`, or to an earlier and lower limit.
+    /// Caps all later counts at `limit`. The lowest cap applies.
     pub(super) fn limit_to(&mut self, limit: u32) {
         self.limit = Some(self.limited(limit));
     }

@@ -1,4 +1,4 @@
-//! Nodes beside a server that outlives them.
+//! Replacement of a worker node while its attached vLLM or SGLang server keeps running.
 
 use std::time::Duration;
 

@@ -384,7 +384,7 @@ impl Completion {
         }
     }
 
-    /// A stream that moves finds its own blocks, which are no cache hit.
+    /// A request's own blocks must not count as cached tokens after a migration or preemption.
     fn check_nothing_was_cached(&self) {
         if self.usage["prompt_tokens_details"]["cached_tokens"] != 0 {
             let detail = format!("a new prompt ended with {}", self.usage);
@@ -417,7 +417,7 @@ impl Completion {
     }
 }
 
-/// The gateway prints the shortest decimal of an `f32`.
+/// Compares log probabilities, which the gateway rounds to `f32`.
 fn is_close(one: &Value, other: &Value) -> bool {
     (one.as_f64().unwrap() - other.as_f64().unwrap()).abs() < 1e-6
 }
@@ -470,7 +470,7 @@ fn parse_completion(request: &Value, response: &str) -> Result<Completion, HttpE
     })
 }
 
-/// Checks what clients rely on to assemble a successful response.
+/// Checks a successful response's ID, model, roles, finish reasons and `[DONE]` event.
 fn check_framing(request: &Value, response: &str, documents: &[Value]) -> Result<(), &'static str> {
     let is_streamed = request["stream"] == true;
     if is_streamed && !response.trim_end().ends_with("data: [DONE]") {

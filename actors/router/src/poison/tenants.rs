@@ -21,8 +21,8 @@ use crate::catalog::Catalog;
 
 /// How long the shapes of an idle tenant are remembered.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
-/// How long other tenants' crashes cannot end a confinement. A bystander is distrusted too, until its
-/// lost requests have run again.
+/// Minimum age of a confinement before its crashes can be attributed to another tenant. Innocent
+/// tenants look responsible too, until their retries succeed.
 const MIN_CONFINEMENT: Duration = Duration::from_secs(10);
 
 /// Where a tenant's request may run.

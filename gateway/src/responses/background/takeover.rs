@@ -129,7 +129,7 @@ async fn resume(app: &AppState, job: &mut Job, history: History) -> Result<(), J
 struct History(Vec<(Section, Bytes)>);
 
 impl History {
-    /// Retries for as long as the claim holds, because no other gateway takes over before then.
+    /// Reads the whole log. Retries until the lease expires, as no other gateway takes over earlier.
     async fn read(log: &LogHandle) -> Result<Self, LogError> {
         let deadline = Instant::now() + LEASE;
         let mut reader = log.reader(Selection::All);
