@@ -37,7 +37,7 @@ pub struct RankOffer {
     cache: MemoryHandle,
     buffer: MemoryHandle,
     /// Or the reason why UCX is unavailable.
-    ucx: Result<UcxAddress, String>,
+    pub(crate) ucx: Result<UcxAddress, String>,
 }
 
 impl RankOffer {

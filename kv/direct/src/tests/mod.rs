@@ -124,6 +124,14 @@ impl Pools {
     }
 }
 
+fn ucx_config() -> UcxConfig {
+    UcxConfig {
+        library: std::env::var_os("STARLING_UCX_LIB").map(Into::into),
+        // With RDMA, a frozen peer could still be read.
+        transports: Some("posix,sysv,self".to_owned()),
+    }
+}
+
 /// A pool's device thread, which stops on drop.
 struct TestDevice {
     thread: DeviceThread,
@@ -134,11 +142,7 @@ impl TestDevice {
     fn start(pool: &Pool, kind: TransportKind) -> Self {
         let cache = Arc::new(EngineCache::from_pool(pool.clone(), 0).unwrap());
         let has_ucx = kind == TransportKind::Ucx;
-        let ucx = has_ucx.then(|| UcxConfig {
-            library: std::env::var_os("STARLING_UCX_LIB").map(Into::into),
-            // With RDMA, a frozen peer could still be read.
-            transports: Some("posix,sysv,self".to_owned()),
-        });
+        let ucx = has_ucx.then(ucx_config);
 
         let (started, offer) = mpsc::channel();
         let thread =

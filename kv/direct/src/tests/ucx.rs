@@ -6,8 +6,10 @@ use std::sync::Arc;
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use starling_kv_transport::TransportKind::Ucx;
+use starling_kv_transport::{EngineCache, Extent};
 
-use super::{Pools, TestDevice};
+use super::{Pools, TestDevice, ucx_config};
+use crate::ucx::UcxPort;
 use crate::{DirectError, RankOffer};
 
 /// Tells the peer's replies from the output of the test harness.
@@ -18,7 +20,7 @@ fn new_pools() -> Arc<Pools> {
     Pools::new(2, 8 << 20, false)
 }
 
-/// Serves a pool. Given an offer, reads from that until it is killed.
+/// Serves a pool. Given an offer, begins to read from that, and leaves the read unfinished.
 #[test]
 #[ignore = "child process entry point"]
 fn peer_process() {
@@ -29,14 +31,22 @@ fn peer_process() {
     let Some(Ok(offer)) = std::io::stdin().lines().next() else {
         return;
     };
-    let receiver = TestDevice::start(&pools.target, Ucx);
-    receiver.connect(&serde_json::from_str(&offer).unwrap());
+    let offer: RankOffer = serde_json::from_str(&offer).unwrap();
+    let cache = EngineCache::from_pool(pools.target.clone(), 0).unwrap();
+    let (memory, len) = (&cache.ranks[0].memory, pools.target.block_bytes as u32);
+    cache.ranks[0].device.bind_to_thread().unwrap();
+    let mut port = UcxPort::open(&ucx_config(), None, memory).unwrap();
 
-    let ready = pools.slice(0);
-    loop {
-        receiver.fetch(&pools, ready.clone()).unwrap();
-        println!("{REPLY_PREFIX}fetched");
-    }
+    // UCX's shared-memory queue blocks if a writer stops in the middle of a message, so the peer
+    // stops between two calls. The second and longer read is then in flight.
+    let reads = [1, len].map(|len| (0, Extent { offset: 0, len }));
+    let read = port.read(offer.ucx.as_ref().unwrap(), reads, |_| {
+        println!("{REPLY_PREFIX}reading");
+        loop {
+            std::thread::park();
+        }
+    });
+    read.unwrap();
 }
 
 /// A copy of the test binary that runs [`peer_process`]. Killed on drop.
@@ -141,8 +151,6 @@ fn sender_serves_others_while_a_receiver_is_frozen_or_dead() {
     let stdin = peer.child.stdin.as_mut().unwrap();
     writeln!(stdin, "{}", serde_json::json!(sender.offer)).unwrap();
     peer.read_reply();
-    // The peer's next read begins meanwhile.
-    receiver.fetch(&pools, pools.slice(0)).unwrap();
 
     peer.freeze();
     receiver.fetch(&pools, pools.slice(0)).unwrap();
