@@ -3,7 +3,8 @@
 //!
 //! An innocent tenant with requests on every worker is present at the same crashes as the one that
 //! causes them. Each therefore keeps some workers that have not crashed, and different tenants keep
-//! different ones as far as possible. There, the innocent tenant's requests succeed and clear it.
+//! different ones. There, the innocent tenant's requests succeed and clear it. If there are too few
+//! workers for that, the tenants take turns.
 
 use std::collections::{BTreeMap, BTreeSet};
 

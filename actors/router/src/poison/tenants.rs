@@ -24,6 +24,8 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// Minimum age of a confinement before its crashes can be attributed to another tenant. Innocent
 /// tenants look responsible too, until their retries succeed.
 const MIN_CONFINEMENT: Duration = Duration::from_secs(10);
+/// How long a tenant waits for workers of its own before it shares those of another.
+const MAX_WAIT_FOR_WORKERS: Duration = Duration::from_secs(10);
 
 /// Where a tenant's request may run.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -40,6 +42,7 @@ pub(crate) enum TenantVerdict {
 
 #[derive(Debug)]
 struct Confinement {
+    /// Empty while the tenant waits for another's confinement to end.
     workers: Arc<[WorkerId]>,
     since: Duration,
     has_serving_worker: bool,
@@ -115,6 +118,7 @@ impl Tenants {
             Some(confinement) if confinement.has_serving_worker => {
                 return TenantVerdict::Confined(confinement.workers.clone());
             }
+            Some(confinement) if confinement.workers.is_empty() => return TenantVerdict::Wait,
             Some(confinement) => {
                 let is_settled = now >= confinement.since + MACHINE_LOSS_WINDOW;
                 let entry = is_settled.then(|| tenant.describe(&key.tenant, now));
@@ -302,15 +306,23 @@ impl Tenants {
     ) -> Option<ConfinedTenant> {
         let taken: Vec<_> = self.workers_of_others(key).collect();
         let tenant = self.tenants.get(key)?;
-        let previous = tenant.confinement.as_ref();
-        let workers = Exposure::new(catalog, &key.model, &tenant.crashes)
+        let since = (tenant.confinement.as_ref()).map_or(now, |previous| previous.since);
+        let mut workers = Exposure::new(catalog, &key.model, &tenant.crashes)
             .choose_workers(&tenant.last_workers, &taken);
+
+        // On shared workers, the next crash would again count against both tenants.
+        let is_shared = workers.iter().all(|worker| taken.contains(&worker));
+        let may_wait = tenant.last_workers.is_empty() && now < since + MAX_WAIT_FOR_WORKERS;
+        if is_shared && may_wait {
+            workers.clear();
+        }
+
         let mut serving = (catalog.versions(&key.model)).flat_map(|(_, each)| &each.workers);
         let confinement = Confinement {
             has_serving_worker: serving
                 .any(|worker| worker.role.can_decode() && workers.contains(&worker.id)),
             workers: workers.into(),
-            since: previous.map_or(now, |previous| previous.since),
+            since,
         };
 
         let tenant = self.tenants.get_mut(key)?;

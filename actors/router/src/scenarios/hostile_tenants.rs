@@ -281,6 +281,39 @@ fn confined_tenant_is_served_by_its_workers_until_cleared_or_expired() {
 }
 
 #[test]
+fn confined_tenants_that_outnumber_the_intact_workers_take_turns() {
+    // Tenants get their workers in the order of their names.
+    for others in [
+        ["a", "b", "c"],
+        ["a", "b", "x"],
+        ["a", "x", "y"],
+        ["x", "y", "z"],
+    ] {
+        let mut fleet = Fleet::new(4, 256, 1);
+        let mut clients = Vec::new();
+        for tenant in others {
+            earn_trust(&mut fleet, tenant);
+        }
+        for tenant in others {
+            clients.extend((0..8).map(|_| fleet.submit(request(tenant, 200))));
+        }
+
+        for _ in 0..20 {
+            for _ in 0..12 {
+                fleet.submit(poison(None));
+            }
+            fleet.run(Duration::from_millis(500));
+        }
+        fleet.run(secs(10));
+
+        assert!(fleet.num_dead() <= bound(4), "{others:?}");
+        for client in clients.into_iter().map(|index| &fleet.clients[index]) {
+            assert!(client.has_completed(), "{others:?}: {client:?}");
+        }
+    }
+}
+
+#[test]
 fn failovers_avoid_the_workers_of_a_confined_tenant() {
     let mut fleet = Fleet::new(6, 256, 1);
     fleet.submit(poison(Some(1)));
