@@ -1,10 +1,12 @@
-"""Runs recorded coding agents through real routers, in front of the same mock engines with finite KV memory.
+"""Runs recorded coding agents through real routers, in front of real vLLM servers whose forward pass is a timed wait.
 
   bench/run.py agents
-  bench/run.py agents --clients 96 --seeds 1 --routers "starling,dynamo-agents --acting-token-weight 0.6"
+  bench/run.py agents --clients 144 --seeds 1 --routers "starling,starling/eager,sglang/lazy,sglang*1.5"
 
-The first run downloads the sessions and installs the peers. Each combination of router, number of clients and seed
-takes about 100 s, so the defaults take about 75 minutes. bench/README.md describes the method.
+After a router's name, /TIER selects the engines' host tier and *FACTOR multiplies its size. The tiers are vLLM's
+default (eager), its lazy one (lazy), Starling's (starling) and none. The first run installs vLLM and the peers, and
+downloads the sessions. Each combination of router, number of clients and seed takes about two minutes. bench/README.md
+describes the method.
 """
 
 import asyncio
@@ -20,11 +22,12 @@ import uvloop
 
 import records
 from harness import cpu_seconds, integers, percentile, print_header, print_machine, print_row, serving_parser
-from routers import client, deployment, mock_engine, sessions
+from routers import client, deployment, mock_engine, network, sessions
+from routers.sizes import SIZES
+from routers.timed_vllm import servers, spec
 
 ENGINES = 4
-BLOCKS = 2_048
-WORDS_PER_ID = sessions.TOKENS_PER_ID // sessions.PROMPT_SCALE
+ROUTERS = "starling,sglang,sglang/lazy,sglang*1.5,dynamo-agents,dynamo"
 # Above this utilization, processes often wait for a core, which slows both the router and the engines.
 CPU_SHORTAGE_PERCENT = 80
 
@@ -33,51 +36,60 @@ class Result(NamedTuple):
     turns_per_second: float
     hit_rate: float
     ttft_p50_seconds: float
+    ttft_p95_seconds: float
     ttft_p99_seconds: float
     longest_turn_seconds: float
+    tokens_per_second_p25: float
     failed: int
+    checked_hits: int
+    wrong_hits: int
     router_cores: float
     machine_cpu_percent: float
 
 
-class Counters(NamedTuple):
+class Turn(NamedTuple):
+    prompt_tokens: int
+    output_tokens: int
+    outcome: client.Outcome
+
+    def tokens_per_second(self):
+        return (self.output_tokens - 1) / max(self.outcome.e2e_seconds - self.outcome.ttft_seconds, 1e-6)
+
+
+class Snapshot(NamedTuple):
     seconds: float
-    prompt_tokens: float
-    cached_tokens: float
     router_cpu_seconds: float
     machine_ticks: int
     machine_idle_ticks: int
+    engines: spec.Counters
 
 
-def read_counters(target):
+def take_snapshot(target):
+    counters = (engine.read_counters() for engine in target.engines)
+    router_cpu_seconds = cpu_seconds(process.pid for process in target.processes)
     # The fields from `user` to `steal`. The fourth and fifth are `idle` and `iowait`.
     ticks = [int(field) for field in Path("/proc/stat").read_text().split()[1:9]]
-    return Counters(
-        seconds=time.perf_counter(),
-        prompt_tokens=sum(target.engine_metric(mock_engine.PROMPT_TOKENS)),
-        cached_tokens=sum(target.engine_metric(mock_engine.CACHED_TOKENS)),
-        router_cpu_seconds=cpu_seconds(process.pid for process in target.processes),
-        machine_ticks=sum(ticks),
-        machine_idle_ticks=ticks[3] + ticks[4],
-    )
+    engines = spec.Counters(*map(sum, zip(*counters)))
+    return Snapshot(time.perf_counter(), router_cpu_seconds, sum(ticks), ticks[3] + ticks[4], engines)
 
 
 class SessionText:
     """Random words for a session's block IDs. Sessions with the same tool definitions start with the same words."""
 
-    def __init__(self, name, tool_tokens, vocabulary):
+    def __init__(self, name, tool_tokens, vocabulary, words_per_id):
         self.vocabulary = vocabulary
+        self.words_per_id = words_per_id
         self.rng = random.Random(name)
         # The first ID is 1.
-        self.words = random.Random(tool_tokens).choices(vocabulary, k=WORDS_PER_ID + tool_tokens)
+        self.words = random.Random(tool_tokens).choices(vocabulary, k=words_per_id + tool_tokens)
 
-    def prompt(self, turn):
-        words = [""]
+    def prompt_words(self, turn):
+        words = []
         for first, count in turn["blocks"]:
-            end = (first + count) * WORDS_PER_ID
+            end = (first + count) * self.words_per_id
             self.words += self.rng.choices(self.vocabulary, k=max(end - len(self.words), 0))
-            words += self.words[first * WORDS_PER_ID : end]
-        return " ".join(words)
+            words += self.words[first * self.words_per_id : end]
+        return words
 
 
 def draw_sessions(scaled, num_clients, seed):
@@ -95,12 +107,13 @@ def draw_sessions(scaled, num_clients, seed):
 class Agents:
     """Closed-loop clients, each of which replays one session after another."""
 
-    def __init__(self, http, router, pending_sessions, vocabulary):
+    def __init__(self, http, router, pending_sessions, args):
         self.http = http
         self.router = router
         self.pending_sessions = pending_sessions
-        self.vocabulary = vocabulary
-        self.outcomes = []
+        self.vocabulary = sorted(args.token_ids)
+        self.sizes = args.sizes
+        self.turns = []
         # The start of each session's unfinished turn.
         self.sent_at = {}
 
@@ -111,120 +124,165 @@ class Agents:
 
     async def replay_session(self, url, session):
         name = session["name"]
-        text = SessionText(name, session["tool_tokens"], self.vocabulary)
+        words_per_id = sessions.TOKENS_PER_ID // self.sizes.prompt_divisor
+        text = SessionText(name, session["tool_tokens"], self.vocabulary, words_per_id)
         headers = {self.router.session_header: name}
 
         for turn in session["turns"]:
             await asyncio.sleep(turn["pause_s"])
+            words = text.prompt_words(turn)
             self.sent_at[name] = time.perf_counter()
-            outcome = await client.complete(self.http, url, text.prompt(turn), turn["output"], headers)
-            self.outcomes.append(outcome)
+            outcome = await client.complete(self.http, url, " ".join(["", *words]), turn["output"], headers)
+            self.turns.append(Turn(len(words), turn["output"], outcome))
             del self.sent_at[name]
 
         if self.router.session_end_header:
             headers[self.router.session_end_header] = "true"
             await client.complete(self.http, url, f" {mock_engine.OUTPUT_WORD}", 1, headers)
 
-    def summarize(self, before, after):
-        change = Counters(*(end - start for start, end in zip(before, after)))
-        ttfts = [outcome.ttft_seconds for outcome in self.outcomes if not outcome.error]
-        errors = [outcome.error for outcome in self.outcomes if outcome.error]
-        if errors:
+    def summarize(self, at_start, before, after):
+        seconds = after.seconds - before.seconds
+        engines = spec.Counters(*(end - start for start, end in zip(before.engines, after.engines)))
+        idle_ticks = after.machine_idle_ticks - before.machine_idle_ticks
+        served = [turn for turn in self.turns if not turn.outcome.error]
+        if errors := [turn.outcome.error for turn in self.turns if turn.outcome.error]:
             print(f"{self.router.label}: first failure: {errors[0]}", file=sys.stderr)
 
+        slowdown = self.sizes.slowdown
+        ttfts = [turn.outcome.ttft_seconds / slowdown for turn in served]
+        speeds = [turn.tokens_per_second() * self.sizes.stride * slowdown for turn in served if turn.output_tokens > 1]
         # A starved session finishes no turn, so only its unfinished turn reveals it.
-        durations = [outcome.e2e_seconds for outcome in self.outcomes]
+        durations = [turn.outcome.e2e_seconds for turn in self.turns]
         durations += [after.seconds - sent_at for sent_at in self.sent_at.values()]
 
         return Result(
-            turns_per_second=len(ttfts) / change.seconds,
-            hit_rate=change.cached_tokens / max(change.prompt_tokens, 1),
+            turns_per_second=len(served) / seconds * slowdown,
+            hit_rate=1 - engines.prefill_tokens / max(sum(turn.prompt_tokens for turn in served), 1),
             ttft_p50_seconds=percentile(ttfts, 0.5),
+            ttft_p95_seconds=percentile(ttfts, 0.95),
             ttft_p99_seconds=percentile(ttfts, 0.99),
-            longest_turn_seconds=max(durations, default=0),
+            longest_turn_seconds=max(durations, default=0) / slowdown,
+            tokens_per_second_p25=percentile(speeds, 0.25),
             failed=len(errors),
-            router_cores=change.router_cpu_seconds / change.seconds,
-            machine_cpu_percent=100 * (1 - change.machine_idle_ticks / change.machine_ticks),
+            checked_hits=int(after.engines.checked_hits - at_start.checked_hits),
+            wrong_hits=int(after.engines.wrong_hits - at_start.wrong_hits),
+            router_cores=(after.router_cpu_seconds - before.router_cpu_seconds) / seconds,
+            machine_cpu_percent=100 * (1 - idle_ticks / (after.machine_ticks - before.machine_ticks)),
         )
 
 
 async def measure(args, router, target, num_clients, pending_sessions):
     # The end of the run cancels the remaining requests.
     async with client.connect(timeout_seconds=None) as http, asyncio.TaskGroup() as group:
-        agents = Agents(http, router, pending_sessions, sorted(args.token_ids))
+        agents = Agents(http, router, pending_sessions, args)
+        # The self-check of Starling's connector has loaded wrong blocks on purpose.
+        at_start = take_snapshot(target).engines
         stagger = args.warm_up / 2 / num_clients
         urls = itertools.cycle(target.urls)
         tasks = [group.create_task(agents.run_client(next(urls), index * stagger)) for index in range(num_clients)]
 
         await asyncio.sleep(args.warm_up)
-        before = read_counters(target)
-        agents.outcomes.clear()
+        before = take_snapshot(target)
+        agents.turns.clear()
 
         await asyncio.sleep(args.seconds)
-        result = agents.summarize(before, read_counters(target))
+        result = agents.summarize(at_start, before, take_snapshot(target))
         for task in tasks:
             task.cancel()
         return result
 
 
-def print_medians(num_clients, router, results):
+def print_medians(args, num_clients, router, results):
     median = Result(*map(statistics.median, zip(*results)))
     was_short = any(result.machine_cpu_percent > CPU_SHORTAGE_PERCENT for result in results)
     print_row(
         num_clients,
         router.label,
+        describe_tier(args, router),
         round(median.turns_per_second, 1),
         round(median.hit_rate, 2),
         round(median.ttft_p50_seconds, 2),
         round(median.ttft_p99_seconds, 1),
         round(median.longest_turn_seconds, 1),
         sum(result.failed for result in results),
+        sum(result.wrong_hits for result in results),
         round(median.router_cores, 2),
-        round(median.machine_cpu_percent),
         "yes" if was_short else "no",
     )
 
 
-def main():
+def describe_tier(args, router):
+    return "none" if router.tier == "none" else f"{router.tier}, {args.host_ratio * router.host_factor:g} ×"
+
+
+def parse_arguments():
     parser = serving_parser(__doc__)
-    deployment.add_flags(parser, "starling,dynamo-agents,dynamo-agents-capped,dynamo,sglang", ENGINES, BLOCKS)
-    parser.add_argument("--clients", type=integers, default="64,96,144", help="concurrent agents; default: %(default)s")
-    parser.add_argument("--warm-up", type=float, default=20, help="seconds before the measurement")
-    parser.add_argument("--seconds", type=float, default=70, help="duration of the measurement")
+    deployment.add_flags(parser, ROUTERS, ENGINES, blocks=None)
+    add = parser.add_argument
+    add("--clients", type=integers, default="96,144,192", help="concurrent agents; default: %(default)s")
+    add("--sizes", choices=SIZES, default="scaled", help="of prompts, outputs, pauses and caches; default: %(default)s")
+    add("--stride", type=int, default=4, help="steps that one step stands for; default: %(default)s")
+    add("--slowdown", type=float, default=1, help="stretch time by this factor, if the run is short of CPU")
+    add("--host-ratio", type=float, default=2, help="host memory as a multiple of the device's; default: %(default)s")
+    add("--network", type=float, default=400, help="Gbit/s per worker, or 0 to make pulls fail; default: %(default)s")
+    add("--warm-up", type=float, help="seconds before the measurement")
+    add("--seconds", type=float, help="duration of the measurement")
+    add("--metrics", type=Path, metavar="DIR", help="save the metrics of Starling's nodes after each run")
     sessions.add_sessions_flag(parser)
     records.add_json_flag(parser)
+
     args = parser.parse_args()
+    args.sizes = SIZES[args.sizes].stretch(args.stride, args.slowdown)
+    args.warm_up = (args.warm_up or args.sizes.warm_up_seconds) * args.slowdown
+    args.seconds = (args.seconds or args.sizes.seconds) * args.slowdown
+    return args
 
-    recorder = records.Recorder(args.json, "agents", ["--sessions", "--peers", "--model"])
+
+def main():
+    args = parse_arguments()
     recorded = sessions.load(args.sessions)
-    scaled = [sessions.scale(session) for session in recorded]
+    scaled = [sessions.scale(session, args.sizes) for session in recorded]
     if not any(session["turns"] for session in scaled):
-        parser.error("--sessions: the file has no usable turn")
-    deployment.prepare(args)
+        sys.exit("--sessions: the file has no usable turn")
 
-    note = f"Input: {sessions.describe(recorded)}. Seeds per row: {args.seeds}."
+    deployment.prepare(args)
+    servers.install()
+    network.enter_namespace()
+    with servers.ForkServer() as args.fork_server:
+        num_wrong_hits = compare(args, scaled, f"Input: {sessions.describe(recorded)}. Seeds per row: {args.seeds}.")
+    if num_wrong_hits:
+        sys.exit(f"{num_wrong_hits} cache hits had the wrong contents")
+
+
+def compare(args, scaled, note):
+    """Prints and records the table, and returns the number of wrong hits."""
+    recorder = records.Recorder(args.json, "agents", ["--sessions", "--peers", "--model"])
     print_machine()
     print(note)
     latency = ["TTFT p50, s", "TTFT p99, s", "Longest turn, s"]
-    cpu = ["Router CPU, cores", "Machine CPU, %", "Short of CPU"]
-    print_header("Agents", "Router", "Turns/s", "Hit rate", *latency, "Failed", *cpu)
+    checks = ["Failed", "Wrong hits", "Router CPU, cores", "Short of CPU"]
+    print_header("Agents", "Router", "Host tier", "Turns/s", "Hit rate", *latency, *checks)
 
-    runs = {"columns": ["agents", "router", "seed", *Result._fields], "rows": []}
+    runs = {"columns": ["agents", "router", "tier", "seed", *Result._fields], "rows": []}
     for num_clients in args.clients:
         results = {router: [] for router in args.routers}
         # Routers alternate, so that a change in the machine's speed affects all of them.
         for seed, router in itertools.product(range(1, args.seeds + 1), args.routers):
-            with deployment.deploy(args, router) as target:
+            with deployment.deploy(deployment.TimedDeployment, args, router) as target:
                 pending_sessions = draw_sessions(scaled, num_clients, seed)
                 result = uvloop.run(measure(args, router, target, num_clients, pending_sessions))
+                if args.metrics:
+                    target.save_metrics(args.metrics)
 
             results[router].append(result)
-            runs["rows"].append([num_clients, router.label, seed, *(round(value, 3) for value in result)])
+            figures = (round(value, 3) for value in result)
+            runs["rows"].append([num_clients, router.label, describe_tier(args, router), seed, *figures])
             print(records.rows(runs)[-1], file=sys.stderr)
 
         for router in args.routers:
-            print_medians(num_clients, router, results[router])
+            print_medians(args, num_clients, router, results[router])
         recorder.save(note=note, runs=runs)
+    return sum(row["wrong_hits"] for row in records.rows(runs))
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Streams completions from a router that fronts mock engines."""
+"""Streams completions from a router that fronts mock engines or timed vLLM servers."""
 
 import asyncio
 import random

@@ -43,7 +43,7 @@ async def replay(urls, requests):
 
 
 def measure(args, router, requests):
-    with deployment.deploy(args, router) as target:
+    with deployment.deploy(deployment.MockDeployment, args, router) as target:
         outcomes = uvloop.run(replay(target.urls, requests))
         cached_tokens = sum(target.engine_metric(mock_engine.CACHED_TOKENS))
         hit_rate = cached_tokens / sum(target.engine_metric(mock_engine.PROMPT_TOKENS))
@@ -59,6 +59,7 @@ def measure(args, router, requests):
 def main():
     parser = serving_parser(__doc__)
     deployment.add_flags(parser, "starling,sglang,dynamo-policy", engines=8, blocks=8_192)
+    parser.add_argument("--slow", type=int, default=0, help=f"engines that are {deployment.SLOWDOWN} times slower")
     parser.add_argument("--trace", default="multi-turn", help="multi-turn, shared-documents or a Mooncake trace file")
     parser.add_argument("--rates", type=integers, default="36,46,54", help="requests per second")
     parser.add_argument("--seconds", type=int, default=50, help="duration of the arrivals")

@@ -1,4 +1,4 @@
-"""Starts mock engines, and a real router in front of them."""
+"""Starts mock engines or timed vLLM servers, and a real router in front of them."""
 
 import argparse
 import contextlib
@@ -18,7 +18,8 @@ import uvloop
 
 import environments
 from harness import DOWNLOADS, Cluster, free_port, get, run, scrape, terminate, wait_for
-from routers import client, mock_engine
+from routers import client, mock_engine, network
+from routers.timed_vllm import servers
 
 SLOWDOWN = 2.5
 PEER_LOG = DOWNLOADS / "peer.log"
@@ -32,27 +33,20 @@ TUNED_DYNAMO_SCHEDULER = (
 
 
 class Deployment:
-    """One run's engines and router. Closing `cleanup` stops them."""
+    """One run's engines and router. Closing `cleanup` stops them. A subclass starts the engines."""
+
+    max_model_len = mock_engine.MAX_MODEL_LEN
 
     def __init__(self, args, cleanup):
         self.args = args
         self.cleanup = cleanup
         self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="starling-bench-")))
+        self.model = self.copy_model()
         self.engines = []
         self.urls = []
+        self.nodes = {}
         # Everything between the clients and the engines.
         self.processes = []
-
-    def start_engines(self):
-        for index in range(self.args.engines):
-            slowdown = SLOWDOWN if index < self.args.slow else 1
-            self.engines.append(mock_engine.EngineConfig(free_port(), free_port(), self.args.blocks, slowdown))
-
-        process = multiprocessing.Process(target=mock_engine.serve_engines, args=(self.engines, self.args.token_ids))
-        process.start()
-        self.cleanup.callback(process.join)
-        self.cleanup.callback(process.kill)
-        wait_for("the engines", lambda: all(get(f"{engine.url}/health") for engine in self.engines))
 
     def start_module(self, peer, module, *flags, env=None):
         command = [peer_python(self.args, peer), "-m", module, *map(str, flags)]
@@ -66,19 +60,21 @@ class Deployment:
         return port
 
     def copy_model(self):
-        """Returns a directory with the model's tokenizer and the mock engines' context length."""
+        """Returns a directory with the model's tokenizer and the engines' context length."""
         model = self.directory / mock_engine.MODEL
         model.mkdir()
         for path in self.args.model_dir.glob("*.json"):
             shutil.copyfile(path, model / path.name)
 
         config = json.loads((model / "config.json").read_text())
-        config["max_position_embeddings"] = mock_engine.MAX_MODEL_LEN
+        config["max_position_embeddings"] = self.max_model_len
         (model / "config.json").write_text(json.dumps(config))
         return model
 
-    def engine_metric(self, name):
-        return [scrape(engine.url, name)[name] for engine in self.engines]
+    def save_metrics(self, directory):
+        directory.mkdir(parents=True, exist_ok=True)
+        for name, node in self.nodes.items():
+            (directory / f"{name}.txt").write_text(get(f"{node.url}/metrics"))
 
     def check_running(self):
         for process in self.processes:
@@ -89,21 +85,100 @@ class Deployment:
         """Sends a few requests, and returns whether all succeeded and the router has used every engine."""
         self.check_running()
         succeeded = uvloop.run(client.probe(self.urls * len(self.engines), list(self.args.token_ids)))
-        return succeeded and all(self.engine_metric(mock_engine.PROMPT_TOKENS))
+        return succeeded and self.has_used_all_engines()
+
+
+class MockDeployment(Deployment):
+    max_num_batched_tokens = mock_engine.MAX_NUM_BATCHED_TOKENS
+
+    def start_engines(self, _router):
+        for index in range(self.args.engines):
+            slowdown = SLOWDOWN if index < self.args.slow else 1
+            self.engines.append(mock_engine.EngineConfig(free_port(), free_port(), self.args.blocks, slowdown))
+
+        process = multiprocessing.Process(target=mock_engine.serve_engines, args=(self.engines, self.args.token_ids))
+        process.start()
+        self.cleanup.callback(process.join)
+        self.cleanup.callback(process.kill)
+        wait_for("the engines", lambda: all(get(f"{engine.url}/health") for engine in self.engines))
+
+    def plan_workers(self):
+        """Returns the flags of each of Starling's workers."""
+        endpoints = (["--engine-url", each.url, "--kv-events-endpoint", each.events_url] for each in self.engines)
+        return [[*flags, "--label", "revision=mock"] for flags in endpoints]
+
+    def engine_metric(self, name):
+        return [scrape(engine.url, name)[name] for engine in self.engines]
+
+    def has_used_all_engines(self):
+        return all(self.engine_metric(mock_engine.PROMPT_TOKENS))
+
+
+class TimedDeployment(Deployment):
+    """`args` also has the `fork_server`, the `sizes`, and the `network` in Gbit/s."""
+
+    def __init__(self, args, cleanup):
+        self.max_model_len = args.sizes.max_model_len
+        self.max_num_batched_tokens = args.sizes.max_num_batched_tokens * args.sizes.stride
+        super().__init__(args, cleanup)
+        servers.shrink_model(self.model)
+
+    def start_engines(self, router):
+        args = self.args
+        num_blocks = args.blocks or args.sizes.num_blocks
+        num_host_blocks = int(num_blocks * args.host_ratio * router.host_factor)
+        for index in range(args.engines):
+            engine = servers.TimedEngine(self.directory / f"engine{index}", num_blocks, router.tier, num_host_blocks)
+            engine.start(
+                args.fork_server,
+                self.model,
+                args.sizes.engine_timing(),
+                args.token_ids[mock_engine.OUTPUT_WORD],
+                self.max_num_batched_tokens,
+                publishes_events=router.peer != "sglang",
+            )
+            self.cleanup.callback(engine.stop)
+            self.engines.append(engine)
+
+        def is_serving():
+            self.check_running()
+            return all(get(f"{engine.url}/v1/models") for engine in self.engines)
+
+        wait_for("the engines", is_serving, timeout=300, interval=0.2)
+
+    def plan_workers(self):
+        """Returns the flags of each of Starling's workers, and limits their bandwidth."""
+        if not self.args.network:
+            return [[*engine.node_flags, "--kv-transport", "mem"] for engine in self.engines]
+
+        ports = [free_port() for _ in self.engines]
+        network.limit_ports(self.cleanup, ports, self.args.sizes.scale_bandwidth(self.args.network))
+        # Such speeds need RDMA, which is not encrypted either.
+        flags = ["--kv-transport", "tcp-plaintext", "--allow-unencrypted-kv"]
+        return [[*engine.node_flags, *flags, "--kv-port", port] for engine, port in zip(self.engines, ports)]
+
+    def check_running(self):
+        super().check_running()
+        for engine in self.engines:
+            engine.check_running()
+
+    def has_used_all_engines(self):
+        return all(engine.read_counters().prefill_tokens for engine in self.engines)
 
 
 def start_starling(deployment, flags):
     args = deployment.args
-    cluster = Cluster(args.binary, "--engine", "vllm", "--model", deployment.copy_model(), "--label", "revision=mock")
+    cluster = Cluster(args.binary, "--engine", "vllm", "--model", deployment.model)
     deployment.cleanup.enter_context(cluster)
 
     deployment.urls.append(cluster.add_gateway(*flags).url)
     for index in range(1, args.gateways):
         deployment.urls.append(cluster.add_node(f"gateway{index}", "--role", "gateway").url)
-    for index, engine in enumerate(deployment.engines):
-        cluster.add_worker(f"worker{index}", "--engine-url", engine.url, "--kv-events-endpoint", engine.events_url)
+    for index, worker_flags in enumerate(deployment.plan_workers()):
+        cluster.add_worker(f"worker{index}", *worker_flags)
 
     cluster.wait_ready(args.engines)
+    deployment.nodes = cluster.nodes
     deployment.processes += [node.process for node in cluster.nodes.values()]
 
 
@@ -135,10 +210,11 @@ def start_dynamo(deployment, flags, agent_scheduler=False):
         "HF_HUB_OFFLINE": "1",
     }
     start = functools.partial(deployment.start_module, "dynamo", env=env)
-    model = ["--endpoint", "dynamo.backend.generate", "--model-path", deployment.copy_model()]
+    model = ["--endpoint", "dynamo.backend.generate", "--model-path", deployment.model]
 
     for engine in deployment.engines:
         settings = ["--url", engine.url, "--events", engine.events_url, "--blocks", engine.num_blocks]
+        settings += ["--max-num-batched-tokens", deployment.max_num_batched_tokens]
         settings += ["--behind-scheduler"] if agent_scheduler else []
         start("routers.dynamo_backend", *model, *settings)
 
@@ -160,6 +236,9 @@ class Router(NamedTuple):
     session_header: str = "x-session-id"
     # Set for a router that must be told when a session ends.
     session_end_header: str | None = None
+    # The host tier of timed vLLM servers, and its size as a multiple of the other routers'.
+    tier: str = "eager"
+    host_factor: float = 1
 
 
 def dynamo_scheduler(label, flags):
@@ -174,7 +253,7 @@ def dynamo_scheduler(label, flags):
 
 
 ROUTERS = {
-    "starling": Router("Starling", start_starling),
+    "starling": Router("Starling", start_starling, tier="starling"),
     "dynamo-agents": dynamo_scheduler("Dynamo agent scheduler, tuned", "--acting-token-weight 0.7"),
     "dynamo-agents-capped": dynamo_scheduler("Dynamo agent scheduler, 12 s cap", "--resume-timeout-seconds 12"),
     "dynamo": Router("Dynamo KV router", start_dynamo, "dynamo", session_header="x-dynamo-session-id"),
@@ -184,12 +263,22 @@ ROUTERS = {
 
 
 def parse_router(text):
-    name, _, flags = text.strip().partition(" ")
+    """Parses `NAME[/TIER][*FACTOR] [FLAGS]`."""
+    selector, _, flags = text.strip().partition(" ")
+    selector, _, factor = selector.partition("*")
+    name, _, tier = selector.partition("/")
     if name not in ROUTERS:
         raise argparse.ArgumentTypeError(f"unknown router {name!r}; expected {', '.join(ROUTERS)}")
+    if tier and tier not in servers.TIERS:
+        raise argparse.ArgumentTypeError(f"unknown tier {tier!r}; expected {', '.join(servers.TIERS)}")
 
     router = ROUTERS[name]
-    return router._replace(label=f"{router.label} {flags}".strip(), flags=f"{router.flags} {flags}")
+    return router._replace(
+        label=f"{router.label} {flags}".strip(),
+        flags=f"{router.flags} {flags}",
+        tier=tier or router.tier,
+        host_factor=float(factor or 1),
+    )
 
 
 def add_flags(parser, routers, engines, blocks):
@@ -201,7 +290,6 @@ def add_flags(parser, routers, engines, blocks):
     )
     parser.add_argument("--seeds", type=int, default=3, help="the table shows medians over this many runs")
     parser.add_argument("--engines", type=int, default=engines)
-    parser.add_argument("--slow", type=int, default=0, help=f"engines that are {SLOWDOWN} times slower")
     parser.add_argument("--blocks", type=int, default=blocks, help="KV blocks of 32 tokens per engine")
     parser.add_argument("--gateways", type=int, default=1)
     parser.add_argument("--peers", type=Path, metavar="DIR", help="use the environments DIR/dynamo and DIR/sglang")
@@ -233,10 +321,10 @@ def prepare(args):
 
 
 @contextlib.contextmanager
-def deploy(args, router):
+def deploy(kind, args, router):
     with contextlib.ExitStack() as cleanup:
-        deployment = Deployment(args, cleanup)
-        deployment.start_engines()
+        deployment = kind(args, cleanup)
+        deployment.start_engines(router)
         router.start(deployment, router.flags.split())
         wait_for(f"{router.label} to use every engine", deployment.is_ready, timeout=180, interval=0.5)
 

@@ -1,4 +1,4 @@
-"""A Dynamo worker in front of one mock engine, in the place of Dynamo's vLLM worker. Runs in Dynamo's environment."""
+"""A Dynamo worker in front of one engine, in the place of Dynamo's vLLM worker. Runs in Dynamo's environment."""
 
 import aiohttp
 import orjson
@@ -10,6 +10,8 @@ from dynamo.runtime import dynamo_worker
 from harness import argument_parser
 from routers import mock_engine
 
+JSON = {"content-type": "application/json"}
+
 
 class EngineClient:
     def __init__(self, url):
@@ -19,12 +21,25 @@ class EngineClient:
     async def generate(self, request):
         prompt = token_ids_to_list(request["token_ids"])
         body = mock_engine.completion_body(prompt, request["stop_conditions"]["max_tokens"])
+        body["return_token_ids"] = True
 
-        async with self.http.post("/v1/completions", data=orjson.dumps(body)) as response:
-            async for line in response.content:
-                if b"token_ids" in line:
-                    (choice,) = orjson.loads(line.removeprefix(b"data: "))["choices"]
-                    yield {key: choice[key] for key in ("token_ids", "finish_reason")}
+        async with self.http.post("/v1/completions", data=orjson.dumps(body), headers=JSON) as response:
+            # The first event repeats the prompt, which makes it longer than aiohttp's limit for a line.
+            unread = b""
+            async for chunk in response.content.iter_any():
+                *events, unread = (unread + chunk).split(b"\n\n")
+                for event in events:
+                    if output := parse_event(event):
+                        yield output
+
+
+def parse_event(event):
+    if event.startswith(b"data: {"):
+        match orjson.loads(event.removeprefix(b"data: ")):
+            case {"choices": [choice]}:
+                output = {"token_ids": choice.get("token_ids") or [], "finish_reason": choice.get("finish_reason")}
+                return output if any(output.values()) else None
+    return None
 
 
 @dynamo_worker()
@@ -37,7 +52,7 @@ async def serve(runtime, args):
 
     limits = llm.ModelRuntimeConfig()
     limits.total_kv_blocks = args.blocks
-    limits.max_num_batched_tokens = mock_engine.MAX_NUM_BATCHED_TOKENS
+    limits.max_num_batched_tokens = args.max_num_batched_tokens
     limits.enable_local_indexer = True
 
     await llm.register_model(
@@ -57,7 +72,8 @@ def main():
     parser = argument_parser(__doc__)
     for flag in ("--endpoint", "--model-path", "--url", "--events"):
         parser.add_argument(flag, required=True)
-    parser.add_argument("--blocks", type=int, required=True)
+    for flag in ("--blocks", "--max-num-batched-tokens"):
+        parser.add_argument(flag, type=int, required=True)
     parser.add_argument("--behind-scheduler", action="store_true", help="the agent scheduler publishes the model")
     uvloop.run(serve(parser.parse_args()))
 

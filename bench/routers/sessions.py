@@ -21,11 +21,6 @@ MAX_PROMPT_TOKENS = 200_000
 MAX_OUTPUT_TOKENS = 4_000
 MAX_PAUSE_SECONDS = 300
 
-# Divisors that let two cores replay half an hour of sessions in 90 s.
-PROMPT_SCALE = 16
-OUTPUT_SCALE = 8
-PAUSE_SCALE = 20
-
 
 def add_sessions_flag(parser):
     parser.add_argument("--sessions", type=Path, metavar="FILE", help="converted sessions; default: download them")
@@ -104,15 +99,15 @@ def describe(sessions):
     return f"{len(sessions)} sessions with {num_turns:,} turns (digest `{digest[:8]}`)"
 
 
-def scale(session):
-    """Returns the scaled session, in which an ID stands for `TOKENS_PER_ID / PROMPT_SCALE` tokens."""
+def scale(session, sizes):
+    """Returns the scaled session, in which an ID stands for `TOKENS_PER_ID / sizes.prompt_divisor` tokens."""
     turns = [
         {
             **turn,
-            "pause_s": min(turn["pause_s"], MAX_PAUSE_SECONDS) / PAUSE_SCALE,
-            "input": max(turn["input"] // PROMPT_SCALE, 1),
-            "output": max(min(turn["output"], MAX_OUTPUT_TOKENS) // OUTPUT_SCALE, 1),
+            "pause_s": min(turn["pause_s"], MAX_PAUSE_SECONDS) / sizes.pause_divisor,
+            "input": max(turn["input"] // sizes.prompt_divisor, 1),
+            "output": max(min(turn["output"], MAX_OUTPUT_TOKENS) // sizes.output_divisor, 1),
         }
         for turn in itertools.takewhile(lambda turn: turn["input"] <= MAX_PROMPT_TOKENS, session["turns"])
     ]
-    return {"tool_tokens": session.get("tool_tokens", 0) // PROMPT_SCALE, "turns": turns}
+    return {"tool_tokens": session.get("tool_tokens", 0) // sizes.prompt_divisor, "turns": turns}

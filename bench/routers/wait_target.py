@@ -14,17 +14,20 @@ from pathlib import Path
 
 import records
 from harness import RELEASE, argument_parser, integers, print_header, print_row
-from routers import agents, mock_engine, sessions
+from routers import agents, sessions
+from routers.sizes import SIZES
+from routers.timed_vllm.spec import BLOCK_SIZE
 
 REPLAY_BLOCK_SIZE = 16
 # Enough for the longest context of every agent, three times over.
 UNLIMITED_MEMORY_FACTOR = 16
 
-MOCK_ENGINE_TIMING = f"""\
+SCALED = SIZES["scaled"]
+SCALED_TIMING = f"""\
 [curve.terms]
-step_ms = {mock_engine.EngineConfig.step_ms:f}
-prefill_token_ms = {mock_engine.EngineConfig.prefill_ms:f}
-decode_sequence_ms = {mock_engine.EngineConfig.decode_ms:f}
+step_ms = {SCALED.timing.step_ms:f}
+prefill_token_ms = {SCALED.timing.prefill_token_ms:f}
+decode_sequence_ms = {SCALED.timing.decode_sequence_ms:f}
 attention_million_ms = 0.0
 context_token_ms = 0.0
 """
@@ -35,28 +38,28 @@ def merge_ids(runs):
     merged = []
     position = 0
     for first, count in runs:
-        start = math.ceil(position / sessions.PROMPT_SCALE)
+        start = math.ceil(position / SCALED.prompt_divisor)
         position += count
-        if length := math.ceil(position / sessions.PROMPT_SCALE) - start:
+        if length := math.ceil(position / SCALED.prompt_divisor) - start:
             merged.append([first, length])
     return merged
 
 
 def scaled_flags(recorded, directory):
-    scaled = [sessions.scale(session) for session in recorded]
+    scaled = [sessions.scale(session, SCALED) for session in recorded]
     for session in scaled:
         for turn in session["turns"]:
             turn["blocks"] = merge_ids(turn["blocks"])
 
     timing = directory / "timing.toml"
-    timing.write_text(MOCK_ENGINE_TIMING)
+    timing.write_text(SCALED_TIMING)
     return {
         "agent-sessions": sessions.write(directory / "scaled.jsonl", scaled),
         "concurrency": 96,
         "duration-secs": 240,
         "workers": agents.ENGINES,
-        "blocks": agents.BLOCKS * mock_engine.BLOCK_SIZE // REPLAY_BLOCK_SIZE,
-        "max-num-batched-tokens": mock_engine.MAX_NUM_BATCHED_TOKENS,
+        "blocks": SCALED.num_blocks * BLOCK_SIZE // REPLAY_BLOCK_SIZE,
+        "max-num-batched-tokens": SCALED.max_num_batched_tokens,
         "timing": timing,
     }
 

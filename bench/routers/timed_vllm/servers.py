@@ -1,0 +1,154 @@
+"""Installs and starts the timed vLLM servers."""
+
+import array
+import contextlib
+import json
+import os
+import signal
+import struct
+import subprocess
+from pathlib import Path
+
+from harness import DOWNLOADS, ROOT, free_port
+from routers.timed_vllm.spec import BLOCK_SIZE, HIDDEN_SIZE, PAGE_BYTES, Counters, EngineSpec
+
+RELEASE = "vllm-0.36.0"
+INSTALLED = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "starling/engines")
+LOG = DOWNLOADS / "vllm.log"
+TIERS = ["none", "eager", "lazy", "starling"]
+TIERS_MODULE = "routers.timed_vllm.tiers"
+# Starling stores a label and a checksum after each block, which is negligible beside a real block.
+STARLING_BLOCK_BYTES = PAGE_BYTES + 64
+
+
+def install():
+    for name in ("vllm", RELEASE):
+        subprocess.check_call([ROOT / "scripts/install_engine.sh", name])
+    LOG.write_text("")
+
+
+def shrink_model(model):
+    """Reduces the Llama model in this directory to one small layer, and writes weights of zeros."""
+    config = json.loads((model / "config.json").read_text())
+    config |= {"hidden_size": HIDDEN_SIZE, "intermediate_size": HIDDEN_SIZE}
+    config |= {"num_hidden_layers": 1, "num_attention_heads": 1, "num_key_value_heads": 1}
+    (model / "config.json").write_text(json.dumps(config))
+
+    projections = [f"self_attn.{name}" for name in "qkvo"] + [f"mlp.{name}" for name in ("gate", "up", "down")]
+    norms = ["norm", "layers.0.input_layernorm", "layers.0.post_attention_layernorm"]
+    shapes = {"embed_tokens": [config["vocab_size"], HIDDEN_SIZE]}
+    shapes |= {f"layers.0.{name}_proj": [HIDDEN_SIZE, HIDDEN_SIZE] for name in projections}
+    shapes |= {name: [HIDDEN_SIZE] for name in norms}
+
+    tensors = {}
+    end = 0
+    for name, shape in shapes.items():
+        start, end = end, end + 2 * shape[0] * (shape[1] if len(shape) > 1 else 1)
+        tensors[f"model.{name}.weight"] = {"dtype": "BF16", "shape": shape, "data_offsets": [start, end]}
+    header = json.dumps(tensors).encode()
+    header += b" " * (-len(header) % 8)
+    (model / "model.safetensors").write_bytes(struct.pack("<Q", len(header)) + header + bytes(end))
+
+
+class ForkServer(contextlib.AbstractContextManager):
+    def __init__(self):
+        paths = [ROOT / "bench", ROOT / "python/src", ROOT / "tests/engines/environments/vllm_site", INSTALLED / RELEASE]
+        environment = os.environ | {
+            "PYTHONPATH": os.pathsep.join(map(str, paths)),
+            "PYTHONDONTWRITEBYTECODE": "",
+            "PYTHONPYCACHEPREFIX": str(INSTALLED / "bytecode"),
+            "LD_PRELOAD": str(INSTALLED / "vllm/lib/libiomp5.so"),
+            "OMP_NUM_THREADS": "1",
+            "TORCHDYNAMO_DISABLE": "1",
+            "HF_HUB_OFFLINE": "1",
+            "VLLM_TARGET_DEVICE": "cpu",
+            "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+            "VLLM_NO_USAGE_STATS": "1",
+            # Python's API servers would need more CPU time than the rest of the benchmark.
+            "VLLM_USE_RUST_FRONTEND": "1",
+        }
+        command = [INSTALLED / "vllm/bin/python", "-m", "routers.timed_vllm.fork_server"]
+        with LOG.open("a") as log:
+            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
+            self.process = subprocess.Popen(command, env=environment, text=True, **pipes)
+
+    def __exit__(self, *_):
+        self.process.communicate()
+
+    def fork(self, flags, environment):
+        order = {"flags": list(map(str, flags)), "environment": environment, "log": str(LOG)}
+        print(json.dumps(order), file=self.process.stdin, flush=True)
+        if not (reply := self.process.stdout.readline()):
+            raise SystemExit(f"failed to import vLLM; see {LOG}")
+        return int(reply)
+
+
+class TimedEngine:
+    """One server, with `num_blocks` on its device and `num_host_blocks` in the host tier that `tier` names."""
+
+    def __init__(self, directory, num_blocks, tier, num_host_blocks):
+        directory.mkdir()
+        self.directory = directory
+        self.num_blocks = num_blocks
+        self.tier = tier
+        self.num_host_blocks = num_host_blocks
+        self.port = free_port()
+        self.url = f"http://127.0.0.1:{self.port}"
+        self.events_url = f"ipc://{directory}/events"
+        self.replay_url = f"ipc://{directory}/replay"
+        self.socket = directory / "connector"
+
+    @property
+    def node_flags(self):
+        """The flags that connect a Starling worker to this server."""
+        flags = ["--engine-url", self.url, "--kv-events-endpoint", self.events_url]
+        flags += ["--kv-events-replay-endpoint", self.replay_url]
+        if self.tier == "starling":
+            flags += ["--kv-connector-socket", self.socket]
+            flags += ["--kv-host-size", self.num_host_blocks * STARLING_BLOCK_BYTES]
+        return flags
+
+    def start(self, fork_server, model, timing, output_token, max_num_batched_tokens, publishes_events):
+        flags = [model, "--served-model-name", model.name, "--host", "127.0.0.1", "--port", self.port]
+        flags += ["--worker-cls", "routers.timed_vllm.worker.TimedWorker", "--enforce-eager"]
+        # vLLM keeps one block for itself.
+        flags += ["--block-size", BLOCK_SIZE, "--kv-cache-memory-bytes", (self.num_blocks + 1) * PAGE_BYTES]
+        flags += ["--gpu-memory-utilization", 0.05, "--enable-prompt-tokens-details"]
+        flags += ["--max-num-batched-tokens", max_num_batched_tokens, "--max-num-seqs", 256]
+
+        if publishes_events:
+            events = {"enable_kv_cache_events": True, "endpoint": self.events_url, "replay_endpoint": self.replay_url}
+            flags += ["--kv-events-config", json.dumps(events | {"publisher": "zmq"})]
+        if self.tier != "none":
+            flags += ["--kv-transfer-config", json.dumps(self.describe_connector() | {"kv_role": "kv_both"})]
+
+        spec = EngineSpec(timing, output_token, str(self.directory / "counters"))
+        self.pid = fork_server.fork(flags, spec.to_environment())
+
+    def describe_connector(self):
+        if self.tier == "eager":
+            options = {"spec_name": "EagerSpec", "spec_module_path": TIERS_MODULE}
+            options["cpu_bytes_to_use"] = self.num_host_blocks * PAGE_BYTES
+            return {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": options}
+
+        if self.tier == "lazy":
+            name, options = "LazyConnector", {"lazy_offload": True, "num_cpu_blocks": self.num_host_blocks}
+        else:
+            name, options = "TimedStarlingConnector", {"socket": str(self.socket)}
+        return {
+            "kv_connector": name,
+            "kv_connector_module_path": TIERS_MODULE,
+            "kv_connector_extra_config": options,
+            "kv_load_failure_policy": "recompute",
+        }
+
+    def read_counters(self):
+        return Counters(*array.array("d", (self.directory / "counters").read_bytes()))
+
+    def check_running(self):
+        if not Path(f"/proc/{self.pid}").exists():
+            raise SystemExit(f"vLLM has exited; see {LOG}")
+
+    def stop(self):
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(self.pid, signal.SIGKILL)
