@@ -44,8 +44,10 @@ impl HostCache {
     /// Creates an empty cache of as many blocks as fit in `bytes`, which may be none.
     pub fn new(bytes: u64, block_bytes: u64, groups: CacheGroups, disk: Option<DiskStore>) -> Self {
         let num_blocks = u32::try_from(bytes / block_bytes.max(1)).unwrap_or(u32::MAX);
+        let mut pool = BlockPool::new(num_blocks, groups.block_size);
+        pool.disable_frequency_bonus();
         Self {
-            pool: BlockPool::new(num_blocks, groups.block_size),
+            pool,
             usage: TierUsage {
                 max_blocks: num_blocks.into(),
                 ..TierUsage::default()
@@ -83,6 +85,27 @@ impl HostCache {
     /// Releases pinned or allocated blocks.
     pub fn release(&mut self, block_ids: &[BlockId]) {
         self.pool.release_all(block_ids);
+    }
+
+    /// Makes blocks the first to be evicted, because the device or another worker has them.
+    pub fn demote(&mut self, block_ids: &[BlockId]) {
+        self.pool.demote(block_ids);
+    }
+
+    /// See [`BlockPool::demote_replaced_branch`].
+    pub fn demote_replaced_branch(&mut self, prefix: &[BlockId]) {
+        self.pool.demote_replaced_branch(prefix);
+    }
+
+    /// Demotes the blocks of a session that has moved to another worker. `hashes` are those of its
+    /// prompt, which may end with a checkpoint.
+    pub fn demote_moved(&mut self, hashes: &[BlockHash]) {
+        let cached = hashes
+            .iter()
+            .map_while(|hash| self.pool.find_by_hash(*hash));
+        let block_ids: Vec<_> = cached.collect();
+        self.pool.demote_replaced_branch(&block_ids);
+        self.pool.demote(&block_ids);
     }
 
     /// Releases a pinned block and evicts it unless it is in use.

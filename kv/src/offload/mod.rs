@@ -159,6 +159,8 @@ pub struct OffloadStats {
     pub pending_writes: u64,
     /// Expected queueing delay of a new disk read.
     pub disk_wait_ms: f64,
+    /// Whether host memory gives up its copies of the device's blocks when it needs room.
+    pub is_exclusive: bool,
     /// Host memory tier.
     pub host: TierUsage,
     /// Disk tier.

@@ -8,7 +8,9 @@ use super::{Block, BlockId, BlockPool, BlockState};
 
 /// Maximum eviction delay that cache hits can earn, in turnovers. One turnover is as many block
 /// releases as the pool has blocks.
-const MAX_BONUS_TURNOVERS: u32 = 3;
+pub(super) const MAX_BONUS_TURNOVERS: u32 = 3;
+/// A branch counts as the replaced end of a prompt if the prompt is this many times as long.
+pub const MIN_PROMPT_TO_BRANCH_RATIO: usize = 4;
 
 /// A block evicted by an allocation. Its data is valid until the block's new owner overwrites it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +26,40 @@ pub struct EvictedBlock {
 }
 
 impl BlockPool {
+    /// Evicts in plain LRU order. Each turn of a session hits all of its blocks, so a frequency
+    /// bonus would keep sessions that have ended in the place of young ones.
+    pub fn disable_frequency_bonus(&mut self) {
+        debug_assert!(self.evictable.is_empty(), "the pool is in use");
+        self.max_bonus_turnovers = 0;
+    }
+
+    /// Makes cached blocks the first to be evicted, until they are pinned again. Only leaves are
+    /// evicted, so a prefix stays for as long as another prompt continues it.
+    pub fn demote(&mut self, block_ids: &[BlockId]) {
+        for &block_id in block_ids {
+            self.unmark_evictable(block_id);
+            self.blocks[block_id.0 as usize].is_demoted = true;
+            self.mark_evictable(block_id);
+        }
+    }
+
+    /// Demotes what follows `prefix`, the cached part of a new prompt, if that is a single short
+    /// branch. Such a branch is the end of the session's previous turn, which the prompt replaces.
+    pub fn demote_replaced_branch(&mut self, prefix: &[BlockId]) {
+        let max_len = prefix.len() / MIN_PROMPT_TO_BRANCH_RATIO;
+        let only_child = |block_id: &BlockId| {
+            let block = &self.blocks[block_id.0 as usize];
+            (block.children == 1).then_some(BlockId(block.child_ids))
+        };
+        let branch = std::iter::successors(prefix.last().and_then(only_child), only_child);
+        let branch: Vec<_> = branch.take(max_len).collect();
+
+        let is_leaf = |block_id: &BlockId| self.blocks[block_id.0 as usize].is_unpinned_leaf();
+        if branch.last().is_some_and(is_leaf) {
+            self.demote(&branch);
+        }
+    }
+
     /// Starts recording evictions for [`BlockPool::take_evicted`].
     pub fn track_evictions(&mut self) {
         self.evicted.get_or_insert_default();
@@ -38,10 +74,11 @@ impl BlockPool {
             .unwrap_or_default()
     }
 
-    /// Evicts the next leaf and records it for offloading.
+    /// Evicts the next leaf and, unless it is demoted, records it for offloading.
     pub(super) fn evict_for_allocation(&mut self) -> Option<BlockId> {
         let (_, block_id) = self.evictable.first().copied()?;
         if self.evicted.is_some()
+            && !self.blocks[block_id.0 as usize].is_demoted
             && let Some(hash) = self.hash_of(block_id)
             && let Some((parent, tokens)) = self.content(block_id)
         {
@@ -81,6 +118,7 @@ impl BlockPool {
         }
         if let Some(parent) = parent {
             self.blocks[parent.0 as usize].children -= 1;
+            self.blocks[parent.0 as usize].child_ids ^= block_id.0;
             self.mark_evictable(parent);
         }
         self.transition(block_id, BlockTransition::Clear);
@@ -89,8 +127,12 @@ impl BlockPool {
 
     /// Last-use time plus one pool turnover per doubling of hits. The lowest key is evicted first.
     fn eviction_key(&self, block: &Block) -> u64 {
+        if block.is_demoted {
+            return 0;
+        }
+
         let doublings = block.hits.saturating_add(1).ilog2();
-        let turnovers = doublings.min(MAX_BONUS_TURNOVERS);
+        let turnovers = doublings.min(self.max_bonus_turnovers);
         block.last_used + u64::from(turnovers) * self.blocks.len() as u64
     }
 

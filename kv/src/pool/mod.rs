@@ -9,7 +9,8 @@
 //! Eviction is LRU with a frequency bonus, measured in *turnovers*: the time it takes to release as
 //! many blocks as the pool holds. A block with 1, 3 or 7 cache hits is treated as if it was last
 //! used one, two or (at most) three turnovers later. A burst of one-off prompts therefore does not
-//! flush popular blocks, but past popularity still expires.
+//! flush popular blocks, but past popularity still expires. A *demoted* block is evicted before all
+//! others, unless it is used again.
 
 mod block_state;
 mod eviction;
@@ -20,7 +21,7 @@ use std::collections::{BTreeSet, HashMap};
 
 use block_state::BlockTransition;
 pub use block_state::{BlockCounts, BlockId, BlockState};
-pub use eviction::EvictedBlock;
+pub use eviction::{EvictedBlock, MIN_PROMPT_TO_BRANCH_RATIO};
 use starling_ids::{BlockHash, TokenId};
 
 use crate::events::{EventLog, KvEvent};
@@ -56,12 +57,15 @@ struct Block {
     parent: Option<BlockId>,
     /// Number of cached children.
     children: u32,
+    /// The XOR of the children's IDs, which is the ID of an only child.
+    child_ids: u32,
     /// Number of ancestors.
     depth: u32,
     /// Logical time of its last use.
     last_used: u64,
     /// Cache hits since the block was committed.
     hits: u32,
+    is_demoted: bool,
 }
 
 impl Block {
@@ -86,6 +90,7 @@ pub struct BlockPool {
     counts: BlockCounts,
     /// Logical clock: the number of blocks released so far.
     tick: u64,
+    max_bonus_turnovers: u32,
     events: EventLog,
     /// Evictions not yet drained; `None` if tracking is disabled.
     evicted: Option<Vec<EvictedBlock>>,
@@ -100,9 +105,11 @@ impl BlockPool {
             hash: None,
             parent: None,
             children: 0,
+            child_ids: 0,
             depth: 0,
             last_used: 0,
             hits: 0,
+            is_demoted: false,
         };
 
         Self {
@@ -119,6 +126,7 @@ impl BlockPool {
                 ..BlockCounts::default()
             },
             tick: 0,
+            max_bonus_turnovers: eviction::MAX_BONUS_TURNOVERS,
             events: EventLog::default(),
             evicted: None,
         }
@@ -189,6 +197,7 @@ impl BlockPool {
         self.transition(block_id, BlockTransition::Pin);
         if let Some(block) = self.blocks.get_mut(block_id.0 as usize) {
             block.hits = block.hits.saturating_add(1);
+            block.is_demoted = false;
         }
     }
 
@@ -313,6 +322,7 @@ impl BlockPool {
             self.unmark_evictable(parent);
             let parent = &mut self.blocks[parent.0 as usize];
             parent.children += 1;
+            parent.child_ids ^= block_id.0;
             parent.depth + 1
         });
         let block = &mut self.blocks[block_id.0 as usize];
@@ -320,6 +330,7 @@ impl BlockPool {
         block.parent = key.parent;
         block.depth = depth;
         block.hits = 0;
+        block.is_demoted = false;
         let offset = block_id.0 as usize * self.block_size;
         self.tokens[offset..offset + self.block_size].copy_from_slice(key.tokens);
         self.cached.insert(key.hash, block_id);
