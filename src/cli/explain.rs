@@ -262,6 +262,7 @@ mod tests {
             blocks: 93,
             host: 0,
             disk: 0,
+            is_move: false,
             read_ms: 0,
             path: None,
         };
@@ -293,6 +294,7 @@ mod tests {
             disk_ms: 1.5,
             disk_wait_ms: 0.5,
             serves_peers: true,
+            exclusive_blocks: 0,
             max_blocks: 0,
         };
         let mut offloaded = OffloadEstimate {

@@ -122,4 +122,7 @@ pub struct KvSource {
     /// external engine's blocks are staged in host memory.
     #[serde(default)]
     pub path: Option<DirectPath>,
+    /// Whether the request's session leaves the producer, which then evicts the blocks first.
+    #[serde(default)]
+    pub is_move: bool,
 }

@@ -47,6 +47,9 @@ pub struct TierRates {
     /// The capacity of the largest tier in blocks; 0 if unknown.
     #[serde(default)]
     pub max_blocks: u32,
+    /// The capacity of the host tier if it is exclusive of the device, and otherwise 0.
+    #[serde(default)]
+    pub exclusive_blocks: u32,
 }
 
 /// Size and duration of one engine step. For a remote server such as vLLM, they are estimated from
@@ -152,6 +155,9 @@ pub struct LoadReport {
     /// The direct paths from prefill workers to this one.
     #[serde(default)]
     pub direct_rates: Vec<DirectRate>,
+    /// The workers from which this one has failed to pull, and has no working path yet.
+    #[serde(default)]
+    pub unreachable_sources: Vec<WorkerId>,
 }
 
 impl LoadReport {
@@ -195,6 +201,7 @@ mod tests {
             tiers: None,
             cache_groups: None,
             direct_rates: Vec::new(),
+            unreachable_sources: Vec::new(),
         }
     }
 

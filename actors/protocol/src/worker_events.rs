@@ -18,6 +18,10 @@ pub const BUCKET_PART_BLOCKS: usize = 2_048;
 /// One frame of a worker's event stream. A stream starts with a full snapshot unless it resumes an
 /// earlier one.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[expect(
+    clippy::large_enum_variant,
+    reason = "load reports are the most frequent events"
+)]
 pub enum WorkerEvent {
     /// Blocks that were cached when the subscription started.
     Snapshot(SnapshotPart),

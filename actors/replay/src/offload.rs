@@ -119,6 +119,7 @@ impl WorkerTiers {
             disk_ms: stats.disk.block_ms,
             disk_wait_ms: stats.disk_wait_ms + self.disk_link.backlog(now).as_secs_f64() * 1e3,
             serves_peers: true,
+            exclusive_blocks: 0,
             max_blocks: u32::try_from(host_blocks.max(stats.disk.max_blocks)).unwrap_or(u32::MAX),
         }
     }

@@ -293,6 +293,7 @@ impl ReplayWorker {
             tiers: self.tiers.as_ref().map(|tiers| tiers.rates(now)),
             cache_groups: None,
             direct_rates: Vec::new(),
+            unreachable_sources: Vec::new(),
         };
         let due = self.last_report.as_ref().is_none_or(|(at, last_report)| {
             now >= *at + HEARTBEAT_INTERVAL || report.differs_significantly(last_report)

@@ -413,6 +413,7 @@ fn route_locally(
         blocks: 0,
         host: 0,
         disk: 0,
+        is_move: false,
         read_ms: 0,
         path: None,
     });

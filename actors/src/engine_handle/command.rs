@@ -29,6 +29,8 @@ pub(crate) enum EngineCommand {
     ResyncBuckets(SubscriberId, ResyncRequest),
     /// Pins the cached part of a prefix.
     PinPrefix(Box<PinRequest>),
+    /// Makes the prefix with these hashes the first to be evicted.
+    DemotePrefix(Vec<BlockHash>),
     /// Pins the cached part of a prefix and reserves blocks for the rest.
     ReserveBlocks(Box<ReserveRequest>),
     /// Adds transferred blocks to the prefix cache, then optionally queues a request.

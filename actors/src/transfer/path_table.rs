@@ -104,6 +104,15 @@ impl PathTable {
         }
     }
 
+    /// Lists the peers whose paths have all failed, for routers.
+    pub(crate) fn unreachable(&self) -> Vec<WorkerId> {
+        let peers = self.peers.lock();
+        let failed = peers
+            .iter()
+            .filter(|(_, status)| matches!(*status.borrow(), PathStatus::Unavailable));
+        failed.map(|(peer, _)| peer.worker.clone()).collect()
+    }
+
     /// Lists the paths that work, for routers.
     pub(crate) fn rates(&self) -> Vec<DirectRate> {
         let rate = |(peer, status): (&TransferPeer, &watch::Receiver<PathStatus>)| {

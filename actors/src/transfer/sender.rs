@@ -55,6 +55,8 @@ pub(crate) struct BlockSource {
     pub(super) items: BoxStream<'static, Result<SourceItem, TransferOutcome>>,
     /// Stops a migrating sequence.
     pub(super) on_cutover: Option<Box<dyn FnOnce() + Send>>,
+    /// Called if the receiver has fetched all blocks.
+    pub(super) on_complete: Option<Box<dyn FnOnce() + Send>>,
 }
 
 impl BlockSource {
@@ -64,6 +66,7 @@ impl BlockSource {
         Self {
             items: items.boxed(),
             on_cutover: None,
+            on_complete: None,
         }
     }
 }
@@ -251,9 +254,15 @@ pub(crate) struct OutboundTransfer {
 
 impl OutboundTransfer {
     /// Sends the blocks of `source`.
-    pub(crate) async fn serve(self, acceptor: Acceptor, source: BlockSource) {
+    pub(crate) async fn serve(self, acceptor: Acceptor, mut source: BlockSource) {
         let guard = OutcomeGuard::new("producer");
-        guard.finish(self.serve_stream(acceptor, source).await);
+        let on_complete = source.on_complete.take();
+        let outcome = self.serve_stream(acceptor, source).await;
+
+        if let Some(on_complete) = on_complete.filter(|_| outcome == TransferOutcome::Complete) {
+            on_complete();
+        }
+        guard.finish(outcome);
     }
 
     async fn serve_stream(mut self, acceptor: Acceptor, source: BlockSource) -> TransferOutcome {

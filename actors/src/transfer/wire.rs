@@ -98,6 +98,9 @@ pub(crate) enum Purpose {
     Prefill,
     /// From the request that it runs as this attempt.
     Migration(AttemptId),
+    /// Like [`Self::Pull`], for a session that leaves the sender. Once all blocks have arrived, the
+    /// sender evicts them first.
+    Move,
 }
 
 /// Identifies the blocks of one sequence.

@@ -323,5 +323,6 @@ fn initial_load_report(worker: &WorkerContext) -> LoadReport {
         tiers: None,
         cache_groups: None,
         direct_rates: Vec::new(),
+        unreachable_sources: Vec::new(),
     }
 }

@@ -20,7 +20,7 @@ LONG_RUN = 1000
 REQUIRED_COUNTS = {
     SHORT_RUN: [
         *("saves", "loads", "required loads", "hand-offs", "preemptions", "aborts"),
-        *("rejected drafts", "copies on write", "zeroed blocks"),
+        *("rejected drafts", "copies on write", "zeroed blocks", "write-backs"),
     ],
     LONG_RUN: [
         *("required hand-offs", "peer pulls", "migrations", "disk reads", "kills", "drains"),

@@ -41,7 +41,10 @@ FAULTS = {
         ("layout.py", "[other, other, values]", "[values, other, other]"),
     ],
     "a finished request keeps its sparse blocks": [
-        ("scheduler.py", "True)\n            self._drop_pending_blocks(state)", "True)"),
+        ("scheduler.py", "True)\n        self._drop_pending_blocks(state)", "True)"),
+    ],
+    "a write-back saves pages that vLLM has reused": [
+        ("write_back.py", "page.block_hash is block_hash", "True"),
     ],
 }
 

@@ -20,6 +20,7 @@ from .history import History
 
 REPLY_TIMEOUT_S = 60
 MAX_RANKS = 64
+JOB_KINDS = {"load": "loads", "save": "saves", "flush": "flushes", "write_back": "write-backs"}
 
 
 class _Peer:
@@ -177,6 +178,7 @@ class Relay:
             self._pending.add(reply["job"])
         elif job := self._jobs.pop(reply.get("job"), None):
             has_failed = job["type"] == "load" and reply["num_tokens"] != job["num_tokens"]
-            self._history.counts["failed loads" if has_failed else f"{job['type']}s"] += 1
+            kind = JOB_KINDS[job.get("save", job["type"])]
+            self._history.counts["failed loads" if has_failed else kind] += 1
             if job["type"] == "load" and job["job"] in self._pending and not has_failed:
                 self.direct_loads.add(job["sequence"])

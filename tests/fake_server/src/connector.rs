@@ -13,11 +13,11 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use crate::device::BLOCK_BYTES;
-use crate::options::BLOCK_SIZE;
+use crate::options::{BLOCK_SIZE, Dialect};
 use crate::rank::Session;
 use crate::state::Shared;
 
-const PROTOCOL_VERSION: u8 = 6;
+const PROTOCOL_VERSION: u8 = 7;
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn run(shared: &Shared, rank: usize) {
@@ -88,6 +88,7 @@ fn greet(shared: &Shared, rank: usize, process_id: &str, session: Session) -> io
         "ranks": [{"cuda": null}],
         "groups": [{"sparse": null, "block_size": BLOCK_SIZE, "segments": [segment]}],
         "is_qualified": true,
+        "writes_back": shared.options.dialect == Dialect::Vllm,
     });
     let hello = json!({
         "session": session.id,

@@ -1,7 +1,7 @@
 //! One data-parallel rank: an engine, its requests, and the connector's jobs on its blocks. The jobs
 //! follow `starling/vllm/scheduler.py`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::Shutdown;
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
@@ -20,11 +20,14 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use crate::device::{Attention, DeviceBackend, DeviceMemory};
 use crate::events::Publisher;
 use crate::options::{BLOCK_SIZE, Dialect, ServerOptions};
-use crate::request::{Finish, Output, Phase, Request, Submission};
+use crate::request::{Finish, Output, Phase, Request, Submission, Transfer};
 use crate::weights::Weights;
 
 /// How long the connector waits for the node before it aborts the session.
 pub(crate) const NODE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Stands in for the pressure on the device that makes the real connector write back.
+const MAX_IDLE_REQUESTS: usize = 3;
 
 /// One connection to the node.
 pub(crate) struct Session {
@@ -68,6 +71,8 @@ pub(crate) struct Rank {
     /// Changes with each flush, which makes the cached blocks unreachable.
     hash_seed: HashSeed,
     requests: BTreeMap<SequenceId, Request>,
+    /// The ended requests whose blocks have yet to be written back, oldest first.
+    idle: VecDeque<Request>,
     next_id: u64,
     session: Option<Session>,
     jobs: BTreeMap<u64, Job>,
@@ -95,6 +100,7 @@ impl Rank {
             publisher: Publisher::new(options, index),
             hash_seed: HashSeed(0),
             requests: BTreeMap::new(),
+            idle: VecDeque::new(),
             next_id: 0,
             session: None,
             jobs: BTreeMap::new(),
@@ -134,7 +140,13 @@ impl Rank {
 
     /// Returns `None` if there is nothing to compute.
     pub(crate) fn start_step(&mut self, weights: &Weights, is_paused: bool) -> Option<StepOutput> {
-        self.collect_jobs();
+        self.collect_jobs(weights);
+        while self.idle.len() > MAX_IDLE_REQUESTS {
+            let request = self.idle.pop_front().unwrap();
+            if !self.save_all(&request, "write_back", weights) {
+                self.send_about(&request, "finish");
+            }
+        }
         for id in self.select_requests(|request| request.outputs.is_closed()) {
             self.remove_request(id);
         }
@@ -192,6 +204,9 @@ impl Rank {
     /// Aborts all requests and forgets the cached blocks.
     pub(crate) fn flush(&mut self) {
         self.abort_requests(|_| true);
+        for request in std::mem::take(&mut self.idle) {
+            self.send_about(&request, "finish");
+        }
         self.engine.take_events();
         self.hash_seed.0 += 1;
         self.publisher.clear();
@@ -226,11 +241,62 @@ impl Rank {
 
     fn remove_request(&mut self, id: SequenceId) {
         self.engine.cancel(id);
-        let transfer = self.requests.remove(&id).unwrap().transfer;
-        if let Some(transfer) =
-            transfer.filter(|transfer| self.is_current_session(&transfer.session))
+        let request = self.requests.remove(&id).unwrap();
+        let may_idle =
+            |transfer: &Transfer| !transfer.is_prefill_only && transfer.num_saved_tokens > 0;
+        if self.dialect == Dialect::Vllm && request.transfer.as_ref().is_some_and(may_idle) {
+            self.send_about(&request, "idle");
+            // The client sees the end of its stream when the sender is dropped.
+            let (outputs, _) = unbounded_channel();
+            self.idle.push_back(Request { outputs, ..request });
+        } else {
+            self.send_about(&request, "finish");
+        }
+    }
+
+    fn send_about(&self, request: &Request, kind: &str) {
+        if let Some(transfer) = &request.transfer
+            && self.is_current_session(&transfer.session)
         {
-            self.send(&json!({"type": "finish", "sequence": transfer.sequence}));
+            self.send(&json!({"type": kind, "sequence": transfer.sequence}));
+        }
+    }
+
+    /// Saves all that is left of the request's saved blocks. Returns whether it has sent a job.
+    fn save_all(&mut self, request: &Request, kind: &str, weights: &Weights) -> bool {
+        if !self.may_copy(request, weights) {
+            return false;
+        }
+
+        let transfer = request.transfer.as_ref().unwrap();
+        let hashes = &request.hasher.hashes()[..transfer.num_saved_tokens / BLOCK_SIZE];
+        let blocks = self.engine.pin_prefix(hashes, &request.tokens);
+        let message = json!({"type": "save", "save": kind, "sequence": transfer.sequence});
+        self.submit_job(message, blocks, 0, transfer.num_saved_tokens, None);
+        true
+    }
+
+    /// Answers a `flush` or a `discard`.
+    fn handle_order(&mut self, order: &Value, weights: &Weights) {
+        let is_named = |request: &Request| {
+            let transfer = request.transfer.as_ref();
+            transfer.is_some_and(|it| {
+                order["sequence"] == it.sequence && self.is_current_session(&it.session)
+            })
+        };
+        let idle = self.idle.iter().position(is_named);
+        let running = self.select_requests(is_named).pop();
+
+        if let Some(request) = idle.and_then(|index| self.idle.remove(index)) {
+            if order["type"] == "discard" {
+                return self.send_about(&request, "finish");
+            }
+            self.save_all(&request, "flush", weights);
+            self.idle.push_back(request);
+        } else if let Some(id) = running.filter(|_| order["type"] == "flush") {
+            let request = self.requests.remove(&id).unwrap();
+            self.save_all(&request, "flush", weights);
+            self.requests.insert(id, request);
         }
     }
 
@@ -241,7 +307,10 @@ impl Rank {
     }
 
     fn can_submit_jobs(&self, id: SequenceId, weights: &Weights) -> bool {
-        let request = &self.requests[&id];
+        self.may_copy(&self.requests[&id], weights)
+    }
+
+    fn may_copy(&self, request: &Request, weights: &Weights) -> bool {
         request.transfer.as_ref().is_some_and(|transfer| {
             self.is_current_session(&transfer.session)
                 && weights.is_current(transfer.serial, request.sequence.adapter.as_deref())
@@ -359,13 +428,16 @@ impl Rank {
         self.jobs.insert(id, job);
     }
 
-    fn collect_jobs(&mut self) {
+    fn collect_jobs(&mut self, weights: &Weights) {
         let replies = self
             .session
             .as_mut()
             .map(|session| std::mem::take(&mut session.replies));
         for reply in replies.unwrap_or_default() {
-            let id = reply["job"].as_u64().unwrap();
+            let Some(id) = reply["job"].as_u64() else {
+                self.handle_order(&reply, weights);
+                continue;
+            };
             if reply["type"] == "pending" {
                 if let Some(job) = self.jobs.get_mut(&id) {
                     job.deadline = Instant::now() + NODE_TIMEOUT;
@@ -446,7 +518,7 @@ impl Rank {
         match message["type"].as_str().unwrap() {
             "registered" => {}
             "acknowledged" => session.acknowledged = message["serial"].as_u64().unwrap(),
-            "pending" | "done" => session.replies.push(message),
+            "pending" | "done" | "flush" | "discard" => session.replies.push(message),
             _ => panic!("the node sent {message}"),
         }
     }

@@ -255,6 +255,18 @@ impl KvCache for MultimodalEngine {
         self.core.pin_prefix(hashes, tokens)
     }
 
+    fn flush_prefix(&mut self, _: &[BlockHash]) -> Option<SequenceId> {
+        None
+    }
+
+    fn flush_sequence(&mut self, _: SequenceId) {}
+
+    fn is_flushing(&self, _: SequenceId, _: Instant) -> bool {
+        false
+    }
+
+    fn demote_prefix(&mut self, _: &[BlockHash]) {}
+
     fn release_blocks(&mut self, block_ids: &[BlockId]) {
         self.core.release_blocks(block_ids);
     }

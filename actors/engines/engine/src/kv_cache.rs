@@ -27,6 +27,15 @@ pub trait KvCache {
     /// matches only if both its tokens and its entry in `hashes` do. `hashes` may end with a
     /// checkpoint; see [`CacheGroups::append_checkpoint`]. This covers the host tier, but not the disk.
     fn pin_prefix(&mut self, hashes: &[BlockHash], tokens: &[TokenId]) -> Vec<BlockId>;
+    /// Starts to copy a prefix to [`KvCache::memory`], if only the engine's own cache has it. Returns
+    /// the sequence that holds the prefix, for [`KvCache::is_flushing`].
+    fn flush_prefix(&mut self, hashes: &[BlockHash]) -> Option<SequenceId>;
+    /// Like [`KvCache::flush_prefix`] for all blocks of a running sequence, including future ones.
+    fn flush_sequence(&mut self, id: SequenceId);
+    /// Returns whether a flush is under way. It ends within seconds, even if the engine is frozen.
+    fn is_flushing(&self, id: SequenceId, now: Instant) -> bool;
+    /// Makes a prefix the first to be evicted, because its session has moved to another worker.
+    fn demote_prefix(&mut self, hashes: &[BlockHash]);
     /// Releases pinned or reserved blocks, each exactly once and after all writes to it have ended.
     fn release_blocks(&mut self, block_ids: &[BlockId]);
     /// Reserves blocks for an incoming transfer, all or none. The caller commits or releases them.

@@ -919,7 +919,13 @@ impl Engine for RemoteEngine {
             |sequence: &RemoteSequence| sequence.num_blocks(self.capabilities.card.block_size);
         let estimate_blocks = || to_u32(running().map(num_blocks).sum());
         let prefilling = running().filter(|sequence| sequence.last_token_at.is_none());
-        let pending_prefill: u64 = prefilling.map(RemoteSequence::num_prefill_tokens).sum();
+        let pending_prefill: u64 = prefilling
+            .clone()
+            .map(RemoteSequence::num_prefill_tokens)
+            .sum();
+        // The server's usage lacks the blocks that queued requests are going to load.
+        let loading_tokens: u32 = prefilling.map(|sequence| sequence.num_loaded_tokens).sum();
+        let loading_blocks = loading_tokens / self.capabilities.card.block_size;
         let queued_tokens: u64 = self
             .waiting
             .values()
@@ -930,7 +936,7 @@ impl Engine for RemoteEngine {
             running: to_u32(num_inflight.max(server_requests).saturating_sub(queued)),
             waiting: to_u32(self.waiting.len() as u64 + queued),
             prefill_tokens: pending_prefill + queued_tokens,
-            blocks_pinned: used_blocks.unwrap_or_else(estimate_blocks),
+            blocks_pinned: used_blocks.map_or_else(estimate_blocks, |used| used + loading_blocks),
             blocks_cached: to_u32(self.inventory.len() as u64),
             blocks_total,
             ..self.totals

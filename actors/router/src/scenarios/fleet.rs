@@ -432,6 +432,7 @@ impl Fleet {
             tiers: self.tiers,
             cache_groups: None,
             direct_rates: Vec::new(),
+            unreachable_sources: Vec::new(),
         };
         self.core
             .update_load(&report.worker, report.incarnation, self.now, &report);

@@ -120,6 +120,7 @@ mod tests {
         disk_ms: 1.0,
         disk_wait_ms: 5.0,
         serves_peers: true,
+        exclusive_blocks: 0,
         max_blocks: 0,
     };
 
@@ -271,7 +272,7 @@ mod tests {
             (host_ms, disk_ms, wait, block_ms) in (0.0f64..5.0, 0.0f64..20.0, 0.0f64..2_000.0, 0.0f64..10.0),
             max_blocks in 0u32..500,
         ) {
-            let rates = TierRates { host_ms, disk_ms, disk_wait_ms: wait, serves_peers: true, max_blocks: 0 };
+            let rates = TierRates { host_ms, disk_ms, disk_wait_ms: wait, serves_peers: true, exclusive_blocks: 0, max_blocks: 0 };
             let saved = |offloaded: OffloadedHits, rates, max_blocks| {
                 let plan = offloaded.plan_onboard(rates, block_ms, max_blocks);
                 assert!(plan.blocks <= max_blocks && plan.blocks <= offloaded.host + offloaded.disk);
@@ -285,7 +286,7 @@ mod tests {
             prop_assert!(saved(on_disk, rates, max_blocks) >= baseline - 1e-9);
             prop_assert!(saved(in_memory, rates, u32::MAX) >= saved(offloaded, rates, u32::MAX) - 1e-9);
             let faster =
-                TierRates { host_ms: host_ms / 2.0, disk_ms: disk_ms / 2.0, disk_wait_ms: wait / 2.0, serves_peers: true, max_blocks: 0 };
+                TierRates { host_ms: host_ms / 2.0, disk_ms: disk_ms / 2.0, disk_wait_ms: wait / 2.0, serves_peers: true, exclusive_blocks: 0, max_blocks: 0 };
             prop_assert!(saved(offloaded, faster, max_blocks) >= baseline - 1e-9);
             let promoted = offloaded.with_device_hits(device + extra);
             prop_assert!(promoted.device + promoted.host + promoted.disk == (device + host + disk).max(device + extra));

@@ -74,6 +74,7 @@ fn load_report(worker: WorkerId) -> LoadReport {
         tiers: None,
         cache_groups: None,
         direct_rates: Vec::new(),
+        unreachable_sources: Vec::new(),
     }
 }
 

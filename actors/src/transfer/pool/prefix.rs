@@ -14,7 +14,7 @@ use super::onboard::{PEER_READ_TIMEOUT, start_onboarding};
 use crate::engine_handle::command::{EngineCommand, PinRequest};
 use crate::transfer::outcome::TransferOutcome;
 use crate::transfer::sender::{BlockSource, SourceItem};
-use crate::transfer::wire::BlockQuery;
+use crate::transfer::wire::{BlockQuery, Purpose};
 
 /// Returns `None` if the engine's command queue is full or closed.
 pub(crate) fn cached_blocks(
@@ -38,6 +38,12 @@ pub(crate) fn cached_blocks(
         .try_send(EngineCommand::PinPrefix(Box::new(request)))
         .ok()?;
 
+    let on_complete = (query.purpose == Purpose::Move).then(|| {
+        let mailbox = kv.engine.mailbox.clone();
+        let command = EngineCommand::DemotePrefix(hashes.clone());
+        Box::new(move || _ = mailbox.try_send(command)) as _
+    });
+
     let num_at_receiver = query.first_block as usize;
     let items = pinned
         .map_err(|_| TransferOutcome::Failed)
@@ -54,5 +60,8 @@ pub(crate) fn cached_blocks(
                 .map(SourceItem::Blocks)
                 .map(Ok)
         });
-    Some(BlockSource::new(items.try_flatten_stream()))
+    Some(BlockSource {
+        on_complete,
+        ..BlockSource::new(items.try_flatten_stream())
+    })
 }

@@ -143,6 +143,7 @@ impl NodePair {
             blocks: BLOCKS,
             host: BLOCKS,
             disk: 0,
+            is_move: false,
             read_ms: 0,
             path: None,
         };
@@ -382,6 +383,7 @@ async fn consumer_disconnect_during_onboarding_leaks_no_blocks() {
         blocks: BLOCKS,
         host: 0,
         disk: BLOCKS,
+        is_move: false,
         read_ms: 0,
         path: None,
     };

@@ -51,6 +51,7 @@ async fn count_prefilled(
         blocks: BLOCKS,
         host: 0,
         disk: 0,
+        is_move: false,
         read_ms: 0,
         path: None,
     };

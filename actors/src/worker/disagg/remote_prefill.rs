@@ -133,6 +133,8 @@ async fn pull_prefix(
 
     let purpose = if source.compute {
         Purpose::Prefill
+    } else if source.is_move {
+        Purpose::Move
     } else {
         Purpose::Pull
     };

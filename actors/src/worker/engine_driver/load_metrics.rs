@@ -197,6 +197,7 @@ impl LoadMetrics {
             disk_ms: ENGINE_DISK_COST * block_ms,
             disk_wait_ms: 0.0,
             serves_peers: false,
+            exclusive_blocks: 0,
             max_blocks: u32::try_from(cache.offload_capacity.unwrap_or(0)).unwrap_or(u32::MAX),
         })
     }
@@ -210,6 +211,8 @@ fn tier_rates(stats: &OffloadStats, serves_offloaded: bool) -> Option<TierRates>
         disk_ms: stats.disk.block_ms,
         disk_wait_ms: stats.disk_wait_ms,
         serves_peers: serves_offloaded,
+        exclusive_blocks: u32::try_from(stats.host.max_blocks * u64::from(stats.is_exclusive))
+            .unwrap_or(u32::MAX),
         max_blocks: u32::try_from(stats.host.max_blocks.max(stats.disk.max_blocks))
             .unwrap_or(u32::MAX),
     })

@@ -63,6 +63,7 @@ pub(crate) struct Serving {
     publisher: KvEventPublisher,
     load_metrics: LoadMetrics,
     outbound: OutboundMigrations,
+    pending_pins: transfer_blocks::PendingPins,
     step_waiters: Vec<oneshot::Sender<()>>,
     /// Total number of admitted requests.
     admitted: u64,
@@ -90,6 +91,7 @@ impl Serving {
             publisher,
             load_metrics: LoadMetrics::new(&worker.id),
             outbound: OutboundMigrations::new(mailbox.clone()),
+            pending_pins: transfer_blocks::PendingPins::default(),
             step_waiters: Vec::new(),
             admitted: 0,
             report: None,
@@ -248,6 +250,9 @@ impl Serving {
             self.load_metrics.observe_remote_step(step);
         }
 
+        if let Some(kv) = engine.kv().filter(|_| !self.pending_pins.is_empty()) {
+            self.pending_pins.poll(kv, &self.mailbox, Instant::now());
+        }
         if let Some(stats) = engine.kv().and_then(|kv| kv.tier_stats()) {
             self.load_metrics.observe_tiers(&stats);
             self.published.tier_stats.send_replace(Some(stats));
@@ -270,7 +275,7 @@ impl Serving {
 
     /// Returns how long an idle engine may wait for a command, or `None` if there is no limit.
     pub(super) fn idle_timeout(&self, now: Instant) -> Option<Duration> {
-        if self.requests.len() > 0 {
+        if self.requests.len() > 0 || !self.pending_pins.is_empty() {
             return Some(IDLE_POLL_INTERVAL);
         }
         self.publisher.time_until_digests(now)
@@ -307,7 +312,12 @@ impl Serving {
             // Without a KV cache, dropping these requests fails their callers.
             EngineCommand::PinPrefix(request) => {
                 if let Some(kv) = engine.kv() {
-                    transfer_blocks::pin_prefix(kv, &self.mailbox, *request);
+                    self.pending_pins.add(kv, &self.mailbox, *request);
+                }
+            }
+            EngineCommand::DemotePrefix(hashes) => {
+                if let Some(kv) = engine.kv() {
+                    kv.demote_prefix(&hashes);
                 }
             }
             EngineCommand::ReserveBlocks(request) => {

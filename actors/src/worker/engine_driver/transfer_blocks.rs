@@ -1,14 +1,43 @@
 //! Pins, reserves and imports KV blocks for transfers, handing them out in guards that release them
 //! on drop.
 
-use starling_engine::KvCache;
+use std::time::Instant;
+
+use starling_engine::{KvCache, SequenceId};
 
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::command::{BlockImport, BlockReservation, PinRequest, ReserveRequest};
 use crate::engine_handle::mailbox::Mailbox;
 
-/// Pins the cached part of a prefix.
-pub(crate) fn pin_prefix(kv: &mut dyn KvCache, mailbox: &Mailbox, request: PinRequest) {
+/// Requests for prefixes that are on their way from the engine's own cache. The limit on concurrent
+/// transfers bounds them.
+#[derive(Default)]
+pub(crate) struct PendingPins(Vec<(SequenceId, PinRequest)>);
+
+impl PendingPins {
+    /// Pins the cached part of a prefix, now or in a later [`Self::poll`].
+    pub(crate) fn add(&mut self, kv: &mut dyn KvCache, mailbox: &Mailbox, request: PinRequest) {
+        match kv.flush_prefix(&request.hashes) {
+            Some(holder) => self.0.push((holder, request)),
+            None => pin_prefix(kv, mailbox, request),
+        }
+    }
+
+    pub(crate) fn poll(&mut self, kv: &mut dyn KvCache, mailbox: &Mailbox, now: Instant) {
+        let is_ready = |(holder, request): &mut (_, PinRequest)| {
+            request.reply.is_closed() || !kv.is_flushing(*holder, now)
+        };
+        for (_, request) in Vec::from_iter(self.0.extract_if(.., is_ready)) {
+            pin_prefix(kv, mailbox, request);
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+fn pin_prefix(kv: &mut dyn KvCache, mailbox: &Mailbox, request: PinRequest) {
     if !request.reply.is_closed() {
         let block_ids = kv.pin_prefix(&request.hashes, &request.tokens);
         let pins = BlockGuard::new(block_ids, mailbox);

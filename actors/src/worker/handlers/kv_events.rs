@@ -127,6 +127,9 @@ fn encode_load_report(
 ) -> Bytes {
     let mut report = load.borrow_and_update().clone();
     report.transfer_rate = worker.kv_pool_of(engine).map(|kv| kv.link_estimate());
+    if let Some(kv) = worker.kv_pool_of(engine) {
+        report.unreachable_sources = kv.endpoint.paths.unreachable();
+    }
     if let Some(direct) = worker.direct.get() {
         report.direct_rates = direct.paths.rates();
     }

@@ -89,8 +89,8 @@ impl ServedCache {
     async fn serve_blocks(&self, request: &BlocksRequest, context: &Context, acceptor: Acceptor) {
         // A drain waits until the receiver has the blocks of a prefill or a migration.
         let query = &request.query;
-        let mut in_flight =
-            (query.purpose != Purpose::Pull).then(|| InFlightGuard::new(&self.worker));
+        let mut in_flight = (!matches!(query.purpose, Purpose::Pull | Purpose::Move))
+            .then(|| InFlightGuard::new(&self.worker));
 
         let (transfer, source) = match self.admit(request, context, in_flight.as_ref()).await {
             Ok(admitted) => admitted,
@@ -118,7 +118,7 @@ impl ServedCache {
     ) -> Result<(OutboundTransfer, BlockSource), RpcError> {
         let BlockQuery { purpose, spec, .. } = &request.query;
         let is_valid = match purpose {
-            Purpose::Pull => self.is_pool() && spec.partial_outputs.is_empty(),
+            Purpose::Pull | Purpose::Move => self.is_pool() && spec.partial_outputs.is_empty(),
             Purpose::Prefill => spec.choices == 1 && spec.partial_outputs.is_empty(),
             Purpose::Migration(_) => self.is_pool(),
         };
@@ -160,7 +160,7 @@ impl ServedCache {
         };
 
         let source = match query.purpose {
-            Purpose::Pull => pool::cached_blocks(kv.clone(), query, seed),
+            Purpose::Pull | Purpose::Move => pool::cached_blocks(kv.clone(), query, seed),
             Purpose::Prefill if self.is_pool() => submit(DisaggPhase::Prefill)
                 .and_then(|prefill| pool::prefilled_blocks(kv, query, prefill)),
             Purpose::Prefill => prefill::engine_blocks(submit),

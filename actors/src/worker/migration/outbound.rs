@@ -100,6 +100,11 @@ impl OutboundMigrations {
                 return false;
             };
 
+            kv.flush_sequence(id);
+            if !migration.started && kv.is_flushing(id, step_end) {
+                return true;
+            }
+
             let at_capacity = migration.next_block + 1 >= migration.max_blocks;
             let cut_over = match &migration.cutover {
                 Some(_) => {

@@ -138,7 +138,11 @@ async fn load_and_import(
     let loaded = if source.worker == worker.id {
         read_tiers(kv, &blocks, deadline).await?
     } else {
-        pull(kv, &prefix, &blocks, source, deadline).await?
+        let purpose = match reason {
+            PrefetchReason::Warmup => Purpose::Pull,
+            PrefetchReason::Handover | PrefetchReason::Queued => Purpose::Move,
+        };
+        pull(kv, &prefix, &blocks, source, purpose, deadline).await?
     };
 
     if reason == PrefetchReason::Handover {
@@ -184,6 +188,7 @@ async fn pull(
     prefix: &GenerateSpec,
     blocks: &PrefixBlocks,
     source: TransferPeer,
+    purpose: Purpose,
     deadline: Instant,
 ) -> Result<Loaded, RpcError> {
     let reservation = kv
@@ -195,7 +200,7 @@ async fn pull(
     let request = PullRequest {
         kv,
         source,
-        purpose: Purpose::Pull,
+        purpose,
         spec: prefix,
         context: &Context::new(RequestId(rand::random()), LOAD_TIMEOUT),
         first_block: reservation.cached.block_ids().len(),

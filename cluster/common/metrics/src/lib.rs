@@ -122,6 +122,7 @@ metrics! {
     KvConnectorUp Gauge "starling_kv_connector_up" "1 if the vLLM KV connector of `worker` is registered and has passed its self-check, and 0 otherwise."
     KvConnectorSelfChecks Counter "starling_kv_connector_self_checks_total" "Self-checks of the vLLM KV connector, by `outcome`."
     KvConnectorCopyFailures Counter "starling_kv_connector_copy_failures_total" "Failed copies between an engine and the host cache, by `kind` (`load`, `save`, `stuck` or `corrupt`)."
+    KvConnectorWriteBackBlocks Counter "starling_kv_connector_write_back_blocks_total" "Blocks that left an engine's device, by `outcome`: `saved` in host memory, or `lost` without a copy."
     KvConnectorBlocksPinned Gauge "starling_kv_connector_blocks_pinned" "Host cache blocks in use by requests or transfers, by `worker`."
     KvTierBlocks Gauge "starling_kv_tier_blocks" "Offloaded KV blocks by `worker` and `tier`."
     KvTierLookupBlocks Counter "starling_kv_tier_lookup_blocks_total" "Blocks looked up in the offload tiers after a device cache miss, by `worker`."

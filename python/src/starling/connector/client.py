@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-PROTOCOL_VERSION = 6
+PROTOCOL_VERSION = 7
 RECONNECT_INTERVAL_SECONDS = 0.25
 REJECTED_RETRY_SECONDS = 5.0
 POLL_INTERVAL_SECONDS = 0.001
@@ -103,6 +103,8 @@ class NodeClient:
 
     def __init__(self, path: str, hello: Callable[[], Message], fds: Sequence[int]) -> None:
         self.session: Session | None = None
+        # Called on the client's thread when the node asks for a flush.
+        self.wake_engine: Callable[[], None] = lambda: None
         self._path = path
         self._hello = hello
         self._fds = fds
@@ -172,6 +174,8 @@ class NodeClient:
                         self._last_logged = ""
                     else:
                         session.replies.append(message)
+                        if message["type"] == "flush":
+                            self.wake_engine()
         return is_rejected
 
     def _log_once(self, level: int, text: str) -> None:

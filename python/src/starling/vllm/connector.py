@@ -25,7 +25,7 @@ from starling.connector.errors import UnsupportedEngineError
 from starling.connector.jobs import DEFAULT_TIMEOUT_SECONDS
 from starling.connector.state import EngineState
 
-from . import compatibility, layout, releases, resume
+from . import compatibility, layout, releases, resume, write_back
 from .fence import WeightFence, wrap_engine_core
 from .groups import combine_groups
 from .releases import Release
@@ -129,6 +129,7 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         from vllm.v1.engine.core import EngineCore
 
         wrap_engine_core(EngineCore)
+        write_back.track_engine_cores(EngineCore)
 
         config = self._vllm_config
         loader = create_loader(config.model_config, config.load_config.load_format)
@@ -241,16 +242,21 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         ranks = list(exports.values())
         descriptions, formats = layout.describe_groups(groups, [rank.layers for rank in ranks])
         kernels = sorted({kernel for rank in ranks for kernel in rank.kernels})
+        # vLLM frees the blocks of sparse groups while a request runs, and all without its cache.
+        is_dense = [len(group.tables) for group in groups] == [1]
+        writes_back = is_dense and config.cache_config.enable_prefix_caching
         cache = {
             "num_blocks": self._kv_cache_config.num_blocks,
             "format": [compatibility.describe_numerics(config, vllm.__version__), kernels, formats],
             "ranks": [rank.memory for rank in ranks],
             "groups": descriptions,
             "is_qualified": self._release.is_qualified,
+            "writes_back": writes_back,
         }
 
         fds = [os.open(rank.memfd_path, os.O_RDWR) for rank in ranks if rank.memfd_path]
         self._client = self._start_client({"cache": cache}, fds)
+        self._client.wake_engine = write_back.wake_engine
         assert self._state is not None, "a connector without a fence is disabled"
         self._scheduler = ConnectorScheduler(
             self._client,
@@ -259,6 +265,7 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
             groups,
             self._timeout_seconds,
             is_speculative=config.speculative_config is not None,
+            writes_back=writes_back,
         )
 
     def on_new_request(self, request: Request) -> None:

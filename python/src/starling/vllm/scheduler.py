@@ -14,6 +14,8 @@ vLLM frees those only once the step's output has arrived, and thus its event has
 vLLM frees the blocks of sparse groups while a request runs. They are referenced from the step that
 fills them, and saved once that step has completed.
 
+A dense model's blocks are saved once more before vLLM evicts them: see `write_back.py`.
+
 If the node stops responding, the session is aborted and requests recompute their prompts:
 
 - The blocks of a save are released at once. The node checks for an abort after copying and then
@@ -37,6 +39,7 @@ from starling.connector.jobs import MAX_JOBS, JobTimer
 from starling.connector.state import EngineState
 
 from .groups import CacheGroup, CheckpointSelector, GroupBlock, find_blocks
+from .write_back import MAX_IDLE_SEQUENCES, IdleSequences
 
 if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheManager
@@ -96,6 +99,8 @@ class _Job:
     # The request that waits for this load. None for a save.
     waiting_request: str | None
     timer: JobTimer
+    # For a write-back, the number of pages that it makes available.
+    num_evicted_pages: int = 0
 
 
 class ConnectorScheduler:
@@ -109,6 +114,7 @@ class ConnectorScheduler:
         groups: Sequence[CacheGroup],
         timeout_seconds: float,
         is_speculative: bool = False,
+        writes_back: bool = False,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._client = client
@@ -123,6 +129,13 @@ class ConnectorScheduler:
         self._jobs: dict[int, _Job] = {}
         self._job_ids = itertools.count()
         self._abandoned_loads: list[_Job] = []
+        self._writes_back = writes_back
+        self._idle: IdleSequences[_RequestState] = IdleSequences(
+            manager.block_pool, self._block_size
+        )
+        # Set once a request of this step waits for a write-back, so that none overtakes it.
+        self._is_admission_blocked = False
+        self._tokens_until_reserve_check = 0
         # The number of the last step that scheduled any token, from 1.
         self.step_number = 0
         # The last step whose output is known to have arrived.
@@ -131,6 +144,8 @@ class ConnectorScheduler:
     @property
     def needs_step(self) -> bool:
         """Whether a later step will release blocks. A frozen node must not keep the engine busy."""
+        if (session := self._client.session) is not None and session.replies:
+            return True
         return bool(self._jobs) or any(job.session.closed for job in self._abandoned_loads)
 
     @property
@@ -161,7 +176,12 @@ class ConnectorScheduler:
         return state is not None and state.num_loadable_tokens > 0
 
     def count_loadable_tokens(self, request: Request, num_local_tokens: int) -> int | None:
-        """Returns None if the request should wait for other loads to finish."""
+        """Returns None if the request should wait for other loads or for a write-back."""
+        if self._count_evicting():
+            self._finish_write_backs()
+        if self._idle and not self._make_room_for(request, num_local_tokens):
+            return None
+
         state = self._requests.get(request.request_id)
         if state is None:
             return 0
@@ -169,6 +189,104 @@ class ConnectorScheduler:
         num_tokens = self._plan_load(state, num_local_tokens) if self._can_submit(state) else 0
         state.is_deferred = num_tokens is None
         return num_tokens
+
+    def _finish_write_backs(self) -> None:
+        """Frees their blocks for the step that vLLM is scheduling, rather than for the next."""
+        if (session := self._client.session) is None:
+            return
+
+        others = []
+        while session.replies:
+            reply = session.replies.popleft()
+            job = self._jobs.get(reply["job"]) if reply["type"] == "done" else None
+            if job and job.num_evicted_pages:
+                self._complete_job(reply, LoadResults())
+            else:
+                others.append(reply)
+        session.replies.extendleft(reversed(others))
+
+    def _make_room_for(self, request: Request, num_local_tokens: int) -> bool:
+        """Returns whether the request can have its blocks without evicting dirty ones."""
+        if not self._is_admission_blocked:
+            # A hit on clean blocks takes them from the front of the free queue too.
+            start = num_local_tokens if self._idle.find_predecessors(request) else 0
+            num_pages = self._count_pages(start, request.num_tokens + 1)
+            self._is_admission_blocked = not self._make_room(num_pages)
+        return not self._is_admission_blocked
+
+    def _make_room(self, num_pages: int) -> bool:
+        """Starts the write-backs that `num_pages` and the reserve need.
+
+        Returns whether `num_pages` are clean already, beyond those of the admitted prompts.
+        """
+        admitted = (each.request for each in self._requests.values())
+        remaining = (
+            each.num_tokens - each.num_computed_tokens
+            for each in admitted
+            if each.num_computed_tokens
+        )
+        num_pages += sum(max(count, 0) for count in remaining) // self._block_size
+        target = max(num_pages + self._idle.reserve // 4, self._idle.reserve)
+
+        while (num_clean := self._idle.count_clean(target)) + self._count_evicting() < target:
+            self._write_back(self._idle.oldest())
+        return num_clean >= num_pages
+
+    def _count_evicting(self) -> int:
+        return sum(job.num_evicted_pages for job in self._jobs.values())
+
+    def _write_back(self, key: int) -> None:
+        sequence = self._idle.pop(key)
+        intact = dict(sequence.intact_pages())
+        if not self._can_submit(sequence.state):
+            self._send_finish(sequence.state)
+            return
+
+        num_unused = len(self._idle.select_unused(list(intact.values())))
+        job = self._save_all(sequence.state, intact, len(sequence.pages), "write_back")
+        job.num_evicted_pages = num_unused
+
+    def _save_all(
+        self, state: _RequestState, pages: Mapping[int, KVCacheBlock], num_blocks: int, kind: str
+    ) -> _Job:
+        blocks = [GroupBlock(0, index, [page]) for index, page in pages.items()]
+        message = {"type": "save", "save": kind}
+        return self._submit(state, message, blocks, num_blocks * self._block_size)
+
+    def _flush(self, key: int) -> None:
+        """Saves the blocks of an idle or running sequence for another worker."""
+        running = (each for each in self._requests.values() if each.session.is_active)
+        if (sequence := self._idle.get(key)) is not None:
+            state, num_blocks = sequence.state, len(sequence.pages)
+            pages = dict(sequence.intact_pages())
+            # The job returns the pages to the back of the free queue.
+            self._idle.move_to_end(key)
+        elif named := [each for each in running if each.sequence == key]:
+            state = named[0]
+            pages = dict(enumerate(self._find_saved_pages(state)))
+            num_blocks = len(pages)
+        else:
+            return
+
+        if self._can_submit(state):
+            self._save_all(state, pages, num_blocks, "flush")
+
+    def _discard(self, key: int) -> None:
+        if self._idle.get(key) is not None:
+            sequence = self._idle.pop(key)
+            self._idle.evict_first([page for _, page in sequence.intact_pages()])
+            self._send_finish(sequence.state)
+
+    def _find_saved_pages(self, state: _RequestState) -> list[KVCacheBlock]:
+        """Returns the request's pages that it has offered to the node, and still has."""
+        num_tokens = min(self._count_written_tokens(state), state.num_saved_tokens)
+        if num_tokens < self._block_size:
+            return []
+        [table] = self._manager.get_blocks(state.request.request_id).blocks
+        return list(table[: num_tokens // self._block_size])
+
+    def _send_finish(self, state: _RequestState) -> None:
+        state.session.send({"type": "finish", "sequence": state.sequence})
 
     def _plan_load(self, state: _RequestState, num_local_tokens: int) -> int | None:
         request = state.request
@@ -231,10 +349,23 @@ class ConnectorScheduler:
 
     def finish_request(self, request: Request) -> None:
         state = self._requests.pop(request.request_id, None)
-        if state is not None:
-            self._save_new_blocks(state, is_finished=True)
-            self._drop_pending_blocks(state)
-            state.session.send({"type": "finish", "sequence": state.sequence})
+        if state is None:
+            return
+
+        self._save_new_blocks(state, is_finished=True)
+        self._drop_pending_blocks(state)
+
+        may_idle = self._writes_back and not state.is_prefill_only and self._can_submit(state)
+        saved = self._find_saved_pages(state) if may_idle else []
+        # vLLM reuses a page at once unless it is in its prefix cache.
+        if not (pages := list(itertools.takewhile(lambda page: page.block_hash, saved))):
+            self._send_finish(state)
+            return
+
+        self._drop_idle_of_ended_sessions()
+        self._idle.add(state.sequence, state, request, pages)
+        state.session.send({"type": "idle", "sequence": state.sequence})
+        self._tokens_until_reserve_check = 0
 
     def step(
         self,
@@ -248,6 +379,7 @@ class ConnectorScheduler:
         results = LoadResults()
         now = self._clock()
         self.step_number += bool(num_scheduled_tokens)
+        self._drop_idle_of_ended_sessions()
         if (session := self._client.session) is not None:
             session.flush()
             while session.replies:
@@ -269,7 +401,25 @@ class ConnectorScheduler:
             elif num_computed == 0:
                 # The request was preempted, to free its blocks.
                 self._drop_pending_blocks(state)
+
+        self._is_admission_blocked = False
+        self._keep_reserve(sum(num_scheduled_tokens.values()))
         return results
+
+    def _drop_idle_of_ended_sessions(self) -> None:
+        """A restarted node numbers its sequences anew."""
+        while self._idle and not self._idle.oldest_state().session.is_active:
+            self._idle.pop(self._idle.oldest())
+
+    def _keep_reserve(self, num_scheduled_tokens: int) -> None:
+        while len(self._idle) > MAX_IDLE_SEQUENCES:
+            self._write_back(self._idle.oldest())
+
+        # A check walks through the whole reserve.
+        self._tokens_until_reserve_check -= num_scheduled_tokens
+        if self._idle and self._tokens_until_reserve_check <= 0:
+            self._tokens_until_reserve_check = self._idle.reserve * self._block_size // 8
+            self._make_room(0)
 
     def release_blocks(self) -> list[str]:
         """Prepares for a reset of vLLM's cache, which preempts all running requests.
@@ -278,6 +428,8 @@ class ConnectorScheduler:
         """
         for state in self._requests.values():
             self._drop_pending_blocks(state)
+        while self._idle:
+            self._send_finish(self._idle.pop(self._idle.oldest()).state)
         return [name for name, state in self._requests.items() if state.num_reserved_pages]
 
     def _new_selector(self, request: Request) -> CheckpointSelector:
@@ -335,13 +487,20 @@ class ConnectorScheduler:
         while sum(num_tokens for _, num_tokens in steps) > state.request.num_in_flight_tokens:
             self._completed_step = max(self._completed_step, steps.popleft()[0])
 
-    def _save_new_blocks(self, state: _RequestState, is_finished: bool) -> None:
+    def _count_written_tokens(self, state: _RequestState) -> int:
+        """Returns 0 until a step of the request has completed since it was last admitted."""
         request = state.request
         self._note_completed_steps(state)
 
         # vLLM counts tokens as computed when it schedules them, including speculative ones.
-        num_written = request.num_computed_tokens - request.num_in_flight_tokens
+        num_written: int = request.num_computed_tokens - request.num_in_flight_tokens
         if state.num_tokens_at_start is None or num_written <= state.num_tokens_at_start:
+            return 0
+        return num_written
+
+    def _save_new_blocks(self, state: _RequestState, is_finished: bool) -> None:
+        request = state.request
+        if not (num_written := self._count_written_tokens(state)):
             return
 
         # vLLM reads an evicted adapter's files again in a request's first step.
@@ -389,11 +548,19 @@ class ConnectorScheduler:
                 max(state.num_saved_tokens, request.num_prompt_tokens) : end
             ]
             self._submit(state, {"type": "save", "output_tokens": output}, blocks, end)
+            if not state.num_saved_tokens:
+                self._replace_predecessors(request)
             state.num_saved_tokens = max(state.num_saved_tokens, end)
+
+    def _replace_predecessors(self, request: Request) -> None:
+        """Ends the earlier turns of the request's session, whose blocks it now has."""
+        # They may only share a long system prompt, so their own blocks are not evicted first.
+        for key in self._idle.find_predecessors(request):
+            self._send_finish(self._idle.pop(key).state)
 
     def _submit(
         self, state: _RequestState, message: Message, blocks: list[GroupBlock], num_tokens: int
-    ) -> None:
+    ) -> _Job:
         pages = _pages(blocks)
         self._manager.block_pool.touch(pages)
 
@@ -409,10 +576,15 @@ class ConnectorScheduler:
             [block.group, block.index, [page.block_id for page in block.pages]] for block in blocks
         ]
         state.session.send(message)
+        return self._jobs[job_id]
 
     def _handle_reply(self, reply: Message, results: LoadResults) -> None:
         if reply["type"] == "done":
             self._complete_job(reply, results)
+        elif reply["type"] == "flush":
+            self._flush(reply["sequence"])
+        elif reply["type"] == "discard":
+            self._discard(reply["sequence"])
         elif job := self._jobs.get(reply["job"]):
             job.timer.keep_alive(self._clock())
 
@@ -421,6 +593,8 @@ class ConnectorScheduler:
         if job is None:
             return
         self._release(job.pages)
+        if job.num_evicted_pages:
+            self._idle.evict_first(job.pages)
         if job.waiting_request is None:
             return
 

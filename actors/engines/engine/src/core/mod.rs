@@ -372,6 +372,18 @@ impl<B: Backend> KvCache for CoreEngine<B> {
         self.scheduler.pin_prefix(hashes, tokens)
     }
 
+    fn flush_prefix(&mut self, _: &[BlockHash]) -> Option<SequenceId> {
+        None
+    }
+
+    fn flush_sequence(&mut self, _: SequenceId) {}
+
+    fn is_flushing(&self, _: SequenceId, _: Instant) -> bool {
+        false
+    }
+
+    fn demote_prefix(&mut self, _: &[BlockHash]) {}
+
     fn release_blocks(&mut self, block_ids: &[BlockId]) {
         self.scheduler.release_blocks(block_ids);
     }

@@ -11,19 +11,22 @@ use std::time::{Duration, Instant};
 
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_engine::{BlockSink, DisaggPhase, EngineError, SequenceId, SequenceRequest, Waker};
+use starling_ids::BlockHash;
 use starling_kv::groups::CacheGroups;
 use starling_kv::offload::{DiskStore, HostCache};
 use starling_kv_direct::{CopyKind, DirectError};
-use starling_kv_transport::{EngineCache, HeldBlocks};
+use starling_kv_transport::HeldBlocks;
 use starling_metrics::Metric;
 
 use super::block_copier::{
     BlockCopier, BlockMapping, EnginePart, is_intact, read_label, read_verified,
 };
 use super::block_table::{BlockTable, SequenceBlock};
-use super::connection::{Job, JobKind};
+use super::connection::{Connection, Job, JobKind};
 use super::copy_queues::CopyQueues;
 use super::copy_thread::CopyThread;
+use super::messages::SaveKind;
+use super::write_back::{Residence, WriteBack};
 
 /// Time limit for reading a load's blocks: a base and an allowance per block. Both are less than the
 /// connector's, so that a slow disk does not end the session.
@@ -47,6 +50,68 @@ struct SequenceState {
     expects_saves: bool,
     /// When the worker stopped serving the sequence.
     ended_at: Option<Instant>,
+    /// `None` if the host cache must have all of the sequence's blocks.
+    write_back: Option<WriteBack>,
+    /// Whether the running copy is a flush or a write-back.
+    is_copy_full_save: bool,
+}
+
+impl SequenceState {
+    fn residence(&self) -> Option<Residence> {
+        Some(self.write_back.as_ref()?.residence)
+    }
+
+    fn set_residence(&mut self, residence: Residence) {
+        if let Some(write_back) = &mut self.write_back {
+            write_back.residence = residence;
+        }
+    }
+
+    fn is_on_device(&self) -> bool {
+        self.write_back
+            .as_ref()
+            .is_some_and(WriteBack::is_on_device)
+    }
+
+    /// Returns whether the connector has sent a flush or a write-back that has not ended.
+    fn has_full_save(&self) -> bool {
+        let mut queued = self.jobs.iter();
+        self.is_copy_full_save || queued.any(|job| job.request.save != SaveKind::Incremental)
+    }
+
+    /// Records that the engine has the prompt's cached blocks, which replace the session's last turn.
+    fn start_running(&mut self, cache: &mut HostCache) {
+        if self.residence() == Some(Residence::Queued) {
+            self.set_residence(Residence::Running);
+            self.table.pin_prefix(cache, self.table.num_tokens());
+            cache.demote_replaced_branch(self.table.prefix());
+        }
+    }
+
+    /// Gives up the host copies of blocks that the device keeps.
+    fn demote_duplicates(&mut self, cache: &mut HostCache) {
+        if self.is_on_device() && !self.is_copying && self.jobs.is_empty() {
+            self.table.demote(cache);
+        }
+    }
+
+    /// Returns how many leading blocks of `prefix` a flush or a write-back would save.
+    fn count_shared(&self, prefix: &[BlockHash]) -> usize {
+        let write_back = self.write_back.as_ref();
+        let write_back =
+            write_back.filter(|it| it.residence != Residence::Evicted || self.has_full_save());
+        write_back.map_or(0, |it| it.count_shared(self.table.full_hashes(), prefix))
+    }
+
+    fn is_done(&self, now: Instant) -> bool {
+        let expects_saves = match self.residence() {
+            Some(Residence::Idle) => return false,
+            Some(residence) => residence != Residence::Evicted,
+            None => self.expects_saves || matches!(self.direct, Some(DirectTransfer::Export(_))),
+        };
+        let has_all_saves = |end| !expects_saves || now >= end + FINAL_SAVE_TIMEOUT;
+        !self.is_copying && self.ended_at.is_some_and(has_all_saves)
+    }
 }
 
 /// A sequence's part in a transfer from engine to engine.
@@ -95,6 +160,8 @@ pub(super) struct BlockManager {
     skipped_writes: Receiver<BlockId>,
     sequences: HashMap<SequenceId, SequenceState>,
     queues: Option<CopyQueues>,
+    /// The current connection, if its connector writes back.
+    write_back_connection: Option<Weak<Connection>>,
     /// Completes the copies for which a request waits.
     foreground: CopyThread<(SequenceId, CopyResult)>,
     background: CopyThread<(SequenceId, CopyResult)>,
@@ -127,6 +194,7 @@ impl BlockManager {
             memory,
             sequences: HashMap::new(),
             queues: None,
+            write_back_connection: None,
             foreground: CopyThread::start("kv-hand-off", waker.clone())?,
             background: CopyThread::start("kv-checksum", waker.clone())?,
             disk_reads: CopyThread::start("kv-onboard", waker.clone())?,
@@ -134,8 +202,14 @@ impl BlockManager {
     }
 
     /// Prepares for the jobs of a new connection to the engine.
-    pub(super) fn connect(&mut self, cache: &Arc<EngineCache>, now: Instant) {
-        self.queues = Some(CopyQueues::new(cache, now));
+    pub(super) fn connect(&mut self, connection: &Arc<Connection>, now: Instant) {
+        self.queues = Some(CopyQueues::new(&connection.copier.cache, now));
+        self.write_back_connection =
+            (connection.process.writes_back).then(|| Arc::downgrade(connection));
+    }
+
+    pub(super) fn is_exclusive(&self) -> bool {
+        self.write_back_connection.is_some()
     }
 
     /// See [`CopyQueues::count_turns`].
@@ -171,6 +245,15 @@ impl BlockManager {
         let num_tokens = max_tokens.min(num_blocks * block_size);
         let hit = self.pin_hit(&mut table, num_tokens);
 
+        // The device may evict an earlier sequence's blocks before it admits this one.
+        let prefix = &table.full_hashes()[..max_tokens / block_size];
+        let num_on_device = self.find_holder(prefix).map_or(0, |(_, shared)| shared);
+        let is_prefill = matches!(
+            phase,
+            Some(DisaggPhase::Prefill | DisaggPhase::DirectPrefill(_))
+        );
+        let connection = self.write_back_connection.clone().filter(|_| !is_prefill);
+
         let mut sequence = SequenceState {
             table,
             jobs: VecDeque::new(),
@@ -180,8 +263,10 @@ impl BlockManager {
             direct: None,
             expects_saves: true,
             ended_at: None,
+            write_back: connection.map(|connection| WriteBack::new(request.id, connection)),
+            is_copy_full_save: false,
         };
-        let mut num_loadable_tokens = hit;
+        let mut num_loadable_tokens = hit.max(num_on_device * block_size);
         match phase {
             Some(DisaggPhase::Prefill) => sequence.is_handed_off = true,
             Some(DisaggPhase::DirectPrefill(sink)) => {
@@ -200,6 +285,86 @@ impl BlockManager {
 
         self.sequences.insert(request.id, sequence);
         num_loadable_tokens
+    }
+
+    /// Returns the sequence that has the most blocks of `prefix` on the device, and their number.
+    fn find_holder(&self, prefix: &[BlockHash]) -> Option<(SequenceId, usize)> {
+        let sequences = self.sequences.iter();
+        let holders = sequences.map(|(id, sequence)| (*id, sequence.count_shared(prefix)));
+        holders.max_by_key(|(id, shared)| (*shared, id.0))
+    }
+
+    /// See [`starling_engine::KvCache::flush_prefix`].
+    pub(super) fn flush_prefix(
+        &mut self,
+        prefix: &[BlockHash],
+        now: Instant,
+    ) -> Option<SequenceId> {
+        let (id, num_shared) = self.find_holder(prefix)?;
+        if num_shared <= self.cache.count_cached(prefix) {
+            return None;
+        }
+
+        let sequence = self.sequences.get_mut(&id)?;
+        if !sequence.has_full_save() {
+            sequence.write_back.as_mut()?.request_flush(now);
+        }
+        Some(id)
+    }
+
+    /// See [`starling_engine::KvCache::flush_sequence`].
+    pub(super) fn flush_sequence(&mut self, id: SequenceId, now: Instant) {
+        let Some(SequenceState {
+            table,
+            write_back: Some(write_back),
+            ..
+        }) = self.sequences.get_mut(&id)
+        else {
+            return;
+        };
+
+        if matches!(write_back.residence, Residence::Queued | Residence::Running) {
+            write_back.residence = Residence::Exported;
+            if table.prefix().len() < write_back.num_blocks {
+                write_back.request_flush(now);
+            }
+        }
+    }
+
+    pub(super) fn is_flushing(&self, id: SequenceId, now: Instant) -> bool {
+        self.sequences.get(&id).is_some_and(|sequence| {
+            let write_back = sequence.write_back.as_ref();
+            sequence.has_full_save() || write_back.is_some_and(|it| it.awaits_flush(now))
+        })
+    }
+
+    /// See [`starling_engine::KvCache::demote_prefix`].
+    pub(super) fn demote_prefix(&mut self, prefix: &[BlockHash]) {
+        self.cache.demote_moved(prefix);
+
+        // Sequences that share equally many blocks only have a system prompt in common with it.
+        let num_shared = self.find_holder(prefix).map_or(0, |(_, shared)| shared);
+        let mut holders =
+            (self.sequences.values()).filter(|it| it.count_shared(prefix) == num_shared);
+        if let (Some(holder), None) = (holders.next(), holders.next())
+            && let Some(write_back) = &holder.write_back
+        {
+            write_back.discard_if_replaced(num_shared);
+        }
+    }
+
+    /// Allocates up to `count` blocks. Copies of the device's blocks are evicted before any other.
+    fn allocate(&mut self, count: usize) -> Vec<BlockId> {
+        self.make_room(count);
+        self.cache.allocate(count)
+    }
+
+    pub(super) fn make_room(&mut self, num_blocks: usize) {
+        if num_blocks > self.cache.pool().counts().free as usize {
+            for sequence in self.sequences.values_mut() {
+                sequence.demote_duplicates(&mut self.cache);
+            }
+        }
     }
 
     /// Returns the position of the last checkpoint within `max_tokens`, and pins what the host cache
@@ -256,6 +421,16 @@ impl BlockManager {
         if let Some(sequence) = self.sequences.get_mut(&id) {
             sequence.expects_saves = false;
             sequence.direct = None;
+            sequence.set_residence(Residence::Evicted);
+        }
+    }
+
+    /// Records that the engine has ended the sequence, and keeps its blocks.
+    pub(super) fn record_idle(&mut self, id: SequenceId) {
+        if let Some(sequence) = self.sequences.get_mut(&id) {
+            sequence.direct = None;
+            sequence.set_residence(Residence::Idle);
+            sequence.demote_duplicates(&mut self.cache);
         }
     }
 
@@ -265,6 +440,7 @@ impl BlockManager {
             sequence.expects_saves = false;
             sequence.direct = None;
             sequence.jobs.clear();
+            sequence.set_residence(Residence::Evicted);
         }
     }
 
@@ -310,6 +486,12 @@ impl BlockManager {
     pub(super) fn add_job(&mut self, job: Job) {
         let id = SequenceId(job.request.sequence);
         if let Some(mut sequence) = self.sequences.remove(&id) {
+            if job.kind == JobKind::Save {
+                sequence.start_running(&mut self.cache);
+                if let Some(write_back) = &mut sequence.write_back {
+                    write_back.record_save(&job.request, self.cache.groups.block_size);
+                }
+            }
             let job = offer_to_transfer(&mut sequence.direct, Arc::new(job));
             sequence.jobs.extend(job);
             self.start_next_job(id, &mut sequence);
@@ -337,13 +519,17 @@ impl BlockManager {
             }
         }
 
-        let is_done = |_: &SequenceId, sequence: &mut SequenceState| {
-            let expects_saves = sequence.expects_saves
-                || matches!(sequence.direct, Some(DirectTransfer::Export(_)));
-            let has_all_saves = |end| !expects_saves || now >= end + FINAL_SAVE_TIMEOUT;
-            !sequence.is_copying && sequence.ended_at.is_some_and(has_all_saves)
-        };
-        for (_, sequence) in self.sequences.extract_if(is_done) {
+        if has_results {
+            self.resume_loads();
+        }
+
+        for (_, sequence) in self
+            .sequences
+            .extract_if(|_, sequence| sequence.is_done(now))
+        {
+            if let Some(write_back) = &sequence.write_back {
+                write_back.record_outcome(sequence.table.prefix().len());
+            }
             sequence.table.release(&mut self.cache);
         }
 
@@ -357,6 +543,28 @@ impl BlockManager {
 
         self.keep_jobs_alive(now);
         Ok(has_results)
+    }
+
+    /// Starts the loads that have waited for another sequence's write-back.
+    fn resume_loads(&mut self) {
+        let sequences = self.sequences.iter();
+        let waiting = sequences.filter(|(_, it)| !it.is_copying && !it.jobs.is_empty());
+        for id in Vec::from_iter(waiting.map(|(id, _)| *id)) {
+            if let Some(mut sequence) = self.sequences.remove(&id) {
+                self.start_next_job(id, &mut sequence);
+                self.sequences.insert(id, sequence);
+            }
+        }
+    }
+
+    /// Returns whether `job` is a load of blocks that are on their way to host memory.
+    fn awaits_write_back(&self, table: &BlockTable, job: &Job) -> bool {
+        let hashes = table.full_hashes();
+        let num_blocks = job.request.num_tokens / self.cache.groups.block_size;
+        let prefix = &hashes[..num_blocks.min(hashes.len())];
+        let mut saving = self.sequences.values().filter(|it| it.has_full_save());
+        job.kind == JobKind::Load
+            && saving.any(|it| it.count_shared(prefix) > self.cache.count_cached(prefix))
     }
 
     /// Rechecks a block that the disk writer skipped. Nothing writes to a block while it is cached.
@@ -379,7 +587,7 @@ impl BlockManager {
         for sequence in self
             .sequences
             .values()
-            .filter(|sequence| sequence.is_copying)
+            .filter(|sequence| sequence.is_copying || !sequence.jobs.is_empty())
         {
             let current = sequence.current_job.upgrade();
             for job in current.iter().chain(&sequence.jobs) {
@@ -390,6 +598,8 @@ impl BlockManager {
 
     fn start_next_job(&mut self, id: SequenceId, sequence: &mut SequenceState) {
         while !sequence.is_copying
+            && (sequence.jobs.front())
+                .is_some_and(|job| !self.awaits_write_back(&sequence.table, job))
             && let Some(job) = sequence.jobs.pop_front()
         {
             sequence.table.append_output(&job.request.output_tokens);
@@ -404,6 +614,10 @@ impl BlockManager {
                 JobKind::Load => self.start_disk_read(id, sequence, job, blocks),
             }
         }
+
+        if sequence.residence() == Some(Residence::Idle) {
+            sequence.demote_duplicates(&mut self.cache);
+        }
     }
 
     /// Copies the blocks that are not cached yet.
@@ -414,20 +628,33 @@ impl BlockManager {
         job: Arc<Job>,
         mut blocks: Vec<JobBlock>,
     ) {
+        let save = job.request.save;
+        let is_optional = save == SaveKind::Incremental && sequence.is_on_device();
         let table = &mut sequence.table;
+        if save != SaveKind::Incremental {
+            table.pin_prefix(&mut self.cache, job.request.num_tokens);
+        }
         blocks.retain(|(block, _)| table.pin(&mut self.cache, block).is_none());
+
+        if is_optional && blocks.len() > self.cache.pool().counts().free as usize {
+            return table.demote(&mut self.cache);
+        }
         // After an incomplete save, later blocks cannot be cached for want of their prefix.
         let first = blocks.first();
         if !first.is_some_and(|(block, _)| table.has_prefix_of(block.index)) {
             return table.release_superseded(&mut self.cache);
         }
 
-        let block_ids = self.cache.allocate(blocks.len());
+        let block_ids = self.allocate(blocks.len());
         sequence.expects_saves &= block_ids.len() == blocks.len();
         sequence.is_copying = true;
+        sequence.is_copy_full_save = save != SaveKind::Incremental;
 
-        let (kind, thread) = if sequence.is_handed_off {
+        let (kind, thread) = if sequence.is_handed_off || save == SaveKind::Flush {
             (CopyKind::Save, &self.foreground)
+        } else if save == SaveKind::WriteBack {
+            // The engine waits for the copy, but not for the checksums.
+            (CopyKind::Save, &self.background)
         } else {
             let start_by = job.received_at + MAX_SAVE_DELAY;
             (CopyKind::BackgroundSave { start_by }, &self.background)
@@ -471,7 +698,7 @@ impl BlockManager {
             return self.start_load(id, sequence, load, load_blocks);
         };
 
-        let block_ids = self.cache.allocate(stream.num_blocks());
+        let block_ids = self.allocate(stream.num_blocks());
         sequence.is_copying = true;
 
         self.disk_reads.submit(move || {
@@ -548,6 +775,7 @@ impl BlockManager {
 
     fn finish_copy(&mut self, id: SequenceId, sequence: &mut SequenceState, result: CopyResult) {
         sequence.is_copying = false;
+        sequence.is_copy_full_save = false;
         let table = &mut sequence.table;
 
         match result {
@@ -574,9 +802,11 @@ impl BlockManager {
                 num_blocks,
                 num_full_attention_blocks,
                 elapsed,
-            } => self
-                .cache
-                .record_load(num_blocks, num_full_attention_blocks, elapsed),
+            } => {
+                self.cache
+                    .record_load(num_blocks, num_full_attention_blocks, elapsed);
+                sequence.start_running(&mut self.cache);
+            }
             CopyResult::LoadFailed => {}
         }
     }

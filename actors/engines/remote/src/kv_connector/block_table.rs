@@ -134,6 +134,33 @@ impl BlockTable {
         full.chain(partial.flatten().map(|(block_id, _)| *block_id))
     }
 
+    /// Returns the pinned full blocks.
+    pub(super) fn prefix(&self) -> &[BlockId] {
+        &self.prefix
+    }
+
+    /// Returns the hashes of the full blocks.
+    pub(super) fn full_hashes(&self) -> &[BlockHash] {
+        self.hasher.hashes()
+    }
+
+    /// Pins the leading cached blocks among the full ones of the first `num_tokens` tokens.
+    pub(super) fn pin_prefix(&mut self, cache: &mut HostCache, num_tokens: usize) {
+        for index in self.prefix.len()..num_tokens / self.block_size {
+            if self.pin(cache, &self.block(index, num_tokens)).is_none() {
+                break;
+            }
+        }
+    }
+
+    /// Unpins all blocks and makes them the first to be evicted, because the device has them.
+    pub(super) fn demote(&mut self, cache: &mut HostCache) {
+        let mut block_ids = std::mem::take(&mut self.prefix);
+        block_ids.extend(self.leaves.drain().map(|(_, (block_id, _))| block_id));
+        cache.release(&block_ids);
+        cache.demote(&block_ids);
+    }
+
     /// Returns whether the full blocks before block `index` are pinned.
     pub(super) fn has_prefix_of(&self, index: usize) -> bool {
         self.prefix.len() >= index

@@ -102,6 +102,8 @@ impl SessionSocket {
 pub(super) struct EngineProcess {
     pub(super) id: String,
     pub(super) is_qualified: bool,
+    /// See [`super::messages::CacheDescription::writes_back`].
+    pub(super) writes_back: bool,
 }
 
 pub(super) struct Connection {
@@ -149,6 +151,10 @@ impl Connection {
             num_loadable_tokens: u32::try_from(num_tokens).unwrap_or(u32::MAX),
         };
         engine.set_connector_params(id, params);
+    }
+
+    pub(super) fn send(&self, message: &NodeMessage<'_>) {
+        self.socket.send(message);
     }
 
     /// Returns false once either side has shut the connection down, even with unread messages.

@@ -184,6 +184,7 @@ impl ConnectorEngine {
                 self.self_check.add_job(job);
             }
             (ConnectorEvent::Job(job), Some(blocks)) => blocks.add_job(job),
+            (ConnectorEvent::SequenceIdle(id), Some(blocks)) => blocks.record_idle(id),
             (ConnectorEvent::SequenceFinished(id), Some(blocks)) => blocks.finish_saves(id),
             (ConnectorEvent::Disconnected, _) => self.detach(),
             (_, None) => {}
@@ -300,7 +301,7 @@ impl ConnectorEngine {
             "KV connector registered"
         );
         if let Some(blocks) = &mut self.blocks {
-            blocks.connect(engine_cache, Instant::now());
+            blocks.connect(&connection, Instant::now());
         }
 
         self.finish_startup(if connection.process.is_qualified {
@@ -581,6 +582,26 @@ impl KvCache for ConnectorEngine {
         cache.map_or_else(Vec::new, |cache| cache.pin_prefix(hashes, tokens))
     }
 
+    fn flush_prefix(&mut self, hashes: &[BlockHash]) -> Option<SequenceId> {
+        self.blocks.as_mut()?.flush_prefix(hashes, Instant::now())
+    }
+
+    fn flush_sequence(&mut self, id: SequenceId) {
+        if let Some(blocks) = &mut self.blocks {
+            blocks.flush_sequence(id, Instant::now());
+        }
+    }
+
+    fn is_flushing(&self, id: SequenceId, now: Instant) -> bool {
+        (self.blocks.as_ref()).is_some_and(|blocks| blocks.is_flushing(id, now))
+    }
+
+    fn demote_prefix(&mut self, hashes: &[BlockHash]) {
+        if let Some(blocks) = &mut self.blocks {
+            blocks.demote_prefix(hashes);
+        }
+    }
+
     fn release_blocks(&mut self, block_ids: &[BlockId]) {
         if let Some(cache) = self.cache_mut() {
             cache.release(block_ids);
@@ -589,6 +610,7 @@ impl KvCache for ConnectorEngine {
 
     fn reserve(&mut self, blocks: usize) -> Option<Vec<BlockId>> {
         self.connection.as_ref()?;
+        self.blocks.as_mut()?.make_room(blocks);
         let cache = self.cache_mut()?;
         if blocks > cache.pool().available() as usize {
             return None;
@@ -683,7 +705,10 @@ impl KvCache for ConnectorEngine {
     }
 
     fn tier_stats(&self) -> Option<OffloadStats> {
-        self.cache().map(HostCache::stats)
+        self.blocks.as_ref().map(|blocks| OffloadStats {
+            is_exclusive: blocks.is_exclusive(),
+            ..blocks.cache.stats()
+        })
     }
 
     fn tier_reader(&self) -> Option<TierReader> {

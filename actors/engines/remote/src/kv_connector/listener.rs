@@ -64,6 +64,8 @@ pub(super) enum ConnectorEvent {
     /// See [`Registration::LayoutChanged`].
     LayoutChanged,
     Job(Job),
+    /// See [`EngineMessage::Idle`].
+    SequenceIdle(SequenceId),
     /// The engine sends no further jobs for the sequence.
     SequenceFinished(SequenceId),
     Disconnected,
@@ -183,6 +185,7 @@ impl ListenerThread {
         let process = EngineProcess {
             id: hello.process_id,
             is_qualified: matches!(&hello.engine, EngineStatus::Cache(cache) if cache.is_qualified),
+            writes_back: matches!(&hello.engine, EngineStatus::Cache(cache) if cache.writes_back),
         };
         let registration = match hello.engine {
             EngineStatus::Cache(cache) => {
@@ -225,6 +228,9 @@ impl ListenerThread {
                 EngineMessage::Save(request) => job(JobKind::Save, request)?,
                 EngineMessage::Load(request) => job(JobKind::Load, request)?,
                 EngineMessage::State(report) => state_changed(report, socket),
+                EngineMessage::Idle { sequence } => {
+                    ConnectorEvent::SequenceIdle(SequenceId(sequence))
+                }
                 EngineMessage::Finish { sequence } => {
                     ConnectorEvent::SequenceFinished(SequenceId(sequence))
                 }

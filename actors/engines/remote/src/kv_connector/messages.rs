@@ -14,7 +14,7 @@ use starling_kv_transport::{CudaAllocation, Segment};
 use crate::server_state::report::StateReport;
 
 /// Part of the layout digest, so blocks saved under another version are never loaded.
-pub(super) const PROTOCOL_VERSION: u8 = 6;
+pub(super) const PROTOCOL_VERSION: u8 = 7;
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Hello {
@@ -48,6 +48,9 @@ pub(super) struct CacheDescription {
     /// Whether the connector's full test suite has passed on the engine's release.
     #[serde(default)]
     pub(super) is_qualified: bool,
+    /// Whether the connector saves a sequence again before the engine evicts it; see [`SaveKind`].
+    #[serde(default)]
+    pub(super) writes_back: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -80,6 +83,8 @@ pub(super) enum EngineMessage {
     Save(JobRequest),
     /// Copy blocks into the engine, all or none.
     Load(JobRequest),
+    /// The sequence has ended, and its blocks stay on the device until a [`SaveKind::WriteBack`].
+    Idle { sequence: u64 },
     /// No further jobs follow for the sequence.
     Finish { sequence: u64 },
     /// Weights or an adapter change. The engine runs no step until [`NodeMessage::Acknowledged`],
@@ -101,6 +106,21 @@ pub(super) struct JobRequest {
     /// The output tokens of the prefix that no earlier job has carried.
     #[serde(default)]
     pub(super) output_tokens: Vec<TokenId>,
+    #[serde(default)]
+    pub(super) save: SaveKind,
+}
+
+/// Why a connector saves blocks.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum SaveKind {
+    /// The engine has filled them. If the connector writes back, they only take free memory.
+    #[default]
+    Incremental,
+    /// All of the sequence's blocks, in reply to [`NodeMessage::Flush`].
+    Flush,
+    /// All blocks that an idle sequence still has. The engine evicts them next, and no job follows.
+    WriteBack,
 }
 
 /// Where the engine keeps one block of a sequence. Sent as an array.
@@ -124,6 +144,14 @@ pub(super) enum NodeMessage<'a> {
     /// The node has ended the requests that the report with this serial affects.
     Acknowledged {
         serial: u64,
+    },
+    /// Another worker needs the blocks of this running or idle sequence.
+    Flush {
+        sequence: u64,
+    },
+    /// Another worker has the blocks of this idle sequence, so the engine evicts them first, unsaved.
+    Discard {
+        sequence: u64,
     },
     /// The job waits for another worker. Restarts the engine's timeout for it.
     Pending {

@@ -5,6 +5,8 @@
 //! When a request has a prefix in that cache or on disk, the node *loads* it into blocks that the
 //! engine allocated.
 //!
+//! If the connector writes back, the host cache is exclusive of the device: see [`write_back`].
+//!
 //! In a *direct transfer*, the blocks of a prefill worker's saves and of a decode worker's load are
 //! handed to the transfer instead, which moves them from engine to engine.
 //!
@@ -30,6 +32,7 @@ mod self_check;
 mod startup_gate;
 #[cfg(test)]
 mod tests;
+mod write_back;
 
 pub(crate) use engine::ConnectorEngine;
 pub(crate) use listener::ConnectorSocket;

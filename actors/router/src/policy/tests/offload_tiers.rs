@@ -21,6 +21,7 @@ const TIERS: TierRates = TierRates {
     disk_ms: 1.0,
     disk_wait_ms: 0.5,
     serves_peers: true,
+    exclusive_blocks: 0,
     max_blocks: 0,
 };
 
@@ -511,7 +512,7 @@ proptest! {
         let mut hits = Vec::new();
         let mut offloaded = Vec::new();
         for (worker_index, (queued, device, host, disk, reports_tiers)) in workers.iter().copied().enumerate() {
-            let tiers = reports_tiers.then_some(TierRates { host_ms, disk_ms, disk_wait_ms, serves_peers: false, max_blocks: 0 });
+            let tiers = reports_tiers.then_some(TierRates { host_ms, disk_ms, disk_wait_ms, serves_peers: false, exclusive_blocks: 0, max_blocks: 0 });
             let report = ReportedLoad { received_at: fixture.now, rates: Some(RATES), prefill_tokens: queued, tiers, ..ReportedLoad::default() };
             fixture.router.update_load(&worker(worker_index), Incarnation(1), report);
             hits.push(device);

@@ -142,6 +142,7 @@ fn report_loads(core: &mut RouterCore, engines: &[Engine], now: Duration) {
             tiers: None,
             cache_groups: None,
             direct_rates: Vec::new(),
+            unreachable_sources: Vec::new(),
         };
         core.update_load(&report.worker, report.incarnation, now, &report);
     }

@@ -1,6 +1,8 @@
 //! Tests of registration, copies and fencing. `tests/engines/test_kv_connector.py` covers the
 //! connector end to end.
 
+mod write_back;
+
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::Shutdown;
@@ -131,6 +133,10 @@ impl Fixture {
     }
 
     fn with_groups(groups: Value) -> Self {
+        Self::start(groups, EngineProcess::default())
+    }
+
+    fn start(groups: Value, process: EngineProcess) -> Self {
         let ranks = engine_memory();
         let fds = ranks.iter().map(|file| file.try_clone().unwrap().into());
         let mut cache = description();
@@ -147,18 +153,16 @@ impl Fixture {
 
         let mut manager =
             BlockManager::start(copier.host.clone(), copier.groups.clone(), None, &waker).unwrap();
-        manager.connect(&copier.cache, Instant::now());
         let spawn = |rank| HostCopyThread::spawn(copier.cache.clone(), rank, ()).unwrap();
+        let threads = (0..2).map(spawn).collect();
 
+        let socket = SessionSocket::new(node_socket).0;
+        let connection = Arc::new(Connection::new(process, String::new(), *copier, socket));
+        manager.connect(&connection, Instant::now());
         Self {
             manager,
-            threads: (0..2).map(spawn).collect(),
-            connection: Arc::new(Connection::new(
-                EngineProcess::default(),
-                String::new(),
-                *copier,
-                SessionSocket::new(node_socket).0,
-            )),
+            threads,
+            connection,
             engine_socket,
             ranks,
             wakeups,
