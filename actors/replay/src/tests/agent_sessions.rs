@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use starling_engine::simulated::{LatencyCurve, LinearCoefficients, TimingModel};
 use starling_protocol::session::TurnEnding;
+use starling_router::mechanisms::{Mechanism, Mode};
 
 use super::run_and_summarize;
 use crate::agent_sessions::{
@@ -72,7 +73,7 @@ fn replay_with(
     };
     configure(&mut config);
     if let Some(queue) = config.queue.as_mut().filter(|_| !schedules_sessions) {
-        queue.max_session_wait_ms = Some(0);
+        queue.mechanisms = queue.mechanisms.with(Mechanism::Sessions, Mode::Off);
     }
     run_and_summarize(&config, &replay_sessions(&sessions(), clients, 1))
 }

@@ -123,6 +123,7 @@ impl RouterCore {
         if let Some(router) = self.models.router_for_worker(worker) {
             router.update_load(worker, incarnation, load);
             router.set_direct_rates(worker, &report.direct_rates);
+            router.set_unreachable_sources(worker, &report.unreachable_sources);
         }
     }
 

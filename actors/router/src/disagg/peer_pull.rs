@@ -158,38 +158,55 @@ fn pull_options<'a>(
     // The last token is always computed.
     let max_blocks = ctx.request.prompt_tokens.saturating_sub(1) / ctx.request.block_size.max(1);
 
-    peers.sources_for(consumer).flat_map(move |producer| {
-        let offloaded = exportable_hits(ctx, producer);
-        let tiers = workers.reports[producer].tiers.unwrap_or_default();
-        let mut previous = 0;
-        offloaded.depths().into_iter().filter_map(move |depth| {
-            let blocks = depth.min(max_blocks);
-            let extra_blocks = blocks.checked_sub(local_blocks)?;
-            if blocks == std::mem::replace(&mut previous, blocks)
-                || extra_blocks * ctx.request.block_size < MIN_TRANSFER_TOKENS
-            {
-                return None;
-            }
+    let is_reachable = move |source: &_| !workers.unreachable_sources[consumer].contains(source);
+    peers
+        .sources_for(consumer)
+        .filter(is_reachable)
+        .flat_map(move |producer| {
+            let offloaded = exportable_hits(ctx, producer);
+            let tiers = workers.reports[producer].tiers.unwrap_or_default();
+            let mut previous = 0;
+            offloaded.depths().into_iter().filter_map(move |depth| {
+                let blocks = depth.min(max_blocks);
+                let extra_blocks = blocks.checked_sub(local_blocks)?;
+                if blocks == std::mem::replace(&mut previous, blocks)
+                    || extra_blocks * ctx.request.block_size < MIN_TRANSFER_TOKENS
+                {
+                    return None;
+                }
 
-            let reads = offloaded.plan_reads(tiers, local_blocks, blocks);
-            let checkpoint_blocks = workers.reports[producer].checkpoint_blocks;
-            let transfer_ms = workers.reports[consumer]
-                .transfer_rate?
-                .transfer_ms(extra_blocks.saturating_add(checkpoint_blocks))?;
-            let cost_ms = transfer_ms.max(reads.duration_ms) + reads.wait_ms + OVERHEAD_MS;
+                let mut reads = offloaded.plan_reads(tiers, local_blocks, blocks);
+                if tiers.exclusive_blocks > 0 && offloaded.device > local_blocks {
+                    reads.wait_ms += flush_ms(ctx, producer, offloaded.device.min(blocks));
+                }
+                let checkpoint_blocks = workers.reports[producer].checkpoint_blocks;
+                let transfer_ms = workers.reports[consumer]
+                    .transfer_rate?
+                    .transfer_ms(extra_blocks.saturating_add(checkpoint_blocks))?;
+                let cost_ms = transfer_ms.max(reads.duration_ms) + reads.wait_ms + OVERHEAD_MS;
 
-            // Skip options with non-finite rates.
-            let is_finite = (reads.duration_ms + cost_ms).is_finite();
-            is_finite.then_some(KvSourcePlan {
-                slot: producer,
-                remote_prefill: false,
-                blocks,
-                cost_ms,
-                reads,
-                path: None,
+                // Skip options with non-finite rates.
+                let is_finite = (reads.duration_ms + cost_ms).is_finite();
+                is_finite.then_some(KvSourcePlan {
+                    slot: producer,
+                    remote_prefill: false,
+                    blocks,
+                    cost_ms,
+                    reads,
+                    path: None,
+                })
             })
         })
-    })
+}
+
+/// Returns the time to copy blocks from the producer's device to its host cache, which begins when
+/// the running step ends.
+fn flush_ms(ctx: &ScoringContext<'_>, producer: WorkerSlot, num_blocks: u32) -> f64 {
+    let worker = ctx.workers.columns.worker(producer);
+    let step_tokens = (ctx.workers.queued_tokens(producer) as f64).min(worker.step_tokens);
+    let tiers = ctx.workers.reports[producer].tiers.unwrap_or_default();
+    let step_ms = worker.step_ms + step_tokens * worker.prefill_ms_per_token;
+    step_ms + f64::from(num_blocks) * tiers.host_ms
 }
 
 /// Returns the pull that saves the selected worker the most time, if any is fast enough.

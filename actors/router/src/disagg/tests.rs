@@ -202,6 +202,46 @@ fn prefix_is_pulled_when_faster_than_prefill() {
 }
 
 #[test]
+fn pull_is_not_planned_from_an_unreachable_source_until_it_works() {
+    for (unreachable, expected) in [(vec![worker(0)], worker(0)), (Vec::new(), worker(1))] {
+        let mut router = new_router(&[WorkerRole::Both; 2]);
+        report_load(&mut router, 0, 500);
+        router.set_unreachable_sources(&worker(1), &[worker(0)]);
+        router.set_unreachable_sources(&worker(1), &unreachable);
+
+        let decision = router
+            .select_worker(&request(4_000), &[(0, 240)], Duration::ZERO)
+            .unwrap();
+
+        assert_eq!(decision.source.is_some(), unreachable.is_empty());
+        assert_eq!(decision.worker, expected);
+    }
+}
+
+#[test]
+fn agent_moves_to_an_idle_worker_unless_it_would_evict_another_session() {
+    for (evicted_blocks, is_moved) in [([0, 0], true), ([0, 240], false)] {
+        let mut router = new_router(&[WorkerRole::Both; 2]);
+        report_load(&mut router, 0, 500);
+        let request = SchedulingRequest {
+            is_agent_turn: true,
+            evicted_blocks: &evicted_blocks,
+            ..request(4_000)
+        };
+
+        let decision = router
+            .select_worker(&request, &[(0, 240)], Duration::ZERO)
+            .unwrap();
+
+        assert_eq!(
+            decision.source.map(|source| source.is_move),
+            is_moved.then_some(true)
+        );
+        assert_eq!(decision.worker, worker(is_moved.into()));
+    }
+}
+
+#[test]
 fn idle_worker_pulls_prefix_from_backlogged_worker() {
     let mut router = new_router(&[WorkerRole::Both, WorkerRole::Both]);
     // Worker 0's queue costs less than recomputing 1,500 tokens, but more than pulling them.

@@ -4,7 +4,7 @@
 //! directly comparable:
 //!
 //! ```text
-//! cost         = ttft + interference + recompute + decode + checkpoint + adapter_placement
+//! cost         = ttft + interference + recompute + eviction + decode + checkpoint + adapter_placement
 //! ttft         = queue + prefill + kv_load + slot_wait + kv_wait + adapter_load
 //!
 //! queue        = Q * r + ceil(Q / T) * s + measured lateness
@@ -13,6 +13,7 @@
 //! kv_wait      = max(0, needed_blocks - free_blocks) / used_blocks * R * s
 //! interference = w_interference * N * min(P, T, 4096) * r
 //! recompute    = w_recompute * N * (P - P_min) * r
+//! eviction     = (1 + w_recompute * N) * E * r
 //! decode       = (1 - P_min / L) * O * max(0, N - 16) * d
 //! checkpoint   = 0.5 * (1 + w_recompute * N) * (C - C_min) * r
 //!
@@ -25,6 +26,7 @@
 //! G  how long the batch has been full without a request ending
 //! B  if a burst filled the idle worker and none of it has ended, the rest of one generation
 //! C  P_min or, if fewer, the tokens after the worker's branch point
+//! E  tokens of paused sessions that the worker would evict
 //! C_min  the smallest C among all workers
 //! ```
 //!
@@ -98,6 +100,8 @@ pub struct CostTerms {
     pub interference: f64,
     /// Weighted cost of computing tokens that another worker has cached.
     pub recompute: f64,
+    /// Weighted cost of recomputing the paused sessions that the request evicts.
+    pub eviction: f64,
     /// Generation time added by a large batch, weighted by the prompt's cached share.
     pub decode: f64,
     /// Weighted cost of forgoing the checkpoint that another worker would save.
@@ -130,6 +134,7 @@ impl CostTerms {
         self.ttft_ms()
             + self.interference
             + self.recompute
+            + self.eviction
             + self.checkpoint
             + self.adapter_placement
     }
@@ -217,6 +222,17 @@ fn adapter_costs(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> Option<(f64, f64
     Some((wait_ms, (f64::from(adapters.is_full()) + rank) * load_ms))
 }
 
+fn eviction_cost(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
+    let Some(&num_blocks) = ctx.request.evicted_blocks.get(slot) else {
+        return 0.0;
+    };
+
+    let worker = ctx.workers.columns.worker(slot);
+    let ms_per_token =
+        worker.prefill_ms_per_token + worker.batch_delay_ms_per_token * RECOMPUTE_WEIGHT;
+    f64::from(num_blocks) * f64::from(ctx.request.block_size) * ms_per_token
+}
+
 /// Rounds up a number in `0..=2^51`. [`f64::ceil`] is a library call on baseline x86-64.
 #[inline(always)]
 fn fast_ceil(number: f64) -> f64 {
@@ -244,6 +260,7 @@ impl LatencyScorer {
             adapter_load,
             adapter_placement,
             checkpoint: self.checkpoint_cost(ctx, slot),
+            eviction: eviction_cost(ctx, slot),
             ..terms
         }
     }
@@ -316,6 +333,11 @@ impl Scorer for LatencyScorer {
             *cost += self.checkpoint_cost(ctx, slot);
         }
 
+        let num_evicting = ctx.request.evicted_blocks.len();
+        for (slot, cost) in costs.iter_mut().enumerate().take(num_evicting) {
+            *cost += eviction_cost(ctx, slot);
+        }
+
         // The vectorized loop ignores offloaded blocks, so recompute the cost of the few workers
         // that have some.
         for (slot, base_cost) in onboarding {
@@ -342,6 +364,9 @@ impl Scorer for LatencyScorer {
         }
         if terms.adapter_load > 0.0 {
             emit("adapter", terms.adapter_load + terms.adapter_placement);
+        }
+        if terms.eviction > 0.0 {
+            emit("eviction", terms.eviction);
         }
         if terms.checkpoint > 0.0 {
             emit("checkpoint", terms.checkpoint);

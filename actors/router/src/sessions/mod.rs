@@ -83,6 +83,8 @@ pub(crate) struct Sessions {
     /// The share of residents' turns that have a remote prefill.
     remote_prefills: MovingAverage,
     cache_blocks: u64,
+    /// Half of the least room that any working set had at the last [`Self::expire`].
+    min_room: u64,
 }
 
 impl Sessions {
@@ -140,6 +142,20 @@ impl Sessions {
             is_idle(*slot) || self.working_sets.room_after(turn, workers, *slot) >= 0
         };
         holders.iter().copied().filter(has_room).collect()
+    }
+
+    /// Returns the blocks of other sessions that each worker would evict for a turn, by slot. Empty
+    /// while no worker is short of room.
+    pub(crate) fn count_evictions(&self, turn: &Turn, workers: &WorkerTable) -> Vec<u32> {
+        if turn.kv_blocks(0) <= self.min_room {
+            return Vec::new();
+        }
+
+        let count = |slot| self.working_sets.count_evictions(turn, workers, slot);
+        let counts = (0..workers.num_slots()).map(count);
+        counts
+            .map(|count| u32::try_from(count).unwrap_or(u32::MAX))
+            .collect()
     }
 
     /// Returns the worker among `holders` on which a session displaces the least.
@@ -236,8 +252,10 @@ impl Sessions {
     pub(crate) fn expire(&mut self, workers: &WorkerTable, ledger: &mut Ledger, now: Duration) {
         self.working_sets.remove_departed(workers, ledger);
         self.cache_blocks = 0;
+        self.min_room = u64::MAX;
         for slot in workers.occupied_slots() {
             self.working_sets.trim(workers, slot, ledger, now);
+            self.min_room = self.min_room.min(self.working_sets.room(workers, slot) / 2);
             if workers.limits[slot].role.can_decode() != self.reside_on_prefill_workers() {
                 self.cache_blocks = self.cache_blocks.saturating_add(workers.cache_blocks(slot));
             }

@@ -8,12 +8,21 @@ use std::time::Duration;
 use starling_ids::WorkerId;
 
 use super::cost_coefficients::fast_max;
+use super::offloaded_hits::OffloadedHits;
 use super::saturation_thresholds::QueueReason;
 use super::table::{WorkerHealth, WorkerSlot, WorkerTable};
 use crate::request::SchedulingRequest;
 
 /// How long a worker that rejected a request counts as saturated, unless it reports its load first.
 const REJECTION_BACKOFF: Duration = Duration::from_millis(250);
+
+/// What each worker has cached of a request, by slot.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CachedPrefixes<'a> {
+    /// In blocks.
+    pub(crate) device: &'a [u32],
+    pub(crate) offloaded: &'a [OffloadedHits],
+}
 
 /// Rejection backoffs, indexed by worker slot (row in the worker table).
 #[derive(Debug, Default)]
@@ -67,13 +76,13 @@ impl Eligibility {
     /// thresholds.
     ///
     /// With `allow_kv_overcommit`, a worker that lacks only KV blocks is also retained if it has a
-    /// longer prefix than every worker that fits. Otherwise a full cache would reject requests
+    /// longer prefix, on any tier, than every worker that fits. Otherwise a full cache would reject requests
     /// with cache hits, and their recomputation would fill the other caches.
     pub(crate) fn retain_with_capacity(
         &self,
         request: &SchedulingRequest<'_>,
         workers: &WorkerTable,
-        hits: &[u32],
+        cached: CachedPrefixes<'_>,
         allow_kv_overcommit: bool,
         now: Duration,
         eligible: &mut Vec<WorkerSlot>,
@@ -98,7 +107,11 @@ impl Eligibility {
             columns.free_seqs[slot] >= sequences && !(any_backoff && self.is_backing_off(slot, now))
         });
 
-        let hit_blocks = |slot: WorkerSlot| hits.get(slot).copied().unwrap_or(0);
+        let hit_blocks = |slot: WorkerSlot| cached.device.get(slot).copied().unwrap_or(0);
+        let cached_blocks = |slot: WorkerSlot| {
+            let offloaded = cached.offloaded.get(slot).copied().unwrap_or_default();
+            offloaded.with_device_hits(hit_blocks(slot)).depths()[2]
+        };
         let fits = |slot: WorkerSlot| {
             // The last token is always computed to produce logits.
             let uncached = fast_max(tokens - f64::from(hit_blocks(slot)) * block_size, 1.0);
@@ -109,11 +122,11 @@ impl Eligibility {
         };
 
         let fitting = eligible.iter().copied().filter(|slot| fits(*slot));
-        let Some(max_fitting_hit) = fitting.map(hit_blocks).max() else {
+        let Some(max_fitting_hit) = fitting.map(cached_blocks).max() else {
             return eligible.clear();
         };
         eligible.retain(|&slot| {
-            fits(slot) || allow_kv_overcommit && hit_blocks(slot) > max_fitting_hit
+            fits(slot) || allow_kv_overcommit && cached_blocks(slot) > max_fitting_hit
         });
     }
 

@@ -12,7 +12,7 @@ use starling_protocol::load::StepRates;
 /// Fixed cost of a transfer: control messages, pinning the blocks on the producer and recomputing
 /// the last tokens.
 pub(crate) const OVERHEAD_MS: f64 = 5.0;
-const MIN_TIMEOUT: Duration = Duration::from_millis(500);
+const MIN_TIMEOUT: Duration = Duration::from_millis(1500);
 const MAX_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Local estimates of transfer and prefill speed.

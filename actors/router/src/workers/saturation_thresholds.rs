@@ -140,6 +140,10 @@ impl AdmissionThresholds {
             .prefill_tokens
             .div_ceil(u64::from(block_size.max(1)));
         let max_blocks = (pool - pool / 100) * u64::from(self.kv_percent) / 100;
+
+        // The device stays full only if the next requests load meanwhile. Their blocks wait in host memory.
+        let tiers = workers.reports[slot].tiers.unwrap_or_default();
+        let max_blocks = max_blocks + pool.min(tiers.exclusive_blocks.into()) / 2;
         max_blocks.saturating_sub(workers.used_blocks(slot) + queued_blocks)
     }
 }

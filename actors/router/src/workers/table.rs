@@ -28,6 +28,9 @@ pub type WorkerSlot = usize;
 /// The assumed output length of requests that the router knows nothing about.
 pub(crate) const DEFAULT_OUTPUT_TOKENS: f64 = 128.0;
 
+/// An exclusive host tier repeats one in this many of the device's blocks.
+const WRITE_BACK_RESERVE: u32 = 8;
+
 /// Whether a worker may be chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum WorkerHealth {
@@ -113,6 +116,8 @@ pub struct WorkerTable {
     pub reports: Vec<ReportedLoad>,
     /// The direct paths in the latest load report.
     pub inbound_paths: Vec<Vec<InboundPath>>,
+    /// The workers from which each cannot pull, as of its latest load report.
+    pub(crate) unreachable_sources: Vec<Vec<WorkerSlot>>,
     /// Whether a load report has arrived.
     pub has_reported: Vec<bool>,
     /// The rates used for scoring. Missing rates and rates close to the median are replaced by the
@@ -351,14 +356,19 @@ impl WorkerTable {
         self.has_prefill_rate
     }
 
-    /// Returns how many blocks a worker caches in its largest tier; `u64::MAX` if that is unknown.
+    /// Returns how many blocks a worker caches in all tiers together; `u64::MAX` if that is unknown.
     pub(crate) fn cache_blocks(&self, slot: WorkerSlot) -> u64 {
         let device = self.limits[slot].kv_blocks;
         let offloaded = self.reports[slot].tiers.map(|tiers| tiers.max_blocks);
         if device == 0 || offloaded == Some(0) {
             return u64::MAX;
         }
-        device.max(offloaded.unwrap_or(0)).into()
+
+        // The connector keeps part of the device saved, so that a request need not wait for a save.
+        let tiers = self.reports[slot].tiers.unwrap_or_default();
+        let combined =
+            (device - device / WRITE_BACK_RESERVE).saturating_add(tiers.exclusive_blocks);
+        device.max(tiers.max_blocks).max(combined).into()
     }
 
     /// Returns how long the median worker would prefill to fill the cache of the worker in `slot`.
@@ -549,6 +559,16 @@ impl WorkerTable {
         }
     }
 
+    pub(crate) fn set_unreachable_sources(&mut self, worker: &WorkerId, sources: &[WorkerId]) {
+        let sources = sources
+            .iter()
+            .filter_map(|source| self.slot(source))
+            .collect();
+        if let Some(slot) = self.slot(worker) {
+            self.unreachable_sources[slot] = sources;
+        }
+    }
+
     pub(crate) fn update_load(&mut self, slot: WorkerSlot, report: ReportedLoad) {
         let old_rates = self.reports[slot].rates;
         self.num_transfer_capable -= usize::from(self.reports[slot].transfer_rate.is_some());
@@ -578,6 +598,7 @@ impl WorkerTable {
         self.reports.push(ReportedLoad::default());
         self.has_reported.push(false);
         self.inbound_paths.push(Vec::new());
+        self.unreachable_sources.push(Vec::new());
         self.rates.push(StepRates::default());
         self.requests.push(0);
         self.sequences.push(0);
@@ -606,6 +627,7 @@ impl WorkerTable {
         self.num_transfer_capable -= usize::from(self.reports[slot].transfer_rate.is_some());
         self.reports[slot] = ReportedLoad::default();
         self.inbound_paths[slot].clear();
+        self.unreachable_sources[slot].clear();
         self.has_reported[slot] = false;
         self.requests[slot] = 0;
         self.sequences[slot] = 0;

@@ -36,7 +36,7 @@ use crate::policy::{
 use crate::request::{PeerPull, Placement, ReservationId, SchedulingRequest};
 use crate::stats::service_time::ServiceTimeModel;
 use crate::workers::cost_coefficients::OwnerSlotCache;
-use crate::workers::eligibility::{Eligibility, collect_candidates};
+use crate::workers::eligibility::{CachedPrefixes, Eligibility, collect_candidates};
 use crate::workers::inflight_prefixes::{InflightHit, InflightPrefixes};
 use crate::workers::offloaded_hits::OffloadedHits;
 use crate::workers::outliers::OutlierDetector;
@@ -201,6 +201,11 @@ impl ModelRouter {
     /// Replaces the direct paths that lead to a worker.
     pub fn set_direct_rates(&mut self, worker: &WorkerId, rates: &[DirectRate]) {
         self.workers.set_direct_rates(worker, rates);
+    }
+
+    /// Replaces the workers from which a worker cannot pull.
+    pub fn set_unreachable_sources(&mut self, worker: &WorkerId, sources: &[WorkerId]) {
+        self.workers.set_unreachable_sources(worker, sources);
     }
 
     /// Sets a worker's health. Unknown workers are ignored.
@@ -409,7 +414,10 @@ impl ModelRouter {
                 self.eligibility.retain_with_capacity(
                     request,
                     workers,
-                    &self.hits,
+                    CachedPrefixes {
+                        device: &self.hits,
+                        offloaded: &self.offloaded,
+                    },
                     allow_kv_overcommit,
                     now,
                     &mut self.eligible,
