@@ -256,7 +256,7 @@ def main():
 
 def compare(args, scaled, note):
     """Prints and records the table, and returns the number of wrong hits."""
-    recorder = records.Recorder(args.json, "agents", ["--sessions", "--peers", "--model"])
+    recorder = records.Recorder(args.json, "agents", ["--sessions", "--peers", "--model", "--metrics"])
     print_machine()
     print(note)
     latency = ["TTFT p50, s", "TTFT p99, s", "Longest turn, s"]
