@@ -28,7 +28,7 @@ pub enum Mechanism {
     TenantCap,
     /// Stops running requests for a higher priority, or for a tenant below its share.
     Preemption,
-    /// Holds agents that have lost their cache until a worker has room for them, and adds what a
+    /// Holds agents that have lost their cache until they fit on a worker, and adds what a
     /// turn would evict to its cost.
     Sessions,
     /// Loads the KV blocks of a queued session before its turn.

@@ -1,6 +1,6 @@
 """Imports vLLM once, which takes most of a server's start, and forks a `vllm serve` for each line of input.
 
-A line has the server's `flags`, `environment` and `log` as JSON, and is answered with the ID of its process group.
+A line has the server's `flags`, `environment` and `log` as JSON. The reply is the ID of its process group.
 """
 
 import contextlib

@@ -159,7 +159,7 @@ pub struct OffloadStats {
     pub pending_writes: u64,
     /// Expected queueing delay of a new disk read.
     pub disk_wait_ms: f64,
-    /// Whether host memory gives up its copies of the device's blocks when it needs room.
+    /// Whether host memory evicts its copies of the device's blocks first when it is full.
     pub is_exclusive: bool,
     /// Host memory tier.
     pub host: TierUsage,

@@ -9,7 +9,8 @@ use super::{Block, BlockId, BlockPool, BlockState};
 /// Maximum eviction delay that cache hits can earn, in turnovers. One turnover is as many block
 /// releases as the pool has blocks.
 pub(super) const MAX_BONUS_TURNOVERS: u32 = 3;
-/// A branch counts as the replaced end of a prompt if the prompt is this many times as long.
+/// A cached branch is taken for a rewritten prompt ending, and evicted early, if the shared prefix
+/// is at least this many times as long.
 pub const MIN_PROMPT_TO_BRANCH_RATIO: usize = 4;
 
 /// A block evicted by an allocation. Its data is valid until the block's new owner overwrites it.

@@ -262,7 +262,7 @@ impl Rank {
         }
     }
 
-    /// Saves all that is left of the request's saved blocks. Returns whether it has sent a job.
+    /// Saves the blocks of the request that are still cached. Returns whether it sent a job.
     fn save_all(&mut self, request: &Request, kind: &str, weights: &Weights) -> bool {
         if !self.may_copy(request, weights) {
             return false;
@@ -276,7 +276,7 @@ impl Rank {
         true
     }
 
-    /// Answers a `flush` or a `discard`.
+    /// Handles a `flush` or a `discard`.
     fn handle_order(&mut self, order: &Value, weights: &Weights) {
         let is_named = |request: &Request| {
             let transfer = request.transfer.as_ref();

@@ -32,7 +32,7 @@ pub trait KvCache {
     fn flush_prefix(&mut self, hashes: &[BlockHash]) -> Option<SequenceId>;
     /// Like [`KvCache::flush_prefix`] for all blocks of a running sequence, including future ones.
     fn flush_sequence(&mut self, id: SequenceId);
-    /// Returns whether a flush is under way. It ends within seconds, even if the engine is frozen.
+    /// Returns whether a flush is under way. The wait for the engine's reply has a deadline.
     fn is_flushing(&self, id: SequenceId, now: Instant) -> bool;
     /// Makes a prefix the first to be evicted, because its session has moved to another worker.
     fn demote_prefix(&mut self, hashes: &[BlockHash]);

@@ -145,7 +145,7 @@ impl Sessions {
     }
 
     /// Returns the blocks of other sessions that each worker would evict for a turn, by slot. Empty
-    /// while no worker is short of room.
+    /// while no worker is short of KV cache.
     pub(crate) fn count_evictions(&self, turn: &Turn, workers: &WorkerTable) -> Vec<u32> {
         if turn.kv_blocks(0) <= self.min_room {
             return Vec::new();

@@ -179,7 +179,7 @@ class ConnectorScheduler:
         """Returns None if the request should wait for other loads or for a write-back."""
         if self._count_evicting():
             self._finish_write_backs()
-        if self._idle and not self._make_room_for(request, num_local_tokens):
+        if self._idle and not self._can_admit(request, num_local_tokens):
             return None
 
         state = self._requests.get(request.request_id)
@@ -205,16 +205,16 @@ class ConnectorScheduler:
                 others.append(reply)
         session.replies.extendleft(reversed(others))
 
-    def _make_room_for(self, request: Request, num_local_tokens: int) -> bool:
+    def _can_admit(self, request: Request, num_local_tokens: int) -> bool:
         """Returns whether the request can have its blocks without evicting dirty ones."""
         if not self._is_admission_blocked:
             # A hit on clean blocks takes them from the front of the free queue too.
             start = num_local_tokens if self._idle.find_predecessors(request) else 0
             num_pages = self._count_pages(start, request.num_tokens + 1)
-            self._is_admission_blocked = not self._make_room(num_pages)
+            self._is_admission_blocked = not self._start_write_backs(num_pages)
         return not self._is_admission_blocked
 
-    def _make_room(self, num_pages: int) -> bool:
+    def _start_write_backs(self, num_pages: int) -> bool:
         """Starts the write-backs that `num_pages` and the reserve need.
 
         Returns whether `num_pages` are clean already, beyond those of the admitted prompts.
@@ -407,7 +407,7 @@ class ConnectorScheduler:
         return results
 
     def _drop_idle_of_ended_sessions(self) -> None:
-        """A restarted node numbers its sequences anew."""
+        """A restarted node restarts its sequence IDs."""
         while self._idle and not self._idle.oldest_state().session.is_active:
             self._idle.pop(self._idle.oldest())
 
@@ -419,7 +419,7 @@ class ConnectorScheduler:
         self._tokens_until_reserve_check -= num_scheduled_tokens
         if self._idle and self._tokens_until_reserve_check <= 0:
             self._tokens_until_reserve_check = self._idle.reserve * self._block_size // 8
-            self._make_room(0)
+            self._start_write_backs(0)
 
     def release_blocks(self) -> list[str]:
         """Prepares for a reset of vLLM's cache, which preempts all running requests.

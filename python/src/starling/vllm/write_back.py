@@ -25,7 +25,7 @@ RESERVE_FRACTION = 8
 # Older sequences are written back.
 MAX_IDLE_SEQUENCES = 256
 # A chat template may change this much of a prompt's end in the next turn. With more, another
-# session's short question after the same system prompt would pass for that turn.
+# session's short message after the same system prompt would pass for that turn.
 MAX_REWRITTEN_TOKENS = 16
 
 State = TypeVar("State")

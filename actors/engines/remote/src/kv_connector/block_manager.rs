@@ -355,11 +355,12 @@ impl BlockManager {
 
     /// Allocates up to `count` blocks. Copies of the device's blocks are evicted before any other.
     fn allocate(&mut self, count: usize) -> Vec<BlockId> {
-        self.make_room(count);
+        self.demote_if_full(count);
         self.cache.allocate(count)
     }
 
-    pub(super) fn make_room(&mut self, num_blocks: usize) {
+    /// Demotes the host copies of the device's blocks if fewer than `num_blocks` are free.
+    pub(super) fn demote_if_full(&mut self, num_blocks: usize) {
         if num_blocks > self.cache.pool().counts().free as usize {
             for sequence in self.sequences.values_mut() {
                 sequence.demote_duplicates(&mut self.cache);

@@ -610,7 +610,7 @@ impl KvCache for ConnectorEngine {
 
     fn reserve(&mut self, blocks: usize) -> Option<Vec<BlockId>> {
         self.connection.as_ref()?;
-        self.blocks.as_mut()?.make_room(blocks);
+        self.blocks.as_mut()?.demote_if_full(blocks);
         let cache = self.cache_mut()?;
         if blocks > cache.pool().available() as usize {
             return None;

@@ -1,8 +1,8 @@
 //! What the node knows about a sequence whose connector writes back.
 //!
 //! The device is then a write-back cache above host memory. Host copies of the device's blocks are
-//! kept only while there is room, because the connector saves a sequence again before the engine
-//! evicts it. Until then the sequence is *idle*, and a *flush* copies it for another worker.
+//! kept only until host memory is full, because the connector saves a sequence again before the
+//! engine evicts it. Until then the sequence is *idle*, and a *flush* copies it for another worker.
 
 use std::sync::Weak;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use starling_metrics::Metric;
 use super::connection::Connection;
 use super::messages::{JobRequest, NodeMessage, SaveKind};
 
-/// How long others wait for the connector to answer a flush, which it does between two steps.
+/// How long others wait for the connector to reply to a flush, which it does between two steps.
 const FLUSH_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,7 +37,7 @@ pub(super) struct WriteBack {
     /// The full blocks that the connector has reported.
     pub(super) num_blocks: usize,
     is_written_back: bool,
-    /// Set until the connector has answered.
+    /// Set until the connector has replied.
     flush_requested_at: Option<Instant>,
 }
 

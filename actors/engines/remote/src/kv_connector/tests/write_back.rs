@@ -62,7 +62,7 @@ impl Fixture {
     }
 
     /// Returns the messages to the connector that are not about a job.
-    fn orders(&self) -> Vec<Value> {
+    fn control_messages(&self) -> Vec<Value> {
         self.engine_socket.set_nonblocking(true).unwrap();
         let lines = BufReader::new(&self.engine_socket)
             .lines()
@@ -136,7 +136,10 @@ fn peer_gets_a_session_from_the_device_which_then_discards_it() {
     let now = Instant::now();
 
     let holder = fixture.manager.flush_prefix(&hashes(&prompt), now).unwrap();
-    assert_eq!(fixture.orders(), [json!({"type": "flush", "sequence": 3})]);
+    assert_eq!(
+        fixture.control_messages(),
+        [json!({"type": "flush", "sequence": 3})]
+    );
     assert!(fixture.manager.is_flushing(holder, now));
     assert!(
         !fixture
@@ -147,11 +150,14 @@ fn peer_gets_a_session_from_the_device_which_then_discards_it() {
     fixture.save(3, &prompt, SaveKind::Flush);
     assert!(!fixture.manager.is_flushing(holder, now));
     assert_eq!(fixture.num_cached(&prompt), 8);
-    assert!(fixture.orders().is_empty(), "the move may yet fail");
+    assert!(
+        fixture.control_messages().is_empty(),
+        "the move may yet fail"
+    );
 
     fixture.manager.demote_prefix(&hashes(&prompt));
     assert_eq!(
-        fixture.orders(),
+        fixture.control_messages(),
         [json!({"type": "discard", "sequence": 3})]
     );
 }
@@ -183,13 +189,13 @@ fn move_discards_no_session_that_only_shares_a_system_prompt() {
     fixture
         .manager
         .demote_prefix(&hashes(&with_system_prompt(3)));
-    assert!(fixture.orders().is_empty());
+    assert!(fixture.control_messages().is_empty());
 
     fixture
         .manager
         .demote_prefix(&hashes(&with_system_prompt(2)));
     assert_eq!(
-        fixture.orders(),
+        fixture.control_messages(),
         [json!({"type": "discard", "sequence": 2})]
     );
 }
