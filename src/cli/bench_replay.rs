@@ -189,7 +189,7 @@ struct ReplayArgs {
         help_heading = "Report"
     )]
     slo_itl_ms: f64,
-    /// KV cache size per worker, in 16-token blocks
+    /// KV cache size per worker, in blocks
     #[arg(
         long,
         value_name = "N",
@@ -242,10 +242,13 @@ struct ReplayArgs {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Offloading and KV transfer")]
 struct KvArgs {
+    /// Tokens per KV block; larger blocks replay long prompts faster
+    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=4_096))]
+    block_size: u32,
     /// KV cache size of one token; the default is Llama 3 8B with an FP8 cache
     #[arg(long, value_name = "KIB", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     kv_kib_per_token: u32,
-    /// Host memory tier per worker
+    /// Host memory tier per worker; it repeats the device under all policies but starling
     #[arg(long, value_name = "GIB", default_value_t = 0)]
     host_gib: u32,
     /// Disk tier per worker
@@ -268,6 +271,8 @@ struct KvArgs {
 impl KvArgs {
     fn config(&self) -> KvConfig {
         KvConfig {
+            block_size: self.block_size,
+            is_exclusive: true,
             bytes_per_token: u64::from(self.kv_kib_per_token) << 10,
             host_bytes: u64::from(self.host_gib) << 30,
             disk_bytes: u64::from(self.disk_gib) << 30,

@@ -8,6 +8,9 @@ use starling_kv::groups::CacheGroups;
 
 use crate::disagg::{DirectRate, KvTransferRate};
 
+/// An exclusive host tier repeats one in this many of the device's blocks.
+pub const WRITE_BACK_RESERVE: u32 = 8;
+
 /// An engine's authoritative queue and KV cache counters.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EngineLoad {

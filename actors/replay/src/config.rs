@@ -7,9 +7,6 @@ use starling_engine::simulated::TimingModel;
 use starling_router::policy::{DynamoWeights, PolicyConfig, PolicyName};
 use starling_router::queue::QueueConfig;
 
-/// Tokens per block.
-pub const BLOCK_SIZE: u32 = 16;
-
 /// Synthetic prompt and output tokens are less than this.
 pub(crate) const VOCAB_SIZE: u32 = 256;
 
@@ -30,7 +27,7 @@ pub struct ReplayConfig {
     pub per_gateway_routing: bool,
     /// The shared router's queue. With `None`, requests queue at the workers.
     pub queue: Option<QueueConfig>,
-    /// KV blocks per worker, each of [`BLOCK_SIZE`] tokens.
+    /// KV blocks per worker.
     pub kv_blocks: u32,
     /// Offload tiers and KV transfers.
     pub kv: KvConfig,
@@ -53,10 +50,15 @@ pub struct ReplayConfig {
 /// Each worker's offload tiers and links. Bandwidths are positive, in bytes per second.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct KvConfig {
+    /// Tokens per block, at least 1.
+    pub block_size: u32,
     /// Size of one token's keys and values.
     pub bytes_per_token: u64,
     /// Capacity of the host memory tier; 0 disables it.
     pub host_bytes: u64,
+    /// Whether host memory is exclusive of the device and a session's cache moves with it. Otherwise
+    /// host memory repeats the device, as vLLM's own tier does.
+    pub is_exclusive: bool,
     /// Capacity of the disk tier; 0 disables it.
     pub disk_bytes: u64,
     /// Bandwidth from host memory to the device.
@@ -70,7 +72,7 @@ pub struct KvConfig {
 impl KvConfig {
     /// Returns the size of one KV block.
     pub fn block_bytes(&self) -> u64 {
-        self.bytes_per_token * u64::from(BLOCK_SIZE)
+        self.bytes_per_token * u64::from(self.block_size)
     }
 }
 
@@ -79,8 +81,10 @@ impl Default for KvConfig {
     /// x16 and one NVMe drive.
     fn default() -> Self {
         Self {
+            block_size: 16,
             bytes_per_token: 64 << 10,
             host_bytes: 0,
+            is_exclusive: true,
             disk_bytes: 0,
             host_bandwidth: 25e9,
             disk_bandwidth: 5e9,
@@ -113,7 +117,8 @@ impl Default for ReplayConfig {
 }
 
 impl ReplayConfig {
-    /// Returns a copy that uses policy `name`. All policies except Starling's route per gateway.
+    /// Returns a copy that uses policy `name`. All policies except Starling's route per gateway, and
+    /// have vLLM's own host tier.
     #[must_use]
     pub fn with_policy(&self, name: PolicyName) -> Self {
         let per_gateway_routing = name != PolicyName::Starling;
@@ -122,6 +127,10 @@ impl ReplayConfig {
             policy: PolicyConfig::named(name).with_dynamo_weights(self.dynamo_weights),
             per_gateway_routing,
             queue,
+            kv: KvConfig {
+                is_exclusive: name == PolicyName::Starling,
+                ..self.kv
+            },
             ..self.clone()
         }
     }

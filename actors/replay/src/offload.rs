@@ -1,83 +1,206 @@
-//! A simulated worker's host and disk tiers: production block placement over modeled bandwidth.
+//! A simulated worker's host and disk tiers: the production caches over modeled bandwidth.
+//!
+//! The rules are those of the vLLM connector. An *exclusive* host tier takes a finished sequence
+//! when the device begins to evict it, and evicts first what the device has loaded. Otherwise the
+//! tier takes every block once it is computed, as vLLM's own offloading does.
 //!
 //! Copies overlap with engine steps. Reads share the host-to-device link, and disk reads share the
-//! disk with writes. Device-to-host copies take no time, and disk writes are never dropped.
+//! disk with writes. A save takes time only if a peer waits for it.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use starling_engine::scheduler::OffloadLookup;
-use starling_ids::BlockHash;
+use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
 use starling_kv::index::Tier;
 use starling_kv::offload::{BlockLabel, DiskManager, FetchPlan, HostCache, OffloadBlockSpec};
-use starling_kv::pool::EvictedBlock;
-use starling_protocol::load::TierRates;
+use starling_kv::pool::{BlockId, BlockPool};
+use starling_protocol::load::{TierRates, WRITE_BACK_RESERVE};
 
-use crate::config::{BLOCK_SIZE, KvConfig};
+use crate::config::ReplayConfig;
 use crate::link::Link;
+
+/// A sequence's tokens, and the hashes of some leading blocks.
+#[derive(Debug, Clone)]
+pub(crate) struct Prefix {
+    pub(crate) tokens: Arc<[TokenId]>,
+    pub(crate) hashes: Arc<[BlockHash]>,
+}
+
+impl Prefix {
+    pub(crate) fn truncated(&self, num_blocks: usize) -> Self {
+        Self {
+            tokens: self.tokens.clone(),
+            hashes: self.hashes[..num_blocks].into(),
+        }
+    }
+
+    /// Returns the leading blocks that `pool` has.
+    pub(crate) fn find_in(&self, pool: &BlockPool) -> Vec<BlockId> {
+        let hashes = self.hashes.iter();
+        hashes.map_while(|hash| pool.find_by_hash(*hash)).collect()
+    }
+}
+
+/// A finished sequence that has yet to be written back.
+#[derive(Debug)]
+struct IdleSequence {
+    prefix: Prefix,
+    /// A prompt that has the block at this index continues the sequence.
+    anchor: usize,
+}
+
+impl IdleSequence {
+    fn is_continued_by(&self, prompt: &Prefix) -> bool {
+        prompt.hashes.get(self.anchor) == self.prefix.hashes.get(self.anchor)
+    }
+}
 
 /// One worker's offload tiers.
 #[derive(Debug)]
 pub(crate) struct WorkerTiers {
-    host: HostCache,
+    pub(crate) host: HostCache,
     pub(crate) disk: DiskManager,
-    host_link: Link,
+    num_host_blocks: u32,
+    is_exclusive: bool,
+    idle: Vec<IdleSequence>,
+    load_link: Link,
+    save_link: Link,
     disk_link: Link,
 }
 
 impl WorkerTiers {
     /// Creates empty tiers whose read rates are already measured, or `None` if offloading is off.
-    pub(crate) fn new(config: &KvConfig, seed: HashSeed) -> Option<Self> {
+    pub(crate) fn new(replay: &ReplayConfig, seed: HashSeed) -> Option<Self> {
+        let config = &replay.kv;
         if config.host_bytes == 0 && config.disk_bytes == 0 {
             return None;
         }
+
         let block_bytes = config.block_bytes();
+        let count_blocks = |bytes| u32::try_from(bytes / block_bytes.max(1)).unwrap_or(u32::MAX);
         let spec = OffloadBlockSpec {
             block_bytes: block_bytes as usize,
-            block_size: BLOCK_SIZE as usize,
+            block_size: config.block_size as usize,
             layout_digest: 0,
             seed,
         };
         let disk_link = Link::new(block_bytes, config.disk_bandwidth);
-        let disk_blocks = config.disk_bytes / block_bytes.max(1);
-        let mut disk = DiskManager::new(spec, u32::try_from(disk_blocks).unwrap_or(u32::MAX));
+        let mut disk = DiskManager::new(spec, count_blocks(config.disk_bytes));
         disk.cost_model
             .record_read(disk_link.block_time(), Duration::ZERO);
 
+        // The connector saves the reserve ahead of its eviction, so both tiers hold those blocks.
+        let num_reserved = u32::from(config.is_exclusive) * replay.kv_blocks / WRITE_BACK_RESERVE;
+        let host_bytes = (config.host_bytes).saturating_sub(u64::from(num_reserved) * block_bytes);
         let groups = CacheGroups::dense(spec.block_size);
         Some(Self {
-            host: HostCache::new(config.host_bytes, block_bytes, groups, None),
+            host: HostCache::new(host_bytes, block_bytes, groups, None),
             disk,
-            host_link: Link::new(block_bytes, config.host_bandwidth),
+            num_host_blocks: count_blocks(config.host_bytes),
+            is_exclusive: config.is_exclusive,
+            idle: Vec::new(),
+            load_link: Link::new(block_bytes, config.host_bandwidth),
+            save_link: Link::new(block_bytes, config.host_bandwidth),
             disk_link,
         })
     }
 
-    /// Marks `chain`, a request's block hashes in prompt order, as used.
-    pub(crate) fn record_access(&mut self, chain: &[BlockHash]) {
-        self.host.record_access(chain);
-        self.disk.record_access(chain);
+    /// Looks up a new request's prompt. Returns the blocks to pass to [`Self::start_running`].
+    pub(crate) fn submit(&mut self, prompt: &Prefix) -> Vec<BlockId> {
+        self.disk.record_access(&prompt.hashes);
+        if self.is_exclusive {
+            return self.host.pin_prefix(&prompt.hashes, &prompt.tokens);
+        }
+
+        self.host.record_access(&prompt.hashes);
+        Vec::new()
     }
 
-    /// Offloads blocks evicted from the device.
-    pub(crate) fn offload(&mut self, evicted: &[EvictedBlock], now: Duration) {
-        for block in evicted {
-            self.host.offload(block, |_| true);
+    /// Records that the device has a prompt's cached blocks, which replace the session's last turn.
+    pub(crate) fn start_running(&mut self, prompt: &Prefix, pinned: &[BlockId]) {
+        self.host.release(pinned);
+        if self.is_exclusive {
+            self.demote(prompt);
+        }
+    }
 
+    /// Records that the device has computed `prefix`.
+    pub(crate) fn record_computed(&mut self, prefix: &Prefix, now: Duration) {
+        if !self.is_exclusive {
+            return self.save(prefix, now);
+        }
+
+        let num_missing = prefix.hashes.len() - self.host.count_cached(&prefix.hashes);
+        if num_missing <= self.host.pool().counts().free as usize {
+            self.save(prefix, now);
+            self.host.demote_moved(&prefix.hashes);
+        }
+    }
+
+    /// Records the end of a sequence whose prompt has `num_prompt_blocks`.
+    pub(crate) fn finish(&mut self, prefix: Prefix, num_prompt_blocks: usize, now: Duration) {
+        self.record_computed(&prefix, now);
+        if self.is_exclusive {
+            let anchor = num_prompt_blocks.saturating_sub(2);
+            self.idle.push(IdleSequence { prefix, anchor });
+        }
+    }
+
+    /// Writes back the idle sequences that `device` has begun to evict.
+    pub(crate) fn write_back_evicted(&mut self, device: &BlockPool, now: Duration) {
+        let is_evicted = |hash: &BlockHash| device.find_by_hash(*hash).is_none();
+        self.write_back(|hashes| hashes.last().is_none_or(is_evicted), now);
+    }
+
+    fn write_back(&mut self, is_due: impl Fn(&[BlockHash]) -> bool, now: Duration) {
+        let due = self.idle.extract_if(.., |it| is_due(&it.prefix.hashes));
+        for sequence in Vec::from_iter(due) {
+            self.save(&sequence.prefix, now);
+        }
+    }
+
+    /// Makes a session's blocks the first to be evicted, because the device or a peer has them.
+    pub(crate) fn demote(&mut self, prompt: &Prefix) {
+        self.host.demote_moved(&prompt.hashes);
+        self.idle.retain(|it| !it.is_continued_by(prompt));
+    }
+
+    /// Caches as much of `prefix` in host memory as fits, and writes it through to disk.
+    pub(crate) fn save(&mut self, prefix: &Prefix, now: Duration) {
+        let mut pinned = self.host.pin_prefix(&prefix.hashes, &prefix.tokens);
+        let missing = pinned.len()..prefix.hashes.len();
+        let mut allocated = self.host.allocate(missing.len()).into_iter();
+
+        let block_size = self.host.groups.block_size;
+        for index in missing {
             let label = BlockLabel {
-                hash: block.hash,
-                parent: block.parent,
+                hash: prefix.hashes[index],
+                parent: prefix.hashes[..index].last().copied(),
             };
+            if let Some(block_id) = allocated.next() {
+                let tokens = &prefix.tokens[index * block_size..][..block_size];
+                pinned.extend(self.host.commit(block_id, label, tokens));
+            }
             if self.disk.simulate_write(label) {
                 self.disk_link.send_block(now);
             }
         }
+        self.host.release(&pinned);
     }
 
-    /// Copies the offloaded prefix of `chain` to the device, up to the first block that the disk
-    /// cannot read by `deadline`. Returns the source tier and arrival time of each block.
+    /// Copies a prefix from the device to host memory for a peer, and returns when that ends.
+    pub(crate) fn flush(&mut self, prefix: &Prefix, now: Duration) -> Duration {
+        let missing = self.host.count_cached(&prefix.hashes)..prefix.hashes.len();
+        self.save(prefix, now);
+        missing.fold(now, |_, _| self.save_link.send_block(now))
+    }
+
+    /// Returns the tier of each leading offloaded block of `chain`, and when host memory has it. Stops
+    /// at the first block that the disk cannot read by `deadline`.
     pub(crate) fn read(
         &mut self,
         chain: &[BlockHash],
@@ -96,11 +219,15 @@ impl WorkerTiers {
                     .cost_model
                     .record_read(self.disk_link.block_time(), now);
             }
-
-            let arrives_at = read_at.max(self.host_link.send_block(now));
-            (read_at <= deadline).then_some((tier, arrives_at))
+            (read_at <= deadline).then_some((tier, read_at))
         };
         chain.iter().map_while(read_block).collect()
+    }
+
+    /// Copies blocks from [`Self::read`] to the device, and returns when that ends.
+    pub(crate) fn load(&mut self, blocks: &[(Tier, Duration)], now: Duration) -> Duration {
+        let arrivals = (blocks.iter()).map(|(_, at)| self.load_link.send_block(now).max(*at));
+        arrivals.max().unwrap_or(now)
     }
 
     /// Drains the KV events of both tiers.
@@ -113,14 +240,14 @@ impl WorkerTiers {
     /// Returns the read times to report to routers.
     pub(crate) fn rates(&self, now: Duration) -> TierRates {
         let stats = self.disk.stats(now);
-        let host_blocks = self.host.stats().host.max_blocks;
+        let num_disk_blocks = u32::try_from(stats.disk.max_blocks).unwrap_or(u32::MAX);
         TierRates {
-            host_ms: self.host_link.block_time().as_secs_f64() * 1e3,
+            host_ms: self.load_link.block_time().as_secs_f64() * 1e3,
             disk_ms: stats.disk.block_ms,
             disk_wait_ms: stats.disk_wait_ms + self.disk_link.backlog(now).as_secs_f64() * 1e3,
-            serves_peers: true,
-            exclusive_blocks: 0,
-            max_blocks: u32::try_from(host_blocks.max(stats.disk.max_blocks)).unwrap_or(u32::MAX),
+            serves_peers: self.num_host_blocks > 0,
+            exclusive_blocks: u32::from(self.is_exclusive) * self.num_host_blocks,
+            max_blocks: self.num_host_blocks.max(num_disk_blocks),
         }
     }
 }
@@ -134,7 +261,13 @@ pub(crate) struct FetchPlanner<'a> {
 impl OffloadLookup for FetchPlanner<'_> {
     fn plan_fetch(&mut self, chain: &[BlockHash]) -> Option<FetchPlan> {
         let now = self.now;
-        let WorkerTiers { host, disk, .. } = self.tiers.as_deref_mut()?;
+        let tiers = self.tiers.as_deref_mut()?;
+
+        // An earlier admission of this step may have evicted the blocks.
+        let first = chain.first()?;
+        tiers.write_back(|hashes| hashes.contains(first), now);
+
+        let WorkerTiers { host, disk, .. } = tiers;
         host.plan_fetch(chain, |rest| disk.plan_fetch(rest, now))
     }
 }

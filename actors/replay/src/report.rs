@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use super::cluster::{ReplayResult, RequestStats};
-use crate::config::{BLOCK_SIZE, ReplayConfig};
+use crate::config::ReplayConfig;
 use crate::trace::RequestKind;
 
 /// Latency objectives that define goodput.
@@ -31,8 +31,12 @@ impl Default for Slo {
 pub struct Quantiles {
     /// The median.
     pub p50: f64,
+    /// The 75th percentile.
+    pub p75: f64,
     /// The 90th percentile.
     pub p90: f64,
+    /// The 95th percentile.
+    pub p95: f64,
     /// The 99th percentile.
     pub p99: f64,
     /// The mean.
@@ -152,7 +156,7 @@ pub fn summarize(
         predicted_rate: prompt_fraction(completed, |request| request.predicted_cached_tokens),
         follow_up_share: prompt_fraction(follow_ups(), |request| request.cached_tokens),
         follow_up_ideal: prompt_fraction(follow_ups(), |request| {
-            request.parent_tokens / BLOCK_SIZE * BLOCK_SIZE
+            request.parent_tokens - request.parent_tokens % config.kv.block_size
         }),
         goodput: completed.iter().filter(meets_slo).count() as f64 / total,
         load_cov: coefficient_of_variation(&busy),
@@ -198,7 +202,9 @@ fn quantiles(values: impl Iterator<Item = f64>) -> Quantiles {
     let mean = values.iter().sum::<f64>() / values.len().max(1) as f64;
     Quantiles {
         p50: quantile(0.5),
+        p75: quantile(0.75),
         p90: quantile(0.9),
+        p95: quantile(0.95),
         p99: quantile(0.99),
         mean,
     }

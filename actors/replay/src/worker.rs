@@ -1,5 +1,7 @@
 //! Simulated worker: the production scheduler and block pool over a step latency model.
 
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use starling_engine::scheduler::{
@@ -9,6 +11,7 @@ use starling_engine::simulated::TimingModel;
 use starling_engine::{IncomingBlocks, SequenceId, SequenceRequest, SubmitError};
 use starling_ids::{BlockHash, Incarnation, TokenId, WorkerId};
 use starling_kv::events::KvEvent;
+use starling_kv::hash::{HashSeed, block_hashes};
 use starling_kv::index::Tier;
 use starling_kv::offload::FetchId;
 use starling_kv::pool::BlockId;
@@ -18,8 +21,8 @@ use starling_protocol::model::Capabilities;
 use starling_router::workers::pull_cost_model::PullCostModel;
 use starling_router::workers::step_time_model::StepTimeModel;
 
-use crate::config::{BLOCK_SIZE, ReplayConfig, VOCAB_SIZE};
-use crate::offload::{FetchPlanner, WorkerTiers};
+use crate::config::{ReplayConfig, VOCAB_SIZE};
+use crate::offload::{FetchPlanner, Prefix, WorkerTiers};
 use crate::trace::mix;
 
 /// An unchanged load is reported again after this interval.
@@ -54,6 +57,18 @@ pub(crate) struct StepToken {
     pub(crate) update: SequenceUpdate,
 }
 
+/// An unfinished sequence of a worker with offload tiers.
+#[derive(Debug)]
+struct TieredSequence {
+    prompt: Prefix,
+    output: Vec<TokenId>,
+    /// The host blocks that the sequence holds until its first step.
+    pinned: Option<Vec<BlockId>>,
+    /// The work before the first token, as estimated on admission.
+    num_prefill_tokens: usize,
+    num_loaded_blocks: usize,
+}
+
 /// An engine driven by the virtual clock. It tracks KV blocks but stores no KV data.
 #[derive(Debug)]
 pub(crate) struct ReplayWorker {
@@ -65,6 +80,8 @@ pub(crate) struct ReplayWorker {
     pub(crate) current_step: Option<Vec<StepToken>>,
     /// Time spent in steps.
     pub(crate) busy_time: Duration,
+    tiered: BTreeMap<SequenceId, TieredSequence>,
+    seed: HashSeed,
     timing: TimingModel,
     cache_tokens: usize,
     max_num_batched_tokens: u32,
@@ -81,14 +98,18 @@ impl ReplayWorker {
     /// Creates an idle worker.
     pub(crate) fn new(id: WorkerId, capabilities: &Capabilities, config: &ReplayConfig) -> Self {
         let mut scheduler = Scheduler::new(capabilities);
-        let tiers = WorkerTiers::new(&config.kv, capabilities.card.hash_seed);
+        let tiers = WorkerTiers::new(config, capabilities.card.hash_seed);
         if tiers.is_some() {
-            scheduler.pool_mut().track_evictions();
+            // vLLM evicts in plain LRU order.
+            scheduler.pool_mut().disable_frequency_bonus();
         }
 
         let transfer_rate = config.kv.network_bandwidth.map(|bandwidth| KvTransferRate {
             block_bytes: config.kv.block_bytes(),
-            bytes_per_ms: bandwidth / 1e3,
+            bytes_per_ms: match config.kv.host_bytes {
+                0 => bandwidth / 1e3,
+                _ => (bandwidth.recip() + config.kv.host_bandwidth.recip()).recip() / 1e3,
+            },
         });
 
         Self {
@@ -97,8 +118,10 @@ impl ReplayWorker {
             tiers,
             current_step: None,
             busy_time: Duration::ZERO,
+            tiered: BTreeMap::new(),
+            seed: capabilities.card.hash_seed,
             timing: config.timing,
-            cache_tokens: config.kv_blocks as usize * BLOCK_SIZE as usize,
+            cache_tokens: config.kv_blocks as usize * config.kv.block_size as usize,
             max_num_batched_tokens: config.max_num_batched_tokens,
             transfer_rate,
             step_time_model: StepTimeModel::default(),
@@ -114,43 +137,96 @@ impl ReplayWorker {
     pub(crate) fn submit(
         &mut self,
         sequence: &SequenceRequest,
-        hashes: &[BlockHash],
+        hashes: &Arc<[BlockHash]>,
     ) -> Result<u64, SubmitError> {
         self.scheduler.submit(sequence)?;
         self.queued.push(sequence.id);
-        Ok(self.record_admission(hashes))
+        Ok(self.record_admission(sequence, hashes))
     }
 
     /// Like [`Self::submit`], for a sequence that another worker has prefilled.
     pub(crate) fn migrate_in(
         &mut self,
         sequence: &SequenceRequest,
-        hashes: &[BlockHash],
+        hashes: &Arc<[BlockHash]>,
         incoming: IncomingBlocks,
     ) -> Result<u64, SubmitError> {
         self.scheduler.migrate_in(sequence, incoming)?;
-        Ok(self.record_admission(hashes))
+        Ok(self.record_admission(sequence, hashes))
     }
 
-    fn record_admission(&mut self, hashes: &[BlockHash]) -> u64 {
+    fn record_admission(&mut self, sequence: &SequenceRequest, hashes: &Arc<[BlockHash]>) -> u64 {
+        let prompt = Prefix {
+            tokens: sequence.prompt.clone(),
+            hashes: hashes.clone(),
+        };
         if let Some(tiers) = &mut self.tiers {
-            tiers.record_access(hashes);
+            let device = self.scheduler.pool();
+            let num_on_device = prompt.find_in(device).len();
+            let num_in_memory = tiers.host.count_cached(hashes).max(num_on_device);
+            let on_disk =
+                (hashes[num_in_memory..].iter()).take_while(|it| tiers.disk.contains(**it));
+            let num_cached = num_in_memory + on_disk.count();
+
+            let tiered = TieredSequence {
+                pinned: Some(tiers.submit(&prompt)),
+                num_prefill_tokens: prompt.tokens.len() - num_cached * device.block_size(),
+                num_loaded_blocks: num_cached - num_on_device,
+                prompt,
+                output: Vec::new(),
+            };
+            self.tiered.insert(sequence.id, tiered);
         }
+
         self.admitted += 1;
         self.admitted
     }
 
-    /// Reserves device blocks for a transfer, all or none.
-    pub(crate) fn reserve(&mut self, blocks: usize, now: Duration) -> Option<Vec<BlockId>> {
-        let block_ids = self.scheduler.reserve(blocks);
-        self.offload_evicted(now);
-        block_ids
+    pub(crate) fn count_on_device(&self, prompt: &Prefix) -> usize {
+        prompt.find_in(self.scheduler.pool()).len()
     }
 
-    fn offload_evicted(&mut self, now: Duration) {
+    pub(crate) fn count_in_host(&self, prompt: &Prefix) -> usize {
+        (self.tiers.as_ref()).map_or(0, |tiers| tiers.host.count_cached(&prompt.hashes))
+    }
+
+    /// Makes the blocks of a session that has moved the first to be evicted.
+    pub(crate) fn demote_moved(&mut self, prompt: &Prefix) {
+        self.scheduler.pool_mut().demote_prompt(&prompt.hashes);
         if let Some(tiers) = &mut self.tiers {
-            tiers.offload(&self.scheduler.pool_mut().take_evicted(), now);
+            tiers.demote(prompt);
         }
+    }
+
+    /// Tells the tiers that a sequence has left the scheduler.
+    pub(crate) fn finish(&mut self, id: SequenceId, now: Duration) {
+        let (Some(sequence), Some(tiers)) = (self.tiered.remove(&id), &mut self.tiers) else {
+            return;
+        };
+
+        let mut tokens = [&sequence.prompt.tokens[..], &sequence.output].concat();
+        // The last token has no KV data.
+        tokens.pop();
+        let prefix = Prefix {
+            hashes: block_hashes(self.seed, &tokens, self.scheduler.pool().block_size()).into(),
+            tokens: tokens.into(),
+        };
+        tiers.finish(prefix, sequence.prompt.hashes.len(), now);
+    }
+
+    fn update_tiers(&mut self, scheduled: &SchedulerOutput, now: Duration) {
+        let Some(tiers) = &mut self.tiers else {
+            return;
+        };
+
+        for item in &scheduled.items {
+            if let Some(sequence) = self.tiered.get_mut(&item.id)
+                && let Some(pinned) = sequence.pinned.take()
+            {
+                tiers.start_running(&sequence.prompt, &pinned);
+            }
+        }
+        tiers.write_back_evicted(self.scheduler.pool(), now);
     }
 
     /// Returns the worker's own estimates for a pull whose source reads for `onboard_ms`.
@@ -158,7 +234,7 @@ impl ReplayWorker {
         PullCostModel {
             link: self.transfer_rate,
             rates: self.step_time_model.rates(),
-            block_size: BLOCK_SIZE,
+            block_size: self.scheduler.pool().block_size() as u32,
             max_num_batched_tokens: self.max_num_batched_tokens,
             onboard_ms,
         }
@@ -176,7 +252,7 @@ impl ReplayWorker {
         };
         let scheduled = self.scheduler.schedule(&mut planner);
 
-        self.offload_evicted(now);
+        self.update_tiers(&scheduled, now);
         let fetches = scheduled.fetches.iter();
         let fetches = fetches
             .filter_map(|fetch| self.start_fetch(fetch, now))
@@ -201,10 +277,8 @@ impl ReplayWorker {
             sequence.is_some_and(|sequence| sequence.blocks().contains(&first_block))
         };
         let sequence = self.queued.iter().copied().find(is_target);
-        let blocks = self
-            .tiers
-            .as_mut()?
-            .read(&fetch.chain, now, now + fetch.timeout);
+        let tiers = self.tiers.as_mut()?;
+        let blocks = tiers.read(&fetch.chain, now, now + fetch.timeout);
         let on_disk = blocks.iter().filter(|(tier, _)| *tier == Tier::Disk);
         let disk_blocks = on_disk.count();
         Some(Fetch {
@@ -212,7 +286,7 @@ impl ReplayWorker {
             sequence,
             host_blocks: blocks.len() - disk_blocks,
             disk_blocks,
-            ends_at: blocks.last().map_or(now, |(_, at)| *at),
+            ends_at: tiers.load(&blocks, now),
         })
     }
 
@@ -254,9 +328,24 @@ impl ReplayWorker {
     }
 
     /// Ends the running step and returns its output.
-    pub(crate) fn end_step(&mut self) -> Vec<StepToken> {
+    pub(crate) fn end_step(&mut self, now: Duration) -> Vec<StepToken> {
         self.inflight_prefill_tokens = 0;
-        self.current_step.take().unwrap_or_default()
+        let tokens = self.current_step.take().unwrap_or_default();
+
+        for StepToken { id, update } in &tokens {
+            if let (Some(sequence), Some(tiers)) =
+                (self.tiered.get_mut(&update.id), &mut self.tiers)
+            {
+                if sequence.output.is_empty() {
+                    tiers.record_computed(&sequence.prompt, now);
+                }
+                sequence.output.push(*id);
+            }
+            if update.finish.is_some() {
+                self.finish(update.id, now);
+            }
+        }
+        tokens
     }
 
     /// Drains the KV events of all tiers. Those of a running step are withheld until it ends.
@@ -276,6 +365,16 @@ impl ReplayWorker {
     fn load(&self) -> EngineLoad {
         let mut load = self.scheduler.load();
         load.prefill_tokens += self.inflight_prefill_tokens;
+        if self.tiers.is_none() {
+            return load;
+        }
+
+        // A node learns nothing from vLLM about a request until its first token.
+        load.prefill_tokens = 0;
+        for sequence in self.tiered.values().filter(|it| it.output.is_empty()) {
+            load.prefill_tokens += sequence.num_prefill_tokens as u64;
+            load.blocks_pinned += sequence.num_loaded_blocks as u32;
+        }
         load
     }
 

@@ -100,12 +100,7 @@ impl HostCache {
     /// Demotes the blocks of a session that has moved to another worker. `hashes` are those of its
     /// prompt, which may end with a checkpoint.
     pub fn demote_moved(&mut self, hashes: &[BlockHash]) {
-        let cached = hashes
-            .iter()
-            .map_while(|hash| self.pool.find_by_hash(*hash));
-        let block_ids: Vec<_> = cached.collect();
-        self.pool.demote_replaced_branch(&block_ids);
-        self.pool.demote(&block_ids);
+        self.pool.demote_prompt(hashes);
     }
 
     /// Releases a pinned block and evicts it unless it is in use.

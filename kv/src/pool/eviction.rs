@@ -61,6 +61,14 @@ impl BlockPool {
         }
     }
 
+    /// Demotes the cached blocks of a prompt, and the branch that the prompt replaces.
+    pub fn demote_prompt(&mut self, hashes: &[BlockHash]) {
+        let cached = hashes.iter().map_while(|hash| self.find_by_hash(*hash));
+        let block_ids: Vec<_> = cached.collect();
+        self.demote_replaced_branch(&block_ids);
+        self.demote(&block_ids);
+    }
+
     /// Starts recording evictions for [`BlockPool::take_evicted`].
     pub fn track_evictions(&mut self) {
         self.evicted.get_or_insert_default();
@@ -75,11 +83,10 @@ impl BlockPool {
             .unwrap_or_default()
     }
 
-    /// Evicts the next leaf and, unless it is demoted, records it for offloading.
+    /// Evicts the next leaf and records it for offloading.
     pub(super) fn evict_for_allocation(&mut self) -> Option<BlockId> {
         let (_, block_id) = self.evictable.first().copied()?;
         if self.evicted.is_some()
-            && !self.blocks[block_id.0 as usize].is_demoted
             && let Some(hash) = self.hash_of(block_id)
             && let Some((parent, tokens)) = self.content(block_id)
         {

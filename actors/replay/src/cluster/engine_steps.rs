@@ -13,13 +13,15 @@ use starling_protocol::session::TurnEnding;
 
 use super::events::Command;
 use super::{Event, ReplayCluster, ReplayError, WORKER_INCARNATION};
-use crate::config::BLOCK_SIZE;
 use crate::trace::RequestKind;
 use crate::worker::{HEARTBEAT_INTERVAL, StepToken};
 
 impl ReplayCluster<'_> {
     pub(super) fn submit(&mut self, worker: usize, request: usize) {
         if let Some(source) = self.requests[request].source.take() {
+            if self.config.kv.host_bytes > 0 && !source.compute {
+                return self.open_pull(worker, request, &source);
+            }
             return self.on_command(worker, Command::OpenTransfer(request, source));
         }
         let prompt = self.take_prompt(request);
@@ -89,7 +91,7 @@ impl ReplayCluster<'_> {
                     self.open_transfer(worker, request, &source)
                 }
                 Command::PinPrefix(request) => self.pin_prefix(request),
-                Command::OnboardPrefix(request) => self.onboard_prefix(request),
+                Command::FlushPrefix(request) => self.send_from_host(request),
                 Command::SubmitPrefill(request) => self.submit_prefill(request),
                 Command::ImportBlocks(request) => self.import_blocks(request),
             }
@@ -102,15 +104,18 @@ impl ReplayCluster<'_> {
         }
     }
 
-    fn step(&mut self, worker: usize) {
+    pub(super) fn step(&mut self, worker: usize) {
         let Some(step) = self.workers[worker].begin_step(self.now) else {
             return;
         };
         for fetch in step.fetches {
             if let Some(id) = fetch.sequence {
                 let stats = &mut self.requests[id.0 as usize].stats;
-                stats.host_tokens = fetch.host_blocks as u32 * BLOCK_SIZE;
-                stats.disk_tokens = fetch.disk_blocks as u32 * BLOCK_SIZE;
+                // Pulled blocks pass through host memory.
+                let host_tokens = fetch.host_blocks as u32 * self.config.kv.block_size;
+                stats.peer_tokens = stats.peer_tokens.min(host_tokens);
+                stats.host_tokens = host_tokens - stats.peer_tokens;
+                stats.disk_tokens = fetch.disk_blocks as u32 * self.config.kv.block_size;
             }
             let command = Command::CompleteFetch(fetch.id, fetch.host_blocks + fetch.disk_blocks);
             self.schedule(fetch.ends_at - self.now, Event::Command(worker, command));
@@ -121,7 +126,7 @@ impl ReplayCluster<'_> {
     }
 
     pub(super) fn on_step_finished(&mut self, worker: usize) {
-        let tokens = self.workers[worker].end_step();
+        let tokens = self.workers[worker].end_step(self.now);
         for token in &tokens {
             self.deliver(token);
         }

@@ -26,6 +26,8 @@ pub(super) enum Event {
     },
     /// A command reaches the worker at this index.
     Command(usize, Command),
+    /// The last block of a pull has reached the consumer's host memory.
+    Pulled(usize),
     Heartbeat {
         worker: usize,
     },
@@ -49,7 +51,7 @@ pub(super) enum Command {
     CompleteFetch(FetchId, usize),
     OpenTransfer(usize, KvSource),
     PinPrefix(usize),
-    OnboardPrefix(usize),
+    FlushPrefix(usize),
     SubmitPrefill(usize),
     ImportBlocks(usize),
     ReleaseBlocks(Vec<BlockId>),

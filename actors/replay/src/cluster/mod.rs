@@ -31,7 +31,7 @@ use transfers::Transfers;
 
 use super::trace::{RequestKind, TraceRequest};
 use super::worker::{ReplayWorker, WORKER_INCARNATION};
-use crate::config::{BLOCK_SIZE, ReplayConfig};
+use crate::config::ReplayConfig;
 
 /// Worker queue limit, high enough that no request is rejected.
 const MAX_WAITING: u32 = u32::MAX / 2;
@@ -199,7 +199,10 @@ impl<'a> ReplayCluster<'a> {
         let model = SimulatedModel::with_timing(&model_options(config), config.timing)?
             .with_context_length(context_length);
         let capabilities = Capabilities {
-            card: model.card().clone(),
+            card: ModelCard {
+                block_size: config.kv.block_size,
+                ..model.card().clone()
+            },
             layout_digest: Some(LAYOUT_DIGEST),
             limits: engine_limits(config),
         };
@@ -215,7 +218,7 @@ impl<'a> ReplayCluster<'a> {
 
         let owner = find_owner(config, &model.card().id)?;
         let num_shards = if owner.is_some() { 1 } else { config.gateways };
-        let catalog = Arc::new(build_catalog(config, model.card(), &workers));
+        let catalog = Arc::new(build_catalog(config, &capabilities.card, &workers));
         let start_shard = |shard: usize| {
             let seed = config.seed.wrapping_add(shard as u64);
             let mut core = RouterCore::new(config.policy.clone(), config.queue.clone(), seed);
@@ -229,7 +232,7 @@ impl<'a> ReplayCluster<'a> {
             now: Duration::ZERO,
             queue: BTreeMap::new(),
             next_seq: 0,
-            model: VersionedModel::from_card(model.card()),
+            model: VersionedModel::from_card(&capabilities.card),
             owner,
             shards: (0..num_shards).map(start_shard).collect(),
             index,
@@ -356,6 +359,7 @@ impl<'a> ReplayCluster<'a> {
             Event::Submit { worker, request } => self.submit(worker, request),
             Event::StepFinished { worker } => self.on_step_finished(worker),
             Event::Command(worker, command) => self.on_command(worker, command),
+            Event::Pulled(request) => self.finish_pull(request),
             Event::Heartbeat { worker } => self.send_worker_update(worker),
             Event::WorkerUpdate {
                 worker,
@@ -460,7 +464,7 @@ fn validate(config: &ReplayConfig, trace: &[TraceRequest]) -> Result<(), ReplayE
         .zip(1usize..)
         .max()
         .unwrap_or_default();
-    let needed = longest.div_ceil(BLOCK_SIZE);
+    let needed = longest.div_ceil(config.kv.block_size);
     let blocks = config.kv_blocks;
     if needed > blocks {
         return Err(ReplayError::RequestTooLong {

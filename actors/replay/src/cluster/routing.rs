@@ -7,7 +7,7 @@ use starling_kv::hash::block_hashes;
 use starling_router::core::decision::RoutingDecision;
 
 use super::{Event, ReplayCluster, RequestStats};
-use crate::config::{BLOCK_SIZE, VOCAB_SIZE};
+use crate::config::VOCAB_SIZE;
 use crate::trace::{mix, write_tokens};
 
 impl ReplayCluster<'_> {
@@ -25,7 +25,7 @@ impl ReplayCluster<'_> {
             parent_tokens: tokens.len() as u32 - new_tokens,
             ..RequestStats::default()
         };
-        state.hashes = block_hashes(self.seed, &tokens, BLOCK_SIZE as usize).into();
+        state.hashes = block_hashes(self.seed, &tokens, self.config.kv.block_size as usize).into();
         state.tokens = Some(tokens);
 
         let (shard, hops) = match self.owner {
@@ -81,7 +81,7 @@ impl ReplayCluster<'_> {
         let state = &mut self.requests[request];
         state.source.clone_from(&decision.source);
         state.stats.worker = worker;
-        state.stats.predicted_cached_tokens = decision.hit_blocks * BLOCK_SIZE;
+        state.stats.predicted_cached_tokens = decision.hit_blocks * self.config.kv.block_size;
 
         let hops = state.router_hops + 1;
         self.send(hops, Event::Submit { worker, request });

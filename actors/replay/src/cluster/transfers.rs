@@ -1,24 +1,26 @@
 //! Simulates peer pulls and disaggregated prefill.
 //!
-//! The consumer reserves device blocks and the producer pins its own, or onboards them from its
-//! offload tiers, or computes them. Both hold the blocks until the last one has crossed the
-//! producer's outbound and the consumer's inbound link. As with an in-process engine, each of these
-//! operations waits for the worker's running step to end.
+//! Blocks cross the producer's outbound and the consumer's inbound link. Workers with a host tier
+//! pull from host memory to host memory, as with the vLLM connector.
+//!
+//! Other transfers connect the devices. The consumer reserves blocks, the producer pins or computes
+//! its own, and both hold them until the last one has arrived. Each operation on a device waits for
+//! the worker's running step to end.
 
 use std::collections::BTreeMap;
 use std::iter::repeat_n;
-use std::sync::Arc;
+use std::ops::Range;
 use std::time::Duration;
 
 use starling_engine::{IncomingBlocks, MigratedSequence, SequenceId};
-use starling_ids::{BlockHash, TokenId};
 use starling_kv::pool::BlockId;
 use starling_protocol::disagg::KvSource;
 
 use super::events::Command;
 use super::{Event, ReplayCluster};
-use crate::config::{BLOCK_SIZE, ReplayConfig};
+use crate::config::ReplayConfig;
 use crate::link::Link;
+use crate::offload::Prefix;
 use crate::worker::StepToken;
 
 /// The workers' network links and the transfers in progress.
@@ -35,9 +37,11 @@ pub(super) struct Transfers {
 struct Transfer {
     producer: usize,
     consumer: usize,
-    prompt: Arc<[TokenId]>,
-    hashes: Arc<[BlockHash]>,
-    /// The consumer's blocks: its cached prefix, and the destination of the following blocks.
+    prompt: Prefix,
+    /// The indexes of the blocks to send.
+    blocks: Range<usize>,
+    is_move: bool,
+    /// The consumer's device blocks: its cached prefix, and the destination of the following blocks.
     cached: Vec<BlockId>,
     reserved: Vec<BlockId>,
     /// The producer's blocks.
@@ -62,11 +66,7 @@ enum PrefillState {
 impl Transfer {
     /// Returns the index in the prompt of the next block to send.
     fn next_block(&self) -> usize {
-        self.cached.len() + self.received
-    }
-
-    fn end_block(&self) -> usize {
-        self.cached.len() + self.reserved.len()
+        self.blocks.start + self.received
     }
 }
 
@@ -81,7 +81,7 @@ impl Transfers {
         }
     }
 
-    /// Sends a request's next blocks, given the times at which they are on the producer's device.
+    /// Sends a request's next blocks, given the times at which the producer has them ready.
     fn send_blocks(
         &mut self,
         request: usize,
@@ -105,42 +105,119 @@ impl Transfers {
 }
 
 impl ReplayCluster<'_> {
-    /// Reserves the consumer's blocks and contacts the producer. Prefills locally if the consumer
-    /// lacks capacity or predicts that recomputing is faster.
-    pub(super) fn open_transfer(&mut self, consumer: usize, request: usize, source: &KvSource) {
-        let prompt = self.take_prompt(request);
-        let hashes = self.requests[request].hashes.clone();
-        let producer = self.worker_index(&source.worker);
-
-        let worker = &mut self.workers[consumer];
-        let prefix = &hashes[..hashes.len().min(source.blocks as usize)];
-        let cached = worker.scheduler.pin_prefix(prefix, &prompt);
-        // A remote prefill also transfers the partial last block.
-        let missing = prefix.len() - cached.len() + usize::from(source.compute);
-        let reserved = worker.reserve(missing, self.now).unwrap_or_default();
-
-        let deadline = if source.compute {
-            Some(Duration::MAX)
-        } else {
-            let cost_model = worker.pull_cost_model(source.read_ms);
-            let timeout = cost_model.pull_timeout(missing as u32);
-            timeout.map(|timeout| self.now + timeout)
+    /// Describes a transfer of the prefix that `source` names.
+    fn new_transfer(&mut self, consumer: usize, request: usize, source: &KvSource) -> Transfer {
+        let prompt = Prefix {
+            tokens: self.take_prompt(request),
+            hashes: self.requests[request].hashes.clone(),
         };
-        let is_viable = deadline.is_some() && !reserved.is_empty();
-
-        let transfer = Transfer {
-            producer,
+        Transfer {
+            producer: self.worker_index(&source.worker),
             consumer,
+            blocks: 0..prompt.hashes.len().min(source.blocks as usize),
             prompt,
-            hashes,
-            cached,
-            reserved,
+            is_move: source.is_move && self.config.kv.is_exclusive,
+            cached: Vec::new(),
+            reserved: Vec::new(),
             pinned: Vec::new(),
             received: 0,
             ends_at: self.now,
-            deadline: deadline.unwrap_or_default(),
+            deadline: Duration::MAX,
             prefill: PrefillState::None,
+        }
+    }
+
+    /// Sets the deadline of a pull. Returns false if the consumer predicts that recomputing is faster.
+    fn set_deadline(&self, pull: &mut Transfer, source: &KvSource) -> bool {
+        let cost_model = self.workers[pull.consumer].pull_cost_model(source.read_ms);
+        let timeout = cost_model.pull_timeout(pull.blocks.len() as u32);
+        pull.deadline = self.now + timeout.unwrap_or_default();
+        timeout.is_some()
+    }
+
+    /// Starts a pull between two host tiers.
+    pub(super) fn open_pull(&mut self, consumer: usize, request: usize, source: &KvSource) {
+        let mut pull = self.new_transfer(consumer, request, source);
+        pull.blocks.start = self.workers[consumer].count_in_host(&pull.prompt);
+        let is_viable = !pull.blocks.is_empty() && self.set_deadline(&mut pull, source);
+
+        let producer = pull.producer;
+        let worker = &self.workers[producer];
+        let needs_flush = worker.count_on_device(&pull.prompt) > worker.count_in_host(&pull.prompt);
+        self.transfers.active.insert(request, pull);
+
+        if !is_viable {
+            self.finish_pull(request);
+        } else if needs_flush {
+            self.send(1, Event::Command(producer, Command::FlushPrefix(request)));
+        } else {
+            self.send_from_host(request);
+        }
+    }
+
+    /// Sends a prefix from the producer's offload tiers, after copying there what only its device has.
+    pub(super) fn send_from_host(&mut self, request: usize) {
+        let Some(pull) = self.transfers.active.get(&request) else {
+            return;
         };
+        let worker = &mut self.workers[pull.producer];
+        let on_device = pull.prompt.truncated(worker.count_on_device(&pull.prompt));
+        let Some(tiers) = &mut worker.tiers else {
+            return;
+        };
+
+        let flushed_at = tiers.flush(&on_device, self.now);
+        let chain = &pull.prompt.hashes[pull.blocks.clone()];
+        let blocks = tiers.read(chain, self.now, pull.deadline);
+        let ready = blocks.into_iter().map(|(_, at)| at);
+        self.transfers.send_blocks(request, ready, flushed_at);
+
+        let ends_at = self.transfers.active[&request].ends_at;
+        let delay = ends_at.saturating_sub(self.now) + self.config.network_latency;
+        self.schedule(delay, Event::Pulled(request));
+    }
+
+    /// Caches the pulled blocks in the consumer's host memory, and submits the request.
+    pub(super) fn finish_pull(&mut self, request: usize) {
+        let Some(pull) = self.transfers.active.remove(&request) else {
+            return;
+        };
+
+        if pull.is_move && pull.next_block() == pull.blocks.end {
+            self.workers[pull.producer].demote_moved(&pull.prompt);
+        }
+        if let Some(tiers) = &mut self.workers[pull.consumer].tiers {
+            tiers.save(&pull.prompt.truncated(pull.next_block()), self.now);
+        }
+
+        self.submit_pulled(request, &pull);
+        self.send_worker_update(pull.consumer);
+        self.step(pull.consumer);
+    }
+
+    fn submit_pulled(&mut self, request: usize, pull: &Transfer) {
+        self.requests[request].stats.peer_tokens = pull.received as u32 * self.config.kv.block_size;
+        let sequence = self.sequence_request(request, pull.prompt.tokens.clone());
+        self.workers[pull.consumer]
+            .submit(&sequence, &pull.prompt.hashes)
+            .ok();
+    }
+
+    /// Reserves the consumer's blocks and contacts the producer. Prefills locally if the consumer
+    /// lacks capacity or predicts that recomputing is faster.
+    pub(super) fn open_transfer(&mut self, consumer: usize, request: usize, source: &KvSource) {
+        let mut transfer = self.new_transfer(consumer, request, source);
+        let producer = transfer.producer;
+
+        let scheduler = &mut self.workers[consumer].scheduler;
+        let prefix = &transfer.prompt.hashes[transfer.blocks.clone()];
+        transfer.cached = scheduler.pin_prefix(prefix, &transfer.prompt.tokens);
+        // A remote prefill also transfers the partial last block.
+        transfer.blocks = transfer.cached.len()..prefix.len() + usize::from(source.compute);
+        transfer.reserved = scheduler.reserve(transfer.blocks.len()).unwrap_or_default();
+
+        let is_viable = !transfer.reserved.is_empty()
+            && (source.compute || self.set_deadline(&mut transfer, source));
         self.transfers.active.insert(request, transfer);
 
         if !is_viable {
@@ -159,36 +236,12 @@ impl ReplayCluster<'_> {
         let Some(transfer) = self.transfers.active.get_mut(&request) else {
             return;
         };
-        let producer = transfer.producer;
-        let worker = &mut self.workers[producer];
-        let prefix = &transfer.hashes[..transfer.end_block()];
-        transfer.pinned = worker.scheduler.pin_prefix(prefix, &transfer.prompt);
-        let needs_onboarding = worker.tiers.is_some() && transfer.pinned.len() < prefix.len();
+        let scheduler = &mut self.workers[transfer.producer].scheduler;
+        let prefix = &transfer.prompt.hashes[..transfer.blocks.end];
+        transfer.pinned = scheduler.pin_prefix(prefix, &transfer.prompt.tokens);
+
         let blocks = transfer.pinned.len().saturating_sub(transfer.next_block());
         let ready = repeat_n(self.now, blocks);
-        self.transfers.send_blocks(request, ready, self.now);
-        if needs_onboarding {
-            self.send(0, Event::Command(producer, Command::OnboardPrefix(request)));
-        } else {
-            self.close_transfer(request);
-        }
-    }
-
-    /// Sends the part of the prefix that is in the producer's offload tiers, through its device.
-    pub(super) fn onboard_prefix(&mut self, request: usize) {
-        let Some(transfer) = self.transfers.active.get_mut(&request) else {
-            return;
-        };
-        let worker = &mut self.workers[transfer.producer];
-        let chain = &transfer.hashes[transfer.next_block()..transfer.end_block()];
-        let mut blocks = Vec::new();
-        if let Some(tiers) = &mut worker.tiers {
-            blocks = tiers.read(chain, self.now, transfer.deadline);
-            tiers.record_access(&chain[..blocks.len()]);
-        }
-        let reserved = worker.reserve(blocks.len(), self.now).unwrap_or_default();
-        let ready = blocks.into_iter().take(reserved.len()).map(|(_, at)| at);
-        transfer.pinned.extend(reserved);
         self.transfers.send_blocks(request, ready, self.now);
         self.close_transfer(request);
     }
@@ -197,8 +250,8 @@ impl ReplayCluster<'_> {
         let Some(transfer) = self.transfers.active.get(&request) else {
             return;
         };
-        let sequence = self.sequence_request(request, transfer.prompt.clone());
-        let submitted = self.workers[transfer.producer].submit(&sequence, &transfer.hashes);
+        let sequence = self.sequence_request(request, transfer.prompt.tokens.clone());
+        let submitted = self.workers[transfer.producer].submit(&sequence, &transfer.prompt.hashes);
         match (submitted, self.transfers.active.get_mut(&request)) {
             (Ok(_), Some(transfer)) => transfer.prefill = PrefillState::Running,
             _ => self.close_transfer(request),
@@ -240,6 +293,7 @@ impl ReplayCluster<'_> {
             transfer.pinned.extend(blocks);
             self.transfers.send_blocks(request, ready, self.now);
             if is_prefilled {
+                self.workers[producer].finish(id, self.now);
                 self.close_transfer(request);
             }
         }
@@ -282,21 +336,22 @@ impl ReplayCluster<'_> {
 
             let worker = &mut self.workers[consumer];
             worker
-                .migrate_in(&sequence, &transfer.hashes, incoming)
+                .migrate_in(&sequence, &transfer.prompt.hashes, incoming)
                 .ok();
             self.result.remote_prefills += 1;
             return;
         }
 
         let first = transfer.cached.len();
-        scheduler.commit_blocks(self.seed, &transfer.prompt, first, &transfer.reserved);
+        scheduler.commit_blocks(
+            self.seed,
+            &transfer.prompt.tokens,
+            first,
+            &transfer.reserved,
+        );
         scheduler.release_blocks(&transfer.cached);
         if matches!(transfer.prefill, PrefillState::None) {
-            self.requests[request].stats.peer_tokens = transfer.received as u32 * BLOCK_SIZE;
-            let sequence = self.sequence_request(request, transfer.prompt);
-            self.workers[consumer]
-                .submit(&sequence, &transfer.hashes)
-                .ok();
+            self.submit_pulled(request, &transfer);
         }
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use starling_ids::{Incarnation, WorkerId};
 use starling_protocol::constraints::{Labels, TAINT_LABEL_PREFIX, WorkerAttributes};
 use starling_protocol::disagg::{DirectPath, DirectRate, KvTransferRate, WorkerRole};
-use starling_protocol::load::{StepRates, TierRates};
+use starling_protocol::load::{StepRates, TierRates, WRITE_BACK_RESERVE};
 use starling_protocol::status::WorkerStatus;
 use twox_hash::XxHash3_64;
 
@@ -27,9 +27,6 @@ pub type WorkerSlot = usize;
 
 /// The assumed output length of requests that the router knows nothing about.
 pub(crate) const DEFAULT_OUTPUT_TOKENS: f64 = 128.0;
-
-/// An exclusive host tier repeats one in this many of the device's blocks.
-const WRITE_BACK_RESERVE: u32 = 8;
 
 /// Whether a worker may be chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
