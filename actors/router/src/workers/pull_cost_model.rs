@@ -13,7 +13,8 @@ use starling_protocol::load::StepRates;
 /// the last tokens.
 pub(crate) const OVERHEAD_MS: f64 = 5.0;
 const MIN_TIMEOUT: Duration = Duration::from_millis(1500);
-const MAX_TIMEOUT: Duration = Duration::from_secs(3);
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Local estimates of transfer and prefill speed.
 #[derive(Debug, Clone, Copy)]
@@ -37,7 +38,7 @@ impl PullCostModel {
         let rates = self.rates.filter(StepRates::has_prefill_rate);
         let transfer_ms = self.link.and_then(|link| link.transfer_ms(blocks));
         let (Some(rates), Some(transfer_ms)) = (rates, transfer_ms) else {
-            return Some(MAX_TIMEOUT);
+            return Some(DEFAULT_TIMEOUT);
         };
         let tokens = f64::from(blocks) * f64::from(self.block_size);
         let steps = (tokens / f64::from(self.max_num_batched_tokens.max(1))).ceil();
@@ -47,10 +48,16 @@ impl PullCostModel {
         if transfer_ms.max(f64::from(self.onboard_ms)) + OVERHEAD_MS >= compute_ms {
             return None;
         }
-        // Allow twice the compute time to ride out load spikes. Blocks received before the timeout
-        // are kept.
-        let timeout = Duration::try_from_secs_f64(compute_ms * 2.0 / 1e3).unwrap_or(MAX_TIMEOUT);
-        Some(timeout.clamp(MIN_TIMEOUT, MAX_TIMEOUT))
+
+        // Allow twice the compute time to ride out load spikes, and a long prefix its compute time.
+        // Blocks received before the timeout are kept.
+        let compute = Duration::try_from_secs_f64(compute_ms / 1e3).unwrap_or(DEFAULT_TIMEOUT);
+        let compute = compute.min(MAX_TIMEOUT);
+        Some(
+            (2 * compute)
+                .clamp(MIN_TIMEOUT, DEFAULT_TIMEOUT)
+                .max(compute),
+        )
     }
 }
 
@@ -102,12 +109,23 @@ mod tests {
             cost_model(1_000.0, 1.0).pull_timeout(64),
             Some(Duration::from_millis(2_064))
         );
-        assert_eq!(cost_model(1_000.0, 9.0).pull_timeout(64), Some(MAX_TIMEOUT));
+        assert_eq!(
+            cost_model(1_000.0, 2.0).pull_timeout(64),
+            Some(DEFAULT_TIMEOUT)
+        );
         assert_eq!(
             cost_model(1.0, 1.0).pull_timeout(64),
             None,
             "a link of 1 kB/s"
         );
+    }
+
+    #[test]
+    fn long_prefix_has_time_to_cross_a_slow_link() {
+        // 100,000 tokens take 6.25 s to pull, and 10.8 s to compute.
+        let timeout = cost_model(1_000.0, 0.1).pull_timeout(6_250);
+
+        assert_eq!(timeout.map(|timeout| timeout.as_secs()), Some(10));
     }
 
     #[test]
@@ -138,10 +156,10 @@ mod tests {
                 ..cost_model(1.0, 1.0)
             }
             .pull_timeout(64),
-            Some(MAX_TIMEOUT)
+            Some(DEFAULT_TIMEOUT)
         );
-        assert_eq!(cost_model(1.0, 0.0).pull_timeout(64), Some(MAX_TIMEOUT));
-        assert_eq!(cost_model(0.0, 1.0).pull_timeout(64), Some(MAX_TIMEOUT));
+        assert_eq!(cost_model(1.0, 0.0).pull_timeout(64), Some(DEFAULT_TIMEOUT));
+        assert_eq!(cost_model(0.0, 1.0).pull_timeout(64), Some(DEFAULT_TIMEOUT));
     }
 
     proptest! {

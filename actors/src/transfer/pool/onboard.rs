@@ -22,8 +22,6 @@ use super::handle::KvPoolHandle;
 use crate::engine_handle::block_guards::BlockGuard;
 use crate::engine_handle::handle::EngineHandle;
 
-/// Time limit for reading one prefix. The consumer may give up earlier.
-pub(super) const PEER_READ_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_QUEUED_BATCHES: usize = 4;
 /// Maximum blocks offered to the consumer at once. Smaller batches are sent when the next block is
 /// not yet available.

@@ -2,6 +2,7 @@
 //! For a hybrid model, the checkpoint at the end of the prefix follows its blocks.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures::{StreamExt, TryFutureExt, stream};
 use starling_ids::TokenId;
@@ -10,11 +11,16 @@ use tokio::sync::oneshot;
 
 use super::blocks::{PoolBlocks, number_batches};
 use super::handle::KvPoolHandle;
-use super::onboard::{PEER_READ_TIMEOUT, start_onboarding};
+use super::onboard::start_onboarding;
 use crate::engine_handle::command::{EngineCommand, PinRequest};
 use crate::transfer::outcome::TransferOutcome;
 use crate::transfer::sender::{BlockSource, SourceItem};
 use crate::transfer::wire::{BlockQuery, Purpose};
+
+/// Time limit for reading a prefix from disk: a base and an allowance per block. The consumer may give
+/// up earlier.
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
+const READ_TIME_PER_BLOCK: Duration = Duration::from_millis(2);
 
 /// Returns `None` if the engine's command queue is full or closed.
 pub(crate) fn cached_blocks(
@@ -52,8 +58,8 @@ pub(crate) fn cached_blocks(
             let first_offloaded = pins.block_ids().len().max(num_at_receiver);
             let in_pool = PoolBlocks::new(cache, 0, pins) as _;
 
-            let offloaded =
-                start_onboarding(&kv, hashes, tokens, first_offloaded, PEER_READ_TIMEOUT);
+            let timeout = READ_TIMEOUT + READ_TIME_PER_BLOCK * hashes.len() as u32;
+            let offloaded = start_onboarding(&kv, hashes, tokens, first_offloaded, timeout);
             let offloaded = offloaded.map(number_batches(cache.clone(), first_offloaded));
             stream::iter([in_pool])
                 .chain(offloaded)

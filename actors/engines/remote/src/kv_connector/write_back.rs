@@ -15,8 +15,9 @@ use starling_metrics::Metric;
 use super::connection::Connection;
 use super::messages::{JobRequest, NodeMessage, SaveKind};
 
-/// How long others wait for the connector to reply to a flush, which it does between two steps.
-const FLUSH_REPLY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long others wait for the connector to reply to a flush, which it does between two steps. A step
+/// at the end of a long prompt takes seconds.
+const FLUSH_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Residence {
