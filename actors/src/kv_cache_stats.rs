@@ -1,11 +1,17 @@
-//! Per-tier KV cache statistics for `starling workers kv`.
+//! Per-tier KV cache statistics for `starling workers kv` and the dashboard.
 //!
 //! The statistics are sent between nodes as MessagePack, so new fields must be appended.
 
+use itertools::Itertools;
 use serde::{Deserialize, Serialize};
-use starling_ids::WorkerId;
+use starling_engine::CacheInventory;
+use starling_ids::{BlockHash, WorkerId};
+use starling_kv::index::Tier;
 use starling_kv::offload::{OffloadStats, TierUsage};
 use starling_protocol::load::EngineLoad;
+
+/// Gives the share of duplicates a standard error of about 3 percentage points.
+const SAMPLE_SIZE: usize = 256;
 
 /// Statistics for one cache tier of one worker. Counters reset when the engine restarts.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -16,7 +22,7 @@ pub struct CacheTierStats {
     pub tier: String,
     /// Blocks currently stored.
     pub blocks: u64,
-    /// Capacity in blocks.
+    /// Capacity in blocks; 0 if unknown.
     pub max_blocks: u64,
     /// Size of one block; `None` without offloading.
     pub block_bytes: Option<u64>,
@@ -46,6 +52,59 @@ impl CacheTierStats {
     }
 }
 
+/// What a worker's tiers held when they were last listed.
+#[derive(Debug, Default)]
+pub(crate) struct InventorySummary {
+    /// The smallest hashes on the device and in host memory, once for each copy.
+    pub(crate) sample: Vec<u64>,
+    num_host_blocks: u64,
+    num_disk_blocks: u64,
+}
+
+impl InventorySummary {
+    pub(crate) fn new(inventory: &CacheInventory) -> Self {
+        let blocks_of = |wanted| {
+            let found = inventory.offloaded.iter().find(|(tier, _)| *tier == wanted);
+            found.map_or(&[][..], |(_, blocks)| blocks)
+        };
+        let in_memory = inventory.device.iter().chain(blocks_of(Tier::Host));
+        let hashes = in_memory.map(|(_, BlockHash(hash))| (hash >> 64) as u64 ^ *hash as u64);
+
+        Self {
+            sample: hashes.k_smallest(SAMPLE_SIZE).collect(),
+            num_host_blocks: blocks_of(Tier::Host).len() as u64,
+            num_disk_blocks: blocks_of(Tier::Disk).len() as u64,
+        }
+    }
+}
+
+/// Estimates the share of the blocks in device and host memory that repeat another, from all workers'
+/// samples. These are bottom-k sketches (Cohen and Kaplan 2007), so a sampled block has all its copies.
+pub fn estimate_duplicate_share(samples: impl Iterator<Item = u64>) -> Option<f64> {
+    let copies = samples.k_smallest(SAMPLE_SIZE).collect_vec();
+    let num_distinct = copies.iter().dedup().count();
+    (num_distinct > 0).then(|| 1.0 - num_distinct as f64 / copies.len() as f64)
+}
+
+/// Describes an engine's own tiers, of which only the contents and the largest capacity are known.
+pub(crate) fn describe_engine_tiers(summary: &InventorySummary, max_blocks: u64) -> OffloadStats {
+    let largest = summary.num_host_blocks.max(summary.num_disk_blocks);
+    let usage = |blocks| TierUsage {
+        blocks,
+        max_blocks: if blocks == largest.max(1) {
+            max_blocks
+        } else {
+            0
+        },
+        ..TierUsage::default()
+    };
+    OffloadStats {
+        host: usage(summary.num_host_blocks),
+        disk: usage(summary.num_disk_blocks),
+        ..OffloadStats::default()
+    }
+}
+
 /// Returns statistics for each enabled tier, device first.
 pub(crate) fn collect_tier_stats(
     worker: &WorkerId,
@@ -57,7 +116,9 @@ pub(crate) fn collect_tier_stats(
         tier: "device".to_owned(),
         blocks: u64::from(load.blocks_pinned) + u64::from(load.blocks_cached),
         max_blocks: u64::from(load.blocks_total),
-        block_bytes: stats.map(|stats| stats.block_bytes),
+        block_bytes: stats
+            .map(|stats| stats.block_bytes)
+            .filter(|bytes| *bytes > 0),
         lookups: load.tokens_cached + load.tokens_prefilled,
         hits: load.tokens_cached,
         stored: 0,
@@ -86,7 +147,7 @@ pub(crate) fn collect_tier_stats(
     let mut rows = vec![device.clone()];
     if let Some(stats) = stats {
         for (tier, usage) in [("host", &stats.host), ("disk", &stats.disk)] {
-            if usage.max_blocks > 0 {
+            if usage.max_blocks > 0 || usage.blocks > 0 {
                 rows.push(offload_row(stats, tier, usage));
             }
         }
@@ -96,9 +157,47 @@ pub(crate) fn collect_tier_stats(
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
     use starling_ids::NodeId;
+    use starling_kv::hash::{HashSeed, block_hash};
 
     use super::*;
+
+    /// Summarizes a worker with these numbered blocks on its device, in host memory and on disk.
+    fn summarize([device, host, disk]: [Range<u32>; 3]) -> InventorySummary {
+        let list = |numbers: Range<u32>| {
+            let hashes = numbers.map(|number| block_hash(HashSeed(1), None, &[number]));
+            hashes.map(|hash| (None, hash)).collect()
+        };
+        InventorySummary::new(&CacheInventory {
+            device: list(device),
+            offloaded: vec![(Tier::Host, list(host)), (Tier::Disk, list(disk))],
+        })
+    }
+
+    #[test]
+    fn duplicates_are_found_across_tiers_and_workers() {
+        let estimate = |workers: &[[Range<u32>; 3]]| {
+            let summaries = workers.iter().cloned().map(summarize);
+            estimate_duplicate_share(summaries.flat_map(|summary| summary.sample))
+        };
+        let exclusive = [0..10_000, 10_000..30_000, 0..30_000];
+        let inclusive = [0..10_000, 0..20_000, 0..0];
+
+        assert_eq!(estimate(&[]), None);
+        assert_eq!(estimate(&[exclusive.clone(), exclusive.clone()]), Some(0.5));
+        assert_eq!(estimate(&[exclusive]), Some(0.0));
+        assert!((estimate(&[inclusive]).unwrap() - 1.0 / 3.0).abs() < 0.06);
+    }
+
+    #[test]
+    fn capacity_of_an_engines_tiers_is_that_of_the_largest() {
+        let stats = describe_engine_tiers(&summarize([0..5, 0..10, 0..30]), 40);
+
+        assert_eq!((stats.host.blocks, stats.host.max_blocks), (10, 0));
+        assert_eq!((stats.disk.blocks, stats.disk.max_blocks), (30, 40));
+    }
 
     #[test]
     fn only_enabled_tiers_are_reported() {

@@ -12,7 +12,7 @@ use futures::{FutureExt, StreamExt};
 use itertools::{Either, Itertools};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use starling_actors::kv_cache_stats::CacheTierStats;
+use starling_actors::kv_cache_stats::{CacheTierStats, estimate_duplicate_share};
 use starling_actors::planner::status::ModelScalingStatus;
 use starling_actors::worker::admin_endpoints;
 use starling_actors::worker::admin_endpoints::WorkerCommand;
@@ -23,8 +23,8 @@ use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_planner::launcher::command::LauncherCommand;
 use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints::{
-    OP_CACHES, OP_CLEAR_QUARANTINE, OP_EXPLAIN, OP_PLAN, OP_QUARANTINE, OP_RECENT_DECISIONS,
-    OP_WORKER_STATS,
+    OP_CACHE_SAMPLE, OP_CACHES, OP_CLEAR_QUARANTINE, OP_EXPLAIN, OP_PLAN, OP_QUARANTINE,
+    OP_RECENT_DECISIONS, OP_WORKER_STATS,
 };
 use starling_protocol::health::QuarantineEntry;
 
@@ -172,10 +172,19 @@ pub(super) async fn collect_actors(mesh: &Mesh) -> ActorsResponse {
 /// cache tier order.
 pub(super) async fn collect_caches(mesh: &Mesh) -> CachesResponse {
     let nodes = nodes_hosting(mesh, InstanceKind::Worker);
-    let (rows, missing) = fan_out(mesh, nodes, OP_CACHES, Bytes::new()).await;
+    let ((rows, missing), (samples, _)) = tokio::join!(
+        biased;
+        fan_out(mesh, nodes.clone(), OP_CACHES, Bytes::new()),
+        fan_out(mesh, nodes, OP_CACHE_SAMPLE, Bytes::new()),
+    );
+
     let mut caches: Vec<CacheTierStats> = rows.into_iter().map(|(_, row)| row).collect();
     caches.sort_by(|a, b| a.worker.cmp(&b.worker));
-    CachesResponse { caches, missing }
+    CachesResponse {
+        caches,
+        missing,
+        duplicate_share: estimate_duplicate_share(samples.into_iter().map(|(_, hash)| hash)),
+    }
 }
 
 pub(super) async fn collect_plans(mesh: &Mesh) -> PlansResponse {

@@ -359,6 +359,9 @@ pub struct CachesResponse {
     pub caches: Vec<CacheTierStats>,
     /// Worker nodes that failed to respond.
     pub missing: Vec<NodeFailure>,
+    /// The estimated share of the blocks in device and host memory that repeat another, on any worker.
+    #[serde(default)]
+    pub duplicate_share: Option<f64>,
 }
 
 /// Planner status across models.

@@ -106,6 +106,8 @@ pub fn desired_state(operation: &str) -> EndpointName {
 
 /// Worker operation: returns KV cache statistics for each worker and tier.
 pub const OP_CACHES: &str = "worker/caches";
+/// Returns a sample of the block hashes that a node's workers hold in memory.
+pub const OP_CACHE_SAMPLE: &str = "worker/cache-sample";
 
 #[cfg(test)]
 mod tests {

@@ -19,6 +19,7 @@ use super::command::{BlockReservation, EngineCommand, PinRequest, ReserveRequest
 use super::mailbox::{Mailbox, MailboxError};
 use super::request::{EngineRequest, EngineRequestId, RequestOutput};
 use super::response_streams::ResponseStreams;
+use crate::kv_cache_stats::InventorySummary;
 
 /// Handle to a running engine. Each worker restart creates a new one.
 #[derive(Debug)]
@@ -27,6 +28,8 @@ pub(crate) struct EngineHandle {
     pub(crate) load: watch::Receiver<LoadReport>,
     /// Offload tier statistics as of the last step; `None` without offloading.
     pub(crate) tier_stats: watch::Receiver<Option<OffloadStats>>,
+    /// Updated with the digests that routers get.
+    pub(crate) inventory: watch::Receiver<InventorySummary>,
     /// Spawns the worker's tasks, which are aborted when the worker actor stops.
     pub(crate) tasks: TaskSpawner,
     pub(crate) response_streams: ResponseStreams,

@@ -244,14 +244,7 @@ impl ShardState {
             Effect::Routed(id, assignment) => {
                 let decision = assignment.decision;
                 self.streams.record_decision(id, &decision);
-                for miss in &decision.cache_misses {
-                    let reason: &str = miss.reason.into();
-                    metrics::counter!(Metric::RouterMissedTokens.name(), "reason" => reason)
-                        .increment(u64::from(miss.num_tokens()));
-                }
-
-                metrics::counter!(Metric::RouterHitBlocksPredicted.name())
-                    .increment(u64::from(decision.hit_blocks));
+                record_cache_use(&decision);
                 if let Some(queue_time) = assignment.queue_time {
                     metrics::histogram!(Metric::RouterQueueWaitSeconds.name())
                         .record(queue_time.as_secs_f64());
@@ -370,5 +363,24 @@ impl CacheIndex for IndexHandle {
         max_blocks: u32,
     ) {
         self.record_routed_prompt(&decision.worker, decision.incarnation, request, max_blocks);
+    }
+}
+
+fn record_cache_use(decision: &RoutingDecision) {
+    for miss in &decision.cache_misses {
+        let reason: &str = miss.reason.into();
+        metrics::counter!(Metric::RouterMissedTokens.name(), "reason" => reason)
+            .increment(miss.num_tokens().into());
+    }
+
+    let hits = [
+        ("device", decision.hit_blocks),
+        ("host", decision.loaded_blocks.host),
+        ("disk", decision.loaded_blocks.disk),
+        ("peer", decision.loaded_blocks.peer),
+    ];
+    for (source, num_blocks) in hits.into_iter().filter(|(_, count)| *count > 0) {
+        metrics::counter!(Metric::RouterHitBlocksPredicted.name(), "source" => source)
+            .increment(num_blocks.into());
     }
 }

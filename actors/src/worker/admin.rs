@@ -29,6 +29,15 @@ pub(crate) fn register_admin_ops(mesh: &Mesh, workers: &[Arc<WorkerContext>]) {
         };
     mesh.serve_op(endpoints::OP_CACHES, Arc::new(cache_stats_handler));
 
+    let all = workers.to_vec();
+    let sample_handler =
+        move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
+            let engines = all.iter().filter_map(|worker| worker.engine_handle.get());
+            let hashes = engines.flat_map(|engine| engine.inventory.borrow().sample.clone());
+            Box::pin(std::future::ready(Ok(encode(&Vec::from_iter(hashes)))))
+        };
+    mesh.serve_op(endpoints::OP_CACHE_SAMPLE, Arc::new(sample_handler));
+
     serve_async(&commands::prefetch(mesh), workers, handlers::prefetch);
     serve_async(&commands::pool_usage(mesh), workers, handlers::report_usage);
     serve_async(

@@ -255,9 +255,15 @@ impl WorkerContext {
         let Some(engine) = self.engine_handle.get() else {
             return Vec::new();
         };
-        let load = engine.load.borrow().load;
-        let tiers = *engine.tier_stats.borrow();
-        kv_cache_stats::collect_tier_stats(&self.id, &load, tiers.as_ref())
+        let report = engine.load.borrow().clone();
+        let describe_engine_tiers = || {
+            let max_blocks = report.tiers?.max_blocks.into();
+            let summary = engine.inventory.borrow();
+            Some(kv_cache_stats::describe_engine_tiers(&summary, max_blocks))
+        };
+
+        let tiers = engine.tier_stats.borrow().or_else(describe_engine_tiers);
+        kv_cache_stats::collect_tier_stats(&self.id, &report.load, tiers.as_ref())
     }
 
     /// Stops admitting requests. Running requests migrate if possible and otherwise finish locally.

@@ -250,6 +250,7 @@ impl Actor for Worker {
         let published = Published {
             load: watch::Sender::new(initial_load_report(&worker)),
             tier_stats: watch::Sender::new(None),
+            inventory: watch::Sender::default(),
         };
 
         let (response_streams, stream_driver) = ResponseStreams::new(MAX_RESPONSE_STREAMS);
@@ -257,6 +258,7 @@ impl Actor for Worker {
             mailbox: mailbox.clone(),
             load: published.load.subscribe(),
             tier_stats: published.tier_stats.subscribe(),
+            inventory: published.inventory.subscribe(),
             tasks: tasks.spawner(),
             response_streams,
             next_request_id: AtomicU64::new(0),

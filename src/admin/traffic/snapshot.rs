@@ -120,6 +120,9 @@ fn counter_name(line: &MetricLine<'_>) -> Option<String> {
     if line.name == Metric::GatewayModelRequests.name() {
         return Some(format!("requests:{}", line.label("class")?));
     }
+    if line.name == Metric::RouterHitBlocksPredicted.name() {
+        return Some(format!("hits:{}", line.label("source")?));
+    }
     if line.name == Metric::SdkActorCalls.name() {
         return Some(format!("actor_calls:{}", line.label("outcome")?));
     }

@@ -34,7 +34,9 @@ const COLUMNS: &[Column<CacheTierStats>] = &[
     ("worker", |row| row.worker.clone()),
     ("tier", |row| row.tier.clone()),
     ("blocks", |row| row.blocks.to_string()),
-    ("capacity", |row| row.max_blocks.to_string()),
+    ("capacity", |row| {
+        or_dash((row.max_blocks > 0).then_some(row.max_blocks))
+    }),
     ("size", |row| {
         let size = row
             .block_bytes

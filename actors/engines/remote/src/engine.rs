@@ -932,12 +932,14 @@ impl Engine for RemoteEngine {
             .map(|entry| entry.request.num_prompt_tokens() as u64)
             .sum();
 
+        let blocks_pinned = used_blocks.map_or_else(estimate_blocks, |used| used + loading_blocks);
         EngineLoad {
             running: to_u32(num_inflight.max(server_requests).saturating_sub(queued)),
             waiting: to_u32(self.waiting.len() as u64 + queued),
             prefill_tokens: pending_prefill + queued_tokens,
-            blocks_pinned: used_blocks.map_or_else(estimate_blocks, |used| used + loading_blocks),
-            blocks_cached: to_u32(self.inventory.len() as u64),
+            blocks_pinned,
+            // KV events also name the blocks of running requests.
+            blocks_cached: to_u32(self.inventory.len() as u64).saturating_sub(blocks_pinned),
             blocks_total,
             ..self.totals
         }

@@ -18,6 +18,8 @@ pub struct RoutingDecision {
     pub incarnation: Incarnation,
     /// Prefix blocks expected in the worker's cache.
     pub hit_blocks: u32,
+    /// The cached blocks that are expected to follow them from elsewhere.
+    pub loaded_blocks: LoadedBlocks,
     /// Prompt tokens to compute on this worker or the remote prefill worker; at least 1.
     pub prefill_tokens: u64,
     /// The policy's cost and tie count.
@@ -27,4 +29,15 @@ pub struct RoutingDecision {
     /// The parts of the prompt that are predicted to miss the cache, in prompt order. Empty for a
     /// migration or a pass-through request.
     pub cache_misses: Vec<CacheMiss>,
+}
+
+/// The blocks that a worker loads onto its device, by source.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct LoadedBlocks {
+    /// From its host memory.
+    pub host: u32,
+    /// From its disk.
+    pub disk: u32,
+    /// From any tier of another worker.
+    pub peer: u32,
 }

@@ -28,6 +28,7 @@ use crate::engine_handle::command::EngineCommand;
 use crate::engine_handle::mailbox::Mailbox;
 use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
 use crate::engine_handle::request::{ChoiceInput, EngineRequest, EngineRequestId, RequestOutput};
+use crate::kv_cache_stats::InventorySummary;
 use crate::worker::context::WorkerContext;
 use crate::worker::errors::{WEIGHTS_CHANGED, admission_error};
 use crate::worker::kv_event_publisher::KvEventPublisher;
@@ -53,6 +54,7 @@ pub(crate) enum EngineChange {
 pub(crate) struct Published {
     pub(crate) load: watch::Sender<LoadReport>,
     pub(crate) tier_stats: watch::Sender<Option<OffloadStats>>,
+    pub(crate) inventory: watch::Sender<InventorySummary>,
 }
 
 pub(crate) struct Serving {
@@ -268,8 +270,11 @@ impl Serving {
     fn publish_digests_if_due(&mut self, engine: &mut dyn Engine, now: Instant) {
         if self.publisher.time_until_digests(now) == Some(Duration::ZERO) {
             self.publisher.publish(engine.take_events());
-            let CacheInventory { device, offloaded } = engine.inventory();
-            self.publisher.publish_digests(&device, &offloaded, now);
+            let inventory = engine.inventory();
+            self.publisher
+                .publish_digests(&inventory.device, &inventory.offloaded, now);
+            let summary = InventorySummary::new(&inventory);
+            self.published.inventory.send_replace(summary);
         }
     }
 

@@ -80,7 +80,7 @@ metrics! {
     RouterPreemptions Counter "starling_router_preemptions_total" "Requests preempted for a higher priority or for another tenant's fair share."
     RouterSessionsWaiting Gauge "starling_router_sessions_waiting" "Sessions that have lost their cache and wait for KV memory."
     RouterSessionWaitSeconds Histogram "starling_router_session_wait_seconds" "Time that a session waited for KV memory, for the turns that did."
-    RouterHitBlocksPredicted Counter "starling_router_hit_blocks_predicted_total" "Predicted prefix cache hits on the selected worker, in blocks."
+    RouterHitBlocksPredicted Counter "starling_router_hit_blocks_predicted_total" "Predicted prefix cache hits in blocks, by `source` (`device`, `host`, `disk` or `peer`)."
     RouterMissedTokens Counter "starling_router_missed_tokens_total" "Prompt tokens predicted to miss the prefix cache, by `reason`."
     PlannerLeaderModels Gauge "starling_planner_leader_models" "Models for which this node is the planner leader."
     PlannerDecisions Counter "starling_planner_decisions_total" "Scaling and role change decisions by `action` and `outcome`."

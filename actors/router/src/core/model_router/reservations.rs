@@ -13,7 +13,7 @@ use starling_protocol::disagg::KvSource;
 
 use super::ModelRouter;
 use super::monitoring::{Measurements, Observation};
-use crate::core::decision::RoutingDecision;
+use crate::core::decision::{LoadedBlocks, RoutingDecision};
 use crate::disagg::KvSourcePlan;
 use crate::explain::cache_miss::{CacheState, Checkpoint};
 use crate::mechanisms::Mechanism;
@@ -384,11 +384,32 @@ impl ModelRouter {
             worker,
             incarnation,
             hit_blocks,
+            loaded_blocks: self.count_loaded_blocks(request, slot, pull),
             prefill_tokens,
             selection,
             source,
             cache_misses,
         })
+    }
+
+    fn count_loaded_blocks(
+        &self,
+        request: &SchedulingRequest<'_>,
+        slot: WorkerSlot,
+        pull: Option<KvSourcePlan>,
+    ) -> LoadedBlocks {
+        let ctx = ScoringContext::new(request, &self.workers, &self.hits, &self.offloaded, 0);
+        let num_local = ctx.local_onboard_plan(slot).blocks;
+        let offloaded = self.offloaded.get(slot).copied().unwrap_or_default();
+        let host = num_local.min(offloaded.with_device_hits(self.hits[slot]).host);
+
+        LoadedBlocks {
+            host,
+            disk: num_local - host,
+            peer: pull.map_or(0, |pull| {
+                pull.blocks.saturating_sub(self.hits[slot] + num_local)
+            }),
+        }
     }
 
     /// Returns the request's cache misses, and its prefixes that the prompt history lacks.

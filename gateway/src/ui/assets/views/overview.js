@@ -118,6 +118,38 @@ const PROBLEM_COLUMNS = [
   { title: "State", cell: ({ state }) => badge(state) },
 ];
 
+const CACHE_SOURCES = { device: "Device", host: "Host memory", disk: "Disk", peer: "Another worker" };
+const ratioCell = (ratio) => (Number.isFinite(ratio) ? meter(ratio, formatPercent(Math.min(ratio, 1))) : null);
+
+const CACHE_COLUMNS = [
+  { title: "Tier", cell: ({ title }) => title },
+  { title: "Blocks", class: "number medium", cell: ({ blocks }) => formatInteger(blocks) },
+  { title: "In use", cell: ({ usage }) => ratioCell(usage) },
+  { title: "Share of hits", cell: ({ hitShare }) => ratioCell(hitShare) },
+];
+
+const sum = (items, value) => items.reduce((total, item) => total + value(item), 0);
+
+function cacheCard({ caches, duplicate_share }, points) {
+  const hits = (source) => sum(points, ({ values }) => values?.[`hits:${source}`] ?? 0);
+  const totalHits = sum(Object.keys(CACHE_SOURCES), hits);
+
+  const rows = Object.entries(CACHE_SOURCES).map(([source, title]) => {
+    const tiers = caches.filter(({ tier }) => tier === source);
+    const sized = tiers.filter(({ max_blocks }) => max_blocks > 0);
+    return {
+      title,
+      blocks: tiers.length > 0 ? sum(tiers, ({ blocks }) => blocks) : null,
+      usage: sum(sized, ({ blocks }) => blocks) / sum(sized, ({ max_blocks }) => max_blocks),
+      hitShare: hits(source) / totalHits,
+    };
+  });
+
+  const duplicates = `${formatPercent(duplicate_share ?? 0)} duplicates in memory`;
+  const used = rows.filter(({ blocks, hitShare }) => blocks !== null || hitShare > 0);
+  return card(["KV cache", h("span", { class: "count" }, duplicates)], table(CACHE_COLUMNS, used));
+}
+
 function totals({ nodes, workers }, latest) {
   const unhealthy = nodes.filter(({ state }) => state !== "alive").length;
   const asleep = workers.filter(({ state }) => state === "asleep").length;
@@ -184,8 +216,8 @@ export function createOverview(cluster) {
       card("Autoscaling", plans),
     ),
     async load() {
-      const [plan, status] = await Promise.all([fetchData("plan"), fetchData("status")]);
-      return { ...plan, status };
+      const [plan, status, kv] = await Promise.all([fetchData("plan"), fetchData("status"), fetchData("kv")]);
+      return { ...plan, status, kv };
     },
     render(data) {
       renderTraffic();
@@ -194,6 +226,7 @@ export function createOverview(cluster) {
         summary,
         problems.length > 0 && card("Problems", table(PROBLEM_COLUMNS, problems)),
         models.length > 0 && card("Models", table(MODEL_COLUMNS, models)),
+        data.kv.caches.length > 0 && cacheCard(data.kv, cluster.traffic.points(rangeSecs)),
       );
       const placeholder = empty("No planner status", "The planner is off, or has not evaluated a model yet.");
       patch(plans, data.plans.length > 0 ? table(PLAN_COLUMNS, data.plans) : placeholder);
