@@ -104,6 +104,8 @@ pub(super) struct EngineProcess {
     pub(super) is_qualified: bool,
     /// See [`super::messages::CacheDescription::writes_back`].
     pub(super) writes_back: bool,
+    /// See [`super::messages::CacheDescription::num_replayed_tokens`].
+    pub(super) num_replayed_tokens: usize,
 }
 
 pub(super) struct Connection {

@@ -186,6 +186,10 @@ impl ListenerThread {
             id: hello.process_id,
             is_qualified: matches!(&hello.engine, EngineStatus::Cache(cache) if cache.is_qualified),
             writes_back: matches!(&hello.engine, EngineStatus::Cache(cache) if cache.writes_back),
+            num_replayed_tokens: match &hello.engine {
+                EngineStatus::Cache(cache) => cache.num_replayed_tokens,
+                _ => 0,
+            },
         };
         let registration = match hello.engine {
             EngineStatus::Cache(cache) => {

@@ -51,6 +51,9 @@ pub(super) struct CacheDescription {
     /// Whether the connector saves a sequence again before the engine evicts it; see [`SaveKind`].
     #[serde(default)]
     pub(super) writes_back: bool,
+    /// The engine recomputes this many tokens at the end of a hit, and loads only a longer one.
+    #[serde(default)]
+    pub(super) num_replayed_tokens: usize,
 }
 
 #[derive(Debug, Deserialize)]

@@ -193,6 +193,7 @@ impl SelfCheck {
         let count_tables =
             |segments: &Vec<Segment>| segments.iter().map(|each| each.table).max().unwrap_or(0) + 1;
         let capacity = Capacity {
+            num_replayed_tokens: connection.process.num_replayed_tokens,
             groups: &copier.groups,
             num_tables: copier
                 .cache

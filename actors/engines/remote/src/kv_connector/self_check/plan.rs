@@ -1,5 +1,8 @@
 //! Chooses the prompts and the requests of one attempt.
 
+use std::mem::{Discriminant, discriminant};
+
+use itertools::Itertools;
 use rand::RngExt;
 use rand::rngs::StdRng;
 use starling_engine::{SequenceId, SequenceRequest};
@@ -30,9 +33,18 @@ pub(super) enum Run {
     /// Saves the other prompt, whose blocks the controls load.
     SaveDecoy,
     Restore,
-    /// Restores this cache group from the decoy.
-    Control(usize),
+    /// Restores the cache groups of this kind from the decoy. A single group may have no effect:
+    /// DeepSeek V4 does not read one of its windows at a block boundary.
+    Control(GroupKind),
     Cold,
+}
+
+/// `None` for full attention.
+type GroupKind = Option<Discriminant<SparseKind>>;
+
+pub(super) fn group_kind(groups: &CacheGroups, group: usize) -> GroupKind {
+    let sparse = groups.sparse.get(group.checked_sub(1)?)?;
+    Some(discriminant(&sparse.kind))
 }
 
 /// Identifies one host block of a prefix.
@@ -51,13 +63,14 @@ pub(super) struct Capacity<'a> {
     pub(super) engine_blocks: usize,
     pub(super) host_blocks: usize,
     pub(super) context_length: usize,
+    pub(super) num_replayed_tokens: usize,
 }
 
 impl Capacity<'_> {
     /// Returns a block boundary of all groups: two blocks and more than a window, if that fits.
     fn choose_prefix_tokens(&self) -> Result<usize, CheckError> {
         let mut alignment = self.groups.block_size;
-        let mut window = 0;
+        let mut window = self.num_replayed_tokens;
         for group in &self.groups.sparse {
             alignment = alignment.max(group.block_size.get() as usize);
             if let SparseKind::SlidingWindow(tokens) = group.kind
@@ -145,7 +158,8 @@ impl Plan {
 
         // If the engine reuses freed pages at once, the decoy overwrites them before the restore.
         let mut runs = vec![Run::Save, Run::Cached, Run::SaveDecoy, Run::Restore];
-        runs.extend((0..capacity.num_tables.len()).map(Run::Control));
+        let kinds = (0..capacity.num_tables.len()).map(|group| group_kind(capacity.groups, group));
+        runs.extend(kinds.unique().map(Run::Control));
         runs.push(Run::Cold);
 
         let saved_salt = rng.random();
@@ -205,6 +219,7 @@ mod tests {
             engine_blocks: 1_000,
             host_blocks: 1_000,
             context_length: 8_192,
+            num_replayed_tokens: 0,
         }
     }
 

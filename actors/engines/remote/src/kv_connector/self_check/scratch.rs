@@ -7,7 +7,7 @@ use starling_kv::offload::BlockLabel;
 use starling_kv_direct::{CopyKind, DirectError};
 use starling_kv_transport::{DeviceError, HeldBlocks};
 
-use super::plan::{PrefixPart, Run};
+use super::plan::{PrefixPart, Run, group_kind};
 use super::verdict::CheckError;
 use crate::kv_connector::block_copier::{BlockMapping, EnginePart};
 use crate::kv_connector::connection::{Job, JobKind};
@@ -26,8 +26,9 @@ pub(super) struct ScratchBlocks {
 impl ScratchBlocks {
     /// Blocks while it copies. Returns the host blocks that were saved or loaded.
     pub(super) fn run_job(&self, run: Run, job: &Job) -> Result<Vec<BlockId>, CheckError> {
+        let groups = &job.connection.copier.groups;
         let blocks = self.map_blocks(job, |group| {
-            run == Run::SaveDecoy || run == Run::Control(group)
+            run == Run::SaveDecoy || run == Run::Control(group_kind(groups, group))
         });
 
         match job.kind {

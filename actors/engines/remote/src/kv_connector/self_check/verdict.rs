@@ -55,7 +55,7 @@ pub(super) struct Outputs {
     /// From the engine's own prefix cache, which splits the steps as a restore does.
     pub(super) cached: Vec<SampledToken>,
     pub(super) restored: Vec<SampledToken>,
-    /// For each cache group, a restore in which that group has another prompt's blocks.
+    /// For each kind of cache group, a restore in which that kind has another prompt's blocks.
     pub(super) controls: Vec<Vec<SampledToken>>,
 }
 
