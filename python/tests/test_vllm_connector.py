@@ -336,17 +336,17 @@ def test_priority_scheduling_is_refused(config: Any) -> None:
 
 
 def test_partial_hits_are_refused_where_vllm_caches_stale_states() -> None:
-    spec = type("MambaSpec", (), {"num_prefill_checkpoint_blocks": 1})()
+    spec = type("MambaSpec", (), {"mamba_type": None, "num_prefill_checkpoint_blocks": 1})()
     group = SimpleNamespace(kv_cache_spec=spec, layer_names=["a"], kv_cache_specs={"a": spec})
-    cache: Any = SimpleNamespace(kv_cache_groups=[group], prefix_cacheable_group_ids=[0])
+    cache: Any = SimpleNamespace(kv_cache_groups=[group])
     flags = {"enable_prefix_caching": True, "use_replayssm": False, "use_kda_recoverssm": False}
     config: Any = SimpleNamespace(cache_config=SimpleNamespace(prefix_match_unit=None, **flags))
-    compatibility.check_cache(Release(34), config, cache)
+    compatibility.check_states(Release(34), config, cache)
 
     config.cache_config.prefix_match_unit = 8
-    compatibility.check_cache(Release(35), config, cache)
+    compatibility.check_states(Release(35), config, cache)
     with pytest.raises(UnsupportedEngineError, match="remove --prefix-match-unit"):
-        compatibility.check_cache(Release(34), config, cache)
+        compatibility.check_states(Release(34), config, cache)
 
 
 def test_request_from_before_an_update_neither_loads_nor_saves(fixture: Fixture) -> None:

@@ -6,7 +6,13 @@ from typing import Any
 import pytest
 
 from starling.connector.errors import UnsupportedEngineError
-from starling.vllm.groups import CacheGroup, CheckpointSelector, GroupBlock, combine_groups
+from starling.vllm.groups import (
+    CacheGroup,
+    CheckpointSelector,
+    GroupBlock,
+    check_policies,
+    combine_groups,
+)
 from starling.vllm.layout import Layer, PageFormat, describe_groups
 
 FULL = CacheGroup("full", 4, reach=1 << 40, tables=[0])
@@ -26,7 +32,8 @@ def test_groups_with_the_same_rule_are_combined_after_full_attention() -> None:
     window = manager("SlidingWindowManager", 7)
     managers = [manager("MambaManager", 1), window, manager("FullAttentionManager", None), window]
 
-    groups = [(group.describe()["sparse"], group.tables) for group in combine_groups(managers)]
+    combined = combine_groups([*managers, manager("CircularBufferManager", None)], range(4))
+    groups = [(group.describe()["sparse"], group.tables) for group in combined]
     assert groups == [(None, [2]), ({"sliding_window": 8}, [1, 3]), ("recurrent", [0])]
 
 
@@ -41,7 +48,16 @@ def test_groups_with_the_same_rule_are_combined_after_full_attention() -> None:
 )
 def test_unknown_kind_of_cache_is_refused(managers: list[Any], message: str) -> None:
     with pytest.raises(UnsupportedEngineError, match=message):
-        combine_groups(managers)
+        check_policies([(type(each), each.block_size) for each in managers])
+
+
+def test_subclass_of_a_manager_is_accepted_unless_it_has_its_own_methods() -> None:
+    base = type(manager("FullAttentionManager", None))
+    check_policies([(type("Renamed", (base,), {"__init__": lambda _: None}), 4)])
+
+    changed = type("Changed", (base,), {"find_longest_cache_hit": classmethod(lambda _: None)})
+    with pytest.raises(UnsupportedEngineError, match="Changed are not supported"):
+        check_policies([(changed, 4)])
 
 
 def select(
@@ -59,6 +75,14 @@ def select(
 def test_window_is_saved_from_the_end_of_the_prompt_and_where_vllm_keeps_it() -> None:
     assert select(WINDOW, [22]) == [3, 4]
     assert select(WINDOW, [16, 22, 23, 24], cached=4) == [0, 3, 4, 5]
+
+
+def test_short_window_is_saved_only_where_a_sequence_can_resume() -> None:
+    groups = [CacheGroup("full", 16, reach=1 << 40), CacheGroup("sliding_window", 2, 1, [0])]
+    table: Any = [SimpleNamespace(is_null=False, block_hash_num_tokens=None)] * 20
+
+    blocks = CheckpointSelector(groups, 22, False).select([table], 40, {})
+    assert [2 * (block.index + 1) for block in blocks] == [16, 22, 32]
 
 
 def test_state_is_saved_only_where_a_step_ends_or_vllm_keeps_it() -> None:

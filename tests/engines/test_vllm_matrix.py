@@ -29,6 +29,7 @@ from harness.kv_connector import (
 )
 from harness.selection import full_only
 from harness.tiny_models import (
+    TinyCompressed,
     TinyDeepSeekV3,
     TinyGemma4,
     TinyGptOss,
@@ -43,8 +44,8 @@ from harness.traffic import Traffic
 
 pytestmark = pytest.mark.vllm
 
-# By default, one model each for sliding windows, recurrent state and MLA.
-MODELS = [TinyGptOss, TinyNemotronH, TinyDeepSeekV3]
+# By default, one model each for sliding windows, recurrent state, MLA and opaque pages.
+MODELS = [TinyGptOss, TinyNemotronH, TinyDeepSeekV3, TinyCompressed]
 MODELS += map(full_only, [TinyLlama, TinyGemma4, TinyQwen35])
 # A block boundary in every model. It is five windows long, and takes two steps to prefill.
 PREFIX_TOKENS = 640
@@ -120,7 +121,10 @@ def check_disaggregation(deployment: Deployment, prefill: Worker, label: str) ->
             streams.append(deployment.gateway.stream(prompt, max_tokens=24, **FORCED_OUTPUT))
             next(streams[-1])
         actual = [stream.finish() for stream in streams]
-    assert counts["remote_prefills"] == counts["computed_tokens"] == len(prompts), counts
+    # A model with a ring buffer resumes only at a block boundary.
+    unit = TinyCompressed.block_size if isinstance(decode.engine, TinyCompressed) else 1
+    assert counts["computed_tokens"] == sum((length - 1) % unit + 1 for length in lengths), counts
+    assert counts["remote_prefills"] == len(prompts), counts
     assert counts["direct_bytes"] == counts["received_bytes"] > 0, counts
     expected = cold_run(decode, prompts, max_tokens=24)
 
@@ -137,6 +141,9 @@ def check_disaggregation(deployment: Deployment, prefill: Worker, label: str) ->
 
 @pytest.fixture(scope="class")
 def deployment(release: str, model: type[TinyVllm]) -> Iterator[Deployment]:
+    if model is TinyCompressed and int(release.split(".")[1]) < 36:
+        pytest.skip("the model uses the interfaces of 0.36")
+
     with Cluster() as cluster:
         yield Deployment(cluster, model.on_release(release), disk=True, node_env=NODE_ENV)
 

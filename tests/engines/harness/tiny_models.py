@@ -205,3 +205,10 @@ class TinyDeepSeekV3(TinyVllm):
         "--kernel-config",
         json.dumps({"ir_op_priority": {"rms_norm": ["native"], "fused_add_rms_norm": ["native"]}}),
     ]
+
+
+class TinyCompressed(TinyVllm):
+    """Llama with the caches of `compressed_model.py`, which needs vLLM 0.36."""
+
+    config: ClassVar = {"model_type": "llama", "num_hidden_layers": 3}
+    model_flags: ClassVar = ["--hf-overrides", json.dumps({"architectures": ["CompressedLlama"]})]

@@ -8,20 +8,12 @@ from typing import TYPE_CHECKING, Any
 from starling.connector.errors import UnsupportedEngineError
 from starling.connector.weights import without_paths
 
+from .groups import check_policies
 from .releases import Release
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
     from vllm.v1.kv_cache_interface import KVCacheConfig, MambaSpec
-
-# Specs whose pages hold one entry per token and head. `groups.py` checks how they are managed.
-ATTENTION_SPECS = {
-    "AttentionSpec",
-    "FullAttentionSpec",
-    "MLAAttentionSpec",
-    "SlidingWindowSpec",
-    "ChunkedLocalAttentionSpec",
-}
 
 
 def check_config(config: VllmConfig) -> None:
@@ -48,19 +40,25 @@ def check_config(config: VllmConfig) -> None:
         )
 
 
-def check_cache(release: Release, config: VllmConfig, cache: KVCacheConfig) -> None:
+def check_groups(release: Release, config: VllmConfig, cache: KVCacheConfig) -> None:
     groups = cache.kv_cache_groups
-    specs = [spec for group in groups for spec in release.layer_specs(group).values()]
+    cached = [groups[table] for table in cache.prefix_cacheable_group_ids]
 
-    for spec in specs:
-        name = type(spec).__name__
-        if name == "MambaSpec":
-            _check_recurrent_state(release, config, spec)
-        elif name not in ATTENTION_SPECS or spec.tokens_per_state != 1:
-            raise UnsupportedEngineError(f"this model's KV cache ({name}) is not supported")
+    if len(cache.transfer_group_ids) < len(groups):
+        raise UnsupportedEngineError("vLLM hides a part of this model's KV cache from connectors")
+    # Only vLLM's own hits show that a model can resume without some of its groups.
+    if len(cached) < len(groups) and not config.cache_config.enable_prefix_caching:
+        raise UnsupportedEngineError(
+            "this model can resume only where vLLM's prefix cache can; pass --enable-prefix-caching"
+        )
+    check_policies([release.group_policy(group) for group in cached])
 
-    if len(cache.prefix_cacheable_group_ids) != len(groups):
-        raise UnsupportedEngineError("vLLM does not cache a part of this model's KV cache")
+
+def check_states(release: Release, config: VllmConfig, cache: KVCacheConfig) -> None:
+    for group in cache.kv_cache_groups:
+        for spec in release.layer_specs(group).values():
+            if hasattr(spec, "mamba_type"):
+                _check_recurrent_state(release, config, spec)
 
 
 def _check_recurrent_state(release: Release, config: VllmConfig, spec: MambaSpec) -> None:

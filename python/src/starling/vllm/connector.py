@@ -27,7 +27,7 @@ from starling.connector.state import EngineState
 
 from . import compatibility, layout, releases, resume, write_back
 from .fence import WeightFence, wrap_engine_core
-from .groups import combine_groups
+from .groups import UncachedGroups, combine_groups
 from .releases import Release
 from .scheduler import ConnectorScheduler, LoadResults
 from .weights import create_loader
@@ -106,7 +106,8 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
                     logger.warning("Starling: %s", cost)
             self._install_resume_hook()
             compatibility.check_config(vllm_config)
-            compatibility.check_cache(self._release, vllm_config, kv_cache_config)
+            compatibility.check_groups(self._release, vllm_config, kv_cache_config)
+            compatibility.check_states(self._release, vllm_config, kv_cache_config)
         except Exception as error:  # An exception in a hook stops the engine.
             self._disable(_describe_error(error))
 
@@ -238,13 +239,16 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
             if export.boot_id != _boot_id():
                 raise UnsupportedEngineError("all ranks of an engine must be on one machine")
 
-        groups = combine_groups(self._kv_cache_manager.coordinator.single_type_managers)
+        managers = self._kv_cache_manager.coordinator.single_type_managers
+        cached_tables = self._kv_cache_config.prefix_cacheable_group_ids
+        groups = combine_groups(managers, cached_tables)
+
         ranks = list(exports.values())
         descriptions, formats = layout.describe_groups(groups, [rank.layers for rank in ranks])
         kernels = sorted({kernel for rank in ranks for kernel in rank.kernels})
         # vLLM frees the blocks of sparse groups while a request runs, and all without its cache.
-        is_dense = [len(group.tables) for group in groups] == [1]
-        writes_back = is_dense and config.cache_config.enable_prefix_caching
+        writes_back = len(managers) == 1 and config.cache_config.enable_prefix_caching
+        replays = map(self._release.count_replayed_tokens, self._kv_cache_config.kv_cache_groups)
         cache = {
             "num_blocks": self._kv_cache_config.num_blocks,
             "format": [compatibility.describe_numerics(config, vllm.__version__), kernels, formats],
@@ -252,6 +256,7 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
             "groups": descriptions,
             "is_qualified": self._release.is_qualified,
             "writes_back": writes_back,
+            "num_replayed_tokens": max(replays),
         }
 
         fds = [os.open(rank.memfd_path, os.O_RDWR) for rank in ranks if rank.memfd_path]
@@ -266,6 +271,7 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
             self._timeout_seconds,
             is_speculative=config.speculative_config is not None,
             writes_back=writes_back,
+            uncached=UncachedGroups.find(managers, cached_tables),
         )
 
     def on_new_request(self, request: Request) -> None:

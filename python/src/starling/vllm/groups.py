@@ -5,6 +5,7 @@ See "KV blocks" in ARCHITECTURE.md. `kv/src/groups.rs` has the node's side of th
 
 from __future__ import annotations
 
+import inspect
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 Kind = Literal["full", "sliding_window", "recurrent"]
 
-# Subclasses of these managers follow other rules.
+# The three rules for a hit that the node and the routers know.
 KINDS_BY_MANAGER: dict[str, Kind] = {
     "FullAttentionManager": "full",
     "SlidingWindowManager": "sliding_window",
@@ -64,30 +65,68 @@ class GroupBlock:
     pages: list[KVCacheBlock]
 
 
-def combine_groups(managers: Sequence[Any]) -> list[CacheGroup]:
-    """Returns the full-attention group, then the sparse groups, given vLLM's per-group managers."""
-    groups: dict[tuple[int, int], CacheGroup] = {}
-    for table, manager in enumerate(managers):
-        name = type(manager).__name__
-        if name not in KINDS_BY_MANAGER:
-            remedy = "; pass --disable-hybrid-kv-cache-manager" if "ChunkedLocal" in name else ""
-            raise UnsupportedEngineError(f"KV caches of vLLM's {name} are not supported{remedy}")
+@dataclass(frozen=True)
+class UncachedGroups:
+    """The groups that vLLM leaves out of its prefix cache, and that are never saved.
 
-        # Unlike the model's window, this includes what vLLM retains for a draft model.
-        reach = _LONG_SEQUENCE - manager.get_num_skipped_tokens(_LONG_SEQUENCE)
-        group = CacheGroup(KINDS_BY_MANAGER[name], manager.block_size, reach)
-        groups.setdefault((-reach, group.block_size), group).tables.append(table)
+    At a block boundary, a compressor's ring buffer is empty, and vLLM recomputes a replayed window.
+    A sequence can resume nowhere else.
+    """
 
-    full, *sparse = (groups[key] for key in sorted(groups))
-    if full.kind != "full":
+    # The number of tokens of which a hit is a multiple.
+    alignment: int = 1
+    # The most pages that a request has in these groups.
+    num_pages: int = 0
+
+    @classmethod
+    def find(cls, managers: Sequence[Any], cached_tables: Sequence[int]) -> UncachedGroups:
+        uncached = [each for table, each in enumerate(managers) if table not in cached_tables]
+        if not uncached:
+            return cls()
+
+        # A ring buffer has one page, and states no limit.
+        limits = (each.max_admission_blocks_per_request or 1 for each in uncached)
+        return cls(math.lcm(*(each.block_size for each in managers)), sum(limits))
+
+
+def find_kind(manager_class: type) -> Kind:
+    """A subclass follows the rule of its base class unless it has methods of its own."""
+    for base in manager_class.__mro__:
+        if base.__name__ in KINDS_BY_MANAGER:
+            return KINDS_BY_MANAGER[base.__name__]
+        if any(inspect.isroutine(each) for key, each in vars(base).items() if key != "__init__"):
+            break
+
+    name = manager_class.__name__
+    remedy = "; pass --disable-hybrid-kv-cache-manager" if "ChunkedLocal" in name else ""
+    raise UnsupportedEngineError(f"KV caches of vLLM's {name} are not supported{remedy}")
+
+
+def check_policies(policies: Sequence[tuple[type, int]]) -> None:
+    """Checks the manager's class and the block size of each group in vLLM's prefix cache."""
+    full_sizes = {size for manager_class, size in policies if find_kind(manager_class) == "full"}
+    if not full_sizes:
         raise UnsupportedEngineError("models without a full-attention layer are not supported")
-    for group in sparse:
-        smaller, larger = sorted([full.block_size, group.block_size])
-        if group.kind == "full" or larger % smaller:
+
+    for _, size in policies:
+        smaller, *_, larger = sorted([*full_sizes, size])
+        if len(full_sizes) > 1 or larger % smaller:
             raise UnsupportedEngineError(
                 f"KV cache groups with block sizes {smaller} and {larger} are not supported"
             )
-    return [full, *sparse]
+
+
+def combine_groups(managers: Sequence[Any], cached_tables: Sequence[int]) -> list[CacheGroup]:
+    """Returns the full-attention group, then the sparse groups, given vLLM's per-group managers."""
+    groups: dict[tuple[int, int, Kind], CacheGroup] = {}
+    for table in cached_tables:
+        manager = managers[table]
+        # Unlike the model's window, this includes what vLLM retains for a draft model.
+        reach = _LONG_SEQUENCE - manager.get_num_skipped_tokens(_LONG_SEQUENCE)
+        group = CacheGroup(find_kind(type(manager)), manager.block_size, reach)
+        groups.setdefault((-reach, group.block_size, group.kind), group).tables.append(table)
+
+    return [groups[key] for key in sorted(groups)]
 
 
 def find_blocks(
@@ -104,7 +143,8 @@ class CheckpointSelector:
     """Selects the sparse blocks of one request that are worth saving.
 
     Those are the blocks that vLLM keeps in its own prefix cache, and all that are needed to resume
-    at the prompt's last block boundary or later. The node drops those that become obsolete.
+    at the prompt's last block boundary, at its end or at a later boundary. The node drops those
+    that become obsolete.
     """
 
     def __init__(
@@ -112,6 +152,8 @@ class CheckpointSelector:
     ) -> None:
         alignment = math.lcm(*(group.block_size for group in groups))
         self._groups = groups
+        self._alignment = alignment
+        self._num_prompt_tokens = num_prompt_tokens
         self._last_prompt_boundary = (num_prompt_tokens - 1) // alignment * alignment
         # Draft tokens can be rejected, so it is unknown where a state ends once decoding has begun.
         self._max_state_tokens = num_prompt_tokens if is_speculative else math.inf
@@ -152,7 +194,11 @@ class CheckpointSelector:
     def _is_useful(self, group: CacheGroup, block: GroupBlock, step_end: int) -> bool:
         end = (block.index + 1) * group.block_size
         is_cached = all(page.block_hash_num_tokens == end for page in block.pages)
-        is_needed = block.index >= group.needed_blocks(self._last_prompt_boundary).start
+
+        # A short window of small blocks, such as a compressor's, skips most of a full block.
+        next_boundary = math.ceil(end / self._alignment) * self._alignment
+        positions = [max(next_boundary, self._last_prompt_boundary), self._num_prompt_tokens]
+        is_needed = any(block.index in group.needed_blocks(each) for each in positions)
         if group.kind != "recurrent":
             return is_cached or is_needed
 

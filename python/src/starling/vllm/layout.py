@@ -1,7 +1,8 @@
 """Describes the KV cache as segments, independently of how the engine is parallelized.
 
 Each worker describes its layers. The scheduler then orders their bytes by layer and KV head, and
-names replicated bytes once. See "KV blocks" in ARCHITECTURE.md.
+names replicated bytes once. A page of unknown format is opaque: it is copied whole, and only
+between engines that shard it alike. See "KV blocks" in ARCHITECTURE.md.
 """
 
 from __future__ import annotations
@@ -21,8 +22,16 @@ from .releases import Release
 if TYPE_CHECKING:
     import torch
     from vllm.config import ModelConfig, VllmConfig
-    from vllm.v1.kv_cache_interface import AttentionSpec, KVCacheConfig, MambaSpec
+    from vllm.v1.kv_cache_interface import AttentionSpec, KVCacheConfig, KVCacheSpec, MambaSpec
 
+# Specs whose pages hold one entry per token and head, unless they are compressed.
+PLAIN_SPECS = {
+    "AttentionSpec",
+    "FullAttentionSpec",
+    "MLAAttentionSpec",
+    "SlidingWindowSpec",
+    "ChunkedLocalAttentionSpec",
+}
 # Formats that keep nothing but the values of one head in that head's part of a page.
 PLAIN_QUANT_MODES = {"NONE", "FP8_PER_TENSOR"}
 
@@ -69,22 +78,35 @@ def describe_layers(
     # Layers that share another layer's KV cache have no pages of their own.
     owners = {name for tensor in cache.kv_cache_tensors for name in tensor.layers}
     layers = []
-    for table, group in enumerate(cache.kv_cache_groups):
-        for name, spec in release.layer_specs(group).items():
+    for table in cache.prefix_cacheable_group_ids:
+        for name, spec in release.layer_specs(cache.kv_cache_groups[table]).items():
             if name not in owners:
                 continue
+            if not spec.has_layer_views:
+                raise UnsupportedEngineError(f"vLLM does not say where the pages of {name} are")
 
             view = views[name]
             num_kernel_blocks = view.shape[0] // cache.num_blocks
             if type(spec).__name__ == "MambaSpec":
                 page = _state_format(release, config, spec)
-            else:
+            elif type(spec).__name__ in PLAIN_SPECS and spec.tokens_per_state == 1:
                 page = _attention_format(config, spec, view, num_kernel_blocks)
+            else:
+                page = _opaque_format(config, spec, view)
 
             offset = view.storage_offset() * view.element_size()
             stride = view.stride(0) * view.element_size() * num_kernel_blocks
             layers.append(Layer(name, table, offset, stride, page))
     return layers
+
+
+def _opaque_format(config: VllmConfig, spec: KVCacheSpec, view: torch.Tensor) -> PageFormat:
+    """Includes the page's padding, over which a kernel may spread its own blocks."""
+    is_replicated = getattr(spec, "max_tp_shards", None) == 1
+    num_shards = 1 if is_replicated else config.parallel_config.tensor_parallel_size
+
+    shape = [type(spec).__name__, str(view.dtype), *view.shape[1:], num_shards]
+    return PageFormat([(0, spec.page_size_bytes)], num_shards, shape)
 
 
 def _attention_format(

@@ -48,6 +48,21 @@ class Release:
             return dict(group.kv_cache_spec.kv_cache_specs)
         return dict.fromkeys(group.layer_names, group.kv_cache_spec)
 
+    def group_policy(self, group: Any) -> tuple[type, int]:
+        """Returns the class of a KV cache group's manager, and the group's block size."""
+        # From 0.35.
+        if hasattr(group, "manager_cls"):
+            return group.manager_cls, group.block_size
+
+        from vllm.v1.kv_cache_spec_registry import KVCacheSpecRegistry
+
+        spec = next(iter(self.layer_specs(group).values()), group.kv_cache_spec)
+        return KVCacheSpecRegistry.get_manager_class(spec, group.role), spec.block_size
+
+    def count_replayed_tokens(self, group: Any) -> int:
+        """Returns how many tokens at the end of a hit vLLM recomputes to rebuild a group."""
+        return int(getattr(group, "kv_cache_spec", group).prefix_replay_tokens)
+
     def state_alignment(self, spec: MambaSpec) -> int:
         """Returns the alignment in bytes of the states within a recurrent layer's page."""
         # 0.34 added `state_alignment`, and 0.36 renamed it.

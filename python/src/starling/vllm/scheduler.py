@@ -38,7 +38,7 @@ from starling.connector.client import Message, NodeClient, Session
 from starling.connector.jobs import MAX_JOBS, JobTimer
 from starling.connector.state import EngineState
 
-from .groups import CacheGroup, CheckpointSelector, GroupBlock, find_blocks
+from .groups import CacheGroup, CheckpointSelector, GroupBlock, UncachedGroups, find_blocks
 from .write_back import MAX_IDLE_SEQUENCES, IdleSequences
 
 if TYPE_CHECKING:
@@ -115,12 +115,14 @@ class ConnectorScheduler:
         timeout_seconds: float,
         is_speculative: bool = False,
         writes_back: bool = False,
+        uncached: UncachedGroups | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self._client = client
         self._engine_state = engine_state
         self._manager = manager
         self._groups = groups
+        self._uncached = uncached or UncachedGroups()
         self._block_size = groups[0].block_size
         self._is_speculative = is_speculative
         self._timeout_seconds = timeout_seconds
@@ -302,6 +304,7 @@ class ConnectorScheduler:
             # Without checkpoints, any part of the prefix is useful.
             max_blocks = room // len(self._groups[0].tables)
             end = min(end, num_local_tokens + max_blocks * self._block_size)
+        end -= end % self._uncached.alignment
 
         # vLLM pads a lone token with drafts, which would spoil the state for the decode worker.
         is_padded = self._is_speculative and end == request.num_tokens - 1
@@ -454,7 +457,7 @@ class ConnectorScheduler:
 
     def _count_prompt_pages(self, request: Request, start: int) -> int:
         """Returns the pages that a request needs to compute its tokens from `start` in one step."""
-        return sum(
+        return self._uncached.num_pages + sum(
             len(group.tables)
             * (group.needed_blocks(request.num_tokens + 1).stop - group.needed_blocks(start).start)
             for group in self._groups
@@ -512,7 +515,8 @@ class ConnectorScheduler:
 
         end = min(num_written, request.num_tokens - 1)
         is_hand_off = state.is_prefill_only and is_finished and end == request.num_prompt_tokens
-        if not is_hand_off:
+        saves_partial_block = is_hand_off and end % self._uncached.alignment == 0
+        if not saves_partial_block:
             end -= end % self._block_size
             if end <= state.num_saved_tokens and not state.pending_blocks:
                 return
@@ -524,7 +528,7 @@ class ConnectorScheduler:
         if self._can_submit(state):
             first = state.num_saved_tokens // self._block_size
             blocks = self._find_blocks(state, [range(first, math.ceil(end / self._block_size))])
-            partial = self._find_partial_blocks(state, end) if is_hand_off else []
+            partial = self._find_partial_blocks(state, end) if saves_partial_block else []
             self._submit_save(state, blocks + filled + partial, end)
         self._release(_pages(filled))
 

@@ -86,6 +86,7 @@ if __name__ == "__main__":
         repair_slot_mapping()
     keep_gpu_defaults()
     adapt_prefill_checkpoints()
+    registry.ModelRegistry.register_model("CompressedLlama", "compressed_model:CompressedLlama")
 
     # The subprocess only keeps CUDA from being initialized.
     registry._run_in_subprocess = lambda function: function()
