@@ -20,11 +20,11 @@ LONG_RUN = 1000
 REQUIRED_COUNTS = {
     SHORT_RUN: [
         *("saves", "loads", "required loads", "hand-offs", "preemptions", "aborts"),
-        *("rejected drafts", "copies on write", "zeroed blocks", "write-backs"),
+        *("rejected drafts", "copies on write", "zeroed blocks", "write-backs", "replays"),
     ],
     LONG_RUN: [
         *("required hand-offs", "peer pulls", "migrations", "disk reads", "kills", "drains"),
-        *("timeouts", "prefill checkpoints"),
+        *("timeouts", "prefill checkpoints", "flushes", "discards"),
     ],
 }
 

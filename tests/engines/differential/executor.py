@@ -15,8 +15,10 @@ from vllm.v1.worker.utils import allocate_kv_cache
 
 from . import releases
 from .model import StandInModel
-from .pages import AttentionPages, StatePages
+from .pages import AttentionPages, CompressedPages, StatePages
 from .settings import EngineSettings, Model
+
+PAGES_BY_KIND = {"recurrent": StatePages, "compressed": CompressedPages}
 
 
 class Rank:
@@ -34,7 +36,7 @@ class Rank:
         self._pages = {}
         for layer in model.layers:
             if layer.index * num_stages // len(model.layers) == stage:
-                kind = StatePages if layer.kind == "recurrent" else AttentionPages
+                kind = PAGES_BY_KIND.get(layer.kind, AttentionPages)
                 self._pages[layer.name] = kind(model, layer, shard, num_shards)
 
     def get_kv_cache_spec(self) -> dict[str, Any]:
@@ -43,7 +45,7 @@ class Rank:
     get_kv_cache_layer_configs = get_kv_cache_spec
 
     def get_supported_kv_cache_layouts(self) -> list[str]:
-        return ["LBNHC", "LBHNC"]
+        return ["BLHNC"] if self._model.is_packed else ["LBNHC", "LBHNC"]
 
     def determine_available_memory(self) -> int:
         return 1 << 30
@@ -52,6 +54,11 @@ class Rank:
         cache = caches[self._rank]
         kernel_block_sizes = []
         for group in cache.kv_cache_groups:
+            # vLLM can pack a group whose layers are all in another stage.
+            if not group.layer_names:
+                kernel_block_sizes.append(None)
+                continue
+
             layer = self._pages[group.layer_names[0]].layer
             ratio = 1 if layer.kind == "recurrent" else self._model.kernel_blocks_per_block
             kernel_block_sizes.append(layer.block_size // ratio)
@@ -126,7 +133,7 @@ class LateExecutor(Executor):
             for each in layers.values()
         )
         kinds = [layer.kind for layer in model.layers]
-        layers_per_group = min(map(kinds.count, kinds))
+        layers_per_group = 1 if model.is_packed else min(map(kinds.count, kinds))
         # vLLM's own minimum omits its null block and the copies that a partial cache hit needs.
         spare = 1 + 2 * len(layers) // layers_per_group * bool(settings.prefix_match_unit)
         return math.ceil(sum(pages) / layers_per_group * settings.pool_size) + spare

@@ -7,14 +7,14 @@ kernels do, and fails if a page does not hold the value of the request's own pre
 import random
 import zlib
 from dataclasses import dataclass, field
-from typing import Any, get_args
+from typing import Any
 
 import numpy as np
 
 from . import releases
 from .history import History
-from .pages import AttentionPages, StatePages
-from .settings import Kind, Layer, Model
+from .pages import TOKENS_PER_STATE, AttentionPages, StatePages
+from .settings import GROUP_KINDS, Layer, Model
 from .tokens import generate, prefix_hashes
 
 REJECTED_DRAFT_VALUE = -1
@@ -47,6 +47,8 @@ class _Row:
     tables: list[list[int]]
     num_computed_tokens: int
     num_known_tokens: int
+    # The end of the hit, which vLLM computes again for the layers that it does not cache.
+    replay: range
     is_new: bool = True
     # The table index of the last step's first recurrent state, and the drafts accepted since.
     state_index: int | None = None
@@ -94,11 +96,14 @@ class StandInModel:
 
         chunks = [self._prepare_chunk(step, name) for name in step.num_scheduled_tokens]
         for group in self._groups.values() if chunks else ():
-            if group.layer.kind != "recurrent":
+            if group.layer.kind == "recurrent":
+                for chunk in chunks:
+                    self._advance_state(step, group, chunk)
+            elif group.layer.kind == "ring":
+                for chunk in chunks:
+                    self._advance_ring(group, chunk)
+            else:
                 self._attend(group, chunks)
-                continue
-            for chunk in chunks:
-                self._advance_state(step, group, chunk)
 
         return {chunk.row.sequence.name: self._sample(chunk) for chunk in chunks}
 
@@ -106,8 +111,8 @@ class StandInModel:
         self, sequence: Sequence, num_tokens: int, number: int, index: int, block_ids: list[int]
     ) -> None:
         """Checks block `index` of a prefix. `number` is the connector protocol's group."""
-        kinds = [kind for kind in get_args(Kind) if kind in self._model.block_sizes]
-        groups = [each for each in self._groups.values() if each.layer.kind == kinds[number]]
+        kinds = [each for each in GROUP_KINDS if each & self._model.block_sizes.keys()][number]
+        groups = [each for _, each in sorted(self._groups.items()) if each.layer.kind in kinds]
         size = groups[0].layer.block_size
         values = sequence.values[:num_tokens][index * size :][:size]
 
@@ -139,10 +144,13 @@ class StandInModel:
 
     def _admit(self, name: str, tables: Any, num_computed: int, num_known: int) -> None:
         sequence = self.sequences[name]
+        num_hit = num_computed + self._model.num_replayed_tokens if num_computed else 0
         if sequence.num_cached_tokens is None:
-            sequence.num_cached_tokens = num_computed
+            sequence.num_cached_tokens = num_hit
 
-        row = _Row(sequence, [list(table) for table in tables], num_computed, num_known)
+        replay = range(num_computed, num_hit)
+        self._history.counts["replays"] += bool(replay)
+        row = _Row(sequence, [list(table) for table in tables], num_computed, num_known, replay)
         if num_computed and (block_size := self._model.block_sizes.get("recurrent")):
             row.state_index = (num_computed - 1) // block_size
         self._rows[name] = row
@@ -187,6 +195,11 @@ class StandInModel:
         for chunk in chunks:
             start = chunk.positions.start
             first = max(start - self._model.window + 1, 0) if group.layer.kind == "window" else 0
+            if group.layer.kind == "replayed":
+                first = max(start - self._model.window + 1, chunk.row.replay.start)
+            else:
+                start = max(start, chunk.row.replay.stop)
+
             positions = np.arange(first, chunk.positions.stop)
             table = np.array(chunk.row.tables[group.table])
             slots = table[positions // size] * size + positions % size
@@ -203,6 +216,19 @@ class StandInModel:
                 chunk = chunks[np.searchsorted(ends, wrong, side="right")]
                 what = f"token {positions[wrong]} in block {slots[wrong] // size}"
                 _report_wrong_page(chunk, pages.layer, what)
+
+    def _advance_ring(self, group: _Group, chunk: _Chunk) -> None:
+        """A request's one block holds the tokens that no compressed state covers yet."""
+        size = group.layer.block_size
+        [block] = chunk.row.tables[group.table]
+        start = chunk.positions.start
+        read = np.arange(start - start % TOKENS_PER_STATE, start)
+        written = np.array(chunk.positions[-size:])
+
+        for pages in group.pages:
+            if pages.find_wrong(block * size + read % size, chunk.values[read]) is not None:
+                _report_wrong_page(chunk, pages.layer, f"the ring in block {block}")
+            pages.write(block * size + written % size, chunk.values[written])
 
     def _advance_state(self, step: Any, group: _Group, chunk: _Chunk) -> None:
         """Follows vLLM's `align` mode: the state moves to the block of the step's last token."""

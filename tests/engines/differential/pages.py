@@ -13,8 +13,9 @@ from vllm.v1.attention.backends.registry import MambaAttentionBackendEnum
 from . import releases
 from .settings import MAX_TENSOR_PARALLEL_SIZE, Layer, Model
 
-# All layers have pages of this many elements, summed over the heads.
+# All uncompressed layers have pages of this many elements, summed over the heads.
 PAGE_ELEMENTS = 1024
+TOKENS_PER_STATE = 4
 
 
 def _keys(layer: Layer, part: int, *shape: int) -> np.ndarray:
@@ -32,19 +33,20 @@ def _shard(keys: np.ndarray, rank: int, num_ranks: int) -> np.ndarray:
 class AttentionPages:
     def __init__(self, model: Model, layer: Layer, rank: int, num_ranks: int) -> None:
         self.layer = layer
-        self._window = model.window if layer.kind == "window" else None
+        self._window = model.window
+        self._is_mla = "mla" in model.block_sizes
         content = PAGE_ELEMENTS // layer.block_size // model.num_kv_heads
         self._keys = _shard(_keys(layer, 0, model.num_kv_heads, content), rank, num_ranks)
 
     def describe(self) -> Any:
         num_heads, content = self._keys.shape
-        is_mla = self.layer.kind == "mla"
         return releases.attention_layer(
+            self.layer.kind,
             self._window,
-            is_mla,
+            self._is_mla,
             block_size=self.layer.block_size,
             num_kv_heads=num_heads,
-            head_size=content if is_mla else content // 2,
+            head_size=content if self._is_mla else content // 2,
             dtype=torch.float32,
         )
 
@@ -66,6 +68,49 @@ class AttentionPages:
     def holds_block(self, block: int, values: np.ndarray) -> bool:
         slots = block * self.layer.block_size + np.arange(len(values))
         return self.find_wrong(slots, values) is None
+
+
+class CompressedPages(AttentionPages):
+    """One state for several tokens. The states are spread over a page of twice their size."""
+
+    CONTENT = 8
+
+    def __init__(self, model: Model, layer: Layer, rank: int, num_ranks: int) -> None:
+        self.layer = layer
+        self._is_replicated = model.tensor_parallel_size is None
+        # The ranks can differ even if the model has one KV head.
+        self._keys = _keys(layer, 0 if self._is_replicated else rank, self.CONTENT)
+        self._num_rows = 2 * layer.block_size // TOKENS_PER_STATE
+
+    def describe(self) -> Any:
+        return releases.compressed_layer(
+            block_size=self.layer.block_size,
+            num_kv_heads=1,
+            head_size=self.CONTENT,
+            dtype=torch.float32,
+            tokens_per_state=TOKENS_PER_STATE,
+            page_size_padded=self._num_rows * self._keys.nbytes,
+            max_tp_shards=1 if self._is_replicated else None,
+        )
+
+    def bind(self, view: torch.Tensor, num_blocks: int) -> None:
+        shape = (num_blocks, self._num_rows, self.CONTENT)
+        strides = (view.stride(0), self.CONTENT, 1)
+        self.blocks = view.view(torch.int32).as_strided(shape, strides).numpy()
+
+    def write(self, slots: np.ndarray, values: np.ndarray) -> None:
+        indexes, rows = self._locate(slots)
+        self.blocks[rows] = values[indexes, None] ^ self._keys
+
+    def find_wrong(self, slots: np.ndarray, values: np.ndarray) -> int | None:
+        indexes, rows = self._locate(slots)
+        is_wrong = (self.blocks[rows] ^ self._keys != values[indexes, None]).any(axis=1)
+        return int(indexes[is_wrong][0]) if is_wrong.any() else None
+
+    def _locate(self, slots: np.ndarray) -> tuple[np.ndarray, tuple[np.ndarray, np.ndarray]]:
+        """Returns the indexes of the slots that complete a state, and their blocks and rows."""
+        indexes = np.flatnonzero((slots + 1) % TOKENS_PER_STATE == 0)
+        return indexes, np.divmod(slots[indexes] // TOKENS_PER_STATE * 2, self._num_rows)
 
 
 class StatePages:

@@ -43,6 +43,15 @@ FAULTS = {
     "a finished request keeps its sparse blocks": [
         ("scheduler.py", "True)\n        self._drop_pending_blocks(state)", "True)"),
     ],
+    "an opaque page is copied without its padding": [
+        ("layout.py", "spec.page_size_bytes", "spec.unpadded_page_size_bytes"),
+    ],
+    "an opaque page is taken to be the same on all ranks": [
+        ("layout.py", 'getattr(spec, "max_tp_shards", None) == 1', "True"),
+    ],
+    "a sequence resumes within a block without its ring buffer": [
+        ("groups.py", "math.lcm(*(each.block_size for each in managers))", "1"),
+    ],
     "a write-back saves pages that vLLM has reused": [
         ("write_back.py", "page.block_hash is block_hash", "True"),
     ],

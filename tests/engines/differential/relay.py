@@ -20,6 +20,9 @@ from .history import History
 
 REPLY_TIMEOUT_S = 60
 MAX_RANKS = 64
+FIRST_SELF_CHECK_SEQUENCE = 1 << 62
+# The share of finished jobs with which a flush or a discard arrives.
+MOVE_RATE = 0.1
 JOB_KINDS = {"load": "loads", "save": "saves", "flush": "flushes", "write_back": "write-backs"}
 
 
@@ -83,6 +86,7 @@ class Relay:
         self._jobs: dict[int, Any] = {}
         # Jobs that wait for the other worker, which must step meanwhile.
         self._pending: set[int] = set()
+        self._idle: list[int] = []
 
         self.path.unlink(missing_ok=True)
         self._listener = socket.create_server(str(self.path), family=socket.AF_UNIX)
@@ -123,6 +127,7 @@ class Relay:
         self._held.clear()
         self._jobs.clear()
         self._pending.clear()
+        self._idle.clear()
 
     def close(self) -> None:
         self.disconnect()
@@ -160,15 +165,29 @@ class Relay:
             self._history.add(f"to node {line.decode()}")
         if message.get("type") == "save":
             self._check_save(message)
+        if message.get("type") == "idle" and message["sequence"] < FIRST_SELF_CHECK_SEQUENCE:
+            self._idle.append(message["sequence"])
         node.send(line)
 
     def _pass_replies(self, node: _Peer, engine: _Peer) -> None:
         while True:
             for line in node.receive(REPLY_TIMEOUT_S if self._is_copying else 0):
-                self._record_reply(json.loads(line))
+                reply = json.loads(line)
+                if reply["type"] == "done" and self._idle and self._rng.random() < MOVE_RATE:
+                    self._imitate_move(engine, self._jobs[reply["job"]]["sequence"])
+                self._record_reply(reply)
                 engine.send(line)
             if node.is_closed or not self._is_copying:
                 return
+
+    def _imitate_move(self, engine: _Peer, active: int) -> None:
+        """Routers rarely move these short sessions. The sequence may have ended, as in a race."""
+        kind = self._rng.choice(["flush", "discard"])
+        message = {"type": kind, "sequence": self._rng.choice([active, *self._idle[-3:]])}
+
+        self._history.add(f"as if from node {message}")
+        self._history.counts["discards"] += kind == "discard"
+        engine.send(json.dumps(message).encode())
 
     def _record_reply(self, reply: Any) -> None:
         assert reply["type"] != "rejected", f"the node rejected the engine: {reply['reason']}"

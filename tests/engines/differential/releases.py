@@ -1,5 +1,6 @@
 """The differences between vLLM's releases that concern a model runner."""
 
+from dataclasses import dataclass
 from typing import Any
 
 import vllm
@@ -8,6 +9,8 @@ from vllm.v1 import kv_cache_interface as specs
 from vllm.v1.core import single_type_kv_cache_manager as managers
 from vllm.v1.core.sched.output import SchedulerOutput
 from vllm.v1.outputs import ModelRunnerOutput
+
+from .settings import Kind
 
 MINOR = int(vllm.__version__.split(".")[1])
 # Whether the scheduler names the block for a state from within a prefill, outside the block table.
@@ -32,20 +35,38 @@ def retention_interval(interval: int | None, is_recurrent: bool) -> int | None:
     return None if interval and is_recurrent and MINOR >= 36 else interval
 
 
-def attention_layer(window: int | None, is_mla: bool, **page: Any) -> Any:
+def attention_layer(kind: Kind, window: int, is_mla: bool, **page: Any) -> Any:
     """Returns what an attention layer reports about its cache."""
     if is_mla:
-        spec = specs.MLAAttentionSpec(**page, head_size_v=0, max_tp_shards=1)
-        return spec if MINOR < 35 else managers.FullAttentionManager.layer_config(spec)
-    if MINOR < 35:
-        if window:
-            return specs.SlidingWindowSpec(**page, sliding_window=window)
-        return specs.FullAttentionSpec(**page)
+        page.update(head_size_v=0, max_tp_shards=1)
 
-    spec = specs.AttentionSpec(**page)
-    if window:
-        return managers.SlidingWindowManager.layer_config(spec, sliding_window=window)
-    return managers.FullAttentionManager.layer_config(spec)
+    sliding = {"sliding_window": window}
+    replayed = {**sliding, "bounded_replay": True}
+    # Before 0.35, a spec's class selects its manager.
+    window_spec = "SlidingWindowMLASpec" if is_mla else "SlidingWindowSpec"
+    old_spec, manager, params = {
+        "full": ("FullAttentionSpec", managers.FullAttentionManager, {}),
+        "mla": ("MLAAttentionSpec", managers.FullAttentionManager, {}),
+        "window": (window_spec, managers.SlidingWindowManager, sliding),
+        "ring": ("CircularBufferSpec", managers.CircularBufferManager, {}),
+        "replayed": (window_spec, managers.SlidingWindowManager, replayed),
+    }[kind]
+    if MINOR < 35:
+        return getattr(specs, old_spec)(**page, **params)
+
+    spec_class = specs.MLAAttentionSpec if is_mla else specs.AttentionSpec
+    return manager.layer_config(spec_class(**page), **params)
+
+
+@dataclass(frozen=True, kw_only=True)
+class ModelDefinedSpec(specs.MLAAttentionSpec):
+    """A class that the connector cannot know."""
+
+
+def compressed_layer(**page: Any) -> Any:
+    spec_class = specs.MLAAttentionSpec if page["max_tp_shards"] else ModelDefinedSpec
+    spec = spec_class(**page, head_size_v=0)
+    return spec if MINOR < 35 else managers.FullAttentionManager.layer_config(spec)
 
 
 def recurrent_layer(num_draft_tokens: int, has_checkpoints: bool, **page: Any) -> Any:

@@ -278,6 +278,12 @@ class Scenario:
             and worker.engine.settings.pool_size >= MIN_POOL_SIZE_FOR_LOADS
         )
 
+    def _lacks_aligned_checkpoints(self) -> bool:
+        """Returns whether vLLM computes a checkpoint within a block, and none at its boundary."""
+        return self._deployment.settings.model.has_prefill_checkpoints and any(
+            engine.prefix_match_unit for engine in self.engines
+        )
+
     def _was_prefilled_remotely(self, exchange: Exchange) -> bool:
         prompt = exchange.plan.prompt
         calls = exchange.calls
@@ -289,6 +295,10 @@ class Scenario:
 
     def _check_hand_offs(self, exchanges: list[Exchange]) -> None:
         """After a remote prefill, the decode worker computes only the prompt's last token."""
+        model = self._deployment.settings.model
+        if "ring" in model.block_sizes and self._lacks_aligned_checkpoints():
+            return
+
         for exchange in exchanges:
             worker = self._deployment.workers[exchange.plan.worker]
             is_remote = self._was_prefilled_remotely(exchange)
@@ -300,24 +310,26 @@ class Scenario:
             # The connector does not load less than a block on top of a local hit.
             prompts = [call.sequence.prompt for call in worker.engine.calls.values()]
             first, *later = (each for each in prompts if each != PROBE.prompt)
-            if first != exchange.plan.prompt or first in later:
-                expected -= self._deployment.settings.model.alignment - 1
+            if "ring" in model.block_sizes:
+                # No ring buffer is transferred, so the decode worker resumes where that is empty.
+                expected -= expected % model.alignment
+            elif first != exchange.plan.prompt or first in later:
+                expected -= model.alignment - 1
             self._check_cached_tokens(exchange, worker, expected)
 
     def _check_repeat_was_loaded(self, repeat: Exchange) -> None:
         worker = self._deployment.workers[repeat.plan.worker]
         model = self._deployment.settings.model
-        # vLLM then computes its checkpoint within a block, and none at the block's boundary.
-        has_no_checkpoint = model.has_prefill_checkpoints and any(
-            engine.prefix_match_unit for engine in self.engines
-        )
-
-        if self._must_load(worker) and not has_no_checkpoint:
+        if self._must_load(worker) and not self._lacks_aligned_checkpoints():
             self._deployment.counts["required loads"] += 1
             expected = (len(repeat.plan.prompt) - 1) // model.alignment * model.alignment
             self._check_cached_tokens(repeat, worker, expected)
 
     def _check_cached_tokens(self, exchange: Exchange, worker: Worker, expected: int) -> None:
+        # vLLM drops a hit that it would replay in full.
+        if 0 < expected <= self._deployment.settings.model.num_replayed_tokens:
+            return
+
         prompt = exchange.plan.prompt
         actual = max(call.sequence.num_cached_tokens or 0 for call in exchange.find_calls(worker))
         assert actual >= expected, f"{actual} of {len(prompt)} tokens were cached, not {expected}"

@@ -5,7 +5,9 @@ import random
 from dataclasses import dataclass
 from typing import Literal
 
-Kind = Literal["full", "mla", "window", "recurrent"]
+Kind = Literal["full", "mla", "compressed", "window", "recurrent", "ring", "replayed"]
+# The kinds in each of the connector's groups. vLLM does not cache the others.
+GROUP_KINDS: list[set[Kind]] = [{"full", "mla", "compressed"}, {"window"}, {"recurrent"}]
 
 # The kinds of layers in a model, with their block sizes.
 ARCHITECTURES: list[dict[Kind, int]] = [
@@ -19,6 +21,11 @@ ARCHITECTURES: list[dict[Kind, int]] = [
     {"mla": 16, "recurrent": 16},
     {"full": 32, "recurrent": 32},
     {"full": 16, "window": 8},
+    # Like DeepSeek V4, Qwen4, Step 5 and DeepSeek V4.1.
+    {"mla": 32, "compressed": 32, "window": 4},
+    {"full": 16, "compressed": 16, "ring": 8, "recurrent": 16},
+    {"full": 16, "compressed": 16, "ring": 8},
+    {"mla": 16, "compressed": 16, "ring": 8, "replayed": 16},
 ]
 # Starting nodes takes longer than running a seed.
 SEEDS_PER_DEPLOYMENT = 25
@@ -51,6 +58,8 @@ class Model:
     has_prefill_checkpoints: bool
     kernel_blocks_per_block: int
     num_draft_tokens: int
+    # Set if each rank has its own opaque pages, which only engines of one size can exchange.
+    tensor_parallel_size: int | None
 
     @property
     def block_sizes(self) -> dict[Kind, int]:
@@ -59,6 +68,16 @@ class Model:
     @property
     def alignment(self) -> int:
         return math.lcm(*self.block_sizes.values())
+
+    @property
+    def is_packed(self) -> bool:
+        """Whether a block holds pages of different sizes side by side."""
+        return "compressed" in self.block_sizes
+
+    @property
+    def num_replayed_tokens(self) -> int:
+        """How many tokens at the end of a hit vLLM computes again."""
+        return self.window if "replayed" in self.block_sizes else 0
 
 
 @dataclass(frozen=True)
@@ -111,29 +130,34 @@ def _choose_model(rng: random.Random, block_sizes: dict[Kind, int]) -> Model:
     rng.shuffle(pattern)
     num_repeats = 2 if len(pattern) < 4 and rng.random() < 0.4 else 1
     layers = (Layer(at, kind, block_sizes[kind]) for at, kind in enumerate(pattern * num_repeats))
+    is_packed = "compressed" in block_sizes
+    # vLLM replays whole blocks.
+    windows = [16, 32, 64] if "replayed" in block_sizes else [8, 16, 17, 18, 32, 33, 50]
 
     return Model(
         layers=tuple(layers),
         max_pipeline_stages=num_repeats,
         num_kv_heads=1 if "mla" in block_sizes else rng.choice([1, 2, 4]),
-        window=rng.choice([8, 16, 17, 18, 32, 33, 50]),
+        window=rng.choice(windows),
         state_type=rng.choice(["MAMBA2", "GDN_ATTN"]),
         is_state_dim_first=rng.random() < 0.5,
         has_prefill_checkpoints=rng.random() < 0.5,
-        kernel_blocks_per_block=rng.choice([1, 1, 2]),
+        kernel_blocks_per_block=1 if is_packed else rng.choice([1, 1, 2]),
         num_draft_tokens=rng.choice([0, 0, 0, 1, 3]),
+        tensor_parallel_size=2 if is_packed and "full" in block_sizes else None,
     )
 
 
 def choose_engine(rng: random.Random, model: Model, max_model_len: int) -> EngineSettings:
-    sparse_kinds = model.block_sizes.keys() - {"full", "mla"}
+    sparse_kinds = model.block_sizes.keys() & {"window", "recurrent"}
     retention_intervals = [0, 0, None, 2 * model.alignment] if sparse_kinds else [0]
     match_units = [None, 4, 8] if sparse_kinds == {"recurrent"} else [None]
     # Long prompts would otherwise take most of the test's time.
     budgets = [each for each in [12, 16, 24, 32, 50, 64, 128, 512] if each * 8 >= max_model_len]
 
     return EngineSettings(
-        tensor_parallel_size=rng.choice([1, 1, 2, 2, MAX_TENSOR_PARALLEL_SIZE]),
+        tensor_parallel_size=model.tensor_parallel_size
+        or rng.choice([1, 1, 2, 2, MAX_TENSOR_PARALLEL_SIZE]),
         pipeline_parallel_size=rng.choice([1, 1, model.max_pipeline_stages]),
         async_scheduling=rng.random() < 0.7,
         max_num_batched_tokens=rng.choice(budgets),
