@@ -4,7 +4,7 @@ use starling_backend_remote::{GroupOptions, LaunchSetting, LaunchSettings};
 use strum::VariantArray;
 
 use super::layers::parse_setting;
-use super::parsers::{CONNECTOR_MODES, GROUP_NAME, GROUP_RANK, GROUP_SIZE, Optional};
+use super::parsers::{Bytes, CONNECTOR_MODES, GROUP_NAME, GROUP_RANK, GROUP_SIZE, Optional};
 use super::settings::setting;
 use super::{ConfigError, Key, MergedSettings, SettingSource, SettingValue, require};
 use starling_managed_engine::LaunchOptions;
@@ -22,6 +22,7 @@ pub(crate) fn launch_options(merged: &MergedSettings) -> Result<LaunchOptions, C
             .filter_map(explicit)
             .collect(),
         connector: parse_setting(merged, Key::kv_connector, &CONNECTOR_MODES)?,
+        host_bytes: parse_setting(merged, Key::kv_host_size, &Bytes(0..=u64::MAX))?,
         group: group_options(merged)?,
     })
 }

@@ -66,6 +66,7 @@ def start_member(
 ) -> Member:
     env = TinyLlama.base_env() | {
         "NETNS": f"{network.name}-{host}",
+        "EMULATE_OFFLOADING": "1",
         "GLOO_SOCKET_IFNAME": "eth0",
         "UCX_NET_DEVICES": "eth0",
         "UCX_TLS": "tcp,self",
@@ -73,7 +74,8 @@ def start_member(
         "VLLM_NIXL_SIDE_CHANNEL_PORT": "5600",
     }
     flags += f" --bind={network.subnet}.{host}:0 --engine=vllm --engine-group-size=2"
-    command = [*TinyLlama.base_command(), "--tensor-parallel-size=2", *engine_flags.split()]
+    command = TinyLlama.script_command(cluster.dir)
+    command += ["--tensor-parallel-size=2", *engine_flags.split()]
     return cluster.start(Member, "join", *flags.split(), "--", *command, env=env, wait=False)
 
 
@@ -96,7 +98,8 @@ def test_two_ranks_serve_as_one_worker_and_survive_the_death_of_either(
     single = cluster.up(*flags, "--", *command, env=TinyLlama.base_env(), wait=False)
     single.address = seed
     group = f"--seeds={seed} --engine-group=tiny"
-    leader, follower = (start_member(cluster, network, host, group) for host in (1, 2))
+    leader = start_member(cluster, network, 1, f"{group} --kv-host-size=20MiB")
+    follower = start_member(cluster, network, 2, f"{group} --kv-host-size=10MiB")
     cluster.wait_ready()
 
     def workers() -> dict[str, str]:
@@ -113,6 +116,8 @@ def test_two_ranks_serve_as_one_worker_and_survive_the_death_of_either(
         assert texts[0] == texts[1]
 
     wait_for_group(1)
+    assert "using vLLM's own host tier of 10 MiB" in leader.log()
+
     for starts, victim in enumerate([follower, leader], 2):
         failovers = single.metric("starling_gateway_failovers_total")
         streams = [

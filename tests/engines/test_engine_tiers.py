@@ -6,7 +6,13 @@ from typing import Any
 import pytest
 
 from harness import Cluster
-from harness.hit_prediction import Request, check_predictions, run_mixed_requests, send
+from harness.hit_prediction import (
+    Request,
+    check_predictions,
+    mixed_requests,
+    run_mixed_requests,
+    send,
+)
 from harness.kv_connector import random_prompt
 from harness.selection import full_only
 from harness.tiny_models import TinyGptOss, TinyLlama, TinyVllm
@@ -56,6 +62,30 @@ def test_host_tier_hits_are_predicted(
     chunk_size = extra_config.get("block_size", model.block_size)
     check_predictions(outcomes, max_excess=chunk_size - model.block_size)
     assert sum(outcome.offloaded_tokens > 0 for outcome in outcomes) >= 10
+
+
+def test_managed_engine_that_the_connector_refuses_gets_vllms_host_tier(
+    cluster: Cluster, release: str
+) -> None:
+    kind = TinyLlama.on_release(release)
+    flags = ["--max-model-len=1024", "--num-gpu-blocks-override=36", "--scheduling-policy=priority"]
+    env = kind.base_env() | {"EMULATE_OFFLOADING": "1"}
+    command = [*kind.script_command(cluster.dir), *flags]
+    node = cluster.up("--kv-host-size=10MiB", "--", *command, env=env)
+
+    # If vLLM loads a whole prompt, it counts even the last token as cached.
+    size = kind.block_size
+    requests = [each for each in mixed_requests(size) if len(each.prompt) % size]
+    outcomes = [send(node, request, size) for request in requests]
+    check_predictions(outcomes)
+    assert sum(outcome.offloaded_tokens > 0 for outcome in outcomes) >= 10
+    assert node.metric("starling_index_repairs_total") == 0
+
+    status = node.cli_json("status")
+    [problem] = status["problems"]
+    assert (status["health"], problem["state"]) == ("healthy", "kv-fallback")
+    assert "host tier of 10 MiB: remove --scheduling-policy" in problem["reason"]
+    assert problem["reason"] in node.log()
 
 
 def test_shared_store_is_a_hit_for_the_other_worker(cluster: Cluster, release: str) -> None:

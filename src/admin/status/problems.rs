@@ -155,8 +155,17 @@ fn check_worker(row: &WorkerRow, exclusion: Option<&String>) -> Option<StatusPro
         Some(ejection) if ejection.is_recovering => report("recovering", &ejection.to_string()),
         Some(ejection) => report("ejected", &format!("{ejection}; see the engine's log")),
         None if row.stats.is_slow => report("slow", "less than half as fast as its peers"),
-        None => None,
+        None => check_fallback(row),
     }
+}
+
+/// The worker serves normally, and there may be no remedy, so the cluster stays healthy.
+fn check_fallback(row: &WorkerRow) -> Option<StatusProblem> {
+    let reason = row.kv_connector.as_ref()?.strip_prefix("fallback: ")?;
+    Some(StatusProblem {
+        impact: ClusterHealth::Healthy,
+        ..degraded("worker", &row.stats.worker, "kv-fallback", reason)
+    })
 }
 
 pub(super) fn missing_router(failure: &NodeFailure) -> StatusProblem {

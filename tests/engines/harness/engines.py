@@ -143,6 +143,17 @@ class ForkedVllm(Vllm):
         return super().main_module() if cls.custom_python else "cpu_vllm"
 
     @classmethod
+    def script_command(cls, directory: Path) -> list[str]:
+        """Returns the base command as `vllm serve`, which a node recognizes and probes."""
+        python, _, module, *arguments = cls.base_command()
+        script = directory / "vllm"
+        if not script.exists():
+            run = f"runpy.run_module({module!r}, run_name='__main__')"
+            script.write_text(f"#!{python}\nimport runpy\nif __name__ == '__main__': {run}\n")
+            script.chmod(0o755)
+        return [str(script), *arguments]
+
+    @classmethod
     def base_env(cls) -> dict[str, str]:
         env = super().base_env()
         if cls.release and not cls.custom_python:

@@ -149,6 +149,9 @@ pub enum ConnectorStatus {
     /// The engine serves without the connector, for this reason.
     #[display("off: {_0}")]
     Off(String),
+    /// As [`Self::Off`], but the engine offloads to a host tier of its own.
+    #[display("fallback: {_0}")]
+    Fallback(String),
 }
 
 /// The structure of a remote server's KV cache.

@@ -64,7 +64,7 @@ impl EngineLaunch {
         let is_group = options.group.is_some();
         let connector = match (options.connector, command.connector_probe()) {
             (ConnectorMode::On, _) if is_group => return Err(LaunchError::GroupConnector),
-            _ if is_group => false,
+            (_, Some(probe)) if is_group && !probe.has_fallback => false,
             (ConnectorMode::On, Some(_)) => true,
             (ConnectorMode::On, None) => return Err(LaunchError::ConnectorUnsupported),
             // vLLM does not start an encoder-decoder model that has a KV connector.
@@ -84,10 +84,14 @@ impl EngineLaunch {
             free_port: port.port,
             secret: rand::random(),
             connector,
+            host_bytes: options.host_bytes,
+            shared_memory_bytes: rustix::fs::statvfs("/dev/shm")
+                .map_or(0, |space| space.f_bavail * space.f_frsize),
             optional_flag,
         };
         let mut plan = command.plan(options.settings, options.group, &resources)?;
-        plan.warnings.extend(obstacle);
+        // The plan has its own warning for a group.
+        plan.warnings.extend(obstacle.filter(|_| !is_group));
 
         // The user's own script may import its neighbors.
         if command.is_recognized() {

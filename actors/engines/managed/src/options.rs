@@ -12,6 +12,8 @@ pub struct LaunchOptions {
     pub settings: LaunchSettings,
     /// The value of `--kv-connector`.
     pub connector: ConnectorMode,
+    /// The value of `--kv-host-size`.
+    pub host_bytes: u64,
     /// Set if the engine spans machines.
     pub group: Option<GroupOptions>,
 }

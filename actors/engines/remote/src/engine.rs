@@ -87,6 +87,8 @@ pub(crate) struct RemoteEngine {
     cache_info: RemoteCacheInfo,
     /// Whether a KV connector that has passed the self-check is connected.
     pub(crate) has_connector: bool,
+    /// Whether the events of the server's own tiers count although it has a KV connector.
+    pub(crate) reports_own_tiers: bool,
     state: StateTracker,
     /// The hash seed of requests without a cache salt: that of the weights at start-up.
     pub(crate) unsalted_seed: HashSeed,
@@ -134,6 +136,7 @@ impl RemoteEngine {
                 offload_capacity: None,
             },
             has_connector: false,
+            reports_own_tiers: false,
             state: StateTracker::default(),
             unsalted_seed: card.hash_seed,
             waiting: BTreeMap::new(),
@@ -235,7 +238,7 @@ impl RemoteEngine {
     fn handle_kv_events(&mut self, mut events: Vec<KvEvent>, output: &mut StepOutput) {
         // The host and disk tiers are reserved for the KV connector. Routers send peers to pull from
         // these tiers, and the connector cannot serve the blocks of the server's own.
-        if self.context.options.connector_socket.is_some() {
+        if self.context.options.connector_socket.is_some() && !self.reports_own_tiers {
             events.retain(|event| event.tier() == Tier::Device);
         }
 

@@ -2,7 +2,7 @@
 
 Each worker exports its KV cache once. The scheduler registers all of them with the node and from
 then on exchanges only block numbers. If the engine is unsupported, the connector only reports
-changes of weights, and the reason is logged by both the engine and the node.
+changes of weights, and both the engine and the node log the reason. See also `fallback.py`.
 """
 
 from __future__ import annotations
@@ -68,7 +68,29 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
 
     - `socket`: the node's `--kv-connector-socket`. Data-parallel rank N > 0 appends `.N`.
     - `timeout_seconds`: how long to wait for a save or load before continuing without the node.
+    - `fallback_bytes`: the size of vLLM's own host tier, which an unsupported engine gets instead.
     """
+
+    _has_fallback = False
+
+    def __new__(
+        cls, vllm_config: VllmConfig, role: base.KVConnectorRole, kv_cache_config: KVCacheConfig
+    ) -> Any:
+        """vLLM fixes a connector's class before it knows the model's KV cache."""
+        connector = super().__new__(cls)
+        num_bytes = vllm_config.kv_transfer_config.kv_connector_extra_config.get("fallback_bytes")
+        if not num_bytes or not _needs_fallback(vllm_config, kv_cache_config):
+            return connector
+
+        # A change in vLLM's offloading modules must not stop the engines that do not use them.
+        from .fallback import FallbackConnector, can_offload
+
+        if not can_offload(vllm_config, kv_cache_config, num_bytes):
+            return connector
+
+        connector._has_fallback = True
+        cls.__init__(connector, vllm_config, role, kv_cache_config)
+        return FallbackConnector(vllm_config, kv_cache_config, num_bytes, connector)
 
     def __init__(
         self, vllm_config: VllmConfig, role: base.KVConnectorRole, kv_cache_config: KVCacheConfig
@@ -92,7 +114,7 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         self._export: RankExport | None = None
         self._metadata = StepMetadata(None)
         self._step_events: cuda_ipc.StepEvents | None = None
-        self._is_disabled = False
+        self._disabled_reason: str | None = None
         # None if changes of weights cannot be seen. The node then polls for them.
         self._state: EngineState | None = None
 
@@ -105,8 +127,7 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
                 if cost := releases.describe_capacity_cost(vllm_config):
                     logger.warning("Starling: %s", cost)
             self._install_resume_hook()
-            compatibility.check_config(vllm_config)
-            compatibility.check_groups(self._release, vllm_config, kv_cache_config)
+            _check_engine(vllm_config, kv_cache_config)
             compatibility.check_states(self._release, vllm_config, kv_cache_config)
         except Exception as error:  # An exception in a hook stops the engine.
             self._disable(_describe_error(error))
@@ -165,11 +186,18 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         )
 
     def _disable(self, reason: str) -> None:
-        self._is_disabled = True
-        if self.role == base.KVConnectorRole.SCHEDULER:
+        self._disabled_reason = reason
+        if self.role == base.KVConnectorRole.SCHEDULER and not self._has_fallback:
             logger.error("Starling: KV transfer and offloading are disabled: %s", reason)
             self.shutdown()
             self._client = self._start_client({"disabled": reason}, [])
+
+    def report_fallback(self, num_bytes: int) -> None:
+        # vLLM repeats the handshake when it wakes up.
+        if self._client is None:
+            reason = f"using vLLM's own host tier of {num_bytes >> 20} MiB: {self._disabled_reason}"
+            logger.warning("Starling: %s", reason)
+            self._client = self._start_client({"fallback": reason}, [])
 
     def shutdown(self) -> None:
         if self._client is not None:
@@ -178,7 +206,7 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
     # Worker hooks
 
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
-        if self._is_disabled:
+        if self._disabled_reason is not None:
             return
         try:
             config = self._vllm_config
@@ -222,7 +250,7 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         self, metadata: dict[tuple[int, int], RankExport]
     ) -> None:
         # vLLM repeats the handshake when it wakes up. A cache that could be exported has not moved.
-        if self._is_disabled or self._scheduler is not None:
+        if self._disabled_reason is not None or self._scheduler is not None:
             return
         try:
             self._connect(dict(sorted(metadata.items())))
@@ -323,6 +351,25 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         return True
 
 
+def _check_engine(config: VllmConfig, cache: KVCacheConfig) -> None:
+    """Has the same result in the scheduler and in every worker."""
+    if config.device_config.device_type not in ("cpu", "cuda") or torch.version.hip:
+        raise UnsupportedEngineError("the KV cache must be on a CPU or an NVIDIA GPU")
+    if config.parallel_config.nnodes_within_dp > 1:
+        raise UnsupportedEngineError("all ranks of an engine must be on one machine")
+
+    compatibility.check_config(config)
+    compatibility.check_groups(Release.parse(vllm.__version__), config, cache)
+
+
+def _needs_fallback(config: VllmConfig, cache: KVCacheConfig) -> bool:
+    try:
+        _check_engine(config, cache)
+    except Exception as error:  # An exception in a hook stops the engine.
+        return isinstance(error, UnsupportedEngineError)
+    return False
+
+
 def _describe_error(error: Exception) -> str:
     if isinstance(error, RuntimeError):
         return str(error)
@@ -343,11 +390,9 @@ def _export_cache(
         # The CPU attention kernel, and with it the order within a page, depends on these.
         capability = torch.backends.cpu.get_cpu_capability()
         device = [platform.machine(), capability, torch.cpu._is_amx_tile_supported()]
-    elif storage.device.type == "cuda" and torch.version.hip is None:
+    else:
         export.memory = {"cuda": cuda_ipc.export_allocation(storage.data_ptr(), storage.nbytes())}
         device = ["cuda", *torch.cuda.get_device_capability(storage.device)]
-    else:
-        raise UnsupportedEngineError("the KV cache must be on a CPU or an NVIDIA GPU")
 
     backends = connector_utils.get_current_attn_backends(config)
     page_order = config.cache_config.get_resolved_kv_cache_layout().name[2:]

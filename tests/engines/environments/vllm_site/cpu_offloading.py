@@ -39,3 +39,11 @@ class HostSpec(CPUOffloadingSpec):
 class TieringSpec(TieringOffloadingSpec):
     def get_worker(self, _: Any) -> OffloadingWorker:
         return NoCopyWorker()
+
+
+def enable_fallback() -> None:
+    """Lets Starling's connector fall back to vLLM's default tier, as it does on a GPU."""
+    from starling.vllm import fallback
+
+    fallback.has_copy_kernels = lambda: True
+    CPUOffloadingSpec.get_worker = HostSpec.get_worker

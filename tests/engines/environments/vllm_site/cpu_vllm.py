@@ -88,6 +88,11 @@ if __name__ == "__main__":
     adapt_prefill_checkpoints()
     registry.ModelRegistry.register_model("CompressedLlama", "compressed_model:CompressedLlama")
 
+    if "EMULATE_OFFLOADING" in os.environ:
+        import cpu_offloading
+
+        cpu_offloading.enable_fallback()
+
     # The subprocess only keeps CUDA from being initialized.
     registry._run_in_subprocess = lambda function: function()
 

@@ -172,9 +172,7 @@ impl ConnectorEngine {
                 drop(ack);
             }
             (ConnectorEvent::Connected(connection), _) => self.start_self_check(connection)?,
-            (ConnectorEvent::Rejected(reason), _) => {
-                self.finish_startup(ConnectorStatus::Off(reason))
-            }
+            (ConnectorEvent::Rejected(status), _) => self.finish_startup(status),
             // Restarting the worker replaces the host cache.
             (ConnectorEvent::LayoutChanged, _) => {
                 let reason = "the engine restarted with different model or KV cache settings";
@@ -211,6 +209,8 @@ impl ConnectorEngine {
     }
 
     fn finish_startup(&mut self, status: ConnectorStatus) {
+        self.inner.reports_own_tiers =
+            matches!(status, ConnectorStatus::Fallback(_)) && self.blocks.is_none();
         self.gate.open();
         self.new_status = Some(status);
     }
@@ -533,10 +533,11 @@ impl Engine for ConnectorEngine {
     }
 
     fn inventory(&self) -> CacheInventory {
-        CacheInventory {
-            offloaded: self.cache().map(HostCache::inventory).unwrap_or_default(),
-            ..self.inner.inventory()
+        let mut inventory = self.inner.inventory();
+        if let Some(cache) = self.cache() {
+            inventory.offloaded = cache.inventory();
         }
+        inventory
     }
 
     fn take_events(&mut self) -> Vec<KvEvent> {

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_engine::{EngineError, SequenceId, Waker};
+use starling_engine::{ConnectorStatus, EngineError, SequenceId, Waker};
 use starling_platform::thread::Thread;
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
@@ -69,8 +69,8 @@ pub(super) enum ConnectorEvent {
     /// The engine sends no further jobs for the sequence.
     SequenceFinished(SequenceId),
     Disconnected,
-    /// The reason why the engine's KV cache is not used.
-    Rejected(String),
+    /// The engine's KV cache is not used.
+    Rejected(ConnectorStatus),
 }
 
 /// Handle to the listener thread, which stops when the handle is dropped.
@@ -196,6 +196,7 @@ impl ListenerThread {
                 weights.and_then(|()| self.registrar.register(cache, fds))
             }
             EngineStatus::Disabled(reason) => Err(Rejection::Disabled(reason)),
+            EngineStatus::Fallback(reason) => Err(Rejection::Fallback(reason)),
         };
         let copier = match registration {
             Ok(Registration::Accepted(copier)) => copier,
@@ -246,10 +247,20 @@ impl ListenerThread {
     async fn reject(&mut self, socket: &SessionSocket, rejection: &Rejection) {
         let reason = rejection.to_string();
         socket.send(&NodeMessage::Rejected { reason: &reason });
-        if self.last_rejection.replace(reason.clone()).as_ref() != Some(&reason) {
-            tracing::error!(reason, "KV transfer and offloading are disabled");
-        }
-        self.emit(ConnectorEvent::Rejected(reason)).await;
+        let is_new = self.last_rejection.replace(reason.clone()).as_ref() != Some(&reason);
+
+        let status = if matches!(rejection, Rejection::Fallback(_)) {
+            if is_new {
+                tracing::warn!(reason, "KV transfer is disabled");
+            }
+            ConnectorStatus::Fallback(reason)
+        } else {
+            if is_new {
+                tracing::error!(reason, "KV transfer and offloading are disabled");
+            }
+            ConnectorStatus::Off(reason)
+        };
+        self.emit(ConnectorEvent::Rejected(status)).await;
     }
 
     async fn emit(&self, event: ConnectorEvent) {

@@ -33,6 +33,8 @@ pub(super) enum EngineStatus {
     Cache(CacheDescription),
     /// The reason why the engine cannot share its KV cache.
     Disabled(String),
+    /// The same, from an engine that offloads to a host tier of its own instead.
+    Fallback(String),
 }
 
 #[derive(Debug, Deserialize)]

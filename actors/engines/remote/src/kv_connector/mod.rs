@@ -36,4 +36,5 @@ mod write_back;
 
 pub(crate) use engine::ConnectorEngine;
 pub(crate) use listener::ConnectorSocket;
+pub(crate) use registration::default_host_bytes;
 pub use registration::memory_limit;

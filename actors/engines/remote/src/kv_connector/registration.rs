@@ -209,7 +209,7 @@ fn is_within(segment: &Segment, num_blocks: u32, ranks: &[Rank]) -> bool {
 
 /// Returns twice the engine's cache size, limited so that the ranks of an 8-GPU machine together use
 /// at most half of its memory.
-fn default_host_bytes(engine_bytes: u64, num_ranks: usize) -> u64 {
+pub(crate) fn default_host_bytes(engine_bytes: u64, num_ranks: usize) -> u64 {
     (2 * engine_bytes).min(memory_limit().unwrap_or(0) / 16 * num_ranks.min(8) as u64)
 }
 

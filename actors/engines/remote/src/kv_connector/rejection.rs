@@ -18,6 +18,9 @@ pub(super) enum Rejection {
     /// The connector's own reason.
     #[error("{0}")]
     Disabled(String),
+    /// The connector's reason for using the engine's own host tier.
+    #[error("{0}")]
+    Fallback(String),
     #[error("the engine has more than {0} pending jobs")]
     TooManyJobs(usize),
     #[error(

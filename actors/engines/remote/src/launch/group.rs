@@ -74,7 +74,7 @@ pub struct GroupPlan {
     pub spec: GroupSpec,
     /// The only rank that this node may take.
     pub rank: Option<u16>,
-    pub(super) is_data_parallel: bool,
+    pub(crate) is_data_parallel: bool,
     flags: &'static GroupFlags,
 }
 
@@ -118,6 +118,11 @@ impl GroupPlan {
             is_data_parallel: data_parallel_size.is_some_and(|size| size != "1"),
             flags: group_flags,
         })
+    }
+
+    /// Keeps out the members whose engines do not load the KV connector.
+    pub(crate) fn require_connector(&mut self) {
+        self.spec.flags = digest(&json!([self.spec.flags, "connector"]));
     }
 
     /// Returns the arguments that make the engine run the assigned rank.

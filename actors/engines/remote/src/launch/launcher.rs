@@ -69,4 +69,6 @@ pub struct ConnectorProbe {
     pub script: &'static str,
     /// The script's other exit codes, each with a warning that names the remedy.
     pub obstacles: &'static [(i32, &'static str)],
+    /// Whether the connector selects the engine's own host tier where it cannot run itself.
+    pub has_fallback: bool,
 }

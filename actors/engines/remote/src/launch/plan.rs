@@ -28,6 +28,10 @@ pub struct LaunchResources<'a> {
     pub secret: u128,
     /// Whether to load Starling's KV connector.
     pub connector: bool,
+    /// The value of `--kv-host-size`.
+    pub host_bytes: u64,
+    /// The free space in `/dev/shm`.
+    pub shared_memory_bytes: u64,
     /// The [optional flag](crate::OptionalFlag), if the installed release supports it.
     pub optional_flag: Option<&'static str>,
 }

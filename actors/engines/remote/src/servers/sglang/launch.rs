@@ -63,6 +63,7 @@ fn connector_probe(command: &EngineCommand) -> Option<ConnectorProbe> {
     let has_room = has_prefix_cache(command) && linker::find_conflict(&command.flags).is_none();
     has_room.then_some(ConnectorProbe {
         conflict: None,
+        has_fallback: false,
         script: CONNECTOR_PROBE,
         obstacles: &[(6, "KV transfer and offloading are unavailable: this SGLang version cannot load the connector; install a release from docs/engines/sglang-connector.md, or pass --kv-connector off")],
     })

@@ -26,7 +26,10 @@ fn plan_in_group(
         runtime_dir: "/run/s",
         free_port: 9000,
         secret: 7,
-        connector: command.connector_probe().is_some() && group.is_none(),
+        connector: (command.connector_probe())
+            .is_some_and(|probe| group.is_none() || probe.has_fallback),
+        host_bytes: 1_000,
+        shared_memory_bytes: 2_000,
         optional_flag: command.optional_flag().map(|flag| flag.name),
     };
     command.plan(settings.collect(), group, &resources)
@@ -405,14 +408,22 @@ fn disaggregated_group_uses_nixl_with_the_nodes_lease() {
             .to_string()
             .contains("MultiConnector")
     );
+}
 
-    let aggregated = group_plan("vllm serve a/b", &[]).unwrap();
-    assert!(
-        !aggregated
-            .added_args
-            .join(" ")
-            .contains("kv-transfer-config")
-    );
+#[test]
+fn aggregated_group_loads_the_connector_unless_it_is_data_parallel() {
+    let added = |line| group_plan(line, &[]).unwrap().added_args.concat();
+
+    assert!(added("vllm serve a/b").contains("fallback_bytes"));
+    assert!(!added("vllm serve a/b -dp 2").contains("kv-transfer-config"));
+}
+
+#[test]
+fn fallback_tier_has_the_host_caches_size_if_that_fits_in_shared_memory() {
+    for (line, bytes) in [("vllm serve a/b", 1_000), ("vllm serve a/b -dp 2", 750)] {
+        let config = flags::EngineFlags::parse(&plan(line).added_args).object("kv-transfer-config");
+        assert_eq!(config["kv_connector_extra_config"]["fallback_bytes"], bytes);
+    }
 }
 
 #[test]

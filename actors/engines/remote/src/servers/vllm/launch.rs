@@ -2,6 +2,7 @@
 
 use serde_json::{Value, json};
 
+use crate::kv_connector::default_host_bytes;
 use crate::launch::command::EngineCommand;
 use crate::launch::error::PlanError;
 use crate::launch::flags::EngineFlags;
@@ -85,6 +86,7 @@ fn connector_probe(command: &EngineCommand) -> Option<ConnectorProbe> {
     (!has_own_connector(&command.flags)).then(|| ConnectorProbe {
         conflict: find_connector_conflict(&command.flags),
         script: CONNECTOR_PROBE,
+        has_fallback: true,
         obstacles: &[
             (4, "KV transfer and offloading are unavailable: this vLLM version is too old for the connector; install a release from docs/engines/vllm-connector.md, or pass --kv-connector off"),
             (5, "KV transfer and offloading are unavailable: KV connectors do not work with expandable_segments:True; remove it from PYTORCH_CUDA_ALLOC_CONF and PYTORCH_ALLOC_CONF, or pass --kv-connector off"),
@@ -115,7 +117,7 @@ fn configure(
     configure_events(plan, command, resources.runtime_dir, format)?;
 
     if plan.group.is_some() {
-        configure_group_transfer(plan, flags)?;
+        configure_group_transfer(plan, flags, resources)?;
     }
     configure_connector(plan, flags, resources);
     configure_lease(plan, flags)?;
@@ -239,15 +241,8 @@ fn configure_connector(
         && let Some(socket) = user_config["kv_connector_extra_config"]["socket"].as_str()
     {
         plan.set_default(KvConnectorSocket, socket);
-    } else if resources.connector {
-        let config = json!({
-            "kv_connector": "StarlingConnector",
-            "kv_connector_module_path": "starling.vllm",
-            "kv_role": "kv_both",
-            "kv_load_failure_policy": "recompute",
-            "kv_connector_extra_config": {"socket": plan.connector_socket(resources)},
-        });
-        plan.add_flag(TRANSFER_FLAG, config);
+    } else if resources.connector && plan.group.is_none() {
+        add_connector(plan, flags, resources);
     } else if has_own_connector(flags)
         && plan.group.is_none()
         && plan.get(KvConnector).is_none()
@@ -257,8 +252,49 @@ fn configure_connector(
     }
 }
 
-/// Selects native disaggregation for a group that runs only one phase.
-fn configure_group_transfer(plan: &mut LaunchPlan, flags: &EngineFlags) -> Result<(), PlanError> {
+fn add_connector(plan: &mut LaunchPlan, flags: &EngineFlags, resources: &LaunchResources<'_>) {
+    let config = json!({
+        "kv_connector": "StarlingConnector",
+        "kv_connector_module_path": "starling.vllm",
+        "kv_role": "kv_both",
+        "kv_load_failure_policy": "recompute",
+        "kv_connector_extra_config": {
+            "socket": plan.connector_socket(resources),
+            "fallback_bytes": fallback_bytes(flags, resources),
+        },
+    });
+    plan.add_flag(TRANSFER_FLAG, config);
+}
+
+/// Returns the size of vLLM's own host tier for one data-parallel rank.
+fn fallback_bytes(flags: &EngineFlags, resources: &LaunchResources<'_>) -> u64 {
+    let count = |names: &[&str]| {
+        let count = flags.value(names).and_then(|text| text.parse::<u16>().ok());
+        u64::from(count.unwrap_or(1).max(1))
+    };
+
+    // vLLM does not start unless the tier fits in /dev/shm, next to its message queues.
+    let room = resources.shared_memory_bytes / 4 * 3;
+    if resources.host_bytes > 0 {
+        let num_workers = count(&["data-parallel-size", "dp"]);
+        return resources.host_bytes.min(room / num_workers);
+    }
+
+    // The engines on the rest of eight GPUs may be starting too.
+    let num_ranks =
+        count(&["tensor-parallel-size", "tp"]) * count(&["pipeline-parallel-size", "pp"]);
+    let share = room / 8 * num_ranks.min(8);
+    // The size of the engine's cache is not known yet, and must not be the limit.
+    default_host_bytes(share, num_ranks as usize).min(share)
+}
+
+/// Selects native disaggregation for a group that runs only one phase, and otherwise the
+/// connector, which falls back to vLLM's own host tier.
+fn configure_group_transfer(
+    plan: &mut LaunchPlan,
+    flags: &EngineFlags,
+    resources: &LaunchResources<'_>,
+) -> Result<(), PlanError> {
     let is_disaggregated = match plan.get(NativeDisaggregation) {
         Some(group) => group != "off",
         None => plan.get(WorkerRole).is_some_and(|role| role != "both"),
@@ -286,6 +322,11 @@ fn configure_group_transfer(plan: &mut LaunchPlan, flags: &EngineFlags) -> Resul
         plan.add_flag(TRANSFER_FLAG, config);
         plan.set_default(NativeDisaggregation, NIXL_GROUP);
         plan.warnings.push("Starling's KV connector cannot serve ranks on several machines, so this group uses native disaggregation through vLLM's NixlConnector; its peers need the same --native-disaggregation (nixl by default)");
+    } else if resources.connector
+        && let Some(group) = plan.group.as_mut().filter(|group| !group.is_data_parallel)
+    {
+        group.require_connector();
+        add_connector(plan, flags, resources);
     } else if plan.get(KvConnector) != Some("off") {
         plan.warnings.push("KV transfer and offloading are unavailable: Starling's KV connector cannot serve ranks on several machines; pass --worker-role prefill or decode for native disaggregation, or --kv-connector off");
     }
