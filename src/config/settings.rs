@@ -380,8 +380,8 @@ settings! {
         /// the last 2 minutes of routing decisions
         kv_events: bool = "kv-events" "on|off", Custom("on or off", on_or_off), Fixed("on");
         /// Host memory per worker for KV cache offloading; 0 disables the host tier, except with
-        /// the KV connector, where it selects twice the engine's cache, up to 1/16 of memory per
-        /// rank
+        /// the KV connector, where it selects half of the memory per GPU, up to eight times the
+        /// engine's cache
         kv_host_size: u64 = "kv-host-size" "BYTES", Bytes(0..=1024 * TIB), Fixed("0");
         /// Local directory for KV cache offloading; blocks persist across restarts
         kv_disk_dir: Option<PathBuf> = "kv-disk-dir" "DIR" alias "kv-disk", optional("a writable directory", path),

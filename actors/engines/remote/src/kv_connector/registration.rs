@@ -15,6 +15,7 @@ use starling_kv_transport::{
 use starling_protocol::model::hash_fields;
 
 use super::block_copier::BlockCopier;
+use super::host_memory::{MemoryScope, default_host_bytes};
 use super::messages::{CacheDescription, GroupDescription, PROTOCOL_VERSION, RankDescription};
 use super::rejection::Rejection;
 use crate::server_state::report::{ModelReport, WeightSource};
@@ -152,8 +153,10 @@ impl Registrar {
         let num_tables = tables.max().unwrap_or(0) as u64 + 1;
         let engine_bytes = u64::from(cache.num_blocks) / num_tables * block_bytes;
 
+        let num_ranks = cache.ranks.len() as u64;
+        let is_on_gpu = cache.ranks.iter().any(|rank| rank.cuda.is_some());
         let bytes = match self.host_bytes {
-            0 => default_host_bytes(engine_bytes, cache.ranks.len()),
+            0 => default_host_bytes(&MemoryScope::detect(), engine_bytes, num_ranks, is_on_gpu),
             bytes => bytes,
         };
         let num_blocks = bytes / block_bytes;
@@ -205,26 +208,6 @@ fn is_within(segment: &Segment, num_blocks: u32, ranks: &[Rank]) -> bool {
             .is_some_and(|rank| end <= rank.memory.size().into())
     };
     segment.size > 0 && !segment.ranks.is_empty() && segment.ranks.iter().all(fits)
-}
-
-/// Returns twice the engine's cache size, limited so that the ranks of an 8-GPU machine together use
-/// at most half of its memory.
-pub(crate) fn default_host_bytes(engine_bytes: u64, num_ranks: usize) -> u64 {
-    (2 * engine_bytes).min(memory_limit().unwrap_or(0) / 16 * num_ranks.min(8) as u64)
-}
-
-/// Returns the memory of the machine or the container in bytes, if it is known.
-pub fn memory_limit() -> Option<u64> {
-    let first_number = |path: &str| -> Option<u64> {
-        let text = std::fs::read_to_string(path).ok()?;
-        text.split_whitespace().find_map(|word| word.parse().ok())
-    };
-    let limits = [
-        first_number("/proc/meminfo").map(|total_kib| total_kib << 10),
-        first_number("/sys/fs/cgroup/memory.max"),
-        first_number("/sys/fs/cgroup/memory/memory.limit_in_bytes"),
-    ];
-    limits.into_iter().flatten().min()
 }
 
 fn map_rank(

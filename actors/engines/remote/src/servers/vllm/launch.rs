@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::kv_connector::default_host_bytes;
+use crate::kv_connector::{MemoryScope, host_budget};
 use crate::launch::command::EngineCommand;
 use crate::launch::error::PlanError;
 use crate::launch::flags::EngineFlags;
@@ -284,8 +284,7 @@ fn fallback_bytes(flags: &EngineFlags, resources: &LaunchResources<'_>) -> u64 {
     let num_ranks =
         count(&["tensor-parallel-size", "tp"]) * count(&["pipeline-parallel-size", "pp"]);
     let share = room / 8 * num_ranks.min(8);
-    // The size of the engine's cache is not known yet, and must not be the limit.
-    default_host_bytes(share, num_ranks as usize).min(share)
+    host_budget(&MemoryScope::detect(), num_ranks).min(share)
 }
 
 /// Selects native disaggregation for a group that runs only one phase, and otherwise the
