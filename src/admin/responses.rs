@@ -149,6 +149,7 @@ pub(super) fn worker_rows(snapshot: &Snapshot, routed: Vec<WorkerStats>) -> Vec<
                 kv_usage: None,
                 is_slow: false,
                 ejection: None,
+                unreachable_sources: Vec::new(),
             },
         };
 

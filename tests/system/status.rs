@@ -6,7 +6,9 @@ use std::time::{Duration, Instant};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
-use crate::support::harness::{Cluster, WAIT_TIMEOUT, endless_request, post};
+use crate::support::harness::{
+    Cluster, WAIT_TIMEOUT, endless_request, fixed_length_request, post, wait_until,
+};
 use crate::support::ports::free_addresses;
 use crate::support::server::{Server, shared_model};
 
@@ -121,4 +123,34 @@ async fn queued_requests_and_the_drain_of_their_gateway_are_reported() {
 
     gateway.signal("TERM").await;
     wait_for_status(&cluster, DEGRADED, has_problem("h", "draining")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn worker_that_cannot_pull_is_reported_until_its_peer_is_gone() {
+    let cluster = Cluster::new().await;
+    // This transport reaches no other process.
+    let flags = |role| ["--workers=1", "--kv-transport=mem", "--worker-role", role];
+    let gateway = cluster.up("g", &flags("decode")).await;
+    let mut peer = cluster
+        .join("p", &[&gateway.address], &flags("prefill"))
+        .await;
+
+    wait_until("a transfer is attempted", WAIT_TIMEOUT, async || {
+        let prompt = format!(
+            "{} {}",
+            rand::random::<u64>(),
+            "stone and water, ".repeat(60)
+        );
+        let request = fixed_length_request(&gateway.model, &prompt, 4);
+        gateway.chat(&request).await;
+        gateway
+            .metric("starling_worker_remote_kv_requests_total", "")
+            .await
+            > 0.0
+    })
+    .await;
+    wait_for_status(&cluster, DEGRADED, has_problem("g/0", "no-kv-path")).await;
+
+    peer.child.kill().await.unwrap();
+    wait_for_status(&cluster, HEALTHY, |_| true).await;
 }

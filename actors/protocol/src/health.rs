@@ -69,6 +69,9 @@ pub struct WorkerStats {
     pub is_slow: bool,
     /// Set while the worker is ejected or recovering.
     pub ejection: Option<Ejection>,
+    /// The workers from which this one has failed to pull KV blocks, and has no working path yet.
+    #[serde(default)]
+    pub unreachable_sources: Vec<String>,
 }
 
 /// A hash of everything in a request that an engine acts on, except for the seed.

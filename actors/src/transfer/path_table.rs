@@ -186,18 +186,24 @@ impl PathTable {
     }
 
     async fn run_peer(self: Arc<Self>, peer: TransferPeer, status: watch::Sender<PathStatus>) {
-        let ended = self.maintain(&peer, &status).await;
-        status.send_replace(PathStatus::Unavailable);
-
-        if let Err(error) = ended {
+        let is_pool = self.devices.cache.pool.is_some();
+        while let Err(error) = self.maintain(&peer, &status).await {
+            let previous = status.send_replace(PathStatus::Unavailable);
             // Engines keep connecting while their peer starts, and pools only for a request.
-            if self.devices.cache.pool.is_some() {
+            if is_pool && !matches!(previous, PathStatus::Unavailable) {
                 tracing::info!(peer = %peer.worker, %error, "no connection for KV transfers; recomputing locally");
             } else {
-                tracing::debug!(peer = %peer.worker, %error, "no connection for direct KV transfers");
+                tracing::debug!(peer = %peer.worker, %error, "no connection for KV transfers");
             }
             sleep(MIN_RETRY_DELAY).await;
+
+            // Routers plan no pull from an unreachable pool, so no request would test it again.
+            if !is_pool || !is_serving(&self.mesh.snapshot(), &peer) {
+                break;
+            }
         }
+
+        status.send_replace(PathStatus::Unavailable);
         self.peers.lock().remove(&peer);
     }
 
@@ -365,6 +371,16 @@ impl PathTable {
             }
         }
     }
+}
+
+fn is_serving(snapshot: &Snapshot, peer: &TransferPeer) -> bool {
+    let mut workers = snapshot.instances(InstanceKind::Worker);
+    workers.any(|(view, instance)| {
+        view.record.node == peer.worker.node
+            && view.record.incarnation == peer.incarnation
+            && instance.lifecycle == Lifecycle::Serving
+            && endpoints::worker_index(&instance.endpoint) == Some(peer.worker.index)
+    })
 }
 
 /// A kind of path to one peer, and its failures.

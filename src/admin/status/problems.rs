@@ -155,8 +155,22 @@ fn check_worker(row: &WorkerRow, exclusion: Option<&String>) -> Option<StatusPro
         Some(ejection) if ejection.is_recovering => report("recovering", &ejection.to_string()),
         Some(ejection) => report("ejected", &format!("{ejection}; see the engine's log")),
         None if row.stats.is_slow => report("slow", "less than half as fast as its peers"),
-        None => check_fallback(row),
+        None => check_kv_paths(row).or_else(|| check_fallback(row)),
     }
+}
+
+fn check_kv_paths(row: &WorkerRow) -> Option<StatusProblem> {
+    let sources = &row.stats.unreachable_sources;
+    let first = sources.iter().min()?;
+    let others = match sources.len() - 1 {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+
+    let reason = format!(
+        "cannot pull KV blocks from {first}{others}; check --kv-transport, --kv-port and the node's log"
+    );
+    Some(degraded("worker", &row.stats.worker, "no-kv-path", &reason))
 }
 
 /// The worker serves normally, and there may be no remedy, so the cluster stays healthy.

@@ -529,6 +529,8 @@ impl ModelRouter {
         let describe = |(worker, slot): (&WorkerId, WorkerSlot)| {
             let report = &self.workers.reports[slot];
             let kv_blocks = self.workers.limits[slot].kv_blocks;
+            let sources = self.workers.unreachable_sources[slot].iter();
+            let sources = sources.filter_map(|source| self.workers.worker_id(*source));
             WorkerStats {
                 worker: worker.to_string(),
                 model: model.clone(),
@@ -542,6 +544,7 @@ impl ModelRouter {
                     .then(|| f64::from(report.blocks_pinned) / f64::from(kv_blocks)),
                 is_slow: self.workers.is_slow(slot),
                 ejection: ejections.get(worker).copied(),
+                unreachable_sources: sources.map(WorkerId::to_string).collect(),
             }
         };
         self.workers.iter_slots().map(describe).collect()
