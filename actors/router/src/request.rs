@@ -30,11 +30,11 @@ pub struct SchedulingRequest<'a> {
     /// Each worker's [branch point](starling_kv::index::Overlap::branch_point) in blocks, or empty
     /// if none has one. Filled in by the model router for scoring.
     pub branch_points: &'a [u32],
-    /// The blocks of other sessions that each worker would evict for the request, or empty if none
-    /// would evict any.
-    pub evicted_blocks: &'a [u32],
-    /// Whether the request is a later turn of an agent's session, whose cache may move with it.
-    pub is_agent_turn: bool,
+    /// For each worker, the blocks that other sessions are expected to recompute per block that the
+    /// request adds to its cache. Empty if no agent is between two turns.
+    pub eviction_risks: &'a [f64],
+    /// Whether the request replaces its session's last prompt, so that the cache may move with it.
+    pub is_next_turn: bool,
     /// The client's session affinity key.
     pub session: Option<&'a str>,
     /// Workers that rejected or failed this request and must not be selected.
@@ -131,8 +131,8 @@ impl Default for SchedulingRequest<'_> {
             expected_output_tokens: 0.0,
             peer_pulls: &[],
             branch_points: &[],
-            evicted_blocks: &[],
-            is_agent_turn: false,
+            eviction_risks: &[],
+            is_next_turn: false,
             session: None,
             exclude: &[],
             failed: &[],

@@ -220,12 +220,12 @@ fn pull_is_not_planned_from_an_unreachable_source_until_it_works() {
 
 #[test]
 fn agent_moves_to_an_idle_worker_unless_it_would_evict_another_session() {
-    for (evicted_blocks, is_moved) in [([0, 0], true), ([0, 240], false)] {
+    for (eviction_risks, is_moved) in [([0.0, 0.0], true), ([1.0, 1.0], false)] {
         let mut router = new_router(&[WorkerRole::Both; 2]);
         report_load(&mut router, 0, 500);
         let request = SchedulingRequest {
-            is_agent_turn: true,
-            evicted_blocks: &evicted_blocks,
+            is_next_turn: true,
+            eviction_risks: &eviction_risks,
             ..request(4_000)
         };
 

@@ -26,7 +26,7 @@
 //! G  how long the batch has been full without a request ending
 //! B  if a burst filled the idle worker and none of it has ended, the rest of one generation
 //! C  P_min or, if fewer, the tokens after the worker's branch point
-//! E  tokens of paused sessions that the worker would evict
+//! E  tokens that the request adds to the worker's memory, times the worker's eviction risk
 //! C_min  the smallest C among all workers
 //! ```
 //!
@@ -223,14 +223,18 @@ fn adapter_costs(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> Option<(f64, f64
 }
 
 fn eviction_cost(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
-    let Some(&num_blocks) = ctx.request.evicted_blocks.get(slot) else {
+    let Some(&risk) = ctx.request.eviction_risks.get(slot) else {
         return 0.0;
     };
+    let offloaded = ctx.offloaded.get(slot).copied().unwrap_or_default();
+    let host_blocks = offloaded.with_device_hits(ctx.hits[slot]).host;
+    let host_tokens = host_blocks.saturating_mul(ctx.request.block_size);
+    let added_tokens = ctx.uncached_tokens(slot).saturating_sub(host_tokens);
 
     let worker = ctx.workers.columns.worker(slot);
     let ms_per_token =
         worker.prefill_ms_per_token + worker.batch_delay_ms_per_token * RECOMPUTE_WEIGHT;
-    f64::from(num_blocks) * f64::from(ctx.request.block_size) * ms_per_token
+    risk * f64::from(added_tokens) * ms_per_token
 }
 
 /// Rounds up a number in `0..=2^51`. [`f64::ceil`] is a library call on baseline x86-64.
@@ -333,7 +337,7 @@ impl Scorer for LatencyScorer {
             *cost += self.checkpoint_cost(ctx, slot);
         }
 
-        let num_evicting = ctx.request.evicted_blocks.len();
+        let num_evicting = ctx.request.eviction_risks.len();
         for (slot, cost) in costs.iter_mut().enumerate().take(num_evicting) {
             *cost += eviction_cost(ctx, slot);
         }

@@ -40,6 +40,10 @@ const WAIT_TARGET: f64 = 3.5;
 /// How long a paused agent keeps its place, in fill times.
 const RETENTION: f64 = 0.5;
 
+/// The eviction risk of a full working set. It and its exponent are empirical, from replays of recorded
+/// agents. It is low because a session that moves also frees memory.
+const MAX_EVICTION_RISK: f64 = 0.1;
+
 /// Returns whether a prompt is long enough to matter to a worker's cache.
 pub(crate) fn is_tracked(request: &SchedulingRequest<'_>, workers: &WorkerTable) -> bool {
     let pool_blocks = workers.min_kv_blocks.unwrap_or(0);
@@ -83,8 +87,6 @@ pub(crate) struct Sessions {
     /// The share of residents' turns that have a remote prefill.
     remote_prefills: MovingAverage,
     cache_blocks: u64,
-    /// Half of the least room that any working set had at the last [`Self::expire`].
-    min_room: u64,
 }
 
 impl Sessions {
@@ -144,18 +146,15 @@ impl Sessions {
         holders.iter().copied().filter(has_room).collect()
     }
 
-    /// Returns the blocks of other sessions that each worker would evict for a turn, by slot. Empty
-    /// while no worker is short of KV cache.
-    pub(crate) fn count_evictions(&self, turn: &Turn, workers: &WorkerTable) -> Vec<u32> {
-        if turn.kv_blocks(0) <= self.min_room {
+    /// Returns each worker's [eviction risk](SchedulingRequest::eviction_risks). An LRU cache evicts
+    /// sessions that have left its working set, and the fuller that is, the more of them return.
+    pub(crate) fn eviction_risks(&self, workers: &WorkerTable) -> Vec<f64> {
+        if !self.working_sets.has_paused() {
             return Vec::new();
         }
 
-        let count = |slot| self.working_sets.count_evictions(turn, workers, slot);
-        let counts = (0..workers.num_slots()).map(count);
-        counts
-            .map(|count| u32::try_from(count).unwrap_or(u32::MAX))
-            .collect()
+        let risk = |slot| MAX_EVICTION_RISK * self.working_sets.occupancy(workers, slot).powi(4);
+        (0..workers.num_slots()).map(risk).collect()
     }
 
     /// Returns the worker among `holders` on which a session displaces the least.
@@ -252,10 +251,8 @@ impl Sessions {
     pub(crate) fn expire(&mut self, workers: &WorkerTable, ledger: &mut Ledger, now: Duration) {
         self.working_sets.remove_departed(workers, ledger);
         self.cache_blocks = 0;
-        self.min_room = u64::MAX;
         for slot in workers.occupied_slots() {
             self.working_sets.trim(workers, slot, ledger, now);
-            self.min_room = self.min_room.min(self.working_sets.room(workers, slot) / 2);
             if workers.limits[slot].role.can_decode() != self.reside_on_prefill_workers() {
                 self.cache_blocks = self.cache_blocks.saturating_add(workers.cache_blocks(slot));
             }

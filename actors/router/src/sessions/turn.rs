@@ -59,14 +59,19 @@ impl PausedSession {
         self.request == other.request && self.record.turn > other.record.turn
     }
 
+    /// Questions about one document share most of a prompt, but not its end.
+    fn is_extended_by(&self, next: &SchedulingRequest<'_>) -> bool {
+        let is_prefix =
+            |last: Prefix| next.hashes.get(last.blocks as usize - 1) == Some(&last.hash);
+        self.prompt.is_some_and(is_prefix) && next.prompt_tokens > self.prompt_tokens
+    }
+
     /// Adds what the session's next request, sent after `pause`, says about its sender.
     fn evidence_after(&self, next: &SchedulingRequest<'_>, pause: Duration) -> u8 {
-        // Questions about one document share most of a prompt, but not its end.
-        let is_prefix =
-            |last: &Prefix| next.hashes.get(last.blocks as usize - 1) == Some(&last.hash);
-        let extended = self.prompt.filter(is_prefix);
-        let is_extension = extended.is_some() && next.prompt_tokens > self.prompt_tokens;
-        let has_new_block = extended.is_some_and(|last| next.hashes.len() > last.blocks as usize);
+        let is_extension = self.is_extended_by(next);
+        let has_new_block = self
+            .prompt
+            .is_some_and(|last| next.hashes.len() > last.blocks as usize);
 
         // Tool calls are invisible in raw text, so the other signs weigh more there.
         let is_raw = self.ending == Some(TurnEnding::RawText);
@@ -105,6 +110,7 @@ pub(crate) struct Turn {
     pub(super) previous_anchor: Option<BlockHash>,
     /// The blocks that the previous turn computed; 0 for a first turn.
     previous_blocks: u32,
+    is_extension: bool,
     request: RequestId,
     evidence: u8,
     record: SessionRecord,
@@ -131,6 +137,7 @@ impl Turn {
             member: None,
             previous_anchor: None,
             previous_blocks: 0,
+            is_extension: false,
             request: request.id,
             evidence: 0,
             record: SessionRecord {
@@ -160,6 +167,7 @@ impl Turn {
         self.record.pause_ms = pause.as_secs_f64() * 1e3;
         self.record.turn = self.record.turn.saturating_add(1);
         self.previous_blocks = previous.prompt.map_or(0, |prompt| prompt.blocks);
+        self.is_extension = previous.is_extended_by(request);
         self.evidence = previous.evidence_after(request, pause);
     }
 
@@ -182,6 +190,11 @@ impl Turn {
 
     pub(crate) fn is_agent(&self) -> bool {
         AGENT_EVIDENCE.contains(&self.evidence)
+    }
+
+    /// Returns whether the session is unlikely to send its previous prompt again.
+    pub(crate) fn replaces_previous(&self) -> bool {
+        self.is_extension || self.is_agent()
     }
 
     /// Identifies a prompt within its request. All `n` choices have the same key.

@@ -217,26 +217,14 @@ impl WorkingSets {
         capacity.saturating_sub_unsigned(occupied)
     }
 
-    /// Returns the blocks of a worker's cache that no session occupies.
-    pub(super) fn room(&self, workers: &WorkerTable, slot: WorkerSlot) -> u64 {
+    /// Returns the share of a worker's cache that its sessions occupy, at most 1.
+    pub(super) fn occupancy(&self, workers: &WorkerTable, slot: WorkerSlot) -> f64 {
         let occupied = self.get(workers, slot).map_or(0, |set| set.all.num_blocks);
-        workers.cache_blocks(slot).saturating_sub(occupied)
+        (occupied as f64 / workers.cache_blocks(slot) as f64).min(1.0)
     }
 
-    /// Returns the blocks of paused sessions that a worker would evict if `turn` ran there.
-    pub(super) fn count_evictions(
-        &self,
-        turn: &Turn,
-        workers: &WorkerTable,
-        slot: WorkerSlot,
-    ) -> u64 {
-        self.get(workers, slot).map_or(0, |set| {
-            let added = turn.kv_blocks(0) - set.all.shared_blocks(turn);
-            let missing = self.room_after(turn, workers, slot).min(0).unsigned_abs();
-            added
-                .min(missing)
-                .min(set.all.num_blocks - set.active.num_blocks)
-        })
+    pub(super) fn has_paused(&self) -> bool {
+        self.workers.values().any(|set| !set.paused.is_empty())
     }
 
     fn get(&self, workers: &WorkerTable, slot: WorkerSlot) -> Option<&WorkingSet> {

@@ -375,7 +375,7 @@ impl ModelRouter {
                 // The cast saturates and maps NaN to 0.
                 read_ms: (source.reads.wait_ms + source.reads.duration_ms).ceil() as u32,
                 path: source.path,
-                is_move: request.is_agent_turn && !source.remote_prefill,
+                is_move: request.is_next_turn && !source.remote_prefill,
             })
         });
 

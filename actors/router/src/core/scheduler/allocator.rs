@@ -331,13 +331,13 @@ impl Allocator {
         lookup: &Lookup<'_>,
         cx: &Context<'_>,
     ) -> Option<RoutingDecision> {
-        let counts_evictions = self.router.interventions.acts(Mechanism::Sessions);
-        let turn = route.turn.as_ref().filter(|_| counts_evictions);
-        let evicted_blocks =
-            turn.map(|turn| self.sessions.count_evictions(turn, self.router.workers()));
+        let counts_evictions =
+            route.turn.is_some() && self.router.interventions.acts(Mechanism::Sessions);
+        let eviction_risks =
+            counts_evictions.then(|| self.sessions.eviction_risks(self.router.workers()));
         let request = SchedulingRequest {
             placement,
-            evicted_blocks: evicted_blocks.as_deref().unwrap_or_default(),
+            eviction_risks: eviction_risks.as_deref().unwrap_or_default(),
             ..route.scheduling_request(cx.now)
         };
         let overlaps = lookup.get(&route.input, cx);

@@ -135,7 +135,7 @@ impl PendingRoute {
             num_choices: request.choices,
             max_output_tokens: request.max_output_tokens,
             session: request.session.as_deref(),
-            is_agent_turn: self.turn.as_ref().is_some_and(Turn::is_agent),
+            is_next_turn: self.turn.as_ref().is_some_and(Turn::replaces_previous),
             // A worker that was full may have capacity by the time that the request leaves the queue.
             exclude: if self.is_queued() {
                 &request.failed
