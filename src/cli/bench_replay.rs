@@ -150,6 +150,9 @@ struct ReplayArgs {
     /// Weights of the dynamo policy: overlap, overlap-decay, host, disk, prefill, request
     #[arg(long, value_name = "NAME=W,..", value_parser = DynamoWeights::from_str, help_heading = "Cluster")]
     dynamo_weights: Option<DynamoWeights>,
+    /// Keep each request on the worker that caches over half of its prompt, whatever the load
+    #[arg(long, help_heading = "Cluster")]
+    sticky: bool,
     /// Arrival rates as fractions of capacity [default for a trace: 0.5,0.7,0.8,0.9,1.0,1.2]
     #[arg(long, value_name = "L,..", value_delimiter = ',', conflicts_with_all = ["speedup", "concurrency"], help_heading = "Workload")]
     load: Vec<f64>,
@@ -248,9 +251,12 @@ struct KvArgs {
     /// KV cache size of one token; the default is Llama 3 8B with an FP8 cache
     #[arg(long, value_name = "KIB", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=65_536))]
     kv_kib_per_token: u32,
-    /// Host memory tier per worker; it repeats the device under all policies but starling
+    /// Host memory tier per worker
     #[arg(long, value_name = "GIB", default_value_t = 0)]
     host_gib: u32,
+    /// Make host memory repeat the device, as vLLM's own offloading does
+    #[arg(long, requires = "host_gib")]
+    inclusive_host_tier: bool,
     /// Disk tier per worker
     #[arg(long, value_name = "GIB", default_value_t = 0)]
     disk_gib: u32,
@@ -272,7 +278,7 @@ impl KvArgs {
     fn config(&self) -> KvConfig {
         KvConfig {
             block_size: self.block_size,
-            is_exclusive: true,
+            is_exclusive: !self.inclusive_host_tier,
             bytes_per_token: u64::from(self.kv_kib_per_token) << 10,
             host_bytes: u64::from(self.host_gib) << 30,
             disk_bytes: u64::from(self.disk_gib) << 30,
@@ -450,6 +456,7 @@ impl ReplayArgs {
             gateways,
             prefill_workers: self.kv.prefill_workers.unwrap_or(0),
             dynamo_weights: self.dynamo_weights.unwrap_or_default(),
+            is_sticky: self.sticky,
             kv_blocks: self.blocks,
             kv: self.kv.config(),
             max_num_seqs: self.max_num_seqs.max(1),

@@ -7,6 +7,8 @@ use starling_engine::simulated::TimingModel;
 use starling_router::policy::{DynamoWeights, PolicyConfig, PolicyName};
 use starling_router::queue::QueueConfig;
 
+use crate::sticky::StickyScorer;
+
 /// Synthetic prompt and output tokens are less than this.
 pub(crate) const VOCAB_SIZE: u32 = 256;
 
@@ -23,6 +25,8 @@ pub struct ReplayConfig {
     pub policy: PolicyConfig,
     /// Weights of the `dynamo` policy, applied by [`Self::with_policy`].
     pub dynamo_weights: DynamoWeights,
+    /// Whether [`Self::with_policy`] keeps a request on the worker that caches most of its prompt.
+    pub is_sticky: bool,
     /// Whether each gateway routes independently instead of through one shared router.
     pub per_gateway_routing: bool,
     /// The shared router's queue. With `None`, requests queue at the workers.
@@ -101,6 +105,7 @@ impl Default for ReplayConfig {
             gateways: 1,
             policy: PolicyConfig::default(),
             dynamo_weights: DynamoWeights::default(),
+            is_sticky: false,
             per_gateway_routing: false,
             queue: Some(unbounded_queue()),
             kv_blocks: 65_536,
@@ -117,20 +122,20 @@ impl Default for ReplayConfig {
 }
 
 impl ReplayConfig {
-    /// Returns a copy that uses policy `name`. All policies except Starling's route per gateway, and
-    /// have vLLM's own host tier.
+    /// Returns a copy that uses policy `name`. All policies except Starling's route per gateway.
     #[must_use]
     pub fn with_policy(&self, name: PolicyName) -> Self {
         let per_gateway_routing = name != PolicyName::Starling;
         let queue = self.queue.clone().filter(|_| !per_gateway_routing);
+        let mut policy = PolicyConfig::named(name).with_dynamo_weights(self.dynamo_weights);
+        if self.is_sticky {
+            policy = policy.with_scorer(StickyScorer);
+        }
+
         Self {
-            policy: PolicyConfig::named(name).with_dynamo_weights(self.dynamo_weights),
+            policy,
             per_gateway_routing,
             queue,
-            kv: KvConfig {
-                is_exclusive: name == PolicyName::Starling,
-                ..self.kv
-            },
             ..self.clone()
         }
     }

@@ -11,6 +11,7 @@ mod link;
 mod offload;
 pub mod plot;
 pub mod report;
+mod sticky;
 pub mod sweep;
 #[cfg(test)]
 mod tests;
