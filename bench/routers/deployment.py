@@ -71,6 +71,9 @@ class Deployment:
         (model / "config.json").write_text(json.dumps(config))
         return model
 
+    def count_cached_blocks(self, engine):
+        return engine.num_blocks
+
     def save_metrics(self, directory):
         directory.mkdir(parents=True, exist_ok=True)
         for name, node in self.nodes.items():
@@ -157,6 +160,10 @@ class TimedDeployment(Deployment):
         flags = ["--kv-transport", "tcp-plaintext", "--allow-unencrypted-kv"]
         return [[*engine.node_flags, *flags, "--kv-port", port] for engine, port in zip(self.engines, ports)]
 
+    def count_cached_blocks(self, engine):
+        """vLLM's host tier repeats the device."""
+        return engine.num_blocks if engine.tier == "none" else max(engine.num_blocks, engine.num_host_blocks)
+
     def check_running(self):
         super().check_running()
         for engine in self.engines:
@@ -213,7 +220,9 @@ def start_dynamo(deployment, flags, agent_scheduler=False):
     model = ["--endpoint", "dynamo.backend.generate", "--model-path", deployment.model]
 
     for engine in deployment.engines:
-        settings = ["--url", engine.url, "--events", engine.events_url, "--blocks", engine.num_blocks]
+        # The agent scheduler keeps as many sessions as fit in the cache that a worker advertises.
+        num_blocks = deployment.count_cached_blocks(engine) if agent_scheduler else engine.num_blocks
+        settings = ["--url", engine.url, "--events", engine.events_url, "--blocks", num_blocks]
         settings += ["--max-num-batched-tokens", deployment.max_num_batched_tokens]
         settings += ["--behind-scheduler"] if agent_scheduler else []
         start("routers.dynamo_backend", *model, *settings)
