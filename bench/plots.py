@@ -24,6 +24,18 @@ def draw_agents(figure, rows):
     figure.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=5, frameon=False)
 
 
+def draw_capacity(figure, rows):
+    targets = {"TTFT p95, s": 5, "Tokens/s p25": 20, "Turns/s": None}
+    for axes, (column, target) in zip(figure.subplots(1, len(targets)), targets.items()):
+        for design, series in group_by(rows, "Design").items():
+            axes.plot(values(series, "Agents"), values(series, column), marker="o", label=design)
+        if target:
+            axes.axhline(target, color="gray", linestyle="--")
+        axes.set(title=column, xlabel="Concurrent agents")
+
+    figure.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=4, frameon=False)
+
+
 def draw_wait_target(figure, rows):
     workloads = group_by(rows, "Sizes")
     for index, (sizes, series) in enumerate(workloads.items(), 1):

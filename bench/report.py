@@ -16,6 +16,7 @@ from harness import ROOT, argument_parser, markdown_row
 PAGES = [ROOT / "README.md", ROOT / "bench/RESULTS.md"]
 PLOTS = {
     "agents": (ROOT / "docs/images/sessions.svg", plots.draw_agents),
+    "capacity": (ROOT / "docs/images/capacity.svg", plots.draw_capacity),
     "wait-target": (ROOT / "docs/images/wait-target.svg", plots.draw_wait_target),
 }
 GENERATED_PART = re.compile(r"(<!-- bench: (\S+) -->).*?(<!-- end -->)", re.DOTALL)

@@ -78,8 +78,9 @@ def real_flags(recorded, directory):
 def replay(binary, flags):
     with tempfile.TemporaryDirectory() as directory:
         report = Path(directory, "report.json")
-        command = [binary, "bench", "replay", "--policy", "starling", "--json", report]
-        command += [f"--{flag}={value}" for flag, value in flags.items()]
+        command = [binary, "bench", "replay", "--json", report]
+        for flag, value in ({"policy": "starling"} | flags).items():
+            command.append(f"--{flag}" if value is True else f"--{flag}={value}")
 
         # Failed requests also make the exit code nonzero, but leave a report that counts them.
         code = subprocess.call(command, stdout=subprocess.DEVNULL)
