@@ -123,6 +123,10 @@ def test_views_follow_load_and_a_worker_failure(
         show(page, "Overview")
         for title in ["first token", "Inter-token", "Throughput", "hit rate", "Queue depth"]:
             expect(chart_value(page, title)).to_have_text(NONZERO)
+        cache = page.locator(".card", has_text=re.compile(r"[1-9]\d*% duplicates in memory"))
+        expect(cache.locator("tr", has_text="Device").locator(".meter").nth(1)).to_have_text(
+            NONZERO
+        )
         check_every_view(page, "load")
 
         show(page, "Map")

@@ -234,6 +234,8 @@ async fn assert_pulls_from_tier(tier: &str, expected_explanation: &str) {
         producer.log_tail()
     );
     assert!(explanation.contains(expected_explanation), "{explanation}");
+    let hits = "starling_router_hit_blocks_predicted_total";
+    assert!(frontend.metric(hits, "source=\"peer\"").await > 16.0);
 
     wait_until(
         "the producer counts the blocks that it loaded",

@@ -94,6 +94,37 @@ fn evicted_prefix_is_onboarded_at_the_bandwidth_of_its_tier() {
 }
 
 #[test]
+fn exclusive_host_tier_adds_to_the_device() {
+    let requests: Vec<_> = (0..18).map(|index| (index, index % 6)).collect();
+    let num_hits = |is_exclusive| {
+        let kv = KvConfig {
+            host_bytes: 5 * DOCUMENT_BYTES,
+            is_exclusive,
+            ..KvConfig::default()
+        };
+        let completed = run_to_completion(&round_robin(1, kv), &document_trace(&requests));
+        completed.iter().filter(|it| it.cached_tokens > 0).count()
+    };
+
+    assert_eq!([false, true].map(num_hits), [0, 12]);
+}
+
+#[test]
+fn sticky_routing_keeps_a_burst_with_its_prefix() {
+    let trace = document_trace(&[(0, 1), (1, 1), (1, 1), (1, 1)]);
+    let num_hits = |is_sticky| {
+        let config = ReplayConfig {
+            is_sticky,
+            ..round_robin(3, KvConfig::default())
+        };
+        let completed = run_to_completion(&config.with_policy(PolicyName::LeastLoaded), &trace);
+        completed.iter().filter(|it| it.cached_tokens > 0).count()
+    };
+
+    assert_eq!([false, true].map(num_hits), [1, 3]);
+}
+
+#[test]
 fn concurrent_pulls_share_the_link_of_their_source() {
     let trace = document_trace(&[(0, 1), (1, 1), (1, 1)]);
     let config = ReplayConfig {

@@ -123,6 +123,22 @@ fn evicted_session_waits_until_another_one_leaves() {
 }
 
 #[test]
+fn memory_has_a_price_before_the_working_set_is_full() {
+    let eviction_ms = |num_agents| {
+        let mut agents = Agents::new((0..num_agents).map(turn).map(cached));
+        let client = agents.fleet.submit(turn(9));
+        agents.run(ROUND);
+
+        let records = agents.fleet.core.explain(RequestId(client as u128));
+        let mut terms = records[0].candidates[0].terms.iter();
+        terms.find_map(|(name, ms)| (name == "eviction").then_some(*ms))
+    };
+
+    assert_eq!(eviction_ms(0), None);
+    assert!(eviction_ms(3).unwrap() > 10.0 * eviction_ms(1).unwrap());
+}
+
+#[test]
 fn no_agent_is_held_before_the_prefill_speed_is_measured() {
     let mut agents = Agents::with_speed(0.0, (0..4).map(turn).map(cached));
 
