@@ -198,7 +198,8 @@ impl PathTable {
             sleep(MIN_RETRY_DELAY).await;
 
             // Routers plan no pull from an unreachable pool, so no request would test it again.
-            if !is_pool || !is_serving(&self.mesh.snapshot(), &peer) {
+            let layout = self.devices.cache.layout_digest;
+            if !is_pool || !serves_layout(&self.mesh.snapshot(), &peer, layout) {
                 break;
             }
         }
@@ -373,11 +374,12 @@ impl PathTable {
     }
 }
 
-fn is_serving(snapshot: &Snapshot, peer: &TransferPeer) -> bool {
+fn serves_layout(snapshot: &Snapshot, peer: &TransferPeer, layout: u64) -> bool {
     let mut workers = snapshot.instances(InstanceKind::Worker);
     workers.any(|(view, instance)| {
         view.record.node == peer.worker.node
             && view.record.incarnation == peer.incarnation
+            && instance.layout == Some(layout)
             && instance.lifecycle == Lifecycle::Serving
             && endpoints::worker_index(&instance.endpoint) == Some(peer.worker.index)
     })
