@@ -20,6 +20,7 @@ mod engine;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod health;
+mod host_memory;
 mod http;
 mod io_tasks;
 mod kv_connector;
@@ -50,8 +51,8 @@ use std::sync::atomic::AtomicBool;
 pub use addresses::{AddressError, BootstrapAddress, DataParallelRank, EndpointError, ZmqEndpoint};
 use checkpoint_identity::CheckpointSource;
 pub use discovery::{discover_server, query_server};
+pub use host_memory::memory_limit;
 pub use http::{ServerUrl, UrlError};
-pub use kv_connector::memory_limit;
 pub use launch::error::PlanError;
 pub use launch::group::{GroupOptions, GroupPlan, GroupSpec, RankAssignment};
 pub use launch::launcher::{ConnectorProbe, OptionalFlag};

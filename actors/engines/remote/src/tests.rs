@@ -795,7 +795,9 @@ fn kv_events_update_inventory() {
         is_cached(fixture, &second) && is_cached(fixture, &first)
     });
     assert!(!fixture.events.contains(&KvEvent::Cleared));
-    assert_eq!(fixture.engine.load().blocks_cached, 6);
+    fixture.step_until("no cached block is pinned", |fixture| {
+        fixture.engine.load().blocks_cached == 6
+    });
     assert_eq!(
         fixture.engine.inventory().offloaded,
         Vec::<TierInventory>::new()

@@ -23,7 +23,6 @@ mod connection;
 mod copy_queues;
 mod copy_thread;
 mod engine;
-mod host_memory;
 mod listener;
 mod messages;
 mod reader;
@@ -36,6 +35,4 @@ mod tests;
 mod write_back;
 
 pub(crate) use engine::ConnectorEngine;
-pub use host_memory::memory_limit;
-pub(crate) use host_memory::{MemoryScope, host_budget};
 pub(crate) use listener::ConnectorSocket;

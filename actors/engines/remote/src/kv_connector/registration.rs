@@ -15,9 +15,9 @@ use starling_kv_transport::{
 use starling_protocol::model::hash_fields;
 
 use super::block_copier::BlockCopier;
-use super::host_memory::{MemoryScope, default_host_bytes};
 use super::messages::{CacheDescription, GroupDescription, PROTOCOL_VERSION, RankDescription};
 use super::rejection::Rejection;
+use crate::host_memory::{MemoryScope, default_host_bytes};
 use crate::server_state::report::{ModelReport, WeightSource};
 
 const MIN_HOST_BLOCKS: u64 = 8;

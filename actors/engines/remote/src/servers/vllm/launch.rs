@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::kv_connector::{MemoryScope, host_budget};
+use crate::host_memory::{MemoryScope, host_budget};
 use crate::launch::command::EngineCommand;
 use crate::launch::error::PlanError;
 use crate::launch::flags::EngineFlags;

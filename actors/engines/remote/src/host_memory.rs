@@ -66,7 +66,7 @@ impl MemoryScope {
 }
 
 /// Returns the size of the host cache for an engine whose own cache has `engine_bytes`.
-pub(super) fn default_host_bytes(
+pub(crate) fn default_host_bytes(
     scopes: &[MemoryScope],
     engine_bytes: u64,
     num_ranks: u64,
