@@ -90,8 +90,7 @@ impl EngineLaunch {
             optional_flag,
         };
         let mut plan = command.plan(options.settings, options.group, &resources)?;
-        // The plan has its own warning for a group.
-        plan.warnings.extend(obstacle.filter(|_| !is_group));
+        plan.warnings.extend(obstacle);
 
         // The user's own script may import its neighbors.
         if command.is_recognized() {
