@@ -795,8 +795,10 @@ fn kv_events_update_inventory() {
         is_cached(fixture, &second) && is_cached(fixture, &first)
     });
     assert!(!fixture.events.contains(&KvEvent::Cleared));
-    fixture.step_until("no cached block is pinned", |fixture| {
-        fixture.engine.load().blocks_cached == 6
+    assert_eq!(fixture.engine.inventory().device.len(), 6);
+    // This server always reports half of its blocks as pinned.
+    fixture.step_until("pinned blocks are not counted twice", |fixture| {
+        fixture.engine.load().blocks_cached == 0
     });
     assert_eq!(
         fixture.engine.inventory().offloaded,

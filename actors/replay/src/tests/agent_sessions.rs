@@ -105,7 +105,7 @@ fn session_scheduling_keeps_disaggregated_caches_from_thrashing() {
 
 #[test]
 fn chats_are_not_held_up_by_waiting_sessions() {
-    let [off, on] = [false, true].map(|schedules| replay(clients(30, 0.2), schedules));
+    let [off, on] = [false, true].map(|schedules| replay(clients(40, 0.2), schedules));
 
     assert!(on.session_waits > 0.1, "{on:?}");
     assert!(on.per_second > 1.3 * off.per_second, "{off:?} {on:?}");
