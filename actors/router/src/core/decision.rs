@@ -18,7 +18,7 @@ pub struct RoutingDecision {
     pub incarnation: Incarnation,
     /// Prefix blocks expected in the worker's cache.
     pub hit_blocks: u32,
-    /// The cached blocks that are expected to follow them from elsewhere.
+    /// Further prefix blocks that the worker is expected to load from its offload tiers or a peer.
     pub loaded_blocks: LoadedBlocks,
     /// Prompt tokens to compute on this worker or the remote prefill worker; at least 1.
     pub prefill_tokens: u64,

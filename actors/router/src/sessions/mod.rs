@@ -40,8 +40,8 @@ const WAIT_TARGET: f64 = 3.5;
 /// How long a paused agent keeps its place, in fill times.
 const RETENTION: f64 = 0.5;
 
-/// The eviction risk of a full working set. It and its exponent are empirical, from replays of recorded
-/// agents. It is low because a session that moves also frees memory.
+/// The eviction risk of a full working set. This value and the exponent of the occupancy were tuned
+/// on recorded agents. The risk is far below 1 because a move also frees memory at its source.
 const MAX_EVICTION_RISK: f64 = 0.1;
 
 /// Returns whether a prompt is long enough to matter to a worker's cache.
