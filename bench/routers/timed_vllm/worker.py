@@ -4,18 +4,23 @@ The KV cache is real. Each token's slot holds a checksum of the sequence up to t
 peer delivers to the wrong place differs from what the prompt predicts.
 """
 
+import threading
 import time
 
 import numpy as np
 import torch
-from vllm.v1.outputs import AsyncModelRunnerOutput, LogprobsLists, ModelRunnerOutput
+from vllm.distributed.kv_transfer import get_kv_transfer_group, has_kv_transfer_group
+from vllm.v1.outputs import AsyncModelRunnerOutput, KVConnectorOutput, LogprobsLists, ModelRunnerOutput
 from vllm.v1.worker.cpu_worker import CPUWorker
+from vllm.v1.worker.gpu.kv_connector import _merge_transfer_results
 
 from routers.timed_vllm.spec import BLOCK_SIZE, Counters, EngineSpec
 
 NUM_LOGPROBS = 20
 # vLLM schedules ahead of the output, and so a little beyond `max_tokens`.
 EXTRA_TOKENS = 2
+# An executor may wait for outputs on another thread.
+CONNECTOR_LOCK = threading.Lock()
 
 
 class Sequence:
@@ -45,6 +50,16 @@ class Sequence:
         slots[np.array(self.block_ids)[blocks], offsets] = self.checksums[start : self.num_computed_tokens]
 
 
+def poll_transfers(output):
+    """Adds the copies that ended during a step to its output, as vLLM does on a GPU but not on a CPU."""
+    if has_kv_transfer_group() and (connector := get_kv_transfer_group()).supports_transfer_polling:
+        results = connector.get_transfer_results(set())
+        polled = KVConnectorOutput(results.finished_sending, results.finished_recving)
+        if not polled.is_empty():
+            polled.kv_connector_worker_meta = connector.build_connector_worker_meta()
+            _merge_transfer_results(output, polled)
+
+
 class RunningStep(AsyncModelRunnerOutput):
     """Lets the scheduler prepare the next step meanwhile, as a GPU does."""
 
@@ -54,6 +69,8 @@ class RunningStep(AsyncModelRunnerOutput):
 
     def get_output(self):
         time.sleep(max(self.ends_at - time.monotonic(), 0))
+        with CONNECTOR_LOCK:
+            poll_transfers(self.output.kv_connector_output)
         return self.output
 
     def get_kv_connector_output(self):
@@ -73,6 +90,10 @@ class TimedWorker(CPUWorker):
         return super().compile_or_warm_up_model()
 
     def execute_model(self, scheduled):
+        with CONNECTOR_LOCK:
+            return self.start_step(scheduled)
+
+    def start_step(self, scheduled):
         connector = self.model_runner.kv_connector
         self.update_sequences(scheduled)
         if not scheduled.total_num_scheduled_tokens:
