@@ -220,7 +220,7 @@ fn pull_is_not_planned_from_an_unreachable_source_until_it_works() {
 
 #[test]
 fn agent_moves_to_an_idle_worker_unless_it_would_evict_another_session() {
-    for (eviction_risks, is_moved) in [([0.0, 0.0], true), ([1.0, 1.0], false)] {
+    for (eviction_risks, is_moved) in [([0.0, 0.0], true), ([0.5, 0.5], false)] {
         let mut router = new_router(&[WorkerRole::Both; 2]);
         report_load(&mut router, 0, 500);
         let request = SchedulingRequest {

@@ -13,7 +13,7 @@ use super::fleet::{BLOCK_SIZE, Fleet, KV_BLOCKS, Request, secs};
 /// Four prompts fill a worker.
 const PROMPT_BLOCKS: u32 = KV_BLOCKS / 4 - 16;
 
-/// A worker fills its cache in 3.3 s, so a paused agent keeps its place for 1.6 s.
+/// A worker fills its cache in 3.3 s, so a paused agent keeps its place for 2.5 s.
 const PREFILL_MS_PER_TOKEN: f64 = 0.05;
 const WAIT_TARGET_SECS: std::ops::Range<f64> = 11.2..11.7;
 
@@ -111,13 +111,13 @@ fn evicted_session_waits_until_another_one_leaves() {
     assert_eq!(agents.fleet.core.traffic().models[0].1.queue_depth, 1);
 
     agents.turns.pop();
-    agents.run(secs(2));
+    agents.run(secs(3));
 
     assert!(agents.fleet.clients[client].has_completed());
     let session = agents.session(client);
     assert_eq!(session.turn, 2);
     assert!(
-        (6_500.0..7_500.0).contains(&session.waited_ms),
+        (7_300.0..8_300.0).contains(&session.waited_ms),
         "{session:?}"
     );
 }

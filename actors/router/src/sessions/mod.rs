@@ -38,11 +38,11 @@ const LONG_PROMPT_TOKENS: u32 = 16_384;
 const WAIT_TARGET: f64 = 3.5;
 
 /// How long a paused agent keeps its place, in fill times.
-const RETENTION: f64 = 0.5;
+const RETENTION: f64 = 0.75;
 
 /// The eviction risk of a full working set. This value and the exponent of the occupancy were tuned
-/// on recorded agents. The risk is far below 1 because a move also frees memory at its source.
-const MAX_EVICTION_RISK: f64 = 0.1;
+/// on recorded agents. The risk is below 1 because a move also frees memory at its source.
+const MAX_EVICTION_RISK: f64 = 0.5;
 
 /// Returns whether a prompt is long enough to matter to a worker's cache.
 pub(crate) fn is_tracked(request: &SchedulingRequest<'_>, workers: &WorkerTable) -> bool {
@@ -153,7 +153,7 @@ impl Sessions {
             return Vec::new();
         }
 
-        let risk = |slot| MAX_EVICTION_RISK * self.working_sets.occupancy(workers, slot).powi(4);
+        let risk = |slot| MAX_EVICTION_RISK * self.working_sets.occupancy(workers, slot).powi(16);
         (0..workers.num_slots()).map(risk).collect()
     }
 
