@@ -194,7 +194,9 @@ impl Turn {
 
     /// Returns whether the session is unlikely to send its previous prompt again.
     pub(crate) fn replaces_previous(&self) -> bool {
-        self.is_extension || self.is_agent()
+        // Two requests about one document can differ only within its last, partial block.
+        let has_new_block = self.num_blocks() > self.previous_blocks;
+        (self.is_extension && has_new_block) || self.is_agent()
     }
 
     /// Identifies a prompt within its request. All `n` choices have the same key.
