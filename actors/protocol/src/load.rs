@@ -47,10 +47,10 @@ pub struct TierRates {
     pub disk_wait_ms: f64,
     /// Whether the worker also serves offloaded blocks to other workers.
     pub serves_peers: bool,
-    /// The capacity of the largest tier in blocks; 0 if unknown.
+    /// How many different blocks the tiers hold together; 0 if unknown.
     #[serde(default)]
     pub max_blocks: u32,
-    /// The capacity of the host tier if it is exclusive of the device, and otherwise 0.
+    /// How many of those are exclusive of the device.
     #[serde(default)]
     pub exclusive_blocks: u32,
 }

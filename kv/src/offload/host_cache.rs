@@ -3,6 +3,9 @@
 //! Like a [`BlockPool`], it manages block IDs only, and its owner copies the bytes. A KV connector
 //! [commits](HostCache::commit) a sequence's blocks as they fill, and pins them for copies and
 //! transfers. An in-process engine [offloads](HostCache::offload) the blocks that it evicts.
+//!
+//! Sparse blocks are detached from their prefix, which may be on the device only. As on disk, they are
+//! tied to it by its 128-bit hash and not by its tokens.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +13,7 @@ use std::time::Duration;
 use starling_ids::{BlockHash, TokenId};
 
 use super::cost_model::MAX_FETCH_TIMEOUT;
+use super::write_back::DiskWriteBack;
 use super::{BlockLabel, BlockWrite, DiskStore, FetchPlan, OffloadStats, TierInventory, TierUsage};
 use crate::events::KvEvent;
 use crate::groups::{CacheGroups, is_later_part, is_sparse};
@@ -38,6 +42,7 @@ pub struct HostCache {
     usage: TierUsage,
     #[debug(skip)]
     block_reader: Option<Arc<BlockReader>>,
+    write_back: Option<DiskWriteBack>,
 }
 
 impl HostCache {
@@ -57,6 +62,7 @@ impl HostCache {
             num_lookups: 0,
             block_bytes,
             block_reader: None,
+            write_back: None,
         }
     }
 
@@ -68,6 +74,8 @@ impl HostCache {
         read: impl Fn(BlockId, BlockLabel, &mut [u8]) -> bool + Send + Sync + 'static,
     ) {
         self.block_reader = Some(Arc::new(read));
+        let disk = self.disk.as_ref();
+        self.write_back = disk.and_then(|disk| DiskWriteBack::new(self.usage.max_blocks, disk));
     }
 
     /// Returns the block pool for inspection.
@@ -108,9 +116,14 @@ impl HostCache {
         self.pool.discard_all(&[block_id]);
     }
 
-    /// Pins the block with `label` and `tokens`, if it is cached and its parent is pinned.
+    /// Pins the block with `label` and `tokens`, if it is cached, and is sparse or has a pinned parent.
     pub fn pin_block(&mut self, label: BlockLabel, tokens: &[TokenId]) -> Option<BlockId> {
-        let block_id = self.pool.find(self.key(label, tokens)?)?;
+        let block_id = if is_sparse(label.hash) {
+            let found = self.pool.find_by_hash(label.hash);
+            found.filter(|id| self.pool.content(*id) == Some((label.parent, tokens)))?
+        } else {
+            self.pool.find(self.key(label, tokens)?)?
+        };
         self.pool.pin(block_id);
         Some(block_id)
     }
@@ -146,25 +159,40 @@ impl HostCache {
         let block_ids: Vec<_> = (0..count).map_while(|_| self.pool.allocate()).collect();
         self.usage.dropped += (count - block_ids.len()) as u64;
         self.usage.evicted += block_ids.len().saturating_sub(num_free) as u64;
+
+        if let (Some(write_back), Some(disk)) = (&mut self.write_back, &self.disk) {
+            for (block_id, hash) in write_back.advance(count, &self.pool, disk) {
+                self.queue_write(block_id, hash);
+            }
+        }
         block_ids
     }
 
     /// Caches and pins the allocated block `block_id`. Returns it, or an equal block that was
-    /// already cached. Releases it if its parent is not pinned.
+    /// already cached. Releases a full-attention block whose parent is not pinned.
     pub fn commit(
         &mut self,
         block_id: BlockId,
         label: BlockLabel,
         tokens: &[TokenId],
     ) -> Option<BlockId> {
+        // Most sparse blocks of an output are superseded; their table writes the others to disk.
+        if is_sparse(label.hash) {
+            let block = EvictedBlock {
+                block_id,
+                hash: label.hash,
+                parent: label.parent,
+                tokens: tokens.into(),
+            };
+            self.usage.stored += u64::from(self.pool.commit_detached(block_id, &block));
+            return self.pin_block(label, tokens);
+        }
+
         let key = self.key(label, tokens);
         match key.map(|key| self.pool.commit(block_id, key)) {
             Some(CommitOutcome::Stored) => {
                 self.usage.stored += 1;
-                // Most sparse blocks of an output are superseded; their table writes the others.
-                if !is_sparse(label.hash) {
-                    self.write_to_disk(block_id, label.hash);
-                }
+                self.write_to_disk(block_id, label.hash);
                 Some(block_id)
             }
             Some(CommitOutcome::Shared(existing)) => Some(existing),
@@ -251,9 +279,12 @@ impl HostCache {
         let counts = self.pool.counts();
         let block_bytes = self.block_bytes;
         let bandwidth = self.usage.bytes_per_second.unwrap_or(DEFAULT_BANDWIDTH);
-        let disk_stats = self.disk.as_ref().map(DiskStore::stats);
+        let disk_stats = self.disk.as_ref().map(DiskStore::stats).unwrap_or_default();
 
+        let host_blocks = self.usage.max_blocks;
+        let repeated = (self.write_back.as_ref()).map_or(host_blocks, |it| it.window_blocks as u64);
         OffloadStats {
+            combined_blocks: host_blocks + disk_stats.disk.max_blocks.saturating_sub(repeated),
             block_bytes,
             lookups: self.num_lookups,
             host: TierUsage {
@@ -262,7 +293,7 @@ impl HostCache {
                 block_ms: 1e3 * block_bytes as f64 / bandwidth,
                 ..self.usage
             },
-            ..disk_stats.unwrap_or_default()
+            ..disk_stats
         }
     }
 
@@ -293,8 +324,14 @@ impl HostCache {
         tiers
     }
 
-    /// Queues the cached block `block_id` for the disk tier; see [`HostCache::write_through`].
+    /// Queues the cached block `block_id` for the disk tier, unless that is small and full.
     pub fn write_to_disk(&self, block_id: BlockId, hash: BlockHash) {
+        if self.write_back.is_none() || !self.disk.as_ref().is_some_and(DiskStore::is_full) {
+            self.queue_write(block_id, hash);
+        }
+    }
+
+    fn queue_write(&self, block_id: BlockId, hash: BlockHash) {
         if let Some(disk) = &self.disk
             && let Some(read) = self.block_reader.clone()
             && let Some((parent, tokens)) = self.pool.content(block_id)

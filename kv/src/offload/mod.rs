@@ -20,6 +20,7 @@ mod store;
 #[cfg(test)]
 mod tests;
 mod tier_slots;
+mod write_back;
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -161,6 +162,8 @@ pub struct OffloadStats {
     pub disk_wait_ms: f64,
     /// Whether host memory evicts its copies of the device's blocks first when it is full.
     pub is_exclusive: bool,
+    /// How many different blocks host memory and the disk hold together when both are full.
+    pub combined_blocks: u64,
     /// Host memory tier.
     pub host: TierUsage,
     /// Disk tier.

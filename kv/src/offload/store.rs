@@ -113,6 +113,18 @@ impl DiskStore {
         self.shared.lock().manager.record_access(chain);
     }
 
+    /// Evicts in the order of writes, so that the blocks which return to host memory leave the disk.
+    pub(super) fn ignore_reads_for_eviction(&self) {
+        self.shared.lock().manager.ignores_reads = true;
+    }
+
+    /// Returns whether one more write would evict a block.
+    pub(super) fn is_full(&self) -> bool {
+        let manager = &self.shared.lock().manager;
+        manager.slots.len() + manager.stats.pending_writes as usize
+            >= manager.slots.capacity as usize
+    }
+
     /// Returns whether the tier has the block, without updating its recency.
     pub fn contains(&self, hash: BlockHash) -> bool {
         self.shared.lock().manager.contains(hash)

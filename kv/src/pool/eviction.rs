@@ -1,10 +1,13 @@
 //! Eviction and invariant checks for the block pool. Only unpinned *leaves*, blocks with no cached
 //! child, are evicted.
 
+use std::collections::HashSet;
+
 use starling_ids::{BlockHash, TokenId};
 
 use super::block_state::{BlockCounts, BlockTransition};
 use super::{Block, BlockId, BlockPool, BlockState};
+use crate::groups::is_sparse;
 
 /// Maximum eviction delay that cache hits can earn, in turnovers. One turnover is as many block
 /// releases as the pool has blocks.
@@ -46,7 +49,8 @@ impl BlockPool {
 
     /// Demotes what follows `prefix`, the cached part of a new prompt, if that is a single short
     /// branch. Such a branch is the end of the session's previous turn, which the prompt replaces.
-    pub fn demote_replaced_branch(&mut self, prefix: &[BlockId]) {
+    /// Returns whether no other branch continues `prefix`.
+    pub fn demote_replaced_branch(&mut self, prefix: &[BlockId]) -> bool {
         let max_len = prefix.len() / MIN_PROMPT_TO_BRANCH_RATIO;
         let only_child = |block_id: &BlockId| {
             let block = &self.blocks[block_id.0 as usize];
@@ -58,15 +62,42 @@ impl BlockPool {
         let is_leaf = |block_id: &BlockId| self.blocks[block_id.0 as usize].is_unpinned_leaf();
         if branch.last().is_some_and(is_leaf) {
             self.demote(&branch);
+            return true;
         }
+        (prefix.last()).is_some_and(|last| self.blocks[last.0 as usize].children == 0)
     }
 
-    /// Demotes the cached blocks of a prompt, and the branch that the prompt replaces.
+    /// Demotes the cached blocks of a prompt, and the branch that the prompt replaces. `hashes` may
+    /// end with a checkpoint, which stays if another prompt continues from there.
     pub fn demote_prompt(&mut self, hashes: &[BlockHash]) {
-        let cached = hashes.iter().map_while(|hash| self.find_by_hash(*hash));
-        let block_ids: Vec<_> = cached.collect();
-        self.demote_replaced_branch(&block_ids);
-        self.demote(&block_ids);
+        let (prefix, checkpoint) = hashes.split_at(hashes.partition_point(|it| !is_sparse(*it)));
+        let num_blocks = prefix.len();
+        let [prefix, checkpoint] = [prefix, checkpoint]
+            .map(|hashes| Vec::from_iter(hashes.iter().map_while(|it| self.find_by_hash(*it))));
+
+        if self.demote_replaced_branch(&prefix) && prefix.len() == num_blocks {
+            self.demote(&checkpoint);
+        }
+        self.demote(&prefix);
+    }
+
+    /// Lists the least recently used prompts, each from its end to its start, until there are
+    /// `min_blocks`. Skips demoted ones, and lists a shared block once.
+    pub fn list_oldest(&self, min_blocks: usize) -> Vec<(BlockId, BlockHash)> {
+        let mut seen = HashSet::new();
+        let mut prompts = Vec::new();
+        for &(_, leaf) in &self.evictable {
+            if seen.len() >= min_blocks {
+                break;
+            }
+            let chain = std::iter::successors(Some(leaf), |id| self.blocks[id.0 as usize].parent);
+            if !self.blocks[leaf.0 as usize].is_demoted {
+                prompts.extend(chain.take_while(|id| seen.insert(*id)));
+            }
+        }
+
+        let with_hash = |id| Some((id, self.hash_of(id)?));
+        prompts.into_iter().filter_map(with_hash).collect()
     }
 
     /// Starts recording evictions for [`BlockPool::take_evicted`].
