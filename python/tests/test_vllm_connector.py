@@ -17,6 +17,7 @@ from starling.vllm import compatibility
 from starling.vllm.groups import CacheGroup
 from starling.vllm.releases import Release
 from starling.vllm.scheduler import ConnectorScheduler, LoadResults
+from starling.vllm.write_back import MAX_SLACK_SECONDS, SchedulingSlack
 
 BLOCK_SIZE = 4
 TIMEOUT = 5.0
@@ -51,6 +52,7 @@ class Fixture:
                     "sequence": 1,
                     "serial": 0,
                     "num_tokens": 12,
+                    "num_device_tokens": 0,
                     "prefill_only": False,
                 }
             },
@@ -357,3 +359,28 @@ def test_request_from_before_an_update_neither_loads_nor_saves(fixture: Fixture)
     assert fixture.scheduler.count_loadable_tokens(fixture.request, 0) == 0
     fixture.start_save(13)
     assert fixture.saved_blocks() == []
+
+
+@pytest.mark.parametrize(("num_loaded", "early"), [(12, {"a"}), (8, set())])
+def test_only_a_complete_load_is_reported_with_the_running_step(
+    fixture: Fixture, num_loaded: int, early: set[str]
+) -> None:
+    job = fixture.start_load()["job"]
+    fixture.session.replies.append({"type": "done", "job": job, "num_tokens": num_loaded})
+
+    assert fixture.scheduler.on_step_output() == early
+    assert fixture.scheduler.step({}) == LoadResults({"a"} - early, {"a"} - early)
+    assert not fixture.held
+
+
+def test_scheduler_blocks_for_at_most_half_of_its_shortest_step() -> None:
+    slack = SchedulingSlack()
+    slack.record_output(1)
+    assert slack.find_deadline() < 1
+
+    slack.record_output(60)
+    assert slack.find_deadline() == 60 + MAX_SLACK_SECONDS
+
+    slack.record_output(60.02)
+    slack.record_output(61)
+    assert slack.find_deadline() == pytest.approx(61.01)

@@ -206,6 +206,44 @@ class TestFeatures:
         assert num_loaded >= len(prompts) * PREFIX_TOKENS // 2
 
 
+@pytest.mark.parametrize("model", [TinyGptOss, TinyNemotronH, full_only(TinyLlama)])
+def test_device_and_host_add_up_and_a_move_survives_the_loss_of_its_source(
+    cluster: Cluster, release: str, model: type[TinyVllm]
+) -> None:
+    num_blocks = PREFIX_TOKENS // model.block_size
+    flags = ["--max-model-len", 1024, "--num-gpu-blocks-override", 12 * num_blocks]
+    deployment = Deployment(cluster, model.on_release(release), *flags, node_env=NODE_ENV)
+    origin, peer = deployment.workers
+    # Either tier alone is too small, and LRU would miss on every turn.
+    deployment.restart_nodes(kv_host_size=str(14 * num_blocks * origin.block_bytes))
+    sessions = [random_prompt(seed, PREFIX_TOKENS + 1) for seed in range(15)]
+
+    def run_turns(worker: Worker, prompts: Prompts) -> list[Completion]:
+        client = deployment.gateway
+        return [client.complete(each, worker.node.pin, **FORCED_OUTPUT) for each in prompts]
+
+    expected = run_turns(origin, sessions)
+    with measure(origin) as counts:
+        assert_same_logprobs("write-back", origin, run_turns(origin, sessions), expected)
+    assert counts["host_blocks"] == len(sessions) * num_blocks, counts
+
+    # Host memory is full, so only the device has these.
+    moved, lost = ([random_prompt(seed, PREFIX_TOKENS + 1)] for seed in (100, 101))
+    expected = run_turns(origin, moved + lost)
+    with measure(peer) as counts:
+        assert_same_logprobs("flush", peer, run_turns(peer, moved), expected[:1])
+    assert counts["host_blocks"] == num_blocks, counts
+
+    origin.wait_idle()
+    origin.engine.freeze()
+    with ThreadPoolExecutor(1) as pool:
+        actual = pool.submit(run_turns, peer, lost)
+        wait_until(lambda: origin.node.metric("starling_transfer_leases_open"), "the pull")
+        origin.node.child.kill()
+    origin.engine.resume()
+    assert_same_logprobs("lost source", peer, actual.result(), expected[1:])
+
+
 @pytest.mark.parametrize(
     "model", [TinyNemotronH, *map(full_only, [TinyGptOss, TinyGemma4, TinyQwen35])]
 )

@@ -24,7 +24,7 @@ REQUIRED_COUNTS = {
     ],
     LONG_RUN: [
         *("required hand-offs", "peer pulls", "migrations", "disk reads", "kills", "drains"),
-        *("timeouts", "prefill checkpoints", "flushes", "discards"),
+        *("timeouts", "prefill checkpoints", "flushes", "requested flushes", "discards"),
     ],
 }
 

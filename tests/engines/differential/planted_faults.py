@@ -18,12 +18,16 @@ FAULTS = {
         ("scheduler.py", " - request.num_in_flight_tokens", ""),
     ],
     "a save holds no reference to its blocks": [
-        ("scheduler.py", "pages = _pages(blocks)", "pages = _pages(blocks) * (len(message) == 1)"),
+        (
+            "scheduler.py",
+            "pages = list_pages(blocks)",
+            "pages = list_pages(blocks) * (len(message) == 1)",
+        ),
     ],
     "sparse blocks are not referenced until they are saved": [
-        ("scheduler.py", "pool.touch(_pages(blocks))", "pass"),
-        ("scheduler.py", "self._release(_pages(state.pending_blocks))", "pass"),
-        ("scheduler.py", "self._release(_pages(filled))", "pass"),
+        ("scheduler.py", "pool.touch(list_pages(blocks))", "pass"),
+        ("scheduler.py", "self._release(list_pages(state.pending_blocks))", "pass"),
+        ("scheduler.py", "self._release(list_pages(filled))", "pass"),
     ],
     "a state is saved from a block in which no step ended": [
         ("groups.py", "is_needed and end == step_end", "is_needed"),
@@ -53,7 +57,7 @@ FAULTS = {
         ("groups.py", "math.lcm(*(each.block_size for each in managers))", "1"),
     ],
     "a write-back saves pages that vLLM has reused": [
-        ("write_back.py", "page.block_hash is block_hash", "True"),
+        ("write_back.py", "page.block_hash is not self.hashes[page.block_id]", "False"),
     ],
 }
 

@@ -87,6 +87,8 @@ class Relay:
         # Jobs that wait for the other worker, which must step meanwhile.
         self._pending: set[int] = set()
         self._idle: list[int] = []
+        # The sequences whose flush the node has requested. Loads may wait for those.
+        self._flushing: set[int] = set()
 
         self.path.unlink(missing_ok=True)
         self._listener = socket.create_server(str(self.path), family=socket.AF_UNIX)
@@ -97,7 +99,7 @@ class Relay:
 
     @property
     def _is_copying(self) -> bool:
-        return bool(self._jobs.keys() - self._pending)
+        return bool(self._jobs.keys() - self._pending) and not self._flushing
 
     def advance(self) -> None:
         """Passes on the messages that are due in this step, and waits until their jobs are done."""
@@ -128,6 +130,7 @@ class Relay:
         self._jobs.clear()
         self._pending.clear()
         self._idle.clear()
+        self._flushing.clear()
 
     def close(self) -> None:
         self.disconnect()
@@ -167,6 +170,8 @@ class Relay:
             self._check_save(message)
         if message.get("type") == "idle" and message["sequence"] < FIRST_SELF_CHECK_SEQUENCE:
             self._idle.append(message["sequence"])
+        if "save" in message or message.get("type") == "finish":
+            self._flushing.discard(message["sequence"])
         node.send(line)
 
     def _pass_replies(self, node: _Peer, engine: _Peer) -> None:
@@ -193,7 +198,10 @@ class Relay:
         assert reply["type"] != "rejected", f"the node rejected the engine: {reply['reason']}"
         self._history.add(f"from node {reply}")
         self.is_registered = True
-        if reply["type"] == "pending":
+        if reply["type"] == "flush":
+            self._flushing.add(reply["sequence"])
+            self._history.counts["requested flushes"] += 1
+        elif reply["type"] == "pending":
             self._pending.add(reply["job"])
         elif job := self._jobs.pop(reply.get("job"), None):
             has_failed = job["type"] == "load" and reply["num_tokens"] != job["num_tokens"]

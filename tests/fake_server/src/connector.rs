@@ -17,7 +17,7 @@ use crate::options::{BLOCK_SIZE, Dialect};
 use crate::rank::Session;
 use crate::state::Shared;
 
-const PROTOCOL_VERSION: u8 = 7;
+const PROTOCOL_VERSION: u8 = 8;
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn run(shared: &Shared, rank: usize) {

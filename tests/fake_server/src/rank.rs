@@ -242,8 +242,7 @@ impl Rank {
     fn remove_request(&mut self, id: SequenceId) {
         self.engine.cancel(id);
         let request = self.requests.remove(&id).unwrap();
-        let may_idle =
-            |transfer: &Transfer| !transfer.is_prefill_only && transfer.num_saved_tokens > 0;
+        let may_idle = |transfer: &Transfer| transfer.num_saved_tokens >= BLOCK_SIZE;
         if self.dialect == Dialect::Vllm && request.transfer.as_ref().is_some_and(may_idle) {
             self.send_about(&request, "idle");
             // The client sees the end of its stream when the sender is dropped.
@@ -272,7 +271,7 @@ impl Rank {
         let hashes = &request.hasher.hashes()[..transfer.num_saved_tokens / BLOCK_SIZE];
         let blocks = self.engine.pin_prefix(hashes, &request.tokens);
         let message = json!({"type": "save", "save": kind, "sequence": transfer.sequence});
-        self.submit_job(message, blocks, 0, transfer.num_saved_tokens, None);
+        self.submit_job(message, blocks, 0, hashes.len() * BLOCK_SIZE, None);
         true
     }
 

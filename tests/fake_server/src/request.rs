@@ -41,7 +41,9 @@ impl Transfer {
             session: params["session"].as_str()?.to_owned(),
             sequence: params["sequence"].as_u64()?,
             serial: params["serial"].as_u64()?,
-            num_loadable_tokens: params["num_tokens"].as_u64()? as usize,
+            num_loadable_tokens: (params["num_tokens"].as_u64()?)
+                .max(params["num_device_tokens"].as_u64()?)
+                as usize,
             is_prefill_only: params["prefill_only"].as_bool()?,
             has_failed_load: false,
             num_saved_tokens: 0,

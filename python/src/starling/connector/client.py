@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-PROTOCOL_VERSION = 7
+PROTOCOL_VERSION = 8
 RECONNECT_INTERVAL_SECONDS = 0.25
 REJECTED_RETRY_SECONDS = 5.0
 POLL_INTERVAL_SECONDS = 0.001

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from vllm.config import VllmConfig
     from vllm.v1.core.sched.output import SchedulerOutput
     from vllm.v1.kv_cache_interface import KVCacheConfig
+    from vllm.v1.outputs import KVConnectorOutput
     from vllm.v1.request import Request
 
 
@@ -56,7 +57,7 @@ class RankExport(base.KVConnectorHandshakeMetadata):
 
 @dataclass
 class StepMetadata(base.KVConnectorMetadata):
-    """vLLM accepts load results only from workers, so the scheduler relays them."""
+    """vLLM takes load results from the output of a step, so the workers echo them."""
 
     loads: LoadResults | None
     # Selects the GPU event that marks the end of the step.
@@ -274,8 +275,8 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         ranks = list(exports.values())
         descriptions, formats = layout.describe_groups(groups, [rank.layers for rank in ranks])
         kernels = sorted({kernel for rank in ranks for kernel in rank.kernels})
-        # vLLM frees the blocks of sparse groups while a request runs, and all without its cache.
-        writes_back = len(managers) == 1 and config.cache_config.enable_prefix_caching
+        # Without its prefix cache, vLLM reuses a finished request's blocks at once.
+        writes_back = config.cache_config.enable_prefix_caching
         replays = map(self._release.count_replayed_tokens, self._kv_cache_config.kv_cache_groups)
         cache = {
             "num_blocks": self._kv_cache_config.num_blocks,
@@ -333,6 +334,13 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         loads = self._scheduler.step(scheduler_output.num_scheduled_tokens, checkpoints)
         return StepMetadata(loads if loads.finished_requests else None, self._scheduler.step_number)
 
+    def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
+        """Saves a loaded request the two steps that `StepMetadata` takes to come back."""
+        if self._scheduler is not None and (loaded := self._scheduler.on_step_output()):
+            connector_output.finished_recving = loaded.union(
+                connector_output.finished_recving or ()
+            )
+
     def request_finished_all_groups(self, request: Request, block_ids: object) -> tuple[bool, None]:
         if self._scheduler is not None:
             self._scheduler.finish_request(request)
@@ -353,13 +361,18 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
 
 def _check_engine(config: VllmConfig, cache: KVCacheConfig) -> None:
     """Has the same result in the scheduler and in every worker."""
-    if config.device_config.device_type not in ("cpu", "cuda") or torch.version.hip:
+    if config.device_config.device_type not in ("cpu", "cuda") or is_amd():
         raise UnsupportedEngineError("the KV cache must be on a CPU or an NVIDIA GPU")
     if config.parallel_config.nnodes_within_dp > 1:
         raise UnsupportedEngineError("all ranks of an engine must be on one machine")
 
     compatibility.check_config(config)
     compatibility.check_groups(Release.parse(vllm.__version__), config, cache)
+
+
+def is_amd() -> bool:
+    """PyTorch calls these GPUs "cuda" too."""
+    return bool(torch.version.hip)
 
 
 def _needs_fallback(config: VllmConfig, cache: KVCacheConfig) -> bool:

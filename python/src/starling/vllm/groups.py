@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -56,13 +56,17 @@ class CacheGroup:
         return {"sparse": sparse[self.kind], "block_size": self.block_size}
 
 
-@dataclass
+@dataclass(slots=True)
 class GroupBlock:
     """One block of a request, which has a page in each of its group's tables."""
 
     group: int
     index: int
     pages: list[KVCacheBlock]
+
+
+def list_pages(blocks: Iterable[GroupBlock]) -> list[KVCacheBlock]:
+    return [page for block in blocks for page in block.pages]
 
 
 @dataclass(frozen=True)

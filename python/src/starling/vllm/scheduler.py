@@ -14,7 +14,7 @@ vLLM frees those only once the step's output has arrived, and thus its event has
 vLLM frees the blocks of sparse groups while a request runs. They are referenced from the step that
 fills them, and saved once that step has completed.
 
-A dense model's blocks are saved once more before vLLM evicts them: see `write_back.py`.
+Full-attention blocks are saved once more before vLLM evicts them: see `write_back.py`.
 
 If the node stops responding, the session is aborted and requests recompute their prompts:
 
@@ -34,12 +34,19 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from starling.connector.client import Message, NodeClient, Session
+from starling.connector.client import POLL_INTERVAL_SECONDS, Message, NodeClient, Session
 from starling.connector.jobs import MAX_JOBS, JobTimer
 from starling.connector.state import EngineState
 
-from .groups import CacheGroup, CheckpointSelector, GroupBlock, UncachedGroups, find_blocks
-from .write_back import MAX_IDLE_SEQUENCES, IdleSequences
+from .groups import (
+    CacheGroup,
+    CheckpointSelector,
+    GroupBlock,
+    UncachedGroups,
+    find_blocks,
+    list_pages,
+)
+from .write_back import MAX_IDLE_SEQUENCES, IdleSequences, SchedulingSlack
 
 if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheManager
@@ -48,6 +55,8 @@ if TYPE_CHECKING:
 
 # A load of fewer tokens, or of less than a block if that is smaller, is not worth its extra steps.
 MIN_LOAD_TOKENS = 64
+# A prefix is flushed only for a load that saves at least one in this many of its tokens.
+MIN_FLUSH_GAIN = 8
 
 
 @dataclass
@@ -70,6 +79,8 @@ class _RequestState:
     # Length of the prefix that the node can load. Reset on use: vLLM would otherwise retry a
     # failing load forever.
     num_loadable_tokens: int
+    # Likewise, if the node first gets the blocks that another request has left on the device.
+    num_device_tokens: int
     # Whether to also save the prompt's partial block, for a decode worker.
     is_prefill_only: bool
     checkpoints: CheckpointSelector
@@ -137,6 +148,8 @@ class ConnectorScheduler:
         )
         # Set once a request of this step waits for a write-back, so that none overtakes it.
         self._is_admission_blocked = False
+        self._max_step_tokens = 0
+        self._slack = SchedulingSlack()
         self._tokens_until_reserve_check = 0
         # The number of the last step that scheduled any token, from 1.
         self.step_number = 0
@@ -169,18 +182,18 @@ class ConnectorScheduler:
                     params["sequence"],
                     params["serial"],
                     params["num_tokens"],
+                    params["num_device_tokens"],
                     params["prefill_only"],
                     self._new_selector(request),
                 )
 
     def has_loadable_tokens(self, request: Request) -> bool:
         state = self._requests.get(request.request_id)
-        return state is not None and state.num_loadable_tokens > 0
+        return state is not None and max(state.num_loadable_tokens, state.num_device_tokens) > 0
 
     def count_loadable_tokens(self, request: Request, num_local_tokens: int) -> int | None:
         """Returns None if the request should wait for other loads or for a write-back."""
-        if self._count_evicting():
-            self._finish_write_backs()
+        self._finish_write_backs()
         if self._idle and not self._can_admit(request, num_local_tokens):
             return None
 
@@ -194,27 +207,61 @@ class ConnectorScheduler:
 
     def _finish_write_backs(self) -> None:
         """Frees their blocks for the step that vLLM is scheduling, rather than for the next."""
+        if self._count_evicting():
+            self._complete_early(lambda job, _: job.num_evicted_pages > 0)
+
+    def on_step_output(self) -> set[str]:
+        """Returns the requests whose loads have succeeded since the last step was scheduled."""
+        self._slack.record_output(self._clock())
+
+        def has_loaded(job: _Job, reply: Message) -> bool:
+            return job.waiting_request is not None and reply["num_tokens"] == job.num_tokens
+
+        return self._complete_early(has_loaded).finished_requests
+
+    def _complete_early(self, is_selected: Callable[[_Job, Message], bool]) -> LoadResults:
+        """Completes some of the finished jobs, and leaves all other replies to `step`."""
+        results = LoadResults()
         if (session := self._client.session) is None:
-            return
+            return results
 
         others = []
         while session.replies:
             reply = session.replies.popleft()
             job = self._jobs.get(reply["job"]) if reply["type"] == "done" else None
-            if job and job.num_evicted_pages:
-                self._complete_job(reply, LoadResults())
+            if job and is_selected(job, reply):
+                self._complete_job(reply, results)
             else:
                 others.append(reply)
         session.replies.extendleft(reversed(others))
+        return results
 
     def _can_admit(self, request: Request, num_local_tokens: int) -> bool:
         """Returns whether the request can have its blocks without evicting dirty ones."""
-        if not self._is_admission_blocked:
-            # A hit on clean blocks takes them from the front of the free queue too.
-            start = num_local_tokens if self._idle.find_predecessors(request) else 0
-            num_pages = self._count_pages(start, request.num_tokens + 1)
-            self._is_admission_blocked = not self._start_write_backs(num_pages)
-        return not self._is_admission_blocked
+        if self._is_admission_blocked:
+            return False
+
+        # A hit on clean blocks takes them from the front of the free queue too.
+        start = num_local_tokens if self._idle.find_predecessors(request) else 0
+        num_pages = self._count_pages(start, request.num_tokens + 1)
+        num_pages += self._count_window_pages(request.num_tokens - num_local_tokens)
+        num_evicting = self._count_evicting()
+        is_clean = self._start_write_backs(num_pages)
+
+        lacks_pages = not is_clean or self._manager.block_pool.get_num_free_blocks() < num_pages
+        if lacks_pages and self._count_evicting() > num_evicting:
+            self._await_write_backs()
+            is_clean = self._start_write_backs(num_pages)
+        self._is_admission_blocked = not is_clean
+        return is_clean
+
+    def _await_write_backs(self) -> None:
+        """Spares a request one step if the copies are short, or the node has the blocks already."""
+        is_gpu_busy = any(each.request.num_in_flight_tokens for each in self._requests.values())
+        deadline = self._slack.find_deadline()
+        while is_gpu_busy and self._count_evicting() and self._clock() < deadline:
+            time.sleep(POLL_INTERVAL_SECONDS)
+            self._finish_write_backs()
 
     def _start_write_backs(self, num_pages: int) -> bool:
         """Starts the write-backs that `num_pages` and the reserve need.
@@ -227,31 +274,38 @@ class ConnectorScheduler:
             for each in admitted
             if each.num_computed_tokens
         )
-        num_pages += sum(max(count, 0) for count in remaining) // self._block_size
+        num_tokens = sum(max(count, 0) for count in remaining)
+        num_pages += num_tokens // self._block_size * len(self._groups[0].tables)
+        num_pages += self._count_window_pages(num_tokens)
         target = max(num_pages + self._idle.reserve // 4, self._idle.reserve)
 
         while (num_clean := self._idle.count_clean(target)) + self._count_evicting() < target:
             self._write_back(self._idle.oldest())
         return num_clean >= num_pages
 
+    def _count_window_pages(self, num_prefill_tokens: int) -> int:
+        """A sliding window has pages for all tokens of the two steps in flight."""
+        num_tokens = min(num_prefill_tokens, 2 * self._max_step_tokens)
+        windows = (group for group in self._groups if group.kind == "sliding_window")
+        return sum(num_tokens // group.block_size * len(group.tables) for group in windows)
+
     def _count_evicting(self) -> int:
         return sum(job.num_evicted_pages for job in self._jobs.values())
 
     def _write_back(self, key: int) -> None:
         sequence = self._idle.pop(key)
-        intact = dict(sequence.intact_pages())
+        intact = sequence.find_intact_blocks()
         if not self._can_submit(sequence.state):
             self._send_finish(sequence.state)
             return
 
-        num_unused = len(self._idle.select_unused(list(intact.values())))
-        job = self._save_all(sequence.state, intact, len(sequence.pages), "write_back")
+        num_unused = len(self._idle.select_unused(list_pages(intact)))
+        job = self._save_all(sequence.state, intact, len(sequence.blocks), "write_back")
         job.num_evicted_pages = num_unused
 
     def _save_all(
-        self, state: _RequestState, pages: Mapping[int, KVCacheBlock], num_blocks: int, kind: str
+        self, state: _RequestState, blocks: list[GroupBlock], num_blocks: int, kind: str
     ) -> _Job:
-        blocks = [GroupBlock(0, index, [page]) for index, page in pages.items()]
         message = {"type": "save", "save": kind}
         return self._submit(state, message, blocks, num_blocks * self._block_size)
 
@@ -259,36 +313,45 @@ class ConnectorScheduler:
         """Saves the blocks of an idle or running sequence for another worker."""
         running = (each for each in self._requests.values() if each.session.is_active)
         if (sequence := self._idle.get(key)) is not None:
-            state, num_blocks = sequence.state, len(sequence.pages)
-            pages = dict(sequence.intact_pages())
+            state, num_blocks = sequence.state, len(sequence.blocks)
+            blocks = sequence.find_intact_blocks()
             # The job returns the pages to the back of the free queue.
             self._idle.move_to_end(key)
         elif named := [each for each in running if each.sequence == key]:
             state = named[0]
-            pages = dict(enumerate(self._find_saved_pages(state)))
-            num_blocks = len(pages)
+            blocks = self._find_saved_blocks(state)
+            num_blocks = len(blocks)
         else:
             return
 
         if self._can_submit(state):
-            self._save_all(state, pages, num_blocks, "flush")
+            self._save_all(state, blocks, num_blocks, "flush")
 
     def _discard(self, key: int) -> None:
         if self._idle.get(key) is not None:
             sequence = self._idle.pop(key)
-            self._idle.evict_first([page for _, page in sequence.intact_pages()])
+            self._idle.evict_first(list_pages(sequence.find_intact_blocks()))
             self._send_finish(sequence.state)
 
-    def _find_saved_pages(self, state: _RequestState) -> list[KVCacheBlock]:
-        """Returns the request's pages that it has offered to the node, and still has."""
+    def _find_saved_blocks(self, state: _RequestState) -> list[GroupBlock]:
+        """Returns the full-attention blocks that the request has offered, and still has."""
         num_tokens = min(self._count_written_tokens(state), state.num_saved_tokens)
         if num_tokens < self._block_size:
             return []
-        [table] = self._manager.get_blocks(state.request.request_id).blocks
-        return list(table[: num_tokens // self._block_size])
+        tables = self._manager.get_blocks(state.request.request_id).blocks
+        num_blocks = min(num_tokens // self._block_size, len(tables[self._groups[0].tables[0]]))
+        return list(find_blocks(self._groups, tables, 0, range(num_blocks)))
 
     def _send_finish(self, state: _RequestState) -> None:
         state.session.send({"type": "finish", "sequence": state.sequence})
+
+    def _find_load_end(self, state: _RequestState) -> int:
+        # With checkpoints or a draft model, vLLM's hit can end before the blocks that it has.
+        gain = state.num_device_tokens - state.num_local_tokens
+        may_be_dirty = gain <= self._block_size or self._idle.find_predecessors(state.request)
+        if may_be_dirty and gain * MIN_FLUSH_GAIN < state.num_device_tokens:
+            return state.num_loadable_tokens
+        return max(state.num_loadable_tokens, state.num_device_tokens)
 
     def _plan_load(self, state: _RequestState, num_local_tokens: int) -> int | None:
         request = state.request
@@ -299,7 +362,7 @@ class ConnectorScheduler:
         # One block of the pool is vLLM's null block.
         pool_size: int = self._manager.block_pool.num_gpu_blocks
         room = pool_size - 1 - self._count_pages(0, request.num_tokens + 1)
-        end = state.num_loadable_tokens
+        end = self._find_load_end(state)
         if len(self._groups) == 1:
             # Without checkpoints, any part of the prefix is useful.
             max_blocks = room // len(self._groups[0].tables)
@@ -337,7 +400,7 @@ class ConnectorScheduler:
         if state is None:
             return
 
-        state.num_loadable_tokens = 0
+        state.num_loadable_tokens = state.num_device_tokens = 0
         state.num_reserved_pages = 0
         state.num_tokens_at_start = None
         state.has_checked_adapter = False
@@ -358,15 +421,16 @@ class ConnectorScheduler:
         self._save_new_blocks(state, is_finished=True)
         self._drop_pending_blocks(state)
 
-        may_idle = self._writes_back and not state.is_prefill_only and self._can_submit(state)
-        saved = self._find_saved_pages(state) if may_idle else []
+        may_idle = self._writes_back and self._can_submit(state)
+        saved = self._find_saved_blocks(state) if may_idle else []
         # vLLM reuses a page at once unless it is in its prefix cache.
-        if not (pages := list(itertools.takewhile(lambda page: page.block_hash, saved))):
+        cached = itertools.takewhile(lambda each: all(it.block_hash for it in each.pages), saved)
+        if not (blocks := list(cached)):
             self._send_finish(state)
             return
 
         self._drop_idle_of_ended_sessions()
-        self._idle.add(state.sequence, state, request, pages)
+        self._idle.add(state.sequence, state, request, blocks)
         state.session.send({"type": "idle", "sequence": state.sequence})
         self._tokens_until_reserve_check = 0
 
@@ -415,13 +479,15 @@ class ConnectorScheduler:
             self._idle.pop(self._idle.oldest())
 
     def _keep_reserve(self, num_scheduled_tokens: int) -> None:
+        self._max_step_tokens = max(self._max_step_tokens, num_scheduled_tokens)
         while len(self._idle) > MAX_IDLE_SEQUENCES:
             self._write_back(self._idle.oldest())
 
         # A check walks through the whole reserve.
         self._tokens_until_reserve_check -= num_scheduled_tokens
         if self._idle and self._tokens_until_reserve_check <= 0:
-            self._tokens_until_reserve_check = self._idle.reserve * self._block_size // 8
+            pages_per_token = sum(len(each.tables) / each.block_size for each in self._groups)
+            self._tokens_until_reserve_check = int(self._idle.reserve / pages_per_token / 8)
             self._start_write_backs(0)
 
     def release_blocks(self) -> list[str]:
@@ -477,12 +543,12 @@ class ConnectorScheduler:
             # vLLM may have freed these pages already, but cannot reuse them before the next step.
             detached = {table: pool.blocks[block_id] for table, block_id in detached_ids.items()}
             blocks = state.checkpoints.select(tables, step_end, detached)
-            pool.touch(_pages(blocks))
+            pool.touch(list_pages(blocks))
             state.pending_blocks += blocks
 
     def _drop_pending_blocks(self, state: _RequestState) -> None:
         if state.pending_blocks:
-            self._release(_pages(state.pending_blocks))
+            self._release(list_pages(state.pending_blocks))
             state.pending_blocks = []
 
     def _note_completed_steps(self, state: _RequestState) -> None:
@@ -530,7 +596,7 @@ class ConnectorScheduler:
             blocks = self._find_blocks(state, [range(first, math.ceil(end / self._block_size))])
             partial = self._find_partial_blocks(state, end) if saves_partial_block else []
             self._submit_save(state, blocks + filled + partial, end)
-        self._release(_pages(filled))
+        self._release(list_pages(filled))
 
     def _block_end(self, block: GroupBlock) -> int:
         return (block.index + 1) * self._groups[block.group].block_size
@@ -565,7 +631,7 @@ class ConnectorScheduler:
     def _submit(
         self, state: _RequestState, message: Message, blocks: list[GroupBlock], num_tokens: int
     ) -> _Job:
-        pages = _pages(blocks)
+        pages = list_pages(blocks)
         self._manager.block_pool.touch(pages)
 
         job_id = next(self._job_ids)
@@ -636,7 +702,3 @@ class ConnectorScheduler:
     def _release(self, pages: list[KVCacheBlock]) -> None:
         # vLLM evicts in the order of release, and the end of a prefix should go first.
         self._manager.block_pool.free_blocks(reversed(pages))
-
-
-def _pages(blocks: Iterable[GroupBlock]) -> list[KVCacheBlock]:
-    return [page for block in blocks for page in block.pages]

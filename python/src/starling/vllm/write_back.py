@@ -4,16 +4,22 @@ The node evicts its copies of the device's blocks first. A finished request ther
 here, with its blocks in vLLM's free queue. They are *dirty* until they have been saved again, which
 must happen before an allocation reaches them. Saving only near the front of the queue is not
 enough, because one admission can take more blocks than any reserve: that request waits.
+
+Only full-attention blocks are written back. A hybrid model's checkpoints stay in host memory.
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
+import math
 import weakref
-from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
+
+from .groups import GroupBlock, list_pages
 
 if TYPE_CHECKING:
     from vllm.v1.core.block_pool import BlockPool
@@ -27,6 +33,7 @@ MAX_IDLE_SEQUENCES = 256
 # A chat template may change this much of a prompt's end in the next turn. With more, another
 # session's short message after the same system prompt would pass for that turn.
 MAX_REWRITTEN_TOKENS = 16
+MAX_SLACK_SECONDS = 0.1
 
 State = TypeVar("State")
 
@@ -34,24 +41,29 @@ State = TypeVar("State")
 @dataclass
 class IdleSequence(Generic[State]):
     state: State
-    pages: list[KVCacheBlock]
+    blocks: list[GroupBlock]
     # A request that has this block, as an index and a hash, continues the sequence.
     anchor: tuple[int, object]
-    _hashes: list[object] = field(init=False)
+    # By block ID.
+    hashes: dict[int, object] = field(init=False)
 
     def __post_init__(self) -> None:
-        self._hashes = [page.block_hash for page in self.pages]
+        self.hashes = {page.block_id: page.block_hash for page in list_pages(self.blocks)}
 
     def is_continued_by(self, request: Request) -> bool:
         index, block_hash = self.anchor
         return index < len(request.block_hashes) and request.block_hashes[index] == block_hash
 
-    def intact_pages(self) -> Iterator[tuple[int, KVCacheBlock]]:
-        """Yields the pages that have not been evicted, with their indexes."""
+    def find_intact_blocks(self) -> list[GroupBlock]:
+        """Returns the blocks of which no page has been evicted."""
         # An equal hash in another object belongs to a step that may not have run yet.
-        for index, (page, block_hash) in enumerate(zip(self.pages, self._hashes, strict=True)):
-            if page.block_hash is block_hash:
-                yield index, page
+        evicted = {
+            block.index
+            for block in self.blocks
+            for page in block.pages
+            if page.block_hash is not self.hashes[page.block_id]
+        }
+        return [block for block in self.blocks if block.index not in evicted]
 
 
 class IdleSequences(Generic[State]):
@@ -68,11 +80,11 @@ class IdleSequences(Generic[State]):
     def __len__(self) -> int:
         return len(self._sequences)
 
-    def add(self, key: int, state: State, request: Request, pages: list[KVCacheBlock]) -> None:
-        num_tokens = min(request.num_prompt_tokens, len(pages) * self._block_size)
-        index = max((num_tokens - MAX_REWRITTEN_TOKENS) // self._block_size - 1, 0)
-        self._sequences[key] = IdleSequence(state, pages, (index, request.block_hashes[index]))
-        self._num_holders.update(page.block_id for page in pages)
+    def add(self, key: int, state: State, request: Request, blocks: list[GroupBlock]) -> None:
+        num_tokens = min(request.num_prompt_tokens, len(blocks) * self._block_size)
+        index = max((num_tokens - MAX_REWRITTEN_TOKENS) // self._pool.hash_block_size - 1, 0)
+        self._sequences[key] = IdleSequence(state, blocks, (index, request.block_hashes[index]))
+        self._num_holders.update(self._sequences[key].hashes.keys())
 
     def oldest(self) -> int:
         return next(iter(self._sequences))
@@ -88,9 +100,9 @@ class IdleSequences(Generic[State]):
 
     def pop(self, key: int) -> IdleSequence[State]:
         sequence = self._sequences.pop(key)
-        for page in sequence.pages:
-            if (count := self._num_holders.pop(page.block_id)) > 1:
-                self._num_holders[page.block_id] = count - 1
+        for block_id in sequence.hashes:
+            if (count := self._num_holders.pop(block_id)) > 1:
+                self._num_holders[block_id] = count - 1
         return sequence
 
     def find_predecessors(self, request: Request) -> list[int]:
@@ -124,6 +136,23 @@ class IdleSequences(Generic[State]):
         for page in unused:
             self._pool.free_block_queue.remove(page)
         self._pool.free_block_queue.prepend_n(unused)
+
+
+class SchedulingSlack:
+    """How long the scheduler may block while the GPU runs the previous step."""
+
+    def __init__(self) -> None:
+        self._output_times: deque[float] = deque(maxlen=9)
+
+    def record_output(self, now: float) -> None:
+        self._output_times.append(now)
+
+    def find_deadline(self) -> float:
+        """Leaves half of the shortest recent step for preparing the next one."""
+        durations = [end - start for start, end in itertools.pairwise(self._output_times)]
+        if not durations:
+            return -math.inf
+        return self._output_times[-1] + min(min(durations) / 2, MAX_SLACK_SECONDS)
 
 
 _engine_cores: weakref.WeakSet[Any] = weakref.WeakSet()

@@ -25,7 +25,7 @@ use super::block_table::{BlockTable, SequenceBlock};
 use super::connection::{Connection, Job, JobKind};
 use super::copy_queues::CopyQueues;
 use super::copy_thread::CopyThread;
-use super::messages::SaveKind;
+use super::messages::{LoadablePrefix, SaveKind};
 use super::write_back::{Residence, WriteBack};
 
 /// Time limit for reading a load's blocks: a base and an allowance per block. Both are less than the
@@ -36,6 +36,10 @@ const DISK_READ_TIME_PER_BLOCK: Duration = Duration::from_millis(5);
 const FINAL_SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A background save holds the engine's blocks, so one that would start later than this is skipped.
 const MAX_SAVE_DELAY: Duration = Duration::from_secs(2);
+/// A flush copies a whole sequence, which may be this many times as long as the load that it serves.
+const MAX_FLUSH_RATIO: usize = 8;
+/// How often idle sequences' checkpoints are refreshed while the host cache turns over once.
+const CHECKPOINT_REFRESHES: u64 = 8;
 
 struct SequenceState {
     table: BlockTable,
@@ -54,6 +58,8 @@ struct SequenceState {
     write_back: Option<WriteBack>,
     /// Whether the running copy is a flush or a write-back.
     is_copy_full_save: bool,
+    /// Whether the engine may load blocks that only another sequence has, on the device.
+    may_need_flush: bool,
 }
 
 impl SequenceState {
@@ -68,15 +74,22 @@ impl SequenceState {
     }
 
     fn is_on_device(&self) -> bool {
-        self.write_back
-            .as_ref()
-            .is_some_and(WriteBack::is_on_device)
+        let awaits_hand_off = self.is_handed_off && self.ended_at.is_none();
+        !awaits_hand_off
+            && self
+                .write_back
+                .as_ref()
+                .is_some_and(WriteBack::is_on_device)
     }
 
     /// Returns whether the connector has sent a flush or a write-back that has not ended.
     fn has_full_save(&self) -> bool {
         let mut queued = self.jobs.iter();
         self.is_copy_full_save || queued.any(|job| job.request.save != SaveKind::Incremental)
+    }
+
+    fn is_flushing(&self, now: Instant) -> bool {
+        self.has_full_save() || (self.write_back.as_ref()).is_some_and(|it| it.awaits_flush(now))
     }
 
     /// Records that the engine has the prompt's cached blocks, which replace the session's last turn.
@@ -92,6 +105,9 @@ impl SequenceState {
     fn demote_duplicates(&mut self, cache: &mut HostCache) {
         if self.is_on_device() && !self.is_copying && self.jobs.is_empty() {
             self.table.demote(cache);
+            if self.residence() == Some(Residence::Idle) {
+                self.table.release_leaves(cache);
+            }
         }
     }
 
@@ -162,6 +178,8 @@ pub(super) struct BlockManager {
     queues: Option<CopyQueues>,
     /// The current connection, if its connector writes back.
     write_back_connection: Option<Weak<Connection>>,
+    /// As a number of blocks that the cache has stored.
+    next_checkpoint_refresh: u64,
     /// Completes the copies for which a request waits.
     foreground: CopyThread<(SequenceId, CopyResult)>,
     background: CopyThread<(SequenceId, CopyResult)>,
@@ -195,6 +213,7 @@ impl BlockManager {
             sequences: HashMap::new(),
             queues: None,
             write_back_connection: None,
+            next_checkpoint_refresh: 0,
             foreground: CopyThread::start("kv-hand-off", waker.clone())?,
             background: CopyThread::start("kv-checksum", waker.clone())?,
             disk_reads: CopyThread::start("kv-onboard", waker.clone())?,
@@ -218,12 +237,12 @@ impl BlockManager {
         turns.unwrap_or_default()
     }
 
-    /// Pins the request's cached prefix. Returns how many leading tokens the engine can load.
+    /// Pins the request's cached prefix. Returns what the engine can load.
     pub(super) fn add_sequence(
         &mut self,
         request: &SequenceRequest,
         phase: Option<DisaggPhase>,
-    ) -> usize {
+    ) -> LoadablePrefix {
         let block_size = self.cache.groups.block_size;
         let mut table = BlockTable::new(request.hash_seed, block_size, &request.prompt);
         // The last token is always computed, to produce logits.
@@ -246,13 +265,13 @@ impl BlockManager {
         let hit = self.pin_hit(&mut table, num_tokens);
 
         // The device may evict an earlier sequence's blocks before it admits this one.
-        let prefix = &table.full_hashes()[..max_tokens / block_size];
-        let num_on_device = self.find_holder(prefix).map_or(0, |(_, shared)| shared);
-        let is_prefill = matches!(
-            phase,
-            Some(DisaggPhase::Prefill | DisaggPhase::DirectPrefill(_))
-        );
-        let connection = self.write_back_connection.clone().filter(|_| !is_prefill);
+        let prefix = table.full_hashes_within(max_tokens);
+        let holder = self.find_holder(prefix).filter(|(id, shared)| {
+            shared * MAX_FLUSH_RATIO >= self.sequences[id].table.full_hashes().len()
+        });
+        let num_on_device = holder.map_or(0, |(_, shared)| shared);
+        let device_hit = self.pin_hit(&mut table, num_on_device * block_size);
+        let connection = self.write_back_connection.clone();
 
         let mut sequence = SequenceState {
             table,
@@ -265,8 +284,12 @@ impl BlockManager {
             ended_at: None,
             write_back: connection.map(|connection| WriteBack::new(request.id, connection)),
             is_copy_full_save: false,
+            may_need_flush: device_hit > hit,
         };
-        let mut num_loadable_tokens = hit.max(num_on_device * block_size);
+        let mut loadable = LoadablePrefix {
+            num_tokens: hit,
+            num_device_tokens: device_hit,
+        };
         match phase {
             Some(DisaggPhase::Prefill) => sequence.is_handed_off = true,
             Some(DisaggPhase::DirectPrefill(sink)) => {
@@ -274,7 +297,7 @@ impl BlockManager {
             }
             // With all full blocks in the host cache, a remote prefill would save nothing.
             Some(DisaggPhase::DirectDecode(sink)) if hit == 0 || hit + block_size <= max_tokens => {
-                num_loadable_tokens = max_tokens;
+                loadable.num_tokens = max_tokens;
                 sequence.direct = Some(DirectTransfer::Import {
                     sink,
                     num_cached_tokens: hit,
@@ -284,7 +307,7 @@ impl BlockManager {
         }
 
         self.sequences.insert(request.id, sequence);
-        num_loadable_tokens
+        loadable
     }
 
     /// Returns the sequence that has the most blocks of `prefix` on the device, and their number.
@@ -332,10 +355,7 @@ impl BlockManager {
     }
 
     pub(super) fn is_flushing(&self, id: SequenceId, now: Instant) -> bool {
-        self.sequences.get(&id).is_some_and(|sequence| {
-            let write_back = sequence.write_back.as_ref();
-            sequence.has_full_save() || write_back.is_some_and(|it| it.awaits_flush(now))
-        })
+        (self.sequences.get(&id)).is_some_and(|sequence| sequence.is_flushing(now))
     }
 
     /// See [`starling_engine::KvCache::demote_prefix`].
@@ -393,6 +413,9 @@ impl BlockManager {
     pub(super) fn end_sequence(&mut self, id: SequenceId, now: Instant) {
         if let Some(sequence) = self.sequences.get_mut(&id) {
             sequence.ended_at = Some(now);
+            if sequence.residence() == Some(Residence::Idle) {
+                sequence.demote_duplicates(&mut self.cache);
+            }
         }
     }
 
@@ -429,6 +452,7 @@ impl BlockManager {
     /// Records that the engine has ended the sequence, and keeps its blocks.
     pub(super) fn record_idle(&mut self, id: SequenceId) {
         if let Some(sequence) = self.sequences.get_mut(&id) {
+            sequence.expects_saves = false;
             sequence.direct = None;
             sequence.set_residence(Residence::Idle);
             sequence.demote_duplicates(&mut self.cache);
@@ -486,6 +510,11 @@ impl BlockManager {
 
     pub(super) fn add_job(&mut self, job: Job) {
         let id = SequenceId(job.request.sequence);
+        let now = job.received_at;
+        if job.request.save != SaveKind::Incremental && self.cache.groups.is_hybrid() {
+            self.refresh_checkpoints(id);
+        }
+
         if let Some(mut sequence) = self.sequences.remove(&id) {
             if job.kind == JobKind::Save {
                 sequence.start_running(&mut self.cache);
@@ -494,9 +523,34 @@ impl BlockManager {
                 }
             }
             let job = offer_to_transfer(&mut sequence.direct, Arc::new(job));
+            // An engine that has lost a checkpoint loads the prefix again, although it has that.
+            if let Some(load) = job.as_ref().filter(|job| job.kind == JobKind::Load)
+                && sequence.may_need_flush
+            {
+                self.flush_prefix(
+                    sequence.table.full_hashes_within(load.request.num_tokens),
+                    now,
+                );
+            }
             sequence.jobs.extend(job);
-            self.start_next_job(id, &mut sequence);
+            self.start_next_job(id, &mut sequence, now);
             self.sequences.insert(id, sequence);
+        }
+    }
+
+    /// Keeps checkpoints from aging in host memory while their prefixes are on the device.
+    fn refresh_checkpoints(&mut self, saving: SequenceId) {
+        let host = self.cache.stats().host;
+        let is_due = host.stored >= self.next_checkpoint_refresh;
+        if is_due {
+            self.next_checkpoint_refresh = host.stored + host.max_blocks / CHECKPOINT_REFRESHES;
+        }
+
+        for (id, sequence) in &self.sequences {
+            if *id == saving || (is_due && sequence.residence() == Some(Residence::Idle)) {
+                let checkpoints = sequence.table.find_checkpoints(&self.cache);
+                self.cache.record_access(&checkpoints);
+            }
         }
     }
 
@@ -514,15 +568,18 @@ impl BlockManager {
         let has_results = !results.is_empty();
         for (id, result) in results {
             if let Some(mut sequence) = self.sequences.remove(&id) {
+                let was_full_save = sequence.is_copy_full_save;
                 self.finish_copy(id, &mut sequence, result);
-                self.start_next_job(id, &mut sequence);
+                self.start_next_job(id, &mut sequence, now);
                 self.sequences.insert(id, sequence);
+                // The next save would evict the flushed blocks first.
+                if was_full_save {
+                    self.resume_loads(now);
+                }
             }
         }
 
-        if has_results {
-            self.resume_loads();
-        }
+        self.resume_loads(now);
 
         for (_, sequence) in self
             .sequences
@@ -546,26 +603,25 @@ impl BlockManager {
         Ok(has_results)
     }
 
-    /// Starts the loads that have waited for another sequence's write-back.
-    fn resume_loads(&mut self) {
+    /// Starts the loads that have waited for another sequence's flush or write-back.
+    fn resume_loads(&mut self, now: Instant) {
         let sequences = self.sequences.iter();
         let waiting = sequences.filter(|(_, it)| !it.is_copying && !it.jobs.is_empty());
         for id in Vec::from_iter(waiting.map(|(id, _)| *id)) {
             if let Some(mut sequence) = self.sequences.remove(&id) {
-                self.start_next_job(id, &mut sequence);
+                self.start_next_job(id, &mut sequence, now);
                 self.sequences.insert(id, sequence);
             }
         }
     }
 
     /// Returns whether `job` is a load of blocks that are on their way to host memory.
-    fn awaits_write_back(&self, table: &BlockTable, job: &Job) -> bool {
-        let hashes = table.full_hashes();
-        let num_blocks = job.request.num_tokens / self.cache.groups.block_size;
-        let prefix = &hashes[..num_blocks.min(hashes.len())];
-        let mut saving = self.sequences.values().filter(|it| it.has_full_save());
+    fn awaits_write_back(&self, table: &BlockTable, job: &Job, now: Instant) -> bool {
+        let prefix = table.full_hashes_within(job.request.num_tokens);
+        let saving = self.sequences.values().filter(|it| it.is_flushing(now));
+        let mut last_shared = saving.filter_map(|it| prefix[..it.count_shared(prefix)].last());
         job.kind == JobKind::Load
-            && saving.any(|it| it.count_shared(prefix) > self.cache.count_cached(prefix))
+            && last_shared.any(|hash| self.cache.pool().find_by_hash(*hash).is_none())
     }
 
     /// Rechecks a block that the disk writer skipped. Nothing writes to a block while it is cached.
@@ -597,10 +653,10 @@ impl BlockManager {
         }
     }
 
-    fn start_next_job(&mut self, id: SequenceId, sequence: &mut SequenceState) {
+    fn start_next_job(&mut self, id: SequenceId, sequence: &mut SequenceState, now: Instant) {
         while !sequence.is_copying
             && (sequence.jobs.front())
-                .is_some_and(|job| !self.awaits_write_back(&sequence.table, job))
+                .is_some_and(|job| !self.awaits_write_back(&sequence.table, job, now))
             && let Some(job) = sequence.jobs.pop_front()
         {
             sequence.table.append_output(&job.request.output_tokens);
@@ -638,11 +694,17 @@ impl BlockManager {
         blocks.retain(|(block, _)| table.pin(&mut self.cache, block).is_none());
 
         if is_optional && blocks.len() > self.cache.pool().counts().free as usize {
-            return table.demote(&mut self.cache);
+            table.demote(&mut self.cache);
+            blocks.retain(|(block, _)| block.is_sparse());
         }
         // After an incomplete save, later blocks cannot be cached for want of their prefix.
-        let first = blocks.first();
-        if !first.is_some_and(|(block, _)| table.has_prefix_of(block.index)) {
+        if blocks
+            .first()
+            .is_some_and(|(block, _)| !table.can_pin(block))
+        {
+            blocks.retain(|(block, _)| block.is_sparse() && sequence.write_back.is_some());
+        }
+        if blocks.is_empty() {
             return table.release_superseded(&mut self.cache);
         }
 
@@ -651,11 +713,11 @@ impl BlockManager {
         sequence.is_copying = true;
         sequence.is_copy_full_save = save != SaveKind::Incremental;
 
-        let (kind, thread) = if sequence.is_handed_off || save == SaveKind::Flush {
-            (CopyKind::Save, &self.foreground)
-        } else if save == SaveKind::WriteBack {
+        let (kind, thread) = if save == SaveKind::WriteBack {
             // The engine waits for the copy, but not for the checksums.
             (CopyKind::Save, &self.background)
+        } else if sequence.is_handed_off || save == SaveKind::Flush {
+            (CopyKind::Save, &self.foreground)
         } else {
             let start_by = job.received_at + MAX_SAVE_DELAY;
             (CopyKind::BackgroundSave { start_by }, &self.background)
@@ -833,7 +895,9 @@ impl BlockManager {
 /// the host cache is to run it.
 fn offer_to_transfer(direct: &mut Option<DirectTransfer>, job: Arc<Job>) -> Option<Arc<Job>> {
     match (&mut *direct, job.kind) {
-        (Some(DirectTransfer::Export(sink)), JobKind::Save) => {
+        (Some(DirectTransfer::Export(sink)), JobKind::Save)
+            if job.request.save == SaveKind::Incremental =>
+        {
             job.keep_alive();
             sink.send(job.clone());
         }

@@ -37,6 +37,10 @@ impl SequenceBlock {
             tokens: 0..0,
         }
     }
+
+    pub(super) fn is_sparse(&self) -> bool {
+        self.tokens.is_empty()
+    }
 }
 
 /// The owner must call [`BlockTable::release`].
@@ -144,6 +148,11 @@ impl BlockTable {
         self.hasher.hashes()
     }
 
+    /// Returns the hashes of the full blocks among the first `num_tokens` tokens.
+    pub(super) fn full_hashes_within(&self, num_tokens: usize) -> &[BlockHash] {
+        &self.hasher.hashes()[..num_tokens.min(self.tokens.len()) / self.block_size]
+    }
+
     /// Pins the leading cached blocks among the full ones of the first `num_tokens` tokens.
     pub(super) fn pin_prefix(&mut self, cache: &mut HostCache, num_tokens: usize) {
         for index in self.prefix.len()..num_tokens / self.block_size {
@@ -153,25 +162,27 @@ impl BlockTable {
         }
     }
 
-    /// Unpins all blocks and makes them the first to be evicted, because the device has them.
+    /// Unpins the full-attention blocks and makes them the first to be evicted, because the device
+    /// has them.
     pub(super) fn demote(&mut self, cache: &mut HostCache) {
         let mut block_ids = std::mem::take(&mut self.prefix);
-        block_ids.extend(self.leaves.drain().map(|(_, (block_id, _))| block_id));
+        let partial = self.leaves.extract_if(|hash, _| !is_sparse(*hash));
+        block_ids.extend(partial.map(|(_, (block_id, _))| block_id));
         cache.release(&block_ids);
         cache.demote(&block_ids);
     }
 
-    /// Returns whether the full blocks before block `index` are pinned.
-    pub(super) fn has_prefix_of(&self, index: usize) -> bool {
-        self.prefix.len() >= index
+    /// Returns whether `block` can be pinned: it is sparse, or the blocks before it are pinned.
+    pub(super) fn can_pin(&self, block: &SequenceBlock) -> bool {
+        block.is_sparse() || self.prefix.len() >= block.index
     }
 
-    /// Pins `block` if it is cached and its prefix is pinned.
+    /// Pins `block` if it is cached and [can be pinned](Self::can_pin).
     pub(super) fn pin(&mut self, cache: &mut HostCache, block: &SequenceBlock) -> Option<BlockId> {
         if let Some(block_id) = self.get(block) {
             return Some(block_id);
         }
-        if !self.has_prefix_of(block.index) {
+        if !self.can_pin(block) {
             return None;
         }
 
@@ -183,7 +194,7 @@ impl BlockTable {
     /// Caches and pins `block_id`, an allocated block that holds `block`. Releases it if that is
     /// unnecessary, or impossible because the prefix is missing.
     pub(super) fn commit(&mut self, cache: &mut HostCache, block: &SequenceBlock, id: BlockId) {
-        if self.get(block).is_some() || !self.has_prefix_of(block.index) {
+        if self.get(block).is_some() || !self.can_pin(block) {
             return cache.release(&[id]);
         }
 
@@ -206,12 +217,15 @@ impl BlockTable {
             self.pin(cache, block);
         }
 
+        let is_in_prefix = |hash| prefix.iter().rev().any(|block| block.label.hash == hash);
         for (index, &block_id) in (first..).zip(ids) {
             match (read_label(memory, block_id), prefix.get(index)) {
                 (Some(label), Some(block)) if label == block.label => {
                     self.commit(cache, block, block_id);
                 }
-                (Some(label), _) if is_sparse(label.hash) => {
+                (Some(label), _)
+                    if is_sparse(label.hash) && label.parent.is_some_and(is_in_prefix) =>
+                {
                     let block = SequenceBlock {
                         label,
                         index: 0,
@@ -243,14 +257,14 @@ impl BlockTable {
     /// Unpins the blocks that only older checkpoints than the last two need. Saves run ahead of
     /// the token stream, so a migration may need the second last.
     pub(super) fn release_superseded(&mut self, cache: &mut HostCache) {
-        if self.leaves.is_empty() {
+        let Some(num_blocks) = self.leaves.values().map(|(_, index)| index + 1).max() else {
             return;
-        }
+        };
 
         let hashes = self.hasher.hashes();
         let is_pinned = |hash| self.leaves.contains_key(&hash);
         let hit = |num_tokens| cache.groups.longest_hit(hashes, num_tokens, is_pinned);
-        let last = hit(self.prefix.len() * self.block_size);
+        let last = hit(num_blocks.min(hashes.len()) * self.block_size);
         let oldest = hit(last.saturating_sub(self.block_size));
         let first_kept = cache
             .groups
@@ -269,10 +283,28 @@ impl BlockTable {
         }
     }
 
-    pub(super) fn release(self, cache: &mut HostCache) {
-        for (hash, (block_id, _)) in self.leaves {
+    /// Unpins the partial and sparse blocks.
+    pub(super) fn release_leaves(&mut self, cache: &mut HostCache) {
+        for (hash, (block_id, _)) in self.leaves.drain() {
             release_leaf(cache, hash, block_id);
         }
+    }
+
+    /// Returns the cached checkpoints from which a next turn resumes: the last one in the prompt, and
+    /// the last of all.
+    pub(super) fn find_checkpoints(&self, cache: &HostCache) -> Vec<BlockHash> {
+        let hashes = self.hasher.hashes();
+        let is_cached = |hash| cache.pool().find_by_hash(hash).is_some();
+        let parts = [self.num_prompt_tokens.saturating_sub(1), self.tokens.len()].map(|end| {
+            let boundary = end - end % self.block_size;
+            let hit = cache.groups.longest_hit(hashes, boundary, is_cached);
+            cache.groups.checkpoint(hashes, hit).map(|part| part.hash)
+        });
+        parts.into_iter().flatten().collect()
+    }
+
+    pub(super) fn release(mut self, cache: &mut HostCache) {
+        self.release_leaves(cache);
         cache.release(&self.prefix);
     }
 }

@@ -23,7 +23,7 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::time::timeout;
 
 use super::block_copier::BlockCopier;
-use super::messages::{BlockEntry, JobRequest, NodeMessage, RequestParams};
+use super::messages::{BlockEntry, JobRequest, LoadablePrefix, NodeMessage, RequestParams};
 use super::rejection::Rejection;
 use crate::engine::{ConnectorParams, RemoteEngine};
 
@@ -132,22 +132,23 @@ impl Connection {
         }
     }
 
-    /// Lets a request that was just submitted to `engine` save its blocks and load `num_tokens`.
+    /// Lets a request that was just submitted to `engine` save its blocks and load a prefix.
     pub(super) fn attach_request(
         &self,
         engine: &mut RemoteEngine,
         id: SequenceId,
-        num_tokens: usize,
+        loadable: LoadablePrefix,
         prefill_only: bool,
     ) {
         let request_params = RequestParams {
             serial: engine.state().report().map_or(0, |report| report.serial),
             session: &self.session,
             sequence: id.0,
-            num_tokens,
+            loadable,
             prefill_only,
         };
 
+        let num_tokens = loadable.num_tokens.max(loadable.num_device_tokens);
         let params = ConnectorParams {
             kv_transfer_params: json!({"starling": request_params}),
             num_loadable_tokens: u32::try_from(num_tokens).unwrap_or(u32::MAX),

@@ -412,8 +412,8 @@ impl ConnectorEngine {
             // Prompt logprobs need logits, which loading KV blocks does not produce.
             && request.sampling.prompt_logprobs.is_none()
         {
-            let num_tokens = blocks.add_sequence(&request, phase);
-            connection.attach_request(&mut self.inner, request.id, num_tokens, is_prefill);
+            let loadable = blocks.add_sequence(&request, phase);
+            connection.attach_request(&mut self.inner, request.id, loadable, is_prefill);
         }
 
         let progress = SequenceProgress {

@@ -14,7 +14,7 @@ use starling_kv_transport::{CudaAllocation, Segment};
 use crate::server_state::report::StateReport;
 
 /// Part of the layout digest, so blocks saved under another version are never loaded.
-pub(super) const PROTOCOL_VERSION: u8 = 7;
+pub(super) const PROTOCOL_VERSION: u8 = 8;
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Hello {
@@ -178,8 +178,17 @@ pub(super) struct RequestParams<'a> {
     /// The [`StateReport::serial`] of the weights that the sequence's block hashes stand for.
     pub(super) serial: u64,
     pub(super) sequence: u64,
-    /// Length of the prefix that can be loaded.
-    pub(super) num_tokens: usize,
+    #[serde(flatten)]
+    pub(super) loadable: LoadablePrefix,
     /// Whether to also save the prompt's partial block, for a decode worker.
     pub(super) prefill_only: bool,
+}
+
+/// The leading tokens of a prompt that the engine can load.
+#[derive(Debug, Clone, Copy, Serialize)]
+pub(super) struct LoadablePrefix {
+    /// From the node's tiers or from a prefill worker.
+    pub(super) num_tokens: usize,
+    /// From another sequence's blocks on the device, once those are flushed or written back.
+    pub(super) num_device_tokens: usize,
 }

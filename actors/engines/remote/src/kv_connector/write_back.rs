@@ -3,6 +3,9 @@
 //! The device is then a write-back cache above host memory. Host copies of the device's blocks are
 //! kept only until host memory is full, because the connector saves a sequence again before the
 //! engine evicts it. Until then the sequence is *idle*, and a *flush* copies it for another worker.
+//!
+//! This applies to full-attention blocks. An engine reuses a hybrid model's sparse blocks at any time,
+//! so they are saved as they fill, and stay in host memory.
 
 use std::sync::Weak;
 use std::time::{Duration, Instant};

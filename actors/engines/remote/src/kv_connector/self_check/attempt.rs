@@ -17,6 +17,7 @@ use super::verdict::{CheckError, Margins, Outputs};
 use crate::engine::RemoteEngine;
 use crate::kv_connector::connection::{Connection, Job, JobKind};
 use crate::kv_connector::copy_thread::CopyThread;
+use crate::kv_connector::messages::LoadablePrefix;
 
 /// Includes the wait in the queue of a busy engine.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
@@ -196,9 +197,11 @@ impl Attempt {
         }
 
         let is_load = job_kind(run) == Some(JobKind::Load);
-        let num_tokens = if is_load { self.prefix_tokens } else { 0 };
-        self.connection
-            .attach_request(engine, id, num_tokens, false);
+        let loadable = LoadablePrefix {
+            num_tokens: if is_load { self.prefix_tokens } else { 0 },
+            num_device_tokens: 0,
+        };
+        self.connection.attach_request(engine, id, loadable, false);
 
         self.active = Some(ActiveRun {
             run,

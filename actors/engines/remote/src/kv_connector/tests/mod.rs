@@ -171,8 +171,9 @@ impl Fixture {
 
     /// Adds a sequence and returns how many of its tokens can be loaded.
     fn add_sequence(&mut self, id: u64, prompt: &[u32]) -> usize {
-        self.manager
-            .add_sequence(&crate::tests::request(id, prompt), None)
+        let request = crate::tests::request(id, prompt);
+        let loadable = self.manager.add_sequence(&request, None);
+        loadable.num_tokens.max(loadable.num_device_tokens)
     }
 
     fn job(&self, kind: JobKind, sequence: u64, num_tokens: usize, blocks: &[Value]) -> Job {

@@ -1,5 +1,7 @@
 //! The host cache below a connector that writes back. It has 32 blocks of 2 tokens.
 
+use starling_engine::DisaggPhase;
+
 use super::*;
 use crate::kv_connector::messages::SaveKind;
 
@@ -17,16 +19,31 @@ fn hashes(prompt: &[u32]) -> Vec<starling_ids::BlockHash> {
 
 impl Fixture {
     fn writing_back() -> Self {
+        Self::writing_back_with(description()["groups"].take())
+    }
+
+    /// Adds a recurrent state of one host block.
+    fn writing_back_hybrid() -> Self {
+        let groups = [Value::Null, json!("recurrent")].map(|kind| group(&kind, &sharded(0)));
+        Self::writing_back_with(json!(groups))
+    }
+
+    fn writing_back_with(groups: Value) -> Self {
         let process = EngineProcess {
             writes_back: true,
             ..EngineProcess::default()
         };
-        Self::start(description()["groups"].take(), process)
+        Self::start(groups, process)
     }
 
     fn save_job(&self, id: u64, prompt: &[u32], kind: SaveKind) -> Job {
         let ids = Vec::from_iter(0..prompt.len() as u32 / 2);
-        let mut job = self.job(JobKind::Save, id, 2 * ids.len(), &prefix(&ids));
+        let mut blocks = prefix(&ids);
+        if self.manager.cache.groups.is_hybrid() && kind == SaveKind::Incremental {
+            blocks.push(json!([1, ids.len() - 1, [15]]));
+        }
+
+        let mut job = self.job(JobKind::Save, id, 2 * ids.len(), &blocks);
         job.request.save = kind;
         job
     }
@@ -210,4 +227,78 @@ fn idle_sequence_unpins_its_partial_block() {
     fixture.manager.record_idle(SequenceId(1));
 
     assert_eq!(fixture.manager.cache.pool().counts().pinned, 0);
+}
+
+#[test]
+fn checkpoint_stays_in_host_memory_while_its_prefix_is_on_the_device() {
+    let mut fixture = Fixture::writing_back_hybrid();
+    let prompt = session(1, 8);
+    fixture.run_until_idle(1, &prompt);
+    for number in 2..8 {
+        fixture.run_until_evicted(number.into(), &session(number, 14));
+    }
+    assert_eq!(fixture.num_cached(&prompt), 0);
+
+    fixture.save(1, &prompt, SaveKind::WriteBack);
+
+    assert_eq!(fixture.hit(&prompt), 16);
+}
+
+#[test]
+fn engine_that_has_lost_a_checkpoint_loads_after_a_flush() {
+    let mut fixture = Fixture::writing_back_hybrid();
+    let prompt = session(3, 6);
+    fixture.run_until_evicted(1, &session(1, 15));
+    fixture.run_until_evicted(2, &session(2, 15));
+    fixture.run_until_idle(3, &prompt);
+    assert_eq!(fixture.add_sequence(4, &prompt), 12);
+
+    let mut blocks = prefix(&Vec::from_iter(6..12));
+    blocks.push(json!([1, 5, [12]]));
+    let load = fixture.job(JobKind::Load, 4, 12, &blocks);
+    fixture.manager.add_job(load);
+    let flush = json!({"type": "flush", "sequence": 3});
+    assert_eq!(fixture.control_messages(), [flush]);
+    fixture.save(3, &prompt, SaveKind::Flush);
+    fixture.wait_for_copy(4);
+
+    assert_eq!(fixture.engine_block(11), fixture.engine_block(5));
+    assert_eq!(fixture.engine_block(12), fixture.engine_block(15));
+}
+
+#[test]
+fn checkpoint_of_an_earlier_turn_does_not_keep_a_moved_session() {
+    let mut fixture = Fixture::writing_back_hybrid();
+    let [staying, moved, newest] = [1, 2, 3].map(|number| session(number, 14));
+    fixture.run_until_evicted(1, &staying);
+    fixture.run_until_evicted(2, &moved[..27]);
+    fixture.run_until_evicted(3, &moved);
+
+    let mut pulled = hashes(&moved);
+    fixture.manager.cache.groups.append_checkpoint(&mut pulled);
+    fixture.manager.demote_prefix(&pulled);
+    fixture.run_until_evicted(4, &newest);
+
+    assert_eq!([&staying, &moved].map(|it| fixture.hit(it)), [28, 0]);
+}
+
+#[test]
+fn prefill_keeps_its_host_copy_only_until_the_hand_off() {
+    let mut fixture = Fixture::writing_back();
+    let [oldest, prefilled, newest] = [1, 2, 3].map(|number| session(number, 16));
+    fixture.run_until_evicted(0, &session(0, 16));
+    fixture.run_until_evicted(1, &oldest);
+
+    let request = crate::tests::request(2, &prefilled);
+    (fixture.manager).add_sequence(&request, Some(DisaggPhase::Prefill));
+    fixture.save(2, &prefilled, SaveKind::Incremental);
+    fixture.manager.record_idle(request.id);
+    assert_eq!(fixture.manager.saved_blocks(request.id, 32).count(), 16);
+
+    fixture.manager.end_sequence(request.id, Instant::now());
+    fixture.run_until_evicted(3, &newest);
+    assert_eq!(
+        [&oldest, &prefilled].map(|it| fixture.num_cached(it)),
+        [16, 0]
+    );
 }
