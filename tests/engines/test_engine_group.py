@@ -66,7 +66,7 @@ def start_member(
 ) -> Member:
     env = TinyLlama.base_env() | {
         "NETNS": f"{network.name}-{host}",
-        "EMULATE_OFFLOADING": "1",
+        "EMULATE_OFFLOADING": "nvidia",
         "GLOO_SOCKET_IFNAME": "eth0",
         "UCX_NET_DEVICES": "eth0",
         "UCX_TLS": "tcp,self",

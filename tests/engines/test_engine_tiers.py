@@ -68,8 +68,8 @@ def test_managed_engine_that_the_connector_refuses_gets_vllms_host_tier(
     cluster: Cluster, release: str
 ) -> None:
     kind = TinyLlama.on_release(release)
-    flags = ["--max-model-len=1024", "--num-gpu-blocks-override=36", "--scheduling-policy=priority"]
-    env = kind.base_env() | {"EMULATE_OFFLOADING": "1"}
+    flags = ["--max-model-len=1024", "--num-gpu-blocks-override=36"]
+    env = kind.base_env() | {"EMULATE_OFFLOADING": "amd"}
     command = [*kind.script_command(cluster.dir), *flags]
     node = cluster.up("--kv-host-size=10MiB", "--", *command, env=env)
 
@@ -84,8 +84,18 @@ def test_managed_engine_that_the_connector_refuses_gets_vllms_host_tier(
     status = node.cli_json("status")
     [problem] = status["problems"]
     assert (status["health"], problem["state"]) == ("healthy", "kv-fallback")
-    assert "host tier of 10 MiB: remove --scheduling-policy" in problem["reason"]
+    assert "host tier of 10 MiB: the KV cache must be on a CPU or an NVIDIA" in problem["reason"]
     assert problem["reason"] in node.log()
+
+
+def test_priority_scheduling_gets_no_host_tier(cluster: Cluster, release: str) -> None:
+    kind = TinyLlama.on_release(release)
+    command = [*kind.script_command(cluster.dir), "--scheduling-policy=priority"]
+    env = kind.base_env() | {"EMULATE_OFFLOADING": "nvidia"}
+    node = cluster.up("--kv-host-size=10MiB", "--", *command, env=env)
+
+    assert "remove --scheduling-policy" in node.log()
+    assert "vLLM's own host tier" not in node.log()
 
 
 def test_shared_store_is_a_hit_for_the_other_worker(cluster: Cluster, release: str) -> None:

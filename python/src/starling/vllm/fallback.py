@@ -34,6 +34,9 @@ def can_offload(config: VllmConfig, cache: KVCacheConfig, num_bytes: int) -> boo
     # A model whose attention is not causal has no prefix cache. HiSparse has a host pool already.
     if not config.cache_config.enable_prefix_caching or cache.hisparse_host_num_blocks:
         return False
+    # A host tier would preserve the unwritten blocks that this policy can leave cached.
+    if config.scheduler_config.policy == "priority":
+        return False
     if not config.cache_config.get_resolved_kv_cache_layout().is_block_compact:
         return False
 

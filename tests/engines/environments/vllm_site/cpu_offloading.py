@@ -41,9 +41,10 @@ class TieringSpec(TieringOffloadingSpec):
         return NoCopyWorker()
 
 
-def enable_fallback() -> None:
+def enable_fallback(vendor: str) -> None:
     """Lets Starling's connector fall back to vLLM's default tier, as it does on a GPU."""
-    from starling.vllm import fallback
+    from starling.vllm import connector, fallback
 
+    connector.is_amd = lambda: vendor == "amd"
     fallback.has_copy_kernels = lambda: True
     CPUOffloadingSpec.get_worker = HostSpec.get_worker

@@ -91,7 +91,7 @@ if __name__ == "__main__":
     if "EMULATE_OFFLOADING" in os.environ:
         import cpu_offloading
 
-        cpu_offloading.enable_fallback()
+        cpu_offloading.enable_fallback(os.environ["EMULATE_OFFLOADING"])
 
     # The subprocess only keeps CUDA from being initialized.
     registry._run_in_subprocess = lambda function: function()
