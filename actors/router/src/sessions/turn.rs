@@ -241,3 +241,29 @@ impl Turn {
 fn stable_blocks(blocks: u32) -> u32 {
     blocks - blocks.div_ceil(REWRITTEN_FRACTION)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prompt_that_grows_within_its_partial_block_replaces_nothing() {
+        let hashes = Vec::from_iter((0..9).map(BlockHash));
+        let request = |prompt_tokens: u32| SchedulingRequest {
+            id: RequestId(prompt_tokens.into()),
+            prompt_tokens,
+            hashes: &hashes[..prompt_tokens as usize / 16],
+            ..SchedulingRequest::default()
+        };
+        let turn = |tokens| Turn::first(&request(tokens), Claim::default(), Duration::ZERO);
+        let mut previous = turn(130);
+        previous.ending = Some(TurnEnding::default());
+
+        for (prompt_tokens, replaces) in [(140, false), (150, true)] {
+            let mut paused = previous.to_paused(Duration::ZERO);
+            let mut next = turn(prompt_tokens);
+            next.continue_from(&mut paused, &request(prompt_tokens), true);
+            assert_eq!(next.replaces_previous(), replaces);
+        }
+    }
+}
