@@ -25,7 +25,7 @@ const DEFAULT_BANDWIDTH: f64 = 4e9;
 /// Weight of a new measurement in the moving average of the load bandwidth.
 const BANDWIDTH_SMOOTHING: f64 = 0.25;
 
-/// See [`HostCache::write_through`].
+/// See [`HostCache::set_block_reader`].
 type BlockReader = dyn Fn(BlockId, BlockLabel, &mut [u8]) -> bool + Send + Sync;
 
 /// One worker's blocks in host memory.
@@ -69,7 +69,7 @@ impl HostCache {
     /// Has committed blocks written to disk in the background, because writes on eviction would
     /// stall the engine and arrive in bursts. A queued block is not pinned, so `read`, which copies
     /// it to a buffer, must return false unless the bytes still belong to the label.
-    pub fn write_through(
+    pub fn set_block_reader(
         &mut self,
         read: impl Fn(BlockId, BlockLabel, &mut [u8]) -> bool + Send + Sync + 'static,
     ) {
@@ -281,10 +281,9 @@ impl HostCache {
         let bandwidth = self.usage.bytes_per_second.unwrap_or(DEFAULT_BANDWIDTH);
         let disk_stats = self.disk.as_ref().map(DiskStore::stats).unwrap_or_default();
 
-        let host_blocks = self.usage.max_blocks;
-        let repeated = (self.write_back.as_ref()).map_or(host_blocks, |it| it.window_blocks as u64);
+        let combined_blocks = disk_stats.disk.max_blocks + self.count_deferred_blocks();
         OffloadStats {
-            combined_blocks: host_blocks + disk_stats.disk.max_blocks.saturating_sub(repeated),
+            combined_blocks: combined_blocks.max(self.usage.max_blocks),
             block_bytes,
             lookups: self.num_lookups,
             host: TierUsage {
@@ -324,10 +323,30 @@ impl HostCache {
         tiers
     }
 
-    /// Queues the cached block `block_id` for the disk tier, unless that is small and full.
+    /// Queues the cached block `block_id` for the disk tier. A full tier that adds to host memory
+    /// gives up its copy instead.
     pub fn write_to_disk(&self, block_id: BlockId, hash: BlockHash) {
-        if self.write_back.is_none() || !self.disk.as_ref().is_some_and(DiskStore::is_full) {
+        let is_deferred = |disk: &DiskStore| disk.demote(hash) || disk.is_full();
+        if !(self.count_deferred_blocks() > 0 && self.disk.as_ref().is_some_and(is_deferred)) {
             self.queue_write(block_id, hash);
+        }
+    }
+
+    /// Returns how many blocks of a full cache need no copy on disk yet.
+    fn count_deferred_blocks(&self) -> u64 {
+        let window = self.write_back.as_ref().map(|it| it.window_blocks as u64);
+        window.map_or(0, |window| self.usage.max_blocks.saturating_sub(window))
+    }
+
+    /// Writes the deferred blocks, and closes the disk tier within `timeout`.
+    pub fn close_disk(&mut self, timeout: Duration) {
+        if self.write_back.is_some() {
+            for (block_id, hash) in self.pool.list_oldest(usize::MAX) {
+                self.queue_write(block_id, hash);
+            }
+        }
+        if let Some(disk) = self.disk.take() {
+            disk.close(timeout);
         }
     }
 

@@ -57,7 +57,6 @@ pub struct DiskManager {
     /// The start times of the reads in flight.
     inflight_reads: Vec<Duration>,
     events: EventLog,
-    pub(super) ignores_reads: bool,
 }
 
 impl DiskManager {
@@ -76,7 +75,6 @@ impl DiskManager {
             read_queue: VecDeque::new(),
             inflight_reads: Vec::new(),
             events: EventLog::default(),
-            ignores_reads: false,
         }
     }
 
@@ -85,9 +83,6 @@ impl DiskManager {
     /// Marks `chain`, a request's block hashes in prompt order, as used. Later blocks are then
     /// evicted before the prefix that they depend on.
     pub fn record_access(&mut self, chain: &[BlockHash]) {
-        if self.ignores_reads {
-            return;
-        }
         for hash in chain.iter().rev() {
             self.slots.touch(*hash);
         }

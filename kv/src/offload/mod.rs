@@ -6,8 +6,8 @@
 //! to be faster than recomputing it.
 //!
 //! Tiers are inclusive: a block that enters host memory is also written to disk, and an onboarded
-//! block keeps its offloaded copies. Usage is bounded by each tier's capacity plus the copies that
-//! are [queued for disk](DiskStore::write_copy).
+//! block keeps its offloaded copies. The exception is a KV connector's small disk, in `write_back`.
+//! Usage is bounded by each tier's capacity plus the copies that are [queued for disk](DiskStore::write_copy).
 
 mod aligned_buffer;
 mod cost_model;

@@ -113,9 +113,9 @@ impl DiskStore {
         self.shared.lock().manager.record_access(chain);
     }
 
-    /// Evicts in the order of writes, so that the blocks which return to host memory leave the disk.
-    pub(super) fn ignore_reads_for_eviction(&self) {
-        self.shared.lock().manager.ignores_reads = true;
+    /// Makes a block the first to be evicted. Returns false if the tier does not have it.
+    pub(super) fn demote(&self, hash: BlockHash) -> bool {
+        self.shared.lock().manager.slots.demote(hash)
     }
 
     /// Returns whether one more write would evict a block.

@@ -29,10 +29,10 @@ pub(super) struct TierSlots {
     first_unused: SlotId,
     free: Vec<SlotId>,
     /// The stored blocks, each with the logical time of its last use.
-    blocks: HashMap<BlockHash, (SlotEntry, u64), BuildFoldHasher>,
+    blocks: HashMap<BlockHash, (SlotEntry, i64), BuildFoldHasher>,
     /// The stored blocks by the time of their last use.
-    lru: BTreeMap<u64, BlockHash>,
-    tick: u64,
+    lru: BTreeMap<i64, BlockHash>,
+    tick: i64,
 }
 
 impl TierSlots {
@@ -86,6 +86,18 @@ impl TierSlots {
             return false;
         };
         self.insert(hash, entry);
+        true
+    }
+
+    /// Marks a block as least recently used. Returns false if it is not stored.
+    pub(super) fn demote(&mut self, hash: BlockHash) -> bool {
+        let Some((_, last_used)) = self.blocks.get_mut(&hash) else {
+            return false;
+        };
+
+        self.tick += 1;
+        self.lru.remove(&std::mem::replace(last_used, -self.tick));
+        self.lru.insert(-self.tick, hash);
         true
     }
 

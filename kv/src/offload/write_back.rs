@@ -1,7 +1,7 @@
 //! Makes a small disk tier add to host memory, rather than repeat it.
 //!
-//! A full tier then gets only the blocks that host memory is about to evict. A large tier gets every
-//! block at once instead: the copies cost it little, and they survive a restart.
+//! A full tier then gets only the *window* of blocks that host memory is about to evict. A large tier
+//! gets every block at once instead: the copies cost it little, and they survive a crash.
 
 use std::collections::HashSet;
 
@@ -11,14 +11,18 @@ use super::DiskStore;
 use crate::hash::BuildFoldHasher;
 use crate::pool::{BlockId, BlockPool};
 
-/// A disk tier is large if it holds this many times as much as host memory.
-const LARGE_DISK_RATIO: u64 = 4;
-/// One in this many of host memory's blocks is written ahead of its eviction.
+/// The tiers add up if neither is this many times as large as the other.
+const MAX_SIZE_RATIO: u64 = 4;
+/// The window has at least one in this many of host memory's blocks.
 const WINDOW_FRACTION: u64 = 8;
+/// Writes are asynchronous, so the window must outlast this many of the largest allocations.
+const WINDOW_ALLOCATIONS: usize = 3;
+/// How often the window is listed while it turns over once.
+const SCANS_PER_WINDOW: usize = 4;
 
 #[derive(Debug)]
 pub(super) struct DiskWriteBack {
-    /// How many blocks both tiers hold.
+    /// The size of the window, which is duplicated on disk. It may exceed host memory.
     pub(super) window_blocks: usize,
     num_allocated_since_scan: usize,
     /// The blocks of the last scan, whose writes may still be queued.
@@ -26,14 +30,11 @@ pub(super) struct DiskWriteBack {
 }
 
 impl DiskWriteBack {
-    /// Returns `None` for a large disk tier.
+    /// Returns `None` if one tier would add little to the other.
     pub(super) fn new(host_blocks: u64, disk: &DiskStore) -> Option<Self> {
-        if disk.stats().disk.max_blocks >= host_blocks * LARGE_DISK_RATIO {
-            return None;
-        }
-
-        disk.ignore_reads_for_eviction();
-        Some(Self {
+        let disk_blocks = disk.stats().disk.max_blocks;
+        let adds_up = host_blocks.max(disk_blocks) < host_blocks.min(disk_blocks) * MAX_SIZE_RATIO;
+        adds_up.then(|| Self {
             window_blocks: host_blocks.div_ceil(WINDOW_FRACTION) as usize,
             num_allocated_since_scan: 0,
             window: HashSet::default(),
@@ -47,17 +48,20 @@ impl DiskWriteBack {
         pool: &BlockPool,
         disk: &DiskStore,
     ) -> Vec<(BlockId, BlockHash)> {
+        self.window_blocks = self.window_blocks.max(num_allocated * WINDOW_ALLOCATIONS);
         self.num_allocated_since_scan += num_allocated;
-        if self.num_allocated_since_scan < self.window_blocks / 4 {
+        if self.num_allocated_since_scan < self.window_blocks / SCANS_PER_WINDOW {
             return Vec::new();
         }
         self.num_allocated_since_scan = 0;
 
-        let num_needed = self.window_blocks.max(num_allocated);
-        let mut blocks = pool.list_oldest(num_needed.saturating_sub(pool.counts().free as usize));
+        let num_free = pool.counts().free as usize;
+        let mut blocks = pool.list_oldest(self.window_blocks.saturating_sub(num_free));
         let window = blocks.iter().map(|(_, hash)| *hash).collect();
         let previous = std::mem::replace(&mut self.window, window);
-        blocks.retain(|(_, hash)| !previous.contains(hash) || disk.contains(*hash));
+        if disk.stats().pending_writes > 0 {
+            blocks.retain(|(_, hash)| !previous.contains(hash) || disk.contains(*hash));
+        }
         blocks
     }
 }

@@ -42,57 +42,75 @@ fn block_that_was_not_written_is_not_cached() {
     assert_eq!(cache.pool().counts().free, 1);
 }
 
-/// Cycles through sessions of 4 blocks that share a fifth, and returns the misses of the last round.
-fn count_misses(cache: &mut HostCache, num_sessions: u32) -> usize {
-    let mut run_turn = |session: u32| {
-        let mut parent = None;
-        let mut pinned = Vec::new();
-        let mut num_misses = 0;
-        for tokens in (0..5).map(|index| tokens(index.min(1) * session * 5 + index)) {
-            let hash = block_hash(SPEC.seed, parent, &tokens);
-            let label = BlockLabel { hash, parent };
-            parent = Some(hash);
+/// Runs a turn of a session of 4 blocks after a shared one. Returns how many are in neither tier.
+fn run_turn(cache: &mut HostCache, session: u32) -> usize {
+    let mut parent = None;
+    let blocks = Vec::from_iter((0..5).map(|index: u32| {
+        let tokens = tokens(index.min(1) * session * 5 + index);
+        let hash = block_hash(SPEC.seed, parent, &tokens);
+        let parent = parent.replace(hash);
+        (BlockLabel { hash, parent }, tokens)
+    }));
+    let hashes = Vec::from_iter(blocks.iter().map(|(label, _)| label.hash));
+    cache.record_access(&hashes);
 
-            let disk = cache.disk.as_ref().unwrap();
-            disk.record_access(&[hash]);
-            num_misses += usize::from(cache.count_cached(&[hash]) == 0 && !disk.contains(hash));
-            pinned.extend(cache.pin_block(label, &tokens).or_else(|| {
-                let block_id = cache.allocate(1)[0];
-                cache.commit(block_id, label, &tokens)
-            }));
-            wait_idle(cache.disk.as_ref().unwrap());
-        }
-        cache.release(&pinned);
-        num_misses
-    };
+    let pin = |(label, tokens): &(_, Vec<_>)| cache.pin_block(*label, tokens);
+    let mut pinned = Vec::from_iter(blocks.iter().map_while(pin));
+    let missing = &blocks[pinned.len()..];
 
-    let rounds = [(); 4].map(|()| (0..num_sessions).map(&mut run_turn).sum());
-    rounds[3]
+    // The writes that the allocation starts finish before the read does.
+    let hashes = &hashes[pinned.len()..];
+    let mut stream = cache.disk.as_ref().unwrap().reader().read(hashes, TIMEOUT);
+    let block_ids = cache.allocate(missing.len());
+    wait_idle(cache.disk.as_ref().unwrap());
+    let num_read = std::iter::from_fn(|| stream.as_mut()?.next_block()).count();
+
+    for (block_id, (label, tokens)) in block_ids.into_iter().zip(missing) {
+        pinned.extend(cache.commit(block_id, *label, tokens));
+    }
+    cache.release(&pinned);
+    wait_idle(cache.disk.as_ref().unwrap());
+    missing.len() - num_read
+}
+
+/// Starts 26 sessions, and returns the misses of later turns, which have uneven pauses.
+fn count_misses(cache: &mut HostCache) -> usize {
+    for session in 0..26 {
+        run_turn(cache, session);
+    }
+    let sessions = (0..60).map(|turn| turn % 20).chain(0..26);
+    sessions.map(|session| run_turn(cache, session)).sum()
+}
+
+fn is_all_on_disk(cache: &HostCache, disk: &DiskStore) -> bool {
+    (cache.pool().inventory().iter()).all(|(_, hash)| disk.contains(*hash))
 }
 
 fn with_disk(dir: &Path, host_blocks: u64, disk_blocks: u64) -> HostCache {
     let disk = DiskStore::open(&options(dir, disk_blocks), SPEC).unwrap();
     let mut cache = HostCache::new(host_blocks, 1, CacheGroups::dense(BLOCK_SIZE), Some(disk));
-    cache.write_through(|_, _, _| true);
+    cache.set_block_reader(|_, _, _| true);
     cache
 }
 
 #[test]
-fn small_disk_adds_to_host_memory() {
+fn small_disk_adds_to_host_memory_and_gets_the_rest_at_shutdown() {
     let dir = tempfile::tempdir().unwrap();
-    let mut cache = with_disk(dir.path(), 64, 64);
+    let mut cache = with_disk(dir.path(), 64, 80);
 
-    assert_eq!(cache.stats().combined_blocks, 120);
-    assert_eq!(count_misses(&mut cache, 26), 0);
+    assert_eq!(count_misses(&mut cache), 0);
+    assert_eq!(cache.stats().combined_blocks, 64 + 80 - 15);
+
+    cache.close_disk(TIMEOUT);
+    assert!(is_all_on_disk(&cache, &open(&options(dir.path(), 80))));
 }
 
 #[test]
 fn large_full_disk_has_the_blocks_of_host_memory_for_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = with_disk(dir.path(), 16, 64);
-    count_misses(&mut cache, 26);
+    count_misses(&mut cache);
 
-    let disk = cache.disk.as_ref().unwrap();
-    assert!((cache.pool().inventory().iter()).all(|(_, hash)| disk.contains(*hash)));
+    assert!(is_all_on_disk(&cache, cache.disk.as_ref().unwrap()));
     assert_eq!(cache.stats().combined_blocks, 64);
 }

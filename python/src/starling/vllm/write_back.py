@@ -5,7 +5,7 @@ here, with its blocks in vLLM's free queue. They are *dirty* until they have bee
 must happen before an allocation reaches them. Saving only near the front of the queue is not
 enough, because one admission can take more blocks than any reserve: that request waits.
 
-Only full-attention blocks are written back. A hybrid model's checkpoints stay in host memory.
+Only full-attention blocks are written back. A hybrid model's checkpoints are saved at once.
 """
 
 from __future__ import annotations

@@ -178,7 +178,7 @@ pub(super) struct BlockManager {
     queues: Option<CopyQueues>,
     /// The current connection, if its connector writes back.
     write_back_connection: Option<Weak<Connection>>,
-    /// As a number of blocks that the cache has stored.
+    /// The count of stored blocks at which all idle checkpoints are refreshed next.
     next_checkpoint_refresh: u64,
     /// Completes the copies for which a request waits.
     foreground: CopyThread<(SequenceId, CopyResult)>,
@@ -198,7 +198,7 @@ impl BlockManager {
 
         let (skipped, skipped_writes) = sync_channel(cache.pool().available() as usize);
         let host = memory.clone();
-        cache.write_through(move |block_id, label, buffer| {
+        cache.set_block_reader(move |block_id, label, buffer| {
             let is_read = read_verified(&host, block_id, label, buffer);
             if !is_read {
                 skipped.try_send(block_id).ok();
@@ -523,7 +523,7 @@ impl BlockManager {
                 }
             }
             let job = offer_to_transfer(&mut sequence.direct, Arc::new(job));
-            // An engine that has lost a checkpoint loads the prefix again, although it has that.
+            // An engine that has lost a checkpoint also reloads the prefix on its device.
             if let Some(load) = job.as_ref().filter(|job| job.kind == JobKind::Load)
                 && sequence.may_need_flush
             {
@@ -572,7 +572,7 @@ impl BlockManager {
                 self.finish_copy(id, &mut sequence, result);
                 self.start_next_job(id, &mut sequence, now);
                 self.sequences.insert(id, sequence);
-                // The next save would evict the flushed blocks first.
+                // Loads pin the flushed blocks before the next save can evict them.
                 if was_full_save {
                     self.resume_loads(now);
                 }

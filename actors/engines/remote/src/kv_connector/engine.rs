@@ -717,8 +717,8 @@ impl KvCache for ConnectorEngine {
     }
 
     fn close_tiers(&mut self, timeout: Duration) {
-        if let Some(disk) = self.cache_mut().and_then(|cache| cache.disk.take()) {
-            disk.close(timeout);
+        if let Some(cache) = self.cache_mut() {
+            cache.close_disk(timeout);
         }
     }
 }

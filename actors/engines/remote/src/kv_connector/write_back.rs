@@ -5,7 +5,7 @@
 //! engine evicts it. Until then the sequence is *idle*, and a *flush* copies it for another worker.
 //!
 //! This applies to full-attention blocks. An engine reuses a hybrid model's sparse blocks at any time,
-//! so they are saved as they fill, and stay in host memory.
+//! so they are saved as they fill.
 
 use std::sync::Weak;
 use std::time::{Duration, Instant};
