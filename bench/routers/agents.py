@@ -224,6 +224,7 @@ def parse_arguments():
     add("--stride", type=int, default=4, help="steps that one step stands for; default: %(default)s")
     add("--slowdown", type=float, default=1, help="stretch time by this factor, if the run is short of CPU")
     add("--host-ratio", type=float, default=2, help="host memory as a multiple of the device's; default: %(default)s")
+    add("--disk-ratio", type=float, default=0, help="likewise for Starling's disk tier, whose speed is not scaled")
     add("--network", type=float, default=400, help="Gbit/s per worker, or 0 to make pulls fail; default: %(default)s")
     add("--warm-up", type=float, help="seconds before the measurement")
     add("--seconds", type=float, help="duration of the measurement")

@@ -132,6 +132,7 @@ class TimedDeployment(Deployment):
         num_host_blocks = int(num_blocks * args.host_ratio * router.host_factor)
         for index in range(args.engines):
             engine = servers.TimedEngine(self.directory / f"engine{index}", num_blocks, router.tier, num_host_blocks)
+            engine.num_disk_blocks = int(num_blocks * args.disk_ratio)
             engine.start(
                 args.fork_server,
                 self.model,

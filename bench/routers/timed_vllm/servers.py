@@ -19,6 +19,7 @@ TIERS = ["none", "eager", "lazy", "starling"]
 TIERS_MODULE = "routers.timed_vllm.tiers"
 # Starling stores a label and a checksum after each block, which is negligible beside a real block.
 STARLING_BLOCK_BYTES = PAGE_BYTES + 64
+DISK_BLOCK_BYTES = PAGE_BYTES + 4_096
 
 
 def install():
@@ -92,6 +93,7 @@ class TimedEngine:
         self.num_blocks = num_blocks
         self.tier = tier
         self.num_host_blocks = num_host_blocks
+        self.num_disk_blocks = 0
         self.port = free_port()
         self.url = f"http://127.0.0.1:{self.port}"
         self.events_url = f"ipc://{directory}/events"
@@ -106,6 +108,9 @@ class TimedEngine:
         if self.tier == "starling":
             flags += ["--kv-connector-socket", self.socket]
             flags += ["--kv-host-size", self.num_host_blocks * STARLING_BLOCK_BYTES]
+        if self.tier == "starling" and self.num_disk_blocks:
+            flags += ["--kv-disk-dir", self.directory / "disk"]
+            flags += ["--kv-disk-size", self.num_disk_blocks * DISK_BLOCK_BYTES]
         return flags
 
     def start(self, fork_server, model, timing, output_token, max_num_batched_tokens, publishes_events):
