@@ -207,7 +207,7 @@ class TestFeatures:
 
 
 @pytest.mark.parametrize("model", [TinyGptOss, TinyNemotronH, full_only(TinyLlama)])
-def test_device_and_host_add_up_and_a_move_survives_the_loss_of_its_source(
+def test_device_and_host_add_up_and_a_pull_survives_the_loss_of_its_source(
     cluster: Cluster, release: str, model: type[TinyVllm]
 ) -> None:
     num_blocks = PREFIX_TOKENS // model.block_size

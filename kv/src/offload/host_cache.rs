@@ -4,8 +4,8 @@
 //! [commits](HostCache::commit) a sequence's blocks as they fill, and pins them for copies and
 //! transfers. An in-process engine [offloads](HostCache::offload) the blocks that it evicts.
 //!
-//! Sparse blocks are detached from their prefix, which may be on the device only. As on disk, they are
-//! tied to it by its 128-bit hash and not by its tokens.
+//! Sparse blocks are detached from their prefix, which may be on the device only. A lookup of a sparse
+//! block therefore verifies the prefix's 128-bit hash, but not its tokens.
 
 use std::sync::Arc;
 use std::time::Duration;

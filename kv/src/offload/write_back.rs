@@ -1,4 +1,4 @@
-//! Makes a small disk tier add to host memory, rather than repeat it.
+//! Write-back policy that keeps a small disk tier exclusive of host memory.
 //!
 //! A full tier then gets only the *window* of blocks that host memory is about to evict. A large tier
 //! gets every block at once instead: the copies cost it little, and they survive a crash.
@@ -13,16 +13,16 @@ use crate::pool::{BlockId, BlockPool};
 
 /// The tiers add up if neither is this many times as large as the other.
 const MAX_SIZE_RATIO: u64 = 4;
-/// The window has at least one in this many of host memory's blocks.
+/// The minimum window is the host capacity divided by this value.
 const WINDOW_FRACTION: u64 = 8;
 /// Writes are asynchronous, so the window must outlast this many of the largest allocations.
 const WINDOW_ALLOCATIONS: usize = 3;
-/// How often the window is listed while it turns over once.
+/// Number of LRU scans per `window_blocks` allocated blocks.
 const SCANS_PER_WINDOW: usize = 4;
 
 #[derive(Debug)]
 pub(super) struct DiskWriteBack {
-    /// The size of the window, which is duplicated on disk. It may exceed host memory.
+    /// Number of host blocks written ahead of eviction. Never shrinks, and may exceed the host capacity.
     pub(super) window_blocks: usize,
     num_allocated_since_scan: usize,
     /// The blocks of the last scan, whose writes may still be queued.

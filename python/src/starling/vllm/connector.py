@@ -335,7 +335,7 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         return StepMetadata(loads if loads.finished_requests else None, self._scheduler.step_number)
 
     def update_connector_output(self, connector_output: KVConnectorOutput) -> None:
-        """Saves a loaded request the two steps that `StepMetadata` takes to come back."""
+        """Reports finished loads up to two steps earlier than the workers would echo them."""
         if self._scheduler is not None and (loaded := self._scheduler.on_step_output()):
             connector_output.finished_recving = loaded.union(
                 connector_output.finished_recving or ()

@@ -38,7 +38,7 @@ const FINAL_SAVE_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_SAVE_DELAY: Duration = Duration::from_secs(2);
 /// A flush copies a whole sequence, which may be this many times as long as the load that it serves.
 const MAX_FLUSH_RATIO: usize = 8;
-/// How often idle sequences' checkpoints are refreshed while the host cache turns over once.
+/// Number of LRU refreshes of idle sequences' checkpoints per turnover of the host cache.
 const CHECKPOINT_REFRESHES: u64 = 8;
 
 struct SequenceState {
