@@ -338,29 +338,36 @@ impl HostCache {
         window.map_or(0, |window| self.usage.max_blocks.saturating_sub(window))
     }
 
-    /// Writes the deferred blocks, and closes the disk tier within `timeout`.
+    /// Writes the deferred blocks, newest first, and closes the disk tier within `timeout`.
     pub fn close_disk(&mut self, timeout: Duration) {
+        let Some(disk) = self.disk.take() else {
+            return;
+        };
+
         if self.write_back.is_some() {
-            for (block_id, hash) in self.pool.list_oldest(usize::MAX) {
-                self.queue_write(block_id, hash);
-            }
+            let blocks = self.pool.list_newest(disk.stats().disk.max_blocks as usize);
+            let writes = blocks.into_iter();
+            disk.write_all(writes.filter_map(|(id, hash)| self.build_write(id, hash)));
         }
-        if let Some(disk) = self.disk.take() {
-            disk.close(timeout);
-        }
+        disk.close(timeout);
     }
 
     fn queue_write(&self, block_id: BlockId, hash: BlockHash) {
         if let Some(disk) = &self.disk
-            && let Some(read) = self.block_reader.clone()
-            && let Some((parent, tokens)) = self.pool.content(block_id)
+            && let Some(write) = self.build_write(block_id, hash)
         {
-            let label = BlockLabel { hash, parent };
-            disk.write(BlockWrite {
-                label,
-                tokens: tokens.into(),
-                source: Box::new(move |buffer: &mut [u8]| read(block_id, label, buffer)),
-            });
+            disk.write(write);
         }
+    }
+
+    fn build_write(&self, block_id: BlockId, hash: BlockHash) -> Option<BlockWrite> {
+        let read = self.block_reader.clone()?;
+        let (parent, tokens) = self.pool.content(block_id)?;
+        let label = BlockLabel { hash, parent };
+        Some(BlockWrite {
+            label,
+            tokens: tokens.into(),
+            source: Box::new(move |buffer: &mut [u8]| read(block_id, label, buffer)),
+        })
     }
 }

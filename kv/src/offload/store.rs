@@ -156,6 +156,18 @@ impl DiskStore {
         }
     }
 
+    /// Queues the blocks that the tier lacks, however long the queue is. The caller bounds them.
+    pub(super) fn write_all(&self, blocks: impl Iterator<Item = BlockWrite>) {
+        let now = self.shared.now();
+        let manager = &mut self.shared.lock().manager;
+        for block in blocks {
+            if manager.should_write(block.label.hash, usize::MAX, now) {
+                manager.queue_write(block);
+            }
+        }
+        self.shared.write_ready.notify_one();
+    }
+
     /// Like [`Self::write`], for a block that is about to be overwritten. Calls `copy` for its bytes
     /// at once, so only a few such blocks can be queued.
     pub fn write_copy(&self, block: EvictedBlock, copy: impl FnOnce() -> Option<Vec<u8>>) {

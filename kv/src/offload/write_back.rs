@@ -19,11 +19,14 @@ const WINDOW_FRACTION: u64 = 8;
 const WINDOW_ALLOCATIONS: usize = 3;
 /// Number of LRU scans per `window_blocks` allocated blocks.
 const SCANS_PER_WINDOW: usize = 4;
+/// Time constant, in scans, with which a window that one long prompt enlarged returns to the minimum.
+const DECAY_SCANS: usize = 32;
 
 #[derive(Debug)]
 pub(super) struct DiskWriteBack {
-    /// Number of host blocks written ahead of eviction. Never shrinks, and may exceed the host capacity.
+    /// Number of host blocks written ahead of eviction. May exceed the host capacity.
     pub(super) window_blocks: usize,
+    min_window_blocks: usize,
     num_allocated_since_scan: usize,
     /// The blocks of the last scan, whose writes may still be queued.
     window: HashSet<BlockHash, BuildFoldHasher>,
@@ -34,8 +37,10 @@ impl DiskWriteBack {
     pub(super) fn new(host_blocks: u64, disk: &DiskStore) -> Option<Self> {
         let disk_blocks = disk.stats().disk.max_blocks;
         let adds_up = host_blocks.max(disk_blocks) < host_blocks.min(disk_blocks) * MAX_SIZE_RATIO;
+        let min_window_blocks = host_blocks.div_ceil(WINDOW_FRACTION) as usize;
         adds_up.then(|| Self {
-            window_blocks: host_blocks.div_ceil(WINDOW_FRACTION) as usize,
+            window_blocks: min_window_blocks,
+            min_window_blocks,
             num_allocated_since_scan: 0,
             window: HashSet::default(),
         })
@@ -54,6 +59,7 @@ impl DiskWriteBack {
             return Vec::new();
         }
         self.num_allocated_since_scan = 0;
+        self.window_blocks -= (self.window_blocks - self.min_window_blocks) / DECAY_SCANS;
 
         let num_free = pool.counts().free as usize;
         let mut blocks = pool.list_oldest(self.window_blocks.saturating_sub(num_free));

@@ -100,6 +100,20 @@ impl BlockPool {
         prompts.into_iter().filter_map(with_hash).collect()
     }
 
+    /// Lists up to `max_blocks` of the most recently used prompts, each from its start to its end.
+    /// Demoted ones come last.
+    pub fn list_newest(&self, max_blocks: usize) -> Vec<(BlockId, BlockHash)> {
+        let mut seen = HashSet::new();
+        let prompts = self.evictable.iter().rev().flat_map(|&(_, leaf)| {
+            let chain = std::iter::successors(Some(leaf), |id| self.blocks[id.0 as usize].parent);
+            let unseen = Vec::from_iter(chain.take_while(|id| seen.insert(*id)));
+            unseen.into_iter().rev()
+        });
+
+        let with_hash = |id| Some((id, self.hash_of(id)?));
+        prompts.filter_map(with_hash).take(max_blocks).collect()
+    }
+
     /// Starts recording evictions for [`BlockPool::take_evicted`].
     pub fn track_evictions(&mut self) {
         self.evicted.get_or_insert_default();

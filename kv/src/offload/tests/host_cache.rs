@@ -114,3 +114,31 @@ fn large_full_disk_has_the_blocks_of_host_memory_for_a_restart() {
     assert!(is_all_on_disk(&cache, cache.disk.as_ref().unwrap()));
     assert_eq!(cache.stats().combined_blocks, 64);
 }
+
+#[test]
+fn disk_smaller_than_host_memory_gets_the_newest_sessions_whole_at_shutdown() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cache = with_disk(dir.path(), 64, 21);
+    for session in 0..15 {
+        run_turn(&mut cache, session);
+    }
+    cache.close_disk(TIMEOUT);
+
+    let mut cache = with_disk(dir.path(), 64, 21);
+    let misses = (10..15).map(|session| run_turn(&mut cache, session));
+    assert_eq!(misses.sum::<usize>(), 0);
+}
+
+#[test]
+fn disk_adds_to_host_memory_again_after_one_long_prompt() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut cache = with_disk(dir.path(), 1_000, 1_000);
+    let mut allocate = |count| {
+        let block_ids = cache.allocate(count);
+        cache.release(&block_ids);
+        cache.stats().combined_blocks
+    };
+
+    assert_eq!(allocate(500), 1_000);
+    assert!((0..2_000).any(|_| allocate(10) > 1_800));
+}
