@@ -269,8 +269,11 @@ impl Serving {
 
     fn publish_digests_if_due(&mut self, engine: &mut dyn Engine, now: Instant) {
         if self.publisher.time_until_digests(now) == Some(Duration::ZERO) {
-            self.publisher.publish(engine.take_events());
-            let inventory = engine.inventory();
+            let mut inventory = engine.inventory();
+            let events = engine.take_events();
+            inventory.replay_disk_events(&events);
+
+            self.publisher.publish(events);
             self.publisher
                 .publish_digests(&inventory.device, &inventory.offloaded, now);
             let summary = InventorySummary::new(&inventory);
