@@ -112,6 +112,8 @@ class _Job:
     timer: JobTimer
     # For a write-back, the number of pages that it makes available.
     num_evicted_pages: int = 0
+    # Likewise, the number of pages that vLLM would have allocated before them.
+    queue_position: float = math.inf
 
 
 class ConnectorScheduler:
@@ -280,8 +282,11 @@ class ConnectorScheduler:
         target = max(num_pages + self._idle.reserve // 4, self._idle.reserve)
 
         while (num_clean := self._idle.count_clean(target)) + self._count_evicting() < target:
-            self._write_back(self._idle.oldest())
-        return num_clean >= num_pages
+            self._write_back(self._idle.oldest(), num_clean + self._count_evicting())
+
+        # A job takes its pages out of the free queue, where newer ones must not go in their place.
+        positions = (job.queue_position for job in self._jobs.values() if job.num_evicted_pages)
+        return min([num_clean, *positions]) >= num_pages
 
     def _count_window_pages(self, num_prefill_tokens: int) -> int:
         """A sliding window has pages for all tokens of the two steps in flight."""
@@ -292,7 +297,7 @@ class ConnectorScheduler:
     def _count_evicting(self) -> int:
         return sum(job.num_evicted_pages for job in self._jobs.values())
 
-    def _write_back(self, key: int) -> None:
+    def _write_back(self, key: int, queue_position: float = math.inf) -> None:
         sequence = self._idle.pop(key)
         intact = sequence.find_intact_blocks()
         if not self._can_submit(sequence.state):
@@ -302,6 +307,7 @@ class ConnectorScheduler:
         num_unused = len(self._idle.select_unused(list_pages(intact)))
         job = self._save_all(sequence.state, intact, len(sequence.blocks), "write_back")
         job.num_evicted_pages = num_unused
+        job.queue_position = queue_position
 
     def _save_all(
         self, state: _RequestState, blocks: list[GroupBlock], num_blocks: int, kind: str
