@@ -32,7 +32,7 @@ services:
     security_opt: ["no-new-privileges:true"]
 
   vllm:
-    image: vllm/vllm-openai:v0.32.0
+    image: vllm/vllm-openai:v0.36.0
     entrypoint: [vllm, serve]
     command:
       - ${MODEL:-Qwen/Qwen3-0.6B}

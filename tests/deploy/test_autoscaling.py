@@ -147,7 +147,9 @@ def test_scale_down_waits_for_a_stalled_rollout(release: Release) -> None:
     release.start({"pool": {**FIXED, "replicas": 2}})
     workers = release.workers()
 
-    release.install({"pool": {**POOL, "nodeSelector": {"starling/machine": "missing"}}})
+    release.install(
+        {"pool": {**POOL, "podSpec": {"nodeSelector": {"starling/machine": "missing"}}}}
+    )
     release.namespace.kubectl("rollout", "status", "deployment/starling-router")
     release.failed_plan("a rollout is in progress")
     assert not release.draining()

@@ -12,7 +12,7 @@ from commands import CHART, TOOLS, CommandError, run
 from namespace import WORKERS, Namespace
 
 # Keeps the examples from downloading models on a cluster that has GPUs.
-UNSCHEDULED = {"podDefaults": {"nodeSelector": {"starling/machine": "missing"}}}
+UNSCHEDULED = {"podDefaults": {"podSpec": {"nodeSelector": {"starling/machine": "missing"}}}}
 PROMETHEUS = {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "monitoring"}}}
 
 
@@ -159,3 +159,14 @@ def test_service_monitor_scrapes_each_pod_once() -> None:
 def test_invalid_values_are_rejected(namespace: Namespace, values: Any, message: str) -> None:
     with pytest.raises(CommandError, match=message):
         namespace.install(values)
+
+
+def test_pod_spec_adds_any_field_and_keeps_the_charts_own() -> None:
+    claims = [{"name": "nvlink", "resourceClaimTemplateName": "domain"}]
+    values = f"--set-json=podDefaults.podSpec.resourceClaims={json.dumps(claims)}"
+    example = f"--values={CHART}/examples/aggregated.yaml"
+    objects = yaml.safe_load_all(run(TOOLS / "helm", "template", CHART, example, values))
+
+    pods = [it["spec"]["template"]["spec"] for it in objects if it["kind"] == "Deployment"]
+    assert pods
+    assert all(pod["resourceClaims"] == claims and pod["containers"] for pod in pods)

@@ -49,13 +49,9 @@ podDefaults:
   volumeMounts: []
   podLabels: {}
   podAnnotations: {}
-  nodeSelector: {}
-  tolerations: []
-  affinity: {}
-  # Defaults to spreading the pods over machines where possible.
-  topologySpreadConstraints: []
-  priorityClassName: ""
-  runtimeClassName: ""
+  # Any fields of a pod's spec, such as nodeSelector, tolerations or resourceClaims. Containers, volumes and their like merge with the
+  # chart's by name, and the node's container is `starling`. Other lists replace the chart's, which spreads pods over machines.
+  podSpec: {}
   serviceAccountName: ""
   podSecurityContext:
     runAsNonRoot: true

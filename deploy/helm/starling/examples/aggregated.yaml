@@ -4,7 +4,7 @@ workers:
     replicas: 2
     model: Qwen/Qwen3-8B
     engine:
-      image: vllm/vllm-openai:v0.32.0
+      image: vllm/vllm-openai:v0.36.0
       command: [vllm, serve, Qwen/Qwen3-8B]
     # The vLLM connector's host cache, which counts toward the memory limit.
     settings: {kv-host-size: 64GiB}
@@ -14,5 +14,6 @@ workers:
     resources:
       requests: {cpu: "8"}
       limits: {nvidia.com/gpu: 1, memory: 112Gi}
-    tolerations:
-      - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+    podSpec:
+      tolerations:
+        - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}

@@ -19,8 +19,9 @@ workerDefaults:
   podSecurityContext: {runAsNonRoot: false, runAsUser: 0}
   securityContext:
     capabilities: {add: [IPC_LOCK]}
-  tolerations:
-    - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
+  podSpec:
+    tolerations:
+      - {key: nvidia.com/gpu, operator: Exists, effect: NoSchedule}
 
 workers:
   prefill: {role: prefill, replicas: 1}

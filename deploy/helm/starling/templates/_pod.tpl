@@ -49,7 +49,43 @@
 {{ add .drainTimeoutSeconds 35 }}
 {{- end }}
 
+{{/* Merges `podSpec` into the chart's own spec. Objects merge by key, and lists of named items by name. */}}
 {{- define "starling.podSpec" -}}
+{{- $spec := include "starling.basePodSpec" . | fromYaml }}
+{{- with $spec.Error }}
+{{- fail . }}
+{{- end }}
+{{- include "starling.mergeInto" (list $spec (.values.podSpec | default dict)) }}
+{{- toYaml $spec }}
+{{- end }}
+
+{{- define "starling.mergeInto" -}}
+{{- $target := first . }}
+{{- range $key, $value := last . }}
+{{- $current := get $target $key }}
+{{- if and (kindIs "map" $current) (kindIs "map" $value) }}
+{{- include "starling.mergeInto" (list $current $value) }}
+{{- else if and $current (has $key (list "containers" "initContainers" "volumes" "env" "ports" "volumeMounts" "imagePullSecrets")) }}
+{{- $id := eq $key "volumeMounts" | ternary "mountPath" "name" }}
+{{- $own := dict }}
+{{- range $current }}
+{{- $_ := set $own (get . $id) . }}
+{{- end }}
+{{- range $item := $value }}
+{{- with get $own (get $item $id) }}
+{{- include "starling.mergeInto" (list . $item) }}
+{{- else }}
+{{- $current = append $current $item }}
+{{- end }}
+{{- end }}
+{{- $_ := set $target $key $current }}
+{{- else }}
+{{- $_ := set $target $key $value }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- define "starling.basePodSpec" -}}
 {{- $chart := .root.Values }}
 {{- $fullname := include "starling.fullname" .root }}
 {{- $values := .values }}
@@ -68,21 +104,15 @@ securityContext: {{- toYaml $values.podSecurityContext | nindent 2 }}
 {{- with $chart.imagePullSecrets }}
 imagePullSecrets: {{- toYaml . | nindent 2 }}
 {{- end }}
-{{- range $key := list "serviceAccountName" "priorityClassName" "runtimeClassName" "nodeSelector" "tolerations" "affinity" }}
-{{- with get $values $key }}
-{{ $key }}: {{ toJson . }}
-{{- end }}
+{{- with $values.serviceAccountName }}
+serviceAccountName: {{ quote . }}
 {{- end }}
 topologySpreadConstraints:
-{{- with $values.topologySpreadConstraints }}
-  {{- toYaml . | nindent 2 }}
-{{- else }}
   - maxSkew: 1
     topologyKey: kubernetes.io/hostname
     whenUnsatisfiable: ScheduleAnyway
     labelSelector:
       matchLabels: {{- toYaml .selector | nindent 8 }}
-{{- end }}
 {{- if $engine.image }}
 initContainers:
   - name: install

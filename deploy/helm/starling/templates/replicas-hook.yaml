@@ -69,11 +69,11 @@ spec:
       imagePullSecrets: {{- toYaml . | nindent 8 }}
       {{- end }}
       {{- range $key := list "priorityClassName" "nodeSelector" "tolerations" }}
-      {{- with get $router $key }}
+      {{- with get ($router.podSpec | default dict) $key }}
       {{ $key }}: {{ toJson . }}
       {{- end }}
       {{- end }}
-      {{- with ($router.affinity).nodeAffinity }}
+      {{- with (($router.podSpec).affinity).nodeAffinity }}
       affinity: {nodeAffinity: {{ toJson . }}}
       {{- end }}
       containers:
