@@ -82,6 +82,8 @@ impl MessageEncoder {
             .raw_list("content", content)
             .field("stop_reason", self.stop_reason(usage))
             .field("stop_sequence", &self.stop_sequence)
+            .field("stop_details", ())
+            .field("container", ())
             .field("usage", usage_object(usage));
     }
 
@@ -89,13 +91,16 @@ impl MessageEncoder {
     fn block_json(&self, block: &Block, text: &str) -> BytesMut {
         let mut out = BytesMut::new();
         match block {
-            Block::Text => ObjectWriter::new(&mut out, "type", "text").field("text", text),
+            Block::Text => ObjectWriter::new(&mut out, "type", "text")
+                .field("text", text)
+                .field("citations", ()),
             Block::Reasoning => ObjectWriter::new(&mut out, "type", "thinking")
                 .field("thinking", text)
                 .field("signature", if text.is_empty() { "" } else { SIGNATURE }),
             Block::ToolCall { index, id, name } => ObjectWriter::new(&mut out, "type", "tool_use")
                 .field("id", self.metadata.call_id(0, *index, id.as_deref()))
                 .field("name", name)
+                .field("caller", json!({"type": "direct"}))
                 .field_with("input", |out| write_tool_input(out, text.trim())),
         };
         out
@@ -176,7 +181,12 @@ impl ResponseEncoder for MessageEncoder {
         }
         self.close_block(out);
         let reason = self.stop_reason(usage);
-        let delta = json!({"stop_reason": reason, "stop_sequence": self.stop_sequence});
+        let delta = json!({
+            "stop_reason": reason,
+            "stop_sequence": self.stop_sequence,
+            "stop_details": null,
+            "container": null,
+        });
         ObjectWriter::event(out, "message_delta")
             .field("delta", delta)
             .field("usage", usage_object(usage));
@@ -212,5 +222,10 @@ fn usage_object(usage: &Usage) -> Value {
         "cache_read_input_tokens": usage.cached_tokens,
         "cache_creation_input_tokens": 0,
         "output_tokens": usage.completion_tokens,
+        "output_tokens_details": {"thinking_tokens": usage.reasoning_tokens},
+        "cache_creation": null,
+        "server_tool_use": null,
+        "service_tier": "standard",
+        "inference_geo": null,
     })
 }

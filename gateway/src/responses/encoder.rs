@@ -9,6 +9,7 @@ use async_openai::types::responses::{
 use bytes::{Bytes, BytesMut};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use starling_protocol::sampling::SamplingDefaults;
 
 use super::output_item::{EventSequence, ItemKind, OutputItem};
 use super::store::{LogWriter, ResponseId, Section};
@@ -59,6 +60,8 @@ pub(crate) struct ResponseContext {
     pub(super) target: ResponseTarget,
     pub(super) model: String,
     pub(super) echoed_fields: Vec<(&'static str, BytesMut)>,
+    /// The request's parameters, and the model's defaults once a model version is chosen.
+    pub(super) sampling: parking_lot::Mutex<SamplingDefaults>,
     /// Empty if the response is not stored.
     pub(super) input_items: Vec<Bytes>,
     pub(super) tools: ToolTable,
@@ -133,6 +136,7 @@ impl ResponseContext {
         let incomplete =
             matches!(status, Status::Incomplete).then(|| json!({"reason": "max_output_tokens"}));
         let completed_at = matches!(status, Status::Completed).then(unix_time_secs);
+        let sampling = self.sampling.lock().or(SamplingDefaults::NEUTRAL);
 
         let mut out = BytesMut::new();
         let mut object = ObjectWriter::new(&mut out, "id", &self.target.id.to_string())
@@ -146,6 +150,9 @@ impl ResponseContext {
             .raw_list("output", output)
             .field("usage", usage.map(convert_usage))
             .field("background", self.is_background())
+            .field("temperature", sampling.temperature)
+            .field("top_p", sampling.top_p)
+            .field("service_tier", "default")
             .field("truncation", "disabled");
         for (field, json) in &self.echoed_fields {
             object = object.raw_field(field, json);
@@ -186,6 +193,7 @@ pub(super) fn is_background(document: &[u8]) -> bool {
 
 impl ApiAdapter for Arc<ResponseContext> {
     fn encoder(&self, mut metadata: ResponseMetadata) -> Box<dyn ResponseEncoder> {
+        *self.sampling.lock() = metadata.sampling;
         // A gateway that continues the response must give its calls the same IDs.
         metadata.tool_call_id_seed = self.target.id.seed();
         Box::new(ResponsesApiEncoder {

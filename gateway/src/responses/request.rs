@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::BytesMut;
 use serde_json::{Value, json};
+use starling_protocol::sampling::SamplingDefaults;
 
 use super::encoder::{ResponseContext, ResponseTarget};
 use super::input::translate_item;
@@ -141,6 +142,8 @@ impl ResponsesRequest {
         let mut fields = self.fields;
         let model = fields.peek("model").as_str().unwrap_or_default().to_owned();
         let echoed_fields = echoed_fields(&fields);
+        let requested =
+            json!({"temperature": fields.peek("temperature"), "top_p": fields.peek("top_p")});
         let reasoning_as_summary = fields.peek("reasoning")["summary"].is_string();
 
         let mut chat = ChatBuilder::default();
@@ -185,6 +188,7 @@ impl ResponsesRequest {
             target,
             model,
             echoed_fields,
+            sampling: SamplingDefaults::from_generation_config(&requested).into(),
             input_items,
             tools,
             reasoning_as_summary,
@@ -206,26 +210,61 @@ impl ResponsesRequest {
 /// Serializes the request fields that the response object repeats.
 fn echoed_fields(fields: &FieldReader) -> Vec<(&'static str, BytesMut)> {
     let defaults = [
+        ("frequency_penalty", "0"),
         ("instructions", "null"),
         ("max_output_tokens", "null"),
+        ("max_tool_calls", "null"),
         ("metadata", "{}"),
         ("parallel_tool_calls", "true"),
+        ("presence_penalty", "0"),
         (PREVIOUS_RESPONSE_ID, "null"),
         ("prompt_cache_key", "null"),
         ("reasoning", "null"),
-        ("temperature", "null"),
+        ("safety_identifier", "null"),
         ("text", r#"{"format":{"type":"text"}}"#),
         ("tool_choice", r#""auto""#),
         ("tools", "[]"),
         ("top_logprobs", "0"),
-        ("top_p", "null"),
         ("user", "null"),
     ];
     let echo = |(field, default): (&'static str, &str)| match fields.peek(field) {
         Value::Null => (field, default.into()),
-        value => (field, to_json(value)),
+        value => (field, to_json(complete_echo(field, value.clone()))),
     };
     defaults.map(echo).into()
+}
+
+/// Adds the members that are optional in a request, but required in a response.
+fn complete_echo(field: &str, mut value: Value) -> Value {
+    fn add_missing(object: &mut Value, defaults: Value) {
+        if let (Value::Object(members), Value::Object(defaults)) = (object, defaults) {
+            for (name, default) in defaults {
+                members.entry(name).or_insert(default);
+            }
+        }
+    }
+
+    match field {
+        "reasoning" => add_missing(&mut value, json!({"effort": null, "summary": null})),
+        "text" if value["format"]["type"] == "json_schema" => {
+            add_missing(
+                &mut value["format"],
+                json!({"description": null, "strict": false}),
+            );
+        }
+        "text" => add_missing(&mut value, json!({"format": {"type": "text"}})),
+        "tools" => {
+            let tools = value.as_array_mut().into_iter().flatten();
+            for tool in tools.filter(|tool| tool["type"] == "function") {
+                add_missing(
+                    tool,
+                    json!({"description": null, "parameters": null, "strict": false}),
+                );
+            }
+        }
+        _ => {}
+    }
+    value
 }
 
 fn translate_params(fields: &mut FieldReader, chat: &mut ChatBuilder) -> Result {
