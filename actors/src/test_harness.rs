@@ -319,7 +319,7 @@ impl Engine for TestEngine {
                 tokens: vec![token],
                 cached_tokens: first.then_some(running.cached),
                 finish,
-                pass_through: None,
+                parsed: None,
                 prompt_logprobs: Vec::new(),
             });
         }
@@ -644,7 +644,7 @@ pub(crate) fn spec(prompt: Vec<TokenId>, max_tokens: u32) -> GenerateSpec {
         partial_outputs: Vec::new(),
         structured_output: None,
         version: None,
-        pass_through: None,
+        codec: Default::default(),
         media: Vec::new(),
     }
 }

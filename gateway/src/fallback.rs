@@ -1,6 +1,28 @@
 //! Counts and logs the cases in which the gateway adapts a request or repairs a model's output.
 
+use std::cell::Cell;
+
 use starling_metrics::Metric;
+
+thread_local! {
+    static IS_MUTED: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Keeps the current thread from recording fallbacks until it is dropped.
+pub(crate) struct MuteGuard(());
+
+impl MuteGuard {
+    pub(crate) fn new() -> Self {
+        IS_MUTED.set(true);
+        Self(())
+    }
+}
+
+impl Drop for MuteGuard {
+    fn drop(&mut self) {
+        IS_MUTED.set(false);
+    }
+}
 
 /// The `kind` label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
@@ -36,6 +58,10 @@ pub(crate) enum Fallback {
 
 impl Fallback {
     pub(crate) fn record(self) {
+        if IS_MUTED.get() {
+            return;
+        }
+
         let kind: &'static str = self.into();
         metrics::counter!(Metric::GatewayFallbacks.name(), "kind" => kind).increment(1);
 

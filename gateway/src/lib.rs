@@ -10,6 +10,7 @@
 mod anthropic;
 mod auth;
 pub mod backend;
+mod codec;
 pub mod config;
 mod generation;
 mod http;
@@ -49,6 +50,7 @@ pub use auth::api_keys::ApiKeys;
 pub use auth::error::ConfigError;
 pub use auth::identity::{ApiKey, Caller, RequestIdentity, Scope};
 pub use backend::{Backend, GenerationStream, InspectionQuery, Readiness};
+pub use codec::probes::build_probes;
 pub use config::{GatewayConfig, TlsFiles};
 pub use error::ApiError;
 pub use http::tls::TlsError;

@@ -24,6 +24,17 @@ impl<F> ParserChoice<F> {
         }
     }
 
+    /// Replaces [`Self::Auto`] with the parser `name`, if there is such a parser.
+    #[must_use]
+    pub fn or_named(self, name: Option<String>) -> Self
+    where
+        F: FromStr,
+    {
+        self.or(name
+            .and_then(|name| name.parse().ok())
+            .unwrap_or(Self::Auto))
+    }
+
     /// Returns the name that parses to this choice, or `None` for [`Self::Auto`].
     pub fn explicit_name(&self) -> Option<String>
     where

@@ -251,6 +251,7 @@ pub(crate) fn build_state(
     Arc::new(AppState {
         admission: AdmissionController::new(&config.limits),
         tokenizers: TokenizerRegistry::new(pool.clone(), TemplateLimits::from(&config.limits)),
+        renderings: Default::default(),
         media_clients: Default::default(),
         pool,
         stream_buffer: Quota::new(Resource {

@@ -306,7 +306,11 @@ where
         && let (Ok(node), Ok(index)) = (NodeId::new(node), index.parse())
     {
         let snapshot = mesh.snapshot();
-        let node = group::leader_of(&snapshot, &node).unwrap_or(node);
+        let has_workers = snapshot
+            .instances(InstanceKind::Worker)
+            .any(|(view, _)| view.record.node == node);
+        let leader = group::leader_of(&snapshot, &node).filter(|_| !has_workers);
+        let node = leader.unwrap_or(node);
         if let Some(view) = snapshot.node(&node)
             && view.record.instances.is_empty()
             && let Some(reason) = group::unready_reason(&view.record)

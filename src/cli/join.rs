@@ -4,7 +4,7 @@ use clap::Args;
 
 use super::error::CliError;
 use super::node_flags::NodeFlags;
-use super::up::run;
+use super::up::{EngineArgs, run};
 use crate::config::Config;
 
 const EXAMPLES: &str = "\
@@ -41,9 +41,8 @@ pub(super) struct JoinArgs {
     /// Seed nodes, as HOST:PORT or file:PATH; added to --seeds
     #[arg(value_name = "SEED")]
     members: Vec<String>,
-    /// Engine to start and supervise, such as `vllm serve ORG/NAME`
-    #[arg(last = true, value_name = "ENGINE_COMMAND")]
-    engine_command: Vec<String>,
+    #[command(flatten)]
+    engine: EngineArgs,
     #[command(flatten)]
     flags: NodeFlags<true>,
 }
@@ -52,6 +51,6 @@ impl JoinArgs {
     pub(super) async fn run(mut self) -> Result<(), CliError> {
         self.flags.add_seeds(self.members);
         let settings = Config::layers(true, self.flags.file, &self.flags.values)?;
-        run(true, settings, self.engine_command).await
+        run(true, settings, self.engine).await
     }
 }

@@ -20,6 +20,7 @@ mod debug_panic;
 #[cfg(feature = "kubernetes")]
 mod disown_replicas;
 mod doctor;
+mod dry_run;
 mod error;
 mod explain;
 mod fault;

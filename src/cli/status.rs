@@ -10,7 +10,7 @@ use itertools::Itertools;
 use super::admin_args::{AdminArgs, print_json};
 use super::error::CliError;
 use super::table;
-use crate::admin::{ClusterHealth, ClusterStatus, ModelStatus, StatusProblem, op};
+use crate::admin::{Capability, ClusterHealth, ClusterStatus, ModelStatus, StatusProblem, op};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -33,13 +33,14 @@ Exit codes:
 // With these limits the summary fits in 24 lines.
 const MAX_MODELS: usize = 5;
 const MAX_PROBLEM_ROWS: usize = 6;
+const MAX_LINES: usize = 22;
 const MAX_LINE_CHARS: usize = 120;
 
 /// Show nodes, models and queues, and what is not serving and why.
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct StatusArgs {
-    /// List every model and problem in full, as --json does
+    /// List every model, capability and problem in full, as --json does
     #[arg(long)]
     all: bool,
     #[command(flatten)]
@@ -83,7 +84,26 @@ impl<'a> ProblemGroup<'a> {
 fn render_all(status: &ClusterStatus) -> String {
     let models = status.models.iter().collect_vec();
     let problems = status.problems.iter().map(ProblemGroup::new).collect_vec();
-    render(status, &models, &problems)
+    let mut text = render(status, &models, &problems);
+    text.extend(render_capabilities(status, |_| true));
+    text
+}
+
+fn render_capabilities(
+    status: &ClusterStatus,
+    is_shown: fn(&Capability) -> bool,
+) -> Option<String> {
+    let mut rows = Vec::new();
+    for model in &status.models {
+        for capability in model.capabilities.iter().filter(|it| is_shown(it)) {
+            let state = if capability.is_on { "on" } else { "off" };
+            let reason = capability.reason.as_deref().unwrap_or_default();
+            rows.push([model.name.as_str(), &capability.name, state, reason].map(str::to_owned));
+        }
+    }
+
+    let columns = ["model", "capability", "state", "reason"];
+    (!rows.is_empty()).then(|| format!("\n\n{}", render_table(columns, rows.into_iter())))
 }
 
 fn render_summary(status: &ClusterStatus) -> String {
@@ -101,8 +121,9 @@ fn render_summary(status: &ClusterStatus) -> String {
     }
     groups.truncate(MAX_PROBLEM_ROWS);
 
-    let text = render(status, &models, &groups);
-    let mut screen = text.lines().map(shorten).join("\n");
+    let mut text = render(status, &models, &groups);
+    text.extend(render_capabilities(status, |it| !it.is_on));
+    let mut screen = text.lines().take(MAX_LINES).map(shorten).join("\n");
     if screen != text || models.len() < status.models.len() || groups.len() < status.problems.len()
     {
         screen += "\n\nShortened; `starling status --all` shows everything.";
@@ -248,6 +269,7 @@ mod tests {
     /// 40 models, of which the last is unavailable, and 200 workers that each have their own problem.
     fn large_cluster(state: fn(usize) -> String) -> ClusterStatus {
         let model = |index| ModelStatus {
+            capabilities: Vec::new(),
             name: format!("model-{index}"),
             state: match index {
                 39 => ModelState::Unavailable,

@@ -8,10 +8,11 @@ use starling_sdk::Mesh;
 
 use super::error::CliError;
 use super::node_flags::NodeFlags;
+use super::{dry_run, table};
 use crate::config::{Config, EngineKind, MergedSettings, launch_options};
 use crate::node::logging::{self, LogGuard};
 use crate::node::shutdown_signals::ShutdownSignals;
-use crate::node::{ExitReason, Node, StartError, systemd};
+use crate::node::{ExitReason, Node, StartError, predict_address, systemd};
 use starling_managed_engine::{EngineLaunch, LaunchError, ManagedEngine, RunOptions};
 
 const EXAMPLES: &str = "\
@@ -47,17 +48,26 @@ Exit codes: 0 graceful shutdown, 1 failure, 2 usage or configuration error.";
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(super) struct UpArgs {
+    #[command(flatten)]
+    engine: EngineArgs,
+    #[command(flatten)]
+    flags: NodeFlags<false>,
+}
+
+#[derive(Debug, Args)]
+pub(super) struct EngineArgs {
     /// Engine to start and supervise, such as `vllm serve ORG/NAME`
     #[arg(last = true, value_name = "ENGINE_COMMAND")]
     engine_command: Vec<String>,
-    #[command(flatten)]
-    flags: NodeFlags<false>,
+    /// Print the engine's final command and the model's capabilities, and start nothing
+    #[arg(long, requires = "engine_command")]
+    dry_run: bool,
 }
 
 impl UpArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
         let settings = Config::layers(false, self.flags.file, &self.flags.values)?;
-        run(false, settings, self.engine_command).await
+        run(false, settings, self.engine).await
     }
 }
 
@@ -66,12 +76,16 @@ impl UpArgs {
 /// higher counter. One restart normally suffices.
 const MAX_START_ATTEMPTS: usize = 3;
 
-/// Runs a node until shutdown, together with its engine if `engine_command` is not empty.
+/// Runs a node until shutdown, together with its engine if there is a command.
 pub(super) async fn run(
     join: bool,
     settings: MergedSettings,
-    engine_command: Vec<String>,
+    engine: EngineArgs,
 ) -> Result<(), CliError> {
+    let EngineArgs {
+        engine_command,
+        dry_run,
+    } = engine;
     let options = launch_options(&settings)?;
     if engine_command.is_empty() {
         let config = Config::from_layers(join, &settings)?.validate()?;
@@ -85,10 +99,20 @@ pub(super) async fn run(
         return exit_result(run_node(&config, None, &mut signals).await?);
     }
 
-    let launch = EngineLaunch::prepare(engine_command, options)
+    let mut launch = EngineLaunch::prepare(engine_command, options)
         .await
         .map_err(CliError::usage)?;
     let config = Config::for_launch(join, settings, &launch)?.validate()?;
+    if !launch.plan().address_variables.is_empty()
+        && let Some(address) = predict_address(&config).await
+    {
+        launch.set_node_address(address);
+    }
+    if dry_run {
+        table::print_line(&dry_run::render(&config, &launch));
+        return Ok(());
+    }
+
     let (_log, mut signals) = init_process(&config)?;
 
     let options = RunOptions {

@@ -59,6 +59,8 @@ pub(super) fn options(
     )?;
 
     Ok(Some(ServerOptions {
+        build_probes: (settings.processing != ProcessingMode::Gateway)
+            .then_some(starling_gateway::build_probes),
         kind,
         url,
         rank: None,

@@ -290,7 +290,7 @@ settings! {
             optional("an HTTP or HTTPS address such as http://127.0.0.1:8001 (no query or credentials), or unix:///PATH", from_str),
             Unset("none");
         /// Which component renders prompts and parses output for a remote engine; auto uses the
-        /// engine only where the gateway cannot
+        /// gateway only where it agrees with the engine
         processing: ProcessingMode = "processing" "MODE",
             Choice(&[("auto", ProcessingMode::Auto), ("gateway", ProcessingMode::Gateway), ("engine", ProcessingMode::Engine)]),
             Fixed("auto");
@@ -333,8 +333,8 @@ settings! {
         /// Time allowed from requesting a native prefill until its blocks are read; never more than
         /// vLLM's kv_lease_duration
         native_lease: Duration = "native-lease-secs" "N", Seconds(1..=MAX_NATIVE_LEASE_SECS), Fixed("30");
-        /// Address at which decode servers reach this SGLang prefill server's
-        /// --disaggregation-bootstrap-port
+        /// Address at which decode servers reach this prefill server's bootstrap service, with
+        /// SGLang or vLLM's MooncakeConnector
         native_bootstrap_address: Option<BootstrapAddress> = "native-bootstrap-address" "HOST:PORT",
             optional("an address such as 10.0.0.5:8998", from_str), Unset("none");
         /// Lowest expected prefill throughput in tokens per second; pending prompts extend the

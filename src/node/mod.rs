@@ -25,7 +25,7 @@ pub mod startup_summary;
 pub(crate) mod systemd;
 pub(crate) mod trace_export;
 
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -73,7 +73,7 @@ use thiserror::Error;
 
 use crate::admin;
 use crate::config::Config;
-use starling_managed_engine::group::{EngineGroup, GroupRole};
+use starling_managed_engine::group::EngineGroup;
 
 /// An error during node startup.
 #[derive(Debug, Error)]
@@ -554,12 +554,16 @@ async fn load_model(
 ) -> Result<Option<Arc<dyn LoadedModel>>, StartError> {
     if let Some(group) = group {
         group.join(mesh).await?;
-        if group.wait_for_role().await != GroupRole::Leader {
+        if !group.wait_for_rank().await {
             config.workers = 0;
             return Ok(None);
         }
     }
 
+    let server = config.remote_engine.as_mut();
+    if let Some(bootstrap) = server.and_then(|it| it.native_disagg.as_mut()?.bootstrap.as_mut()) {
+        bootstrap.resolve(mesh.address().ip());
+    }
     Box::pin(model_loader::load(config, &data_dir.dir)).await
 }
 
@@ -628,21 +632,33 @@ fn tier_options(config: &Config, mesh: &Mesh) -> Result<OffloadOptions, StartErr
     })
 }
 
+async fn bind_address(config: &Config) -> SocketAddr {
+    match (config.bind, Seeds::new(&config.seeds)) {
+        (Some(bind), _) => bind,
+        (None, Ok(seeds)) => default_bind_address(&seeds.resolve().await),
+        // Ignore the error here: `Mesh::join` parses the seeds again and reports it.
+        (None, Err(_)) => default_bind_address(&[]),
+    }
+}
+
+/// Returns the address at which other nodes will reach this one, before it has joined.
+pub(crate) async fn predict_address(config: &Config) -> Option<IpAddr> {
+    let mut address = config.advertise.unwrap_or(bind_address(config).await);
+    if address.ip().is_unspecified() {
+        // Only the default route reaches this address, which RFC 5737 reserves.
+        address = default_bind_address(&[([192, 0, 2, 1], 9).into()]);
+    }
+    Some(address.ip()).filter(|ip| !ip.is_unspecified())
+}
+
 async fn start_mesh(
     config: &Config,
     data_dir: &DataDir,
     keys: KeyRing,
 ) -> Result<Mesh, ClusterError> {
-    let bind = match (config.bind, Seeds::new(&config.seeds)) {
-        (Some(bind), _) => bind,
-        (None, Ok(seeds)) => default_bind_address(&seeds.resolve().await),
-        // Ignore the error here: `Mesh::join` below parses the seeds again and reports it.
-        (None, Err(_)) => default_bind_address(&[]),
-    };
-
     Mesh::join(ClusterConfig {
         name: data_dir.name.clone(),
-        bind,
+        bind: bind_address(config).await,
         advertise: config.advertise,
         seeds: config.seeds.clone(),
         data_dir: data_dir.dir.clone(),

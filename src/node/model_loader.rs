@@ -12,6 +12,7 @@ use starling_gateway::preprocess::chat_template::ChatTemplate;
 use starling_hub::{DownloadScope, Hub};
 use starling_platform::thread::spawn_blocking;
 use starling_protocol::constraints::REVISION_LABEL;
+use starling_protocol::pass_through::ProcessingMode;
 
 use super::engine_discovery::{self, EngineSetupError};
 use super::load_progress::LoadProgress;
@@ -51,7 +52,10 @@ pub(crate) async fn resolve_path(
 }
 
 /// Collects the settings that replace parts of the model, downloading `--tokenizer` if necessary.
-async fn resolve_overrides(config: &Config) -> Result<ModelOverrides, StartError> {
+async fn resolve_overrides(
+    config: &Config,
+    reported: Option<&ServerMetadata>,
+) -> Result<ModelOverrides, StartError> {
     let tokenizer = match (&config.tokenizer, &config.hub) {
         (Some(ModelSource::Path(path)), _) => Some(path.clone()),
         (Some(ModelSource::Hub(repo)), Some(options)) => {
@@ -63,13 +67,35 @@ async fn resolve_overrides(config: &Config) -> Result<ModelOverrides, StartError
         }
         _ => None,
     };
+
+    let [tool_parser, reasoning_parser] = find_engine_parsers(config, reported).unwrap_or_default();
     Ok(ModelOverrides {
         tokenizer,
         chat_template: config.chat_template.clone(),
         max_model_len: config.max_model_len,
-        tool_parser: config.tool_call_parser.explicit_name(),
-        reasoning_parser: config.reasoning_parser.explicit_name(),
+        tool_parser: config
+            .tool_call_parser
+            .or_named(tool_parser)
+            .explicit_name(),
+        reasoning_parser: config
+            .reasoning_parser
+            .or_named(reasoning_parser)
+            .explicit_name(),
     })
+}
+
+/// Names the tool call and reasoning parsers of an engine whose output only the gateway can parse.
+fn find_engine_parsers(
+    config: &Config,
+    reported: Option<&ServerMetadata>,
+) -> Option<[Option<String>; 2]> {
+    let renderer = reported?.renderer.clone()?;
+    let command = &config.remote_engine.as_ref()?.launch_settings;
+    let given = |name: &str| command[name].as_str().map(str::to_owned);
+    Some([
+        given("tool_call_parser").or(renderer.tool_parser),
+        given("reasoning_parser").or(renderer.reasoning_parser),
+    ])
 }
 
 pub(crate) fn display_name(config: &Config) -> String {
@@ -135,7 +161,7 @@ async fn load_files(
     let (max_num_seqs, max_num_batched_tokens) = config.batch_limits();
     let options = ModelOptions {
         path,
-        overrides: resolve_overrides(config).await?,
+        overrides: resolve_overrides(config, reported.as_ref()).await?,
         served_name: (config.served_model_name.as_ref()).map(|names| names.name.clone()),
         kv_bytes: config.kv_cache_bytes(),
         max_num_seqs,
@@ -151,6 +177,9 @@ async fn load_files(
         kernel: config.kernel,
     };
 
+    // Such an engine renders the chats if the gateway cannot.
+    let has_codec = reported.iter().any(|server| server.token_routes.is_some())
+        && config.processing != ProcessingMode::Gateway;
     let server = config.remote_engine.clone().zip(reported);
     let timing = config.engine_options.timing;
     let wrap = config.wrap_simulated_model;
@@ -171,6 +200,8 @@ async fn load_files(
 
     let loaded = spawn_blocking(load).await;
     let model = loaded.map_err(StartError::LoaderPanicked)??;
-    ChatTemplate::validate(model.bundle()).map_err(StartError::ChatTemplate)?;
+    if !has_codec {
+        ChatTemplate::validate(model.bundle()).map_err(StartError::ChatTemplate)?;
+    }
     Ok(model)
 }

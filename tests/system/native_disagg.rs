@@ -160,6 +160,29 @@ async fn ticket_close_to_its_expiry_is_not_sent_to_the_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn sglang_disaggregates_a_chat_that_only_it_can_render() {
+    let fixture = Fixture::new("sglang", &["--native-bootstrap-address", "gpu-1:8998"], &[]).await;
+    wait_until("the workers are paired", WAIT_TIMEOUT, async || {
+        fixture.send(json!({})).await.0 == 200
+    })
+    .await;
+
+    let messages = vec![json!({"role": "user", "content": "Hi"}); 3];
+    let chat = json!({"model": fixture.gateway.model, "messages": messages, "max_tokens": 2});
+    let (_, response) = post(&fixture.gateway.url("/v1/chat/completions"), &chat).await;
+
+    assert_eq!(
+        response["choices"][0]["message"]["content"], EXPECTED_TEXT,
+        "{response}"
+    );
+    assert_eq!(response["usage"]["prompt_tokens"], 3);
+
+    let chat = json!({"model": fixture.gateway.model, "messages": messages});
+    let (_, response) = post(&fixture.gateway.url("/tokenize"), &chat).await;
+    assert_eq!(response["tokens"], json!([9, 9, 9]), "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn sglang_gets_a_room_per_choice_and_fails_with_its_prefill_server() {
     let fixture = Fixture::new("sglang", &["--native-bootstrap-address", "gpu-1:8998"], &[]).await;
     wait_until("the workers are paired", WAIT_TIMEOUT, async || {

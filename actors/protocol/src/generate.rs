@@ -1,6 +1,5 @@
 //! Generation requests, streamed output frames, migration events and errors.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -8,10 +7,11 @@ use starling_ids::{AttemptId, Incarnation, ModelId, TokenId, WorkerId};
 use starling_kv::hash::HashSeed;
 use thiserror::Error;
 
+use crate::codec::Codec;
 use crate::disagg::KvSource;
 use crate::media::MediaItem;
 use crate::model::ModelVersion;
-use crate::pass_through::{PassThroughOutput, PassThroughRequest};
+use crate::pass_through::ParsedOutput;
 use crate::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
 use crate::structured_output::StructuredOutput;
 
@@ -49,9 +49,9 @@ pub struct GenerateSpec {
     /// The model version that the prompt was tokenized for; workers of other versions reject the
     /// request. With `None`, the client selects a version.
     pub version: Option<ModelVersion>,
-    /// Set if the engine renders and parses the request. `prompt` is then only a routing key, which
-    /// workers do not receive, and of the sampling parameters only the seed applies.
-    pub pass_through: Option<Arc<PassThroughRequest>>,
+    /// Renders the request and parses its output.
+    #[serde(default)]
+    pub codec: Codec,
     /// The [media](crate::media) in `prompt`, in order.
     #[serde(default)]
     pub media: Vec<MediaItem>,
@@ -91,7 +91,7 @@ impl GenerateSpec {
             partial_outputs: Vec::new(),
             structured_output: None,
             version: None,
-            pass_through: None,
+            codec: Codec::Gateway,
             media: Vec::new(),
         }
     }
@@ -118,7 +118,7 @@ impl GenerateSpec {
 
     /// Returns the prompt length, which is an estimate for a pass-through request.
     pub fn num_prompt_tokens(&self) -> usize {
-        match &self.pass_through {
+        match self.codec.pass_through() {
             Some(request) => request.estimated_prompt_tokens as usize,
             None => self.prompt.len(),
         }
@@ -230,8 +230,8 @@ pub struct GenerateFrame {
     /// One entry per prompt token, if requested; the first has no log-probability. Sent in the same
     /// frame as the first output token, so that a failover neither repeats nor loses them.
     pub prompt_logprobs: Vec<SampledToken>,
-    /// Replaces `tokens` for a pass-through request.
-    pub pass_through: Option<Box<PassThroughOutput>>,
+    /// The output as the engine has parsed it. A pass-through request has no `tokens`.
+    pub parsed: Option<Box<ParsedOutput>>,
     /// Set by the client if the choice starts again with this frame, to the number of tokens that it
     /// had. See [`BatchPart::is_buffered`].
     #[serde(skip)]
@@ -239,17 +239,15 @@ pub struct GenerateFrame {
 }
 
 impl GenerateFrame {
-    /// Returns whether the frame carries tokens or pass-through output.
+    /// Returns whether the frame carries tokens or parsed output.
     pub fn has_output(&self) -> bool {
-        !self.tokens.is_empty() || self.pass_through.is_some()
+        !self.tokens.is_empty() || self.parsed.is_some()
     }
 
-    /// Returns the change in the number of output tokens; see [`PassThroughOutput::new_tokens`].
+    /// Returns the change in the number of output tokens; see [`ParsedOutput::new_tokens`].
     pub fn num_new_tokens(&self) -> i32 {
-        let added = match &self.pass_through {
-            Some(output) => output.new_tokens,
-            None => i32::try_from(self.tokens.len()).unwrap_or(i32::MAX),
-        };
+        let counted = self.parsed.as_ref().map_or(0, |output| output.new_tokens);
+        let added = counted.saturating_add(i32::try_from(self.tokens.len()).unwrap_or(i32::MAX));
         added.saturating_sub_unsigned(self.discarded_tokens.unwrap_or(0))
     }
 }
@@ -382,7 +380,7 @@ mod tests {
                 tokens,
                 cached_tokens: Some(5),
                 finish: None,
-                pass_through: None,
+                parsed: None,
                 prompt_logprobs: Vec::new(),
                 discarded_tokens: None,
             };

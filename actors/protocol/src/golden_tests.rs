@@ -49,10 +49,10 @@ fn generate_messages() {
         "logprobs": 11, "cache_salt": "salt", "adapter": "lora", "adapter_digest": "digest",
         "partial_outputs": [{"tokens": [12], "finished": true}], "structured_output": "Object",
         "version": 13,
-        "pass_through": {
+        "codec": {"PassThrough": {
             "api": "Chat", "body": "{}", "extensions": ["x"], "estimated_prompt_tokens": 14,
             "has_media": true, "shape": {"features": 15, "constraint": 16},
-        },
+        }},
     });
     let request = json!({
         "spec": spec, "worker": worker(1), "incarnation": 15, "source": source(),
@@ -62,7 +62,7 @@ fn generate_messages() {
     });
 
     let text_logprob = json!({"token": "t", "logprob": -0.5, "bytes": [116]});
-    let pass_through = json!({
+    let parsed = json!({
         "text": "a", "reasoning": "b",
         "tool_calls": [{"index": 1, "id": "c", "name": "d", "arguments": "e"}],
         "logprobs": [{"sampled": text_logprob, "top": []}], "token_ids": [2],
@@ -72,7 +72,7 @@ fn generate_messages() {
 
     let frame = json!({
         "choice": 1, "tokens": [{"id": 2, "logprob": -0.5, "top": [{"id": 3, "logprob": -1.5}]}],
-        "cached_tokens": 4, "finish": "Stop", "prompt_logprobs": [], "pass_through": pass_through,
+        "cached_tokens": 4, "finish": "Stop", "prompt_logprobs": [], "parsed": parsed,
     });
 
     let value = |enforcement: &str, syntax: Json| {

@@ -19,6 +19,7 @@
 pub mod adapters;
 pub mod aliases;
 pub mod cache_miss;
+pub mod codec;
 pub mod constraints;
 pub mod decision;
 pub mod decision_trace;

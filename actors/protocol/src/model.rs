@@ -9,6 +9,7 @@ use starling_ids::{ModelId, TokenId};
 use starling_kv::hash::HashSeed;
 use twox_hash::XxHash3_128;
 
+use crate::codec::CodecReport;
 use crate::pass_through::ProcessingMode;
 use crate::weights::WeightsTag;
 
@@ -27,7 +28,7 @@ pub struct ModelCard {
     pub checkpoint: String,
     /// Maximum number of prompt and output tokens combined.
     pub context_length: u32,
-    /// Number of token ids; every id is below it.
+    /// Number of token ids; every id is below it. 0 if only the engine has the tokenizer.
     pub vocab_size: u32,
     /// Tokens per KV block.
     pub block_size: u32,
@@ -45,6 +46,13 @@ pub struct ModelCard {
     /// Whether the engine decodes a prompt with media and tokenizes it again.
     #[serde(default)]
     pub retokenizes_media_prompts: bool,
+}
+
+impl ModelCard {
+    /// Returns whether `id` is in the vocabulary, or only the engine knows.
+    pub fn may_have_token(&self, id: TokenId) -> bool {
+        id < self.vocab_size || !self.processing.has_tokenizer()
+    }
 }
 
 /// The [`ModelCard::architecture`] of a model that a Python generator serves.
@@ -171,4 +179,6 @@ pub struct ServedModel {
     /// Concurrent sequences that its workers can decode. Excludes prefill-only workers and those
     /// whose node is suspected to have failed.
     pub capacity: u32,
+    /// Holds for all of its workers that decode.
+    pub codec: CodecReport,
 }

@@ -53,10 +53,12 @@ pub enum EngineApi {
     Transcription,
     /// Speech to text in another language.
     Translation,
+    /// A chat to its [`Rendering`](crate::codec::Rendering).
+    Render,
 }
 
 impl EngineApi {
-    /// Returns the URL path on vLLM, which gateways also serve.
+    /// Returns the URL path on vLLM.
     pub fn path(self) -> &'static str {
         match self {
             Self::Chat => "/v1/chat/completions",
@@ -69,6 +71,7 @@ impl EngineApi {
             Self::Classify => "/classify",
             Self::Transcription => "/v1/audio/transcriptions",
             Self::Translation => "/v1/audio/translations",
+            Self::Render => "/v1/chat/completions/render",
         }
     }
 
@@ -84,7 +87,7 @@ impl EngineApi {
 
     /// Whether the engine responds without running the model.
     pub fn is_tokenization(self) -> bool {
-        matches!(self, Self::Tokenize | Self::Detokenize)
+        matches!(self, Self::Tokenize | Self::Detokenize | Self::Render)
     }
 }
 
@@ -98,9 +101,10 @@ pub const EXPAND_MEDIA: &str = "expand_media";
 pub const MAX_CONCURRENT_EXPANSIONS: usize = 4;
 
 impl PassThroughRequest {
-    /// Returns whether the request only finds the tokens of a media item, and takes no batch slot.
-    pub fn expands_media(&self) -> bool {
-        self.extensions.iter().any(|name| name == EXPAND_MEDIA)
+    /// Returns whether the request only finds the tokens of a chat or a media item, for a generation
+    /// that follows. It takes no batch slot.
+    pub fn is_rendering(&self) -> bool {
+        self.api == EngineApi::Render || self.extensions.iter().any(|name| name == EXPAND_MEDIA)
     }
 }
 
@@ -127,14 +131,14 @@ pub struct PassThroughRequest {
 
 /// Maximum size of a response that is one JSON document.
 pub const MAX_DOCUMENT_BYTES: usize = 256 << 20;
-/// Maximum size of [`PassThroughOutput::document`].
+/// Maximum size of [`ParsedOutput::document`].
 pub const DOCUMENT_CHUNK_BYTES: usize = 256 << 10;
 /// Maximum number of outputs of a streamed transcript.
 pub const MAX_TRANSCRIPT_CHUNKS: usize = 1 << 17;
 
 /// The next part of an engine's response.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct PassThroughOutput {
+pub struct ParsedOutput {
     /// New content.
     pub text: String,
     /// New reasoning.
@@ -153,16 +157,20 @@ pub struct PassThroughOutput {
     pub stop_string: Option<String>,
     /// The next bytes of the response, unless [`EngineApi::is_generation`].
     pub document: Bytes,
-    /// Change in the number of output tokens. Negative if the engine's final usage corrects an
-    /// estimate.
+    /// Change in the number of output tokens of a pass-through request. Negative if the engine's
+    /// final usage corrects an estimate.
     pub new_tokens: i32,
     /// The prompt length, once the engine has reported it.
     pub prompt_tokens: Option<u32>,
     /// The output tokens spent on reasoning, on the last output.
     pub reasoning_tokens: u32,
+    /// Whether the text, reasoning and tool calls start again from the beginning of the message, as
+    /// they do in the first output of a resumed request.
+    #[serde(default)]
+    pub starts_replay: bool,
 }
 
-impl PassThroughOutput {
+impl ParsedOutput {
     /// Estimates the memory that the output occupies.
     pub fn size_bytes(&self) -> usize {
         const LOGPROB_BYTES: usize = 96;

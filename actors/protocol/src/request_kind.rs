@@ -18,9 +18,9 @@ pub struct RequestKind {
     /// Whether the KV connector keeps the blocks of the request's LoRA adapter in the engine.
     #[serde(default)]
     pub has_unshared_adapter: bool,
-    /// See [`crate::pass_through::PassThroughRequest::expands_media`].
+    /// See [`crate::pass_through::PassThroughRequest::is_rendering`].
     #[serde(default)]
-    pub is_media_expansion: bool,
+    pub is_rendering: bool,
 }
 
 impl RequestKind {

@@ -143,6 +143,15 @@ pub struct SamplingDefaults {
 }
 
 impl SamplingDefaults {
+    /// Samples from the model's distribution unchanged.
+    pub const NEUTRAL: Self = Self {
+        temperature: Some(1.0),
+        top_p: Some(1.0),
+        top_k: Some(0),
+        min_p: Some(0.0),
+        repetition_penalty: Some(1.0),
+    };
+
     /// Reads `generation_config.json`, ignoring out-of-range values.
     pub fn from_generation_config(generation: &Value) -> Self {
         let number = |key: &str| generation[key].as_f64().map(|number| number as f32);

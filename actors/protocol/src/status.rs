@@ -12,6 +12,7 @@ use starling_ids::{ModelId, NodeId};
 
 use crate::adapters::is_on_demand;
 use crate::aliases::ModelAliases;
+use crate::codec::CodecReport;
 use crate::disagg::WorkerRole;
 use crate::model::{LoraAdapters, ModelVersion};
 use crate::phase::WorkerPhase;
@@ -80,6 +81,10 @@ pub struct WorkerStatus {
     pub pause_ticket: Option<u64>,
     /// Why the worker cannot reach its desired state.
     pub reconcile_error: Option<String>,
+
+    /// How the engine's codec compares with the gateway's.
+    #[serde(default)]
+    pub codec: CodecReport,
 }
 
 impl WorkerStatus {
@@ -156,6 +161,9 @@ pub struct EngineGroupStatus {
     pub summary: String,
     /// The member's state in the group's formation, which only members decode.
     pub announcement: Bytes,
+    /// Whether every member runs workers, which stop along with any other member.
+    #[serde(default, rename = "local-ranks")]
+    pub has_local_ranks: bool,
 }
 
 /// How far a process of `starling check-gpus` is.

@@ -9,6 +9,7 @@ use std::sync::Arc;
 
 use starling_ids::{Incarnation, ModelId, NodeId, WorkerId};
 use starling_protocol::adapters::{split_versioned, versioned_name};
+use starling_protocol::codec::CodecReport;
 use starling_protocol::constraints::{RoutingConstraints, WorkerAttributes};
 use starling_protocol::desired_state::DesiredState;
 use starling_protocol::disagg::WorkerRole;
@@ -91,6 +92,7 @@ impl CatalogModel {
             version,
             workers: 0,
             capacity: 0,
+            codec: self.codec(),
         };
         for worker in self.workers.iter().filter(|worker| is_eligible(worker)) {
             summary.workers += 1;
@@ -99,6 +101,16 @@ impl CatalogModel {
             }
         }
         summary
+    }
+
+    /// Returns what holds for the codecs of all workers that decode.
+    pub fn codec(&self) -> CodecReport {
+        let decoders = self
+            .workers
+            .iter()
+            .filter(|worker| worker.role.can_decode());
+        let reports = decoders.map(|worker| worker.status().codec);
+        reports.reduce(CodecReport::merge).unwrap_or_default()
     }
 
     /// Returns whether the workers can run both phases of a request. A single-phase decode worker

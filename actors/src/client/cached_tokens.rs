@@ -77,7 +77,7 @@ mod tests {
                 tokens: Vec::new(),
                 cached_tokens: reports[index],
                 finish: (index == 2).then_some(FinishReason::Length),
-                pass_through: None,
+                parsed: None,
                 prompt_logprobs: Vec::new(),
                 discarded_tokens: None,
             };

@@ -843,7 +843,7 @@ impl RequestDispatcher {
     /// Converts the router's prefix match to tokens. Returns `None` without a match, or if the
     /// worker publishes no KV events: an approximate match may have been evicted.
     fn predict_cached_tokens(&self, routed: &RouteReply) -> Option<u32> {
-        if routed.hit_blocks == 0 || self.spec.pass_through.is_some() {
+        if routed.hit_blocks == 0 || self.spec.codec.is_pass_through() {
             return None;
         }
         let catalog = self.client.catalog_cache.catalog();

@@ -29,15 +29,18 @@ pub(super) fn fingerprint(
 
     let mut hasher = XxHash3_64::new();
     hasher.write(&rmp_serde::to_vec(&fields).unwrap_or_default());
-    if let Some(request) = &spec.pass_through {
+    if let Some(request) = spec.codec.pass_through() {
         hasher.write(&request.body);
+    }
+    if let Some(chat) = spec.codec.rendered() {
+        hasher.write(chat.fields.as_bytes());
     }
     Fingerprint(hasher.finish())
 }
 
 /// The values of sampling parameters are left out, because many clients vary them.
 pub(super) fn shape(spec: &GenerateSpec) -> RequestShape {
-    if let Some(request) = &spec.pass_through {
+    if let Some(request) = spec.codec.pass_through() {
         let features = (request.api, request.has_media, request.shape.features);
         return RequestShape {
             features: hash(&(features, spec.adapter.is_some())),
@@ -58,7 +61,11 @@ pub(super) fn shape(spec: &GenerateSpec) -> RequestShape {
     ];
     RequestShape {
         features: hash(&features),
-        constraint: spec.structured_output.as_ref().map(hash),
+        constraint: spec
+            .structured_output
+            .as_ref()
+            .map(hash)
+            .or(spec.codec.grammar_hash()),
     }
 }
 

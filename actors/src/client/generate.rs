@@ -5,6 +5,7 @@ use std::sync::Arc;
 use starling_cluster::transport::stream::Context;
 use starling_ids::{ModelId, RequestId};
 use starling_protocol::adapters::{is_on_demand, versioned_name};
+use starling_protocol::codec::Codec;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::{GenerateError, NO_DEADLINE};
 use starling_protocol::generate_call::GenerateCall;
@@ -61,8 +62,8 @@ pub(super) async fn generate(
     let awaits_weights = !call.part.is_buffered && update.is_some_and(|update| update.is_running());
 
     let may_load_adapter = call.spec.adapter.as_deref().is_some_and(is_on_demand);
-    let is_pass_through = call.spec.pass_through.is_some();
-    if is_pass_through {
+    let is_engine_parsed = call.spec.codec != Codec::Gateway;
+    if call.spec.codec.is_pass_through() {
         // The routing key is not made of tokens, so it must never reach an engine.
         call.spec.prompt = Vec::new();
     }
@@ -95,7 +96,7 @@ pub(super) async fn generate(
     let awaits_blocks = call.part.precedes_choices && attempt.source.is_some();
     let stream = GenerateStream::new(attempt, dispatcher, charge);
     // Only the engine can validate these requests, and its rejection must precede HTTP 200.
-    let awaits_validation = is_pass_through || has_media || may_load_adapter;
+    let awaits_validation = is_engine_parsed || has_media || may_load_adapter;
     if awaits_blocks || awaits_validation || awaits_weights {
         return stream.wait_for_output().await;
     }

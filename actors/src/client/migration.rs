@@ -35,7 +35,7 @@ impl MigrationState {
     /// Starts searching for a target unless a migration is already in progress. Pass-through
     /// requests never migrate.
     pub(super) fn start(&mut self, dispatcher: &mut RequestDispatcher, attempt: &Attempt) {
-        if !matches!(self, Self::Idle) || dispatcher.spec.pass_through.is_some() {
+        if !matches!(self, Self::Idle) || dispatcher.spec.codec.is_pass_through() {
             return;
         }
         let source = MigrationSource {

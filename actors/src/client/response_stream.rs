@@ -338,7 +338,7 @@ impl ResponseReader {
             return;
         }
 
-        if let Some(output) = &frame.pass_through {
+        if let Some(output) = &frame.parsed {
             self.outcome.prompt_tokens = output.prompt_tokens.unwrap_or(self.outcome.prompt_tokens);
             // A gateway that buffers for a slow client sees the call after the outcome is reported.
             if !output.tool_calls.is_empty() {
@@ -363,8 +363,11 @@ impl ResponseReader {
             if let Some(reservation) = &self.attempt.reservation {
                 reservation.report_progress(RequestProgress::Prefilled);
             }
-            let failures = &self.dispatcher.client.failures;
-            failures.record_success(&self.attempt.worker, self.attempt.incarnation);
+            // The frontend of a failing engine still renders.
+            if !self.dispatcher.spec.codec.is_rendering() {
+                let failures = &self.dispatcher.client.failures;
+                failures.record_success(&self.attempt.worker, self.attempt.incarnation);
+            }
         }
 
         // A frame that discards earlier output has at least one new token.

@@ -43,13 +43,15 @@ impl RouteRequestBuilder {
         let hashes = block_hashes(self.seed, &spec.prompt, self.block_size);
         let tail = &spec.prompt[hashes.len() * self.block_size..];
         let kind = RequestKind {
-            is_pass_through: spec.pass_through.is_some(),
+            is_pass_through: spec.codec.is_pass_through(),
             is_python: self.is_python,
-            has_sampler_state: spec.pass_through.is_none()
-                && (spec.structured_output.is_some() || spec.sampling.depends_on_output()),
+            has_sampler_state: !spec.codec.is_pass_through()
+                && (spec.structured_output.is_some()
+                    || spec.codec.grammar_hash().is_some()
+                    || spec.sampling.depends_on_output()),
             is_buffered: call.part.is_buffered,
             has_unshared_adapter: false,
-            is_media_expansion: spec.pass_through.iter().any(|call| call.expands_media()),
+            is_rendering: spec.codec.is_rendering(),
         };
 
         RouteRequest {
@@ -79,7 +81,7 @@ impl RouteRequestBuilder {
             weight: call.weight,
             constraints: RoutingConstraints {
                 explain: call.trace.is_some(),
-                pass_through: spec.pass_through.is_some(),
+                pass_through: spec.codec.is_pass_through(),
                 adapter: spec.adapter.clone(),
                 adapter_digest: spec.adapter_digest.clone(),
                 ..call.constraints.clone()
@@ -95,7 +97,7 @@ impl RouteRequestBuilder {
             .adapter_digest
             .clone_from(&spec.adapter_digest);
         // The hashes of a pass-through request are only a routing key.
-        if spec.pass_through.is_none() {
+        if !spec.codec.is_pass_through() {
             request.hashes = block_hashes(self.seed, &spec.prompt, self.block_size);
         }
     }
@@ -104,7 +106,7 @@ impl RouteRequestBuilder {
     pub(super) fn update_for_resume(self, request: &mut RouteRequest, spec: &GenerateSpec) {
         let unfinished = spec.unfinished_choices().map(|(_, output)| output);
         let longest = unfinished.clone().max_by_key(|output| output.len());
-        let Some(output) = longest.filter(|_| spec.pass_through.is_none()) else {
+        let Some(output) = longest.filter(|_| !spec.codec.is_pass_through()) else {
             return;
         };
         // Drop the output hashes added by an earlier resume, since a different choice may now be

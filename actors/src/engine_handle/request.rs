@@ -5,6 +5,7 @@ use std::sync::Arc;
 use starling_cluster::transport::stream::{Context, RpcError};
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
+use starling_protocol::codec::Codec;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use starling_protocol::pass_through::{
     DOCUMENT_CHUNK_BYTES, MAX_DOCUMENT_BYTES, MAX_TRANSCRIPT_CHUNKS,
@@ -106,9 +107,12 @@ fn outbox_capacity(spec: &GenerateSpec) -> usize {
     // The context length is no bound, because a remote engine may restart with a longer one. Unused
     // capacity is never allocated.
     let mut tokens = spec.stop.max_tokens as usize;
-    if let Some(request) = &spec.pass_through {
+    if spec.codec != Codec::Gateway {
         // An engine may split a token into reasoning, content, a function name and arguments.
-        tokens = 4 * tokens + MAX_DOCUMENT_BYTES / DOCUMENT_CHUNK_BYTES;
+        tokens *= 4;
+    }
+    if let Some(request) = spec.codec.pass_through() {
+        tokens += MAX_DOCUMENT_BYTES / DOCUMENT_CHUNK_BYTES;
         if request.api.is_audio() {
             tokens += MAX_TRANSCRIPT_CHUNKS;
         }

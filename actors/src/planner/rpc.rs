@@ -13,6 +13,7 @@ use starling_cluster::transport::stream::RpcError;
 use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
+use starling_protocol::status::NodeStatus;
 use starling_protocol::status::WorkerStatus;
 use starling_router::catalog::{Catalog, CatalogWorker};
 use starling_router::stats::traffic::TrafficSnapshot;
@@ -208,7 +209,12 @@ fn has_dedicated_process(snapshot: &Snapshot, worker: &WorkerId) -> bool {
     snapshot.node(&worker.node).is_some_and(|view| {
         let instances = view.record.instances.iter();
         let workers = instances.filter(|instance| instance.kind == InstanceKind::Worker);
-        view.record.roles == ["worker"] && workers.count() == 1
+        let group = NodeStatus::decode(&view.record.status)
+            .unwrap_or_default()
+            .engine_group;
+        view.record.roles == ["worker"]
+            && workers.count() == 1
+            && group.is_none_or(|group| !group.has_local_ranks)
     })
 }
 

@@ -65,6 +65,10 @@ pub(crate) struct QuotaCharge {
     prompt: u64,
     /// Whether `prompt` is an estimate, which the engine's count replaces.
     is_prompt_estimated: bool,
+    /// A rendering is refunded only if it succeeds, because its generation then pays for the prompt.
+    is_rendering: bool,
+    /// Whether a truncated response would have no text.
+    is_parsed_at_end: bool,
     /// Output tokens charged so far.
     reserved: u64,
     /// Output tokens so far; `None` until a worker accepts the request.
@@ -86,6 +90,14 @@ impl QuotaCharge {
             |(mut charge, mut frames)| async move {
                 let item = match &mut frames {
                     Some(frames) => frames.next().await?,
+                    None if charge.is_parsed_at_end => {
+                        std::mem::take(&mut charge.unfinished).pop()?;
+                        Err(GenerateError::TenantLimit {
+                            reason: "the response exceeded the token rate limit; lower max_tokens"
+                                .to_owned(),
+                            retry_after_ms: RETRY_AFTER_MS,
+                        })
+                    }
                     None => Ok(GenerateFrame {
                         choice: charge.unfinished.pop()?,
                         finish: Some(FinishReason::Length),
@@ -93,7 +105,9 @@ impl QuotaCharge {
                     }),
                 };
 
-                if matches!(item, Err(GenerateError::Invalid { .. })) && charge.is_prompt_estimated
+                if matches!(item, Err(GenerateError::Invalid { .. }))
+                    && charge.is_prompt_estimated
+                    && !charge.is_rendering
                 {
                     // A request that the engine rejects is refunded like one that no worker accepts.
                     charge.generated.take_if(|generated| *generated == 0);
@@ -133,8 +147,8 @@ impl QuotaCharge {
         if frame.finish.is_some() {
             self.unfinished.retain(|choice| *choice != frame.choice);
         }
-        if let Some(output) = &frame.pass_through
-            && let Some(actual) = output.prompt_tokens
+        if let Some(output) = &frame.parsed
+            && let Some(actual) = output.prompt_tokens.or(self.is_rendering.then_some(0))
             && std::mem::take(&mut self.is_prompt_estimated)
         {
             self.settle_prompt(actual.into());
@@ -257,7 +271,9 @@ impl RateLimiter {
             tenant: tenant.to_owned(),
             per_minute,
             prompt,
-            is_prompt_estimated: spec.pass_through.is_some() && !part.prompt_charged,
+            is_prompt_estimated: spec.codec.is_pass_through() && !part.prompt_charged,
+            is_parsed_at_end: spec.codec.rendered().is_some_and(|chat| !chat.is_streamed),
+            is_rendering: spec.codec.is_rendering(),
             reserved,
             generated: None,
             unfinished: (0..spec.choices).collect(),

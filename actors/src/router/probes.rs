@@ -10,6 +10,7 @@ use futures::future::join;
 use starling_cluster::transport::stream::{Context, RpcErrorKind, StreamError};
 use starling_ids::{RequestId, TokenId, WorkerId};
 use starling_metrics::Metric;
+use starling_protocol::codec::Codec;
 use starling_protocol::endpoints;
 use starling_protocol::generate::{GenerateSpec, WorkerMessage, WorkerRequest};
 use starling_protocol::model::{ModelCard, ModelVersion};
@@ -142,7 +143,7 @@ fn build_spec(
         partial_outputs: Vec::new(),
         structured_output: None,
         version: Some(ModelVersion::from_card(card)),
-        pass_through,
+        codec: pass_through.map_or(Codec::Gateway, Codec::PassThrough),
         media: Vec::new(),
     }
 }

@@ -42,7 +42,7 @@ impl Prefill {
         starling_telemetry::inject_trace_parent(&span, &mut context.trace_parent);
 
         let spec = GenerateSpec {
-            pass_through: None,
+            codec: Default::default(),
             ..spec.clone()
         };
         let (request, outputs) = engine.new_request(spec, seed, context);

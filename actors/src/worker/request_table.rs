@@ -162,7 +162,7 @@ impl<R> RequestTable<R> {
             tokens: delta.tokens,
             cached_tokens: delta.cached_tokens,
             finish: delta.finish,
-            pass_through: delta.pass_through,
+            parsed: delta.parsed,
             prompt_logprobs: delta.prompt_logprobs,
             discarded_tokens: None,
         };
@@ -186,7 +186,7 @@ mod tests {
             tokens: Vec::new(),
             cached_tokens: None,
             finish,
-            pass_through: None,
+            parsed: None,
             prompt_logprobs: Vec::new(),
         }
     }

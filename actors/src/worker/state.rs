@@ -375,6 +375,7 @@ impl WorkerState {
                 self.connector,
                 Some(ConnectorStatus::Qualified | ConnectorStatus::SelfChecked)
             ),
+            codec: self.identity.codec,
             lacks_token_media: self.identity.lacks_token_media,
             model_version: self.version(),
             model_config: status_text(self.identity.configuration.clone()),

@@ -22,13 +22,13 @@ use super::encoder::ApiAdapter;
 use super::read_ahead::BufferBudget;
 use crate::admission::AdmissionPermit;
 use crate::auth::identity::RequestIdentity;
+use crate::codec::decoder::{DecoderConfig, ParsedDecoder};
 use crate::error::{HttpError, RequestError};
 use crate::http::routing_headers::RoutingHeaders;
 use crate::metrics::StatusClass;
 use crate::openai::completion_writer::{CompletionKind, buffered_bytes};
 use crate::openai::structured_output;
 use crate::openai::validate::ValidationError;
-use crate::pass_through::decoder::PassThroughDecoder;
 use crate::postprocess::{
     AggregatedOutput, ChoiceDelta, FrameDecoder, PostprocessConfig, PromptOutput, RequestTiming,
     Usage,
@@ -41,14 +41,14 @@ enum PromptState {
         decoder: FrameDecoder,
         prompt_tokens: u64,
     },
-    PassThrough(PassThroughDecoder),
+    Parsed(ParsedDecoder),
 }
 
 impl PromptState {
     fn is_finished(&self, choice: u32) -> bool {
         match self {
             Self::Tokens { decoder, .. } => decoder.is_finished(choice),
-            Self::PassThrough(decoder) => decoder.is_finished(choice),
+            Self::Parsed(decoder) => decoder.is_finished(choice),
         }
     }
 
@@ -64,7 +64,7 @@ impl PromptState {
                 reasoning_tokens: decoder.reasoning_tokens(),
                 timing: None,
             },
-            Self::PassThrough(decoder) => decoder.usage(),
+            Self::Parsed(decoder) => decoder.usage(),
         }
     }
 }
@@ -103,6 +103,12 @@ pub(crate) struct RequestMeta<'a> {
     pub(crate) api_adapter: Option<&'a dyn ApiAdapter>,
 }
 
+/// The component that parses the output.
+pub(crate) enum Postprocessing {
+    Gateway(Arc<PostprocessConfig>),
+    Engine(DecoderConfig),
+}
+
 pub(crate) struct OutputStreamParams<'a> {
     pub(crate) app: &'a AppState,
     pub(crate) meta: RequestMeta<'a>,
@@ -111,8 +117,7 @@ pub(crate) struct OutputStreamParams<'a> {
     pub(crate) prompt_field: &'static str,
     /// The request field to name in structured output errors.
     pub(crate) structured_output_field: Option<&'static str>,
-    /// `None` for pass-through.
-    pub(crate) postprocess: Option<Arc<PostprocessConfig>>,
+    pub(crate) postprocess: Postprocessing,
     pub(crate) streaming: bool,
     /// One per prompt, or empty if the response does not repeat the prompt.
     pub(crate) prompt_outputs: Vec<PromptOutput>,
@@ -142,8 +147,8 @@ impl OutputStream {
 
         let mut prompt_outputs = params.prompt_outputs.into_iter();
         let new_state = |spec: &GenerateSpec| match &params.postprocess {
-            None => PromptState::PassThrough(PassThroughDecoder::new(spec)),
-            Some(config) => PromptState::Tokens {
+            Postprocessing::Engine(config) => PromptState::Parsed(ParsedDecoder::new(spec, config)),
+            Postprocessing::Gateway(config) => PromptState::Tokens {
                 decoder: FrameDecoder::new(config, choices_per_prompt)
                     .with_prompt(prompt_outputs.next()),
                 prompt_tokens: spec.prompt.len() as u64,
@@ -306,7 +311,7 @@ impl OutputStream {
             let has_tokens = frame.num_new_tokens() > 0;
             match decoder {
                 PromptState::Tokens { decoder, .. } => decoder.decode_frame(&frame, delta)?,
-                PromptState::PassThrough(decoder) => decoder.decode_frame(&mut frame, delta)?,
+                PromptState::Parsed(decoder) => decoder.decode_frame(&mut frame, delta)?,
             }
 
             if !delta.tool_calls.is_empty() {

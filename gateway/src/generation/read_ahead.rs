@@ -45,8 +45,8 @@ fn item_bytes(item: &Item) -> usize {
     };
     let tokens = frame.tokens.iter().chain(&frame.prompt_logprobs);
     let sizes = tokens.map(|token| size_of_val(token) + size_of_val(&*token.top));
-    let pass_through = frame.pass_through.iter().map(|output| output.size_bytes());
-    size_of::<Item>() + sizes.chain(pass_through).sum::<usize>()
+    let parsed = frame.parsed.iter().map(|output| output.size_bytes());
+    size_of::<Item>() + sizes.chain(parsed).sum::<usize>()
 }
 
 struct State {

@@ -59,8 +59,11 @@ impl Recording {
         if self.frames.iter().any(|frame| frame.finish.is_some()) {
             return Ok(false);
         }
-        if spec.pass_through.is_some()
-            || self.frames.iter().any(|frame| frame.pass_through.is_some())
+        if spec.codec.is_pass_through()
+            || self
+                .frames
+                .iter()
+                .any(|frame| frame.num_new_tokens() != frame.tokens.len() as i32)
         {
             return Err(refuse(
                 "the output of a pass-through request cannot be continued",

@@ -7,15 +7,17 @@ use bytes::BytesMut;
 use hyper::header::HeaderValue;
 
 use super::encoder::ResponseEncoder;
-use super::output_stream::{FailedRequest, OutputStream, OutputStreamParams, RequestMeta};
+use super::output_stream::{
+    FailedRequest, OutputStream, OutputStreamParams, Postprocessing, RequestMeta,
+};
 use super::sse;
 use crate::admission::AdmissionPermit;
+use crate::codec::decoder::DecoderConfig;
 use crate::http::json_response;
 use crate::http::routing_headers::DECISION_RECORD_HEADER;
 use crate::openai::completion_writer::{ResponseMetadata, ResponseWriter};
 use crate::openai::request::ResponseMode;
-use crate::postprocess::PostprocessConfig;
-use crate::preprocessed::PreprocessedRequest;
+use crate::preprocessed::{PreprocessedRequest, configure_postprocessing};
 use crate::state::{AppState, unix_time_secs};
 
 /// Candidate workers listed per routing decision in the response header. Kept low because proxies
@@ -34,24 +36,17 @@ pub(crate) async fn respond(
     permit: AdmissionPermit,
     job: PreprocessedRequest,
 ) -> Result<Response, FailedRequest> {
-    let postprocess = job.tokenizer.map(|tokenizer| {
-        let preserved_tokens = tokenizer.special_token_ids(&job.parser_config.tags());
-        PostprocessConfig {
-            decoder: tokenizer.decoder().clone(),
-            stop_strings: job.params.stop_strings.as_slice().into(),
-            min_tokens: job.params.min_tokens,
-            skip_special_tokens: job.params.skip_special_tokens,
-            preserved_tokens: preserved_tokens.into(),
-            stop_tokens: if job.params.ignore_eos {
-                Vec::new()
-            } else {
-                tokenizer.special_token_ids(job.parser_config.stop_tokens())
-            },
-            logprobs: job.params.logprobs.is_some(),
-            output: job.params.output,
-            parser_config: job.parser_config,
+    let postprocess = match &job.tokenizer {
+        Some(tokenizer) => {
+            let config = configure_postprocessing(tokenizer, &job.params, job.parser_config);
+            Postprocessing::Gateway(Arc::new(config))
         }
-    });
+        None => Postprocessing::Engine(DecoderConfig {
+            stop_strings: job.params.stop_strings.into(),
+            output: job.params.output,
+            ends_calls_with_stop: job.ends_calls_with_stop,
+        }),
+    };
 
     let metadata = ResponseMetadata {
         request_id: meta.context.request_id,
@@ -61,8 +56,9 @@ pub(crate) async fn respond(
         model: job.params.model,
         kind: job.kind,
         logprobs: job.params.logprobs.is_some(),
-        decoder: postprocess.as_ref().map(|config| config.decoder.clone()),
+        decoder: job.tokenizer.map(|tokenizer| tokenizer.decoder().clone()),
         tool_call_id_seed: rand::random(),
+        sampling: job.params.sampling,
     };
 
     let api_adapter = meta.api_adapter;
@@ -72,7 +68,7 @@ pub(crate) async fn respond(
         kind: job.kind,
         prompt_field: job.prompt_field,
         structured_output_field: job.params.structured_output.map(|output| output.field),
-        postprocess: postprocess.map(Arc::new),
+        postprocess,
         prompt_outputs: job.prompt_outputs,
         streaming: matches!(job.params.response_mode, ResponseMode::Stream { .. }),
     };

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use starling_ids::{RequestId, TokenId};
+use starling_protocol::sampling::SamplingDefaults;
 
 use super::json_writer::{self, write_comma_separated};
 use super::logprobs::{LOGPROB_BYTES, LogprobWriter};
@@ -48,6 +49,8 @@ pub struct ResponseMetadata {
     pub decoder: Option<Arc<TokenDecoder>>,
     /// Random seed for tool call IDs.
     pub tool_call_id_seed: u64,
+    /// The sampling parameters, as far as the gateway knows them.
+    pub sampling: SamplingDefaults,
 }
 
 impl ResponseMetadata {

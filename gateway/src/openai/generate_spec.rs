@@ -32,10 +32,12 @@ pub fn build_spec(
         });
     }
 
-    check_token_ids(prompt_field, &prompt, card.vocab_size)?;
-    check_token_ids("stop_token_ids", &params.stop_token_ids, card.vocab_size)?;
-    for (id, _) in &params.logit_bias {
-        check_token_ids("logit_bias", &[*id], card.vocab_size)?;
+    if card.processing.has_tokenizer() {
+        check_token_ids(prompt_field, &prompt, card.vocab_size)?;
+        check_token_ids("stop_token_ids", &params.stop_token_ids, card.vocab_size)?;
+        for (id, _) in &params.logit_bias {
+            check_token_ids("logit_bias", &[*id], card.vocab_size)?;
+        }
     }
 
     let limit = params.max_tokens.unwrap_or(params.default_max_tokens);
@@ -79,7 +81,7 @@ pub fn build_spec(
         logprobs: params.logprobs,
         cache_salt: params.cache_salt.clone(),
         structured_output: params.constraint().cloned(),
-        pass_through: None,
+        codec: Default::default(),
         media: Vec::new(),
     })
 }

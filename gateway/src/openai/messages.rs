@@ -193,8 +193,8 @@ fn parse_content(
         }
     }
 
-    // As in vLLM, the chat template decides how texts are joined, except those of a tool result.
-    if !has_media && (parsed.len() < 2 || role == "tool") {
+    // As in vLLM, the chat template decides how texts are joined.
+    if !has_media && parsed.len() < 2 {
         let texts: Vec<_> = parsed
             .iter()
             .filter_map(|part| part["text"].as_str())

@@ -2,6 +2,7 @@
 
 use serde_json::{Map, Value};
 use starling_ids::TokenId;
+use starling_protocol::codec::EngineDefaults;
 use starling_protocol::extra_params::ExtraParams;
 use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::structured_output::StructuredOutput;
@@ -17,7 +18,7 @@ use super::sampling_fields::{
 };
 use super::structured_output;
 use super::structured_output::StructuredOutputParam;
-use super::template_params::{parse_prompt_end, parse_template_kwargs};
+use super::template_params::{list_effort_variables, parse_prompt_end, parse_template_kwargs};
 use crate::RequestLimits;
 use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
 use crate::openai::tools::ToolParams;
@@ -113,6 +114,8 @@ pub struct ChatRequest {
     pub tools: ToolParams,
     /// An object of extra template variables, or null.
     pub template_kwargs: Value,
+    /// The variables that only stand for `reasoning_effort`, which an engine maps in its own way.
+    pub effort_variables: Vec<&'static str>,
     /// How the rendered prompt ends.
     pub prompt_end: PromptEnd,
     /// Options of the engine's media processor.
@@ -143,6 +146,14 @@ impl CommonParams {
     /// Returns the structured output constraint, if any.
     pub fn constraint(&self) -> Option<&StructuredOutput> {
         Some(&self.structured_output.as_ref()?.constraint)
+    }
+
+    /// Applies the settings that the engine's own API would apply.
+    pub fn apply_engine_defaults(&mut self, defaults: EngineDefaults) {
+        let limit = defaults.max_tokens.unwrap_or(u32::MAX);
+        self.sampling = self.sampling.or(defaults.sampling);
+        self.max_tokens = self.max_tokens.map(|tokens| tokens.min(limit));
+        self.default_max_tokens = self.default_max_tokens.min(limit);
     }
 
     /// Returns the prompt length that leaves room for the output in a context of `context_length`.
@@ -228,6 +239,7 @@ impl ChatRequest {
         let logprobs = logprobs_enabled.then_some(top_logprobs.unwrap_or(0) as u8);
 
         let tools = tools::parse_tools(&mut fields, limits.max_tools)?;
+        let effort_variables = list_effort_variables(&fields);
         let template_kwargs = parse_template_kwargs(&mut fields)?;
         let prompt_end = parse_prompt_end(&mut fields)?;
         let media_options = parse_processor_options(&mut fields)?;
@@ -239,6 +251,7 @@ impl ChatRequest {
             argument_texts,
             tools,
             template_kwargs,
+            effort_variables,
             prompt_end,
             media_options,
             params,

@@ -8,6 +8,8 @@ use crate::preprocess::PromptEnd;
 use crate::preprocess::reasoning_effort::REASONING_EFFORTS;
 
 const KWARGS_FIELD: &str = "chat_template_kwargs";
+/// Qwen, GLM and Gemma templates read the first name; DeepSeek, Kimi and Granite the second.
+pub(crate) const REASONING_SWITCHES: [&str; 2] = ["enable_thinking", "thinking"];
 /// Variables that the server sets, and arguments of the functions to which engines pass variables.
 const RESERVED_NAMES: [&str; 18] = [
     "add_generation_prompt",
@@ -94,12 +96,24 @@ pub fn parse_template_kwargs(fields: &mut FieldReader) -> Result<Value, Validati
     })
 }
 
+/// Lists the variables that [`parse_template_kwargs`] will derive from `reasoning_effort`.
+pub(crate) fn list_effort_variables(fields: &FieldReader) -> Vec<&'static str> {
+    let switches = REASONING_SWITCHES.into_iter().filter(|name| {
+        fields.peek("thinking").is_null() && fields.peek(KWARGS_FIELD)[name].is_null()
+    });
+    let has_effort = !fields.peek("reasoning_effort").is_null();
+    switches
+        .chain(["reasoning_effort"])
+        .filter(|_| has_effort)
+        .collect()
+}
+
 /// Turns reasoning on or off, unless `kwargs` already does so under either name.
 pub(crate) fn set_reasoning_switch(kwargs: &mut Map<String, Value>, enabled: bool) {
-    // Qwen, GLM and Gemma templates read the first name; DeepSeek, Kimi and Granite the second.
-    let names = ["enable_thinking", "thinking"];
-    let explicit = names.iter().find_map(|name| kwargs.get(*name)?.as_bool());
-    for name in names {
+    let explicit = REASONING_SWITCHES
+        .iter()
+        .find_map(|name| kwargs.get(*name)?.as_bool());
+    for name in REASONING_SWITCHES {
         kwargs
             .entry(name)
             .or_insert(explicit.unwrap_or(enabled).into());

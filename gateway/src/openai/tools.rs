@@ -34,6 +34,28 @@ pub struct ToolPolicy {
     pub is_strict: bool,
     /// `tool_choice` permits the tool. Other tools stay in the prompt, to keep its prefix cached.
     pub is_allowed: bool,
+    /// What the client wrote. An engine's prompt shows which fields are missing.
+    pub declared: DeclaredFields,
+}
+
+/// The optional fields that a function definition has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[allow(missing_docs, reason = "the fields have the names of the API")]
+pub struct DeclaredFields {
+    pub description: bool,
+    pub parameters: bool,
+    pub strict: bool,
+    pub defer_loading: Option<bool>,
+}
+
+impl DeclaredFields {
+    /// The fields of [`ToolParams::definitions`].
+    pub const USUAL: Self = Self {
+        description: true,
+        parameters: true,
+        strict: false,
+        defer_loading: None,
+    };
 }
 
 struct ParsedTool {
@@ -113,6 +135,9 @@ fn parse_tool(param: &str, item: Value) -> Result<ParsedTool, ValidationError> {
     }
 
     let mut function = fields.required("function", FieldReader::object)?;
+    let defer_loading = function
+        .boolean("defer_loading")?
+        .or(fields.boolean("defer_loading")?);
     fields.finish(&[])?;
 
     let name = function.required("name", FieldReader::bounded_string)?;
@@ -122,6 +147,14 @@ fn parse_tool(param: &str, item: Value) -> Result<ParsedTool, ValidationError> {
     if !name.chars().all(is_allowed) {
         return Err(function.invalid("name", "may contain only letters, digits and _ - . : /"));
     }
+
+    let has = |field| !function.peek(field).is_null();
+    let declared = DeclaredFields {
+        description: has("description"),
+        parameters: has("parameters"),
+        strict: has("strict"),
+        defer_loading,
+    };
 
     // Default to an empty string, because some chat templates fail on a null description.
     let description = function.string("description")?.unwrap_or_default();
@@ -136,6 +169,7 @@ fn parse_tool(param: &str, item: Value) -> Result<ParsedTool, ValidationError> {
     let policy = ToolPolicy {
         is_strict: function.boolean("strict")?.unwrap_or(false),
         is_allowed: true,
+        declared,
     };
     function.finish(&[])?;
 

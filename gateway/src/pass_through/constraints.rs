@@ -63,6 +63,7 @@ pub(super) fn write_constraint(
 /// and together. The others have wider limits, because most engines only write them into the prompt.
 pub(super) fn write_tools(tools: ToolParams) -> Result<Vec<Value>, ValidationError> {
     let mut definitions = Vec::new();
+    let mut declared = Vec::new();
     let mut enforced = Vec::new();
 
     let may_call = tools.disabled.is_empty();
@@ -85,16 +86,27 @@ pub(super) fn write_tools(tools: ToolParams) -> Result<Vec<Value>, ValidationErr
         let field = format!("tools[{index}].function.parameters");
         result.map_err(|error| unenforceable(&field, &error))?;
 
-        if policy.is_strict {
-            function["strict"] = true.into();
+        if policy.declared.strict {
+            function["strict"] = policy.is_strict.into();
         }
-        if let Value::Object(members) = function {
-            members.retain(|name, value| name != "description" || *value != "");
+        if let Some(is_deferred) = policy.declared.defer_loading {
+            function["defer_loading"] = is_deferred.into();
         }
+        declared.push(policy.declared);
         definitions.push(definition);
     }
 
     limit_together(&mut definitions, &enforced).map_err(|error| unenforceable("tools", &error))?;
+
+    for (definition, declared) in definitions.iter_mut().zip(declared) {
+        if let Value::Object(members) = &mut definition["function"] {
+            members.retain(|name, _| match name.as_str() {
+                "description" => declared.description,
+                "parameters" => declared.parameters,
+                _ => true,
+            });
+        }
+    }
     Ok(definitions)
 }
 

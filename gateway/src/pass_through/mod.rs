@@ -2,13 +2,11 @@
 
 pub(crate) mod audio;
 mod constraints;
-pub(crate) mod decoder;
 pub(crate) mod fields;
 mod preprocess;
 pub(crate) mod request;
 mod routing_key;
 #[cfg(test)]
 mod tests;
-mod tool_calls;
 
 pub(crate) use preprocess::{preprocess, should_fall_back};

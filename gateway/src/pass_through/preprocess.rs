@@ -1,7 +1,7 @@
 //! Decides when the engine processes a generation request, and prepares the request for it.
 
 use starling_protocol::generate::GenerateError;
-use starling_protocol::model::ModelCard;
+use starling_protocol::model::ServedModel;
 use starling_protocol::pass_through::ProcessingMode;
 
 use super::fields::ForwardedRequest;
@@ -21,6 +21,7 @@ pub(crate) fn should_fall_back(mode: ProcessingMode, error: &RequestError) -> bo
         Media, Model, NoTemplate, NoTokenizer, UnsupportedReasoningFormat, UnsupportedToolFormat,
     };
     match error {
+        RequestError::Prompt(NoTokenizer) => true,
         _ if mode == ProcessingMode::Gateway => false,
         RequestError::Prompt(error) => {
             matches!(
@@ -28,7 +29,6 @@ pub(crate) fn should_fall_back(mode: ProcessingMode, error: &RequestError) -> bo
                 Media
                     | Model { .. }
                     | NoTemplate
-                    | NoTokenizer
                     | UnsupportedReasoningFormat
                     | UnsupportedToolFormat
             )
@@ -51,10 +51,11 @@ pub(crate) fn should_fall_back(mode: ProcessingMode, error: &RequestError) -> bo
 pub(crate) async fn preprocess(
     app: &AppState,
     permit: &mut AdmissionPermit,
-    card: ModelCard,
+    model: &ServedModel,
     kind: CompletionKind,
     request: impl TryInto<ForwardedRequest, Error = ValidationError> + Send + 'static,
 ) -> Result<PreprocessedRequest, RequestError> {
+    let card = model.card.clone();
     if card.processing == ProcessingMode::Pooling {
         let rule = format!(
             "is `{}`, which does not generate text; use /v1/embeddings, /v1/rerank, /v1/score or /v1/classify",
@@ -67,8 +68,7 @@ pub(crate) async fn preprocess(
         CompletionKind::Chat => "messages",
         CompletionKind::Text => "prompt",
     };
-    // In `auto` mode, the gateway has loaded the template that the engine will render.
-    let tokenizer = app.tokenizers.get_loaded(&card);
+    let tokenizer = app.tokenizers.get_with_engine_template(model);
 
     let limits = app.config.limits;
     let cost = permit.body_bytes();
@@ -96,5 +96,6 @@ pub(crate) async fn preprocess(
         kind,
         parser_config: MessageParserConfig::default(),
         prompt_outputs: Vec::new(),
+        ends_calls_with_stop: false,
     })
 }

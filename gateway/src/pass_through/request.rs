@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
+use starling_protocol::codec::Codec;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::health::RequestShape;
 use starling_protocol::model::{ModelCard, ModelVersion};
@@ -16,7 +17,7 @@ use crate::fallback::Fallback;
 use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
 use crate::openai::field_reader::FieldReader;
 use crate::openai::json_parser::{ValueBudget, heap_bytes};
-use crate::openai::request::{PromptInput, parse_model};
+use crate::openai::request::{ChatRequest, CommonParams, PromptInput, parse_model};
 use crate::openai::tokenize::TokenizerRequest;
 use crate::openai::validate::{ValidationError, invalid_value};
 use crate::preprocess::ModelTokenizer;
@@ -215,14 +216,47 @@ pub(crate) fn build_tokenize_spec(messages: &[Value], card: &ModelCard) -> Gener
     wrap_request(request, RoutingKey::new(0), card)
 }
 
+/// Builds the request that makes an engine render `chat`. `tokenizer` has the engine's template.
+pub(crate) fn build_render_spec(
+    mut chat: ChatRequest,
+    card: &ModelCard,
+    tokenizer: Option<&ModelTokenizer>,
+) -> Result<(GenerateSpec, CommonParams), ValidationError> {
+    let effort_variables = std::mem::take(&mut chat.effort_variables);
+    let ForwardedRequest {
+        mut fields, params, ..
+    } = chat.try_into()?;
+    if let Some(tokenizer) = tokenizer {
+        fields.fit_template_kwargs(tokenizer);
+    }
+    if let Some(Value::Object(variables)) = fields.members.get_mut("chat_template_kwargs") {
+        variables.retain(|name, _| !effort_variables.contains(&name.as_str()));
+    }
+    // The engine would reject a limit that exceeds the remaining context, which the gateway lowers.
+    if params.prompt.truncation.is_some() {
+        fields.insert("max_tokens", params.max_tokens);
+    }
+
+    let body = serialize(&fields);
+    fields.check_text_size(body.len())?;
+    let mut key = RoutingKey::new(0);
+    key.push_value(fields.get("tools"));
+    key.push_value(fields.get("messages"));
+
+    let mut spec = build_spec(EngineApi::Render, &fields, body, key, card);
+    spec.cache_salt.clone_from(&params.cache_salt);
+    Ok((spec, params))
+}
+
 /// Estimates the memory that the body or media of `spec` needs: one copy, and one in transit per
 /// choice.
 pub(crate) fn body_bytes(spec: &GenerateSpec) -> usize {
-    let bytes = match &spec.pass_through {
+    let bytes = match spec.codec.pass_through() {
         Some(request) => request.body.len(),
         None => spec.media.iter().map(|item| item.media.url.len()).sum(),
     };
-    bytes * (1 + spec.choices as usize)
+    let rendered_bytes = spec.codec.rendered().map_or(0, |chat| chat.fields.len());
+    (bytes + rendered_bytes) * (1 + spec.choices as usize)
 }
 
 fn serialize(fields: &ForwardedFields) -> Vec<u8> {
@@ -313,7 +347,7 @@ pub(super) fn wrap_request(
         adapter_digest: None,
         partial_outputs: Vec::new(),
         structured_output: None,
-        pass_through: Some(Arc::new(request)),
+        codec: Codec::PassThrough(Arc::new(request)),
         media: Vec::new(),
     }
 }

@@ -33,6 +33,11 @@ pub enum FrameError {
     /// A tool call exceeds its parser's nesting limit.
     #[error("the model generated a tool call that cannot be parsed; retry the request")]
     MalformedToolCall,
+    /// The engine that resumed a request parses its earlier output differently.
+    #[error(
+        "the worker was lost, and the next one parses the output differently; retry the request"
+    )]
+    ReplayDiffers,
 }
 
 /// Decoding state of all choices of one prompt.

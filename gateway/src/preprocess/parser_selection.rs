@@ -43,8 +43,8 @@ impl ParserSelection {
         {
             tracing::warn!(
                 marker,
-                "a chat template has an unknown reasoning format; chats pass through to the \
-                 engine with --processing auto, and otherwise need --reasoning-parser to keep \
+                "a chat template has an unknown reasoning format; the engine parses \
+                 chats with --processing auto, and they otherwise need --reasoning-parser to keep \
                  reasoning out of the content"
             );
         }
@@ -65,6 +65,15 @@ impl ParserSelection {
     /// the gateway's setting.
     pub fn lacks_reasoning_parser(&self, default: ParserChoice<ReasoningFormat>) -> bool {
         self.has_unknown_reasoning && self.reasoning_parser.or(default) == ParserChoice::Auto
+    }
+
+    /// Returns the setting that parses only reasoning which the chat template shows. An engine
+    /// without a reasoning parser leaves any other in the content.
+    pub fn evident_reasoning(&self) -> ParserChoice<ReasoningFormat> {
+        match self.detected_reasoning {
+            ReasoningFormat::LeadingThink if !self.has_unknown_reasoning => ParserChoice::None,
+            _ => ParserChoice::Auto,
+        }
     }
 
     /// Returns the tool call format, or `None` if parsing is disabled. `default` is the gateway's

@@ -268,6 +268,17 @@ impl ModelTokenizer {
         build_chat_prompt(ids, &rendered, suffix_bytes)
     }
 
+    /// Wraps the prompt of a chat that an engine has rendered.
+    pub(crate) fn adopt_chat(
+        &self,
+        ids: Vec<TokenId>,
+        budget: &WorkBudget,
+    ) -> Result<ChatPrompt, PromptError> {
+        // A token has at least one byte.
+        let end = self.decode(&ids[ids.len().saturating_sub(SUFFIX_BYTES)..], budget)?;
+        build_chat_prompt(ids, &end, SUFFIX_BYTES)
+    }
+
     /// Tokenizes a text prompt. Special tokens in it are not escaped.
     pub fn encode_completion(
         &self,

@@ -242,7 +242,7 @@ impl TranscriptStream {
                 };
             };
 
-            let bytes = frame.pass_through.unwrap_or_default().document;
+            let bytes = frame.parsed.unwrap_or_default().document;
             self.pending.extend_from_slice(&bytes);
             if let Some(last) = self.pending.iter().rposition(|byte| *byte == b'\n') {
                 return Ok(Some(self.pending.split_to(last + 1)));

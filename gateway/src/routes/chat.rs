@@ -4,14 +4,19 @@ use std::sync::Arc;
 
 use itertools::Itertools;
 use starling_ids::TokenId;
+use starling_protocol::codec::CodecReport;
 use starling_protocol::media::toggle_marks;
 use starling_protocol::model::ModelCard;
 use starling_protocol::pass_through::ProcessingMode;
 
 use super::dispatch::ApiRequest;
-use super::media::{MediaResolver, reject_placeholders};
+use super::engine_codec::{self, OwnRendering};
+use super::media::{PromptResolver, reject_placeholders};
 use super::prompt_output::{self, PromptTexts};
+use crate::ParserChoice;
 use crate::admission::AdmissionPermit;
+use crate::codec::rendering::{outline, without_generation};
+use crate::codec::selection::{self, CodecPath};
 use crate::error::RequestError;
 use crate::fallback::Fallback;
 use crate::media::expansion::PromptMedia;
@@ -34,7 +39,7 @@ use crate::preprocessed::PreprocessedRequest;
 use crate::state::version_affinity::ConversationKey;
 use crate::state::{AppState, unix_time_secs};
 
-const PROMPT_FIELD: &str = "messages";
+pub(super) const PROMPT_FIELD: &str = "messages";
 
 impl ApiRequest for ChatRequest {
     const ROUTE: Route = Route::Chat;
@@ -48,129 +53,275 @@ impl ApiRequest for ChatRequest {
         ConversationKey::from_messages((tenant, &self.params.model), &self.messages)
     }
 
-    async fn preprocess(
-        mut self,
-        app: &AppState,
-        permit: &mut AdmissionPermit,
-        card: ModelCard,
-        mut resolver: Option<&mut MediaResolver<'_>>,
-    ) -> Result<PreprocessedRequest, RequestError> {
-        let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
-        if let Some(resolver) = resolver.as_deref_mut()
-            && has_media(&self.messages)
-        {
-            self = Box::pin(check_placeholders(
-                resolver,
-                permit,
-                self,
-                tokenizer.clone(),
-            ))
-            .await?;
-        }
-
-        let mut tools = self.tools;
-        let mut params = self.params;
-        params.sampling = params.sampling.or(tokenizer.sampling_defaults());
-
-        let job_tokenizer = tokenizer.clone();
-        let context_length = params
-            .prompt
-            .tokenization_limit(card.context_length as usize);
-        let cache_salt = params.cache_salt.clone();
-        let now = unix_time_secs().cast_signed();
-
-        let parsers = tokenizer.parsers();
-        if card.processing == ProcessingMode::Auto
-            && parsers.lacks_reasoning_parser(app.config.reasoning_parser)
-        {
-            Fallback::ReasoningPassThrough.record();
-            return Err(PromptError::UnsupportedReasoningFormat.into());
-        }
-        let format = match parsers.tool_format(app.config.tool_parser) {
-            Err(_) if tools.available.is_empty() => None,
-            format => format?,
-        };
-
-        // Engines take no media options along with token IDs.
-        let resolver = resolver.filter(|_| self.media_options.is_empty());
-        let media = resolve_media(resolver, permit, &mut self.messages, &params).await?;
-        let first_call_number = next_call_number(&self.messages);
-        let echo = echoed_message(&self.messages, &params);
-        let conversation = Conversation {
-            messages: self.messages,
-            tools: std::mem::take(&mut tools.definitions),
-            template_kwargs: self.template_kwargs,
-            end: self.prompt_end,
-        };
-        let prompt_tool_format = parsers.prompt_tool_format(format);
-
-        let job = move |budget: &WorkBudget| {
-            let options = EncodeOptions {
-                context_length,
-                cache_salt,
-                budget: budget.clone(),
-            };
-            job_tokenizer.encode_chat(conversation, prompt_tool_format, now, &options)
-        };
-        let prompt = app.pool.run_for_model(Some(permit), &card, job).await??;
-
-        let output = OutputFormats {
-            tool_format: prompt_tool_format,
-            parses_tools: format.is_some(),
-            supports_tools: tokenizer.supports_tools(),
-            first_call_number,
-            reasoning: parsers.reasoning_config(
-                app.config.reasoning_parser,
-                &prompt.suffix,
-                self.prompt_end,
-            ),
-            prompt_end: self.prompt_end,
-        };
-        let parser_config = output
-            .configure(app, permit, &prompt, tools, &mut params)
-            .await?;
-
-        let mut tokens = params.prompt.chat_tokens(prompt.ids, tokenizer.added_bos());
-        let media = media.expand(&mut tokens.ids).ok_or(PromptError::Media)?;
-        let available = params.max_prompt_tokens(card.context_length as usize);
-        params.prompt.truncate(&mut tokens, available);
-        if tokens.is_truncated && !media.is_empty() {
-            return Err(PromptError::Media.into());
-        }
-
-        let mut texts = PromptTexts {
-            echo,
-            rendered: String::new(),
-        };
-        if params.output.prompt_text {
-            let tokenizer = tokenizer.clone();
-            let ids = tokens.ids.clone();
-            let job = move |budget: &WorkBudget| tokenizer.decode(&ids, budget);
-            texts.rendered = app.pool.run_for_model(Some(permit), &card, job).await??;
-        }
-
-        let prompt_output = prompt_output::prepare(&params, permit, &tokens, texts)?;
-        let mut spec = build_spec(&params, &card, tokens.ids, PROMPT_FIELD, rand::random())?;
-        if !media.is_empty() {
-            spec.prompt = toggle_marks(&spec.prompt, &media).into_owned();
-            spec.media = media;
-            permit.add_memory(body_bytes(&spec) + size_of_val(&*spec.prompt))?;
-        }
-        Ok(PreprocessedRequest {
-            tokenizer: Some(tokenizer),
-            params,
-            specs: vec![spec],
-            prompt_field: PROMPT_FIELD,
-            kind: Self::KIND,
-            parser_config,
-            prompt_outputs: Vec::from_iter(prompt_output),
-        })
+    fn select_codecs(&self, report: &CodecReport) -> Vec<CodecPath> {
+        selection::select(self, report)
     }
+
+    async fn preprocess(
+        self,
+        path: CodecPath,
+        permit: &mut AdmissionPermit,
+        resolver: &mut PromptResolver<'_>,
+    ) -> Result<PreprocessedRequest, RequestError> {
+        let app = resolver.app;
+        let card = resolver.model.card.clone();
+        match path {
+            CodecPath::Engine => {
+                Box::pin(engine_codec::preprocess(self, None, permit, resolver)).await
+            }
+            CodecPath::EngineParser => {
+                Box::pin(preprocess_with_engine_parser(self, permit, resolver)).await
+            }
+            CodecPath::EngineRenderer => {
+                Box::pin(preprocess_with_engine_renderer(self, permit, resolver)).await
+            }
+            _ => {
+                render(
+                    self,
+                    GatewayPart::RenderAndParse,
+                    app,
+                    permit,
+                    card,
+                    Some(resolver),
+                )
+                .await
+            }
+        }
+    }
+}
+
+/// What the gateway's codec does for a chat.
+enum GatewayPart {
+    RenderAndParse,
+    Render,
+    /// Has the engine's prompt.
+    Parse(Vec<TokenId>),
+}
+
+/// Renders a chat whose output the engine will parse.
+async fn preprocess_with_engine_parser(
+    mut chat: ChatRequest,
+    permit: &mut AdmissionPermit,
+    resolver: &mut PromptResolver<'_>,
+) -> Result<PreprocessedRequest, RequestError> {
+    let PromptResolver { app, model, .. } = *resolver;
+    let job = move || (outline(&mut chat), chat);
+    let (outline, chat) = app
+        .pool
+        .run(permit.tenant(), permit.body_bytes(), job)
+        .await?;
+
+    let card = model.card.clone();
+    let mut full = render(chat, GatewayPart::Render, app, permit, card, Some(resolver)).await?;
+    let own = OwnRendering {
+        spec: full.specs.remove(0),
+        outline_prompt: render_outline(&outline, permit, resolver).await?,
+    };
+    engine_codec::preprocess(outline, Some(own), permit, resolver).await
+}
+
+/// Gives the engine's prompt to a chat whose output the gateway will parse.
+async fn preprocess_with_engine_renderer(
+    chat: ChatRequest,
+    permit: &mut AdmissionPermit,
+    resolver: &mut PromptResolver<'_>,
+) -> Result<PreprocessedRequest, RequestError> {
+    let PromptResolver { app, model, .. } = *resolver;
+    let card = model.card.clone();
+    permit.add_memory(permit.body_bytes())?;
+    let job = move || {
+        let mut copy = without_generation(chat.clone());
+        (outline(&mut copy), copy, chat)
+    };
+    let (outline, copy, chat) = app
+        .pool
+        .run(permit.tenant(), permit.body_bytes(), job)
+        .await?;
+
+    if model
+        .codec
+        .difference(selection::has_tools(&chat))
+        .is_none()
+        && let Ok(own) = render_outline(&outline, permit, resolver).await
+    {
+        let (rendering, _) = engine_codec::render(outline, permit, resolver).await?;
+        if rendering.token_ids == own {
+            return render(
+                chat,
+                GatewayPart::RenderAndParse,
+                app,
+                permit,
+                card,
+                Some(resolver),
+            )
+            .await;
+        }
+    }
+
+    let (rendering, _) = engine_codec::render(copy, permit, resolver).await?;
+    let part = GatewayPart::Parse(rendering.token_ids);
+    render(chat, part, app, permit, card, Some(resolver)).await
+}
+
+async fn render_outline(
+    outline: &ChatRequest,
+    permit: &mut AdmissionPermit,
+    resolver: &PromptResolver<'_>,
+) -> Result<Vec<TokenId>, RequestError> {
+    let PromptResolver { app, model, .. } = *resolver;
+    let card = model.card.clone();
+    let mut request = render(
+        outline.clone(),
+        GatewayPart::Render,
+        app,
+        permit,
+        card,
+        None,
+    )
+    .await?;
+    Ok(request.specs.remove(0).prompt)
+}
+
+/// Prepares a chat with the gateway's codec. Without a `resolver`, media is an error.
+async fn render(
+    mut chat: ChatRequest,
+    part: GatewayPart,
+    app: &AppState,
+    permit: &mut AdmissionPermit,
+    card: ModelCard,
+    mut resolver: Option<&mut PromptResolver<'_>>,
+) -> Result<PreprocessedRequest, RequestError> {
+    let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
+    if let Some(resolver) = resolver.as_deref_mut()
+        && has_media(&chat.messages)
+    {
+        chat = Box::pin(check_placeholders(
+            resolver,
+            permit,
+            chat,
+            tokenizer.clone(),
+        ))
+        .await?;
+    }
+
+    let mut tools = chat.tools;
+    let mut params = chat.params;
+    params.sampling = params.sampling.or(tokenizer.sampling_defaults());
+
+    let job_tokenizer = tokenizer.clone();
+    let context_length = params
+        .prompt
+        .tokenization_limit(card.context_length as usize);
+    let cache_salt = params.cache_salt.clone();
+    let now = unix_time_secs().cast_signed();
+
+    let parsers = tokenizer.parsers();
+    let mut tool_parser = app.config.tool_parser;
+    let mut reasoning_parser = app.config.reasoning_parser;
+    let parses_output = !matches!(part, GatewayPart::Render);
+    let has_engine_prompt = matches!(part, GatewayPart::Parse(_));
+    if !parses_output {
+        // No output is parsed, so its format need not be known.
+        tool_parser = tool_parser.or(ParserChoice::None);
+        reasoning_parser = ParserChoice::None;
+    } else if resolver
+        .as_ref()
+        .is_some_and(|it| it.model.codec.has_token_routes || has_engine_prompt)
+    {
+        reasoning_parser = reasoning_parser.or(parsers.evident_reasoning());
+    }
+    if card.processing == ProcessingMode::Auto && parsers.lacks_reasoning_parser(reasoning_parser) {
+        Fallback::ReasoningPassThrough.record();
+        return Err(PromptError::UnsupportedReasoningFormat.into());
+    }
+    let format = match parsers.tool_format(tool_parser) {
+        Err(_) if tools.available.is_empty() => None,
+        format => format?,
+    };
+
+    // Engines take no media options along with token IDs.
+    let resolver = resolver.filter(|_| chat.media_options.is_empty());
+    let media = resolve_media(resolver, permit, &mut chat.messages, &params).await?;
+    let first_call_number = next_call_number(&chat.messages);
+    let echo = echoed_message(&chat.messages, &params);
+    let conversation = Conversation {
+        messages: chat.messages,
+        tools: std::mem::take(&mut tools.definitions),
+        template_kwargs: chat.template_kwargs,
+        end: chat.prompt_end,
+    };
+    let prompt_tool_format = parsers.prompt_tool_format(format);
+
+    let job = move |budget: &WorkBudget| {
+        if let GatewayPart::Parse(ids) = part {
+            return job_tokenizer.adopt_chat(ids, budget);
+        }
+        let options = EncodeOptions {
+            context_length,
+            cache_salt,
+            budget: budget.clone(),
+        };
+        job_tokenizer.encode_chat(conversation, prompt_tool_format, now, &options)
+    };
+    let prompt = app.pool.run_for_model(Some(permit), &card, job).await??;
+
+    let output = OutputFormats {
+        tool_format: prompt_tool_format,
+        parses_tools: format.is_some(),
+        supports_tools: has_engine_prompt || tokenizer.supports_tools(),
+        first_call_number,
+        reasoning: parsers.reasoning_config(reasoning_parser, &prompt.suffix, chat.prompt_end),
+        prompt_end: chat.prompt_end,
+    };
+    let parser_config = if parses_output {
+        output
+            .configure(app, permit, &prompt, tools, &mut params)
+            .await?
+    } else {
+        MessageParserConfig::default()
+    };
+
+    let mut tokens = params.prompt.chat_tokens(prompt.ids, tokenizer.added_bos());
+    let media = media.expand(&mut tokens.ids).ok_or(PromptError::Media)?;
+    let available = params.max_prompt_tokens(card.context_length as usize);
+    params.prompt.truncate(&mut tokens, available);
+    if tokens.is_truncated && !media.is_empty() {
+        return Err(PromptError::Media.into());
+    }
+
+    let mut texts = PromptTexts {
+        echo,
+        rendered: String::new(),
+    };
+    if params.output.prompt_text {
+        let tokenizer = tokenizer.clone();
+        let ids = tokens.ids.clone();
+        let job = move |budget: &WorkBudget| tokenizer.decode(&ids, budget);
+        texts.rendered = app.pool.run_for_model(Some(permit), &card, job).await??;
+    }
+
+    let prompt_output = prompt_output::prepare(&params, permit, &tokens, texts)?;
+    let mut spec = build_spec(&params, &card, tokens.ids, PROMPT_FIELD, rand::random())?;
+    if !media.is_empty() {
+        spec.prompt = toggle_marks(&spec.prompt, &media).into_owned();
+        spec.media = media;
+        permit.add_memory(body_bytes(&spec) + size_of_val(&*spec.prompt))?;
+    }
+    Ok(PreprocessedRequest {
+        tokenizer: Some(tokenizer),
+        params,
+        specs: vec![spec],
+        prompt_field: PROMPT_FIELD,
+        kind: CompletionKind::Chat,
+        parser_config,
+        prompt_outputs: Vec::from_iter(prompt_output),
+        ends_calls_with_stop: false,
+    })
 }
 
 /// Keeps a media placeholder in the text from reaching an engine unescaped.
 async fn check_placeholders(
-    resolver: &mut MediaResolver<'_>,
+    resolver: &mut PromptResolver<'_>,
     permit: &AdmissionPermit,
     request: ChatRequest,
     tokenizer: Arc<ModelTokenizer>,
@@ -178,10 +329,12 @@ async fn check_placeholders(
     let job =
         move |budget: &WorkBudget| (reject_placeholders(&request, &tokenizer, budget), request);
     let pool = &resolver.app.pool;
-    let (result, request) = pool.run_for_model(Some(permit), resolver.card, job).await?;
+    let (result, request) = pool
+        .run_for_model(Some(permit), &resolver.model.card, job)
+        .await?;
 
     // Decoding the token IDs undoes the escaping.
-    if resolver.card.retokenizes_media_prompts {
+    if resolver.model.card.retokenizes_media_prompts {
         result?;
     } else {
         resolver.placeholder_error = result.err();
@@ -190,7 +343,7 @@ async fn check_placeholders(
 }
 
 async fn resolve_media(
-    resolver: Option<&mut MediaResolver<'_>>,
+    resolver: Option<&mut PromptResolver<'_>>,
     permit: &AdmissionPermit,
     messages: &mut Vec<serde_json::Value>,
     params: &CommonParams,
@@ -210,6 +363,12 @@ pub(super) async fn tokenize_chat(
     request: ChatRequest,
     mut card: ModelCard,
 ) -> Result<Vec<TokenId>, RequestError> {
+    let served = app.backend.models().into_iter().find(|it| it.card == card);
+    let paths = selection::select(&request, &served.map(|it| it.codec).unwrap_or_default());
+    if paths.first() != Some(&CodecPath::Gateway) {
+        return Err(PromptError::NoTokenizer.into());
+    }
+
     let max_tokens = 2 * max_tokenize_len(card.context_length as usize);
     card.context_length = u32::try_from(max_tokens).unwrap_or(u32::MAX);
     // No output is parsed, so the reasoning format does not matter.
@@ -217,7 +376,16 @@ pub(super) async fn tokenize_chat(
         card.processing = ProcessingMode::Gateway;
     }
 
-    let specs = request.preprocess(app, permit, card, None).await?.specs;
+    let specs = render(
+        request,
+        GatewayPart::RenderAndParse,
+        app,
+        permit,
+        card,
+        None,
+    )
+    .await?
+    .specs;
     Ok(specs.into_iter().flat_map(|spec| spec.prompt).collect())
 }
 

@@ -1,11 +1,10 @@
 //! `POST /v1/completions`.
 
-use starling_protocol::model::ModelCard;
-
 use super::dispatch::ApiRequest;
-use super::media::MediaResolver;
+use super::media::PromptResolver;
 use super::prompt_output::{self, PromptTexts};
 use crate::admission::AdmissionPermit;
+use crate::codec::selection::CodecPath;
 use crate::error::RequestError;
 use crate::metrics::Route;
 use crate::openai::completion_writer::CompletionKind;
@@ -16,7 +15,6 @@ use crate::postprocess::MessageParserConfig;
 use crate::preprocess::prompt_options::{PromptOptions, PromptTokens};
 use crate::preprocess::{EncodeOptions, ModelTokenizer, WorkBudget};
 use crate::preprocessed::PreprocessedRequest;
-use crate::state::AppState;
 use crate::state::version_affinity::ConversationKey;
 
 const PROMPT_FIELD: &str = "prompt";
@@ -31,11 +29,12 @@ impl ApiRequest for CompletionRequest {
 
     async fn preprocess(
         self,
-        app: &AppState,
+        _: CodecPath,
         permit: &mut AdmissionPermit,
-        card: ModelCard,
-        _: Option<&mut MediaResolver<'_>>,
+        resolver: &mut PromptResolver<'_>,
     ) -> Result<PreprocessedRequest, RequestError> {
+        let app = resolver.app;
+        let card = resolver.model.card.clone();
         let mut params = self.params;
         let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
         params.sampling = params.sampling.or(tokenizer.sampling_defaults());
@@ -86,6 +85,7 @@ impl ApiRequest for CompletionRequest {
             kind: Self::KIND,
             parser_config: MessageParserConfig::default(),
             prompt_outputs,
+            ends_calls_with_stop: false,
         })
     }
 }

@@ -17,19 +17,22 @@ use hyper::Request;
 use hyper::header::HeaderValue;
 use serde_json::value::RawValue;
 use starling_ids::ModelId;
+use starling_metrics::Metric;
+use starling_protocol::codec::CodecReport;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::GenerateError;
-use starling_protocol::model::{ModelCard, ModelVersion, ServedModel};
+use starling_protocol::model::{ModelVersion, ServedModel};
 use starling_protocol::origin::ResponseOrigin;
 use starling_protocol::pass_through::ProcessingMode;
 use starling_telemetry::request_span;
 
 use super::cold_start;
-use super::media::MediaResolver;
+use super::media::PromptResolver;
 use super::media_urls;
 use crate::admission::AdmissionPermit;
 use crate::anthropic::request::THINKING_BUDGET_FIELD;
 use crate::auth::identity::{Caller, RequestIdentity, header_priority};
+use crate::codec::selection::CodecPath;
 use crate::error::{ADAPTER_HEADER, ApiError, RequestError};
 use crate::fallback::Fallback;
 use crate::generation::encoder::ApiAdapter;
@@ -43,6 +46,7 @@ use crate::openai::request::{ParsedRequest, ResponseMode};
 use crate::openai::validate::{ValidationError, invalid_value};
 use crate::pass_through;
 use crate::pass_through::fields::ForwardedRequest;
+use crate::preprocess::PromptError;
 use crate::preprocessed::PreprocessedRequest;
 use crate::state::version_affinity::ConversationKey;
 use crate::state::{AppState, RequestContext};
@@ -66,14 +70,17 @@ pub(crate) trait ApiRequest:
         false
     }
 
-    /// Renders, tokenizes and validates the request for one model version. Without a `resolver`,
-    /// media is an error.
+    /// Returns the paths to try, in order.
+    fn select_codecs(&self, _: &CodecReport) -> Vec<CodecPath> {
+        vec![CodecPath::Gateway, CodecPath::PassThrough]
+    }
+
+    /// Renders, tokenizes and validates the request for one model version, on a path with token IDs.
     fn preprocess(
         self,
-        app: &AppState,
+        path: CodecPath,
         permit: &mut AdmissionPermit,
-        card: ModelCard,
-        resolver: Option<&mut MediaResolver<'_>>,
+        resolver: &mut PromptResolver<'_>,
     ) -> impl Future<Output = Result<PreprocessedRequest, RequestError>> + Send;
 }
 
@@ -104,16 +111,6 @@ struct AdmittedRequest<R> {
     routing: RoutingHeaders,
     model: ModelId,
     conversation: ConversationKey,
-}
-
-/// The component that renders and tokenizes a request.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ProcessingPath {
-    Gateway,
-    Engine,
-    /// The engine rejected the output limit as larger than the remaining context. Omitting the
-    /// limit clamps it, which the gateway cannot do without knowing the prompt's length.
-    EngineWithoutLimit,
 }
 
 /// Serves one generation request.
@@ -297,7 +294,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         }
     }
 
-    /// Serves the request with one version, falling back from gateway to engine processing.
+    /// Serves the request with one version, trying its codecs in turn.
     async fn try_version(
         &mut self,
         app: &AppState,
@@ -310,22 +307,18 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         let mode = served_model.card.processing;
         self.routing.constraints.conversation =
             (mode == ProcessingMode::Auto).then_some(self.conversation.id());
-        let mut path = if mode.has_tokenizer() {
-            ProcessingPath::Gateway
-        } else {
-            ProcessingPath::Engine
-        };
 
         context
             .record
             .update(|summary| summary.model = Some(served_model.card.id.clone()));
         permit.set_model(&served_model.card.id);
 
-        if mode != ProcessingMode::Gateway
-            && let Err(error) = self.fetch_media(app, &mut permit).await
-        {
-            return Err(FailedRequest { error, permit });
-        }
+        let mut paths = match self.select_codecs(app, &mut permit, &served_model).await {
+            Ok(paths) => paths.into_iter(),
+            Err(error) => return Err(FailedRequest { error, permit }),
+        };
+        let mut path = paths.next().unwrap_or(CodecPath::PassThrough);
+        let mut omits_limit = false;
 
         loop {
             let parsed = self.parsed.take();
@@ -337,17 +330,18 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 origin,
                 api_adapter: self.api_adapter.as_deref(),
             };
-            let mut media = MediaResolver {
+            let mut resolver = PromptResolver {
                 app,
                 meta,
-                card: &served_model.card,
+                model: &served_model,
                 resolved: None,
                 placeholder_error: None,
             };
 
             let span = request_span!(context.trace_parent.as_deref(), "preprocess");
             let deadline = self.routing.timeouts.deadline;
-            let preprocessing = self.preprocess(app, &mut permit, parsed, &mut media, path);
+            let preprocessing =
+                self.preprocess(&mut permit, parsed, &mut resolver, path, omits_limit);
             let job = app.with_deadline(arrived_at, deadline, preprocessing).await;
             drop(span);
             let has_limit = job
@@ -359,6 +353,9 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 Err(error) => Err(FailedRequest { error, permit }),
             };
             let Err(failure) = result else {
+                let codec: &'static str = path.into();
+                metrics::counter!(Metric::GatewayCodecRequests.name(), "codec" => codec)
+                    .increment(1);
                 return result;
             };
 
@@ -375,26 +372,62 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 }
             }
 
-            path = match path {
-                ProcessingPath::Gateway if media.record_failure(&failure.error) => {
-                    ProcessingPath::Engine
-                }
-                ProcessingPath::Gateway if pass_through::should_fall_back(mode, &failure.error) => {
-                    ProcessingPath::Engine
-                }
-                ProcessingPath::Engine
-                    if has_limit && failure.error.is_engine_context_overflow() =>
-                {
-                    ProcessingPath::EngineWithoutLimit
-                }
-                _ => return Err(failure),
-            };
+            let error = &failure.error;
+            if path == CodecPath::PassThrough
+                && has_limit
+                && !omits_limit
+                && error.is_engine_context_overflow()
+            {
+                // Only the engine knows the prompt's length, and can lower the limit to fit.
+                omits_limit = true;
+            } else if (resolver.record_failure(error) || is_codec_specific(path, mode, error))
+                && let Some(next) = paths.next()
+            {
+                path = next;
+            } else {
+                return Err(failure);
+            }
             permit = failure.permit;
 
-            if let Some(error) = media.placeholder_error.map(RequestError::from) {
+            if let Some(error) = resolver.placeholder_error.map(RequestError::from) {
                 return Err(FailedRequest { error, permit });
             }
         }
+    }
+
+    /// Completes the request with its media, and returns the paths to try.
+    async fn select_codecs(
+        &mut self,
+        app: &AppState,
+        permit: &mut AdmissionPermit,
+        model: &ServedModel,
+    ) -> Result<Vec<CodecPath>, RequestError> {
+        let mode = model.card.processing;
+        if mode != ProcessingMode::Gateway {
+            self.fetch_media(app, permit).await?;
+        } else if model.codec == CodecReport::default() {
+            return Ok(vec![CodecPath::Gateway]);
+        }
+
+        let arrived_at = permit.arrived_at();
+        let request = match self.parsed.take() {
+            Some(request) => request,
+            None => {
+                app.with_timeout(arrived_at, parse(app, permit, self.body.clone()))
+                    .await?
+            }
+        };
+        let mut paths = self.parsed.insert(request).select_codecs(&model.codec);
+        paths.retain(|path| mode.has_tokenizer() || *path != CodecPath::Gateway);
+        // SGLang's disaggregation implies this mode, but its codec is still compared.
+        if mode == ProcessingMode::Gateway {
+            paths.retain(|path| *path != CodecPath::PassThrough);
+            if paths.is_empty() {
+                let reason = "only the engine's chat API can serve them, which cannot be disaggregated; see `starling status`";
+                return Err(PromptError::Rejected(reason.to_owned()).into());
+            }
+        }
+        Ok(paths)
     }
 
     /// Replaces the media URLs in the body with their content.
@@ -433,27 +466,31 @@ impl<R: ApiRequest> AdmittedRequest<R> {
 
     async fn preprocess(
         &self,
-        app: &AppState,
         permit: &mut AdmissionPermit,
         parsed: Option<R>,
-        media: &mut MediaResolver<'_>,
-        path: ProcessingPath,
+        resolver: &mut PromptResolver<'_>,
+        path: CodecPath,
+        omits_limit: bool,
     ) -> Result<PreprocessedRequest, RequestError> {
-        let card = media.card.clone();
+        let PromptResolver { app, model, .. } = *resolver;
         let mut request = match parsed {
             Some(request) => request,
             None => parse(app, permit, self.body.clone()).await?,
         };
 
-        request.params_mut().cache_salt.clone_from(&self.cache_salt);
-        if path == ProcessingPath::EngineWithoutLimit {
-            request.params_mut().max_tokens = Some(card.context_length);
+        let params = request.params_mut();
+        params.cache_salt.clone_from(&self.cache_salt);
+        if omits_limit {
+            params.max_tokens = Some(model.card.context_length);
+        }
+        if path == CodecPath::PassThrough {
+            return pass_through::preprocess(app, permit, model, R::KIND, request).await;
         }
 
-        if path != ProcessingPath::Gateway {
-            return pass_through::preprocess(app, permit, card, R::KIND, request).await;
+        if let Some(defaults) = model.codec.defaults {
+            params.apply_engine_defaults(defaults);
         }
-        request.preprocess(app, permit, card, Some(media)).await
+        request.preprocess(path, permit, resolver).await
     }
 }
 
@@ -514,6 +551,18 @@ fn remove_field(body: &[u8], field: &str) -> Option<Bytes> {
     let mut fields: BTreeMap<String, &RawValue> = serde_json::from_slice(body).ok()?;
     fields.remove(field)?;
     serde_json::to_vec(&fields).ok().map(Bytes::from)
+}
+
+/// Returns whether another codec might serve a request that failed with `error` on `path`.
+fn is_codec_specific(path: CodecPath, mode: ProcessingMode, error: &RequestError) -> bool {
+    let is_rejected = matches!(
+        error,
+        RequestError::Generate(GenerateError::Invalid { .. })
+            | RequestError::Prompt(PromptError::Rejected(_))
+            | RequestError::Validation(ValidationError::Unsupported { .. })
+    );
+    pass_through::should_fall_back(mode, error)
+        || (path != CodecPath::Gateway && is_rejected && !error.is_engine_context_overflow())
 }
 
 /// Returns whether another model version might serve a request that failed with `error`.

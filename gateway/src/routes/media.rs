@@ -12,7 +12,7 @@ use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
 use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
 use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::media::{MEDIA_PARAM, Media, MediaDigest, Modality};
-use starling_protocol::model::{ModelCard, ModelVersion};
+use starling_protocol::model::{ModelVersion, ServedModel};
 use starling_protocol::pass_through::{MAX_CONCURRENT_EXPANSIONS, ProcessingMode};
 use starling_protocol::routing::ClientTimeouts;
 
@@ -31,18 +31,18 @@ use crate::preprocess::special_tokens::any_string;
 use crate::preprocess::{ModelTokenizer, PromptError, WorkBudget};
 use crate::state::{AppState, unix_time_secs};
 
-/// Finds the expansions of one request's media on one model version.
-pub(crate) struct MediaResolver<'a> {
+/// Calls the engines of one model version to prepare one request: its media, or its whole prompt.
+pub(crate) struct PromptResolver<'a> {
     pub(super) app: &'a AppState,
     pub(super) meta: RequestMeta<'a>,
-    pub(super) card: &'a ModelCard,
+    pub(super) model: &'a ServedModel,
     /// Set once the request is known to have media.
     pub(super) resolved: Option<(FallbackScope, Vec<MediaDigest>)>,
     /// Set if the text has a media placeholder, which pass-through would not escape.
     pub(super) placeholder_error: Option<ValidationError>,
 }
 
-impl MediaResolver<'_> {
+impl PromptResolver<'_> {
     /// Takes the media out of `messages`, and asks the engines about the items that are new.
     pub(super) async fn resolve(
         &mut self,
@@ -50,7 +50,7 @@ impl MediaResolver<'_> {
         messages: &mut Vec<Value>,
         params: &CommonParams,
     ) -> Result<PromptMedia, RequestError> {
-        if self.card.processing != ProcessingMode::Auto {
+        if self.model.card.processing != ProcessingMode::Auto {
             return Err(PromptError::Media.into());
         }
 
@@ -62,7 +62,7 @@ impl MediaResolver<'_> {
         *messages = taken;
 
         let scope = FallbackScope {
-            version: ModelVersion::from_card(self.card),
+            version: self.model.version,
             tenant: self.meta.identity.tenant.clone(),
             modalities: media.iter().map(|item| item.modality).collect(),
         };
@@ -81,7 +81,7 @@ impl MediaResolver<'_> {
         let mut expansions = stream::iter(media)
             .map(|item| this.expand(permit, item))
             .buffered(MAX_CONCURRENT_EXPANSIONS);
-        let context = self.card.context_length as usize;
+        let context = self.model.card.context_length as usize;
         let mut resolved = PromptMedia::default();
         let mut num_tokens = 0;
         while let Some((item, expansion)) = expansions.try_next().await? {
@@ -100,7 +100,8 @@ impl MediaResolver<'_> {
         permit: &AdmissionPermit,
         media: Media,
     ) -> Result<(Media, Expansion), RequestError> {
-        let Self { app, card, .. } = *self;
+        let app = self.app;
+        let card = &self.model.card;
         let version = ModelVersion::from_card(card);
         if let Some(expansion) = app.media.get(version, media.digest) {
             return Ok((media, expansion));
@@ -115,11 +116,14 @@ impl MediaResolver<'_> {
             let messages = probe_messages(vec![json!({"type": kind, &kind: {"url": url}})]);
             Some((prompt, build_tokenize_spec(&messages, &card)))
         };
-        let rendered = app.pool.run_for_model(Some(permit), self.card, job).await?;
+        let rendered = app
+            .pool
+            .run_for_model(Some(permit), &self.model.card, job)
+            .await?;
         let (prompt, spec) =
             rendered.ok_or_else(|| mismatch("the chat template writes no placeholder"))?;
 
-        let engine_ids = self.tokenize(permit, spec).await?;
+        let engine_ids = parse_tokens(&self.call_engine(permit, spec).await?)?;
         let expansion = prompt
             .find_expansion(&engine_ids)
             .ok_or_else(|| mismatch("the engine renders another prompt than the gateway"))?;
@@ -127,12 +131,12 @@ impl MediaResolver<'_> {
         Ok((media, expansion))
     }
 
-    /// Runs `spec` as a request of its own, outside the client's session.
-    async fn tokenize(
+    /// Runs `spec` as a request of its own, outside the client's session, and returns the response.
+    pub(super) async fn call_engine(
         &self,
         permit: &AdmissionPermit,
         spec: GenerateSpec,
-    ) -> Result<Vec<TokenId>, GenerateError> {
+    ) -> Result<Vec<u8>, GenerateError> {
         let meta = &self.meta;
         let call = GenerateCall {
             request: RequestId(rand::random()),
@@ -160,12 +164,8 @@ impl MediaResolver<'_> {
         };
 
         let frames = self.app.backend.generate(call).await?;
-        let chunks =
-            frames.map_ok(|frame| frame.pass_through.unwrap_or_default().document.to_vec());
-        let body: Value = serde_json::from_slice(&chunks.try_concat().await?).unwrap_or_default();
-        let chat_prompt = &body["choices"][0]["prompt_token_ids"];
-        Vec::deserialize(body.get("tokens").unwrap_or(chat_prompt))
-            .map_err(|_| mismatch("the engine returns no tokens"))
+        let chunks = frames.map_ok(|frame| frame.parsed.unwrap_or_default().document.to_vec());
+        chunks.try_concat().await
     }
 
     /// Records a failure on the token path, and returns whether media may be its cause.
@@ -183,7 +183,7 @@ impl MediaResolver<'_> {
                     cache.remove(scope.version, *digest);
                 }
                 if cache.start_fallback(scope.clone(), Instant::now()) {
-                    tracing::warn!(model = %self.card.id, reason = message, "requests with media use pass-through");
+                    tracing::warn!(model = %self.model.card.id, reason = message, "requests with media use pass-through");
                 }
             }
             // The engine's chat endpoint decides whether the request is invalid.
@@ -226,6 +226,13 @@ pub(super) fn reject_placeholders(
         }
     }
     Ok(())
+}
+
+fn parse_tokens(document: &[u8]) -> Result<Vec<TokenId>, GenerateError> {
+    let body: Value = serde_json::from_slice(document).unwrap_or_default();
+    let chat_prompt = &body["choices"][0]["prompt_token_ids"];
+    Vec::deserialize(body.get("tokens").unwrap_or(chat_prompt))
+        .map_err(|_| mismatch("the engine returns no tokens"))
 }
 
 fn mismatch(reason: &str) -> GenerateError {

@@ -6,6 +6,7 @@ pub(crate) mod chat;
 mod cold_start;
 pub(crate) mod completions;
 pub(crate) mod dispatch;
+mod engine_codec;
 pub(crate) mod invocations;
 pub(crate) mod json_endpoint;
 mod media;

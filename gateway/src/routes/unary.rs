@@ -125,7 +125,7 @@ pub(super) async fn fetch_document(
             document = Vec::new();
         }
 
-        let bytes = frame.pass_through.unwrap_or_default().document;
+        let bytes = frame.parsed.unwrap_or_default().document;
         // Renaming the model makes a second copy.
         permit.add_memory(2 * bytes.len())?;
         document.extend_from_slice(&bytes);
@@ -153,11 +153,22 @@ pub(super) fn select_version(
         return Err(app.unserved_model_error(model.as_str()));
     }
     version_selection::rank(&mut versions, rand::random());
-    let mut cards = versions.into_iter().map(|served| served.card);
-    cards.find(|card| card.processing != ProcessingMode::Gateway).ok_or_else(|| {
+
+    let accepts = |served: &ServedModel| {
+        served.card.processing != ProcessingMode::Gateway
+            || (api == EngineApi::Tokenize && served.codec.renders_prompts)
+    };
+    let card = versions.into_iter().find(accepts).map(|served| served.card);
+    card.ok_or_else(|| {
         let path = api.path();
-        let kind = if api.is_audio() { "speech-to-text" } else { "pooling" };
-        let rule = format!("is `{model}`, which does not support {path}; serve a {kind} model with --engine-url");
+        let kind = if api.is_audio() {
+            "speech-to-text"
+        } else {
+            "pooling"
+        };
+        let rule = format!(
+            "is `{model}`, which does not support {path}; serve a {kind} model with --engine-url"
+        );
         invalid_value("model", rule).into()
     })
 }

@@ -1,5 +1,6 @@
 //! Shared handler state, request context, authentication and body reading.
 
+mod render_limiter;
 pub(crate) mod tokenizer_pool;
 pub(crate) mod tokenizer_registry;
 pub(crate) mod version_affinity;
@@ -46,6 +47,7 @@ pub(crate) struct AppState {
     pub(crate) admission: Arc<AdmissionController>,
     pub(crate) tokenizers: TokenizerRegistry,
     pub(crate) media: MediaCache,
+    pub(crate) renderings: render_limiter::RenderLimiter,
     pub(crate) version_affinity: Mutex<VersionAffinity>,
     /// By tenant, created on first use.
     pub(crate) media_clients: Mutex<HashMap<Option<Arc<str>>, Arc<MediaClient>>>,

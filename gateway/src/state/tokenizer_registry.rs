@@ -9,7 +9,8 @@ use std::sync::Arc;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
-use starling_protocol::model::ModelCard;
+use starling_protocol::codec::CodecDifference;
+use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::tokenizer::TokenizerBundle;
 use tokio::sync::OnceCell;
 
@@ -89,6 +90,15 @@ impl TokenizerRegistry {
         let cells = self.cells.lock();
         let result = cells.get(&card.bundle_digest)?.get()?.peek()?;
         result.as_ref().ok().cloned()
+    }
+
+    /// Like [`Self::get_loaded`], unless the engine does not render the tokenizer's chat template.
+    pub(crate) fn get_with_engine_template(
+        &self,
+        model: &ServedModel,
+    ) -> Option<Arc<ModelTokenizer>> {
+        let has_template = model.codec.chat_difference != Some(CodecDifference::Prompt);
+        self.get_loaded(&model.card).filter(|_| has_template)
     }
 
     /// Evicts tokenizers that are not in `digests`. In-flight requests keep their references.

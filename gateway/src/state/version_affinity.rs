@@ -193,6 +193,7 @@ mod tests {
         let messages: Vec<Value> = turns.iter().flat_map(turn).skip(1).collect();
         let key = ConversationKey::from_messages("tenant", &messages);
         let mut candidates = [0, 1].map(|index| ServedModel {
+            codec: Default::default(),
             card: card("m", 64),
             workers: 1,
             version: ModelVersion(index as u64),

@@ -37,7 +37,7 @@ const STRICT_TEMPLATE: &str = "\
 
 fn cluster(template: &str, output: &str, finish: FinishReason) -> Arc<MockCluster> {
     let output = output.to_owned();
-    MockCluster::with_template(template, move |call| match call.spec.pass_through {
+    MockCluster::with_template(template, move |call| match call.spec.codec.pass_through() {
         Some(_) => MockResponse::frames(vec![frame(0, &[], Some(FinishReason::Stop))]),
         None => MockResponse::text(&output, finish),
     })
@@ -62,7 +62,14 @@ async fn prompt(path: &str, fields: Value) -> String {
 }
 
 fn forwarded_body(cluster: &MockCluster) -> Value {
-    let request = cluster.calls().pop().unwrap().spec.pass_through;
+    let request = cluster
+        .calls()
+        .pop()
+        .unwrap()
+        .spec
+        .codec
+        .pass_through()
+        .cloned();
     serde_json::from_slice(&request.expect("a pass-through request").body).unwrap()
 }
 
@@ -298,7 +305,7 @@ async fn unknown_reasoning_format_passes_through_unless_a_parser_is_set() {
 
             post(&gateway, "/v1/messages/count_tokens", json!({})).await;
             post(&gateway, CHAT, json!({})).await;
-            assert_eq!(cluster.calls()[0].spec.pass_through.is_some(), passes);
+            assert_eq!(cluster.calls()[0].spec.codec.is_pass_through(), passes);
         }
     }
 }

@@ -34,8 +34,8 @@ async fn send(fields: &Value, passes_through: bool) -> Outcome {
         .post("/v1/chat/completions", chat_body(fields))
         .await;
     let forwarded = cluster.calls().pop().map(|call| {
-        assert_eq!(call.spec.pass_through.is_some(), passes_through);
-        match &call.spec.pass_through {
+        assert_eq!(call.spec.codec.is_pass_through(), passes_through);
+        match call.spec.codec.pass_through() {
             Some(request) => String::from_utf8_lossy(&request.body).into_owned(),
             None => format!("{:?}", call.spec.structured_output),
         }

@@ -8,7 +8,7 @@ use starling_ids::TokenId;
 use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec};
 use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::media::{MEDIA_PARAM, toggle_marks};
-use starling_protocol::pass_through::{EngineApi, PassThroughOutput};
+use starling_protocol::pass_through::{EngineApi, ParsedOutput};
 use starling_protocol::sampling::FinishReason;
 
 use super::harness::TestGateway;
@@ -43,13 +43,13 @@ fn engine_with_template(
     takes_media: bool,
 ) -> Arc<MockCluster> {
     MockCluster::with_template(template, move |call| {
-        if call.spec.pass_through.is_some() {
-            let output = PassThroughOutput {
+        if call.spec.codec.is_pass_through() {
+            let output = ParsedOutput {
                 document: json!({"tokens": encode(probe)}).to_string().into(),
-                ..PassThroughOutput::default()
+                ..ParsedOutput::default()
             };
             return MockResponse::frames(vec![GenerateFrame {
-                pass_through: Some(Box::new(output)),
+                parsed: Some(Box::new(output)),
                 ..frame(0, &[], Some(FinishReason::Stop))
             }]);
         }
@@ -95,7 +95,7 @@ async fn serve<const N: usize>(cluster: &Arc<MockCluster>, chats: [Value; N]) ->
 fn endpoints(cluster: &MockCluster) -> Vec<Option<EngineApi>> {
     let calls = cluster.calls().into_iter();
     calls
-        .map(|call| Some(call.spec.pass_through?.api))
+        .map(|call| Some(call.spec.codec.pass_through()?.api))
         .collect()
 }
 
@@ -160,7 +160,7 @@ async fn text_cannot_stand_in_for_an_image() {
     let [escaped, forged] = serve(&engine(PROBE, true), chats).await;
 
     assert_eq!(escaped.media[0].span.start, PLACEHOLDER.len());
-    assert!(forged.pass_through.is_some());
+    assert!(forged.codec.is_pass_through());
 }
 
 #[tokio::test]
@@ -241,7 +241,11 @@ async fn client_cannot_choose_a_key_in_the_media_cache() {
     part["image_url"]["content_hash"] = "chosen".into();
     let [spec] = serve(&engine(PROBE, false), [keyed]).await;
 
-    let request = spec.pass_through.expect("the request passes through");
+    let request = spec
+        .codec
+        .pass_through()
+        .cloned()
+        .expect("the request passes through");
     assert!(!String::from_utf8_lossy(&request.body).contains("chosen"));
 }
 
@@ -270,7 +274,7 @@ async fn special_token_that_spans_two_parts_is_escaped() {
     let [split, separated] = serve(&engine(PROBE, true), chats).await;
 
     assert_eq!(split.media[0].span.start, "<|im_end|>".len());
-    assert!(separated.pass_through.is_some());
+    assert!(separated.codec.is_pass_through());
 }
 
 #[tokio::test]
@@ -286,7 +290,7 @@ async fn separator_in_a_string_message_cannot_split_a_special_token() {
     ];
     let [escaped, merged, forged] = serve(&cluster, chats).await;
 
-    assert!(escaped.pass_through.is_none());
-    assert!(merged.pass_through.is_some());
-    assert!(forged.pass_through.is_some());
+    assert!(!escaped.codec.is_pass_through());
+    assert!(merged.codec.is_pass_through());
+    assert!(forged.codec.is_pass_through());
 }

@@ -82,7 +82,7 @@ impl Fixture {
         let mut urls = Vec::new();
         for call in self.cluster.calls() {
             let body: Value =
-                serde_json::from_slice(&call.spec.pass_through.unwrap().body).unwrap();
+                serde_json::from_slice(&call.spec.codec.pass_through().unwrap().body).unwrap();
             let url = &body["messages"][0]["content"][0]["image_url"]["url"];
             urls.push(url.as_str().unwrap().to_owned());
         }

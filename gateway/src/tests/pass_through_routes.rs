@@ -11,7 +11,7 @@ use starling_protocol::model::{ModelCard, ModelVersion};
 use starling_protocol::multipart::FormWriter;
 use starling_protocol::origin::WeightsId;
 use starling_protocol::pass_through::{
-    EngineApi, PassThroughOutput, PassThroughRequest, ProcessingMode,
+    EngineApi, ParsedOutput, PassThroughRequest, ProcessingMode,
 };
 use starling_protocol::weights::WeightsTag;
 
@@ -26,9 +26,9 @@ fn engine(chunks: &'static [&'static str]) -> Arc<MockCluster> {
         ..card("m", 448)
     };
     let to_frame = |chunk: &&'static str| GenerateFrame {
-        pass_through: Some(Box::new(PassThroughOutput {
+        parsed: Some(Box::new(ParsedOutput {
             document: Bytes::from(*chunk),
-            ..PassThroughOutput::default()
+            ..ParsedOutput::default()
         })),
         ..frame(0, &[], None)
     };
@@ -44,7 +44,11 @@ fn engine(chunks: &'static [&'static str]) -> Arc<MockCluster> {
 
 fn forwarded(cluster: &MockCluster) -> Arc<PassThroughRequest> {
     let call = cluster.calls().pop().expect("a call");
-    call.spec.pass_through.expect("a pass-through request")
+    call.spec
+        .codec
+        .pass_through()
+        .cloned()
+        .expect("a pass-through request")
 }
 
 fn form(fields: &[(&str, &str)]) -> Vec<u8> {
@@ -191,9 +195,9 @@ async fn score_rejects_objects_that_could_name_media() {
 #[tokio::test]
 async fn restart_replaces_a_partial_document() {
     let to_frame = |chunk: &'static str, discarded_tokens| GenerateFrame {
-        pass_through: Some(Box::new(PassThroughOutput {
+        parsed: Some(Box::new(ParsedOutput {
             document: Bytes::from(chunk),
-            ..PassThroughOutput::default()
+            ..ParsedOutput::default()
         })),
         discarded_tokens,
         ..frame(0, &[], None)

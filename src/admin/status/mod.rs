@@ -1,5 +1,6 @@
 //! Summarizes the health of a cluster from service discovery and the routers' reports.
 
+pub(super) mod capabilities;
 mod problems;
 #[cfg(test)]
 mod tests;
@@ -14,6 +15,7 @@ use starling_protocol::health::{ConfinedTenant, QuarantinedRequest};
 use starling_protocol::weights::UpdateStage;
 use starling_router::catalog::Catalog;
 
+use self::capabilities::{Capability, Pool};
 use super::responses::{AdapterRow, NodeFailure, WorkerRow, node_rows};
 
 /// Why a gateway without API keys does not serve in a cluster that has keys.
@@ -112,6 +114,9 @@ pub struct ModelStatus {
     /// The stage of the latest weight update.
     #[serde(default)]
     pub update_stage: Option<UpdateStage>,
+    /// What chats get on every version. Empty unless a remote engine generates them.
+    #[serde(default)]
+    pub capabilities: Vec<Capability>,
 }
 
 /// A part of the cluster that does not serve normally.
@@ -154,6 +159,7 @@ impl StatusInputs<'_> {
             problems.extend(problems::check_roles(self.snapshot, &models));
         }
         problems.extend(models.iter().filter_map(problems::check_model));
+        problems.extend(problems::check_prefill_pools(self));
         problems.extend(problems::check_updates(self.catalog));
         problems.extend(problems::check_nodes(self.snapshot, &nodes));
         problems.extend(self.missing_routers.iter().map(problems::missing_router));
@@ -228,7 +234,34 @@ impl StatusInputs<'_> {
             loaded_adapters: loaded.count(),
             weights_version: update.map_or(0, |update| update.desired().tag.version),
             update_stage: update.map(|update| update.stage),
+            capabilities: self.list_capabilities(name),
         }
+    }
+
+    fn pools(&self, name: &ModelId) -> Vec<Pool<'_>> {
+        let versions = self
+            .catalog
+            .models
+            .iter()
+            .filter(|(id, _)| id.name == *name);
+        let pools = versions.map(|(_, model)| Pool {
+            processing: model.card.processing,
+            codec: model.codec(),
+            workers: model.workers.iter().map(|worker| worker.status()).collect(),
+        });
+        pools.collect()
+    }
+
+    fn list_capabilities(&self, name: &ModelId) -> Vec<Capability> {
+        let mut merged: Vec<Capability> = Vec::new();
+        for capability in self.pools(name).iter().flat_map(Pool::list_capabilities) {
+            match merged.iter_mut().find(|it| it.name == capability.name) {
+                Some(known) if known.is_on => *known = capability,
+                Some(_) => {}
+                None => merged.push(capability),
+            }
+        }
+        merged
     }
 
     fn count_actor_hosts(&self) -> BTreeMap<String, usize> {

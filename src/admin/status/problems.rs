@@ -69,6 +69,21 @@ pub(super) fn check_model(model: &ModelStatus) -> Option<StatusProblem> {
     (model.state == ModelState::Unavailable).then(|| outage("model", &model.name, reason))
 }
 
+pub(super) fn check_prefill_pools(inputs: &StatusInputs<'_>) -> Vec<StatusProblem> {
+    let problems = inputs.catalog.announced.iter().filter_map(|model| {
+        let pools = inputs.pools(model);
+        // Without any decode worker, the prefill workers serve whole requests.
+        pools
+            .iter()
+            .flat_map(|pool| &pool.workers)
+            .find(|worker| worker.role.can_decode())?;
+
+        let reason = pools.iter().find_map(|pool| pool.check_prefill_workers())?;
+        Some(degraded("model", model.as_str(), "idle-prefill", &reason))
+    });
+    problems.collect()
+}
+
 pub(super) fn check_updates(catalog: &Catalog) -> impl Iterator<Item = StatusProblem> {
     catalog.announced.iter().filter_map(move |model| {
         let error = catalog.desired.weights.get(model)?.error.as_ref()?;

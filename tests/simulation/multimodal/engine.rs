@@ -18,9 +18,10 @@ use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::{DiskError, OffloadOptions, OffloadStats, TierReader};
 use starling_kv_transport::EngineCache;
+use starling_protocol::codec::Codec;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::Capabilities;
-use starling_protocol::pass_through::{EngineApi, PassThroughOutput};
+use starling_protocol::pass_through::{EngineApi, ParsedOutput};
 
 use super::backend::{EncoderCache, MultimodalBackend};
 use super::processor::Processor;
@@ -133,18 +134,18 @@ impl MultimodalEngine {
 
         let tokens: Vec<_> = delta.tokens.drain(..).map(|token| token.id).collect();
         let output = match reply {
-            PassThroughReply::Chat { prompt_tokens } => PassThroughOutput {
+            PassThroughReply::Chat { prompt_tokens } => ParsedOutput {
                 text: self.processor.decode(&tokens),
                 new_tokens: i32::try_from(tokens.len()).unwrap(),
                 prompt_tokens: Some(*prompt_tokens),
-                ..PassThroughOutput::default()
+                ..ParsedOutput::default()
             },
-            PassThroughReply::Tokenization(prompt) => PassThroughOutput {
+            PassThroughReply::Tokenization(prompt) => ParsedOutput {
                 document: json!({"tokens": prompt}).to_string().into(),
-                ..PassThroughOutput::default()
+                ..ParsedOutput::default()
             },
         };
-        delta.pass_through = Some(Box::new(output));
+        delta.parsed = Some(Box::new(output));
 
         if delta.finish.is_some() {
             self.replies.remove(&delta.id);
@@ -158,7 +159,7 @@ impl Engine for MultimodalEngine {
     }
 
     fn submit(&mut self, mut request: SequenceRequest) -> Result<(), SubmitError> {
-        let Some(call) = request.pass_through.take() else {
+        let Codec::PassThrough(call) = std::mem::take(&mut request.codec) else {
             let event = match request.resumed_tokens {
                 0 => "started",
                 _ => "resumed from tokens",

@@ -89,7 +89,7 @@ impl LoadedModel for MultimodalModel {
 
     fn transfer_support(&self, spec: &GenerateSpec) -> TransferSupport {
         TransferSupport {
-            blocks: spec.pass_through.is_none(),
+            blocks: !spec.codec.is_pass_through(),
             first_token: true,
         }
     }

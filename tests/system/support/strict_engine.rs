@@ -74,6 +74,7 @@ impl StrictEngine {
             )
             .route("/v1/completions", post(complete))
             .route("/generate", post(generate_sglang))
+            .route("/tokenize", post(render_chat))
             .route("/kv_cache_events", post(take_events))
             .with_state(server.clone());
 
@@ -230,6 +231,12 @@ async fn generate_sglang(
 
     let meta = json!({"completion_tokens": tokens.len(), "finish_reason": {"type": "length"}});
     Ok(stream(&json!({"output_ids": tokens, "meta_info": meta})))
+}
+
+/// Renders each message as token 9.
+async fn render_chat(Json(body): Json<Value>) -> Result<Json<Value>, StatusCode> {
+    let messages = body["messages"].as_array().ok_or(StatusCode::NOT_FOUND)?;
+    Ok(Json(json!({"tokens": vec![9; messages.len()]})))
 }
 
 /// Returns the first `count` tokens that follow from the KV data of a prompt.

@@ -11,10 +11,11 @@ use starling_kv::hash::HashSeed;
 use starling_kv::index::Tier;
 use starling_kv::offload::TierInventory;
 use starling_kv_transport::HeldBlocks;
+use starling_protocol::codec::{Codec, CodecReport};
 use starling_protocol::load::{EngineLoad, StepMeasurement};
 use starling_protocol::media::MediaItem;
 use starling_protocol::model::{Capabilities, LoraAdapters};
-use starling_protocol::pass_through::{PassThroughOutput, PassThroughRequest};
+use starling_protocol::pass_through::ParsedOutput;
 use starling_protocol::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
 use starling_protocol::structured_output::StructuredOutput;
 
@@ -52,8 +53,8 @@ pub struct SequenceRequest {
     pub priority: i32,
     /// Constraint on the output. Completing it finishes the sequence with [`FinishReason::Stop`].
     pub structured_output: Option<StructuredOutput>,
-    /// Set if a remote server renders and parses the request. `prompt` is then empty.
-    pub pass_through: Option<Arc<PassThroughRequest>>,
+    /// Only remote servers act as a codec. With pass-through, `prompt` is empty.
+    pub codec: Codec,
     /// The [media](starling_protocol::media) in `prompt`. Only remote servers take any.
     pub media: Vec<MediaItem>,
     /// The W3C `traceparent` to send to a remote server.
@@ -63,7 +64,8 @@ pub struct SequenceRequest {
 impl SequenceRequest {
     /// Returns the prompt length, which is an estimate for a pass-through request.
     pub fn num_prompt_tokens(&self) -> usize {
-        match &self.pass_through {
+        match self.codec.pass_through() {
+            Some(request) if request.is_rendering() => 0,
             Some(request) => request.estimated_prompt_tokens as usize,
             None => self.prompt.len(),
         }
@@ -91,8 +93,8 @@ pub struct SequenceDelta {
     pub finish: Option<FinishReason>,
     /// One entry per prompt token on the first delta, if [`SamplingParams::prompt_logprobs`] is set.
     pub prompt_logprobs: Vec<SampledToken>,
-    /// Replaces `tokens` for a pass-through request.
-    pub pass_through: Option<Box<PassThroughOutput>>,
+    /// See [`starling_protocol::generate::GenerateFrame::parsed`].
+    pub parsed: Option<Box<ParsedOutput>>,
 }
 
 /// Result of [`Engine::step`].
@@ -133,6 +135,8 @@ pub struct EngineIdentity {
     pub num_adapter_slots: u32,
     /// Whether the server is known to lack the endpoint that takes media with token IDs.
     pub lacks_token_media: bool,
+    /// How the server's codec compares with the gateway's.
+    pub codec: CodecReport,
 }
 
 /// Whether an engine's KV connector is in use, and on what evidence.

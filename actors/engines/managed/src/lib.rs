@@ -19,7 +19,7 @@ mod run_history;
 mod search_paths;
 
 use std::io::ErrorKind;
-use std::net::TcpListener;
+use std::net::{IpAddr, TcpListener};
 use std::sync::Arc;
 
 use actor::EngineProcess;
@@ -116,6 +116,23 @@ impl EngineLaunch {
     /// Returns the completed command and settings.
     pub fn plan(&self) -> &LaunchPlan {
         &self.plan
+    }
+
+    /// Makes the engine announce `address` to other engines, unless its environment names another.
+    pub fn set_node_address(&mut self, address: IpAddr) {
+        let names = self.plan.address_variables.iter();
+        let unset = names.filter(|name| env_var(name).is_none());
+        self.plan
+            .env
+            .extend(unset.map(|name| (*name, address.to_string())));
+    }
+
+    /// Returns `text` without the API keys and tokens of the command.
+    pub fn redact(&self, text: &str) -> String {
+        let secrets = self.secrets.iter();
+        secrets.fold(text.to_owned(), |text, secret| {
+            text.replace(secret, "[redacted]")
+        })
     }
 
     /// Fails if another server has the engine's TCP address.

@@ -1,5 +1,6 @@
 //! The addresses of a server's event sockets, ranks and bootstrap service.
 
+use std::net::IpAddr;
 use std::str::FromStr;
 
 /// An invalid ZeroMQ endpoint.
@@ -64,6 +65,21 @@ pub struct AddressError;
 pub struct BootstrapAddress {
     pub(crate) host: String,
     pub(crate) port: u16,
+}
+
+/// The host of a [`BootstrapAddress`] that stands for the node's own.
+pub(crate) const NODE_HOST: &str = "0.0.0.0";
+
+impl BootstrapAddress {
+    /// Replaces a wildcard host.
+    pub fn resolve(&mut self, node: IpAddr) {
+        if matches!(self.host.trim_matches(['[', ']']), NODE_HOST | "::") {
+            self.host = match node {
+                IpAddr::V4(ip) => ip.to_string(),
+                IpAddr::V6(ip) => format!("[{ip}]"),
+            };
+        }
+    }
 }
 
 impl FromStr for BootstrapAddress {

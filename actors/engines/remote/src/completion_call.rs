@@ -5,7 +5,7 @@
 mod structural_tag;
 
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use reqwest::Response;
 use serde_json::Value;
@@ -27,6 +27,8 @@ use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
 
 /// Timeout for reading the body of an error response.
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of a call that parses output, which waits behind the server's renderings.
+const PARSE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Upper bound on the size of one token or logprob in an event.
 const ENTRY_JSON_BYTES: usize = 128;
 
@@ -86,7 +88,7 @@ struct Attempt {
 }
 
 async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSender) -> Attempt {
-    let (converted, expected_prompt) =
+    let (mut converted, expected_prompt) =
         match convert_media(context.kind, &request.http_request, &request.media) {
             Ok(converted) => converted.unzip(),
             Err(error) => {
@@ -97,12 +99,22 @@ async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSend
                 };
             }
         };
+    if let Some((support, chat)) = context
+        .kind
+        .capabilities
+        .codec
+        .as_ref()
+        .zip(request.codec.rendered())
+    {
+        let unconverted = converted.as_ref().unwrap_or(&request.http_request);
+        converted = Some((support.convert)(unconverted, chat));
+    }
 
     let HttpRequest { path, body } = converted.as_ref().unwrap_or(&request.http_request);
     let trace_parent = request.trace_parent.as_deref();
     let unpooled = request.is_single_use.then(|| context.client.without_pool());
     let client = unpooled.as_ref().unwrap_or(&context.client);
-    let mut response = match request.pass_through.as_deref() {
+    let mut response = match request.codec.pass_through() {
         Some(audio) if audio.api.is_audio() => {
             Box::pin(client.post_form(path, body, &audio.body, trace_parent)).await
         }
@@ -187,7 +199,7 @@ async fn stream_response(
         return Ok(ResponseChunk::error(SequenceError::Interrupted(reason)));
     }
 
-    if let Some(pass_through) = &request.pass_through {
+    if let Some(pass_through) = request.codec.pass_through() {
         let status = response.status().as_u16();
         if status != 200 {
             let reason = parse_error_response(response).await.to_string();
@@ -199,11 +211,14 @@ async fn stream_response(
             });
         }
         if !pass_through.api.is_generation() {
-            context.has_new_tokens.store(true, Ordering::Relaxed);
+            let runs_model = !pass_through.api.is_tokenization();
+            context
+                .has_new_tokens
+                .fetch_or(runs_model, Ordering::Relaxed);
             if pass_through.api.is_audio() && document::is_event_stream(response) {
                 return document::relay_stream(response, request.id, sender).await;
             }
-            return document::relay(response, request.id, sender).await;
+            return document::relay(response, pass_through.api, request.id, sender).await;
         }
     }
 
@@ -236,6 +251,7 @@ async fn stream_response(
                 return Ok(ResponseChunk::error(error));
             }
 
+            let chunk = complete_chunk(context, request, chunk).await?;
             if chunk.end.is_some() {
                 return Ok(chunk);
             }
@@ -255,13 +271,46 @@ async fn stream_response(
 
     let chunk = request.parser.finish();
     if chunk.end.is_some() {
-        return Ok(chunk);
+        return complete_chunk(context, request, chunk).await;
     }
 
     sender.send(IoEvent::Chunk(request.id, chunk)).await;
     Ok(unavailable(
         "the server closed the stream before the response was complete",
     ))
+}
+
+/// Has the server parse the output up to `chunk`, if that is due.
+async fn complete_chunk(
+    context: &TaskContext,
+    request: &mut IoRequest,
+    mut chunk: ResponseChunk,
+) -> Result<ResponseChunk, HttpError> {
+    if matches!(chunk.end, Some(StreamEnd::Error(_))) {
+        return Ok(chunk);
+    }
+
+    while let Some(call) = request.parser.next_call(&chunk, Instant::now()) {
+        let calling = context.client.call(call.path, &call.body, PARSE_TIMEOUT);
+        let (status, response) = Box::pin(calling).await?;
+        if status != 200 {
+            let message = error_message(&response).unwrap_or_default();
+            let reason = format!("the engine cannot parse the output: status {status}: {message}");
+            // A parser that raises on one output does not make the server unhealthy.
+            return Ok(ResponseChunk::error(match status {
+                500 => SequenceError::Rejected(reason),
+                _ => classify_error(Some(status.into()), reason),
+            }));
+        }
+
+        if let Err(error) = request
+            .parser
+            .complete_call(&mut chunk, &response, Instant::now())
+        {
+            return Ok(invalid_event(error));
+        }
+    }
+    Ok(chunk)
 }
 
 /// Classifies a non-200 response to a request with media.

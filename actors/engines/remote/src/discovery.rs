@@ -140,6 +140,8 @@ mod tests {
             ranks: vec![0],
             is_pooling: false,
             is_speech_only: false,
+            token_routes: None,
+            renderer: None,
             warnings: Vec::new(),
         }
     }

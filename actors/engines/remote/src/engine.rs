@@ -22,9 +22,11 @@ use starling_kv::groups::CacheGroups;
 use starling_kv::hash::{HashSeed, block_hashes};
 use starling_kv::index::Tier;
 use starling_metrics::Metric;
+use starling_protocol::codec::Codec;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::media::toggle_marks;
 use starling_protocol::model::Capabilities;
+use starling_protocol::pass_through::EngineApi;
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
 use crate::io_tasks::{CancelGuard, IoTasks};
@@ -171,6 +173,15 @@ impl RemoteEngine {
 
     pub(crate) fn set_layout_digest(&mut self, digest: u64) {
         self.capabilities.layout_digest = Some(digest);
+    }
+
+    /// Returns the vocabulary size or a lower bound. `None` if no request carries token IDs.
+    pub(crate) fn known_vocab_size(&self) -> Option<u32> {
+        let card = &self.capabilities.card;
+        if card.processing.has_tokenizer() {
+            return Some(card.vocab_size);
+        }
+        Some(self.context.expected.token_routes?.min_vocab_size)
     }
 
     pub(crate) fn state(&self) -> &StateTracker {
@@ -332,14 +343,18 @@ impl RemoteEngine {
         let prompt = request.prompt.len();
         let context = self.max_context();
         let vocab = self.context.codec.vocab_size;
-        if prompt == 0 && request.pass_through.is_none() {
+        if prompt == 0 && !request.codec.is_pass_through() {
             return Err(SubmitError::EmptyPrompt);
         }
         if prompt >= context {
             return Err(SubmitError::TooLong { prompt, context });
         }
         let unmarked = toggle_marks(&request.prompt, &request.media);
-        if let Some(id) = unmarked.iter().copied().find(|id| *id >= vocab) {
+        if let Some(id) = unmarked
+            .iter()
+            .copied()
+            .find(|id| !self.capabilities.card.may_have_token(*id))
+        {
             return Err(SubmitError::UnknownToken { id, vocab });
         }
 
@@ -386,6 +401,12 @@ impl RemoteEngine {
             }
             _ => SubmitError::Unavailable(reason.to_string()),
         })?;
+
+        if !self.state.observed().codec.supports(&request.codec) {
+            return Err(SubmitError::Interrupted(
+                "the server has no token routes".to_owned(),
+            ));
+        }
 
         let adapter = request.adapter.as_deref();
         let may_splice = request.resumed_tokens > 0 && self.state.cache_epoch(adapter).is_none();
@@ -457,22 +478,22 @@ impl RemoteEngine {
             logprobs: None,
             priority: 0,
             structured_output: None,
-            pass_through: None,
+            codec: Default::default(),
             media: Vec::new(),
             trace_parent: None,
         };
 
         let mode = self.capabilities.card.processing;
         let payloads = if mode.has_tokenizer() {
-            vec![None]
+            vec![Codec::Gateway]
         } else {
             pass_through::request::build_probes(mode)
-                .map(Some)
+                .map(Codec::PassThrough)
                 .collect()
         };
-        let send = |pass_through| {
+        let send = |codec| {
             let probe = SequenceRequest {
-                pass_through,
+                codec,
                 ..request.clone()
             };
             self.send(&probe, None, None).ok()
@@ -505,12 +526,11 @@ impl RemoteEngine {
 
         let defers_grammar = self.defers_grammar.clone();
         let mut native = None;
-        let mut call = if let Some(payload) = &request.pass_through {
+        let mut call = if let Some(payload) = request.codec.pass_through() {
             let http_request =
                 pass_through::request::build_request(self.kind, request, payload, &context)?;
             let parser = Box::<StreamParser>::default();
             IoRequest {
-                pass_through: Some(payload.clone()),
                 constrained: None,
                 ..IoRequest::new(request, http_request, parser, defers_grammar)
             }
@@ -580,11 +600,21 @@ impl RemoteEngine {
     fn handle_chunk(
         &mut self,
         id: SequenceId,
-        chunk: ResponseChunk,
+        mut chunk: ResponseChunk,
         now: Instant,
         output: &mut StepOutput,
     ) {
         let inflight = self.running.get(&id);
+        let call = inflight.and_then(|it| it.sequence.request.codec.pass_through());
+        if call.is_some_and(|call| call.api == EngineApi::Render)
+            && let Some(parsed) = &mut chunk.parsed
+        {
+            // A prompt that fits is charged when it runs.
+            parsed
+                .prompt_tokens
+                .take_if(|count| (*count as usize) < self.max_context());
+        }
+
         if inflight.is_none_or(|inflight| inflight.sequence.runs_model()) {
             self.record_chunk(id, &chunk);
         }
@@ -609,11 +639,13 @@ impl RemoteEngine {
             }
         };
 
-        let num_tokens = match &delta.pass_through {
-            Some(output) => usize::try_from(output.new_tokens).unwrap_or(0),
+        let num_tokens = match &delta.parsed {
+            Some(output) if delta.tokens.is_empty() => {
+                usize::try_from(output.new_tokens).unwrap_or(0)
+            }
             // Self-checks would distort the token counts and the step rates.
             None if is_self_check(id) => 0,
-            None => delta.tokens.len(),
+            _ => delta.tokens.len(),
         };
         self.totals.tokens_generated += num_tokens as u64;
         if num_tokens > 0 {
@@ -639,7 +671,7 @@ impl RemoteEngine {
         }
         let is_cache_hit_known = sequence.cached_reported
             || sequence.has_new_prompt
-            || (self.inventory.len() > 0 && sequence.request.pass_through.is_none());
+            || (self.inventory.len() > 0 && !sequence.request.codec.is_pass_through());
         let step = sequence.prefill_step.take_if(|_| is_cache_hit_known)?;
 
         (!sequence.is_mostly_loaded()).then_some(StepMeasurement {
@@ -779,8 +811,12 @@ impl RemoteEngine {
         if sequence.request.resumed_tokens > 0 && !is_prefill_only {
             sequence.resume(method);
         }
-        if let Some(sent) = &mut self.sent_prefixes {
-            sequence.has_new_prompt = match &sequence.request.pass_through {
+        if let Some(sent) = self
+            .sent_prefixes
+            .as_mut()
+            .filter(|_| sequence.runs_model())
+        {
+            sequence.has_new_prompt = match sequence.request.codec.pass_through() {
                 Some(request) => !request.has_media && sent.insert_json(&request.body),
                 None => self.inventory.len() == 0 && sent.insert(&sequence.request.prompt),
             };
@@ -813,7 +849,7 @@ fn fail(id: SequenceId, error: SequenceError, output: &mut StepOutput) {
 }
 
 fn needs_slot(request: &SequenceRequest) -> bool {
-    !request.pass_through.iter().any(|call| call.expands_media())
+    !request.codec.is_rendering()
 }
 
 fn count_changes(old: &ServerState, new: &ServerState) {

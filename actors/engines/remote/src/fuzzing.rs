@@ -19,7 +19,7 @@ pub fn parse_response(
     codec: &Arc<TextCodec>,
     events: &[Value],
 ) -> Vec<SequenceDelta> {
-    let mut parser = match request.pass_through {
+    let mut parser = match request.codec.pass_through() {
         Some(_) => Box::new(StreamParser::default()),
         None => kind.response_parser(request, codec),
     };

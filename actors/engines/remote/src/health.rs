@@ -14,7 +14,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use serde_json::Value;
 use starling_engine::SequenceError;
 use starling_engine::identity::Checkpoint;
 use starling_ids::TokenId;
@@ -24,7 +23,7 @@ use tokio::time::{Instant, timeout};
 
 use self::observer::{ObserveError, Observer};
 use crate::discovery;
-use crate::http::{HttpError, read_body};
+use crate::http::HttpError;
 use crate::server_api::capabilities::HealthRoutes;
 use crate::server_api::metadata::ServerMetadata;
 use crate::server_api::query::{DiscoveryError, POLL_TIMEOUT};
@@ -181,7 +180,7 @@ async fn inspect(
     let mut metadata = None;
     if !is_up {
         let fetched = metadata.insert(fetch_metadata(context).await?);
-        observer.connect(fetched.model_path.clone()).await?;
+        observer.connect(fetched).await?;
     }
 
     observer.poll(is_ready).await?;
@@ -235,12 +234,10 @@ async fn fetch_metadata(context: &TaskContext) -> Result<ServerMetadata, Validat
 /// `None` if that fails or is unsupported.
 async fn tokenize_on_server(context: &TaskContext, model: Option<&str>) -> Option<Vec<TokenId>> {
     let request = context.kind.api.tokenize_body(model, TOKENIZER_PROBE)?;
-    let fetch = async {
-        let response = context.client.post("/tokenize", &request).await;
-        let response = response.ok().filter(|response| response.status() == 200)?;
-        read_body(response).await.ok()
-    };
-    let body = timeout(POLL_TIMEOUT, fetch).await.ok()??;
-    let value: Value = serde_json::from_slice(&body).ok()?;
+    let (_, value) = context
+        .client
+        .call("/tokenize", &request, POLL_TIMEOUT)
+        .await
+        .ok()?;
     serde_json::from_value(value.get("tokens")?.clone()).ok()
 }

@@ -285,6 +285,18 @@ impl HttpClient {
         }
     }
 
+    /// Creates a client without credentials, for a service beside the server.
+    pub(crate) fn anonymous(url: &str) -> Option<Self> {
+        let options = ConnectionOptions {
+            base_url: url.parse().ok()?,
+            key: None,
+            roots: None,
+            verifier: None,
+            rank: None,
+        };
+        Self::new(options).ok()
+    }
+
     /// Sends a GET request with timeout `limit` and returns the status and body.
     pub(crate) async fn get(
         &self,
@@ -295,6 +307,24 @@ impl HttpClient {
             let url = self.options.base_url.join(path);
             let response = self.send(|client| client.get(&url)).await?;
             Ok((response.status().as_u16(), read_body(response).await?))
+        };
+        timeout(limit, fetch)
+            .await
+            .map_err(|_| HttpError::Timeout(limit))?
+    }
+
+    /// Sends a POST request with timeout `limit`. Returns the status, and the body if it is JSON.
+    pub(crate) async fn call(
+        &self,
+        path: &str,
+        body: &Value,
+        limit: Duration,
+    ) -> Result<(u16, Value), HttpError> {
+        let fetch = async {
+            let response = self.post(path, body).await?;
+            let status = response.status().as_u16();
+            let body = read_body(response).await?;
+            Ok((status, serde_json::from_slice(&body).unwrap_or_default()))
         };
         timeout(limit, fetch)
             .await

@@ -12,6 +12,7 @@
 
 mod addresses;
 mod checkpoint_identity;
+mod codec;
 mod completion_call;
 mod control;
 mod data_parallel;
@@ -60,7 +61,7 @@ pub use launch::plan::{HTTP_SOCKET, LaunchPlan, LaunchResources};
 pub use launch::settings::{LaunchSetting, LaunchSettings, MAX_NATIVE_LEASE_SECS, MAX_NUM_SEQS};
 pub use options::{NativeDisaggOptions, ServerOptions, UnsupportedOption};
 pub use server_api::ServerKind;
-pub use server_api::metadata::ServerMetadata;
+pub use server_api::metadata::{ServerMetadata, TokenRoutes};
 pub use server_api::query::DiscoveryError;
 pub use server_command::ServerCommand;
 pub use server_metrics::MetricLine;
@@ -102,7 +103,7 @@ struct RankConnection {
 #[debug("RemoteModel({} at {})", options.kind, options.url)]
 pub struct RemoteModel {
     card: ModelCard,
-    bundle: TokenizerBundle,
+    bundle: Arc<TokenizerBundle>,
     limits: EngineLimits,
     /// Caps the context length that the server reports.
     max_model_len: Option<u32>,
@@ -161,10 +162,12 @@ impl RemoteModel {
         }
 
         let codec = Arc::new(codec);
+        let bundle = Arc::new(metadata.bundle);
         let create_context = |rank: &RankConnection| TaskContext {
             kind: server.kind,
             client: rank.client.clone(),
             codec: codec.clone(),
+            bundle: bundle.clone(),
             hash_seed,
             options: rank.options.clone(),
             expected: expected.clone(),
@@ -211,7 +214,7 @@ impl RemoteModel {
                 weights: Default::default(),
                 retokenizes_media_prompts: media.is_some_and(|media| media.retokenizes_prompt),
             },
-            bundle: metadata.bundle,
+            bundle,
             limits: options.limits(blocks),
             max_model_len: options.overrides.max_model_len,
             ranks,
@@ -386,7 +389,7 @@ impl LoadedModel for RemoteModel {
     /// from the output.
     fn transfer_support(&self, spec: &GenerateSpec) -> TransferSupport {
         let adapter = spec.adapter.as_deref();
-        let blocks = spec.pass_through.is_none()
+        let blocks = !spec.codec.is_pass_through()
             && ConnectorEngine::can_share_blocks(&self.ranks[0].checkpoint.options, adapter);
         TransferSupport {
             blocks,

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use starling_protocol::codec::BuildProbes;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::pass_through::ProcessingMode;
 
@@ -103,10 +104,12 @@ pub struct ServerOptions {
     pub pause_timeout: Duration,
     /// Whether this process started the server, so that only its descendants may listen for it.
     pub is_managed: bool,
-    /// The settings of the model version on the command line of a managed server, or else null.
+    /// The model's settings and parsers on the command line of a managed server, or else null.
     pub launch_settings: serde_json::Value,
     /// Which component renders prompts and parses output.
     pub processing: ProcessingMode,
+    /// Runs the gateway's codec, for comparison with the server's. `None` if the user has chosen it.
+    pub build_probes: Option<BuildProbes>,
 }
 
 impl ServerOptions {
@@ -123,7 +126,11 @@ impl ServerOptions {
         let Some(options) = &self.native_disagg else {
             return Ok(());
         };
-        let needs_bootstrap = self.runs_one_phase() && role == WorkerRole::Prefill;
+        let has_bootstrap = match &kind.capabilities.native_disagg {
+            Some(DisaggProtocol::Pull(pull)) => pull.bootstrap_of(&options.group).is_some(),
+            _ => true,
+        };
+        let needs_bootstrap = has_bootstrap && role == WorkerRole::Prefill;
         if self.connector_socket.is_some() {
             Err(UnsupportedOption::TwoTransfers)
         } else if kind.capabilities.native_disagg.is_none() {

@@ -44,7 +44,8 @@ pub(crate) fn depends_on_output(kind: ServerKind, request: &SequenceRequest) -> 
     } else {
         request.sampling.depends_on_output()
     };
-    request.pass_through.is_none() && (is_sampler_affected || request.structured_output.is_some())
+    let has_grammar = request.structured_output.is_some() || request.codec.grammar_hash().is_some();
+    !request.codec.is_pass_through() && (is_sampler_affected || has_grammar)
 }
 
 /// Returns the request as it was before it had output.

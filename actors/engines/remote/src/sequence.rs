@@ -33,6 +33,8 @@ pub(crate) struct RemoteSequence {
     pub(crate) num_output_tokens: u32,
     /// The tokens at the end of the resumed output that the server has yet to regenerate.
     pub(crate) num_tokens_to_verify: usize,
+    /// Whether the next parsed output is the first of a resumed request.
+    awaits_replay: bool,
     /// Cached prompt tokens, as reported by the server or estimated from KV events.
     pub(crate) num_cached_tokens: u32,
     /// The cached tokens that the server loads through the KV connector.
@@ -58,6 +60,7 @@ impl RemoteSequence {
     pub(crate) fn new(request: SequenceRequest, num_cached_tokens: u32, now: Instant) -> Self {
         Self {
             num_prompt_tokens: request.num_prompt_tokens() as u64,
+            awaits_replay: request.resumed_tokens > 0,
             request,
             num_output_tokens: 0,
             num_tokens_to_verify: 0,
@@ -119,27 +122,33 @@ impl RemoteSequence {
             id: self.request.id,
             has_chunk: std::mem::take(&mut self.has_chunk),
             pending_prompt_tokens: is_pending.then_some(self.num_prompt_tokens),
-            may_buffer: self.request.pass_through.is_some(),
+            may_buffer: self.request.codec.is_pass_through(),
         }
     }
 
     /// Validates a response chunk and converts it to a delta. Returns `None` if the chunk has
-    /// neither tokens nor a finish reason.
+    /// neither output nor a finish reason.
     pub(crate) fn apply_chunk(
         &mut self,
         chunk: ResponseChunk,
         codec: &TextCodec,
     ) -> Result<Option<SequenceDelta>, SequenceError> {
         self.has_chunk = true;
-        if self.request.pass_through.is_some() {
+        if self.request.codec.is_pass_through() {
             return self.apply_pass_through(chunk);
         }
 
         let mut tokens = chunk.tokens;
+        let mut parsed = chunk.parsed;
+        if let Some(output) = &mut parsed {
+            let num_repeated = self.num_tokens_to_verify.min(output.logprobs.len());
+            output.logprobs.drain(..num_repeated);
+            output.starts_replay = std::mem::take(&mut self.awaits_replay);
+        }
         self.skip_regenerated(&mut tokens, chunk.end.as_ref())?;
 
         let vocab = codec.vocab_size;
-        if let Some(invalid) = tokens.iter().find(|token| token.id >= vocab) {
+        if let Some(invalid) = tokens.iter().find(|token| vocab > 0 && token.id >= vocab) {
             let reason = format!(
                 "the server returned token {} but the vocabulary size is {vocab}; check that --model matches the server",
                 invalid.id
@@ -191,7 +200,7 @@ impl RemoteSequence {
             self.pending_cached_tokens = Some(cached);
         }
 
-        if tokens.is_empty() && finish.is_none() {
+        if tokens.is_empty() && parsed.is_none() && finish.is_none() {
             return Ok(None);
         }
         Ok(Some(SequenceDelta {
@@ -199,7 +208,7 @@ impl RemoteSequence {
             tokens,
             cached_tokens: self.pending_cached_tokens.take(),
             finish,
-            pass_through: None,
+            parsed,
             prompt_logprobs,
         }))
     }
@@ -207,7 +216,7 @@ impl RemoteSequence {
     /// Whether a response shows that the model is running. The HTTP frontend of a hung server can
     /// still tokenize.
     pub(crate) fn runs_model(&self) -> bool {
-        let pass_through = self.request.pass_through.as_ref();
+        let pass_through = self.request.codec.pass_through();
         pass_through.is_none_or(|request| !request.api.is_tokenization())
     }
 
@@ -222,7 +231,7 @@ impl RemoteSequence {
             Some(StreamEnd::Stop { .. }) => Some(FinishReason::Stop),
             Some(StreamEnd::Error(error)) => return Err(error),
         };
-        let Some(output) = chunk.pass_through else {
+        let Some(output) = chunk.parsed else {
             return Ok(None);
         };
 
@@ -243,7 +252,7 @@ impl RemoteSequence {
             id: self.request.id,
             cached_tokens: chunk.cached_tokens,
             finish,
-            pass_through: Some(output),
+            parsed: Some(output),
             ..SequenceDelta::default()
         }))
     }

@@ -9,9 +9,10 @@ use starling_engine::{SequenceId, SequenceRequest, Waker};
 use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
+use starling_protocol::codec::Codec;
 use starling_protocol::media::MediaItem;
 use starling_protocol::model::LoraAdapters;
-use starling_protocol::pass_through::PassThroughRequest;
+use starling_protocol::tokenizer::TokenizerBundle;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::checkpoint_identity::CheckpointSource;
@@ -55,8 +56,7 @@ pub(crate) struct IoRequest {
     pub(crate) is_single_use: bool,
     pub(crate) http_request: HttpRequest,
     pub(crate) parser: Box<dyn ResponseParser>,
-    /// Holds the client's fields, which are sent along with those of `http_request`.
-    pub(crate) pass_through: Option<Arc<PassThroughRequest>>,
+    pub(crate) codec: Codec,
     pub(crate) media: Vec<MediaItem>,
     /// Whether this run of the server applies grammars only after the reasoning, once probed.
     pub(crate) defers_grammar: Arc<OnceLock<bool>>,
@@ -66,7 +66,6 @@ pub(crate) struct IoRequest {
 }
 
 impl IoRequest {
-    /// Creates a request to the server's token endpoint.
     pub(crate) fn new(
         sequence: &SequenceRequest,
         http_request: HttpRequest,
@@ -82,7 +81,7 @@ impl IoRequest {
             is_single_use: false,
             http_request,
             parser,
-            pass_through: None,
+            codec: sequence.codec.clone(),
             media: sequence.media.clone(),
             defers_grammar,
             constrained: is_constrained.then(|| Box::new(sequence.clone())),
@@ -96,6 +95,7 @@ pub(crate) struct TaskContext {
     pub(crate) kind: ServerKind,
     pub(crate) client: Arc<HttpClient>,
     pub(crate) codec: Arc<TextCodec>,
+    pub(crate) bundle: Arc<TokenizerBundle>,
     /// Seed of the KV block hashes for requests without a cache salt.
     pub(crate) hash_seed: HashSeed,
     pub(crate) options: ServerOptions,

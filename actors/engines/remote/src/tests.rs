@@ -70,7 +70,7 @@ pub(crate) fn request(id: u64, prompt: &[TokenId]) -> SequenceRequest {
         logprobs: None,
         priority: 0,
         structured_output: None,
-        pass_through: None,
+        codec: Default::default(),
         media: Vec::new(),
         trace_parent: None,
     }
@@ -94,6 +94,7 @@ fn model_dir() -> tempfile::TempDir {
 
 pub(crate) fn server_options(kind: ServerKind, url: &str) -> ServerOptions {
     ServerOptions {
+        build_probes: None,
         kind,
         url: url.parse().expect("valid URL"),
         rank: None,

@@ -3,8 +3,8 @@
 use starling_ids::TokenId;
 use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::tokenizer::TokenizerBundle;
-use tokenizers::Tokenizer;
 use tokenizers::models::bpe::BPE;
+use tokenizers::{AddedToken, Tokenizer};
 
 /// Sample text for checking that the server uses the same tokenizer.
 pub(crate) const TOKENIZER_PROBE: &str =
@@ -82,6 +82,14 @@ impl TextCodec {
             _ => tokens,
         };
         self.tokenizer.decode(tokens, false).map_err(CodecError)
+    }
+
+    /// Returns a token that was added to the trained vocabulary, as tags and special tokens are.
+    pub(crate) fn added_token(&self, id: TokenId) -> Option<&AddedToken> {
+        self.tokenizer
+            .get_added_vocabulary()
+            .get_added_tokens_decoder()
+            .get(&id)
     }
 
     /// Whether separately encoded chunks decode back to their concatenation.

@@ -65,7 +65,7 @@ impl ReplayCluster<'_> {
             logprobs: None,
             priority: 0,
             structured_output: None,
-            pass_through: None,
+            codec: Default::default(),
             media: Vec::new(),
             trace_parent: None,
         }

@@ -72,6 +72,10 @@ impl Canaries {
 
     pub(super) fn record_success(&mut self, attempt: &Attempt) {
         self.may_burst |= self.has_waited;
+        self.record_tested_shape(attempt);
+    }
+
+    pub(super) fn record_tested_shape(&mut self, attempt: &Attempt) {
         self.shapes.insert(attempt.key.shape);
 
         if self.running.remove(&id_of(attempt)).is_some() {

@@ -281,6 +281,12 @@ impl PoisonTracker {
         self.clear_strikes(attempt);
     }
 
+    /// Records a completion that ran no model, and so proves nothing about the engine or the tenant.
+    pub(crate) fn record_rendering(&mut self, attempt: &Attempt) {
+        self.tenants.record_rendering(attempt);
+        self.clear_strikes(attempt);
+    }
+
     fn clear_strikes(&mut self, attempt: &Attempt) {
         let has_few_strikes = |record: &Record| record.strikes.len() < SUSPECT_STRIKES;
         if !attempt.is_resumed || self.records.get(&attempt.key).is_some_and(has_few_strikes) {

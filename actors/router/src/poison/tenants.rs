@@ -178,6 +178,15 @@ impl Tenants {
         }
     }
 
+    pub(super) fn record_rendering(&mut self, attempt: &Attempt) {
+        if let Some(tenant) = self.tenants.get_mut(&attempt.key.tenant) {
+            tenant.canaries.record_tested_shape(attempt);
+            tenant
+                .losses
+                .record_success(attempt.key.fingerprint, Stage::Ended);
+        }
+    }
+
     /// Records that an engine failed while it ran `attempt`.
     pub(super) fn record_loss(&mut self, attempt: &Attempt, loss: Loss, is_prefill: bool) {
         let Some(tenant) = self.tenant_of(attempt) else {

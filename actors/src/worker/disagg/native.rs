@@ -184,7 +184,7 @@ mod tests {
             "model": "m", "prompt": [1], "choices": 2, "sampling": sampling,
             "stop": {"max_tokens": 3, "min_tokens": 4, "token_ids": [5], "ignore_eos": true},
             "logprobs": 6, "cache_salt": "salt", "adapter": "lora", "adapter_digest": "digest",
-            "partial_outputs": [], "structured_output": null, "version": 7, "pass_through": null,
+            "partial_outputs": [], "structured_output": null, "version": 7, "codec": "Gateway",
         });
         let request = json!({
             "spec": spec, "worker": {"node": "a", "index": 8}, "incarnation": 9, "source": null,

@@ -82,7 +82,7 @@ pub(crate) fn is_eligible(model: &dyn LoadedModel, spec: &GenerateSpec, kv_block
     let tokens = spec.prompt.len();
     let block_size = card.block_size as usize;
     let unmarked = toggle_marks(&spec.prompt, &spec.media);
-    let valid_tokens = unmarked.iter().all(|id| *id < card.vocab_size);
+    let valid_tokens = unmarked.iter().all(|id| card.may_have_token(*id));
     let fits_in_pool = tokens < card.context_length as usize
         && tokens / block_size.max(1) + 2 < kv_blocks as usize;
     spec.choices == 1

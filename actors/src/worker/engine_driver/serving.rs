@@ -564,7 +564,7 @@ fn build_sequence_request(
         logprobs: spec.logprobs,
         priority: context.priority,
         structured_output: spec.structured_output.clone(),
-        pass_through: spec.pass_through.clone(),
+        codec: spec.codec.clone(),
         media: spec.media.clone(),
         trace_parent: context.trace_parent.clone(),
     }

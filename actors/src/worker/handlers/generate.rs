@@ -111,7 +111,9 @@ impl AdmissionPlan {
         }
 
         let is_eligible = || remote_prefill::is_eligible(&*worker.model, &request.spec, kv_blocks);
+        let pass_through = request.spec.codec.pass_through();
         match (request.source.clone(), worker.model.native_disagg(), kv) {
+            _ if pass_through.is_some_and(|call| call.api.is_tokenization()) => Ok(Self::Local),
             (Some(source), Some(support), _) => Ok(Self::NativeDecode(source, support)),
             _ if worker.is_single_phase() => Err(RpcError::unavailable(
                 "no prefill worker is available in this --native-disaggregation group",

@@ -57,6 +57,7 @@ metrics! {
     GatewayOutputTokens Counter "starling_gateway_output_tokens_total" "Output tokens by `model` and `tenant`, counted when a request ends."
     GatewayCancelled Counter "starling_gateway_cancelled_total" "Requests cancelled by a client disconnect."
     GatewayIgnoredFields Counter "starling_gateway_ignored_fields_total" "Request fields that were accepted and ignored, by well-known `field` or `other`."
+    GatewayCodecRequests Counter "starling_gateway_codec_requests_total" "Generation requests that were served, by `codec`: gateway, engine_parser, engine_renderer, engine or pass_through."
     GatewayFallbacks Counter "starling_gateway_fallbacks_total" "Model output that was repaired or returned as text, and requests that were adapted instead of rejected, by `kind`."
     GatewayRetries Counter "starling_gateway_retries_total" "Requests retried on another worker before the first token."
     GatewayRetriesDenied Counter "starling_gateway_retries_denied_total" "Retries skipped because the retry budget was exhausted."

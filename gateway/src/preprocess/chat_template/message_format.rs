@@ -101,6 +101,8 @@ impl MessageFormat {
             let joiner = self.text_joiners.get(match message["role"].as_str() {
                 Some("system" | "developer") => "system",
                 Some("assistant") => "assistant",
+                // Has no joiner: vLLM joins the texts of a tool result itself.
+                Some("tool") if parts.iter().all(|part| part["type"] == "text") => "tool",
                 _ => "user",
             });
             let content = joiner.unwrap_or(&TextJoiner::default()).join(parts);

@@ -105,10 +105,9 @@ async fn list_models(State(shared): App) -> Json<Value> {
 }
 
 async fn tokenize(State(shared): App, Json(body): Json<Value>) -> Json<Value> {
-    let encoding = shared
-        .tokenizer
-        .encode_fast(text(&body["prompt"]), false)
-        .unwrap();
+    // The fake renders no chats.
+    let prompt = body["prompt"].as_str().unwrap_or_default();
+    let encoding = shared.tokenizer.encode_fast(prompt, false).unwrap();
     Json(json!({"count": encoding.len(), "tokens": encoding.get_ids()}))
 }
 
@@ -141,7 +140,7 @@ fn build_sequence(prompt: &Value, params: &Value, max_tokens: &Value) -> Sequenc
         logprobs: None,
         priority: 0,
         structured_output: None,
-        pass_through: None,
+        codec: Default::default(),
         media: Vec::new(),
         trace_parent: None,
     }

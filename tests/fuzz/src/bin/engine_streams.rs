@@ -16,6 +16,7 @@ use starling_fuzz::model::{self, EOS};
 use starling_fuzz::{flags, seeds, select, split_input};
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
+use starling_protocol::codec::Codec;
 use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
@@ -84,7 +85,7 @@ fn run(input: &[u8]) {
     let events = serde_json::from_slice(body).unwrap_or_else(|_| parse_events(body));
 
     let deltas = parse_response(protocol, &request, &CODEC, &events);
-    if request.pass_through.is_some() {
+    if request.codec.is_pass_through() {
         return check_tool_calls(&deltas);
     }
 
@@ -136,7 +137,11 @@ fn build_request(options: u8, max_tokens: u32) -> SequenceRequest {
         logprobs: has_logprobs.then_some(2),
         priority: 0,
         structured_output: None,
-        pass_through: is_pass_through.then(|| Arc::new(pass_through)),
+        codec: if is_pass_through {
+            Codec::PassThrough(Arc::new(pass_through))
+        } else {
+            Codec::Gateway
+        },
         media: Vec::new(),
         trace_parent: None,
     }
@@ -183,7 +188,7 @@ fn check_sglang_counts(events: &[Value], deltas: &[SequenceDelta]) {
 
 /// Calls are numbered in order, and each is named before its arguments arrive.
 fn check_tool_calls(deltas: &[SequenceDelta]) {
-    let outputs = deltas.iter().flat_map(|delta| &delta.pass_through);
+    let outputs = deltas.iter().flat_map(|delta| &delta.parsed);
     let mut num_calls = 0;
     for call in outputs.flat_map(|output| &output.tool_calls) {
         if call.name.is_some() {

@@ -26,7 +26,7 @@ use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec};
 use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::model::{ModelCard, ModelVersion, ServedModel};
 use starling_protocol::multipart::FormWriter;
-use starling_protocol::pass_through::{PassThroughOutput, ProcessingMode};
+use starling_protocol::pass_through::{ParsedOutput, ProcessingMode};
 use starling_protocol::sampling::{FinishReason, SampledToken};
 use starling_protocol::structured_output::StructuredOutput;
 use starling_protocol::tokenizer::TokenizerBundle;
@@ -213,7 +213,7 @@ struct ScriptedBackend {
 impl ScriptedBackend {
     fn check(&self, spec: &GenerateSpec) {
         assert!((1..=16).contains(&spec.choices));
-        if let Some(request) = &spec.pass_through {
+        if let Some(request) = spec.codec.pass_through() {
             let is_json = serde_json::from_slice::<IgnoredAny>(&request.body).is_ok();
             assert!(is_json || request.api.is_audio(), "{:?}", request.body);
             return;
@@ -251,10 +251,10 @@ impl ScriptedBackend {
         };
         let output = self.output.bytes().map(u32::from).chain([model::EOS]);
         let scored = spec.sampling.prompt_logprobs.map(|_| &spec.prompt);
-        let pass_through = spec.pass_through.as_ref().map(|_| PassThroughOutput {
+        let parsed = spec.codec.pass_through().map(|_| ParsedOutput {
             text: self.output.clone(),
             document: r#"{"model": "m", "text": "a", "tokens": [1], "count": 1}"#.into(),
-            ..PassThroughOutput::default()
+            ..ParsedOutput::default()
         });
 
         GenerateFrame {
@@ -264,7 +264,7 @@ impl ScriptedBackend {
             finish: Some(FinishReason::Stop),
             prompt_logprobs: scored.into_iter().flatten().copied().map(token).collect(),
             discarded_tokens: None,
-            pass_through: pass_through.map(Box::new),
+            parsed: parsed.map(Box::new),
         }
     }
 }
@@ -272,6 +272,7 @@ impl ScriptedBackend {
 impl Backend for ScriptedBackend {
     fn models(&self) -> Vec<ServedModel> {
         vec![ServedModel {
+            codec: Default::default(),
             version: ModelVersion(0),
             card: self.card.clone(),
             workers: 1,

@@ -74,7 +74,7 @@ pub(super) fn request(
         logprobs: Some(2),
         priority: 0,
         structured_output: None,
-        pass_through: None,
+        codec: Default::default(),
         media: Vec::new(),
         trace_parent: None,
     }

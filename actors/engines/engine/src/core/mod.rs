@@ -193,7 +193,7 @@ impl<B: Backend> CoreEngine<B> {
                 tokens: token.into_iter().collect(),
                 cached_tokens: update.cached_tokens,
                 finish: update.finish,
-                pass_through: None,
+                parsed: None,
                 prompt_logprobs,
             };
             deltas.push((update.arrival, delta));

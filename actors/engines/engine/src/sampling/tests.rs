@@ -30,7 +30,7 @@ fn request(prompt: &[TokenId], sampling: SamplingParams) -> SequenceRequest {
         logprobs: None,
         priority: 0,
         structured_output: None,
-        pass_through: None,
+        codec: Default::default(),
         media: Vec::new(),
         trace_parent: None,
     }

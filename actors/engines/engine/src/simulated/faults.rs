@@ -481,7 +481,7 @@ mod tests {
             logprobs: None,
             priority: 0,
             structured_output: None,
-            pass_through: None,
+            codec: Default::default(),
             media: Vec::new(),
             trace_parent: None,
         }

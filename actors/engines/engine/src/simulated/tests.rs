@@ -54,7 +54,7 @@ fn request(model: &SimulatedModel, id: u64, prompt: &[TokenId]) -> SequenceReque
         logprobs: None,
         priority: 0,
         structured_output: None,
-        pass_through: None,
+        codec: Default::default(),
         media: Vec::new(),
         trace_parent: None,
     }

@@ -99,6 +99,7 @@ impl Actor for GroupActor {
                 phase: Phase::Stopped,
                 is_serving: false,
                 is_leaving: false,
+                is_busy: false,
             },
         };
 
@@ -169,6 +170,9 @@ impl GroupActor {
         if self.context.is_leaving.load(Ordering::Relaxed) {
             state.formation.leave();
         }
+        if self.context.plan.has_local_ranks && state.formation.announcement().role.is_some() {
+            state.formation.pin_rank();
+        }
 
         if let Some(hang) = self.find_hang(state) {
             return state.formation.stop(StopReason::Hung(hang), Instant::now());
@@ -196,9 +200,10 @@ impl GroupActor {
         let monitor = &self.context.monitor;
         let engine = state.engine.as_ref()?;
         let announcement = state.formation.announcement();
-        match announcement.phase {
-            Phase::Leading(_) => monitor.check(&mut state.run, engine.take_has_printed()),
-            _ => monitor.check_follower(&mut state.run, announcement.is_serving),
+        if matches!(announcement.phase, Phase::Leading(_)) || !self.workers().is_empty() {
+            monitor.check(&mut state.run, engine.take_has_printed())
+        } else {
+            monitor.check_follower(&mut state.run, announcement.is_serving)
         }
     }
 
@@ -216,8 +221,8 @@ impl GroupActor {
         for worker in self.workers() {
             worker.set_suspended(!formation.admits_requests());
         }
-        let name = &self.context.plan.name;
-        directory::publish(&self.mesh, name, formation.announcement(), summary);
+        let plan = &self.context.plan;
+        directory::publish(&self.mesh, plan, formation.announcement(), summary);
     }
 
     fn report(&self, announcement: &Announcement, summary: String) {

@@ -1,6 +1,7 @@
 //! Publishes and reads the state of engine groups as part of the nodes' statuses in service discovery.
 
 use starling_actors::node_status::update_node_status;
+use starling_backend_remote::GroupPlan;
 use starling_cluster::discovery::{NodeRecord, Snapshot};
 use starling_cluster::mesh::Mesh;
 use starling_ids::NodeId;
@@ -9,11 +10,12 @@ use starling_protocol::status::{EngineGroupStatus, NodeStatus};
 use super::formation::{Announcement, Member, Phase};
 
 /// Updates the local node's status, unless it is current.
-pub(super) fn publish(mesh: &Mesh, name: &str, announcement: &Announcement, summary: &str) {
+pub(super) fn publish(mesh: &Mesh, plan: &GroupPlan, announcement: &Announcement, summary: &str) {
     let announcement =
         rmp_serde::to_vec(announcement).expect("an announcement has no fallible fields");
     let group = EngineGroupStatus {
-        name: name.to_owned(),
+        name: plan.name.clone(),
+        has_local_ranks: plan.has_local_ranks,
         summary: summary.to_owned(),
         announcement: announcement.into(),
     };

@@ -1,7 +1,8 @@
 //! Engine groups: one vLLM or SGLang engine whose ranks run on several nodes.
 //!
 //! The nodes find each other through their statuses in service discovery. The leader runs rank 0 and the
-//! group's worker, and the followers run no worker, so routers and planners see one replica.
+//! group's worker, and the followers run no worker, so routers and planners see one replica. If each
+//! member has whole data-parallel ranks, it runs their workers instead.
 
 mod actor;
 mod directory;
@@ -14,7 +15,7 @@ use std::time::Instant;
 
 use actor::{GroupActor, GroupContext, GroupStatus};
 pub use directory::{is_member, is_standby, leader_of, unready_reason};
-pub use formation::GroupRole;
+use formation::GroupRole;
 use starling_actors::worker::context::WorkerContext;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::{Handle, Restart, SupervisorError, child};
@@ -65,20 +66,20 @@ impl EngineGroup {
         supervisor.add(spec).await
     }
 
-    /// Waits until this node starts rank 0, or runs another rank of an engine that serves. There is
-    /// no deadline, because a standby may never get a rank.
-    pub async fn wait_for_role(&self) -> GroupRole {
+    /// Waits until this node starts rank 0, or runs another rank of an engine that serves. Returns
+    /// whether the node has workers. There is no deadline, because a standby may never get a rank.
+    pub async fn wait_for_rank(&self) -> bool {
         let mut status = self.context.status.subscribe();
         loop {
             if let Some(role) = status.borrow_and_update().role {
-                return role;
+                return role == GroupRole::Leader || self.context.plan.has_local_ranks;
             }
             // The sender lives in `self`, so waiting cannot fail.
             status.changed().await.ok();
         }
     }
 
-    /// Lets the group suspend the leader's workers while it drains or restarts.
+    /// Lets the group suspend the node's workers while it drains or restarts.
     pub fn attach_workers(&self, workers: &[Arc<WorkerContext>]) {
         self.context.workers.get_or_init(|| workers.to_vec());
     }

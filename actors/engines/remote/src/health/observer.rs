@@ -12,6 +12,8 @@ use tokio::sync::watch;
 use tokio::task::JoinError;
 
 use super::adapters::{AdapterPaths, AdapterTracker, parse_listing};
+use crate::codec::qualification::qualify;
+use crate::server_api::metadata::ServerMetadata;
 use crate::server_api::monitor::{MonitorContext, PolledWeights, ServerMonitor};
 use crate::server_api::query::{DiscoveryError, poll_json};
 use crate::server_state::provenance::{Provenance, WeightInfo};
@@ -83,8 +85,8 @@ impl Observer {
     }
 
     /// Reads what only a restart changes. Call whenever the server comes up.
-    pub(super) async fn connect(&mut self, model_path: Option<String>) -> Result<(), ObserveError> {
-        self.model_path = model_path;
+    pub(super) async fn connect(&mut self, metadata: &ServerMetadata) -> Result<(), ObserveError> {
+        self.model_path.clone_from(&metadata.model_path);
         self.context.is_put_to_sleep.store(false, Ordering::Relaxed);
         self.provenance
             .take_if(|provenance| matches!(provenance, Provenance::Startup(_)));
@@ -92,6 +94,7 @@ impl Observer {
         let has_report = self.reports.borrow().is_some();
         let context = monitor_context(&self.context, has_report, true);
         self.state.traits = self.monitor.connect(&context).await?;
+        self.state.codec = qualify(&self.context, metadata).await?;
         Ok(())
     }
 

@@ -233,7 +233,7 @@ impl ConnectorEngine {
     }
 
     fn start_self_check(&mut self, connection: Arc<Connection>) -> Result<(), EngineError> {
-        if !self.capabilities().card.processing.has_tokenizer() {
+        if self.inner.known_vocab_size().is_none() {
             let reason = "the engine tokenizes all requests, so their KV blocks cannot be shared";
             tracing::info!(reason, "the KV connector is not used");
             self.finish_startup(ConnectorStatus::Off(reason.to_owned()));
@@ -444,7 +444,7 @@ impl Engine for ConnectorEngine {
     }
 
     fn submit(&mut self, request: SequenceRequest) -> Result<(), SubmitError> {
-        if request.pass_through.is_some() {
+        if request.codec.is_pass_through() {
             // The tokens are unknown and the blocks may depend on media, so none are saved or loaded.
             return self.inner.submit(request);
         }

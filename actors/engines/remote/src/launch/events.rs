@@ -28,7 +28,7 @@ pub(crate) fn configure_events(
 ) -> Result<(), PlanError> {
     let has_publisher = command.flags.contains(FLAG);
     let has_remote_publishers = match &plan.group {
-        Some(group) => group.is_data_parallel,
+        Some(group) => group.is_data_parallel && !group.has_local_ranks,
         // Ranks on other machines could not bind sockets in this node's runtime directory.
         None => format.places_ranks && !has_publisher,
     };

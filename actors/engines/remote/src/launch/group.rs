@@ -19,6 +19,7 @@ const LOCAL_FLAGS: &[&str] = &[
     "download-dir",
     "base-gpu-id",
     "kv-events-config",
+    "mooncake-bootstrap-port",
     "disaggregation-ib-device",
 ];
 
@@ -27,8 +28,10 @@ const LOCAL_FLAGS: &[&str] = &[
 pub(crate) struct GroupFlags {
     /// The flags whose values change with each generation of a group.
     pub(crate) assigned: &'static [&'static str],
-    /// Returns their arguments. Also takes whether the group has data-parallel ranks.
-    pub(crate) rendezvous_args: fn(RankAssignment, bool) -> String,
+    /// Returns their arguments.
+    pub(crate) rendezvous_args: fn(RankAssignment, &GroupPlan) -> String,
+    /// Whether each machine can have an API server for its own data-parallel ranks.
+    pub(crate) serves_local_ranks: bool,
     /// See [`GroupPlan::address_variables`].
     pub(crate) address_variables: &'static [&'static str],
 }
@@ -74,6 +77,8 @@ pub struct GroupPlan {
     pub spec: GroupSpec,
     /// The only rank that this node may take.
     pub rank: Option<u16>,
+    /// Whether every member has whole data-parallel ranks, and runs a worker for each.
+    pub has_local_ranks: bool,
     pub(crate) is_data_parallel: bool,
     flags: &'static GroupFlags,
 }
@@ -111,7 +116,10 @@ impl GroupPlan {
         };
 
         let data_parallel_size = flags.value(&["data-parallel-size", "dp-size", "dp"]);
+        let num_ranks = data_parallel_size.and_then(|count| count.parse::<u16>().ok());
         Ok(Self {
+            has_local_ranks: group_flags.serves_local_ranks
+                && num_ranks.is_some_and(|count| count.is_multiple_of(size)),
             name,
             spec,
             rank,
@@ -131,7 +139,7 @@ impl GroupPlan {
             "--nnodes {} --node-rank {} {}",
             self.spec.size,
             assignment.rank,
-            (self.flags.rendezvous_args)(assignment, self.is_data_parallel)
+            (self.flags.rendezvous_args)(assignment, self)
         );
         args.split(' ').map(str::to_owned).collect()
     }

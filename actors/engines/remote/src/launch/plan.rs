@@ -45,6 +45,12 @@ pub struct LaunchPlan {
     pub added_args: Vec<String>,
     /// Variables to add to the engine's environment.
     pub env: Vec<(&'static str, String)>,
+    /// Variables that default to the node's address, at which other engines reach this one.
+    pub address_variables: Vec<&'static str>,
+    /// Whether the command lets a recent release be the codec of requests with token IDs.
+    pub has_token_routes: bool,
+    /// Whether the engine is expected to render chats, even if it parses no tokens.
+    pub has_render_route: bool,
     /// The paths and contents of the files to create in the runtime directory.
     pub files: Vec<(String, String)>,
     /// The node's settings, completed from the command.

@@ -25,6 +25,7 @@ pub enum LaunchSetting {
     KvEventsReplayEndpoint,
     MaxNumSeqs,
     Model,
+    NativeBootstrapAddress,
     NativeDisaggregation,
     NativeLeaseSecs,
     ServedModelName,

@@ -6,7 +6,7 @@
 //! extend the deadline.
 
 use std::pin::{Pin, pin};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -18,15 +18,17 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout_at;
 
 use super::cache_epochs::CacheEpochs;
+use crate::addresses::BootstrapAddress;
 use crate::completion_call;
-use crate::http::read_body;
+use crate::http::{HttpClient, read_body};
 use crate::options::{NativeDisaggOptions, ServerOptions};
 use crate::protocol::json_fields::{
     epoch_salt, merge, parse_count, parse_token_ids, without_logprobs,
 };
 use crate::protocol::types::{HttpRequest, ResponseChunk, StreamEnd};
 use crate::sequence::PROBE_ID;
-use crate::server_api::disagg::{DisaggProtocol, PullProtocol, PushProtocol};
+use crate::server_api::disagg::{BootstrapProtocol, DisaggProtocol, PullProtocol, PushProtocol};
+use crate::server_api::query::get_json;
 use crate::server_api::requests::convert_media;
 use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
 
@@ -41,6 +43,7 @@ pub(crate) struct NativeDisagg {
     options: NativeDisaggOptions,
     protocol: &'static DisaggProtocol,
     epochs: Mutex<CacheEpochs>,
+    bootstrap_client: OnceLock<Option<HttpClient>>,
 }
 
 impl NativeDisagg {
@@ -51,6 +54,7 @@ impl NativeDisagg {
             protocol: server.kind.capabilities.native_disagg.as_ref()?,
             // Use a random epoch: a worker restart loses the epochs but not the server's cache.
             epochs: Mutex::new(CacheEpochs::new(rand::random())),
+            bootstrap_client: OnceLock::new(),
         })
     }
 }
@@ -86,7 +90,12 @@ impl NativeCall {
             },
             (DisaggProtocol::Pull(_), phase) => {
                 let ticket = match phase {
-                    Some(NativePhase::Decode(ticket)) => Some(ticket),
+                    // A server with a bootstrap service only sends blocks, and crashes on a ticket.
+                    Some(NativePhase::Decode(ticket))
+                        if self.shared.options.bootstrap.is_none() =>
+                    {
+                        Some(ticket)
+                    }
                     _ => None,
                 };
                 self.generate(context, request, ticket, sender, canceled)
@@ -115,9 +124,7 @@ impl NativeCall {
     ) -> Result<(), SequenceError> {
         let params = match phase {
             Some(NativePhase::Prefill(on_ticket)) => {
-                let address = self.shared.options.bootstrap.as_ref();
-                let address =
-                    address.ok_or_else(|| unavailable("--native-bootstrap-address is not set"))?;
+                let address = self.bootstrap_address()?;
                 let params = (protocol.pair_params)(address, context.options.rank);
                 on_ticket(params.to_string());
                 params
@@ -150,6 +157,13 @@ impl NativeCall {
         sender: &EventSender,
     ) -> Result<(), SequenceError> {
         merge(&mut request.body, (protocol.prefill_params)());
+        let mut composed_params = None;
+        if let Some(bootstrap) = protocol.bootstrap_of(&self.shared.options.group) {
+            let [prefill, decode] = self.query_bootstrap(bootstrap, context).await?;
+            merge(&mut request.body, prefill);
+            composed_params = Some(decode);
+        }
+
         // Servers return the transfer parameters only in unstreamed responses.
         request.body["stream"] = false.into();
         request.body["stream_options"] = Value::Null;
@@ -181,7 +195,11 @@ impl NativeCall {
 
         let body = read_body(response).await.map_err(transport_error)?;
         let response: Value = serde_json::from_slice(&body).unwrap_or_default();
-        if let Some(params) = (protocol.decode_params)(&response).map_err(unavailable)?
+        let params = match composed_params {
+            None => (protocol.decode_params)(&response).map_err(unavailable)?,
+            composed => composed,
+        };
+        if let Some(params) = params
             && self.confirm_request(epoch, None)
         {
             on_ticket(params.to_string());
@@ -194,11 +212,37 @@ impl NativeCall {
                 &response["usage"]["prompt_tokens_details"]["cached_tokens"],
             ),
             end: Some(StreamEnd::Length),
-            pass_through: None,
+            parsed: None,
             prompt_logprobs: Vec::new(),
         };
         sender.send(IoEvent::Chunk(self.sequence.id, chunk)).await;
         Ok(())
+    }
+
+    /// Looks up the server for each prefill, because its ID changes when it restarts.
+    async fn query_bootstrap(
+        &self,
+        protocol: &BootstrapProtocol,
+        context: &TaskContext,
+    ) -> Result<[Value; 2], SequenceError> {
+        let address = self.bootstrap_address()?;
+        let url = format!("http://{}:{}", address.host, address.port);
+        let client = self
+            .shared
+            .bootstrap_client
+            .get_or_init(|| HttpClient::anonymous(&url));
+        let client = client
+            .as_ref()
+            .ok_or_else(|| unavailable("--native-bootstrap-address is invalid"))?;
+        let engines = get_json(client, protocol.path).await.map_err(unavailable)?;
+
+        let index = context.options.rank.map_or(0, |rank| rank.index);
+        (protocol.pair_params)(&url, &engines, index).map_err(unavailable)
+    }
+
+    fn bootstrap_address(&self) -> Result<&BootstrapAddress, SequenceError> {
+        let address = self.shared.options.bootstrap.as_ref();
+        address.ok_or_else(|| unavailable("--native-bootstrap-address is not set"))
     }
 
     /// Forwards the output of the first attempt that cannot have used blocks of an expired lease.
@@ -343,7 +387,7 @@ struct ChunkStream<'a, F> {
 }
 
 impl<F: Future<Output = ()>> ChunkStream<'_, F> {
-    /// Returns the next chunk that has tokens or ends the response.
+    /// Returns the next chunk that has output or ends the response.
     async fn next(&mut self) -> Option<ResponseChunk> {
         loop {
             let event = tokio::select! {
@@ -351,7 +395,7 @@ impl<F: Future<Output = ()>> ChunkStream<'_, F> {
                 () = &mut self.call => return None,
             };
             if let IoEvent::Chunk(_, chunk) = event
-                && (!chunk.tokens.is_empty() || chunk.end.is_some())
+                && (!chunk.tokens.is_empty() || chunk.parsed.is_some() || chunk.end.is_some())
             {
                 return Some(chunk);
             }
@@ -394,6 +438,7 @@ mod tests {
                         bootstrap: None,
                     },
                     epochs: Mutex::new(CacheEpochs::new(0)),
+                    bootstrap_client: OnceLock::new(),
                 }),
                 phase: None,
                 weights_epoch: 0,

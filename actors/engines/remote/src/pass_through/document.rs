@@ -9,7 +9,7 @@ use serde_json::Value;
 use starling_engine::{SequenceError, SequenceId};
 use starling_platform::thread::spawn_blocking;
 use starling_protocol::pass_through::{
-    DOCUMENT_CHUNK_BYTES, MAX_DOCUMENT_BYTES, MAX_TRANSCRIPT_CHUNKS, PassThroughOutput,
+    DOCUMENT_CHUNK_BYTES, EngineApi, MAX_DOCUMENT_BYTES, MAX_TRANSCRIPT_CHUNKS, ParsedOutput,
 };
 
 use crate::http::{HttpError, read_body_up_to};
@@ -21,6 +21,7 @@ use crate::task_context::{EventSender, IoEvent};
 /// has arrived, so that a broken response can be retried.
 pub(crate) async fn relay(
     response: &mut Response,
+    api: EngineApi,
     id: SequenceId,
     sender: &EventSender,
 ) -> Result<ResponseChunk, HttpError> {
@@ -34,17 +35,20 @@ pub(crate) async fn relay(
 
     let mut rest = Bytes::from(body);
     let document = rest.clone();
-    let parsing = spawn_blocking(move || parse_prompt_tokens(&document));
+    let parsing = spawn_blocking(move || match api {
+        EngineApi::Render => count_rendered_tokens(&document),
+        _ => parse_prompt_tokens(&document),
+    });
     let prompt_tokens = parsing.await.ok().flatten();
 
     loop {
-        let output = PassThroughOutput {
+        let output = ParsedOutput {
             document: rest.split_to(rest.len().min(DOCUMENT_CHUNK_BYTES)),
             prompt_tokens,
-            ..PassThroughOutput::default()
+            ..ParsedOutput::default()
         };
         let chunk = ResponseChunk {
-            pass_through: Some(Box::new(output)),
+            parsed: Some(Box::new(output)),
             end: rest.is_empty().then_some(StreamEnd::Length),
             ..ResponseChunk::default()
         };
@@ -54,6 +58,17 @@ pub(crate) async fn relay(
         }
         sender.send(IoEvent::Chunk(id, chunk)).await;
     }
+}
+
+/// Only SGLang has this field. vLLM refuses to render a prompt that exceeds the context.
+fn count_rendered_tokens(document: &[u8]) -> Option<u32> {
+    #[derive(Deserialize)]
+    struct Document {
+        count: u32,
+    }
+    serde_json::from_slice::<Document>(document)
+        .ok()
+        .map(|it| it.count)
 }
 
 pub(crate) fn is_event_stream(response: &Response) -> bool {
@@ -68,9 +83,9 @@ pub(crate) async fn relay_stream(
     sender: &EventSender,
 ) -> Result<ResponseChunk, HttpError> {
     let to_chunk = |document, end| ResponseChunk {
-        pass_through: Some(Box::new(PassThroughOutput {
+        parsed: Some(Box::new(ParsedOutput {
             document,
-            ..PassThroughOutput::default()
+            ..ParsedOutput::default()
         })),
         end,
         ..ResponseChunk::default()

@@ -3,9 +3,7 @@
 use serde::Deserialize;
 use serde_json::Value;
 use starling_ids::TokenId;
-use starling_protocol::pass_through::{
-    PassThroughOutput, TextLogprob, TextLogprobs, ToolCallChunk,
-};
+use starling_protocol::pass_through::{ParsedOutput, TextLogprob, TextLogprobs, ToolCallChunk};
 
 use crate::protocol::json_fields::{
     array_items, check_list_length, parse_count, parse_optional_token_ids,
@@ -38,20 +36,20 @@ impl ResponseParser for StreamParser {
         check_list_length(&choice["logprobs"], "token_logprobs", num_scored)?;
 
         let delta = &choice["delta"];
-        let mut output = PassThroughOutput {
+        let mut output = ParsedOutput {
             text: first_text([&delta["content"], &choice["text"]]).unwrap_or_default(),
             reasoning: first_text([&delta["reasoning"], &delta["reasoning_content"]])
                 .unwrap_or_default(),
             token_ids: parse_optional_token_ids(&choice["token_ids"])?,
             logprobs: parse_logprobs(&choice["logprobs"])
                 .ok_or(ResponseError::Malformed("malformed logprobs"))?,
-            ..PassThroughOutput::default()
+            ..ParsedOutput::default()
         };
         for call in array_items(&delta["tool_calls"]) {
             output.tool_calls.extend(self.parse_tool_call(call)?);
         }
 
-        let has_output = output != PassThroughOutput::default();
+        let has_output = output != ParsedOutput::default();
         self.output_tokens = self.output_tokens.saturating_add(has_output.into());
         self.record_usage(&data["usage"]);
         for ids in [&data["prompt_token_ids"], &choice["prompt_token_ids"]] {
@@ -81,10 +79,10 @@ impl ResponseParser for StreamParser {
         if self.end.is_none() {
             return ResponseChunk::default();
         }
-        let output = PassThroughOutput {
+        let output = ParsedOutput {
             stop_string: self.stop_string.take(),
             reasoning_tokens: self.reasoning_tokens.unwrap_or(0),
-            ..PassThroughOutput::default()
+            ..ParsedOutput::default()
         };
         ResponseChunk {
             cached_tokens: self.cached_tokens,
@@ -106,14 +104,14 @@ impl StreamParser {
                 .or(self.reasoning_tokens);
     }
 
-    fn build_chunk(&mut self, mut output: PassThroughOutput) -> ResponseChunk {
+    fn build_chunk(&mut self, mut output: ParsedOutput) -> ResponseChunk {
         let previous = std::mem::replace(&mut self.forwarded_tokens, self.output_tokens);
         output.new_tokens = self.output_tokens.wrapping_sub(previous).cast_signed();
         output.prompt_tokens = self.prompt_tokens;
         output.prompt_token_ids = std::mem::take(&mut self.prompt_token_ids);
         output.prompt_text = self.prompt_text.take().unwrap_or_default();
         ResponseChunk {
-            pass_through: Some(Box::new(output)),
+            parsed: Some(Box::new(output)),
             ..ResponseChunk::default()
         }
     }

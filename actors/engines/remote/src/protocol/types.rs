@@ -1,11 +1,12 @@
 //! Protocol-independent request and response types.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use serde_json::Value;
 use starling_engine::{SequenceError, SubmitError};
 use starling_kv::hash::HashSeed;
-use starling_protocol::pass_through::PassThroughOutput;
+use starling_protocol::pass_through::ParsedOutput;
 use starling_protocol::sampling::SampledToken;
 
 use crate::tokenizer::{CodecError, TextCodec};
@@ -87,8 +88,8 @@ pub(crate) struct ResponseChunk {
     pub(crate) end: Option<StreamEnd>,
     /// Set on the chunk with the first token, if requested.
     pub(crate) prompt_logprobs: Vec<SampledToken>,
-    /// Replaces `tokens` for a pass-through request.
-    pub(crate) pass_through: Option<Box<PassThroughOutput>>,
+    /// See [`starling_protocol::generate::GenerateFrame::parsed`].
+    pub(crate) parsed: Option<Box<ParsedOutput>>,
 }
 
 impl ResponseChunk {
@@ -101,10 +102,7 @@ impl ResponseChunk {
     }
 
     pub(crate) fn has_new_tokens(&self) -> bool {
-        match &self.pass_through {
-            Some(output) => output.new_tokens > 0,
-            None => !self.tokens.is_empty(),
-        }
+        !self.tokens.is_empty() || self.parsed.iter().any(|output| output.new_tokens > 0)
     }
 }
 
@@ -119,6 +117,19 @@ pub(crate) trait ResponseParser: Send {
     /// Flushes buffered output at `[DONE]` or the end of the stream.
     fn finish(&mut self) -> ResponseChunk {
         ResponseChunk::default()
+    }
+    /// Returns the next call to the server that must complete the latest chunk before it is forwarded.
+    fn next_call(&mut self, _: &ResponseChunk, _now: Instant) -> Option<HttpRequest> {
+        None
+    }
+    /// Adds the response of that call to the chunk.
+    fn complete_call(
+        &mut self,
+        _: &mut ResponseChunk,
+        _response: &Value,
+        _now: Instant,
+    ) -> Result<(), ResponseError> {
+        Ok(())
     }
 }
 

@@ -10,8 +10,10 @@ use starling_engine::{CacheIsolation, SequenceError, SequenceRequest};
 use starling_ids::TokenId;
 use starling_kv::engine_events::EventTranslator;
 use starling_kv::events::KvEvent;
+use starling_protocol::codec::RenderedChat;
 use starling_protocol::extra_params::ParamTable;
 use starling_protocol::media::{MediaItem, Modality};
+use starling_protocol::pass_through::ParsedOutput;
 
 use super::control::ControlApi;
 use super::disagg::DisaggProtocol;
@@ -19,7 +21,7 @@ use crate::http::HttpClient;
 use crate::launch::launcher::Launcher;
 use crate::protocol::media::ExpectedPrompt;
 use crate::protocol::types::{
-    FieldPath, HttpRequest, RequestContext, RequestError, ResponseParser,
+    FieldPath, HttpRequest, RequestContext, RequestError, ResponseError, ResponseParser,
 };
 use crate::tokenizer::TextCodec;
 
@@ -54,6 +56,7 @@ pub(crate) struct ServerCapabilities {
     /// Whether `/v1/models` lists LoRA adapters.
     pub(crate) lists_adapters: bool,
     pub(crate) kv_events: Option<KvEventSource>,
+    pub(crate) codec: Option<CodecSupport>,
     pub(crate) media: Option<MediaSupport>,
     pub(crate) grammar_deferral: Option<GrammarDeferral>,
     pub(crate) data_parallel: Option<DataParallelSupport>,
@@ -113,6 +116,23 @@ pub(crate) enum KvEventSource {
 pub(crate) trait EventPoller: Send {
     /// Waits until the next poll is due, and returns its events.
     async fn poll(&mut self, client: &HttpClient) -> Vec<KvEvent>;
+}
+
+/// How a server generates and parses the response to a chat that it has rendered.
+pub(crate) struct CodecSupport {
+    /// Converts a completion request, after any conversion for its media.
+    pub(crate) convert: fn(&HttpRequest, &RenderedChat) -> HttpRequest,
+    /// Takes the chat's prompt.
+    pub(crate) create_parser: fn(Vec<TokenId>, &RenderedChat) -> Box<dyn OutputParser>,
+}
+
+/// The calls in which a server parses the tokens of one message.
+pub(crate) trait OutputParser: Send {
+    /// Builds the call for the next tokens. `last_choice` is null, or has the `finish_reason` and
+    /// the `stop_reason` with which the output ends.
+    fn build_request(&mut self, token_ids: &[TokenId], last_choice: &Value) -> HttpRequest;
+
+    fn parse_response(&mut self, response: &Value) -> Result<ParsedOutput, ResponseError>;
 }
 
 /// How a server takes media along with token IDs.

@@ -21,6 +21,25 @@ pub(crate) struct PullProtocol {
     pub(crate) decode_params: fn(&Value) -> Result<Option<Value>, MissingParams>,
     /// Whether a read after the lease has expired returns other blocks, instead of failing.
     pub(crate) has_unsafe_late_reads: bool,
+    pub(crate) bootstrap: Option<BootstrapProtocol>,
+}
+
+impl PullProtocol {
+    /// Returns the variant that the workers of `group` use, if any.
+    pub(crate) fn bootstrap_of(&self, group: &str) -> Option<&BootstrapProtocol> {
+        (self.bootstrap.as_ref()).filter(|it| group.starts_with(it.group_prefix))
+    }
+}
+
+/// A variant in which the prefill server returns no parameters, and the worker composes them.
+pub(crate) struct BootstrapProtocol {
+    /// The start of the names of the groups that use it.
+    pub(crate) group_prefix: &'static str,
+    /// The route at which the bootstrap service lists its engines.
+    pub(crate) path: &'static str,
+    /// Takes the service's URL, that list and the prefill server's local rank. Returns further fields of
+    /// the prefill request, and those of the decode request.
+    pub(crate) pair_params: fn(&str, &Value, u16) -> Result<[Value; 2], MissingParams>,
 }
 
 pub(crate) struct PushProtocol {

@@ -33,8 +33,33 @@ pub struct ServerMetadata {
     pub is_pooling: bool,
     /// Whether the server is known to accept only audio, as it does for Whisper.
     pub is_speech_only: bool,
+    /// Set if the server can be the codec of requests that carry token IDs.
+    pub token_routes: Option<TokenRoutes>,
+    /// Set if the server renders a whole chat request, but parses no tokens.
+    pub renderer: Option<PromptRenderer>,
     /// The server's flags that cost performance, each with its remedy.
     pub warnings: Vec<&'static str>,
+}
+
+/// What a server's routes for rendering and parsing have shown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TokenRoutes {
+    /// A lower bound, for a node that cannot read the tokenizer.
+    pub min_vocab_size: u32,
+}
+
+/// The settings of a server whose output the gateway must parse. Parsers have vLLM's names, or
+/// `auto` if the server does not report them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PromptRenderer {
+    /// The route that renders.
+    pub path: &'static str,
+    /// The tool call parser, if the server has one.
+    pub tool_parser: Option<String>,
+    /// The reasoning parser, if the server has one.
+    pub reasoning_parser: Option<String>,
+    /// Whether omitted sampling parameters are neutral.
+    pub ignores_generation_config: bool,
 }
 
 impl ServerMetadata {
@@ -50,6 +75,8 @@ impl ServerMetadata {
             ranks: vec![0],
             is_pooling: false,
             is_speech_only: false,
+            token_routes: None,
+            renderer: None,
             warnings: Vec::new(),
         }
     }
@@ -71,6 +98,8 @@ impl ServerMetadata {
             )
         } else if self.is_pooling != current.is_pooling {
             "task changed between generation and pooling".to_owned()
+        } else if self.renderer != current.renderer {
+            "parsers or chat settings changed".to_owned()
         } else if self.ranks != current.ranks {
             format!(
                 "data-parallel ranks changed from {:?} to {:?}",

@@ -1,4 +1,4 @@
-//! GET requests for a server's configuration and state.
+//! Queries for a server's configuration and state.
 //!
 //! A `get` function fails unless the answer is certain, because a guessed value would make the
 //! worker advertise another model version. A `poll` function is repeated anyway, and gives up early.
@@ -48,6 +48,20 @@ pub(crate) async fn get_metrics(client: &HttpClient) -> Result<String, Discovery
 pub(crate) async fn get(client: &HttpClient, path: &str) -> Result<(u16, Vec<u8>), DiscoveryError> {
     let response = client.get(path, REQUEST_TIMEOUT).await;
     response.map_err(|error| transport_error(path, &error))
+}
+
+/// Posts a query, returning null if the server rejects it or does not implement it.
+pub(crate) async fn post_json(
+    client: &HttpClient,
+    path: &str,
+    body: &Value,
+) -> Result<Value, DiscoveryError> {
+    let response = client.call(path, body, REQUEST_TIMEOUT).await;
+    match response.map_err(|error| transport_error(path, &error))? {
+        (200, body) => Ok(body),
+        (status @ (429 | 502..), _) => Err(status_error(path, status)),
+        _ => Ok(Value::Null),
+    }
 }
 
 fn transport_error(path: &str, error: &HttpError) -> DiscoveryError {

@@ -19,6 +19,7 @@ use serde_json::Value;
 use starling_engine::identity::Checkpoint;
 use starling_engine::{EngineIdentity, SequenceError, UnavailableError};
 use starling_protocol::adapters::is_on_demand;
+use starling_protocol::codec::CodecReport;
 use starling_protocol::model::hash_fields;
 use starling_protocol::weights::WeightsTag;
 
@@ -73,6 +74,7 @@ pub(crate) struct ServerState {
     /// 0 unless this node can load adapters.
     pub(crate) max_adapters: u32,
     pub(crate) traits: ServerTraits,
+    pub(crate) codec: CodecReport,
     /// The connector's report from which the weights and adapters were identified.
     pub(crate) report: Option<Arc<StateReport>>,
     /// Whether new weights show in the server's API, but only after the fact.
@@ -89,6 +91,7 @@ impl ServerState {
             weights_epoch: format!("{:012x}", hash_fields([&self.weights]) >> 80),
             configuration: self.configuration.clone(),
             lacks_token_media: self.traits.lacks_token_media,
+            codec: self.codec,
             num_adapter_slots: self.max_adapters.saturating_sub(foreign.count() as u32),
             adapters: adapters
                 .map(|(name, adapter)| (name.clone(), adapter.digest.clone()))

@@ -116,7 +116,7 @@ impl Allocator {
         route
     }
 
-    /// Applies the gates. Returns the worker of a suspect or a media expansion, which do not compete
+    /// Applies the gates. Returns the worker of a suspect or a rendering, which do not compete
     /// for capacity.
     pub(super) fn pass_gates(
         &mut self,
@@ -143,8 +143,8 @@ impl Allocator {
         }
 
         if isolation.is_none()
-            && self.is_exempt_expansion(route)
-            && let Some(decision) = self.select(route, Placement::AwayFrom(&[]), lookup, cx)
+            && self.is_exempt_rendering(route)
+            && let Some(decision) = self.select_renderer(route, lookup, cx)
         {
             self.router.release(decision.reservation);
             route.claim.resources = Resources::default();
@@ -173,18 +173,47 @@ impl Allocator {
         Ok(None)
     }
 
-    /// Returns whether a media expansion may skip the queue, so that its chat queues only once. The
-    /// limit covers four chats per tenant and worker.
-    fn is_exempt_expansion(&self, route: &PendingRoute) -> bool {
-        if !route.input.request.kind.is_media_expansion {
+    /// Returns whether a rendering may skip the queue, so that its chat queues only once. The
+    /// limit covers the media of four chats per tenant and worker.
+    fn is_exempt_rendering(&self, route: &PendingRoute) -> bool {
+        if !route.input.request.kind.is_rendering {
             return false;
         }
 
-        let expansions = self.running.values().filter(|other| {
-            other.kind.is_media_expansion && other.claim.tenant == route.claim.tenant
-        });
+        let renderings = self
+            .running
+            .values()
+            .filter(|other| other.kind.is_rendering && other.claim.tenant == route.claim.tenant);
         let num_workers = self.router.workers().occupied_slots().count();
-        expansions.count() < 4 * MAX_CONCURRENT_EXPANSIONS * num_workers
+        renderings.count() < 4 * MAX_CONCURRENT_EXPANSIONS * num_workers
+    }
+
+    /// Selects among the workers with the fewest renderings, which load reports do not show.
+    fn select_renderer(
+        &mut self,
+        route: &PendingRoute,
+        lookup: &Lookup<'_>,
+        cx: &Context<'_>,
+    ) -> Option<RoutingDecision> {
+        let mut counts = BTreeMap::<WorkerId, usize>::new();
+        for other in self
+            .running
+            .values()
+            .filter(|other| other.kind.is_rendering)
+        {
+            *counts
+                .entry(other.attempt.engine.worker.clone())
+                .or_default() += 1;
+        }
+
+        loop {
+            let busier = Vec::from_iter(counts.keys().cloned());
+            if let Some(decision) = self.select(route, Placement::AwayFrom(&busier), lookup, cx) {
+                return Some(decision);
+            }
+            let fewest = *counts.values().min()?;
+            counts.retain(|_, count| *count > fewest);
+        }
     }
 
     /// Returns whether the request is an evicted agent that must wait. If it need not, sets the workers
@@ -433,7 +462,9 @@ impl Allocator {
         if let Some(queue_time) = queue_time {
             traffic.queue_time.record(queue_time.as_secs_f64() * 1e3);
         }
-        traffic.record_dispatch(request.hashes.len(), decision.hit_blocks);
+        if !request.kind.is_rendering {
+            traffic.record_dispatch(request.hashes.len(), decision.hit_blocks);
+        }
 
         let modes = self.router.interventions.modes;
         route
@@ -504,6 +535,7 @@ impl Allocator {
                 route.is_preemptible &= route.kind.is_preemptible_after_output();
                 self.router.record_first_token(route.reservation, now);
             }
+            RequestProgress::Decoding | RequestProgress::Sustained if route.kind.is_rendering => {}
             RequestProgress::Decoding => {
                 route.attempt.stage = Stage::Decoding;
                 shared.poison.record_output(&route.attempt);
@@ -522,8 +554,8 @@ impl Allocator {
                 self.router.record_failure(route.reservation, failure, now);
             }
             // Its empty output would distort the estimates of the tenant's requests.
-            RequestProgress::Completed(_) if route.kind.is_media_expansion => {
-                shared.poison.record_completion(&route.attempt);
+            RequestProgress::Completed(_) if route.kind.is_rendering => {
+                shared.poison.record_rendering(&route.attempt);
                 route.attempt.stage = Stage::Ended;
             }
             RequestProgress::Completed(outcome) => {

@@ -83,7 +83,7 @@ impl Scheduler {
         let mut route = self.allocator.describe(id, input, cx.now);
         route.hold_until = self.hold_until(&route, cx.now);
         let request = &route.input.request;
-        if route.is_new() && !request.best_effort {
+        if route.is_new() && !request.best_effort && !request.kind.is_rendering {
             let traffic = cx.shared.traffic_of(&request.model.name);
             traffic.record_arrival(request.prompt_tokens);
         }

@@ -86,7 +86,7 @@ impl Runner {
             logprobs: None,
             priority: 0,
             structured_output: self.structured_output.clone(),
-            pass_through: None,
+            codec: Default::default(),
             media: Vec::new(),
             trace_parent: None,
         })?;

@@ -56,7 +56,7 @@ fn generate(
         logprobs: None,
         priority: 0,
         structured_output: None,
-        pass_through: None,
+        codec: Default::default(),
         media: Vec::new(),
         trace_parent: None,
     })?;

@@ -118,6 +118,11 @@ const PROBLEM_COLUMNS = [
   { title: "State", cell: ({ state }) => badge(state) },
 ];
 
+const CAPABILITY_COLUMNS = [
+  { title: "Capability", cell: ({ model, name, reason }) => [`${model} ${name}`, reason && h("small", {}, reason)] },
+  { title: "State", cell: ({ is_on }) => badge(is_on ? "on" : "off") },
+];
+
 const CACHE_SOURCES = { device: "Device", host: "Host memory", disk: "Disk", peer: "Another worker" };
 const ratioCell = (ratio) => (Number.isFinite(ratio) ? meter(ratio, formatPercent(Math.min(ratio, 1))) : null);
 
@@ -222,10 +227,12 @@ export function createOverview(cluster) {
     render(data) {
       renderTraffic();
       const { models, problems } = data.status;
+      const capabilities = models.flatMap((it) => it.capabilities.map((each) => ({ ...each, model: it.name })));
       patch(
         summary,
         problems.length > 0 && card("Problems", table(PROBLEM_COLUMNS, problems)),
         models.length > 0 && card("Models", table(MODEL_COLUMNS, models)),
+        capabilities.length > 0 && card("Capabilities", table(CAPABILITY_COLUMNS, capabilities)),
         data.kv.caches.length > 0 && cacheCard(data.kv, cluster.traffic.points(rangeSecs)),
       );
       const placeholder = empty("No planner status", "The planner is off, or has not evaluated a model yet.");

@@ -68,7 +68,7 @@ fn request(id: u64, prompt: &[TokenId], max_tokens: u32) -> SequenceRequest {
         logprobs: None,
         priority: 0,
         structured_output: None,
-        pass_through: None,
+        codec: Default::default(),
         media: Vec::new(),
         trace_parent: None,
     }

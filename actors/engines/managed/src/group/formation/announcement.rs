@@ -25,7 +25,7 @@ pub(crate) struct Generation {
 
 /// Whether a node runs the group's worker. A node starts its workers once, so the role is final.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum GroupRole {
+pub(crate) enum GroupRole {
     /// Runs rank 0 and the worker.
     Leader,
     /// Runs another rank, or stands by.
@@ -57,6 +57,8 @@ pub(crate) struct Announcement {
     pub(crate) is_serving: bool,
     /// Whether the node is shutting down.
     pub(crate) is_leaving: bool,
+    /// Whether a follower's own workers have or admit requests.
+    pub(crate) is_busy: bool,
 }
 
 impl Announcement {

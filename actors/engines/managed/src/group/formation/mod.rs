@@ -22,8 +22,7 @@ mod view;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-pub use announcement::GroupRole;
-pub(super) use announcement::{Announcement, Generation, Member, Phase, Ticket};
+pub(super) use announcement::{Announcement, Generation, GroupRole, Member, Phase, Ticket};
 use itertools::Itertools;
 use peers::KnownPeers;
 use starling_cluster::supervision::RestartPolicy;
@@ -111,7 +110,15 @@ impl Formation {
 
     /// Whether the node's workers may admit requests.
     pub(super) fn admits_requests(&self) -> bool {
-        self.run.as_ref().is_some_and(|run| !run.is_draining)
+        let is_open =
+            |run: &Run| !run.is_draining && (run.rank == 0 || self.local.state.is_serving);
+        self.run.as_ref().is_some_and(is_open)
+    }
+
+    /// Keeps the running rank in later generations, because the node's workers stand for it.
+    pub(super) fn pin_rank(&mut self) {
+        let rank = self.run.as_ref().map(|run| run.rank);
+        self.local.state.rank = self.local.state.rank.or(rank);
     }
 
     /// Asks the leader to drain and end the generation. The node joins no further one.
@@ -165,7 +172,9 @@ impl Formation {
             Phase::Available(ticket) => self.accept(*ticket, view.leader()?, now),
             Phase::Proposing(generation) => self.confirm(generation, &view, now),
             Phase::Leading(generation) => self.lead(generation, &view, observation),
-            Phase::Following { generation, .. } => self.follow(view.owner(*generation), now),
+            Phase::Following { generation, .. } => {
+                self.follow(view.owner(*generation), observation)
+            }
         }
     }
 
@@ -231,7 +240,8 @@ impl Formation {
 
         // Checked before a drain begins, so that admission has stopped when requests are counted.
         let run = self.run.as_mut()?;
-        if run.is_draining && observation.in_flight == 0 {
+        let is_busy = observation.in_flight > 0 || followers.iter().any(|it| it.state.is_busy);
+        if run.is_draining && !is_busy {
             return self.stop(StopReason::Drained, now);
         }
         run.is_draining |=
@@ -240,16 +250,20 @@ impl Formation {
         None
     }
 
-    fn follow(&mut self, leader: Option<&Member>, now: Instant) -> Option<Action> {
+    fn follow(&mut self, leader: Option<&Member>, observation: &Observation<'_>) -> Option<Action> {
         let Some(leader) = leader else {
             let reason = if self.local.state.is_leaving {
                 StopReason::Drained
             } else {
                 StopReason::RankLost(0)
             };
-            return self.stop(reason, now);
+            return self.stop(reason, observation.now);
         };
 
+        // The requests were counted before this step, so admission must have stopped earlier.
+        let may_admit = self.local.state.is_serving || leader.state.is_serving;
+        self.local.state.is_busy =
+            observation.in_flight > 0 || (may_admit && observation.is_engine_up);
         self.local.state.is_serving = leader.state.is_serving;
         // Until the engine has served, this node can still replace a leader that fails.
         if leader.state.is_serving {

@@ -81,6 +81,7 @@ impl Simulation {
                 phase: Phase::Stopped,
                 is_serving: false,
                 is_leaving: false,
+                is_busy: false,
             },
         };
         let node = Node {

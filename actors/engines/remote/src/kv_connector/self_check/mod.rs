@@ -210,7 +210,7 @@ impl SelfCheck {
         let mut rng = StdRng::from_seed(rand::random());
         Plan::new(
             &capacity,
-            card.vocab_size,
+            engine.known_vocab_size().unwrap_or_default(),
             self.progress.tally.refusals,
             &mut rng,
         )

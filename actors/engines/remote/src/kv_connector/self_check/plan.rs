@@ -191,7 +191,7 @@ impl Plan {
                 logprobs: Some(TOP_LOGPROBS >> (2 * num_refusals.min(2))),
                 priority: i32::MIN,
                 structured_output: None,
-                pass_through: None,
+                codec: Default::default(),
                 media: Vec::new(),
                 trace_parent: None,
             };

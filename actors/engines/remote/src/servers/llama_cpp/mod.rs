@@ -51,6 +51,7 @@ pub(super) const SERVER: ServerKind = ServerKind {
         keeps_stale_blocks: false,
         lists_adapters: false,
         kv_events: None,
+        codec: None,
         media: None,
         grammar_deferral: None,
         data_parallel: None,

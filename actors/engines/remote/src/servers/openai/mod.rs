@@ -29,6 +29,7 @@ pub(super) const SERVER: ServerKind = ServerKind {
         keeps_stale_blocks: false,
         lists_adapters: false,
         kv_events: None,
+        codec: None,
         media: None,
         grammar_deferral: None,
         data_parallel: None,

@@ -262,7 +262,7 @@ impl ResponseParser for SglangParser {
             tokens,
             cached_tokens,
             end,
-            pass_through: None,
+            parsed: None,
             prompt_logprobs,
         })
     }

@@ -9,7 +9,7 @@ use crate::launch::group::GroupFlags;
 use crate::launch::launcher::{ConnectorProbe, Launcher, OptionalFlag};
 use crate::launch::plan::{LaunchPlan, LaunchResources, PREFIX_CACHE_OFF};
 use crate::launch::settings::LaunchSetting::{
-    KvConnector, KvConnectorSocket, NativeDisaggregation,
+    KvConnector, KvConnectorSocket, NativeBootstrapAddress, NativeDisaggregation, WorkerRole,
 };
 use crate::launch::{PublisherFormat, configure_events};
 
@@ -53,6 +53,7 @@ pub(super) const LAUNCHER: Launcher = Launcher {
     group_flags: Some(&GroupFlags {
         assigned: &["dist-init-addr", "nccl-init-addr"],
         rendezvous_args: |assignment, _| format!("--dist-init-addr {}", assignment.rendezvous),
+        serves_local_ranks: false,
         address_variables: &["SGLANG_HOST_IP"],
     }),
     sleep_flags: Some(&["enable-memory-saver", "enable-weights-cpu-backup"]),
@@ -86,12 +87,35 @@ fn configure(
         places_ranks: false,
     };
     configure_events(plan, command, resources.runtime_dir, format)?;
+    configure_disaggregation(plan, command);
     configure_linker(plan, command, resources);
 
     if !has_prefix_cache(command) {
         plan.warnings.push(PREFIX_CACHE_OFF);
     }
     Ok(())
+}
+
+fn configure_disaggregation(plan: &mut LaunchPlan, command: &EngineCommand) {
+    let flags = &command.flags;
+    let Some(role @ ("prefill" | "decode")) = flags.value(&["disaggregation-mode"]) else {
+        return;
+    };
+    let backend = flags.value(&["disaggregation-transfer-backend"]);
+    plan.set_default(WorkerRole, role);
+    plan.set_default(NativeDisaggregation, backend.unwrap_or("mooncake"));
+
+    if role == "prefill" {
+        // The bootstrap service listens on the API's host.
+        let host = flags.value(&["host"]).unwrap_or("127.0.0.1");
+        let port = flags
+            .value(&["disaggregation-bootstrap-port"])
+            .unwrap_or("8998");
+        plan.set_default(NativeBootstrapAddress, format!("{host}:{port}"));
+        if command.is_on_loopback() {
+            plan.warnings.push("only decode workers on this machine can reach SGLang's bootstrap service; give the engine --host 0.0.0.0 for others");
+        }
+    }
 }
 
 fn has_prefix_cache(command: &EngineCommand) -> bool {

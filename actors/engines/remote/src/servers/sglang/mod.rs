@@ -1,5 +1,6 @@
 //! SGLang, through its native `/generate` API.
 
+mod codec;
 mod completions;
 mod control;
 mod launch;
@@ -59,6 +60,7 @@ pub(super) const SERVER: ServerKind = ServerKind {
         keeps_stale_blocks: false,
         lists_adapters: true,
         kv_events: Some(KvEventSource::Zmq),
+        codec: None,
         media: Some(media::SUPPORT),
         // SGLang defers a grammar only if the request sets `require_reasoning`.
         grammar_deferral: None,
@@ -101,6 +103,7 @@ impl ServerApi for Sglang {
             metadata.served_name = Some(name);
         }
         metadata.is_pooling = model["is_generation"] == false;
+        metadata.renderer = codec::find_renderer(client, &server).await?;
         metadata.set_block_size(parse_positive(&server["page_size"]));
         let count = parse_positive(&server["dp_size"]).max(parse_positive(&server["attn_dp_size"]));
         metadata.ranks = (0..count.unwrap_or(1).min(MAX_RANKS + 1)).collect();
@@ -165,10 +168,11 @@ impl ServerApi for Sglang {
             options["continuous_usage_stats"] = json!(true);
         }
 
-        match sequence.pass_through.as_deref() {
+        match sequence.codec.pass_through() {
             Some(request) if request.api == EngineApi::Classify => *path = "/v1/classify",
+            Some(request) if request.api == EngineApi::Render => *path = EngineApi::Tokenize.path(),
             // SGLang's `/tokenize` does not expand placeholders.
-            Some(request) if request.api == EngineApi::Tokenize && request.expands_media() => {
+            Some(request) if request.api == EngineApi::Tokenize && request.is_rendering() => {
                 *path = EngineApi::Chat.path();
                 body["max_tokens"] = json!(1);
                 body["return_prompt_token_ids"] = json!(true);

@@ -1,5 +1,6 @@
 //! Tests of engine detection and launch planning.
 
+use crate::codec::qualification::read_defaults;
 use crate::launch::flags;
 use crate::launch::settings::LaunchSetting as Key;
 use crate::{GroupOptions, LaunchPlan, LaunchResources, PlanError, RankAssignment, ServerCommand};
@@ -158,7 +159,6 @@ fn sglang_runs_without_the_linker_if_a_flag_rules_it_out() {
         ("--enable-hierarchical-cache", "HiCache"),
         ("--pp-size 2", "pipeline parallelism"),
         ("--nnodes 2", "several machines"),
-        ("--disaggregation-mode decode", "--native-disaggregation"),
     ] {
         let plan = plan(&format!("sglang serve {flag}"));
         assert!(!plan.added_args.concat().contains("linker"), "{flag}");
@@ -361,7 +361,7 @@ fn ranks_get_their_engines_flags() {
         args("vllm serve a/b", 0),
         "--nnodes 2 --node-rank 0 --master-addr fd00::1 --master-port 15000"
     );
-    assert!(args("vllm serve a/b -dp 2", 1).ends_with("--data-parallel-rpc-port 15001 --headless"));
+    assert!(args("vllm serve a/b -dp 3", 1).ends_with("--data-parallel-rpc-port 15001 --headless"));
     assert_eq!(
         args("sglang serve", 1),
         "--nnodes 2 --node-rank 1 --dist-init-addr [fd00::1]:15000"
@@ -411,11 +411,75 @@ fn disaggregated_group_uses_nixl_with_the_nodes_lease() {
 }
 
 #[test]
-fn aggregated_group_loads_the_connector_unless_it_is_data_parallel() {
+fn aggregated_group_loads_the_connector_unless_data_parallel_ranks_span_machines() {
     let added = |line| group_plan(line, &[]).unwrap().added_args.concat();
 
     assert!(added("vllm serve a/b").contains("fallback_bytes"));
-    assert!(!added("vllm serve a/b -dp 2").contains("kv-transfer-config"));
+    assert!(!added("vllm serve a/b -dp 3").contains("kv-transfer-config"));
+}
+
+#[test]
+fn members_with_whole_ranks_serve_them_with_events_and_the_connector() {
+    for flags in ["-dp 4", "-dp 4 -dpl 2 --data-parallel-hybrid-lb"] {
+        let plan = group_plan(&format!("vllm serve a/b {flags}"), &[]).unwrap();
+        let rendezvous = "10.0.0.1:15000".parse().unwrap();
+        let rank_args = plan.group.unwrap().rank_args(RankAssignment {
+            rank: 1,
+            rendezvous,
+        });
+        let line = [plan.argv, plan.added_args, rank_args].concat().join(" ");
+
+        assert_eq!(line.matches("--data-parallel-hybrid-lb").count(), 1);
+        assert!(!line.contains("--headless"));
+        assert!(plan.settings.contains_key(&Key::KvEventsEndpoint));
+        assert!(plan.settings.contains_key(&Key::KvConnectorSocket));
+    }
+}
+
+#[test]
+fn disaggregation_follows_from_the_engines_command() {
+    let vllm = |config| format!("vllm serve a/b --kv-transfer-config {config}");
+    let nixl = r#"{"kv_connector":"NixlConnector","kv_role":"kv_consumer"}"#;
+    let nested = format!(
+        r#"{{"kv_connector":"MultiConnector","kv_connector_extra_config":{{"connectors":[{{}},{nixl}]}}}}"#
+    );
+    let mooncake = r#"{"kv_connector":"MooncakeConnector","kv_role":"kv_producer"}"#;
+    let sglang = "sglang serve --disaggregation-mode prefill".to_owned();
+
+    for (line, group, role) in [
+        (vllm(nixl), "nixl", "decode"),
+        (vllm(&nested), "nixl", "decode"),
+        (vllm(mooncake), "mooncake", "prefill"),
+        (sglang, "mooncake", "prefill"),
+    ] {
+        let settings = plan(&line).settings;
+        assert_eq!(settings[&Key::NativeDisaggregation], group, "{line}");
+        assert_eq!(settings[&Key::WorkerRole], role, "{line}");
+        assert!(!settings.contains_key(&Key::KvConnectorSocket), "{line}");
+        assert_eq!(
+            settings.contains_key(&Key::NativeBootstrapAddress),
+            role == "prefill"
+        );
+    }
+}
+
+#[test]
+fn sampling_defaults_come_from_the_command() {
+    let read = |flags| {
+        let plan = plan(&format!("vllm serve a/b {flags}"));
+        let defaults = read_defaults(&plan.model_settings, false)?;
+        Some((defaults.sampling.temperature, defaults.sampling.top_p))
+    };
+
+    assert_eq!(read("--generation-config auto"), None);
+    assert_eq!(
+        read("--generation-config vllm"),
+        Some((Some(1.0), Some(1.0)))
+    );
+    assert_eq!(
+        read("--override-generation-config.temperature 0"),
+        Some((Some(0.0), None))
+    );
 }
 
 #[test]

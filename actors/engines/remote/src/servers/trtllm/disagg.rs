@@ -10,6 +10,7 @@ pub(super) const PROTOCOL: DisaggProtocol = DisaggProtocol::Pull(PullProtocol {
     decode_params,
     // Blocks are fetched by request ID.
     has_unsafe_late_reads: false,
+    bootstrap: None,
 });
 
 fn decode_params(response: &Value) -> Result<Option<Value>, MissingParams> {

@@ -47,6 +47,7 @@ pub(super) const SERVER: ServerKind = ServerKind {
         keeps_stale_blocks: false,
         lists_adapters: false,
         kv_events: Some(KvEventSource::Polled(events::create_poller)),
+        codec: None,
         media: None,
         grammar_deferral: None,
         data_parallel: None,

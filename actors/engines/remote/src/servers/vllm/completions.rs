@@ -4,14 +4,13 @@
 //! `--enable-prompt-tokens-details`. Priority is not sent because servers without priority
 //! scheduling reject it.
 
-use std::sync::Arc;
-
 use itertools::Itertools;
 use serde_json::{Value, json};
 use starling_engine::{SequenceError, SequenceRequest};
 use starling_ids::TokenId;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
+use crate::codec::chat_parser::is_parsing_deferred;
 use crate::protocol::json_fields::{
     add_extended_sampling, array_items, cache_salt, check_list_length, check_token_count,
     max_event_entries, num_top_logprobs, parse_count, parse_optional_token_ids, parse_token_id,
@@ -22,7 +21,6 @@ use crate::protocol::types::{
     StreamEnd,
 };
 use crate::server_api::capabilities::GrammarDeferral;
-use crate::tokenizer::TextCodec;
 
 const PATH: &str = "/v1/completions";
 /// The only output that the grammar probe allows. No model starts its reasoning with it.
@@ -64,6 +62,11 @@ pub(super) fn build_request(
         // Key `top_logprobs` by token ID, because different tokens can decode to the same text.
         body["return_tokens_as_token_ids"] = json!(true);
     }
+    if let Some(chat) = request.codec.rendered() {
+        // Both modes report logprobs with the text of their tokens.
+        let is_deferred = is_parsing_deferred(request, chat);
+        body["output_mode"] = json!(if is_deferred { "text" } else { "derender" });
+    }
 
     Ok(HttpRequest { path: PATH, body })
 }
@@ -102,10 +105,7 @@ struct VllmParser {
     max_event_entries: usize,
 }
 
-pub(super) fn create_parser(
-    request: &SequenceRequest,
-    _: &Arc<TextCodec>,
-) -> Box<dyn ResponseParser> {
+pub(super) fn create_parser(request: &SequenceRequest) -> Box<dyn ResponseParser> {
     Box::new(VllmParser {
         final_chunk: None,
         cached: None,
@@ -229,7 +229,7 @@ fn attach_logprobs(
     (start..).zip(ids).map(parse_token).collect()
 }
 
-/// Parses a token's logprobs in the format of the endpoint for [media](super::media).
+/// Parses a token's logprobs in the format of the endpoint for [media](super::generate).
 fn parse_entry((&id, entry): (&TokenId, &Value)) -> Result<SampledToken, ResponseError> {
     let logprob = |entry: &Value| entry["logprob"].as_f64().map(|value| value as f32);
     let mut top = Vec::new();

@@ -2,18 +2,17 @@
 
 use serde_json::{Value, json};
 
+use super::transfer::{self, FLAG as TRANSFER_FLAG};
 use crate::host_memory::{MemoryScope, host_budget};
 use crate::launch::command::EngineCommand;
 use crate::launch::error::PlanError;
 use crate::launch::flags::EngineFlags;
-use crate::launch::group::{GroupFlags, RankAssignment};
+use crate::launch::group::{GroupFlags, GroupPlan, RankAssignment};
 use crate::launch::launcher::{ConnectorProbe, Launcher, OptionalFlag};
 use crate::launch::plan::{LaunchPlan, LaunchResources, PREFIX_CACHE_OFF};
 use crate::launch::settings::LaunchSetting::{
-    ChatTemplate, KvConnector, KvConnectorSocket, NativeDisaggregation, NativeLeaseSecs,
-    SharedDevices, WorkerRole,
+    ChatTemplate, KvConnector, KvConnectorSocket, SharedDevices,
 };
-use crate::launch::settings::MAX_NATIVE_LEASE_SECS;
 use crate::launch::{PublisherFormat, configure_events};
 use crate::server_state::configuration::MODEL_SETTINGS;
 
@@ -22,11 +21,9 @@ const DEV_MODE_VARIABLE: &str = "VLLM_SERVER_DEV_MODE";
 const DEV_MODE_FLAG: &str = "server-dev-mode";
 const LORA_VARIABLE: &str = "VLLM_ALLOW_RUNTIME_LORA_UPDATING";
 const LORA_FLAG: &str = "allow-runtime-lora-updating";
-const TRANSFER_FLAG: &str = "kv-transfer-config";
-/// Default `kv_lease_duration` of the NIXL connector.
-const DEFAULT_NIXL_LEASE_SECS: u64 = 30;
-/// Default `--native-disaggregation` of an engine group.
-const NIXL_GROUP: &str = "nixl";
+const RUST_FRONTEND_FLAG: &str = "use-rust-frontend";
+const SCALE_OUT_FLAG: &str = "enable-scale-out";
+const HYBRID_FLAG: &str = "data-parallel-hybrid-lb";
 
 /// Does not import vLLM, which is slow.
 const CONNECTOR_PROBE: &str = "
@@ -60,11 +57,16 @@ pub(super) const LAUNCHER: Launcher = Launcher {
         (KEY_VARIABLE, "api-key"),
         (DEV_MODE_VARIABLE, DEV_MODE_FLAG),
         (LORA_VARIABLE, LORA_FLAG),
+        ("VLLM_USE_RUST_FRONTEND", RUST_FRONTEND_FLAG),
+        (
+            "VLLM_MOONCAKE_BOOTSTRAP_PORT",
+            transfer::BOOTSTRAP_PORT_FLAG,
+        ),
     ],
     reads_flag_file: true,
-    // Makes vLLM take media along with token IDs.
+    // Makes vLLM render and parse tokens, and take media along with them.
     optional_flag: Some(OptionalFlag {
-        name: "enable-scale-out",
+        name: SCALE_OUT_FLAG,
         probe: SCALE_OUT_PROBE,
     }),
     connector_probe,
@@ -74,8 +76,11 @@ pub(super) const LAUNCHER: Launcher = Launcher {
             "master-port",
             "data-parallel-address",
             "data-parallel-rpc-port",
+            "data-parallel-start-rank",
+            "data-parallel-rank",
         ],
         rendezvous_args,
+        serves_local_ranks: true,
         address_variables: &["VLLM_HOST_IP", "VLLM_NIXL_SIDE_CHANNEL_HOST"],
     }),
     sleep_flags: Some(&["enable-sleep-mode"]),
@@ -106,21 +111,27 @@ fn configure(
         plan.set_default(ChatTemplate, template);
     }
     plan.enable(command, "enable-prompt-tokens-details");
+    plan.has_render_route = flags
+        .switch(SCALE_OUT_FLAG)
+        .unwrap_or(resources.optional_flag.is_some());
+    plan.has_token_routes = plan.has_render_route && flags.switch(RUST_FRONTEND_FLAG) != Some(true);
+
+    if plan.group.iter().any(|group| group.has_local_ranks) && !serves_only_local_ranks(flags) {
+        plan.added_args.push(format!("--{HYBRID_FLAG}"));
+    }
 
     let format = PublisherFormat {
         extra_fields: json!({"enable_kv_cache_events": true}),
         is_enabled: |config| {
             config["enable_kv_cache_events"] == true && config["publisher"] != "null"
         },
-        places_ranks: has_ray_data_parallelism(flags),
+        places_ranks: has_ray_data_parallelism(flags) || has_headless_ranks(flags),
     };
     configure_events(plan, command, resources.runtime_dir, format)?;
 
-    if plan.group.is_some() {
-        configure_group_transfer(plan, flags, resources)?;
+    if !transfer::configure(plan, flags)? {
+        configure_connector(plan, flags, resources);
     }
-    configure_connector(plan, flags, resources);
-    configure_lease(plan, flags)?;
 
     if flags.switch("enable-prefix-caching") == Some(false) {
         plan.warnings.push(PREFIX_CACHE_OFF);
@@ -187,16 +198,24 @@ fn configure_access(
     Ok(())
 }
 
-/// Returns an object with the command's [`MODEL_SETTINGS`] and its limit on adapters.
+/// Returns an object with the command's [`MODEL_SETTINGS`], its codec and its limit on adapters.
 fn model_settings(flags: &EngineFlags) -> Value {
     let read = |setting: &str| match &*setting.replace('_', "-") {
-        flag @ "hf-overrides" => flags.object(flag),
+        flag @ ("hf-overrides" | "override-generation-config") => flags.object(flag),
         flag @ "disable-sliding-window" => flags.switch(flag).into(),
         flag @ "quantization" => flags.value(&[flag, "q"]).into(),
         flag => flags.value(&[flag]).into(),
     };
 
     let mut settings = Value::from_iter(MODEL_SETTINGS.map(|setting| (setting, read(setting))));
+    for name in [
+        "tool_call_parser",
+        "reasoning_parser",
+        "generation_config",
+        "override_generation_config",
+    ] {
+        settings[name] = read(name);
+    }
     if let Some(Ok(count)) = flags.value(&["max-cpu-loras"]).map(str::parse::<u32>) {
         settings["max_cpu_loras"] = count.into();
     }
@@ -210,6 +229,30 @@ fn has_own_connector(flags: &EngineFlags) -> bool {
 
 fn has_ray_data_parallelism(flags: &EngineFlags) -> bool {
     flags.value(&["data-parallel-backend", "dpb"]) == Some("ray")
+}
+
+/// Returns whether each machine of a data-parallel engine has an API server for its own ranks.
+fn serves_only_local_ranks(flags: &EngineFlags) -> bool {
+    let switches = [
+        HYBRID_FLAG,
+        "dph",
+        "data-parallel-external-lb",
+        "dpe",
+        "data-parallel-multi-port-external-lb",
+    ];
+    let rank = flags.value(&[
+        "data-parallel-start-rank",
+        "dpr",
+        "data-parallel-rank",
+        "dpn",
+    ]);
+    rank.is_some() || switches.iter().any(|name| flags.switch(name) == Some(true))
+}
+
+fn has_headless_ranks(flags: &EngineFlags) -> bool {
+    let local = flags.value(&["data-parallel-size-local", "dpl"]);
+    let total = flags.value(&["data-parallel-size", "dp"]).unwrap_or("1");
+    local.is_some_and(|local| local != total) && !serves_only_local_ranks(flags)
 }
 
 fn find_connector_conflict(flags: &EngineFlags) -> Option<&'static str> {
@@ -241,13 +284,17 @@ fn configure_connector(
         && let Some(socket) = user_config["kv_connector_extra_config"]["socket"].as_str()
     {
         plan.set_default(KvConnectorSocket, socket);
-    } else if resources.connector && plan.group.is_none() {
+    } else if let Some(group) = plan.group.as_mut().filter(|group| !group.has_local_ranks) {
+        if resources.connector && !group.is_data_parallel {
+            // The connector falls back to vLLM's own host tier.
+            group.require_connector();
+            add_connector(plan, flags, resources);
+        } else if plan.get(KvConnector) != Some("off") && !flags.contains(TRANSFER_FLAG) {
+            plan.warnings.push("KV transfer and offloading are unavailable: Starling's KV connector cannot serve ranks on several machines; pass --worker-role prefill or decode for native disaggregation, or --kv-connector off");
+        }
+    } else if resources.connector {
         add_connector(plan, flags, resources);
-    } else if has_own_connector(flags)
-        && plan.group.is_none()
-        && plan.get(KvConnector).is_none()
-        && plan.get(NativeDisaggregation).is_none()
-    {
+    } else if has_own_connector(flags) && plan.get(KvConnector).is_none() {
         plan.warnings.push("vLLM runs the KV connector in its command and not Starling's, so peer pulls, live migration and Starling's offloading are unavailable; remove --kv-transfer-config and --kv-offloading-size to use them, or pass --kv-connector off");
     }
 }
@@ -287,92 +334,15 @@ fn fallback_bytes(flags: &EngineFlags, resources: &LaunchResources<'_>) -> u64 {
     host_budget(&MemoryScope::detect(), num_ranks).min(share)
 }
 
-/// Selects native disaggregation for a group that runs only one phase, and otherwise the
-/// connector, which falls back to vLLM's own host tier.
-fn configure_group_transfer(
-    plan: &mut LaunchPlan,
-    flags: &EngineFlags,
-    resources: &LaunchResources<'_>,
-) -> Result<(), PlanError> {
-    let is_disaggregated = match plan.get(NativeDisaggregation) {
-        Some(group) => group != "off",
-        None => plan.get(WorkerRole).is_some_and(|role| role != "both"),
-    };
-    if is_disaggregated && flags.contains("kv-offloading-size") {
-        return refuse(
-            "--kv-offloading-size would replace the NixlConnector that a prefill or decode group needs; remove it, or combine both in a MultiConnector with --kv-transfer-config",
-        );
-    }
-
-    if flags.contains(TRANSFER_FLAG) {
-        if is_disaggregated && flags.object(TRANSFER_FLAG)["kv_connector"] == "NixlConnector" {
-            plan.set_default(NativeDisaggregation, NIXL_GROUP);
-        }
-    } else if is_disaggregated {
-        let lease = plan.get(NativeLeaseSecs).and_then(|secs| secs.parse().ok());
-        let config = json!({
-            "kv_connector": "NixlConnector",
-            "kv_role": "kv_both",
-            "kv_load_failure_policy": "recompute",
-            "kv_connector_extra_config": {
-                "kv_lease_duration": lease.unwrap_or(DEFAULT_NIXL_LEASE_SECS),
-            },
-        });
-        plan.add_flag(TRANSFER_FLAG, config);
-        plan.set_default(NativeDisaggregation, NIXL_GROUP);
-        plan.warnings.push("Starling's KV connector cannot serve ranks on several machines, so this group uses native disaggregation through vLLM's NixlConnector; its peers need the same --native-disaggregation (nixl by default)");
-    } else if resources.connector
-        && let Some(group) = plan.group.as_mut().filter(|group| !group.is_data_parallel)
-    {
-        group.require_connector();
-        add_connector(plan, flags, resources);
-    } else if plan.get(KvConnector) != Some("off") {
-        plan.warnings.push("KV transfer and offloading are unavailable: Starling's KV connector cannot serve ranks on several machines; pass --worker-role prefill or decode for native disaggregation, or --kv-connector off");
-    }
-    Ok(())
-}
-
-/// Keeps the node's lease within vLLM's, after which a read returns another prompt's blocks.
-fn configure_lease(plan: &mut LaunchPlan, flags: &EngineFlags) -> Result<(), PlanError> {
-    let config = flags.object(TRANSFER_FLAG);
-    let default = (config["kv_connector"] == "NixlConnector").then_some(DEFAULT_NIXL_LEASE_SECS);
-    let Some(limit) = shortest_lease_secs(&config).or(default) else {
-        return Ok(());
-    };
-
-    if let Some(Ok(lease)) = plan.get(NativeLeaseSecs).map(str::parse::<u64>)
-        && lease > limit
-    {
-        return refuse(format!(
-            "--{NativeLeaseSecs} {lease} exceeds the engine's kv_lease_duration of {limit}; remove --{NativeLeaseSecs}, or raise kv_lease_duration in --kv-transfer-config"
-        ));
-    }
-    plan.set_default(NativeLeaseSecs, limit.min(MAX_NATIVE_LEASE_SECS));
-    Ok(())
-}
-
-/// Finds `kv_lease_duration` at any depth, which covers dotted flags and `MultiConnector`.
-fn shortest_lease_secs(config: &Value) -> Option<u64> {
-    let field_lease = |(name, value): (&String, &Value)| match value.as_f64() {
-        Some(secs) if name.ends_with("kv_lease_duration") => Some(secs as u64),
-        _ => shortest_lease_secs(value),
-    };
-    match config {
-        Value::Object(fields) => fields.iter().filter_map(field_lease).min(),
-        Value::Array(items) => items.iter().filter_map(shortest_lease_secs).min(),
-        _ => None,
-    }
-}
-
-fn rendezvous_args(assignment: RankAssignment, is_data_parallel: bool) -> String {
+fn rendezvous_args(assignment: RankAssignment, group: &GroupPlan) -> String {
     let RankAssignment { rank, rendezvous } = assignment;
     let port = rendezvous.port();
 
     let mut args = format!("--master-addr {} --master-port {port}", rendezvous.ip());
-    if is_data_parallel {
+    if group.is_data_parallel {
         args += &format!(" --data-parallel-rpc-port {}", port.saturating_add(1));
     }
-    if rank > 0 {
+    if rank > 0 && !group.has_local_ranks {
         args += " --headless";
     }
     args

@@ -2,11 +2,15 @@
 
 mod completions;
 mod control;
+mod derender;
 mod disagg;
+mod generate;
 mod launch;
-mod media;
 mod metrics;
 mod monitor;
+mod transfer;
+
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use serde_json::{Value, json};
@@ -16,26 +20,31 @@ use starling_protocol::extra_params::{VLLM_PARAMS, all_params};
 use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
 use strum::VariantArray;
 
+use crate::codec::chat_parser::ChatParser;
 use crate::http::HttpClient;
-use crate::protocol::json_fields::{cache_salt, parse_text};
-use crate::protocol::types::{HttpRequest, RequestContext};
+use crate::protocol::json_fields::{cache_salt, parse_text, parse_token_ids};
+use crate::protocol::types::{HttpRequest, RequestContext, ResponseParser};
 use crate::server_api::capabilities::{
-    ConnectorSupport, DataParallelSupport, HealthRoutes, KvEventSource, Param, ServerCapabilities,
+    CodecSupport, ConnectorSupport, DataParallelSupport, HealthRoutes, KvEventSource, Param,
+    ServerCapabilities,
 };
 use crate::server_api::constraint::{Constraint, Field, parse_schema};
-use crate::server_api::metadata::ServerMetadata;
+use crate::server_api::metadata::{PromptRenderer, ServerMetadata, TokenRoutes};
 use crate::server_api::monitor::ServerMonitor;
-use crate::server_api::query::{DiscoveryError, get, get_metrics};
+use crate::server_api::query::{DiscoveryError, get, get_metrics, post_json};
 use crate::server_api::{ServerApi, ServerKind};
 use crate::server_metrics::Samples;
+use crate::tokenizer::{TOKENIZER_PROBE, TextCodec};
+
+const RUST_FRONTEND: &str = "vllm-frontend-rs";
 
 pub(super) const SERVER: ServerKind = ServerKind {
     name: "vllm",
-    owners: &["vllm", "vllm-frontend-rs"],
+    owners: &["vllm", RUST_FRONTEND],
     api: &Vllm,
     capabilities: &ServerCapabilities {
         build_request: completions::build_request,
-        create_parser: completions::create_parser,
+        create_parser,
         params: Param::VARIANTS,
         extra_params: VLLM_PARAMS,
         is_text_only: false,
@@ -49,7 +58,8 @@ pub(super) const SERVER: ServerKind = ServerKind {
         keeps_stale_blocks: true,
         lists_adapters: true,
         kv_events: Some(KvEventSource::Zmq),
-        media: Some(media::SUPPORT),
+        codec: Some(CODEC),
+        media: Some(generate::MEDIA),
         grammar_deferral: Some(completions::GRAMMAR_DEFERRAL),
         data_parallel: Some(DataParallelSupport {
             rank_fields: &[],
@@ -66,6 +76,21 @@ pub(super) const SERVER: ServerKind = ServerKind {
     },
 };
 
+const CODEC: CodecSupport = CodecSupport {
+    convert: generate::convert_chat,
+    create_parser: derender::create_parser,
+};
+
+fn create_parser(
+    request: &SequenceRequest,
+    vocabulary: &Arc<TextCodec>,
+) -> Box<dyn ResponseParser> {
+    match request.codec.rendered() {
+        Some(chat) => Box::new(ChatParser::new(&CODEC, request, chat, vocabulary)),
+        None => completions::create_parser(request),
+    }
+}
+
 struct Vllm;
 
 #[async_trait]
@@ -79,6 +104,10 @@ impl ServerApi for Vllm {
         metadata.is_pooling = serves_instead_of_text(client, "/pooling").await?;
         metadata.is_speech_only =
             serves_instead_of_text(client, EngineApi::Transcription.path()).await?;
+        metadata.token_routes = find_token_routes(client).await?;
+        if metadata.token_routes.is_none() && base_models[0]["owned_by"] == RUST_FRONTEND {
+            metadata.renderer = find_renderer(client).await?;
+        }
 
         let text = get_metrics(client).await?;
         let samples = Samples::parse(&text);
@@ -156,4 +185,40 @@ impl ServerApi for Vllm {
 /// that its model supports.
 async fn serves_instead_of_text(client: &HttpClient, path: &str) -> Result<bool, DiscoveryError> {
     Ok(get(client, path).await?.0 == 405 && get(client, "/v1/completions").await?.0 == 404)
+}
+
+/// Detects the routes that `--enable-scale-out` adds in 0.36. The images for new models report
+/// arbitrary versions.
+async fn find_token_routes(client: &HttpClient) -> Result<Option<TokenRoutes>, DiscoveryError> {
+    if !matches!(
+        get(client, "/inference/v1/render_fingerprint").await?.0,
+        200 | 501
+    ) {
+        return Ok(None);
+    }
+
+    let rendering = render_probe(client).await?;
+    let token_ids = parse_token_ids(&rendering["token_ids"]).unwrap_or_default();
+    let largest = token_ids
+        .into_iter()
+        .max()
+        .filter(|_| rendering["parse_context"].is_object());
+    Ok(largest.map(|id| TokenRoutes {
+        min_vocab_size: id.saturating_add(1),
+    }))
+}
+
+async fn find_renderer(client: &HttpClient) -> Result<Option<PromptRenderer>, DiscoveryError> {
+    let has_route = render_probe(client).await?["token_ids"].is_array();
+    Ok(has_route.then(|| PromptRenderer {
+        path: EngineApi::Render.path(),
+        tool_parser: Some("auto".to_owned()),
+        reasoning_parser: Some("auto".to_owned()),
+        ignores_generation_config: false,
+    }))
+}
+
+async fn render_probe(client: &HttpClient) -> Result<Value, DiscoveryError> {
+    let chat = json!({"messages": [{"role": "user", "content": TOKENIZER_PROBE}]});
+    post_json(client, EngineApi::Render.path(), &chat).await
 }

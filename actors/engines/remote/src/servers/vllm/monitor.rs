@@ -6,7 +6,7 @@ use async_trait::async_trait;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-use super::{control, media, metrics};
+use super::{control, generate, metrics};
 use crate::http::HttpClient;
 use crate::server_api::monitor::{MonitorContext, Observation, PolledWeights, ServerMonitor};
 use crate::server_api::query::{DiscoveryError, POLL_TIMEOUT, poll_json, poll_metrics};
@@ -126,12 +126,12 @@ impl VllmMonitor {
 }
 
 async fn lacks_token_media(client: &HttpClient) -> bool {
-    match client.get(media::PATH, POLL_TIMEOUT).await {
+    match client.get(generate::PATH, POLL_TIMEOUT).await {
         Ok((404, _)) => true,
         // The route exists, but a disabled one refuses a request before validating it.
         Ok((405, _)) => {
             let invalid = json!({"token_ids": null});
-            let answer = timeout(POLL_TIMEOUT, client.post(media::PATH, &invalid)).await;
+            let answer = timeout(POLL_TIMEOUT, client.post(generate::PATH, &invalid)).await;
             matches!(answer, Ok(Ok(response)) if response.status() == 403)
         }
         _ => false,

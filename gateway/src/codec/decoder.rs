@@ -1,40 +1,70 @@
 //! Converts output that the engine has already detokenized and parsed into deltas.
 
+use std::sync::Arc;
+
+use starling_ids::TokenId;
+use starling_protocol::codec::Codec;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
-use starling_protocol::pass_through::TextLogprobs;
+use starling_protocol::media::toggle_marks;
+use starling_protocol::pass_through::{ParsedOutput, TextLogprobs};
 use starling_protocol::sampling::{FinishReason, SampledToken, TokenLogprob};
 
+use super::replay::SentMessage;
 use super::tool_calls::{DeclaredTools, ToolCallChecker};
+use crate::postprocess::OutputOptions;
 use crate::postprocess::aggregator::FrameError;
 use crate::postprocess::delta::{ChoiceDelta, ChoiceFinishReason, LogprobEntry, PromptDetails};
 use crate::postprocess::usage::Usage;
 
-#[derive(Debug, Clone, Default)]
+/// What a request with [`Codec::Engine`] leaves to the gateway.
+#[derive(Debug, Clone)]
+pub(crate) struct DecoderConfig {
+    pub(crate) stop_strings: Arc<[String]>,
+    pub(crate) output: OutputOptions,
+    /// See [`crate::preprocessed::PreprocessedRequest::ends_calls_with_stop`].
+    pub(crate) ends_calls_with_stop: bool,
+}
+
+#[derive(Debug, Default)]
 struct ChoiceState {
+    has_output: bool,
     is_finished: bool,
+    /// For [`Source::PassThrough`].
     tool_calls: ToolCallChecker,
+    /// For [`Source::TokenRoutes`].
+    message: SentMessage,
     /// Total length of the tokens that have logprobs, in characters.
     char_offset: usize,
 }
 
-/// Decoding state of all choices of one pass-through prompt.
 #[derive(Debug)]
-pub(crate) struct PassThroughDecoder {
+enum Source {
+    PassThrough(DeclaredTools),
+    /// Has the prompt if the response returns it.
+    TokenRoutes(DecoderConfig, Vec<TokenId>),
+}
+
+/// Decoding state of all choices of one prompt.
+#[derive(Debug)]
+pub(crate) struct ParsedDecoder {
     choices: Vec<ChoiceState>,
-    tools: DeclaredTools,
+    source: Source,
     usage: Usage,
 }
 
-impl PassThroughDecoder {
-    /// Creates a decoder. The prompt length is an estimate until the engine reports it.
-    pub(crate) fn new(spec: &GenerateSpec) -> Self {
-        let body = spec
-            .pass_through
-            .as_ref()
-            .map(|request| request.body.clone());
+impl ParsedDecoder {
+    /// Creates a decoder. A pass-through prompt's length is an estimate until the engine reports it.
+    pub(crate) fn new(spec: &GenerateSpec, config: &DecoderConfig) -> Self {
+        let source = if let Codec::PassThrough(request) = &spec.codec {
+            Source::PassThrough(DeclaredTools::new(request.body.clone()))
+        } else {
+            let prompt = (config.output.token_ids).then(|| toggle_marks(&spec.prompt, &spec.media));
+            Source::TokenRoutes(config.clone(), prompt.unwrap_or_default().into())
+        };
+
         Self {
-            choices: vec![ChoiceState::default(); spec.choices as usize],
-            tools: DeclaredTools::new(body.unwrap_or_default()),
+            choices: (0..spec.choices).map(|_| ChoiceState::default()).collect(),
+            source,
             usage: Usage {
                 prompt_tokens: spec.num_prompt_tokens() as u64,
                 ..Usage::default()
@@ -51,6 +81,9 @@ impl PassThroughDecoder {
         let Some(choice) = self.choices.get_mut(frame.choice as usize) else {
             return Err(FrameError::UnknownChoice(frame.choice));
         };
+        if choice.is_finished {
+            return Ok(());
+        }
 
         if frame.discarded_tokens.is_some() {
             *choice = ChoiceState::default();
@@ -59,7 +92,8 @@ impl PassThroughDecoder {
 
         let new_tokens = i64::from(frame.num_new_tokens());
         // The rate limiter ends a choice with a frame that has no output.
-        let output = *frame.pass_through.take().unwrap_or_default();
+        let is_complete = frame.finish.is_some() && frame.parsed.is_some();
+        let mut output = *frame.parsed.take().unwrap_or_default();
         let usage = &mut self.usage;
         usage.prompt_tokens = output.prompt_tokens.map_or(usage.prompt_tokens, u64::from);
         usage.completion_tokens = usage.completion_tokens.saturating_add_signed(new_tokens);
@@ -68,15 +102,33 @@ impl PassThroughDecoder {
             usage.cached_tokens = cached.into();
         }
 
-        choice.is_finished = frame.finish.is_some();
+        let has_calls = match &self.source {
+            Source::PassThrough(tools) => {
+                out.text = output.text;
+                out.reasoning = output.reasoning;
+                for chunk in output.tool_calls {
+                    choice.tool_calls.push(chunk, tools, out);
+                }
+                frame.finish == Some(FinishReason::Stop) && choice.tool_calls.finish(out)
+            }
+            Source::TokenRoutes(config, prompt) => {
+                if !std::mem::replace(&mut choice.has_output, true) {
+                    output.prompt_token_ids.clone_from(prompt);
+                }
+                if output.starts_replay {
+                    choice
+                        .message
+                        .start_replay(&config.stop_strings, config.output.include_stop);
+                }
+                choice.message.push(&mut output, is_complete, out)?;
+                apply_options(config.output, frame, &mut output, out);
+                choice.message.has_calls() && !config.ends_calls_with_stop
+            }
+        };
 
-        out.text = output.text;
-        out.reasoning = output.reasoning;
+        choice.is_finished = frame.finish.is_some();
         out.token_ids = output.token_ids;
         out.stop_reason = output.stop_string;
-        for chunk in output.tool_calls {
-            choice.tool_calls.push(chunk, &self.tools, out);
-        }
 
         for logprobs in output.logprobs {
             let num_chars = logprobs.sampled.token.chars().count();
@@ -94,10 +146,8 @@ impl PassThroughDecoder {
 
         out.finish_reason = match frame.finish {
             None => None,
-            Some(FinishReason::Stop) => match choice.tool_calls.finish(out) {
-                true => Some(ChoiceFinishReason::ToolCalls),
-                false => Some(ChoiceFinishReason::Stop),
-            },
+            Some(FinishReason::Stop) if has_calls => Some(ChoiceFinishReason::ToolCalls),
+            Some(FinishReason::Stop) => Some(ChoiceFinishReason::Stop),
             Some(FinishReason::Length) => Some(ChoiceFinishReason::Length),
             Some(FinishReason::Error) => return Err(FrameError::EngineFailed),
             Some(FinishReason::Cancelled) => return Err(FrameError::Cancelled),
@@ -115,6 +165,26 @@ impl PassThroughDecoder {
     /// Returns the token counts so far.
     pub(crate) fn usage(&self) -> Usage {
         self.usage
+    }
+}
+
+/// Does what the engine's chat API would have done with the output.
+fn apply_options(
+    options: OutputOptions,
+    frame: &mut GenerateFrame,
+    output: &mut ParsedOutput,
+    out: &mut ChoiceDelta,
+) {
+    if output.stop_string.is_some() {
+        frame.finish = Some(FinishReason::Stop);
+    }
+
+    if options.hide_reasoning {
+        // Logprobs and token IDs would reveal the reasoning.
+        out.reasoning.clear();
+        output.logprobs.clear();
+    } else if options.token_ids {
+        output.token_ids = frame.tokens.iter().map(|token| token.id).collect();
     }
 }
 

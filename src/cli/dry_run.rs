@@ -1,0 +1,103 @@
+//! `--dry-run`: prints the engine's final command, and what the model would get.
+
+use itertools::Itertools;
+use starling_backend_remote::RankAssignment;
+use starling_gateway::ParserChoice;
+use starling_managed_engine::EngineLaunch;
+use starling_protocol::codec::CodecReport;
+use starling_protocol::status::WorkerStatus;
+
+use super::table;
+use crate::admin::Pool;
+use crate::config::Config;
+
+/// Stands for the address that an engine group agrees on. From RFC 5737's range for documentation.
+const EXAMPLE_RENDEZVOUS: ([u8; 4], u16) = ([192, 0, 2, 1], 29_500);
+
+pub(super) fn render(config: &Config, launch: &EngineLaunch) -> String {
+    let mut out = table::with_columns(&["capability", "state", "reason"]);
+    out.add_rows(list_capabilities(config, launch));
+
+    let warnings = launch.plan().warnings.iter();
+    let warnings = warnings.map(|warning| format!("warning: {warning}"));
+    let note = "The KV connector and the codecs are checked once the engine runs; see `starling status --all`.";
+    let sections = [render_command(launch), table::render(out), note.to_owned()];
+    sections.into_iter().chain(warnings).join("\n\n")
+}
+
+fn render_command(launch: &EngineLaunch) -> String {
+    let plan = launch.plan();
+    let rank_args = plan.group.iter().flat_map(|group| {
+        let rank = group.rank.unwrap_or(0);
+        group.rank_args(RankAssignment {
+            rank,
+            rendezvous: EXAMPLE_RENDEZVOUS.into(),
+        })
+    });
+    let args = plan
+        .argv
+        .iter()
+        .chain(&plan.added_args)
+        .cloned()
+        .chain(rank_args);
+
+    let quote = |word: &str| {
+        shlex::try_quote(&launch.redact(word))
+            .unwrap_or_default()
+            .into_owned()
+    };
+    let variables = plan
+        .env
+        .iter()
+        .map(|(name, value)| format!("{name}={}", quote(value)));
+    variables.chain(args.map(|arg| quote(&arg))).join(" ")
+}
+
+fn list_capabilities(config: &Config, launch: &EngineLaunch) -> Vec<[String; 3]> {
+    let Some(server) = &config.remote_engine else {
+        return Vec::new();
+    };
+    let plan = launch.plan();
+    let connector = if plan.group.iter().any(|group| !group.has_local_ranks) {
+        "fallback: the ranks of one worker span machines; see docs/engines/multi-node.md"
+    } else {
+        "checking"
+    };
+    let worker = WorkerStatus {
+        kv_events_disabled: config.engine_options.kv_events_disabled || !server.has_kv_events(),
+        kv_connector: server
+            .connector_socket
+            .as_ref()
+            .map(|_| connector.to_owned()),
+        native_group: server.native_disagg.as_ref().map(|it| it.group.clone()),
+        ..WorkerStatus::default()
+    };
+
+    let named = |name: &str| plan.model_settings[name].as_str().map(str::to_owned);
+    let has_parsers = plan.has_render_route
+        && config.tool_call_parser.or_named(named("tool_call_parser")) != ParserChoice::Auto
+        && config.reasoning_parser.or_named(named("reasoning_parser")) != ParserChoice::Auto;
+    let pool = Pool {
+        processing: server.processing,
+        codec: CodecReport {
+            has_token_routes: plan.has_token_routes,
+            renders_prompts: has_parsers && !plan.has_token_routes,
+            ..CodecReport::default()
+        },
+        workers: vec![&worker],
+    };
+
+    let may_pass_through = !pool.codec.can_render() && server.build_probes.is_some();
+    let rows = pool.list_capabilities().into_iter().map(|capability| {
+        let (state, reason) = match &capability.reason {
+            Some(reason) => ("off", reason.as_str()),
+            None if may_pass_through || capability.name == "fast-path" => (
+                "unknown",
+                "depends on the model's template and parsers; see docs/codecs.md",
+            ),
+            None => ("on", ""),
+        };
+        [capability.name.as_str(), state, reason].map(str::to_owned)
+    });
+    rows.collect()
+}
