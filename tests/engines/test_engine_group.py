@@ -1,4 +1,4 @@
-"""A vLLM engine whose two tensor-parallel ranks run in different network namespaces. Needs root."""
+"""A vLLM engine whose two ranks run in different network namespaces. Needs root."""
 
 import json
 import os
@@ -14,7 +14,7 @@ import pytest
 
 from harness import Cluster, Node, free_port, wait_until
 from harness.process import START_TIMEOUT_S
-from harness.tiny_models import TinyLlama
+from harness.tiny_models import TinyDeepSeekV3, TinyLlama, TinyVllm
 
 pytestmark = [pytest.mark.vllm, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
@@ -62,9 +62,14 @@ class Member(Node):
 
 
 def start_member(
-    cluster: Cluster, network: Network, host: int, flags: str, engine_flags: str = ""
+    cluster: Cluster,
+    network: Network,
+    host: int,
+    flags: str,
+    engine_flags: str = "-tp=2",
+    model: type[TinyVllm] = TinyLlama,
 ) -> Member:
-    env = TinyLlama.base_env() | {
+    env = model.base_env() | {
         "NETNS": f"{network.name}-{host}",
         "EMULATE_OFFLOADING": "nvidia",
         "GLOO_SOCKET_IFNAME": "eth0",
@@ -74,8 +79,7 @@ def start_member(
         "VLLM_NIXL_SIDE_CHANNEL_PORT": "5600",
     }
     flags += f" --bind={network.subnet}.{host}:0 --engine=vllm --engine-group-size=2"
-    command = TinyLlama.script_command(cluster.dir)
-    command += ["--tensor-parallel-size=2", *engine_flags.split()]
+    command = [*model.script_command(cluster.dir), *engine_flags.split()]
     return cluster.start(Member, "join", *flags.split(), "--", *command, env=env, wait=False)
 
 
@@ -134,6 +138,36 @@ def test_two_ranks_serve_as_one_worker_and_survive_the_death_of_either(
         wait_for_group(starts)
 
 
+def test_each_member_of_an_expert_parallel_group_serves_its_rank(
+    network: Network, cluster: Cluster
+) -> None:
+    seed = f"{network.subnet}.254:{free_port()}"
+    gateway = cluster.up(f"--bind={seed}", "--role=gateway,router")
+    gateway.address = seed
+    flags = f"--seeds={seed} --engine-group=wide --kv-host-size=20MiB"
+    recipe = "-dp=2 --data-parallel-size-local=1 --data-parallel-hybrid-lb --enable-expert-parallel"
+    members = [start_member(cluster, network, it, flags, recipe, TinyDeepSeekV3) for it in (1, 2)]
+    cluster.wait_ready()
+
+    def check_ranks(starts: int) -> None:
+        def serves() -> bool:
+            has_started = all(len(member.rank_pids()) == starts for member in members)
+            return has_started and gateway.count_routable_workers() == 2
+
+        wait_until(serves, "both ranks", START_TIMEOUT_S)
+        for token, member in enumerate(members, 1000 * starts):
+            cold = gateway.complete([token] * 300, member.pin)
+            warm = gateway.complete([token] * 300)
+            assert (cold.cached_tokens, cold.text) == (0, warm.text)
+            assert warm.cached_tokens >= 256
+
+    check_ranks(1)
+    assert re.search(r"exact-routing +on", gateway.cli("status", "--all"))
+
+    os.killpg(os.getpgid(members[1].rank_pids()[-1]), signal.SIGKILL)
+    check_ranks(2)
+
+
 @pytest.mark.full
 def test_groups_disaggregate_through_nixl(network: Network, cluster: Cluster) -> None:
     seed = f"{network.subnet}.254:{free_port()}"
@@ -143,7 +177,9 @@ def test_groups_disaggregate_through_nixl(network: Network, cluster: Cluster) ->
         for rank, host in enumerate(hosts):
             flags = f"--seeds={seed} --worker-role={role}"
             flags += f" --engine-group={role} --engine-group-rank={rank}"
-            start_member(cluster, network, host, flags, f"--host=0.0.0.0 --port={8000 + rank}")
+            start_member(
+                cluster, network, host, flags, f"-tp=2 --host=0.0.0.0 --port={8000 + rank}"
+            )
     cluster.wait_ready()
 
     def transferred_tokens() -> float:

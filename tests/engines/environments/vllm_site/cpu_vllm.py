@@ -93,6 +93,11 @@ if __name__ == "__main__":
 
         cpu_offloading.enable_fallback(os.environ["EMULATE_OFFLOADING"])
 
+    if "SCRIPT_DIR" in os.environ:
+        import scripted_worker
+
+        scripted_worker.install()
+
     # The subprocess only keeps CUDA from being initialized.
     registry._run_in_subprocess = lambda function: function()
 

@@ -1,0 +1,262 @@
+"""Sends generated conversations to vLLM directly and through Starling, and compares the results.
+
+The engine's worker records prompts and sampling parameters that reach it, and generates scripted
+tokens. Everything before it, including the renderers and the parsers, is vLLM's.
+"""
+
+import json
+import re
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass
+from itertools import count, islice
+from typing import Any
+
+import pytest
+
+from harness import Cluster
+from harness.client import Client, HttpError, Stream
+from harness.conversations import Generator
+from harness.model_families import (
+    DeepSeekV4,
+    DeepSeekV31,
+    Family,
+    GptOss,
+    Mistral,
+    Reasoning,
+    RustFrontend,
+)
+from harness.node import Node
+from harness.paths import NEWEST_VLLM
+from harness.process import wait_until
+from harness.tiny_models import TinyLlama
+
+pytestmark = pytest.mark.vllm
+
+NUM_CONVERSATIONS = 80
+CHAT = "/v1/chat/completions"
+# These do not affect the tokens. A request without a seed gets one if a failover may need it.
+IGNORED_PARAMS = {"output_kind", "skip_clone", "skip_special_tokens", "seed"}
+# Only vLLM returns these tokens of a truncated header; see docs/codecs.md.
+HARMONY_HEADER = re.compile(r"<\|(start|channel|constrain)\|>")
+
+
+@dataclass
+class Case:
+    number: int
+    request: dict[str, Any]
+    expected: dict[str, Any]
+    is_malformed: bool
+
+
+@dataclass
+class Deployment:
+    cluster: Cluster
+    family: Family
+    gateway: Node
+    worker: Node
+    cases: list[Case]
+
+
+def chat(client: Client, request: dict[str, Any]) -> dict[str, Any]:
+    """Returns the parsed message, whether it is streamed or not."""
+    try:
+        response = client.request(CHAT, request)
+        is_streamed = request.get("stream")
+        chunks = Stream(response).finish().chunks if is_streamed else [json.load(response)]
+    except HttpError as error:
+        return {"error": error.body}
+
+    choices = [choice for chunk in chunks for choice in chunk["choices"]]
+    parts = [choice.get("message") or choice["delta"] for choice in choices]
+    calls: dict[int, list[str]] = {}
+    for part in parts:
+        for position, call in enumerate(part.get("tool_calls") or []):
+            texts = calls.setdefault(call.get("index", position), ["", ""])
+            texts[0] += call["function"].get("name") or ""
+            texts[1] += call["function"].get("arguments") or ""
+
+    return {
+        "reasoning": "".join(part.get("reasoning") or "" for part in parts),
+        "content": HARMONY_HEADER.sub("", "".join(part.get("content") or "" for part in parts)),
+        "calls": list(calls.values()),
+        "finish_reason": choices[-1]["finish_reason"],
+        "prompt_tokens": chunks[-1]["usage"]["prompt_tokens"],
+        "completion_tokens": chunks[-1]["usage"]["completion_tokens"],
+    }
+
+
+def build_case(family: Family, number: int) -> Case | None:
+    """Returns `None` if the engine rejects the conversation."""
+    engine = family.engine
+    generator = Generator(number)
+    request = generator.request() | {"model": engine.model, "logit_bias": {str(number): 1}}
+    try:
+        tokens = engine.post(f"{CHAT}/render", request)["token_ids"]
+    except HttpError:
+        return None
+
+    prompt = engine.post("/detokenize", {"tokens": tokens})["prompt"]
+    calls = generator.calls() if "tools" in request and generator.random() < 0.8 else []
+    output = family.write_output(prompt, generator.text(), generator.text(), calls)
+    if is_malformed := bool(calls) and generator.random() < 0.2:
+        output = generator.choice([output[:-15], output.replace("read", "undeclared")])
+    (family.scripts / f"{number}.json").write_text(json.dumps(family.encode_output(output)))
+
+    expected = chat(engine, request)
+    return None if "error" in expected else Case(number, request, expected, is_malformed)
+
+
+def read_inputs(family: Family, case: Case) -> list[dict[str, Any]]:
+    """Returns what the engine's worker got, for each request of the case."""
+    lines = (family.scripts / f"{case.number}.jsonl").read_text().splitlines()
+    inputs = (record["params"] | {"prompt": record["prompt"]} for record in map(json.loads, lines))
+    return [{name: it[name] for name in it.keys() - IGNORED_PARAMS} for it in inputs]
+
+
+def find_differences(case: Case, ours: dict[str, Any], theirs: dict[str, Any]) -> list[str]:
+    options = {name: case.request[name] for name in case.request.keys() - {"messages", "tools"}}
+    return [
+        f"{options}: {name} is {ours.get(name)!r}, not {theirs.get(name)!r}"
+        for name in (["error"] if "error" in ours else ours | theirs)
+        if ours.get(name) != theirs.get(name)
+    ]
+
+
+def cut_at_stop(message: dict[str, Any]) -> dict[str, Any]:
+    """Removes what docs/codecs.md allows to differ after a failover: a stop string's own tokens."""
+    texts = {name: json.dumps(message[name]) for name in message.keys() - {"completion_tokens"}}
+    return {name: text.partition("H")[0].rstrip(' "\\]}') for name, text in texts.items()}
+
+
+def add_worker(cluster: Cluster, gateway: Node, family: Family) -> Node:
+    """The workers share the engine, which keeps no state of a request."""
+    num_workers = gateway.count_routable_workers()
+    worker = cluster.join(gateway, "--engine-url", family.engine.url, *family.node_flags)
+    wait_until(lambda: gateway.count_routable_workers() > num_workers, "the worker")
+    return worker
+
+
+@contextmanager
+def deploy(kind: type[Family]) -> Iterator[Deployment]:
+    with Cluster() as cluster:
+        family = kind(cluster)
+        gateway = cluster.up("--role", "router,gateway")
+        worker = add_worker(cluster, gateway, family)
+        assert "invalid tool call" not in worker.log()
+
+        numbers = islice(count(1000), 4 * NUM_CONVERSATIONS)
+        accepted = filter(None, (build_case(family, number) for number in numbers))
+        cases = list(islice(accepted, NUM_CONVERSATIONS))
+        assert len(cases) == NUM_CONVERSATIONS
+        assert sum(bool(case.expected["calls"]) for case in cases) >= 10
+        yield Deployment(cluster, family, gateway, worker, cases)
+
+
+@pytest.fixture(
+    scope="module", params=[Family, Reasoning, DeepSeekV4, DeepSeekV31, Mistral, GptOss]
+)
+def deployment(request: pytest.FixtureRequest) -> Iterator[Deployment]:
+    with deploy(request.param) as deployment:
+        yield deployment
+
+
+def test_prompts_parameters_and_messages_equal_the_engines(deployment: Deployment) -> None:
+    differences = []
+    for case in deployment.cases:
+        differences += find_differences(case, chat(deployment.gateway, case.request), case.expected)
+        inputs = read_inputs(deployment.family, case)
+        differences += find_differences(case, inputs[-1], inputs[0])
+
+    assert not differences, "\n".join(differences)
+    served = {
+        codec: deployment.gateway.metric("starling_gateway_codec_requests_total", codec=codec)
+        for codec in ("gateway", "engine_parser", "engine")
+    }
+    print(served)
+    assert sum(served.values()) == NUM_CONVERSATIONS
+    assert (served["gateway"] > 0) == (type(deployment.family) is Family)
+
+
+def test_messages_are_equal_after_a_worker_is_killed_at_a_random_token(
+    deployment: Deployment,
+) -> None:
+    family, gateway, worker = deployment.family, deployment.gateway, deployment.worker
+    num_tokens = worker.metric(worker.generated_metric)
+    for case in deployment.cases:
+        position = Generator(case.number).randrange(case.expected["completion_tokens"])
+        (family.scripts / f"{case.number}.hang").write_text(str(position))
+        num_tokens += position
+
+    with ThreadPoolExecutor(NUM_CONVERSATIONS) as pool:
+        responses = pool.map(lambda case: chat(gateway, case.request), deployment.cases)
+        wait_until(lambda: not list(family.scripts.glob("*.hang")), "all requests to start")
+        wait_until(lambda: worker.metric(worker.generated_metric) >= num_tokens, "their tokens")
+        successor = add_worker(deployment.cluster, gateway, family)
+        worker.kill()
+
+    differences = []
+    for case, response in zip(deployment.cases, responses, strict=True):
+        expected = case.expected
+        if "stop" in case.request:
+            if family.garbles_streams_with_stop and "stream" in case.request:
+                continue
+            response, expected = cut_at_stop(response), cut_at_stop(expected)
+        differences += find_differences(case, response, expected)
+
+    assert not differences, "\n".join(differences)
+    assert successor.metric("starling_engine_resumes_total") > NUM_CONVERSATIONS * 0.8
+
+
+def normalize(message: dict[str, Any]) -> dict[str, Any]:
+    """Removes the whitespace in which the gateway's parsers may differ from an engine's."""
+    calls = [(name, json.loads(arguments)) for name, arguments in message["calls"]]
+    texts = {name: message[name].strip() for name in ("reasoning", "content", "finish_reason")}
+    return texts | {"calls": calls}
+
+
+def test_rust_frontend_renders_the_prompts_and_its_streams_resume_inside_a_call() -> None:
+    # The gateway's codec has its own rules for these.
+    own_fields = {"stop", "max_tokens", "tool_choice", "parallel_tool_calls", "response_format"}
+
+    with deploy(RustFrontend) as it:
+        plain = [c for c in it.cases if not (c.is_malformed or own_fields & c.request.keys())]
+        for case in it.cases:
+            message = chat(it.gateway, case.request)
+            theirs, ours = read_inputs(it.family, case)
+            assert ours | {"structured_outputs": None} == theirs | {"structured_outputs": None}
+            if case in plain:
+                assert normalize(message) == normalize(case.expected), case.request
+
+        case = next(c for c in plain if c.expected["calls"] and "stream" in c.request)
+        position = case.expected["completion_tokens"] - 20
+        (it.family.scripts / f"{case.number}.hang").write_text(str(position))
+        num_tokens = it.worker.metric(it.worker.generated_metric) + position
+        with ThreadPoolExecutor(1) as pool:
+            response = pool.submit(chat, it.gateway, case.request)
+            wait_until(
+                lambda: it.worker.metric(it.worker.generated_metric) >= num_tokens, "the call"
+            )
+            add_worker(it.cluster, it.gateway, it.family)
+            it.worker.kill()
+        assert normalize(response.result()) == normalize(case.expected)
+
+
+def test_managed_rust_frontend_gets_the_defaults_and_parsers_of_its_command(
+    cluster: Cluster,
+) -> None:
+    vllm = TinyLlama.on_release(NEWEST_VLLM)
+    command = [
+        *vllm.script_command(cluster.dir),
+        "--tool-call-parser=hermes",
+        "--reasoning-parser=none",
+    ]
+    command += ["--override-generation-config", '{"temperature": 0}']
+    node = cluster.up("--", *command, env=vllm.base_env() | RustFrontend.env)
+
+    assert node.chat("Hi", temperature=None).text == node.chat("Hi", temperature=0).text
+    status = node.cli("status", "--all")
+    assert "the engine renders prompts" in status
+    for capability in ("exact-routing", "failover", "offloading"):
+        assert re.search(f"{capability} +on", status), status
