@@ -88,6 +88,7 @@ nav:
           - Tokenizers and chat templates: models.md
           - Feature matrix: features.md
           - Media: media.md
+          - Codecs: codecs.md
           - Pass-through: pass-through.md
           - LoRA adapters: lora.md
           - Weight updates: weight-updates.md
