@@ -33,7 +33,9 @@ class Core:
         self.vllm_config = SimpleNamespace(model_config=model)
         self.scheduler = SimpleNamespace(get_kv_connector=lambda: self)
         self.state = EngineState(loader.startup_source, {})
-        self.weight_fence = WeightFence(self.state, loader, self._announce, lambda _: None)
+        self.weight_fence = WeightFence(
+            self.state, loader, self._announce, lambda _: None, lambda: None
+        )
         self.events: list[str] = []
 
     @property

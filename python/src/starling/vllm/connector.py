@@ -159,7 +159,9 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
         self._state = EngineState(
             loader.startup_source, compatibility.describe_configuration(config)
         )
-        self.weight_fence = WeightFence(self._state, loader, self._announce, self._release_blocks)
+        self.weight_fence = WeightFence(
+            self._state, loader, self._announce, self._release_blocks, self._write_back
+        )
 
     def _install_resume_hook(self) -> None:
         if self.role == base.KVConnectorRole.SCHEDULER:
@@ -172,6 +174,10 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
     def _announce(self) -> None:
         if self._client is not None and self._state is not None:
             self._client.announce(self._state.report, self._timeout_seconds)
+
+    def _write_back(self) -> None:
+        if self._scheduler is not None:
+            self._scheduler.write_back_all()
 
     def _release_blocks(self, core: Any) -> None:
         if self._scheduler is not None and (loaded := self._scheduler.release_blocks()):

@@ -51,6 +51,7 @@ class WeightFence:
 
     `announce` sends the state to the node, and returns once that has ended the affected requests.
     `release_blocks` makes the connector of an `EngineCore` give up the blocks that it holds.
+    `write_back` starts to save the blocks that only the device has.
     """
 
     def __init__(
@@ -59,11 +60,13 @@ class WeightFence:
         loader: WeightLoader,
         announce: Callable[[], None],
         release_blocks: Callable[[Any], None],
+        write_back: Callable[[], None],
     ) -> None:
         self._state = state
         self._loader = loader
         self._announce = announce
         self._release_blocks = release_blocks
+        self._write_back = write_back
         self._has_discarded_weights = False
 
     def collective_rpc(self, call: Call, arguments: Arguments) -> Any:
@@ -102,6 +105,9 @@ class WeightFence:
     def sleep(self, call: Call, arguments: Arguments) -> Any:
         frees_memory = arguments["self"].vllm_config.model_config.enable_sleep_mode
         self._has_discarded_weights |= frees_memory and arguments["level"] >= 2
+        # Level 0 keeps the cache, and level 2 precedes new weights. vLLM waits for the copies.
+        if arguments["level"] == 1:
+            self._write_back()
         return call()
 
     def wake_up(self, call: Call, arguments: Arguments) -> Any:

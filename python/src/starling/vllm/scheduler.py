@@ -496,6 +496,10 @@ class ConnectorScheduler:
             self._tokens_until_reserve_check = int(self._idle.reserve / pages_per_token / 8)
             self._start_write_backs(0)
 
+    def write_back_all(self) -> None:
+        while self._idle:
+            self._write_back(self._idle.oldest())
+
     def release_blocks(self) -> list[str]:
         """Prepares for a reset of vLLM's cache, which preempts all running requests.
 
