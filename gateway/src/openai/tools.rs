@@ -34,28 +34,40 @@ pub struct ToolPolicy {
     pub is_strict: bool,
     /// `tool_choice` permits the tool. Other tools stay in the prompt, to keep its prefix cached.
     pub is_allowed: bool,
-    /// What the client wrote. An engine's prompt shows which fields are missing.
+    /// What the client wrote. An engine's prompt may show the fields' presence and order.
     pub declared: DeclaredFields,
 }
 
-/// The optional fields that a function definition has.
+/// The fields that a function definition has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[allow(missing_docs, reason = "the fields have the names of the API")]
 pub struct DeclaredFields {
-    pub description: bool,
-    pub parameters: bool,
-    pub strict: bool,
+    /// In the client's order, and padded with empty names.
+    pub names: [&'static str; 5],
+    /// The value of that field, which the tool may also have.
     pub defer_loading: Option<bool>,
 }
 
 impl DeclaredFields {
+    const KNOWN: [&str; 5] = [
+        "name",
+        "description",
+        "parameters",
+        "strict",
+        "defer_loading",
+    ];
     /// The fields of [`ToolParams::definitions`].
     pub const USUAL: Self = Self {
-        description: true,
-        parameters: true,
-        strict: false,
+        names: ["name", "description", "parameters", "", ""],
         defer_loading: None,
     };
+
+    fn list_names(function: &Value) -> [&'static str; 5] {
+        let members = function.as_object().into_iter().flatten();
+        let mut names = members
+            .filter(|(_, value)| !value.is_null())
+            .filter_map(|(name, _)| Self::KNOWN.into_iter().find(|known| known == name));
+        std::array::from_fn(|_| names.next().unwrap_or_default())
+    }
 }
 
 struct ParsedTool {
@@ -129,6 +141,7 @@ pub fn parse_tools(fields: &mut FieldReader, max: usize) -> Result<ToolParams, V
 }
 
 fn parse_tool(param: &str, item: Value) -> Result<ParsedTool, ValidationError> {
+    let names = DeclaredFields::list_names(&item["function"]);
     let mut fields = FieldReader::new(param, item)?;
     if fields.required("type", FieldReader::string)? != "function" {
         return Err(fields.invalid("type", "must be \"function\""));
@@ -148,14 +161,6 @@ fn parse_tool(param: &str, item: Value) -> Result<ParsedTool, ValidationError> {
         return Err(function.invalid("name", "may contain only letters, digits and _ - . : /"));
     }
 
-    let has = |field| !function.peek(field).is_null();
-    let declared = DeclaredFields {
-        description: has("description"),
-        parameters: has("parameters"),
-        strict: has("strict"),
-        defer_loading,
-    };
-
     // Default to an empty string, because some chat templates fail on a null description.
     let description = function.string("description")?.unwrap_or_default();
     let parameters = match function.take("parameters") {
@@ -169,7 +174,10 @@ fn parse_tool(param: &str, item: Value) -> Result<ParsedTool, ValidationError> {
     let policy = ToolPolicy {
         is_strict: function.boolean("strict")?.unwrap_or(false),
         is_allowed: true,
-        declared,
+        declared: DeclaredFields {
+            names,
+            defer_loading,
+        },
     };
     function.finish(&[])?;
 

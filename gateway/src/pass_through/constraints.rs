@@ -86,12 +86,7 @@ pub(super) fn write_tools(tools: ToolParams) -> Result<Vec<Value>, ValidationErr
         let field = format!("tools[{index}].function.parameters");
         result.map_err(|error| unenforceable(&field, &error))?;
 
-        if policy.declared.strict {
-            function["strict"] = policy.is_strict.into();
-        }
-        if let Some(is_deferred) = policy.declared.defer_loading {
-            function["defer_loading"] = is_deferred.into();
-        }
+        function["strict"] = policy.is_strict.into();
         declared.push(policy.declared);
         definitions.push(definition);
     }
@@ -99,12 +94,11 @@ pub(super) fn write_tools(tools: ToolParams) -> Result<Vec<Value>, ValidationErr
     limit_together(&mut definitions, &enforced).map_err(|error| unenforceable("tools", &error))?;
 
     for (definition, declared) in definitions.iter_mut().zip(declared) {
-        if let Value::Object(members) = &mut definition["function"] {
-            members.retain(|name, _| match name.as_str() {
-                "description" => declared.description,
-                "parameters" => declared.parameters,
-                _ => true,
-            });
+        let function = &mut definition["function"];
+        let names = declared.names.into_iter().filter(|name| !name.is_empty());
+        *function = names.map(|name| (name, function[name].take())).collect();
+        if let Some(is_deferred) = declared.defer_loading {
+            function["defer_loading"] = is_deferred.into();
         }
     }
     Ok(definitions)
@@ -138,7 +132,7 @@ fn limit_together(
 
     for &index in enforced {
         let function = &mut definitions[index]["function"];
-        if function.get("strict").is_none() {
+        if function["strict"] == false {
             remove_keywords(&mut function["parameters"], &RELAXED_KEYWORDS);
         }
     }
