@@ -67,11 +67,11 @@ pub(crate) async fn qualify(
     })
 }
 
-/// Reads vLLM's flags, for a server that does not report their effect.
+/// Reads the defaults in the command of a server that does not report them.
 pub(crate) fn read_defaults(launch_settings: &Value, is_neutral: bool) -> Option<EngineDefaults> {
     let overrides = &launch_settings["override_generation_config"];
     let mut sampling = SamplingDefaults::from_generation_config(overrides);
-    if is_neutral || launch_settings["generation_config"] == "vllm" {
+    if is_neutral || launch_settings["ignores_generation_config"] == true {
         sampling = sampling.or(SamplingDefaults::NEUTRAL);
     }
 

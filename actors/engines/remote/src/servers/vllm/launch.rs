@@ -211,11 +211,11 @@ fn model_settings(flags: &EngineFlags) -> Value {
     for name in [
         "tool_call_parser",
         "reasoning_parser",
-        "generation_config",
         "override_generation_config",
     ] {
         settings[name] = read(name);
     }
+    settings["ignores_generation_config"] = (read("generation_config") == "vllm").into();
     if let Some(Ok(count)) = flags.value(&["max-cpu-loras"]).map(str::parse::<u32>) {
         settings["max_cpu_loras"] = count.into();
     }
