@@ -73,9 +73,11 @@ KINDS = [
     Kind("LoRA", {"model": ADAPTER}),
     # vLLM refuses several choices at temperature 0.
     Kind("`n` > 1", {"n": 2, "temperature": 1, "top_k": 1}),
+    Kind("Engine codec", {}, processing="engine"),
     Kind(
         "Pass-through",
-        {},
+        # The token routes lack this feature.
+        {"return_prompt_text": True},
         processing="engine",
         before_output=["Failover", "Preemption"],
         missing=["Migration", "Offloading", "Disaggregation"],
@@ -155,7 +157,9 @@ def test_image_with_schema_penalties_and_lora(
 
 @pytest.mark.vllm
 @pytest.mark.parametrize(("kind", "capability"), CELLS, ids=slug)
-def test_cell(shared: SharedDeployment, kind: Kind, capability: Capability) -> None:
+def test_cell(shared: SharedDeployment, release: str, kind: Kind, capability: Capability) -> None:
+    if kind.name == "Engine codec" and release < "0.36":
+        pytest.skip("needs token routes")
     chat = kind.chat(shared.configure(kind.processing, capability.roles), capability.max_tokens)
     capability.check(chat.with_params(stream=capability.name not in kind.before_output))
 

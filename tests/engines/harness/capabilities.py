@@ -240,7 +240,8 @@ def check_preemption(chat: Chat) -> None:
     preemptions = watch_counter(chat, "starling_router_preemptions_total")
     low_priority = {"x-starling-priority": "10"}
     with ThreadPoolExecutor(MAX_NUM_SEQS) as pool, interrupt(chat, low_priority) as worker:
-        urgent = [pool.submit(gateway.chat, "Hi", worker.node.pin) for _ in range(MAX_NUM_SEQS)]
+        # The frozen engine could not render a chat.
+        urgent = [pool.submit(gateway.complete, "Hi", worker.node.pin) for _ in range(MAX_NUM_SEQS)]
         wait_until(preemptions, "a preemption", timeout=10)
     assert all(response.result().finish_reason for response in urgent)
 
