@@ -86,8 +86,8 @@ pub(super) async fn run(
         engine_command,
         dry_run,
     } = engine;
-    let options = launch_options(&settings)?;
     if engine_command.is_empty() {
+        let options = launch_options(&settings)?;
         let config = Config::from_layers(join, &settings)?.validate()?;
         if options.group.is_some() {
             return Err(CliError::usage(PlanError::GroupUnsupported));
@@ -99,10 +99,7 @@ pub(super) async fn run(
         return exit_result(run_node(&config, None, &mut signals).await?);
     }
 
-    let mut launch = EngineLaunch::prepare(engine_command, options)
-        .await
-        .map_err(CliError::usage)?;
-    let config = Config::for_launch(join, settings, &launch)?.validate()?;
+    let (mut launch, config) = prepare_launch(join, &settings, engine_command).await?;
     if !launch.plan().address_variables.is_empty()
         && let Some(address) = predict_address(&config).await
     {
@@ -130,6 +127,47 @@ pub(super) async fn run(
         }
     }
     exit_result(result?)
+}
+
+/// Plans the engine's launch. An engine that asks for the node's HTTP port gets another address, so
+/// that its clients reach the gateway.
+async fn prepare_launch(
+    join: bool,
+    settings: &MergedSettings,
+    command: Vec<String>,
+) -> Result<(EngineLaunch, Config), CliError> {
+    let prepare = async |command| {
+        let launch = EngineLaunch::prepare(command, launch_options(settings)?).await;
+        let launch = launch.map_err(CliError::usage)?;
+        let config = Config::for_launch(join, settings.clone(), &launch)?.validate()?;
+        Ok::<_, CliError>((launch, config))
+    };
+
+    let (launch, config) = prepare(command.clone()).await?;
+    let Some(http) = config.http.filter(|http| launch.has_port(http.port())) else {
+        return Ok((launch, config));
+    };
+    drop(launch);
+
+    let (mut launch, config) = prepare(without_address(command)).await?;
+    if launch.has_port(http.port()) {
+        return Err(CliError::usage(LaunchError::AddressInUse(http.to_string())));
+    }
+    launch.warn("the node listens on the port in the engine's command, so the engine's --host and --port are omitted; use --http to choose the address that clients reach");
+    Ok((launch, config))
+}
+
+fn without_address(command: Vec<String>) -> Vec<String> {
+    let mut kept = Vec::new();
+    let mut words = command.into_iter();
+    while let Some(word) = words.next() {
+        match word.split_once('=') {
+            Some(("--host" | "--port", _)) => {}
+            None if word == "--host" || word == "--port" => drop(words.next()),
+            _ => kept.push(word),
+        }
+    }
+    kept
 }
 
 /// Installs the logger and the signal handlers.

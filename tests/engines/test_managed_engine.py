@@ -20,9 +20,9 @@ from harness import (
     wait_until,
 )
 from harness.kv_connector import random_prompt
-from harness.paths import MODEL
-from harness.process import START_TIMEOUT_S
-from harness.tiny_models import TinyVllm
+from harness.paths import MODEL, NEWEST_VLLM
+from harness.process import START_TIMEOUT_S, free_port
+from harness.tiny_models import TinyLlama, TinyVllm
 
 ENGINE_KEY = "engine-secret"
 PROMPT = ", ".join(map(str, range(25)))
@@ -154,3 +154,19 @@ def test_frozen_engine_core_is_replaced_while_its_streams_finish_elsewhere(
     assert not Path(f"/proc/{core}/exe").exists()
     wait_until(both_are_routed, "the new engine", START_TIMEOUT_S)
     assert gateway.complete(PROMPT, headers=victim.pin, max_tokens=2).text
+
+
+@pytest.mark.vllm
+def test_gateway_takes_the_port_in_the_engines_command(cluster: Cluster) -> None:
+    vllm = TinyLlama.on_release(NEWEST_VLLM)
+    port = free_port()
+    command = [*vllm.script_command(cluster.dir), "--host=0.0.0.0", "--port", port]
+
+    node = cluster.up(
+        "--http", f"127.0.0.1:{port}", "--", *command, env=vllm.base_env(), wait=False
+    )
+    node.port = port
+    node.wait_ready()
+
+    assert node.complete(PROMPT).usage["completion_tokens"] == 8
+    assert "the engine's --host and --port are omitted" in node.log()

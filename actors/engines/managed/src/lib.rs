@@ -135,6 +135,17 @@ impl EngineLaunch {
         })
     }
 
+    /// Returns whether the engine will serve HTTP on the TCP port `port`.
+    pub fn has_port(&self, port: u16) -> bool {
+        let address = self.plan.address.as_deref();
+        address.is_some_and(|address| address.ends_with(&format!(":{port}")))
+    }
+
+    /// Adds a warning, which is logged when the engine starts.
+    pub fn warn(&mut self, warning: &'static str) {
+        self.plan.warnings.push(warning);
+    }
+
     /// Fails if another server has the engine's TCP address.
     pub fn check_address(&self) -> Result<(), LaunchError> {
         if let Some(address) = &self.plan.address
