@@ -13,6 +13,8 @@ use crate::config::Config;
 
 /// Stands for the address that an engine group agrees on. From RFC 5737's range for documentation.
 const EXAMPLE_RENDEZVOUS: ([u8; 4], u16) = ([192, 0, 2, 1], 29_500);
+/// Stands for the address at which the group reaches this node.
+const EXAMPLE_NODE_ADDRESS: &str = "192.0.2.2";
 
 pub(super) fn render(config: &Config, launch: &EngineLaunch) -> String {
     let mut out = table::with_columns(&["capability", "state", "reason"]);
@@ -50,7 +52,17 @@ fn render_command(launch: &EngineLaunch) -> String {
         .env
         .iter()
         .map(|(name, value)| format!("{name}={}", quote(value)));
-    variables.chain(args.map(|arg| quote(&arg))).join(" ")
+    let addresses = plan
+        .group
+        .iter()
+        .flat_map(|group| group.address_variables());
+    let addresses = addresses
+        .filter(|name| !plan.env.iter().any(|(known, _)| known == *name))
+        .map(|name| format!("{name}={EXAMPLE_NODE_ADDRESS}"));
+    variables
+        .chain(addresses)
+        .chain(args.map(|arg| quote(&arg)))
+        .join(" ")
 }
 
 fn list_capabilities(config: &Config, launch: &EngineLaunch) -> Vec<[String; 3]> {
@@ -74,20 +86,22 @@ fn list_capabilities(config: &Config, launch: &EngineLaunch) -> Vec<[String; 3]>
     };
 
     let named = |name: &str| plan.model_settings[name].as_str().map(str::to_owned);
-    let has_parsers = plan.has_render_route
+    let is_compared = server.build_probes.is_some();
+    let has_parsers = is_compared
+        && plan.has_render_route
         && config.tool_call_parser.or_named(named("tool_call_parser")) != ParserChoice::Auto
         && config.reasoning_parser.or_named(named("reasoning_parser")) != ParserChoice::Auto;
     let pool = Pool {
         processing: server.processing,
         codec: CodecReport {
-            has_token_routes: plan.has_token_routes,
+            has_token_routes: is_compared && plan.has_token_routes,
             renders_prompts: has_parsers && !plan.has_token_routes,
             ..CodecReport::default()
         },
         workers: vec![&worker],
     };
 
-    let may_pass_through = !pool.codec.can_render() && server.build_probes.is_some();
+    let may_pass_through = is_compared && !pool.codec.can_render();
     let rows = pool.list_capabilities().into_iter().map(|capability| {
         let (state, reason) = match &capability.reason {
             Some(reason) => ("off", reason.as_str()),

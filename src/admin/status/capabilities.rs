@@ -85,11 +85,17 @@ impl Pool<'_> {
         if self.codec.renders_prompts {
             return Some("the engine renders prompts but has no route that parses tokens, so the gateway parses them; --processing engine uses the engine's parsers, without failover".to_owned());
         }
-        if self.processing == ProcessingMode::Gateway && self.codec == CodecReport::default() {
-            return Some("the gateway's prompts are not compared with the engine's; omit --processing gateway".to_owned());
-        }
-        (!self.codec.has_token_routes)
-            .then(|| format!("the engine has no route that parses tokens; {NEEDS_ROUTES}"))
+        self.check_comparison().or_else(|| {
+            (!self.codec.has_token_routes)
+                .then(|| format!("the engine has no route that parses tokens; {NEEDS_ROUTES}"))
+        })
+    }
+
+    fn check_comparison(&self) -> Obstacle {
+        let reason =
+            "the gateway's prompts are not compared with the engine's; omit --processing gateway";
+        (self.processing == ProcessingMode::Gateway && self.codec == CodecReport::default())
+            .then(|| reason.to_owned())
     }
 
     fn check_fast_path(&self) -> Obstacle {
@@ -98,7 +104,7 @@ impl Pool<'_> {
             (_, Some(CodecDifference::Prompt)) => "prompts with tools",
             (Some(CodecDifference::Output), _) => "sampling or parsing",
             (_, Some(CodecDifference::Output)) => "tool calls",
-            (None, None) => return None,
+            (None, None) => return self.check_comparison(),
         };
         Some(format!(
             "the gateway differs from the engine in {part}; no action is needed"

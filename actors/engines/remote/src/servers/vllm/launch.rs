@@ -24,6 +24,12 @@ const LORA_FLAG: &str = "allow-runtime-lora-updating";
 const RUST_FRONTEND_FLAG: &str = "use-rust-frontend";
 const SCALE_OUT_FLAG: &str = "enable-scale-out";
 const HYBRID_FLAG: &str = "data-parallel-hybrid-lb";
+/// The flags that change only the form of vLLM's own responses.
+const RESPONSE_FLAGS: [&str; 3] = [
+    "response-role",
+    "enable-force-include-usage",
+    "return-tokens-as-token-ids",
+];
 
 /// Does not import vLLM, which is slow.
 const CONNECTOR_PROBE: &str = "
@@ -135,6 +141,9 @@ fn configure(
 
     if flags.switch("enable-prefix-caching") == Some(false) {
         plan.warnings.push(PREFIX_CACHE_OFF);
+    }
+    if RESPONSE_FLAGS.iter().any(|flag| flags.contains(flag)) {
+        plan.warnings.push("the gateway writes the responses, and does not apply --response-role, --enable-force-include-usage or --return-tokens-as-token-ids; set stream_options.include_usage or return_tokens_as_token_ids in the request");
     }
     Ok(())
 }
