@@ -108,7 +108,7 @@ pub enum CodecDifference {
 /// The result of comparing the gateway's codec with an engine's. The default is that of an engine
 /// without a codec.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[serde(default, rename_all = "kebab-case")]
 pub struct CodecReport {
     /// Whether the engine supports [`Codec::Engine`].
     #[serde(rename = "token-routes")]
@@ -117,6 +117,13 @@ pub struct CodecReport {
     pub renders_prompts: bool,
     /// Whether the engine has no tool call parser, so that only the gateway serves tools.
     pub refuses_tools: bool,
+    /// Whether an engine that only renders has no reasoning parser, so that reasoning is content.
+    pub keeps_reasoning: bool,
+    /// Whether the engine rejects `chat_template_kwargs`, as vLLM does with Mistral's tokenizers.
+    pub refuses_template_kwargs: bool,
+    /// Identifies the parsers of an engine with token routes. A chat that one engine has rendered
+    /// runs only on engines with the same parsers.
+    pub parsers: u32,
     /// Applies to every chat.
     pub chat_difference: Option<CodecDifference>,
     /// Applies to chats with tools or tool calls.
@@ -126,13 +133,17 @@ pub struct CodecReport {
 }
 
 impl CodecReport {
-    /// Returns a report that holds for a request which may run on either engine.
+    /// Returns a report that holds for a request which may run on either engine. Keeps the
+    /// parsers and defaults of `self`.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self {
             has_token_routes: self.has_token_routes && other.has_token_routes,
             renders_prompts: self.renders_prompts && other.renders_prompts,
             refuses_tools: self.refuses_tools || other.refuses_tools,
+            keeps_reasoning: self.keeps_reasoning && other.keeps_reasoning,
+            refuses_template_kwargs: self.refuses_template_kwargs || other.refuses_template_kwargs,
+            parsers: self.parsers,
             chat_difference: self.chat_difference.max(other.chat_difference),
             tool_difference: self.tool_difference.max(other.tool_difference),
             defaults: self.defaults.or(other.defaults),
@@ -161,13 +172,19 @@ impl CodecReport {
 }
 
 /// The generation settings that result from an engine's model files and flags.
-#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
 pub struct EngineDefaults {
     /// The values of the parameters that a request omits.
     pub sampling: SamplingDefaults,
     /// An upper bound on every request's output tokens.
     pub max_tokens: Option<u32>,
+    /// The default `presence_penalty`.
+    pub presence_penalty: f32,
+    /// The default `frequency_penalty`.
+    pub frequency_penalty: f32,
+    /// Whether `skip_special_tokens` is false by default.
+    pub keeps_special_tokens: bool,
 }
 
 // The numbers come from JSON, which has no NaN.

@@ -71,6 +71,9 @@ pub struct RoutingConstraints {
     /// Whether the cluster has other tenants, whom routers protect from this one's crashes.
     #[serde(default)]
     pub has_other_tenants: bool,
+    /// The [parsers](crate::codec::CodecReport::parsers) that a worker needs in order to decode.
+    #[serde(default)]
+    pub parsers: Option<u32>,
 }
 
 impl RoutingConstraints {
@@ -108,6 +111,7 @@ impl RoutingConstraints {
             && self.matches_revision(labels)
             && self.matches_adapter(status)
             && self.matches_media(status)
+            && self.matches_parsers(status)
             && (self.selector.is_empty()
                 || LabelSelector::parse(&self.selector)
                     .is_ok_and(|selector| selector.matches(labels)))
@@ -136,6 +140,11 @@ impl RoutingConstraints {
     /// Returns whether a worker with `status` takes the request's media, if any.
     pub fn matches_media(&self, status: &WorkerStatus) -> bool {
         !self.token_media || !status.lacks_token_media
+    }
+
+    /// Returns whether a worker with `status` has the required parsers, or parses no output.
+    pub fn matches_parsers(&self, status: &WorkerStatus) -> bool {
+        !status.role.can_decode() || self.parsers.is_none_or(|it| it == status.codec.parsers)
     }
 
     /// Returns whether every taint in `labels` is tolerated.

@@ -146,7 +146,7 @@ pub const NOT_STARTED_PARAM: &str = "not_started";
 /// weights or adapter.
 pub const INTERRUPTED_PARAM: &str = "interrupted";
 
-/// Error `param` marking a resumed request whose earlier output the engine could not reproduce.
+/// Error `param` marking output that the engine could not parse, or could not reproduce on resuming.
 pub const DIVERGED_PARAM: &str = "diverged";
 
 /// Error `param` marking an invalid request according to the engine, rather than to the worker.

@@ -105,12 +105,44 @@ impl CatalogModel {
 
     /// Returns what holds for the codecs of all workers that decode.
     pub fn codec(&self) -> CodecReport {
-        let decoders = self
-            .workers
-            .iter()
-            .filter(|worker| worker.role.can_decode());
-        let reports = decoders.map(|worker| worker.status().codec);
+        let reports = self.decoders().map(|worker| worker.status().codec);
         reports.reduce(CodecReport::merge).unwrap_or_default()
+    }
+
+    /// Like [`Self::summarize`], for one request. If the engines have different parsers, as during
+    /// a rollout, the codec is that of one kind, chosen by conversation in proportion to its workers.
+    fn summarize_for(
+        &self,
+        version: ModelVersion,
+        constraints: &RoutingConstraints,
+    ) -> ServedModel {
+        let is_eligible =
+            |worker: &CatalogWorker| constraints.allows(&worker.id, &worker.attributes);
+        let mut summary = self.summarize(version, is_eligible);
+
+        let parsers = |worker: &CatalogWorker| worker.status().codec.parsers;
+        let is_uniform = self
+            .decoders()
+            .all(|it| parsers(it) == summary.codec.parsers);
+        if is_uniform || !summary.codec.has_token_routes {
+            return summary;
+        }
+
+        // In this order, a conversation changes its parsers only once in a rollout.
+        let mut decoders = Vec::from_iter(self.decoders().filter(|it| is_eligible(it)));
+        decoders.sort_by_key(|it| parsers(it));
+        let fraction = constraints.conversation.unwrap_or(0) >> 32;
+        if let Some(chosen) = decoders.get(((fraction * decoders.len() as u64) >> 32) as usize) {
+            let similar = decoders.iter().filter(|it| parsers(it) == parsers(chosen));
+            let reports = similar.map(|worker| worker.status().codec);
+            summary.codec = reports.fold(chosen.status().codec, CodecReport::merge);
+        }
+        summary
+    }
+
+    fn decoders(&self) -> impl Iterator<Item = &CatalogWorker> {
+        let workers = self.workers.iter();
+        workers.filter(|worker| worker.role.can_decode())
     }
 
     /// Returns whether the workers can run both phases of a request. A single-phase decode worker
@@ -306,13 +338,11 @@ impl Catalog {
             constraints.to_mut().adapter = Some(versioned_name(adapter, digest));
         }
 
-        let is_eligible =
-            |worker: &CatalogWorker| constraints.allows(&worker.id, &worker.attributes);
         let min_version = constraints.min_weights_version;
         let mut versions: Vec<_> = self
             .versions(name)
             .filter(|(_, model)| model.card.weights.version >= min_version)
-            .map(|(version, model)| model.summarize(version, is_eligible))
+            .map(|(version, model)| model.summarize_for(version, &constraints))
             .collect();
         if versions.iter().any(|served| served.workers > 0) {
             versions.retain(|served| served.workers > 0);
@@ -321,7 +351,7 @@ impl Catalog {
 
         let paused: Vec<_> = self
             .paused_versions(name)
-            .map(|(version, model)| model.summarize(version, is_eligible))
+            .map(|(version, model)| model.summarize_for(version, &constraints))
             .filter(|served| served.workers > 0 && served.card.weights.version >= min_version)
             .collect();
         if paused.is_empty() { versions } else { paused }

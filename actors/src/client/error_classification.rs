@@ -132,7 +132,7 @@ fn has_param(error: &StreamError, param: &str) -> bool {
     matches!(error, StreamError::Failed(error) if error.param.as_deref() == Some(param))
 }
 
-/// Returns whether the engine could not reproduce the earlier output of a resumed request.
+/// Returns whether the engine could not parse the output, or could not reproduce it on resuming.
 fn is_diverged(error: &StreamError) -> bool {
     has_param(error, DIVERGED_PARAM)
 }

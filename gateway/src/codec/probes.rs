@@ -60,7 +60,8 @@ fn list_chats() -> Vec<Value> {
 
     // Mistral's templates require IDs of nine characters.
     let [first, second] = ["call00001", "call00002"].map(|id| {
-        let function = json!({"name": "find", "arguments": r#"{"q":"é \"a\"","n":2}"#});
+        let arguments = r#"{"q":"é \"a\"","n":2,"x":0.5,"b":true,"z":null,"o":{"l":[1,"é"]}}"#;
+        let function = json!({"name": "find", "arguments": arguments});
         let result = json!({"role": "tool", "tool_call_id": id, "content": "{\"a\": 1}\n"});
         (
             json!({"id": id, "type": "function", "function": function}),

@@ -84,10 +84,13 @@ impl SentMessage {
             out.tool_calls.extend(self.push_call(chunk)?);
         }
 
-        let has_all_calls = self.num_started_calls == self.calls.len();
+        // New output in one field, before the others are repeated, may be old output in a new place.
+        let is_new = !(out.reasoning.trim().is_empty() && out.text.trim().is_empty())
+            || !out.tool_calls.is_empty();
         // A parser that reads token IDs may have sent the start of the stop string.
-        let is_whole = is_last && output.stop_string.is_none();
-        if is_whole && !(has_all_calls && self.fields().all(|field| field.is_replayed())) {
+        let must_be_replayed = (is_last || is_new) && output.stop_string.is_none();
+        let has_all_calls = self.num_started_calls == self.calls.len();
+        if must_be_replayed && !(has_all_calls && self.fields().all(|field| field.is_replayed())) {
             return Err(FrameError::ReplayDiffers);
         }
         Ok(())
@@ -214,6 +217,21 @@ mod tests {
         ] {
             assert_eq!(resume(sent, replay), Err(FrameError::ReplayDiffers));
         }
+    }
+
+    #[test]
+    fn content_is_not_sent_again_as_reasoning() {
+        let mut message = SentMessage::default();
+        let out = &mut ChoiceDelta::default();
+        message.push(&mut text("abc"), false, out).unwrap();
+        message.start_replay(&[].into(), false);
+
+        let mut replay = ParsedOutput {
+            reasoning: "abc".to_owned(),
+            ..ParsedOutput::default()
+        };
+        let result = message.push(&mut replay, false, out);
+        assert_eq!(result, Err(FrameError::ReplayDiffers));
     }
 
     #[test]

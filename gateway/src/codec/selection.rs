@@ -3,6 +3,7 @@
 
 use serde_json::Value;
 use starling_protocol::codec::{CodecDifference, CodecReport};
+use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
 
 use crate::openai::messages::has_media;
 use crate::openai::request::ChatRequest;
@@ -54,8 +55,11 @@ pub(crate) fn select(chat: &ChatRequest, report: &CodecReport) -> Vec<CodecPath>
         };
     }
 
-    // An outline does not show where the engine would truncate.
-    if !prompts_match || (fallback == Engine && chat.params.prompt.truncation.is_some()) {
+    // An outline shows neither where the engine would truncate, nor whether a continued message
+    // has ended its reasoning.
+    let needs_whole_prompt =
+        chat.params.prompt.truncation.is_some() || chat.prompt_end != PromptEnd::GenerationPrompt;
+    if !prompts_match || (fallback == Engine && needs_whole_prompt) {
         vec![fallback]
     } else if is_qualified || is_refused || !report.has_token_routes {
         vec![Gateway, fallback]
@@ -86,6 +90,7 @@ fn needs_chat_api(chat: &ChatRequest) -> bool {
         || output.echo
         || output.prompt_text
         || output.prompt_logprobs.is_some()
+        || params.extra.contains(LOGPROB_TOKEN_IDS)
 }
 
 fn is_like_probes(chat: &ChatRequest) -> bool {
@@ -177,6 +182,27 @@ mod tests {
             assert_eq!(first_path(body.clone(), |_| {}), EngineParser, "{body}");
             assert_eq!(first_path(body, |it| it.has_token_routes = false), Gateway);
         }
+    }
+
+    #[test]
+    fn engine_sees_all_of_a_continued_message() {
+        let messages = [("user", "Hi"), ("assistant", "<think>Hm.</think>")];
+        let messages = messages.map(|(role, content)| json!({"role": role, "content": content}));
+        let body = json!({
+            "messages": messages,
+            "continue_final_message": true,
+            "add_generation_prompt": false,
+        });
+        assert_eq!(first_path(body, |_| {}), Engine);
+    }
+
+    #[test]
+    fn listed_logprobs_need_the_engines_chat_api() {
+        let body = json!({"logprobs": true, "logprob_token_ids": [1]});
+        let path = first_path(body, |it| {
+            it.chat_difference = Some(CodecDifference::Prompt)
+        });
+        assert_eq!(path, PassThrough);
     }
 
     #[test]

@@ -154,6 +154,16 @@ impl CommonParams {
         self.sampling = self.sampling.or(defaults.sampling);
         self.max_tokens = self.max_tokens.map(|tokens| tokens.min(limit));
         self.default_max_tokens = self.default_max_tokens.min(limit);
+
+        if !self.scalars.contains_key("presence_penalty") {
+            self.presence_penalty = defaults.presence_penalty;
+        }
+        if !self.scalars.contains_key("frequency_penalty") {
+            self.frequency_penalty = defaults.frequency_penalty;
+        }
+        if !self.scalars.contains_key("skip_special_tokens") {
+            self.skip_special_tokens &= !defaults.keeps_special_tokens;
+        }
     }
 
     /// Returns the prompt length that leaves room for the output in a context of `context_length`.
@@ -362,6 +372,8 @@ fn parse_common_params(
         },
         seed: fields
             .integer("seed", i64::MIN, i64::MAX)?
+            // vLLM and llama.cpp take this value for no seed.
+            .filter(|seed| *seed != -1)
             .map(i64::cast_unsigned),
         presence_penalty: fields.number("presence_penalty", -2.0, 2.0)?.unwrap_or(0.0),
         frequency_penalty: fields

@@ -19,6 +19,7 @@ use crate::openai::json_parser::{ValueBudget, heap_bytes};
 use crate::openai::media_parts::parse_processor_options;
 use crate::openai::messages::{argument_texts, has_media, parse_messages};
 use crate::openai::request::{ChatRequest, CommonParams, CompletionRequest, PromptInput};
+use crate::openai::template_params::REASONING_SWITCHES;
 use crate::openai::template_params::{parse_prompt_end, parse_template_kwargs};
 use crate::openai::tokenize::{TokenizerInput, TokenizerRequest};
 use crate::openai::tools::{ToolChoice, ToolParams};
@@ -228,6 +229,20 @@ impl ForwardedFields {
         match kwargs.get("reasoning_effort").cloned() {
             Some(effort) => self.insert("reasoning_effort", effort),
             None => drop(self.members.shift_remove("reasoning_effort")),
+        }
+    }
+
+    /// Removes the template variables that stand for other fields, for an engine that takes none.
+    pub(super) fn remove_derived_kwargs(&mut self) {
+        let Some(Value::Object(variables)) = self.members.get_mut("chat_template_kwargs") else {
+            return;
+        };
+        variables.retain(|name, _| {
+            let name = name.as_str();
+            !REASONING_SWITCHES.contains(&name) && !matches!(name, "reasoning_effort" | "documents")
+        });
+        if variables.is_empty() {
+            self.members.shift_remove("chat_template_kwargs");
         }
     }
 

@@ -70,6 +70,7 @@ pub(crate) async fn preprocess(
     };
     let tokenizer = app.tokenizers.get_with_engine_template(model);
 
+    let codec = model.codec;
     let limits = app.config.limits;
     let cost = permit.body_bytes();
     let job = move || {
@@ -77,6 +78,9 @@ pub(crate) async fn preprocess(
         request.fields.check_text_size(cost)?;
         if let Some(tokenizer) = tokenizer {
             request.fields.fit_template_kwargs(&tokenizer);
+        }
+        if codec.refuses_template_kwargs {
+            request.fields.remove_derived_kwargs();
         }
         build_generation_specs(&mut request, &card, &limits, rand::random())
             .map(|specs| (specs, request.params))

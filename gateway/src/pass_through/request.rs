@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::{Value, json};
-use starling_protocol::codec::Codec;
+use starling_protocol::codec::{Codec, CodecReport};
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::health::RequestShape;
 use starling_protocol::model::{ModelCard, ModelVersion};
@@ -220,6 +220,7 @@ pub(crate) fn build_tokenize_spec(messages: &[Value], card: &ModelCard) -> Gener
 pub(crate) fn build_render_spec(
     mut chat: ChatRequest,
     card: &ModelCard,
+    codec: &CodecReport,
     tokenizer: Option<&ModelTokenizer>,
 ) -> Result<(GenerateSpec, CommonParams), ValidationError> {
     let effort_variables = std::mem::take(&mut chat.effort_variables);
@@ -231,6 +232,9 @@ pub(crate) fn build_render_spec(
     }
     if let Some(Value::Object(variables)) = fields.members.get_mut("chat_template_kwargs") {
         variables.retain(|name, _| !effort_variables.contains(&name.as_str()));
+    }
+    if codec.refuses_template_kwargs {
+        fields.remove_derived_kwargs();
     }
     // The engine would reject a limit that exceeds the remaining context, which the gateway lowers.
     if params.prompt.truncation.is_some() {

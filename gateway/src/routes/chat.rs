@@ -76,7 +76,7 @@ impl ApiRequest for ChatRequest {
                 Box::pin(preprocess_with_engine_renderer(self, permit, resolver)).await
             }
             _ => {
-                render(
+                preprocess_locally(
                     self,
                     GatewayPart::RenderAndParse,
                     app,
@@ -112,7 +112,8 @@ async fn preprocess_with_engine_parser(
         .await?;
 
     let card = model.card.clone();
-    let mut full = render(chat, GatewayPart::Render, app, permit, card, Some(resolver)).await?;
+    let mut full =
+        preprocess_locally(chat, GatewayPart::Render, app, permit, card, Some(resolver)).await?;
     let own = OwnRendering {
         spec: full.specs.remove(0),
         outline_prompt: render_outline(&outline, permit, resolver).await?,
@@ -144,9 +145,9 @@ async fn preprocess_with_engine_renderer(
         .is_none()
         && let Ok(own) = render_outline(&outline, permit, resolver).await
     {
-        let (rendering, _) = engine_codec::render(outline, permit, resolver).await?;
+        let (rendering, _) = engine_codec::request_rendering(outline, permit, resolver).await?;
         if rendering.token_ids == own {
-            return render(
+            return preprocess_locally(
                 chat,
                 GatewayPart::RenderAndParse,
                 app,
@@ -158,9 +159,9 @@ async fn preprocess_with_engine_renderer(
         }
     }
 
-    let (rendering, _) = engine_codec::render(copy, permit, resolver).await?;
+    let (rendering, _) = engine_codec::request_rendering(copy, permit, resolver).await?;
     let part = GatewayPart::Parse(rendering.token_ids);
-    render(chat, part, app, permit, card, Some(resolver)).await
+    preprocess_locally(chat, part, app, permit, card, Some(resolver)).await
 }
 
 async fn render_outline(
@@ -170,7 +171,7 @@ async fn render_outline(
 ) -> Result<Vec<TokenId>, RequestError> {
     let PromptResolver { app, model, .. } = *resolver;
     let card = model.card.clone();
-    let mut request = render(
+    let mut request = preprocess_locally(
         outline.clone(),
         GatewayPart::Render,
         app,
@@ -183,7 +184,7 @@ async fn render_outline(
 }
 
 /// Prepares a chat with the gateway's codec. Without a `resolver`, media is an error.
-async fn render(
+async fn preprocess_locally(
     mut chat: ChatRequest,
     part: GatewayPart,
     app: &AppState,
@@ -220,14 +221,17 @@ async fn render(
     let mut reasoning_parser = app.config.reasoning_parser;
     let parses_output = !matches!(part, GatewayPart::Render);
     let has_engine_prompt = matches!(part, GatewayPart::Parse(_));
+    let engine = resolver
+        .as_ref()
+        .map(|it| it.model.codec)
+        .unwrap_or_default();
     if !parses_output {
         // No output is parsed, so its format need not be known.
         tool_parser = tool_parser.or(ParserChoice::None);
         reasoning_parser = ParserChoice::None;
-    } else if resolver
-        .as_ref()
-        .is_some_and(|it| it.model.codec.has_token_routes || has_engine_prompt)
-    {
+    } else if engine.keeps_reasoning {
+        reasoning_parser = reasoning_parser.or(ParserChoice::None);
+    } else if engine.has_token_routes || has_engine_prompt {
         reasoning_parser = reasoning_parser.or(parsers.evident_reasoning());
     }
     if card.processing == ProcessingMode::Auto && parsers.lacks_reasoning_parser(reasoning_parser) {
@@ -376,7 +380,7 @@ pub(super) async fn tokenize_chat(
         card.processing = ProcessingMode::Gateway;
     }
 
-    let specs = render(
+    let specs = preprocess_locally(
         request,
         GatewayPart::RenderAndParse,
         app,

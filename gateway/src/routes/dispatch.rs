@@ -321,6 +321,10 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         let mut omits_limit = false;
 
         loop {
+            let is_engine_parsed = matches!(path, CodecPath::Engine | CodecPath::EngineParser);
+            self.routing.constraints.parsers =
+                is_engine_parsed.then_some(served_model.codec.parsers);
+
             let parsed = self.parsed.take();
             let meta = RequestMeta {
                 context,
@@ -452,6 +456,8 @@ impl<R: ApiRequest> AdmittedRequest<R> {
     fn next_version(&self, app: &AppState, tried: &[ModelVersion]) -> Option<ServedModel> {
         let constraints = RoutingConstraints {
             adapter: self.routing.adapter.clone(),
+            conversation: Some(self.conversation.id()),
+            parsers: None,
             ..self.routing.constraints.clone()
         };
         let mut candidates = app.backend.versions(&self.model, &constraints);

@@ -32,7 +32,7 @@ pub(super) async fn preprocess(
     resolver: &PromptResolver<'_>,
 ) -> Result<PreprocessedRequest, RequestError> {
     let is_call_named = matches!(chat.tools.choice, ToolChoice::Named(_));
-    let (mut rendering, params) = render(chat, permit, resolver).await?;
+    let (mut rendering, params) = request_rendering(chat, permit, resolver).await?;
 
     let card = resolver.model.card.clone();
     let job = move || {
@@ -67,7 +67,7 @@ pub(super) async fn preprocess(
 }
 
 /// Returns an engine's rendering of `chat`, and the chat's parameters.
-pub(super) async fn render(
+pub(super) async fn request_rendering(
     chat: ChatRequest,
     permit: &mut AdmissionPermit,
     resolver: &PromptResolver<'_>,
@@ -78,7 +78,8 @@ pub(super) async fn render(
 
     let tokenizer = app.tokenizers.get_with_engine_template(model);
     let card = model.card.clone();
-    let job = move || build_render_spec(chat, &card, tokenizer.as_deref());
+    let codec = model.codec;
+    let job = move || build_render_spec(chat, &card, &codec, tokenizer.as_deref());
     let (spec, params) = app
         .pool
         .run(permit.tenant(), permit.body_bytes(), job)

@@ -144,6 +144,9 @@ pub enum SequenceError {
     /// tokens. The worker is not at fault.
     #[error("the engine could not reproduce the output so far; retry")]
     Diverged,
+    /// The engine's parser failed on the output. Neither the worker nor the request is at fault.
+    #[error("{0}")]
+    Unparsable(String),
 }
 
 impl SequenceError {

@@ -296,9 +296,8 @@ async fn complete_chunk(
         if status != 200 {
             let message = error_message(&response).unwrap_or_default();
             let reason = format!("the engine cannot parse the output: status {status}: {message}");
-            // A parser that raises on one output does not make the server unhealthy.
             return Ok(ResponseChunk::error(match status {
-                500 => SequenceError::Rejected(reason),
+                400 | 422 | 500 => SequenceError::Unparsable(reason),
                 _ => classify_error(Some(status.into()), reason),
             }));
         }

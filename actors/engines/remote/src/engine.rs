@@ -181,7 +181,7 @@ impl RemoteEngine {
         if card.processing.has_tokenizer() {
             return Some(card.vocab_size);
         }
-        Some(self.context.expected.token_routes?.min_vocab_size)
+        Some(self.context.expected.token_routes.as_ref()?.min_vocab_size)
     }
 
     pub(crate) fn state(&self) -> &StateTracker {

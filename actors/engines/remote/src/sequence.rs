@@ -118,11 +118,13 @@ impl RemoteSequence {
 
     pub(crate) fn take_progress(&mut self) -> RequestProgress {
         let is_pending = self.last_token_at.is_none();
+        let is_parsed_again =
+            self.request.resumed_tokens > 0 && self.request.codec.rendered().is_some();
         RequestProgress {
             id: self.request.id,
             has_chunk: std::mem::take(&mut self.has_chunk),
             pending_prompt_tokens: is_pending.then_some(self.num_prompt_tokens),
-            may_buffer: self.request.codec.is_pass_through(),
+            may_buffer: self.request.codec.is_pass_through() || is_parsed_again,
         }
     }
 

@@ -486,7 +486,7 @@ fn server_failures_map_to_typed_errors() {
             SequenceError::Rejected(_) | SequenceError::Media(_) => 0,
             SequenceError::Busy(_) => 1,
             SequenceError::Unavailable(_) | SequenceError::NotStarted(_) => 2,
-            SequenceError::Failed(_) | SequenceError::Diverged => 3,
+            SequenceError::Failed(_) | SequenceError::Diverged | SequenceError::Unparsable(_) => 3,
             SequenceError::Interrupted(_) => 4,
         };
         assert!(

@@ -23,15 +23,16 @@ pub(crate) fn apply_filters(ctx: &ScoringContext<'_>, slots: &mut Vec<WorkerSlot
     retain_large_enough(ctx, slots);
 }
 
-/// Removes the workers that do not match the request's label selector, revision, LoRA adapter or
-/// media, or that have a taint which the request does not tolerate.
+/// Removes the workers that do not match the request's label selector, revision, LoRA adapter,
+/// media or parsers, or that have a taint which the request does not tolerate.
 fn retain_matching(
     ctx: &ScoringContext<'_>,
     constraints: &RoutingConstraints,
     slots: &mut Vec<WorkerSlot>,
 ) {
     let has_taints = ctx.workers.has_taints();
-    if !constraints.is_restricted() && !constraints.token_media && !has_taints {
+    let needs_features = constraints.token_media || constraints.parsers.is_some();
+    if !constraints.is_restricted() && !needs_features && !has_taints {
         return;
     }
 
@@ -46,6 +47,7 @@ fn retain_matching(
             && constraints.matches_revision(labels)
             && constraints.matches_adapter(status)
             && constraints.matches_media(status)
+            && constraints.matches_parsers(status)
             && (!has_taints || constraints.tolerates(labels))
     };
 

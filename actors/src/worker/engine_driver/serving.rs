@@ -524,7 +524,9 @@ fn to_rpc_error(error: &SequenceError) -> RpcError {
         SequenceError::NotStarted(_) => (RpcErrorKind::Unavailable, Some(NOT_STARTED_PARAM)),
         SequenceError::Interrupted(_) => (RpcErrorKind::Draining, Some(INTERRUPTED_PARAM)),
         SequenceError::Failed(_) => (RpcErrorKind::Internal, None),
-        SequenceError::Diverged => (RpcErrorKind::Internal, Some(DIVERGED_PARAM)),
+        SequenceError::Diverged | SequenceError::Unparsable(_) => {
+            (RpcErrorKind::Internal, Some(DIVERGED_PARAM))
+        }
         SequenceError::Busy(_) => (RpcErrorKind::Overloaded, None),
         SequenceError::Rejected(_) => (RpcErrorKind::Invalid, Some(ENGINE_PARAM)),
         SequenceError::Media(_) => (RpcErrorKind::Invalid, Some(MEDIA_PARAM)),

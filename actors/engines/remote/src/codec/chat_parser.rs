@@ -10,7 +10,6 @@ use std::time::Instant;
 use serde_json::Value;
 use starling_engine::SequenceRequest;
 use starling_protocol::codec::RenderedChat;
-use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
 use starling_protocol::pass_through::ParsedOutput;
 
 use super::deferred_parser::DeferredParser;
@@ -46,14 +45,12 @@ impl ChatParser {
         let deferred = is_parsing_deferred(request, chat)
             .then(|| DeferredParser::new(support, request, chat, vocabulary.clone()));
 
-        let lists_tokens = request.sampling.extra.contains(LOGPROB_TOKEN_IDS);
-        let num_top = request.logprobs.filter(|_| !lists_tokens);
         Self {
             events: StreamParser::default(),
             last_choice: Value::Null,
             last_chunk: ResponseChunk::default(),
             num_received: 0,
-            max_top_logprobs: num_top.map_or(usize::MAX, usize::from),
+            max_top_logprobs: request.logprobs.map_or(usize::MAX, usize::from),
             max_event_entries: max_event_entries(request),
             deferred,
         }

@@ -9,6 +9,7 @@ use starling_protocol::codec::{
     BuildProbes, CodecDifference, CodecProbe, CodecReport, EngineDefaults, ProbeMessage,
     ProbeOutput, RenderedChat, Rendering,
 };
+use starling_protocol::model::hash_fields;
 use starling_protocol::pass_through::{EngineApi, ParsedOutput, ProcessingMode};
 use starling_protocol::sampling::SamplingDefaults;
 
@@ -16,7 +17,7 @@ use crate::http::HttpClient;
 use crate::protocol::json_fields::parse_positive;
 use crate::server_api::capabilities::CodecSupport;
 use crate::server_api::metadata::ServerMetadata;
-use crate::server_api::query::{DiscoveryError, post_json};
+use crate::server_api::query::{DiscoveryError, post, post_json};
 use crate::task_context::TaskContext;
 
 /// The rendered sampling parameters that the gateway adopts, or that do not affect the tokens.
@@ -48,13 +49,21 @@ pub(crate) async fn qualify(
     };
 
     let support = context.kind.capabilities.codec.as_ref();
-    if let Some(support) = support.filter(|_| metadata.token_routes.is_some()) {
+    if let Some((support, routes)) = support.zip(metadata.token_routes.as_ref()) {
         let server = ServerCodec {
             client: &context.client,
             support,
             context_length: metadata.context_length.unwrap_or(u32::MAX),
         };
-        return server.compare(&build_probes(context, build).await).await;
+        let report = server.compare(&build_probes(context, build).await).await?;
+
+        // No route names the tool call parser, so only a managed server's is known.
+        let tool_parser = &options.launch_settings["tool_call_parser"];
+        let parsers = json!([routes.reasoning_parser, tool_parser, report.refuses_tools]);
+        return Ok(CodecReport {
+            parsers: hash_fields([parsers.to_string()]) as u32,
+            ..report
+        });
     }
 
     let is_neutral = metadata
@@ -80,6 +89,7 @@ pub(crate) fn read_defaults(launch_settings: &Value, is_neutral: bool) -> Option
     has_any.then_some(EngineDefaults {
         sampling,
         max_tokens,
+        ..EngineDefaults::default()
     })
 }
 
@@ -131,8 +141,16 @@ async fn compare_prompts(
     if let Some(server) = renderer.filter(|_| !probes.is_empty()) {
         // The bundle names the server's parsers if the gateway has them too.
         report.refuses_tools = server.tool_parser.is_none();
+        report.keeps_reasoning = server.reasoning_parser.is_none();
         report.renders_prompts = (report.refuses_tools || bundle.tool_parser.is_some())
             && (server.reasoning_parser.is_none() || bundle.reasoning_parser.is_some());
+        if !report.renders_prompts {
+            tracing::warn!(
+                tool_parser = server.tool_parser,
+                reasoning_parser = server.reasoning_parser,
+                "the gateway does not know the engine's parsers, and infers them from the chat template; pass --processing engine to use the engine's"
+            );
+        }
     }
     for (probe, prompt) in probes.iter().zip(prompts) {
         if prompt.is_some() && prompt != probe.prompt {
@@ -170,35 +188,40 @@ impl ServerCodec<'_> {
     async fn compare(&self, probes: &[CodecProbe]) -> Result<CodecReport, DiscoveryError> {
         let mut report = CodecReport {
             has_token_routes: true,
-            renders_prompts: false,
             refuses_tools: !probes.is_empty(),
+            refuses_template_kwargs: self.refuses_template_kwargs().await?,
             chat_difference: probes.is_empty().then_some(CodecDifference::Prompt),
-            tool_difference: None,
             defaults: self.fetch_defaults().await?,
+            ..CodecReport::default()
         };
 
         for (index, probe) in probes.iter().enumerate() {
-            // Serving a chat that the server rejects changes none of its responses.
-            let Some(rendering) = self.render(&probe.request).await? else {
+            let (status, body) =
+                post(self.client, EngineApi::Render.path(), &probe.request).await?;
+            if matches!(status, 400 | 422) {
+                // Serving a chat that the server rejects changes none of its responses.
                 continue;
-            };
+            }
             report.refuses_tools &= !probe.has_tools();
             let worst = select_difference(&mut report, probe);
 
-            let difference = if probe.prompt.as_ref() != Some(&rendering.token_ids) {
-                Some((CodecDifference::Prompt, "prompt"))
-            } else if worst.is_none() {
-                let case = self.compare_outputs(probe, &rendering).await?;
-                case.map(|case| (CodecDifference::Output, case))
-            } else {
-                None
+            // After any other failure, the prompts are not known to be equal.
+            let rendering = Rendering::deserialize(body).ok();
+            let matching = rendering.filter(|it| probe.prompt.as_ref() == Some(&it.token_ids));
+            let difference = match matching {
+                None => Some((CodecDifference::Prompt, "prompt")),
+                Some(_) if worst.is_some() => None,
+                Some(rendering) => {
+                    let case = self.compare_outputs(probe, &rendering).await?;
+                    case.map(|case| (CodecDifference::Output, case))
+                }
             };
             if let Some((difference, case)) = difference.filter(|(found, _)| Some(*found) > *worst)
             {
                 tracing::info!(
                     probe = index,
                     case,
-                    "the engine's codec differs from the gateway's, and replaces it"
+                    "the engine's codec differs from the gateway's, so the engine's is used"
                 );
                 *worst = Some(difference);
             }
@@ -210,6 +233,13 @@ impl ServerCodec<'_> {
     async fn render(&self, request: &Value) -> Result<Option<Rendering>, DiscoveryError> {
         let response = post_json(self.client, EngineApi::Render.path(), request).await?;
         Ok(Rendering::deserialize(response).ok())
+    }
+
+    async fn refuses_template_kwargs(&self) -> Result<bool, DiscoveryError> {
+        let messages = json!([{"role": "user", "content": "Hi"}]);
+        let request = json!({"messages": messages, "chat_template_kwargs": {}});
+        let (status, _) = post(self.client, EngineApi::Render.path(), &request).await?;
+        Ok(status == 400)
     }
 
     fn count_remaining(&self, rendering: &Rendering) -> u32 {
@@ -234,9 +264,19 @@ impl ServerCodec<'_> {
             temperature: plain_params.temperature,
             ..sampled_params
         };
+
+        // These come from a completion, because a chat's parsers override `skip_special_tokens`.
+        let completion = json!({"prompt": "Hi"});
+        let completions = post_json(self.client, "/v1/completions/render", &completion).await?;
+        let params = &completions[0]["sampling_params"];
+        let penalty = |name| params[name].as_f64().unwrap_or(0.0) as f32;
+
         Ok(Some(EngineDefaults {
             sampling: sampling.or(SamplingDefaults::NEUTRAL),
             max_tokens: sampled.max_tokens().filter(|limit| *limit < remaining),
+            presence_penalty: penalty("presence_penalty"),
+            frequency_penalty: penalty("frequency_penalty"),
+            keeps_special_tokens: params["skip_special_tokens"] == false,
         }))
     }
 

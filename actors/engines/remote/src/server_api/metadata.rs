@@ -42,10 +42,12 @@ pub struct ServerMetadata {
 }
 
 /// What a server's routes for rendering and parsing have shown.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TokenRoutes {
     /// A lower bound, for a node that cannot read the tokenizer.
     pub min_vocab_size: u32,
+    /// The name of the reasoning parser, if one is configured.
+    pub reasoning_parser: Option<String>,
 }
 
 /// The settings of a server whose output the gateway must parse. Parsers have vLLM's names, or

@@ -56,11 +56,22 @@ pub(crate) async fn post_json(
     path: &str,
     body: &Value,
 ) -> Result<Value, DiscoveryError> {
+    match post(client, path, body).await? {
+        (200, body) => Ok(body),
+        _ => Ok(Value::Null),
+    }
+}
+
+/// Returns the status and the body, unless the server is busy or unavailable.
+pub(crate) async fn post(
+    client: &HttpClient,
+    path: &str,
+    body: &Value,
+) -> Result<(u16, Value), DiscoveryError> {
     let response = client.call(path, body, REQUEST_TIMEOUT).await;
     match response.map_err(|error| transport_error(path, &error))? {
-        (200, body) => Ok(body),
         (status @ (429 | 502..), _) => Err(status_error(path, status)),
-        _ => Ok(Value::Null),
+        response => Ok(response),
     }
 }
 

@@ -78,7 +78,20 @@ impl OutputParser for Derenderer {
         let event = response.get("chunk").unwrap_or(response);
         let choice = &event["choices"][0];
         let delta = choice.get("delta").or(choice.get("message"));
-        let delta = delta.ok_or(ResponseError::Missing("the parsed message"))?;
+        let mut delta = delta
+            .ok_or(ResponseError::Missing("the parsed message"))?
+            .clone();
+
+        // The calls of a whole message have no index, and a model may repeat an ID.
+        if let Some(Value::Array(calls)) = delta.get_mut("tool_calls") {
+            for (index, call) in calls
+                .iter_mut()
+                .filter_map(Value::as_object_mut)
+                .enumerate()
+            {
+                call.entry("index").or_insert(index.into());
+            }
+        }
 
         let chunk = (self.deltas).parse_event(&json!({"choices": [{"delta": delta}]}))?;
         let details = &event["usage"]["completion_tokens_details"];
@@ -90,7 +103,7 @@ impl OutputParser for Derenderer {
     }
 }
 
-/// Builds a chat that parsers cannot distinguish from the rendered one.
+/// Builds a chat with the fields that vLLM gives its parsers on the token path.
 fn build_chat_request(fields: &Value) -> Value {
     let mut request = fields["parse_context"]
         .as_object()
@@ -108,4 +121,27 @@ fn build_chat_request(fields: &Value) -> Value {
     let history = json!([{"role": "assistant", "tool_calls": vec![call; num_calls as usize]}]);
     request.insert("messages".to_owned(), history);
     request.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn calls_with_the_same_id_stay_separate() {
+        let chat = RenderedChat {
+            fields: "{}".to_owned(),
+            grammar_hash: None,
+            is_streamed: false,
+            skips_special_tokens: false,
+        };
+        let call = json!({"id": "functions.f:0", "function": {"name": "f", "arguments": "{}"}});
+        let response = json!({"choices": [{"message": {"tool_calls": [call, call]}}]});
+
+        let output = create_parser(Vec::new(), &chat).parse_response(&response);
+
+        let calls = output.unwrap().tool_calls;
+        let calls = Vec::from_iter(calls.iter().map(|it| (it.index, it.arguments.as_str())));
+        assert_eq!(calls, [(0, "{}"), (1, "{}")]);
+    }
 }

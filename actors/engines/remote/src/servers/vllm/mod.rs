@@ -190,12 +190,11 @@ async fn serves_instead_of_text(client: &HttpClient, path: &str) -> Result<bool,
 /// Detects the routes that `--enable-scale-out` adds in 0.36. The images for new models report
 /// arbitrary versions.
 async fn find_token_routes(client: &HttpClient) -> Result<Option<TokenRoutes>, DiscoveryError> {
-    if !matches!(
-        get(client, "/inference/v1/render_fingerprint").await?.0,
-        200 | 501
-    ) {
+    let (status, body) = get(client, "/inference/v1/render_fingerprint").await?;
+    if !matches!(status, 200 | 501) {
         return Ok(None);
     }
+    let fingerprint: Value = serde_json::from_slice(&body).unwrap_or_default();
 
     let rendering = render_probe(client).await?;
     let token_ids = parse_token_ids(&rendering["token_ids"]).unwrap_or_default();
@@ -205,6 +204,7 @@ async fn find_token_routes(client: &HttpClient) -> Result<Option<TokenRoutes>, D
         .filter(|_| rendering["parse_context"].is_object());
     Ok(largest.map(|id| TokenRoutes {
         min_vocab_size: id.saturating_add(1),
+        reasoning_parser: parse_text(&fingerprint["manifest"]["flags"]["reasoning_parser"]),
     }))
 }
 
