@@ -18,6 +18,7 @@ import pytest
 from harness import Cluster
 from harness.client import Client, HttpError, Stream
 from harness.conversations import Generator
+from harness.engines import Engine
 from harness.model_families import (
     DeepSeekV4,
     DeepSeekV31,
@@ -36,6 +37,7 @@ pytestmark = pytest.mark.vllm
 
 NUM_CONVERSATIONS = 80
 CHAT = "/v1/chat/completions"
+HELLO = [{"role": "user", "content": "Hi"}]
 # These do not affect the tokens. A request without a seed gets one if a failover may need it.
 IGNORED_PARAMS = {"output_kind", "skip_clone", "skip_special_tokens", "seed"}
 # Only vLLM returns these tokens of a truncated header; see docs/codecs.md.
@@ -102,15 +104,21 @@ def build_case(family: Family, number: int) -> Case | None:
     output = family.write_output(prompt, generator.text(), generator.text(), calls)
     if is_malformed := bool(calls) and generator.random() < 0.2:
         output = generator.choice([output[:-15], output.replace("read", "undeclared")])
-    (family.scripts / f"{number}.json").write_text(json.dumps(family.encode_output(output)))
+    write_script(family, number, output)
 
     expected = chat(engine, request)
     return None if "error" in expected else Case(number, request, expected, is_malformed)
 
 
-def read_inputs(family: Family, case: Case) -> list[dict[str, Any]]:
-    """Returns what the engine's worker got, for each request of the case."""
-    lines = (family.scripts / f"{case.number}.jsonl").read_text().splitlines()
+def write_script(family: Family, number: int, output: str) -> dict[str, Any]:
+    """Returns the fields with which a request generates `output`."""
+    (family.scripts / f"{number}.json").write_text(json.dumps(family.encode_output(output)))
+    return {"model": family.engine.model, "logit_bias": {str(number): 1}}
+
+
+def read_inputs(family: Family, number: int) -> list[dict[str, Any]]:
+    """Returns what the engine's worker got, for each request with the script `number`."""
+    lines = (family.scripts / f"{number}.jsonl").read_text().splitlines()
     inputs = (record["params"] | {"prompt": record["prompt"]} for record in map(json.loads, lines))
     return [{name: it[name] for name in it.keys() - IGNORED_PARAMS} for it in inputs]
 
@@ -130,10 +138,13 @@ def cut_at_stop(message: dict[str, Any]) -> dict[str, Any]:
     return {name: text.partition("H")[0].rstrip(' "\\]}') for name, text in texts.items()}
 
 
-def add_worker(cluster: Cluster, gateway: Node, family: Family) -> Node:
-    """The workers share the engine, which keeps no state of a request."""
+def add_worker(
+    cluster: Cluster, gateway: Node, family: Family, engine: Engine | None = None
+) -> Node:
+    """By default the workers share the family's engine, which keeps no state of a request."""
+    url = (engine or family.engine).url
     num_workers = gateway.count_routable_workers()
-    worker = cluster.join(gateway, "--engine-url", family.engine.url, *family.node_flags)
+    worker = cluster.join(gateway, "--engine-url", url, *family.node_flags)
     wait_until(lambda: gateway.count_routable_workers() > num_workers, "the worker")
     return worker
 
@@ -166,7 +177,7 @@ def test_prompts_parameters_and_messages_equal_the_engines(deployment: Deploymen
     differences = []
     for case in deployment.cases:
         differences += find_differences(case, chat(deployment.gateway, case.request), case.expected)
-        inputs = read_inputs(deployment.family, case)
+        inputs = read_inputs(deployment.family, case.number)
         differences += find_differences(case, inputs[-1], inputs[0])
 
     assert not differences, "\n".join(differences)
@@ -177,6 +188,14 @@ def test_prompts_parameters_and_messages_equal_the_engines(deployment: Deploymen
     print(served)
     assert sum(served.values()) == NUM_CONVERSATIONS
     assert (served["gateway"] > 0) == (type(deployment.family) is Family)
+
+
+def test_thinking_switch_is_accepted_whether_or_not_the_engine_takes_template_variables(
+    deployment: Deployment,
+) -> None:
+    request = {"model": deployment.gateway.model, "messages": HELLO, "max_tokens": 2}
+    message = deployment.gateway.post("/v1/messages", request | {"thinking": {"type": "adaptive"}})
+    assert message["usage"]["output_tokens"] == 2
 
 
 def test_messages_are_equal_after_a_worker_is_killed_at_a_random_token(
@@ -209,6 +228,51 @@ def test_messages_are_equal_after_a_worker_is_killed_at_a_random_token(
     assert successor.metric("starling_engine_resumes_total") > NUM_CONVERSATIONS * 0.8
 
 
+def test_completions_get_the_engines_penalties_and_its_meaning_of_no_seed(cluster: Cluster) -> None:
+    defaults = {"temperature": 0.5, "presence_penalty": 1, "frequency_penalty": 0.5}
+    family = Family(cluster, "--override-generation-config", json.dumps(defaults))
+    node = cluster.up("--engine-url", family.engine.url)
+    request = write_script(family, 1, "Yes.") | {"prompt": "Hi", "max_tokens": 4, "seed": -1}
+
+    for client in (family.engine, node, node):
+        client.post("/v1/completions", request)
+
+    lines = (family.scripts / "1.jsonl").read_text().splitlines()
+    params = [json.loads(line)["params"] for line in lines]
+    assert [{name: it[name] for name in defaults} for it in params] == [defaults] * 3
+    # A request with penalties gets a random seed, with which a failover repeats its output.
+    assert params[1]["seed"] != params[2]["seed"]
+
+
+def test_rollout_of_other_parsers_gives_each_chat_one_engines_response(cluster: Cluster) -> None:
+    family = DeepSeekV4(cluster)
+    no_thinking = ["--default-chat-template-kwargs", '{"thinking": false}']
+    engines = [family.engine, family.start_engine(*family.flags[:2], *no_thinking)]
+    gateway = cluster.up("--role", "router,gateway")
+    for engine in engines:
+        add_worker(cluster, gateway, family, engine)
+    script = write_script(family, 1, "Hm.</think>Yes.")
+
+    def ask(client: Client, number: int) -> str:
+        messages = [{"role": "user", "content": f"Is it {number}?"}]
+        message = chat(client, script | {"messages": messages})
+        return json.dumps([message["reasoning"], message["content"], opens_reasoning(number)])
+
+    def opens_reasoning(number: int) -> bool:
+        texts = (
+            family.engine.post("/detokenize", {"tokens": it["prompt"]})["prompt"]
+            for it in reversed(read_inputs(family, 1))
+        )
+        return bool(next(it for it in texts if f"it {number}?" in it).endswith("<think>"))
+
+    expected = {ask(engine, number) for number, engine in enumerate(engines)}
+    with ThreadPoolExecutor(4) as pool:
+        responses = set(pool.map(lambda number: ask(gateway, number), range(10, 50)))
+
+    assert len(expected) == 2
+    assert responses == expected
+
+
 def normalize(message: dict[str, Any]) -> dict[str, Any]:
     """Removes the whitespace in which the gateway's parsers may differ from an engine's."""
     calls = [(name, json.loads(arguments)) for name, arguments in message["calls"]]
@@ -224,7 +288,7 @@ def test_rust_frontend_renders_the_prompts_and_its_streams_resume_inside_a_call(
         plain = [c for c in it.cases if not (c.is_malformed or own_fields & c.request.keys())]
         for case in it.cases:
             message = chat(it.gateway, case.request)
-            theirs, ours = read_inputs(it.family, case)
+            theirs, ours = read_inputs(it.family, case.number)
             assert ours | {"structured_outputs": None} == theirs | {"structured_outputs": None}
             if case in plain:
                 assert normalize(message) == normalize(case.expected), case.request

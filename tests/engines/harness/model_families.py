@@ -52,13 +52,19 @@ class Family:
             def checkpoint(cls) -> str:
                 return directory
 
+        self._server = Server
+        self._cluster = cluster
+        self.engine = self.start_engine(*self.flags, *flags)
+
+    def start_engine(self, *flags: object) -> Engine:
+        """Starts a server of the same files and scripts, with `flags` in place of the family's."""
         common = (
             "--worker-cls scripted_worker.ScriptedWorker --no-async-scheduling --load-format dummy "
             f"--max-model-len {MAX_MODEL_LEN} --max-num-seqs 256 --max-num-batched-tokens 8192 "
             "--dtype bfloat16 --enable-scale-out --enable-auto-tool-choice"
         )
         env = self.env | {"SCRIPT_DIR": str(self.scripts)}
-        self.engine: Engine = cluster.start(Server, *common.split(), *self.flags, *flags, env=env)
+        return self._cluster.start(self._server, *common.split(), *flags, env=env)
 
     def write_tokenizer(self) -> None:
         tokenizer = json.loads((model_dir() / "tokenizer.json").read_text())
@@ -98,7 +104,10 @@ class Reasoning(Family):
     flags: ClassVar = [
         *Family.flags,
         *("--reasoning-parser", "qwen3"),
-        *("--override-generation-config", '{"temperature": 0.5, "top_k": 7}'),
+        *(
+            "--override-generation-config",
+            '{"temperature": 0.5, "top_k": 7}',
+        ),
     ]
     tags: ClassVar = [*Family.tags, "<think>", "</think>"]
     template = f"{Family.template}{{{{- '<think></think>' if enable_thinking is false }}}}"
