@@ -24,7 +24,7 @@ fn completion(extra: Value) -> Result<CompletionRequest, ValidationError> {
 #[test]
 fn parses_every_supported_field() {
     let request = chat(json!({
-        "max_completion_tokens": 7, "temperature": 0, "top_p": 0.5, "top_k": -1, "min_p": 0.1, "seed": -1,
+        "max_completion_tokens": 7, "temperature": 0, "top_p": 0.5, "top_k": -1, "min_p": 0.1, "seed": -2,
         "repetition_penalty": 1.5, "presence_penalty": -2, "frequency_penalty": 2, "logit_bias": {"5": -100},
         "stop": "x", "stop_token_ids": [3], "ignore_eos": true, "min_tokens": 2, "n": 3, "logprobs": true,
         "top_logprobs": 4, "stream": true, "stream_options": {"include_usage": true}, "user": "u",
@@ -45,7 +45,7 @@ fn parses_every_supported_field() {
             min_p: Some(0.1),
             repetition_penalty: Some(1.5),
         },
-        seed: Some(u64::MAX),
+        seed: Some(u64::MAX - 1),
         presence_penalty: -2.0,
         frequency_penalty: 2.0,
         logit_bias: vec![(5, -100.0)],
