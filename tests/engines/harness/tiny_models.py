@@ -204,6 +204,8 @@ class TinyDeepSeekV3(TinyVllm):
         json.dumps({"custom_ops": ["none"]}),
         "--kernel-config",
         json.dumps({"ir_op_priority": {"rms_norm": ["native"], "fused_add_rms_norm": ["native"]}}),
+        # On a CPU with AMX, the default backend does not take 32-bit weights.
+        "--attention-backend=CPU_MLA",
     ]
 
 
