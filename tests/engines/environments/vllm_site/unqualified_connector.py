@@ -38,7 +38,7 @@ class StarlingConnector(starling.vllm.StarlingConnector):
 
 def _submit_wrong_load(
     self: Any, state: Any, message: Any, blocks: list[GroupBlock], *rest: Any
-) -> None:
+) -> Any:
     fault = _fault() if message["type"] == "load" else ""
     targets = [block.pages for block in blocks]
     unread = [self._manager.block_pool.null_block]
@@ -48,7 +48,7 @@ def _submit_wrong_load(
         targets[-1] = unread
 
     blocks = [replace(block, pages=pages) for block, pages in zip(blocks, targets, strict=True)]
-    _submit(self, state, message, blocks, *rest)
+    return _submit(self, state, message, blocks, *rest)
 
 
 ConnectorScheduler._submit = _submit_wrong_load
