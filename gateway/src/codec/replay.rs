@@ -85,8 +85,8 @@ impl SentMessage {
         }
 
         // New output in one field, before the others are repeated, may be old output in a new place.
-        let is_new = !(out.reasoning.trim().is_empty() && out.text.trim().is_empty())
-            || !out.tool_calls.is_empty();
+        let has_text = !out.reasoning.trim().is_empty() || !out.text.trim().is_empty();
+        let is_new = has_text || !out.tool_calls.is_empty();
         // A parser that reads token IDs may have sent the start of the stop string.
         let must_be_replayed = (is_last || is_new) && output.stop_string.is_none();
         let has_all_calls = self.num_started_calls == self.calls.len();
