@@ -7,7 +7,7 @@ use starling_cluster::membership::boot_counter;
 use starling_engine::identity::KvIdentity;
 use starling_golden::{Fixtures, json};
 use starling_ids::{Incarnation, ModelId};
-use starling_kv::hash::{SetDigest, block_hashes};
+use starling_kv::hash::block_hashes;
 use starling_router::stats::traffic::TrafficSnapshot;
 
 use crate::admin::{ActorsResponse, CachesResponse, ClusterStatus, InstanceRow, NodeRow};
@@ -126,13 +126,10 @@ fn block_hashes_and_layout_digest() {
     let tokens: Vec<_> = (0..64).collect();
 
     Fixtures::check("kv_hashes", |fixtures| {
-        let mut digest = SetDigest::default();
         for block_size in [16, 32] {
             let last = *block_hashes(seed, &tokens, block_size).last().unwrap();
             fixtures.exact(&format!("block_of_{block_size}"), last.0.to_be_bytes());
-            digest.toggle(last);
         }
-        fixtures.exact("set_digest", digest.0.to_be_bytes());
     });
 }
 

@@ -62,19 +62,16 @@ pub(crate) struct InventorySummary {
 }
 
 impl InventorySummary {
-    pub(crate) fn new(inventory: &CacheInventory) -> Self {
-        let blocks_of = |wanted| {
-            let found = inventory.offloaded.iter().find(|(tier, _)| *tier == wanted);
-            found.map_or(&[][..], |(_, blocks)| blocks)
-        };
-        let in_memory = inventory.device.iter().chain(blocks_of(Tier::Host));
-        let hashes = in_memory.map(|(_, BlockHash(hash))| (hash >> 64) as u64 ^ *hash as u64);
+    /// Adds some of the worker's blocks.
+    pub(crate) fn add(&mut self, blocks: &CacheInventory) {
+        let count = |wanted| blocks.iter().filter(|(tier, _)| *tier == wanted).count() as u64;
+        self.num_host_blocks += count(Tier::Host);
+        self.num_disk_blocks += count(Tier::Disk);
 
-        Self {
-            sample: hashes.k_smallest(SAMPLE_SIZE).collect(),
-            num_host_blocks: blocks_of(Tier::Host).len() as u64,
-            num_disk_blocks: blocks_of(Tier::Disk).len() as u64,
-        }
+        let in_memory = blocks.iter().filter(|(tier, _)| *tier != Tier::Disk);
+        let hashes = in_memory.map(|(_, BlockHash(hash))| *hash as u64);
+        let earlier = std::mem::take(&mut self.sample);
+        self.sample = hashes.chain(earlier).k_smallest(SAMPLE_SIZE).collect();
     }
 }
 
@@ -165,15 +162,13 @@ mod tests {
     use super::*;
 
     /// Summarizes a worker with these numbered blocks on its device, in host memory and on disk.
-    fn summarize([device, host, disk]: [Range<u32>; 3]) -> InventorySummary {
-        let list = |numbers: Range<u32>| {
+    fn summarize(tiers: [Range<u32>; 3]) -> InventorySummary {
+        let mut summary = InventorySummary::default();
+        for (tier, numbers) in std::iter::zip(Tier::ALL, tiers) {
             let hashes = numbers.map(|number| block_hash(HashSeed(1), None, &[number]));
-            hashes.map(|hash| (None, hash)).collect()
-        };
-        InventorySummary::new(&CacheInventory {
-            device: list(device),
-            offloaded: vec![(Tier::Host, list(host)), (Tier::Disk, list(disk))],
-        })
+            summary.add(&hashes.map(|hash| (tier, hash)).collect());
+        }
+        summary
     }
 
     #[test]

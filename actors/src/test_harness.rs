@@ -355,12 +355,13 @@ impl Engine for TestEngine {
 
     fn set_waker(&mut self, _waker: Waker) {}
 
-    fn inventory(&self) -> CacheInventory {
-        let blocks = self.parents.iter().map(|(hash, parent)| (*parent, *hash));
-        CacheInventory {
-            device: blocks.collect(),
-            offloaded: Vec::new(),
-        }
+    fn list_bucket(&self, bucket: usize) -> CacheInventory {
+        let mut blocks = starling_kv::bucket_map::BucketMap::default();
+        self.parents
+            .keys()
+            .for_each(|hash| _ = blocks.insert(*hash, ()));
+        let on_device = |(hash, ()): (&BlockHash, &())| (starling_kv::index::Tier::Device, *hash);
+        blocks.bucket(bucket).map(on_device).collect()
     }
 
     fn take_events(&mut self) -> Vec<KvEvent> {

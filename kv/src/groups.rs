@@ -66,18 +66,12 @@ impl SparseGroup {
     }
 }
 
-/// Returns whether `hash` names a part of a sparse block. This is also true of one in 2³¹ other hashes.
+/// Returns whether `hash` names a part of a sparse block.
 pub fn is_sparse(hash: BlockHash) -> bool {
     matches!(
         HashTag::of(hash),
         Some(HashTag::FirstPart | HashTag::LaterPart)
     )
-}
-
-/// Returns whether `hash` names a part of a sparse block other than the first. Parts are stored
-/// and evicted together, so routers track only the first.
-pub fn is_later_part(hash: BlockHash) -> bool {
-    HashTag::of(hash) == Some(HashTag::LaterPart)
 }
 
 /// One part of a sparse block.

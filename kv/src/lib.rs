@@ -2,6 +2,7 @@
 //!
 //! Only the `offload` module performs I/O or spawns threads.
 
+pub mod bucket_map;
 pub mod engine_events;
 pub mod events;
 pub mod groups;
@@ -9,5 +10,4 @@ pub mod hash;
 pub mod index;
 pub mod offload;
 pub mod pool;
-pub mod tagged_index;
 mod tier;

@@ -7,14 +7,12 @@
 use std::path::Path;
 
 use serde::Deserialize;
-use starling_ids::{Incarnation, NodeId, TokenId, WorkerId};
+use starling_ids::{NodeId, TokenId, WorkerId};
 use starling_kv::engine_events::{EventTranslator, decode};
 use starling_kv::hash::{HashSeed, block_hashes};
-use starling_kv::index::{IndexLimits, PrefixIndex};
-use starling_kv::tagged_index::TaggedIndex;
+use starling_kv::index::LocalIndex;
 
 const SEED: HashSeed = HashSeed(7);
-const INCARNATION: Incarnation = Incarnation(1);
 
 #[derive(Deserialize)]
 struct Request<'a> {
@@ -39,17 +37,14 @@ fn wrong_predictions(name: &str, use_checkpoints: bool) -> Vec<(usize, isize)> {
         index: 0,
     };
     let mut translator = EventTranslator::new(SEED, block_size, 1 << 20);
-    let tagged = TaggedIndex::default();
-    let index = PrefixIndex::new(IndexLimits::default());
-    index
-        .add_worker(worker.clone(), INCARNATION)
-        .expect("index has capacity");
+    let mut index = LocalIndex::default();
+    let owner = index.owner(&worker);
 
     let mut wrong = Vec::new();
     for (number, request) in requests.into_iter().enumerate() {
         let num_tokens = request.prompt.len();
         let chain = block_hashes(SEED, &request.prompt, block_size);
-        let overlaps = tagged.overlaps(&index, &chain, num_tokens);
+        let overlaps = index.overlaps(&chain, num_tokens);
         let depth = overlaps.iter().map(|overlap| overlap.total as usize).max();
         let predicted = depth.unwrap_or(0).min((num_tokens - 1) / block_size) * block_size;
         // An offload tier can supply a last block without its last token.
@@ -66,12 +61,9 @@ fn wrong_predictions(name: &str, use_checkpoints: bool) -> Vec<(usize, isize)> {
                 .expect("block sizes match");
         }
 
-        tagged.set_groups(&worker, use_checkpoints.then(|| translator.groups()));
-        for event in &mut events {
-            tagged.extract(&worker, event);
-            index
-                .apply(&worker, INCARNATION, event)
-                .expect("worker is registered");
+        index.set_groups(owner, use_checkpoints.then(|| translator.groups()));
+        for event in &events {
+            index.apply(&worker, event);
         }
     }
     wrong

@@ -14,6 +14,7 @@ pub(crate) mod gateway_backend;
 pub(crate) mod http_server;
 pub mod load_progress;
 pub mod logging;
+mod memory_budget;
 mod model_calls;
 pub(crate) mod model_loader;
 pub(crate) mod open_file_limit;
@@ -443,6 +444,7 @@ impl Node {
                 port: config.kv_port,
                 ucx: config.ucx(),
             },
+            index_bytes: Some(memory_budget::index_bytes()),
             queue: config.queue_config(),
             partitioning: config.partition_config(),
             planner: planner_options(config, mesh).await?,

@@ -30,7 +30,7 @@ const BUGS: &[(&str, Invariant)] = &[
     ("HASH_OMITS_MEDIA_DIGEST", Invariant::AnswersMatch),
     ("ROUTER_FORGETS_TENANTS", Invariant::OtherTenantsAreServed),
     ("ROUTER_LEAKS_RESERVATION", Invariant::ResourcesAreReleased),
-    ("ROUTER_SKIPS_RESYNC", Invariant::IndexConverges),
+    ("WORKER_SKIPS_AUDIT", Invariant::IndexConverges),
     ("WORKER_REPEATS_TOKEN", Invariant::AnswersMatch),
     ("WORKER_LEAKS_BLOCKS", Invariant::ResourcesAreReleased),
     ("WORKER_LEAKS_LEASE", Invariant::ResourcesAreReleased),

@@ -22,7 +22,7 @@ async fn run_fault_command(cluster: &Cluster, node: &Node, args: [&str; 2]) -> O
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn index_is_repaired_per_bucket_after_incorrect_kv_events() {
+async fn index_is_repaired_without_a_snapshot_after_incorrect_kv_events() {
     let cluster = Cluster::new().await;
     let node = cluster.up("one", &["--fault", "wrong-events"]).await;
     wait_until(
@@ -45,12 +45,7 @@ async fn index_is_repaired_per_bucket_after_incorrect_kv_events() {
 
     let resyncs = node.metric("starling_index_resyncs_total", "").await;
     let repaired = async || node.metric("starling_index_repairs_total", "").await > 0.0;
-    wait_until(
-        "a digest mismatch triggers a repair",
-        WAIT_TIMEOUT,
-        repaired,
-    )
-    .await;
+    wait_until("the audit repairs the index", WAIT_TIMEOUT, repaired).await;
 
     assert_eq!(
         cluster.inject_fault(&node, "one/0", "none").await,

@@ -61,7 +61,7 @@ async fn model_stays_listed_when_one_worker_dies() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn link_failure_does_not_trigger_index_resync() {
+async fn index_follows_a_worker_again_after_a_link_failure() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
     let worker = cluster.join("w1", &[&gateway.address], &[]).await;
@@ -115,6 +115,7 @@ async fn link_failure_does_not_trigger_index_resync() {
     .await;
     assert_eq!(
         gateway.metric("starling_index_resyncs_total", "").await,
-        resyncs
+        resyncs + 1.0,
+        "one snapshot should be enough"
     );
 }

@@ -23,8 +23,8 @@ MESSAGE_FILES = [
 ]
 REQUIRED_MESSAGES = {
     "BlocksRequest",
+    "CacheUpdates",
     "Envelope",
-    "EventBatch",
     "GenerateFrame",
     "GenerateSpec",
     "Hello",

@@ -11,7 +11,7 @@ use crate::sampling::FinishReason;
 use crate::status::{NodeStatus, WorkerStatus};
 use crate::structured_output::StructuredOutput;
 use crate::tokenizer::TokenizerBundle;
-use crate::worker_events::{ResyncRequest, SubscribeRequest, WorkerEvent};
+use crate::worker_events::WorkerEvent;
 
 fn worker(index: u16) -> Json {
     json!({"node": "a", "index": index})
@@ -171,11 +171,6 @@ fn route_messages() {
 
 #[test]
 fn worker_events() {
-    let kv_events = json!([
-        {"Stored": {"parent": 1, "blocks": [2]}}, {"Removed": {"blocks": [3]}}, "Cleared",
-        {"OffloadStored": {"tier": "Host", "parent": 4, "blocks": [5]}},
-        {"OffloadRemoved": {"tier": "Disk", "blocks": [6]}}, {"OffloadCleared": {"tier": "Host"}},
-    ]);
     let load = json!({
         "running": 1, "waiting": 2, "prefill_tokens": 3, "blocks_pinned": 4, "blocks_cached": 5,
         "blocks_total": 6, "tokens_generated": 7, "tokens_prefilled": 8, "tokens_cached": 9,
@@ -183,13 +178,7 @@ fn worker_events() {
     });
 
     let events = json!({
-        "snapshot": {"Snapshot": {
-            "worker": worker(1), "incarnation": 2, "seq": 3, "has_more": true,
-            "blocks": [[null, 4], [4, 5]], "tier": "Device", "epoch": 6,
-        }},
-        "events": {"Events": {
-            "worker": worker(1), "incarnation": 2, "seq": 3, "events": kv_events,
-        }},
+        "cache": {"Cache": {"updates": [1, u64::MAX], "ends_snapshot": true}},
         "load": {"Load": {
             "worker": worker(1), "incarnation": 2, "draining": true, "load": load,
             "rates": {"prefill_ms_per_token": 3.5, "decode_ms_per_sequence": 4.5, "step_ms": 5.5},
@@ -209,23 +198,12 @@ fn worker_events() {
             "heartbeat_age_ms": 3, "admitted": 4, "transfer_rate": null, "tiers": null,
             "direct_rates": [{"source": worker(5), "path": "direct-ipc", "bytes_per_ms": 6.5}],
         }},
-        "digests": {"Digests": {
-            "worker": worker(1), "incarnation": 2, "seq": 3, "tier": "Host", "digests": [4],
-        }},
-        "bucket": {"Bucket": {
-            "worker": worker(1), "incarnation": 2, "seq": 3, "tier": "Disk", "bucket": 4,
-            "has_more": true, "blocks": [5],
-        }},
     });
 
     Fixtures::check("worker_events", |fixtures| {
         for (name, event) in events.as_object().unwrap() {
             fixtures.positional::<WorkerEvent>(name, event.clone());
         }
-
-        let subscribe = json!({"resume_from": {"epoch": 1, "seq": 2}});
-        fixtures.positional::<SubscribeRequest>("subscribe", subscribe);
-        fixtures.positional::<ResyncRequest>("resync", json!({"tier": "Device", "buckets": 1}));
     });
 }
 

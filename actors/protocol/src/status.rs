@@ -132,6 +132,9 @@ pub struct NodeStatus {
     pub launched: BTreeSet<NodeId>,
     /// Set if the node is a process of `starling check-gpus`.
     pub check_gpus: Option<GpuCheckStage>,
+    /// Set if the router's KV index has lost precision: the share of a cached prefix that it may miss.
+    #[serde(default)]
+    pub index_error_percent: Option<u8>,
 }
 
 impl NodeStatus {

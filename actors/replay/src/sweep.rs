@@ -81,7 +81,7 @@ impl<'a> Sweep<'a> {
             ..self.base.with_policy(PolicyName::Dynamo)
         };
         let completion_times = ReplayCluster::new(&config, self.trace)?
-            .run(progress)?
+            .run(progress)
             .completion_times;
         let from = completion_times.len() / 5;
         let to = completion_times.len() * 4 / 5;
@@ -118,7 +118,7 @@ impl<'a> Sweep<'a> {
             ArrivalMode::ClosedLoop(concurrency) => Some(concurrency),
             _ => None,
         };
-        let run = ReplayCluster::new(&config, &scaled_trace)?.run(progress)?;
+        let run = ReplayCluster::new(&config, &scaled_trace)?.run(progress);
         let summary = summarize(&run, &config, &self.ideal_cached, self.slo);
         Ok(SweepPoint {
             workers: config.workers,

@@ -49,7 +49,6 @@ fn run(config: &ReplayConfig, trace: &[TraceRequest]) -> ReplayResult {
     ReplayCluster::new(config, trace)
         .expect("valid cluster config")
         .run(|_, _| {})
-        .expect("simulation succeeds")
 }
 
 fn run_and_summarize(config: &ReplayConfig, trace: &[TraceRequest]) -> ReplaySummary {

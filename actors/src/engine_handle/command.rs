@@ -2,19 +2,24 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use starling_engine::backend::BlockId;
 use starling_engine::{DisaggPhase, StepMeasurement};
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::hash::HashSeed;
-use starling_protocol::worker_events::{ResyncRequest, SubscribeRequest};
+use starling_kv::index::IndexUpdate;
 use tokio::sync::{mpsc, oneshot};
 
 use super::block_guards::BlockGuard;
 use super::migration::{InboundMigration, MigratingRequest, OutboundMigration};
 use super::request::{EngineRequest, EngineRequestId};
 
-pub(crate) type SubscriberChannel = (SubscriberId, mpsc::Receiver<Bytes>);
+/// What a router's index needs of a worker's cache.
+#[derive(Debug)]
+pub(crate) struct Subscription {
+    pub(crate) snapshot: Vec<IndexUpdate>,
+    /// The later updates, by step. Closes if the subscriber lags or the engine stops.
+    pub(crate) updates: mpsc::Receiver<Arc<[IndexUpdate]>>,
+}
 
 #[derive(Debug)]
 pub(crate) enum EngineCommand {
@@ -22,11 +27,8 @@ pub(crate) enum EngineCommand {
     Submit(Box<EngineRequest>, Vec<DisaggPhase>),
     /// Aborts a request.
     Cancel(EngineRequestId),
-    /// Subscribes to KV events, starting with a replay or a cache snapshot.
-    Subscribe(SubscribeRequest, oneshot::Sender<Option<SubscriberChannel>>),
-    /// Repairs a subscriber's view of the cache by resending the block hashes in the hash buckets
-    /// whose checksums did not match.
-    ResyncBuckets(SubscriberId, ResyncRequest),
+    /// Subscribes to the changes of the cache. Replies `None` at the subscriber limit.
+    Subscribe(oneshot::Sender<Option<Subscription>>),
     /// Pins the cached part of a prefix.
     PinPrefix(Box<PinRequest>),
     /// Makes the prefix with these hashes the first to be evicted.
@@ -46,10 +48,6 @@ pub(crate) enum EngineCommand {
     /// Replaces the estimates of the engine's speed.
     Calibrate(Vec<StepMeasurement>),
 }
-
-/// Identifies a KV event subscriber within a worker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct SubscriberId(pub(crate) u64);
 
 /// Requests that the cached blocks of a prefix be pinned for transfer.
 #[derive(Debug)]

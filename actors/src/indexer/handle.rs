@@ -6,11 +6,11 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use starling_ids::{BlockHash, Incarnation, WorkerId};
-use starling_kv::index::{CacheOwner, IndexLimits, Overlap, PrefixIndex};
-use starling_kv::tagged_index::TaggedIndex;
+use starling_kv::index::{CacheOwner, Overlap, Precision, PrefixIndex};
 use starling_protocol::load::LoadReport;
 use starling_router::request::SchedulingRequest;
 use tokio::sync::broadcast::error::TryRecvError;
@@ -77,27 +77,27 @@ pub(crate) type ReceivedReport = (WorkerId, Incarnation, Duration, LoadReport);
 pub struct IndexHandle {
     created_at: Instant,
     pub(super) index: PrefixIndex,
-    pub(super) tagged: TaggedIndex,
+    /// Counts the frames of snapshots, which shows that a warm-up is advancing.
+    pub(super) num_snapshot_frames: AtomicU64,
     pub(super) statuses: watch::Sender<HashMap<WorkerId, PublishedStatus>>,
     /// Names the sender of each new load report.
     pub(super) reporters: broadcast::Sender<WorkerId>,
     pub(super) indexer: Arc<HandleSlot<IndexerSender>>,
 }
 
-impl Default for IndexHandle {
-    fn default() -> Self {
+impl IndexHandle {
+    /// Creates an empty index with a memory budget of `max_bytes`.
+    pub fn new(max_bytes: usize) -> Self {
         Self {
             created_at: Instant::now(),
-            index: PrefixIndex::new(IndexLimits::default()),
-            tagged: TaggedIndex::default(),
+            index: PrefixIndex::new(max_bytes),
+            num_snapshot_frames: AtomicU64::new(0),
             statuses: watch::Sender::default(),
             reporters: broadcast::Sender::new(MAX_UNREAD_REPORTS),
             indexer: Arc::default(),
         }
     }
-}
 
-impl IndexHandle {
     /// Returns the time since the handle was created. All index timestamps use this clock.
     pub fn now(&self) -> Duration {
         self.created_at.elapsed()
@@ -136,25 +136,32 @@ impl IndexHandle {
     /// Returns the caches that hold a prefix of `chain`, a prompt's block hashes, with the length
     /// of each match.
     pub(crate) fn overlaps(&self, chain: &[BlockHash], prompt_tokens: u32) -> Vec<Overlap> {
-        self.tagged
-            .overlaps(&self.index, chain, prompt_tokens as usize)
+        self.index.overlaps(chain, prompt_tokens as usize)
     }
 
     pub(crate) fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId> {
-        self.index.resolve_owner(owner).map(|(worker, ..)| worker)
+        self.index.resolve_owner(owner)
     }
 
-    /// Returns whether the snapshots of all `workers` have been indexed.
-    pub(crate) fn is_synced_with<'a>(
+    pub(crate) fn precision(&self) -> Precision {
+        self.index.stats().precision
+    }
+
+    pub(crate) fn num_snapshot_frames(&self) -> u64 {
+        self.num_snapshot_frames.load(Ordering::Relaxed)
+    }
+
+    /// Counts the `workers` whose snapshots have yet to be indexed.
+    pub(crate) fn count_unsynced<'a>(
         &self,
         workers: impl IntoIterator<Item = (&'a WorkerId, Incarnation)>,
-    ) -> bool {
+    ) -> usize {
         let statuses = self.statuses.borrow();
-        workers.into_iter().all(|(worker, incarnation)| {
-            statuses
-                .get(worker)
-                .is_some_and(|status| status.incarnation == incarnation && status.synced)
-        })
+        let is_unsynced = |(worker, incarnation): &(&WorkerId, Incarnation)| {
+            let status = statuses.get(*worker);
+            !status.is_some_and(|status| status.incarnation == *incarnation && status.synced)
+        };
+        workers.into_iter().filter(is_unsynced).count()
     }
 
     /// Reports a routed prompt to the indexer if no KV events will describe it.
@@ -249,12 +256,16 @@ mod inspection {
     impl IndexHandle {
         /// Returns the number of indexed (worker, block) pairs.
         pub(crate) fn num_entries(&self) -> usize {
-            self.index.num_entries()
+            self.index.stats().num_blocks
         }
 
         /// Returns how many leading blocks of `chain` the worker has cached.
         pub(crate) fn prefix_depth(&self, worker: &WorkerId, chain: &[BlockHash]) -> usize {
-            self.index.depth(worker, chain)
+            let overlaps = self.index.overlaps(chain, usize::MAX).into_iter();
+            let own = overlaps.filter(|it| self.resolve_owner(it.owner).as_ref() == Some(worker));
+            own.map(|overlap| overlap.device as usize)
+                .max()
+                .unwrap_or(0)
         }
 
         /// Returns the number of healthy workers whose snapshot has been indexed.

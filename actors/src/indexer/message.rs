@@ -3,7 +3,6 @@
 use std::sync::Arc;
 
 use ractor::ActorRef;
-use starling_cluster::transport::stream::StreamTx;
 use starling_ids::{BlockHash, Incarnation, WorkerId};
 use starling_protocol::worker_events::WorkerEvent;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
@@ -18,14 +17,12 @@ pub(crate) struct SubscriptionToken(pub(super) u64);
 pub(crate) enum IndexerMsg {
     /// Subscribe to new workers and remove departed ones from the index.
     CatalogChanged,
-    /// A subscription opened its stream. `sender` carries resync requests back to the worker.
+    /// A subscription opened its stream.
     Connected {
         worker: WorkerId,
         token: SubscriptionToken,
-        sender: StreamTx,
     },
-    /// Apply one message from a worker's event stream, such as KV events, a load report or a chunk
-    /// of a cache snapshot.
+    /// Apply one message from a worker's event stream, which has cache updates or a load report.
     Event {
         worker: WorkerId,
         token: SubscriptionToken,

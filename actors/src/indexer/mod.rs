@@ -22,7 +22,6 @@ use handle::IndexHandle;
 use message::{IndexerEnvelope, IndexerMsg, IndexerSender, SubscriptionToken};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::supervision::FailureSignal;
-use starling_cluster::transport::stream::StreamTx;
 use starling_ids::{Incarnation, WorkerId};
 use starling_protocol::worker_events::WorkerEvent;
 use subscription::SubscriptionTask;
@@ -68,8 +67,6 @@ pub(crate) struct IndexerState {
 struct Subscription {
     incarnation: Incarnation,
     task: AbortHandle,
-    /// Carries resync requests; `None` until connected.
-    sender: Option<StreamTx>,
     /// Delay before resubscribing if this subscription fails.
     backoff: Duration,
 }
@@ -113,16 +110,9 @@ impl Actor for Indexer {
     ) -> Result<(), ActorProcessingErr> {
         match envelope.message {
             IndexerMsg::CatalogChanged => state.reconcile_subscriptions(),
-            IndexerMsg::Connected {
-                worker,
-                token,
-                sender,
-            } => {
-                if state.writer.mark_connected(&worker, token).is_ok()
-                    && let Some(subscription) = state.subscriptions.get_mut(&worker)
-                {
-                    subscription.sender = Some(sender);
-                }
+            // A replaced subscription needs no snapshot.
+            IndexerMsg::Connected { worker, token } => {
+                drop(state.writer.mark_connected(&worker, token))
             }
             IndexerMsg::Event {
                 worker,
@@ -142,7 +132,7 @@ impl Actor for Indexer {
             } => {
                 state
                     .writer
-                    .record_routed_prompt(&worker, incarnation, hashes, capacity_blocks);
+                    .record_routed_prompt(&worker, incarnation, &hashes, capacity_blocks);
             }
             IndexerMsg::ExpireApproximate => {
                 let now = state.args.index.now();
@@ -191,12 +181,8 @@ impl IndexerState {
                 continue;
             }
             let approximate = worker.status().kv_events_disabled;
-            match self.writer.add_worker(id, worker.incarnation, approximate) {
-                Ok(token) => self.subscribe(id, worker.incarnation, token, Duration::ZERO),
-                Err(error) => {
-                    tracing::warn!(worker = %id, %error, "failed to add worker to the KV index")
-                }
-            }
+            let token = self.writer.add_worker(id, worker.incarnation, approximate);
+            self.subscribe(id, worker.incarnation, token, Duration::ZERO);
         }
 
         if self.warned != catalog.rejected {
@@ -213,17 +199,7 @@ impl IndexerState {
             return;
         };
         match self.writer.apply(worker, token, event) {
-            Ok(resync) => {
-                subscription.backoff = MIN_BACKOFF;
-                if let Some(request) = resync
-                    && let Some(sender) = &subscription.sender
-                    && let Ok(bytes) = rmp_serde::to_vec(&request)
-                {
-                    // A dropped resync request is harmless: the worker's next cache checksums
-                    // reveal the same mismatch and trigger it again.
-                    sender.try_send(bytes.into()).ok();
-                }
-            }
+            Ok(()) => subscription.backoff = MIN_BACKOFF,
             Err(error) => self.resubscribe(worker, token, &error.to_string()),
         }
     }
@@ -252,12 +228,10 @@ impl IndexerState {
             worker: worker.clone(),
             incarnation,
             token,
-            resume_from: self.writer.resume_position(worker, token),
         };
         let subscription = Subscription {
             incarnation,
             task: self.spawn(task.run(delay)),
-            sender: None,
             backoff: (delay * 2).clamp(MIN_BACKOFF, MAX_BACKOFF),
         };
         self.subscriptions.insert(worker.clone(), subscription);

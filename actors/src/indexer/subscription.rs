@@ -3,11 +3,12 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use bytes::Bytes;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{Context, OpenedStream, StreamError};
 use starling_ids::{Incarnation, RequestId, WorkerId};
 use starling_protocol::endpoints;
-use starling_protocol::worker_events::{EventPosition, SubscribeRequest, WorkerEvent};
+use starling_protocol::worker_events::WorkerEvent;
 use tokio::time::timeout;
 
 use super::message::{IndexerMsg, IndexerSender, SubscriptionToken};
@@ -21,21 +22,17 @@ enum SubscriptionError {
     Stream(#[from] StreamError),
     #[error("failed to decode worker event: {0}")]
     Decode(#[from] starling_codec::DecodeError),
-    #[error("received an event for a different worker, {0}")]
-    WrongWorker(WorkerId),
     #[error("worker closed the stream")]
     Closed,
 }
 
-/// A single connection attempt. The indexer decides when to retry and where to resume.
+/// A single connection attempt. The indexer decides when to retry.
 pub(super) struct SubscriptionTask {
     pub(super) mesh: Mesh,
     pub(super) indexer: IndexerSender,
     pub(super) worker: WorkerId,
     pub(super) incarnation: Incarnation,
     pub(super) token: SubscriptionToken,
-    /// `None` requests a full snapshot.
-    pub(super) resume_from: Option<EventPosition>,
 }
 
 impl SubscriptionTask {
@@ -56,19 +53,17 @@ impl SubscriptionTask {
     async fn forward_events(&self) -> Result<Infallible, SubscriptionError> {
         let endpoint = endpoints::worker_events(self.worker.index);
         let context = Context::subscription(RequestId::default());
-        let body = rmp_serde::to_vec(&SubscribeRequest {
-            resume_from: self.resume_from,
-        })
-        .unwrap_or_default();
 
         let opening = self.mesh.open(
             &self.worker.node,
             self.incarnation,
             &endpoint,
             context,
-            body.into(),
+            Bytes::new(),
         );
-        let OpenedStream { mut rx, tx, .. } = timeout(INACTIVITY_TIMEOUT, opening)
+        let OpenedStream {
+            mut rx, tx: _tx, ..
+        } = timeout(INACTIVITY_TIMEOUT, opening)
             .await
             .map_err(|_| StreamError::Deadline)??;
         rx.set_inactivity_timeout(Some(INACTIVITY_TIMEOUT));
@@ -76,20 +71,14 @@ impl SubscriptionTask {
         let message = IndexerMsg::Connected {
             worker: self.worker.clone(),
             token: self.token,
-            sender: tx,
         };
         self.indexer.send(message).await;
 
         loop {
             let frame = rx.recv().await.ok_or(SubscriptionError::Closed)??;
             let event: Box<WorkerEvent> = starling_codec::decode(&frame)?;
-            let worker = event.worker().clone();
-            if worker != self.worker {
-                return Err(SubscriptionError::WrongWorker(worker));
-            }
-
             let message = IndexerMsg::Event {
-                worker,
+                worker: self.worker.clone(),
                 token: self.token,
                 event,
             };

@@ -1,36 +1,27 @@
 //! Applies worker events to the prefix index and publishes worker status. Performs no I/O.
 //!
-//! A stream starts with a snapshot of the worker's cache and continues with sequenced KV events. A
-//! sequence gap is repaired by replaying the missing range, or by a new snapshot if replay fails.
-//! To detect any remaining drift, workers group their block hashes into buckets and periodically
-//! send a digest of each. Only the buckets that differ are resynced. Snapshots and buckets may span
-//! several messages, called parts. Blocks with tagged hashes go to a separate index, and are
-//! recovered in the same ways.
+//! A stream starts with a snapshot of the worker's cache, which is built out of sight of lookups and
+//! then replaces the previous one. A worker that loses its stream thus keeps its blocks until the
+//! next snapshot is complete.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use itertools::Itertools;
 use starling_ids::{BlockHash, Incarnation, WorkerId};
-use starling_kv::events::{EventBatch, EventCursor, KvEvent, WrongIncarnation};
-use starling_kv::hash::tag::is_tagged;
-use starling_kv::index::{BucketContents, CacheId, IndexError, IndexLimits, Tier};
+use starling_kv::index::{CacheOwner, Precision};
 use starling_metrics::Metric;
 use starling_protocol::load::LoadReport;
-use starling_protocol::worker_events::{
-    BucketPart, CacheDigests, EventPosition, ResyncRequest, SnapshotPart, WorkerEvent,
-};
+use starling_protocol::worker_events::{CacheUpdates, WorkerEvent};
 
 use super::approx_index::ApproxIndex;
 use super::handle::{IndexHandle, PublishedStatus};
 use super::message::SubscriptionToken;
 
-/// Cache ID that keeps estimated blocks separate from those that KV events and digests describe.
-const APPROXIMATE_CACHE: CacheId = CacheId {
-    rank: 1,
-    tier: Tier::Device,
-};
+/// Time between the snapshots that raise the index's precision. A worker counts as unhealthy while it
+/// reconnects, so they are spread out.
+const REFINEMENT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Why an event could not be applied. Every error except `StaleSubscription` requires
 /// resubscribing.
@@ -38,32 +29,22 @@ const APPROXIMATE_CACHE: CacheId = CacheId {
 pub(super) enum ApplyError {
     #[error("the subscription was replaced or the worker was removed")]
     StaleSubscription,
-    #[error("expected event {expected}, got {actual}")]
-    Gap { expected: u64, actual: u64 },
-    #[error("received events before a complete snapshot")]
-    MissingSnapshot,
-    #[error(transparent)]
-    WrongIncarnation(#[from] WrongIncarnation),
-    #[error(transparent)]
-    Index(#[from] IndexError),
+    #[error("received the load report of another worker, {0}")]
+    WrongWorker(WorkerId),
+    #[error("the index has room for a more precise snapshot")]
+    SnapshotNeeded,
 }
 
 #[derive(Debug)]
 struct TrackedWorker {
     token: SubscriptionToken,
     incarnation: Incarnation,
-    /// Blocks of a partially received snapshot, by tier.
-    snapshot_parts: [Vec<(Option<BlockHash>, BlockHash)>; Tier::ALL.len()],
-    /// Position in the event sequence; `None` until the snapshot is complete.
-    cursor: Option<EventCursor>,
-    /// Identifies the engine instance that `cursor` refers to and changes on engine restart.
-    epoch: Option<u64>,
-    /// Whether a replay has been requested for the current sequence gap.
-    replay_requested: bool,
-    /// Blocks of a partially received bucket.
-    bucket_blocks: Vec<BlockHash>,
+    /// The cache that lookups see; `None` until the first snapshot is complete.
+    cache: Option<CacheOwner>,
+    /// The cache into which the current subscription's snapshot goes, until that is complete.
+    snapshot: Option<CacheOwner>,
     /// Cache contents estimated from routed prompts. `None` until a prompt is recorded.
-    approx_index: Option<ApproxIndex>,
+    estimate: Option<(CacheOwner, ApproxIndex)>,
 }
 
 /// The only writer of the prefix index, owned by the indexer actor.
@@ -72,7 +53,9 @@ pub(super) struct IndexWriter {
     handle: Arc<IndexHandle>,
     workers: HashMap<WorkerId, TrackedWorker>,
     last_token: SubscriptionToken,
-    overflow_warning: Once,
+    /// The precision that was last logged.
+    precision: Precision,
+    next_refinement: Duration,
 }
 
 impl IndexWriter {
@@ -80,14 +63,14 @@ impl IndexWriter {
     pub(super) fn new(handle: Arc<IndexHandle>) -> Self {
         handle.statuses.send_modify(HashMap::clear);
         handle.index.clear();
-        handle.tagged.clear();
-        let writer = Self {
+        let mut writer = Self {
             handle,
             workers: HashMap::new(),
             last_token: SubscriptionToken(0),
-            overflow_warning: Once::new(),
+            precision: Precision::FULL,
+            next_refinement: Duration::ZERO,
         };
-        writer.update_metrics();
+        writer.maintain_index();
         writer
     }
 
@@ -97,19 +80,15 @@ impl IndexWriter {
         worker: &WorkerId,
         incarnation: Incarnation,
         approximate: bool,
-    ) -> Result<SubscriptionToken, IndexError> {
-        self.handle.index.add_worker(worker.clone(), incarnation)?;
-        self.handle.tagged.remove_worker(worker);
+    ) -> SubscriptionToken {
+        self.remove_worker(worker);
         self.last_token.0 += 1;
         let tracked = TrackedWorker {
             token: self.last_token,
             incarnation,
-            snapshot_parts: Default::default(),
-            cursor: None,
-            epoch: None,
-            replay_requested: false,
-            bucket_blocks: Vec::new(),
-            approx_index: None,
+            cache: None,
+            snapshot: None,
+            estimate: None,
         };
         self.workers.insert(worker.clone(), tracked);
 
@@ -127,313 +106,122 @@ impl IndexWriter {
             statuses.insert(worker.clone(), status);
         });
 
-        Ok(self.last_token)
+        self.last_token
     }
 
     /// Removes a worker and its blocks.
     pub(super) fn remove_worker(&mut self, worker: &WorkerId) {
-        self.workers.remove(worker);
+        let Some(tracked) = self.workers.remove(worker) else {
+            return;
+        };
         self.handle.statuses.send_modify(|statuses| {
             statuses.remove(worker);
         });
-        self.handle.index.remove_worker(worker);
-        self.handle.tagged.remove_worker(worker);
-        self.update_metrics();
+
+        let estimate = tracked.estimate.map(|(owner, _)| owner);
+        for owner in [tracked.cache, tracked.snapshot, estimate]
+            .into_iter()
+            .flatten()
+        {
+            self.handle.index.remove_cache(owner);
+        }
+        self.maintain_index();
     }
 
-    /// Marks the worker's stream as open.
+    /// Marks the worker's stream as open, and awaits its snapshot.
     pub(super) fn mark_connected(
         &mut self,
         worker: &WorkerId,
         token: SubscriptionToken,
     ) -> Result<(), ApplyError> {
-        self.worker_mut(worker, token)?;
+        let tracked = find_worker(&mut self.workers, worker, token)?;
+        let index = &self.handle.index;
+        if let Some(unfinished) = tracked.snapshot.replace(index.add_cache(worker.clone())) {
+            index.remove_cache(unfinished);
+        }
         self.publish(worker, |status| status.connected = true);
         Ok(())
     }
 
-    /// Ends a subscription and returns the token for the next one. Indexed blocks and the cursor
-    /// are kept.
+    /// Ends a subscription and returns the token for the next one. Indexed blocks are kept.
     pub(super) fn disconnect(
         &mut self,
         worker: &WorkerId,
         token: SubscriptionToken,
     ) -> Result<SubscriptionToken, ApplyError> {
-        let next_token = SubscriptionToken(self.last_token.0 + 1);
-        let tracked = self.worker_mut(worker, token)?;
-        tracked.token = next_token;
-        tracked.snapshot_parts = Default::default();
-        tracked.bucket_blocks = Vec::new();
-        self.last_token = next_token;
+        let tracked = find_worker(&mut self.workers, worker, token)?;
+        self.last_token.0 += 1;
+        tracked.token = self.last_token;
+        if let Some(unfinished) = tracked.snapshot.take() {
+            self.handle.index.remove_cache(unfinished);
+        }
+
+        // Lookups are as coarse as the coarsest cache, so one that cannot be renewed must go.
+        let was_connected = self.handle.statuses.borrow()[worker].connected;
+        let is_stuck = |owner: &mut _| !was_connected && self.handle.index.needs_snapshot(*owner);
+        if let Some(coarse) = tracked.cache.take_if(is_stuck) {
+            self.handle.index.remove_cache(coarse);
+        }
+
         self.publish(worker, |status| status.connected = false);
-        Ok(next_token)
+        Ok(self.last_token)
     }
 
-    /// Applies one event. Returns the buckets to request from the worker if its digests differ from
-    /// the index.
     pub(super) fn apply(
         &mut self,
         worker: &WorkerId,
         token: SubscriptionToken,
         event: WorkerEvent,
-    ) -> Result<Option<ResyncRequest>, ApplyError> {
+    ) -> Result<(), ApplyError> {
         match event {
-            WorkerEvent::Snapshot(part) => self.apply_snapshot(worker, token, part)?,
-            WorkerEvent::Events(batch) => self.apply_events(worker, token, batch)?,
+            WorkerEvent::Cache(updates) => self.apply_updates(worker, token, &updates)?,
             WorkerEvent::Load(report) => self.apply_load_report(worker, token, report)?,
-            WorkerEvent::Bucket(part) => self.apply_bucket(worker, token, part)?,
-            WorkerEvent::Digests(digests) => return self.compare_digests(worker, token, &digests),
         }
-        Ok(None)
+        self.maintain_index();
+        Ok(())
     }
 
-    /// Returns the position at which the next subscription resumes, or `None` if it needs a
-    /// snapshot.
-    pub(super) fn resume_position(
+    fn apply_updates(
         &mut self,
         worker: &WorkerId,
         token: SubscriptionToken,
-    ) -> Option<EventPosition> {
-        let tracked = self.worker_mut(worker, token).ok()?;
-        let (cursor, epoch) = tracked.cursor.as_ref().zip(tracked.epoch)?;
-
-        // Fall back to a snapshot if a replay did not close the gap.
-        let already_requested = std::mem::replace(&mut tracked.replay_requested, cursor.has_gap());
-        (!(already_requested && cursor.has_gap())).then(|| EventPosition {
-            epoch,
-            seq: cursor.next_seq(),
-        })
-    }
-
-    /// Buffers a snapshot part. The last part replaces the worker's indexed blocks.
-    fn apply_snapshot(
-        &mut self,
-        worker: &WorkerId,
-        token: SubscriptionToken,
-        part: SnapshotPart,
+        frame: &CacheUpdates,
     ) -> Result<(), ApplyError> {
-        let tracked = self.record_activity(worker, token)?;
-        tracked.snapshot_parts[part.tier as usize].extend(part.blocks);
-        if part.has_more {
-            return Ok(());
+        let tracked = find_worker(&mut self.workers, worker, token)?;
+        let index = &self.handle.index;
+        if let Some(owner) = tracked.snapshot.or(tracked.cache) {
+            index.update(owner, &frame.updates);
+        }
+        match tracked.snapshot {
+            Some(_) => {
+                _ = self
+                    .handle
+                    .num_snapshot_frames
+                    .fetch_add(1, Ordering::Relaxed)
+            }
+            None => {
+                metrics::counter!(Metric::IndexEvents.name()).increment(frame.updates.len() as u64)
+            }
         }
 
-        let mut blocks = std::mem::take(&mut tracked.snapshot_parts);
-        let had_estimate = tracked.approx_index.take().is_some();
-        let mut cursor = EventCursor::new(tracked.incarnation);
-        cursor.finish_resync(part.incarnation, part.seq)?;
-        tracked.cursor = Some(cursor);
-        tracked.epoch = Some(part.epoch);
-
-        if had_estimate {
+        let completed = tracked.snapshot.take_if(|_| frame.ends_snapshot);
+        if let Some(owner) = completed {
+            index.activate(owner, tracked.cache.replace(owner));
             // The engine may have restarted with an empty cache.
-            self.apply_approximate(worker, part.incarnation, &KvEvent::Cleared);
-            self.publish(worker, |status| status.next_expiry = None);
-        }
-
-        for (tier, blocks) in Tier::ALL.into_iter().zip(&mut blocks) {
-            let tagged = blocks.extract_if(.., |(_, hash)| is_tagged(*hash));
-            let tagged: Vec<_> = tagged.map(|(_, hash)| hash).collect();
-            self.handle.tagged.replace(worker, tier, None, &tagged);
-        }
-
-        let index = &self.handle.index;
-        index.reset(worker, part.incarnation, &blocks[Tier::Device as usize])?;
-        for tier in [Tier::Host, Tier::Disk] {
-            let cache = CacheId { rank: 0, tier };
-            let blocks = &blocks[tier as usize];
-            if !blocks.is_empty() || !index.cached_blocks(worker, cache, None).is_empty() {
-                index.reset_cache(worker, part.incarnation, cache, blocks)?;
+            if let Some((estimate, _)) = tracked.estimate.take() {
+                index.remove_cache(estimate);
             }
+            metrics::counter!(Metric::IndexResyncs.name()).increment(1);
         }
 
-        self.publish(worker, |status| status.synced = true);
-        metrics::counter!(Metric::IndexResyncs.name()).increment(1);
-        self.update_metrics();
-        Ok(())
-    }
-
-    /// Applies a batch of KV events, ignoring duplicates.
-    fn apply_events(
-        &mut self,
-        worker: &WorkerId,
-        token: SubscriptionToken,
-        batch: EventBatch,
-    ) -> Result<(), ApplyError> {
-        let tracked = self.record_activity(worker, token)?;
-        let cursor = tracked.cursor.as_mut().ok_or(ApplyError::MissingSnapshot)?;
-        let expected = cursor.next_seq();
-        let actual = batch.seq;
-        let incarnation = batch.incarnation;
-        let mut ready = cursor.accept(batch)?;
-        if ready.resync {
-            return Err(ApplyError::Gap { expected, actual });
-        }
-        for event in &mut ready.events {
-            self.handle.tagged.extract(worker, event);
-            if event.blocks_mut().is_none_or(|blocks| !blocks.is_empty()) {
-                self.handle.index.apply(worker, incarnation, event)?;
+        self.publish(worker, |status| {
+            status.last_event_at = Some(self.handle.now());
+            if completed.is_some() {
+                status.synced = true;
+                status.next_expiry = None;
             }
-        }
-        metrics::counter!(Metric::IndexEvents.name()).increment(ready.events.len() as u64);
-        self.update_metrics();
+        });
         Ok(())
-    }
-
-    /// Compares the worker's digests with the index and returns the buckets to resync.
-    fn compare_digests(
-        &mut self,
-        worker: &WorkerId,
-        token: SubscriptionToken,
-        reported: &CacheDigests,
-    ) -> Result<Option<ResyncRequest>, ApplyError> {
-        let tracked = self.record_activity(worker, token)?;
-        let cursor = tracked.cursor.as_ref().ok_or(ApplyError::MissingSnapshot)?;
-        let next_seq = cursor.next_seq();
-        let incarnation = tracked.incarnation;
-
-        // Digests follow the events that they cover. If the worker has gone idle, no later batch
-        // would reveal that some are missing.
-        if reported.incarnation == incarnation && reported.seq > next_seq {
-            return Err(ApplyError::Gap {
-                expected: next_seq,
-                actual: reported.seq,
-            });
-        }
-
-        // A full index evicts blocks, so its digests are expected to differ. Resyncing those blocks
-        // would only evict others.
-        let is_full = self.handle.index.num_entries()
-            >= IndexLimits::default().max_entries / 100 * 99
-            || self.handle.tagged.is_truncated(worker, reported.tier);
-        if reported.incarnation != incarnation || reported.seq != next_seq || is_full {
-            return Ok(None);
-        }
-
-        let tier = reported.tier;
-        let mut indexed = self.handle.index.digests(worker, CacheId { rank: 0, tier });
-        self.handle.tagged.add_digests(worker, tier, &mut indexed);
-        let buckets = std::iter::zip(indexed.buckets(), &reported.digests)
-            .positions(|(indexed, reported)| indexed != reported)
-            .fold(0, |mask, bucket| mask | 1u64 << bucket);
-        if buckets != 0 {
-            tracing::warn!(%worker, ?tier, buckets = buckets.count_ones(), "KV index digest mismatch; resyncing buckets");
-        }
-        Ok((buckets != 0).then_some(ResyncRequest { tier, buckets }))
-    }
-
-    /// Buffers a bucket part. The last part replaces that bucket in the index.
-    fn apply_bucket(
-        &mut self,
-        worker: &WorkerId,
-        token: SubscriptionToken,
-        part: BucketPart,
-    ) -> Result<(), ApplyError> {
-        let tracked = self.record_activity(worker, token)?;
-        let cursor = tracked.cursor.as_ref().ok_or(ApplyError::MissingSnapshot)?;
-        if part.incarnation != tracked.incarnation || part.seq != cursor.next_seq() {
-            tracked.bucket_blocks = Vec::new();
-            return Ok(());
-        }
-
-        tracked.bucket_blocks.extend(part.blocks);
-        if part.has_more {
-            return Ok(());
-        }
-
-        let bucket = usize::from(part.bucket);
-        let mut blocks = std::mem::take(&mut tracked.bucket_blocks);
-        let tagged: Vec<_> = blocks.extract_if(.., |hash| is_tagged(*hash)).collect();
-        self.handle
-            .tagged
-            .replace(worker, part.tier, Some(bucket), &tagged);
-
-        let cache = CacheId {
-            rank: 0,
-            tier: part.tier,
-        };
-        let contents = BucketContents {
-            bucket,
-            blocks: &blocks,
-        };
-        self.handle
-            .index
-            .repair(worker, part.incarnation, cache, contents)?;
-
-        metrics::counter!(Metric::IndexRepairs.name()).increment(1);
-        self.update_metrics();
-        Ok(())
-    }
-
-    /// Adds a routed prompt to the worker's approximate index.
-    pub(super) fn record_routed_prompt(
-        &mut self,
-        worker: &WorkerId,
-        incarnation: Incarnation,
-        chain: Vec<BlockHash>,
-        max_blocks: u32,
-    ) {
-        let now = self.handle.now();
-        let tracked = self
-            .workers
-            .get_mut(worker)
-            .filter(|tracked| tracked.incarnation == incarnation);
-        let Some(tracked) = tracked else {
-            return;
-        };
-
-        let approx_index = tracked.approx_index.get_or_insert_default();
-        let mut removed = approx_index.expire(now);
-        removed.extend(approx_index.insert(&chain, max_blocks as usize, now));
-        let next_expiry = approx_index.next_expiry();
-        self.publish(worker, |status| status.next_expiry = next_expiry);
-
-        let stored = KvEvent::Stored {
-            parent: None,
-            blocks: chain,
-        };
-        self.apply_approximate(worker, incarnation, &stored);
-        self.apply_approximate(worker, incarnation, &KvEvent::Removed { blocks: removed });
-        self.update_metrics();
-    }
-
-    /// Removes a worker's approximate entries that have expired by `now`.
-    pub(super) fn expire_approximate(&mut self, worker: &WorkerId, now: Duration) {
-        let Some(tracked) = self.workers.get_mut(worker) else {
-            return;
-        };
-        let Some(approx_index) = &mut tracked.approx_index else {
-            return;
-        };
-        let incarnation = tracked.incarnation;
-        let blocks = approx_index.expire(now);
-        let next_expiry = approx_index.next_expiry();
-        self.publish(worker, |status| status.next_expiry = next_expiry);
-        if !blocks.is_empty() {
-            self.apply_approximate(worker, incarnation, &KvEvent::Removed { blocks });
-            self.update_metrics();
-        }
-    }
-
-    /// Applies a synthesized event. A failure means that the worker has been removed.
-    fn apply_approximate(&self, worker: &WorkerId, incarnation: Incarnation, event: &KvEvent) {
-        let index = &self.handle.index;
-        if let Err(error) = index.apply_to_cache(worker, incarnation, APPROXIMATE_CACHE, event) {
-            tracing::debug!(%worker, %error, "failed to update approximate KV index");
-        }
-    }
-
-    fn update_metrics(&self) {
-        // The count is below 2^53, so the cast is exact.
-        metrics::gauge!(Metric::IndexBlocks.name()).set(self.handle.index.num_entries() as f64);
-
-        let num_ignored = self.handle.tagged.take_num_ignored();
-        if num_ignored > 0 {
-            metrics::counter!(Metric::IndexIgnoredBlocks.name()).increment(num_ignored);
-            self.overflow_warning.call_once(|| {
-                tracing::warn!("the index of checkpoints and shared stores is full; routing will miss some cache hits");
-            });
-        }
     }
 
     /// Publishes a load report and queues it for the router.
@@ -443,11 +231,21 @@ impl IndexWriter {
         token: SubscriptionToken,
         report: LoadReport,
     ) -> Result<(), ApplyError> {
-        self.worker_mut(worker, token)?;
-        let groups = report.cache_groups.as_ref();
-        self.handle.tagged.set_groups(worker, groups);
+        let cache = find_worker(&mut self.workers, worker, token)?.cache;
+        if report.worker != *worker {
+            return Err(ApplyError::WrongWorker(report.worker));
+        }
 
         let now = self.handle.now();
+        if let Some(owner) = cache {
+            let index = &self.handle.index;
+            index.set_groups(owner, report.cache_groups.as_ref());
+            if now >= self.next_refinement && index.needs_snapshot(owner) {
+                self.next_refinement = now + REFINEMENT_INTERVAL;
+                return Err(ApplyError::SnapshotNeeded);
+            }
+        }
+
         self.publish(worker, |status| {
             status.last_event_at = Some(now);
             status.report = Some((now, report));
@@ -457,29 +255,55 @@ impl IndexWriter {
         Ok(())
     }
 
-    /// Like [`Self::worker_mut`], but also updates the worker's published `last_event_at`.
-    fn record_activity(
+    /// Adds a routed prompt to the worker's approximate index.
+    pub(super) fn record_routed_prompt(
         &mut self,
         worker: &WorkerId,
-        token: SubscriptionToken,
-    ) -> Result<&mut TrackedWorker, ApplyError> {
-        self.worker_mut(worker, token)?;
-        self.publish(worker, |status| {
-            status.last_event_at = Some(self.handle.now())
+        incarnation: Incarnation,
+        chain: &[BlockHash],
+        max_blocks: u32,
+    ) {
+        let now = self.handle.now();
+        let tracked = self.workers.get_mut(worker);
+        let Some(tracked) = tracked.filter(|tracked| tracked.incarnation == incarnation) else {
+            return;
+        };
+
+        let (_, estimate) = tracked.estimate.get_or_insert_with(|| {
+            let owner = self.handle.index.add_cache(worker.clone());
+            self.handle.index.activate(owner, None);
+            (owner, ApproxIndex::default())
         });
-        self.worker_mut(worker, token)
+        estimate.insert(chain, max_blocks as usize, now);
+        self.expire_approximate(worker, now);
     }
 
-    /// Returns a worker's state if `token` belongs to its current subscription.
-    fn worker_mut(
-        &mut self,
-        worker: &WorkerId,
-        token: SubscriptionToken,
-    ) -> Result<&mut TrackedWorker, ApplyError> {
-        self.workers
-            .get_mut(worker)
-            .filter(|tracked| tracked.token == token)
-            .ok_or(ApplyError::StaleSubscription)
+    /// Removes a worker's approximate entries that have expired by `now`.
+    pub(super) fn expire_approximate(&mut self, worker: &WorkerId, now: Duration) {
+        let tracked = self.workers.get_mut(worker);
+        let Some((owner, estimate)) = tracked.and_then(|it| it.estimate.as_mut()) else {
+            return;
+        };
+        estimate.expire(now);
+        self.handle.index.update(*owner, &estimate.take_updates());
+
+        let next_expiry = estimate.next_expiry();
+        self.publish(worker, |status| status.next_expiry = next_expiry);
+        self.maintain_index();
+    }
+
+    fn maintain_index(&mut self) {
+        self.handle.index.maintain();
+
+        let stats = self.handle.index.stats();
+        metrics::gauge!(Metric::IndexBlocks.name()).set(stats.num_blocks as f64);
+        metrics::gauge!(Metric::IndexBytes.name()).set(stats.memory_bytes as f64);
+        if std::mem::replace(&mut self.precision, stats.precision) != stats.precision {
+            tracing::warn!(
+                max_error = stats.precision.max_error(),
+                "the KV index changed its precision to fit its memory budget; see docs/scaling.md"
+            );
+        }
     }
 
     fn publish(&self, worker: &WorkerId, update: impl FnOnce(&mut PublishedStatus)) {
@@ -487,6 +311,16 @@ impl IndexWriter {
             .statuses
             .send_if_modified(|statuses| statuses.get_mut(worker).map(update).is_some());
     }
+}
+
+/// Returns a worker's state if `token` belongs to its current subscription.
+fn find_worker<'a>(
+    workers: &'a mut HashMap<WorkerId, TrackedWorker>,
+    worker: &WorkerId,
+    token: SubscriptionToken,
+) -> Result<&'a mut TrackedWorker, ApplyError> {
+    let tracked = workers.get_mut(worker).filter(|it| it.token == token);
+    tracked.ok_or(ApplyError::StaleSubscription)
 }
 
 #[cfg(test)]

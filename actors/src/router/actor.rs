@@ -8,7 +8,7 @@ use bytes::Bytes;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::supervision::{Handle, TaskOwner};
 use starling_ids::{BlockHash, WorkerId};
-use starling_kv::index::{CacheOwner, Overlap};
+use starling_kv::index::{CacheOwner, Overlap, Precision};
 use starling_metrics::Metric;
 use starling_protocol::health::QuarantineEntry;
 use starling_protocol::routing::{RequestProgress, RouteReply};
@@ -23,7 +23,9 @@ use super::message::{ShardMsg, ShardQuery};
 use super::probes::{register_metrics, send_pair};
 use super::rejection::to_rpc_error;
 use super::route_stream::RouteStreams;
-use super::shard_ownership::{WARMUP_POLL_INTERVAL, WARMUP_TIMEOUT, is_ready, merge_partitions};
+use super::shard_ownership::{
+    WARMUP_POLL_INTERVAL, Warmup, count_unknown_caches, merge_partitions,
+};
 use super::{MIGRATE_FRAME, PREEMPT_FRAME, PREFETCH_TAG};
 use crate::indexer::handle::{IndexHandle, ReportReader};
 use crate::node_status::update_node_status;
@@ -46,7 +48,7 @@ pub(crate) struct ShardState {
     mailbox: Handle<ShardMsg>,
     tasks: TaskOwner,
     is_queue_timer_armed: bool,
-    warmup_deadline: Duration,
+    warmup: Warmup,
     next_health_scan: Duration,
     next_keepalive: Duration,
 }
@@ -75,7 +77,7 @@ impl Actor for RouterShard {
             ),
             streams: RouteStreams::new(mailbox.clone(), tasks.spawner()),
             reports: ReportReader::new(&shared.index),
-            warmup_deadline: shared.index.now() + WARMUP_TIMEOUT,
+            warmup: Warmup::new(shared.index.now()),
             shared,
             mailbox,
             tasks,
@@ -205,11 +207,21 @@ impl ShardState {
         let shared = &self.shared;
         if !shared.ownership.is_warm() {
             let expects_peers = shared.config.expects_peers;
-            if !is_ready(&shared.catalog_cache, &shared.index, expects_peers) {
-                if now < self.warmup_deadline {
+            let workers = count_unknown_caches(&shared.catalog_cache, &shared.index, expects_peers);
+            if workers != Some(0) {
+                if self.warmup.should_report(now) {
+                    tracing::info!(workers, "waiting for the workers' KV cache snapshots");
+                }
+                if self
+                    .warmup
+                    .should_wait(shared.index.num_snapshot_frames(), now)
+                {
                     return self.schedule(WARMUP_POLL_INTERVAL, ShardMsg::UpdateOwnership);
                 }
-                tracing::info!("router warm-up timed out; serving with an incomplete KV index");
+                tracing::info!(
+                    workers,
+                    "router warm-up timed out; serving with an incomplete KV index"
+                );
             }
             shared.ownership.mark_warm();
             shared.publish();
@@ -217,7 +229,9 @@ impl ShardState {
         self.core
             .update_catalog(shared.catalog_cache.catalog(), now);
         let desired = self.core.update_partitions(shared.config.partitioning, now);
+        let precision = Some(shared.index.precision()).filter(|it| *it < Precision::FULL);
         update_node_status(shared.catalog_cache.mesh(), |status| {
+            status.index_error_percent = precision.map(|it| (it.max_error() * 100.0).ceil() as u8);
             merge_partitions(&mut status.partitions, &desired);
         });
         self.schedule(WINDOW, ShardMsg::UpdateOwnership);

@@ -2,9 +2,9 @@
 //! many partitions it wants each busy model's traffic split. Clients assign each partition to one
 //! ready shard, its owner.
 //!
-//! A joining shard advertises `Warming` until it has indexed every routable worker or
-//! [`WARMUP_TIMEOUT`] elapses, so clients keep using shards with a complete index. A draining shard
-//! loses its partitions immediately but still serves requests.
+//! A joining shard advertises `Warming` until it has indexed every routable worker, so clients keep
+//! using shards with a complete index, and the node is not ready. A draining shard loses
+//! its partitions immediately but still serves requests.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,13 +12,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use starling_cluster::discovery::Lifecycle;
-use starling_ids::{ModelId, NodeId};
-use starling_router::catalog::Catalog;
+use starling_ids::ModelId;
 
 use crate::catalog::cache::CatalogCache;
 use crate::indexer::handle::IndexHandle;
 
+/// A warm-up ends once no snapshot has advanced for this long, because a worker may never answer.
 pub(super) const WARMUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// Bounds a warm-up in which a snapshot starts over and over.
+const MAX_WARMUP: Duration = Duration::from_secs(300);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 pub(super) const WARMUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -61,33 +64,58 @@ pub(super) fn merge_partitions(published: &mut BTreeMap<ModelId, u32>, desired: 
     }
 }
 
-/// Returns whether the shard's catalog and index are complete enough to own partitions.
-pub(super) fn is_ready(
+/// Counts the workers whose caches the shard does not know. Returns `None` while it may not know all
+/// workers.
+pub(super) fn count_unknown_caches(
     catalog_cache: &Arc<CatalogCache>,
     index: &IndexHandle,
     expects_peers: bool,
-) -> bool {
+) -> Option<usize> {
     let catalog = catalog_cache.catalog();
     let is_isolated = expects_peers && catalog_cache.mesh().snapshot().nodes.len() < 2;
+    if is_isolated || catalog.is_syncing || !catalog.missing_cards.is_empty() {
+        return None;
+    }
+
     // Do not wait for cache snapshots from workers whose node is suspected to have failed.
     let workers = catalog.workers().filter(|(_, worker)| !worker.suspect);
-    should_own_partitions(&catalog, catalog_cache.mesh().node(), is_isolated, || {
-        index.is_synced_with(workers.map(|(_, worker)| (&worker.id, worker.incarnation)))
-    })
+    Some(index.count_unsynced(workers.map(|(_, worker)| (&worker.id, worker.incarnation))))
 }
 
-/// Requires a complete catalog, and also a complete index unless this is the only router.
-fn should_own_partitions(
-    catalog: &Catalog,
-    local_node: &NodeId,
-    is_isolated: bool,
-    is_index_synced: impl FnOnce() -> bool,
-) -> bool {
-    if is_isolated || catalog.is_syncing || !catalog.missing_cards.is_empty() {
-        return false;
+/// Decides how long a shard waits for the workers' snapshots.
+#[derive(Debug)]
+pub(super) struct Warmup {
+    started_at: Duration,
+    advanced_at: Duration,
+    reported_at: Duration,
+    num_frames: u64,
+}
+
+impl Warmup {
+    pub(super) fn new(now: Duration) -> Self {
+        Self {
+            started_at: now,
+            advanced_at: now,
+            reported_at: now,
+            num_frames: 0,
+        }
     }
-    let has_other_routers = catalog.routers.iter().any(|router| router != local_node);
-    !has_other_routers || is_index_synced()
+
+    /// Returns whether to keep waiting, given the frames of snapshots that have arrived in all.
+    pub(super) fn should_wait(&mut self, num_frames: u64, now: Duration) -> bool {
+        if std::mem::replace(&mut self.num_frames, num_frames) != num_frames {
+            self.advanced_at = now;
+        }
+        now < self.advanced_at + WARMUP_TIMEOUT && now < self.started_at + MAX_WARMUP
+    }
+
+    pub(super) fn should_report(&mut self, now: Duration) -> bool {
+        let is_due = now >= self.reported_at + PROGRESS_INTERVAL;
+        if is_due {
+            self.reported_at = now;
+        }
+        is_due
+    }
 }
 
 #[cfg(test)]
@@ -95,36 +123,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shard_owns_slots_once_synced_or_when_it_is_the_only_router() {
-        let local_node = NodeId::new("own").expect("name");
-        let other = NodeId::new("other").expect("name");
-        let first = Catalog::default();
-        assert!(
-            should_own_partitions(&first, &local_node, false, || false),
-            "no other router exists"
-        );
-        assert!(
-            !should_own_partitions(&first, &local_node, true, || true),
-            "the node has not found its peers"
-        );
+    fn warm_up_lasts_while_snapshots_advance() {
+        let secs = Duration::from_secs;
+        let mut warmup = Warmup::new(secs(0));
 
-        let second = Catalog {
-            routers: vec![other, local_node.clone()],
-            ..Catalog::default()
-        };
-        assert!(
-            !should_own_partitions(&second, &local_node, false, || false)
-                && should_own_partitions(&second, &local_node, false, || true)
-        );
-
-        let unsynced = Catalog {
-            is_syncing: true,
-            ..Catalog::default()
-        };
-        assert!(
-            !should_own_partitions(&unsynced, &local_node, false, || true),
-            "node records have not arrived"
-        );
+        assert!((1..60).all(|time| warmup.should_wait(time, secs(time))));
+        assert!(warmup.should_wait(59, secs(63)));
+        assert!(!warmup.should_wait(59, secs(64)));
+        assert!(!warmup.should_wait(60, MAX_WARMUP));
     }
 
     #[test]

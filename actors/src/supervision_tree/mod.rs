@@ -68,6 +68,8 @@ pub struct NodeOptions {
     pub worker: Option<WorkerConfig>,
     /// Whether to run a router shard and its indexer.
     pub router: bool,
+    /// The memory budget of the router's KV index in bytes. `None` sets no limit.
+    pub index_bytes: Option<usize>,
     /// Routing policy.
     pub policy: PolicyConfig,
     /// KV offload tiers. The disk path is the parent of the workers' directories, and the disk size
@@ -131,7 +133,10 @@ impl Node {
         let store = DesiredStore::open(mesh, options.desired_state_file.clone())
             .map_err(NodeError::DesiredState)?;
         let catalog_cache = CatalogCache::new(mesh);
-        let index = options.router.then(Arc::<IndexHandle>::default);
+        let index_bytes = options.index_bytes.unwrap_or(usize::MAX);
+        let index = options
+            .router
+            .then(|| Arc::new(IndexHandle::new(index_bytes)));
         let mut node = Self {
             mesh: mesh.clone(),
             client: ClusterClient::new(catalog_cache.clone(), index.clone()),

@@ -205,8 +205,8 @@ impl Engine for ScriptedEngine {
         self.script.lock().waker = Some(waker);
     }
 
-    fn inventory(&self) -> CacheInventory {
-        self.inner.inventory()
+    fn list_bucket(&self, bucket: usize) -> CacheInventory {
+        self.inner.list_bucket(bucket)
     }
 
     fn take_events(&mut self) -> Vec<KvEvent> {

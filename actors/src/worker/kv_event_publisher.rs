@@ -1,610 +1,271 @@
-//! Assigns sequence numbers to a worker's KV events and fans them out without blocking.
+//! Turns a worker's KV events into updates of the routers' indexes, and fans them out without
+//! blocking.
 //!
-//! A subscriber whose queue overflows is disconnected, so events are never dropped silently. On
-//! resubscribing it resumes from the replay buffer or receives a new snapshot. For anti-entropy,
-//! the publisher groups the cached block hashes into buckets and periodically sends a digest of
-//! each. A subscriber can then request the contents of the buckets that differ from its index.
+//! A subscription starts with a snapshot. A subscriber whose queue overflows is disconnected, so
+//! updates are never dropped silently. For anti-entropy, the publisher periodically *audits* what it
+//! has published against the engine's cache, a few buckets between two steps.
 
-use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
-use starling_ids::{BlockHash, Incarnation, WorkerId};
-use starling_kv::events::{EventBatch, KvEvent};
-use starling_kv::hash::BucketDigests;
-use starling_kv::index::Tier;
-use starling_kv::offload::TierInventory;
-use starling_protocol::worker_events::{
-    BUCKET_PART_BLOCKS, BucketPart, CacheDigests, ResyncRequest, SNAPSHOT_PART_BLOCKS,
-    SnapshotPart, SubscribeRequest, WorkerEvent,
-};
+use starling_engine::CacheInventory;
+use starling_kv::bucket_map::NUM_BUCKETS;
+use starling_kv::events::KvEvent;
+use starling_kv::index::{CacheSummary, IndexUpdate};
+use starling_metrics::Metric;
 use tokio::sync::mpsc;
 
-use crate::encoding::encode;
-use crate::engine_handle::command::{SubscriberChannel, SubscriberId};
+use crate::engine_handle::command::Subscription;
+use crate::kv_cache_stats::InventorySummary;
 
-/// Queue capacity beyond the initial snapshot. At one frame per step, this covers several seconds.
-pub(crate) const MAX_QUEUED_FRAMES: usize = 1_024;
-
+/// Steps whose updates may wait for a subscriber. This outlasts the snapshots of a large fleet.
+const MAX_QUEUED_STEPS: usize = 16_384;
 /// Maximum subscribers per worker. Each router node subscribes once.
-pub(crate) const MAX_SUBSCRIBERS: usize = 256;
+const MAX_SUBSCRIBERS: usize = 256;
 
-/// Base interval between digests while the engine is active.
-pub(crate) const DIGEST_INTERVAL: Duration = Duration::from_secs(5);
-
-/// The time between digests grows by one [`DIGEST_INTERVAL`] per this many cached blocks, because
-/// computing them takes time away from the engine's steps.
-const BLOCKS_PER_DIGEST_INTERVAL: usize = 65_536;
-
-pub(crate) const MAX_REPLAY_BYTES: usize = 1 << 20;
-
-#[derive(Debug)]
-struct Subscriber {
-    id: SubscriberId,
-    queue: mpsc::Sender<Bytes>,
-}
+/// Time between audits while the engine is active.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(5);
+/// An audit pauses once it has listed this many blocks, which takes well under a millisecond.
+const AUDIT_STEP_BLOCKS: usize = 8_192;
+const AUDIT_PAUSE: Duration = Duration::from_millis(50);
 
 #[derive(Debug)]
 pub(crate) struct KvEventPublisher {
-    worker: WorkerId,
-    incarnation: Incarnation,
     /// If set, subscribers receive only an empty snapshot.
-    disabled: bool,
-    next_seq: u64,
-    subscribers: Vec<Subscriber>,
-    last_subscriber_id: u64,
-    /// Whether a subscriber may lack digests of the current cache.
-    dirty: bool,
-    last_digest_at: Option<Instant>,
-    digest_interval: Duration,
-    /// The worker actor's start count. Sequence numbers restart with the actor, so a subscription
-    /// can resume only within one epoch.
-    epoch: u64,
-    /// Contiguous recent batches with their first sequence numbers, oldest first.
-    replay_buffer: VecDeque<(u64, Bytes)>,
-    replay_bytes: usize,
+    is_disabled: bool,
+    published: CacheSummary,
+    subscribers: Vec<mpsc::Sender<Arc<[IndexUpdate]>>>,
+    /// Whether the cache may have changed since the last audit began.
+    is_dirty: bool,
+    audit: Option<Audit>,
+    next_audit_step: Option<Instant>,
+}
+
+/// A pass over the engine's cache.
+#[derive(Debug, Default)]
+struct Audit {
+    next_bucket: usize,
+    inventory: InventorySummary,
+    num_repaired: usize,
 }
 
 impl KvEventPublisher {
-    pub(crate) fn new(
-        worker: WorkerId,
-        incarnation: Incarnation,
-        epoch: u64,
-        disabled: bool,
-    ) -> Self {
+    pub(crate) fn new(is_disabled: bool) -> Self {
         Self {
-            worker,
-            incarnation,
-            disabled,
-            next_seq: 0,
+            is_disabled,
+            published: CacheSummary::default(),
             subscribers: Vec::new(),
-            last_subscriber_id: 0,
-            dirty: false,
-            last_digest_at: None,
-            digest_interval: DIGEST_INTERVAL,
-            epoch,
-            replay_buffer: VecDeque::new(),
-            replay_bytes: 0,
+            // A disk tier starts with blocks that no event announces.
+            is_dirty: true,
+            audit: None,
+            next_audit_step: None,
         }
     }
 
-    /// Resumes a subscription from the replay buffer. Returns `None` if the missed events were
-    /// evicted or the engine has restarted.
-    pub(crate) fn resume(&mut self, options: SubscribeRequest) -> Option<SubscriberChannel> {
-        let from = options.resume_from.filter(|from| {
-            from.epoch == self.epoch && from.seq <= self.next_seq && !self.disabled
-        })?;
-        self.subscribers
-            .retain(|subscriber| !subscriber.queue.is_closed());
-        let buffer = &self.replay_buffer;
-        let oldest = buffer.front().map_or(self.next_seq, |(seq, _)| *seq);
-        if from.seq < oldest || self.subscribers.len() >= MAX_SUBSCRIBERS {
-            return None;
-        }
-        // Replay starts at a batch boundary; the subscriber skips duplicates.
-        let next_batch = buffer.partition_point(|(seq, _)| *seq <= from.seq);
-        let missed = buffer.range(next_batch.saturating_sub(1)..);
-        let (sender, queue) = mpsc::channel(missed.len() + MAX_QUEUED_FRAMES);
-        for (_, frame) in missed {
-            sender.try_send(frame.clone()).ok()?;
-        }
-        // Digests are not replayed, and the subscriber may have missed the last ones.
-        self.dirty = true;
-        Some((self.add_subscriber(sender), queue))
-    }
-
-    fn add_subscriber(&mut self, queue: mpsc::Sender<Bytes>) -> SubscriberId {
-        self.last_subscriber_id += 1;
-        let id = SubscriberId(self.last_subscriber_id);
-        self.subscribers.push(Subscriber { id, queue });
-        id
-    }
-
-    /// Starts a subscription with a snapshot of all tiers. Returns `None` at the subscriber limit.
-    pub(crate) fn subscribe(
-        &mut self,
-        inventory: &[(Option<BlockHash>, BlockHash)],
-        offloaded: &[TierInventory],
-    ) -> Option<SubscriberChannel> {
-        self.subscribers
-            .retain(|subscriber| !subscriber.queue.is_closed());
+    /// Returns `None` at the subscriber limit.
+    pub(crate) fn subscribe(&mut self) -> Option<Subscription> {
+        self.subscribers.retain(|queue| !queue.is_closed());
         if self.subscribers.len() >= MAX_SUBSCRIBERS {
             return None;
         }
 
-        let mut parts = Vec::new();
-        if !self.disabled {
-            let offloaded = offloaded.iter().map(|(tier, blocks)| (*tier, &blocks[..]));
-            for (tier, blocks) in std::iter::once((Tier::Device, inventory)).chain(offloaded) {
-                parts.extend(blocks.chunks(SNAPSHOT_PART_BLOCKS).map(|part| (tier, part)));
-            }
-        }
-        if parts.is_empty() {
-            parts.push((Tier::Device, &[]));
-        }
-
-        let (sender, queue) = mpsc::channel(parts.len() + MAX_QUEUED_FRAMES);
-        let last = parts.len() - 1;
-        for (index, (tier, blocks)) in parts.into_iter().enumerate() {
-            let event = WorkerEvent::Snapshot(SnapshotPart {
-                worker: self.worker.clone(),
-                incarnation: self.incarnation,
-                seq: self.next_seq,
-                has_more: index < last,
-                blocks: blocks.to_vec(),
-                tier,
-                epoch: self.epoch,
-            });
-            sender.try_send(encode(&event)).ok()?;
-        }
-
-        Some((self.add_subscriber(sender), queue))
+        let (sender, updates) = mpsc::channel(MAX_QUEUED_STEPS);
+        self.subscribers.push(sender);
+        Some(Subscription {
+            snapshot: self.published.snapshot(),
+            updates,
+        })
     }
 
-    /// Sends one step's events to all subscribers, disconnecting those whose queue is full.
-    pub(crate) fn publish(&mut self, events: Vec<KvEvent>) {
-        if events.is_empty() || self.disabled {
+    /// Sends one step's events to all subscribers.
+    pub(crate) fn publish(&mut self, events: &[KvEvent]) {
+        if events.is_empty() || self.is_disabled {
             return;
         }
 
-        self.dirty = true;
-        let seq = self.next_seq;
-        self.next_seq += events.len() as u64;
-        if self.last_subscriber_id == 0 {
-            // The first subscriber starts from a snapshot, so nothing needs buffering yet.
-            return;
+        self.is_dirty = true;
+        for event in events {
+            self.published.apply(event);
         }
-
-        let batch = EventBatch {
-            worker: self.worker.clone(),
-            incarnation: self.incarnation,
-            seq,
-            events,
-        };
-        let frame = encode(&WorkerEvent::Events(batch));
-
-        self.buffer_for_replay(seq, frame.clone());
-        self.subscribers
-            .retain(|subscriber| subscriber.queue.try_send(frame.clone()).is_ok());
-    }
-
-    fn buffer_for_replay(&mut self, seq: u64, frame: Bytes) {
-        self.replay_bytes += frame.len();
-        self.replay_buffer.push_back((seq, frame));
-        while self.replay_bytes > MAX_REPLAY_BYTES
-            && let Some((_, oldest)) = self.replay_buffer.pop_front()
-        {
-            self.replay_bytes -= oldest.len();
-        }
+        self.send_updates();
     }
 
     /// Records engine activity, which may have changed the cache without an event.
     pub(crate) fn mark_dirty(&mut self) {
-        self.dirty = true;
+        self.is_dirty = true;
     }
 
-    /// Returns the time until the next digests are due, or `None` if all subscribers have received
-    /// current ones.
-    pub(crate) fn time_until_digests(&self, now: Instant) -> Option<Duration> {
-        let needed = self.dirty && !self.disabled && !self.subscribers.is_empty();
-        let elapsed = self.last_digest_at.map_or(Duration::MAX, |sent_at| {
-            now.saturating_duration_since(sent_at)
-        });
-        needed.then(|| self.digest_interval.saturating_sub(elapsed))
+    /// Starts an audit at once, because the engine has gained a tier that may hold blocks already.
+    pub(crate) fn restart_audit(&mut self) {
+        self.is_dirty = true;
+        self.audit = None;
+        self.next_audit_step = None;
     }
 
-    /// Publishes a digest of each tier. Pending events must be published first.
-    pub(crate) fn publish_digests(
+    /// Returns the time until [`Self::audit`] is due, or `None` if nothing has changed.
+    pub(crate) fn time_until_audit(&self, now: Instant) -> Option<Duration> {
+        let is_needed = (self.is_dirty || self.audit.is_some()) && !self.is_disabled;
+        let due_at = self.next_audit_step.unwrap_or(now);
+        is_needed.then(|| due_at.saturating_duration_since(now))
+    }
+
+    /// Compares the next buckets with those that `list_bucket` returns, and publishes the differences.
+    /// Pending events must be published first. Returns a description of the cache after the last bucket.
+    pub(crate) fn audit(
         &mut self,
-        device: &[(Option<BlockHash>, BlockHash)],
-        offloaded: &[TierInventory],
+        list_bucket: impl Fn(usize) -> CacheInventory,
         now: Instant,
-    ) {
-        self.dirty = false;
-        self.last_digest_at = Some(now);
-        let num_offloaded: usize = offloaded.iter().map(|(_, blocks)| blocks.len()).sum();
-        let blocks = device.len() + num_offloaded;
-        self.digest_interval = DIGEST_INTERVAL
-            * u32::try_from(1 + blocks / BLOCKS_PER_DIGEST_INTERVAL).unwrap_or(u32::MAX);
-
-        for tier in Tier::ALL {
-            let blocks = tier_blocks(tier, device, offloaded);
-            let mut digests = BucketDigests::default();
-            blocks.iter().for_each(|(_, hash)| digests.toggle(*hash));
-
-            let event = WorkerEvent::Digests(CacheDigests {
-                worker: self.worker.clone(),
-                incarnation: self.incarnation,
-                seq: self.next_seq,
-                tier,
-                digests: digests.buckets().to_vec(),
-            });
-            self.send_to(&event, |_| true);
-        }
-    }
-
-    /// Sends one subscriber the hashes in the requested buckets. Pending events must be published
-    /// first.
-    pub(crate) fn send_buckets(
-        &mut self,
-        subscriber_id: SubscriberId,
-        request: ResyncRequest,
-        device: &[(Option<BlockHash>, BlockHash)],
-        offloaded: &[TierInventory],
-    ) {
-        let blocks = tier_blocks(request.tier, device, offloaded);
-        for bucket in
-            (0..BucketDigests::BUCKETS).filter(|bucket| request.buckets >> bucket & 1 == 1)
-        {
-            let hashes = blocks
-                .iter()
-                .map(|(_, hash)| *hash)
-                .filter(|hash| BucketDigests::bucket(*hash) == bucket);
-            let hashes: Vec<BlockHash> = hashes.collect();
-            let mut parts: Vec<&[BlockHash]> = hashes.chunks(BUCKET_PART_BLOCKS).collect();
-            if parts.is_empty() {
-                parts.push(&[]);
-            }
-
-            let last = parts.len() - 1;
-            for (index, part) in parts.into_iter().enumerate() {
-                let event = WorkerEvent::Bucket(BucketPart {
-                    worker: self.worker.clone(),
-                    incarnation: self.incarnation,
-                    seq: self.next_seq,
-                    tier: request.tier,
-                    bucket: bucket as u8,
-                    has_more: index < last,
-                    blocks: part.to_vec(),
-                });
-                self.send_to(&event, |subscriber| subscriber.id == subscriber_id);
-            }
-        }
-    }
-
-    /// Sends `event` to matching subscribers, disconnecting those whose queue is full.
-    fn send_to(&mut self, event: &WorkerEvent, filter: impl Fn(&Subscriber) -> bool) {
-        let frame = encode(event);
-        self.subscribers.retain(|subscriber| {
-            !filter(subscriber) || subscriber.queue.try_send(frame.clone()).is_ok()
+    ) -> Option<InventorySummary> {
+        let mut audit = self.audit.take().unwrap_or_else(|| {
+            self.is_dirty = false;
+            Audit::default()
         });
-    }
-}
 
-/// Returns the blocks of `tier`, which are empty if the tier is not configured.
-fn tier_blocks<'a>(
-    tier: Tier,
-    device: &'a [(Option<BlockHash>, BlockHash)],
-    offloaded: &'a [TierInventory],
-) -> &'a [(Option<BlockHash>, BlockHash)] {
-    if tier == Tier::Device {
-        return device;
+        let mut num_listed = 0;
+        while audit.next_bucket < NUM_BUCKETS && num_listed < AUDIT_STEP_BLOCKS {
+            let blocks = list_bucket(audit.next_bucket);
+            // The disk tier has its own writer, and differs whenever that is ahead of the events.
+            let [device, host, _disk] = self.published.reconcile(audit.next_bucket, &blocks);
+            audit.num_repaired += device + host;
+            audit.inventory.add(&blocks);
+            audit.next_bucket += 1;
+            num_listed += blocks.len();
+        }
+        self.send_updates();
+
+        if audit.next_bucket < NUM_BUCKETS {
+            self.next_audit_step = Some(now + AUDIT_PAUSE);
+            self.audit = Some(audit);
+            return None;
+        }
+
+        self.next_audit_step = Some(now + AUDIT_INTERVAL);
+        if audit.num_repaired > 0 {
+            metrics::counter!(Metric::IndexRepairs.name()).increment(audit.num_repaired as u64);
+            tracing::warn!(
+                blocks = audit.num_repaired,
+                "the KV events differed from the engine's cache; corrected the routers' indexes"
+            );
+        }
+        Some(audit.inventory)
     }
-    let inventory = offloaded.iter().find(|(candidate, _)| *candidate == tier);
-    inventory.map_or(&[], |(_, blocks)| blocks)
+
+    /// Disconnects the subscribers whose queue is full.
+    fn send_updates(&mut self) {
+        let updates: Arc<[IndexUpdate]> = self.published.take_updates().into();
+        if !updates.is_empty() {
+            self.subscribers
+                .retain(|queue| queue.try_send(updates.clone()).is_ok());
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use starling_ids::NodeId;
-    use starling_protocol::worker_events::EventPosition;
+    use starling_ids::{BlockHash, NodeId, WorkerId};
+    use starling_kv::bucket_map::BucketMap;
+    use starling_kv::hash::{HashSeed, block_hashes};
+    use starling_kv::index::{PrefixIndex, Tier};
+    use tokio::sync::mpsc::error::TryRecvError;
 
     use super::*;
 
-    fn publisher() -> KvEventPublisher {
-        KvEventPublisher::new(
-            WorkerId {
-                node: NodeId::new("n").expect("name"),
-                index: 0,
-            },
-            Incarnation(1),
-            3,
-            false,
-        )
+    fn prompt(token: u32, num_blocks: usize) -> Vec<BlockHash> {
+        block_hashes(HashSeed(1), &vec![token; num_blocks], 1)
     }
 
-    fn stored(hash: u128) -> Vec<KvEvent> {
-        vec![KvEvent::Stored {
-            parent: None,
-            blocks: vec![BlockHash(hash)],
-        }]
+    fn stored(blocks: Vec<BlockHash>) -> [KvEvent; 1] {
+        let parent = None;
+        [KvEvent::Stored { parent, blocks }]
     }
 
-    fn read(queue: &mut mpsc::Receiver<Bytes>) -> Option<WorkerEvent> {
-        queue
-            .try_recv()
-            .ok()
-            .map(|bytes| starling_codec::decode(&bytes).expect("decodes"))
-    }
+    /// Returns the hit of `chain` in an index that has received all of `subscription`.
+    fn hit_blocks(mut subscription: Subscription, chain: &[BlockHash]) -> u32 {
+        let index = PrefixIndex::new(usize::MAX);
+        let node = NodeId::new("n").unwrap();
+        let owner = index.add_cache(WorkerId { node, index: 0 });
+        index.activate(owner, None);
 
-    #[test]
-    fn snapshot_precedes_events_and_carries_next_seq() {
-        let mut publisher = publisher();
-        publisher.publish(stored(1));
-        let blocks: Vec<_> = (0..SNAPSHOT_PART_BLOCKS as u128 + 1)
-            .map(|index| (None, BlockHash(index)))
-            .collect();
-        let mut queue = publisher.subscribe(&blocks, &[]).expect("subscribed").1;
-        publisher.publish(stored(2));
-        let Some(WorkerEvent::Snapshot(first)) = read(&mut queue) else {
-            panic!("expected a snapshot part")
-        };
-        assert!(first.has_more && first.seq == 1 && first.blocks.len() == SNAPSHOT_PART_BLOCKS);
-        let Some(WorkerEvent::Snapshot(second)) = read(&mut queue) else {
-            panic!("expected a snapshot part")
-        };
-        assert!(!second.has_more && second.blocks.len() == 1);
-        let Some(WorkerEvent::Events(batch)) = read(&mut queue) else {
-            panic!("expected an event batch")
-        };
-        assert_eq!((batch.seq, batch.events), (1, stored(2)));
+        index.update(owner, &subscription.snapshot);
+        while let Ok(updates) = subscription.updates.try_recv() {
+            index.update(owner, &updates);
+        }
+        let overlaps = index.overlaps(chain, usize::MAX);
+        overlaps.first().map_or(0, |overlap| overlap.total)
     }
 
     #[test]
-    fn empty_snapshot_is_sent() {
-        let mut queue = publisher().subscribe(&[], &[]).expect("subscribed").1;
-        assert!(
-            matches!(read(&mut queue), Some(WorkerEvent::Snapshot(part)) if !part.has_more && part.blocks.is_empty())
-        );
+    fn subscriber_gets_the_earlier_and_the_later_blocks() {
+        let chain = prompt(1, 9);
+        let mut publisher = KvEventPublisher::new(false);
+
+        publisher.publish(&stored(chain[..4].to_vec()));
+        let subscription = publisher.subscribe().unwrap();
+        publisher.publish(&stored(chain[4..].to_vec()));
+
+        assert_eq!(subscription.snapshot.len(), 4);
+        assert_eq!(hit_blocks(subscription, &chain), 9);
     }
 
     #[test]
     fn lagging_subscriber_is_disconnected_without_affecting_others() {
-        let mut publisher = publisher();
-        let mut slow = publisher.subscribe(&[], &[]).expect("subscribed").1;
-        let mut fast_count = 0;
-        let mut fast = publisher.subscribe(&[], &[]).expect("subscribed").1;
+        let mut publisher = KvEventPublisher::new(false);
+        let [mut slow, mut fast] = [(); 2].map(|()| publisher.subscribe().unwrap().updates);
 
-        for index in 0..MAX_QUEUED_FRAMES as u128 + 10 {
-            publisher.publish(stored(index));
-            while read(&mut fast).is_some() {
-                fast_count += 1;
-            }
-        }
-        assert_eq!(fast_count, MAX_QUEUED_FRAMES + 11);
-
-        let mut slow_count = 0;
-        while read(&mut slow).is_some() {
-            slow_count += 1;
-        }
-        assert_eq!(
-            slow_count,
-            MAX_QUEUED_FRAMES + 1,
-            "frames queued before the disconnect are delivered"
-        );
-        assert!(matches!(
-            slow.try_recv(),
-            Err(mpsc::error::TryRecvError::Disconnected)
-        ));
-    }
-
-    #[test]
-    fn subscriber_limit_excludes_closed_queues() {
-        let mut publisher = publisher();
-        let mut queues: Vec<_> = (0..MAX_SUBSCRIBERS)
-            .map(|_| publisher.subscribe(&[], &[]).expect("subscribed").1)
-            .collect();
-        assert!(publisher.subscribe(&[], &[]).is_none());
-        queues.pop();
-        assert!(publisher.subscribe(&[], &[]).is_some());
-    }
-
-    #[test]
-    fn digests_go_to_all_subscribers_and_buckets_only_to_the_requester() {
-        let mut publisher = publisher();
-        let now = Instant::now();
-        publisher.mark_dirty();
-        assert_eq!(publisher.time_until_digests(now), None, "no subscriber");
-
-        let (_, mut other) = publisher.subscribe(&[], &[]).expect("subscribed");
-        let (id, mut queue) = publisher.subscribe(&[], &[]).expect("subscribed");
-        assert_eq!(publisher.time_until_digests(now), Some(Duration::ZERO));
-        assert!(
-            read(&mut other).is_some() && read(&mut queue).is_some(),
-            "initial snapshots"
-        );
-
-        let cached = [
-            (None, BlockHash(5)),
-            (None, BlockHash(6)),
-            (None, BlockHash(28 << 122)),
-        ];
-        publisher.publish_digests(&cached, &[], now);
-        assert_eq!(
-            publisher.time_until_digests(now),
-            None,
-            "no activity since the last digest"
-        );
-        publisher.mark_dirty();
-        assert_eq!(
-            publisher.time_until_digests(now + Duration::from_secs(1)),
-            Some(Duration::from_secs(4))
-        );
-
-        let Some(WorkerEvent::Digests(message)) = read(&mut queue) else {
-            panic!("expected cache digests")
-        };
-        assert_eq!(
-            (message.tier, message.digests[3], message.digests.len()),
-            (Tier::Device, Default::default(), 64)
-        );
-        assert_ne!(message.digests[28], Default::default());
-        assert!(
-            std::iter::from_fn(|| read(&mut queue))
-                .all(|event| matches!(event, WorkerEvent::Digests(message)
-            if message.digests == vec![Default::default(); 64])),
-            "offload tiers are empty"
-        );
-
-        assert_eq!(
-            std::iter::from_fn(|| read(&mut other)).count(),
-            Tier::ALL.len()
-        );
-
-        publisher.send_buckets(
-            id,
-            ResyncRequest {
-                tier: Tier::Device,
-                buckets: 1 | 1 << 3,
-            },
-            &cached,
-            &[],
-        );
-        let Some(WorkerEvent::Bucket(part)) = read(&mut queue) else {
-            panic!("expected a bucket part")
-        };
-        assert_eq!(
-            (part.bucket, part.has_more, part.blocks),
-            (0, false, vec![BlockHash(5), BlockHash(6)])
-        );
-        let Some(WorkerEvent::Bucket(part)) = read(&mut queue) else {
-            panic!("expected a bucket part")
-        };
-        assert_eq!(
-            (part.bucket, part.has_more, part.blocks),
-            (3, false, Vec::new())
-        );
-        assert!(read(&mut queue).is_none() && read(&mut other).is_none());
-    }
-
-    #[test]
-    fn idle_worker_repeats_digests_for_a_resumed_subscription() {
-        let mut publisher = publisher();
-        let now = Instant::now();
-        publisher.publish_digests(&[], &[], now);
-        let resumed = publisher.resume(SubscribeRequest {
-            resume_from: Some(EventPosition { epoch: 3, seq: 0 }),
-        });
-        assert!(resumed.is_some());
-        assert_eq!(publisher.time_until_digests(now), Some(DIGEST_INTERVAL));
-    }
-
-    #[test]
-    fn subscription_resumes_from_replay_buffer() {
-        let mut publisher = publisher();
-        let from = |epoch, seq| SubscribeRequest {
-            resume_from: Some(EventPosition { epoch, seq }),
-        };
-
-        publisher.publish(stored(1));
-        let mut queue = publisher.subscribe(&[], &[]).expect("subscribed").1;
-        assert!(
-            matches!(read(&mut queue), Some(WorkerEvent::Snapshot(part)) if part.epoch == 3 && part.seq == 1)
-        );
-
-        publisher.publish([stored(2), stored(3)].concat());
-        publisher.publish(stored(4));
-
-        let seqs = |queue: &mut mpsc::Receiver<Bytes>| {
-            let events = std::iter::from_fn(|| read(queue));
-            events
-                .map(|event| {
-                    if let WorkerEvent::Events(batch) = event {
-                        batch.seq
-                    } else {
-                        u64::MAX
-                    }
-                })
-                .collect::<Vec<_>>()
-        };
-        let resumed = |publisher: &mut KvEventPublisher, epoch, seq| {
-            publisher
-                .resume(from(epoch, seq))
-                .map(|(_, mut queue)| (seqs(&mut queue), queue))
-        };
-
-        // Resuming within a batch replays the whole batch.
-        assert_eq!(resumed(&mut publisher, 3, 1).expect("replayable").0, [1, 3]);
-        assert_eq!(resumed(&mut publisher, 3, 2).expect("replayable").0, [1, 3]);
-        let (missed, mut queue) = resumed(&mut publisher, 3, 4).expect("replayable");
-        publisher.publish(stored(5));
-        assert_eq!((missed, seqs(&mut queue)), (vec![3], vec![4]));
-
-        assert!(
-            resumed(&mut publisher, 3, 0).is_none(),
-            "events before the first subscription are not buffered"
-        );
-        assert!(resumed(&mut publisher, 2, 3).is_none(), "different epoch");
-        assert!(
-            resumed(&mut publisher, 3, 99).is_none()
-                && publisher.resume(SubscribeRequest::default()).is_none()
-        );
-    }
-
-    #[test]
-    fn replay_buffer_is_bounded() {
-        let mut publisher = publisher();
-        let queue = publisher.subscribe(&[], &[]).expect("subscribed");
-
-        for index in 0..20_000u128 {
-            publisher.publish(vec![KvEvent::Removed {
-                blocks: (0..16).map(|hash| BlockHash(index << 64 | hash)).collect(),
-            }]);
+        for token in 0..=MAX_QUEUED_STEPS as u32 {
+            publisher.publish(&stored(prompt(token, 1)));
+            fast.try_recv().unwrap();
         }
 
-        assert!(
-            publisher.replay_bytes <= MAX_REPLAY_BYTES && publisher.replay_buffer.len() > 1_000
+        assert_eq!(
+            std::iter::from_fn(|| slow.try_recv().ok()).count(),
+            MAX_QUEUED_STEPS
         );
-        let first = publisher.replay_buffer[0].0;
-        assert!(
-            first > 0
-                && publisher
-                    .replay_buffer
-                    .iter()
-                    .enumerate()
-                    .all(|(index, (seq, _))| *seq == first + index as u64)
-        );
-
-        assert!(
-            publisher
-                .resume(SubscribeRequest {
-                    resume_from: Some(EventPosition {
-                        epoch: 3,
-                        seq: first - 1
-                    })
-                })
-                .is_none()
-        );
-        drop(queue);
+        assert_eq!(slow.try_recv(), Err(TryRecvError::Disconnected));
     }
 
     #[test]
-    fn disabled_publisher_sends_only_an_empty_snapshot() {
-        let worker = WorkerId {
-            node: NodeId::new("n").expect("name"),
-            index: 0,
+    fn closed_subscriptions_do_not_count_against_the_limit() {
+        let mut publisher = KvEventPublisher::new(false);
+        let mut open = Vec::from_iter((0..MAX_SUBSCRIBERS).map(|_| publisher.subscribe()));
+        assert!(publisher.subscribe().is_none());
+
+        open.pop();
+        assert!(publisher.subscribe().is_some());
+    }
+
+    #[test]
+    fn audit_of_a_large_cache_lists_few_blocks_at_a_time_and_publishes_the_unannounced() {
+        let chain = prompt(1, 1 << 17);
+        let mut cache = BucketMap::default();
+        chain.iter().for_each(|hash| _ = cache.insert(*hash, ()));
+        let num_listed = std::cell::Cell::new(0);
+        let list_bucket = |bucket| {
+            let blocks = Vec::from_iter(cache.bucket(bucket).map(|(hash, ())| (Tier::Disk, *hash)));
+            num_listed.update(|count| count + blocks.len());
+            blocks
         };
-        let mut publisher = KvEventPublisher::new(worker, Incarnation(1), 3, true);
-        let mut queue = publisher
-            .subscribe(&[(None, BlockHash(1))], &[])
-            .expect("subscribed")
-            .1;
-        publisher.publish(stored(2));
+
+        let mut publisher = KvEventPublisher::new(false);
+        let subscription = publisher.subscribe().unwrap();
+        let mut now = Instant::now();
+        while let Some(delay) = publisher.time_until_audit(now) {
+            now += delay;
+            publisher.audit(list_bucket, now);
+            assert!(num_listed.take() < 2 * AUDIT_STEP_BLOCKS);
+        }
+
+        assert_eq!(hit_blocks(subscription, &chain), 1 << 17);
         publisher.mark_dirty();
-        assert_eq!(publisher.time_until_digests(Instant::now()), None);
-        assert!(
-            matches!(read(&mut queue), Some(WorkerEvent::Snapshot(part)) if part.blocks.is_empty() && part.seq == 0)
-        );
-        assert!(read(&mut queue).is_none());
+        assert_eq!(publisher.time_until_audit(now), Some(AUDIT_INTERVAL));
+    }
+
+    #[test]
+    fn disabled_publisher_announces_nothing() {
+        let mut publisher = KvEventPublisher::new(true);
+        publisher.publish(&stored(prompt(1, 4)));
+
+        assert_eq!(publisher.subscribe().unwrap().snapshot, []);
+        assert_eq!(publisher.time_until_audit(Instant::now()), None);
     }
 }

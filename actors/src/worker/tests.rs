@@ -10,9 +10,7 @@ use starling_ids::{Incarnation, RequestId};
 use starling_protocol::endpoints;
 use starling_protocol::generate::{GenerateError, WorkerRequest};
 use starling_protocol::sampling::FinishReason;
-use starling_protocol::worker_events::{SubscribeRequest, WorkerEvent};
 use starling_router::queue::QueueConfig;
-use tokio::sync::oneshot;
 
 use super::*;
 use crate::engine_handle::command::EngineCommand;
@@ -544,30 +542,20 @@ async fn request_fails_at_deadline() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn kv_transfer_without_a_step_is_followed_by_digests() {
-    let harness = TestNode::start_ready("transfer-digests", TestModel::new(), 1).await;
+async fn kv_transfer_without_a_step_is_followed_by_an_audit() {
+    let harness = TestNode::start_ready("transfer-audit", TestModel::new(), 1).await;
     let worker = &harness.node.workers()[0];
     let engine = worker.engine_handle.get().expect("the worker is running");
-
-    let (reply, subscribed) = oneshot::channel();
-    let subscribe = EngineCommand::Subscribe(SubscribeRequest::default(), reply);
-    assert!(engine.mailbox.try_send(subscribe).is_ok());
-    let (_, mut frames) = subscribed.await.expect("a reply").expect("subscribed");
+    let mut audits = engine.inventory.clone();
+    let first = with_timeout("the first audit ends", audits.changed());
+    first.await.expect("the worker is running");
 
     let reserved = engine.reserve_blocks(Vec::new(), Vec::new().into(), 1);
     // The test engine has no KV pool, but the command still runs between steps.
     assert!(reserved.await.expect("the engine responds").is_none());
 
-    with_timeout("digests are published", async {
-        loop {
-            let frame = frames.recv().await.expect("the subscription is open");
-            if let Ok(WorkerEvent::Digests(_)) = starling_codec::decode(&frame) {
-                break;
-            }
-        }
-    })
-    .await;
-
+    let second = with_timeout("another audit ends", audits.changed());
+    second.await.expect("the worker is running");
     harness.shutdown().await;
 }
 

@@ -1,62 +1,108 @@
 //! Tracks an engine's full-attention blocks, and the router blocks that they make up.
 
-use std::collections::HashMap;
-
 use starling_ids::{BlockHash, TokenId};
 
 use super::decode::EngineHash;
-use super::hash_chain::{ChainCursor, StoredEventBuilder, advance_cursor};
+use super::hash_chain::{ChainCursor, ChainParent, StoredEventBuilder, advance_cursor};
 use super::medium::{Medium, NUM_MEDIA};
+use crate::bucket_map::BucketMap;
 use crate::events::KvEvent;
-use crate::hash::BuildFoldHasher;
 
 #[derive(Debug)]
 struct EngineBlock {
-    parent: Option<EngineHash>,
-    num_tokens: usize,
+    /// Meaningless at depth 1.
+    parent: EngineHash,
+    router_blocks: RouterBlocks,
+    /// Logical time at which the block was last stored or removed on any medium.
+    last_used: u64,
+    num_tokens: u32,
     /// The number of engine blocks up to and including this one.
     depth: u32,
-    /// The last router block that ends before this block.
-    router_parent: Option<BlockHash>,
-    /// Hashing state after this block's last token.
-    end: ChainCursor,
-    /// Router blocks that end in this block.
-    completed_hashes: Box<[BlockHash]>,
-    /// Router blocks that overlap this block but end in a later one.
-    partial_hashes: Vec<BlockHash>,
     /// Copies per medium. An engine may store the same block more than once.
-    ref_counts: [u32; NUM_MEDIA],
-    /// Per medium, whether this block is included in the `router_blocks` reference counts of its
-    /// `completed_hashes`.
+    ref_counts: [u16; NUM_MEDIA],
+    /// Per medium, whether this block is included in the reference counts of the router blocks that
+    /// end in it.
     published: [bool; NUM_MEDIA],
     /// Per medium, the length in blocks of the chunk that is named by this block's hash, or 0.
     chunk_lens: [u32; NUM_MEDIA],
+}
+
+impl EngineBlock {
+    fn parent(&self) -> Option<EngineHash> {
+        (self.depth > 1).then_some(self.parent)
+    }
+}
+
+/// The router blocks that an engine block overlaps.
+#[derive(Debug)]
+enum RouterBlocks {
+    /// The usual case, in which both have the same tokens.
+    Same(BlockHash),
+    Other(Box<Misaligned>),
+}
+
+#[derive(Debug)]
+struct Misaligned {
+    /// Hashing state after the engine block's last token.
+    end: ChainCursor,
+    /// Router blocks that end in the engine block.
+    completed: Box<[BlockHash]>,
+    /// Router blocks that overlap the engine block but end in a later one.
+    partial: Vec<BlockHash>,
+}
+
+impl RouterBlocks {
+    fn end(&self) -> ChainCursor {
+        match self {
+            Self::Same(hash) => ChainCursor::new(ChainParent::Block(*hash)),
+            Self::Other(blocks) => blocks.end.clone(),
+        }
+    }
+
+    fn completed(&self) -> &[BlockHash] {
+        match self {
+            Self::Same(hash) => std::slice::from_ref(hash),
+            Self::Other(blocks) => &blocks.completed,
+        }
+    }
+
+    fn partial(&self) -> &[BlockHash] {
+        match self {
+            Self::Same(_) => &[],
+            Self::Other(blocks) => &blocks.partial,
+        }
+    }
 }
 
 #[derive(Debug)]
 pub(super) struct FullBlocks {
     /// Tokens per router block.
     block_size: usize,
-    engine_blocks: HashMap<EngineHash, EngineBlock>,
+    engine_blocks: BucketMap<EngineHash, EngineBlock>,
+    /// The length of `engine_blocks`, which is needed for every new block.
+    num_engine_blocks: usize,
     /// Per-medium reference counts of the router blocks reported as stored. If engine blocks are
     /// larger than router blocks, two that start with the same tokens share a router block.
-    router_blocks: HashMap<BlockHash, [u32; NUM_MEDIA], BuildFoldHasher>,
+    router_blocks: BucketMap<BlockHash, [u32; NUM_MEDIA]>,
     /// The greatest common divisor of the depths at which chunks have ended.
     chunk_len: u32,
+    tick: u64,
 }
 
 impl FullBlocks {
     pub(super) fn new(block_size: usize) -> Self {
         Self {
             block_size,
-            engine_blocks: HashMap::new(),
-            router_blocks: HashMap::default(),
+            engine_blocks: BucketMap::default(),
+            num_engine_blocks: 0,
+            router_blocks: BucketMap::default(),
             chunk_len: 0,
+            tick: 0,
         }
     }
 
     pub(super) fn num_engine_blocks(&self) -> usize {
-        self.engine_blocks.len()
+        self.num_engine_blocks
     }
 
     pub(super) fn num_router_blocks(&self) -> usize {
@@ -72,8 +118,8 @@ impl FullBlocks {
     }
 
     /// Returns the hashing state after an engine block.
-    pub(super) fn end(&self, hash: &EngineHash) -> Option<&ChainCursor> {
-        Some(&self.engine_blocks.get(hash)?.end)
+    pub(super) fn end(&self, hash: &EngineHash) -> Option<ChainCursor> {
+        Some(self.engine_blocks.get(hash)?.router_blocks.end())
     }
 
     /// Tracks an engine block that follows `cursor`, unless it is known. Call [`Self::acquire`] next.
@@ -85,29 +131,36 @@ impl FullBlocks {
         cursor: ChainCursor,
     ) -> ChainCursor {
         if let Some(end) = self.end(&hash) {
-            return end.clone();
+            return end;
         }
 
-        let router_parent = cursor.parent.block();
-        let (completed_hashes, end) = advance_cursor(cursor, tokens, self.block_size);
-        for router_hash in &completed_hashes {
+        let (completed, end) = advance_cursor(cursor, tokens, self.block_size);
+        for router_hash in &completed {
             self.link_partial_blocks(parent, *router_hash, tokens.len());
         }
+        let is_same = tokens.len() == self.block_size && end.remaining_media_tokens == 0;
+        let router_blocks = match end.last_block().filter(|_| is_same) {
+            Some(hash) => RouterBlocks::Same(hash),
+            None => RouterBlocks::Other(Box::new(Misaligned {
+                end: end.clone(),
+                completed,
+                partial: Vec::new(),
+            })),
+        };
 
         let parent_block = parent.and_then(|parent| self.engine_blocks.get(&parent));
         let block = EngineBlock {
-            parent,
-            num_tokens: tokens.len(),
+            parent: parent.unwrap_or(hash),
+            router_blocks,
+            last_used: 0,
+            num_tokens: tokens.len() as u32,
             depth: parent_block.map_or(1, |parent| parent.depth.saturating_add(1)),
-            router_parent,
-            end: end.clone(),
-            completed_hashes,
-            partial_hashes: Vec::new(),
             ref_counts: [0; NUM_MEDIA],
             published: [false; NUM_MEDIA],
             chunk_lens: [0; NUM_MEDIA],
         };
         self.engine_blocks.insert(hash, block);
+        self.num_engine_blocks += 1;
         end
     }
 
@@ -122,8 +175,10 @@ impl FullBlocks {
             let Some(block) = parent.and_then(|hash| self.engine_blocks.get_mut(&hash)) else {
                 return;
             };
-            block.partial_hashes.push(router_hash);
-            parent = block.parent;
+            if let RouterBlocks::Other(blocks) = &mut block.router_blocks {
+                blocks.partial.push(router_hash);
+            }
+            parent = block.parent();
         }
     }
 
@@ -140,8 +195,12 @@ impl FullBlocks {
             return;
         };
         block.ref_counts[medium] = block.ref_counts[medium].saturating_add(1);
+        self.tick += 1;
+        block.last_used = self.tick;
 
-        let span = (self.block_size / block.num_tokens).max(1);
+        let span = (self.block_size / block.num_tokens as usize).max(1);
+        let parent = block.parent().and_then(|parent| self.end(&parent));
+        let mut parent = parent.and_then(|end| end.parent.block());
         let ancestors = self.ancestors(*hash).take(span);
         let cached = ancestors.filter(|(_, block)| block.ref_counts[medium] > 0);
         let is_complete = cached.count() == span;
@@ -150,8 +209,7 @@ impl FullBlocks {
         };
 
         let was_published = std::mem::replace(&mut block.published[medium], true);
-        let mut parent = block.router_parent;
-        for router_hash in &block.completed_hashes {
+        for router_hash in block.router_blocks.completed() {
             let ref_count = &mut self.router_blocks.entry(*router_hash).or_default()[medium];
             if *ref_count == 0 {
                 chain.push(parent, *router_hash, out);
@@ -217,6 +275,8 @@ impl FullBlocks {
         let Some(block) = self.engine_blocks.get_mut(&hash) else {
             return;
         };
+        self.tick += 1;
+        block.last_used = self.tick;
         let ref_count = &mut block.ref_counts[medium as usize];
         *ref_count = ref_count.saturating_sub(1);
         if *ref_count > 0 {
@@ -226,32 +286,45 @@ impl FullBlocks {
         let mut release = |hash, count| release_refs(&mut self.router_blocks, hash, medium, count);
         // Removing any engine block that a router block spans invalidates it, regardless of its
         // reference count.
-        for router_hash in &block.partial_hashes {
+        for router_hash in block.router_blocks.partial() {
             removed.extend(release(*router_hash, u32::MAX));
         }
         if std::mem::take(&mut block.published[medium as usize]) {
-            for router_hash in &block.completed_hashes {
+            for router_hash in block.router_blocks.completed() {
                 removed.extend(release(*router_hash, 1));
             }
         }
 
         if block.ref_counts == [0; NUM_MEDIA] {
             self.engine_blocks.remove(&hash);
+            self.num_engine_blocks -= 1;
         }
     }
 
-    /// Forgets the blocks on `media`.
-    pub(super) fn clear(&mut self, media: &[Medium]) {
-        self.engine_blocks.retain(|_, block| {
-            Medium::reset(&mut block.ref_counts, media);
-            Medium::reset(&mut block.published, media);
-            Medium::reset(&mut block.chunk_lens, media);
-            block.ref_counts != [0; NUM_MEDIA]
+    /// Forgets the least recently used blocks of one bucket that are not on the device.
+    pub(super) fn forget_oldest(&mut self, bucket: usize, out: &mut Vec<KvEvent>) {
+        let oldest = self.engine_blocks.oldest(bucket, |_, block| {
+            (block.ref_counts[Medium::Device as usize] == 0).then_some(block.last_used)
         });
-        self.router_blocks.retain(|_, ref_counts| {
-            Medium::reset(ref_counts, media);
-            *ref_counts != [0; NUM_MEDIA]
-        });
+
+        for medium in Medium::ALL {
+            let mut removed = Vec::new();
+            for hash in &oldest {
+                let block = self.engine_blocks.get(hash);
+                for _ in 0..block.map_or(0, |block| block.ref_counts[medium as usize]) {
+                    self.release(*hash, medium, &mut removed);
+                }
+            }
+            medium.emit_removed(removed, out);
+        }
+    }
+
+    /// Forgets all blocks.
+    pub(super) fn clear(&mut self) {
+        *self = Self {
+            chunk_len: self.chunk_len,
+            ..Self::new(self.block_size)
+        };
     }
 
     /// Lists the `len` blocks that end with `hash`, last first.
@@ -263,13 +336,13 @@ impl FullBlocks {
     /// Iterates from block `hash` toward the root, as far as the blocks are known.
     fn ancestors(&self, hash: EngineHash) -> impl Iterator<Item = (EngineHash, &EngineBlock)> {
         let find = |hash| Some((hash, self.engine_blocks.get(&hash)?));
-        std::iter::successors(find(hash), move |(_, block)| find(block.parent?))
+        std::iter::successors(find(hash), move |(_, block)| find(block.parent()?))
     }
 }
 
 /// Releases `ref_count` references on `medium`. Returns the hash if the count dropped to zero.
 fn release_refs(
-    router_blocks: &mut HashMap<BlockHash, [u32; NUM_MEDIA], BuildFoldHasher>,
+    router_blocks: &mut BucketMap<BlockHash, [u32; NUM_MEDIA]>,
     router_hash: BlockHash,
     medium: Medium,
     ref_count: u32,

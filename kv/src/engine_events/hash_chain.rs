@@ -51,6 +51,16 @@ pub(super) struct ChainCursor {
 }
 
 impl ChainCursor {
+    /// Returns the state directly after `parent`.
+    pub(super) fn new(parent: ChainParent) -> Self {
+        Self {
+            parent,
+            pending_tokens: Box::default(),
+            pending_marks: Vec::new(),
+            remaining_media_tokens: 0,
+        }
+    }
+
     /// Records a run of media tokens in the next engine block.
     pub(super) fn add_media_span(&mut self, span: &Range<usize>, label: &MediaLabel) {
         if self.remaining_media_tokens == 0 {

@@ -80,13 +80,6 @@ impl Medium {
         }));
     }
 
-    /// Sets the entries of `media` in a per-medium array to their default.
-    pub(super) fn reset<T: Default>(values: &mut [T; NUM_MEDIA], media: &[Self]) {
-        for medium in media {
-            values[*medium as usize] = T::default();
-        }
-    }
-
     fn published(self, blocks: Vec<BlockHash>) -> Option<Vec<BlockHash>> {
         let hashes = blocks.into_iter().map(|hash| self.published_hash(hash));
         Some(hashes.collect::<Vec<_>>()).filter(|hashes| !hashes.is_empty())

@@ -12,7 +12,8 @@
 //!
 //! Blocks with unknown hash inputs (other clients' media, an unnamed LoRA adapter) are skipped along
 //! with their descendants, so a published hash never aliases other content. At most `max_blocks`
-//! full-attention engine blocks are tracked, and about as many sparse ones.
+//! full-attention engine blocks are tracked, and about as many sparse ones. Near that limit, the
+//! offloaded blocks that were used least recently are forgotten.
 
 mod decode;
 mod extra_keys;
@@ -36,6 +37,7 @@ pub use sequencer::{EventSequencer, MAX_BUFFERED_MESSAGES, MessageSource, Sequen
 use sparse_blocks::SparseBlocks;
 use starling_ids::BlockHash;
 
+use crate::bucket_map::NUM_BUCKETS;
 use crate::events::KvEvent;
 use crate::groups::CacheGroups;
 use crate::hash::HashSeed;
@@ -100,8 +102,8 @@ pub struct EventTranslator {
     sparse: SparseBlocks,
     /// Whether the engine has served a tenant or an adapter with its own seed.
     has_scoped_blocks: bool,
-    /// Roughly how many blocks have been offloaded since the offload tiers were last cleared.
-    num_offloaded: usize,
+    /// The bucket whose oldest blocks are forgotten next.
+    next_bucket: usize,
     skipped: SkipCounts,
 }
 
@@ -120,7 +122,7 @@ impl EventTranslator {
             full: FullBlocks::new(block_size),
             sparse: SparseBlocks::new(block_size),
             has_scoped_blocks: false,
-            num_offloaded: 0,
+            next_bucket: 0,
             skipped: SkipCounts::default(),
         }
     }
@@ -195,28 +197,36 @@ impl EventTranslator {
             }
         }
 
-        // Some offload tiers never report evictions, and must not crowd out the device's blocks.
-        let sizes = [
-            self.full.num_engine_blocks(),
-            self.full.num_router_blocks(),
-            self.sparse.len(),
-        ];
-        let is_nearly_full = |size: &usize| *size >= self.max_blocks - self.max_blocks / 8;
-        if sizes.iter().any(is_nearly_full) && self.num_offloaded > self.max_blocks / 4 {
-            self.clear_media(&[Medium::Host, Medium::Disk, Medium::Shared], out);
-        }
+        self.make_room(out);
         Ok(())
+    }
+
+    /// Some offload tiers never report evictions, and must not crowd out the device's blocks.
+    fn make_room(&mut self, out: &mut Vec<KvEvent>) {
+        let limit = self.max_blocks - self.max_blocks / 8;
+        for _ in 0..NUM_BUCKETS {
+            let num_full = self
+                .full
+                .num_engine_blocks()
+                .max(self.full.num_router_blocks());
+            if num_full.max(self.sparse.len()) < limit {
+                return;
+            }
+
+            if num_full >= limit {
+                self.full.forget_oldest(self.next_bucket, out);
+            }
+            if self.sparse.len() >= limit {
+                self.sparse.forget_oldest(self.next_bucket, out);
+            }
+            self.next_bucket = (self.next_bucket + 1) % NUM_BUCKETS;
+        }
     }
 
     /// Drops all tracked blocks and emits a clear event for each non-empty tier.
     pub fn clear(&mut self, out: &mut Vec<KvEvent>) {
-        self.clear_media(&Medium::ALL, out);
-    }
-
-    fn clear_media(&mut self, media: &[Medium], out: &mut Vec<KvEvent>) {
         for tier in Tier::ALL {
-            let is_cleared = media.iter().any(|medium| medium.tier() == tier);
-            if is_cleared && self.blocks(tier).next().is_some() {
+            if self.blocks(tier).next().is_some() {
                 out.push(match tier {
                     Tier::Device => KvEvent::Cleared,
                     tier => KvEvent::OffloadCleared { tier },
@@ -224,9 +234,8 @@ impl EventTranslator {
             }
         }
 
-        self.full.clear(media);
-        self.sparse.clear(media);
-        self.num_offloaded = 0;
+        self.full.clear();
+        self.sparse.clear();
     }
 
     fn store_full(
@@ -241,9 +250,6 @@ impl EventTranslator {
         };
         if medium == Medium::Device {
             self.sparse.learn_group(stored);
-        } else {
-            let num_router_blocks = stored.tokens.len() / self.block_size;
-            self.num_offloaded += stored.hashes.len().max(num_router_blocks);
         }
 
         if self.sparse.find_group(stored.group).is_some() {
@@ -333,7 +339,7 @@ impl EventTranslator {
         if let Some(parent) = stored.parent {
             let end = self.full.end(&parent);
             self.skipped.orphans += if end.is_none() { count } else { 0 };
-            return end.cloned();
+            return end;
         }
 
         let seed = match (&stored.adapter, self.salt_resolver, cache_salt(stored)) {
@@ -348,12 +354,7 @@ impl EventTranslator {
         self.has_scoped_blocks |= seed != Some(self.seed);
         self.skipped.unhashable += if seed.is_none() { count } else { 0 };
 
-        Some(ChainCursor {
-            parent: ChainParent::Seed(seed?),
-            pending_tokens: Box::default(),
-            pending_marks: Vec::new(),
-            remaining_media_tokens: 0,
-        })
+        Some(ChainCursor::new(ChainParent::Seed(seed?)))
     }
 
     fn remove_full(&mut self, removed: &RemovedBlocks, out: &mut Vec<KvEvent>) {

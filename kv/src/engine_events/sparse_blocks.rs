@@ -8,18 +8,22 @@
 //! vLLM splits the layers of one [`SparseGroup`] into several *engine groups* and evicts their
 //! blocks separately. A sparse block is published while all of them have it.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 
 use starling_ids::BlockHash;
 
 use super::decode::{EngineHash, StoredBlocks};
 use super::medium::Medium;
+use crate::bucket_map::BucketMap;
+use crate::events::KvEvent;
 use crate::groups::{CacheGroups, SparseGroup, SparseKind};
 
 /// The copies of an engine block on one medium.
 #[derive(Debug, Default)]
 struct Copies {
     count: u32,
+    /// Logical time of the last store.
+    stored_at: u64,
     /// A block that ends within a full-attention block has one name for each way in which prompts
     /// go on to complete that block.
     names: Vec<RouterName>,
@@ -36,11 +40,12 @@ struct RouterName {
 pub(super) struct SparseBlocks {
     groups: CacheGroups,
     engine_groups: BTreeMap<u32, SparseGroup>,
-    engine_blocks: HashMap<(u32, EngineHash, Medium), Copies>,
+    engine_blocks: BucketMap<(u32, EngineHash, Medium), Copies>,
     /// Engine blocks per engine group and router hash: several, if their hashes cover lookahead
     /// tokens.
-    ref_counts: HashMap<(u32, BlockHash, Medium), u32>,
-    published: HashSet<(BlockHash, Medium)>,
+    ref_counts: BucketMap<(u32, BlockHash, Medium), u32>,
+    published: BucketMap<(BlockHash, Medium), ()>,
+    tick: u64,
 }
 
 impl SparseBlocks {
@@ -51,9 +56,10 @@ impl SparseBlocks {
         Self {
             groups: CacheGroups::dense(block_size),
             engine_groups: BTreeMap::new(),
-            engine_blocks: HashMap::new(),
-            ref_counts: HashMap::new(),
-            published: HashSet::new(),
+            engine_blocks: BucketMap::default(),
+            ref_counts: BucketMap::default(),
+            published: BucketMap::default(),
+            tick: 0,
         }
     }
 
@@ -71,7 +77,7 @@ impl SparseBlocks {
     }
 
     pub(super) fn published(&self) -> impl Iterator<Item = (BlockHash, Medium)> + '_ {
-        self.published.iter().copied()
+        self.published.iter().map(|(block, ())| *block)
     }
 
     /// Records the engine group that an event of the device describes, if it is sparse.
@@ -112,6 +118,7 @@ impl SparseBlocks {
         let group_block_size = group.block_size.get() as usize;
         let last_offset = self.groups.block_size.div_ceil(group_block_size) as u32 - 1;
 
+        self.tick += 1;
         let mut stored = Vec::new();
         // Of the next block in the list: its full-attention block, by both hashes, and its offset.
         let mut position: Option<(BlockHash, EngineHash, u32)> = None;
@@ -137,6 +144,7 @@ impl SparseBlocks {
             let copies = self.engine_blocks.entry((index, *hash, medium));
             let copies = copies.or_default();
             copies.count = copies.count.saturating_add(1);
+            copies.stored_at = self.tick;
             if !copies.names.contains(&name) {
                 copies.names.push(name);
                 if self.acquire(index, name.router_hash, medium) {
@@ -155,7 +163,7 @@ impl SparseBlocks {
         let is_complete = self.engine_groups.iter().all(|(index, other)| {
             *other != group || self.ref_counts.contains_key(&(*index, hash, medium))
         });
-        is_complete && self.published.insert((hash, medium))
+        is_complete && self.published.insert((hash, medium), ()).is_none()
     }
 
     /// Removes one copy of a block, and appends the router hashes to withdraw to `removed`.
@@ -198,15 +206,28 @@ impl SparseBlocks {
         }
 
         self.ref_counts.remove(&key);
-        self.published.remove(&(hash, medium))
+        self.published.remove(&(hash, medium)).is_some()
     }
 
-    /// Forgets the blocks on `media`.
-    pub(super) fn clear(&mut self, media: &[Medium]) {
-        self.engine_blocks
-            .retain(|(.., medium), _| !media.contains(medium));
-        self.ref_counts
-            .retain(|(.., medium), _| !media.contains(medium));
-        self.published.retain(|(_, medium)| !media.contains(medium));
+    /// Forgets the oldest blocks of one bucket that are not on the device.
+    pub(super) fn forget_oldest(&mut self, bucket: usize, out: &mut Vec<KvEvent>) {
+        let oldest = self.engine_blocks.oldest(bucket, |(.., medium), copies| {
+            (*medium != Medium::Device).then_some(copies.stored_at)
+        });
+
+        for (index, hash, medium) in oldest {
+            let mut removed = Vec::new();
+            while self.engine_blocks.contains_key(&(index, hash, medium)) {
+                self.remove(index, hash, medium, &mut removed);
+            }
+            medium.emit_removed(removed, out);
+        }
+    }
+
+    /// Forgets all blocks.
+    pub(super) fn clear(&mut self) {
+        self.engine_blocks = BucketMap::default();
+        self.ref_counts = BucketMap::default();
+        self.published = BucketMap::default();
     }
 }

@@ -677,6 +677,20 @@ fn tier_without_evictions_does_not_crowd_out_the_device() {
 }
 
 #[test]
+fn full_table_forgets_only_the_oldest_offloaded_blocks() {
+    let mut translator = EventTranslator::new(SEED, 2, 8_000);
+    for id in 0..20_000 {
+        let store = serde_json::json!(["BlockStored", [id], null, [id, id], 2, null, "STORAGE"]);
+        apply(&mut translator, store);
+    }
+
+    let tracked = BTreeSet::from_iter(translator.blocks(Tier::Disk));
+    let is_tracked = |id| tracked.contains(&block_hashes(SEED, &[id, id], 2)[0]);
+    assert!((15_000..20_000).all(is_tracked));
+    assert!(!(0..10_000).any(is_tracked));
+}
+
+#[test]
 fn offloaded_block_without_a_salt_is_skipped_once_tenants_exist() {
     let mut translator = EventTranslator::new(SEED, 2, 100);
     let salted = serde_json::json!({"type": "BlockStored", "block_hashes": [1], "token_ids": [1, 2],

@@ -1,7 +1,8 @@
-//! Chained block hashes and order-independent set digests.
+//! Chained block hashes.
 //!
 //! Only full blocks are hashed: xxh3-128 over the parent hash (the seed for the first block) and
-//! the token IDs as little-endian u32. Golden vectors keep hashes stable across releases.
+//! the token IDs as little-endian u32. The block's depth then replaces 32 bits, its [`tag`]. Golden
+//! vectors keep hashes stable across releases.
 //! Specification: <https://github.com/Cyan4973/xxHash/blob/dev/doc/xxhash_spec.md>.
 
 pub mod media;
@@ -13,6 +14,7 @@ use std::hash::{BuildHasherDefault, Hasher};
 
 use serde::{Deserialize, Serialize};
 use starling_ids::{BlockHash, TokenId};
+use tag::{depth, with_depth};
 use twox_hash::XxHash3_128;
 
 /// Root of a hash chain. Prompts share blocks only if model, tokenizer, adapter and salt match.
@@ -73,8 +75,15 @@ const MAX_STACK_TOKENS: usize = 64;
 /// Hashes one full block, chained from `parent`, or from `seed` if there is no parent.
 pub fn block_hash(seed: HashSeed, parent: Option<BlockHash>, tokens: &[TokenId]) -> BlockHash {
     let previous = parent.map_or(seed.0, |hash| hash.0);
+    with_depth(
+        hash_tokens(previous, tokens),
+        parent.map_or(0, depth).saturating_add(1),
+    )
+}
+
+fn hash_tokens(previous: u128, tokens: &[TokenId]) -> u128 {
     if let Ok(block) = <&[TokenId; 16]>::try_from(tokens) {
-        return BlockHash(xxh3_16_tokens::hash(previous, block));
+        return xxh3_16_tokens::hash(previous, block);
     }
     if tokens.len() > MAX_STACK_TOKENS {
         let mut bytes = vec![0; 16 + 4 * tokens.len()];
@@ -85,13 +94,13 @@ pub fn block_hash(seed: HashSeed, parent: Option<BlockHash>, tokens: &[TokenId])
 }
 
 /// Serializes the input into `bytes`, which must fit it exactly, and hashes it.
-fn hash_into(bytes: &mut [u8], previous: u128, tokens: &[TokenId]) -> BlockHash {
+fn hash_into(bytes: &mut [u8], previous: u128, tokens: &[TokenId]) -> u128 {
     let (parent_bytes, token_bytes) = bytes.split_at_mut(16);
     parent_bytes.copy_from_slice(&previous.to_le_bytes());
     for (chunk, token) in token_bytes.chunks_exact_mut(4).zip(tokens) {
         chunk.copy_from_slice(&token.to_le_bytes());
     }
-    BlockHash(XxHash3_128::oneshot(bytes))
+    XxHash3_128::oneshot(bytes)
 }
 
 /// Hashes all full blocks of `tokens`, ignoring a trailing partial block.
@@ -143,10 +152,13 @@ impl BlockHasher {
     fn extend_block16(&mut self, rest: &[TokenId]) {
         let mut previous = self.hashes.last().map_or(self.seed.0, |hash| hash.0);
         let (blocks, _) = rest.as_chunks::<16>();
-        self.hashes.extend(blocks.iter().map(|block| {
-            previous = xxh3_16_tokens::hash(previous, block);
-            BlockHash(previous)
-        }));
+        let depths = self.hashes.len() as u32 + 1..;
+        self.hashes
+            .extend(blocks.iter().zip(depths).map(|(block, depth)| {
+                let hash = with_depth(xxh3_16_tokens::hash(previous, block), depth);
+                previous = hash.0;
+                hash
+            }));
     }
 
     /// One hash per full block so far.
@@ -155,66 +167,8 @@ impl BlockHasher {
     }
 }
 
-/// Order-independent XOR digest of a set of blocks, with a collision probability of 2⁻⁶⁴.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub struct SetDigest(pub u64);
-
-impl SetDigest {
-    /// Adds `hash` if it is absent from the set and removes it otherwise.
-    pub fn toggle(&mut self, hash: BlockHash) {
-        let folded = (hash.0 >> 64) as u64 ^ (hash.0 as u64).rotate_left(32);
-        // Mix the bits so that related hashes do not cancel out.
-        let mixed = (folded ^ (folded >> 31)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-        self.0 ^= mixed ^ (mixed >> 29);
-    }
-}
-
-/// One [`SetDigest`] per range of block hashes (bucket), so that two copies of a set can be
-/// reconciled by resending only the buckets that differ.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct BucketDigests(Box<[SetDigest; Self::BUCKETS]>);
-
-impl Default for BucketDigests {
-    fn default() -> Self {
-        Self(Box::new([SetDigest(0); Self::BUCKETS]))
-    }
-}
-
-impl BucketDigests {
-    /// Number of buckets.
-    pub const BUCKETS: usize = 64;
-    pub(crate) const HEAP_BYTES: usize = Self::BUCKETS * 8;
-
-    /// Returns the bucket of `hash`, less than [`Self::BUCKETS`].
-    pub fn bucket(hash: BlockHash) -> usize {
-        (hash.0 >> 122) as usize
-    }
-
-    /// Adds `hash` if it is absent from the set and removes it otherwise.
-    pub fn toggle(&mut self, hash: BlockHash) {
-        self.0[Self::bucket(hash)].toggle(hash);
-    }
-
-    /// Adds the hashes of `other`, which must be disjoint from this set.
-    pub fn merge(&mut self, other: &Self) {
-        for (digest, other) in self.0.iter_mut().zip(other.buckets()) {
-            digest.0 ^= other.0;
-        }
-    }
-
-    /// The digest of the whole set.
-    pub fn total(&self) -> SetDigest {
-        SetDigest(self.0.iter().fold(0, |total, part| total ^ part.0))
-    }
-
-    /// Returns the digest of each bucket.
-    pub fn buckets(&self) -> &[SetDigest; Self::BUCKETS] {
-        &self.0
-    }
-}
-
 /// Hasher for maps keyed by [`BlockHash`]. The key is already a hash, so one multiply suffices.
+/// Workers and routers must agree on its results, which identify blocks in the index.
 pub(crate) type BuildFoldHasher = BuildHasherDefault<FoldHasher>;
 
 #[derive(Debug, Default, Clone, Copy)]
@@ -222,15 +176,23 @@ pub(crate) struct FoldHasher(u64);
 
 impl Hasher for FoldHasher {
     fn write(&mut self, bytes: &[u8]) {
-        for byte in bytes {
-            self.0 = self.0.rotate_left(8) ^ u64::from(*byte);
+        for chunk in bytes.chunks(16) {
+            self.write_u128(
+                chunk
+                    .iter()
+                    .fold(0, |key, byte| key << 8 | u128::from(*byte)),
+            );
         }
+    }
+
+    fn write_u64(&mut self, key: u64) {
+        self.write_u128(key.into());
     }
 
     fn write_u128(&mut self, key: u128) {
         // Folded multiply: every key bit affects both the low (bucket index) and high bits.
         let high = (key >> 64) as u64 ^ 0x9e37_79b9_7f4a_7c15;
-        let low = key as u64 ^ 0xd1b5_4a32_d192_ed03;
+        let low = key as u64 ^ self.0 ^ 0xd1b5_4a32_d192_ed03;
         let product = u128::from(high) * u128::from(low);
         self.0 = (product >> 64) as u64 ^ product as u64;
     }

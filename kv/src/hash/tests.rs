@@ -32,8 +32,8 @@ fn hashes_match_golden_vectors() {
             "f17231841cca8f3220f2194eb144c606",
             "4e1c1fba4fa5ff1eb5cbce237553c284",
             "a58308631b2f114c58b8aebf790a1b38",
-            "97c4de9d41d25e4c8dfdc75365a8c628",
-            "10df53bd019d69063097b42fec57d46d",
+            "97c4de9d000000018dfdc75365a8c628",
+            "ce00200400000002ea34f04cacbb6327",
         ]
     );
 }
@@ -76,16 +76,16 @@ fn heap_and_stack_paths_match_xxh3() {
         .for_each(|token| bytes.extend_from_slice(&token.to_le_bytes()));
     assert_eq!(
         block_hash(HashSeed(5), None, &tokens),
-        BlockHash(XxHash3_128::oneshot(&bytes))
+        with_depth(XxHash3_128::oneshot(&bytes), 1)
     );
-    let expected_block16 = BlockHash(XxHash3_128::oneshot(&bytes[..16 + 64]));
+    let expected_block16 = with_depth(XxHash3_128::oneshot(&bytes[..16 + 64]), 1);
     assert_eq!(
         block_hash(HashSeed(5), None, &tokens[..16]),
         expected_block16
     );
     assert_eq!(
         block_hash(HashSeed(5), None, &tokens[..3]),
-        BlockHash(XxHash3_128::oneshot(&bytes[..16 + 12]))
+        with_depth(XxHash3_128::oneshot(&bytes[..16 + 12]), 1)
     );
 }
 
@@ -132,25 +132,8 @@ proptest! {
     }
 
     #[test]
-    fn set_digest_is_order_independent_and_self_inverse(hashes in prop::collection::hash_set(any::<u128>(), 0..30)) {
-        let mut forward = SetDigest::default();
-        hashes.iter().for_each(|hash| forward.toggle(BlockHash(*hash)));
-        let mut sorted: Vec<u128> = hashes.into_iter().collect();
-        sorted.sort_unstable();
-        let mut reordered = SetDigest::default();
-        sorted.iter().for_each(|hash| reordered.toggle(BlockHash(*hash)));
-        prop_assert_eq!(forward, reordered);
-        sorted.iter().for_each(|hash| reordered.toggle(BlockHash(*hash)));
-        prop_assert_eq!(reordered, SetDigest::default());
-    }
-}
-
-impl BucketDigests {
-    /// The buckets in which two sets differ.
-    pub(crate) fn differing_buckets<'a>(
-        &'a self,
-        other: &'a Self,
-    ) -> impl Iterator<Item = usize> + 'a {
-        (0..Self::BUCKETS).filter(|bucket| self.0[*bucket] != other.0[*bucket])
+    fn hashes_carry_their_depth(block in prop::sample::select(vec![1usize, 16, 80])) {
+        let hashes = block_hashes(HashSeed(u128::MAX), &[7; 400], block);
+        prop_assert!(hashes.iter().copied().map(depth).eq(1..=(400 / block) as u32));
     }
 }

@@ -1,180 +1,157 @@
-//! Prefix lookup within a shard: walks a prompt's block hashes while narrowing a bitmask of the
-//! lanes (worker ranks) that still match.
+//! Walks the sampled blocks of a prompt, while narrowing the bitmasks of the caches that still match.
 //!
-//! The hashes (the *chain*) are matched one *run* at a time: consecutive blocks that are stored
-//! next to each other in a 64-slot page. Within a run, 16 blocks are skipped at once if every
-//! remaining lane caches them all. The cost of the walk does not depend on the number of workers.
+//! A sample stands for the blocks since the previous one. A cache costs time only where its match
+//! ends or changes tier, so the walk hardly depends on the number of workers.
+
+use std::iter::{successors, zip};
 
 use starling_ids::BlockHash;
 
-use super::blocks::PrefetchCursor;
-use super::hash_table::Fingerprint;
-use super::page::{PAGE_SLOTS, Page, SEGMENT_SLOTS, set_bits, split_slot};
-use super::shard::{LANES, Shard};
-use crate::tier::Tier;
+use super::caches::Caches;
+use super::table::{BlockTable, HolderWord, Holders};
+use super::update::{BlockKey, DEVICE, DISK, HOST, SHARED};
+use super::{Overlap, Precision};
 
-/// One lane's prefix match, in blocks. See [`super::Overlap`].
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct LaneOverlap {
-    pub(super) device: u32,
-    pub(super) total: u32,
-    pub(super) host: u32,
-    pub(super) disk: u32,
+/// The blocks of the index and their holders.
+#[derive(Clone, Copy)]
+pub(super) struct IndexView<'a> {
+    pub(super) table: &'a BlockTable,
+    pub(super) caches: &'a Caches,
+    pub(super) precision: Precision,
 }
 
-impl Shard {
-    /// Calls `on_match` for each lane in `candidates` that caches the first block, shortest match
-    /// first.
-    pub(super) fn match_prefix(
-        &self,
-        chain: &[BlockHash],
-        candidates: u64,
-        mut on_match: impl FnMut(usize, LaneOverlap),
-    ) {
-        if self.offloaded > 0 {
-            return self.match_prefix_tiered(chain, candidates, on_match);
-        }
+/// The holders of one block.
+pub(super) struct Block<'a> {
+    holders: Holders<'a>,
+    /// The caches that have the block on disk because it is in their shared store, if it is.
+    store_users: Option<&'a [u64]>,
+}
 
-        let mut end_match = |lanes: u64, depth: usize| {
-            let overlap = LaneOverlap {
-                device: depth as u32,
-                total: depth as u32,
-                host: 0,
-                disk: 0,
-            };
-            if depth > 0 {
-                set_bits(lanes).for_each(|lane| on_match(lane, overlap));
-            }
+impl Block<'_> {
+    /// Returns the caches in word `index` that have the block on the device, the host and disk.
+    pub(super) fn tiers(&self, index: usize) -> [u64; 3] {
+        let word = self.holders.word(index);
+        let shared = self.store_users.map_or(0, |users| users[index]);
+        [word.on(DEVICE), word.on(HOST), word.on(DISK) | shared]
+    }
+}
+
+impl<'a> IndexView<'a> {
+    pub(super) fn find(self, hash: BlockHash) -> Block<'a> {
+        let holders = self.table.get(BlockKey::new(hash));
+        let is_written = |word: &HolderWord| word.on(SHARED) & self.caches.active[word.index] != 0;
+        let is_shared = holders.iter().any(is_written);
+        Block {
+            holders,
+            store_users: is_shared.then_some(&self.caches.store_users),
+        }
+    }
+
+    /// Returns whether `hash` is in any cache, which may be hidden or retired.
+    pub(super) fn contains(self, hash: BlockHash) -> bool {
+        !self.table.get(BlockKey::new(hash)).is_empty()
+    }
+
+    /// Returns each cache's match of `chain`, if it has the first block.
+    pub(super) fn match_prefixes(self, chain: &[BlockHash]) -> Vec<Overlap> {
+        let mut overlaps = Vec::new();
+        let Some(first) = chain.first().map(|hash| self.find(*hash)) else {
+            return overlaps;
         };
 
-        let mut matching = self.active & candidates;
-        let depth = self.for_each_run(chain, |page, offset, len, depth| {
-            matching = match_run(page, offset..offset + len, matching, |lanes, k| {
-                end_match(lanes, depth + k)
+        let start_walk = |(index, active): (usize, &u64)| {
+            let [device, host, disk] = first.tiers(index);
+            let matching = active & (device | host | disk);
+            (matching != 0).then(|| Walk::new(index, matching))
+        };
+        let words = self.caches.active.iter().enumerate();
+        let mut walks = Vec::from_iter(words.filter_map(start_walk));
+
+        let mut matched = 0;
+        for depth in self.precision.depths(chain.len()) {
+            let block = self.find(chain[depth as usize - 1]);
+            walks.retain_mut(|walk| {
+                walk.advance(block.tiers(walk.index), matched, self.caches, &mut overlaps)
             });
-            matching != 0
-        });
-        end_match(matching, depth);
-    }
-
-    /// Calls `visit(page, offset, len, depth)` for each contiguous run of `chain` until it returns
-    /// `false` or a block is missing. Returns the number of blocks visited.
-    fn for_each_run(
-        &self,
-        chain: &[BlockHash],
-        mut visit: impl FnMut(&Page, usize, usize, usize) -> bool,
-    ) -> usize {
-        let mut depth = 0;
-        let mut next_slot = None;
-        let mut prefetch_cursor = PrefetchCursor::default();
-
-        while depth < chain.len() {
-            let hash = chain[depth];
-            let find_head = || self.blocks.find_head(Fingerprint::from_hash(hash), hash);
-            let Some(slot) = next_slot.take().or_else(find_head) else {
-                break;
-            };
-
-            let (page_id, offset) = split_slot(slot);
-            let page = self.blocks.pages.get(page_id);
-            let next = depth + PAGE_SLOTS - offset;
-            if chain.len() >= next + PAGE_SLOTS {
-                self.blocks
-                    .prefetch_pages(chain, next, &mut prefetch_cursor);
-            } else if chain.len() > next {
-                // The chain usually continues on the next page.
-                self.blocks.pages.get(page.next).prefetch_from(0);
-            }
-
-            let len = page.match_len(offset, &chain[depth..]);
-            page.touch(offset, len);
-            let keep_going = visit(page, offset, len, depth);
-            depth += len;
-            if !keep_going {
+            if walks.is_empty() {
                 break;
             }
-
-            if let Some(hash) = chain.get(depth) {
-                next_slot = self.blocks.next_slot(page, page_id, offset + len, *hash);
-            }
+            matched = depth;
         }
 
-        depth
-    }
-
-    /// Slow path for shards with offloaded blocks.
-    fn match_prefix_tiered(
-        &self,
-        chain: &[BlockHash],
-        candidates: u64,
-        mut on_match: impl FnMut(usize, LaneOverlap),
-    ) {
-        let mut overlaps = [LaneOverlap::default(); LANES];
-        let mut matching = self.active & candidates;
-        let mut device = self.active & candidates;
-
-        let depth = self.for_each_run(chain, |page, offset, len, depth| {
-            for k in 0..len {
-                let on_device = page.device[offset + k];
-                let host = page.owners_on(Tier::Host, offset + k);
-                let disk = page.owners_on(Tier::Disk, offset + k);
-
-                set_bits(device & !on_device)
-                    .for_each(|lane| overlaps[lane].device = (depth + k) as u32);
-                device &= on_device;
-
-                let dropped = matching & !(on_device | host | disk);
-                matching &= on_device | host | disk;
-                for lane in set_bits(dropped).filter(|_| depth + k > 0) {
-                    overlaps[lane].total = (depth + k) as u32;
-                    on_match(lane, overlaps[lane]);
-                }
-
-                set_bits(matching & !on_device & host).for_each(|lane| overlaps[lane].host += 1);
-                set_bits(matching & !on_device & !host).for_each(|lane| overlaps[lane].disk += 1);
-            }
-            matching != 0
-        });
-
-        for lane in set_bits(matching).filter(|_| depth > 0) {
-            if device >> lane & 1 == 1 {
-                overlaps[lane].device = depth as u32;
-            }
-            overlaps[lane].total = depth as u32;
-            on_match(lane, overlaps[lane]);
+        for walk in &mut walks {
+            walk.advance([0; 3], matched, self.caches, &mut overlaps);
         }
+        overlaps
     }
 }
 
-/// Returns the lanes of `matching` that cache every block in `offsets` on the device. Passes the
-/// other lanes to `end_match`, with the number of these blocks they matched.
-fn match_run(
-    page: &Page,
-    offsets: std::ops::Range<usize>,
-    mut matching: u64,
-    mut end_match: impl FnMut(u64, usize),
-) -> u64 {
-    let mut offset = offsets.start;
-    while offset < offsets.end {
-        if offset.is_multiple_of(SEGMENT_SLOTS)
-            && offsets.end - offset >= SEGMENT_SLOTS
-            && matching & !page.common_owners[offset / SEGMENT_SLOTS] == 0
-        {
-            offset += SEGMENT_SLOTS;
-            continue;
-        }
+/// The state of a lookup for the 64 caches of one word.
+struct Walk {
+    index: usize,
+    matching: u64,
+    /// The caches that have had every block on the device.
+    on_device: u64,
+    device_blocks: [u32; 64],
+    /// The caches whose fastest copy of the last block was on the host, and on disk.
+    in_tier: [u64; 2],
+    /// The blocks in those tiers. While a cache is in a tier, its depth of entry is subtracted.
+    tier_blocks: [[u32; 64]; 2],
+}
 
-        let dropped = matching & !page.device[offset];
-        if dropped != 0 {
-            end_match(dropped, offset - offsets.start);
-            matching &= page.device[offset];
-            if matching == 0 {
-                break;
-            }
+impl Walk {
+    fn new(index: usize, matching: u64) -> Self {
+        Self {
+            index,
+            matching,
+            on_device: matching,
+            device_blocks: [0; 64],
+            in_tier: [0; 2],
+            tier_blocks: [[0; 64]; 2],
         }
-
-        offset += 1;
     }
 
-    matching
+    /// Moves on to the sample after `matched` blocks. Returns whether any cache still matches.
+    fn advance(
+        &mut self,
+        [device, host, disk]: [u64; 3],
+        matched: u32,
+        caches: &Caches,
+        overlaps: &mut Vec<Overlap>,
+    ) -> bool {
+        for bit in set_bits(self.on_device & !device) {
+            self.device_blocks[bit] = matched;
+        }
+        self.on_device &= device;
+
+        let offloaded = self.matching & !device;
+        let in_tier = [offloaded & host, offloaded & !host & disk];
+        for ((old, new), blocks) in zip(zip(self.in_tier, in_tier), &mut self.tier_blocks) {
+            for bit in set_bits(new & !old) {
+                blocks[bit] = blocks[bit].wrapping_sub(matched);
+            }
+            for bit in set_bits(old & !new) {
+                blocks[bit] = blocks[bit].wrapping_add(matched);
+            }
+        }
+        self.in_tier = in_tier;
+
+        let ended = offloaded & !(host | disk);
+        overlaps.extend(set_bits(ended).map(|bit| Overlap {
+            owner: caches.owner(self.index * 64 + bit),
+            device: self.device_blocks[bit],
+            total: matched,
+            host: self.tier_blocks[0][bit],
+            disk: self.tier_blocks[1][bit],
+            branch_point: 0,
+        }));
+        self.matching &= !ended;
+        self.matching != 0
+    }
+}
+
+fn set_bits(word: u64) -> impl Iterator<Item = usize> {
+    let non_zero = |word: u64| (word != 0).then_some(word);
+    let words = successors(non_zero(word), move |word| non_zero(word & (word - 1)));
+    words.map(|word| word.trailing_zeros() as usize)
 }

@@ -13,7 +13,7 @@ use super::{BlockLabel, BlockWrite, OffloadBlockSpec, OffloadedBlock};
 /// Size of an index record and of the index header.
 pub(super) const RECORD_BYTES: usize = 64;
 const BLOCK_HEADER_BYTES: usize = 64;
-const INDEX_MAGIC: [u8; 8] = *b"starkv-1";
+const INDEX_MAGIC: [u8; 8] = *b"starkv-2";
 const BLOCK_MAGIC: [u8; 4] = *b"skvb";
 /// The kind of the index records that describe a write. Others are skipped.
 const WRITE_RECORD: u8 = 1;

@@ -5,7 +5,7 @@
 //! transfers. An in-process engine [offloads](HostCache::offload) the blocks that it evicts.
 //!
 //! Sparse blocks are detached from their prefix, which may be on the device only. A lookup of a sparse
-//! block therefore verifies the prefix's 128-bit hash, but not its tokens.
+//! block therefore verifies the prefix's hash, but not its tokens.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,9 +14,9 @@ use starling_ids::{BlockHash, TokenId};
 
 use super::cost_model::MAX_FETCH_TIMEOUT;
 use super::write_back::DiskWriteBack;
-use super::{BlockLabel, BlockWrite, DiskStore, FetchPlan, OffloadStats, TierInventory, TierUsage};
+use super::{BlockLabel, BlockWrite, DiskStore, FetchPlan, OffloadStats, TierUsage};
 use crate::events::KvEvent;
-use crate::groups::{CacheGroups, is_later_part, is_sparse};
+use crate::groups::{CacheGroups, is_sparse};
 use crate::pool::{BlockId, BlockKey, BlockPool, BlockState, CommitOutcome, EvictedBlock};
 use crate::tier::Tier;
 
@@ -302,25 +302,17 @@ impl HostCache {
         let host_events = host_events.map(|event| event.offloaded(Tier::Host));
         let disk_events = self.disk.iter().flat_map(DiskStore::take_events);
 
-        let mut events: Vec<_> = host_events.chain(disk_events).collect();
-        events.retain_mut(|event| {
-            event.blocks_mut().is_none_or(|blocks| {
-                blocks.retain(|hash| !is_later_part(*hash));
-                !blocks.is_empty()
-            })
-        });
-        events
+        host_events.chain(disk_events).collect()
     }
 
-    /// Lists the blocks on each tier.
-    pub fn inventory(&self) -> Vec<TierInventory> {
-        let mut tiers = vec![(Tier::Host, self.pool.inventory())];
-        tiers.extend(self.disk.as_ref().map(DiskStore::inventory));
-
-        for (_, blocks) in &mut tiers {
-            blocks.retain(|(_, hash)| !is_later_part(*hash));
-        }
-        tiers
+    /// Lists the blocks of both tiers in one [bucket](crate::bucket_map).
+    pub fn list_bucket(&self, bucket: usize) -> impl Iterator<Item = (Tier, BlockHash)> {
+        let host = self.pool.list_bucket(bucket).map(|hash| (Tier::Host, hash));
+        let disk = self
+            .disk
+            .iter()
+            .flat_map(move |disk| disk.list_bucket(bucket));
+        host.chain(disk.map(|hash| (Tier::Disk, hash)))
     }
 
     /// Queues the cached block `block_id` for the disk tier. A full tier that adds to host memory

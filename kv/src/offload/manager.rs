@@ -11,10 +11,7 @@ use starling_ids::BlockHash;
 
 use super::cost_model::{FetchCostModel, FetchPlan, ReadBacklog};
 use super::tier_slots::{SlotEntry, SlotId, TierSlots};
-use super::{
-    BlockLabel, BlockWrite, OffloadBlockSpec, OffloadStats, OffloadedBlock, TierInventory,
-    TierUsage,
-};
+use super::{BlockLabel, BlockWrite, OffloadBlockSpec, OffloadStats, OffloadedBlock, TierUsage};
 use crate::events::{EventLog, KvEvent};
 use crate::tier::Tier;
 
@@ -266,10 +263,9 @@ impl DiskManager {
 
     // Inventory, events and statistics.
 
-    /// Lists the stored blocks.
-    pub fn inventory(&self) -> TierInventory {
-        let blocks = self.slots.iter().map(|(hash, entry)| (entry.parent, hash));
-        (Tier::Disk, blocks.collect())
+    /// Lists the stored blocks in one [bucket](crate::bucket_map).
+    pub fn list_bucket(&self, bucket: usize) -> Vec<BlockHash> {
+        self.slots.list_bucket(bucket).collect()
     }
 
     /// Drains the KV events emitted since the last call.

@@ -35,7 +35,6 @@ use starling_ids::{BlockHash, TokenId};
 pub use store::DiskStore;
 
 use crate::hash::HashSeed;
-use crate::tier::Tier;
 
 /// Block format of a store. Stores with different specs cannot share blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -106,9 +105,6 @@ pub struct OffloadedBlock {
     /// Keys and values.
     pub bytes: AlignedBuffer,
 }
-
-/// A tier and its blocks as unordered `(parent, hash)` pairs.
-pub type TierInventory = (Tier, Vec<(Option<BlockHash>, BlockHash)>);
 
 /// Identifies one fetch. Callers must not reuse IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

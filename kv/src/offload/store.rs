@@ -16,9 +16,7 @@ use super::disk_format::{decode_block, encode_block, slot_bytes};
 use super::manager::{DiskManager, ReadError};
 use super::reader::TierReader;
 use super::tier_slots::SlotEntry;
-use super::{
-    BlockLabel, BlockWrite, DiskError, DiskOptions, OffloadBlockSpec, OffloadStats, TierInventory,
-};
+use super::{BlockLabel, BlockWrite, DiskError, DiskOptions, OffloadBlockSpec, OffloadStats};
 use crate::events::KvEvent;
 use crate::pool::EvictedBlock;
 
@@ -204,9 +202,9 @@ impl DiskStore {
         self.shared.lock().manager.take_events()
     }
 
-    /// Lists the stored blocks.
-    pub fn inventory(&self) -> TierInventory {
-        self.shared.lock().manager.inventory()
+    /// Lists the stored blocks in one [bucket](crate::bucket_map).
+    pub fn list_bucket(&self, bucket: usize) -> Vec<BlockHash> {
+        self.shared.lock().manager.list_bucket(bucket)
     }
 
     /// Returns a snapshot of the statistics.

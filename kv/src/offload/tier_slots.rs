@@ -6,11 +6,11 @@
 //! A slot is the storage for one KV block. Reads do not pin it: a read that overlaps the slot's next
 //! write fails checksum verification.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 
 use starling_ids::BlockHash;
 
-use crate::hash::BuildFoldHasher;
+use crate::bucket_map::BucketMap;
 
 pub(super) type SlotId = u32;
 
@@ -29,7 +29,7 @@ pub(super) struct TierSlots {
     first_unused: SlotId,
     free: Vec<SlotId>,
     /// The stored blocks, each with the logical time of its last use.
-    blocks: HashMap<BlockHash, (SlotEntry, i64), BuildFoldHasher>,
+    blocks: BucketMap<BlockHash, (SlotEntry, i64)>,
     /// The stored blocks by the time of their last use.
     lru: BTreeMap<i64, BlockHash>,
     tick: i64,
@@ -78,6 +78,10 @@ impl TierSlots {
     pub(super) fn iter(&self) -> impl Iterator<Item = (BlockHash, SlotEntry)> + '_ {
         let hashes = self.lru.values();
         hashes.filter_map(|hash| Some((*hash, self.get(*hash)?)))
+    }
+
+    pub(super) fn list_bucket(&self, bucket: usize) -> impl Iterator<Item = BlockHash> {
+        self.blocks.bucket(bucket).map(|(hash, _)| *hash)
     }
 
     /// Marks a block as most recently used. Returns false if it is not stored.

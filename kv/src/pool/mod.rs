@@ -24,8 +24,8 @@ pub use block_state::{BlockCounts, BlockId, BlockState};
 pub use eviction::{EvictedBlock, MIN_PROMPT_TO_BRANCH_RATIO};
 use starling_ids::{BlockHash, TokenId};
 
+use crate::bucket_map::BucketMap;
 use crate::events::{EventLog, KvEvent};
-use crate::hash::BuildFoldHasher;
 
 /// The identity of a full block.
 #[derive(Debug, Clone, Copy)]
@@ -82,7 +82,7 @@ pub struct BlockPool {
     /// `block_size` token IDs per block.
     tokens: Vec<TokenId>,
     free: Vec<BlockId>,
-    cached: HashMap<BlockHash, BlockId, BuildFoldHasher>,
+    cached: BucketMap<BlockHash, BlockId>,
     /// The parent hashes of detached blocks.
     detached: HashMap<BlockId, BlockHash>,
     /// Unpinned leaves, in eviction order.
@@ -118,7 +118,7 @@ impl BlockPool {
             tokens: vec![0; blocks as usize * block_size],
             // The lowest block ID is allocated first.
             free: (0..blocks).rev().map(BlockId).collect(),
-            cached: HashMap::default(),
+            cached: BucketMap::default(),
             detached: HashMap::new(),
             evictable: BTreeSet::new(),
             counts: BlockCounts {
@@ -295,6 +295,11 @@ impl BlockPool {
         blocks.sort_by_key(|(hash, id)| (self.blocks[id.0 as usize].depth, *hash));
         let entry = |(hash, block_id)| (self.parent_hash(block_id), hash);
         blocks.into_iter().map(entry).collect()
+    }
+
+    /// Iterates over the cached blocks in one [bucket](crate::bucket_map).
+    pub fn list_bucket(&self, bucket: usize) -> impl Iterator<Item = BlockHash> {
+        self.cached.bucket(bucket).map(|(hash, _)| *hash)
     }
 
     /// Drains the KV events emitted since the last call.

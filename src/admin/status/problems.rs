@@ -136,8 +136,16 @@ fn check_node(snapshot: &Snapshot, record: &NodeRecord, state: &str) -> Option<S
         );
     }
 
-    let reason = group::unready_reason(record).filter(|_| !group::is_standby(snapshot, record))?;
-    report("unready", &reason)
+    let unready = group::unready_reason(record).filter(|_| !group::is_standby(snapshot, record));
+    if let Some(reason) = unready {
+        return report("unready", &reason);
+    }
+
+    let percent = status.index_error_percent?;
+    let reason = format!(
+        "the KV index is at its memory budget, and misses up to {percent}% of a cached prefix; give the node more memory"
+    );
+    report("coarse-index", &reason)
 }
 
 pub(super) fn check_workers(inputs: &StatusInputs<'_>) -> Vec<StatusProblem> {

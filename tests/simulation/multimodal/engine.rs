@@ -213,8 +213,8 @@ impl Engine for MultimodalEngine {
         self.core.set_waker(waker);
     }
 
-    fn inventory(&self) -> CacheInventory {
-        self.core.inventory()
+    fn list_bucket(&self, bucket: usize) -> CacheInventory {
+        self.core.list_bucket(bucket)
     }
 
     fn take_events(&mut self) -> Vec<KvEvent> {

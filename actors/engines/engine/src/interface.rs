@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_ids::{BlockHash, TokenId};
+use starling_kv::bucket_map::NUM_BUCKETS;
 use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
 use starling_kv::index::Tier;
-use starling_kv::offload::TierInventory;
 use starling_kv_transport::HeldBlocks;
 use starling_protocol::codec::{Codec, CodecReport};
 use starling_protocol::load::{EngineLoad, StepMeasurement};
@@ -205,39 +205,8 @@ impl BlockSink {
     }
 }
 
-/// The blocks that an engine has cached.
-#[derive(Debug, Default)]
-pub struct CacheInventory {
-    /// Blocks in device memory as `(parent, hash)`, parents first.
-    pub device: Vec<(Option<BlockHash>, BlockHash)>,
-    /// Blocks in each offload tier.
-    pub offloaded: Vec<TierInventory>,
-}
-
-impl CacheInventory {
-    /// Applies the disk tier's `events`, which were drained after the inventory was taken. The tier
-    /// has its own writer thread, so any number of them may be newer than the inventory.
-    pub fn replay_disk_events(&mut self, events: &[KvEvent]) {
-        let mut changes = BTreeMap::new();
-        for event in events.iter().filter(|event| event.tier() == Tier::Disk) {
-            match event {
-                KvEvent::OffloadStored { parent, blocks, .. } => {
-                    let mut parent = *parent;
-                    changes.extend(blocks.iter().map(|it| (*it, Some(parent.replace(*it)))));
-                }
-                KvEvent::OffloadRemoved { blocks, .. } => {
-                    changes.extend(blocks.iter().map(|hash| (*hash, None)));
-                }
-                _ => {}
-            }
-        }
-
-        for (_, blocks) in (self.offloaded.iter_mut()).filter(|(tier, _)| *tier == Tier::Disk) {
-            blocks.retain(|(_, hash)| !changes.contains_key(hash));
-            blocks.extend((changes.iter()).filter_map(|(hash, parent)| Some(((*parent)?, *hash))));
-        }
-    }
-}
+/// Cached blocks, once for each tier that holds them, in arbitrary order.
+pub type CacheInventory = Vec<(Tier, BlockHash)>;
 
 /// An inference engine: scheduler, KV cache and model executor.
 ///
@@ -266,8 +235,14 @@ pub trait Engine: Send {
     /// Sets the callback with which an idle engine requests another step, for example when a remote
     /// server sends tokens. Called once, before the first step.
     fn set_waker(&mut self, waker: Waker);
-    /// Lists the cached blocks, including those that only a remote server can access.
-    fn inventory(&self) -> CacheInventory;
+    /// Lists the cached blocks in one of the [`NUM_BUCKETS`] buckets.
+    fn list_bucket(&self, bucket: usize) -> CacheInventory;
+    /// Lists all cached blocks, which for a large cache takes longer than a step.
+    fn inventory(&self) -> CacheInventory {
+        (0..NUM_BUCKETS)
+            .flat_map(|bucket| self.list_bucket(bucket))
+            .collect()
+    }
     /// Drains the KV events since the last step or call.
     fn take_events(&mut self) -> Vec<KvEvent>;
     /// Returns access to the KV blocks, or `None` if the engine can never transfer or offload them.
@@ -281,36 +256,4 @@ pub trait Engine: Send {
     /// Selects the weights of a simulated model and of its adapters, which change its KV values and
     /// output. Cached blocks are kept.
     fn set_simulated_weights(&mut self, _weights: u32, _adapters: &BTreeMap<String, u32>) {}
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn inventory_matches_the_events_whenever_the_disk_writer_ran() {
-        let [old, first, second] = [1, 2, 3].map(BlockHash);
-        let tier = Tier::Disk;
-        let events = [
-            KvEvent::OffloadRemoved {
-                tier,
-                blocks: vec![old],
-            },
-            KvEvent::OffloadStored {
-                tier,
-                parent: None,
-                blocks: vec![first, second],
-            },
-        ];
-        let written = vec![(None, first), (Some(first), second)];
-
-        for listed in [vec![(None, old)], vec![(None, first)], written.clone()] {
-            let mut inventory = CacheInventory {
-                device: Vec::new(),
-                offloaded: vec![(tier, listed)],
-            };
-            inventory.replay_disk_events(&events);
-            assert_eq!(inventory.offloaded, [(tier, written.clone())]);
-        }
-    }
 }

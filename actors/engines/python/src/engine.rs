@@ -308,7 +308,7 @@ impl Engine for PythonEngine {
         Ok(())
     }
 
-    fn inventory(&self) -> CacheInventory {
+    fn list_bucket(&self, _: usize) -> CacheInventory {
         CacheInventory::default()
     }
 

@@ -996,11 +996,8 @@ impl Engine for RemoteEngine {
         self.io.set_waker(waker);
     }
 
-    fn inventory(&self) -> CacheInventory {
-        CacheInventory {
-            device: self.inventory.device_blocks(),
-            offloaded: self.inventory.offloaded_blocks(),
-        }
+    fn list_bucket(&self, bucket: usize) -> CacheInventory {
+        self.inventory.list_bucket(bucket)
     }
 
     fn take_events(&mut self) -> Vec<KvEvent> {

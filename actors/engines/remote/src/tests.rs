@@ -14,7 +14,6 @@ use starling_kv::engine_events::{EventTranslator, decode};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::{HashSeed, block_hashes};
 use starling_kv::index::Tier;
-use starling_kv::offload::TierInventory;
 use starling_protocol::model::LoraAdapters;
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 use starling_protocol::structured_output::StructuredOutput;
@@ -762,7 +761,6 @@ fn is_cached(fixture: &Fixture, prompt: &[TokenId]) -> bool {
     let inventory: Vec<_> = fixture
         .engine
         .inventory()
-        .device
         .into_iter()
         .map(|(_, hash)| hash)
         .collect();
@@ -796,19 +794,17 @@ fn kv_events_update_inventory() {
         is_cached(fixture, &second) && is_cached(fixture, &first)
     });
     assert!(!fixture.events.contains(&KvEvent::Cleared));
-    assert_eq!(fixture.engine.inventory().device.len(), 6);
+    assert_eq!(fixture.engine.inventory().len(), 6);
     // This server always reports half of its blocks as pinned.
     fixture.step_until("pinned blocks are not counted twice", |fixture| {
         fixture.engine.load().blocks_cached == 0
     });
-    assert_eq!(
-        fixture.engine.inventory().offloaded,
-        Vec::<TierInventory>::new()
-    );
+    let inventory = fixture.engine.inventory();
+    assert!(inventory.iter().all(|(tier, _)| *tier == Tier::Device));
 
     server.clear_cache();
     fixture.step_until("inventory is cleared", |fixture| {
-        fixture.engine.inventory().device.is_empty()
+        fixture.engine.inventory().is_empty()
     });
     assert!(fixture.events.contains(&KvEvent::Cleared));
 }
@@ -832,7 +828,7 @@ fn gap_without_replay_or_disconnect_clears_inventory() {
     });
     drop(server);
     fixture.step_until("inventory is cleared", |fixture| {
-        fixture.engine.inventory().device.is_empty()
+        fixture.engine.inventory().is_empty()
     });
 }
 
@@ -875,7 +871,6 @@ fn recorded_vllm_events_map_to_router_hashes() {
         fixture
             .engine
             .inventory()
-            .device
             .into_iter()
             .map(|(_, hash)| hash)
             .collect::<BTreeSet<_>>()

@@ -12,7 +12,7 @@ use starling_protocol::sampling::{SamplingParams, StopParams};
 use starling_protocol::session::TurnEnding;
 
 use super::events::Command;
-use super::{Event, ReplayCluster, ReplayError, WORKER_INCARNATION};
+use super::{Event, ReplayCluster, WORKER_INCARNATION};
 use crate::trace::RequestKind;
 use crate::worker::{HEARTBEAT_INTERVAL, StepToken};
 
@@ -216,16 +216,15 @@ impl ReplayCluster<'_> {
         worker: usize,
         events: Vec<KvEvent>,
         report: Option<Box<LoadReport>>,
-    ) -> Result<(), ReplayError> {
+    ) {
         let id = &self.workers[worker].id;
         for event in &events {
-            self.index.apply(id, WORKER_INCARNATION, event)?;
+            self.index.apply(id, event);
         }
         if let Some(report) = report {
             for core in &mut self.shards {
                 core.update_load(id, WORKER_INCARNATION, self.now, &report);
             }
         }
-        Ok(())
     }
 }

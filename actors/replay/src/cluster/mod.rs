@@ -19,7 +19,7 @@ use starling_engine::simulated::{LAYOUT_DIGEST, SimulatedModel};
 use starling_engine::{LoadError, LoadedModel, ModelOptions};
 use starling_ids::{BlockHash, ModelId, NameError, NodeId, TokenId, WorkerId};
 use starling_kv::hash::HashSeed;
-use starling_kv::index::{IndexError, IndexLimits, PrefixIndex};
+use starling_kv::index::LocalIndex;
 use starling_protocol::disagg::{KvSource, WorkerRole};
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard, VersionedModel};
 use starling_protocol::routing::RequestProgress;
@@ -42,9 +42,6 @@ pub enum ReplayError {
     /// The simulated model failed to load.
     #[error(transparent)]
     Model(#[from] LoadError),
-    /// The KV index rejected an update.
-    #[error(transparent)]
-    Index(#[from] IndexError),
     /// A node name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
@@ -171,7 +168,7 @@ pub struct ReplayCluster<'a> {
     /// The gateway whose node runs the only shard; `None` if each gateway has its own.
     owner: Option<usize>,
     shards: Vec<RouterCore>,
-    index: PrefixIndex,
+    index: LocalIndex,
     workers: Vec<ReplayWorker>,
     /// Commands that wait for each worker's running step to end.
     commands: Vec<Vec<Command>>,
@@ -207,12 +204,10 @@ impl<'a> ReplayCluster<'a> {
             limits: engine_limits(config),
         };
 
-        let index = PrefixIndex::new(IndexLimits::default());
         let mut workers = Vec::with_capacity(config.workers);
         for number in 0..config.workers {
             let node = NodeId::new(&format!("w{number}"))?;
             let id = WorkerId { node, index: 0 };
-            index.add_worker(id.clone(), WORKER_INCARNATION)?;
             workers.push(ReplayWorker::new(id, &capabilities, config));
         }
 
@@ -235,7 +230,7 @@ impl<'a> ReplayCluster<'a> {
             model: VersionedModel::from_card(&capabilities.card),
             owner,
             shards: (0..num_shards).map(start_shard).collect(),
-            index,
+            index: LocalIndex::default(),
             commands: workers.iter().map(|_| Vec::new()).collect(),
             transfers: Transfers::new(config),
             workers,
@@ -266,13 +261,7 @@ impl<'a> ReplayCluster<'a> {
 
     /// Replays the trace, periodically calling `progress` with the completion count and virtual
     /// time.
-    ///
-    /// # Errors
-    /// Propagates index errors.
-    pub fn run(
-        mut self,
-        mut progress: impl FnMut(usize, Duration),
-    ) -> Result<ReplayResult, ReplayError> {
+    pub fn run(mut self, mut progress: impl FnMut(usize, Duration)) -> ReplayResult {
         for _ in 0..self.config.concurrency.unwrap_or(1) {
             self.schedule_next_arrival();
         }
@@ -291,7 +280,7 @@ impl<'a> ReplayCluster<'a> {
                 first_arrival.get_or_insert(at);
             }
             let is_completion = matches!(event, Event::Completed(_));
-            self.handle_event(event)?;
+            self.handle_event(event);
             if is_completion && self.result.completion_times.len().is_multiple_of(256) {
                 progress(self.result.completion_times.len(), self.now);
             }
@@ -314,7 +303,7 @@ impl<'a> ReplayCluster<'a> {
             Some(_) => result.duration = end - start,
             None => result.failed = self.trace.len() - result.completed.len(),
         }
-        Ok(result)
+        result
     }
 
     fn schedule(&mut self, delay: Duration, event: Event) {
@@ -345,7 +334,7 @@ impl<'a> ReplayCluster<'a> {
         self.next_arrival += 1;
     }
 
-    fn handle_event(&mut self, event: Event) -> Result<(), ReplayError> {
+    fn handle_event(&mut self, event: Event) {
         match event {
             Event::Arrive(request) => {
                 self.on_arrival(request);
@@ -365,7 +354,7 @@ impl<'a> ReplayCluster<'a> {
                 worker,
                 events,
                 report,
-            } => self.on_worker_update(worker, events, report)?,
+            } => self.on_worker_update(worker, events, report),
             Event::Admitted { request, seq } => {
                 self.record_progress(request, RequestProgress::Admitted(seq))
             }
@@ -375,8 +364,6 @@ impl<'a> ReplayCluster<'a> {
                 self.release(request);
             }
         }
-
-        Ok(())
     }
 }
 

@@ -21,14 +21,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1_000_000);
 struct IndexLookup<'a>(&'a PrefixIndex);
 
 impl CacheIndex for IndexLookup<'_> {
-    fn overlaps(&self, chain: &[BlockHash], _prompt_tokens: u32) -> Vec<Overlap> {
-        let mut overlaps = Vec::new();
-        self.0.overlaps(chain, &mut overlaps);
-        overlaps
+    fn overlaps(&self, chain: &[BlockHash], prompt_tokens: u32) -> Vec<Overlap> {
+        self.0.overlaps(chain, prompt_tokens as usize)
     }
 
     fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId> {
-        self.0.resolve_owner(owner).map(|(worker, ..)| worker)
+        self.0.resolve_owner(owner)
     }
 
     /// Does nothing: all simulated workers publish KV events, so cache contents need not be

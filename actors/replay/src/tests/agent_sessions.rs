@@ -81,7 +81,7 @@ fn replay_with(
 /// Queueing takes longer than a pause, so sessions arrive cached and are evicted while queued.
 #[test]
 fn session_scheduling_keeps_caches_from_thrashing() {
-    let [off, on] = [false, true].map(|schedules| replay(clients(40, 0.0), schedules));
+    let [off, on] = [false, true].map(|schedules| replay(clients(44, 0.0), schedules));
 
     assert_eq!(on.failed, 0);
     assert!(off.hit_rate < 0.3 && on.hit_rate > 0.6, "{off:?} {on:?}");

@@ -15,6 +15,7 @@
 use std::fmt;
 
 use starling_ids::BlockHash;
+use starling_kv::index::Precision;
 use starling_protocol::cache_miss::{CacheMiss, CacheMissReason};
 
 use crate::integer_hash::mix;
@@ -151,7 +152,9 @@ impl CacheState<'_> {
             add_range(cached, reason, self.workers.worker_id(holder).cloned());
         }
 
-        add_range(self.seen_blocks, CacheMissReason::Evicted, None);
+        // The blocks after the index's last sample may well be cached.
+        let seen_blocks = Precision::FULL.round_down(self.seen_blocks);
+        add_range(seen_blocks, CacheMissReason::Evicted, None);
         add_range(total, new_tokens, None);
         misses
     }

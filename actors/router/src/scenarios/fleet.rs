@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use starling_ids::{BlockHash, Incarnation, ModelId, NodeId, RequestId, WorkerId};
 use starling_kv::hash::HashSeed;
-use starling_kv::index::{CacheOwner, IndexLimits, Overlap, PrefixIndex};
+use starling_kv::index::{CacheOwner, LocalIndex, Overlap};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::decision::RequestOutcome;
 use starling_protocol::disagg::WorkerRole;
@@ -215,11 +215,7 @@ pub(crate) fn worker(index: usize) -> WorkerId {
 }
 
 pub(crate) fn full_overlap(blocks: usize) -> Overlap {
-    static OWNER: LazyLock<CacheOwner> = LazyLock::new(|| {
-        let index = PrefixIndex::new(IndexLimits::default());
-        index.add_worker(worker(0), Incarnation(1)).unwrap();
-        index.owner(&worker(0), 0).unwrap()
-    });
+    static OWNER: LazyLock<CacheOwner> = LazyLock::new(|| LocalIndex::default().owner(&worker(0)));
     Overlap {
         owner: *OWNER,
         device: blocks as u32,

@@ -12,7 +12,7 @@ use starling_protocol::load::StepRates;
 use super::table::{WorkerLimits, WorkerSlot, WorkerTable};
 
 /// Maps each `CacheOwner` (the prefix index's handle for one worker's cache) to the worker's slot
-/// (its row in the worker table). Indexed by `CacheOwner::lane`, a small dense integer. Caching
+/// (its row in the worker table). Indexed by `CacheOwner::slot`, a small dense integer. Caching
 /// pays off because one lookup can return thousands of owners and workers rarely change.
 #[derive(Debug, Default)]
 pub(crate) struct OwnerSlotCache {
@@ -39,20 +39,20 @@ impl OwnerSlotCache {
         resolve_owner: impl Fn(CacheOwner) -> Option<WorkerId>,
         workers: &WorkerTable,
     ) -> Option<WorkerSlot> {
-        let lane = owner.lane();
-        if self.owners.get(lane) != Some(&Some(owner)) {
+        let index = owner.slot();
+        if self.owners.get(index) != Some(&Some(owner)) {
             let slot = resolve_owner(owner).and_then(|worker| workers.slot(&worker));
-            if self.owners.len() <= lane {
-                self.owners.resize(lane + 1, None);
-                self.slots.resize(lane + 1, NO_SLOT);
+            if self.owners.len() <= index {
+                self.owners.resize(index + 1, None);
+                self.slots.resize(index + 1, NO_SLOT);
             }
-            self.owners[lane] = Some(owner);
-            self.slots[lane] = slot
+            self.owners[index] = Some(owner);
+            self.slots[index] = slot
                 .and_then(|slot| u32::try_from(slot).ok())
                 .unwrap_or(NO_SLOT);
         }
         self.slots
-            .get(lane)
+            .get(index)
             .filter(|slot| **slot != NO_SLOT)
             .map(|slot| *slot as WorkerSlot)
     }

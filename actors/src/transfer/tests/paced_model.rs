@@ -165,8 +165,8 @@ impl Engine for PacedEngine {
         self.inner.set_waker(waker);
     }
 
-    fn inventory(&self) -> CacheInventory {
-        self.inner.inventory()
+    fn list_bucket(&self, bucket: usize) -> CacheInventory {
+        self.inner.list_bucket(bucket)
     }
 
     fn take_events(&mut self) -> Vec<KvEvent> {

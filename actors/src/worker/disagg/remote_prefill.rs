@@ -12,6 +12,7 @@ use starling_cluster::transport::stream::RpcError;
 use starling_engine::LoadedModel;
 use starling_ids::TokenId;
 use starling_kv::hash::block_hashes;
+use starling_kv::index::Precision;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use starling_protocol::media::toggle_marks;
@@ -186,7 +187,13 @@ async fn prepare_pull(
             1 + groups.max_checkpoint_parts(prompt.len()),
         )
     } else {
-        hashes.truncate(source.blocks as usize);
+        // The router has rounded the prefix down, unless it ends at a checkpoint.
+        let max_blocks = if groups.is_hybrid() {
+            source.blocks
+        } else {
+            Precision::FULL.round_up(source.blocks)
+        };
+        hashes.truncate(max_blocks as usize);
         let max_blocks = hashes.len();
         groups.append_checkpoint(&mut hashes);
         (max_blocks, 0)
@@ -206,8 +213,9 @@ async fn prepare_pull(
 
     let mut timeout = None;
     if !source.compute {
-        if reserved.block_ids().is_empty() {
-            // The whole prefix is already cached locally.
+        let has_known_prefix = !groups.is_hybrid() && blocks.start >= source.blocks as usize;
+        if has_known_prefix || reserved.block_ids().is_empty() {
+            // All that the source is known to have is already cached locally.
             return (pulled, None);
         }
         let state = worker.state();

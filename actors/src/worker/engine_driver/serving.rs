@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use itertools::izip;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_engine::{
-    CacheInventory, DisaggPhase, Engine, IncomingBlocks, SequenceDelta, SequenceError, SequenceId,
-    SequenceRequest, StepOutput, SubmitError,
+    DisaggPhase, Engine, IncomingBlocks, SequenceDelta, SequenceError, SequenceId, SequenceRequest,
+    StepOutput, SubmitError,
 };
 use starling_kv::offload::OffloadStats;
 use starling_kv_transport::EngineCache;
@@ -79,18 +79,12 @@ pub(crate) struct Serving {
 impl Serving {
     pub(crate) fn new(worker: &WorkerContext, mailbox: Mailbox, published: Published) -> Self {
         let epoch = worker.state().epoch;
-        let publisher = KvEventPublisher::new(
-            worker.id.clone(),
-            worker.incarnation,
-            epoch,
-            worker.kv_events_disabled,
-        );
 
         Self {
             published,
             is_restart: epoch > 1,
             requests: RequestTable::new(),
-            publisher,
+            publisher: KvEventPublisher::new(worker.kv_events_disabled),
             load_metrics: LoadMetrics::new(&worker.id),
             outbound: OutboundMigrations::new(mailbox.clone()),
             pending_pins: transfer_blocks::PendingPins::default(),
@@ -122,6 +116,7 @@ impl Serving {
             let tier_reader = kv.tier_reader();
             let is_host_cache = kv.engine_cache().is_some();
             self.load_metrics.pool_groups = Some(groups.clone());
+            self.publisher.restart_audit();
             self.changes.push(EngineChange::KvPool(Box::new(KvPoolInfo {
                 layout_digest,
                 memory,
@@ -228,11 +223,11 @@ impl Serving {
         self.report_engine_cache(engine);
         self.report_state(engine, output);
 
-        self.publisher.publish(std::mem::take(&mut output.events));
+        self.publisher.publish(&output.events);
         if !output.idle {
             self.publisher.mark_dirty();
         }
-        self.publish_digests_if_due(engine, now);
+        self.audit_if_due(engine, now);
     }
 
     /// Delivers a step's tokens and reports the load.
@@ -267,16 +262,16 @@ impl Serving {
         );
     }
 
-    fn publish_digests_if_due(&mut self, engine: &mut dyn Engine, now: Instant) {
-        if self.publisher.time_until_digests(now) == Some(Duration::ZERO) {
-            let mut inventory = engine.inventory();
-            let events = engine.take_events();
-            inventory.replay_disk_events(&events);
+    fn audit_if_due(&mut self, engine: &mut dyn Engine, now: Instant) {
+        if self.publisher.time_until_audit(now) != Some(Duration::ZERO) {
+            return;
+        }
 
-            self.publisher.publish(events);
-            self.publisher
-                .publish_digests(&inventory.device, &inventory.offloaded, now);
-            let summary = InventorySummary::new(&inventory);
+        self.publisher.publish(&engine.take_events());
+        if let Some(summary) = self
+            .publisher
+            .audit(|bucket| engine.list_bucket(bucket), now)
+        {
             self.published.inventory.send_replace(summary);
         }
     }
@@ -286,7 +281,7 @@ impl Serving {
         if self.requests.len() > 0 || !self.pending_pins.is_empty() {
             return Some(IDLE_POLL_INTERVAL);
         }
-        self.publisher.time_until_digests(now)
+        self.publisher.time_until_audit(now)
     }
 
     pub(super) fn apply(&mut self, engine: &mut dyn Engine, command: EngineCommand) {
@@ -302,21 +297,8 @@ impl Serving {
 
         match command {
             EngineCommand::Submit(request, phases) => self.submit(engine, &request, phases),
-            EngineCommand::Subscribe(options, reply) => {
-                let queue = self.publisher.resume(options).or_else(|| {
-                    let CacheInventory { device, offloaded } = engine.inventory();
-                    self.publisher.subscribe(&device, &offloaded)
-                });
-                // If the subscriber has disconnected, publishing the next KV events removes its
-                // queue.
-                reply.send(queue).ok();
-            }
-            EngineCommand::ResyncBuckets(subscriber, request) => {
-                self.publisher.publish(engine.take_events());
-                let CacheInventory { device, offloaded } = engine.inventory();
-                self.publisher
-                    .send_buckets(subscriber, request, &device, &offloaded);
-            }
+            // If the subscriber has disconnected, publishing the next updates removes its queue.
+            EngineCommand::Subscribe(reply) => drop(reply.send(self.publisher.subscribe())),
             // Without a KV cache, dropping these requests fails their callers.
             EngineCommand::PinPrefix(request) => {
                 if let Some(kv) = engine.kv() {
@@ -339,7 +321,7 @@ impl Serving {
                 if let Some(kv) = engine.kv() {
                     transfer_blocks::import_blocks(kv, &mut import);
                 }
-                self.publisher.publish(engine.take_events());
+                self.publisher.publish(&engine.take_events());
                 if let Some(engine_request) = import.engine_request {
                     self.submit(engine, &engine_request, Vec::new());
                 }
@@ -427,7 +409,7 @@ impl Serving {
             migrated_blocks,
         } = migration;
         let result = self.resume_choices(engine, &engine_request, migrated_blocks);
-        self.publisher.publish(engine.take_events());
+        self.publisher.publish(&engine.take_events());
         self.finish_admission(engine, &engine_request, result);
     }
 

@@ -1,122 +1,110 @@
-//! The events endpoint: streams KV cache events and load reports to indexers.
+//! The events endpoint: streams updates of the KV index and load reports to indexers.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use starling_cluster::transport::stream::{IncomingStream, RpcError, StreamRx, StreamTx};
+use starling_kv::index::IndexUpdate;
 use starling_protocol::load::LoadReport;
-use starling_protocol::worker_events::WorkerEvent;
-use tokio::sync::{mpsc, oneshot, watch};
+use starling_protocol::worker_events::{CacheUpdates, MAX_FRAME_UPDATES, WorkerEvent};
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 
 use crate::encoding::encode;
-use crate::engine_handle::command::{EngineCommand, SubscriberChannel, SubscriberId};
+use crate::engine_handle::command::{EngineCommand, Subscription};
 use crate::engine_handle::handle::EngineHandle;
 use crate::worker::context::WorkerContext;
 use crate::worker::errors::{overloaded, restarting};
 
 /// The worker handles subscriptions only between steps.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval between load reports while the load is unchanged.
+const LOAD_REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// A subscriber that has fallen behind gets the updates of this many steps together.
+const MAX_MERGED_STEPS: usize = 64;
 
 pub(super) async fn open(worker: Arc<WorkerContext>, incoming: IncomingStream) {
-    let (engine, (id, queue)) = match subscribe(&worker, &incoming.body).await {
-        Ok(subscription) => subscription,
+    let (engine, subscription) = match subscribe(&worker).await {
+        Ok(subscribed) => subscribed,
         Err(error) => return incoming.acceptor.reject(error),
     };
 
     if let Some((tx, rx)) = incoming.acceptor.accept(Bytes::new()) {
         // If the worker has stopped, the stream breaks and the indexer resubscribes.
         let tasks = engine.tasks.clone();
-        tasks.spawn(forward_events(worker, engine, id, queue, tx, rx));
+        tasks.spawn(forward_events(worker, engine, subscription, tx, rx));
     }
 }
 
-async fn subscribe(
-    worker: &WorkerContext,
-    body: &[u8],
-) -> Result<(Arc<EngineHandle>, SubscriberChannel), RpcError> {
-    // Missing or malformed options default to starting with a snapshot.
-    let options = starling_codec::decode(body).unwrap_or_default();
+async fn subscribe(worker: &WorkerContext) -> Result<(Arc<EngineHandle>, Subscription), RpcError> {
     let engine = worker.engine_handle.get().ok_or_else(restarting)?;
     let (reply, response) = oneshot::channel();
-    engine
-        .mailbox
-        .try_send(EngineCommand::Subscribe(options, reply))?;
-    let Ok(Ok(queue)) = timeout(SUBSCRIBE_TIMEOUT, response).await else {
+    engine.mailbox.try_send(EngineCommand::Subscribe(reply))?;
+    let Ok(Ok(subscription)) = timeout(SUBSCRIBE_TIMEOUT, response).await else {
         return Err(restarting());
     };
-    let queue = queue.ok_or_else(|| overloaded("too many subscribers"))?;
-    Ok((engine, queue))
+    let subscription = subscription.ok_or_else(|| overloaded("too many subscribers"))?;
+    Ok((engine, subscription))
 }
 
-/// Interval between load reports while the load is unchanged.
-const LOAD_REPORT_INTERVAL: Duration = Duration::from_millis(200);
-
-/// Forwards KV events and load reports until the subscriber disconnects or lags, or the engine
-/// stops.
+/// Forwards updates and load reports until the subscriber disconnects or lags, or the engine stops.
 async fn forward_events(
     worker: Arc<WorkerContext>,
     engine: Arc<EngineHandle>,
-    id: SubscriberId,
-    mut queue: mpsc::Receiver<Bytes>,
+    subscription: Subscription,
     tx: StreamTx,
-    mut rx: StreamRx,
+    _rx: StreamRx,
 ) {
-    let mut listening = true;
+    let Subscription {
+        snapshot,
+        mut updates,
+    } = subscription;
+    let mut is_open = send_updates(&tx, &snapshot, true).await;
+    drop(snapshot);
+
     let mut load = engine.load.clone();
     load.mark_changed();
     let mut heartbeat = interval_at(Instant::now() + LOAD_REPORT_INTERVAL, LOAD_REPORT_INTERVAL);
     heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut steps = Vec::new();
 
-    let failure = loop {
-        let frame = tokio::select! {
+    while is_open {
+        let report = tokio::select! {
             biased;
-            _ = tx.cancelled() => break None,
-            frame = queue.recv() => match frame {
-                Some(frame) => frame,
-                None => {
+            _ = tx.cancelled() => break,
+            count = updates.recv_many(&mut steps, MAX_MERGED_STEPS) => {
+                if count == 0 {
                     let reason = "KV event queue overflowed or the worker is restarting; subscribe again";
-                    break Some(RpcError::unavailable(reason));
+                    return tx.fail(RpcError::unavailable(reason));
                 }
-            },
-            incoming = rx.recv(), if listening => {
-                match incoming {
-                    Some(Ok(frame)) => handle_resync_request(&engine, id, &frame),
-                    // The subscriber closed its sending half. `tx.cancelled()` detects a
-                    // disconnect.
-                    _ => listening = false,
-                }
+                is_open = send_updates(&tx, &std::mem::take(&mut steps).concat(), false).await;
                 continue;
             }
             changed = load.changed() => match changed {
                 Ok(()) => encode_load_report(&mut load, &engine, &worker),
-                Err(_) => break Some(RpcError::unavailable("the worker is being restarted")),
+                Err(_) => return tx.fail(RpcError::unavailable("the worker is being restarted")),
             },
             _ = heartbeat.tick() => encode_load_report(&mut load, &engine, &worker),
         };
-        if tx.send(frame).await.is_err() {
-            break None;
-        }
-    };
-
-    match failure {
-        Some(error) => tx.fail(error),
-        None => tx.end(),
+        is_open = tx.send(report).await.is_ok();
     }
-    drop(rx);
+    tx.end();
 }
 
-/// Handles a request to resend block hashes. A subscriber sends one for the hash buckets in which
-/// its index disagrees with the worker's periodic checksums (digests).
-fn handle_resync_request(engine: &EngineHandle, id: SubscriberId, frame: &[u8]) {
-    match starling_codec::decode(frame) {
-        // If the channel is full, the next digest mismatch triggers a retry.
-        Ok(request) => {
-            let command = EngineCommand::ResyncBuckets(id, request);
-            engine.mailbox.try_send(command).ok();
+/// Sends at least one frame. Returns false if the stream has ended.
+async fn send_updates(tx: &StreamTx, mut updates: &[IndexUpdate], is_snapshot: bool) -> bool {
+    loop {
+        let (first, rest) = updates.split_at(updates.len().min(MAX_FRAME_UPDATES));
+        let event = WorkerEvent::Cache(CacheUpdates {
+            updates: first.to_vec(),
+            ends_snapshot: is_snapshot && rest.is_empty(),
+        });
+        let is_sent = tx.send(encode(&event)).await.is_ok();
+        if !is_sent || rest.is_empty() {
+            return is_sent;
         }
-        Err(error) => tracing::debug!(%error, "ignoring unknown subscriber request"),
+        updates = rest;
     }
 }
 

@@ -48,7 +48,7 @@ fn run(arguments: &[String]) -> Result<String, String> {
         Some("hash") => Ok(hash_rate()),
         _ => {
             let command = ReplayCommand::parse(arguments)?;
-            command.run(|| StarlingIndex::new(command.log.workers, command.threads))
+            command.run(|| StarlingIndex::new(&command.log, command.threads))
         }
     }
 }
@@ -101,7 +101,7 @@ fn replay(arguments: &[String]) -> Result<String, String> {
         let command = ReplayCommand::parse(&args)?;
         lines.push(format!(
             "{mode} {}",
-            command.run(|| StarlingIndex::new(command.log.workers, command.threads))?
+            command.run(|| StarlingIndex::new(&command.log, command.threads))?
         ));
     }
     std::fs::remove_file(path).map_err(|error| format!("{path}: {error}"))?;

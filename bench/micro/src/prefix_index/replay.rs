@@ -26,6 +26,10 @@ pub trait IndexUnderTest {
     fn find(&mut self, query: &Self::Query) -> usize;
     /// Returns `(worker, matched prefix blocks)` for each worker with a match, sorted by worker.
     fn scores(&mut self, query: &Self::Query) -> Vec<(u32, u32)>;
+    /// Returns the score that the index should give to a prefix of `blocks`.
+    fn round_score(blocks: u32) -> u32 {
+        blocks
+    }
     /// Queues an event for the writer threads.
     fn enqueue(&mut self, event: Self::Event);
     /// Blocks until all queued events have been applied.
@@ -282,7 +286,9 @@ pub fn check<S: IndexUnderTest>(
                 let chain = &log.blocks[chain.clone()];
                 let query = index.query(chain);
                 checked += 1;
-                mismatches += usize::from(index.scores(&query) != oracle.scores(chain));
+                let expected = oracle.scores(chain).into_iter();
+                let expected = expected.map(|(worker, blocks)| (worker, S::round_score(blocks)));
+                mismatches += usize::from(!expected.eq(index.scores(&query)));
             }
             continue;
         }

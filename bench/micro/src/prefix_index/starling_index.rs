@@ -1,20 +1,20 @@
 //! Adapts Starling's prefix index to the replay.
 //!
-//! Lookups run inline. Events are sharded by worker across writer threads, which exist only in this
-//! benchmark.
+//! Lookups run inline. Events are sharded by worker across writer threads. These also keep the
+//! workers' summaries, so the benchmark includes work that a cluster does on its workers.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread::JoinHandle;
 
-use starling_ids::{BlockHash, Incarnation, NodeId, WorkerId};
+use starling_ids::{BlockHash, NodeId, WorkerId};
 use starling_kv::events::KvEvent;
-use starling_kv::index::{IndexLimits, Overlap, PrefixIndex};
+use starling_kv::hash::tag::with_depth;
+use starling_kv::index::{CacheOwner, CacheSummary, Precision, PrefixIndex};
 
 use super::operation_log::{Op, OperationLog, mix};
 use super::replay::IndexUnderTest;
-
-const INCARNATION: Incarnation = Incarnation(1);
 
 enum WriterTask {
     Event(u32, KvEvent),
@@ -27,48 +27,51 @@ pub struct StarlingIndex {
     index: Arc<PrefixIndex>,
     writers: Vec<Sender<WriterTask>>,
     threads: Vec<JoinHandle<()>>,
-    overlaps: Vec<Overlap>,
+    /// The position of each block in its prompt, from 1.
+    depths: HashMap<u32, u32>,
 }
 
-fn hash(block: u32) -> BlockHash {
-    BlockHash(u128::from(mix(0x1111, block)) << 64 | u128::from(mix(0x2222, block)))
+fn find_depths(log: &OperationLog) -> HashMap<u32, u32> {
+    let mut depths = HashMap::new();
+    for op in &log.ops {
+        let (parent, chain) = match op {
+            Op::Find { chain } => (None, chain),
+            Op::Store { parent, chain, .. } => (*parent, chain),
+            Op::Remove { .. } => continue,
+        };
+        let first = parent.map_or(1, |parent| depths[&parent] + 1);
+        depths.extend(log.blocks[chain.clone()].iter().copied().zip(first..));
+    }
+    depths
 }
 
 impl StarlingIndex {
-    /// Creates an index with one shard per writer thread.
+    /// Creates an index for the workers and blocks of `log`.
     ///
     /// # Panics
-    /// Panics if `workers` exceeds the index's limit.
-    pub fn new(workers: u32, threads: usize) -> Self {
-        let limits = IndexLimits {
-            max_entries: usize::MAX / 2,
-            shards: threads,
-        };
-        let index = Arc::new(PrefixIndex::new(limits));
-
+    /// Panics if the log stores a block before its parent appears.
+    pub fn new(log: &OperationLog, threads: usize) -> Self {
+        let index = Arc::new(PrefixIndex::new(usize::MAX));
         let node = NodeId::new("mock").expect("valid node name");
-        let worker_ids: Vec<WorkerId> = (0..workers)
-            .map(|index| WorkerId {
+        let add_cache = |number| {
+            let owner = index.add_cache(WorkerId {
                 node: node.clone(),
-                index: index as u16,
-            })
-            .collect();
-        for worker_id in &worker_ids {
-            index
-                .add_worker(worker_id.clone(), INCARNATION)
-                .expect("worker count within the index limit");
-        }
-        let worker_ids = Arc::new(worker_ids);
+                index: number as u16,
+            });
+            index.activate(owner, None);
+            owner
+        };
+        let owners: Arc<[CacheOwner]> = (0..log.workers).map(add_cache).collect();
 
         let mut writers = Vec::new();
         let mut handles = Vec::new();
         for _ in 0..threads {
             let (sender, receiver) = channel();
             let index = index.clone();
-            let worker_ids = worker_ids.clone();
+            let owners = owners.clone();
             writers.push(sender);
             handles.push(std::thread::spawn(move || {
-                run_writer(&index, &worker_ids, &receiver)
+                run_writer(&index, &owners, &receiver)
             }));
         }
 
@@ -76,8 +79,13 @@ impl StarlingIndex {
             index,
             writers,
             threads: handles,
-            overlaps: Vec::new(),
+            depths: find_depths(log),
         }
+    }
+
+    fn hash(&self, block: u32) -> BlockHash {
+        let bits = u128::from(mix(0x1111, block)) << 64 | u128::from(mix(0x2222, block));
+        with_depth(bits, self.depths[&block])
     }
 }
 
@@ -90,13 +98,14 @@ impl Drop for StarlingIndex {
     }
 }
 
-fn run_writer(index: &PrefixIndex, worker_ids: &[WorkerId], tasks: &Receiver<WriterTask>) {
+fn run_writer(index: &PrefixIndex, owners: &[CacheOwner], tasks: &Receiver<WriterTask>) {
+    let mut summaries = HashMap::<u32, CacheSummary>::new();
     for task in tasks {
         match task {
             WriterTask::Event(worker, event) => {
-                index
-                    .apply(&worker_ids[worker as usize], INCARNATION, &event)
-                    .expect("worker is registered");
+                let summary = summaries.entry(worker).or_default();
+                summary.apply(&event);
+                index.update(owners[worker as usize], &summary.take_updates());
             }
             WriterTask::Flush(done) => done.send(()).expect("flush receiver dropped"),
         }
@@ -111,7 +120,7 @@ impl IndexUnderTest for StarlingIndex {
         let hashes = |range: &std::ops::Range<usize>| {
             log.blocks[range.clone()]
                 .iter()
-                .map(|block| hash(*block))
+                .map(|block| self.hash(*block))
                 .collect()
         };
 
@@ -124,7 +133,7 @@ impl IndexUnderTest for StarlingIndex {
             } => (
                 *worker,
                 KvEvent::Stored {
-                    parent: parent.map(hash),
+                    parent: parent.map(|block| self.hash(block)),
                     blocks: hashes(chain),
                 },
             ),
@@ -138,22 +147,25 @@ impl IndexUnderTest for StarlingIndex {
     }
 
     fn query(&self, chain: &[u32]) -> Vec<BlockHash> {
-        chain.iter().map(|block| hash(*block)).collect()
+        chain.iter().map(|block| self.hash(*block)).collect()
     }
 
     fn find(&mut self, query: &Vec<BlockHash>) -> usize {
-        self.index.overlaps(query, &mut self.overlaps);
-        self.overlaps.len()
+        self.index.overlaps(query, usize::MAX).len()
     }
 
     fn scores(&mut self, query: &Vec<BlockHash>) -> Vec<(u32, u32)> {
-        let found = self.index.matches(query, usize::MAX);
-        let mut scores: Vec<(u32, u32)> = found
-            .iter()
-            .map(|found| (u32::from(found.worker.index), found.depth as u32))
-            .collect();
+        let mut scores = Vec::new();
+        for overlap in self.index.overlaps(query, usize::MAX) {
+            let worker = self.index.resolve_owner(overlap.owner);
+            scores.extend(worker.map(|worker| (u32::from(worker.index), overlap.total)));
+        }
         scores.sort_unstable();
         scores
+    }
+
+    fn round_score(blocks: u32) -> u32 {
+        Precision::FULL.round_down(blocks)
     }
 
     fn enqueue(&mut self, event: Self::Event) {

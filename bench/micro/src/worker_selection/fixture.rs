@@ -6,7 +6,7 @@ use std::time::Duration;
 use starling_ids::{BlockHash, Incarnation, NodeId, RequestId, WorkerId};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::{HashSeed, block_hashes};
-use starling_kv::index::{IndexLimits, PrefixIndex};
+use starling_kv::index::LocalIndex;
 use starling_protocol::load::StepRates;
 use starling_router::core::decision::RoutingDecision;
 use starling_router::core::model_router::ModelRouter;
@@ -16,7 +16,7 @@ use starling_router::workers::saturation_thresholds::AdmissionThresholds;
 use starling_router::workers::table::{ReportedLoad, WorkerHealth, WorkerLimits, WorkerSlot};
 
 pub(super) const BLOCK_SIZE: u32 = 16;
-pub(super) const INCARNATION: Incarnation = Incarnation(1);
+const INCARNATION: Incarnation = Incarnation(1);
 
 /// Which workers have a prefix of the prompt cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -52,15 +52,12 @@ impl RouterFixture {
         policy: PolicyName,
         workers: usize,
         distribution: CacheDistribution,
-    ) -> Result<(Self, PrefixIndex), String> {
+    ) -> Result<(Self, LocalIndex), String> {
         let fixture = Self::new(policy, workers, 10_000)?;
-        let index = PrefixIndex::new(IndexLimits::default());
+        let mut index = LocalIndex::default();
 
         for number in 0..workers {
             let id = worker_id(number)?;
-            index
-                .add_worker(id.clone(), INCARNATION)
-                .map_err(|error| error.to_string())?;
 
             let unique: Vec<u32> = (0..64 * BLOCK_SIZE)
                 .map(|offset| offset + 1_000_000 + number as u32 * 7)
@@ -83,9 +80,7 @@ impl RouterFixture {
                     parent: None,
                     blocks,
                 };
-                index
-                    .apply(&id, INCARNATION, &stored)
-                    .map_err(|error| error.to_string())?;
+                index.apply(&id, &stored);
             }
         }
 
@@ -96,7 +91,7 @@ impl RouterFixture {
     pub(super) fn saturated(
         policy: PolicyName,
         workers: usize,
-    ) -> Result<(Self, PrefixIndex), String> {
+    ) -> Result<(Self, LocalIndex), String> {
         let (mut fixture, index) =
             Self::with_index(policy, workers, CacheDistribution::EightWorkers)?;
         for number in 0..workers {

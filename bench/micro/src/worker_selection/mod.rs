@@ -151,14 +151,13 @@ fn measure_end_to_end(
     samples: usize,
 ) -> Result<(Vec<u64>, Vec<u64>), String> {
     let (mut fixture, index) = RouterFixture::with_index(policy, workers, distribution)?;
-    let mut overlaps = Vec::new();
     let mut lookups = Vec::new();
     let mut times = Vec::with_capacity(samples);
     for sample in 0..samples {
         let start = Instant::now();
-        index.overlaps(fixture.prompt(), &mut overlaps);
+        let overlaps = index.overlaps(fixture.prompt(), usize::MAX);
         lookups.push(elapsed_ns(start));
-        let resolve_worker = |owner| index.resolve_owner(owner).map(|(worker, ..)| worker);
+        let resolve_worker = |owner| index.resolve_owner(owner);
         let decision = fixture.decide(sample, |router, request, now| {
             router.select_from_overlaps(request, &overlaps, resolve_worker, now)
         });

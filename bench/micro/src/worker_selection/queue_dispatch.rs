@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use starling_ids::{BlockHash, ModelId, RequestId, WorkerId};
 use starling_kv::events::KvEvent;
 use starling_kv::hash::{HashSeed, block_hashes};
-use starling_kv::index::{CacheOwner, Overlap, PrefixIndex};
+use starling_kv::index::{CacheOwner, LocalIndex, Overlap};
 use starling_protocol::model::{ModelVersion, VersionedModel};
 use starling_protocol::routing::RouteRequest;
 use starling_router::core::decision::RoutingDecision;
@@ -19,23 +19,21 @@ use starling_router::policy::PolicyName;
 use starling_router::queue::QueueConfig;
 use starling_router::request::SchedulingRequest;
 
-use super::fixture::{BLOCK_SIZE, INCARNATION, RouterFixture, worker_id};
+use super::fixture::{BLOCK_SIZE, RouterFixture, worker_id};
 
 const QUEUE_DEPTH: usize = 64;
 const PROMPT_TOKENS: u32 = 10_000;
 const DISPATCH_INTERVAL: Duration = Duration::from_millis(1);
 
-struct IndexLookup(PrefixIndex);
+struct IndexLookup(LocalIndex);
 
 impl CacheIndex for IndexLookup {
-    fn overlaps(&self, chain: &[BlockHash], _prompt_tokens: u32) -> Vec<Overlap> {
-        let mut overlaps = Vec::new();
-        self.0.overlaps(chain, &mut overlaps);
-        overlaps
+    fn overlaps(&self, chain: &[BlockHash], prompt_tokens: u32) -> Vec<Overlap> {
+        self.0.overlaps(chain, prompt_tokens as usize)
     }
 
     fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId> {
-        self.0.resolve_owner(owner).map(|(worker, ..)| worker)
+        self.0.resolve_owner(owner)
     }
 
     fn record_dispatch(&self, _: &RoutingDecision, _: &SchedulingRequest<'_>, _: u32) {}
@@ -47,7 +45,7 @@ pub(super) fn measure_dispatch(
     workers: usize,
     samples: usize,
 ) -> Result<Vec<u64>, String> {
-    let (fixture, index) = RouterFixture::saturated(policy, workers)?;
+    let (fixture, mut index) = RouterFixture::saturated(policy, workers)?;
     let prompts: Vec<Vec<BlockHash>> = (0..QUEUE_DEPTH).map(prompt).collect();
     for (number, prompt) in prompts.iter().enumerate() {
         for part in 0..workers.min(8) {
@@ -56,9 +54,7 @@ pub(super) fn measure_dispatch(
                 parent: None,
                 blocks: prompt[..70 * (part + 1)].to_vec(),
             };
-            index
-                .apply(&owner, INCARNATION, &stored)
-                .map_err(|error| error.to_string())?;
+            index.apply(&owner, &stored);
         }
     }
 

@@ -30,7 +30,7 @@ fn blocks_are_cached_without_their_prefix_and_evicted_from_the_tail() {
     assert_eq!(cache.count_cached(&hashes[1..]), 2);
 
     // The root block has taken the place of one with a parent.
-    let (_, blocks) = cache.inventory().remove(0);
+    let blocks = cache.pool().inventory();
     assert!(blocks.contains(&(None, block(100, 0).hash)));
     assert!(blocks.contains(&(Some(hashes[0]), hashes[1])));
 }

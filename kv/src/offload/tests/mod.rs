@@ -13,6 +13,7 @@ use super::*;
 use crate::events::KvEvent;
 use crate::hash::block_hash;
 use crate::pool::{BlockId, EvictedBlock};
+use crate::tier::Tier;
 
 mod host_cache;
 mod reader;
@@ -142,6 +143,13 @@ fn assert_intact(found: &[Option<Arc<OffloadedBlock>>], from: u32) {
     }
 }
 
+fn list_blocks(store: &DiskStore) -> Vec<BlockHash> {
+    let buckets = 0..crate::bucket_map::NUM_BUCKETS;
+    buckets
+        .flat_map(|bucket| store.list_bucket(bucket))
+        .collect()
+}
+
 #[test]
 fn written_blocks_are_published_and_fetched() {
     let dir = tempfile::tempdir().expect("temp dir");
@@ -173,9 +181,8 @@ fn written_blocks_are_published_and_fetched() {
         }
     }
 
-    let (tier, stored) = store.inventory();
-    let mut stored: Vec<BlockHash> = stored.into_iter().map(|(_, hash)| hash).collect();
-    let published = published.get_mut(&tier).expect("tier has events");
+    let mut stored = list_blocks(&store);
+    let published = published.get_mut(&Tier::Disk).expect("tier has events");
     stored.sort_unstable();
     published.sort_unstable();
     assert_eq!(&stored, published);
@@ -189,7 +196,7 @@ fn disk_tier_persists_and_respects_capacity() {
     store.close(TIMEOUT);
 
     let store = open(&options(dir.path(), 8));
-    assert_eq!(store.inventory().1.len(), 6, "close finishes the writes");
+    assert_eq!(list_blocks(&store).len(), 6, "close finishes the writes");
     assert_intact(&fetch(&store, &chain(0, 6)), 0);
 
     offload_chain(&store, 100, 6);

@@ -17,21 +17,16 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 use starling_codec::decode;
 use starling_fuzz::{seeds, split_input};
-use starling_ids::{BlockHash, Incarnation, NodeId, WorkerId};
+use starling_ids::{BlockHash, NodeId, WorkerId};
 use starling_kv::engine_events::{self, EventSequencer, EventTranslator, MessageSource};
-use starling_kv::events::{EventCursor, KvEvent};
-use starling_kv::groups::CacheGroups;
-use starling_kv::hash::tag::{HashTag, is_tagged};
-use starling_kv::hash::{BucketDigests, HashSeed, block_hash};
-use starling_kv::index::{CacheId, IndexLimits, PrefixIndex, Tier};
-use starling_kv::tagged_index::TaggedIndex;
+use starling_kv::events::KvEvent;
+use starling_kv::hash::HashSeed;
+use starling_kv::index::{CacheOwner, CacheSummary, PrefixIndex, Tier};
 use starling_protocol::worker_events::WorkerEvent;
 
 const FRAMES: u8 = 0;
 const WORKER_EVENTS: u8 = 1;
 const ENGINE_EVENTS: u8 = 2;
-/// The incarnation in the golden fixtures.
-const INCARNATION: Incarnation = Incarnation(2);
 
 /// The prompt, the cached tokens and the event payloads of a request in `kv/tests/recordings`.
 type RecordedRequest<'a> = (IgnoredAny, IgnoredAny, Vec<&'a [u8]>);
@@ -135,7 +130,7 @@ fn split_messages(mut rest: &[u8]) -> impl Iterator<Item = &[u8]> {
 fn index_engine_events(body: &[u8], block_size: usize, max_blocks: usize) {
     let translator = EventTranslator::new(HashSeed(0), block_size, max_blocks);
     let mut sequencer = EventSequencer::new(translator);
-    let mut index = CheckedIndex::new();
+    let mut published = Published::default();
 
     let mut next_seq = 0u64;
     for message in split_messages(body) {
@@ -159,122 +154,87 @@ fn index_engine_events(body: &[u8], block_size: usize, max_blocks: usize) {
         output
             .events
             .into_iter()
-            .for_each(|event| index.apply(event));
+            .for_each(|event| published.apply(&event));
     }
 
     let translator = sequencer.translator();
+    let mut rebuilt = Published::default();
     for tier in Tier::ALL {
         let tracked: BTreeSet<_> = translator.blocks(tier).collect();
-        assert_eq!(index.expected[tier as usize], tracked, "{tier:?}");
+        assert_eq!(published.blocks[tier as usize], tracked, "{tier:?}");
+        rebuilt.apply(&match (tier, Vec::from_iter(tracked)) {
+            (Tier::Device, blocks) => KvEvent::Stored {
+                parent: None,
+                blocks,
+            },
+            (tier, blocks) => KvEvent::OffloadStored {
+                tier,
+                parent: None,
+                blocks,
+            },
+        });
     }
-    index.check(Some(translator.groups()));
-}
+    let snapshot = published.summary.snapshot();
+    assert_eq!(
+        BTreeSet::from_iter(&snapshot),
+        BTreeSet::from_iter(&rebuilt.summary.snapshot())
+    );
 
-fn index_worker_events(body: &[u8]) {
-    let mut cursor = EventCursor::new(INCARNATION);
-    let mut index = CheckedIndex::new();
-    let mut groups = None;
-
-    for message in split_messages(body).flat_map(decode::<WorkerEvent>) {
-        let position = cursor.next_seq();
-        let output = match message {
-            WorkerEvent::Events(batch) => cursor.accept(batch).ok(),
-            WorkerEvent::Snapshot(part) => {
-                let output = cursor.finish_resync(part.incarnation, part.seq);
-                output.ok().flatten()
-            }
-            WorkerEvent::Load(report) => {
-                groups = report.cache_groups;
-                None
-            }
-            WorkerEvent::Digests(_) | WorkerEvent::Bucket(_) => None,
-        };
-        assert!(cursor.next_seq() >= position);
-
-        for mut event in output.unwrap_or_default().events {
-            rehash(&mut event);
-            index.apply(event);
+    let (index, owner) = new_index();
+    index.update(owner, &snapshot);
+    index.set_groups(owner, Some(translator.groups()));
+    for chain in &published.chains {
+        for overlap in index.overlaps(chain, 4096) {
+            assert!(overlap.device <= overlap.total && overlap.total as usize <= chain.len());
         }
     }
-    index.check(groups.as_ref());
 }
 
-/// The index relies on uniformly distributed hashes, which mutations do not produce.
-fn rehash(event: &mut KvEvent) {
-    let rehash = |hash: &mut BlockHash| {
-        let uniform = block_hash(HashSeed(hash.0), None, &[0]);
-        *hash = HashTag::of(*hash).map_or(uniform, |tag| tag.apply(uniform));
-    };
-
-    event.blocks_mut().into_iter().flatten().for_each(rehash);
-    if let KvEvent::Stored { parent, .. } | KvEvent::OffloadStored { parent, .. } = event {
-        parent.iter_mut().for_each(rehash);
+/// Whatever a worker has sent, nothing of it counts once the worker is removed.
+fn index_worker_events(body: &[u8]) {
+    let (index, owner) = new_index();
+    for message in split_messages(body).flat_map(decode::<WorkerEvent>) {
+        match message {
+            WorkerEvent::Cache(frame) => index.update(owner, &frame.updates),
+            WorkerEvent::Load(report) => index.set_groups(owner, report.cache_groups.as_ref()),
+        }
+        index.maintain();
     }
+
+    index.remove_cache(owner);
+    index.maintain();
+    assert_eq!(index.stats().num_blocks, 0);
 }
 
-/// The router's indexes of one worker, and a plain set per tier to compare them with.
-struct CheckedIndex {
-    worker: WorkerId,
-    prefixes: PrefixIndex,
-    tagged: TaggedIndex,
-    expected: [BTreeSet<BlockHash>; Tier::ALL.len()],
+fn new_index() -> (PrefixIndex, CacheOwner) {
+    let node = NodeId::new("a").expect("name should be valid");
+    let index = PrefixIndex::new(usize::MAX);
+    let owner = index.add_cache(WorkerId { node, index: 0 });
+    index.activate(owner, None);
+    (index, owner)
+}
+
+/// A worker's summary of its cache, and a plain set per tier to compare it with.
+#[derive(Default)]
+struct Published {
+    summary: CacheSummary,
+    blocks: [BTreeSet<BlockHash>; Tier::ALL.len()],
     chains: Vec<Vec<BlockHash>>,
 }
 
-impl CheckedIndex {
-    fn new() -> Self {
-        let node = NodeId::new("a").expect("name should be valid");
-        let worker = WorkerId { node, index: 0 };
-        let prefixes = PrefixIndex::new(IndexLimits::default());
-        let added = prefixes.add_worker(worker.clone(), INCARNATION);
-        added.expect("index should have room");
-
-        Self {
-            worker,
-            prefixes,
-            tagged: TaggedIndex::default(),
-            expected: Default::default(),
-            chains: Vec::new(),
-        }
-    }
-
-    fn apply(&mut self, mut event: KvEvent) {
-        let expected = &mut self.expected[event.tier() as usize];
-        match &event {
+impl Published {
+    fn apply(&mut self, event: &KvEvent) {
+        let cached = &mut self.blocks[event.tier() as usize];
+        match event {
             KvEvent::Stored { blocks, .. } | KvEvent::OffloadStored { blocks, .. } => {
-                expected.extend(blocks);
+                cached.extend(blocks);
                 self.chains.push(blocks.clone());
             }
             KvEvent::Removed { blocks } | KvEvent::OffloadRemoved { blocks, .. } => {
-                expected.retain(|hash| !blocks.contains(hash));
+                cached.retain(|hash| !blocks.contains(hash));
             }
-            KvEvent::Cleared | KvEvent::OffloadCleared { .. } => expected.clear(),
+            KvEvent::Cleared | KvEvent::OffloadCleared { .. } => cached.clear(),
         }
-
-        self.tagged.extract(&self.worker, &mut event);
-        let applied = self.prefixes.apply(&self.worker, INCARNATION, &event);
-        applied.expect("worker should be registered");
-    }
-
-    fn check(&self, groups: Option<&CacheGroups>) {
-        for (tier, expected) in Tier::ALL.into_iter().zip(&self.expected) {
-            let cache = CacheId { rank: 0, tier };
-            let mut listed = self.prefixes.cached_blocks(&self.worker, cache, None);
-            listed.sort();
-            let untagged = expected.iter().filter(|hash| !is_tagged(**hash));
-            assert!(untagged.eq(&listed), "{listed:?} is not {expected:?}");
-
-            let mut digests = self.prefixes.digests(&self.worker, cache);
-            self.tagged.add_digests(&self.worker, tier, &mut digests);
-            expected.iter().for_each(|hash| digests.toggle(*hash));
-            assert_eq!(digests, BucketDigests::default(), "{tier:?}");
-        }
-
-        self.tagged.set_groups(&self.worker, groups);
-        for chain in &self.chains {
-            for overlap in self.tagged.overlaps(&self.prefixes, chain, 4096) {
-                assert!(overlap.device <= overlap.total && overlap.total as usize <= chain.len());
-            }
-        }
+        self.summary.apply(event);
     }
 }

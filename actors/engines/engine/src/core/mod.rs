@@ -9,6 +9,7 @@ use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
+use starling_kv::index::Tier;
 use starling_kv::offload::{
     DiskError, DiskStore, HostCache, OffloadOptions, OffloadStats, TierReader,
 };
@@ -334,14 +335,16 @@ impl<B: Backend> Engine for CoreEngine<B> {
     /// Only commands give an idle in-process engine new work.
     fn set_waker(&mut self, _waker: Waker) {}
 
-    fn inventory(&self) -> CacheInventory {
-        CacheInventory {
-            device: self.scheduler.pool().inventory(),
-            offloaded: self
-                .host_cache()
-                .map(HostCache::inventory)
-                .unwrap_or_default(),
-        }
+    fn list_bucket(&self, bucket: usize) -> CacheInventory {
+        let device = self.scheduler.pool().list_bucket(bucket);
+        let offloaded = self
+            .host_cache()
+            .into_iter()
+            .flat_map(|cache| cache.list_bucket(bucket));
+        device
+            .map(|hash| (Tier::Device, hash))
+            .chain(offloaded)
+            .collect()
     }
 
     fn take_events(&mut self) -> Vec<KvEvent> {

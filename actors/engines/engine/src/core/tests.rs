@@ -135,7 +135,7 @@ fn nan_logits_fail_only_their_sequence() {
         (1, 0, Some(FinishReason::Error))
     );
     assert_eq!(
-        engine.inventory().device.len(),
+        engine.inventory().len(),
         1,
         "only the successful sequence's block is cached"
     );

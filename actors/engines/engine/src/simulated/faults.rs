@@ -425,8 +425,8 @@ impl Engine for FaultyEngine {
         self.inner.set_waker(waker);
     }
 
-    fn inventory(&self) -> CacheInventory {
-        self.inner.inventory()
+    fn list_bucket(&self, bucket: usize) -> CacheInventory {
+        self.inner.list_bucket(bucket)
     }
 
     fn take_events(&mut self) -> Vec<KvEvent> {
@@ -619,7 +619,6 @@ mod tests {
 
         let cached: Vec<BlockHash> = engine
             .inventory()
-            .device
             .into_iter()
             .map(|(_, hash)| hash)
             .collect();

@@ -297,7 +297,6 @@ fn kv_events_match_inventory() {
 
         let cached: std::collections::HashSet<_> = engine
             .inventory()
-            .device
             .into_iter()
             .map(|(_, hash)| hash)
             .collect();

@@ -15,6 +15,7 @@ use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
 use starling_kv::hash::HashSeed;
+use starling_kv::index::Tier;
 use starling_kv::offload::{
     DiskError, DiskStore, HostCache, OffloadBlockSpec, OffloadOptions, OffloadStats, TierReader,
 };
@@ -532,12 +533,13 @@ impl Engine for ConnectorEngine {
         self.inner.set_waker(waker);
     }
 
-    fn inventory(&self) -> CacheInventory {
-        let mut inventory = self.inner.inventory();
+    fn list_bucket(&self, bucket: usize) -> CacheInventory {
+        let mut blocks = self.inner.list_bucket(bucket);
         if let Some(cache) = self.cache() {
-            inventory.offloaded = cache.inventory();
+            blocks.retain(|(tier, _)| *tier == Tier::Device);
+            blocks.extend(cache.list_bucket(bucket));
         }
-        inventory
+        blocks
     }
 
     fn take_events(&mut self) -> Vec<KvEvent> {

@@ -1,15 +1,14 @@
 //! Mirror of the server's cached blocks, built from KV events and keyed by Starling block hashes.
 //!
-//! Its size is bounded because the event subscriber tracks at most `MAX_TRACKED_BLOCKS` blocks.
+//! Its size is bounded by the number of blocks that the event subscriber tracks.
 
-use std::collections::{HashMap, HashSet};
-
+use starling_engine::CacheInventory;
 use starling_ids::BlockHash;
+use starling_kv::bucket_map::BucketMap;
 use starling_kv::events::KvEvent;
 use starling_kv::groups::{CacheGroups, is_sparse};
-use starling_kv::hash::tag::shared_hash;
+use starling_kv::hash::tag::{shared_hash, strip_shared};
 use starling_kv::index::Tier;
-use starling_kv::offload::TierInventory;
 
 /// The lengths in tokens of the prefixes of a prompt that a server need not compute.
 #[derive(Debug, Clone, Copy, Default)]
@@ -19,101 +18,91 @@ pub(crate) struct PrefixHit {
     pub(crate) offloaded: usize,
 }
 
-/// The blocks of one storage tier.
-#[derive(Debug, Default)]
-struct TierBlocks {
-    /// Maps each block to the preceding block of its prompt.
-    parents: HashMap<BlockHash, Option<BlockHash>>,
-    /// The number of full-attention blocks, in which routers measure prompts.
+/// The size of one storage tier in full-attention blocks, in which routers measure prompts.
+#[derive(Debug, Clone, Copy, Default)]
+struct TierSize {
     num_full: usize,
     peak_full: usize,
     has_evicted: bool,
 }
 
-impl TierBlocks {
-    fn contains(&self, block: &BlockHash) -> bool {
-        self.parents.contains_key(block)
-    }
-
-    fn store(&mut self, mut parent: Option<BlockHash>, blocks: &[BlockHash]) {
-        for block in blocks {
-            if self.parents.insert(*block, parent).is_none() && !is_sparse(*block) {
-                self.num_full += 1;
-            }
-            parent = Some(*block);
-        }
-        self.peak_full = self.peak_full.max(self.num_full);
-    }
-
-    fn remove(&mut self, blocks: &[BlockHash]) {
-        for block in blocks {
-            if self.parents.remove(block).is_some() && !is_sparse(*block) {
-                self.num_full -= 1;
-                self.has_evicted = true;
-            }
-        }
-    }
-
+impl TierSize {
     /// A tier that evicts has been full. Taking the peak corrects for a removal with another cause.
     fn capacity(&self) -> Option<usize> {
         (self.has_evicted || self.peak_full == 0).then_some(self.peak_full)
     }
 }
 
-/// Cached blocks per storage tier.
+/// The places that hold a block.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct Copies {
+    tiers: [bool; Tier::ALL.len()],
+    /// Whether the block is in a shared store, which counts as part of the disk tier.
+    is_shared: bool,
+}
+
+/// Cached blocks on all storage tiers.
 #[derive(Debug, Default)]
 pub(crate) struct BlockInventory {
-    device: TierBlocks,
-    /// The sparse blocks on the device, which are not part of a chain.
-    device_sparse: HashSet<BlockHash>,
-    host: TierBlocks,
-    disk: TierBlocks,
+    blocks: BucketMap<BlockHash, Copies>,
+    sizes: [TierSize; Tier::ALL.len()],
 }
 
 impl BlockInventory {
-    fn tier_mut(&mut self, tier: Tier) -> &mut TierBlocks {
-        match tier {
-            Tier::Device => &mut self.device,
-            Tier::Host => &mut self.host,
-            Tier::Disk => &mut self.disk,
+    pub(crate) fn apply(&mut self, event: &KvEvent) {
+        let tier = event.tier();
+        match event {
+            KvEvent::Stored { blocks, .. } | KvEvent::OffloadStored { blocks, .. } => {
+                blocks.iter().for_each(|hash| self.set(tier, *hash, true));
+            }
+            KvEvent::Removed { blocks } | KvEvent::OffloadRemoved { blocks, .. } => {
+                blocks.iter().for_each(|hash| self.set(tier, *hash, false));
+            }
+            KvEvent::Cleared | KvEvent::OffloadCleared { .. } => {
+                self.sizes[tier as usize] = TierSize::default();
+                self.blocks.retain(|_, copies| {
+                    copies.tiers[tier as usize] = false;
+                    copies.is_shared &= tier != Tier::Disk;
+                    *copies != Copies::default()
+                });
+            }
         }
     }
 
-    pub(crate) fn apply(&mut self, event: &KvEvent) {
-        match event {
-            KvEvent::Stored { blocks, .. } if blocks.iter().copied().all(is_sparse) => {
-                self.device_sparse.extend(blocks);
-            }
-            KvEvent::Stored { parent, blocks } => self.device.store(*parent, blocks),
-            KvEvent::OffloadStored {
-                tier,
-                parent,
-                blocks,
-            } => self.tier_mut(*tier).store(*parent, blocks),
-            KvEvent::Removed { blocks } => {
-                self.device.remove(blocks);
-                for block in blocks {
-                    self.device_sparse.remove(block);
-                }
-            }
-            KvEvent::OffloadRemoved { tier, blocks } => self.tier_mut(*tier).remove(blocks),
-            KvEvent::Cleared => {
-                self.device = TierBlocks::default();
-                self.device_sparse.clear();
-            }
-            KvEvent::OffloadCleared { tier } => *self.tier_mut(*tier) = TierBlocks::default(),
+    fn set(&mut self, tier: Tier, published: BlockHash, is_cached: bool) {
+        let shared = strip_shared(published);
+        let hash = shared.unwrap_or(published);
+        let copies = self.blocks.entry(hash).or_default();
+        let copy = match shared {
+            Some(_) => &mut copies.is_shared,
+            None => &mut copies.tiers[tier as usize],
+        };
+
+        if std::mem::replace(copy, is_cached) != is_cached && !is_sparse(hash) {
+            let size = &mut self.sizes[tier as usize];
+            size.num_full = if is_cached {
+                size.num_full + 1
+            } else {
+                size.num_full - 1
+            };
+            size.peak_full = size.peak_full.max(size.num_full);
+            size.has_evicted |= !is_cached;
+        }
+        if *copies == Copies::default() {
+            self.blocks.remove(&hash);
         }
     }
 
     /// Number of full-attention blocks in device memory, excluding the offload tiers.
     pub(crate) fn len(&self) -> usize {
-        self.device.parents.len()
+        self.sizes[Tier::Device as usize].num_full
     }
 
     /// Returns how many blocks the largest offload tier can hold, which servers do not report.
     /// Returns `None` until every tier in use has evicted a block.
     pub(crate) fn offload_capacity(&self) -> Option<usize> {
-        let largest = self.host.capacity()?.max(self.disk.capacity()?);
+        let [_, host, disk] = self.sizes;
+        let largest = host.capacity()?.max(disk.capacity()?);
         (largest > 0).then_some(largest)
     }
 
@@ -130,96 +119,73 @@ impl BlockInventory {
             max_tokens -= max_tokens % groups.block_size;
         }
 
+        let copies = |hash| self.blocks.get(&hash).copied().unwrap_or_default();
+        let is_on_device = |hash| copies(hash).tiers[Tier::Device as usize];
         let is_offloaded = |hash| {
-            self.host.contains(&hash)
-                || self.disk.contains(&hash)
-                || self.disk.contains(&shared_hash(hash))
+            let Copies {
+                tiers: [_, host, disk],
+                is_shared,
+            } = copies(hash);
+            host || disk || is_shared
         };
-        let on_device = |hash: &&BlockHash| self.device.contains(hash);
-        let on_any_tier = |hash: &&BlockHash| on_device(hash) || is_offloaded(**hash);
         let num_tokens = |num_blocks: usize| max_tokens.min(num_blocks * groups.block_size);
-        let device = num_tokens(hashes.iter().take_while(on_device).count());
-        let total = num_tokens(hashes.iter().take_while(on_any_tier).count());
+        let device = hashes.iter().take_while(|hash| is_on_device(**hash));
+        let total = hashes
+            .iter()
+            .take_while(|hash| self.blocks.contains_key(hash));
 
         PrefixHit {
-            device: groups.longest_hit(hashes, device, |hash| self.device_sparse.contains(&hash)),
-            offloaded: groups.longest_hit(hashes, total, is_offloaded),
+            device: groups.longest_hit(hashes, num_tokens(device.count()), is_on_device),
+            offloaded: groups.longest_hit(hashes, num_tokens(total.count()), is_offloaded),
         }
     }
 
-    /// Returns `(parent, block)` pairs, with parents before their children.
-    pub(crate) fn device_blocks(&self) -> Vec<(Option<BlockHash>, BlockHash)> {
-        let mut list = Vec::with_capacity(self.device.parents.len());
-        let mut visited = HashSet::new();
-        for hash in self.device.parents.keys() {
-            let chain_start = list.len();
-            let mut next = Some(*hash);
-            while let Some(current) = next
-                && let Some(&parent) = self.device.parents.get(&current)
-                && visited.insert(current)
-            {
-                list.push((parent, current));
-                next = parent;
-            }
-            list[chain_start..].reverse();
+    pub(crate) fn list_bucket(&self, bucket: usize) -> CacheInventory {
+        let mut blocks = Vec::new();
+        for (hash, copies) in self.blocks.bucket(bucket) {
+            let tiers = Tier::ALL
+                .into_iter()
+                .filter(|it| copies.tiers[*it as usize]);
+            blocks.extend(tiers.map(|tier| (tier, *hash)));
+            blocks.extend(copies.is_shared.then(|| (Tier::Disk, shared_hash(*hash))));
         }
-        list.extend(self.device_sparse.iter().map(|hash| (None, *hash)));
-        list
-    }
-
-    /// Returns the blocks of each non-empty offload tier.
-    pub(crate) fn offloaded_blocks(&self) -> Vec<TierInventory> {
-        let mut tiers = Vec::new();
-        for (tier, blocks) in [(Tier::Host, &self.host), (Tier::Disk, &self.disk)] {
-            if !blocks.parents.is_empty() {
-                let pairs = blocks.parents.iter().map(|(hash, parent)| (*parent, *hash));
-                tiers.push((tier, pairs.collect()));
-            }
-        }
-        tiers
+        blocks
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use starling_kv::bucket_map::NUM_BUCKETS;
+
     use super::*;
 
     fn hash(index: u128) -> BlockHash {
-        // Distribute the bits like a real hash.
-        BlockHash(index.wrapping_mul(0x9e37_79b9_7f4a_7c15_f39c_c060_5ced_c835))
+        BlockHash(index)
+    }
+
+    fn list(inventory: &BlockInventory) -> CacheInventory {
+        let buckets = (0..NUM_BUCKETS).flat_map(|bucket| inventory.list_bucket(bucket));
+        itertools::sorted(buckets).collect()
     }
 
     #[test]
-    fn parents_come_before_children_and_orphans_are_kept() {
+    fn hit_ends_at_the_first_missing_block() {
         let mut inventory = BlockInventory::default();
         let chain: Vec<BlockHash> = (1..40).map(hash).collect();
         inventory.apply(&KvEvent::Stored {
             parent: None,
             blocks: chain.clone(),
         });
-        inventory.apply(&KvEvent::Stored {
-            parent: Some(chain[4]),
-            blocks: vec![hash(100), hash(101)],
-        });
         inventory.apply(&KvEvent::Removed {
             blocks: vec![chain[20]],
         });
 
-        let list = inventory.device_blocks();
-        assert_eq!((list.len(), inventory.len()), (40, 40));
-        let position_of = |target: BlockHash| list.iter().position(|(_, hash)| *hash == target);
-        for (index, (parent, _)) in list.iter().enumerate() {
-            assert!(
-                parent
-                    .and_then(position_of)
-                    .is_none_or(|parent_index| parent_index < index)
-            );
-        }
+        assert_eq!((list(&inventory).len(), inventory.len()), (38, 38));
         let hit = |hashes: &[_]| inventory.hit(&CacheGroups::dense(1), hashes, 99).device;
         assert_eq!((hit(&chain), hit(&[hash(7_777)])), (20, 0));
 
         inventory.apply(&KvEvent::Cleared);
-        assert!(inventory.device_blocks().is_empty() && inventory.offloaded_blocks().is_empty());
+        assert_eq!(list(&inventory), []);
     }
 
     #[test]
@@ -253,7 +219,7 @@ mod tests {
             (hit.device, hit.offloaded)
         };
         assert_eq!([41, 40, 12].map(hit), [(40, 24), (12, 24), (0, 0)]);
-        assert_eq!((inventory.len(), inventory.device_blocks().len()), (10, 12));
+        assert_eq!((inventory.len(), list(&inventory).len()), (10, 13));
     }
 
     #[test]
@@ -296,12 +262,19 @@ mod tests {
             tier: Tier::Host,
             blocks: vec![hash(1)],
         });
+        let shared = shared_hash(hash(2));
+        inventory.apply(&KvEvent::OffloadStored {
+            tier: Tier::Disk,
+            parent: None,
+            blocks: vec![shared],
+        });
         assert_eq!(
-            inventory.offloaded_blocks(),
-            [(Tier::Host, vec![(Some(hash(1)), hash(2))])]
+            list(&inventory),
+            [(Tier::Host, hash(2)), (Tier::Disk, shared)]
         );
         assert_eq!(inventory.len(), 0);
-        inventory.apply(&KvEvent::OffloadCleared { tier: Tier::Host });
-        assert!(inventory.offloaded_blocks().is_empty());
+
+        inventory.apply(&KvEvent::OffloadCleared { tier: Tier::Disk });
+        assert_eq!(list(&inventory), [(Tier::Host, hash(2))]);
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use starling_kv::engine_events::EventTranslator;
 
-use self::subscriber::MAX_TRACKED_BLOCKS;
+use self::subscriber::max_tracked_blocks;
 use crate::server_api::capabilities::KvEventSource;
 use crate::task_context::{EventSender, IoEvent, TaskContext};
 
@@ -21,7 +21,7 @@ pub(crate) async fn follow(context: Arc<TaskContext>, sender: EventSender) {
     };
 
     let block_size = context.expected.block_size as usize;
-    let translator = EventTranslator::new(context.hash_seed, block_size, MAX_TRACKED_BLOCKS);
+    let translator = EventTranslator::new(context.hash_seed, block_size, max_tracked_blocks());
     let mut poller = create_poller(translator, block_size);
     loop {
         let events = poller.poll(&context.client).await;

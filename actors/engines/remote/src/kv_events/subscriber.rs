@@ -26,12 +26,16 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::zmtp;
 use super::zmtp::{Decoder, SocketType, ZmtpItem};
 use crate::addresses::ZmqEndpoint;
+use crate::host_memory::memory_limit;
 use crate::http::is_loopback_host;
 use crate::listener_verifier::ListenerVerifier;
 use crate::protocol::json_fields::seed_from_salt;
 use crate::task_context::{EventSender, IoEvent, TaskContext};
 
-pub(super) const MAX_TRACKED_BLOCKS: usize = 1 << 20;
+/// What the translator and the inventory keep of one block, in tables that have just grown.
+const BYTES_PER_TRACKED_BLOCK: u64 = 400;
+/// Enough for 16 million tokens in blocks of 16.
+const MIN_TRACKED_BLOCKS: usize = 1 << 20;
 /// Covers the connection and the ZMTP handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle timeout during a replay.
@@ -87,6 +91,12 @@ pub(crate) async fn run(context: Arc<TaskContext>, sender: EventSender) {
         sleep(backoff).await;
         backoff = (backoff * 2).min(MAX_RECONNECT_DELAY);
     }
+}
+
+/// Returns the number of blocks that fit in a 32nd of the node's memory.
+pub(super) fn max_tracked_blocks() -> usize {
+    let blocks = memory_limit().unwrap_or(0) / 32 / BYTES_PER_TRACKED_BLOCK;
+    (blocks as usize).max(MIN_TRACKED_BLOCKS)
 }
 
 fn clear_all_events() -> Vec<KvEvent> {
@@ -200,7 +210,7 @@ impl<'a> Subscriber<'a> {
     fn new(context: &'a TaskContext, sender: &'a EventSender) -> Self {
         let block_size = context.expected.block_size as usize;
         let sequencer = EventSequencer::new(
-            EventTranslator::new(context.hash_seed, block_size, MAX_TRACKED_BLOCKS)
+            EventTranslator::new(context.hash_seed, block_size, max_tracked_blocks())
                 .with_salt_resolver(seed_from_salt),
         );
         let mut adapter_digests = context.adapter_digests.subscribe();

@@ -24,7 +24,7 @@ use prefetch::plan_prefetch;
 use route::PendingRoute;
 pub use route::RouteInput;
 use starling_ids::ModelId;
-use starling_kv::index::Overlap;
+use starling_kv::index::{Overlap, Precision};
 use starling_protocol::routing::{ClientTimeouts, RequestProgress};
 
 use super::context::{Context, SharedState};
@@ -291,16 +291,14 @@ impl Scheduler {
             .router_mut()
             .estimate_prefill_time(&request, overlaps, resolve_owner);
         let hit_blocks = overlaps.iter().map(|overlap| overlap.total).max();
+        let max_hit_blocks = Precision::FULL.round_up(hit_blocks.unwrap_or(0));
 
         let lengths = self.allocator.ledger.output_tokens(&route.claim.tenant);
         let output_tokens = lengths.lower_estimate().min(route.expected_output_tokens);
         Work {
             prefill: prefill.unwrap_or_default(),
             decode: self.router().workers().min_decode_time(output_tokens),
-            first_miss: request
-                .hashes
-                .get(hit_blocks.unwrap_or(0) as usize)
-                .copied(),
+            first_miss: request.hashes.get(max_hit_blocks as usize).copied(),
         }
     }
 

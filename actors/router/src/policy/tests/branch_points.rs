@@ -1,6 +1,6 @@
 //! Tests that prompts which share a document meet on one worker of a hybrid model.
 
-use starling_kv::index::{IndexLimits, Overlap, PrefixIndex};
+use starling_kv::index::{LocalIndex, Overlap};
 
 use super::*;
 
@@ -28,18 +28,14 @@ fn set_backlog(fixture: &mut Fixture, index: usize, prefill_tokens: u64) {
 
 /// Routes a question about the document. `cached` lists `(worker, hit, branch point)`.
 fn ask(fixture: &mut Fixture, question: u128, cached: &[(usize, u32, u32)]) -> RoutingDecision {
-    let index = PrefixIndex::new(IndexLimits::default());
-    let overlap = |&(worker_index, device, branch_point)| {
-        let id = worker(worker_index);
-        index.add_worker(id.clone(), Incarnation(1)).unwrap();
-        Overlap {
-            owner: index.owner(&id, 0).unwrap(),
-            device,
-            total: device,
-            host: 0,
-            disk: 0,
-            branch_point,
-        }
+    let mut index = LocalIndex::default();
+    let overlap = |&(worker_index, device, branch_point)| Overlap {
+        owner: index.owner(&worker(worker_index)),
+        device,
+        total: device,
+        host: 0,
+        disk: 0,
+        branch_point,
     };
     let overlaps: Vec<_> = cached.iter().map(overlap).collect();
 
@@ -50,7 +46,7 @@ fn ask(fixture: &mut Fixture, question: u128, cached: &[(usize, u32, u32)]) -> R
         hashes: &hashes,
         ..SchedulingRequest::default()
     };
-    let resolve_owner = |owner| index.resolve_owner(owner).map(|(worker, ..)| worker);
+    let resolve_owner = |owner| index.resolve_owner(owner);
     let router = &mut fixture.router;
     let decision = router.select_from_overlaps(&request, &overlaps, resolve_owner, fixture.now);
     decision.expect("a worker is available")

@@ -33,7 +33,7 @@ fn worker(index: usize) -> WorkerId {
 
 fn hashes(prefix_id: u128, count: u128) -> Vec<BlockHash> {
     (0..count)
-        .map(|index| BlockHash((prefix_id << 64) + index + 1))
+        .map(|index| BlockHash((prefix_id << 96) + index + 1))
         .collect()
 }
 

@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use starling_kv::events::KvEvent;
-use starling_kv::index::{IndexLimits, Overlap, PrefixIndex, Tier};
+use starling_kv::index::{LocalIndex, Overlap, Tier};
 use starling_protocol::decision::CandidateScore;
 use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::load::TierRates;
@@ -27,17 +27,15 @@ const TIERS: TierRates = TierRates {
 
 struct IndexedFixture {
     base: Fixture,
-    index: PrefixIndex,
+    index: LocalIndex,
 }
 
 impl IndexedFixture {
     fn new(name: PolicyName, tiers: [Option<TierRates>; 2]) -> Self {
         let mut base = Fixture::new(name, 2);
-        let index = PrefixIndex::new(IndexLimits::default());
+        let mut index = LocalIndex::default();
         for (worker_index, tiers) in tiers.into_iter().enumerate() {
-            index
-                .add_worker(worker(worker_index), Incarnation(1))
-                .expect("worker is added");
+            index.owner(&worker(worker_index));
             let report = ReportedLoad {
                 received_at: base.now,
                 rates: Some(RATES),
@@ -50,7 +48,7 @@ impl IndexedFixture {
         Self { base, index }
     }
 
-    fn store(&self, worker_index: usize, tier: Tier, blocks: &[BlockHash]) {
+    fn store(&mut self, worker_index: usize, tier: Tier, blocks: &[BlockHash]) {
         let blocks = blocks.to_vec();
         let event = match tier {
             Tier::Device => KvEvent::Stored {
@@ -63,9 +61,7 @@ impl IndexedFixture {
                 blocks,
             },
         };
-        self.index
-            .apply(&worker(worker_index), Incarnation(1), &event)
-            .expect("worker is registered");
+        self.index.apply(&worker(worker_index), &event);
     }
 
     /// Routes a prompt and returns the decision with the candidate record of `worker_index`.
@@ -75,8 +71,7 @@ impl IndexedFixture {
         worker_index: usize,
     ) -> (RoutingDecision, CandidateScore) {
         self.base.last_request_id += 1;
-        let mut overlaps = Vec::new();
-        self.index.overlaps(hashes, &mut overlaps);
+        let overlaps = self.index.overlaps(hashes, usize::MAX);
 
         let request_id = RequestId(self.base.last_request_id);
         let prompt_tokens = 16 * hashes.len() as u32;
@@ -88,7 +83,7 @@ impl IndexedFixture {
             ..SchedulingRequest::default()
         };
 
-        let resolve_owner = |owner| self.index.resolve_owner(owner).map(|(worker, ..)| worker);
+        let resolve_owner = |owner| self.index.resolve_owner(owner);
         let decision = self
             .base
             .router
@@ -244,20 +239,14 @@ fn onboarded_tokens_are_not_counted_as_queued() {
     let mut fixture = IndexedFixture::new(PolicyName::Starling, [Some(TIERS); 2]);
     fixture.store(0, Tier::Host, &chain);
 
-    let mut overlaps = Vec::new();
-    fixture.index.overlaps(&chain, &mut overlaps);
+    let overlaps = fixture.index.overlaps(&chain, usize::MAX);
     let request = SchedulingRequest {
         prompt_tokens: 1_024,
         hashes: &chain,
         max_output_tokens: 1,
         ..SchedulingRequest::default()
     };
-    let resolve_owner = |owner| {
-        fixture
-            .index
-            .resolve_owner(owner)
-            .map(|(worker, ..)| worker)
-    };
+    let resolve_owner = |owner| fixture.index.resolve_owner(owner);
     let decision = fixture
         .base
         .router
@@ -344,10 +333,7 @@ fn hybrid_pull_ends_at_a_checkpoint_that_the_peer_can_send() {
         }
 
         let overlaps = [(60, 0), (0, host)].map(|(device, host)| Overlap {
-            owner: fixture
-                .index
-                .owner(&worker(0), 0)
-                .expect("worker is registered"),
+            owner: fixture.index.owner(&worker(0)),
             device,
             total: device + host,
             host,

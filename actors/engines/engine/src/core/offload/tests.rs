@@ -487,12 +487,7 @@ fn disk_cache_survives_restart() {
     drop(first);
 
     let mut second = engine(64, &options);
-    let persisted: usize = second
-        .inventory()
-        .offloaded
-        .iter()
-        .map(|(_, blocks)| blocks.len())
-        .sum();
+    let persisted = second.inventory().len();
     assert_eq!(persisted, 16, "62 prompt tokens and 2 output tokens");
     let (output, cached) = run_one(&mut second, 1, &long_prompt);
     assert_eq!((output, cached), (expected_output(&long_prompt, 3), 60));

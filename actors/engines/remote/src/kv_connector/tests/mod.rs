@@ -422,8 +422,9 @@ fn disk_writer_skips_a_corrupt_host_block() {
         assert!(Instant::now() < deadline, "the write did not finish");
         std::thread::yield_now();
     }
-    let (_, written) = store.inventory();
-    assert_eq!(written, [(label(1).parent, label(1).hash)]);
+    let buckets = 0..starling_kv::bucket_map::NUM_BUCKETS;
+    let written = Vec::from_iter(buckets.flat_map(|bucket| store.list_bucket(bucket)));
+    assert_eq!(written, [label(1).hash]);
 }
 
 #[test]

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use starling_ids::{BlockHash, Incarnation, RequestId, WorkerId};
 use starling_kv::events::KvEvent;
-use starling_kv::index::{CacheOwner, IndexLimits, Overlap, PrefixIndex};
+use starling_kv::index::{CacheOwner, LocalIndex, Overlap};
 use starling_protocol::load::StepRates;
 use starling_protocol::routing::RouteRequest;
 
@@ -38,7 +38,7 @@ const fn ms(value: u64) -> Duration {
 }
 
 fn chain(content: u128, blocks: u128) -> Vec<BlockHash> {
-    let hashes = (0..blocks).map(|index| BlockHash(content << 64 | index));
+    let hashes = (0..blocks).map(|index| BlockHash(content << 96 | index));
     hashes.collect()
 }
 
@@ -68,20 +68,18 @@ fn edited(mut input: RouteInput, edit: impl FnOnce(&mut RouteRequest)) -> RouteI
 }
 
 struct TestIndex {
-    index: PrefixIndex,
+    index: LocalIndex,
     num_lookups: Cell<usize>,
 }
 
 impl CacheIndex for TestIndex {
-    fn overlaps(&self, chain: &[BlockHash], _prompt_tokens: u32) -> Vec<Overlap> {
+    fn overlaps(&self, chain: &[BlockHash], prompt_tokens: u32) -> Vec<Overlap> {
         self.num_lookups.update(|count| count + 1);
-        let mut overlaps = Vec::new();
-        self.index.overlaps(chain, &mut overlaps);
-        overlaps
+        self.index.overlaps(chain, prompt_tokens as usize)
     }
 
     fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId> {
-        self.index.resolve_owner(owner).map(|(worker, ..)| worker)
+        self.index.resolve_owner(owner)
     }
 
     fn record_dispatch(&self, _: &RoutingDecision, _: &SchedulingRequest<'_>, _: u32) {}
@@ -108,7 +106,7 @@ impl Fixture {
         let mut config = QueueConfig::default();
         edit(&mut config);
 
-        let index = PrefixIndex::new(IndexLimits::default());
+        let mut index = LocalIndex::default();
         let policy = PolicyConfig::default().build();
         let mut router = ModelRouter::new(policy, 1).with_thresholds(config.thresholds);
         let limits = WorkerLimits {
@@ -120,7 +118,7 @@ impl Fixture {
         };
         for id in [0, 1].map(worker) {
             router.add_worker(&id, INCARNATION, limits, WorkerHealth::Healthy);
-            index.add_worker(id, INCARNATION).unwrap();
+            index.owner(&id);
         }
 
         let mut fixture = Self {
@@ -162,12 +160,11 @@ impl Fixture {
         }
     }
 
-    fn apply(&self, index: usize, event: &KvEvent) {
-        let prefixes = &self.caches.index;
-        prefixes.apply(&worker(index), INCARNATION, event).unwrap();
+    fn apply(&mut self, index: usize, event: &KvEvent) {
+        self.caches.index.apply(&worker(index), event);
     }
 
-    fn store(&self, index: usize, blocks: Vec<BlockHash>) {
+    fn store(&mut self, index: usize, blocks: Vec<BlockHash>) {
         let parent = None;
         self.apply(index, &KvEvent::Stored { parent, blocks });
     }
