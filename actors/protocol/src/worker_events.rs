@@ -29,3 +29,20 @@ pub struct CacheUpdates {
     /// Whether these updates complete the snapshot.
     pub ends_snapshot: bool,
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn largest_frame_is_below_20_kib() {
+        let widest = starling_codec::decode(&rmp_serde::to_vec(&u64::MAX).unwrap()).unwrap();
+        let event = WorkerEvent::Cache(CacheUpdates {
+            updates: vec![widest; MAX_FRAME_UPDATES],
+            ends_snapshot: true,
+        });
+
+        let bytes = rmp_serde::to_vec(&event).unwrap();
+        assert!(bytes.len() < 20 * 1024, "{}", bytes.len());
+    }
+}

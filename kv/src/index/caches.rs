@@ -68,7 +68,7 @@ pub(super) struct Caches {
     /// A bit for each slot whose cache lookups see.
     pub(super) active: Vec<u64>,
     /// A bit for each slot whose cache has a block in a shared store. Engines do not name their
-    /// stores, so all of these are taken to use the same one.
+    /// stores, so these caches are assumed to share a single store.
     pub(super) store_users: Vec<u64>,
     /// The sum over the hidden and the active caches.
     pub(super) counts: BlockCounts,

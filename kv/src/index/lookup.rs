@@ -111,7 +111,8 @@ impl Walk {
         }
     }
 
-    /// Moves on to the sample after `matched` blocks. Returns whether any cache still matches.
+    /// Applies the holders of the next sample, and appends to `overlaps` the caches whose match ends
+    /// at `matched` blocks. Returns whether any cache still matches.
     fn advance(
         &mut self,
         [device, host, disk]: [u64; 3],

@@ -54,7 +54,7 @@ pub struct PrefixIndex {
 pub struct IndexStats {
     /// The sampled full-attention blocks that workers have published, once per worker and tier.
     pub num_blocks: usize,
-    /// An upper bound on the memory in use.
+    /// The estimated memory of the entries, excluding capacity left by removed ones.
     pub memory_bytes: usize,
     /// The precision of lookups.
     pub precision: Precision,

@@ -23,7 +23,7 @@ const LIST_BIT: u32 = 1 << 31;
 pub(super) struct HolderWord {
     /// The first slot, divided by 64.
     pub(super) index: usize,
-    /// For each medium, the caches that have the block there.
+    /// One bitmask of caches per medium.
     masks: [u64; NUM_MEDIA],
 }
 
@@ -230,7 +230,8 @@ impl BlockTable {
         num_visited
     }
 
-    /// Returns an upper bound on the memory that the present keys need.
+    /// Estimates the memory of the current entries. Capacity left by removed entries is not counted,
+    /// and is freed by the next sweep.
     pub(super) fn memory_bytes(&self) -> usize {
         let num_lists = self.lists.lists.len() - self.lists.free.len();
         self.num_keys * BYTES_PER_KEY
@@ -241,4 +242,33 @@ impl BlockTable {
 
 fn shard_of(key: BlockKey) -> usize {
     (key.bits() >> 40) as usize % NUM_SHARDS
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::hash::{HashSeed, block_hashes};
+
+    fn allocated_bytes(table: &BlockTable) -> usize {
+        // The standard map fills 7 of 8 buckets, each of which has a control byte.
+        let num_buckets = table.shards.iter().map(|it| it.capacity() * 8 / 7);
+        num_buckets.sum::<usize>() * (size_of::<(BlockKey, u32)>() + 1)
+    }
+
+    #[test]
+    fn estimate_covers_the_allocation_and_a_sweep_frees_it() {
+        let mut table = BlockTable::default();
+        for token in 1..=120_000 {
+            let hash = block_hashes(HashSeed(1), &[token], 1)[0];
+            table.set(BlockKey::new(hash).unwrap(), 0, 1);
+            if token % 10_000 == 0 {
+                assert!(allocated_bytes(&table) <= table.memory_bytes(), "{token}");
+            }
+        }
+
+        for shard in 0..NUM_SHARDS {
+            table.sweep(shard, &[1], |_| true);
+        }
+        assert_eq!((allocated_bytes(&table), table.memory_bytes()), (0, 0));
+    }
 }

@@ -178,6 +178,34 @@ fn snapshot_replaces_a_cache_only_once_it_is_complete() {
 }
 
 #[test]
+fn repeated_snapshots_leak_no_memory_and_are_atomic_for_readers() {
+    let chain = prompt(0, 0, 100);
+    let mut summary = CacheSummary::default();
+    summary.apply(&stored(Tier::Device, &chain));
+    let index = PrefixIndex::new(usize::MAX);
+    let renew = |old| {
+        let new = index.add_cache(worker(0));
+        index.update(new, &summary.snapshot());
+        index.activate(new, old);
+        index.maintain();
+        Some(new)
+    };
+    let first = renew(None);
+    let initial = index.stats();
+
+    std::thread::scope(|scope| {
+        let writer = scope.spawn(|| (0..200).fold(first, |old, _| renew(old)));
+        while !writer.is_finished() {
+            let overlaps = index.overlaps(&chain, usize::MAX);
+            assert_eq!(Vec::from_iter(overlaps.iter().map(|it| it.total)), [100]);
+            std::thread::yield_now();
+        }
+    });
+
+    assert_eq!(index.stats(), initial);
+}
+
+#[test]
 fn unrounded_hits_are_right_on_average() {
     let estimate = |blocks| Precision::FULL.unround(Precision::FULL.round_down(blocks));
     let lengths = 6_144..8_192;
