@@ -56,10 +56,11 @@ impl ReadinessProbe {
             Some("shutting down".to_owned())
         } else if !self.has_started.load(Ordering::Relaxed) {
             Some("the node is starting".to_owned())
+        } else if self.is_gateway {
+            // A gateway can serve while the node's own router warms up.
+            self.gateway_obstacle().map(str::to_owned)
         } else if self.is_router_warming() {
             Some("the router is reading the workers' caches; see the node's log".to_owned())
-        } else if self.is_gateway {
-            self.gateway_obstacle().map(str::to_owned)
         } else {
             self.backend_obstacle()
         };
