@@ -57,20 +57,11 @@ impl ReadinessProbe {
         } else if !self.has_started.load(Ordering::Relaxed) {
             Some("the node is starting".to_owned())
         } else if self.is_gateway {
-            // A gateway can serve while the node's own router warms up.
             self.gateway_obstacle().map(str::to_owned)
-        } else if self.is_router_warming() {
-            Some("the router is reading the workers' caches; see the node's log".to_owned())
         } else {
             self.backend_obstacle()
         };
         obstacle.map_or(Readiness::Ready, Readiness::NotReady)
-    }
-
-    fn is_router_warming(&self) -> bool {
-        let record = self.mesh.local_record();
-        let mut instances = record.instances.iter();
-        instances.any(|it| it.kind == InstanceKind::Router && it.lifecycle == Lifecycle::Warming)
     }
 
     fn gateway_obstacle(&self) -> Option<&'static str> {

@@ -34,6 +34,7 @@ use starling_cluster::supervision::Restart::Permanent;
 use starling_cluster::supervision::{
     Handle, RestartPolicy, SupervisorError, SupervisorHandle, child, supervised_task,
 };
+use starling_ids::EndpointName;
 use starling_kv::offload::OffloadOptions;
 use starling_kv_transport::TransportPreference;
 use starling_protocol::endpoints;
@@ -128,7 +129,7 @@ impl std::fmt::Debug for Node {
 
 impl Node {
     /// Starts the configured actors under the mesh's root supervisor. Use [`Node::ready`] to wait
-    /// for the engines.
+    /// for the engines and the router's index.
     pub async fn start(mesh: &Mesh, options: NodeOptions) -> Result<Self, NodeError> {
         let store = DesiredStore::open(mesh, options.desired_state_file.clone())
             .map_err(NodeError::DesiredState)?;
@@ -190,24 +191,33 @@ impl Node {
         &self.dynamic_workers
     }
 
-    /// Waits until this node's service discovery snapshot lists all of its workers as serving or asleep.
+    /// Waits until this node's service discovery snapshot lists all of its workers as serving or
+    /// asleep, and its router shard has read the workers' caches.
     pub async fn ready(&self) {
-        let mut directory = self.mesh.watch();
         for worker in &self.workers {
             let endpoint = endpoints::worker_generate(worker.id().index);
-            let is_listed = |snapshot: &Arc<Snapshot>| {
-                snapshot.node(self.mesh.node()).is_some_and(|node| {
-                    let mut instances = node.record.instances.iter();
-                    let registered = instances.find(|instance| instance.endpoint == endpoint);
-                    registered.is_some_and(|instance| {
-                        instance.lifecycle >= Lifecycle::Serving
-                            || worker.phase() == WorkerPhase::Asleep
-                    })
-                })
-            };
-            // The channel closes only when the node shuts down.
-            directory.wait_for(is_listed).await.ok();
+            self.wait_for_instance(&endpoint, |lifecycle| {
+                lifecycle >= Lifecycle::Serving || worker.phase() == WorkerPhase::Asleep
+            })
+            .await;
         }
+
+        if self.shard.is_some() {
+            let is_warm = |lifecycle| lifecycle >= Lifecycle::Serving;
+            self.wait_for_instance(&endpoints::router_route(), is_warm)
+                .await;
+        }
+    }
+
+    async fn wait_for_instance(&self, endpoint: &EndpointName, accepts: impl Fn(Lifecycle) -> bool) {
+        let is_listed = |snapshot: &Arc<Snapshot>| {
+            snapshot.node(self.mesh.node()).is_some_and(|node| {
+                let mut instances = node.record.instances.iter();
+                instances.any(|it| it.endpoint == *endpoint && accepts(it.lifecycle))
+            })
+        };
+        // The channel closes only when the node shuts down.
+        self.mesh.watch().wait_for(is_listed).await.ok();
     }
 
     /// Starts to drain the workers whose requests a worker on another node can take.
