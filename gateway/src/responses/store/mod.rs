@@ -9,6 +9,7 @@ mod handle;
 mod id;
 mod log;
 mod request;
+mod shared_items;
 mod table;
 
 pub(crate) use handle::{LogHandle, LogReader, LogWriter};

@@ -17,6 +17,7 @@ use super::consensus::{Acceptor, Outcome, VoteRequest};
 use super::id::ResponseId;
 use super::log::{Entry, Head, Log, LogState, Page, Position, Section, Writer};
 use super::request::{LogError, LogRead, LogWrite, WriteOperation};
+use super::shared_items::SharedItems;
 
 /// The memory of a record and its index entries.
 const RECORD_OVERHEAD_BYTES: usize = 768;
@@ -73,7 +74,21 @@ struct TenantUsage {
     copies: BTreeSet<(Instant, ResponseId)>,
     /// The other records, by expiry.
     votes: BTreeSet<(Instant, ResponseId)>,
-    bytes: usize,
+    /// The sum of the records' sizes, which count a shared item in full.
+    unshared_bytes: usize,
+    items: SharedItems,
+}
+
+impl TenantUsage {
+    fn bytes(&self) -> usize {
+        self.unshared_bytes - self.items.saved_bytes()
+    }
+
+    fn release_items(&mut self, log: &Log) {
+        for entry in log.entries(log.head().position) {
+            self.items.release(&entry);
+        }
+    }
 }
 
 #[derive(Default)]
@@ -346,16 +361,23 @@ impl ResponseTable {
         records.size()
     }
 
-    /// Evicts responses until `added` more bytes fit. Returns whether they do.
-    fn make_room(&self, records: &mut Records, batch: &Batch, added: usize) -> bool {
-        while records.size() + added > self.capacity {
+    /// Evicts responses until `batch`, which has `size` bytes without sharing, fits. Returns whether
+    /// it does.
+    fn make_room(&self, records: &mut Records, batch: &Batch, size: usize) -> bool {
+        loop {
+            // An eviction can remove an item that the batch would have shared.
+            let usage = records.tenants.get(&batch.tenant);
+            let added = size - usage.map_or(0, |usage| usage.items.savings_for(&batch.entries));
+            if records.size() + added <= self.capacity {
+                return true;
+            }
+
             let Some(victim) = records.victim(batch, added) else {
                 return false;
             };
             records.remove(victim);
             metrics::counter!(Metric::GatewayResponseStoreEvictions.name()).increment(1);
         }
-        true
     }
 
     /// Eviction stops once a tenant holds no more than the log, so checks that the log can fit
@@ -372,7 +394,7 @@ impl ResponseTable {
             .tenants
             .iter()
             .filter(|(name, _)| **name != batch.tenant);
-        let protected: usize = others.map(|(_, other)| other.bytes.min(size)).sum();
+        let protected: usize = others.map(|(_, other)| other.bytes().min(size)).sum();
         if protected + size > self.capacity && !records.may_overdraw(batch) {
             return Err(LogError::Full);
         }
@@ -479,14 +501,14 @@ impl Records {
     }
 
     fn size(&self) -> usize {
-        self.tenants.values().map(|usage| usage.bytes).sum()
+        self.tenants.values().map(|usage| usage.bytes()).sum()
     }
 
     /// Chooses a response to evict for `batch`. A running one is evicted only for another tenant.
     fn victim(&self, batch: &Batch, added: usize) -> Option<ResponseId> {
         let size = |name: &String| if *name == batch.tenant { added } else { 0 };
         let tenants = self.tenants.iter();
-        let (name, largest) = tenants.max_by_key(|(name, usage)| usage.bytes + size(name))?;
+        let (name, largest) = tenants.max_by_key(|(name, usage)| usage.bytes() + size(name))?;
 
         let [mut copies, mut votes] = [&largest.copies, &largest.votes]
             .map(|index| index.iter().map(|(_, id)| *id).filter(|id| *id != batch.id));
@@ -495,7 +517,7 @@ impl Records {
 
         // Evicting a vote frees little, and leaves a response on other gateways one crash from loss.
         let vote_bytes = largest.votes.len() * (RECORD_OVERHEAD_BYTES + ACCEPTOR_BYTES);
-        if vote_bytes * 100 > largest.bytes * VOTE_BUDGET_PERCENT {
+        if vote_bytes * 100 > largest.bytes() * VOTE_BUDGET_PERCENT {
             votes.next().or(idle).or(running)
         } else {
             idle.or(votes.next()).or(running)
@@ -530,12 +552,17 @@ impl Records {
             changed: None,
         });
         let usage = self.tenants.entry(record.tenant.clone()).or_default();
-        usage.bytes += added;
+        usage.unshared_bytes += added;
         record.size += added;
         record
     }
 
-    fn append(&mut self, batch: Batch, added: usize, now: Instant) -> Position {
+    fn append(&mut self, mut batch: Batch, added: usize, now: Instant) -> Position {
+        let tenant = (self.by_id.get(&batch.id)).map_or(&batch.tenant, |record| &record.tenant);
+        let items = &mut self.tenants.entry(tenant.clone()).or_default().items;
+        let entries = batch.entries.into_iter();
+        batch.entries = entries.map(|entry| items.acquire(entry)).collect();
+
         let record = self.charge(&batch, added, now);
         record.written_at = now;
 
@@ -565,15 +592,14 @@ impl Records {
         let overhead =
             RECORD_OVERHEAD_BYTES + record.acceptor.as_ref().map_or(0, |_| ACCEPTOR_BYTES);
         let size = overhead + entries.iter().map(Entry::size).sum::<usize>();
-        if let Some(usage) = self.tenants.get_mut(&record.tenant) {
-            usage.bytes = usage.bytes - record.size + size;
-        }
+        let usage = self.tenants.entry(record.tenant.clone()).or_default();
+        usage.unshared_bytes = usage.unshared_bytes - record.size + size;
         record.size = size;
 
         record.changed = None;
-        record.log = Log::default();
+        usage.release_items(&std::mem::take(&mut record.log));
         for entry in entries {
-            record.log.push(entry);
+            record.log.push(usage.items.acquire(entry));
         }
         self.reindex(id);
     }
@@ -583,7 +609,8 @@ impl Records {
         if let Some(record) = self.by_id.remove(&id)
             && let Some(usage) = self.tenants.get_mut(&record.tenant)
         {
-            usage.bytes -= record.size;
+            usage.unshared_bytes -= record.size;
+            usage.release_items(&record.log);
             usage.copies.remove(&(record.expires_at, id));
             usage.votes.remove(&(record.expires_at, id));
             if usage.copies.is_empty() && usage.votes.is_empty() {

@@ -131,6 +131,37 @@ fn a_response_is_visible_only_to_its_tenant_and_until_it_expires() {
 }
 
 #[test]
+fn responses_of_one_tenant_share_their_items() {
+    const ITEM_BYTES: usize = 10_000;
+    let table = TestTable::new(4 * ITEM_BYTES);
+    let item = |section| Entry::Value(section, vec![7; ITEM_BYTES].into());
+    let store = |tenant, section| {
+        let id = ResponseId::random();
+        let batch = Batch {
+            entries: vec![item(section), Entry::End],
+            ..Batch::empty(id, tenant, TTL)
+        };
+        table.apply(batch, table.now).map(|_| id).unwrap()
+    };
+
+    let first = store(TENANT, Section::OutputItem);
+    let later = [(); 9].map(|()| store(TENANT, Section::InputItem));
+    assert!(table.head(first).is_some());
+    assert_eq!(table.used_bytes() / ITEM_BYTES, 1);
+
+    store("other", Section::InputItem);
+    assert_eq!(table.used_bytes() / ITEM_BYTES, 2);
+
+    table.decide(first, Goal::Delete);
+    let (page, _) = (table.read(later[0], &first_page(TENANT), table.now)).unwrap();
+    assert_eq!(page.entries, [item(Section::InputItem)]);
+
+    later.into_iter().for_each(|id| table.release(id));
+    assert!(table.records.lock().tenants[TENANT].bytes() < ITEM_BYTES);
+    assert_eq!(table.remove_expired(table.now + TTL), 0);
+}
+
+#[test]
 fn a_follower_waits_only_at_the_end_of_an_open_log() {
     let table = TestTable::new(10_000);
     let id = table.start(2_000);
