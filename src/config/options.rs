@@ -59,8 +59,6 @@ impl Settings {
         let defaults = QueueConfig::default();
         QueueConfig {
             capacity: self.max_queued_requests,
-            // Limit each named tenant to half the queue so that it cannot starve the others.
-            tenant_capacity: self.max_queued_requests.div_ceil(2),
             max_wait_ms: self.queue_timeout.as_secs() * 1_000,
             max_session_wait_ms: self.max_session_wait.map(|wait| wait.as_secs() * 1_000),
             mechanisms: self.mechanisms,

@@ -420,7 +420,8 @@ settings! {
     "Router queue" {
         /// Maximum requests per model queued at the router while all workers are busy; 0 disables
         /// queueing
-        max_queued_requests: usize = "max-queued-requests" "N", Integer(0..=1_048_576), Fixed("1024");
+        max_queued_requests: Option<usize> = "max-queued-requests" "N", Optional(Integer(0..=1_048_576)),
+            Unset("64 per worker, and at least 1024");
         /// Maximum wait for a worker, counted from a request's arrival and including a cold start;
         /// requests predicted to exceed it are rejected immediately
         queue_timeout: Duration = "queue-timeout-secs" "SECS" alias "queue-secs", Seconds(1..=86_400), Fixed("300");

@@ -151,8 +151,7 @@ impl ReplayConfig {
 /// A queue that never sheds load, so policies are compared on the latency of all requests.
 fn unbounded_queue() -> QueueConfig {
     QueueConfig {
-        capacity: usize::MAX,
-        tenant_capacity: usize::MAX,
+        capacity: Some(usize::MAX),
         max_wait_ms: 1_000_000_000,
         ..QueueConfig::default()
     }

@@ -269,7 +269,7 @@ async fn full_worker_rejects_at_admission() {
         model,
         1,
         QueueConfig {
-            capacity: 0,
+            capacity: Some(0),
             ..QueueConfig::default()
         },
     )

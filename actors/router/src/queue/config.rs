@@ -3,6 +3,10 @@
 use crate::mechanisms::MechanismModes;
 use crate::workers::saturation_thresholds::AdmissionThresholds;
 
+/// The default capacity of a queue, which is the larger of the two.
+const MIN_CAPACITY: usize = 1_024;
+const CAPACITY_PER_WORKER: usize = 64;
+
 /// The order of requests within a tenant and priority. Ties are FIFO.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum QueueOrder {
@@ -20,10 +24,9 @@ pub enum QueueOrder {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueueConfig {
     /// Maximum requests that wait for a worker; 0 rejects requests as soon as all workers are
-    /// saturated. As many agents may wait for KV memory.
-    pub capacity: usize,
-    /// The part of `capacity` that one tenant may use. Anonymous requests are exempt.
-    pub tenant_capacity: usize,
+    /// saturated. As many agents may wait for KV memory, and a named tenant may use half of either.
+    /// `None` derives it from the number of workers.
+    pub capacity: Option<usize>,
     /// The wait budget in milliseconds, from a request's arrival at the gateway.
     pub max_wait_ms: u64,
     /// The wait target: the time in milliseconds after which a held agent takes the place of a
@@ -40,11 +43,17 @@ pub struct QueueConfig {
     pub mechanisms: MechanismModes,
 }
 
+impl QueueConfig {
+    pub(super) fn capacity_for(&self, num_workers: usize) -> usize {
+        let default = MIN_CAPACITY.max(CAPACITY_PER_WORKER * num_workers);
+        self.capacity.unwrap_or(default)
+    }
+}
+
 impl Default for QueueConfig {
     fn default() -> Self {
         Self {
-            capacity: 1_024,
-            tenant_capacity: 512,
+            capacity: None,
             max_wait_ms: 300_000,
             max_session_wait_ms: None,
             order: QueueOrder::Cached,

@@ -15,6 +15,7 @@ type Timeline = BTreeSet<(Duration, RouteId)>;
 #[derive(Debug)]
 pub(crate) struct FairQueue<T> {
     config: QueueConfig,
+    capacity: usize,
     entries: HashMap<RouteId, Entry<T>>,
     /// By sort key. No flow is empty.
     flows: BTreeMap<Flow, Timeline>,
@@ -32,6 +33,7 @@ pub(crate) struct FairQueue<T> {
 impl<T> FairQueue<T> {
     pub(crate) fn new(config: QueueConfig) -> Self {
         Self {
+            capacity: config.capacity_for(0),
             config,
             entries: HashMap::new(),
             flows: BTreeMap::new(),
@@ -46,6 +48,15 @@ impl<T> FairQueue<T> {
 
     pub(crate) fn config(&self) -> &QueueConfig {
         &self.config
+    }
+
+    /// Adapts the default capacity. Entries beyond a lower one stay.
+    pub(crate) fn set_num_workers(&mut self, num_workers: usize) {
+        self.capacity = self.config.capacity_for(num_workers);
+    }
+
+    fn tenant_capacity(&self) -> usize {
+        self.capacity.div_ceil(2)
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -151,10 +162,10 @@ impl<T> FairQueue<T> {
     pub(crate) fn overflow(&self, newest: RouteId) -> Option<(RouteId, ShedReason)> {
         let new = (self.get(newest)).filter(|entry| entry.counts_toward_capacity())?;
         let size_of = |entry: &Entry<T>| self.tenant_sizes[&entry.flow.tenant];
-        if !new.flow.tenant.is_empty() && size_of(new) > self.config.tenant_capacity {
+        if !new.flow.tenant.is_empty() && size_of(new) > self.tenant_capacity() {
             return Some((newest, ShedReason::TenantShare));
         }
-        if self.size <= self.config.capacity {
+        if self.size <= self.capacity {
             return None;
         }
 
@@ -183,8 +194,8 @@ impl<T> FairQueue<T> {
 
     /// Returns whether another of a tenant's agents may be held.
     pub(crate) fn may_hold(&self, tenant: &str) -> bool {
-        self.lane(Lane::Session).len() < self.config.capacity
-            && (tenant.is_empty() || self.held.get(tenant) < Some(&self.config.tenant_capacity))
+        self.lane(Lane::Session).len() < self.capacity
+            && (tenant.is_empty() || self.held.get(tenant) < Some(&self.tenant_capacity()))
     }
 
     /// Returns how long `num_workers` take for the work that is sure to go before an entry. That leaves

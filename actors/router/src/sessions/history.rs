@@ -10,7 +10,9 @@ use starling_ids::BlockHash;
 
 use super::turn::{PausedSession, Turn};
 
-const MAX_SESSIONS: usize = 65_536;
+/// The capacity is the larger of the two.
+const MIN_CAPACITY: usize = 65_536;
+const CAPACITY_PER_WORKER: usize = 256;
 
 /// One tenant's sessions, by the hash of their name and their anchor.
 type TenantSessions = HashMap<(u64, BlockHash), PausedSession>;
@@ -41,11 +43,11 @@ impl SessionHistory {
     }
 
     /// Adds the session whose last turn was `turn`.
-    pub(super) fn insert(&mut self, turn: &Turn, session: PausedSession) {
+    pub(super) fn insert(&mut self, turn: &Turn, session: PausedSession, num_workers: usize) {
         let Some(anchor) = turn.anchor() else {
             return;
         };
-        if self.num_sessions >= MAX_SESSIONS {
+        if self.num_sessions >= MIN_CAPACITY.max(CAPACITY_PER_WORKER * num_workers) {
             self.evict();
         }
 
@@ -96,16 +98,16 @@ mod tests {
     #[test]
     fn tenant_that_floods_the_history_displaces_only_its_own_sessions() {
         let mut history = SessionHistory::default();
-        let mut insert = |turn: Turn, now| history.insert(&turn, turn.to_paused(now));
+        let mut insert = |turn: Turn, now| history.insert(&turn, turn.to_paused(now), 1);
         insert(turn("quiet", 0), Duration::ZERO);
 
-        for number in 0..MAX_SESSIONS as u64 + 10 {
+        for number in 0..MIN_CAPACITY as u64 + 10 {
             insert(turn("flood", number.into()), Duration::from_micros(number));
         }
 
-        assert!(history.num_sessions < MAX_SESSIONS);
+        assert!(history.num_sessions < MIN_CAPACITY);
         assert!(history.find(&turn("flood", 0)).is_none());
-        assert!(history.find(&turn("flood", MAX_SESSIONS as u128)).is_some());
+        assert!(history.find(&turn("flood", MIN_CAPACITY as u128)).is_some());
         assert!(history.find(&turn("quiet", 0)).is_some());
     }
 }

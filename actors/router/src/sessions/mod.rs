@@ -243,7 +243,7 @@ impl Sessions {
         }
 
         if may_return {
-            self.history.insert(&turn, paused);
+            self.history.insert(&turn, paused, workers.len());
         }
     }
 

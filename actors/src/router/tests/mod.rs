@@ -201,7 +201,7 @@ async fn rejected_requests_release_their_reservations() {
         model,
         2,
         QueueConfig {
-            capacity: 0,
+            capacity: Some(0),
             ..QueueConfig::default()
         },
     )

@@ -280,8 +280,7 @@ async fn queued_request_fails_on_deadline_or_queue_timeout() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn full_queue_enforces_tenant_limit_and_evicts_lower_priority() {
     let small = QueueConfig {
-        capacity: 3,
-        tenant_capacity: 2,
+        capacity: Some(3),
         ..QueueConfig::default()
     };
     let harness =

@@ -80,6 +80,7 @@ impl Scheduler {
         overlaps: &[Overlap],
         cx: &mut Context<'_>,
     ) {
+        self.queue.set_num_workers(self.num_workers());
         let mut route = self.allocator.describe(id, input, cx.now);
         route.hold_until = self.hold_until(&route, cx.now);
         let request = &route.input.request;

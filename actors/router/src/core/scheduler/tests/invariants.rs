@@ -11,7 +11,7 @@ use super::*;
 use crate::queue::Lane;
 
 const CAPACITY: usize = 6;
-const TENANT_CAPACITY: usize = 4;
+const TENANT_CAPACITY: usize = CAPACITY / 2;
 const TENANTS: [&str; 2] = ["a", "b"];
 
 #[derive(Debug, Clone)]
@@ -104,8 +104,7 @@ proptest! {
     #[test]
     fn every_request_leaves_once_and_no_state_leaks(steps in prop::collection::vec(step(), 150)) {
         let mut fixture = Fixture::with_config(|config| {
-            config.capacity = CAPACITY;
-            config.tenant_capacity = TENANT_CAPACITY;
+            config.capacity = Some(CAPACITY);
         });
         let mut open = BTreeSet::new();
         let mut decided = BTreeSet::new();

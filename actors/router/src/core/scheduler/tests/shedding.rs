@@ -11,9 +11,9 @@ fn declaring(timeout: Duration, input: RouteInput) -> RouteInput {
 
 #[test]
 fn higher_priority_displaces_lowest_when_full() {
-    let mut fixture = Fixture::with_config(|config| config.capacity = 3);
+    let mut fixture = Fixture::with_config(|config| config.capacity = Some(3));
     for priority in [0, 7, 7, 7, -1, 0, 0] {
-        fixture.submit(request("a", priority, 10));
+        fixture.submit(request("", priority, 10));
     }
 
     let expected = [
@@ -27,10 +27,11 @@ fn higher_priority_displaces_lowest_when_full() {
 
 #[test]
 fn largest_tenant_is_displaced_but_not_by_a_lower_priority() {
-    let mut fixture = Fixture::with_config(|config| config.capacity = 4);
-    fixture.submit_many(4, || request("greedy", 0, 10));
+    let mut fixture = Fixture::with_config(|config| config.capacity = Some(4));
+    let anonymous = "";
+    fixture.submit_many(4, || request(anonymous, 0, 10));
 
-    for tenant in ["modest", "greedy", "modest", "greedy"] {
+    for tenant in ["modest", anonymous, "modest", anonymous] {
         fixture.submit(request(tenant, 0, 10));
     }
     fixture.submit(request("third", 3, 10));
@@ -47,11 +48,14 @@ fn largest_tenant_is_displaced_but_not_by_a_lower_priority() {
 
 #[test]
 fn tenant_capacity_spares_anonymous_requests() {
-    let mut fixture = Fixture::with_config(|config| config.tenant_capacity = 2);
-    fixture.submit_many(3, || request("greedy", 0, 10));
-    fixture.submit_many(5, || request("", 0, 10));
+    let rejected = |tenant| {
+        let mut fixture = Fixture::with_config(|config| config.capacity = Some(4));
+        fixture.submit_many(3, || request(tenant, 0, 10));
+        fixture.take_rejected()
+    };
 
-    assert_eq!(fixture.take_rejected(), [(2, ShedReason::TenantShare)]);
+    assert_eq!(rejected("greedy"), [(2, ShedReason::TenantShare)]);
+    assert_eq!(rejected(""), []);
 }
 
 #[test]
