@@ -30,6 +30,8 @@ pub struct GatewayConfig {
     pub access_log: bool,
     /// Bytes of output buffered for slow readers, over all streams.
     pub max_stream_buffer_bytes: usize,
+    /// Bytes for the tokens of recent prompts, over all models.
+    pub tokenization_cache_bytes: usize,
     /// Grace period for in-flight requests at shutdown.
     pub drain_timeout: Duration,
     /// Accepted bearer tokens. An empty set disables authentication.
@@ -70,6 +72,7 @@ impl Default for GatewayConfig {
             per_request_metrics: false,
             access_log: false,
             max_stream_buffer_bytes: 64 << 20,
+            tokenization_cache_bytes: 64 << 20,
             drain_timeout: Duration::from_secs(600),
             api_keys: ApiKeys::default(),
             allowed_origins: Vec::new(),

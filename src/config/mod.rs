@@ -9,6 +9,7 @@ mod engine_command;
 mod error;
 mod hub;
 mod layers;
+mod memory_budget;
 mod options;
 mod parsers;
 mod planner;
@@ -27,6 +28,7 @@ pub(crate) use engine_command::launch_options;
 use error::require;
 pub use error::{ConfigError, ConfigFileError, TimingFileError};
 pub use layers::{MergedSettings, SettingSource, SettingValue};
+pub(crate) use memory_budget::MemoryBudget;
 pub use settings::{Key, Settings};
 use starling_actors::worker::config::EngineOptions;
 use starling_backend_remote::ServerOptions;
@@ -415,7 +417,7 @@ mod tests {
         assert_eq!(
             parse_config(false, &[("engine", "simulated")])
                 .unwrap()
-                .gateway_limits(),
+                .gateway_limits(MemoryBudget::default()),
             Limits::default()
         );
         let flags = [
@@ -429,7 +431,9 @@ mod tests {
             ..Limits::default()
         };
         assert_eq!(
-            parse_config(false, &flags).unwrap().gateway_limits(),
+            parse_config(false, &flags)
+                .unwrap()
+                .gateway_limits(MemoryBudget::default()),
             expected
         );
     }

@@ -8,17 +8,25 @@ use starling_router::queue::QueueConfig;
 use starling_router::sharding::partitioning::PartitionConfig;
 use starling_router::workers::saturation_thresholds::AdmissionThresholds;
 
-use super::{ConfigError, SettingSource, Settings};
+use super::{ConfigError, MemoryBudget, SettingSource, Settings};
 
 impl Settings {
-    pub(crate) fn gateway_limits(&self) -> Limits {
+    pub(crate) fn gateway_limits(&self, memory: MemoryBudget) -> Limits {
+        let defaults = memory.gateway_limits();
+        let max_requests = self
+            .max_concurrent_requests
+            .unwrap_or(defaults.max_requests);
+        let bytes = |setting: Option<u64>, default| setting.map_or(default, |size| size as usize);
+
         Limits {
-            max_requests: self.max_concurrent_requests,
+            max_requests,
             max_cold_start_requests: self.max_cold_start_requests,
             queue_timeout: self.queue_timeout,
-            max_connections: self.max_connections,
-            request_memory: self.request_memory as usize,
-            response_store_size: self.response_store_size as usize,
+            max_connections: self
+                .max_connections
+                .unwrap_or(defaults.max_connections.max(2 * max_requests)),
+            request_memory: bytes(self.request_memory, defaults.request_memory),
+            response_store_size: bytes(self.response_store_size, defaults.response_store_size),
             response_store_ttl: self.response_store_ttl,
             tenant_share_percent: self.tenant_share_percent,
             tenant_slots_percent: self.tenant_slots_percent,

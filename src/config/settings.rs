@@ -535,17 +535,20 @@ settings! {
 
     "Gateway limits" {
         /// Maximum completion requests in flight at this gateway
-        max_concurrent_requests: usize = "max-concurrent-requests" "N", Integer(1..=1_000_000),
-            Fixed("4096");
+        max_concurrent_requests: Option<usize> = "max-concurrent-requests" "N", Optional(Integer(1..=1_000_000)),
+            Unset("512 per GiB of the machine's memory, from 4096 to 16384");
         /// Maximum client connections; idle ones are evicted at the limit, which is lowered to fit
         /// the open file limit
-        max_connections: usize = "max-connections" "N", Integer(1..=1_000_000), Fixed("8192");
+        max_connections: Option<usize> = "max-connections" "N", Optional(Integer(1..=1_000_000)),
+            Unset("twice --max-concurrent-requests, and at least 8192");
         /// Memory for the bodies, prompts and non-streaming responses of all requests in flight
-        request_memory: u64 = "request-memory" "BYTES", Bytes(MIB..=TIB), Fixed("1GiB");
+        request_memory: Option<u64> = "request-memory" "BYTES", Optional(Bytes(MIB..=TIB)),
+            Unset("an eighth of the machine's memory, and at least 1GiB");
         /// Total memory for output buffered for slow clients
         stream_buffer_size: u64 = "stream-buffer-size" "BYTES", Bytes(0..=TIB), Fixed("64MiB");
         /// Memory for this gateway's copies of stored responses; 0 disables storage
-        response_store_size: u64 = "response-store-size" "BYTES", Bytes(0..=TIB), Fixed("256MiB");
+        response_store_size: Option<u64> = "response-store-size" "BYTES", Optional(Bytes(0..=TIB)),
+            Unset("1/32 of the machine's memory, and at least 256MiB");
         /// Time for which /v1/responses stores a response
         response_store_ttl: Duration = "response-store-ttl-secs" "SECS", Seconds(1..=2_592_000), Fixed("86400");
         /// Share of requests, connections, memory and tokenizer threads that one of several tenants

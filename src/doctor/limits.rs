@@ -3,7 +3,7 @@
 use starling_backend_remote::memory_limit;
 
 use super::finding::{Finding, format_size};
-use crate::config::{Config, EngineKind};
+use crate::config::{Config, EngineKind, MemoryBudget};
 use crate::node::open_file_limit;
 
 /// Engines pass tensors between their processes through `/dev/shm`. Containers default to 64 MiB.
@@ -11,7 +11,9 @@ const MIN_SHARED_MEMORY: u64 = 1 << 30;
 
 pub(super) fn check_open_files(config: &Config) -> Finding {
     open_file_limit::raise();
-    let requested = config.max_connections;
+    let requested = config
+        .gateway_limits(MemoryBudget::detect())
+        .max_connections;
     let allowed = open_file_limit::max_connections(requested);
     if allowed < requested && config.roles.gateway {
         let message = format!(

@@ -14,7 +14,6 @@ pub(crate) mod gateway_backend;
 pub(crate) mod http_server;
 pub mod load_progress;
 pub mod logging;
-mod memory_budget;
 mod model_calls;
 pub(crate) mod model_loader;
 pub(crate) mod open_file_limit;
@@ -73,7 +72,7 @@ use startup_summary::StartupSummary;
 use thiserror::Error;
 
 use crate::admin;
-use crate::config::Config;
+use crate::config::{Config, MemoryBudget};
 use starling_managed_engine::group::EngineGroup;
 
 /// An error during node startup.
@@ -444,7 +443,7 @@ impl Node {
                 port: config.kv_port,
                 ucx: config.ucx(),
             },
-            index_bytes: Some(memory_budget::index_bytes()),
+            index_bytes: Some(MemoryBudget::detect().index_bytes()),
             queue: config.queue_config(),
             partitioning: config.partition_config(),
             planner: planner_options(config, mesh).await?,
@@ -697,7 +696,8 @@ pub(crate) fn default_bind_address(seeds: &[SocketAddr]) -> SocketAddr {
 }
 
 fn gateway_config(config: &Config, http: SocketAddr) -> Result<GatewayConfig, StartError> {
-    let max_connections = open_file_limit::max_connections(config.max_connections);
+    let memory = MemoryBudget::detect();
+    let limits = config.gateway_limits(memory);
     let api_keys = match &config.api_keys_file {
         Some(path) => api_keys_file::read(path)?,
         None => Vec::new(),
@@ -708,8 +708,8 @@ fn gateway_config(config: &Config, http: SocketAddr) -> Result<GatewayConfig, St
         tls: config.tls.clone(),
         drain_timeout: config.drain_timeout,
         limits: Limits {
-            max_connections,
-            ..config.gateway_limits()
+            max_connections: open_file_limit::max_connections(limits.max_connections),
+            ..limits
         },
         api_keys: api_keys.into(),
         allowed_origins: config.allowed_origins.clone(),
@@ -731,6 +731,7 @@ fn gateway_config(config: &Config, http: SocketAddr) -> Result<GatewayConfig, St
         stream_idle_timeout: config.stream_idle_timeout,
         per_request_metrics: config.per_request_metrics,
         access_log: config.access_log,
+        tokenization_cache_bytes: memory.tokenization_cache_bytes(),
         max_stream_buffer_bytes: config.stream_buffer_size as usize,
     })
 }
@@ -768,7 +769,7 @@ async fn start_http(
         .supervisor()
         .child_supervisor("gateway", RestartPolicy::default())
         .await?;
-    let limits = config.gateway_limits();
+    let limits = config.gateway_limits(MemoryBudget::detect());
     let responses = serve_api.then(|| ResponseStore::start(mesh, &supervisor, &limits));
     let responses = OptionFuture::from(responses).await.transpose()?;
 

@@ -1,0 +1,72 @@
+//! Divides the memory of the machine or container among the tables that grow with the traffic.
+
+use starling_backend_remote::memory_limit;
+use starling_gateway::Limits;
+
+/// The machine's memory for each request that a gateway admits. An eighth of it is request memory.
+const BYTES_PER_REQUEST: usize = 2 << 20;
+/// A gateway has one stream to the router for each request, and a link carries no more.
+const MAX_REQUESTS: usize = 16_384;
+
+/// The memory of a node's machine or container.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MemoryBudget {
+    total_bytes: usize,
+}
+
+impl Default for MemoryBudget {
+    fn default() -> Self {
+        Self {
+            total_bytes: 8 << 30,
+        }
+    }
+}
+
+impl MemoryBudget {
+    /// Assumes the default where the memory cannot be read.
+    pub(crate) fn detect() -> Self {
+        memory_limit().map_or_else(Self::default, |bytes| Self {
+            total_bytes: bytes as usize,
+        })
+    }
+
+    /// Returns the budget of a router's KV index.
+    pub(crate) fn index_bytes(self) -> usize {
+        self.total_bytes / 8
+    }
+
+    pub(crate) fn tokenization_cache_bytes(self) -> usize {
+        self.total_bytes / 16
+    }
+
+    /// Returns the default limits of a gateway. A small machine gets those of the library.
+    pub(super) fn gateway_limits(self) -> Limits {
+        let least = Limits::default();
+        Limits {
+            max_requests: (self.total_bytes / BYTES_PER_REQUEST)
+                .clamp(least.max_requests, MAX_REQUESTS),
+            request_memory: least.request_memory.max(self.total_bytes / 8),
+            response_store_size: least.response_store_size.max(self.total_bytes / 32),
+            ..least
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gateway_limits_grow_with_the_memory() {
+        let limits = |gib: usize| {
+            let total_bytes = gib << 30;
+            MemoryBudget { total_bytes }.gateway_limits()
+        };
+
+        assert_eq!(limits(1), Limits::default());
+        assert_eq!(limits(16).max_requests, 8_192);
+        assert_eq!(limits(16).request_memory, 2 << 30);
+        assert_eq!(limits(16).response_store_size, 512 << 20);
+        assert_eq!(limits(1_024).max_requests, MAX_REQUESTS);
+    }
+}
