@@ -250,7 +250,11 @@ pub(crate) fn build_state(
     let pool = Arc::new(TokenizerPool::new(config.limits.tokenizer_threads));
     Arc::new(AppState {
         admission: AdmissionController::new(&config.limits),
-        tokenizers: TokenizerRegistry::new(pool.clone(), TemplateLimits::from(&config.limits)),
+        tokenizers: TokenizerRegistry::new(
+            pool.clone(),
+            TemplateLimits::from(&config.limits),
+            config.tokenization_cache_bytes,
+        ),
         renderings: Default::default(),
         media_clients: Default::default(),
         pool,

@@ -10,10 +10,13 @@ use starling_protocol::media::{MediaDigest, Modality};
 use starling_protocol::model::ModelVersion;
 
 use super::expansion::Expansion;
-use crate::preprocess::tokenization_cache::TokenizationCache;
+use crate::preprocess::tokenization_cache::{CacheKey, TokenizationCache};
 
 /// How long a fallback lasts. An engine may restart with other flags and keep its model version.
 const FALLBACK_DURATION: Duration = Duration::from_secs(300);
+
+/// Enough for more than 100,000 images.
+const CAPACITY_BYTES: usize = 64 << 20;
 
 /// The requests that fall back together. One tenant's odd prompt must not affect the others.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -23,16 +26,25 @@ pub(crate) struct FallbackScope {
     pub(crate) modalities: BTreeSet<Modality>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct MediaCache {
     /// Each entry is the placeholder, followed by a token and a count for each run of equal tokens.
     expansions: TokenizationCache,
     fallback_deadlines: Mutex<BTreeMap<FallbackScope, Instant>>,
 }
 
+impl Default for MediaCache {
+    fn default() -> Self {
+        Self {
+            expansions: TokenizationCache::new(CAPACITY_BYTES),
+            fallback_deadlines: Mutex::default(),
+        }
+    }
+}
+
 impl MediaCache {
     pub(crate) fn get(&self, version: ModelVersion, digest: MediaDigest) -> Option<Expansion> {
-        let entry = self.expansions.get(&key(version, digest))?;
+        let entry = self.expansions.get(key(version, digest))?;
         let (&placeholder, runs) = entry.split_first()?;
         let runs = runs.iter().tuples();
         let tokens = runs
@@ -51,9 +63,8 @@ impl MediaCache {
         self.expansions.insert(key(version, digest), &entry);
     }
 
-    /// Leaves an empty entry, which reads as a miss.
     pub(crate) fn remove(&self, version: ModelVersion, digest: MediaDigest) {
-        self.expansions.insert(key(version, digest), &[]);
+        self.expansions.remove(key(version, digest));
     }
 
     pub(crate) fn falls_back(&self, scope: &FallbackScope, now: Instant) -> bool {
@@ -69,6 +80,6 @@ impl MediaCache {
     }
 }
 
-fn key(version: ModelVersion, digest: MediaDigest) -> String {
-    format!("{version}:{digest}")
+fn key(version: ModelVersion, digest: MediaDigest) -> CacheKey {
+    CacheKey::new(&[&version.to_string(), &digest.to_string()])
 }

@@ -106,6 +106,11 @@ impl TokenTable {
         &self.bytes[start as usize..end as usize]
     }
 
+    /// Iterates over the bytes of all tokens.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        (0..self.ends.len() as TokenId).map(|id| self.bytes(id))
+    }
+
     /// Whether `id` is a special token.
     pub fn is_special(&self, id: TokenId) -> bool {
         self.special.get(id as usize).copied().unwrap_or(false)

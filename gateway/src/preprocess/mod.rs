@@ -1,6 +1,7 @@
 //! Chat template rendering and tokenization. Performs no I/O.
 
 pub mod chat_template;
+mod chunking;
 mod history_rules;
 mod media_parts;
 pub mod parser_selection;

@@ -6,6 +6,7 @@
 //! forge role boundaries or the resulting block hashes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 
 use aho_corasick::{AhoCorasick, MatchKind};
 use serde_json::Value as Json;
@@ -31,6 +32,8 @@ pub struct AddedToken {
     /// (`rstrip`).
     strips_left: bool,
     strips_right: bool,
+    /// Whether `tokenizers` ignores a match inside a word. [`AddedTokenMatcher`] does not.
+    pub(super) is_single_word: bool,
 }
 
 /// Finds added tokens in text.
@@ -53,24 +56,32 @@ pub enum Segment<'a> {
 impl AddedTokenMatcher {
     /// Builds a matcher for the special tokens.
     pub fn special(tokenizer: &Tokenizer) -> Result<Self, PromptError> {
-        Self::build(tokenizer, true)
+        Self::build(tokenizer, |token| token.special)
     }
 
     /// Builds a matcher for the added tokens that are not special.
     pub fn non_special(tokenizer: &Tokenizer) -> Result<Self, PromptError> {
-        Self::build(tokenizer, false)
+        Self::build(tokenizer, |token| !token.special)
     }
 
-    fn build(tokenizer: &Tokenizer, is_special: bool) -> Result<Self, PromptError> {
+    /// Builds a matcher for the added tokens that are matched before normalization.
+    pub(super) fn non_normalized(tokenizer: &Tokenizer) -> Result<Self, PromptError> {
+        Self::build(tokenizer, |token| !token.normalized)
+    }
+
+    fn build(
+        tokenizer: &Tokenizer,
+        selects: fn(&tokenizers::AddedToken) -> bool,
+    ) -> Result<Self, PromptError> {
         let added = tokenizer.get_added_tokens_decoder().into_iter();
-        let selected =
-            added.filter(|(_, token)| token.special == is_special && !token.content.is_empty());
+        let selected = added.filter(|(_, token)| selects(token) && !token.content.is_empty());
         let tokens: Vec<AddedToken> = selected
             .map(|(id, token)| AddedToken {
                 text: token.content,
                 id,
                 strips_left: token.lstrip,
                 strips_right: token.rstrip,
+                is_single_word: token.single_word,
             })
             .collect();
         let texts = tokens.iter().map(|token| &token.text);
@@ -115,25 +126,39 @@ impl AddedTokenMatcher {
     /// Splits a rendered prompt at the tokens.
     pub fn split<'a>(&self, rendered: &'a str) -> Vec<Segment<'a>> {
         let mut segments = Vec::new();
-        let mut rest = rendered;
-        while let Some((offset, token)) = self.find(rest) {
-            let mut before = &rest[..offset];
+        for (gap, token) in self.gaps(rendered) {
+            if !gap.is_empty() {
+                segments.push(Segment::Text(&rendered[gap]));
+            }
+            segments.extend(token.map(|token| Segment::Special(token.id)));
+        }
+        segments
+    }
+
+    /// Iterates over the ranges around the tokens, each with the token that follows it. They exclude
+    /// the whitespace that a token absorbs.
+    pub(super) fn gaps(
+        &self,
+        text: &str,
+    ) -> impl Iterator<Item = (Range<usize>, Option<&AddedToken>)> {
+        let mut next_start = Some(0);
+        std::iter::from_fn(move || {
+            let start = next_start.take()?;
+            let Some((offset, token)) = self.find(&text[start..]) else {
+                return Some((start..text.len(), None));
+            };
+
+            let mut before = &text[start..start + offset];
+            let mut after = &text[start + offset + token.text.len()..];
             if token.strips_left {
                 before = before.trim_end();
             }
-            if !before.is_empty() {
-                segments.push(Segment::Text(before));
-            }
-            segments.push(Segment::Special(token.id));
-            rest = &rest[offset + token.text.len()..];
             if token.strips_right {
-                rest = rest.trim_start();
+                after = after.trim_start();
             }
-        }
-        if !rest.is_empty() {
-            segments.push(Segment::Text(rest));
-        }
-        segments
+            next_start = Some(text.len() - after.len());
+            Some((start..start + before.len(), Some(token)))
+        })
     }
 }
 
@@ -174,6 +199,11 @@ impl TokenEscaper {
         }
 
         Some(Self { originals })
+    }
+
+    /// Whether `text` contains an escaped token.
+    pub fn occurs_in(&self, text: &str) -> bool {
+        !self.originals.is_empty() && text.chars().any(|c| self.originals.contains_key(&c))
     }
 
     /// Restores the client's original text.

@@ -9,13 +9,14 @@ use starling_protocol::tokenizer::TokenizerBundle;
 use tokenizers::{PostProcessorWrapper, Tokenizer};
 
 use super::chat_template::{ChatTemplate, TemplateLimits};
+use super::chunking::Chunker;
 use super::media_parts::MediaParts;
 use super::parser_selection::ParserSelection;
 use super::pretokenizer::CachedBpeEncoder;
 use super::reasoning_effort::EffortMapping;
 use super::special_tokens::{AddedTokenMatcher, Segment, TokenEscaper};
 use super::template_capabilities::TemplateCapabilities;
-use super::tokenization_cache::TokenizationCache;
+use super::tokenization_cache::{CacheKey, TokenizationCache};
 use super::{ChatPrompt, Conversation, PromptError, WorkBudget, tokenizer_limits};
 use crate::limits::MAX_TEXT_BYTES;
 use crate::postprocess::TokenDecoder;
@@ -23,10 +24,10 @@ use crate::postprocess::tool_parsers::ToolFormat;
 use crate::tenant_capacity::Reservation;
 
 /// Bytes tokenized at a time by `check_length`, which rejects oversize prompts early.
-const CHUNK_BYTES: usize = 8 << 10;
-/// Subtracted from `check_length`'s token count at each chunk boundary, since cutting a word can
+const SLICE_BYTES: usize = 8 << 10;
+/// Subtracted from `check_length`'s token count at each slice boundary, since cutting a word can
 /// add tokens.
-const CHUNK_SLACK_TOKENS: usize = 16;
+const SLICE_SLACK_TOKENS: usize = 16;
 /// Text of up to this many bytes times the context length skips `check_length`, so that ordinary
 /// prompts are not tokenized twice.
 const UNCHECKED_BYTES_PER_TOKEN: usize = 6;
@@ -35,6 +36,9 @@ const MAX_UNCHECKED_BYTES: usize = 1 << 20;
 /// Text above `MAX_UNCHECKED_BYTES` is not tokenized if it has more bytes per token of context.
 /// Only runs of one character reach this ratio.
 const MAX_BYTES_PER_TOKEN: usize = 16;
+
+/// Shorter chunks are not worth a cache entry.
+const MIN_CACHED_BYTES: usize = 256;
 
 /// Copies of a text that rendering or the fast path holds at once, counting token IDs as text.
 const TEXT_COPIES: usize = 4;
@@ -56,7 +60,9 @@ pub struct ModelTokenizer {
     fast_encoder: Option<CachedBpeEncoder>,
     /// The memory that `tokenizers` needs for each byte of text.
     encoding_bytes_per_byte: usize,
-    cache: TokenizationCache,
+    chunker: Chunker,
+    /// The gateway's cache, and the name of this tokenizer in it.
+    cache: Option<(Arc<TokenizationCache>, String)>,
     template: Option<ChatTemplate>,
     capabilities: Option<TemplateCapabilities>,
     efforts: EffortMapping,
@@ -118,6 +124,7 @@ impl ModelTokenizer {
             .zip(source)
             .map(|(template, source)| TemplateCapabilities::probe(template, source));
 
+        let decoder = TokenDecoder::new(&tokenizer);
         Ok(Self {
             capabilities,
             efforts: template
@@ -138,15 +145,22 @@ impl ModelTokenizer {
             } else {
                 None
             },
-            decoder: Arc::new(TokenDecoder::new(&tokenizer)),
+            chunker: Chunker::new(&tokenizer, &decoder)?,
+            decoder: Arc::new(decoder),
             template,
             plain_tokenizer: OnceLock::new(),
             encoding_bytes_per_byte: ENCODING_BYTES_PER_BYTE * expansion.div_ceil(USUAL_EXPANSION),
-            cache: TokenizationCache::default(),
+            cache: None,
             bos,
             sampling_defaults: bundle.sampling_defaults,
             tokenizer,
         })
+    }
+
+    /// Makes the tokenizer use `cache`, in which `digest` identifies its files.
+    pub(crate) fn with_cache(mut self, cache: Arc<TokenizationCache>, digest: String) -> Self {
+        self.cache = Some((cache, digest));
+        self
     }
 
     /// Returns the model's default sampling parameters.
@@ -239,32 +253,17 @@ impl ModelTokenizer {
             };
 
         let needs_escaping = |texts: &[_]| self.special_tokens.occurs_in_json(texts);
-        if !conversation.client_values().into_iter().any(needs_escaping) {
-            let rendered = render(&conversation)?;
-            let _memory =
-                self.admit_text("messages", &rendered, &TokenEscaper::default(), options)?;
-            let ids = self.encode_with_special_tokens(&rendered, options)?;
-            return build_chat_prompt(ids, &rendered, suffix_bytes);
-        }
-
-        let no_placeholder =
-            || PromptError::Rejected("too many distinct private-use characters".into());
-        let escaper =
+        let escaper = if conversation.client_values().into_iter().any(needs_escaping) {
             TokenEscaper::escape(&self.special_tokens, &mut conversation.client_values_mut())
-                .ok_or_else(no_placeholder)?;
+                .ok_or_else(|| {
+                    PromptError::Rejected("too many distinct private-use characters".into())
+                })?
+        } else {
+            TokenEscaper::default()
+        };
+
         let rendered = render(&conversation)?;
-        let _memory = self.admit_text("messages", &rendered, &escaper, options)?;
-
-        let mut ids = Vec::new();
-        for segment in self.special_tokens.split(&rendered) {
-            match segment {
-                Segment::Special(id) => ids.push(id),
-                Segment::Text(text) => {
-                    ids.extend(self.encode_plain(&escaper.unescape(text), options)?)
-                }
-            }
-        }
-
+        let ids = self.encode_prompt("messages", &rendered, &escaper, options)?;
         build_chat_prompt(ids, &rendered, suffix_bytes)
     }
 
@@ -285,9 +284,10 @@ impl ModelTokenizer {
         text: &str,
         options: &EncodeOptions,
     ) -> Result<Vec<TokenId>, PromptError> {
-        let _memory = self.admit_text("prompt", text, &TokenEscaper::default(), options)?;
-        let mut ids: Vec<_> = self.bos.into_iter().collect();
-        ids.extend(self.encode_with_special_tokens(text, options)?);
+        let mut ids = self.encode_prompt("prompt", text, &TokenEscaper::default(), options)?;
+        if let Some(bos) = self.bos {
+            ids.insert(0, bos);
+        }
         require_non_empty(ids)
     }
 
@@ -321,23 +321,73 @@ impl ModelTokenizer {
         budget.reserve(sizes.sum())
     }
 
-    /// Checks the length of a prompt, and reserves the memory for its copies and token IDs.
-    fn admit_text(
+    /// Tokenizes a prompt chunk by chunk, and stops once it is far longer than the context.
+    fn encode_prompt(
         &self,
         param: &'static str,
         text: &str,
         escaper: &TokenEscaper,
         options: &EncodeOptions,
-    ) -> Result<Option<Reservation>, PromptError> {
-        self.check_length(param, text, escaper, options)?;
-        options.budget.reserve(TEXT_COPIES * text.len())
+    ) -> Result<Vec<TokenId>, PromptError> {
+        let context = options.context_length;
+        let max_bytes = (context * MAX_BYTES_PER_TOKEN).clamp(MAX_UNCHECKED_BYTES, MAX_TEXT_BYTES);
+        if text.len() > max_bytes.max(context * UNCHECKED_BYTES_PER_TOKEN) {
+            return Err(PromptError::TooLong { param, context });
+        }
+        let _memory = options.budget.reserve(TEXT_COPIES * text.len())?;
+
+        let mut ids = Vec::new();
+        for chunk in self.chunker.split(text) {
+            let encode = || {
+                self.check_length(param, chunk, escaper, options)?;
+                self.encode_chunk(chunk, escaper, &options.budget)
+            };
+            self.extend_from_cache(&mut ids, chunk, escaper, options, encode)?;
+
+            if ids.len() > 2 * context && needs_length_check(text, context) {
+                return Err(PromptError::TooLong { param, context });
+            }
+        }
+        Ok(ids)
+    }
+
+    /// Appends the tokens of `chunk` to `ids`, and calls `encode` only if they are not cached.
+    fn extend_from_cache(
+        &self,
+        ids: &mut Vec<TokenId>,
+        chunk: &str,
+        escaper: &TokenEscaper,
+        options: &EncodeOptions,
+        encode: impl FnOnce() -> Result<Vec<TokenId>, PromptError>,
+    ) -> Result<(), PromptError> {
+        let Some((cache, digest)) = self
+            .cache
+            .as_ref()
+            .filter(|_| chunk.len() >= MIN_CACHED_BYTES)
+        else {
+            ids.extend(encode()?);
+            return Ok(());
+        };
+
+        // What a placeholder stands for differs between requests.
+        let unescaped = escaper.occurs_in(chunk).then(|| escaper.unescape(chunk));
+        let salt = options.cache_salt.as_deref().unwrap_or_default();
+        let key = CacheKey::new(&[digest, salt, chunk, &unescaped.unwrap_or_default()]);
+        if let Some(cached) = cache.get(key) {
+            ids.extend_from_slice(&cached);
+        } else {
+            let encoded = encode()?;
+            cache.insert(key, &encoded);
+            ids.extend(encoded);
+        }
+        Ok(())
     }
 
     /// Rejects text far longer than `context` tokens, at a cost that depends on the context rather
     /// than on the text.
     ///
-    /// Counts tokens chunk by chunk with the model's own tokenizer, so no bytes-per-token ratio is
-    /// assumed. Chunking perturbs the count, so the check fails only at twice the context; anything
+    /// Counts tokens slice by slice with the model's own tokenizer, so no bytes-per-token ratio is
+    /// assumed. Slicing perturbs the count, so the check fails only at twice the context; anything
     /// shorter is left to the exact count.
     fn check_length(
         &self,
@@ -347,13 +397,8 @@ impl ModelTokenizer {
         options: &EncodeOptions,
     ) -> Result<(), PromptError> {
         let context = options.context_length;
-        let unchecked_bytes = context * UNCHECKED_BYTES_PER_TOKEN;
-        if text.len() <= unchecked_bytes.clamp(CHUNK_BYTES, MAX_UNCHECKED_BYTES) {
+        if !needs_length_check(text, context) {
             return Ok(());
-        }
-        let max_bytes = (context * MAX_BYTES_PER_TOKEN).clamp(MAX_UNCHECKED_BYTES, MAX_TEXT_BYTES);
-        if text.len() > unchecked_bytes.max(max_bytes) {
-            return Err(PromptError::TooLong { param, context });
         }
 
         let mut tokens = 0;
@@ -380,10 +425,10 @@ impl ModelTokenizer {
                 continue;
             };
             while !rest.is_empty() {
-                let end = ceil_char_boundary(rest, CHUNK_BYTES);
-                let ids = self.encode_uncached(&escaper.unescape(&rest[..end]), &options.budget)?;
+                let end = ceil_char_boundary(rest, SLICE_BYTES);
+                let ids = self.encode_plain(&escaper.unescape(&rest[..end]), &options.budget)?;
                 rest = &rest[end..];
-                let slack = usize::from(!rest.is_empty()) * CHUNK_SLACK_TOKENS;
+                let slack = usize::from(!rest.is_empty()) * SLICE_SLACK_TOKENS;
                 add_tokens(ids.len().saturating_sub(slack))?;
             }
         }
@@ -391,40 +436,32 @@ impl ModelTokenizer {
         Ok(())
     }
 
-    fn encode_with_special_tokens(
+    fn encode_chunk(
         &self,
-        text: &str,
-        options: &EncodeOptions,
+        chunk: &str,
+        escaper: &TokenEscaper,
+        budget: &WorkBudget,
     ) -> Result<Vec<TokenId>, PromptError> {
-        if self.fast_encoder.is_none() {
-            return self.encode(&self.tokenizer, text, &options.budget);
+        let is_escaped = escaper.occurs_in(chunk);
+        if self.fast_encoder.is_none() && !is_escaped {
+            return self.encode(&self.tokenizer, chunk, budget);
         }
-        let mut ids = Vec::with_capacity(text.len() / 3);
-        for segment in self.special_tokens.split(text) {
+
+        let mut ids = Vec::with_capacity(chunk.len() / 3);
+        for segment in self.special_tokens.split(chunk) {
             match segment {
                 Segment::Special(id) => ids.push(id),
-                Segment::Text(text) => ids.append(&mut self.encode_plain(text, options)?),
+                Segment::Text(text) if is_escaped => {
+                    ids.extend(self.encode_plain(&escaper.unescape(text), budget)?);
+                }
+                Segment::Text(text) => ids.extend(self.encode_plain(text, budget)?),
             }
         }
         Ok(ids)
     }
 
-    /// Encodes `text` through the cache, treating special token strings in it as ordinary text.
-    fn encode_plain(
-        &self,
-        text: &str,
-        options: &EncodeOptions,
-    ) -> Result<Vec<TokenId>, PromptError> {
-        let salt = options.cache_salt.as_deref().unwrap_or_default();
-        self.cache
-            .get_or_encode(salt, text, || self.encode_uncached(text, &options.budget))
-    }
-
-    fn encode_uncached(
-        &self,
-        text: &str,
-        budget: &WorkBudget,
-    ) -> Result<Vec<TokenId>, PromptError> {
+    /// Encodes `text`, treating special token strings in it as ordinary text.
+    fn encode_plain(&self, text: &str, budget: &WorkBudget) -> Result<Vec<TokenId>, PromptError> {
         match &self.fast_encoder {
             Some(encoder) if encoder.supports(text) && !self.added_tokens.occurs_in(text) => {
                 encoder.encode(&self.tokenizer, text, budget)
@@ -452,6 +489,10 @@ impl ModelTokenizer {
             plain_tokenizer
         })
     }
+}
+
+fn needs_length_check(text: &str, context: usize) -> bool {
+    text.len() > (context * UNCHECKED_BYTES_PER_TOKEN).clamp(SLICE_BYTES, MAX_UNCHECKED_BYTES)
 }
 
 /// Whether all special tokens match literally, without normalization, word boundaries or stripping.
@@ -587,6 +628,38 @@ mod tests {
         }
 
         assert_eq!(whole, split);
+    }
+
+    #[test]
+    fn cached_chunks_are_reused_only_for_the_same_salt_and_text() {
+        let cache = Arc::new(TokenizationCache::new(1 << 20));
+        let model = model().with_cache(cache, String::new());
+        let chunk = "\u{F0000}".repeat(100);
+        let is_miss = |salt: &str, escaped_token: &str| {
+            let mut texts = [json!(escaped_token)];
+            let escaper = TokenEscaper::escape(&model.special_tokens, &mut [&mut texts]).unwrap();
+            let options = EncodeOptions {
+                cache_salt: Some(salt.to_owned()),
+                ..options(4096)
+            };
+            let mut is_miss = false;
+            let encode = || {
+                is_miss = true;
+                Ok(vec![1])
+            };
+            (model.extend_from_cache(&mut Vec::new(), &chunk, &escaper, &options, encode)).unwrap();
+            is_miss
+        };
+
+        for (salt, escaped_token) in [
+            ("a", ""),
+            ("b", ""),
+            ("a", "<|im_end|>"),
+            ("a", "<|im_start|>"),
+        ] {
+            assert!(is_miss(salt, escaped_token), "{salt} {escaped_token}");
+            assert!(!is_miss(salt, escaped_token), "{salt} {escaped_token}");
+        }
     }
 
     #[test]

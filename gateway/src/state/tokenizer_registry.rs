@@ -18,6 +18,7 @@ use super::tokenizer_pool::TokenizerPool;
 use crate::backend::Backend;
 use crate::error::RequestError;
 use crate::preprocess::chat_template::TemplateLimits;
+use crate::preprocess::tokenization_cache::TokenizationCache;
 use crate::preprocess::{ModelTokenizer, PromptError, WorkBudget};
 
 type LoadResult = Result<Arc<ModelTokenizer>, RequestError>;
@@ -28,15 +29,22 @@ pub(crate) struct TokenizerRegistry {
     cells: Mutex<HashMap<String, TokenizerCell>>,
     pool: Arc<TokenizerPool>,
     limits: TemplateLimits,
+    tokens: Arc<TokenizationCache>,
 }
 
 impl TokenizerRegistry {
-    /// Creates an empty cache that loads tokenizers on the threads of `pool`.
-    pub(crate) fn new(pool: Arc<TokenizerPool>, limits: TemplateLimits) -> Self {
+    /// Creates an empty cache that loads tokenizers on the threads of `pool`. They share
+    /// `cache_bytes` for the tokens of recent prompts.
+    pub(crate) fn new(
+        pool: Arc<TokenizerPool>,
+        limits: TemplateLimits,
+        cache_bytes: usize,
+    ) -> Self {
         Self {
             cells: Mutex::default(),
             pool,
             limits,
+            tokens: Arc::new(TokenizationCache::new(cache_bytes)),
         }
     }
 
@@ -72,6 +80,7 @@ impl TokenizerRegistry {
     ) -> BoxFuture<'static, LoadResult> {
         let pool = self.pool.clone();
         let limits = self.limits;
+        let tokens = self.tokens.clone();
         let job = move |budget: &WorkBudget| ModelTokenizer::load(&bundle, limits, budget);
         #[expect(
             clippy::disallowed_methods,
@@ -79,7 +88,7 @@ impl TokenizerRegistry {
         )]
         let task = tokio::spawn(async move {
             let tokenizer = pool.run_for_model(None, &card, job).await??;
-            Ok(Arc::new(tokenizer))
+            Ok(Arc::new(tokenizer.with_cache(tokens, card.bundle_digest)))
         });
         task.map(|joined| joined.unwrap_or(Err(PromptError::Interrupted.into())))
             .boxed()
