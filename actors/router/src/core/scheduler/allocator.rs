@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use starling_ids::{BlockHash, ModelId, RequestId, WorkerId};
@@ -51,6 +51,8 @@ pub(super) struct Allocator {
     pub(super) ledger: Ledger,
     pub(super) sessions: Sessions,
     pub(super) running: BTreeMap<RouteId, RunningRoute>,
+    /// The few running routes that only render a prompt.
+    renderings: BTreeSet<RouteId>,
     /// The reservation of each long prompt's first choice, unless its prefill is remote.
     first_choices: HashMap<(RequestId, BlockHash), ReservationId>,
     block_size: u32,
@@ -63,6 +65,7 @@ impl Allocator {
             ledger: Ledger::default(),
             sessions: Sessions::default(),
             running: BTreeMap::new(),
+            renderings: BTreeSet::new(),
             first_choices: HashMap::new(),
             block_size: block_size.max(1),
         }
@@ -180,12 +183,14 @@ impl Allocator {
             return false;
         }
 
-        let renderings = self
-            .running
-            .values()
-            .filter(|other| other.kind.is_rendering && other.claim.tenant == route.claim.tenant);
+        let renderings =
+            (self.renderings()).filter(|other| other.claim.tenant == route.claim.tenant);
         let num_workers = self.router.workers().occupied_slots().count();
         renderings.count() < 4 * MAX_CONCURRENT_EXPANSIONS * num_workers
+    }
+
+    fn renderings(&self) -> impl Iterator<Item = &RunningRoute> {
+        self.renderings.iter().filter_map(|id| self.running.get(id))
     }
 
     /// Selects among the workers with the fewest renderings, which load reports do not show.
@@ -196,11 +201,7 @@ impl Allocator {
         cx: &Context<'_>,
     ) -> Option<RoutingDecision> {
         let mut counts = BTreeMap::<WorkerId, usize>::new();
-        for other in self
-            .running
-            .values()
-            .filter(|other| other.kind.is_rendering)
-        {
+        for other in self.renderings() {
             *counts
                 .entry(other.attempt.engine.worker.clone())
                 .or_default() += 1;
@@ -437,6 +438,9 @@ impl Allocator {
             is_preemptible: request.is_preemptible && request.migrate_from.is_none(),
             preempted_at: None,
         };
+        if running.kind.is_rendering {
+            self.renderings.insert(route.id);
+        }
         let previous = self.running.insert(route.id, running);
         debug_assert!(previous.is_none(), "a route holds two reservations");
     }
@@ -600,6 +604,7 @@ impl Allocator {
             return;
         };
 
+        self.renderings.remove(&id);
         cx.shared.poison.release(&route.attempt, cx.now);
         self.ledger.running.release(&route.claim);
         self.router.release(route.reservation);
