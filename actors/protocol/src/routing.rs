@@ -38,7 +38,7 @@ pub struct RouteRequest {
     /// Session affinity key.
     pub session: Option<String>,
     /// Whether the request may queue for capacity. A queued stream is accepted with an empty body
-    /// and receives empty keepalive frames until the reply.
+    /// and receives keepalive frames until the reply.
     pub allow_queueing: bool,
     /// Set for failover and migration, which take precedence over new requests.
     pub is_resumed: bool,
@@ -68,6 +68,9 @@ pub struct RouteRequest {
     /// Identifies the requests that differ only in their prompts, should they crash engines.
     #[serde(default)]
     pub shape: RequestShape,
+    /// Whether a shard that has since failed or given up the model held the request for KV memory.
+    #[serde(default)]
+    pub was_held: bool,
 }
 
 impl RouteRequest {
@@ -96,6 +99,7 @@ impl RouteRequest {
             is_preempted: false,
             kind: RequestKind::default(),
             shape: RequestShape::default(),
+            was_held: false,
         }
     }
 }

@@ -78,6 +78,7 @@ impl RouteRequestBuilder {
             is_preempted: false,
             kind,
             shape: shape(spec),
+            was_held: false,
             weight: call.weight,
             constraints: RoutingConstraints {
                 explain: call.trace.is_some(),

@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::route_request::session_key;
 use super::state::ClientState;
 use crate::indexer::handle::IndexedWorker;
-use crate::router::{MIGRATE_FRAME, PREEMPT_FRAME, PREFETCH_TAG};
+use crate::router::{HELD_FRAME, MIGRATE_FRAME, PREEMPT_FRAME, PREFETCH_TAG};
 use crate::transfer::TransferPeer;
 use crate::worker::prefetch::commands::{LOAD_TIMEOUT, PrefetchReason, PrefetchRequest};
 
@@ -60,6 +60,15 @@ const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
 pub(super) enum ShardCommand {
     Migrate,
     Preempt,
+}
+
+/// How a shard has queued a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum QueueState {
+    NotQueued,
+    Queued,
+    /// The request waits for KV memory.
+    Held,
 }
 
 /// The selected worker and the capacity reserved on it.
@@ -91,6 +100,7 @@ impl RouteStream {
         &mut self,
         mesh: &Mesh,
         spec: &GenerateSpec,
+        state: &mut QueueState,
     ) -> Result<Bytes, StreamError> {
         let mut prefetch = Fuse::<BoxFuture<'_, ()>>::terminated();
         loop {
@@ -109,6 +119,8 @@ impl RouteStream {
             if let Some(plan) = frame.strip_prefix(PREFETCH_TAG) {
                 let plan = starling_codec::decode(plan).map_err(|error| codec_error(&error))?;
                 prefetch = request_prefetch(mesh, plan, spec).boxed().fuse();
+            } else if frame == HELD_FRAME {
+                *state = QueueState::Held;
             } else if !frame.is_empty() {
                 return Ok(frame);
             }
@@ -179,32 +191,36 @@ pub(super) async fn route(
     context: &Context,
 ) -> Result<WorkerAssignment, RpcError> {
     let started_at = Instant::now();
+    let mut was_held = false;
     for num_resubmits in 0..=MAX_RESUBMITS {
         // The wait in a lost queue counts too. Boxing keeps the future small.
         let resubmitted = (num_resubmits > 0).then(|| {
             let mut request = Box::new(request.clone());
             request.timeouts.elapsed += started_at.elapsed();
+            request.was_held = was_held;
             request
         });
         let request = resubmitted.as_deref().unwrap_or(request);
 
-        match query_shards(client, request, spec, context).await {
+        let outcome = query_shards(client, request, spec, context).await;
+        was_held |= matches!(outcome, ShardOutcome::QueueEntryLost(QueueState::Held));
+        match outcome {
             ShardOutcome::Routed(routed) => return Ok(*routed),
             ShardOutcome::Rejected(rejection) => return Err(rejection),
-            ShardOutcome::QueueEntryLost | ShardOutcome::Unavailable
+            ShardOutcome::QueueEntryLost(_) | ShardOutcome::Unavailable
                 if client.catalog_cache.catalog().is_superseded(&request.model) =>
             {
                 break;
             }
             // Wait for the shard to restart. The request was queued because the workers are
             // saturated, so routing all such requests locally would overload them.
-            ShardOutcome::QueueEntryLost if num_resubmits < MAX_RESUBMITS => {
+            ShardOutcome::QueueEntryLost(_) if num_resubmits < MAX_RESUBMITS => {
                 sleep(RESUBMIT_DELAY).await
             }
             ShardOutcome::Unavailable if num_resubmits > 0 && num_resubmits < MAX_RESUBMITS => {
                 sleep(RESUBMIT_DELAY).await
             }
-            ShardOutcome::QueueEntryLost | ShardOutcome::Unavailable => break,
+            ShardOutcome::QueueEntryLost(_) | ShardOutcome::Unavailable => break,
         }
     }
 
@@ -239,8 +255,8 @@ pub(super) fn assign_locally(
 enum ShardOutcome {
     Routed(Box<WorkerAssignment>),
     Rejected(RpcError),
-    /// The shard failed while the request was queued.
-    QueueEntryLost,
+    /// The shard failed, or gave up the model, while the request was queued.
+    QueueEntryLost(QueueState),
     /// No shard returned a decision.
     Unavailable,
 }
@@ -278,8 +294,8 @@ async fn query_shards(
     };
 
     for shard in shards.iter().take(MAX_SHARDS_TRIED) {
-        let mut was_queued = false;
-        match query_shard(client, shard, request, spec, context, &mut was_queued).await {
+        let mut state = QueueState::NotQueued;
+        match query_shard(client, shard, request, spec, context, &mut state).await {
             Ok((reply, stream)) => {
                 return ShardOutcome::Routed(Box::new(new_assignment(client, reply, Some(stream))));
             }
@@ -290,8 +306,8 @@ async fn query_shards(
             }
             Err(error) => {
                 tracing::debug!(%shard, %error, request = %request.request, "route request to shard failed");
-                if was_queued {
-                    return ShardOutcome::QueueEntryLost;
+                if state != QueueState::NotQueued {
+                    return ShardOutcome::QueueEntryLost(state);
                 }
             }
         }
@@ -305,7 +321,7 @@ async fn query_shard(
     request: &RouteRequest,
     spec: &GenerateSpec,
     context: &Context,
-    was_queued: &mut bool,
+    state: &mut QueueState,
 ) -> Result<(RouteReply, RouteStream), StreamError> {
     let mesh = client.catalog_cache.mesh();
     let incarnation = mesh
@@ -324,8 +340,8 @@ async fn query_shard(
 
     let mut stream = RouteStream { tx: Some(tx), rx };
     if reply.is_empty() {
-        *was_queued = true;
-        reply = stream.wait_for_reply(mesh, spec).await?;
+        *state = QueueState::Queued;
+        reply = stream.wait_for_reply(mesh, spec, state).await?;
     }
 
     let reply = starling_codec::decode(&reply).map_err(|error| codec_error(&error))?;

@@ -26,7 +26,7 @@ use super::route_stream::RouteStreams;
 use super::shard_ownership::{
     WARMUP_POLL_INTERVAL, Warmup, count_unknown_caches, merge_partitions,
 };
-use super::{MIGRATE_FRAME, PREEMPT_FRAME, PREFETCH_TAG};
+use super::{HELD_FRAME, MIGRATE_FRAME, PREEMPT_FRAME, PREFETCH_TAG};
 use crate::indexer::handle::{IndexHandle, ReportReader};
 use crate::node_status::update_node_status;
 
@@ -189,7 +189,12 @@ impl ShardState {
         if now >= self.next_keepalive {
             self.next_keepalive = now + KEEPALIVE_INTERVAL;
             for id in self.core.queued_routes() {
-                self.streams.send(id, Bytes::new());
+                let frame = if self.core.is_held(id) {
+                    HELD_FRAME
+                } else {
+                    &[]
+                };
+                self.streams.send(id, Bytes::from_static(frame));
             }
         }
         self.is_queue_timer_armed = false;
@@ -228,6 +233,8 @@ impl ShardState {
         }
         self.core
             .update_catalog(shared.catalog_cache.catalog(), now);
+        self.core
+            .update_ownership(shared.catalog_cache.mesh().node());
         let desired = self.core.update_partitions(shared.config.partitioning, now);
         let precision = Some(shared.index.precision()).filter(|it| *it < Precision::FULL);
         update_node_status(shared.catalog_cache.mesh(), |status| {
@@ -282,6 +289,9 @@ impl ShardState {
             }
             Effect::Queued(id) => {
                 self.streams.accept_queued(id);
+                if self.core.is_held(id) {
+                    self.streams.send(id, Bytes::from_static(HELD_FRAME));
+                }
                 self.arm_queue_timer();
             }
             Effect::Prefetch(id, plan) => {

@@ -62,6 +62,7 @@ pub(super) fn to_rpc_error(rejection: RouteRejection) -> RpcError {
                 ..RpcError::overloaded(message).retry_after_ms(CONFINED_RETRY_AFTER_MS)
             }
         }
+        RouteRejection::Moved => RpcError::unavailable("another router has taken over the model"),
         RouteRejection::Queue(rejection) => queue_rejection_error(rejection),
     }
 }

@@ -209,7 +209,11 @@ impl Node {
         }
     }
 
-    async fn wait_for_instance(&self, endpoint: &EndpointName, accepts: impl Fn(Lifecycle) -> bool) {
+    async fn wait_for_instance(
+        &self,
+        endpoint: &EndpointName,
+        accepts: impl Fn(Lifecycle) -> bool,
+    ) {
         let is_listed = |snapshot: &Arc<Snapshot>| {
             snapshot.node(self.mesh.node()).is_some_and(|node| {
                 let mut instances = node.record.instances.iter();

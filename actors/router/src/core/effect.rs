@@ -79,6 +79,8 @@ pub enum RouteRejection {
     },
     /// None of the workers that the request's tenant is confined to is serving.
     Confined(Box<ConfinedTenant>),
+    /// Another shard has taken over the model while the request was held.
+    Moved,
     /// The queue shed the request or timed it out.
     Queue(QueueRejection),
 }

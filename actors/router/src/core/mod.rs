@@ -13,7 +13,7 @@ pub mod model_router;
 mod scheduler;
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ pub use context::{CacheIndex, Context, SharedState};
 pub use effect::{Assignment, Effect, RouteRejection};
 use model_registry::ModelRegistry;
 pub use scheduler::{QUEUE_TICK_INTERVAL, RouteInput, Scheduler};
-use starling_ids::{Incarnation, ModelId, RequestId, WorkerId};
+use starling_ids::{Incarnation, ModelId, NodeId, RequestId, WorkerId};
 use starling_kv::index::Overlap;
 use starling_protocol::decision::DecisionRecord;
 use starling_protocol::health::{Fingerprint, QuarantineEntry, WorkerStats};
@@ -36,6 +36,7 @@ use crate::policy::PolicyConfig;
 use crate::queue::QueueConfig;
 pub use crate::request::RouteId;
 use crate::sharding::partitioning::{PartitionConfig, PartitionScaler};
+use crate::sharding::rendezvous::rank_routers;
 use crate::stats::traffic::TrafficSnapshot;
 use crate::workers::outliers::{Probe, ProbeOutcome};
 use crate::workers::table::ReportedLoad;
@@ -54,6 +55,8 @@ pub struct RouterCore {
     /// False if the quarantine is off or only observes, and so refuses no request.
     is_quarantine_enforced: bool,
     partitions: HashMap<ModelId, PartitionScaler>,
+    /// The models of which this shard owns a partition.
+    owned_models: HashSet<ModelId>,
     /// Identifies this instance in traffic snapshots, so that readers can detect a counter reset.
     epoch: u64,
 }
@@ -74,6 +77,7 @@ impl RouterCore {
             shared: SharedState::default(),
             is_quarantine_enforced: modes.get(Mechanism::Quarantine) == Mode::Act,
             partitions: HashMap::new(),
+            owned_models: HashSet::new(),
             epoch: seed,
         }
     }
@@ -209,10 +213,11 @@ impl RouterCore {
         self.review_poison(now);
         self.models.retire_versions(&self.catalog, &mut self.shared);
 
-        for scheduler in self.models.schedulers.values_mut() {
+        for (model, scheduler) in &mut self.models.schedulers {
             self.shared
                 .effects
                 .extend(scheduler.router_mut().check_workers(now));
+            scheduler.update_cache_share(self.catalog.num_partitions(&model.name));
             scheduler.tick(&mut self.shared.context(caches, now));
         }
     }
@@ -252,6 +257,26 @@ impl RouterCore {
             (model.clone(), desired)
         });
         desired_counts.collect()
+    }
+
+    /// Gives up the held agents of the models that have moved from `local_node` to other shards.
+    /// Their places are here no longer, so this shard would soon release them all.
+    pub fn update_ownership(&mut self, local_node: &NodeId) {
+        let routers = &self.catalog.routers;
+        let owns = |model: &ModelId| {
+            (0..self.catalog.num_partitions(model)).any(|partition| {
+                let ranking = rank_routers(model, partition, routers.clone());
+                ranking.first().is_none_or(|owner| owner == local_node)
+            })
+        };
+        let owned = self.catalog.announced.iter().filter(|model| owns(model));
+        let previous = std::mem::replace(&mut self.owned_models, owned.cloned().collect());
+
+        for (model, scheduler) in &mut self.models.schedulers {
+            if previous.contains(&model.name) && !self.owned_models.contains(&model.name) {
+                scheduler.hand_over(&mut self.shared);
+            }
+        }
     }
 
     /// Returns the retained decision records of a request.
@@ -305,6 +330,13 @@ impl RouterCore {
             .schedulers
             .values()
             .flat_map(Scheduler::queued_routes)
+    }
+
+    /// Returns whether a queued request waits for KV memory.
+    pub fn is_held(&self, id: RouteId) -> bool {
+        let model = self.routes.get(&id);
+        let scheduler = model.and_then(|model| self.models.schedulers.get(model));
+        scheduler.is_some_and(|scheduler| scheduler.is_held(id))
     }
 
     /// Returns the number of queued requests, including the sessions that wait for KV memory.

@@ -145,6 +145,7 @@ pub(super) struct Client {
     num_attempt_tokens: u32,
     blamed: Vec<BlamedWorker>,
     is_preempted: bool,
+    was_held: bool,
 }
 
 impl Client {
@@ -198,6 +199,10 @@ pub(super) struct Fleet {
     /// What the engines report; their prefill is instant.
     pub(super) prefill_ms_per_token: f64,
     pub(super) tiers: Option<TierRates>,
+    /// The routers in the catalog.
+    pub(super) routers: Vec<NodeId>,
+    /// Whether a second shard runs as many requests as this one.
+    pub(super) has_second_shard: bool,
     max_num_seqs: u32,
     caches: CachedPrompts,
     routes: BTreeMap<RouteId, usize>,
@@ -264,6 +269,8 @@ impl Fleet {
             num_preemptions: 0,
             prefill_ms_per_token: 0.001,
             tiers: None,
+            routers: Vec::new(),
+            has_second_shard: false,
             max_num_seqs,
             caches: CachedPrompts::default(),
             routes: BTreeMap::new(),
@@ -295,6 +302,7 @@ impl Fleet {
             num_attempt_tokens: 0,
             blamed: Vec::new(),
             is_preempted: false,
+            was_held: false,
         });
         self.clients.len() - 1
     }
@@ -330,6 +338,22 @@ impl Fleet {
         for client in self.engines[engine].requests.clone() {
             self.fail(client, FailureKind::EngineLost);
         }
+    }
+
+    /// Starts a router that knows no session. The queued requests are resubmitted to it.
+    pub(super) fn replace_router(&mut self) {
+        for (id, index) in &self.routes {
+            let client = &mut self.clients[*index];
+            client.was_held = self.core.is_held(*id);
+            client.route.take_if(|_| client.engines.is_empty());
+            client.retry_at = self.now + RETRY_DELAY;
+        }
+        let clients = &self.clients;
+        self.routes
+            .retain(|_, index| clients[*index].route.is_some());
+
+        self.core = RouterCore::new(PolicyConfig::default(), Some(QueueConfig::default()), 0);
+        self.publish_catalog();
     }
 
     pub(super) fn num_dead(&self) -> usize {
@@ -373,6 +397,10 @@ impl Fleet {
         self.apply_effects();
     }
 
+    fn num_shards(&self) -> u32 {
+        1 + u32::from(self.has_second_shard)
+    }
+
     fn num_running(&self, engine: usize) -> (usize, u32) {
         let mut blocks = 0;
         let requests = self.engines[engine]
@@ -411,7 +439,7 @@ impl Fleet {
             incarnation: Incarnation(1),
             draining: false,
             load: EngineLoad {
-                running: num_running as u32,
+                running: num_running as u32 * self.num_shards(),
                 waiting: (engine.requests.len() - num_running) as u32,
                 blocks_pinned,
                 tokens_generated: engine.tokens_generated,
@@ -597,6 +625,7 @@ impl Fleet {
                 is_preempted: client.is_preempted,
                 kind: request.kind,
                 shape: request.shape,
+                was_held: client.was_held,
             },
             tenant: request.tenant.into(),
             priority: request.priority,
@@ -703,6 +732,8 @@ impl Fleet {
             engines: engines.collect(),
             models: [(model(), served)].into(),
             announced: [model().name].into(),
+            routers: self.routers.clone(),
+            partitions: [(model().name, self.num_shards())].into(),
             ..Catalog::default()
         };
         self.core.update_catalog(Arc::new(catalog), self.now);

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use starling_ids::{BlockHash, RequestId};
+use starling_ids::{BlockHash, NodeId, RequestId};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::load::TierRates;
 use starling_protocol::routing::{ClientTimeouts, TimeoutRange};
 use starling_protocol::session::{SessionRecord, TurnEnding};
 
-use super::fleet::{BLOCK_SIZE, Fleet, KV_BLOCKS, Request, secs};
+use super::fleet::{BLOCK_SIZE, Fleet, KV_BLOCKS, Outcome, Request, secs};
+use crate::core::RouteRejection;
 
 /// Four prompts fill a worker.
 const PROMPT_BLOCKS: u32 = KV_BLOCKS / 4 - 16;
@@ -380,6 +381,77 @@ fn waiting_session_survives_the_restart_of_the_only_worker() {
     agents.fleet.run(secs(2));
 
     assert!(agents.fleet.clients[client].has_completed());
+}
+
+#[test]
+fn new_router_holds_the_agents_of_the_old_one_until_a_place_is_free() {
+    let mut agents = Agents::filling_the_worker();
+    let client = agents.return_after_eviction(turn(9));
+
+    // The new router sees no resident for a second, and then each for only one turn at first.
+    agents.fleet.replace_router();
+    let residents = std::mem::take(&mut agents.turns);
+    agents.run(secs(1));
+    agents.turns = residents.clone();
+    agents.run(ROUND);
+    agents.turns.clear();
+    agents.run(3 * ROUND);
+    agents.turns = residents;
+    agents.run(secs(2));
+    assert_eq!(agents.fleet.clients[client].engines.len(), 0);
+
+    agents.turns.pop();
+    agents.run(secs(3));
+    assert!(agents.fleet.clients[client].has_completed());
+}
+
+#[test]
+fn router_that_loses_a_model_returns_its_held_agents() {
+    let [local, other] = ["local", "other"].map(|name| NodeId::new(name).unwrap());
+    let mut agents = Agents::filling_the_worker();
+    let client = agents.return_after_eviction(turn(9));
+    let mut outcome_with = |routers: &[NodeId]| {
+        agents.fleet.routers = routers.to_vec();
+        agents.fleet.publish_catalog();
+        agents.fleet.core.update_ownership(&local);
+        agents.run(ROUND);
+        let outcome = agents.fleet.clients[client].outcome.clone();
+        outcome.map(|(outcome, _)| outcome)
+    };
+
+    assert_eq!(outcome_with(std::slice::from_ref(&local)), None);
+    assert_eq!(outcome_with(&[]), None, "no other router could take them");
+    let moved = Outcome::Refused(RouteRejection::Moved);
+    assert_eq!(outcome_with(&[other]), Some(moved));
+}
+
+#[test]
+fn two_shards_each_use_half_of_a_cache() {
+    let wait_with = |has_second_shard| {
+        let mut agents = Agents::new((0..2).map(turn).map(cached));
+        agents.fleet.has_second_shard = has_second_shard;
+        agents.run(secs(10));
+        agents.wait_of(turn(9))
+    };
+
+    assert_eq!(wait_with(false), 0.0);
+    assert!(WAIT_TARGET_SECS.contains(&wait_with(true)));
+}
+
+#[test]
+fn default_queue_grows_with_the_fleet() {
+    let num_refused = |num_engines| {
+        let mut fleet = Fleet::new(num_engines, 1, 1);
+        for _ in 0..1_200 {
+            fleet.submit(Request::new(5));
+        }
+        fleet.run(Duration::from_millis(20));
+        let outcomes = fleet.clients.iter().flat_map(|client| &client.outcome);
+        outcomes.count()
+    };
+
+    assert!(num_refused(4) > 100);
+    assert_eq!(num_refused(20), 0);
 }
 
 #[test]

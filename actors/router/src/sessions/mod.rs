@@ -9,6 +9,10 @@
 //!
 //! Times are multiples of the *fill time*, in which a worker could prefill its whole cache. That
 //! makes them independent of the sizes of model, hardware and prompts.
+//!
+//! A shard knows only the sessions that it routes. When several share a model, each uses the part of
+//! every cache that equals its part of the running requests. When one takes over from another, it
+//! keeps holding that shard's agents until the residents have had time to return.
 
 mod history;
 mod path_affinity;
@@ -57,6 +61,15 @@ pub(crate) fn is_tracked(request: &SchedulingRequest<'_>, workers: &WorkerTable)
 
 /// Returns the wait target that suits the workers.
 pub(crate) fn default_wait_target(workers: &WorkerTable, block_size: u32) -> Duration {
+    min_fill_time(workers, block_size).mul_f64(WAIT_TARGET)
+}
+
+/// Returns the time within which residents return.
+pub(crate) fn retention(workers: &WorkerTable, block_size: u32) -> Duration {
+    min_fill_time(workers, block_size).mul_f64(RETENTION)
+}
+
+fn min_fill_time(workers: &WorkerTable, block_size: u32) -> Duration {
     // A guessed speed can be off by a factor of a hundred, and so would the hold.
     if !workers.has_prefill_rate() {
         return Duration::ZERO;
@@ -65,7 +78,7 @@ pub(crate) fn default_wait_target(workers: &WorkerTable, block_size: u32) -> Dur
     let fill_times =
         (workers.occupied_slots()).map(|slot| workers.cache_fill_time(slot, block_size));
     let known = fill_times.filter(|time| !time.is_zero());
-    known.min().unwrap_or_default().mul_f64(WAIT_TARGET)
+    known.min().unwrap_or_default()
 }
 
 /// The workers of a dispatched turn.
@@ -87,6 +100,10 @@ pub(crate) struct Sessions {
     /// The share of residents' turns that have a remote prefill.
     remote_prefills: MovingAverage,
     cache_blocks: u64,
+    /// This shard's part of the running requests, while the model has several partitions.
+    request_share: MovingAverage,
+    /// Until this time, the working sets may lack residents that another shard admitted.
+    learning_until: Option<Duration>,
 }
 
 impl Sessions {
@@ -115,6 +132,34 @@ impl Sessions {
         turn
     }
 
+    /// Declares the working sets incomplete until `end`.
+    pub(crate) fn learn_until(&mut self, end: Duration) {
+        self.learning_until = Some(end);
+    }
+
+    /// Updates this shard's part of the caches, given the number of requests that it has running.
+    pub(crate) fn update_share(
+        &mut self,
+        num_running: usize,
+        num_partitions: u32,
+        workers: &WorkerTable,
+    ) {
+        let reports = workers.occupied_slots().map(|slot| &workers.reports[slot]);
+        let total: f64 = reports
+            .map(|report| f64::from(report.running) + f64::from(report.waiting))
+            .sum();
+        if num_partitions <= 1 {
+            self.request_share = MovingAverage::default();
+        } else if total > 0.0 {
+            self.request_share.record(num_running as f64 / total);
+        }
+
+        // A shard without a share would hold all of its agents, and so never gain one.
+        let min_share = 0.5 / f64::from(num_partitions.max(1));
+        let share = self.request_share.mean().unwrap_or(1.0);
+        self.working_sets.other_shards_share = 1.0 - share.clamp(min_share, 1.0);
+    }
+
     /// Returns the usual number of KV blocks per block hash of such a request.
     pub(crate) fn size_ratio(&self, request: &SchedulingRequest<'_>) -> f64 {
         let learned = self.pass_through_ratio.mean();
@@ -141,7 +186,9 @@ impl Sessions {
         // An idle worker has nothing better to do than recompute.
         let is_idle = |slot| workers.in_flight(slot) == 0 && workers.limits[slot].role.can_decode();
         let has_room = |slot: &WorkerSlot| {
-            is_idle(*slot) || self.working_sets.room_after(turn, workers, *slot) >= 0
+            is_idle(*slot)
+                || (self.learning_until.is_none()
+                    && self.working_sets.room_after(turn, workers, *slot) >= 0)
         };
         holders.iter().copied().filter(has_room).collect()
     }
@@ -232,7 +279,8 @@ impl Sessions {
         if let Some(member) = turn.member.filter(|_| turn.ending.is_some())
             && let Some(slot) = self.working_sets.slot_of(member, workers)
         {
-            if turn.is_agent() && may_return {
+            // An unknown resident has yet to show that it is an agent.
+            if (turn.is_agent() || self.learning_until.is_some()) && may_return {
                 paused.retained_until +=
                     workers.cache_fill_time(slot, block_size).mul_f64(RETENTION);
             }
@@ -249,12 +297,14 @@ impl Sessions {
 
     /// Frees the places of sessions that have not returned, or whose worker is gone.
     pub(crate) fn expire(&mut self, workers: &WorkerTable, ledger: &mut Ledger, now: Duration) {
+        self.learning_until.take_if(|end| *end <= now);
         self.working_sets.remove_departed(workers, ledger);
         self.cache_blocks = 0;
         for slot in workers.occupied_slots() {
             self.working_sets.trim(workers, slot, ledger, now);
             if workers.limits[slot].role.can_decode() != self.reside_on_prefill_workers() {
-                self.cache_blocks = self.cache_blocks.saturating_add(workers.cache_blocks(slot));
+                let blocks = self.working_sets.capacity(workers, slot);
+                self.cache_blocks = self.cache_blocks.saturating_add(blocks);
             }
         }
     }

@@ -171,6 +171,13 @@ impl Turn {
         self.evidence = previous.evidence_after(request, pause);
     }
 
+    /// Makes this the turn of an agent that another shard has held since `returned_at`.
+    pub(crate) fn inherit_hold(&mut self, returned_at: Duration) {
+        self.returned_at = returned_at;
+        self.is_evicted = true;
+        self.evidence = self.evidence.max(*AGENT_EVIDENCE.start());
+    }
+
     /// Describes the session after this turn, without a place in a working set.
     pub(super) fn to_paused(&self, now: Duration) -> PausedSession {
         PausedSession {

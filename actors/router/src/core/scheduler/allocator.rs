@@ -114,7 +114,14 @@ impl Allocator {
         let request = route.scheduling_request(now);
         if sessions::is_tracked(&request, self.router.workers()) {
             let claim = route.claim.clone();
-            route.turn = Some(self.sessions.identify(&request, claim, route.is_new(), now));
+            let mut turn = self.sessions.identify(&request, claim, route.is_new(), now);
+            if route.input.request.was_held {
+                let waited = route.input.request.timeouts.elapsed;
+                let retention = sessions::retention(self.router.workers(), self.block_size);
+                turn.inherit_hold(now.saturating_sub(waited));
+                self.sessions.learn_until(now + retention);
+            }
+            route.turn = Some(turn);
         }
         route
     }

@@ -503,6 +503,26 @@ impl Scheduler {
         }
     }
 
+    /// Rejects the held agents, so that their clients resubmit them to the model's new owner.
+    pub(super) fn hand_over(&mut self, shared: &mut SharedState) {
+        let held: Vec<_> = self.queue.lane(Lane::Session).collect();
+        for entry in held.into_iter().filter_map(|id| self.queue.remove(id)) {
+            self.allocator
+                .reject(entry.payload, RouteRejection::Moved, shared);
+        }
+    }
+
+    /// Measures the part of the workers' caches that this shard's sessions may use.
+    pub(super) fn update_cache_share(&mut self, num_partitions: u32) {
+        let Allocator {
+            sessions,
+            router,
+            running,
+            ..
+        } = &mut self.allocator;
+        sessions.update_share(running.len(), num_partitions, router.workers());
+    }
+
     fn report_interventions(&mut self, shared: &mut SharedState) {
         let proposals = self.allocator.router.interventions.drain();
         shared
@@ -516,6 +536,10 @@ impl Scheduler {
 
     pub(super) fn num_queued(&self) -> usize {
         self.queue.len()
+    }
+
+    pub(super) fn is_held(&self, id: RouteId) -> bool {
+        (self.queue.get(id)).is_some_and(|entry| entry.flow.lane == Lane::Session)
     }
 
     /// Returns the number of agents that wait for KV memory.

@@ -174,6 +174,7 @@ fn route_input(job: &Job, hashes_adapter: bool) -> RouteInput {
         is_preemptible: false,
         is_preempted: false,
         shape: Default::default(),
+        was_held: false,
         kind: RequestKind::default(),
     };
     RouteInput {
