@@ -66,6 +66,7 @@ GROUPS = {
         "links": native("node-to-node streams against raw TCP", "microbench", "links"),
         "activations": native("memory and call rate of keyed actors", "microbench", "activations"),
         "index": native("prefix index throughput and memory", "prefix-index"),
+        "fleet": script("one router with up to 1,000 full caches", "routers.fleet", "starling", "microbench"),
         "transfer": native("KV transfer bandwidth and failure detection", "transfer"),
         "gpu-restore": script("restores to emulated GPUs against the bare copies", "gpu.restore", "starling"),
     },

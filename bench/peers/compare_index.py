@@ -1,10 +1,12 @@
 """Compares the prefix index with that of dynamo-kv-router 1.6.1 on the same recorded operations.
 
 Runs are interleaved, each in a fresh process. Values are medians, and ratios are medians of the per-pair ratios.
-On a busy machine, CPU time per block is more reliable than throughput.
+On a busy machine, CPU time per block is more reliable than throughput. Starling's heap and CPU time include the
+summaries that its workers keep.
 """
 
 import itertools
+import json
 import statistics
 import tempfile
 from pathlib import Path
@@ -14,6 +16,12 @@ from harness import PEERS_TARGET, RELEASE, argument_parser, print_header, print_
 
 # Number of workers -> capacity of each worker's LRU cache, in blocks of 16 tokens.
 CACHE_BLOCKS = {16: 16_384, 128: 16_384, 64: 32_768}
+
+# Sessions of 100,000 tokens, in the trace's blocks of 512, overfill four caches of 15 million tokens.
+REAL_WORKERS = 4
+REAL_CACHE_BLOCKS = 15_000_000 // 16
+REAL_SESSIONS = 700
+SESSION_TRACE_BLOCKS = 195
 
 
 def run_pair(args, *arguments):
@@ -63,7 +71,33 @@ def measure_memory(args, log_for):
         print_row(f"{workers} workers: scores that differ from the oracle", *mismatches, "")
 
 
-PARTS = {"throughput": measure_throughput, "lookups": measure_lookups, "memory": measure_memory}
+def write_real_size_trace(path):
+    """Each session starts, and takes a second turn after a hundred others have started."""
+    with path.open("w") as trace:
+        for started in range(REAL_SESSIONS):
+            for session, new_blocks in ((started, 0), (started - 100, 1)):
+                if session >= 0:
+                    first = session * (SESSION_TRACE_BLOCKS + 1)
+                    ids = range(first, first + SESSION_TRACE_BLOCKS + new_blocks)
+                    print(json.dumps({"hash_ids": list(ids)}), file=trace)
+
+
+def measure_real_sizes(args, log_for):
+    log = log_for(REAL_WORKERS)
+    name = "100,000-token sessions"
+    report(f"{name}: heap per cached token", [run_pair(args, "memory", log)], "after", "B", 16)
+    report(f"{name}: CPU per block of an event", run_pairs(args, "apply", log), "cpu_ns_per_block", "ns")
+    pairs = run_pairs(args, "rest", log)
+    for quantile in ("p50", "p99"):
+        report(f"{name}: lookup {quantile}", pairs, f"{quantile}_us", "µs")
+
+
+PARTS = {
+    "real-sizes": measure_real_sizes,
+    "throughput": measure_throughput,
+    "lookups": measure_lookups,
+    "memory": measure_memory,
+}
 
 
 def main():
@@ -77,11 +111,15 @@ def main():
     args = parser.parse_args()
     recorder = records.Recorder(args.json, "compare-index")
     with tempfile.TemporaryDirectory() as directory:
+        real_size_trace = Path(directory, "sessions.jsonl")
+        write_real_size_trace(real_size_trace)
 
         def log_for(workers):
             path = Path(directory, f"{workers}.log")
             if not path.exists():
-                flags = ["--trace", args.trace, "--workers", workers, "--lru", CACHE_BLOCKS[workers], "--out", path]
+                trace = real_size_trace if workers == REAL_WORKERS else args.trace
+                blocks = CACHE_BLOCKS.get(workers, REAL_CACHE_BLOCKS)
+                flags = ["--trace", trace, "--workers", workers, "--lru", blocks, "--out", path]
                 run_json(args.starling, "record", *flags)
             return path
 

@@ -5,6 +5,12 @@
     clippy::disallowed_methods,
     reason = "benchmarks print their results, and their tasks end with the process"
 )]
+pub mod fleet;
+#[allow(
+    clippy::print_stdout,
+    clippy::disallowed_methods,
+    reason = "benchmarks print their results, and their tasks end with the process"
+)]
 pub mod links;
 pub mod prefix_index;
 pub mod worker_selection;
@@ -92,9 +98,13 @@ pub fn median(values: &[f64]) -> f64 {
 
 /// Returns the CPU time of all threads of this process in seconds, or 0 if unavailable.
 pub fn cpu_seconds() -> f64 {
+    process_cpu_seconds("self")
+}
+
+fn process_cpu_seconds(pid: &str) -> f64 {
     /// `USER_HZ`, fixed by the Linux ABI.
     const TICKS_PER_SECOND: f64 = 100.0;
-    let stat = read("/proc/self/stat");
+    let stat = read(&format!("/proc/{pid}/stat"));
     // Skip the command name, which may contain spaces and parentheses.
     let fields: Vec<&str> = stat
         .rsplit(')')

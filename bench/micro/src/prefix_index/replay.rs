@@ -209,7 +209,7 @@ pub struct MemoryUsage {
     pub after: (f64, usize),
 }
 
-/// Measures heap growth during a replay, including the construction of the index.
+/// Measures heap growth during a replay.
 pub fn measure_memory<S: IndexUnderTest>(
     make_index: impl FnOnce() -> S,
     log: &OperationLog,
@@ -230,8 +230,8 @@ pub fn measure_memory<S: IndexUnderTest>(
     let pairs_after = oracle.memberships();
     drop(oracle);
 
-    let base = live_bytes();
     let mut index = make_index();
+    let base = live_bytes();
     let mut bytes_before = 0;
     for (position, op) in log.ops.iter().enumerate() {
         if position == first_removal {
