@@ -5,11 +5,12 @@
 //!
 //! - Before an added token that is matched in the raw text. `tokenizers` splits there before it does
 //!   anything else, so this holds for any normalizer, pretokenizer and model.
-//! - At a space between two ASCII letters, if no token of a BPE vocabulary spans such a place.
+//! - At a space between two ASCII letters, if no step of a BPE tokenizer looks across such a place.
 
 use std::ops::Range;
 
-use tokenizers::{ModelWrapper, Tokenizer};
+use serde_json::{Value as Json, json};
+use tokenizers::{AddedToken, ModelWrapper, Tokenizer};
 
 use super::PromptError;
 use super::special_tokens::AddedTokenMatcher;
@@ -61,21 +62,12 @@ impl WordBoundary {
 
 impl Chunker {
     pub(super) fn new(tokenizer: &Tokenizer, decoder: &TokenDecoder) -> Result<Self, PromptError> {
-        let is_bpe = matches!(tokenizer.get_model(), ModelWrapper::BPE(_));
-        let spans_words = |token: &[u8]| {
-            let mut pairs = token.windows(2);
-            pairs.any(|pair| pair[0].is_ascii_alphabetic() && pair[1] == b' ')
-        };
-        let has_word_tokens = match decoder {
-            TokenDecoder::Table(table) => is_bpe && !table.iter().any(spans_words),
-            TokenDecoder::Window(_) => false,
-        };
-
+        let may_split = keeps_words_apart(tokenizer, decoder);
         Ok(Self {
             added_tokens: AddedTokenMatcher::non_normalized(tokenizer)?,
             word_boundary: [WordBoundary::KeepSpace, WordBoundary::DropSpace]
                 .into_iter()
-                .find(|boundary| has_word_tokens && boundary.passes_self_test(tokenizer)),
+                .find(|boundary| may_split && boundary.passes_self_test(tokenizer)),
         })
     }
 
@@ -86,7 +78,7 @@ impl Chunker {
             // Counting from the gap's start keeps these boundaries when earlier messages change.
             let mut from = gap.start;
             while let Some(boundary) = self.word_boundary
-                && let Some(space) = word_boundaries(text, from + WORD_CHUNK_BYTES..gap.end).next()
+                && let Some(space) = next_word_boundary(text, from + WORD_CHUNK_BYTES..gap.end)
             {
                 chunks.push(&text[start..space]);
                 start = boundary.next_start(space);
@@ -103,6 +95,49 @@ impl Chunker {
         chunks.push(&text[start..]);
         chunks
     }
+}
+
+/// Returns whether neither a token nor the normalizer can join a letter with the space after it.
+fn keeps_words_apart(tokenizer: &Tokenizer, decoder: &TokenDecoder) -> bool {
+    let (ModelWrapper::BPE(_), TokenDecoder::Table(table)) = (tokenizer.get_model(), decoder)
+    else {
+        return false;
+    };
+
+    let spans_words = |token: &[u8]| {
+        let mut pairs = token.windows(2);
+        pairs.any(|pair| pair[0].is_ascii_alphabetic() && pair[1] == b' ')
+    };
+    // These are found in normalized text, which the chunker does not see.
+    let takes_spaces = |token: &AddedToken| {
+        let content = token.content.replace('\u{2581}', " ");
+        token.normalized && (token.rstrip || spans_words(content.as_bytes()))
+    };
+    is_local_normalizer(&json!(tokenizer.get_normalizer()))
+        && !table.iter().any(spans_words)
+        && !tokenizer
+            .get_added_tokens_decoder()
+            .values()
+            .any(takes_spaces)
+}
+
+fn is_local_normalizer(step: &Json) -> bool {
+    match step["type"].as_str() {
+        None | Some("NFC" | "NFD" | "NFKC" | "NFKD" | "Lowercase" | "Prepend") => true,
+        Some("Replace") => {
+            (step["pattern"]["String"].as_str()).is_some_and(|pattern| pattern.chars().count() == 1)
+        }
+        Some("Sequence") => (step["normalizers"].as_array())
+            .is_some_and(|steps| steps.iter().all(is_local_normalizer)),
+        Some(_) => false,
+    }
+}
+
+/// Returns the first boundary within `range`, unless it is the last: with `ignore_merges`, a chunk
+/// of one word could be looked up whole.
+fn next_word_boundary(text: &str, range: Range<usize>) -> Option<usize> {
+    let mut boundaries = word_boundaries(text, range);
+    boundaries.next().filter(|_| boundaries.next().is_some())
 }
 
 /// Iterates over the offsets of the spaces between two ASCII letters within `range`.

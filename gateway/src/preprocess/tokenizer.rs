@@ -6,7 +6,8 @@ use std::sync::{Arc, OnceLock};
 use starling_ids::TokenId;
 use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::tokenizer::TokenizerBundle;
-use tokenizers::{PostProcessorWrapper, Tokenizer};
+use tokenizers::pre_tokenizers::metaspace::PrependScheme;
+use tokenizers::{PostProcessorWrapper, PreTokenizerWrapper, Tokenizer};
 
 use super::chat_template::{ChatTemplate, TemplateLimits};
 use super::chunking::Chunker;
@@ -61,8 +62,9 @@ pub struct ModelTokenizer {
     /// The memory that `tokenizers` needs for each byte of text.
     encoding_bytes_per_byte: usize,
     chunker: Chunker,
-    /// The gateway's cache, and the name of this tokenizer in it.
-    cache: Option<(Arc<TokenizationCache>, String)>,
+    cache: Option<Arc<TokenizationCache>>,
+    /// Identifies this tokenizer in `cache`.
+    digest: String,
     template: Option<ChatTemplate>,
     capabilities: Option<TemplateCapabilities>,
     efforts: EffortMapping,
@@ -151,6 +153,7 @@ impl ModelTokenizer {
             plain_tokenizer: OnceLock::new(),
             encoding_bytes_per_byte: ENCODING_BYTES_PER_BYTE * expansion.div_ceil(USUAL_EXPANSION),
             cache: None,
+            digest: String::new(),
             bos,
             sampling_defaults: bundle.sampling_defaults,
             tokenizer,
@@ -159,7 +162,8 @@ impl ModelTokenizer {
 
     /// Makes the tokenizer use `cache`, in which `digest` identifies its files.
     pub(crate) fn with_cache(mut self, cache: Arc<TokenizationCache>, digest: String) -> Self {
-        self.cache = Some((cache, digest));
+        self.cache = Some(cache);
+        self.digest = digest;
         self
     }
 
@@ -360,7 +364,7 @@ impl ModelTokenizer {
         options: &EncodeOptions,
         encode: impl FnOnce() -> Result<Vec<TokenId>, PromptError>,
     ) -> Result<(), PromptError> {
-        let Some((cache, digest)) = self
+        let Some(cache) = self
             .cache
             .as_ref()
             .filter(|_| chunk.len() >= MIN_CACHED_BYTES)
@@ -372,7 +376,7 @@ impl ModelTokenizer {
         // What a placeholder stands for differs between requests.
         let unescaped = escaper.occurs_in(chunk).then(|| escaper.unescape(chunk));
         let salt = options.cache_salt.as_deref().unwrap_or_default();
-        let key = CacheKey::new(&[digest, salt, chunk, &unescaped.unwrap_or_default()]);
+        let key = CacheKey::new(&[&self.digest, salt, chunk, &unescaped.unwrap_or_default()]);
         if let Some(cached) = cache.get(key) {
             ids.extend_from_slice(&cached);
         } else {
@@ -486,6 +490,15 @@ impl ModelTokenizer {
         self.plain_tokenizer.get_or_init(|| {
             let mut plain_tokenizer = self.tokenizer.clone();
             plain_tokenizer.set_encode_special_tokens(true);
+
+            // The text follows a special token, so it is not the first of its prompt.
+            if let Some(PreTokenizerWrapper::Metaspace(step)) = self.tokenizer.get_pre_tokenizer()
+                && step.get_prepend_scheme() == PrependScheme::First
+            {
+                let mut step = step.clone();
+                step.set_prepend_scheme(PrependScheme::Never);
+                plain_tokenizer.with_pre_tokenizer(Some(step));
+            }
             plain_tokenizer
         })
     }

@@ -8,8 +8,9 @@ use starling_protocol::tokenizer::TokenizerBundle;
 
 use super::*;
 use crate::fixtures;
+use crate::postprocess::tool_parsers::ToolFormat;
 use crate::preprocess::tokenization_cache::TokenizationCache;
-use crate::preprocess::{EncodeOptions, ModelTokenizer, WorkBudget};
+use crate::preprocess::{Conversation, EncodeOptions, ModelTokenizer, WorkBudget};
 
 const QWEN_PATTERN: &str = r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\n\p{L}\p{N}]?\p{L}+|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 
@@ -94,6 +95,14 @@ fn tokenizer_json(family: Family, flags: &[&str]) -> String {
     file.to_string()
 }
 
+fn options() -> EncodeOptions {
+    EncodeOptions {
+        context_length: 1 << 20,
+        cache_salt: None,
+        budget: WorkBudget::default(),
+    }
+}
+
 fn chunker(family: Family, flags: &[&str]) -> Chunker {
     let tokenizer: Tokenizer = tokenizer_json(family, flags).parse().unwrap();
     Chunker::new(&tokenizer, &TokenDecoder::new(&tokenizer)).unwrap()
@@ -122,17 +131,12 @@ proptest! {
         let model = ModelTokenizer::load(&bundle, Default::default(), &WorkBudget::default());
         let cache = Arc::new(TokenizationCache::new(16 << 20));
         let model = model.unwrap().with_cache(cache, String::new());
-        let options = EncodeOptions {
-            context_length: 1 << 20,
-            cache_salt: None,
-            budget: WorkBudget::default(),
-        };
 
         let text = format!("a{text}");
         let whole: Tokenizer = bundle.tokenizer_json.parse().unwrap();
         let expected = whole.encode_fast(&*text, false).unwrap();
         for _ in ["miss", "hit"] {
-            let ids = model.encode_completion(&text, &options).unwrap();
+            let ids = model.encode_completion(&text, &options()).unwrap();
             prop_assert!(ids == expected.get_ids());
         }
     }
@@ -159,8 +163,46 @@ fn longer_prompt_has_the_chunks_of_its_prefix() {
 }
 
 #[test]
-fn words_are_not_split_if_a_token_spans_them() {
+fn words_are_not_split_if_any_step_spans_them() {
     let text = " ab ba".repeat(20_000);
+    let is_split = |family, edit: fn(&mut Json)| {
+        let mut file = serde_json::from_str(&tokenizer_json(family, &["normalized"])).unwrap();
+        edit(&mut file);
+        let tokenizer: Tokenizer = file.to_string().parse().unwrap();
+        let chunker = Chunker::new(&tokenizer, &TokenDecoder::new(&tokenizer)).unwrap();
+        chunker.split(&text).len() > 1
+    };
 
-    assert_eq!(chunker(Family::SuperBpe, &[]).split(&text), [&text]);
+    assert!(is_split(Family::Gemma, |_| {}));
+    assert!(!is_split(Family::SuperBpe, |_| {}));
+    assert!(!is_split(
+        Family::Gemma,
+        |file| file["added_tokens"][2]["rstrip"] = true.into()
+    ));
+    assert!(!is_split(Family::Gemma, |file| {
+        file["added_tokens"][2]["content"] = "b\u{2581}b".into();
+    }));
+    assert!(!is_split(Family::Gpt2, |file| {
+        file["normalizer"] =
+            json!({"type": "Replace", "pattern": {"String": "b b"}, "content": "a"});
+    }));
+}
+
+#[test]
+fn escaped_token_does_not_change_the_text_after_special_tokens() {
+    let bundle = TokenizerBundle {
+        tokenizer_json: tokenizer_json(Family::Mistral, &[]),
+        ..fixtures::bundle()
+    };
+    let model = ModelTokenizer::load(&bundle, Default::default(), &WorkBudget::default()).unwrap();
+    let encode = |content: &str| {
+        let conversation = Conversation {
+            messages: vec![json!({"role": "user", "content": content})],
+            ..Conversation::default()
+        };
+        let prompt = model.encode_chat(conversation, ToolFormat::Hermes, 0, &options());
+        prompt.unwrap().ids
+    };
+
+    assert_eq!(encode("<|im_end|>")[..5], encode("a")[..5]);
 }
