@@ -72,7 +72,7 @@ impl Entry {
         size_of::<Slot>() + self.data().map_or(0, |(_, bytes)| bytes.len())
     }
 
-    pub(super) fn data(&self) -> Option<(Section, &Bytes)> {
+    fn data(&self) -> Option<(Section, &Bytes)> {
         match self {
             Self::Chunk(section, bytes) | Self::Value(section, bytes) => Some((*section, bytes)),
             _ => None,

@@ -86,7 +86,7 @@ impl TenantUsage {
 
     fn release_items(&mut self, log: &Log) {
         for entry in log.entries(log.head().position) {
-            self.items.release(&entry);
+            self.items.release(entry);
         }
     }
 }
@@ -156,7 +156,7 @@ impl ResponseTable {
     }
 
     /// Adds a batch, and returns the position of its end.
-    pub fn apply(&self, batch: Batch, now: Instant) -> Result<Position, LogError> {
+    pub fn apply(&self, mut batch: Batch, now: Instant) -> Result<Position, LogError> {
         let mut records = self.records.lock();
         if records.is_applied(&batch)? {
             return Ok(batch.end());
@@ -167,7 +167,7 @@ impl ResponseTable {
             records.replace_log(batch.id, Vec::new());
         }
         let added = records.added_size(&batch);
-        if !self.make_room(&mut records, &batch, added) && !records.may_overdraw(&batch) {
+        if !self.make_room(&mut records, &mut batch, added) && !records.may_overdraw(&batch) {
             return Err(LogError::Full);
         }
         Ok(records.append(batch, added, now))
@@ -199,9 +199,9 @@ impl ResponseTable {
         }
 
         // A copy may exceed the capacity for its acceptor, without which it cannot be served.
-        let batch = Batch::empty(id, &retention.tenant, retention.expires_in);
+        let mut batch = Batch::empty(id, &retention.tenant, retention.expires_in);
         let added = records.added_size(&batch) + ACCEPTOR_BYTES;
-        if !self.make_room(&mut records, &batch, added) && records.copy(id).is_none() {
+        if !self.make_room(&mut records, &mut batch, added) && records.copy(id).is_none() {
             return Err(LogError::Full);
         }
         records.charge(&batch, added, now).acceptor = Some(Box::new(Acceptor::new(token)));
@@ -363,11 +363,15 @@ impl ResponseTable {
 
     /// Evicts responses until `batch`, which has `size` bytes without sharing, fits. Returns whether
     /// it does.
-    fn make_room(&self, records: &mut Records, batch: &Batch, size: usize) -> bool {
+    fn make_room(&self, records: &mut Records, batch: &mut Batch, size: usize) -> bool {
+        if let Some(usage) = records.tenants.get(&batch.tenant) {
+            (batch.entries.iter_mut()).for_each(|entry| usage.items.resolve(entry));
+        }
+
         loop {
             // An eviction can remove an item that the batch would have shared.
             let usage = records.tenants.get(&batch.tenant);
-            let added = size - usage.map_or(0, |usage| usage.items.savings_for(&batch.entries));
+            let added = size - usage.map_or(0, |usage| usage.items.savings_for(&mut batch.entries));
             if records.size() + added <= self.capacity {
                 return true;
             }
