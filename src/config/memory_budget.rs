@@ -5,8 +5,11 @@ use starling_gateway::Limits;
 
 /// The machine's memory for each request that a gateway admits. An eighth of it is request memory.
 const BYTES_PER_REQUEST: usize = 2 << 20;
-/// A gateway has one stream to the router for each request, and a link carries no more.
-const MAX_REQUESTS: usize = 16_384;
+/// Each request has a stream to the router. A quarter of a link's streams stay free for workers on
+/// the router's node.
+const MAX_REQUESTS: usize = 12_288;
+/// Enough for 40,000 sessions of 100,000 tokens.
+const MAX_TOKENIZATION_CACHE_BYTES: usize = 16 << 30;
 
 /// The memory of a node's machine or container.
 #[derive(Debug, Clone, Copy)]
@@ -36,7 +39,7 @@ impl MemoryBudget {
     }
 
     pub(crate) fn tokenization_cache_bytes(self) -> usize {
-        self.total_bytes / 16
+        (self.total_bytes / 16).min(MAX_TOKENIZATION_CACHE_BYTES)
     }
 
     /// Returns the default limits of a gateway. A small machine gets those of the library.

@@ -421,7 +421,7 @@ settings! {
         /// Maximum requests per model queued at the router while all workers are busy; 0 disables
         /// queueing
         max_queued_requests: Option<usize> = "max-queued-requests" "N", Optional(Integer(0..=1_048_576)),
-            Unset("64 per worker, and at least 1024");
+            Unset("64 per worker, from 1024 to 65536");
         /// Maximum wait for a worker, counted from a request's arrival and including a cold start;
         /// requests predicted to exceed it are rejected immediately
         queue_timeout: Duration = "queue-timeout-secs" "SECS" alias "queue-secs", Seconds(1..=86_400), Fixed("300");
@@ -536,7 +536,7 @@ settings! {
     "Gateway limits" {
         /// Maximum completion requests in flight at this gateway
         max_concurrent_requests: Option<usize> = "max-concurrent-requests" "N", Optional(Integer(1..=1_000_000)),
-            Unset("512 per GiB of the machine's memory, from 4096 to 16384");
+            Unset("512 per GiB of the machine's memory, from 4096 to 12288");
         /// Maximum client connections; idle ones are evicted at the limit, which is lowered to fit
         /// the open file limit
         max_connections: Option<usize> = "max-connections" "N", Optional(Integer(1..=1_000_000)),

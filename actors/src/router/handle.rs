@@ -32,7 +32,8 @@ use crate::catalog::cache::CatalogCache;
 use crate::catalog::instance_registration::{deregister_instance, replace_instance};
 use crate::indexer::handle::IndexHandle;
 
-const MAX_ROUTE_STREAMS: usize = 65_536;
+/// Four times the largest default queue, so that a full queue sheds requests before this limit does.
+const MAX_ROUTE_STREAMS: usize = 1 << 18;
 const MAX_PENDING_QUERIES: usize = 16;
 const MAX_RECENT_DECISIONS: usize = 200;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);

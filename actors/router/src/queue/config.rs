@@ -3,9 +3,10 @@
 use crate::mechanisms::MechanismModes;
 use crate::workers::saturation_thresholds::AdmissionThresholds;
 
-/// The default capacity of a queue, which is the larger of the two.
-const MIN_CAPACITY: usize = 1_024;
+/// The default capacity of a queue, and its bounds.
 const CAPACITY_PER_WORKER: usize = 64;
+const MIN_CAPACITY: usize = 1_024;
+const MAX_CAPACITY: usize = 65_536;
 
 /// The order of requests within a tenant and priority. Ties are FIFO.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -45,7 +46,7 @@ pub struct QueueConfig {
 
 impl QueueConfig {
     pub(super) fn capacity_for(&self, num_workers: usize) -> usize {
-        let default = MIN_CAPACITY.max(CAPACITY_PER_WORKER * num_workers);
+        let default = (CAPACITY_PER_WORKER * num_workers).clamp(MIN_CAPACITY, MAX_CAPACITY);
         self.capacity.unwrap_or(default)
     }
 }

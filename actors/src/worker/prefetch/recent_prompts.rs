@@ -11,8 +11,8 @@ use starling_protocol::generate::GenerateSpec;
 use starling_router::disagg::MIN_TRANSFER_TOKENS;
 
 const MAX_PROMPTS: usize = 512;
-/// 16 MiB, and about three times what a 70B model on eight 80 GB GPUs can cache.
-const MAX_TOKENS: usize = 1 << 22;
+/// 64 MiB, and about what a worker with a large host tier can cache.
+const MAX_TOKENS: usize = 1 << 24;
 
 /// A session that has been quiet for this long is not worth a transfer.
 const MAX_AGE: Duration = Duration::from_secs(600);
