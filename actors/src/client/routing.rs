@@ -121,7 +121,9 @@ impl RouteStream {
                 prefetch = request_prefetch(mesh, plan, spec).boxed().fuse();
             } else if frame == HELD_FRAME {
                 *state = QueueState::Held;
-            } else if !frame.is_empty() {
+            } else if frame.is_empty() {
+                *state = QueueState::Queued;
+            } else {
                 return Ok(frame);
             }
         }

@@ -260,7 +260,7 @@ impl RouterCore {
     }
 
     /// Gives up the held agents of the models that have moved from `local_node` to other shards.
-    /// Their places are here no longer, so this shard would soon release them all.
+    /// The residents now return to those, so this shard's working sets would empty and admit them all.
     pub fn update_ownership(&mut self, local_node: &NodeId) {
         let routers = &self.catalog.routers;
         let owns = |model: &ModelId| {

@@ -201,7 +201,7 @@ pub(super) struct Fleet {
     pub(super) tiers: Option<TierRates>,
     /// The routers in the catalog.
     pub(super) routers: Vec<NodeId>,
-    /// Whether a second shard runs as many requests as this one.
+    /// Whether a second shard uses as many blocks as this one.
     pub(super) has_second_shard: bool,
     max_num_seqs: u32,
     caches: CachedPrompts,
@@ -439,9 +439,9 @@ impl Fleet {
             incarnation: Incarnation(1),
             draining: false,
             load: EngineLoad {
-                running: num_running as u32 * self.num_shards(),
+                running: num_running as u32,
                 waiting: (engine.requests.len() - num_running) as u32,
-                blocks_pinned,
+                blocks_pinned: blocks_pinned * self.num_shards(),
                 tokens_generated: engine.tokens_generated,
                 ..EngineLoad::default()
             },

@@ -10,9 +10,9 @@
 //! Times are multiples of the *fill time*, in which a worker could prefill its whole cache. That
 //! makes them independent of the sizes of model, hardware and prompts.
 //!
-//! A shard knows only the sessions that it routes. When several share a model, each uses the part of
-//! every cache that equals its part of the running requests. When one takes over from another, it
-//! keeps holding that shard's agents until the residents have had time to return.
+//! A shard knows only the sessions that it routes. When several share a model, each fills the part of
+//! all caches that equals its part of the blocks in use. When one takes over from another, it keeps
+//! holding that shard's agents until the residents have had time to return.
 
 mod history;
 mod path_affinity;
@@ -64,11 +64,6 @@ pub(crate) fn default_wait_target(workers: &WorkerTable, block_size: u32) -> Dur
     min_fill_time(workers, block_size).mul_f64(WAIT_TARGET)
 }
 
-/// Returns the time within which residents return.
-pub(crate) fn retention(workers: &WorkerTable, block_size: u32) -> Duration {
-    min_fill_time(workers, block_size).mul_f64(RETENTION)
-}
-
 fn min_fill_time(workers: &WorkerTable, block_size: u32) -> Duration {
     // A guessed speed can be off by a factor of a hundred, and so would the hold.
     if !workers.has_prefill_rate() {
@@ -100,8 +95,8 @@ pub(crate) struct Sessions {
     /// The share of residents' turns that have a remote prefill.
     remote_prefills: MovingAverage,
     cache_blocks: u64,
-    /// This shard's part of the running requests, while the model has several partitions.
-    request_share: MovingAverage,
+    /// This shard's part of the blocks in use. Empty unless the model has several partitions.
+    shard_share: MovingAverage,
     /// Until this time, the working sets may lack residents that another shard admitted.
     learning_until: Option<Duration>,
 }
@@ -132,32 +127,41 @@ impl Sessions {
         turn
     }
 
-    /// Declares the working sets incomplete until `end`.
-    pub(crate) fn learn_until(&mut self, end: Duration) {
-        self.learning_until = Some(end);
+    /// Makes `turn` that of an agent which a shard has held. If that was another shard, the working
+    /// sets are incomplete until its residents have returned.
+    pub(crate) fn inherit_hold(
+        &mut self,
+        turn: &mut Turn,
+        workers: &WorkerTable,
+        block_size: u32,
+        now: Duration,
+    ) {
+        turn.mark_evicted_agent();
+        if turn.previous_anchor.is_none() {
+            let retention = min_fill_time(workers, block_size).mul_f64(RETENTION);
+            self.learning_until = Some(now + retention);
+        }
     }
 
-    /// Updates this shard's part of the caches, given the number of requests that it has running.
+    /// Updates this shard's part of the caches, given the blocks of its running requests.
     pub(crate) fn update_share(
         &mut self,
-        num_running: usize,
+        own_blocks: u64,
         num_partitions: u32,
         workers: &WorkerTable,
     ) {
-        let reports = workers.occupied_slots().map(|slot| &workers.reports[slot]);
-        let total: f64 = reports
-            .map(|report| f64::from(report.running) + f64::from(report.waiting))
-            .sum();
         if num_partitions <= 1 {
-            self.request_share = MovingAverage::default();
-        } else if total > 0.0 {
-            self.request_share.record(num_running as f64 / total);
+            self.shard_share = MovingAverage::default();
+            return;
         }
 
-        // A shard without a share would hold all of its agents, and so never gain one.
-        let min_share = 0.5 / f64::from(num_partitions.max(1));
-        let share = self.request_share.mean().unwrap_or(1.0);
-        self.working_sets.other_shards_share = 1.0 - share.clamp(min_share, 1.0);
+        let pinned = (workers.occupied_slots()).map(|slot| workers.reports[slot].blocks_pinned);
+        let total: f64 = pinned.map(f64::from).sum();
+        if total > 0.0 {
+            // A shard without a share would hold all of its agents, and so never gain one.
+            let min_share = 0.5 / f64::from(num_partitions);
+            (self.shard_share).record((own_blocks as f64 / total).clamp(min_share, 1.0));
+        }
     }
 
     /// Returns the usual number of KV blocks per block hash of such a request.
@@ -183,12 +187,14 @@ impl Sessions {
         workers: &WorkerTable,
         holders: &[WorkerSlot],
     ) -> Vec<WorkerSlot> {
+        let exceeds_share = self.shard_share.mean().is_some()
+            && self.working_sets.num_blocks() + turn.kv_blocks(0) > self.cache_blocks;
+        let may_grow = !exceeds_share && self.learning_until.is_none();
+
         // An idle worker has nothing better to do than recompute.
         let is_idle = |slot| workers.in_flight(slot) == 0 && workers.limits[slot].role.can_decode();
         let has_room = |slot: &WorkerSlot| {
-            is_idle(*slot)
-                || (self.learning_until.is_none()
-                    && self.working_sets.room_after(turn, workers, *slot) >= 0)
+            is_idle(*slot) || (may_grow && self.working_sets.room_after(turn, workers, *slot) >= 0)
         };
         holders.iter().copied().filter(has_room).collect()
     }
@@ -200,7 +206,9 @@ impl Sessions {
             return Vec::new();
         }
 
-        let risk = |slot| MAX_EVICTION_RISK * self.working_sets.occupancy(workers, slot).powi(16);
+        let share = self.shard_share.mean().unwrap_or(1.0);
+        let occupancy = |slot| (self.working_sets.occupancy(workers, slot) / share).min(1.0);
+        let risk = |slot| MAX_EVICTION_RISK * occupancy(slot).powi(16);
         (0..workers.num_slots()).map(risk).collect()
     }
 
@@ -303,9 +311,11 @@ impl Sessions {
         for slot in workers.occupied_slots() {
             self.working_sets.trim(workers, slot, ledger, now);
             if workers.limits[slot].role.can_decode() != self.reside_on_prefill_workers() {
-                let blocks = self.working_sets.capacity(workers, slot);
-                self.cache_blocks = self.cache_blocks.saturating_add(blocks);
+                self.cache_blocks = self.cache_blocks.saturating_add(workers.cache_blocks(slot));
             }
+        }
+        if let Some(share) = self.shard_share.mean() {
+            self.cache_blocks = (self.cache_blocks as f64 * share) as u64;
         }
     }
 

@@ -171,9 +171,7 @@ impl Turn {
         self.evidence = previous.evidence_after(request, pause);
     }
 
-    /// Makes this the turn of an agent that another shard has held since `returned_at`.
-    pub(crate) fn inherit_hold(&mut self, returned_at: Duration) {
-        self.returned_at = returned_at;
+    pub(super) fn mark_evicted_agent(&mut self) {
         self.is_evicted = true;
         self.evidence = self.evidence.max(*AGENT_EVIDENCE.start());
     }

@@ -81,8 +81,6 @@ pub(super) struct WorkingSets {
     members: HashMap<MemberId, Member>,
     workers: HashMap<WorkerKey, WorkingSet>,
     next_id: u64,
-    /// The part of each cache that is left to the model's other shards.
-    pub(super) other_shards_share: f64,
 }
 
 impl WorkingSets {
@@ -179,7 +177,7 @@ impl WorkingSets {
             // A session that loses only the end of its prompt still counts as cached.
             let tolerance = self.members[&id].claim.resources.blocks / u64::from(LOST_FRACTION);
             if now < until
-                && set.all.num_blocks.saturating_sub(tolerance) <= self.capacity(workers, slot)
+                && set.all.num_blocks.saturating_sub(tolerance) <= workers.cache_blocks(slot)
             {
                 break;
             }
@@ -207,31 +205,27 @@ impl WorkingSets {
 
     /// Returns the blocks that a worker would have left if `turn` joined it; negative if too few.
     pub(super) fn room_after(&self, turn: &Turn, workers: &WorkerTable, slot: WorkerSlot) -> i64 {
-        let pinned = self.own_part(workers.used_blocks(slot));
+        let pinned = workers.used_blocks(slot);
         let needed = turn.kv_blocks(0);
         let occupied = self.get(workers, slot).map_or(pinned + needed, |set| {
-            // Outputs and short requests.
+            // Outputs, short requests and other routers' requests.
             let others = pinned.saturating_sub(set.active.num_blocks);
             set.all.num_blocks + others + needed - set.all.shared_blocks(turn)
         });
 
-        let capacity = i64::try_from(self.capacity(workers, slot)).unwrap_or(i64::MAX);
+        let capacity = i64::try_from(workers.cache_blocks(slot)).unwrap_or(i64::MAX);
         capacity.saturating_sub_unsigned(occupied)
     }
 
     /// Returns the share of a worker's cache that its sessions occupy, at most 1.
     pub(super) fn occupancy(&self, workers: &WorkerTable, slot: WorkerSlot) -> f64 {
         let occupied = self.get(workers, slot).map_or(0, |set| set.all.num_blocks);
-        (occupied as f64 / self.capacity(workers, slot) as f64).min(1.0)
+        (occupied as f64 / workers.cache_blocks(slot) as f64).min(1.0)
     }
 
-    /// Returns the blocks of a worker's cache that this shard's sessions may occupy.
-    pub(super) fn capacity(&self, workers: &WorkerTable, slot: WorkerSlot) -> u64 {
-        self.own_part(workers.cache_blocks(slot))
-    }
-
-    fn own_part(&self, blocks: u64) -> u64 {
-        blocks - (blocks as f64 * self.other_shards_share) as u64
+    /// Returns the blocks that the sessions occupy on all workers.
+    pub(super) fn num_blocks(&self) -> u64 {
+        self.workers.values().map(|set| set.all.num_blocks).sum()
     }
 
     pub(super) fn has_paused(&self) -> bool {

@@ -116,10 +116,8 @@ impl Allocator {
             let claim = route.claim.clone();
             let mut turn = self.sessions.identify(&request, claim, route.is_new(), now);
             if route.input.request.was_held {
-                let waited = route.input.request.timeouts.elapsed;
-                let retention = sessions::retention(self.router.workers(), self.block_size);
-                turn.inherit_hold(now.saturating_sub(waited));
-                self.sessions.learn_until(now + retention);
+                let workers = self.router.workers();
+                (self.sessions).inherit_hold(&mut turn, workers, self.block_size, now);
             }
             route.turn = Some(turn);
         }
@@ -626,6 +624,15 @@ impl Allocator {
             self.sessions
                 .end_turn(turn, workers, self.block_size, &mut self.ledger, cx.now);
         }
+    }
+
+    /// Measures the part of the workers' caches that this shard's sessions may use.
+    pub(super) fn update_cache_share(&mut self, num_partitions: u32) {
+        let claims = self
+            .running
+            .values()
+            .map(|route| route.claim.resources.blocks);
+        (self.sessions).update_share(claims.sum(), num_partitions, self.router.workers());
     }
 
     pub(super) fn expire_sessions(&mut self, now: Duration) {

@@ -116,7 +116,11 @@ impl Scheduler {
             None => default_wait_target(workers, route.block_size),
         };
         let prefill = workers.typical_prefill_time(request.prompt_tokens.into());
-        (turn.returned_at + target).min(self.budget(route, prefill, now).hold_limit(now))
+        let due_at = match request.was_held {
+            true => now + target.saturating_sub(request.timeouts.elapsed),
+            false => turn.returned_at + target,
+        };
+        due_at.min(self.budget(route, prefill, now).hold_limit(now))
     }
 
     fn budget(&self, route: &PendingRoute, prefill: Duration, now: Duration) -> WaitBudget {
@@ -512,15 +516,8 @@ impl Scheduler {
         }
     }
 
-    /// Measures the part of the workers' caches that this shard's sessions may use.
     pub(super) fn update_cache_share(&mut self, num_partitions: u32) {
-        let Allocator {
-            sessions,
-            router,
-            running,
-            ..
-        } = &mut self.allocator;
-        sessions.update_share(running.len(), num_partitions, router.workers());
+        self.allocator.update_cache_share(num_partitions);
     }
 
     fn report_interventions(&mut self, shared: &mut SharedState) {
