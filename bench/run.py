@@ -47,6 +47,7 @@ GROUPS = {
     "Serving": {
         "gateways": script("gateway throughput, latency and CPU cost", "gateways", "starling", "http-load"),
         "smoke": serving("startup, prefix caching, determinism and worker failure", "smoke"),
+        "next-turn": serving("gateway CPU time for a turn of one of many long chats", "next_turn"),
         "noisy-neighbor": serving("tenant isolation under abusive workloads", "noisy_neighbor"),
         "disagg-latency": serving("TTFT and ITL of disaggregated serving", "disagg_latency"),
         "disagg-failover": serving("loss of the prefill worker", "disagg_failover"),

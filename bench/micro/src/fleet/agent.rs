@@ -71,8 +71,16 @@ impl Agents {
         turn: Session,
         previous_blocks: Option<u32>,
     ) -> Result<TurnRecord, BoxError> {
+        let id = RequestId(u128::from(turn.id) << 32 | u128::from(turn.blocks));
+        let body = rmp_serde::to_vec(&RouteRequest {
+            hashes: turn.hashes(),
+            prompt_tokens: turn.blocks * BLOCK_SIZE,
+            max_output_tokens: OUTPUT_TOKENS,
+            ..RouteRequest::new(id, self.model.clone())
+        })?;
+
         let started = Instant::now();
-        let (reply, stream) = self.route(turn).await?;
+        let (reply, stream) = self.route(id, body).await?;
         let latency = started.elapsed();
         let report = async |progress: RequestProgress| {
             let frame = rmp_serde::to_vec(&progress)?;
@@ -107,15 +115,11 @@ impl Agents {
         })
     }
 
-    async fn route(&self, turn: Session) -> Result<(RouteReply, OpenedStream), BoxError> {
-        let id = RequestId(u128::from(turn.id) << 32 | u128::from(turn.blocks));
-        let body = rmp_serde::to_vec(&RouteRequest {
-            hashes: turn.hashes(),
-            prompt_tokens: turn.blocks * BLOCK_SIZE,
-            max_output_tokens: OUTPUT_TOKENS,
-            ..RouteRequest::new(id, self.model.clone())
-        })?;
-
+    async fn route(
+        &self,
+        id: RequestId,
+        body: Vec<u8>,
+    ) -> Result<(RouteReply, OpenedStream), BoxError> {
         let (router, incarnation) = &self.router;
         let endpoint = endpoints::router_route();
         let context = Context::new(id, Duration::from_secs(600));

@@ -104,6 +104,7 @@ async fn measure(binary: &Path, num_workers: u32, duration: Duration) -> Result<
     start_agents(&agents, num_workers);
 
     sleep(RAMP_TIME).await;
+    agents.turns.lock().retain(Result::is_err);
     let cpu_before = router.cpu_seconds();
     sleep(duration).await;
     let cores = (router.cpu_seconds() - cpu_before) / duration.as_secs_f64();
