@@ -1,12 +1,12 @@
 //! Ends the matches of hybrid models at their last [checkpoints](crate::groups).
 //!
 //! Checkpoints are not sampled, so such a match is exact. The prompt is walked back once for all
-//! workers, and the walk stops only where the union of their blocks has a complete checkpoint.
+//! workers, and the walk stops only where the union of the searched tiers has a complete checkpoint.
 
 use starling_ids::BlockHash;
 
 use super::Overlap;
-use super::lookup::IndexView;
+use super::lookup::{Block, IndexView};
 use super::update::{DEVICE, DISK, HOST, Media, SHARED};
 use crate::groups::CacheGroups;
 
@@ -108,20 +108,26 @@ impl IndexView<'_> {
     ) {
         let block_size = groups.block_size;
         while let Some(bound @ 1..) = pending.iter().map(|search| search.blocks).max() {
-            let num_tokens = groups.longest_hit(chain, bound * block_size, |it| self.contains(it));
+            // For each word and source, the caches that are still searching.
+            let mut candidates = vec![[0; SOURCES.len()]; self.caches.active.len()];
+            for search in &pending {
+                candidates[search.slot / 64][search.source] |= 1 << (search.slot % 64);
+            }
+
+            // A device can have a window at every position, which must not stop a search of the host.
+            let is_cached = |hash| {
+                let block = self.find(hash);
+                let mut words = candidates.iter().enumerate();
+                block.has_holders()
+                    && words.any(|(index, caches)| holders_among(*caches, &block, index) != [0; 3])
+            };
+            let num_tokens = groups.longest_hit(chain, bound * block_size, is_cached);
             let position = num_tokens / block_size;
 
-            // For each word and source, the caches that have every part.
-            let mut complete = vec![[u64::MAX; SOURCES.len()]; self.caches.active.len()];
             for part in groups.checkpoint(chain, num_tokens) {
                 let block = self.find(part.hash);
-                for (index, caches) in complete.iter_mut().enumerate() {
-                    let [device, host, disk] = block.tiers(index);
-                    *caches = [
-                        caches[0] & device,
-                        caches[1] & host,
-                        caches[2] & (host | disk),
-                    ];
+                for (index, caches) in candidates.iter_mut().enumerate() {
+                    *caches = holders_among(*caches, &block, index);
                 }
             }
 
@@ -129,11 +135,21 @@ impl IndexView<'_> {
                 if search.blocks < position {
                     return true;
                 }
-                let caches = complete[search.slot / 64][search.source];
+                let caches = candidates[search.slot / 64][search.source];
                 let is_found = caches >> (search.slot % 64) & 1 == 1;
                 search.blocks = position.saturating_sub(usize::from(!is_found));
                 !is_found
             });
         }
     }
+}
+
+/// Returns, for each source, those `caches` of word `index` that have `block` there.
+fn holders_among(caches: [u64; 3], block: &Block<'_>, index: usize) -> [u64; 3] {
+    let [device, host, disk] = block.tiers(index);
+    [
+        caches[0] & device,
+        caches[1] & host,
+        caches[2] & (host | disk),
+    ]
 }

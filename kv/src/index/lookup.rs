@@ -28,6 +28,10 @@ pub(super) struct Block<'a> {
 }
 
 impl Block<'_> {
+    pub(super) fn has_holders(&self) -> bool {
+        !self.holders.is_empty()
+    }
+
     /// Returns the caches in word `index` that have the block on the device, the host and disk.
     pub(super) fn tiers(&self, index: usize) -> [u64; 3] {
         let word = self.holders.word(index);
@@ -45,11 +49,6 @@ impl<'a> IndexView<'a> {
             holders,
             store_users: is_shared.then_some(&self.caches.store_users),
         }
-    }
-
-    /// Returns whether `hash` is in any cache, which may be hidden or retired.
-    pub(super) fn contains(self, hash: BlockHash) -> bool {
-        !self.table.get(BlockKey::new(hash)).is_empty()
     }
 
     /// Returns each cache's match of `chain`, if it has the first block.
