@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use starling_ids::{BlockHash, RequestId, WorkerId};
+use starling_kv::index::Precision;
 use starling_protocol::adapters::is_on_demand;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::routing::BlamedWorker;
@@ -19,6 +20,8 @@ pub struct SchedulingRequest<'a> {
     pub block_size: u32,
     /// Hashes of the prompt's full blocks.
     pub hashes: &'a [BlockHash],
+    /// The precision of the lookup of `hashes`.
+    pub index_precision: Precision,
     /// The number of output sequences (`n`).
     pub num_choices: u32,
     /// The output token limit, summed over all choices.
@@ -129,6 +132,7 @@ impl Default for SchedulingRequest<'_> {
             num_choices: 1,
             max_output_tokens: 1,
             expected_output_tokens: 0.0,
+            index_precision: Precision::FULL,
             peer_pulls: &[],
             branch_points: &[],
             eviction_risks: &[],

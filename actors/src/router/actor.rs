@@ -223,7 +223,7 @@ impl ShardState {
                 {
                     return self.schedule(WARMUP_POLL_INTERVAL, ShardMsg::UpdateOwnership);
                 }
-                tracing::info!(
+                tracing::warn!(
                     workers,
                     "router warm-up timed out; serving with an incomplete KV index"
                 );
@@ -374,6 +374,10 @@ impl Drop for ShardState {
 impl CacheIndex for IndexHandle {
     fn overlaps(&self, chain: &[BlockHash], prompt_tokens: u32) -> Vec<Overlap> {
         Self::overlaps(self, chain, prompt_tokens)
+    }
+
+    fn precision(&self) -> Precision {
+        Self::precision(self)
     }
 
     fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId> {

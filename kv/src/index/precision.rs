@@ -14,9 +14,9 @@ impl Precision {
     /// What workers publish: 481 of the 6,250 blocks of a prompt with 100,000 tokens.
     pub const FULL: Self = Self(7);
     /// Only powers of two.
-    pub(super) const LOWEST: Self = Self(1);
+    pub const LOWEST: Self = Self(1);
     /// The lowest precision at which the checkpoints of hybrid models are kept.
-    pub(super) const CHECKPOINTS: Self = Self(5);
+    pub const CHECKPOINTS: Self = Self(5);
 
     /// Returns the lowest precision that samples `depth`. It may exceed [`Self::FULL`].
     pub(super) fn needed_for(depth: u32) -> Self {

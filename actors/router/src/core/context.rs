@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use starling_ids::{BlockHash, ModelId, WorkerId};
-use starling_kv::index::{CacheOwner, Overlap};
+use starling_kv::index::{CacheOwner, Overlap, Precision};
 
 use super::decision::RoutingDecision;
 use super::effect::Effect;
@@ -17,6 +17,10 @@ pub trait CacheIndex {
     /// Returns each worker cache's prefix overlap with `chain`, the block hashes of a prompt of
     /// `prompt_tokens` tokens.
     fn overlaps(&self, chain: &[BlockHash], prompt_tokens: u32) -> Vec<Overlap>;
+    /// Returns the precision to which overlaps are rounded down.
+    fn precision(&self) -> Precision {
+        Precision::FULL
+    }
     /// Returns the worker that owns a cache, or `None` if the worker has left.
     fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId>;
     /// Records that a prompt was routed to a worker that can cache `max_blocks` of its hashes.

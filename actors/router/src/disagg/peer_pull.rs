@@ -8,6 +8,8 @@
 //! Pulls are planned for the least loaded candidates before a worker is selected, so that a prefix
 //! cached anywhere in the cluster costs them its transfer time instead of its prefill time.
 
+use starling_kv::index::Precision;
+
 use super::{KvSourcePlan, MIN_TRANSFER_TOKENS, OVERHEAD_MS, can_transfer};
 use crate::policy::ScoringContext;
 use crate::request::PeerPull;
@@ -128,6 +130,10 @@ fn top_two(ctx: &ScoringContext<'_>, depth: impl Fn(WorkerSlot) -> u32) -> [Opti
 /// worker serves its offload tiers.
 fn exportable_hits(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> OffloadedHits {
     let report = &ctx.workers.reports[slot];
+    if report.needs_checkpoints() && ctx.request.index_precision < Precision::CHECKPOINTS {
+        return OffloadedHits::default();
+    }
+
     let serves_peers = report.tiers.is_some_and(|tiers| tiers.serves_peers);
     let offloaded = match ctx.offloaded.get(slot) {
         Some(offloaded) if serves_peers && offloaded.has_blocks() => *offloaded,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use starling_ids::{BlockHash, Incarnation, ModelId, NodeId, RequestId, WorkerId};
 use starling_kv::hash::HashSeed;
-use starling_kv::index::{CacheOwner, LocalIndex, Overlap};
+use starling_kv::index::{CacheOwner, LocalIndex, Overlap, Precision};
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::decision::RequestOutcome;
 use starling_protocol::disagg::WorkerRole;
@@ -172,11 +172,23 @@ pub(super) struct Engine {
 
 /// The prompts that were cached when they were last sent.
 #[derive(Default)]
-pub(super) struct CachedPrompts(HashSet<Vec<BlockHash>>);
+pub(super) struct CachedPrompts {
+    prompts: HashSet<Vec<BlockHash>>,
+    pub(super) is_coarse: bool,
+}
 
 impl CacheIndex for CachedPrompts {
     fn overlaps(&self, chain: &[BlockHash], _: u32) -> Vec<Overlap> {
-        Vec::from_iter(self.0.get(chain).map(|chain| full_overlap(chain.len())))
+        let blocks = self.precision().round_down(chain.len() as u32) as usize;
+        Vec::from_iter(self.prompts.contains(chain).then(|| full_overlap(blocks)))
+    }
+
+    fn precision(&self) -> Precision {
+        if self.is_coarse {
+            Precision::LOWEST
+        } else {
+            Precision::FULL
+        }
     }
 
     fn resolve_owner(&self, _: CacheOwner) -> Option<WorkerId> {
@@ -204,7 +216,7 @@ pub(super) struct Fleet {
     /// Whether a second shard uses as many blocks as this one.
     pub(super) has_second_shard: bool,
     max_num_seqs: u32,
-    caches: CachedPrompts,
+    pub(super) caches: CachedPrompts,
     routes: BTreeMap<RouteId, usize>,
     /// The clients that have no outcome yet.
     active: Vec<usize>,
@@ -633,9 +645,9 @@ impl Fleet {
         };
 
         if request.is_cached {
-            self.caches.0.insert(request.hashes.clone());
+            self.caches.prompts.insert(request.hashes.clone());
         } else {
-            self.caches.0.remove(&request.hashes);
+            self.caches.prompts.remove(&request.hashes);
         }
         let overlaps = self.caches.overlaps(&request.hashes, request.prompt_tokens);
         self.core

@@ -225,6 +225,18 @@ fn short_requests_and_cached_sessions_pass_a_waiting_session() {
 }
 
 #[test]
+fn coarse_index_does_not_make_residents_wait() {
+    let mut agents = Agents::filling_the_worker();
+    let waiting = agents.return_after_eviction(turn(9));
+
+    agents.fleet.caches.is_coarse = true;
+    agents.run(secs(2));
+
+    assert_eq!(agents.fleet.clients[waiting].engines.len(), 0);
+    assert_eq!(agents.fleet.core.traffic().models[0].1.queue_depth, 1);
+}
+
+#[test]
 fn higher_priority_and_tenant_within_its_share_do_not_wait() {
     let wait_of = |tenant, priority| {
         Agents::filling_the_worker().wait_of(Request {

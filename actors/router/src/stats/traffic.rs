@@ -4,7 +4,6 @@
 
 use serde::{Deserialize, Serialize};
 use starling_ids::ModelId;
-use starling_kv::index::Precision;
 use starling_protocol::decision::RequestOutcome;
 
 use super::latency_histogram::LatencyHistogram;
@@ -69,8 +68,7 @@ impl TrafficCounters {
     pub fn record_dispatch(&mut self, blocks: usize, hit_blocks: u32) {
         let blocks = blocks as u64;
         self.blocks += blocks;
-        // The index's rounding can be as long as an agent's new tokens, for which planners provision.
-        self.hit_blocks += u64::from(Precision::FULL.unround(hit_blocks)).min(blocks);
+        self.hit_blocks += u64::from(hit_blocks).min(blocks);
     }
 
     /// Counts a successful request and its latencies.

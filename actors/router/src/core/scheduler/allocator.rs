@@ -240,7 +240,8 @@ impl Allocator {
                 .get(&route.input, cx)
                 .iter()
                 .map(|overlap| overlap.total);
-            if !turn.has_lost_cache(hits.max().unwrap_or(0)) {
+            let max_hit_blocks = cx.caches.precision().round_up(hits.max().unwrap_or(0));
+            if !turn.has_lost_cache(max_hit_blocks) {
                 return false;
             }
             turn.is_evicted = true;
@@ -372,6 +373,7 @@ impl Allocator {
             counts_evictions.then(|| self.sessions.eviction_risks(self.router.workers()));
         let request = SchedulingRequest {
             placement,
+            index_precision: cx.caches.precision(),
             eviction_risks: eviction_risks.as_deref().unwrap_or_default(),
             ..route.scheduling_request(cx.now)
         };
@@ -472,7 +474,9 @@ impl Allocator {
             traffic.queue_time.record(queue_time.as_secs_f64() * 1e3);
         }
         if !request.kind.is_rendering {
-            traffic.record_dispatch(request.hashes.len(), decision.hit_blocks);
+            // The index's rounding can be as long as an agent's new tokens, for which planners provision.
+            let hit_blocks = cx.caches.precision().unround(decision.hit_blocks);
+            traffic.record_dispatch(request.hashes.len(), hit_blocks);
         }
 
         let modes = self.router.interventions.modes;

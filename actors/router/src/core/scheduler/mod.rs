@@ -24,7 +24,7 @@ use prefetch::plan_prefetch;
 use route::PendingRoute;
 pub use route::RouteInput;
 use starling_ids::ModelId;
-use starling_kv::index::{Overlap, Precision};
+use starling_kv::index::Overlap;
 use starling_protocol::routing::{ClientTimeouts, RequestProgress};
 
 use super::context::{Context, SharedState};
@@ -296,7 +296,7 @@ impl Scheduler {
             .router_mut()
             .estimate_prefill_time(&request, overlaps, resolve_owner);
         let hit_blocks = overlaps.iter().map(|overlap| overlap.total).max();
-        let max_hit_blocks = Precision::FULL.round_up(hit_blocks.unwrap_or(0));
+        let max_hit_blocks = cx.caches.precision().round_up(hit_blocks.unwrap_or(0));
 
         let lengths = self.allocator.ledger.output_tokens(&route.claim.tenant);
         let output_tokens = lengths.lower_estimate().min(route.expected_output_tokens);

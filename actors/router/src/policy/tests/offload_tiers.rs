@@ -2,7 +2,7 @@
 
 use proptest::prelude::*;
 use starling_kv::events::KvEvent;
-use starling_kv::index::{LocalIndex, Overlap, Tier};
+use starling_kv::index::{LocalIndex, Overlap, Precision, Tier};
 use starling_protocol::decision::CandidateScore;
 use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::load::TierRates;
@@ -305,11 +305,12 @@ fn local_host_hit_beats_peer_pull() {
 fn hybrid_pull_ends_at_a_checkpoint_that_the_peer_can_send() {
     let chain = hashes(9, 64);
     // The source's device has a checkpoint after 60 blocks.
-    for (host, checkpoint_blocks, serves_peers, expected) in [
-        (40, 4, true, Some(40)),
-        (0, 4, true, None),
-        (40, 4, false, None),
-        (40, 400, true, None),
+    for (host, checkpoint_blocks, serves_peers, index_precision, expected) in [
+        (40, 4, true, Precision::FULL, Some(40)),
+        (0, 4, true, Precision::FULL, None),
+        (40, 4, false, Precision::FULL, None),
+        (40, 400, true, Precision::FULL, None),
+        (40, 4, true, Precision::LOWEST, None),
     ] {
         let mut fixture = IndexedFixture::new(PolicyName::Starling, [None, None]);
         for (worker_index, prefill_tokens) in [(0, 400_000), (1, 0)] {
@@ -341,6 +342,7 @@ fn hybrid_pull_ends_at_a_checkpoint_that_the_peer_can_send() {
             branch_point: 0,
         });
         let request = SchedulingRequest {
+            index_precision,
             prompt_tokens: 16 * 64,
             hashes: &chain,
             max_output_tokens: 64,
