@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use starling_cluster::discovery::Lifecycle;
+use starling_cluster::discovery::{Lifecycle, NodeState};
 use starling_ids::ModelId;
 
 use crate::catalog::cache::CatalogCache;
@@ -71,9 +71,16 @@ pub(super) fn count_unknown_caches(
     index: &IndexHandle,
     expects_peers: bool,
 ) -> Option<usize> {
+    let snapshot = catalog_cache.mesh().snapshot();
+    let is_isolated = expects_peers && snapshot.nodes.len() < 2;
+    let mut alive = snapshot
+        .nodes
+        .iter()
+        .filter(|it| it.state == NodeState::Alive);
+    let lacks_records = alive.any(|it| it.record.version == 0 || it.record.partial);
+
     let catalog = catalog_cache.catalog();
-    let is_isolated = expects_peers && catalog_cache.mesh().snapshot().nodes.len() < 2;
-    if is_isolated || catalog.is_syncing || !catalog.missing_cards.is_empty() {
+    if is_isolated || lacks_records || !catalog.missing_cards.is_empty() {
         return None;
     }
 
