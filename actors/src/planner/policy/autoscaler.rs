@@ -27,7 +27,7 @@ use super::replica_estimate::{ReplicaEstimate, RequestProfile};
 const SCALE_UP_INTERVALS: usize = 2;
 /// Intervals for which demand must stay low before a scale-down. This is the longer window.
 const SCALE_DOWN_INTERVALS: usize = 12;
-/// Maximum replicas added per decision.
+/// Maximum replicas added per decision, unless a quarter of the present ones is more.
 const MAX_SCALE_UP_STEP: u32 = 8;
 
 /// Load ratio (demand divided by capacity) above which capacity is added.
@@ -503,7 +503,8 @@ impl Autoscaler {
         min_demand: PhaseReplicas,
         headroom: u32,
     ) -> ReplicaCounts {
-        let step = replicas.total().clamp(1, MAX_SCALE_UP_STEP).min(headroom);
+        let max_step = MAX_SCALE_UP_STEP.max(replicas.total() / 4);
+        let step = replicas.total().clamp(1, max_step).min(headroom);
         if let Some(role) = missing_role {
             return replicas.with_added(role);
         }

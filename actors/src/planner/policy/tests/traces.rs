@@ -55,6 +55,23 @@ fn for_each_predictor(test: impl Fn(AutoscalerConfig)) {
 }
 
 #[test]
+fn large_fleet_grows_by_a_quarter_at_a_time() {
+    let replicas = ReplicaCounts {
+        both: 400,
+        ..TWO_AGGREGATED
+    };
+    let config = AutoscalerConfig {
+        max_replicas: 1_000,
+        ..FluidCluster::act_config()
+    };
+    let mut cluster = FluidCluster::new(replicas, config);
+
+    let counts = run(&mut cluster, [load(10_000.0); 20]);
+
+    assert_eq!(counts.iter().find(|count| **count > 400), Some(&500));
+}
+
+#[test]
 fn step_load_scales_up_then_down_after_stabilization() {
     for_each_predictor(|config| {
         let mut cluster = FluidCluster::new(TWO_AGGREGATED, config);
