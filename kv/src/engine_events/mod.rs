@@ -56,19 +56,22 @@ pub struct SkipCounts {
     pub unknown_medium: u64,
     /// Blocks received while `max_blocks` were already tracked.
     pub over_limit: u64,
+    /// Offloaded blocks that were dropped to make room for newer ones.
+    pub forgotten: u64,
     /// Events of an unknown type.
     pub unknown_events: u64,
 }
 
 impl SkipCounts {
     /// Returns the name and count of each reason.
-    pub fn by_reason(self) -> [(&'static str, u64); 6] {
+    pub fn by_reason(self) -> [(&'static str, u64); 7] {
         [
             ("unhashable", self.unhashable),
             ("unknown_parent", self.orphans),
             ("ignored_group", self.ignored_group),
             ("unknown_medium", self.unknown_medium),
             ("over_limit", self.over_limit),
+            ("forgotten", self.forgotten),
             ("unknown_event", self.unknown_events),
         ]
     }
@@ -197,8 +200,14 @@ impl EventTranslator {
             }
         }
 
+        let num_tracked = self.num_tracked();
         self.make_room(out);
+        self.skipped.forgotten += (num_tracked - self.num_tracked()) as u64;
         Ok(())
+    }
+
+    fn num_tracked(&self) -> usize {
+        self.full.num_engine_blocks() + self.sparse.len()
     }
 
     /// Some offload tiers never report evictions, and must not crowd out the device's blocks.

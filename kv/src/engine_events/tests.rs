@@ -688,6 +688,10 @@ fn full_table_forgets_only_the_oldest_offloaded_blocks() {
     let is_tracked = |id| tracked.contains(&block_hashes(SEED, &[id, id], 2)[0]);
     assert!((15_000..20_000).all(is_tracked));
     assert!(!(0..10_000).any(is_tracked));
+    assert_eq!(
+        translator.skipped().forgotten as usize,
+        20_000 - tracked.len()
+    );
 }
 
 #[test]

@@ -34,8 +34,8 @@ use crate::task_context::{EventSender, IoEvent, TaskContext};
 
 /// What the translator and the inventory keep of one block, in tables that have just grown.
 const BYTES_PER_TRACKED_BLOCK: u64 = 400;
-/// Enough for 16 million tokens in blocks of 16.
-const MIN_TRACKED_BLOCKS: usize = 1 << 20;
+/// Enough for 16 million tokens in blocks of 16, and the eighth that the translator keeps free.
+const MIN_TRACKED_BLOCKS: usize = 1_200_000;
 /// Covers the connection and the ZMTP handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Idle timeout during a replay.
@@ -338,7 +338,7 @@ impl<'a> Subscriber<'a> {
             if count == before {
                 continue;
             }
-            if before == 0 && matches!(reason, "over_limit" | "unknown_medium") {
+            if before == 0 && matches!(reason, "over_limit" | "forgotten" | "unknown_medium") {
                 tracing::warn!(
                     reason,
                     "routers miss some of the engine's cached blocks; see docs/engines/cache-tiers.md"
