@@ -16,7 +16,6 @@ from .paths import NEWEST_VLLM, ROOT, model_dir
 from .tiny_models import BASE_CONFIG, TinyGptOss
 
 Call = tuple[str, dict[str, Any]]
-MAX_MODEL_LEN = 131_072
 
 
 class Family:
@@ -29,6 +28,7 @@ class Family:
     node_flags: ClassVar[list[str]] = []
     # With a stop string, vLLM's text lags behind its token IDs, so some parsers lose output.
     garbles_streams_with_stop = False
+    max_model_len = 131_072
     eos = "<|im_end|>"
     template: str | None = (ROOT / "tests/engines/harness/chat_template.jinja").read_text()
 
@@ -39,7 +39,7 @@ class Family:
         self.scripts.mkdir()
 
         llama = {"model_type": "llama", "architectures": ["LlamaForCausalLM"], "vocab_size": 49_216}
-        sizes = {"max_position_embeddings": MAX_MODEL_LEN, "num_key_value_heads": 1}
+        sizes = {"max_position_embeddings": self.max_model_len, "num_key_value_heads": 1}
         self._write_json("config.json", BASE_CONFIG | llama | sizes | self.config)
         self.write_tokenizer()
 
@@ -60,7 +60,7 @@ class Family:
         """Starts a server of the same files and scripts, with `flags` in place of the family's."""
         common = (
             "--worker-cls scripted_worker.ScriptedWorker --no-async-scheduling --load-format dummy "
-            f"--max-model-len {MAX_MODEL_LEN} --max-num-seqs 256 --max-num-batched-tokens 8192 "
+            f"--max-model-len {self.max_model_len} --max-num-seqs 256 --max-num-batched-tokens 8192 "
             "--dtype bfloat16 --enable-scale-out --enable-auto-tool-choice"
         )
         env = self.env | {"SCRIPT_DIR": str(self.scripts)}

@@ -226,8 +226,9 @@ async fn stream_response(
         return Ok(not_started(parse_error_response(response).await));
     }
 
-    let entry_bytes = request.parser.max_event_entries() * ENTRY_JSON_BYTES;
-    let mut decoder = SseDecoder::with_extra_bytes(entry_bytes);
+    let extra_bytes =
+        request.parser.max_event_entries() * ENTRY_JSON_BYTES + context.max_prompt_json_bytes();
+    let mut decoder = SseDecoder::with_extra_bytes(extra_bytes);
     let mut events = Vec::new();
     // Batching starts after the first token, so that it does not add to TTFT.
     let mut is_decoding = false;
@@ -235,7 +236,7 @@ async fn stream_response(
     'stream: while let Some(bytes) = response.chunk().await? {
         decoder
             .push(&bytes, &mut events)
-            .map_err(|_| HttpError::BodyTooLarge(MAX_EVENT_BYTES + entry_bytes))?;
+            .map_err(|_| HttpError::BodyTooLarge(MAX_EVENT_BYTES + extra_bytes))?;
         for event in events.drain(..) {
             if event == b"[DONE]" {
                 break 'stream;

@@ -28,7 +28,7 @@ const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_IDLE_CONNECTIONS: usize = 256;
 /// How long the end of a response may lag behind its last event.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-const MAX_BODY_BYTES: usize = 4 << 20;
+pub(crate) const MAX_BODY_BYTES: usize = 4 << 20;
 
 /// An invalid server URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]

@@ -124,6 +124,11 @@ impl TaskContext {
         self.health_check_trigger.send_replace(());
     }
 
+    /// Returns the largest size of a prompt's token IDs as JSON. vLLM repeats them in its response.
+    pub(crate) fn max_prompt_json_bytes(&self) -> usize {
+        self.expected.context_length.unwrap_or(0) as usize * "999999, ".len()
+    }
+
     /// Prefixes `error` with the server's kind and URL.
     pub(crate) fn describe_error(&self, error: impl std::fmt::Display) -> String {
         format!("{} at {}: {error}", self.kind, self.options.url)

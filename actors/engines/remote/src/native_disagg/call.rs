@@ -20,7 +20,7 @@ use tokio::time::timeout_at;
 use super::cache_epochs::CacheEpochs;
 use crate::addresses::BootstrapAddress;
 use crate::completion_call;
-use crate::http::{HttpClient, read_body};
+use crate::http::{HttpClient, MAX_BODY_BYTES, read_body_up_to};
 use crate::options::{NativeDisaggOptions, ServerOptions};
 use crate::protocol::json_fields::{
     epoch_salt, merge, parse_count, parse_token_ids, without_logprobs,
@@ -193,7 +193,10 @@ impl NativeCall {
             });
         }
 
-        let body = read_body(response).await.map_err(transport_error)?;
+        let max_bytes = MAX_BODY_BYTES + context.max_prompt_json_bytes();
+        let body = read_body_up_to(response, max_bytes)
+            .await
+            .map_err(transport_error)?;
         let response: Value = serde_json::from_slice(&body).unwrap_or_default();
         let params = match composed_params {
             None => (protocol.decode_params)(&response).map_err(unavailable)?,
