@@ -52,10 +52,12 @@ impl WordBoundary {
 
     fn passes_self_test(self, tokenizer: &Tokenizer) -> bool {
         let encode = |text| Some(tokenizer.encode_fast(text, false).ok()?.get_ids().to_vec());
-        let text = SELF_TEST_TEXT;
-        word_boundaries(text, 0..text.len()).all(|space| {
+        // The length reveals a pretokenizer that cuts text into windows.
+        let text = &SELF_TEST_TEXT.repeat(WORD_CHUNK_BYTES / SELF_TEST_TEXT.len())[..];
+        let whole = encode(text);
+        word_boundaries(text, 0..SELF_TEST_TEXT.len()).all(|space| {
             let halves = encode(&text[..space]).zip(encode(&text[self.next_start(space)..]));
-            halves.is_some_and(|(left, right)| Some([left, right].concat()) == encode(text))
+            halves.is_some_and(|(left, right)| Some([left, right].concat()) == whole)
         })
     }
 }
@@ -111,7 +113,7 @@ fn keeps_words_apart(tokenizer: &Tokenizer, decoder: &TokenDecoder) -> bool {
     // These are found in normalized text, which the chunker does not see.
     let takes_spaces = |token: &AddedToken| {
         let content = token.content.replace('\u{2581}', " ");
-        token.normalized && (token.rstrip || spans_words(content.as_bytes()))
+        token.normalized && (token.rstrip || token.single_word || spans_words(content.as_bytes()))
     };
     is_local_normalizer(&json!(tokenizer.get_normalizer()))
         && !table.iter().any(spans_words)

@@ -54,6 +54,8 @@ pub struct ModelTokenizer {
     tokenizer: Tokenizer,
     /// A lazily created copy that encodes special tokens as ordinary text.
     plain_tokenizer: OnceLock<Tokenizer>,
+    /// The same for text after a special token, if only a prompt's start gets a leading space.
+    unprefixed_tokenizer: OnceLock<Tokenizer>,
     special_tokens: AddedTokenMatcher,
     /// Non-special added tokens. Text that contains one bypasses `fast_encoder`.
     added_tokens: AddedTokenMatcher,
@@ -151,6 +153,7 @@ impl ModelTokenizer {
             decoder: Arc::new(decoder),
             template,
             plain_tokenizer: OnceLock::new(),
+            unprefixed_tokenizer: OnceLock::new(),
             encoding_bytes_per_byte: ENCODING_BYTES_PER_BYTE * expansion.div_ceil(USUAL_EXPANSION),
             cache: None,
             digest: String::new(),
@@ -430,7 +433,8 @@ impl ModelTokenizer {
             };
             while !rest.is_empty() {
                 let end = ceil_char_boundary(rest, SLICE_BYTES);
-                let ids = self.encode_plain(&escaper.unescape(&rest[..end]), &options.budget)?;
+                let slice = escaper.unescape(&rest[..end]);
+                let ids = self.encode_plain(&slice, true, &options.budget)?;
                 rest = &rest[end..];
                 let slack = usize::from(!rest.is_empty()) * SLICE_SLACK_TOKENS;
                 add_tokens(ids.len().saturating_sub(slack))?;
@@ -453,24 +457,31 @@ impl ModelTokenizer {
 
         let mut ids = Vec::with_capacity(chunk.len() / 3);
         for segment in self.special_tokens.split(chunk) {
+            let is_start = ids.is_empty();
             match segment {
                 Segment::Special(id) => ids.push(id),
                 Segment::Text(text) if is_escaped => {
-                    ids.extend(self.encode_plain(&escaper.unescape(text), budget)?);
+                    ids.extend(self.encode_plain(&escaper.unescape(text), is_start, budget)?);
                 }
-                Segment::Text(text) => ids.extend(self.encode_plain(text, budget)?),
+                Segment::Text(text) => ids.extend(self.encode_plain(text, is_start, budget)?),
             }
         }
         Ok(ids)
     }
 
-    /// Encodes `text`, treating special token strings in it as ordinary text.
-    fn encode_plain(&self, text: &str, budget: &WorkBudget) -> Result<Vec<TokenId>, PromptError> {
+    /// Encodes `text`, treating special token strings in it as ordinary text. `is_start` is false if
+    /// it follows a special token.
+    fn encode_plain(
+        &self,
+        text: &str,
+        is_start: bool,
+        budget: &WorkBudget,
+    ) -> Result<Vec<TokenId>, PromptError> {
         match &self.fast_encoder {
             Some(encoder) if encoder.supports(text) && !self.added_tokens.occurs_in(text) => {
                 encoder.encode(&self.tokenizer, text, budget)
             }
-            _ => self.encode(self.plain_tokenizer(), text, budget),
+            _ => self.encode(self.plain_tokenizer(is_start), text, budget),
         }
     }
 
@@ -486,21 +497,27 @@ impl ModelTokenizer {
         Ok(encoding.get_ids().to_vec())
     }
 
-    fn plain_tokenizer(&self) -> &Tokenizer {
-        self.plain_tokenizer.get_or_init(|| {
-            let mut plain_tokenizer = self.tokenizer.clone();
-            plain_tokenizer.set_encode_special_tokens(true);
+    fn plain_tokenizer(&self, is_start: bool) -> &Tokenizer {
+        let plain_copy = || {
+            let mut tokenizer = self.tokenizer.clone();
+            tokenizer.set_encode_special_tokens(true);
+            tokenizer
+        };
 
-            // The text follows a special token, so it is not the first of its prompt.
-            if let Some(PreTokenizerWrapper::Metaspace(step)) = self.tokenizer.get_pre_tokenizer()
-                && step.get_prepend_scheme() == PrependScheme::First
+        match self.tokenizer.get_pre_tokenizer() {
+            Some(PreTokenizerWrapper::Metaspace(step))
+                if !is_start && step.get_prepend_scheme() == PrependScheme::First =>
             {
-                let mut step = step.clone();
-                step.set_prepend_scheme(PrependScheme::Never);
-                plain_tokenizer.with_pre_tokenizer(Some(step));
+                self.unprefixed_tokenizer.get_or_init(|| {
+                    let mut step = step.clone();
+                    step.set_prepend_scheme(PrependScheme::Never);
+                    let mut tokenizer = plain_copy();
+                    tokenizer.with_pre_tokenizer(Some(step));
+                    tokenizer
+                })
             }
-            plain_tokenizer
-        })
+            _ => self.plain_tokenizer.get_or_init(plain_copy),
+        }
     }
 }
 
@@ -644,11 +661,11 @@ mod tests {
     }
 
     #[test]
-    fn cached_chunks_are_reused_only_for_the_same_salt_and_text() {
+    fn cached_chunks_are_reused_only_for_the_same_tokenizer_salt_and_text() {
         let cache = Arc::new(TokenizationCache::new(1 << 20));
-        let model = model().with_cache(cache, String::new());
         let chunk = "\u{F0000}".repeat(100);
-        let is_miss = |salt: &str, escaped_token: &str| {
+        let is_miss = |(digest, salt, escaped_token): (&str, &str, &str)| {
+            let model = model().with_cache(cache.clone(), digest.to_owned());
             let mut texts = [json!(escaped_token)];
             let escaper = TokenEscaper::escape(&model.special_tokens, &mut [&mut texts]).unwrap();
             let options = EncodeOptions {
@@ -664,14 +681,15 @@ mod tests {
             is_miss
         };
 
-        for (salt, escaped_token) in [
-            ("a", ""),
-            ("b", ""),
-            ("a", "<|im_end|>"),
-            ("a", "<|im_start|>"),
+        for case in [
+            ("1", "a", ""),
+            ("2", "a", ""),
+            ("1", "b", ""),
+            ("1", "a", "<|im_end|>"),
+            ("1", "a", "<|im_start|>"),
         ] {
-            assert!(is_miss(salt, escaped_token), "{salt} {escaped_token}");
-            assert!(!is_miss(salt, escaped_token), "{salt} {escaped_token}");
+            assert!(is_miss(case), "{case:?}");
+            assert!(!is_miss(case), "{case:?}");
         }
     }
 

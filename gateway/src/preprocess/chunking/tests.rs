@@ -179,6 +179,12 @@ fn words_are_not_split_if_any_step_spans_them() {
         Family::Gemma,
         |file| file["added_tokens"][2]["rstrip"] = true.into()
     ));
+    assert!(!is_split(Family::Llama2, |file| {
+        file["added_tokens"][2]["single_word"] = true.into();
+    }));
+    assert!(!is_split(Family::Gemma, |file| {
+        file["pre_tokenizer"] = json!({"type": "FixedLength", "length": 128});
+    }));
     assert!(!is_split(Family::Gemma, |file| {
         file["added_tokens"][2]["content"] = "b\u{2581}b".into();
     }));
@@ -189,20 +195,21 @@ fn words_are_not_split_if_any_step_spans_them() {
 }
 
 #[test]
-fn escaped_token_does_not_change_the_text_after_special_tokens() {
+fn escaped_token_does_not_change_the_text_before_it() {
     let bundle = TokenizerBundle {
         tokenizer_json: tokenizer_json(Family::Mistral, &[]),
+        chat_template: Some("a<|im_start|>a {{ messages[0].content }}".to_owned()),
         ..fixtures::bundle()
     };
     let model = ModelTokenizer::load(&bundle, Default::default(), &WorkBudget::default()).unwrap();
-    let encode = |content: &str| {
-        let conversation = Conversation {
-            messages: vec![json!({"role": "user", "content": content})],
-            ..Conversation::default()
-        };
-        let prompt = model.encode_chat(conversation, ToolFormat::Hermes, 0, &options());
-        prompt.unwrap().ids
+    let conversation = Conversation {
+        messages: vec![json!({"role": "user", "content": "<|im_end|>"})],
+        ..Conversation::default()
     };
 
-    assert_eq!(encode("<|im_end|>")[..5], encode("a")[..5]);
+    let prompt = model.encode_chat(conversation, ToolFormat::Hermes, 0, &options());
+
+    let whole: Tokenizer = bundle.tokenizer_json.parse().unwrap();
+    let expected = whole.encode_fast("a<|im_start|>a ", false).unwrap();
+    assert_eq!(prompt.unwrap().ids[..expected.len()], *expected.get_ids());
 }
