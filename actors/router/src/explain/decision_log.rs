@@ -22,8 +22,10 @@ use crate::mechanisms::Mechanism;
 use crate::request::ReservationId;
 use crate::workers::saturation_thresholds::QueueReason;
 
-/// Decisions retained per model version.
-pub const MAX_RECORDS: usize = 1_024;
+/// Decisions retained per worker of a model version, and the bounds on their total.
+const RECORDS_PER_WORKER: usize = 32;
+const MIN_RECORDS: usize = 1_024;
+const MAX_RECORDS: usize = 32_768;
 
 #[derive(Debug)]
 struct CandidateRow {
@@ -159,7 +161,7 @@ impl LogEntry {
     }
 }
 
-/// The last [`MAX_RECORDS`] routing decisions.
+/// The latest routing decisions.
 #[derive(Debug, Default)]
 pub struct DecisionLog {
     /// Sorted by reservation ID, since IDs increase monotonically.
@@ -173,7 +175,8 @@ impl DecisionLog {
         reservation: ReservationId,
         header: DecisionHeader,
     ) -> &mut LogEntry {
-        let oldest = if self.ring.len() >= MAX_RECORDS {
+        let capacity = RECORDS_PER_WORKER * header.num_workers as usize;
+        let oldest = if self.ring.len() >= capacity.clamp(MIN_RECORDS, MAX_RECORDS) {
             self.ring.pop_front()
         } else {
             None
@@ -230,5 +233,33 @@ impl DecisionLog {
         self.ring
             .binary_search_by(|entry| entry.reservation.cmp(&reservation))
             .ok()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn larger_fleet_retains_more_decisions() {
+        let num_retained = |num_workers| {
+            let mut log = DecisionLog::default();
+            for id in 0..4_000 {
+                let header = DecisionHeader {
+                    request: RequestId(id.into()),
+                    policy: "test",
+                    decided_at: Duration::ZERO,
+                    num_workers,
+                    prompt_tokens: 1,
+                    block_size: 16,
+                    num_ties: 0,
+                    selected_index: 0,
+                };
+                log.push(ReservationId(id), header);
+            }
+            log.ring.len()
+        };
+
+        assert_eq!([4, 100].map(num_retained), [1_024, 3_200]);
     }
 }
