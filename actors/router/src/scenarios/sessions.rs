@@ -418,6 +418,21 @@ fn new_router_holds_the_agents_of_the_old_one_until_a_place_is_free() {
 }
 
 #[test]
+fn new_router_of_large_caches_uses_free_places_after_a_minute() {
+    // The retention is over eight minutes, and the hold would last 150 s.
+    let mut agents = Agents::with_speed(200.0 * PREFILL_MS_PER_TOKEN, (0..4).map(turn).map(cached));
+    let client = agents.return_after_eviction(turn(9));
+
+    agents.fleet.replace_router();
+    agents.turns.pop();
+    agents.run(secs(55));
+    assert_eq!(agents.fleet.clients[client].engines.len(), 0);
+
+    agents.run(secs(10));
+    assert!(agents.fleet.clients[client].has_completed());
+}
+
+#[test]
 fn router_that_loses_a_model_returns_its_held_agents() {
     let [local, other] = ["local", "other"].map(|name| NodeId::new(name).unwrap());
     let mut agents = Agents::filling_the_worker();

@@ -44,6 +44,10 @@ const WAIT_TARGET: f64 = 3.5;
 /// How long a paused agent keeps its place, in fill times.
 const RETENTION: f64 = 0.75;
 
+/// The longest that a shard waits for the residents that another one admitted. A large cache has a
+/// retention of many minutes, but most agents return within one.
+const MAX_LEARNING_TIME: Duration = Duration::from_secs(60);
+
 /// The eviction risk of a full working set. This value and the exponent of the occupancy were tuned
 /// on recorded agents. The risk is below 1 because a move also frees memory at its source.
 const MAX_EVICTION_RISK: f64 = 0.5;
@@ -139,14 +143,15 @@ impl Sessions {
         turn.mark_evicted_agent();
         if turn.previous_anchor.is_none() {
             let retention = min_fill_time(workers, block_size).mul_f64(RETENTION);
-            self.learning_until = Some(now + retention);
+            self.learning_until = Some(now + retention.min(MAX_LEARNING_TIME));
         }
     }
 
-    /// Updates this shard's part of the caches, given the blocks of its running requests.
+    /// Updates this shard's part of the caches, given the blocks of its running requests that are
+    /// not [tracked](is_tracked).
     pub(crate) fn update_share(
         &mut self,
-        own_blocks: u64,
+        untracked_blocks: u64,
         num_partitions: u32,
         workers: &WorkerTable,
     ) {
@@ -158,6 +163,8 @@ impl Sessions {
         let pinned = (workers.occupied_slots()).map(|slot| workers.reports[slot].blocks_pinned);
         let total: f64 = pinned.map(f64::from).sum();
         if total > 0.0 {
+            // Like the workers' reports, the working sets count a shared prefix once.
+            let own_blocks = untracked_blocks + self.working_sets.num_active_blocks();
             // A shard without a share would hold all of its agents, and so never gain one.
             let min_share = 0.5 / f64::from(num_partitions);
             (self.shard_share).record((own_blocks as f64 / total).clamp(min_share, 1.0));
@@ -287,10 +294,12 @@ impl Sessions {
         if let Some(member) = turn.member.filter(|_| turn.ending.is_some())
             && let Some(slot) = self.working_sets.slot_of(member, workers)
         {
-            // An unknown resident has yet to show that it is an agent.
-            if (turn.is_agent() || self.learning_until.is_some()) && may_return {
-                paused.retained_until +=
-                    workers.cache_fill_time(slot, block_size).mul_f64(RETENTION);
+            let retention = workers.cache_fill_time(slot, block_size).mul_f64(RETENTION);
+            if may_return && turn.is_agent() {
+                paused.retained_until += retention;
+            } else if may_return && self.learning_until.is_some() {
+                // An unknown resident has yet to show that it is an agent.
+                paused.retained_until += retention.min(MAX_LEARNING_TIME);
             }
             paused.member = self.working_sets.pause(member, paused.retained_until);
             self.working_sets.trim(workers, slot, ledger, now);

@@ -228,6 +228,11 @@ impl WorkingSets {
         self.workers.values().map(|set| set.all.num_blocks).sum()
     }
 
+    /// Returns the blocks of the running turns on all workers.
+    pub(super) fn num_active_blocks(&self) -> u64 {
+        self.workers.values().map(|set| set.active.num_blocks).sum()
+    }
+
     pub(super) fn has_paused(&self) -> bool {
         self.workers.values().any(|set| !set.paused.is_empty())
     }
