@@ -82,6 +82,8 @@ gateway:
 router:
   # `external` leaves the count to an autoscaler, such as an HPA.
   replicas: 2
+  # A router may read the workers' caches for up to 300 s.
+  startupTimeoutSeconds: 330
   resources:
     requests: {cpu: 500m, memory: 512Mi}
     limits: {memory: 4Gi}
