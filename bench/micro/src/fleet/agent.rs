@@ -9,6 +9,7 @@ use parking_lot::Mutex;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{Context, OpenedStream};
 use starling_ids::{Incarnation, NodeId, RequestId, WorkerId};
+use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::decision::RequestOutcome;
 use starling_protocol::endpoints;
 use starling_protocol::model::VersionedModel;
@@ -28,12 +29,14 @@ const OUTPUT_TOKENS: u32 = 300;
 const BLOCKS_PER_TURN: u32 = 32;
 /// One turn in this many starts a new conversation, as a compaction does.
 const TURNS_PER_SESSION: u32 = 50;
+/// Only a decision record shows the predicted hit in host memory. One session in this many asks for it.
+const SESSIONS_PER_RECORD: u32 = 7;
 
 /// What happened to one turn.
 pub(super) struct TurnRecord {
     pub(super) latency: Duration,
-    /// The error of the predicted hit, as a share of the prompt.
-    pub(super) prediction_error: f64,
+    /// The error of the predicted hit, as a share of the prompt. `None` without a decision record.
+    pub(super) prediction_error: Option<f64>,
     /// Whether the turn found its conversation. `None` for a first turn.
     pub(super) is_hit: Option<bool>,
 }
@@ -76,6 +79,10 @@ impl Agents {
             hashes: turn.hashes(),
             prompt_tokens: turn.blocks * BLOCK_SIZE,
             max_output_tokens: OUTPUT_TOKENS,
+            constraints: RoutingConstraints {
+                explain: turn.id.is_multiple_of(SESSIONS_PER_RECORD),
+                ..RoutingConstraints::default()
+            },
             ..RouteRequest::new(id, self.model.clone())
         })?;
 
@@ -108,9 +115,10 @@ impl Agents {
         .await?;
         stream.tx.end();
 
+        let error = |predicted: u32| f64::from(cached.abs_diff(predicted)) / f64::from(turn.blocks);
         Ok(TurnRecord {
             latency,
-            prediction_error: f64::from(cached.abs_diff(reply.hit_blocks)) / f64::from(turn.blocks),
+            prediction_error: predicted_hit_blocks(&reply).map(error),
             is_hit: previous_blocks.map(|blocks| cached == blocks),
         })
     }
@@ -137,4 +145,10 @@ impl Agents {
             }
         }
     }
+}
+
+fn predicted_hit_blocks(reply: &RouteReply) -> Option<u32> {
+    let mut candidates = reply.record.as_ref()?.candidates.iter();
+    let selected = candidates.find(|candidate| candidate.worker == reply.worker)?;
+    Some(selected.hit_blocks + selected.offloaded.unwrap_or_default().host_blocks)
 }

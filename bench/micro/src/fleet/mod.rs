@@ -35,7 +35,8 @@ use crate::{SeededRng, parse_flag, process_cpu_seconds};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-const WORKERS_PER_NODE: u32 = 8;
+/// All nodes share this process, whose two cores cannot keep a mesh of a hundred alive.
+const WORKERS_PER_NODE: u32 = 50;
 const AGENTS_PER_WORKER: u32 = 40;
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 /// The time until as many turns end as begin.
@@ -146,7 +147,8 @@ fn summarize(results: &[Result<TurnRecord, BoxError>]) -> Value {
         "turns": turns.len(),
         "failed": results.len() - turns.len(),
         "first_error": errors.next().map(ToString::to_string),
-        "within_2_percent": count(|turn| turn.prediction_error <= 0.02) / count(|_| true),
+        "within_2_percent": count(|turn| turn.prediction_error.is_some_and(|error| error <= 0.02))
+            / count(|turn| turn.prediction_error.is_some()),
         "hits": count(|turn| turn.is_hit == Some(true)) / count(|turn| turn.is_hit.is_some()),
         "p50_us": quantile(&latencies, 0.5),
         "p99_us": quantile(&latencies, 0.99),
