@@ -651,7 +651,7 @@ mod tests {
                 Segment::Special(id) => split.push(id),
                 Segment::Text(text) => split.extend(
                     model
-                        .encode(model.plain_tokenizer(), text, &WorkBudget::default())
+                        .encode(model.plain_tokenizer(true), text, &WorkBudget::default())
                         .expect("encodes"),
                 ),
             }
