@@ -60,8 +60,9 @@ class Family:
         """Starts a server of the same files and scripts, with `flags` in place of the family's."""
         common = (
             "--worker-cls scripted_worker.ScriptedWorker --no-async-scheduling --load-format dummy "
-            f"--max-model-len {self.max_model_len} --max-num-seqs 256 --max-num-batched-tokens 8192 "
-            "--dtype bfloat16 --enable-scale-out --enable-auto-tool-choice"
+            f"--max-model-len {self.max_model_len} --max-num-seqs 256 "
+            "--max-num-batched-tokens 8192 --dtype bfloat16 --enable-scale-out "
+            "--enable-auto-tool-choice"
         )
         env = self.env | {"SCRIPT_DIR": str(self.scripts)}
         return self._cluster.start(self._server, *common.split(), *flags, env=env)
