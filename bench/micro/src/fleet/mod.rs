@@ -195,7 +195,7 @@ async fn start_node(
         advertise: None,
         seeds: Vec::from_iter(seed.map(|seed| seed.address().to_string())),
         data_dir,
-        keys: keys.clone().into(),
+        keys: keys.clone(),
         roles: Vec::new(),
         http: None,
         software: "fleet benchmark".to_owned(),
