@@ -54,7 +54,7 @@ pub struct ModelTokenizer {
     tokenizer: Tokenizer,
     /// A lazily created copy that encodes special tokens as ordinary text.
     plain_tokenizer: OnceLock<Tokenizer>,
-    /// The same for text after a special token, if only a prompt's start gets a leading space.
+    /// `plain_tokenizer` without Metaspace's `first` prefix, for text after a special token.
     unprefixed_tokenizer: OnceLock<Tokenizer>,
     special_tokens: AddedTokenMatcher,
     /// Non-special added tokens. Text that contains one bypasses `fast_encoder`.

@@ -56,7 +56,7 @@ pub struct SkipCounts {
     pub unknown_medium: u64,
     /// Blocks received while `max_blocks` were already tracked.
     pub over_limit: u64,
-    /// Offloaded blocks that were dropped to make room for newer ones.
+    /// Offloaded blocks evicted from the translator's full table, which the engine may still hold.
     pub forgotten: u64,
     /// Events of an unknown type.
     pub unknown_events: u64,

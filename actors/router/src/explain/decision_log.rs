@@ -22,7 +22,7 @@ use crate::mechanisms::Mechanism;
 use crate::request::ReservationId;
 use crate::workers::saturation_thresholds::QueueReason;
 
-/// Decisions retained per worker of a model version, and the bounds on their total.
+/// The log's capacity per worker. The total is clamped to `MIN_RECORDS..=MAX_RECORDS`.
 const RECORDS_PER_WORKER: usize = 32;
 const MIN_RECORDS: usize = 1_024;
 const MAX_RECORDS: usize = 32_768;

@@ -44,8 +44,8 @@ const WAIT_TARGET: f64 = 3.5;
 /// How long a paused agent keeps its place, in fill times.
 const RETENTION: f64 = 0.75;
 
-/// The longest that a shard waits for the residents that another one admitted. A large cache has a
-/// retention of many minutes, but most agents return within one.
+/// Caps how long a shard that takes over a model reserves memory for sessions it has not seen.
+/// Without the cap, a large cache would block admission for many minutes.
 const MAX_LEARNING_TIME: Duration = Duration::from_secs(60);
 
 /// The eviction risk of a full working set. This value and the exponent of the occupancy were tuned

@@ -27,7 +27,7 @@ use super::replica_estimate::{ReplicaEstimate, RequestProfile};
 const SCALE_UP_INTERVALS: usize = 2;
 /// Intervals for which demand must stay low before a scale-down. This is the longer window.
 const SCALE_DOWN_INTERVALS: usize = 12;
-/// Maximum replicas added per decision, unless a quarter of the present ones is more.
+/// A decision adds at most this many replicas or 25% of the current count, whichever is larger.
 const MAX_SCALE_UP_STEP: u32 = 8;
 
 /// Load ratio (demand divided by capacity) above which capacity is added.

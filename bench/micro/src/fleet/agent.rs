@@ -29,7 +29,7 @@ const OUTPUT_TOKENS: u32 = 300;
 const BLOCKS_PER_TURN: u32 = 32;
 /// One turn in this many starts a new conversation, as a compaction does.
 const TURNS_PER_SESSION: u32 = 50;
-/// Only a decision record shows the predicted hit in host memory. One session in this many asks for it.
+/// One session in this many requests decision records, since a plain reply omits host-tier hits.
 const SESSIONS_PER_RECORD: u32 = 7;
 
 /// What happened to one turn.

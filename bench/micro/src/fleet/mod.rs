@@ -35,7 +35,7 @@ use crate::{SeededRng, parse_flag, process_cpu_seconds};
 
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
-/// All nodes share this process, whose two cores cannot keep a mesh of a hundred alive.
+/// Limits the number of emulated nodes, which all run in this process.
 const WORKERS_PER_NODE: u32 = 50;
 const AGENTS_PER_WORKER: u32 = 40;
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(120);

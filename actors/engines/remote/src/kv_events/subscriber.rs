@@ -34,7 +34,7 @@ use crate::task_context::{EventSender, IoEvent, TaskContext};
 
 /// What the translator and the inventory keep of one block, in tables that have just grown.
 const BYTES_PER_TRACKED_BLOCK: u64 = 400;
-/// Enough for 16 million tokens in blocks of 16, and the eighth that the translator keeps free.
+/// 16 million tokens in blocks of 16, plus the translator's headroom of one eighth.
 const MIN_TRACKED_BLOCKS: usize = 1_200_000;
 /// Covers the connection and the ZMTP handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
