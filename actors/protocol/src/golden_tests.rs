@@ -123,7 +123,8 @@ fn route_messages() {
         "pass_through": false,
     });
     let request = json!({
-        "request": 1, "model": {"name": "m", "version": 2}, "hashes": [3], "prompt_tokens": 4,
+        "request": 1, "model": {"name": "m", "version": 2}, "prompt_tokens": 4,
+        "hashes": 3_u128.to_le_bytes(),
         "max_output_tokens": 5, "exclude": [worker(1)], "failed": [worker(2)], "choices": 6,
         "session": "s", "allow_queueing": true, "is_resumed": false, "weight": 7,
         "constraints": constraints, "migrate_from": worker(4), "best_effort": true,
