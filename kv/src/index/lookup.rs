@@ -12,6 +12,9 @@ use super::table::{BlockTable, HolderWord, Holders};
 use super::update::{BlockKey, DEVICE, DISK, HOST, SHARED};
 use super::{Overlap, Precision};
 
+/// Samples fetched at once. Those past the end of the longest match are fetched in vain.
+const PREFETCH_BATCH: usize = 16;
+
 /// The blocks of the index and their holders.
 #[derive(Clone, Copy)]
 pub(super) struct IndexView<'a> {
@@ -67,7 +70,14 @@ impl<'a> IndexView<'a> {
         let mut walks = Vec::from_iter(words.filter_map(start_walk));
 
         let mut matched = 0;
-        for depth in self.precision.depths(chain.len()) {
+        let depths = Vec::from_iter(self.precision.depths(chain.len()));
+        for (position, &depth) in depths.iter().enumerate() {
+            if position.is_multiple_of(PREFETCH_BATCH) {
+                let upcoming = depths[position..].iter().take(PREFETCH_BATCH);
+                let keys = upcoming.filter_map(|depth| BlockKey::new(chain[*depth as usize - 1]));
+                self.table.prefetch(&Vec::from_iter(keys));
+            }
+
             let block = self.find(chain[depth as usize - 1]);
             walks.retain_mut(|walk| {
                 walk.advance(block.tiers(walk.index), matched, self.caches, &mut overlaps)

@@ -106,7 +106,10 @@ impl PrefixIndex {
                 class_precision(update.key().class()) <= state.precision
                     && !(is_full && update.old_media() == 0)
             };
-            for update in batch.iter().filter(is_stored) {
+            let stored = batch.iter().filter(is_stored);
+            let keys = Vec::from_iter(stored.clone().map(|update| update.key()));
+            state.table.prefetch(&keys);
+            for update in stored {
                 state
                     .table
                     .set(update.key(), owner.slot(), update.new_media());

@@ -162,6 +162,13 @@ impl BlockTable {
         }
     }
 
+    /// Loads the entries of `keys` into the CPU's cache. In a large table nearly every access is a
+    /// cache miss, and only a loop this short lets the CPU wait for several at once.
+    pub(super) fn prefetch(&self, keys: &[BlockKey]) {
+        let is_present = |key: &&BlockKey| self.shards[shard_of(**key)].contains_key(key);
+        std::hint::black_box(keys.iter().filter(is_present).count());
+    }
+
     /// Sets the places in which the cache in `slot` holds a block.
     pub(super) fn set(&mut self, key: BlockKey, slot: usize, media: Media) {
         let inline = (media != 0).then_some((slot as u32) << NUM_MEDIA | u32::from(media));
