@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use starling_protocol::codec::{CodecDifference, CodecReport};
 use starling_protocol::disagg::WorkerRole;
-use starling_protocol::model::PYTHON_ARCHITECTURE;
+use starling_protocol::model::{IN_PROCESS_ARCHITECTURES, PYTHON_ARCHITECTURE};
 use starling_protocol::pass_through::ProcessingMode;
 use starling_protocol::status::WorkerStatus;
 
@@ -121,12 +121,14 @@ impl Pool<'_> {
 }
 
 fn is_remote(worker: &WorkerStatus) -> bool {
-    !worker.is_in_process && worker.engine != PYTHON_ARCHITECTURE
+    let engine = worker.engine.as_str();
+    !worker.is_in_process
+        && !IN_PROCESS_ARCHITECTURES.contains(&engine)
+        && engine != PYTHON_ARCHITECTURE
 }
 
 fn check_events(worker: &WorkerStatus) -> Obstacle {
-    let reason =
-        "a worker gets no KV events; start its engine after `--`, or pass --kv-events-endpoint";
+    let reason = "a worker gets no KV events; start vLLM or SGLang after `--` and without --kv-events off, or pass --kv-events-endpoint";
     worker.kv_events_disabled.then(|| reason.to_owned())
 }
 
@@ -138,7 +140,7 @@ fn check_connector(worker: &WorkerStatus) -> Obstacle {
             "only the connectors in the engine's command run; omit them to use Starling's"
         }
         None => {
-            "an engine runs without Starling's KV connector; see the warning in its node's log, or docs/engines.md"
+            "an engine runs without Starling's KV connector; docs/engines/managed.md lists what it needs, and --dry-run warns of obstacles"
         }
     };
     Some(reason.to_owned())
@@ -205,6 +207,19 @@ mod tests {
             list_off(&pool(&workers, true)),
             ["fast-path", "kv-transfer", "disaggregation"]
         );
+    }
+
+    #[test]
+    fn simulated_workers_need_no_connector() {
+        let workers = [WorkerRole::Prefill, WorkerRole::Decode].map(|role| WorkerStatus {
+            engine: "simulated".to_owned(),
+            ..worker(role, None, None)
+        });
+        let mut pool = pool(&workers, false);
+        pool.codec = CodecReport::default();
+
+        assert_eq!(pool.list_capabilities(), []);
+        assert_eq!(pool.check_prefill_workers(), None);
     }
 
     #[test]
