@@ -102,12 +102,15 @@ impl PrefixIndex {
             }
 
             let is_full = state.precision == Precision::LOWEST && self.is_over_budget(state);
+            // A full index takes no new block, not even when its worker reports a second tier.
             let is_stored = |update: &&IndexUpdate| {
-                class_precision(update.key().class()) <= state.precision
-                    && !(is_full && update.old_media() == 0)
+                let is_new =
+                    || update.old_media() == 0 || state.table.get(Some(update.key())).is_empty();
+                class_precision(update.key().class()) <= state.precision && !(is_full && is_new())
             };
-            let stored = batch.iter().filter(is_stored);
-            let keys = Vec::from_iter(stored.clone().map(|update| update.key()));
+            let stored = Vec::from_iter(batch.iter().filter(is_stored));
+
+            let keys = Vec::from_iter(stored.iter().map(|update| update.key()));
             state.table.prefetch(&keys);
             for update in stored {
                 state

@@ -296,7 +296,9 @@ fn index_over_its_budget_loses_precision_but_no_session_and_recovers() {
 fn prompts_of_one_block_cannot_exceed_the_budget() {
     let mut fleet = Fleet::new(1, 100 * BYTES_PER_KEY);
     for session in 0..1_000 {
-        fleet.apply(0, stored(Tier::Device, &prompt(session, 0, 1)));
+        for tier in Tier::ALL {
+            fleet.apply(0, stored(tier, &prompt(session, 0, 1)));
+        }
     }
     assert!(fleet.index.stats().memory_bytes <= 110 * BYTES_PER_KEY);
 }
