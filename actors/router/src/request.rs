@@ -9,6 +9,21 @@ use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::routing::BlamedWorker;
 use twox_hash::XxHash3_64;
 
+/// A prompt is long if this many fill a worker's KV pool, or if it has [`LONG_PROMPT_TOKENS`].
+const LONG_PROMPTS_PER_POOL: u32 = 32;
+const LONG_PROMPT_TOKENS: u32 = 16_384;
+
+/// Returns whether a prompt of `num_blocks` matters to a worker's cache, so that the router tracks its
+/// session. `pool_blocks` is the size of the smallest KV pool, or 0 if that is unknown.
+pub fn is_long_prompt(num_blocks: usize, block_size: u32, pool_blocks: u32) -> bool {
+    let min_blocks = LONG_PROMPT_TOKENS / block_size.max(1);
+    let min_blocks = match pool_blocks {
+        0 => min_blocks,
+        _ => min_blocks.min(pool_blocks / LONG_PROMPTS_PER_POOL),
+    };
+    num_blocks >= min_blocks.max(2) as usize
+}
+
 /// A borrowed view of a request for filters and scorers.
 #[derive(Debug, Clone, Copy)]
 pub struct SchedulingRequest<'a> {

@@ -26,8 +26,9 @@ use starling_protocol::model::VersionedModel;
 use starling_protocol::routing::{
     CONSTRAINTS_PARAM, PrefetchPlan, QUARANTINE_PARAM, RequestProgress, RouteReply, RouteRequest,
 };
-use starling_router::catalog::{CatalogModel, CatalogWorker};
-use starling_router::sharding::rendezvous::{partition_for, rank_routers};
+use starling_router::catalog::{Catalog, CatalogModel, CatalogWorker};
+use starling_router::request::is_long_prompt;
+use starling_router::sharding::rendezvous::{SESSION_PARTITION, partition_for, rank_routers};
 use starling_router::workers::saturation_thresholds::best_effort_limit;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -271,13 +272,7 @@ async fn query_shards(
 ) -> ShardOutcome {
     let catalog = client.catalog_cache.catalog();
     let model = &request.model.name;
-    let session = request.session.as_deref();
-    let session = session.map(|name| session_key(&context.tenant, name));
-    let partition = partition_for(
-        session.as_deref(),
-        request.hashes.first().copied(),
-        catalog.num_partitions(model),
-    );
+    let partition = select_partition(&catalog, request, &context.tenant);
 
     let mut shards = rank_routers(model, partition, catalog.routers.clone());
     shards.extend(rank_routers(
@@ -315,6 +310,23 @@ async fn query_shards(
         }
     }
     ShardOutcome::Unavailable
+}
+
+fn select_partition(catalog: &Catalog, request: &RouteRequest, tenant: &str) -> u32 {
+    let num_partitions = catalog.num_partitions(&request.model.name);
+    let is_long = |model: &CatalogModel| {
+        let pools = model.workers.iter().map(|worker| worker.limits.kv_blocks);
+        let pool_blocks = pools.min().unwrap_or(0);
+        is_long_prompt(request.hashes.len(), model.card.block_size, pool_blocks)
+    };
+    if num_partitions == 1 || catalog.models.get(&request.model).is_some_and(is_long) {
+        return SESSION_PARTITION;
+    }
+
+    let session = request.session.as_deref();
+    let session = session.map(|name| session_key(tenant, name));
+    let first_block = request.hashes.first().copied();
+    partition_for(session.as_deref(), first_block, num_partitions)
 }
 
 async fn query_shard(

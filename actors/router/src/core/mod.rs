@@ -36,7 +36,7 @@ use crate::policy::PolicyConfig;
 use crate::queue::QueueConfig;
 pub use crate::request::RouteId;
 use crate::sharding::partitioning::{PartitionConfig, PartitionScaler};
-use crate::sharding::rendezvous::rank_routers;
+use crate::sharding::rendezvous::{SESSION_PARTITION, rank_routers};
 use crate::stats::traffic::TrafficSnapshot;
 use crate::workers::outliers::{Probe, ProbeOutcome};
 use crate::workers::table::ReportedLoad;
@@ -55,7 +55,7 @@ pub struct RouterCore {
     /// False if the quarantine is off or only observes, and so refuses no request.
     is_quarantine_enforced: bool,
     partitions: HashMap<ModelId, PartitionScaler>,
-    /// The models of which this shard owns a partition.
+    /// The models whose sessions this shard schedules.
     owned_models: HashSet<ModelId>,
     /// Identifies this instance in traffic snapshots, so that readers can detect a counter reset.
     epoch: u64,
@@ -213,11 +213,10 @@ impl RouterCore {
         self.review_poison(now);
         self.models.retire_versions(&self.catalog, &mut self.shared);
 
-        for (model, scheduler) in &mut self.models.schedulers {
+        for scheduler in self.models.schedulers.values_mut() {
             self.shared
                 .effects
                 .extend(scheduler.router_mut().check_workers(now));
-            scheduler.update_cache_share(self.catalog.num_partitions(&model.name));
             scheduler.tick(&mut self.shared.context(caches, now));
         }
     }
@@ -264,10 +263,8 @@ impl RouterCore {
     pub fn update_ownership(&mut self, local_node: &NodeId) {
         let routers = &self.catalog.routers;
         let owns = |model: &ModelId| {
-            (0..self.catalog.num_partitions(model)).any(|partition| {
-                let ranking = rank_routers(model, partition, routers.clone());
-                ranking.first().is_none_or(|owner| owner == local_node)
-            })
+            let ranking = rank_routers(model, SESSION_PARTITION, routers.clone());
+            ranking.first().is_none_or(|owner| owner == local_node)
         };
         let owned = self.catalog.announced.iter().filter(|model| owns(model));
         let previous = std::mem::replace(&mut self.owned_models, owned.cloned().collect());

@@ -213,8 +213,6 @@ pub(super) struct Fleet {
     pub(super) tiers: Option<TierRates>,
     /// The routers in the catalog.
     pub(super) routers: Vec<NodeId>,
-    /// Whether a second shard uses as many blocks as this one.
-    pub(super) has_second_shard: bool,
     max_num_seqs: u32,
     pub(super) caches: CachedPrompts,
     routes: BTreeMap<RouteId, usize>,
@@ -282,7 +280,6 @@ impl Fleet {
             prefill_ms_per_token: 0.001,
             tiers: None,
             routers: Vec::new(),
-            has_second_shard: false,
             max_num_seqs,
             caches: CachedPrompts::default(),
             routes: BTreeMap::new(),
@@ -409,10 +406,6 @@ impl Fleet {
         self.apply_effects();
     }
 
-    fn num_shards(&self) -> u32 {
-        1 + u32::from(self.has_second_shard)
-    }
-
     fn num_running(&self, engine: usize) -> (usize, u32) {
         let mut blocks = 0;
         let requests = self.engines[engine]
@@ -453,7 +446,7 @@ impl Fleet {
             load: EngineLoad {
                 running: num_running as u32,
                 waiting: (engine.requests.len() - num_running) as u32,
-                blocks_pinned: blocks_pinned * self.num_shards(),
+                blocks_pinned,
                 tokens_generated: engine.tokens_generated,
                 ..EngineLoad::default()
             },
@@ -745,7 +738,6 @@ impl Fleet {
             models: [(model(), served)].into(),
             announced: [model().name].into(),
             routers: self.routers.clone(),
-            partitions: [(model().name, self.num_shards())].into(),
             ..Catalog::default()
         };
         self.core.update_catalog(Arc::new(catalog), self.now);

@@ -453,19 +453,6 @@ fn router_that_loses_a_model_returns_its_held_agents() {
 }
 
 #[test]
-fn two_shards_each_use_half_of_a_cache() {
-    let wait_with = |has_second_shard| {
-        let mut agents = Agents::new((0..2).map(turn).map(cached));
-        agents.fleet.has_second_shard = has_second_shard;
-        agents.run(secs(10));
-        agents.wait_of(turn(9))
-    };
-
-    assert_eq!(wait_with(false), 0.0);
-    assert!(WAIT_TARGET_SECS.contains(&wait_with(true)));
-}
-
-#[test]
 fn default_queue_grows_with_the_fleet() {
     let num_refused = |num_engines| {
         let mut fleet = Fleet::new(num_engines, 1, 1);

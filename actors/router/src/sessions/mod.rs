@@ -10,9 +10,9 @@
 //! Times are multiples of the *fill time*, in which a worker could prefill its whole cache. That
 //! makes them independent of the sizes of model, hardware and prompts.
 //!
-//! A shard knows only the sessions that it routes. When several share a model, each fills the part of
-//! all caches that equals its part of the blocks in use. When one takes over from another, it keeps
-//! holding that shard's agents until the residents have had time to return.
+//! A shard knows only the sessions that it routes, so clients send all long prompts of a model to
+//! one shard. When it takes over from another, it keeps holding that shard's agents until the
+//! residents have had time to return.
 
 mod history;
 mod path_affinity;
@@ -29,13 +29,9 @@ pub(crate) use turn::Turn;
 use working_set::WorkingSets;
 
 use crate::ledger::{Claim, Ledger};
-use crate::request::SchedulingRequest;
+use crate::request::{SchedulingRequest, is_long_prompt};
 use crate::stats::moving_average::MovingAverage;
 use crate::workers::table::{WorkerSlot, WorkerTable};
-
-/// A prompt is tracked if it fills this fraction of a worker's KV pool, or has [`LONG_PROMPT_TOKENS`].
-const MIN_POOL_FRACTION: u32 = 32;
-const LONG_PROMPT_TOKENS: u32 = 16_384;
 
 /// The default wait target in fill times. With as many agents waiting as resident, workers then spend
 /// about a quarter of their time on recomputing.
@@ -55,12 +51,7 @@ const MAX_EVICTION_RISK: f64 = 0.5;
 /// Returns whether a prompt is long enough to matter to a worker's cache.
 pub(crate) fn is_tracked(request: &SchedulingRequest<'_>, workers: &WorkerTable) -> bool {
     let pool_blocks = workers.min_kv_blocks.unwrap_or(0);
-    let min_blocks = LONG_PROMPT_TOKENS / request.block_size.max(1);
-    let min_blocks = match pool_blocks {
-        0 => min_blocks,
-        _ => min_blocks.min(pool_blocks / MIN_POOL_FRACTION),
-    };
-    request.hashes.len() >= min_blocks.max(2) as usize
+    is_long_prompt(request.hashes.len(), request.block_size, pool_blocks)
 }
 
 /// Returns the wait target that suits the workers.
@@ -99,8 +90,6 @@ pub(crate) struct Sessions {
     /// The share of residents' turns that have a remote prefill.
     remote_prefills: MovingAverage,
     cache_blocks: u64,
-    /// This shard's part of the blocks in use. Empty unless the model has several partitions.
-    shard_share: MovingAverage,
     /// Until this time, the working sets may lack residents that another shard admitted.
     learning_until: Option<Duration>,
 }
@@ -147,30 +136,6 @@ impl Sessions {
         }
     }
 
-    /// Updates this shard's part of the caches, given the blocks of its running requests that are
-    /// not [tracked](is_tracked).
-    pub(crate) fn update_share(
-        &mut self,
-        untracked_blocks: u64,
-        num_partitions: u32,
-        workers: &WorkerTable,
-    ) {
-        if num_partitions <= 1 {
-            self.shard_share = MovingAverage::default();
-            return;
-        }
-
-        let pinned = (workers.occupied_slots()).map(|slot| workers.reports[slot].blocks_pinned);
-        let total: f64 = pinned.map(f64::from).sum();
-        if total > 0.0 {
-            // Like the workers' reports, the working sets count a shared prefix once.
-            let own_blocks = untracked_blocks + self.working_sets.num_active_blocks();
-            // A shard without a share would hold all of its agents, and so never gain one.
-            let min_share = 0.5 / f64::from(num_partitions);
-            (self.shard_share).record((own_blocks as f64 / total).clamp(min_share, 1.0));
-        }
-    }
-
     /// Returns the usual number of KV blocks per block hash of such a request.
     pub(crate) fn size_ratio(&self, request: &SchedulingRequest<'_>) -> f64 {
         let learned = self.pass_through_ratio.mean();
@@ -194,9 +159,7 @@ impl Sessions {
         workers: &WorkerTable,
         holders: &[WorkerSlot],
     ) -> Vec<WorkerSlot> {
-        let exceeds_share = self.shard_share.mean().is_some()
-            && self.working_sets.num_blocks() + turn.kv_blocks(0) > self.cache_blocks;
-        let may_grow = !exceeds_share && self.learning_until.is_none();
+        let may_grow = self.learning_until.is_none();
 
         // An idle worker has nothing better to do than recompute.
         let is_idle = |slot| workers.in_flight(slot) == 0 && workers.limits[slot].role.can_decode();
@@ -213,9 +176,7 @@ impl Sessions {
             return Vec::new();
         }
 
-        let share = self.shard_share.mean().unwrap_or(1.0);
-        let occupancy = |slot| (self.working_sets.occupancy(workers, slot) / share).min(1.0);
-        let risk = |slot| MAX_EVICTION_RISK * occupancy(slot).powi(16);
+        let risk = |slot| MAX_EVICTION_RISK * self.working_sets.occupancy(workers, slot).powi(16);
         (0..workers.num_slots()).map(risk).collect()
     }
 
@@ -322,9 +283,6 @@ impl Sessions {
             if workers.limits[slot].role.can_decode() != self.reside_on_prefill_workers() {
                 self.cache_blocks = self.cache_blocks.saturating_add(workers.cache_blocks(slot));
             }
-        }
-        if let Some(share) = self.shard_share.mean() {
-            self.cache_blocks = (self.cache_blocks as f64 * share) as u64;
         }
     }
 

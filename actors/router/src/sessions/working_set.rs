@@ -223,16 +223,6 @@ impl WorkingSets {
         (occupied as f64 / workers.cache_blocks(slot) as f64).min(1.0)
     }
 
-    /// Returns the blocks that the sessions occupy on all workers.
-    pub(super) fn num_blocks(&self) -> u64 {
-        self.workers.values().map(|set| set.all.num_blocks).sum()
-    }
-
-    /// Returns the blocks of the running turns on all workers.
-    pub(super) fn num_active_blocks(&self) -> u64 {
-        self.workers.values().map(|set| set.active.num_blocks).sum()
-    }
-
     pub(super) fn has_paused(&self) -> bool {
         self.workers.values().any(|set| !set.paused.is_empty())
     }

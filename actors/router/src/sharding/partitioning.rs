@@ -3,15 +3,18 @@
 //!
 //! Each shard publishes a desired count and the maximum applies, so one busy shard can raise the
 //! count but all must agree to lower it. A shard doubles the count when its rate exceeds
-//! `max_rate`, and halves it after staying below a quarter of `max_rate`. Merged partitions thus
-//! stay below half of `max_rate`, which prevents oscillation.
+//! `max_rate`, up to one partition per router, and halves it after staying below a quarter of
+//! `max_rate`. Merged partitions thus stay below `max_rate`, which prevents oscillation.
+//!
+//! Long prompts count too. They never leave the first partition, but a split takes the short
+//! ones off its shard.
 
 use std::time::Duration;
 
 /// The window over which the request rate is measured.
 pub const WINDOW: Duration = Duration::from_secs(1);
 
-/// The maximum number of partitions per model; a power of two.
+/// The maximum number of partitions per model.
 pub const MAX_PARTITIONS: u32 = 64;
 
 /// Thresholds for splitting and merging partitions.
@@ -48,8 +51,7 @@ impl PartitionScaler {
         self.num_requests += 1;
     }
 
-    /// Returns the desired partition count, a power of two, given the current partition and router
-    /// counts.
+    /// Returns the desired partition count, given the current partition and router counts.
     pub fn update(
         &mut self,
         config: PartitionConfig,
@@ -72,9 +74,11 @@ impl PartitionScaler {
         let busy = rate * 4.0 >= config.max_rate;
         let low_rate_since = *self.low_rate_since.get_or_insert(now);
         let desired = if rate > config.max_rate {
+            let max_partitions = routers.min(MAX_PARTITIONS as usize) as u32;
             partitions
                 .saturating_mul(2)
-                .min(max_useful_partitions(routers).max(partitions))
+                .min(max_partitions)
+                .max(partitions)
         } else if busy {
             partitions
         } else if now.saturating_sub(low_rate_since) >= config.merge_delay {
@@ -91,13 +95,6 @@ impl PartitionScaler {
         }
         *self.desired.insert(desired.max(1))
     }
-}
-
-/// Rounds the router count up to a power of two, which gives one to two partitions per router.
-fn max_useful_partitions(routers: usize) -> u32 {
-    routers
-        .clamp(1, MAX_PARTITIONS as usize)
-        .next_power_of_two() as u32
 }
 
 #[cfg(test)]
@@ -177,7 +174,7 @@ mod tests {
         assert!((0..10).all(|_| harness.run_second(100_000) == 1));
         let mut harness = Harness::new(3);
         let partitions = (0..10).map(|_| harness.run_second(100_000)).max();
-        assert_eq!(partitions, Some(4));
+        assert_eq!(partitions, Some(3));
     }
 
     #[test]
@@ -196,7 +193,7 @@ mod tests {
             let partitions: Vec<u32> = jitter.iter().map(|percent| harness.run_second(load + load * percent / 100)).collect();
             let merges = partitions.windows(2).filter(|pair| pair[0] > pair[1]).count();
             prop_assert!(merges == 0, "{partitions:?}");
-            prop_assert!(partitions.iter().all(|partitions| partitions.is_power_of_two() && *partitions <= MAX_PARTITIONS));
+            prop_assert!(partitions.iter().all(|partitions| *partitions as usize <= shards));
         }
     }
 }

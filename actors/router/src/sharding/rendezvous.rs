@@ -1,8 +1,10 @@
 //! Assigns each partition of a model's requests to a router node by rendezvous hashing.
 //!
-//! Clients with the same membership view choose the same router, and a node that joins or leaves
-//! moves only its own partitions. Failover needs no state transfer: every router indexes all
-//! workers, and the workers' load reports include the requests that the previous router sent them.
+//! Clients with the same membership view choose the same routers. The first partition stays on its
+//! router until that leaves or a higher-ranked one joins, and the others follow it in the ranking, so
+//! any change of membership can move them.
+//! Failover needs no state transfer: every router indexes all workers, and the workers' load reports
+//! include the requests that the previous router sent them.
 
 use std::cmp::Reverse;
 use std::hash::Hasher;
@@ -10,7 +12,11 @@ use std::hash::Hasher;
 use starling_ids::{BlockHash, ModelId, NodeId};
 use twox_hash::XxHash3_64;
 
-/// Returns a request's partition from its session or else its first block, so conversations and
+/// The partition of all [long prompts](crate::request::is_long_prompt). Their sessions compete for the
+/// same caches, so one shard must see them all.
+pub const SESSION_PARTITION: u32 = 0;
+
+/// Returns a short request's partition from its session or else its first block, so conversations and
 /// shared prefixes stay on one shard.
 pub fn partition_for(
     session: Option<&str>,
@@ -26,18 +32,21 @@ pub fn partition_for(
     (key % num_partitions) as u32
 }
 
-/// Sorts router nodes for a partition: the owner first, then its fallbacks.
+/// Sorts router nodes for a partition: the owner first, then its fallbacks. A model's partitions have
+/// different owners as long as there are enough routers.
 pub fn rank_routers(model: &ModelId, partition: u32, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
-    nodes.sort_by_cached_key(|node| (Reverse(weight(model, partition, node)), node.clone()));
+    nodes.sort_by_cached_key(|node| (Reverse(session_weight(model, node)), node.clone()));
+    let owner = partition as usize % nodes.len().max(1);
+    nodes.rotate_left(owner);
     nodes
 }
 
-fn weight(model: &ModelId, partition: u32, node: &NodeId) -> u64 {
+fn session_weight(model: &ModelId, node: &NodeId) -> u64 {
     let mut hasher = XxHash3_64::with_seed(0);
     // Names cannot contain NUL, so the separator is unambiguous.
     hasher.write(model.as_str().as_bytes());
     hasher.write_u8(0);
-    hasher.write(&partition.to_le_bytes());
+    hasher.write(&SESSION_PARTITION.to_le_bytes());
     hasher.write(node.as_str().as_bytes());
     hasher.finish()
 }
@@ -72,17 +81,26 @@ mod tests {
 
     proptest! {
         #[test]
-        fn removing_node_moves_only_its_partitions(partition in 0u32..64, removed in 0usize..5) {
-                        let model = ModelId::new("m").expect("valid name");
-            let before = rank_routers(&model, partition, nodes(5));
+        fn removing_another_router_does_not_move_the_sessions(removed in 0usize..5) {
+            let model = ModelId::new("m").expect("valid name");
+            let before = rank_routers(&model, SESSION_PARTITION, nodes(5));
             let remaining: Vec<_> = nodes(5).into_iter().enumerate().filter(|(index, _)| *index != removed).map(|(_, n)| n).collect();
             let expected: Vec<_> = before.iter().filter(|node| **node != nodes(5)[removed]).cloned().collect();
-            prop_assert_eq!(rank_routers(&model, partition, remaining), expected);
+            prop_assert_eq!(rank_routers(&model, SESSION_PARTITION, remaining), expected);
+        }
+
+        #[test]
+        fn every_router_gets_a_partition(name in "[a-z]{1,9}", num_routers in 1usize..9) {
+            let model = ModelId::new(&name).expect("valid name");
+            let owner = |partition| rank_routers(&model, partition, nodes(num_routers)).remove(0);
+            let mut owners = Vec::from_iter((0..num_routers as u32).map(owner));
+            owners.sort();
+            prop_assert_eq!(owners, nodes(num_routers));
         }
 
         #[test]
         fn ranking_ignores_input_order(partition in 0u32..64) {
-                        let model = ModelId::new("m").expect("valid name");
+            let model = ModelId::new("m").expect("valid name");
             let mut reversed = nodes(5);
             reversed.reverse();
             prop_assert_eq!(rank_routers(&model, partition, nodes(5)), rank_routers(&model, partition, reversed));

@@ -150,7 +150,7 @@ pub struct WorkerTable {
     pub(crate) columns: CostColumns,
     /// The admission thresholds and the model's block size.
     thresholds: Option<(AdmissionThresholds, u32)>,
-    /// The smallest KV pool of any current or past worker, in blocks.
+    /// The smallest KV pool of any worker, in blocks.
     pub(crate) min_kv_blocks: Option<u32>,
     /// Prefill-only and decode-only workers.
     num_dedicated: usize,
@@ -529,8 +529,10 @@ impl WorkerTable {
 
         self.num_dedicated += usize::from(limits.role != WorkerRole::Both);
         self.num_dedicated -= usize::from(self.limits[slot].role != WorkerRole::Both);
-        self.limits[slot] = limits;
-        self.min_kv_blocks = Some(self.min_kv_blocks.unwrap_or(u32::MAX).min(limits.kv_blocks));
+        let previous = std::mem::replace(&mut self.limits[slot], limits);
+        if !is_registered || previous.kv_blocks != limits.kv_blocks {
+            self.update_min_kv_blocks();
+        }
         self.refresh(slot);
         slot
     }
@@ -539,7 +541,15 @@ impl WorkerTable {
         let slot = self.slots.remove(worker)?;
         self.reset_slot(slot);
         self.vacant.push(slot);
+        self.update_min_kv_blocks();
         Some(slot)
+    }
+
+    fn update_min_kv_blocks(&mut self) {
+        let pools = self
+            .occupied_slots()
+            .map(|slot| self.limits[slot].kv_blocks);
+        self.min_kv_blocks = pools.min();
     }
 
     pub(crate) fn set_direct_rates(&mut self, worker: &WorkerId, rates: &[DirectRate]) {

@@ -164,22 +164,8 @@ async fn hot_model_is_partitioned_until_traffic_drops() {
         ..NodeOptions::default()
     };
 
-    // Find a node name for which the model's two traffic partitions hash to different shards.
     let model = ModelId::new("test").expect("name");
-    let has_distinct_owners = |name: &String| {
-        let nodes = || {
-            vec![
-                NodeId::new("hot-first").expect("name"),
-                NodeId::new(name).expect("name"),
-            ]
-        };
-        rank_routers(&model, 0, nodes())[0] != rank_routers(&model, 1, nodes())[0]
-    };
-    let name = (0..100)
-        .map(|index| format!("hot-next{index}"))
-        .find(has_distinct_owners)
-        .expect("a matching name exists");
-
+    let name = top_ranked_name(&["hot-first"], "hot-next");
     let second =
         TestNode::with_options(&name, options, vec![harness.mesh.address().to_string()]).await;
     eventually("both are listed", || {
@@ -191,8 +177,11 @@ async fn hot_model_is_partitioned_until_traffic_drops() {
     let mut index = 0u32;
     let both_shards_route = async {
         loop {
-            let calls = (index..index + 20)
-                .map(|seed| harness.call(spec(prompt(seed * 40, 33), 1), HANG_TIMEOUT));
+            // Every second prompt fills a 32nd of a worker's pool.
+            let num_tokens = |seed: u32| [33, 513][seed as usize % 2];
+            let calls = (index..index + 20).map(|seed| {
+                harness.call(spec(prompt(seed * 40, num_tokens(seed)), 1), HANG_TIMEOUT)
+            });
             let calls: Vec<GenerateCall> = calls.collect();
             let request_ids: Vec<RequestId> = calls.iter().map(|call| call.request).collect();
             let responses = calls.into_iter().map(async |call| {
@@ -209,9 +198,15 @@ async fn hot_model_is_partitioned_until_traffic_drops() {
 
             let mut on_first = 0;
             let mut on_second = 0;
-            for request in request_ids {
-                on_first += usize::from(!harness.node.explain(request).await.is_empty());
-                on_second += usize::from(!second.node.explain(request).await.is_empty());
+            for &[short, long] in request_ids.as_chunks().0 {
+                on_first += usize::from(!harness.node.explain(short).await.is_empty());
+                on_second += usize::from(!second.node.explain(short).await.is_empty());
+                let records = second.node.explain(long).await;
+                assert_eq!(
+                    records.len(),
+                    1,
+                    "the top-ranked router gets every long prompt"
+                );
             }
             if on_first > 0 && on_second > 0 && partitions().contains(&2) {
                 return;

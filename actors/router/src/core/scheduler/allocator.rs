@@ -630,13 +630,6 @@ impl Allocator {
         }
     }
 
-    /// Measures the part of the workers' caches that this shard's sessions may use.
-    pub(super) fn update_cache_share(&mut self, num_partitions: u32) {
-        let untracked = self.running.values().filter(|route| route.turn.is_none());
-        let claims = untracked.map(|route| route.claim.resources.blocks);
-        (self.sessions).update_share(claims.sum(), num_partitions, self.router.workers());
-    }
-
     pub(super) fn expire_sessions(&mut self, now: Duration) {
         self.sessions
             .expire(self.router.workers(), &mut self.ledger, now);

@@ -516,10 +516,6 @@ impl Scheduler {
         }
     }
 
-    pub(super) fn update_cache_share(&mut self, num_partitions: u32) {
-        self.allocator.update_cache_share(num_partitions);
-    }
-
     fn report_interventions(&mut self, shared: &mut SharedState) {
         let proposals = self.allocator.router.interventions.drain();
         shared
