@@ -1,7 +1,7 @@
 //! `--dry-run`: prints the engine's final command, and what the model would get.
 
 use itertools::Itertools;
-use starling_backend_remote::RankAssignment;
+use starling_backend_remote::{PREFIX_CACHE_OFF, RankAssignment};
 use starling_gateway::ParserChoice;
 use starling_managed_engine::EngineLaunch;
 use starling_protocol::codec::CodecReport;
@@ -102,8 +102,11 @@ fn list_capabilities(config: &Config, launch: &EngineLaunch) -> Vec<[String; 3]>
     };
 
     let may_pass_through = is_compared && !pool.codec.can_render();
+    let is_cache_off = plan.warnings.contains(&PREFIX_CACHE_OFF);
     let rows = pool.list_capabilities().into_iter().map(|capability| {
+        let needs_cache = ["exact-routing", "offloading"].contains(&capability.name.as_str());
         let (state, reason) = match &capability.reason {
+            _ if needs_cache && is_cache_off => ("off", PREFIX_CACHE_OFF),
             Some(reason) => ("off", reason.as_str()),
             None if may_pass_through || capability.name == "fast-path" => (
                 "unknown",

@@ -302,6 +302,21 @@ async fn nothing_in_the_working_directory_runs() {
 }
 
 #[tokio::test]
+async fn dry_run_promises_no_cache_feature_without_a_prefix_cache() {
+    let cluster = Cluster::new().await;
+    let line = "up --dry-run -- vllm serve org/name --no-enable-prefix-caching";
+    let mut command = cluster.command(&Vec::from_iter(line.split(' ')));
+    let output = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await;
+
+    let table = String::from_utf8(output.unwrap().unwrap().stdout).unwrap();
+    for capability in ["exact-routing", "offloading"] {
+        let row = table.lines().find(|row| row.contains(capability));
+        let is_off = row.is_some_and(|row| row.contains("prefix cache is off"));
+        assert!(is_off, "{table}");
+    }
+}
+
+#[tokio::test]
 async fn engine_inherits_no_api_key() {
     let cluster = Cluster::new().await;
     let program = cluster.path().join("vllm");

@@ -57,7 +57,7 @@ pub use http::{ServerUrl, UrlError};
 pub use launch::error::PlanError;
 pub use launch::group::{GroupOptions, GroupPlan, GroupSpec, RankAssignment};
 pub use launch::launcher::{ConnectorProbe, OptionalFlag};
-pub use launch::plan::{HTTP_SOCKET, LaunchPlan, LaunchResources};
+pub use launch::plan::{HTTP_SOCKET, LaunchPlan, LaunchResources, PREFIX_CACHE_OFF};
 pub use launch::settings::{LaunchSetting, LaunchSettings, MAX_NATIVE_LEASE_SECS, MAX_NUM_SEQS};
 pub use options::{NativeDisaggOptions, ServerOptions, UnsupportedOption};
 pub use server_api::ServerKind;
