@@ -121,6 +121,8 @@ impl Pool<'_> {
 }
 
 fn is_remote(worker: &WorkerStatus) -> bool {
+    // The simulated engine runs in the process too, but does not set the flag, which marks engines
+    // that can crash their node.
     let engine = worker.engine.as_str();
     !worker.is_in_process
         && !IN_PROCESS_ARCHITECTURES.contains(&engine)
@@ -128,7 +130,7 @@ fn is_remote(worker: &WorkerStatus) -> bool {
 }
 
 fn check_events(worker: &WorkerStatus) -> Obstacle {
-    let reason = "a worker gets no KV events; start vLLM or SGLang after `--` and without --kv-events off, or pass --kv-events-endpoint";
+    let reason = "a worker gets no KV events; omit --kv-events off, or pass --kv-events-endpoint for a vLLM or SGLang that you start yourself";
     worker.kv_events_disabled.then(|| reason.to_owned())
 }
 
