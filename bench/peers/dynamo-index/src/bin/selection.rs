@@ -67,7 +67,6 @@ fn request(workers: u64) -> SchedulingRequest {
         routing_constraints: RoutingConstraints {
             required_taints: HashSet::new(),
             preferred_taints: HashMap::new(),
-        pass_through: false,
 },
         router_config_override: None,
         track_prefill_tokens: true,
