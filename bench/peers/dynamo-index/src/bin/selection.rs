@@ -67,7 +67,7 @@ fn request(workers: u64) -> SchedulingRequest {
         routing_constraints: RoutingConstraints {
             required_taints: HashSet::new(),
             preferred_taints: HashMap::new(),
-},
+        },
         router_config_override: None,
         track_prefill_tokens: true,
         priority_jump: 0.0,
