@@ -9,8 +9,9 @@ use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::routing::BlamedWorker;
 use twox_hash::XxHash3_64;
 
-/// A prompt is long if this many fill a worker's KV pool, or if it has [`LONG_PROMPT_TOKENS`].
+/// A prompt is long if it takes at least `1 / LONG_PROMPTS_PER_POOL` of a worker's KV pool.
 const LONG_PROMPTS_PER_POOL: u32 = 32;
+/// A prompt of at least this many tokens is long, whatever the pool size.
 const LONG_PROMPT_TOKENS: u32 = 16_384;
 
 /// Returns whether a prompt of `num_blocks` matters to a worker's cache, so that the router tracks its

@@ -12,7 +12,7 @@ use super::table::{BlockTable, HolderWord, Holders};
 use super::update::{BlockKey, DEVICE, DISK, HOST, SHARED};
 use super::{Overlap, Precision};
 
-/// Samples fetched at once. The work is wasted on those past the end of the longest match.
+/// Index entries to prefetch at once. A larger batch wastes more loads past the end of the match.
 const PREFETCH_BATCH: usize = 16;
 
 /// The blocks of the index and their holders.

@@ -6,8 +6,8 @@
 //! `max_rate`, up to one partition per router, and halves it after staying below a quarter of
 //! `max_rate`. Merged partitions thus stay below `max_rate`, which prevents oscillation.
 //!
-//! Long prompts count too. They never leave the first partition, but a split takes the short
-//! ones off its shard.
+//! The rate includes long prompts. They always use partition 0, so a split relieves that shard only
+//! by moving short prompts elsewhere.
 
 use std::time::Duration;
 

@@ -1,8 +1,9 @@
 //! Assigns each partition of a model's requests to a router node by rendezvous hashing.
 //!
-//! Clients with the same membership view choose the same routers. The first partition stays on its
-//! router until that leaves or a higher-ranked one joins, and the others follow it in the ranking, so
-//! any change of membership can move them.
+//! Clients with the same membership view rank the routers identically, and partition `i` belongs to
+//! the `i`th router. Partition 0 moves only when the top-ranked router changes. Any membership change
+//! can move the others.
+//!
 //! Failover needs no state transfer: every router indexes all workers, and the workers' load reports
 //! include the requests that the previous router sent them.
 
