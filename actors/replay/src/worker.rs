@@ -97,12 +97,8 @@ pub(crate) struct ReplayWorker {
 impl ReplayWorker {
     /// Creates an idle worker.
     pub(crate) fn new(id: WorkerId, capabilities: &Capabilities, config: &ReplayConfig) -> Self {
-        let mut scheduler = Scheduler::new(capabilities);
+        let scheduler = Scheduler::new(capabilities);
         let tiers = WorkerTiers::new(config, capabilities.card.hash_seed);
-        if tiers.is_some() {
-            // vLLM evicts in plain LRU order.
-            scheduler.pool_mut().disable_frequency_bonus();
-        }
 
         let transfer_rate = config.kv.network_bandwidth.map(|bandwidth| KvTransferRate {
             block_bytes: config.kv.block_bytes(),

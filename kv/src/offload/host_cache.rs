@@ -49,10 +49,8 @@ impl HostCache {
     /// Creates an empty cache of as many blocks as fit in `bytes`, which may be none.
     pub fn new(bytes: u64, block_bytes: u64, groups: CacheGroups, disk: Option<DiskStore>) -> Self {
         let num_blocks = u32::try_from(bytes / block_bytes.max(1)).unwrap_or(u32::MAX);
-        let mut pool = BlockPool::new(num_blocks, groups.block_size);
-        pool.disable_frequency_bonus();
         Self {
-            pool,
+            pool: BlockPool::new(num_blocks, groups.block_size),
             usage: TierUsage {
                 max_blocks: num_blocks.into(),
                 ..TierUsage::default()

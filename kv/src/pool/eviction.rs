@@ -9,9 +9,6 @@ use super::block_state::{BlockCounts, BlockTransition};
 use super::{Block, BlockId, BlockPool, BlockState};
 use crate::groups::is_sparse;
 
-/// Maximum eviction delay that cache hits can earn, in turnovers. One turnover is as many block
-/// releases as the pool has blocks.
-pub(super) const MAX_BONUS_TURNOVERS: u32 = 3;
 /// A cached branch is taken for a rewritten prompt ending, and evicted early, if the shared prefix
 /// is at least this many times as long.
 pub const MIN_PROMPT_TO_BRANCH_RATIO: usize = 4;
@@ -30,13 +27,6 @@ pub struct EvictedBlock {
 }
 
 impl BlockPool {
-    /// Evicts in plain LRU order. Each turn of a session hits all of its blocks, so a frequency
-    /// bonus would keep sessions that have ended in the place of young ones.
-    pub fn disable_frequency_bonus(&mut self) {
-        debug_assert!(self.evictable.is_empty(), "the pool is in use");
-        self.max_bonus_turnovers = 0;
-    }
-
     /// Makes cached blocks the first to be evicted, until they are pinned again. Only leaves are
     /// evicted, so a prefix stays for as long as another prompt continues it.
     pub fn demote(&mut self, block_ids: &[BlockId]) {
@@ -178,31 +168,20 @@ impl BlockPool {
         self.free.push(block_id);
     }
 
-    /// Last-use time plus one pool turnover per doubling of hits. The lowest key is evicted first.
-    fn eviction_key(&self, block: &Block) -> u64 {
-        if block.is_demoted {
-            return 0;
-        }
-
-        let doublings = block.hits.saturating_add(1).ilog2();
-        let turnovers = doublings.min(self.max_bonus_turnovers);
-        block.last_used + u64::from(turnovers) * self.blocks.len() as u64
-    }
-
     /// Adds the block to the eviction order if it is an unpinned leaf.
     pub(super) fn mark_evictable(&mut self, block_id: BlockId) {
         if let Some(block) = self.blocks.get(block_id.0 as usize)
             && block.is_unpinned_leaf()
         {
-            self.evictable.insert((self.eviction_key(block), block_id));
+            self.evictable.insert((block.eviction_key(), block_id));
         }
     }
 
     /// Removes the block from the eviction order. Call this before changing its state, children,
-    /// hits or last-use time, which determine whether and under which key it is listed.
+    /// demotion or last-use time, which determine whether and under which key it is listed.
     pub(super) fn unmark_evictable(&mut self, block_id: BlockId) {
         if let Some(block) = self.blocks.get(block_id.0 as usize) {
-            self.evictable.remove(&(self.eviction_key(block), block_id));
+            self.evictable.remove(&(block.eviction_key(), block_id));
         }
     }
 
@@ -230,7 +209,7 @@ impl BlockPool {
 
             let is_leaf = block.is_unpinned_leaf();
             leaves += usize::from(is_leaf);
-            let entry = (self.eviction_key(block), BlockId(index as u32));
+            let entry = (block.eviction_key(), BlockId(index as u32));
             assert_eq!(self.evictable.contains(&entry), is_leaf, "block {index}");
 
             if let (BlockState::Pinned(_), Some(parent)) = (block.state, block.parent) {

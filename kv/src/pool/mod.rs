@@ -6,10 +6,8 @@
 //! cached block's ancestors are always cached. The exception is a *detached* block, whose prefix
 //! may be on another tier.
 //!
-//! Eviction is LRU with a frequency bonus, measured in *turnovers*: the time it takes to release as
-//! many blocks as the pool holds. A block with 1, 3 or 7 cache hits is treated as if it was last
-//! used one, two or (at most) three turnovers later. A burst of one-off prompts therefore does not
-//! flush popular blocks, but past popularity still expires. A *demoted* block is evicted before all
+//! Eviction is LRU, as in vLLM and as routers assume. Favoring blocks with many hits would keep
+//! sessions that have left in the place of young ones. A *demoted* block is evicted before all
 //! others, unless it is used again.
 
 mod block_state;
@@ -63,14 +61,17 @@ struct Block {
     depth: u32,
     /// Logical time of its last use.
     last_used: u64,
-    /// Cache hits since the block was committed.
-    hits: u32,
     is_demoted: bool,
 }
 
 impl Block {
     fn is_unpinned_leaf(&self) -> bool {
         self.state == BlockState::Ready && self.children == 0
+    }
+
+    /// The lowest key is evicted first.
+    fn eviction_key(&self) -> u64 {
+        if self.is_demoted { 0 } else { self.last_used }
     }
 }
 
@@ -90,7 +91,6 @@ pub struct BlockPool {
     counts: BlockCounts,
     /// Logical clock: the number of blocks released so far.
     tick: u64,
-    max_bonus_turnovers: u32,
     events: EventLog,
     /// Evictions not yet drained; `None` if tracking is disabled.
     evicted: Option<Vec<EvictedBlock>>,
@@ -108,7 +108,6 @@ impl BlockPool {
             child_ids: 0,
             depth: 0,
             last_used: 0,
-            hits: 0,
             is_demoted: false,
         };
 
@@ -126,7 +125,6 @@ impl BlockPool {
                 ..BlockCounts::default()
             },
             tick: 0,
-            max_bonus_turnovers: eviction::MAX_BONUS_TURNOVERS,
             events: EventLog::default(),
             evicted: None,
         }
@@ -191,12 +189,11 @@ impl BlockPool {
         Some((self.parent_hash(block_id), self.tokens_of(block_id)))
     }
 
-    /// Pins a cached block and counts a hit. Pin a block's parent before the block itself.
+    /// Pins a cached block. Pin a block's parent before the block itself.
     pub fn pin(&mut self, block_id: BlockId) {
         self.unmark_evictable(block_id);
         self.transition(block_id, BlockTransition::Pin);
         if let Some(block) = self.blocks.get_mut(block_id.0 as usize) {
-            block.hits = block.hits.saturating_add(1);
             block.is_demoted = false;
         }
     }
@@ -257,7 +254,7 @@ impl BlockPool {
         true
     }
 
-    /// Marks a cached block as just used, without counting a hit.
+    /// Marks a cached block as just used.
     pub fn touch(&mut self, block_id: BlockId) {
         self.unmark_evictable(block_id);
         self.tick += 1;
@@ -334,7 +331,6 @@ impl BlockPool {
         block.hash = Some(key.hash);
         block.parent = key.parent;
         block.depth = depth;
-        block.hits = 0;
         block.is_demoted = false;
         let offset = block_id.0 as usize * self.block_size;
         self.tokens[offset..offset + self.block_size].copy_from_slice(key.tokens);

@@ -135,28 +135,23 @@ fn run_unique_prompt(pool: &mut BlockPool, id: u32) {
 }
 
 #[test]
-fn cache_hits_delay_eviction_by_up_to_three_turnovers() {
+fn session_that_has_left_is_evicted_before_younger_ones() {
     let tokens: Vec<TokenId> = (0..8).collect();
     let hashes = block_hashes(HashSeed(1), &tokens, BLOCK_SIZE);
-    for (hits, expected_turnovers) in [(0, 0), (1, 1), (3, 2), (7, 3), (1_000, 3)] {
-        let mut pool = BlockPool::new(16, BLOCK_SIZE);
-        for _ in 0..=hits {
-            let (_, block_ids) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
-            pool.release_all(&block_ids);
-        }
-        // A turnover is 16 block releases (the pool size), or eight prompts. The first turnover
-        // only uses up free blocks.
-        let mut turnovers = 0;
-        for id in 0..80 {
-            run_unique_prompt(&mut pool, id);
-            pool.check_invariants();
-            if pool.match_prefix(&hashes, &tokens).len() < 2 {
-                break;
-            }
-            turnovers = (id + 1) / 8;
-        }
-        assert_eq!(turnovers, expected_turnovers, "after {hits} hits");
+    let mut pool = BlockPool::new(16, BLOCK_SIZE);
+    for _turn in 0..10 {
+        let (_, block_ids) = run_sequence(&mut pool, &tokens).expect("pool has capacity");
+        pool.release_all(&block_ids);
     }
+
+    for id in 0..7 {
+        run_unique_prompt(&mut pool, id);
+    }
+    assert_eq!(pool.match_prefix(&hashes, &tokens).len(), 2);
+
+    run_unique_prompt(&mut pool, 7);
+    pool.check_invariants();
+    assert_eq!(pool.match_prefix(&hashes, &tokens).len(), 0);
 }
 
 #[test]

@@ -67,11 +67,15 @@ async fn queued_session_is_read_from_disk_before_its_turn() {
     let (session, expected) = run_session(&node, 1).await;
     let device_hits = || node.node.hit_blocks(&worker.id, &hashes(&session));
 
-    generate_on_worker(&node, &long_spec(2, 1_990, "evicts"), None).await;
+    // One prompt would leave the session's first block, which the requests below would then evict
+    // just as the router looks for it.
+    for variant in [2, 4] {
+        generate_on_worker(&node, &long_spec(variant, 1_990, "evicts"), None).await;
+    }
     let tiers = worker.engine_handle.get().unwrap().tier_stats.clone();
     eventually("the session is on disk", || {
         let tiers = tiers.borrow().unwrap();
-        device_hits() <= 1 && tiers.pending_writes == 0 && tiers.disk.blocks > 0
+        device_hits() == 0 && tiers.pending_writes == 0 && tiers.disk.blocks > 0
     })
     .await;
 
