@@ -759,10 +759,12 @@ impl RequestDispatcher {
             let id = self.reserve_attempt_ids(1);
             let error = match opened {
                 Ok(opened) => return Ok(self.start_attempt(id, opened, reply, reservation)),
+                // The stream's own timer can fire before the caller's.
+                Err(_) if Instant::now() >= self.deadline => return Err(GenerateError::Deadline),
                 Err(error) => error,
             };
 
-            if is_worker_failure(&error) && Instant::now() < self.deadline {
+            if is_worker_failure(&error) {
                 reservation.report_progress(RequestProgress::Failed(AttemptFailure {
                     kind: FailureKind::Error,
                     is_retryable: true,
