@@ -713,6 +713,8 @@ impl RemoteEngine {
                 })
             }
             None if sequence.is_prefilled_remotely || sequence.is_mostly_loaded() => None,
+            // Its first token comes with the other sequence's, as if its prefill took no time.
+            None if sequence.shares_prefill => None,
             None => {
                 // Assume that the server prefills prompts sequentially.
                 let previous_end = self.last_prefill_end.replace(now);
@@ -808,6 +810,8 @@ impl RemoteEngine {
         let mut sequence = RemoteSequence::new(request, cached.max(loadable), now);
         sequence.num_loaded_tokens = loadable.saturating_sub(cached);
         sequence.is_prefilled_remotely = has_ticket;
+        let mut others = self.running.values();
+        sequence.shares_prefill = others.any(|other| sequence.shares_prefill_with(&other.sequence));
         if sequence.request.resumed_tokens > 0 && !is_prefill_only {
             sequence.resume(method);
         }

@@ -43,6 +43,8 @@ pub(crate) struct RemoteSequence {
     pub(crate) cached_reported: bool,
     /// Whether the server cannot have much of the prompt cached.
     pub(crate) has_new_prompt: bool,
+    /// Whether an earlier sequence was about to compute most of this one's prefill.
+    pub(crate) shares_prefill: bool,
     /// Cached token count that the server has reported but that no `SequenceDelta` has carried yet.
     pending_cached_tokens: Option<u32>,
     /// Whether another server computed the prompt.
@@ -68,6 +70,7 @@ impl RemoteSequence {
             num_loaded_tokens: 0,
             cached_reported: false,
             has_new_prompt: false,
+            shares_prefill: false,
             pending_cached_tokens: None,
             is_prefilled_remotely: false,
             sent_at: now,
@@ -109,6 +112,19 @@ impl RemoteSequence {
     /// does not occupy the server.
     pub(crate) fn is_mostly_loaded(&self) -> bool {
         u64::from(self.num_loaded_tokens) > self.num_prefill_tokens()
+    }
+
+    /// Returns whether `other` is about to compute more than half of this sequence's prefill.
+    pub(crate) fn shares_prefill_with(&self, other: &Self) -> bool {
+        let prompt = &self.request.prompt;
+        let start = self.num_cached_tokens as usize;
+        let Some(half) = prompt.get(start..=start.midpoint(prompt.len())) else {
+            return false;
+        };
+
+        other.is_prefilling()
+            && other.request.hash_seed == self.request.hash_seed
+            && other.request.prompt.get(start..start + half.len()) == Some(half)
     }
 
     /// Returns whether the server has yet to compute the prompt.

@@ -127,6 +127,8 @@ struct Fixture {
     wake_rx: Receiver<()>,
     deltas: Vec<SequenceDelta>,
     events: Vec<KvEvent>,
+    /// The lengths of the prefills whose time was measured.
+    measured_prefills: Vec<u64>,
     errors: HashMap<SequenceId, SequenceError>,
     adapters: LoraAdapters,
     _folder: tempfile::TempDir,
@@ -170,6 +172,7 @@ impl Fixture {
             wake_rx,
             deltas,
             events,
+            measured_prefills: Vec::new(),
             errors,
             adapters: LoraAdapters::new(),
             _folder: folder,
@@ -195,6 +198,11 @@ impl Fixture {
         }
         self.deltas.extend(output.deltas);
         self.events.extend(output.events);
+
+        let steps = output.measurements.into_iter().flatten();
+        let prefills = steps.map(|step| step.prefill_tokens);
+        self.measured_prefills
+            .extend(prefills.filter(|tokens| *tokens > 0));
     }
 
     /// Steps the engine until `condition` holds.
@@ -767,6 +775,22 @@ fn is_cached(fixture: &Fixture, prompt: &[TokenId]) -> bool {
     prompt_hashes(fixture, prompt)
         .iter()
         .all(|hash| inventory.contains(hash))
+}
+
+#[test]
+fn prefill_that_concurrent_requests_share_is_measured_once() {
+    let server = FakeEngine::start();
+    let mut fixture = Fixture::connect(VLLM, &server);
+
+    for (id, len) in [(1, 100), (2, 100), (3, 100), (4, 70)] {
+        fixture.submit(request(id, &prompt(len)));
+    }
+    fixture.step_until("all requests finish", |fixture| {
+        (1..=4).all(|id| fixture.finish_reason(id).is_some())
+    });
+
+    assert_eq!(fixture.measured_prefills.len(), 2);
+    assert!(fixture.measured_prefills.contains(&70));
 }
 
 #[test]
