@@ -77,6 +77,7 @@ fn list_capabilities(config: &Config, launch: &EngineLaunch) -> Vec<[String; 3]>
     };
     let worker = WorkerStatus {
         kv_events_disabled: config.engine_options.kv_events_disabled || !server.has_kv_events(),
+        prefix_cache_disabled: plan.warnings.contains(&PREFIX_CACHE_OFF),
         kv_connector: server
             .connector_socket
             .as_ref()
@@ -102,11 +103,8 @@ fn list_capabilities(config: &Config, launch: &EngineLaunch) -> Vec<[String; 3]>
     };
 
     let may_pass_through = is_compared && !pool.codec.can_render();
-    let is_cache_off = plan.warnings.contains(&PREFIX_CACHE_OFF);
     let rows = pool.list_capabilities().into_iter().map(|capability| {
-        let needs_cache = ["exact-routing", "offloading"].contains(&capability.name.as_str());
         let (state, reason) = match &capability.reason {
-            _ if needs_cache && is_cache_off => ("off", PREFIX_CACHE_OFF),
             Some(reason) => ("off", reason.as_str()),
             None if may_pass_through || capability.name == "fast-path" => (
                 "unknown",

@@ -90,6 +90,7 @@ impl Settings {
     pub(super) fn engine_options(&self) -> Result<EngineOptions, super::ConfigError> {
         Ok(EngineOptions {
             kv_events_disabled: !self.kv_events,
+            prefix_cache_disabled: false,
             fault: self.fault.clone(),
             timing: super::simulated_timing::load_timing(&self.timing)?,
             allow_fault_injection: self.enable_debug_commands,

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use starling_backend_remote::{
-    DiscoveryError, ServerMetadata, ServerOptions, ServerUrl, discover_server,
+    DiscoveryError, PREFIX_CACHE_OFF, ServerMetadata, ServerOptions, ServerUrl, discover_server,
 };
 use starling_engine::model_files::repo_from_snapshot;
 use starling_protocol::pass_through::ProcessingMode;
@@ -86,6 +86,7 @@ pub(crate) fn apply(
     server.processing = resolve_processing(server, metadata)?;
     config.engine = EngineKind::Remote(metadata.kind);
     config.engine_options.kv_events_disabled |= !server.has_kv_events();
+    config.engine_options.prefix_cache_disabled = metadata.warnings.contains(&PREFIX_CACHE_OFF);
     config.workers = metadata.ranks.len() as u16;
 
     for alias in &metadata.aliases {

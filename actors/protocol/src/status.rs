@@ -85,6 +85,9 @@ pub struct WorkerStatus {
     /// How the engine's codec compares with the gateway's.
     #[serde(default)]
     pub codec: CodecReport,
+    /// Whether the engine reuses no KV blocks between requests.
+    #[serde(default)]
+    pub prefix_cache_disabled: bool,
 }
 
 impl WorkerStatus {

@@ -29,6 +29,8 @@ pub struct WorkerConfig {
 pub struct EngineOptions {
     /// Disables KV events, so routers approximate cache contents from their routing decisions.
     pub kv_events_disabled: bool,
+    /// Whether a remote engine has reported that its prefix cache is off.
+    pub prefix_cache_disabled: bool,
     /// Fault injected into simulated engines at startup.
     pub fault: InjectedFault,
     /// The speed and adapter slots of simulated engines' control API.

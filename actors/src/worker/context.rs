@@ -75,6 +75,7 @@ pub struct WorkerContext {
     /// Offload tiers. Each worker has its own disk directory.
     pub(super) tiers: OffloadOptions,
     pub(super) kv_events_disabled: bool,
+    prefix_cache_disabled: bool,
     pub(super) allow_fault_injection: bool,
     aliases: ModelAliases,
     pub(crate) shared_devices: Option<SharedDevices>,
@@ -146,6 +147,7 @@ impl WorkerContext {
             engine_name: config.engine.clone(),
             tiers,
             kv_events_disabled: options.kv_events_disabled,
+            prefix_cache_disabled: options.prefix_cache_disabled,
             allow_fault_injection: options.allow_fault_injection,
             aliases: options.aliases,
             shared_devices: options.shared_devices,
@@ -368,6 +370,7 @@ impl WorkerContext {
             engine: self.engine_name.clone(),
             is_in_process: self.model.can_crash_node(),
             kv_events_disabled: self.kv_events_disabled,
+            prefix_cache_disabled: self.prefix_cache_disabled,
             native_group: self.model.native_disagg().map(|support| support.group),
             is_single_phase: self.is_single_phase(),
             aliases: self.aliases.clone(),

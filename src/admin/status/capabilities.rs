@@ -1,6 +1,7 @@
 //! Derives what a model's chats get from the statuses of its workers. Performs no I/O.
 
 use serde::{Deserialize, Serialize};
+use starling_backend_remote::PREFIX_CACHE_OFF;
 use starling_protocol::codec::{CodecDifference, CodecReport};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::model::{IN_PROCESS_ARCHITECTURES, PYTHON_ARCHITECTURE};
@@ -129,9 +130,15 @@ fn is_remote(worker: &WorkerStatus) -> bool {
         && engine != PYTHON_ARCHITECTURE
 }
 
+fn check_prefix_cache(worker: &WorkerStatus) -> Obstacle {
+    worker
+        .prefix_cache_disabled
+        .then(|| PREFIX_CACHE_OFF.to_owned())
+}
+
 fn check_events(worker: &WorkerStatus) -> Obstacle {
     let reason = "a worker gets no KV events; omit --kv-events off, or pass --kv-events-endpoint for a vLLM or SGLang that you start yourself";
-    worker.kv_events_disabled.then(|| reason.to_owned())
+    check_prefix_cache(worker).or_else(|| worker.kv_events_disabled.then(|| reason.to_owned()))
 }
 
 fn check_connector(worker: &WorkerStatus) -> Obstacle {
@@ -153,7 +160,7 @@ fn check_offloading(worker: &WorkerStatus) -> Obstacle {
         .kv_connector
         .iter()
         .any(|it| it.starts_with("fallback"));
-    check_connector(worker).filter(|_| !has_own_tier)
+    check_prefix_cache(worker).or_else(|| check_connector(worker).filter(|_| !has_own_tier))
 }
 
 fn check_disaggregation(worker: &WorkerStatus) -> Obstacle {
@@ -208,6 +215,18 @@ mod tests {
         assert_eq!(
             list_off(&pool(&workers, true)),
             ["fast-path", "kv-transfer", "disaggregation"]
+        );
+    }
+
+    #[test]
+    fn engine_without_a_prefix_cache_has_no_cache_to_route_to_or_offload() {
+        let workers = [WorkerStatus {
+            prefix_cache_disabled: true,
+            ..worker(WorkerRole::Both, Some("qualified"), None)
+        }];
+        assert_eq!(
+            list_off(&pool(&workers, true)),
+            ["fast-path", "exact-routing", "offloading"]
         );
     }
 

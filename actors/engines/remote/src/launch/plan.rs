@@ -16,8 +16,8 @@ pub const HTTP_SOCKET: &str = "http.sock";
 /// With these flags, an engine needs a TCP port or the node a URL that has a host.
 const TCP_FLAGS: &[&str] = &["port", "ssl-certfile", "ssl-cert-file", "api-prefix"];
 
-/// The [warning](LaunchPlan::warnings) for a command that turns the engine's prefix cache off.
-pub const PREFIX_CACHE_OFF: &str = "the engine's prefix cache is off, so every prompt is recomputed; remove --no-enable-prefix-caching or --disable-radix-cache";
+/// The warning about an engine whose prefix cache is off.
+pub const PREFIX_CACHE_OFF: &str = "the engine's prefix cache is off, so every prompt is recomputed; give vLLM --enable-prefix-caching, or remove SGLang's --disable-radix-cache";
 
 /// Local resources reserved for the engine.
 pub struct LaunchResources<'a> {

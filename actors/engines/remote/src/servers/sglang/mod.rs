@@ -21,6 +21,7 @@ use starling_protocol::pass_through::{
 use strum::VariantArray;
 
 use self::monitor::get_info;
+use crate::PREFIX_CACHE_OFF;
 use crate::addresses::{BootstrapAddress, DataParallelRank};
 use crate::http::HttpClient;
 use crate::protocol::json_fields::{parse_positive, parse_text};
@@ -109,7 +110,7 @@ impl ServerApi for Sglang {
         metadata.ranks = (0..count.unwrap_or(1).min(MAX_RANKS + 1)).collect();
 
         if server["disable_radix_cache"] == true && !metadata.is_pooling {
-            metadata.warnings.push("the engine's prefix cache is off, so every prompt is recomputed; start it without --disable-radix-cache");
+            metadata.warnings.push(PREFIX_CACHE_OFF);
         }
         if server["incremental_streaming_output"] == false && !metadata.is_pooling {
             metadata.warnings.push("SGLang repeats the whole output in each event, so a response costs CPU time quadratic in its length; start SGLang with --incremental-streaming-output");

@@ -20,6 +20,7 @@ use starling_protocol::extra_params::{VLLM_PARAMS, all_params};
 use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
 use strum::VariantArray;
 
+use crate::PREFIX_CACHE_OFF;
 use crate::codec::chat_parser::ChatParser;
 use crate::http::HttpClient;
 use crate::protocol::json_fields::{cache_salt, parse_text, parse_token_ids};
@@ -114,7 +115,7 @@ impl ServerApi for Vllm {
         metadata.set_block_size(metrics::block_size(&samples));
         metadata.ranks = metrics::ranks(&samples);
         if metrics::is_prefix_cache_disabled(&samples) && !metadata.is_pooling {
-            metadata.warnings.push("the engine's prefix cache is off, so every prompt is recomputed; start it with --enable-prefix-caching");
+            metadata.warnings.push(PREFIX_CACHE_OFF);
         }
 
         // vLLM lists its one model under each name. Other servers may list different models.
