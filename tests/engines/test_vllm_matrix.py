@@ -145,7 +145,9 @@ def deployment(release: str, model: type[TinyVllm]) -> Iterator[Deployment]:
         pytest.skip("the model uses the interfaces of 0.36")
 
     with Cluster() as cluster:
-        yield Deployment(cluster, model.on_release(release), disk=True, node_env=NODE_ENV)
+        # The tests count computed tokens, which would include those of the router's probes.
+        env = NODE_ENV | {"STARLING_MECHANISMS": "ejection=off,exploration=off"}
+        yield Deployment(cluster, model.on_release(release), disk=True, node_env=env)
 
 
 @pytest.mark.parametrize("model", MODELS, scope="class")
@@ -155,6 +157,10 @@ class TestFeatures:
     ) -> None:
         deployment.restart_nodes()
         origin, peer = deployment.workers
+        # Until a worker has timed 50 steps, the router assumes a GPU, which would recompute faster.
+        warmup = random_prompt(1_000, PREFIX_TOKENS)
+        deployment.gateway.complete(warmup, origin.node.pin, max_tokens=100, ignore_eos=True)
+
         traffic = Traffic(deployment.gateway, origin, PREFIX_TOKENS)
         kinds = [traffic.pair, traffic.choices, traffic.prompt_list, traffic.cancellation]
         prefixes = [send()[:PREFIX_TOKENS] for send in kinds]
