@@ -14,7 +14,7 @@ use crate::transport::context::Context;
 ///
 /// Each minor release adds one version and keeps the one that its predecessor added, so only the
 /// ranges of adjacent releases overlap. Release 0.2 is the first that supports this.
-pub const PROTOCOL: (u16, u16) = (10, 10);
+pub const PROTOCOL: (u16, u16) = (11, 11);
 
 /// Returns the highest version in both of two inclusive ranges.
 pub fn common_version(local: (u16, u16), peer: (u16, u16)) -> Option<u16> {
@@ -247,8 +247,8 @@ mod tests {
     #[test]
     fn protocol_range_covers_this_and_the_previous_minor_release() {
         let minor: u16 = env!("CARGO_PKG_VERSION_MINOR").parse().unwrap();
-        let newest = minor + 8;
-        assert_eq!(PROTOCOL, ((newest - 1).max(10), newest));
+        let newest = minor + 9;
+        assert_eq!(PROTOCOL, ((newest - 1).max(11), newest));
     }
 
     #[test]
