@@ -188,6 +188,7 @@ impl RemoteModel {
                 client: server.http_client().map_err(LoadError::options)?,
                 ranks: ranks.clone(),
                 has_open_transfer: AtomicBool::new(false),
+                scanned_digest: Arc::default(),
             })),
             None => None,
         };

@@ -9,12 +9,13 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, try_join_all};
 use itertools::Itertools;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use starling_engine::control::{ControlError, EngineAction, EngineControl};
 use starling_platform::thread::spawn_blocking;
 use starling_protocol::weights::WeightsTag;
 
-use self::validation::{check_adapter, check_checkpoint, rejected};
+use self::validation::{check_adapter, check_checkpoint, check_finite, rejected};
 use crate::discovery::fetch_metadata;
 use crate::health::confirm_weights;
 use crate::http::{HttpClient, read_body};
@@ -33,6 +34,8 @@ pub(crate) struct ServerControl {
     /// Not empty.
     pub(crate) ranks: Vec<Arc<TaskContext>>,
     pub(crate) has_open_transfer: AtomicBool,
+    /// The digest of the last checkpoint that was found finite. An update checks its files several times.
+    pub(crate) scanned_digest: Arc<Mutex<String>>,
 }
 
 impl EngineControl for ServerControl {
@@ -115,7 +118,15 @@ impl ServerControl {
 
         let model = self.find_startup_model().await?;
         let source = self.server().checkpoint.clone();
-        let check = spawn_blocking(move || check_checkpoint(path.as_deref(), &model, &source));
+        let scanned = self.scanned_digest.clone();
+        let check = spawn_blocking(move || {
+            let digest = check_checkpoint(path.as_deref(), &model, &source)?;
+            if let Some(path) = path.filter(|_| *scanned.lock() != digest) {
+                check_finite(&path)?;
+                scanned.lock().clone_from(&digest);
+            }
+            Ok(digest)
+        });
         check.await.map_err(unavailable)?
     }
 

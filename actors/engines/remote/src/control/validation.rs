@@ -3,20 +3,23 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::{self, BufReader, Read};
+use std::io::{self, BufReader, Read, Seek, SeekFrom};
 use std::path::Path;
 use std::time::SystemTime;
 
 use itertools::Itertools;
+use safetensors::Dtype;
 use safetensors::tensor::Metadata;
 use serde_json::Value;
 use starling_engine::control::ControlError;
 use starling_engine::identity::Checkpoint;
+use starling_engine::model_files::{ModelMetadata, ModelOverrides, read_metadata};
 
 use crate::checkpoint_identity::CheckpointSource;
 
 /// The limit of the safetensors format.
 const MAX_HEADER_BYTES: u64 = 100_000_000;
+const SCAN_CHUNK_BYTES: usize = 1 << 20;
 /// Parts of the names of settings that change the output, but no tensor's shape.
 const OUTPUT_SETTINGS: &str = "rope rotary theta factor beta norm _act activation scal softcap multiplier window heads _per_tok";
 
@@ -90,10 +93,101 @@ pub(super) fn check_checkpoint(
         return Err(rejected(format!("{name} is missing, extra or misshapen")));
     }
 
+    if let Some(part) = find_changed_processing(model, path) {
+        return Err(rejected(format!("{part} has changed; use a rollout")));
+    }
+
     let cache = source.options.digest_cache.as_deref();
     Checkpoint::list(path)
         .and_then(|files| files.digest(cache, SystemTime::now(), &mut |_| {}))
         .map_err(rejected)
+}
+
+/// Finds a change that the gateway and the engine would ignore, because they read it only at start-up.
+/// A checkpoint without a tokenizer keeps the model's.
+fn find_changed_processing(old: &Path, new: &Path) -> Option<&'static str> {
+    let read = |path| read_metadata(path, &ModelOverrides::default()).ok();
+    let (old, new) = read(old).zip(read(new))?;
+    let templates = |it: &ModelMetadata| {
+        [&it.bundle.chat_template, &it.bundle.tool_chat_template]
+            .map(|text| text.as_deref().map(|text| text.trim().to_owned()))
+    };
+    let end_tokens = |it: &ModelMetadata| it.eos_ids.iter().copied().sorted().collect_vec();
+    // The other parts of the file change with each release of `tokenizers`.
+    let vocabulary = |it: &ModelMetadata| {
+        let file: Value = it.bundle.tokenizer_json.parse().unwrap_or_default();
+        let added = file["added_tokens"].as_array().into_iter().flatten();
+        let added = added.map(|token| (token["id"].as_u64(), token["content"].to_string()));
+        (added.sorted().collect_vec(), file["model"]["vocab"].clone())
+    };
+
+    if templates(&old) != templates(&new) {
+        Some("the chat template")
+    } else if end_tokens(&old) != end_tokens(&new) {
+        Some("the set of end tokens")
+    } else {
+        (vocabulary(&old) != vocabulary(&new)).then_some("the tokenizer's vocabulary")
+    }
+}
+
+/// Refuses the tensors that a diverged training run leaves. A NaN that an engine has computed stays
+/// in its KV cache, and reaches the requests that reuse the memory.
+pub(super) fn check_finite(directory: &Path) -> Result<(), ControlError> {
+    for entry in fs::read_dir(directory).map_err(rejected)? {
+        let path = entry.map_err(rejected)?.path();
+        if path.extension() == Some("safetensors".as_ref())
+            && let Some(name) = find_non_finite(&path).map_err(rejected)?
+        {
+            return Err(rejected(format!(
+                "{name} has values that are NaN or infinite"
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn find_non_finite(path: &Path) -> io::Result<Option<String>> {
+    let header = read_header(path)?;
+    let mut file = File::open(path)?;
+    let data_start = file.metadata()?.len() - header.data_len() as u64;
+    let mut chunk = Vec::with_capacity(SCAN_CHUNK_BYTES);
+
+    let tensors = header.tensors().into_iter();
+    for (name, tensor) in tensors.sorted_by_key(|(_, tensor)| tensor.data_offsets) {
+        // Some models store an infinite scalar as a bound.
+        let is_bound = tensor.shape.iter().product::<usize>() == 1;
+        let (start, end) = tensor.data_offsets;
+        file.seek(SeekFrom::Start(data_start + start as u64))?;
+
+        for offset in (start..end).step_by(SCAN_CHUNK_BYTES).filter(|_| !is_bound) {
+            chunk.resize(SCAN_CHUNK_BYTES.min(end - offset), 0);
+            file.read_exact(&mut chunk)?;
+            if has_non_finite(tensor.dtype, &chunk) {
+                return Ok(Some(name));
+            }
+        }
+    }
+    Ok(None)
+}
+
+/// Looks for a little-endian float whose exponent bits are all set.
+fn has_non_finite(dtype: Dtype, bytes: &[u8]) -> bool {
+    // Without an early exit, the loop vectorizes.
+    fn any_has_bits<const N: usize>(bytes: &[u8], mask: [u8; N]) -> bool {
+        let has_bits = |value: &[u8; N]| (0..N).all(|i| value[i] & mask[i] == mask[i]);
+        let values = bytes.as_chunks::<N>().0.iter();
+        values.fold(false, |found, value| found | has_bits(value))
+    }
+
+    match dtype {
+        Dtype::F32 => any_has_bits(bytes, 0x7f80_0000_u32.to_le_bytes()),
+        Dtype::BF16 => any_has_bits(bytes, 0x7f80_u16.to_le_bytes()),
+        Dtype::F16 => any_has_bits(bytes, 0x7c00_u16.to_le_bytes()),
+        Dtype::F8_E5M2 => any_has_bits(bytes, [0x7c]),
+        // This format has no infinity, and one NaN of each sign.
+        Dtype::F8_E4M3 => any_has_bits(bytes, [0x7f]),
+        _ => false,
+    }
 }
 
 /// Compares only what both files state, because transformers adds and omits defaults.
@@ -130,6 +224,7 @@ fn flatten_config(config: &Value) -> BTreeMap<String, Value> {
 pub(super) fn check_adapter(path: &Path, model: &Path) -> Result<(), ControlError> {
     let adapter = Structure::read(path, "adapter_config.json")
         .map_err(|error| rejected(format!("cannot read the adapter: {error}")))?;
+    check_finite(path)?;
     let model = Structure::read(model, "config.json")
         .inspect_err(|error| tracing::warn!(%error, "cannot compare the adapter with the model"))
         .unwrap_or_default();
@@ -149,8 +244,8 @@ pub(super) fn check_adapter(path: &Path, model: &Path) -> Result<(), ControlErro
         else {
             return Err(rejected(format!("{name} is not one of two LoRA matrices")));
         };
-        if rank != rank_b || adapter.config["r"] != rank {
-            return Err(rejected(format!("{module} lacks the configured rank r")));
+        if rank != rank_b {
+            return Err(rejected(format!("the matrices of {module} differ in rank")));
         }
 
         let key = module_key(&format!("{module}.weight"));
@@ -178,6 +273,29 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn nan_and_infinity_are_found_in_each_format_and_the_largest_number_is_not() {
+        let formats: [(Dtype, &[u8], &[u8]); 6] = [
+            (Dtype::F32, &f32::MIN.to_le_bytes(), &f32::NAN.to_le_bytes()),
+            (
+                Dtype::F32,
+                &f32::MAX.to_le_bytes(),
+                &f32::NEG_INFINITY.to_le_bytes(),
+            ),
+            (Dtype::BF16, &[0x7f, 0x7f], &[0xc0, 0x7f]),
+            (Dtype::F16, &[0xff, 0x7b], &[0x00, 0xfc]),
+            (Dtype::F8_E5M2, &[0x7b], &[0x7c]),
+            (Dtype::F8_E4M3, &[0x7e], &[0xff]),
+        ];
+        for (dtype, finite, non_finite) in formats {
+            assert!(!has_non_finite(dtype, &finite.repeat(3)), "{dtype}");
+            assert!(
+                has_non_finite(dtype, &[finite, non_finite, finite].concat()),
+                "{dtype}"
+            );
+        }
+    }
 
     #[test]
     fn changed_settings_are_found_in_any_serialization() {

@@ -168,7 +168,8 @@ fn only_a_fitting_adapter_reaches_the_engine_whose_error_loses_its_paths() {
     for (layer, rank, inputs, expected) in [
         (1, 2, 8, "does not fit"),
         (0, 2, 9, "does not fit"),
-        (0, 3, 8, "rank"),
+        // The rank may differ from `r`, through `rank_pattern`.
+        (0, 3, 8, "bad file"),
         (0, 2, 8, "bad file"),
     ] {
         let [a, b] =
@@ -201,4 +202,49 @@ fn checkpoint_must_be_complete_and_have_the_models_shapes() {
     let bytes = std::fs::read(&file).unwrap();
     std::fs::write(&file, &bytes[..bytes.len() - 1]).unwrap();
     assert_rejected(fixture, check(), "incomplete");
+}
+
+#[test]
+fn tensor_that_is_not_finite_reaches_no_engine() {
+    let (server, _model) = start_sglang();
+    let fixture = &mut Fixture::connect(SGLANG, &server);
+    let folder = model_dir();
+    std::fs::write(folder.path().join("adapter_config.json"), "{}").unwrap();
+
+    let header = json!({TENSOR: {"dtype": "F32", "shape": [4, 8], "data_offsets": [0, 128]}});
+    let header = header.to_string();
+    let mut bytes = (header.len() as u64).to_le_bytes().to_vec();
+    bytes.extend(header.bytes().chain([0; 124]).chain(f32::NAN.to_le_bytes()));
+    std::fs::write(folder.path().join("model.safetensors"), bytes).unwrap();
+
+    let path = folder.path().to_owned();
+    let name = ADAPTER.to_owned();
+    assert_rejected(
+        fixture,
+        EngineAction::CheckWeights(Some(path.clone())),
+        "NaN",
+    );
+    assert_rejected(fixture, EngineAction::LoadAdapter { name, path }, "NaN");
+}
+
+#[test]
+fn checkpoint_must_keep_the_template_and_the_end_tokens() {
+    let (server, _model) = start_sglang();
+    let fixture = &mut Fixture::connect(SGLANG, &server);
+
+    for (file, content, expected) in [
+        ("chat_template.jinja", "{{ messages }}", "chat template"),
+        (
+            "generation_config.json",
+            r#"{"eos_token_id": 7}"#,
+            "end tokens",
+        ),
+    ] {
+        let folder = model_dir();
+        write_tensors(folder.path(), &[(TENSOR, [4, 8])]);
+        std::fs::write(folder.path().join(file), content).unwrap();
+
+        let check = EngineAction::CheckWeights(Some(folder.path().to_owned()));
+        assert_rejected(fixture, check, expected);
+    }
 }
