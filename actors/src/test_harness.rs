@@ -684,6 +684,7 @@ pub(crate) fn rolling_update(stage: UpdateStage) -> WeightUpdate {
         id: NEW_WEIGHTS.id,
         stage,
         error: None,
+        base: None,
         previous: Weights::default(),
         target: Weights {
             tag: NEW_WEIGHTS,

@@ -79,13 +79,13 @@ pub trait Backend: Send + Sync + 'static {
         0
     }
 
-    /// Returns the routable LoRA adapters of `model`, sorted by name.
-    fn adapters(&self, _model: &ModelId) -> Vec<String> {
+    /// Returns the routable LoRA adapters of `model` that `tenant` may use, sorted by name.
+    fn adapters(&self, _model: &ModelId, _tenant: &str) -> Vec<String> {
         Vec::new()
     }
 
-    /// Returns the base models that have a LoRA adapter of this name, routable or not.
-    fn adapter_parents(&self, _adapter: &str) -> Vec<ModelId> {
+    /// Returns the base models that have a LoRA adapter of this name for `tenant`, routable or not.
+    fn adapter_parents(&self, _adapter: &str, _tenant: &str) -> Vec<ModelId> {
         Vec::new()
     }
 

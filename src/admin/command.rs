@@ -13,6 +13,7 @@ use starling_ids::{ModelId, NodeId};
 pub(crate) enum AdminCommand {
     Adapters(AdaptersCommand),
     Weights(WeightsCommand),
+    Writer(WriterCommand),
 }
 
 impl AdminCommand {
@@ -39,9 +40,23 @@ pub(crate) enum AdaptersCommand {
         /// The base model
         #[arg(long)]
         model: ModelId,
+        /// The only tenants that see and use it, separated by commas [default: those of the adapter
+        /// that it replaces, or all]
+        #[arg(long, value_delimiter = ',', value_name = "NAMES")]
+        #[serde(default)]
+        tenants: Vec<String>,
     },
     /// Remove an adapter. Its running requests finish.
     Remove { name: String },
+}
+
+#[derive(Debug, Subcommand, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub(crate) enum WriterCommand {
+    /// Show the writer, and how many changes it has saved.
+    Status {},
+    /// Make a node the writer, in place of one that is lost for good.
+    Promote { node: NodeId },
 }
 
 // With an `id`, a command fails if another update has replaced that one.

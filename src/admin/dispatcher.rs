@@ -8,14 +8,15 @@ use serde_json::{Value, json};
 use starling_actors::adapter_files::AdapterCache;
 use starling_actors::catalog::cache::CatalogCache;
 use starling_actors::reconciler::operator::{self, UpdateOptions, WeightUpdater};
+use starling_actors::reconciler::writer;
 use starling_actors::supervision_tree::Node;
 use starling_cluster::mesh::Mesh;
 use starling_protocol::endpoints;
 use starling_sdk::{Endpoint, RpcError};
 use tokio::sync::Semaphore;
 
-use super::command::{AdaptersCommand, AdminCommand, TrainerCall, WeightsCommand};
-use super::responses::{AdapterRow, adapter_rows};
+use super::command::{AdaptersCommand, AdminCommand, TrainerCall, WeightsCommand, WriterCommand};
+use super::responses::{AdapterRow, WriterStatus, adapter_rows};
 
 /// A command may download an adapter, hash a checkpoint or wait for running requests.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -55,6 +56,7 @@ impl CommandDispatcher {
             command,
             AdminCommand::Adapters(AdaptersCommand::List {})
                 | AdminCommand::Weights(WeightsCommand::Status(_))
+                | AdminCommand::Writer(WriterCommand::Status {})
         );
 
         let permit = (!is_query && !is_abort).then(|| self.permits.try_acquire());
@@ -67,6 +69,7 @@ impl CommandDispatcher {
         let running = match command {
             AdminCommand::Adapters(command) => self.run_adapters(command).boxed(),
             AdminCommand::Weights(command) => self.run_weights(command).boxed(),
+            AdminCommand::Writer(command) => self.run_writer(command).boxed(),
         };
         let result = tokio::time::timeout(COMMAND_TIMEOUT, running).await;
         result.map_err(|_| RpcError::deadline_exceeded("the command did not end within an hour"))?
@@ -79,10 +82,12 @@ impl CommandDispatcher {
                 name,
                 source,
                 model,
+                tenants,
             } => {
-                let adapter = Box::pin(self.adapter_cache.import(model, &source)).await?;
-                let register = operator::register_adapter(&self.catalog, &name, adapter.clone());
-                Box::pin(register).await?;
+                let mut adapter = Box::pin(self.adapter_cache.import(model, &source)).await?;
+                adapter.tenants = tenants.into_iter().collect();
+                let register = operator::register_adapter(&self.catalog, &name, adapter);
+                let adapter = Box::pin(register).await?;
                 let catalog = self.catalog.catalog();
                 Ok(json!(AdapterRow::new(&name, &adapter, &catalog)))
             }
@@ -91,6 +96,21 @@ impl CommandDispatcher {
                 Ok(json!({}))
             }
         }
+    }
+
+    async fn run_writer(&self, command: WriterCommand) -> Result<Value, RpcError> {
+        let mesh = self.catalog.mesh();
+        if let WriterCommand::Promote { node } = command {
+            writer::promote(mesh, &node).await?;
+        }
+
+        let state = self.catalog.catalog().desired.clone();
+        Ok(json!(WriterStatus {
+            node: state.writer.clone(),
+            term: state.revision.term,
+            changes: state.revision.counter,
+            problem: writer::check_writer(&state, &mesh.snapshot()),
+        }))
     }
 
     async fn run_weights(&self, command: WeightsCommand) -> Result<Value, RpcError> {

@@ -14,17 +14,17 @@ mod ui_data;
 
 pub use catalog_views::serve_catalog_views;
 pub use client::{AdminError, call};
-pub(crate) use command::{AdaptersCommand, AdminCommand, UpdateRef, WeightsCommand};
+pub(crate) use command::{AdaptersCommand, AdminCommand, UpdateRef, WeightsCommand, WriterCommand};
 pub(crate) use dispatcher::{COMMAND_TIMEOUT, CommandDispatcher};
 pub use handlers::serve;
 pub(crate) use handlers::serve_debug_commands;
 pub use key_rotation::{KeyRow, KeysRequest, KeysResponse};
-pub(crate) use responses::AdapterRow;
 pub use responses::{
     ActorRow, ActorsResponse, CachesResponse, ExplainResponse, InstanceRow, KvTransferRow,
     NodeFailure, NodeRow, PlansResponse, QuarantineResponse, RequestRow, RequestsResponse,
     WorkerRow, WorkersResponse,
 };
+pub(crate) use responses::{AdapterRow, WriterStatus};
 pub(crate) use status::MISSING_KEY_FILE;
 pub use status::capabilities::Capability;
 pub(crate) use status::capabilities::Pool;

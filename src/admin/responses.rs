@@ -202,6 +202,17 @@ fn merge_worker_stats(mut rows: Vec<WorkerStats>) -> Vec<WorkerStats> {
     rows
 }
 
+/// The node that saves adapters and weight updates.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct WriterStatus {
+    /// `None` before the first change.
+    pub(crate) node: Option<NodeId>,
+    pub(crate) term: u64,
+    pub(crate) changes: u64,
+    /// Why it takes no changes.
+    pub(crate) problem: Option<String>,
+}
+
 /// A registered LoRA adapter, and the workers that have loaded it.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct AdapterRow {
@@ -209,6 +220,7 @@ pub(crate) struct AdapterRow {
     pub(crate) model: String,
     pub(crate) source: String,
     pub(crate) digest: String,
+    pub(crate) tenants: Vec<String>,
     pub(crate) workers: Vec<String>,
 }
 
@@ -225,13 +237,14 @@ impl AdapterRow {
             model: adapter.model.to_string(),
             source: adapter.source.clone(),
             digest: adapter.digest.clone(),
+            tenants: adapter.tenants.iter().cloned().collect(),
             workers: workers.map(|worker| worker.id.to_string()).collect(),
         }
     }
 }
 
 pub(super) fn adapter_rows(catalog: &Catalog) -> Vec<AdapterRow> {
-    let adapters = catalog.desired.registered_adapters();
+    let adapters = catalog.desired.adapters.iter();
     let rows = adapters.map(|(name, adapter)| AdapterRow::new(name, adapter, catalog));
     rows.collect()
 }

@@ -26,6 +26,7 @@ pub(super) fn node_fields(status: &NodeStatus) -> Fields {
     let mut fields = Fields::new();
     flatten("", &json!(status), &mut fields);
     fields.remove("engine-group.announcement");
+    fields.remove("desired-state.writer_id");
     fields
 }
 

@@ -50,10 +50,18 @@ async fn list_adapters(admin: &AdminArgs) -> Result<(), CliError> {
     let command = AdminCommand::Adapters(AdaptersCommand::List {});
     let rows: Vec<AdapterRow> = admin.send(command).await?;
 
-    let mut out = table::with_columns(&["name", "model", "digest", "source", "workers"]);
+    let mut out = table::with_columns(&["name", "model", "digest", "source", "tenants", "workers"]);
     for row in &rows {
         let workers = row.workers.join(" ");
-        out.add_row([&row.name, &row.model, &row.digest, &row.source, &workers]);
+        let tenants = table::or_dash((!row.tenants.is_empty()).then(|| row.tenants.join(",")));
+        out.add_row([
+            &row.name,
+            &row.model,
+            &row.digest,
+            &row.source,
+            &tenants,
+            &workers,
+        ]);
     }
     admin.print_result(&rows, &table::render(out))
 }

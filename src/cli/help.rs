@@ -11,7 +11,14 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Operate a cluster",
-        &["workers", "adapters", "weights", "quarantine", "keys"],
+        &[
+            "workers",
+            "adapters",
+            "weights",
+            "writer",
+            "quarantine",
+            "keys",
+        ],
     ),
     ("Use a model", &["chat", "client-config", "fetch"]),
     ("Tools", &["bench", "check-gpus", "fault", "completions"]),

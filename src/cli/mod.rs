@@ -41,6 +41,7 @@ mod table;
 mod up;
 mod weights;
 mod workers;
+mod writer;
 
 use std::process::ExitCode;
 
@@ -97,6 +98,7 @@ enum CliCommand {
     Workers(workers::WorkersArgs),
     Adapters(adapters::AdaptersArgs),
     Weights(weights::WeightsArgs),
+    Writer(writer::WriterArgs),
     Actors(actors::ActorsArgs),
     Fault(fault::FaultArgs),
     Quarantine(quarantine::QuarantineArgs),
@@ -163,6 +165,7 @@ async fn dispatch(subcommand: CliCommand) -> Result<(), CliError> {
         CliCommand::Workers(workers) => workers.run().await,
         CliCommand::Adapters(adapters) => adapters.run().await,
         CliCommand::Weights(weights) => weights.run().await,
+        CliCommand::Writer(writer) => writer.run().await,
         CliCommand::Actors(actors) => actors.run().await,
         CliCommand::Fault(fault) => fault.run().await,
         CliCommand::Quarantine(quarantine) => quarantine.run().await,

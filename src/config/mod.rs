@@ -183,6 +183,7 @@ impl Config {
 
         if let Some(server) = &mut config.remote_engine {
             server.is_managed = true;
+            config.engine_options.is_managed = true;
             server.launch_settings = launch.plan().model_settings.clone();
         }
         Ok(config)

@@ -102,6 +102,7 @@ impl Settings {
                 timeout: self.engine_stall_timeout,
                 min_prefill_rate: self.engine_min_prefill_rate,
             },
+            is_managed: false,
             shared_devices: self.shared_devices.clone(),
             ..EngineOptions::default()
         })

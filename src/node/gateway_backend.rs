@@ -53,25 +53,26 @@ impl Backend for ClusterBackend {
 
     fn target_weights_version(&self, model: &ModelId) -> u64 {
         let catalog = self.client.catalog();
-        match catalog.desired.weights.get(model) {
+        match catalog.weight_update(model) {
             Some(update) if update.is_running() => update.target.tag.version,
             Some(update) => update.desired().tag.version,
             None => 0,
         }
     }
 
-    fn adapters(&self, model: &ModelId) -> Vec<String> {
+    fn adapters(&self, model: &ModelId, tenant: &str) -> Vec<String> {
         let catalog = self.client.catalog();
         catalog
-            .adapters(model)
+            .adapters(model, tenant)
             .into_iter()
             .map(str::to_owned)
             .collect()
     }
 
-    fn adapter_parents(&self, adapter: &str) -> Vec<ModelId> {
+    fn adapter_parents(&self, adapter: &str, tenant: &str) -> Vec<ModelId> {
         let catalog = self.client.catalog();
-        if let Some(registered) = catalog.desired.adapter(adapter) {
+        let registered = catalog.desired.adapters.get(adapter);
+        if let Some(registered) = registered.filter(|it| it.is_visible_to(tenant)) {
             return vec![registered.model.clone()];
         }
 

@@ -131,6 +131,39 @@ async fn node_drains_before_it_stops_the_engine() {
 }
 
 #[tokio::test]
+async fn engine_that_cannot_sleep_stays_stopped_until_it_is_requested() {
+    let cluster = Cluster::new().await;
+    let devices = format!("{}/gpu,min-stay-secs=1", cluster.path().display());
+    let sharing = ["--shared-devices", devices.as_str()];
+    let node = launch(&cluster, &sharing, &[]).ready().await;
+    let first = EngineRun::read(&cluster);
+
+    let simulated = ["--served-model-name", "other"];
+    let _other = cluster
+        .join(
+            "b",
+            &[&node.address],
+            &[sharing.as_slice(), &simulated].concat(),
+        )
+        .await;
+    first.wait_for_exit().await;
+    wait_until("the worker is stopped", WAIT_TIMEOUT, async || {
+        let report = cluster.inspect("workers", &node).await;
+        report.to_string().contains("starts only for a request")
+    })
+    .await;
+
+    // A start would take the devices when the other engine's stay of 1 s ends.
+    let (status, body) = node.chat(&fixed_length_request("other", "Hi", 400)).await;
+    assert_eq!(status, 200, "{body}");
+    assert_eq!(EngineRun::read(&cluster).pids, first.pids);
+
+    let (status, body) = node.chat(&fixed_length_request(&node.model, "Hi", 8)).await;
+    assert_eq!(status, 200, "{body}");
+    assert_ne!(EngineRun::read(&cluster).pids, first.pids);
+}
+
+#[tokio::test]
 async fn crashed_engine_restarts_without_orphans() {
     let cluster = Cluster::new().await;
     let node = launch(&cluster, &[], &["--subprocess-ignores-sigterm"])

@@ -13,6 +13,8 @@ async fn weights_commands_wait_for_the_workers_and_report_a_failure() {
     let update = ["weights", "update", MODEL, &checkpoint, "--all-at-once"];
     fleet.cli(&update).await;
     assert_eq!(fleet.complete(MODEL).await.version, 1);
+    let writer = fleet.try_cli(&["writer"]).await.stdout;
+    assert!(String::from_utf8_lossy(&writer).contains("is the writer"));
 
     let broken = fleet.write_files("two", "", "broken");
     let output = fleet.try_cli(&["weights", "update", MODEL, &broken]).await;

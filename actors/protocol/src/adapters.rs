@@ -3,6 +3,8 @@
 //! Behind the gateway, such an adapter is named `NAME@DIGEST`. One name thus never stands for two
 //! sets of weights, in a request, an engine or a cache.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 use starling_ids::{ModelId, NodeId};
 
@@ -10,7 +12,7 @@ use starling_ids::{ModelId, NodeId};
 pub const DIGEST_LEN: usize = 16;
 
 /// What an operator has registered under an adapter's name.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RegisteredAdapter {
     /// The base model.
     pub model: ModelId,
@@ -20,6 +22,18 @@ pub struct RegisteredAdapter {
     pub digest: String,
     /// The node that read the source, and keeps a copy.
     pub origin: NodeId,
+    /// The [start-up weights](crate::status::WorkerStatus::startup_weights) of the engines that may
+    /// load it. `None` if they were unknown.
+    pub base: Option<String>,
+    /// The tenants that see and use it. Empty for all.
+    pub tenants: BTreeSet<String>,
+}
+
+impl RegisteredAdapter {
+    /// Returns whether `tenant` sees and uses the adapter.
+    pub fn is_visible_to(&self, tenant: &str) -> bool {
+        self.tenants.is_empty() || self.tenants.contains(tenant)
+    }
 }
 
 /// Returns `NAME@DIGEST`.

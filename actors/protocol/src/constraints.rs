@@ -9,6 +9,7 @@ pub use starling_ids::{LabelSelector, SelectorError};
 
 use crate::adapters::is_on_demand;
 use crate::status::WorkerStatus;
+use crate::weights::is_same_base;
 
 /// The labels that an operator has given a node.
 pub type Labels = BTreeMap<String, String>;
@@ -74,6 +75,9 @@ pub struct RoutingConstraints {
     /// The [parsers](crate::codec::CodecReport::parsers) that a worker needs in order to decode.
     #[serde(default)]
     pub parsers: Option<u32>,
+    /// The [base](crate::adapters::RegisteredAdapter::base) of a registered `adapter`.
+    #[serde(default)]
+    pub adapter_base: Option<String>,
 }
 
 impl RoutingConstraints {
@@ -91,6 +95,11 @@ impl RoutingConstraints {
         }
         if let Some(adapter) = &self.adapter {
             clauses.push(format!("has adapter {adapter:?}"));
+        }
+        if let Some(base) = &self.adapter_base {
+            clauses.push(format!(
+                "started with weights {base}, for which it was registered"
+            ));
         }
         (!clauses.is_empty()).then(|| clauses.join(" and "))
     }
@@ -128,7 +137,9 @@ impl RoutingConstraints {
             return true;
         };
         if is_on_demand(adapter) {
-            return status.num_adapter_slots > 0;
+            let startup_weights = status.startup_weights.as_deref();
+            return status.num_adapter_slots > 0
+                && is_same_base(self.adapter_base.as_deref(), startup_weights);
         }
 
         let required_digest = self.adapter_digest.as_deref();

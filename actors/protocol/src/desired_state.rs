@@ -1,181 +1,245 @@
 //! What operators want the cluster to serve.
 //!
-//! The state is a map of last-writer-wins registers (Shapiro et al., "A comprehensive study of
-//! Convergent and Commutative Replicated Data Types", 2011), so nodes may merge in any order.
+//! One node, the *writer*, checks and numbers every [`Change`]. The other nodes keep the state with
+//! the greatest [`Revision`] that they have seen. No clock takes part.
 
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use starling_ids::ModelId;
+use starling_ids::{ModelId, NodeId};
 
 use crate::adapters::RegisteredAdapter;
-use crate::weights::WeightUpdate;
+use crate::weights::{UpdateStage, WeightUpdate};
 
-/// Limit on the registered adapters, and on the removals that are remembered.
+/// Limit on the registered adapters.
 pub const MAX_ADAPTERS: usize = 4_096;
 
-/// The latest write to an adapter's name.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct AdapterEntry {
-    /// Microseconds since the Unix epoch. Greater than that of the entry which this one replaces.
-    pub written_at: u64,
-    /// `None` after a removal.
-    pub adapter: Option<RegisteredAdapter>,
+/// Orders states. The default is that of a cluster that has had no change.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct Revision {
+    /// Counts the writers, so that one that has been replaced cannot undo its successor's changes.
+    pub term: u64,
+    /// Counts the changes.
+    pub counter: u64,
+    /// A random number in the writer's data directory. A node without that directory is not the writer.
+    pub writer_id: u64,
 }
 
-/// The whole state, or a change to it.
+/// One step from a state to the next.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Change {
+    /// Names a new writer, or with the current term and ID renames it.
+    Writer {
+        /// The writer's node.
+        node: NodeId,
+        /// See [`Revision::term`].
+        term: u64,
+        /// See [`Revision::writer_id`].
+        id: u64,
+    },
+    /// Registers or replaces the adapter of this name, or with `None` removes it.
+    Adapter(String, Option<RegisteredAdapter>),
+    /// Begins a model's next update, or advances its running one.
+    Weights(ModelId, Box<WeightUpdate>),
+}
+
+/// Why a [`Change`] does not fit the current state.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[allow(missing_docs, reason = "the messages describe the variants")]
+pub enum Conflict {
+    #[error("{MAX_ADAPTERS} adapters are registered; remove some")]
+    TooManyAdapters,
+    #[error("no adapter is registered as `{0}`")]
+    UnknownAdapter(String),
+    #[error("`model` is being updated; wait, or abort that update")]
+    UpdateRunning,
+    #[error("the update of `model` has changed meanwhile; check its status")]
+    UpdateChanged,
+}
+
+/// The registered adapters and the weight updates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredState {
+    /// Grows with every change.
+    pub revision: Revision,
+    /// `None` before the first change.
+    pub writer: Option<NodeId>,
     /// LoRA adapters by name.
-    pub adapters: BTreeMap<String, AdapterEntry>,
-    /// Weight updates by model.
+    pub adapters: BTreeMap<String, RegisteredAdapter>,
+    /// The latest weight update of each model.
     pub weights: BTreeMap<ModelId, WeightUpdate>,
 }
 
 impl DesiredState {
-    /// Returns the adapter that is registered as `name`.
-    pub fn adapter(&self, name: &str) -> Option<&RegisteredAdapter> {
-        self.adapters.get(name)?.adapter.as_ref()
-    }
-
-    /// Iterates over the registered adapters, sorted by name.
-    pub fn registered_adapters(&self) -> impl Iterator<Item = (&str, &RegisteredAdapter)> {
-        let entries = self.adapters.iter();
-        entries.filter_map(|(name, entry)| Some((name.as_str(), entry.adapter.as_ref()?)))
-    }
-
-    /// Keeps the more recent value under each key.
-    pub fn merge(&mut self, other: Self) {
-        keep_greater(&mut self.adapters, other.adapters);
-        keep_greater(&mut self.weights, other.weights);
-
-        let removals = self
-            .adapters
-            .values()
-            .filter(|entry| entry.adapter.is_none());
-        let mut times: Vec<u64> = removals.map(|entry| entry.written_at).collect();
-        times.sort_unstable();
-        if let Some(cutoff) = times.into_iter().nth_back(MAX_ADAPTERS) {
-            self.adapters
-                .retain(|_, entry| entry.adapter.is_some() || entry.written_at > cutoff);
+    /// Checks a change that may have been prepared from an earlier state.
+    ///
+    /// # Errors
+    /// Returns what the change conflicts with.
+    pub fn check(&self, change: &Change) -> Result<(), Conflict> {
+        match change {
+            Change::Writer { .. } => Ok(()),
+            Change::Adapter(name, _) if self.adapters.contains_key(name) => Ok(()),
+            Change::Adapter(name, None) => Err(Conflict::UnknownAdapter(name.clone())),
+            Change::Adapter(..) if self.adapters.len() < MAX_ADAPTERS => Ok(()),
+            Change::Adapter(..) => Err(Conflict::TooManyAdapters),
+            Change::Weights(model, update) => check_update(self.weights.get(model), update),
         }
+    }
+
+    /// Returns the state after `change`, which has passed [`Self::check`].
+    #[must_use]
+    pub fn with_change(&self, change: Change) -> Self {
+        let mut next = self.clone();
+        next.revision.counter += 1;
+
+        match change {
+            Change::Writer { node, term, id } => {
+                next.writer = Some(node);
+                next.revision.term = term;
+                next.revision.writer_id = id;
+            }
+            Change::Adapter(name, Some(adapter)) => drop(next.adapters.insert(name, adapter)),
+            Change::Adapter(name, None) => drop(next.adapters.remove(&name)),
+            Change::Weights(model, update) => drop(next.weights.insert(model, *update)),
+        }
+        next
     }
 }
 
-fn keep_greater<K: Ord, V: Ord>(map: &mut BTreeMap<K, V>, other: BTreeMap<K, V>) {
-    for (key, value) in other {
-        if map.get(&key).is_none_or(|current| *current < value) {
-            map.insert(key, value);
+fn check_update(last: Option<&WeightUpdate>, update: &WeightUpdate) -> Result<(), Conflict> {
+    let is_next = update.id == last.map_or(1, |last| last.id + 1);
+    match last.filter(|last| last.is_running()) {
+        None if is_next => Ok(()),
+        Some(last) if is_next || last.target.tag != update.target.tag => {
+            Err(Conflict::UpdateRunning)
         }
+        Some(last) if last.id == update.id && is_advance(last, update) => Ok(()),
+        _ => Err(Conflict::UpdateChanged),
+    }
+}
+
+/// A pause can lose workers, and no later change may bring one back: it has missed tensors.
+fn is_advance(last: &WeightUpdate, update: &WeightUpdate) -> bool {
+    let mut nodes = update.tickets.keys();
+    let adds_worker = nodes.any(|node| !last.tickets.contains_key(node));
+    match (last.stage, update.stage) {
+        (UpdateStage::Paused, UpdateStage::Paused | UpdateStage::Loading) => !adds_worker,
+        (last, next) => last < next,
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-    use starling_ids::NodeId;
-
     use super::*;
-    use crate::weights::{UpdateStage, Weights};
+    use crate::weights::UpdateStage::{Complete, Failed, Loading, Paused};
+    use crate::weights::Weights;
 
-    const STAGES: [UpdateStage; 5] = [
-        UpdateStage::Pausing,
-        UpdateStage::Paused,
-        UpdateStage::Loading,
-        UpdateStage::Failed,
-        UpdateStage::Complete,
-    ];
-
-    fn entry(written_at: u64, digest: Option<u8>) -> AdapterEntry {
-        let adapter = digest.map(|digest| RegisteredAdapter {
+    fn register(name: &str) -> Change {
+        let adapter = RegisteredAdapter {
             model: ModelId::new("m").unwrap(),
             source: "/adapter".to_owned(),
-            digest: digest.to_string(),
+            digest: "digest".to_owned(),
             origin: NodeId::new("a").unwrap(),
-        });
-        AdapterEntry {
-            written_at,
-            adapter,
-        }
+            base: None,
+            tenants: Default::default(),
+        };
+        Change::Adapter(name.to_owned(), Some(adapter))
     }
 
-    fn adapter_change(name: u8, entry: AdapterEntry) -> DesiredState {
-        DesiredState {
-            adapters: [(name.to_string(), entry)].into(),
-            weights: BTreeMap::new(),
-        }
-    }
-
-    fn weights_change(id: u64, stage: UpdateStage) -> DesiredState {
-        let update = WeightUpdate {
+    /// Updates with the same `target` are one update.
+    fn update(id: u64, target: u64, stage: UpdateStage) -> Change {
+        let mut update = WeightUpdate {
             id,
             stage,
             error: None,
+            base: None,
             previous: Weights::default(),
             target: Weights::default(),
             is_rolling: false,
             timeout_secs: 1,
             tickets: BTreeMap::new(),
         };
-        DesiredState {
-            adapters: BTreeMap::new(),
-            weights: [(ModelId::new("m").unwrap(), update)].into(),
+        update.target.tag.id = target;
+        Change::Weights(ModelId::new("m").unwrap(), Box::new(update))
+    }
+
+    fn promote(term: u64) -> Change {
+        let node = NodeId::new("a").unwrap();
+        Change::Writer { node, term, id: 7 }
+    }
+
+    #[test]
+    fn update_that_has_ended_never_changes() {
+        for end in [Failed, Complete] {
+            let state = DesiredState::default().with_change(update(1, 5, end));
+            for stage in [Loading, Failed, Complete] {
+                let result = state.check(&update(1, 5, stage));
+                assert_eq!(result, Err(Conflict::UpdateChanged), "{end} to {stage}");
+            }
+            assert_eq!(state.check(&update(2, 6, Loading)), Ok(()));
         }
     }
 
-    fn merged<'a>(changes: impl IntoIterator<Item = &'a DesiredState>) -> DesiredState {
-        let mut state = DesiredState::default();
-        for change in changes {
-            state.merge(change.clone());
+    #[test]
+    fn running_update_only_advances_and_excludes_others() {
+        let state = DesiredState::default().with_change(update(1, 5, Loading));
+
+        for (change, expected) in [
+            (update(1, 5, Failed), Ok(())),
+            (update(1, 5, Paused), Err(Conflict::UpdateChanged)),
+            (update(1, 6, Loading), Err(Conflict::UpdateRunning)),
+            (update(2, 6, Loading), Err(Conflict::UpdateRunning)),
+        ] {
+            assert_eq!(state.check(&change), expected, "{change:?}");
         }
+    }
+
+    #[test]
+    fn worker_that_has_left_a_pause_is_not_committed() {
+        let with_tickets = |stage, nodes: &[&str]| {
+            let mut change = update(1, 5, stage);
+            if let Change::Weights(_, update) = &mut change {
+                let nodes = nodes.iter().map(|node| NodeId::new(node).unwrap());
+                update.tickets = nodes.zip(0..).collect();
+            }
+            change
+        };
+        let both = DesiredState::default().with_change(with_tickets(Paused, &["a", "b"]));
+        assert_eq!(both.check(&with_tickets(Paused, &["a"])), Ok(()));
+
+        let one = both.with_change(with_tickets(Paused, &["a"]));
+        assert!(one.check(&with_tickets(Loading, &["a", "b"])).is_err());
+        assert_eq!(one.check(&with_tickets(Loading, &["a"])), Ok(()));
+    }
+
+    #[test]
+    fn full_state_takes_replacements_and_removals_only() {
+        let mut state = DesiredState::default().with_change(register("0"));
+        let adapter = state.adapters["0"].clone();
+        let names = (1..MAX_ADAPTERS).map(|index| index.to_string());
         state
-    }
+            .adapters
+            .extend(names.map(|name| (name, adapter.clone())));
 
-    /// The ranges are small, so that writes collide in name and time.
-    fn changes() -> impl Strategy<Value = Vec<DesiredState>> {
-        let adapter = (0..3_u8, 0..3_u64, prop::option::of(0..3_u8))
-            .prop_map(|(name, time, digest)| adapter_change(name, entry(time, digest)));
-        let weights =
-            (0..3_u64, 0..STAGES.len()).prop_map(|(id, stage)| weights_change(id, STAGES[stage]));
-        prop::collection::vec(prop_oneof![adapter, weights], 0..12)
-    }
-
-    proptest! {
-        #[test]
-        fn merge_ignores_order_grouping_and_repetition(left in changes(), right in changes()) {
-            let expected = merged(left.iter().chain(&right));
-
-            prop_assert_eq!(&merged(left.iter().chain(&right).rev()), &expected);
-            prop_assert_eq!(&merged(&[merged(&right), merged(&left)]), &expected);
-            prop_assert_eq!(&merged(left.iter().chain(&right).chain(&left)), &expected);
-        }
+        assert_eq!(state.check(&register("0")), Ok(()));
+        assert_eq!(
+            state.check(&register("new")),
+            Err(Conflict::TooManyAdapters)
+        );
+        assert_eq!(state.check(&Change::Adapter("0".to_owned(), None)), Ok(()));
+        assert!(
+            state
+                .check(&Change::Adapter("new".to_owned(), None))
+                .is_err()
+        );
     }
 
     #[test]
-    fn later_write_wins() {
-        let writes = [entry(1, Some(9)), entry(2, None), entry(3, Some(1))];
-        let adapters = writes.map(|entry| adapter_change(0, entry));
-        let mut updates = STAGES.map(|stage| weights_change(1, stage)).to_vec();
-        updates.push(weights_change(2, UpdateStage::Pausing));
+    fn new_writer_outranks_any_number_of_changes_by_the_old_one() {
+        let shared = DesiredState::default().with_change(promote(1));
+        let old = shared.with_change(register("a")).with_change(register("b"));
 
-        for pair in adapters.windows(2).chain(updates.windows(2)) {
-            assert_eq!(merged(pair), pair[1]);
-            assert_eq!(merged(pair.iter().rev()), pair[1]);
-        }
-    }
-
-    #[test]
-    fn only_the_oldest_removals_are_forgotten() {
-        let mut state = adapter_change(0, entry(0, Some(1)));
-        let removals =
-            (1..=MAX_ADAPTERS as u64 + 1).map(|time| (time.to_string(), entry(time, None)));
-        state.merge(DesiredState {
-            adapters: removals.collect(),
-            weights: BTreeMap::new(),
-        });
-
-        assert_eq!(state.adapters.len(), MAX_ADAPTERS + 1);
-        assert!(state.adapter("0").is_some());
-        assert!(!state.adapters.contains_key("1"));
+        assert!(old.revision > shared.revision);
+        assert!(shared.with_change(promote(2)).revision > old.revision);
     }
 }

@@ -254,10 +254,11 @@ fn published_statuses() {
         "native-disaggregation": "d", "single-phase": true, "model-version": 2, "aliases": ["e"],
         "model-config": "f", "weights-epoch": "g", "adapter": {"h": "i"}, "adapter-slots": 3,
         "weights-tag": {"version": 4, "id": 5}, "finishing": false, "pause-ticket": 6,
-        "reconcile-error": "j",
+        "reconcile-error": "j", "startup-weights": "k", "failed-update": [7, "loading"],
     });
     let node = json!({
-        "desired-state": 1, "partitions": {"a": 2}, "on-demand": ["b"], "keyless": true,
+        "desired-state": {"term": 1, "counter": 4, "writer_id": 5},
+        "partitions": {"a": 2}, "on-demand": ["b"], "keyless": true,
         "engine-group": {"name": "c", "summary": "d", "announcement": [3]},
         "profile": {"e": ["f", "prefill"]}, "launched": ["g"], "check-gpus": "done",
     });

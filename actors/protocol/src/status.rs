@@ -13,10 +13,11 @@ use starling_ids::{ModelId, NodeId};
 use crate::adapters::is_on_demand;
 use crate::aliases::ModelAliases;
 use crate::codec::CodecReport;
+use crate::desired_state::Revision;
 use crate::disagg::WorkerRole;
 use crate::model::{LoraAdapters, ModelVersion};
 use crate::phase::WorkerPhase;
-use crate::weights::WeightsTag;
+use crate::weights::{UpdateStage, WeightsTag};
 
 /// The state of one worker. The default is that of a worker whose engine has not started.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -33,7 +34,7 @@ pub struct WorkerStatus {
     /// Whether the planner has drained the worker, so that any planner can complete the removal.
     #[serde(rename = "scale-down")]
     pub is_scaling_down: bool,
-    /// Whether the worker is asleep and a request can wake it.
+    /// Whether the engine is asleep or stopped, and a request brings it back.
     pub wakes_on_request: bool,
 
     /// The kind of engine, such as `vllm`.
@@ -88,6 +89,12 @@ pub struct WorkerStatus {
     /// Whether the engine reuses no KV blocks between requests.
     #[serde(default)]
     pub prefix_cache_disabled: bool,
+    /// The `weights_epoch` with which the engine started, if known.
+    #[serde(default)]
+    pub startup_weights: Option<String>,
+    /// The ID and stage of the update that `reconcile_error` is about.
+    #[serde(default)]
+    pub failed_update: Option<(u64, UpdateStage)>,
 }
 
 impl WorkerStatus {
@@ -117,8 +124,8 @@ impl WorkerStatus {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub struct NodeStatus {
-    /// Digest of the node's desired state. `None` while that state is empty.
-    pub desired_state: Option<u64>,
+    /// The revision of the node's desired state. `None` before the first change.
+    pub desired_state: Option<Revision>,
     /// The number of partitions over which the node's router wants to spread a model's requests.
     pub partitions: BTreeMap<ModelId, u32>,
     /// The models that the node's planner scales to and from zero.
@@ -138,6 +145,9 @@ pub struct NodeStatus {
     /// Set if the router's KV index has lost precision: the share of a cached prefix that it may miss.
     #[serde(default)]
     pub index_error_percent: Option<u8>,
+    /// Whether the node is the writer of its desired state.
+    #[serde(default, rename = "writer")]
+    pub is_writer: bool,
 }
 
 impl NodeStatus {

@@ -27,7 +27,7 @@ use starling_ids::NodeId;
 pub struct WeightsTag {
     /// The number that clients see.
     pub version: u64,
-    /// Tells apart the updates that used the same number.
+    /// A random number, which tells apart the updates that used the same version.
     pub id: u64,
 }
 
@@ -45,8 +45,13 @@ impl WeightsTag {
     }
 }
 
+/// Returns whether two start-up weights are equal, or one is unknown.
+pub fn is_same_base(left: Option<&str>, right: Option<&str>) -> bool {
+    left.zip(right).is_none_or(|(left, right)| left == right)
+}
+
 /// Where a worker gets a set of weights.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum WeightsSource {
     /// The model with which its engine was started.
@@ -74,7 +79,7 @@ impl WeightsSource {
 }
 
 /// A set of weights.
-#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Weights {
     /// What engines with these weights report.
     pub tag: WeightsTag,
@@ -84,7 +89,7 @@ pub struct Weights {
 
 /// How far an update is. It only moves to later variants.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display,
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display,
 )]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
@@ -101,15 +106,18 @@ pub enum UpdateStage {
     Complete,
 }
 
-/// The latest weight update of a model. Of two values, the greater one is the more recent.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+/// The latest weight update of a model.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WeightUpdate {
-    /// When the update began, in microseconds since the Unix epoch. Greater than its predecessor's.
+    /// Counts the model's updates, from 1.
     pub id: u64,
     /// How far the update is.
     pub stage: UpdateStage,
     /// Why the update failed.
     pub error: Option<String>,
+    /// The [start-up weights](crate::status::WorkerStatus::startup_weights) of the engines that take
+    /// part. `None` if they were unknown.
+    pub base: Option<String>,
     /// The target of the last complete update.
     pub previous: Weights,
     /// The new weights.
@@ -126,6 +134,11 @@ impl WeightUpdate {
     /// Returns whether the update has neither completed nor failed.
     pub fn is_running(&self) -> bool {
         self.stage < UpdateStage::Failed
+    }
+
+    /// Returns whether the update is meant for an engine that started with `startup_weights`.
+    pub fn applies_to(&self, startup_weights: Option<&str>) -> bool {
+        is_same_base(self.base.as_deref(), startup_weights)
     }
 
     /// Returns the weights that the workers should have at this stage.

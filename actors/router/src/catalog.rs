@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use starling_ids::{Incarnation, ModelId, NodeId, WorkerId};
-use starling_protocol::adapters::{split_versioned, versioned_name};
+use starling_protocol::adapters::{RegisteredAdapter, split_versioned, versioned_name};
 use starling_protocol::codec::CodecReport;
 use starling_protocol::constraints::{RoutingConstraints, WorkerAttributes};
 use starling_protocol::desired_state::DesiredState;
@@ -17,6 +17,7 @@ use starling_protocol::model::{
     EngineLimits, ModelCard, ModelVersion, ServedModel, VersionedModel,
 };
 use starling_protocol::status::WorkerStatus;
+use starling_protocol::weights::WeightUpdate;
 
 /// The SHA-256 digest that addresses a blob in the cluster's blob store.
 pub type Sha256Digest = [u8; 32];
@@ -288,22 +289,35 @@ impl Catalog {
         self.versions(name).chain(self.paused_versions(name))
     }
 
-    /// Returns the LoRA adapters of a model that are registered, or that a live worker has.
-    pub fn adapters(&self, model: &ModelId) -> BTreeSet<&str> {
-        let registered = self
-            .desired
-            .registered_adapters()
-            .filter(|(_, adapter)| adapter.model == *model);
+    /// Returns the LoRA adapters of a model that are registered for `tenant`, or that a live worker
+    /// has.
+    pub fn adapters(&self, model: &ModelId, tenant: &str) -> BTreeSet<&str> {
+        let registered = (self.desired.adapters.iter())
+            .filter(|(_, adapter)| adapter.model == *model && adapter.is_visible_to(tenant))
+            .map(|(name, _)| name.as_str());
         let loaded = self
             .live_versions(model)
             .flat_map(|(_, version)| version.adapters());
-        registered.map(|(name, _)| name).chain(loaded).collect()
+        registered.chain(loaded).collect()
     }
 
-    /// Returns the digest of the adapter that is registered for `model` as `name`.
-    pub fn registered_digest(&self, model: &ModelId, name: &str) -> Option<&String> {
-        let adapter = self.desired.adapter(name)?;
-        (adapter.model == *model).then_some(&adapter.digest)
+    /// Returns the adapter that is registered for `model` as `name`.
+    pub fn registered_adapter(&self, model: &ModelId, name: &str) -> Option<&RegisteredAdapter> {
+        let adapter = self.desired.adapters.get(name)?;
+        (adapter.model == *model).then_some(adapter)
+    }
+
+    /// Returns the latest weight update of a model, unless all its workers started from another
+    /// checkpoint.
+    pub fn weight_update(&self, model: &ModelId) -> Option<&WeightUpdate> {
+        let update = self.desired.weights.get(model)?;
+        let versions = self.live_versions(model);
+        let mut workers = versions
+            .flat_map(|(_, version)| &version.workers)
+            .peekable();
+        let applies = workers.peek().is_none()
+            || workers.any(|worker| update.applies_to(worker.status().startup_weights.as_deref()));
+        applies.then_some(update)
     }
 
     /// Iterates over the [paused](Self::paused) workers.
@@ -333,9 +347,13 @@ impl Catalog {
     ) -> Vec<ServedModel> {
         let mut constraints = Cow::Borrowed(constraints);
         if let Some(adapter) = &constraints.adapter
-            && let Some(digest) = self.registered_digest(name, adapter)
+            && let Some(registered) = self.registered_adapter(name, adapter)
         {
-            constraints.to_mut().adapter = Some(versioned_name(adapter, digest));
+            constraints.to_mut().adapter = Some(versioned_name(adapter, &registered.digest));
+            constraints
+                .to_mut()
+                .adapter_base
+                .clone_from(&registered.base);
         }
 
         let min_version = constraints.min_weights_version;

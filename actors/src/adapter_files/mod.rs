@@ -13,6 +13,7 @@ use std::{fs, io};
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
+use itertools::Itertools;
 use parking_lot::Mutex;
 use starling_cluster::supervision::TaskOwner;
 use starling_engine::control::ControlError;
@@ -90,6 +91,8 @@ impl AdapterCache {
             source,
             digest,
             origin,
+            base: None,
+            tenants: Default::default(),
         })
     }
 
@@ -148,8 +151,13 @@ impl AdapterCache {
         }
 
         let mut nodes = self.list_holders(&digest);
+        nodes.extend(self.mesh.extension::<DesiredStore>().get().writer.clone());
         nodes.extend(registered.as_ref().map(|adapter| adapter.origin.clone()));
-        for node in nodes {
+        for node in nodes
+            .into_iter()
+            .filter(|node| node != self.mesh.node())
+            .unique()
+        {
             match self.copy_peer(&node, &digest).await {
                 Ok(found) if found == digest => return Ok(dir),
                 found => tracing::warn!(%digest, %node, ?found, "failed to fetch a LoRA adapter"),
@@ -180,9 +188,11 @@ impl AdapterCache {
             .collect()
     }
 
-    /// Deletes the unused copies and staging directories. An origin keeps what it has registered.
+    /// Deletes the unused copies and staging directories. The writer keeps every registered adapter,
+    /// and an origin its own.
     fn evict(&self, desired: &DesiredState, now: Instant) {
         let node = self.mesh.node();
+        let is_writer = self.mesh.extension::<DesiredStore>().is_writer();
         for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
             let digest = entry.file_name().display().to_string();
             let mut copies = self.copies.lock();
@@ -191,9 +201,10 @@ impl AdapterCache {
                 continue;
             }
 
-            let mut adapters = desired.registered_adapters().map(|(_, adapter)| adapter);
-            let is_origin = adapters.any(|each| each.digest == digest && each.origin == *node);
-            if is_origin || self.list_holders(&digest).contains(node) {
+            let mut adapters = desired.adapters.values();
+            let is_kept =
+                adapters.any(|each| each.digest == digest && (is_writer || each.origin == *node));
+            if is_kept || self.list_holders(&digest).contains(node) {
                 copy.used_at = now;
                 continue;
             }

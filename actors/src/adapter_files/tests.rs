@@ -4,7 +4,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use starling_protocol::adapters::{is_on_demand, versioned_name};
-use starling_protocol::desired_state::AdapterEntry;
 use starling_sdk::{ClusterConfig, ClusterKey, Mesh};
 
 use super::folder::FILES;
@@ -127,11 +126,7 @@ async fn eviction_spares_recent_copies_and_those_registered_here() {
     let unused = node.import(b"other").await;
     node.fetch(&unused).await.unwrap();
     let mut desired = DesiredState::default();
-    let entry = AdapterEntry {
-        written_at: 1,
-        adapter: Some(registered.clone()),
-    };
-    desired.adapters.insert("a".to_owned(), entry);
+    desired.adapters.insert("a".to_owned(), registered.clone());
 
     node.cache.evict(&desired, Instant::now());
     assert!(node.copy_of(&unused).exists());

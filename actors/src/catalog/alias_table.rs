@@ -97,7 +97,7 @@ impl AliasTable {
             return models.iter().min_by_key(availability);
         }
         if catalog.adapter_parents.contains_key(name.as_str())
-            || catalog.desired.adapter(name.as_str()).is_some()
+            || catalog.desired.adapters.contains_key(name.as_str())
             || is_recent(name)
         {
             return None;

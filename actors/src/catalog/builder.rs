@@ -170,7 +170,7 @@ fn add_worker(
 ) {
     let routable = view.routable(instance);
     let is_reachable = matches!(view.state, NodeState::Alive | NodeState::Suspect);
-    let mut is_paused = is_reachable && status.phase.is_deliberate();
+    let mut is_paused = is_reachable && (status.phase.is_deliberate() || status.wakes_on_request);
     let is_draining = is_reachable && instance.lifecycle == Lifecycle::Draining;
     if routable == Routability::No && !is_paused && !is_draining {
         return;
@@ -218,7 +218,9 @@ fn add_worker(
     let card = &capabilities.card;
     // A worker that has just joined may not know of the update yet.
     let update = catalog.desired.weights.get(&card.id);
-    is_paused |= update.is_some_and(|update| !update.accepts(card.weights));
+    let startup_weights = worker.status().startup_weights.as_deref();
+    is_paused |= update
+        .is_some_and(|update| update.applies_to(startup_weights) && !update.accepts(card.weights));
 
     if is_draining {
         insert_worker(&mut catalog.draining, card, instance, worker);

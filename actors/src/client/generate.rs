@@ -57,9 +57,9 @@ pub(super) async fn generate(
     }
 
     // Until its headers name the weights, a stream can still follow an update.
-    let desired = client.catalog_cache.catalog().desired.clone();
-    let update = desired.weights.get(&card.id);
-    let awaits_weights = !call.part.is_buffered && update.is_some_and(|update| update.is_running());
+    let awaits_weights = !call.part.is_buffered
+        && (client.catalog_cache.catalog().weight_update(&card.id))
+            .is_some_and(|update| update.is_running());
 
     let may_load_adapter = call.spec.adapter.as_deref().is_some_and(is_on_demand);
     let is_engine_parsed = call.spec.codec != Codec::Gateway;
@@ -148,7 +148,7 @@ fn pin_version(client: &ClientState, call: &mut GenerateCall) -> Result<ModelCar
     if let Some(adapter) = &spec.adapter
         && !is_registered
     {
-        check_adapter(&catalog, name, adapter)?;
+        check_adapter(&catalog, name, adapter, &call.tenant)?;
     }
 
     let key = selection_key(call.request, &call.tenant, call.session.as_deref());
@@ -176,17 +176,25 @@ fn pin_registered_adapter(catalog: &Catalog, call: &mut GenerateCall) -> bool {
     let Some(name) = &mut call.spec.adapter else {
         return false;
     };
-    let current = catalog.registered_digest(&call.spec.model, name);
-    let Some(digest) = call.origin.pin_registered_adapter(current) else {
+    let current = catalog.registered_adapter(&call.spec.model, name);
+    let current = current.filter(|adapter| adapter.is_visible_to(&call.tenant));
+    let digest = current.map(|adapter| &adapter.digest);
+    let Some(digest) = call.origin.pin_registered_adapter(digest) else {
         return false;
     };
 
+    call.constraints.adapter_base = current.and_then(|adapter| adapter.base.clone());
     *name = versioned_name(name, &digest);
     true
 }
 
 /// Checks that a routable or paused worker of `model` has `adapter`.
-fn check_adapter(catalog: &Catalog, model: &ModelId, adapter: &str) -> Result<(), GenerateError> {
+fn check_adapter(
+    catalog: &Catalog,
+    model: &ModelId,
+    adapter: &str,
+    tenant: &str,
+) -> Result<(), GenerateError> {
     let mut workers = catalog
         .live_versions(model)
         .flat_map(|(_, version)| &version.workers);
@@ -200,7 +208,7 @@ fn check_adapter(catalog: &Catalog, model: &ModelId, adapter: &str) -> Result<()
         let reason = format!("adapter `{adapter}` has no available worker");
         return Err(GenerateError::Unavailable(reason));
     }
-    let available = catalog.adapters(model);
+    let available = catalog.adapters(model, tenant);
     Err(GenerateError::UnknownAdapter {
         model: model.clone(),
         adapter: adapter.to_owned(),

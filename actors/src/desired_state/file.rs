@@ -3,19 +3,27 @@
 use std::path::Path;
 use std::{fs, io};
 
+use serde::{Deserialize, Serialize};
 use starling_platform::fs::write_atomic;
 use starling_protocol::desired_state::DesiredState;
 
-pub(super) fn read(path: &Path) -> io::Result<DesiredState> {
+#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
+pub(super) struct SavedState {
+    pub(super) state: DesiredState,
+    /// The ID under which this node last became the writer.
+    pub(super) writer_id: Option<u64>,
+}
+
+pub(super) fn read(path: &Path) -> io::Result<SavedState> {
     match fs::read(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(DesiredState::default()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(SavedState::default()),
         Err(error) => Err(io::Error::other(format!("{}: {error}", path.display()))),
-        state => state,
+        saved => saved,
     }
 }
 
-pub(super) fn write(path: &Path, state: &DesiredState) -> io::Result<()> {
-    write_atomic(path, serde_json::to_vec(state)?)
+pub(super) fn write(path: &Path, saved: &SavedState) -> io::Result<()> {
+    write_atomic(path, serde_json::to_vec(saved)?)
 }
 
 #[cfg(test)]
@@ -30,15 +38,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.json");
         let state = json!({
-            "adapters": {
-                "kept": {
-                    "written_at": 1,
-                    "adapter": {"model": "m", "source": "/a", "digest": "b", "origin": "c"}
-                },
-                "removed": {"written_at": 2, "adapter": null}
-            },
+            "revision": {"term": 1, "counter": 2, "writer_id": 12},
+            "writer": "f",
+            "adapters": {"kept": {
+                "model": "m", "source": "/a", "digest": "b", "origin": "c", "base": "g",
+                "tenants": ["h"]
+            }},
             "weights": {"m": {
-                "id": 3, "stage": "failed", "error": "d",
+                "id": 3, "stage": "failed", "error": "d", "base": "i",
                 "previous": {"tag": {"version": 4, "id": 5}, "source": "startup"},
                 "target": {"tag": {"version": 6, "id": 7}, "source": "trainer"},
                 "is_rolling": true, "timeout_secs": 8, "tickets": {"e": 9}
@@ -55,6 +62,8 @@ mod tests {
             assert_eq!(WeightsTag::parse(&tag.to_string()), Some(tag));
 
             let state: DesiredState = fixtures.named("state", state);
+            let writer_id = Some(13);
+            let state = SavedState { state, writer_id };
             write(&path, &state).unwrap();
             fixtures.readable("file", fs::read(&path).unwrap(), |bytes| {
                 fs::write(&path, bytes).unwrap();
@@ -64,12 +73,14 @@ mod tests {
     }
 
     #[test]
-    fn damaged_file_is_not_taken_for_an_empty_state() {
+    fn damaged_or_old_file_is_not_taken_for_an_empty_state() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.json");
-        assert_eq!(read(&path).unwrap(), DesiredState::default());
+        assert_eq!(read(&path).unwrap(), SavedState::default());
 
-        fs::write(&path, "{").unwrap();
-        assert!(read(&path).unwrap_err().to_string().contains("state.json"));
+        for text in ["{", r#"{"adapters": {}, "weights": {}}"#] {
+            fs::write(&path, text).unwrap();
+            assert!(read(&path).unwrap_err().to_string().contains("state.json"));
+        }
     }
 }

@@ -1,11 +1,10 @@
-//! Replicates the [`DesiredState`] to every node, each of which keeps it on disk.
+//! Replicates the [`DesiredState`] from its writer to every node, each of which keeps it on disk.
 //!
-//! A writer pushes its change to all members. Each node also publishes a digest of its state in
-//! its status, and pulls the state of a member whose digest it has not seen.
+//! The writer pushes each change to all members. Each node also publishes its [`Revision`], and
+//! pulls the state of a member with a greater one.
 
 mod file;
 
-use std::collections::VecDeque;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -13,25 +12,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::{StreamExt, stream};
+use itertools::Itertools;
 use parking_lot::Mutex;
-use rand::seq::IteratorRandom;
+use rand::seq::IndexedRandom;
 use starling_cluster::discovery::{NodeState, Snapshot};
 use starling_cluster::mesh::{Extension, Mesh};
 use starling_cluster::transport::stream::RpcError;
-use starling_ids::{ModelId, NodeId};
+use starling_ids::NodeId;
 use starling_platform::thread::spawn_blocking;
-use starling_protocol::desired_state::DesiredState;
+use starling_protocol::desired_state::{Change, DesiredState, Revision};
 use starling_protocol::endpoints;
-use starling_protocol::model::hash_fields;
 use starling_protocol::status::NodeStatus;
-use starling_protocol::weights::WeightUpdate;
 use starling_sdk::Endpoint;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use self::file::SavedState;
 use crate::node_status::update_node_status;
 
-const MAX_SEEN_DIGESTS: usize = 256;
 const MAX_CONCURRENT_PUSHES: usize = 64;
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -40,11 +38,11 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 #[derive(Debug, Default)]
 pub struct DesiredStore {
     state: watch::Sender<Arc<DesiredState>>,
-    /// Digests of states that this one includes, newest first.
-    seen: Mutex<VecDeque<u64>>,
+    /// See [`SavedState::writer_id`].
+    writer_id: Mutex<Option<u64>>,
     has_pulled: AtomicBool,
     /// Locked while the file is written.
-    path: Arc<Mutex<Option<PathBuf>>>,
+    path: Mutex<Option<PathBuf>>,
 }
 
 impl Extension for DesiredStore {}
@@ -54,17 +52,27 @@ impl DesiredStore {
     pub(crate) fn open(mesh: &Mesh, path: Option<PathBuf>) -> io::Result<Arc<Self>> {
         let store = mesh.extension::<Self>();
         if let Some(path) = path {
-            store.apply(file::read(&path)?);
+            let saved = file::read(&path)?;
+            store.adopt(saved.state);
+            *store.writer_id.lock() = saved.writer_id;
             *store.path.lock() = Some(path);
         }
 
         let reader = store.clone();
         pull_endpoint(mesh)
             .serve_unlisted(move |()| std::future::ready(Ok(DesiredState::clone(&reader.get()))));
-        let writer = store.clone();
-        push_endpoint(mesh).serve_unlisted(move |change| {
-            let store = writer.clone();
-            async move { store.merge(change).await }
+        let replica = store.clone();
+        push_endpoint(mesh).serve_unlisted(move |(revision, change)| {
+            let store = replica.clone();
+            async move { Ok(store.receive(revision, change).await) }
+        });
+        let replica = store.clone();
+        replace_endpoint(mesh).serve_unlisted(move |state| {
+            let store = replica.clone();
+            async move {
+                store.follow(state).await;
+                Ok(())
+            }
         });
         Ok(store)
     }
@@ -79,47 +87,55 @@ impl DesiredStore {
         self.state.subscribe()
     }
 
-    /// Returns whether this node has yet to ask its peers for their state for the first time.
-    pub(crate) fn is_catching_up(&self, snapshot: &Snapshot) -> bool {
-        !self.has_pulled.load(Ordering::Relaxed) && self.find_unseen(snapshot).is_some()
+    /// Returns whether this node has the data directory of the current writer.
+    pub(crate) fn is_writer(&self) -> bool {
+        *self.writer_id.lock() == Some(self.get().revision.writer_id)
     }
 
-    /// Applies `change` on every member that answers. The others pull it later.
-    pub(crate) async fn write(&self, mesh: &Mesh, change: DesiredState) -> Result<(), RpcError> {
-        let saved = self.merge(change.clone()).await;
+    /// Returns whether this node has yet to ask its peers for their state for the first time.
+    pub(crate) fn is_catching_up(&self, snapshot: &Snapshot) -> bool {
+        !self.has_pulled.load(Ordering::Relaxed) && self.find_newest(snapshot).is_some()
+    }
+
+    /// Saves `change` to `current` as the writer, and only then applies it on every member that
+    /// answers. The others pull it later.
+    pub(crate) async fn commit(
+        self: &Arc<Self>,
+        mesh: &Mesh,
+        current: &DesiredState,
+        change: Change,
+    ) -> io::Result<()> {
+        let state = current.with_change(change.clone());
+        let store = self.clone();
+        spawn_blocking(move || {
+            let path = store.path.lock();
+            let writer_id = Some(state.revision.writer_id);
+            let saved = SavedState { state, writer_id };
+            path.iter().try_for_each(|path| file::write(path, &saved))?;
+
+            *store.writer_id.lock() = writer_id;
+            let is_newest = store.adopt(saved.state);
+            let replaced = || io::Error::other("another node has become the writer");
+            is_newest.then_some(()).ok_or_else(replaced)
+        })
+        .await??;
 
         let snapshot = mesh.snapshot();
         let members = snapshot.nodes.iter().map(|view| view.record.node.clone());
-        let peers: Vec<_> = members.filter(|node| node != mesh.node()).collect();
-        let change = &change;
+        let peers = members.filter(|node| node != mesh.node()).collect_vec();
+        let message = &(current.revision, change);
         let push = |node: NodeId| async move {
-            let client = push_endpoint(mesh)
-                .client()
-                .on_node(&node)
-                .deadline(CALL_TIMEOUT);
-            if let Err(error) = client.unary(change).await {
+            if let Err(error) = self.push(mesh, &node, message).await {
                 tracing::info!(%node, %error, "failed to push the desired state; the node will pull it");
             }
         };
         stream::iter(peers)
             .for_each_concurrent(MAX_CONCURRENT_PUSHES, push)
             .await;
-        saved
+        Ok(())
     }
 
-    pub(crate) async fn write_update(
-        &self,
-        mesh: &Mesh,
-        model: &ModelId,
-        update: WeightUpdate,
-    ) -> Result<(), RpcError> {
-        tracing::info!(%model, version = update.target.tag.version, error = update.error, "weight update is {}", update.stage);
-        let mut change = DesiredState::default();
-        change.weights.insert(model.clone(), update);
-        self.write(mesh, change).await
-    }
-
-    /// Publishes the digest and pulls what this node lacks, until the node stops.
+    /// Publishes the revision and pulls newer states, until the node stops.
     pub(crate) async fn replicate(self: Arc<Self>, mesh: Mesh) {
         let mut directory = mesh.watch();
         let mut changes = self.watch();
@@ -128,7 +144,15 @@ impl DesiredStore {
         loop {
             tokio::select! {
                 biased;
-                Ok(()) = changes.changed() => self.publish_digest(&mesh),
+                Ok(()) = changes.changed() => {
+                    let state = self.get();
+                    let revision = state.writer.is_some().then_some(state.revision);
+                    let is_writer = self.is_writer();
+                    update_node_status(&mesh, |status| {
+                        status.desired_state = revision;
+                        status.is_writer = is_writer;
+                    });
+                }
                 changed = directory.changed() => if changed.is_err() {
                     return;
                 },
@@ -141,18 +165,23 @@ impl DesiredStore {
         }
     }
 
-    /// Merges the state of one member that may be ahead, if there is one.
-    pub(crate) async fn pull(&self, mesh: &Mesh) -> Result<(), RpcError> {
-        let Some((node, digest)) = self.find_unseen(&mesh.snapshot()) else {
+    /// Takes the state of the member that is furthest ahead, if any is.
+    pub(crate) async fn pull(self: &Arc<Self>, mesh: &Mesh) -> Result<(), RpcError> {
+        let Some(node) = self.find_newest(&mesh.snapshot()) else {
             return Ok(());
         };
 
-        let client = pull_endpoint(mesh)
-            .client()
-            .on_node(&node)
-            .deadline(CALL_TIMEOUT);
-        let result = match client.unary(&()).await {
-            Ok(state) => self.merge(state).await.map(|()| self.mark_seen(digest)),
+        let client = pull_endpoint(mesh).client().on_node(&node);
+        let result = match client.deadline(CALL_TIMEOUT).unary(&()).await {
+            Ok(state) if state.revision > self.get().revision => {
+                self.follow(state).await;
+                Ok(())
+            }
+            // The member has restarted without its state, or a push has come first.
+            Ok(_) => {
+                sleep(RETRY_DELAY).await;
+                Ok(())
+            }
             Err(error) => Err(error.into()),
         };
 
@@ -162,75 +191,82 @@ impl DesiredStore {
         result
     }
 
-    fn find_unseen(&self, snapshot: &Snapshot) -> Option<(NodeId, u64)> {
-        let seen = self.seen.lock();
-        let members = snapshot
-            .nodes
-            .iter()
-            .filter(|view| view.state == NodeState::Alive);
-        let digests = members.filter_map(|view| {
-            let status = NodeStatus::decode(&view.record.status).ok()?;
-            Some((&view.record.node, status.desired_state?))
-        });
-        let (node, digest) = digests
-            .filter(|(_, digest)| !seen.contains(digest))
-            .choose(&mut rand::rng())?;
-        Some((node.clone(), digest))
-    }
-
-    fn mark_seen(&self, digest: u64) {
-        let mut seen = self.seen.lock();
-        seen.retain(|other| *other != digest);
-        seen.push_front(digest);
-        seen.truncate(MAX_SEEN_DIGESTS);
-    }
-
-    fn publish_digest(&self, mesh: &Mesh) {
-        let state = self.get();
-        if *state == DesiredState::default() {
-            return;
-        }
-
-        let digest = hash_fields(rmp_serde::to_vec(&*state)) as u64;
-        self.mark_seen(digest);
-        update_node_status(mesh, |status| status.desired_state = Some(digest));
-    }
-
-    fn apply(&self, change: DesiredState) -> bool {
-        self.state.send_if_modified(|state| {
-            let mut merged = DesiredState::clone(state);
-            merged.merge(change);
-
-            let is_modified = merged != **state;
-            if is_modified {
-                *state = Arc::new(merged);
-            }
-            is_modified
-        })
-    }
-
-    async fn merge(&self, change: DesiredState) -> Result<(), RpcError> {
-        if !self.apply(change) {
+    async fn push(
+        &self,
+        mesh: &Mesh,
+        node: &NodeId,
+        message: &(Revision, Change),
+    ) -> Result<(), RpcError> {
+        let client = push_endpoint(mesh).client().on_node(node);
+        if client.deadline(CALL_TIMEOUT).unary(message).await? {
             return Ok(());
         }
 
-        let path = self.path.clone();
-        let state = self.watch();
+        let client = replace_endpoint(mesh).client().on_node(node);
+        Ok(client.deadline(CALL_TIMEOUT).unary(&self.get()).await?)
+    }
+
+    /// Applies a change to the state of `revision`. Returns false if this node lacks that state.
+    async fn receive(self: &Arc<Self>, revision: Revision, change: Change) -> bool {
+        let current = self.get();
+        if current.revision == revision {
+            self.follow(current.with_change(change)).await;
+        }
+        current.revision >= revision
+    }
+
+    fn find_newest(&self, snapshot: &Snapshot) -> Option<NodeId> {
+        let own = self.get().revision;
+        let members = snapshot.nodes.iter();
+        let revisions = members
+            .filter(|view| view.state == NodeState::Alive)
+            .filter_map(|view| {
+                let status = NodeStatus::decode(&view.record.status).ok()?;
+                Some((&view.record.node, status.desired_state?))
+            });
+
+        let ahead = revisions.filter(|(_, revision)| *revision > own);
+        let newest = ahead.max_set_by_key(|(_, revision)| *revision);
+        let (node, _) = newest.choose(&mut rand::rng())?;
+        Some(NodeId::clone(node))
+    }
+
+    /// Makes `state` the current one if it is newer, and returns whether it is.
+    fn adopt(&self, state: DesiredState) -> bool {
+        self.state.send_if_modified(|current| {
+            let is_newer = state.revision > current.revision;
+            if is_newer {
+                *current = Arc::new(state);
+            }
+            is_newer
+        })
+    }
+
+    /// Adopts a state that the writer has saved. The copy on disk is only a cache.
+    async fn follow(self: &Arc<Self>, state: DesiredState) {
+        let was_writer = self.is_writer();
+        if !self.adopt(state) {
+            return;
+        }
+        if was_writer && !self.is_writer() {
+            tracing::warn!(
+                "another node has become the writer, and its state replaces this node's"
+            );
+        }
+
+        let store = self.clone();
         let save = spawn_blocking(move || {
             // Reading under the lock keeps an older state from overwriting a newer one.
-            let path = path.lock();
-            let state = state.borrow().clone();
-            path.as_ref()
-                .map_or(Ok(()), |path| file::write(path, &state))
+            let path = store.path.lock();
+            let saved = SavedState {
+                state: DesiredState::clone(&store.get()),
+                writer_id: *store.writer_id.lock(),
+            };
+            path.iter().try_for_each(|path| file::write(path, &saved))
         });
-        save.await
-            .unwrap_or_else(|error| Err(error.into()))
-            .map_err(|error| {
-                tracing::error!(%error, "failed to save the desired state; check --data-dir");
-                RpcError::internal(format!(
-                    "the change is in effect, but was not saved: {error}"
-                ))
-            })
+        if let Err(error) = save.await.unwrap_or_else(|error| Err(error.into())) {
+            tracing::error!(%error, "failed to save the desired state; check --data-dir");
+        }
     }
 }
 
@@ -238,6 +274,10 @@ fn pull_endpoint(mesh: &Mesh) -> Endpoint<(), DesiredState> {
     Endpoint::new(mesh, endpoints::desired_state("pull"))
 }
 
-fn push_endpoint(mesh: &Mesh) -> Endpoint<DesiredState, ()> {
-    Endpoint::new(mesh, endpoints::desired_state("push"))
+fn push_endpoint(mesh: &Mesh) -> Endpoint<(Revision, Change), bool> {
+    Endpoint::new(mesh, endpoints::desired_state("change"))
+}
+
+fn replace_endpoint(mesh: &Mesh) -> Endpoint<DesiredState, ()> {
+    Endpoint::new(mesh, endpoints::desired_state("replace"))
 }

@@ -121,7 +121,7 @@ pub(super) async fn build_snapshot(
 
     // Beside a replica that is awake, a sleeping one is spare capacity and no reason to wait.
     // Neither is a worker that cannot get the current weights.
-    let update = catalog.desired.weights.get(model);
+    let update = catalog.weight_update(model);
     let paused = catalog
         .paused_versions(model)
         .filter(|(_, version)| !update.is_some_and(|update| update.excludes(version.card.weights)))

@@ -59,9 +59,8 @@ fn list_loaded(engine: &ControlledEngine) -> LoadedAdapters {
     let desired = engine.store.get();
     let is_retired = |versioned: &&String| {
         let (name, digest) = split_versioned(versioned).unwrap_or_default();
-        desired
-            .adapter(name)
-            .is_none_or(|adapter| adapter.digest != digest)
+        let registered = desired.adapters.get(name);
+        registered.is_none_or(|adapter| adapter.digest != digest)
     };
     LoadedAdapters {
         retired: names.iter().filter(is_retired).cloned().collect(),

@@ -105,14 +105,8 @@ impl ControlledEngine {
         self.workers.iter().map(|worker| worker.state())
     }
 
-    pub(super) fn list_workers(&self) -> Vec<WorkerProgress> {
-        WorkerProgress::list(&self.mesh.current_snapshot(), &self.model)
-    }
-
-    pub(super) async fn write(&self, update: WeightUpdate) {
-        let written = self.store.write_update(&self.mesh, &self.model, update);
-        // The store has logged the error, and the change is in effect.
-        written.await.ok();
+    pub(super) fn list_workers(&self, update: &WeightUpdate) -> Vec<WorkerProgress> {
+        WorkerProgress::list_for(&self.mesh.current_snapshot(), &self.model, update)
     }
 
     pub(super) async fn wait_for_update_end(&self, id: u64) {

@@ -1,17 +1,19 @@
 //! Brings a node's engine to the [desired state](crate::desired_state), through the engine's own API.
 //!
 //! One loop loads and unloads [adapters] for waiting requests. Another changes [weights], and puts
-//! the engine to sleep. No node coordinates an update: each one [decides](plan) from the desired
-//! state and its peers' statuses, so any node may fail. An [operator] writes the desired state.
+//! the engine to sleep. An [operator]'s commands become changes that the [writer] saves. Each node
+//! [derives](plan) its next step from them, and reports its progress to the writer in its status.
 
 mod adapters;
 mod device_sharing;
 mod engine;
 pub mod operator;
 mod plan;
+mod probe;
 mod rpc;
 mod sleep_plan;
 mod weights;
+pub mod writer;
 
 use std::sync::Arc;
 
@@ -27,8 +29,7 @@ pub(crate) fn child(engine: Arc<ControlledEngine>) -> ChildSpec {
     supervised_task("reconciler", "reconciler", move || {
         let engine = engine.clone();
         async move {
-            let timeout = weights::enforce_timeout(&engine);
-            tokio::join!(adapters::run(&engine), weights::run(&engine), timeout);
+            tokio::join!(adapters::run(&engine), weights::run(&engine));
         }
     })
 }

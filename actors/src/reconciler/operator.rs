@@ -1,9 +1,9 @@
-//! Checks an operator's commands against the workers, and writes them to the desired state.
+//! Checks an operator's commands against the workers, and has the writer commit them.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures::future::{join_all, try_join_all};
 use itertools::Itertools;
@@ -13,12 +13,13 @@ use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_ids::{ModelId, NodeId};
 use starling_protocol::adapters::{RegisteredAdapter, versioned_name};
-use starling_protocol::desired_state::{AdapterEntry, DesiredState, MAX_ADAPTERS};
+use starling_protocol::desired_state::{Change, Conflict};
 use starling_protocol::weights::{UpdateStage, WeightUpdate, Weights, WeightsSource, WeightsTag};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::plan::WorkerProgress;
 use super::rpc::EngineCall;
+use super::writer;
 use crate::catalog::cache::CatalogCache;
 use crate::desired_state::DesiredStore;
 
@@ -49,7 +50,7 @@ pub struct UpdateStatus {
     pub workers: Vec<WorkerProgress>,
 }
 
-/// Starts and ends the weight updates of one model. Any node can do so.
+/// Starts and aborts the weight updates of one model, from any node.
 #[derive(Debug)]
 pub struct WeightUpdater {
     mesh: Mesh,
@@ -104,8 +105,8 @@ impl WeightUpdater {
         let earlier = self.status().workers;
         let is_new = |ticket: &u64| earlier.iter().all(|worker| worker.ticket != Some(*ticket));
         let id = self.begin(WeightsSource::Trainer, options).await?;
-        let started_at = Instant::now();
 
+        // The writer ends an update whose workers do not pause in time.
         loop {
             let mut update = self.require_stage(Some(id), UpdateStage::Pausing)?;
             let workers = self.status().workers.into_iter();
@@ -118,23 +119,20 @@ impl WeightUpdater {
                 update.tickets = tickets;
                 return self.write(update.at_stage(UpdateStage::Paused)).await;
             }
-            if started_at.elapsed().as_secs() > update.timeout_secs.into() {
-                let failed = update.failed("the workers did not pause in time".to_owned());
-                self.write(failed).await?;
-            }
             sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Posts JSON to `route` of paused engines at the same time, and returns their responses.
-    /// `body_for` gives each node's body, or `None` to skip it. A failure ends the update.
+    /// `body_for` gives each node's body, or `None` to skip it. A node whose call fails has no
+    /// response, and leaves the update. The update fails if every call does.
     pub async fn forward(
         &self,
         id: Option<u64>,
         route: &str,
         body_for: impl Fn(&NodeId) -> Option<String>,
     ) -> Result<BTreeMap<NodeId, String>, RpcError> {
-        let update = self.require_stage(id, UpdateStage::Paused)?;
+        let mut update = self.require_stage(id, UpdateStage::Paused)?;
         let mut calls = Vec::new();
         for (node, &ticket) in &update.tickets {
             if let Some(body) = body_for(node) {
@@ -143,15 +141,31 @@ impl WeightUpdater {
                     route: route.to_owned(),
                     body,
                 };
-                calls.push(async move { Ok((node.clone(), call.send(&self.mesh, node).await?)) });
+                calls.push(async move { (node.clone(), call.send(&self.mesh, node).await) });
             }
         }
 
-        let responses: Result<_, RpcError> = join_all(calls).await.into_iter().collect();
-        if let Err(error) = &responses {
-            self.write(update.failed(error.message.clone())).await?;
+        let mut responses = BTreeMap::new();
+        let mut failure = None;
+        for (node, result) in join_all(calls).await {
+            match result {
+                Ok(response) => drop(responses.insert(node, response)),
+                Err(error) => {
+                    tracing::warn!(route, %error, "a trainer's call failed");
+                    update.tickets.remove(&node);
+                    failure = Some(error);
+                }
+            }
         }
-        responses
+
+        match failure {
+            None => Ok(responses),
+            Some(_) if !responses.is_empty() => self.write(update).await.map(|_| responses),
+            Some(error) => {
+                self.write(update.failed(error.message.clone())).await?;
+                Err(error)
+            }
+        }
     }
 
     /// Starts to serve a trainer's tensors. Other workers catch up from `checkpoint`, which must
@@ -170,6 +184,7 @@ impl WeightUpdater {
 
     /// Ends a running update, so that the workers roll back. Returns [`WeightUpdate::id`].
     pub async fn abort(&self, id: Option<u64>) -> Result<u64, RpcError> {
+        self.store.pull(&self.mesh).await?;
         let update = self.find_update(id)?;
         if update.stage == UpdateStage::Complete {
             return Err(RpcError::invalid(
@@ -185,16 +200,22 @@ impl WeightUpdater {
     async fn begin(&self, source: WeightsSource, options: &UpdateOptions) -> Result<u64, RpcError> {
         self.store.pull(&self.mesh).await?;
         let last = self.latest();
+        // The writer checks this too, but by then the update may have failed and left other weights.
         if last.as_ref().is_some_and(WeightUpdate::is_running) {
-            return Err(RpcError::invalid(
-                "`model` is being updated; wait, or abort that update",
-            ));
+            return Err(RpcError::invalid(Conflict::UpdateRunning.to_string()));
         }
+        let id = last.as_ref().map_or(1, |last| last.id + 1);
+
+        // Engines that started from another checkpoint begin at version 0 again.
+        let workers = self.status().workers;
+        let present = workers.iter().filter(|worker| worker.is_present());
+        let base = find_base(present.map(|worker| &worker.startup_weights))?;
+        let last = last.filter(|last| last.applies_to(base.as_deref()));
+        let base = base.or_else(|| last.as_ref()?.base.clone());
         if last.is_none() && source == WeightsSource::Startup {
             return Err(RpcError::not_found("`model` has never been updated"));
         }
 
-        let id = timestamp_after(last.as_ref().map(|last| last.id));
         let previous = last
             .as_ref()
             .map(|last| last.desired().clone())
@@ -206,7 +227,11 @@ impl WeightUpdater {
         let version = options.version.unwrap_or(last_version.saturating_add(1));
         let tag = match source {
             WeightsSource::Startup => WeightsTag::default(),
-            _ if version > last_version => WeightsTag { version, id },
+            _ if version > last_version => WeightsTag {
+                version,
+                // JSON parsers that use doubles keep 53 bits.
+                id: rand::random::<u64>() >> 11,
+            },
             _ => {
                 return Err(RpcError::invalid(format!(
                     "`version` must be greater than {last_version}"
@@ -223,6 +248,7 @@ impl WeightUpdater {
                 UpdateStage::Loading
             },
             error: None,
+            base,
             previous,
             target: Weights { tag, source },
             is_rolling: !options.all_at_once && !is_trainer && !self.has_single_phase_workers(),
@@ -305,20 +331,31 @@ impl WeightUpdater {
 
     async fn write(&self, update: WeightUpdate) -> Result<u64, RpcError> {
         let id = update.id;
-        self.store
-            .write_update(&self.mesh, &self.model, update)
-            .await?;
+        let change = Change::Weights(self.model.clone(), Box::new(update));
+        writer::commit(&self.mesh, change).await?;
         Ok(id)
     }
 }
 
-/// Registers or replaces an adapter. If a worker of its model is serving, it must load the
-/// adapter first.
+/// Returns the start-up weights that all of a model's engines have, as far as they are known.
+fn find_base<'a>(
+    startup_weights: impl Iterator<Item = &'a Option<String>>,
+) -> Result<Option<String>, RpcError> {
+    let base = startup_weights.flatten().unique().at_most_one().map_err(|_| {
+        RpcError::invalid(
+            "the engines of `model` started from different checkpoints; finish the rollout first",
+        )
+    })?;
+    Ok(base.cloned())
+}
+
+/// Registers or replaces an adapter for the engines that now run its model. If one is serving, it
+/// must load and test the adapter first. Returns the registration.
 pub async fn register_adapter(
     catalog: &Arc<CatalogCache>,
     name: &str,
-    adapter: RegisteredAdapter,
-) -> Result<(), RpcError> {
+    mut adapter: RegisteredAdapter,
+) -> Result<RegisteredAdapter, RpcError> {
     let invalid = |error| RpcError::invalid(format!("`name`: {error}"));
     ModelId::new(&versioned_name(name, &adapter.digest)).map_err(invalid)?;
     let as_model = ModelId::new(name).map_err(invalid)?;
@@ -333,24 +370,28 @@ pub async fn register_adapter(
             adapter.model
         )));
     }
-    let state = catalog.catalog().desired.clone();
-    if state.adapter(name).is_none() && state.registered_adapters().count() >= MAX_ADAPTERS {
-        return Err(RpcError::invalid(format!(
-            "{MAX_ADAPTERS} adapters are registered; remove some"
-        )));
-    }
+
+    let current = catalog.catalog();
+    let versions = current.live_versions(&adapter.model);
+    let workers = versions.flat_map(|(_, version)| &version.workers);
+    adapter.base = find_base(workers.map(|worker| &worker.status().startup_weights))?;
 
     try_adapter(catalog, name, &adapter).await?;
-    write_adapter(catalog, name, Some(adapter)).await
+
+    // A replacement that forgets its tenants must not make a private adapter public.
+    let store = catalog.mesh().extension::<DesiredStore>();
+    store.pull(catalog.mesh()).await?;
+    if let Some(replaced) = store.get().adapters.get(name)
+        && adapter.tenants.is_empty()
+    {
+        adapter.tenants.clone_from(&replaced.tenants);
+    }
+    write_adapter(catalog, name, Some(adapter.clone())).await?;
+    Ok(adapter)
 }
 
 /// Removes an adapter. Its running requests finish.
 pub async fn remove_adapter(catalog: &Arc<CatalogCache>, name: &str) -> Result<(), RpcError> {
-    if catalog.catalog().desired.adapter(name).is_none() {
-        return Err(RpcError::not_found(format!(
-            "no adapter is registered as `{name}`"
-        )));
-    }
     write_adapter(catalog, name, None).await
 }
 
@@ -389,24 +430,8 @@ async fn write_adapter(
     name: &str,
     adapter: Option<RegisteredAdapter>,
 ) -> Result<(), RpcError> {
+    let change = Change::Adapter(name.to_owned(), adapter.clone());
+    writer::commit(catalog.mesh(), change).await?;
     tracing::info!(name, ?adapter, "adapter registration changed");
-    let store = catalog.mesh().extension::<DesiredStore>();
-    let last = store.get().adapters.get(name).cloned();
-    let entry = AdapterEntry {
-        written_at: timestamp_after(last.map(|last| last.written_at)),
-        adapter,
-    };
-
-    let mut change = DesiredState::default();
-    change.adapters.insert(name.to_owned(), entry);
-    store.write(catalog.mesh(), change).await
-}
-
-/// Returns the time in microseconds, but later than `previous` even if the clocks disagree.
-fn timestamp_after(previous: Option<u64>) -> u64 {
-    let now = SystemTime::UNIX_EPOCH
-        .elapsed()
-        .unwrap_or_default()
-        .as_micros() as u64;
-    now.max(previous.map_or(0, |previous| previous + 1))
+    Ok(())
 }

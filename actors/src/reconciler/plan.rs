@@ -1,4 +1,6 @@
-//! Decides an engine's next step in a weight update.
+//! Decides an engine's next step in a weight update, and how the update ends.
+
+use std::time::Duration;
 
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
@@ -26,6 +28,10 @@ pub struct WorkerProgress {
     pub ticket: Option<u64>,
     /// Why it cannot reach its desired state.
     pub error: Option<String>,
+    /// The ID and stage of the update that `error` is about.
+    pub failed_update: Option<(u64, UpdateStage)>,
+    /// Identifies the weights with which its engine started, if known.
+    pub startup_weights: Option<String>,
 }
 
 impl WorkerProgress {
@@ -43,9 +49,34 @@ impl WorkerProgress {
                     tag: status.weights_tag,
                     ticket: status.pause_ticket,
                     error: status.reconcile_error,
+                    failed_update: status.failed_update,
+                    startup_weights: status.startup_weights,
                 })
             })
             .collect()
+    }
+
+    /// Lists the workers of `model` that take part in `update`.
+    pub(super) fn list_for(
+        snapshot: &Snapshot,
+        model: &ModelId,
+        update: &WeightUpdate,
+    ) -> Vec<Self> {
+        let mut workers = Self::list(snapshot, model);
+        workers.retain(|worker| update.applies_to(worker.startup_weights.as_deref()));
+        workers
+    }
+
+    fn has_failed(&self, update: &WeightUpdate) -> bool {
+        self.failed_update == Some((update.id, update.stage))
+    }
+
+    /// Returns whether the worker has loaded and tested the target.
+    fn has_target(&self, update: &WeightUpdate) -> bool {
+        self.tag == Some(update.target.tag)
+            && self.is_present()
+            && !self.is_pending(update)
+            && !self.has_failed(update)
     }
 
     /// No update waits for a worker that is down or draining. It catches up when it returns.
@@ -56,14 +87,15 @@ impl WorkerProgress {
     /// Returns whether the worker has yet to serve the desired weights, and can be expected to.
     pub(super) fn is_pending(&self, update: &WeightUpdate) -> bool {
         let desired = update.desired();
-        let can_load = desired.source != WeightsSource::Trainer
-            && (update.is_running() || self.error.is_none());
         let is_behind = match self.tag {
             Some(tag) if tag == desired.tag => self.phase == WorkerPhase::Updating,
-            Some(_) => can_load,
+            Some(_) => desired.source != WeightsSource::Trainer,
             None => false,
         };
-        self.is_present() && (is_behind || self.ticket.is_some())
+        self.is_present()
+            && update.applies_to(self.startup_weights.as_deref())
+            && !self.has_failed(update)
+            && (is_behind || self.ticket.is_some())
     }
 }
 
@@ -88,7 +120,7 @@ pub(super) struct LocalEngine<'a> {
 }
 
 impl LocalEngine<'_> {
-    /// `workers` are all workers of the model.
+    /// `workers` are all that take part in `update`.
     pub(super) fn next_step(&self, update: &WeightUpdate, workers: &[WorkerProgress]) -> Step {
         let has_ticket =
             self.ticket.is_some() && update.tickets.get(self.node) == self.ticket.as_ref();
@@ -113,6 +145,7 @@ impl LocalEngine<'_> {
             _ if skips_load && may_serve => Step::Serve,
             _ if skips_load => Step::StayOut,
             _ if may_serve && update.is_rolling && workers.iter().any(is_before) => Step::Serve,
+            _ if may_serve && find_fatal_failure(update, workers).is_some() => Step::Serve,
             _ => Step::Load,
         }
     }
@@ -126,26 +159,76 @@ pub(super) fn needs_prefill(status: &WorkerStatus, tag: WeightsTag) -> bool {
         && status.weights_tag == Some(tag)
 }
 
-/// Returns the final state of an update for which no worker has anything left to do.
+/// Returns a worker whose failure ends the update. Once one worker has shown that the new weights
+/// are good, a failure removes only the worker that has it.
+fn find_fatal_failure<'a>(
+    update: &WeightUpdate,
+    workers: &'a [WorkerProgress],
+) -> Option<&'a WorkerProgress> {
+    let may_succeed = |worker: &WorkerProgress| {
+        worker.has_target(update) || (!update.is_rolling && worker.is_pending(update))
+    };
+    let is_fatal = match update.stage {
+        UpdateStage::Pausing | UpdateStage::Paused => true,
+        UpdateStage::Loading => !workers.iter().any(may_succeed),
+        UpdateStage::Failed | UpdateStage::Complete => false,
+    };
+    let mut workers = workers.iter();
+    workers.find(|worker| is_fatal && worker.has_failed(update))
+}
+
+/// Returns the final state of an update that has failed, or for which no worker has anything left
+/// to do.
 pub(super) fn conclude(update: &WeightUpdate, workers: &[WorkerProgress]) -> Option<WeightUpdate> {
-    if update.stage != UpdateStage::Loading
-        || workers.iter().any(|worker| worker.is_pending(update))
-    {
-        return None;
+    if let Some(WorkerProgress { worker, error, .. }) = find_fatal_failure(update, workers) {
+        let error = error.as_deref().unwrap_or_default();
+        return Some(update.failed(format!("{}: {error}", worker.node)));
     }
 
-    let mut present = workers
-        .iter()
-        .filter(|worker| worker.is_present())
-        .peekable();
-    present.peek()?;
-    Some(
-        if present.any(|worker| worker.tag == Some(update.target.tag)) {
+    let is_finished = update.stage == UpdateStage::Loading
+        && workers.iter().any(WorkerProgress::is_present)
+        && !workers.iter().any(|worker| worker.is_pending(update));
+    is_finished.then(|| {
+        if workers.iter().any(|worker| worker.has_target(update)) {
             update.at_stage(UpdateStage::Complete)
         } else {
             update.failed("no worker has the new weights".to_owned())
-        },
-    )
+        }
+    })
+}
+
+/// Enforces [`WeightUpdate::timeout_secs`].
+#[derive(Debug, Default)]
+pub(super) struct ProgressTimer {
+    /// The update's ID, its stage and the number of workers that are done, and when they last grew.
+    furthest: Option<((u64, UpdateStage, usize), Duration)>,
+}
+
+impl ProgressTimer {
+    /// Returns the failed update if it has made no progress for too long.
+    pub(super) fn check(
+        &mut self,
+        update: &WeightUpdate,
+        workers: &[WorkerProgress],
+        now: Duration,
+    ) -> Option<WeightUpdate> {
+        let is_done =
+            |worker: &&WorkerProgress| worker.has_target(update) || worker.has_failed(update);
+        let progress = (
+            update.id,
+            update.stage,
+            workers.iter().filter(is_done).count(),
+        );
+        self.furthest.take_if(|(furthest, _)| progress > *furthest);
+        let (_, since) = *self.furthest.get_or_insert((progress, now));
+
+        let problem = match update.stage {
+            UpdateStage::Paused => "the trainer did not commit",
+            _ => "a worker did not finish its requests and switch",
+        };
+        (now.saturating_sub(since).as_secs() >= update.timeout_secs.into())
+            .then(|| update.failed(format!("{problem} within the update's timeout")))
+    }
 }
 
 #[cfg(test)]
@@ -170,6 +253,16 @@ mod tests {
             tag: Some(tag),
             ticket: None,
             error: None,
+            failed_update: None,
+            startup_weights: None,
+        }
+    }
+
+    fn failed_worker(node: &str, update: &WeightUpdate) -> WorkerProgress {
+        WorkerProgress {
+            error: Some("the disk is full".to_owned()),
+            failed_update: Some((update.id, update.stage)),
+            ..worker(node, UNKNOWN, WorkerPhase::Updating)
         }
     }
 
@@ -258,8 +351,68 @@ mod tests {
         let mut peers = [worker("a", NEW, WorkerPhase::Serving)];
         assert_eq!(step(&update, NEW, None, &peers), Step::Serve);
 
-        peers[0].error = Some("the files are gone".to_owned());
+        peers[0].failed_update = Some((update.id, Loading));
+        assert_eq!(step(&update, NEW, None, &peers), Step::Serve);
+        peers[0].failed_update = Some((update.id, Failed));
         assert_eq!(step(&update, NEW, None, &peers), Step::Load);
+    }
+
+    #[test]
+    fn failure_of_the_first_worker_ends_a_rolling_update_before_another_loads() {
+        let update = rolling_update(Loading);
+        let workers = [
+            failed_worker("a", &update),
+            worker("b", OLD, WorkerPhase::Serving),
+        ];
+
+        assert_eq!(step(&update, OLD, None, &workers), Step::Serve);
+        let error = conclude(&update, &workers).unwrap().error;
+        assert_eq!(error.as_deref(), Some("a: the disk is full"));
+    }
+
+    #[test]
+    fn failure_beside_a_success_removes_only_its_worker() {
+        let mut update = rolling_update(Loading);
+        let mut workers = [
+            failed_worker("a", &update),
+            worker("b", NEW, WorkerPhase::Serving),
+        ];
+        assert_eq!(conclude(&update, &workers).unwrap().stage, Complete);
+
+        update.is_rolling = false;
+        workers[1].phase = WorkerPhase::Updating;
+        assert_eq!(conclude(&update, &workers), None);
+        workers[1] = failed_worker("b", &update);
+        assert_eq!(conclude(&update, &workers).unwrap().stage, Failed);
+    }
+
+    #[test]
+    fn update_does_not_wait_for_an_engine_that_started_from_another_checkpoint() {
+        let mut update = rolling_update(Complete);
+        update.base = Some("first-run".to_owned());
+        let mut worker = worker("a", OLD, WorkerPhase::Serving);
+
+        for (startup_weights, expected) in [("first-run", true), ("next-run", false)] {
+            worker.startup_weights = Some(startup_weights.to_owned());
+            assert_eq!(worker.is_pending(&update), expected);
+        }
+    }
+
+    #[test]
+    fn timeout_starts_again_with_each_worker_that_is_done() {
+        let update = rolling_update(Loading);
+        let mut workers = ["a", "b"].map(|node| worker(node, OLD, WorkerPhase::Serving));
+        let mut timer = ProgressTimer::default();
+        let at = Duration::from_secs;
+
+        assert_eq!(timer.check(&update, &workers, at(0)), None);
+        workers[0].tag = Some(NEW);
+        assert_eq!(timer.check(&update, &workers, at(599)), None);
+        assert_eq!(timer.check(&update, &workers, at(1_198)), None);
+        assert_eq!(
+            timer.check(&update, &workers, at(1_199)).unwrap().stage,
+            Failed
+        );
     }
 
     #[test]

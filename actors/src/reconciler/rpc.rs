@@ -14,12 +14,13 @@ use starling_protocol::weights::WeightsTag;
 use starling_sdk::Endpoint;
 
 use super::engine::{ControlledEngine, WEIGHTS_TIMEOUT};
+use super::probe;
 use crate::worker::adapters::AdapterError;
 use crate::worker::admin_endpoints;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum EngineCall {
-    /// Loads an adapter before it is registered under this name.
+    /// Loads and tests an adapter before it is registered under this name.
     TryAdapter(String, RegisteredAdapter),
     /// See [`EngineAction::CheckWeights`].
     CheckWeights(Option<PathBuf>),
@@ -48,7 +49,10 @@ impl EngineCall {
             Self::TryAdapter(name, adapter) => {
                 let name = versioned_name(&name, &adapter.digest);
                 match engine.adapters.acquire(&name, Some(adapter)).await {
-                    Ok(_) => Ok(String::new()),
+                    Ok(_lease) => {
+                        probe::check_adapter(&engine.workers[0], &name).await?;
+                        Ok(String::new())
+                    }
                     Err(AdapterError::Engine(error)) => Err(error),
                     Err(error) => Err(ControlError::Unavailable(error.to_string())),
                 }
@@ -119,7 +123,9 @@ mod tests {
     #[test]
     fn golden_engine_calls() {
         let calls = json!([
-            {"TryAdapter": ["n", {"model": "m", "source": "/a", "digest": "b", "origin": "c"}]},
+            {"TryAdapter": ["n", {
+                "model": "m", "source": "/a", "digest": "b", "origin": "c", "base": null, "tenants": []
+            }]},
             {"CheckWeights": "/d"},
             {"Forward": {"ticket": 1, "route": "/e", "body": "{}"}}
         ]);

@@ -8,7 +8,7 @@ use starling_protocol::phase::WorkerPhase;
 pub(super) enum SleepStep {
     StayAwake,
     StayAsleep,
-    /// Drain, sleep, and release the devices.
+    /// Preempt the requests, sleep, and release the devices.
     Sleep,
     /// Queue for the devices, and wake.
     Wake,

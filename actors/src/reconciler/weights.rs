@@ -11,17 +11,23 @@ use starling_protocol::status::WorkerStatus;
 use starling_protocol::weights::{UpdateStage, WeightUpdate, Weights, WeightsSource, WeightsTag};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::device_sharing;
 use super::engine::{ControlledEngine, TrainerPause};
 use super::plan::{self, LocalEngine, Step};
 use super::sleep_plan::SleepStep;
+use super::{device_sharing, probe};
 use crate::worker::state::{Hold, ReconcileStatus, StateEvent};
 
 /// How often the loop looks at requests and peers during a change.
 const ACTIVE_INTERVAL: Duration = Duration::from_millis(50);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// Limits the drain before a sleep, so that an endless request cannot keep the devices.
+/// A managed engine stays out after this many failed loads of one version, since each costs a restart.
+const MAX_LOADS: u32 = 2;
+/// How long a managed engine may still load after its update has ended. It then restarts.
+const ABANDON_DELAY: Duration = Duration::from_secs(60);
+/// How long preempted requests have to return to an engine that wakes for an update.
+const RETURN_WINDOW: Duration = Duration::from_secs(3);
+/// Limits the wait before a sleep for the requests that cannot be preempted.
 const YIELD_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Progress towards one stage of one update.
@@ -29,7 +35,8 @@ const YIELD_TIMEOUT: Duration = Duration::from_secs(600);
 struct Attempt {
     stage: Option<(u64, UpdateStage)>,
     is_source_checked: bool,
-    draining_since: Option<Instant>,
+    is_draining: bool,
+    num_loads: u32,
     failure: Option<(Instant, String)>,
 }
 
@@ -40,6 +47,11 @@ struct WeightsReconciler<'a> {
     ticket: Option<u64>,
     /// When the drain before a sleep began.
     yielding_since: Option<Instant>,
+    /// Whether the engine's last turn ended with running requests.
+    has_preempted: bool,
+    woken_at: Option<Instant>,
+    /// Whether the engine was killed because it did not sleep, and has not served since.
+    is_stopped: bool,
     /// Whether this loop, or one before a restart, may have paused the engine.
     may_have_paused: bool,
     /// When an engine that is down was last told to resume.
@@ -55,6 +67,9 @@ pub(super) async fn run(engine: &ControlledEngine) {
         hold: None,
         ticket: None,
         yielding_since: None,
+        has_preempted: false,
+        woken_at: None,
+        is_stopped: false,
         may_have_paused: false,
         resumed_at: None,
     };
@@ -72,15 +87,16 @@ pub(super) async fn run(engine: &ControlledEngine) {
             reconciler.may_have_paused = true;
         }
 
+        // An engine that is down may return from any checkpoint, so the update must hold it out.
+        let update = update.filter(|update| {
+            let state = engine.workers[0].state();
+            engine.phase() == WorkerPhase::Down || update.applies_to(state.startup_weights())
+        });
         if let Err(error) = reconciler.reconcile(update.as_ref()).await {
-            reconciler.record_failure(update.as_ref(), &error).await;
-        } else if let Some(update) = engine.store.get().weights.get(&engine.model)
-            && let Some(concluded) = plan::conclude(update, &engine.list_workers())
-        {
-            engine.write(concluded).await;
+            reconciler.record_failure(&error);
         }
 
-        let is_active = reconciler.attempt.draining_since.is_some()
+        let is_active = reconciler.attempt.is_draining
             || engine.workers[0].shared_devices.is_some()
             || update.as_ref().is_some_and(WeightUpdate::is_running);
         // The senders live in `engine`, so waiting cannot fail.
@@ -89,34 +105,6 @@ pub(super) async fn run(engine: &ControlledEngine) {
             _ = desired.changed() => {}
             _ = state.changed() => {}
             () = sleep(if is_active { ACTIVE_INTERVAL } else { IDLE_INTERVAL }) => {}
-        }
-    }
-}
-
-/// Fails an update that makes no progress, also while [`run`] waits for the engine.
-pub(super) async fn enforce_timeout(engine: &ControlledEngine) {
-    let mut furthest = None;
-    let mut since = Instant::now();
-    loop {
-        sleep(IDLE_INTERVAL).await;
-        let update = engine.store.get().weights.get(&engine.model).cloned();
-        let Some(update) = update.filter(WeightUpdate::is_running) else {
-            continue;
-        };
-
-        let mut workers = engine.list_workers();
-        workers.retain(|worker| worker.tag == Some(update.target.tag));
-        let progress = Some((update.id, update.stage, workers.len()));
-        if progress > furthest {
-            furthest = progress;
-            since = Instant::now();
-        } else if since.elapsed().as_secs() >= u64::from(update.timeout_secs) {
-            let problem = match update.stage {
-                UpdateStage::Paused => "the trainer did not commit",
-                _ => "a worker did not finish its requests and switch",
-            };
-            let error = format!("{problem} within the update's timeout");
-            engine.write(update.failed(error)).await;
         }
     }
 }
@@ -143,16 +131,18 @@ impl WeightsReconciler<'_> {
 
         if is_down {
             self.yielding_since = None;
+            if self.follow_stop() {
+                return Ok(());
+            }
         } else if self.follow_sleep(update).await {
             return Ok(());
         }
 
         let is_stale = update.is_some_and(|update| is_down || !update.accepts(engine.tag()));
-        let is_backing_off = self
-            .attempt
-            .failure
-            .iter()
-            .any(|(at, _)| at.elapsed() < RETRY_DELAY);
+        // The writer must see a failure, so a running update gets no second attempt.
+        let is_running = update.is_some_and(WeightUpdate::is_running);
+        let mut failures = self.attempt.failure.iter();
+        let is_backing_off = failures.any(|(at, _)| is_running || at.elapsed() < RETRY_DELAY);
         if is_down || is_backing_off {
             self.publish(is_stale.then_some(Hold::Stale));
             if is_down && is_stale {
@@ -171,6 +161,10 @@ impl WeightsReconciler<'_> {
                 Ok(())
             }
             Some(update) => self.follow_update(update).await,
+            None if engine.tag() == WeightsTag::UNKNOWN => {
+                self.stay_out();
+                Ok(())
+            }
             None => self.serve().await,
         }
     }
@@ -183,6 +177,17 @@ impl WeightsReconciler<'_> {
             let resume = self.engine.perform(EngineAction::Resume);
             timeout(IDLE_INTERVAL, resume).await.ok();
         }
+    }
+
+    /// Lets an engine that is down start, unless it cannot sleep and no request needs it: each start
+    /// takes the devices from the others. Returns whether requests should wait for it.
+    fn follow_stop(&mut self) -> bool {
+        let engine = self.engine;
+        if let Some(devices) = &engine.workers[0].shared_devices {
+            let is_requested = *engine.should_sleep.lock() == Some(false);
+            devices.set_stopped(self.is_stopped && !is_requested);
+        }
+        self.is_stopped
     }
 
     /// Returns whether an engine with shared devices is asleep, or on its way there or back.
@@ -200,25 +205,33 @@ impl WeightsReconciler<'_> {
         let step = device_sharing::next_step(engine, &lock, is_updating);
         let yielding_since = self.yielding_since.take().unwrap_or_else(Instant::now);
         if step == SleepStep::StayAwake {
+            self.is_stopped = false;
             return false;
         }
 
         self.publish(Some(Hold::Asleep));
-        self.attempt.draining_since = None;
+        self.attempt.is_draining = false;
         let result = match step {
             SleepStep::Sleep if engine.is_idle() => device_sharing::sleep(engine, &lock).await,
             SleepStep::Sleep if yielding_since.elapsed() < YIELD_TIMEOUT => {
                 self.yielding_since = Some(yielding_since);
+                self.has_preempted = true;
                 Ok(())
             }
             SleepStep::Sleep => Err(std::io::Error::other("the running requests did not end")),
-            SleepStep::Wake => device_sharing::wake(engine, &lock).await,
+            SleepStep::Wake => {
+                let woken = device_sharing::wake(engine, &lock).await;
+                self.woken_at = Some(Instant::now());
+                woken
+            }
             SleepStep::StayAwake | SleepStep::StayAsleep => Ok(()),
         };
 
         if let Err(error) = result {
             tracing::warn!(?step, %error, "the engine failed to take turns on its shared devices");
             metrics::counter!(Metric::ReconcileFailures.name(), "kind" => "engine").increment(1);
+            self.is_stopped = step == SleepStep::Sleep;
+            devices.set_stopped(self.is_stopped);
             lock.failure.get_or_init(|| error);
             sleep(IDLE_INTERVAL).await;
         }
@@ -235,7 +248,7 @@ impl WeightsReconciler<'_> {
             tag: self.engine.tag(),
             ticket: self.ticket,
         };
-        local.next_step(update, &self.engine.list_workers())
+        local.next_step(update, &self.engine.list_workers(update))
     }
 
     async fn follow_update(&mut self, update: &WeightUpdate) -> Result<(), ControlError> {
@@ -254,8 +267,11 @@ impl WeightsReconciler<'_> {
             Step::Serve => self.serve().await?,
             Step::Pause => self.pause_for_trainer(update).await?,
             Step::Commit => engine.declare(update.target.tag).await?,
+            Step::Load if engine.tag() == WeightsTag::UNKNOWN && engine.workers[0].is_managed => {
+                self.stay_out();
+            }
             Step::Load => self.load(update).await?,
-            Step::StayOut => self.publish(Some(Hold::Stale)),
+            Step::StayOut => self.stay_out(),
         }
         Ok(())
     }
@@ -266,7 +282,7 @@ impl WeightsReconciler<'_> {
         }
 
         self.may_have_paused = false;
-        self.attempt.draining_since = None;
+        self.attempt.is_draining = false;
         self.attempt.failure = None;
         self.publish(None);
         Ok(())
@@ -275,7 +291,7 @@ impl WeightsReconciler<'_> {
     async fn pause_for_trainer(&mut self, update: &WeightUpdate) -> Result<(), ControlError> {
         let engine = self.engine;
         let mut pause = engine.pause.lock().await;
-        if pause.is_some() || !self.drain(update)? {
+        if pause.is_some() || !self.drain(update) {
             return Ok(());
         }
 
@@ -306,25 +322,60 @@ impl WeightsReconciler<'_> {
             checked?;
             self.attempt.is_source_checked = true;
         }
-        if !self.drain(update)? {
+        if !self.drain(update) {
             return Ok(());
         }
 
         let _guard = engine.pause.lock().await;
         self.may_have_paused = true;
         self.attempt.is_source_checked = false;
+        self.attempt.num_loads += 1;
+
+        let abandoned = async {
+            engine.wait_for_update_end(update.id).await;
+            sleep(ABANDON_DELAY).await;
+        };
+        tokio::select! {
+            biased;
+            result = self.replace_weights(weights) => result,
+            () = abandoned, if update.is_running() && engine.workers[0].is_managed => {
+                Err(ControlError::Unavailable("the load outlasted its update".to_owned()))
+            }
+        }
+    }
+
+    /// Leaves the tag unknown unless the engine has loaded `weights`, and passed a test with them.
+    async fn replace_weights(&self, weights: &Weights) -> Result<(), ControlError> {
+        let engine = self.engine;
         engine.perform(EngineAction::Pause).await?;
         engine.declare(WeightsTag::UNKNOWN).await?;
         engine
             .perform(EngineAction::LoadWeights(weights.source.path()))
             .await?;
-
         // The files may have changed while the engine read them.
         self.check_source(weights).await?;
+
+        engine.perform(EngineAction::Resume).await?;
+        probe::check_weights(&engine.workers[0]).await?;
+        engine.perform(EngineAction::Pause).await?;
+
         if engine.tag() != WeightsTag::UNKNOWN {
             return Err(ControlError::Unavailable("the engine restarted".to_owned()));
         }
         engine.declare(weights.tag).await
+    }
+
+    /// Keeps requests from an engine with the wrong weights. If they are unknown, a restart ends
+    /// whatever has left them so, such as a transfer that hangs.
+    fn stay_out(&mut self) {
+        let should_restart = self.engine.tag() == WeightsTag::UNKNOWN
+            && self.engine.workers[0].is_managed
+            && self.attempt.num_loads < MAX_LOADS;
+        self.publish(Some(if should_restart {
+            Hold::Restart
+        } else {
+            Hold::Stale
+        }));
     }
 
     async fn check_source(&self, weights: &Weights) -> Result<(), ControlError> {
@@ -345,29 +396,27 @@ impl WeightsReconciler<'_> {
     }
 
     /// Admits no new responses. Returns whether the running ones have ended.
-    fn drain(&mut self, update: &WeightUpdate) -> Result<bool, ControlError> {
+    fn drain(&mut self, update: &WeightUpdate) -> bool {
         if self.hold.is_none() {
             self.publish(Some(Hold::Finishing));
         }
 
+        self.has_preempted &= self.woken_at.is_some_and(|at| at.elapsed() < RETURN_WINDOW);
         let mut workers = self.engine.workers.iter();
-        let may_continue = workers.any(|worker| worker.continuation_window().is_some())
+        let may_continue = self.has_preempted
+            || workers.any(|worker| worker.continuation_window().is_some())
             || (self.hold == Some(Hold::Finishing) && update.is_running() && self.has_decoders());
         if self.engine.is_idle() && !may_continue {
             self.publish(Some(Hold::Updating));
             // A continuation may have been admitted just before that.
             if self.engine.is_idle() {
-                self.attempt.draining_since = None;
-                return Ok(true);
+                self.attempt.is_draining = false;
+                return true;
             }
         }
 
-        let since = *self.attempt.draining_since.get_or_insert_with(Instant::now);
-        if since.elapsed().as_secs() >= u64::from(update.timeout_secs) {
-            let problem = "the running requests did not end within the update's timeout";
-            return Err(ControlError::Unavailable(problem.to_owned()));
-        }
-        Ok(false)
+        self.attempt.is_draining = true;
+        false
     }
 
     /// Returns whether this is a prefill engine on which a decode worker may still depend.
@@ -382,19 +431,13 @@ impl WeightsReconciler<'_> {
             })
     }
 
-    async fn record_failure(&mut self, update: Option<&WeightUpdate>, error: &ControlError) {
+    fn record_failure(&mut self, error: &ControlError) {
         tracing::warn!(%error, "failed to bring the engine to its desired state");
         metrics::counter!(Metric::ReconcileFailures.name(), "kind" => "engine").increment(1);
-        self.attempt.draining_since = None;
 
-        if let Some(update) = update.filter(|update| update.is_running()) {
-            let node = self.engine.mesh.node();
-            let failed = update.failed(format!("{node}: {error}"));
-            self.engine.write(failed).await;
-        } else {
-            self.attempt.failure = Some((Instant::now(), error.to_string()));
-            self.publish(self.hold);
-        }
+        self.attempt.is_draining = false;
+        self.attempt.failure = Some((Instant::now(), error.to_string()));
+        self.publish(self.hold);
     }
 
     fn publish(&mut self, hold: Option<Hold>) {
@@ -407,6 +450,7 @@ impl WeightsReconciler<'_> {
         let status = ReconcileStatus {
             hold,
             ticket: self.ticket,
+            failed_update: self.attempt.stage.filter(|_| error.is_some()),
             error,
         };
         for worker in &self.engine.workers {

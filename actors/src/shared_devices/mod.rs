@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -33,6 +34,8 @@ pub struct SharedDevices {
     dirs: BTreeSet<PathBuf>,
     min_stay: Duration,
     current: Arc<Mutex<Weak<DeviceLock>>>,
+    /// Whether the engine's next start must wait for a request.
+    is_stopped: Arc<AtomicBool>,
 }
 
 impl SharedDevices {
@@ -49,11 +52,17 @@ impl SharedDevices {
             dirs,
             min_stay,
             current: Arc::default(),
+            is_stopped: Arc::default(),
         })
     }
 
-    /// Waits up to `limit` until the engine may start. The result must live as long as the engine.
+    /// Waits until a stopped engine is requested, and then up to `limit` until it may start. The
+    /// result must live as long as the engine.
     pub async fn acquire(&self, limit: Duration) -> io::Result<Arc<DeviceLock>> {
+        while self.is_stopped.load(Ordering::Relaxed) {
+            sleep(POLL_INTERVAL).await;
+        }
+
         tracing::info!(devices = ?self.dirs, "waiting for the shared devices");
         let lock = Arc::new(DeviceLock::open(self)?);
         let started_at = Instant::now();
@@ -67,6 +76,10 @@ impl SharedDevices {
 
         *self.current.lock() = Arc::downgrade(&lock);
         Ok(lock)
+    }
+
+    pub(crate) fn set_stopped(&self, is_stopped: bool) {
+        self.is_stopped.store(is_stopped, Ordering::Relaxed);
     }
 
     /// Returns the lock of the running engine.

@@ -10,6 +10,7 @@ fn open(root: &TempDir, devices: &[&str]) -> DeviceLock {
         dirs,
         min_stay: DEFAULT_MIN_STAY,
         current: Arc::default(),
+        is_stopped: Arc::default(),
     };
     DeviceLock::open(&devices).unwrap()
 }

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! desired-state           supervisor
-//! └─ desired-state/replica  this node's copy of the registered adapters and weight updates
+//! ├─ desired-state/replica  this node's copy of the registered adapters and weight updates
+//! └─ desired-state/writer   changes them, on one node of the cluster
 //! workers                 supervisor, on worker nodes
 //! ├─ workers/transfer     the TCP server for KV transfers
 //! ├─ workers/transfer-0-R KV copies on rank R of an external engine, or in the pool (R = pool-0)
@@ -153,6 +154,9 @@ impl Node {
         let member = mesh.clone();
         let replicate = move || store.clone().replicate(member.clone());
         let spec = supervised_task("replica", "replica", replicate);
+        supervisor.add(spec).await?;
+        let files = options.adapter_files.clone();
+        let spec = reconciler::writer::child(mesh, files, options.expects_peers);
         supervisor.add(spec).await?;
 
         if let Some(worker_config) = &options.worker {

@@ -43,6 +43,8 @@ pub struct EngineOptions {
     pub aliases: ModelAliases,
     /// Stall detection thresholds.
     pub stall: StallConfig,
+    /// Whether the node started the engine, and restarts it on request.
+    pub is_managed: bool,
     /// The devices on which the engine takes turns with others.
     pub shared_devices: Option<SharedDevices>,
     /// Set by the node from its own option of this name.

@@ -27,7 +27,7 @@ use tokio::sync::{Semaphore, watch};
 use super::adapters::{AdapterError, AdapterLease, AdapterSlots};
 use super::config::{EngineOptions, WorkerConfig};
 use super::prefetch::recent_prompts::{RecentPrompts, RunningPrompt};
-use super::state::{DrainStage, StateEvent, VersionedCapabilities, WorkerState};
+use super::state::{DrainStage, Hold, StateEvent, VersionedCapabilities, WorkerState};
 use crate::catalog::instance_registration::{deregister_instance, replace_instance};
 use crate::catalog::model_cards;
 use crate::desired_state::DesiredStore;
@@ -78,6 +78,7 @@ pub struct WorkerContext {
     prefix_cache_disabled: bool,
     pub(super) allow_fault_injection: bool,
     aliases: ModelAliases,
+    pub(crate) is_managed: bool,
     pub(crate) shared_devices: Option<SharedDevices>,
     /// Set if the engine has a reconciler.
     pub(crate) adapter_slots: OnceLock<Arc<AdapterSlots>>,
@@ -150,6 +151,7 @@ impl WorkerContext {
             prefix_cache_disabled: options.prefix_cache_disabled,
             allow_fault_injection: options.allow_fault_injection,
             aliases: options.aliases,
+            is_managed: options.is_managed,
             shared_devices: options.shared_devices,
             adapter_slots: OnceLock::new(),
             faults,
@@ -215,6 +217,11 @@ impl WorkerContext {
     /// Returns the current role.
     pub fn role(&self) -> WorkerRole {
         self.state.borrow().role
+    }
+
+    /// Returns whether the managed engine is in an unknown state, which only a restart ends.
+    pub fn needs_restart(&self) -> bool {
+        self.state().hold() == Some(Hold::Restart)
     }
 
     /// Returns whether the engine was started for either prefill or decode, and cannot do both.
@@ -374,7 +381,8 @@ impl WorkerContext {
             native_group: self.model.native_disagg().map(|support| support.group),
             is_single_phase: self.is_single_phase(),
             aliases: self.aliases.clone(),
-            wakes_on_request: self.shared_devices.is_some() && state.phase() == WorkerPhase::Asleep,
+            wakes_on_request: self.shared_devices.is_some()
+                && (state.phase() == WorkerPhase::Asleep || state.is_stopped()),
             ..state.status()
         };
 
@@ -428,13 +436,18 @@ impl InFlightGuard {
         }
 
         let desired = self.worker.mesh.extension::<DesiredStore>().get();
-        let registered = desired.adapter(name).cloned();
+        let registered = desired.adapters.get(name).cloned();
         let held = self.adapter.clone();
         Some(async move {
             let lease = slots.acquire(&versioned, registered).await?;
             held.get_or_init(|| lease);
             Ok(())
         })
+    }
+
+    /// Returns whether the engine waits for its requests to leave before it sleeps.
+    pub(super) fn must_yield_devices(&self) -> bool {
+        self.worker.shared_devices.is_some() && self.worker.state().hold() == Some(Hold::Asleep)
     }
 
     /// Remembers the request's prompt, so that its blocks can be given to peers.

@@ -11,7 +11,7 @@ use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{Capabilities, LoraAdapters, ModelVersion};
 use starling_protocol::phase::WorkerPhase;
 use starling_protocol::status::WorkerStatus;
-use starling_protocol::weights::WeightsTag;
+use starling_protocol::weights::{UpdateStage, WeightsTag};
 
 /// Maximum length of a text in the worker's status.
 const MAX_TEXT_BYTES: usize = 1_024;
@@ -59,6 +59,8 @@ pub(crate) enum Hold {
     Updating,
     #[display("the engine lacks the model's current weights")]
     Stale,
+    #[display("the engine's weights are unknown, so it restarts")]
+    Restart,
     #[display("a trainer is sending weights")]
     Paused,
     #[display("the engine shares its devices, and wakes for a request")]
@@ -71,6 +73,7 @@ pub(crate) struct ReconcileStatus {
     pub(crate) hold: Option<Hold>,
     pub(crate) ticket: Option<u64>,
     pub(crate) error: Option<String>,
+    pub(crate) failed_update: Option<(u64, UpdateStage)>,
 }
 
 /// An input of [`WorkerState::apply`].
@@ -218,7 +221,9 @@ impl WorkerState {
             WorkerPhase::Down => WorkerPhase::Down,
             _ if self.is_suspended => WorkerPhase::Draining,
             phase => match self.hold() {
-                Some(Hold::Finishing | Hold::Updating | Hold::Stale) => WorkerPhase::Updating,
+                Some(Hold::Finishing | Hold::Updating | Hold::Stale | Hold::Restart) => {
+                    WorkerPhase::Updating
+                }
                 Some(Hold::Paused) => WorkerPhase::Paused,
                 Some(Hold::Asleep) => WorkerPhase::Asleep,
                 None => phase,
@@ -226,8 +231,13 @@ impl WorkerState {
         }
     }
 
-    fn hold(&self) -> Option<Hold> {
+    pub(crate) fn hold(&self) -> Option<Hold> {
         self.reconciled.as_ref()?.hold
+    }
+
+    /// Returns whether the engine was stopped in place of a sleep.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.phase() == WorkerPhase::Down && self.hold() == Some(Hold::Asleep)
     }
 
     pub(crate) fn engine_phase(&self) -> WorkerPhase {
@@ -249,6 +259,7 @@ impl WorkerState {
             (Some(_), _) if self.is_scaling_down => "the planner is removing the worker",
             (Some(_), _) => "the worker is stopping",
             _ if self.phase() == WorkerPhase::Draining => "the engine group is stopping",
+            _ if self.is_stopped() => "the engine cannot sleep, so it starts only for a request",
             (_, EngineStatus::Starting) => "the engine is starting",
             (_, EngineStatus::WarmingUp) => "the worker is warming up",
             (_, EngineStatus::Unavailable(_, reason)) => return Some(reason.to_string()),
@@ -325,6 +336,10 @@ impl WorkerState {
             .unwrap_or_default()
     }
 
+    pub(crate) fn startup_weights(&self) -> Option<&str> {
+        self.identity.startup_weights.as_deref()
+    }
+
     pub(crate) fn num_adapter_slots(&self) -> u32 {
         self.reconciled
             .as_ref()
@@ -386,6 +401,8 @@ impl WorkerState {
             is_finishing: reconciled.hold == Some(Hold::Finishing),
             pause_ticket: reconciled.ticket,
             reconcile_error: reconciled.error.and_then(status_text),
+            startup_weights: self.identity.startup_weights.clone(),
+            failed_update: reconciled.failed_update,
             ..WorkerStatus::default()
         }
     }

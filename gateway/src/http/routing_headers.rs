@@ -42,6 +42,9 @@ pub(crate) struct RoutingHeaders {
     pub(crate) adapter: Option<String>,
     #[serde(skip)]
     pub(crate) timeouts: TimeoutHeaders,
+    /// The caller's tenant, which decides what adapters a name can select.
+    #[serde(default)]
+    pub(crate) tenant: String,
 }
 
 impl RoutingHeaders {
@@ -94,6 +97,7 @@ impl RoutingHeaders {
             constraints,
             adapter,
             timeouts: TimeoutHeaders::parse(headers)?,
+            tenant: caller.tenant.clone(),
         })
     }
 

@@ -528,7 +528,7 @@ pub(super) async fn resolve_model(
         return Ok(target);
     }
 
-    let Some(parent) = app.adapter_parent(name)? else {
+    let Some(parent) = app.adapter_parent(name, &routing.tenant)? else {
         return Ok(model);
     };
     if routing.adapter.get_or_insert_with(|| name.to_owned()) != name {

@@ -68,9 +68,10 @@ impl ModelEntry {
 /// then the exact aliases.
 pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -> Response {
     let permit = app.admission.begin_request(Route::Models);
-    if let Err(error) = app.authenticate(&headers) {
-        return json_response::reject(&error.into(), permit);
-    }
+    let tenant = match app.authenticate(&headers) {
+        Ok(caller) => caller.tenant,
+        Err(error) => return json_response::reject(&error.into(), permit),
+    };
 
     // A model may be served in several versions. List it once, with the longest context length
     // among them.
@@ -84,9 +85,9 @@ pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -
     let bases = bases.chain(scaled_to_zero.into_iter().map(ModelEntry::scaled_to_zero));
 
     let entries = bases.flat_map(|base| {
-        let mut adapters = app.backend.adapters(&base.model);
+        let mut adapters = app.backend.adapters(&base.model, &tenant);
         // Omit adapters that `model` cannot select, because their name is taken or ambiguous.
-        adapters.retain(|name| matches!(app.adapter_parent(name), Ok(Some(_))));
+        adapters.retain(|name| matches!(app.adapter_parent(name, &tenant), Ok(Some(_))));
         let variants = std::iter::once(None).chain(adapters.into_iter().map(Some));
         variants.map(move |adapter| base.clone().with_adapter(adapter))
     });
@@ -123,10 +124,11 @@ pub(crate) async fn retrieve(
     let permit = app.admission.begin_request(Route::Models);
     // A name that is not UTF-8 is rejected like an empty one.
     let name = name.map_or_else(|_| String::new(), |Path(name)| name);
-    if let Err(error) = app.authenticate(&headers) {
-        return json_response::reject(&error.into(), permit);
-    }
-    match find_model(&app, name) {
+    let tenant = match app.authenticate(&headers) {
+        Ok(caller) => caller.tenant,
+        Err(error) => return json_response::reject(&error.into(), permit),
+    };
+    match find_model(&app, name, &tenant) {
         Ok(entry) if headers.contains_key(anthropic::VERSION_HEADER) => {
             json_response::ok(anthropic_model(&entry).to_string().into(), permit)
         }
@@ -135,17 +137,21 @@ pub(crate) async fn retrieve(
     }
 }
 
-fn find_model(app: &AppState, name: String) -> Result<ModelEntry, RequestError> {
+fn find_model(app: &AppState, name: String, tenant: &str) -> Result<ModelEntry, RequestError> {
     if let Ok(alias) = ModelId::new(&name)
         && let Some(model) = app.backend.resolve_alias(&alias)
     {
-        return Ok(find_model_or_adapter(app, model.into())?.with_alias(alias));
+        return Ok(find_model_or_adapter(app, model.into(), tenant)?.with_alias(alias));
     }
-    find_model_or_adapter(app, name)
+    find_model_or_adapter(app, name, tenant)
 }
 
-fn find_model_or_adapter(app: &AppState, name: String) -> Result<ModelEntry, RequestError> {
-    let parent = app.adapter_parent(&name)?;
+fn find_model_or_adapter(
+    app: &AppState,
+    name: String,
+    tenant: &str,
+) -> Result<ModelEntry, RequestError> {
+    let parent = app.adapter_parent(&name, tenant)?;
     let base = parent.as_ref().map_or(name.as_str(), ModelId::as_str);
     let mut scaled_to_zero = app.backend.models_scaled_to_zero().into_iter();
     let entry = match scaled_to_zero.find(|model| model.as_str() == base) {

@@ -199,10 +199,14 @@ impl AppState {
         keys.iter().any(|key| key.caller.tenant != caller.tenant)
     }
 
-    /// Returns the base model if `name` is a LoRA adapter. A model's name or alias takes precedence
-    /// over an adapter's, so that loading an adapter cannot redirect a model's traffic.
-    pub(crate) fn adapter_parent(&self, name: &str) -> Result<Option<ModelId>, RequestError> {
-        let mut parents = self.backend.adapter_parents(name);
+    /// Returns the base model if `name` is a LoRA adapter of `tenant`. A model's name or alias takes
+    /// precedence over an adapter's, so that loading an adapter cannot redirect a model's traffic.
+    pub(crate) fn adapter_parent(
+        &self,
+        name: &str,
+        tenant: &str,
+    ) -> Result<Option<ModelId>, RequestError> {
+        let mut parents = self.backend.adapter_parents(name, tenant);
         let is_taken =
             |id| self.backend.is_known_model(&id) || self.backend.resolve_alias(&id).is_some();
         if parents.is_empty() || ModelId::new(name).is_ok_and(is_taken) {

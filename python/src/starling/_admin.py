@@ -68,9 +68,15 @@ class Admin:
         self._api_key = api_key
         self.timeout = timeout
 
-    def add_adapter(self, name: str, source: _Path, *, model: str) -> Any:
-        """Registers a Hugging Face ID, or an absolute directory on the gateway, as `name`."""
-        return self._post("adapters/add", name=name, source=source, model=model)
+    def add_adapter(
+        self, name: str, source: _Path, *, model: str, tenants: list[str] | None = None
+    ) -> Any:
+        """Registers a Hugging Face ID, or an absolute directory on the gateway, as `name`.
+
+        With `tenants`, no other tenant sees or uses the adapter.
+        """
+        private = {"tenants": tenants} if tenants else {}
+        return self._post("adapters/add", name=name, source=source, model=model, **private)
 
     def remove_adapter(self, name: str) -> None:
         """Removes an adapter. Its running requests finish."""

@@ -124,7 +124,7 @@ pub struct ModelStatus {
 pub struct StatusProblem {
     /// The health of a cluster with only this problem.
     pub impact: ClusterHealth,
-    /// `role`, `model`, `update`, `node`, `router`, `worker` or `request`.
+    /// `role`, `model`, `update`, `adapter`, `writer`, `node`, `router`, `worker` or `request`.
     pub kind: String,
     /// The name of the role, model, node or worker, or the request's ID.
     pub name: String,
@@ -161,6 +161,8 @@ impl StatusInputs<'_> {
         problems.extend(models.iter().filter_map(problems::check_model));
         problems.extend(problems::check_prefill_pools(self));
         problems.extend(problems::check_updates(self.catalog));
+        problems.extend(problems::check_adapters(self.catalog));
+        problems.extend(problems::check_writer(self.catalog, self.snapshot));
         problems.extend(problems::check_nodes(self.snapshot, &nodes));
         problems.extend(self.missing_routers.iter().map(problems::missing_router));
         problems.extend(problems::check_workers(self));
@@ -211,10 +213,8 @@ impl StatusInputs<'_> {
             .filter(|row| row.stats.ejection.is_none());
         let reports = || workers().filter(|row| row.is_routed).map(|row| &row.stats);
 
-        let desired = &self.catalog.desired;
-        let update = desired.weights.get(name);
-        let adapters = desired
-            .registered_adapters()
+        let update = self.catalog.weight_update(name);
+        let adapters = (self.catalog.desired.adapters.iter())
             .filter(|(_, adapter)| adapter.model == *name)
             .map(|(name, adapter)| AdapterRow::new(name, adapter, self.catalog))
             .collect_vec();

@@ -3,9 +3,11 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use starling_actors::reconciler::writer;
 use starling_cluster::discovery::{InstanceKind, Lifecycle, NodeRecord, Snapshot};
 use starling_protocol::health::{ConfinedTenant, QuarantinedRequest};
 use starling_protocol::status::NodeStatus;
+use starling_protocol::weights::is_same_base;
 use starling_router::catalog::Catalog;
 
 use super::{
@@ -86,9 +88,30 @@ pub(super) fn check_prefill_pools(inputs: &StatusInputs<'_>) -> Vec<StatusProble
 
 pub(super) fn check_updates(catalog: &Catalog) -> impl Iterator<Item = StatusProblem> {
     catalog.announced.iter().filter_map(move |model| {
-        let error = catalog.desired.weights.get(model)?.error.as_ref()?;
+        let error = catalog.weight_update(model)?.error.as_ref()?;
         Some(degraded("update", model.as_str(), "failed", error))
     })
+}
+
+/// Finds the adapters whose model has workers, but none that started from the adapter's base.
+pub(super) fn check_adapters(catalog: &Catalog) -> impl Iterator<Item = StatusProblem> {
+    let adapters = catalog.desired.adapters.iter();
+    adapters.filter_map(move |(name, adapter)| {
+        let versions = catalog.live_versions(&adapter.model);
+        let workers = versions.flat_map(|(_, version)| &version.workers);
+        let startup_weights = workers.map(|worker| worker.status().startup_weights.as_deref());
+        let fits = startup_weights.map(|weights| is_same_base(adapter.base.as_deref(), weights));
+
+        let reason =
+            "its model's engines started from another checkpoint; add it again, or remove it";
+        (!fits.max()?).then(|| degraded("adapter", name, "outdated", reason))
+    })
+}
+
+pub(super) fn check_writer(catalog: &Catalog, snapshot: &Snapshot) -> Option<StatusProblem> {
+    let node = catalog.desired.writer.as_ref()?;
+    let reason = writer::check_writer(&catalog.desired, snapshot)?;
+    Some(degraded("writer", node.as_str(), "down", &reason))
 }
 
 /// `rows` describes the nodes of `snapshot`, in the same order.

@@ -140,6 +140,7 @@ fn failed_update_is_a_problem_while_its_model_has_workers() {
         id: 1,
         stage: UpdateStage::Failed,
         error: Some("aborted".to_owned()),
+        base: None,
         previous: Default::default(),
         target: Default::default(),
         is_rolling: true,

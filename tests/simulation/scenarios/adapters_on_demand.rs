@@ -8,10 +8,10 @@ use serde_json::{Value, json};
 use starling::admin::op;
 use starling_protocol::disagg::WorkerRole;
 
-use super::fleet::{Fleet, complete, read_completion, under_load};
+use super::fleet::{Fleet, OWNER_KEY, USER_KEY, complete, read_completion, under_load};
 use super::harness::{MODEL, WAIT_TIMEOUT, simulate, wait_until};
 
-async fn register(fleet: &Fleet, name: &str, weights: &str) -> Value {
+pub(super) async fn register(fleet: &Fleet, name: &str, weights: &str) -> Value {
     let source = fleet.write_files(weights, "adapter_", weights);
     let body = json!({"name": name, "model": MODEL, "source": source});
     fleet.admin("adapters/add", body).await
@@ -109,6 +109,49 @@ fn prefill_worker_loads_the_adapter_too() {
             fleet
                 .check_remote_prefill(&workers[0], name, expected)
                 .await;
+        }
+    });
+}
+
+#[test]
+fn private_adapter_does_not_exist_for_other_tenants() {
+    simulate(async |cluster| {
+        let (fleet, _workers) = Fleet::start(cluster, &["a"]).await;
+        let source = fleet.write_files("law", "adapter_", "good");
+        let body = json!({"name": "law", "model": MODEL, "source": source, "tenants": ["owner"]});
+        fleet.admin("adapters/add", body).await;
+        let adapter = register(&fleet, "law", "a replacement without tenants").await;
+        let versioned = format!("law@{}", adapter["digest"].as_str().unwrap());
+
+        let gateway = &fleet.gateway;
+        let request = |model: &str| {
+            let body = json!({"model": model, "prompt": "Row on.", "max_tokens": 1});
+            gateway.post("/v1/completions", &body)
+        };
+        let with_header = |name| request(MODEL).header("x-starling-adapter", name);
+
+        for (key, expected) in [(OWNER_KEY, 200), (USER_KEY, 404)] {
+            for request in [
+                request("law"),
+                with_header("law"),
+                gateway.get("/v1/models/law"),
+            ] {
+                let (status, response) = request.bearer_auth(key).reply().await;
+                assert_eq!(status, expected, "{key}: {response}");
+            }
+            assert_eq!(
+                with_header(&versioned).bearer_auth(key).reply().await.0,
+                404
+            );
+
+            for listing in [gateway.get("/v1/models"), with_header("absent")] {
+                let (_, response) = listing.bearer_auth(key).reply().await;
+                assert_eq!(
+                    response.to_string().contains("law"),
+                    key == OWNER_KEY,
+                    "{response}"
+                );
+            }
         }
     });
 }

@@ -8,8 +8,9 @@ use serde_json::{Value, json};
 use super::client::{RequestBuilder, Response};
 use super::harness::{Cluster, MODEL, Node, WAIT_TIMEOUT, wait_until};
 
-const USER_KEY: &str = "test-user-key";
+pub(crate) const USER_KEY: &str = "test-user-key";
 const ADMIN_KEY: &str = "test-admin-key";
+pub(crate) const OWNER_KEY: &str = "test-owner-key";
 const NUM_CLIENTS: usize = 4;
 
 pub(crate) struct Fleet {
@@ -120,10 +121,15 @@ impl Fleet {
 }
 
 async fn start_gateway(cluster: &Cluster) -> Node {
-    let keys = format!("{ADMIN_KEY} scopes=admin\n{USER_KEY} scopes=pin\n");
+    join_gateway(cluster, "gateway", &[]).await
+}
+
+pub(crate) async fn join_gateway(cluster: &Cluster, name: &str, seeds: &[&str]) -> Node {
+    let keys =
+        format!("{ADMIN_KEY} scopes=admin\n{USER_KEY} scopes=pin\n{OWNER_KEY} tenant=owner\n");
     let keys = cluster.write_file("api-keys", &keys);
     let args = ["--role", "router,gateway", "--api-keys-file", &keys];
-    cluster.up("gateway", &args).await
+    cluster.join(name, seeds, &args).await
 }
 
 pub(crate) async fn complete(request: RequestBuilder) -> Completion {

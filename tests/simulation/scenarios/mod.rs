@@ -23,3 +23,4 @@ mod response_store;
 mod shared_devices;
 mod version_skew;
 mod weight_updates;
+mod writer;

@@ -13,7 +13,7 @@ use super::harness::{Cluster, MODEL, WAIT_TIMEOUT, simulate, wait_until};
 const MIN_VERSION_HEADER: &str = "x-starling-min-weights-version";
 
 /// Writes `weights` to the checkpoint `name`, and waits until the workers have them.
-async fn update(fleet: &Fleet, name: &str, weights: &str) {
+pub(super) async fn update(fleet: &Fleet, name: &str, weights: &str) {
     let checkpoint = fleet.write_files(name, "", weights);
     apply(fleet, "update", json!({"checkpoint": checkpoint})).await;
 }
@@ -24,19 +24,23 @@ async fn apply(fleet: &Fleet, verb: &str, body: Value) {
     wait_until_settled(fleet, "complete").await;
 }
 
-async fn command(fleet: &Fleet, verb: &str, mut body: Value) -> Value {
+pub(super) async fn command(fleet: &Fleet, verb: &str, mut body: Value) -> Value {
     body["model"] = MODEL.into();
     fleet.admin(&format!("weights/{verb}"), body).await
 }
 
-async fn wait_for_status(fleet: &Fleet, description: &str, condition: impl Fn(&Value) -> bool) {
+pub(super) async fn wait_for_status(
+    fleet: &Fleet,
+    description: &str,
+    condition: impl Fn(&Value) -> bool,
+) {
     wait_until(description, WAIT_TIMEOUT, async || {
         condition(&command(fleet, "status", json!({})).await)
     })
     .await;
 }
 
-async fn wait_until_settled(fleet: &Fleet, stage: &str) {
+pub(super) async fn wait_until_settled(fleet: &Fleet, stage: &str) {
     wait_for_status(fleet, &format!("the update is {stage}"), |status| {
         status["is_settled"] == true && status["update"]["stage"] == stage
     })
@@ -349,5 +353,25 @@ fn pause_times_out_after_its_only_worker_has_restarted() {
         workers[0].kill().await;
         let _restarted = fleet.launch_worker("a", &[]).await;
         wait_until_settled(&fleet, "failed").await;
+    });
+}
+
+#[test]
+fn stream_that_was_preempted_for_another_model_ends_before_an_update() {
+    simulate(async |cluster| {
+        let (fleet, _) = Fleet::start(cluster, &[]).await;
+        let devices = format!("{}/gpu,min-stay-secs=1", fleet.cluster.path().display());
+        let sharing = ["--shared-devices", devices.as_str()];
+        let _worker = fleet.add_worker("a", &sharing).await;
+        let request = || fleet.request(MODEL, &json!({"max_tokens": 300, "prompt": "Row on."}));
+        let expected = complete(request()).await;
+
+        let running = request().send().await;
+        let other = ["--shared-devices", &devices.replace("secs=1", "secs=10")];
+        let flags = [other.as_slice(), &["--served-model-name", "other"]].concat();
+        let _other = fleet.add_worker("b", &flags).await;
+
+        let (finished, ()) = join(read_completion(running), update(&fleet, "one", "first")).await;
+        assert_eq!(finished, expected);
     });
 }

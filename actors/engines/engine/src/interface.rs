@@ -127,6 +127,8 @@ pub struct StepOutput {
 pub struct EngineIdentity {
     /// Identifies the weights that are loaded now.
     pub weights_epoch: String,
+    /// The `weights_epoch` with which the engine started, if this node has seen it.
+    pub startup_weights: Option<String>,
     /// Identifies the model configuration.
     pub configuration: String,
     /// All of the engine's LoRA adapters.

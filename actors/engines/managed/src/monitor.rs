@@ -32,6 +32,9 @@ impl EngineMonitor {
     pub(super) fn check(&self, run: &mut Run, has_printed: bool) -> Option<Hang> {
         let status = match &*self.workers.borrow() {
             None => EngineStatus::Down,
+            Some(workers) if run.has_been_down && workers.iter().any(|it| it.needs_restart()) => {
+                return Some(Hang::UnknownWeights);
+            }
             Some(workers) => {
                 let statuses = workers.iter().map(|worker| engine_status(worker));
                 statuses.min().unwrap_or(EngineStatus::Exempt)

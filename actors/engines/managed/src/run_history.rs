@@ -72,12 +72,14 @@ pub enum Hang {
     StartTimedOut(Duration),
     #[display("the engine printed nothing for {_0:.0?} while it restarted")]
     SilentRestart(Duration),
+    #[display("a failed update has left the engine's weights unknown")]
+    UnknownWeights,
 }
 
 impl Hang {
     /// Whether to escalate at once. Five such starts could take hours.
     pub(super) fn is_in_start(self) -> bool {
-        !matches!(self, Self::Unavailable(_))
+        !matches!(self, Self::Unavailable(_) | Self::UnknownWeights)
     }
 }
 
@@ -101,7 +103,8 @@ pub(super) struct Run {
     silence: Duration,
     /// Time since the last answer. `None` before the first.
     downtime: Option<Duration>,
-    has_been_down: bool,
+    /// Until then, the workers may report on the previous run.
+    pub(super) has_been_down: bool,
     pub(super) has_served: bool,
 }
 

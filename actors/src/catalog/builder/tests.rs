@@ -372,6 +372,40 @@ fn engine_is_down_only_if_a_reachable_node_says_so() {
 }
 
 #[test]
+fn update_and_adapter_leave_an_engine_that_started_from_another_checkpoint_alone() {
+    for (base, applies) in [("first-run", false), ("next-run", true)] {
+        let caps = capabilities("m", 16);
+        let model = &caps.card.id;
+        let mut update = rolling_update(UpdateStage::Complete);
+        update.base = Some(base.to_owned());
+        let mut desired = DesiredState::default();
+        desired.weights.insert(model.clone(), update);
+
+        let mut instance = worker(0, Lifecycle::Serving, &caps);
+        let mut status = WorkerStatus::decode(&instance.status).unwrap();
+        status.startup_weights = Some("next-run".to_owned());
+        status.num_adapter_slots = 1;
+        instance.status = status.encode();
+        let nodes = vec![node("a", NodeState::Alive, vec![instance])];
+        let catalog = build_catalog(
+            &Snapshot { nodes },
+            Arc::new(desired),
+            &Catalog::default(),
+            |_| CardState::Loaded(Arc::new(caps.clone())),
+        );
+
+        assert_eq!(catalog.weight_update(model).is_some(), applies);
+        assert_eq!(catalog.serves(model), !applies);
+        let constraints = starling_protocol::constraints::RoutingConstraints {
+            adapter: Some("law@0123456789abcdef".to_owned()),
+            adapter_base: Some(base.to_owned()),
+            ..Default::default()
+        };
+        assert_eq!(constraints.matches_adapter(&status), applies);
+    }
+}
+
+#[test]
 fn serving_worker_with_outdated_weights_is_not_routable() {
     for (stage, tag, is_routable) in [
         (UpdateStage::Loading, WeightsTag::default(), true),
@@ -424,7 +458,7 @@ fn loaded_adapter_is_not_listed_under_its_digest() {
     instance.status = with_adapters(&["art", "law@0123456789abcdef"]).encode();
 
     let catalog = catalog_with_cards(vec![node("a", NodeState::Alive, vec![instance])], &[&caps]);
-    assert_eq!(Vec::from_iter(catalog.adapters(&caps.card.id)), ["art"]);
+    assert_eq!(Vec::from_iter(catalog.adapters(&caps.card.id, "")), ["art"]);
     assert_eq!(catalog.adapter_parents.len(), 1);
 }
 

@@ -224,6 +224,9 @@ impl Observer {
             let source = self.context.checkpoint.clone();
             let loaded = provenance.clone();
             self.state.weights = spawn_blocking(move || source.identify_loaded(&loaded)).await??;
+            if provenance.is_startup() {
+                self.state.startup_weights = Some(self.state.weights.clone());
+            }
             self.provenance = Some(provenance);
         }
         Ok(())

@@ -65,6 +65,8 @@ pub(crate) struct ServerState {
     pub(crate) phase: ServerPhase,
     /// Identifies the weights. Workers with equal values share blocks and streams.
     pub(crate) weights: String,
+    /// The value of `weights` before any update, if this node has seen it.
+    pub(crate) startup_weights: Option<String>,
     pub(crate) tag: WeightsTag,
     /// Renewed with each change of weights that polling finds; see [`StateTracker::cache_epoch`].
     pub(crate) cache_epoch: u64,
@@ -87,8 +89,10 @@ impl ServerState {
     pub(crate) fn identity(&self) -> EngineIdentity {
         let adapters = self.adapters.iter();
         let foreign = self.adapters.keys().filter(|name| !is_on_demand(name));
+        let abbreviate = |weights: &String| format!("{:012x}", hash_fields([weights]) >> 80);
         EngineIdentity {
-            weights_epoch: format!("{:012x}", hash_fields([&self.weights]) >> 80),
+            weights_epoch: abbreviate(&self.weights),
+            startup_weights: self.startup_weights.as_ref().map(abbreviate),
             configuration: self.configuration.clone(),
             lacks_token_media: self.traits.lacks_token_media,
             codec: self.codec,

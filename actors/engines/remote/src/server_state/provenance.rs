@@ -44,6 +44,11 @@ pub(crate) enum Provenance {
 }
 
 impl Provenance {
+    /// Returns whether these are the weights with which the server started.
+    pub(crate) fn is_startup(&self) -> bool {
+        matches!(self, Self::Startup(_) | Self::Checkpoint { update: 0, .. })
+    }
+
     /// `has_revision` tells whether the operator has named the training run. Every run has a
     /// "step-1", and the disk tier outlives them.
     pub(crate) fn from_report(

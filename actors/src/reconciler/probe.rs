@@ -1,0 +1,115 @@
+//! Tests new weights and adapters with one fixed prompt. Engines load a tensor that is not finite,
+//! and skip one whose name they do not know, without an error.
+
+use std::time::Duration;
+
+use starling_cluster::transport::stream::{Context, RpcError};
+use starling_engine::control::ControlError::{self, Rejected, Unavailable};
+use starling_ids::RequestId;
+use starling_protocol::adapters::split_versioned;
+use starling_protocol::generate::GenerateSpec;
+use starling_protocol::pass_through::ProcessingMode;
+use starling_protocol::sampling::{SampledToken, SamplingParams};
+use tokio::time::timeout;
+
+use crate::engine_handle::request::RequestOutput;
+use crate::worker::context::WorkerContext;
+
+const TIMEOUT: Duration = Duration::from_secs(120);
+const PROMPT_TOKENS: u32 = 8;
+const OUTPUT_TOKENS: u32 = 4;
+/// Logprobs that are closer than this differ only by rounding.
+const MIN_ADAPTER_EFFECT: f32 = 1e-5;
+
+/// Checks that the worker's engine generates with finite logprobs.
+pub(super) async fn check_weights(worker: &WorkerContext) -> Result<(), ControlError> {
+    if can_probe(worker) {
+        generate(worker, None).await?;
+    }
+    Ok(())
+}
+
+/// Checks that the loaded adapter `NAME@DIGEST` has finite logprobs, and changes the output.
+pub(super) async fn check_adapter(worker: &WorkerContext, name: &str) -> Result<(), ControlError> {
+    if !can_probe(worker) {
+        return Ok(());
+    }
+
+    let (base, adapted) = tokio::join!(generate(worker, None), generate(worker, Some(name)));
+    let base = base.map_err(|error| Unavailable(error.to_string()))?;
+    if std::iter::zip(&base, &adapted?).all(|(base, adapted)| is_same(base, adapted)) {
+        return Err(Rejected(
+            "the adapter does not change the model's output; check that it is trained, and that its tensors are named as in this model".to_owned(),
+        ));
+    }
+    Ok(())
+}
+
+fn can_probe(worker: &WorkerContext) -> bool {
+    let processing = worker.model.card().processing;
+    processing != ProcessingMode::Pooling && processing.has_tokenizer() && !worker.is_single_phase()
+}
+
+fn is_same(left: &SampledToken, right: &SampledToken) -> bool {
+    let mut logprobs = left.logprob.zip(right.logprob).into_iter();
+    left.id == right.id && logprobs.all(|(left, right)| (left - right).abs() < MIN_ADAPTER_EFFECT)
+}
+
+async fn generate(
+    worker: &WorkerContext,
+    adapter: Option<&str>,
+) -> Result<Vec<SampledToken>, ControlError> {
+    let generated = timeout(TIMEOUT, run_prompt(worker, adapter)).await;
+    let generated = generated.unwrap_or_else(|_| Err(format!("no output within {TIMEOUT:?}")));
+    let tokens =
+        generated.map_err(|error| Unavailable(format!("a test prompt failed: {error}")))?;
+
+    let is_finite = |token: &SampledToken| token.logprob.is_some_and(f32::is_finite);
+    if !tokens.iter().all(is_finite) {
+        return Err(Rejected(
+            "a test prompt has logprobs that are not finite".to_owned(),
+        ));
+    }
+    Ok(tokens)
+}
+
+async fn run_prompt(
+    worker: &WorkerContext,
+    adapter: Option<&str>,
+) -> Result<Vec<SampledToken>, String> {
+    let state = worker.state();
+    let running = worker.engine_handle.get().zip(state.capabilities());
+    let (engine, capabilities) = running.ok_or("the engine is down")?;
+    let card = &capabilities.card;
+
+    // Special tokens are at either end of a vocabulary.
+    let prompt = (0..PROMPT_TOKENS).map(|index| card.vocab_size / 4 + index);
+    let mut spec = GenerateSpec::new(card.id.clone(), prompt.collect());
+    spec.version = Some(capabilities.version);
+    spec.adapter = adapter.map(str::to_owned);
+    spec.adapter_digest = adapter
+        .and_then(split_versioned)
+        .map(|(_, digest)| digest.to_owned());
+    spec.sampling = SamplingParams::greedy();
+    spec.logprobs = Some(1);
+    spec.stop.max_tokens = OUTPUT_TOKENS;
+    spec.stop.ignore_eos = true;
+
+    let seed = spec.hash_seed(card.hash_seed);
+    let context = Context::new(RequestId::default(), TIMEOUT);
+    let (request, mut outputs) = engine.new_request(spec, seed, context);
+    engine
+        .submit(request, Vec::new())
+        .map_err(|error| RpcError::from(error).message)?;
+
+    let mut tokens = Vec::new();
+    loop {
+        match outputs.recv().await {
+            Some(RequestOutput::Admitted(_)) => {}
+            Some(RequestOutput::Frame(frame)) => tokens.extend(frame.tokens),
+            Some(RequestOutput::End) => return Ok(tokens),
+            Some(RequestOutput::Fail(error)) => return Err(error.message),
+            _ => return Err("the engine went down".to_owned()),
+        }
+    }
+}

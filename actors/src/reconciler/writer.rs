@@ -1,0 +1,388 @@
+//! The one actor in a cluster that changes the desired state, and ends its weight updates.
+//!
+//! Every node runs the actor, but only the writer's accepts changes. A cluster's first change
+//! selects the writer. It then keeps that role, also while it is down, until an operator promotes
+//! another node.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
+use serde::{Deserialize, Serialize};
+use starling_cluster::discovery::{NodeRecord, NodeState, Snapshot};
+use starling_cluster::mesh::Mesh;
+use starling_cluster::supervision::Restart::Permanent;
+use starling_cluster::supervision::{ChildSpec, Handle};
+use starling_cluster::transport::stream::RpcError;
+use starling_ids::{ModelId, NodeId};
+use starling_protocol::desired_state::{Change, Conflict, DesiredState};
+use starling_protocol::endpoints;
+use starling_protocol::status::NodeStatus;
+use starling_sdk::Endpoint;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
+
+use super::plan::{self, ProgressTimer, WorkerProgress};
+use crate::desired_state::DesiredStore;
+use crate::worker::adapters::AdapterFiles;
+
+/// With `yes`, a node is preferred as the first writer. With `no`, only a promotion makes it one.
+const WRITER_LABEL: &str = "writer";
+/// Bounds the mailbox.
+const MAX_QUEUED_REQUESTS: usize = 64;
+/// Covers the download of an adapter.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+const DRIVE_INTERVAL: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+#[derive(Debug, Serialize, Deserialize)]
+enum Request {
+    /// Also makes the node the writer of a cluster that has had none.
+    Commit(Change),
+    Promote,
+}
+
+enum WriterMsg {
+    Request(
+        Request,
+        RpcReplyPort<Result<(), RpcError>>,
+        OwnedSemaphorePermit,
+    ),
+    /// Rearmed only while there is something to do.
+    Drive,
+}
+
+impl ractor::Message for WriterMsg {}
+
+#[derive(Clone)]
+struct Writer {
+    mesh: Mesh,
+    store: Arc<DesiredStore>,
+    /// Whether the node has seeds. Alone, it cannot know that its cluster has no writer.
+    expects_peers: bool,
+    started_at: Instant,
+}
+
+#[derive(Default)]
+struct WriterState {
+    timers: BTreeMap<ModelId, ProgressTimer>,
+    is_armed: bool,
+}
+
+/// Has the writer save and replicate `change`. After a lost connection, it may or may not have.
+pub(super) async fn commit(mesh: &Mesh, change: Change) -> Result<(), RpcError> {
+    let state = mesh.extension::<DesiredStore>().get();
+    let snapshot = mesh.current_snapshot();
+    if let Some(problem) = check_writer(&state, &snapshot) {
+        return Err(RpcError::unavailable(problem));
+    }
+
+    let writer = state
+        .writer
+        .as_ref()
+        .or_else(|| select_first_writer(&snapshot));
+    let writer = writer.ok_or_else(|| {
+        RpcError::unavailable(
+            "no running node may become the writer; start the one with the label writer=yes",
+        )
+    })?;
+    send(mesh, writer, Request::Commit(change)).await
+}
+
+/// Makes `node` the writer, in place of one that is lost for good. It continues from the newest state
+/// that any member has.
+pub async fn promote(mesh: &Mesh, node: &NodeId) -> Result<(), RpcError> {
+    if mesh.current_snapshot().node(node).is_none() {
+        return Err(RpcError::not_found(format!(
+            "`node`: {node} is not a member"
+        )));
+    }
+    send(mesh, node, Request::Promote).await
+}
+
+/// Explains why no change can be made, if the writer of `state` is not among the members.
+pub fn check_writer(state: &DesiredState, snapshot: &Snapshot) -> Option<String> {
+    let writer = state.writer.as_ref()?;
+    let Some(view) = snapshot.node(writer) else {
+        return Some(describe_lost_writer(writer, "is down"));
+    };
+
+    let status = NodeStatus::decode(&view.record.status).ok()?;
+    let has_lost_state = !status.is_writer && status.desired_state == Some(state.revision);
+    has_lost_state.then(|| describe_lost_writer(writer, "has lost its data directory"))
+}
+
+fn describe_lost_writer(writer: &NodeId, problem: &str) -> String {
+    format!(
+        "adapters and weights cannot change, because their writer {writer} {problem}; start it with its data directory, or replace it with `starling writer promote NODE`"
+    )
+}
+
+/// Prefers a labeled node and then a router, because workers come and go.
+fn select_first_writer(snapshot: &Snapshot) -> Option<&NodeId> {
+    let members = snapshot.nodes.iter();
+    let records = members
+        .filter(|view| view.state == NodeState::Alive)
+        // The SDK's members publish no role, and run no writer.
+        .filter(|view| !view.record.roles.is_empty())
+        .map(|view| &view.record);
+    let has_label = |record: &NodeRecord, value: &str| {
+        record
+            .labels
+            .get(WRITER_LABEL)
+            .is_some_and(|it| it == value)
+    };
+
+    let candidates = records.filter(|record| !has_label(record, "no"));
+    let first = candidates.min_by_key(|record| {
+        let has_role = |name| record.roles.iter().any(|role| role == name);
+        let preference = [
+            has_label(record, "yes"),
+            has_role("router"),
+            has_role("gateway"),
+        ];
+        (std::cmp::Reverse(preference), &record.node)
+    });
+    first.map(|record| &record.node)
+}
+
+async fn send(mesh: &Mesh, node: &NodeId, request: Request) -> Result<(), RpcError> {
+    let client = endpoint(mesh).client().on_node(node);
+    Ok(client.deadline(REQUEST_TIMEOUT).unary(&request).await?)
+}
+
+fn endpoint(mesh: &Mesh) -> Endpoint<Request, ()> {
+    Endpoint::new(mesh, endpoints::desired_state("writer"))
+}
+
+/// Serves the writer's RPC, and returns its actor. The writer keeps a copy of each adapter in `files`.
+pub(crate) fn child(
+    mesh: &Mesh,
+    files: Option<Arc<dyn AdapterFiles>>,
+    expects_peers: bool,
+) -> ChildSpec {
+    let writer = Writer {
+        mesh: mesh.clone(),
+        store: mesh.extension(),
+        expects_peers,
+        started_at: Instant::now(),
+    };
+    let handle = Handle::new();
+    let service = Arc::new(WriterService {
+        store: writer.store.clone(),
+        handle: handle.clone(),
+        files,
+        permits: Arc::new(Semaphore::new(MAX_QUEUED_REQUESTS)),
+    });
+    endpoint(mesh).serve_unlisted(move |request| service.clone().serve(request));
+
+    let factory = move || (writer.clone(), ());
+    starling_cluster::supervision::child("writer", "writer", Permanent, &handle, factory)
+}
+
+/// Downloads adapters outside the actor, so that other changes do not wait for them.
+struct WriterService {
+    store: Arc<DesiredStore>,
+    handle: Handle<WriterMsg>,
+    files: Option<Arc<dyn AdapterFiles>>,
+    permits: Arc<Semaphore>,
+}
+
+impl WriterService {
+    async fn serve(self: Arc<Self>, request: Request) -> Result<(), RpcError> {
+        let permit = self.permits.clone().try_acquire_owned();
+        let permit = permit.map_err(|_| RpcError::overloaded("too many changes wait; retry"))?;
+
+        if let (Request::Commit(Change::Adapter(_, Some(adapter))), Some(files)) =
+            (&request, &self.files)
+        {
+            let fetched = files.fetch(adapter.digest.clone(), Some(adapter.clone()));
+            fetched.await.map_err(|error| {
+                RpcError::unavailable(format!("the writer did not get the files: {error}"))
+            })?;
+        }
+
+        let is_promotion = matches!(request, Request::Promote);
+        let message = |reply| WriterMsg::Request(request, reply, permit);
+        let reply = self.handle.call(message, REQUEST_TIMEOUT).await;
+        reply.map_err(|error| RpcError::unavailable(error.to_string()))??;
+
+        if let Some(files) = self.files.as_ref().filter(|_| is_promotion) {
+            for (name, adapter) in &self.store.get().adapters {
+                let fetched = files.fetch(adapter.digest.clone(), Some(adapter.clone()));
+                if let Err(error) = fetched.await {
+                    tracing::warn!(name, %error, "the new writer lacks the files of an adapter");
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Writer {
+    async fn run(&self, request: Request) -> Result<(), RpcError> {
+        self.store.pull(&self.mesh).await?;
+
+        let Request::Commit(change) = request else {
+            return self.promote().await;
+        };
+        match &self.store.get().writer {
+            None if self.expects_peers && self.mesh.current_snapshot().nodes.len() < 2 => {
+                return Err(RpcError::unavailable(
+                    "this node has no peers, so it cannot know whether its cluster has a writer; retry, or run `starling writer promote NODE`",
+                ));
+            }
+            None => self.promote().await?,
+            Some(_) if self.store.is_writer() => {}
+            Some(_) => return Err(RpcError::unavailable("the writer has changed; retry")),
+        }
+        self.commit(change).await
+    }
+
+    async fn promote(&self) -> Result<(), RpcError> {
+        if self.store.is_writer() {
+            return Ok(());
+        }
+
+        // A writer that runs could acknowledge a change that its successor lacks.
+        let state = self.store.get();
+        let snapshot = self.mesh.current_snapshot();
+        if let Some(view) = state.writer.as_ref().and_then(|node| snapshot.node(node))
+            && NodeStatus::decode(&view.record.status).is_ok_and(|status| status.is_writer)
+        {
+            let node = &view.record.node;
+            return Err(RpcError::invalid(format!(
+                "{node} is the writer; stop it first"
+            )));
+        }
+
+        tracing::info!("this node becomes the writer of adapters and weight updates");
+        self.commit(Change::Writer {
+            node: self.mesh.node().clone(),
+            term: state.revision.term + 1,
+            id: rand::random::<u32>().max(1).into(),
+        })
+        .await
+    }
+
+    async fn commit(&self, change: Change) -> Result<(), RpcError> {
+        let state = self.store.get();
+        state.check(&change).map_err(|conflict| match conflict {
+            Conflict::UnknownAdapter(_) => RpcError::not_found(conflict.to_string()),
+            _ => RpcError::invalid(conflict.to_string()),
+        })?;
+
+        let saved = self.store.commit(&self.mesh, &state, change.clone()).await;
+        saved.map_err(|error| {
+            tracing::error!(%error, "failed to save the desired state; check --data-dir");
+            let node = self.mesh.node();
+            RpcError::unavailable(format!(
+                "nothing has changed; the writer {node} failed to save: {error}"
+            ))
+        })?;
+
+        if let Change::Weights(model, update) = change {
+            tracing::info!(%model, version = update.target.tag.version, error = update.error, "weight update is {}", update.stage);
+        }
+        Ok(())
+    }
+
+    /// Ends the updates that have succeeded or failed. Returns whether any is still running.
+    async fn drive(&self, timers: &mut BTreeMap<ModelId, ProgressTimer>) -> Result<bool, RpcError> {
+        let state = self.store.get();
+        if !self.store.is_writer() {
+            return Ok(false);
+        }
+        if state.writer.as_ref() != Some(self.mesh.node()) {
+            self.commit(Change::Writer {
+                node: self.mesh.node().clone(),
+                term: state.revision.term,
+                id: state.revision.writer_id,
+            })
+            .await?;
+        }
+
+        let snapshot = self.mesh.current_snapshot();
+        let mut is_running = false;
+        for (model, update) in state.weights.iter().filter(|(_, it)| it.is_running()) {
+            let workers = WorkerProgress::list_for(&snapshot, model, update);
+            let timer = timers.entry(model.clone()).or_default();
+            let ended = plan::conclude(update, &workers)
+                .or_else(|| timer.check(update, &workers, self.started_at.elapsed()));
+
+            match ended {
+                Some(ended) => {
+                    self.commit(Change::Weights(model.clone(), ended.into()))
+                        .await?
+                }
+                None => is_running = true,
+            }
+        }
+        Ok(is_running)
+    }
+}
+
+impl Actor for Writer {
+    type Msg = WriterMsg;
+    type State = WriterState;
+    type Arguments = ();
+
+    async fn pre_start(
+        &self,
+        myself: ActorRef<WriterMsg>,
+        (): (),
+    ) -> Result<WriterState, ActorProcessingErr> {
+        myself.send_message(WriterMsg::Drive).ok();
+        Ok(WriterState {
+            is_armed: true,
+            ..WriterState::default()
+        })
+    }
+
+    async fn handle(
+        &self,
+        myself: ActorRef<WriterMsg>,
+        message: WriterMsg,
+        state: &mut WriterState,
+    ) -> Result<(), ActorProcessingErr> {
+        let delay = match message {
+            WriterMsg::Request(request, reply, _permit) => {
+                reply.send(self.run(request).await).ok();
+                (!state.is_armed).then_some(DRIVE_INTERVAL)
+            }
+            WriterMsg::Drive => {
+                state.is_armed = false;
+                match self.drive(&mut state.timers).await {
+                    Ok(is_running) => is_running.then_some(DRIVE_INTERVAL),
+                    Err(_) => Some(RETRY_DELAY),
+                }
+            }
+        };
+
+        if let Some(delay) = delay {
+            state.is_armed = true;
+            myself.send_after(delay, || WriterMsg::Drive);
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_golden::{Fixtures, json};
+
+    use super::*;
+
+    #[test]
+    fn golden_writer_requests() {
+        let requests = json!([
+            {"Commit": {"Writer": {"node": "a", "term": 1, "id": 2}}},
+            {"Commit": {"Adapter": ["b", null]}},
+            "Promote"
+        ]);
+        Fixtures::check("writer", |fixtures| {
+            fixtures.named::<Vec<Request>>("requests", requests);
+        });
+    }
+}
