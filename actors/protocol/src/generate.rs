@@ -179,6 +179,9 @@ pub enum MigrationEvent {
     Completed,
     /// The target has resumed after this many output tokens, summed over unfinished choices.
     ResumedAt(u32),
+    /// The worker's turn on its shared devices has ended. It keeps generating until the client
+    /// cancels the stream, so that one that cannot resume is not cut off.
+    Preempted,
 }
 
 /// A message on a worker's response stream.

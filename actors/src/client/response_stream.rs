@@ -255,7 +255,13 @@ impl ResponseReader {
             Ok(WorkerMessage::Migration(MigrationEvent::Completed)) => {
                 Box::pin(self.complete_migration()).await.err().map(Err)
             }
-            Ok(WorkerMessage::Migration(MigrationEvent::ResumedAt(_))) => None,
+            Ok(WorkerMessage::Migration(MigrationEvent::Preempted)) if self.num_unfinished > 0 => {
+                let preempted = Box::pin(self.handle_command(ShardCommand::Preempt));
+                preempted.await.err().map(Err)
+            }
+            Ok(WorkerMessage::Migration(
+                MigrationEvent::ResumedAt(_) | MigrationEvent::Preempted,
+            )) => None,
         }
     }
 

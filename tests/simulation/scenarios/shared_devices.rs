@@ -82,3 +82,29 @@ fn stream_fails_over_to_a_sleeping_replica() {
         assert_eq!(spare.metric(WAKES, ""), 1.0);
     });
 }
+
+#[test]
+fn long_stream_yields_the_devices_and_continues_unchanged() {
+    simulate(async |cluster| {
+        let front = cluster.up("front", &["--role", "router,gateway"]).await;
+        let nodes =
+            join_all(["a", "b"].map(|model| join(&cluster, &front, model, model, "gpu"))).await;
+        wait_for_phases(&front, &["asleep", "serving"]).await;
+
+        let long = fixed_length_request("a", "Hi", 400);
+        let (_, expected) = front.chat(&long).await;
+        let wakes_before = nodes[0].metric(WAKES, "");
+
+        let mut stream = front.stream(&long).await;
+        let first = stream.first_text().await;
+        answer(&front, "b").await;
+        let output = stream.read_to_end().await;
+
+        assert!(output.done && output.error.is_none(), "{output:?}");
+        assert_eq!(
+            first + &output.text,
+            expected["choices"][0]["message"]["content"]
+        );
+        assert_eq!(nodes[0].metric(WAKES, ""), wakes_before + 1.0);
+    });
+}

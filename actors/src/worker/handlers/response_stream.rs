@@ -120,6 +120,7 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
     let mut keep_alive = interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
     keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
+    let mut is_preempted = false;
     let failure = loop {
         tokio::select! {
             biased;
@@ -132,6 +133,11 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
                     spans.record_frame(&frame);
                     if sender.send(encode(&frame)).await.is_err() {
                         break None;
+                    }
+
+                    // Only after output, so that every turn brings the request closer to its end.
+                    if !is_preempted && frame.has_output() && in_flight.must_yield_devices() {
+                        is_preempted = sender.try_send(encode(&MigrationEvent::Preempted)).is_ok();
                     }
                 }
                 Some(RequestOutput::End) => break None,
