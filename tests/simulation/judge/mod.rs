@@ -247,7 +247,12 @@ const SAMPLE: Judge = Judge {
 
 #[test]
 fn sample_of_one_workload_and_one_scenario_passes() {
-    SAMPLE.check(Some("agents-within-capacity,preemption"));
+    // One seed has about 70 responses, and chance alone moves that by the tolerated 5%.
+    let judge = Judge {
+        num_seeds: 4,
+        ..SAMPLE
+    };
+    judge.check(Some("agents-within-capacity,preemption"));
 }
 
 #[tokio::test]
