@@ -88,8 +88,8 @@ router:
     requests: {cpu: 500m, memory: 512Mi}
     limits: {memory: 4Gi}
 
-# A volume source that keeps registered adapters and weight updates when all pods are replaced at once, such as
-# {persistentVolumeClaim: {claimName: starling}}. One additional router uses it as its data directory.
+# A volume source that keeps registered adapters and weight updates, such as {persistentVolumeClaim: {claimName: starling}}.
+# One additional router uses it as its data directory, and is their writer. Set it before the first such change.
 stateVolume: {}
 
 # Worker pools by name. Each accepts every key of workerDefaults and podDefaults.

@@ -36,6 +36,11 @@
 {{- $_ := set $flags "engine-group-rank" "$(GROUP_RANK)" }}
 {{- end }}
 {{- $settings := mergeOverwrite (deepCopy $chart.settings) .values.settings }}
+{{- if $chart.stateVolume }}
+{{- /* Pods that start before the one with the volume must not select another writer. */}}
+{{- $writer := ternary "writer=yes" "writer=no" (hasKey .values "dataVolume") }}
+{{- $_ := set $settings "label" (compact (list ($settings.label | default list | join ",") $writer)) }}
+{{- end }}
 {{- range $name, $_ := $flags }}
 {{- if hasKey $settings $name }}
 {{- fail (printf "the chart sets --%s; remove it from settings and see values.yaml" $name) }}
