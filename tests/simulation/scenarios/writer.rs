@@ -123,6 +123,12 @@ fn promoted_node_replaces_a_lost_writer_which_cannot_undo_its_changes() {
         let writer = switch_gateway(&mut fleet, "second").await;
 
         writer.kill().await;
+        // The lost writer has saved many changes that no other node has received.
+        let file = fleet.cluster.path().join("gateway/desired-state.json");
+        let mut saved: Value = serde_json::from_slice(&fs::read(&file).unwrap()).unwrap();
+        saved["state"]["revision"]["counter"] = json!(1_000);
+        fs::write(&file, saved.to_string()).unwrap();
+
         wait_for_refusal(&fleet, "starling writer promote").await;
         assert_eq!(fleet.complete(MODEL).await.version, 1);
 
