@@ -28,7 +28,7 @@ pub struct Revision {
 /// One step from a state to the next.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// Names a new writer, or with the current term and ID renames it.
+    /// Sets the writer. A promotion has a new term and ID; a renamed node keeps both.
     Writer {
         /// The writer's node.
         node: NodeId,
@@ -146,7 +146,7 @@ mod tests {
         Change::Adapter(name.to_owned(), Some(adapter))
     }
 
-    /// Updates with the same `target` are one update.
+    /// `target` is the ID of the target's tag, which differs between updates that race for one `id`.
     fn update(id: u64, target: u64, stage: UpdateStage) -> Change {
         let mut update = WeightUpdate {
             id,

@@ -49,7 +49,7 @@ enum WriterMsg {
         RpcReplyPort<Result<(), RpcError>>,
         OwnedSemaphorePermit,
     ),
-    /// Rearmed only while there is something to do.
+    /// Rearmed only while an update is running, or after a failed save.
     Drive,
 }
 
@@ -70,7 +70,8 @@ struct WriterState {
     is_armed: bool,
 }
 
-/// Has the writer save and replicate `change`. After a lost connection, it may or may not have.
+/// Sends `change` to the writer, which saves and replicates it. If the connection fails, the outcome
+/// is unknown.
 pub(super) async fn commit(mesh: &Mesh, change: Change) -> Result<(), RpcError> {
     let state = mesh.extension::<DesiredStore>().get();
     let snapshot = mesh.current_snapshot();
@@ -101,7 +102,7 @@ pub async fn promote(mesh: &Mesh, node: &NodeId) -> Result<(), RpcError> {
     send(mesh, node, Request::Promote).await
 }
 
-/// Explains why no change can be made, if the writer of `state` is not among the members.
+/// Explains why no change can be made, if the writer is down or has lost its data directory.
 pub fn check_writer(state: &DesiredState, snapshot: &Snapshot) -> Option<String> {
     let writer = state.writer.as_ref()?;
     let Some(view) = snapshot.node(writer) else {

@@ -103,7 +103,7 @@ pub(super) struct Run {
     silence: Duration,
     /// Time since the last answer. `None` before the first.
     downtime: Option<Duration>,
-    /// Until then, the workers may report on the previous run.
+    /// Whether the workers have seen this run down. Before that, their status may be the previous run's.
     pub(super) has_been_down: bool,
     pub(super) has_served: bool,
 }

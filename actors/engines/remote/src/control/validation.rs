@@ -104,7 +104,7 @@ pub(super) fn check_checkpoint(
 }
 
 /// Finds a change that the gateway and the engine would ignore, because they read it only at start-up.
-/// A checkpoint without a tokenizer keeps the model's.
+/// Returns `None` also if either directory has no readable tokenizer.
 fn find_changed_processing(old: &Path, new: &Path) -> Option<&'static str> {
     let read = |path| read_metadata(path, &ModelOverrides::default()).ok();
     let (old, new) = read(old).zip(read(new))?;
