@@ -321,6 +321,7 @@ impl Engine for TestEngine {
                 finish,
                 parsed: None,
                 prompt_logprobs: Vec::new(),
+                routed_experts: None,
             });
         }
 

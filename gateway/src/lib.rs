@@ -25,6 +25,7 @@ pub mod preprocess;
 mod preprocessed;
 pub mod responses;
 mod routes;
+mod token_routes;
 mod translate;
 
 mod admission;

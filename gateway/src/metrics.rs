@@ -25,6 +25,7 @@ pub(crate) enum Route {
     #[strum(serialize = "chat_completions")]
     Chat,
     Completions,
+    Generate,
     Embeddings,
     Rerank,
     Score,

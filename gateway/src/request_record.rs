@@ -209,7 +209,7 @@ fn method_name(method: &Method) -> &'static str {
 fn gen_ai_operation(route: &str) -> Option<&'static str> {
     match route {
         "/v1/chat/completions" | "/v1/responses" | "/v1/messages" => Some("chat"),
-        "/v1/completions" => Some("text_completion"),
+        "/v1/completions" | "/inference/v1/generate" | "/generate" => Some("text_completion"),
         "/v1/embeddings" => Some("embeddings"),
         "/v1/rerank" => Some("rerank"),
         "/invocations" => Some("generate_content"),

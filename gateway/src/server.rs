@@ -279,6 +279,7 @@ pub(crate) fn router(app: Arc<AppState>, storage: ResponseStorage) -> Router {
 
     let api = responses::routes::routes(storage)
         .merge(admin::routes())
+        .merge(crate::token_routes::routes())
         .route("/v1/messages", post(messages::create))
         .route("/v1/messages/count_tokens", post(messages::count_tokens))
         .route("/v1/chat/completions", post(dispatch::serve::<ChatRequest>))

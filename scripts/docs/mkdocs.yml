@@ -92,6 +92,7 @@ nav:
           - Pass-through: pass-through.md
           - LoRA adapters: lora.md
           - Weight updates: weight-updates.md
+          - Reinforcement learning: reinforcement-learning.md
       - Call models:
           - Clients: clients.md
           - Tool calling and reasoning: tool-calling.md
@@ -139,6 +140,7 @@ nav:
       - APIs:
           - HTTP API: api.md
           - Request parameters: api/parameters.md
+          - Token routes: api/token-routes.md
           - Responses API: api/responses.md
           - Anthropic Messages API: api/anthropic.md
           - Python API: reference/python.md

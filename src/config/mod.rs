@@ -711,6 +711,7 @@ mod tests {
             ("name", "Not A Name"),
             ("seeds", "host-without-port"),
             ("label", "=north"),
+            ("label", "weight-changes=keep"),
             ("label", "zone=north,rack"),
             ("session-header", "x session"),
             ("allowed-origins", "app.example"),

@@ -3,6 +3,7 @@
 use starling_actors::worker::config::EngineOptions;
 use starling_engine::stall::StallConfig;
 use starling_gateway::{Limits, RequestLimits, TlsFiles};
+use starling_protocol::constraints::continues_across_weights;
 use starling_router::policy::{DynamoWeights, PolicyConfig, PolicyName};
 use starling_router::queue::QueueConfig;
 use starling_router::sharding::partitioning::PartitionConfig;
@@ -103,6 +104,7 @@ impl Settings {
                 min_prefill_rate: self.engine_min_prefill_rate,
             },
             is_managed: false,
+            continues_across_weights: continues_across_weights(&self.labels),
             shared_devices: self.shared_devices.clone(),
             ..EngineOptions::default()
         })

@@ -16,6 +16,7 @@ use starling_cluster::discovery::MAX_LABEL_BYTES;
 use starling_gateway::ApiKeys;
 use starling_hub::ModelSource;
 use starling_kv_transport::TransportKind;
+use starling_protocol::constraints::{WEIGHT_CHANGES_LABEL, continues_across_weights};
 use tracing_subscriber::EnvFilter;
 
 use super::values::{EngineKind, HttpListener, NodeRoles};
@@ -227,7 +228,7 @@ pub(super) const LABELS: Described<BTreeMap<String, String>> = Described(
     || {
         format!(
             "up to {MAX_LABELS} comma-separated KEY=VALUE pairs with non-empty keys; keys and \
-             values at most {MAX_LABEL_BYTES} bytes"
+             values at most {MAX_LABEL_BYTES} bytes; {WEIGHT_CHANGES_LABEL} can only be continue"
         )
     },
     |text| {
@@ -240,7 +241,10 @@ pub(super) const LABELS: Described<BTreeMap<String, String>> = Described(
             }
             labels.insert(key.to_owned(), value.to_owned());
         }
-        (labels.len() <= MAX_LABELS).then_some(labels)
+
+        let is_misspelled =
+            labels.contains_key(WEIGHT_CHANGES_LABEL) && !continues_across_weights(&labels);
+        (labels.len() <= MAX_LABELS && !is_misspelled).then_some(labels)
     },
 );
 

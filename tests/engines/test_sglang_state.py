@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from harness import ROOT, Cluster, HttpError, Node, Sglang, wait_until
-from harness.client import API_KEY
+from harness.client import API_KEY, Stream
 from harness.kv_connector import random_prompt
 from harness.tiny_models import TinyLlama
 from harness.weights import write_retrained
@@ -99,3 +99,31 @@ def test_each_update_of_one_path_is_a_new_version_that_ends_old_streams(
             stream.finish()
         versions.add(deployment.checked_version())
     assert len(versions) == 3
+
+
+@pytest.mark.parametrize("mode", ["abort", "retract"])
+def test_rollout_continues_on_new_weights(
+    deployment: Deployment, cluster: Cluster, mode: str
+) -> None:
+    def body(prompt: list[int], length: int) -> dict[str, object]:
+        params = {"temperature": 0, "max_new_tokens": length, "ignore_eos": True}
+        return {"input_ids": prompt, "sampling_params": params}
+
+    engine = deployment.engine
+    node = cluster.up(*engine.node_flags, "--label", "weight-changes=continue")
+    path = write_retrained(cluster.dir / mode, Path(TinyLlama.checkpoint()), len(mode))
+    old = engine.post("/generate", body(PROMPT, 300))["output_ids"]
+    stream = Stream(node.request("/generate", {**body(PROMPT, 300), "stream": True}))
+    next(stream)
+
+    deployment.post("/pause_generation", mode=mode)
+    Deployment(engine, node, cluster.dir).wait_for_phase("paused")
+    deployment.post("/update_weights_from_disk", model_path=str(path), weight_version=mode)
+    deployment.post("/continue_generation")
+
+    *_, last = stream
+    _, span = last["meta_info"]["weight_versions"]
+    kept = old[: span["start"]]
+    new = engine.post("/generate", body(PROMPT + kept, 300 - len(kept)))["output_ids"]
+    assert span["version"] == mode
+    assert last["output_ids"] == kept + new != old

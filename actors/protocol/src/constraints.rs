@@ -16,8 +16,17 @@ pub type Labels = BTreeMap<String, String>;
 
 /// Label holding the revision of a worker's model weights.
 pub const REVISION_LABEL: &str = "revision";
+/// The label that [`continues_across_weights`] reads.
+pub const WEIGHT_CHANGES_LABEL: &str = "weight-changes";
 /// A label `taint.NAME` excludes requests that do not tolerate `NAME`.
 pub const TAINT_LABEL_PREFIX: &str = "taint.";
+
+/// Returns whether a node's responses may continue on new weights, as RL rollouts do.
+pub fn continues_across_weights(labels: &Labels) -> bool {
+    labels
+        .get(WEIGHT_CHANGES_LABEL)
+        .is_some_and(|value| value == "continue")
+}
 
 /// What constraints and policies know of a worker.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]

@@ -12,6 +12,7 @@ use crate::disagg::KvSource;
 use crate::media::MediaItem;
 use crate::model::ModelVersion;
 use crate::pass_through::ParsedOutput;
+use crate::routed_experts::RoutedExperts;
 use crate::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
 use crate::structured_output::StructuredOutput;
 
@@ -179,7 +180,7 @@ pub enum MigrationEvent {
     Completed,
     /// The target has resumed after this many output tokens, summed over unfinished choices.
     ResumedAt(u32),
-    /// The worker's turn on its shared devices has ended. It keeps generating until the client
+    /// The worker is about to sleep or to load weights. It keeps generating until the client
     /// cancels the stream, so that one that cannot resume is not cut off.
     Preempted,
 }
@@ -235,6 +236,14 @@ pub struct GenerateFrame {
     pub prompt_logprobs: Vec<SampledToken>,
     /// The output as the engine has parsed it. A pass-through request has no `tokens`.
     pub parsed: Option<Box<ParsedOutput>>,
+    /// Names the weights of this frame's tokens and the choice's later ones. Set on each worker's
+    /// first frame of a choice.
+    #[serde(default)]
+    pub weight_version: Option<String>,
+    /// The routed experts of the whole sequence, if requested. The choice's last frame has the last
+    /// part, so that a failover cannot lose any.
+    #[serde(default)]
+    pub routed_experts: Option<Box<RoutedExperts>>,
     /// Set by the client if the choice starts again with this frame, to the number of tokens that it
     /// had. See [`BatchPart::is_buffered`].
     #[serde(skip)]
@@ -242,6 +251,16 @@ pub struct GenerateFrame {
 }
 
 impl GenerateFrame {
+    /// Moves a part of the routed experts into a frame that must be sent first, unless they fit.
+    pub fn split_part(&mut self) -> Option<Self> {
+        let part = self.routed_experts.as_mut()?.split_part()?;
+        Some(Self {
+            choice: self.choice,
+            routed_experts: Some(Box::new(part)),
+            ..Self::default()
+        })
+    }
+
     /// Returns whether the frame carries tokens or parsed output.
     pub fn has_output(&self) -> bool {
         !self.tokens.is_empty() || self.parsed.is_some()
@@ -385,6 +404,8 @@ mod tests {
                 finish: None,
                 parsed: None,
                 prompt_logprobs: Vec::new(),
+                weight_version: None,
+                routed_experts: None,
                 discarded_tokens: None,
             };
             let bytes = rmp_serde::to_vec(&frame).expect("encodes");

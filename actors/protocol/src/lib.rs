@@ -41,6 +41,7 @@ pub mod pass_through;
 pub mod phase;
 pub mod rate_limit;
 pub mod request_kind;
+pub mod routed_experts;
 pub mod routing;
 pub mod sampling;
 pub mod session;

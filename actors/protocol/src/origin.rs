@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use crate::model::ModelVersion;
+use crate::model::{ModelCard, ModelVersion};
 use crate::weights::WeightsTag;
 
 /// Identifies the base model's and the adapter's weights.
@@ -17,7 +17,8 @@ pub struct WeightsId {
 }
 
 /// What the gateway and the sub-requests of one API request know about the engines that answer it.
-/// The first output fixes the weights for the whole response. Clones share the value.
+/// The first output fixes the weights for the whole response, unless it
+/// [allows changes](Self::enable_changes). Clones share the value.
 #[derive(Debug, Clone, Default)]
 pub struct ResponseOrigin(Arc<Mutex<OriginState>>);
 
@@ -27,6 +28,8 @@ struct OriginState {
     registered_digest: Option<String>,
     announced: Option<WeightsTag>,
     is_committed: bool,
+    /// Set if the response may continue on other weights.
+    first_card: Option<Box<ModelCard>>,
     was_paused: bool,
 }
 
@@ -50,6 +53,22 @@ impl ResponseOrigin {
         state.registered_digest.clone()
     }
 
+    /// Lets the response continue on any model version that differs from `card` only in its weights.
+    pub fn enable_changes(&self, card: &ModelCard) {
+        let mut state = self.lock();
+        state.first_card.get_or_insert_with(|| card.clone().into());
+    }
+
+    /// Returns whether the response may continue on other weights.
+    pub fn allows_changes(&self) -> bool {
+        self.lock().first_card.is_some()
+    }
+
+    /// Returns the card with which a response that allows changes began.
+    pub fn first_card(&self) -> Option<ModelCard> {
+        self.lock().first_card.as_deref().cloned()
+    }
+
     /// Records that a worker with `weights` has accepted a sub-request.
     pub fn record_admission(&self, weights: WeightsId) {
         let mut state = self.lock();
@@ -68,6 +87,9 @@ impl ResponseOrigin {
     /// Records output of `weights`. Returns `false` if earlier output or headers are of others.
     pub fn commit(&self, weights: WeightsId) -> bool {
         let mut state = self.lock();
+        if state.first_card.is_some() {
+            return true;
+        }
         if state.announced.is_some_and(|tag| tag != weights.tag) {
             return false;
         }

@@ -6,6 +6,7 @@ use serde_json::Value;
 use starling_ids::TokenId;
 
 use crate::extra_params::ExtraParams;
+use crate::routed_experts::RoutedExpertsParams;
 
 /// Maximum log-probabilities for one prompt, counting each token and each alternative. At up to 14
 /// bytes each, they fit in one 8 MiB frame.
@@ -42,6 +43,9 @@ pub struct SamplingParams {
     /// sampling path, so remote engines receive such a seed only if a failover may need it.
     #[serde(default)]
     pub is_seed_generated: bool,
+    /// Reports the routed experts when the sequence ends.
+    #[serde(default)]
+    pub routed_experts: Option<RoutedExpertsParams>,
 }
 
 impl SamplingParams {
@@ -60,7 +64,13 @@ impl SamplingParams {
             prompt_logprobs: None,
             extra: ExtraParams::default(),
             is_seed_generated: false,
+            routed_experts: None,
         }
+    }
+
+    /// Returns whether an engine that reports no routed experts must reject the request.
+    pub fn requires_routed_experts(&self) -> bool {
+        self.routed_experts.is_some_and(|params| params.is_required)
     }
 
     /// Returns whether sampling may treat output tokens differently from prompt tokens.

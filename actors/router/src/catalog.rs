@@ -289,6 +289,12 @@ impl Catalog {
         self.versions(name).chain(self.paused_versions(name))
     }
 
+    /// Iterates over the routable and then the paused workers of a model.
+    pub fn live_workers(&self, name: &ModelId) -> impl Iterator<Item = &CatalogWorker> + use<'_> {
+        self.live_versions(name)
+            .flat_map(|(_, model)| &model.workers)
+    }
+
     /// Returns the LoRA adapters of a model that are registered for `tenant`, or that a live worker
     /// has.
     pub fn adapters(&self, model: &ModelId, tenant: &str) -> BTreeSet<&str> {
@@ -311,10 +317,7 @@ impl Catalog {
     /// checkpoint.
     pub fn weight_update(&self, model: &ModelId) -> Option<&WeightUpdate> {
         let update = self.desired.weights.get(model)?;
-        let versions = self.live_versions(model);
-        let mut workers = versions
-            .flat_map(|(_, version)| &version.workers)
-            .peekable();
+        let mut workers = self.live_workers(model).peekable();
         let applies = workers.peek().is_none()
             || workers.any(|worker| update.applies_to(worker.status().startup_weights.as_deref()));
         applies.then_some(update)

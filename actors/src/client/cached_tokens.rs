@@ -79,6 +79,8 @@ mod tests {
                 finish: (index == 2).then_some(FinishReason::Length),
                 parsed: None,
                 prompt_logprobs: Vec::new(),
+                weight_version: None,
+                routed_experts: None,
                 discarded_tokens: None,
             };
             cached.apply(&mut frame, 96);

@@ -7,7 +7,7 @@
 //! If that is impossible, a request whose caller still holds all of its output starts again.
 //!
 //! A pause or a change of weights is no failure, and uses up no retries. The request waits for a
-//! paused worker, and switches to new weights as long as its response has no output.
+//! paused worker, and switches to new weights if its response has no output or allows changes.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -77,6 +77,8 @@ const FAILOVER_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const MAX_INTERRUPTIONS: u32 = 50;
 /// How long a dispatch waits for paused workers, unless their own pause deadline ends the wait.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How much later than the first worker the others report a resume: a health check, and gossip.
+const RESUME_SPREAD: Duration = Duration::from_secs(2);
 /// How often a waiting request checks the catalog for changes to its workers.
 const CATALOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -215,6 +217,7 @@ impl RequestDispatcher {
                     gossip_deadline = None;
                     self.wake_worker().await;
                     self.sleep_during_pause().await;
+                    self.wait_for_other_workers().await;
                     continue;
                 }
                 PinStatus::Paused => {
@@ -267,6 +270,20 @@ impl RequestDispatcher {
         self.saw_stale_state |= self.client.activator.wake(&self.spec.model, request).await;
     }
 
+    /// A trainer resumes all engines together, but their workers notice at different times. Without
+    /// this wait, the first would get every rollout.
+    async fn wait_for_other_workers(&mut self) {
+        let deadline = Instant::now() + RESUME_SPREAD;
+        while self.origin.allows_changes() && Instant::now() < deadline {
+            let catalog = self.client.catalog_cache.catalog();
+            let is_any_paused = catalog.paused_versions(&self.card.id).next().is_some();
+            if !is_any_paused || self.pin_status() == PinStatus::Paused {
+                return;
+            }
+            self.sleep_during_pause().await;
+        }
+    }
+
     /// Waits for one poll interval without spending the wait budget.
     async fn sleep_during_pause(&mut self) {
         self.origin.record_pause();
@@ -288,6 +305,10 @@ impl RequestDispatcher {
 
     fn pin_status(&self) -> PinStatus {
         let request = &self.route_request;
+        let is_unbound = self.may_switch_weights
+            && self.spec.partial_outputs.is_empty()
+            && !self.origin.is_committed_to(&self.weights());
+
         let pin = WeightsPin {
             model: &request.model,
             constraints: &request.constraints,
@@ -298,9 +319,8 @@ impl RequestDispatcher {
                 request.session.as_deref(),
             ),
             is_continuation: self.is_continuation(),
-            is_movable: self.may_switch_weights
-                && self.spec.partial_outputs.is_empty()
-                && !self.origin.is_committed_to(&self.weights()),
+            is_movable: is_unbound || self.origin.allows_changes(),
+            has_output: !self.spec.partial_outputs.is_empty(),
         };
         pin.status(&self.client.catalog_cache.catalog())
     }
@@ -310,12 +330,24 @@ impl RequestDispatcher {
         // An interrupted response without output starts again wherever it can.
         let may_restart = self.interruptions_without_progress > 0
             && !self.origin.is_committed_to(&self.weights());
+        // A worker that is about to load new weights has preempted the response.
+        let follows_update = self.route_request.is_preempted
+            && self.origin.allows_changes()
+            && self.is_update_running();
+
         !may_restart
+            && !follows_update
             && self.migrate_from.is_none()
             && self
                 .origin
                 .weights()
                 .is_some_and(|weights| weights == self.weights())
+    }
+
+    pub(super) fn is_update_running(&self) -> bool {
+        let catalog = self.client.catalog_cache.catalog();
+        let update = catalog.weight_update(&self.card.id);
+        update.is_some_and(|update| update.is_running())
     }
 
     /// Returns whether the last workers that can continue the response are draining.

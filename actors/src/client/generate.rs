@@ -6,10 +6,10 @@ use starling_cluster::transport::stream::Context;
 use starling_ids::{ModelId, RequestId};
 use starling_protocol::adapters::{is_on_demand, versioned_name};
 use starling_protocol::codec::Codec;
-use starling_protocol::constraints::RoutingConstraints;
+use starling_protocol::constraints::{RoutingConstraints, continues_across_weights};
 use starling_protocol::generate::{GenerateError, NO_DEADLINE};
 use starling_protocol::generate_call::GenerateCall;
-use starling_protocol::model::{ModelCard, ServedModel, VersionedModel};
+use starling_protocol::model::{ModelCard, ModelVersion, ServedModel, VersionedModel};
 use starling_protocol::version_selection;
 use starling_router::catalog::Catalog;
 use tokio::time::{Instant, timeout_at};
@@ -36,6 +36,10 @@ pub(super) async fn generate(
         .await;
 
     let card = pin_version(client, &mut call)?;
+    if allows_weight_changes(&client.catalog_cache.catalog(), &card.id) {
+        call.origin.enable_changes(&card);
+    }
+
     let request = ChargeRequest {
         tenant: &call.tenant,
         per_minute: call.tokens_per_minute,
@@ -55,11 +59,6 @@ pub(super) async fn generate(
     if has_media {
         require_token_media(&client.catalog_cache.catalog(), &mut route_request)?;
     }
-
-    // Until its headers name the weights, a stream can still follow an update.
-    let awaits_weights = !call.part.is_buffered
-        && (client.catalog_cache.catalog().weight_update(&card.id))
-            .is_some_and(|update| update.is_running());
 
     let may_load_adapter = call.spec.adapter.as_deref().is_some_and(is_on_demand);
     let is_engine_parsed = call.spec.codec != Codec::Gateway;
@@ -90,6 +89,9 @@ pub(super) async fn generate(
     dispatcher.trace = call.trace;
     dispatcher.ending = call.ending;
     dispatcher.origin = call.origin;
+
+    // Until its headers name the weights, a stream can still follow an update.
+    let awaits_weights = !call.part.is_buffered && dispatcher.is_update_running();
 
     let attempt = dispatcher.dispatch().await?;
     // The other choices would prefill the prompt again while its blocks are on their way.
@@ -122,6 +124,11 @@ fn pin_version(client: &ClientState, call: &mut GenerateCall) -> Result<ModelCar
         let tables = [&catalog.models, &catalog.paused, &catalog.draining];
         if let Some(model) = tables.into_iter().find_map(|models| models.get(&model)) {
             return Ok(model.card.clone());
+        }
+        // The dispatcher finds the successor of weights that are gone.
+        if let Some(card) = call.origin.first_card() {
+            call.spec.version = Some(ModelVersion::from_card(&card));
+            return Ok(card);
         }
     }
 
@@ -171,6 +178,13 @@ fn pin_version(client: &ClientState, call: &mut GenerateCall) -> Result<ModelCar
     Ok(card)
 }
 
+/// Returns whether all workers of `model` have opted in to responses that span several weights.
+fn allows_weight_changes(catalog: &Catalog, model: &ModelId) -> bool {
+    let mut workers = catalog.live_workers(model).peekable();
+    workers.peek().is_some()
+        && workers.all(|worker| continues_across_weights(&worker.attributes.labels))
+}
+
 /// Renames a registered adapter to `NAME@DIGEST`, and returns whether the request has one.
 fn pin_registered_adapter(catalog: &Catalog, call: &mut GenerateCall) -> bool {
     let Some(name) = &mut call.spec.adapter else {
@@ -195,9 +209,7 @@ fn check_adapter(
     adapter: &str,
     tenant: &str,
 ) -> Result<(), GenerateError> {
-    let mut workers = catalog
-        .live_versions(model)
-        .flat_map(|(_, version)| &version.workers);
+    let mut workers = catalog.live_workers(model);
     if !is_on_demand(adapter)
         && workers.any(|worker| worker.status().adapters.contains_key(adapter))
     {

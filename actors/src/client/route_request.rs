@@ -90,7 +90,7 @@ impl RouteRequestBuilder {
         }
     }
 
-    /// Points a request without output at this builder's weights.
+    /// Points a request at this builder's weights.
     pub(super) fn update_weights(self, request: &mut RouteRequest, spec: &GenerateSpec) {
         request.model.version = self.version;
         request

@@ -5,7 +5,7 @@ use starling_protocol::model::{ModelCard, VersionedModel};
 use starling_protocol::origin::WeightsId;
 use starling_protocol::version_selection;
 use starling_protocol::weights::WeightsTag;
-use starling_router::catalog::{Catalog, CatalogModel};
+use starling_router::catalog::{Catalog, CatalogModel, CatalogWorker};
 
 /// A request's model version and adapter digest.
 pub(super) struct WeightsPin<'a> {
@@ -17,6 +17,8 @@ pub(super) struct WeightsPin<'a> {
     pub(super) key: u64,
     /// Whether the request may switch to other weights.
     pub(super) is_movable: bool,
+    /// Whether the response has output, so that it may switch only to later weights.
+    pub(super) has_output: bool,
     /// Whether a worker with these weights has accepted a part of the response.
     pub(super) is_continuation: bool,
 }
@@ -92,6 +94,7 @@ impl WeightsPin<'_> {
         let mut candidates: Vec<_> = catalog
             .versions(&self.model.name)
             .filter(|(_, model)| model.can_serve() && self.is_successor(model, constraints))
+            .filter(|(_, model)| !self.has_output || self.is_later(catalog, model))
             .map(|(version, model)| model.summarize(version, |_| true))
             .collect();
         version_selection::rank(&mut candidates, self.key);
@@ -114,6 +117,23 @@ impl WeightsPin<'_> {
             && self.is_compatible(model, constraints)
     }
 
+    /// Excludes the weights before a running update, and those of an engine that has just started.
+    fn is_later(&self, catalog: &Catalog, model: &CatalogModel) -> bool {
+        let tag = model.card.weights;
+        let is_trained = |worker: &CatalogWorker| {
+            worker.status().weights_epoch != worker.status().startup_weights
+        };
+
+        // With the same card, only the adapter has changed.
+        model.card == *self.card
+            || match catalog.weight_update(&self.model.name) {
+                Some(update) => {
+                    tag == update.desired().tag || tag.version > self.card.weights.version
+                }
+                None => model.workers.iter().any(is_trained),
+            }
+    }
+
     /// Returns whether `model` differs only in its weights, so that preprocessing stays valid.
     fn is_compatible(&self, model: &CatalogModel, constraints: &RoutingConstraints) -> bool {
         let expected = ModelCard {
@@ -130,12 +150,14 @@ impl WeightsPin<'_> {
 mod tests {
     use std::collections::BTreeMap;
 
+    use starling_protocol::desired_state::DesiredState;
     use starling_protocol::disagg::WorkerRole;
     use starling_protocol::status::WorkerStatus;
+    use starling_protocol::weights::UpdateStage::{Failed, Loading};
 
     use super::*;
     use crate::client::test_harness::catalog_worker;
-    use crate::test_harness::{NEW_WEIGHTS, TestModel};
+    use crate::test_harness::{NEW_WEIGHTS, TestModel, rolling_update};
 
     fn old_card() -> ModelCard {
         TestModel::new().card
@@ -171,6 +193,7 @@ mod tests {
             card: &card,
             key: 0,
             is_movable: !has_output,
+            has_output,
             is_continuation: has_output,
         };
         pin.status(catalog)
@@ -207,6 +230,7 @@ mod tests {
             card: &card,
             key: 0,
             is_movable: true,
+            has_output: false,
             is_continuation: false,
         };
 
@@ -221,6 +245,33 @@ mod tests {
             ..Catalog::default()
         };
         assert_eq!(status(&catalog, true), PinStatus::Paused);
+    }
+
+    #[test]
+    fn rollout_returns_to_earlier_weights_only_in_a_rollback() {
+        let card = new_card();
+        for (stage, expected) in [(None, false), (Some(Loading), false), (Some(Failed), true)] {
+            let mut desired = DesiredState::default();
+            let update = stage.map(|stage| (card.id.clone(), rolling_update(stage)));
+            desired.weights.extend(update);
+            let catalog = Catalog {
+                models: one_worker(old_card(), false),
+                desired: desired.into(),
+                ..Catalog::default()
+            };
+            let pin = WeightsPin {
+                model: &VersionedModel::from_card(&card),
+                constraints: &RoutingConstraints::default(),
+                card: &card,
+                key: 0,
+                is_movable: true,
+                has_output: true,
+                is_continuation: true,
+            };
+
+            let has_moved = matches!(pin.status(&catalog), PinStatus::Moved(..));
+            assert_eq!(has_moved, expected, "{stage:?}");
+        }
     }
 
     #[test]

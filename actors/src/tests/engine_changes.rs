@@ -340,6 +340,26 @@ async fn stream_with_output_never_continues_on_other_weights() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn stream_that_allows_changes_continues_under_the_new_hash_seed() {
+    let fixture = Fixture::start(1).await;
+    for change in CHANGES {
+        let call = fixture.call();
+        call.origin.enable_changes(&fixture.capabilities().card);
+        let stream = fixture.start_stream(call).await;
+
+        let old_seed = fixture.model.edit(0, |script| {
+            change(script);
+            resume(script);
+            script.submitted_seeds.pop().unwrap()
+        });
+
+        assert_eq!(read_tokens(stream).await.unwrap(), OUTPUT[1..]);
+        let new_seed = fixture.model.edit(0, |script| script.submitted_seeds.pop());
+        assert_ne!(new_seed.unwrap(), old_seed);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn stream_with_output_resumes_on_an_unchanged_peer() {
     let fixture = Fixture::start(2).await;
     let stream = fixture.start_stream(fixture.call()).await;

@@ -45,6 +45,8 @@ pub struct EngineOptions {
     pub stall: StallConfig,
     /// Whether the node started the engine, and restarts it on request.
     pub is_managed: bool,
+    /// Whether responses may continue on new weights, so that an update need not wait for them.
+    pub continues_across_weights: bool,
     /// The devices on which the engine takes turns with others.
     pub shared_devices: Option<SharedDevices>,
     /// Set by the node from its own option of this name.

@@ -134,6 +134,8 @@ impl WorkerContext {
             .into_iter()
             .map(|name| (name, SIMULATED_ENGINE.to_owned()))
             .collect();
+        let mut state = WorkerState::new(config.role, adapters);
+        state.continues_across_weights = options.continues_across_weights;
 
         Arc::new(Self {
             id: WorkerId {
@@ -143,7 +145,7 @@ impl WorkerContext {
             incarnation: mesh.incarnation(),
             mesh: mesh.clone(),
             model: config.model.clone(),
-            state: watch::Sender::new(Arc::new(WorkerState::new(config.role, adapters))),
+            state: watch::Sender::new(Arc::new(state)),
             bundle,
             engine_name: config.engine.clone(),
             tiers,
@@ -445,9 +447,14 @@ impl InFlightGuard {
         })
     }
 
-    /// Returns whether the engine waits for its requests to leave before it sleeps.
-    pub(super) fn must_yield_devices(&self) -> bool {
-        self.worker.shared_devices.is_some() && self.worker.state().hold() == Some(Hold::Asleep)
+    /// Returns whether the engine waits for its requests to leave before it sleeps or loads weights.
+    pub(super) fn should_preempt(&self) -> bool {
+        let state = self.worker.state.borrow();
+        match state.hold() {
+            Some(Hold::Asleep) => true,
+            Some(Hold::Finishing) => state.continues_across_weights,
+            _ => false,
+        }
     }
 
     /// Remembers the request's prompt, so that its blocks can be given to peers.

@@ -193,7 +193,7 @@ impl WorkerResources {
     fn apply_report(&mut self, report: EngineReport) {
         let worker = &self.routing_guard.0;
         let was_warming_up = worker.state().is_warming_up();
-        worker.apply(StateEvent::Engine(report));
+        worker.apply(StateEvent::Engine(report.into()));
 
         let state = worker.state();
         let is_served = |spec: &_| state.capabilities_for(spec).is_some();

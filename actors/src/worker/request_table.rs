@@ -164,6 +164,8 @@ impl<R> RequestTable<R> {
             finish: delta.finish,
             parsed: delta.parsed,
             prompt_logprobs: delta.prompt_logprobs,
+            weight_version: None,
+            routed_experts: delta.routed_experts,
             discarded_tokens: None,
         };
         DeltaOutcome::Frame { key, frame, last }
@@ -188,6 +190,7 @@ mod tests {
             finish,
             parsed: None,
             prompt_logprobs: Vec::new(),
+            routed_experts: None,
         }
     }
 

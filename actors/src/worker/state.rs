@@ -83,7 +83,7 @@ pub(crate) enum StateEvent {
     InheritEpoch(u64),
     ActorStarted,
     ActorStopped,
-    Engine(EngineReport),
+    Engine(Box<EngineReport>),
     Reconciled(ReconcileStatus),
     /// Calibration and cache warm-up have ended.
     WarmedUp,
@@ -133,6 +133,10 @@ pub(crate) struct WorkerState {
     drain: Option<DrainStage>,
     is_scaling_down: bool,
     is_suspended: bool,
+    /// Whether the node has opted in to responses that span several weights.
+    pub(crate) continues_across_weights: bool,
+    /// Whether the engine has restarted without the weights that its trainer had sent.
+    has_lost_weights: bool,
     /// Number of times the actor has started in this process.
     pub(crate) epoch: u64,
 }
@@ -153,6 +157,8 @@ impl WorkerState {
             drain: None,
             is_scaling_down: false,
             is_suspended: false,
+            continues_across_weights: false,
+            has_lost_weights: false,
             epoch: 0,
         }
     }
@@ -165,7 +171,7 @@ impl WorkerState {
                 self.engine = EngineStatus::Starting;
             }
             StateEvent::ActorStopped => self.engine = EngineStatus::Starting,
-            StateEvent::Engine(report) => self.apply_report(report),
+            StateEvent::Engine(report) => self.apply_report(*report),
             StateEvent::Reconciled(status) => self.reconciled = Some(status),
             StateEvent::WarmedUp if self.is_warming_up() => self.engine = EngineStatus::Ready,
             StateEvent::WarmedUp => {}
@@ -210,6 +216,10 @@ impl WorkerState {
             self.capabilities = Some(report.capabilities);
         }
         if let Some(identity) = report.identity {
+            let was_trained = self.identity.trainer_version.is_some();
+            self.has_lost_weights |= self.continues_across_weights && was_down && was_trained;
+            self.has_lost_weights &=
+                identity.trainer_version.is_none() && self.weights_tag() == WeightsTag::default();
             self.identity = identity;
         }
         self.connector = report.connector;
@@ -232,7 +242,8 @@ impl WorkerState {
     }
 
     pub(crate) fn hold(&self) -> Option<Hold> {
-        self.reconciled.as_ref()?.hold
+        let reconciled = self.reconciled.as_ref().and_then(|status| status.hold);
+        reconciled.or(self.has_lost_weights.then_some(Hold::Stale))
     }
 
     /// Returns whether the engine was stopped in place of a sleep.
@@ -336,6 +347,23 @@ impl WorkerState {
             .unwrap_or_default()
     }
 
+    /// Returns the name by which a response for `adapter` reports the current weights.
+    pub(crate) fn weight_version(&self, adapter: Option<&str>) -> String {
+        let base = match (&self.identity.trainer_version, self.weights_tag().version) {
+            (Some(version), _) => version.clone(),
+            // As vLLM and SGLang call their start-up weights.
+            (None, 0) => "default".to_owned(),
+            (None, version) => version.to_string(),
+        };
+
+        // A trainer can replace an adapter of the engine's own under a running response.
+        let replaceable = adapter.filter(|name| !is_on_demand(name));
+        match replaceable.and_then(|name| self.identity.adapters.get(name)) {
+            Some(digest) => format!("{base}+{digest}"),
+            None => base,
+        }
+    }
+
     pub(crate) fn startup_weights(&self) -> Option<&str> {
         self.identity.startup_weights.as_deref()
     }
@@ -435,12 +463,12 @@ mod tests {
 
     fn report(availability: Result<(), UnavailableError>) -> StateEvent {
         let capabilities = TestModel::new().create_engine().capabilities().clone();
-        StateEvent::Engine(EngineReport {
+        StateEvent::Engine(Box::new(EngineReport {
             availability,
             capabilities: VersionedCapabilities::new(capabilities),
             identity: None,
             connector: None,
-        })
+        }))
     }
 
     fn start(state: &mut WorkerState) {
@@ -479,6 +507,44 @@ mod tests {
 
         state.apply(StateEvent::WarmedUp);
         assert_eq!(state.phase(), WorkerPhase::Paused);
+    }
+
+    #[test]
+    fn weight_version_changes_with_the_engines_adapter() {
+        let mut state = serving();
+        for digest in ["one", "two"] {
+            state.identity.adapters = [("law".to_owned(), digest.to_owned())].into();
+            assert_eq!(
+                state.weight_version(Some("law")),
+                format!("default+{digest}")
+            );
+            assert_eq!(state.weight_version(None), "default");
+        }
+    }
+
+    #[test]
+    fn engine_that_restarts_without_its_trainers_weights_waits_for_the_next() {
+        let load = |state: &mut WorkerState, version: Option<&str>| {
+            let mut event = report(Ok(()));
+            if let StateEvent::Engine(report) = &mut event {
+                let identity = report.identity.get_or_insert_default();
+                identity.trainer_version = version.map(str::to_owned);
+            }
+            state.apply(event);
+            state.apply(StateEvent::WarmedUp);
+            state.phase()
+        };
+        let outage = || report(Err(UnavailableError::Unhealthy("refused".into())));
+        let mut state = serving();
+        state.continues_across_weights = true;
+        load(&mut state, Some("step-1"));
+
+        state.apply(outage());
+        assert_eq!(load(&mut state, Some("step-1")), WorkerPhase::Serving);
+
+        state.apply(outage());
+        assert_eq!(load(&mut state, None), WorkerPhase::Updating);
+        assert_eq!(load(&mut state, Some("step-2")), WorkerPhase::Serving);
     }
 
     #[test]

@@ -7,6 +7,7 @@ use bytes::BytesMut;
 use super::recording::Recorder;
 use crate::error::{ApiError, RefusalWriter};
 use crate::openai::completion_writer::{ResponseMetadata, ResponseWriter};
+use crate::openai::request::CommonParams;
 use crate::postprocess::{AggregatedOutput, ChoiceDelta, Usage};
 
 /// Serializes one response, either as a JSON document or as server-sent events.
@@ -38,8 +39,11 @@ pub(crate) trait ResponseEncoder: Send {
     }
 }
 
-/// The response side of an API whose requests are translated to Chat Completions.
+/// The response side of an API whose requests are translated to chat or text completions.
 pub(crate) trait ApiAdapter: Send + Sync {
+    /// Sets the parameters for which the translated body has no field.
+    fn configure(&self, _: &mut CommonParams) {}
+
     /// Creates the encoder for one attempt at the request.
     fn encoder(&self, metadata: ResponseMetadata) -> Box<dyn ResponseEncoder>;
 

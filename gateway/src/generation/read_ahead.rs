@@ -46,7 +46,8 @@ fn item_bytes(item: &Item) -> usize {
     let tokens = frame.tokens.iter().chain(&frame.prompt_logprobs);
     let sizes = tokens.map(|token| size_of_val(token) + size_of_val(&*token.top));
     let parsed = frame.parsed.iter().map(|output| output.size_bytes());
-    size_of::<Item>() + sizes.chain(parsed).sum::<usize>()
+    let experts = frame.routed_experts.iter().map(|part| part.data.len());
+    size_of::<Item>() + sizes.chain(parsed).chain(experts).sum::<usize>()
 }
 
 struct State {

@@ -13,11 +13,13 @@ use super::logprobs::{LOGPROB_BYTES, LogprobWriter};
 use super::usage::{write_metrics, write_usage};
 use crate::postprocess::{
     AggregatedOutput, ChoiceDelta, ChoiceFinishReason, ChoiceOutput, LogprobEntry, OutputOptions,
-    PromptDetails, TokenDecoder, Usage,
+    PromptDetails, RolloutDetails, TokenDecoder, Usage,
 };
 
 /// Memory for one token ID, both aggregated and serialized.
 pub const TOKEN_ID_BYTES: usize = 12;
+/// Approximate memory for one routed expert, both aggregated and serialized.
+const EXPERT_ID_BYTES: usize = 8;
 
 /// The response object type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,6 +56,12 @@ pub struct ResponseMetadata {
 }
 
 impl ResponseMetadata {
+    /// Returns the response's ID without the prefix of its API.
+    pub(crate) fn response_id(&self) -> String {
+        let chosen = self.client_request_id.clone();
+        chosen.unwrap_or_else(|| self.request_id.to_string())
+    }
+
     pub(crate) fn logprob_writer(&self) -> LogprobWriter<'_> {
         LogprobWriter {
             decoder: self.decoder.as_deref(),
@@ -190,6 +198,7 @@ impl ResponseWriter {
                 }
                 self.write_output_ids(out, &[]);
                 write_stop_reason(out, delta.stop_reason.as_deref());
+                write_rollout(out, self.metadata.output, delta.rollout.as_deref());
             });
         }
     }
@@ -291,6 +300,7 @@ impl ResponseWriter {
         self.write_logprobs(out, &output.logprobs);
         self.write_output_ids(out, &output.token_ids);
         write_stop_reason(out, output.stop_reason.as_deref());
+        write_rollout(out, self.metadata.output, output.rollout.as_deref());
         write_finish_reason(out, output.finish_reason);
         out.extend_from_slice(b"}");
     }
@@ -393,7 +403,12 @@ pub fn buffered_bytes(delta: &ChoiceDelta) -> usize {
         size_of::<LogprobEntry>()
             + (1 + entry.token.top.len() + entry.engine_tokens.len()) * LOGPROB_BYTES
     });
-    texts.chain(entries).sum::<usize>() + delta.token_ids.len() * TOKEN_ID_BYTES
+    let experts = delta
+        .rollout
+        .iter()
+        .flat_map(|rollout| &rollout.routed_experts);
+    let experts = experts.map(|rows| rows.data.len() / rows.id_bytes.max(1) * EXPERT_ID_BYTES);
+    texts.chain(entries).chain(experts).sum::<usize>() + delta.token_ids.len() * TOKEN_ID_BYTES
 }
 
 /// Writes a `delta` for one tool call. `id_and_name` is set only for that call's first delta.
@@ -438,10 +453,7 @@ fn write_prefix(out: &mut BytesMut, metadata: &ResponseMetadata, object: &str) {
         CompletionKind::Text => "cmpl-",
     };
     out.extend_from_slice(b"{\"id\":");
-    let id = match &metadata.client_request_id {
-        Some(id) => format!("{prefix}{id}"),
-        None => format!("{prefix}{}", metadata.request_id),
-    };
+    let id = format!("{prefix}{}", metadata.response_id());
     json_writer::write_string(out, &id);
     out.extend_from_slice(b",\"object\":");
     json_writer::write_string(out, object);
@@ -479,6 +491,24 @@ fn write_token_ids(out: &mut BytesMut, field: &str, ids: &[TokenId]) {
         json_writer::write_integer(out, (*id).into())
     });
     out.extend_from_slice(b"]");
+}
+
+/// Appends the requested members to a finished choice, in vLLM's format.
+pub(crate) fn write_rollout(
+    out: &mut BytesMut,
+    options: OutputOptions,
+    rollout: Option<&RolloutDetails>,
+) {
+    let Some(rollout) = rollout else { return };
+    if options.weight_versions {
+        json_writer::write_member(out, "weight_versions", &rollout.weight_versions);
+    }
+
+    out.extend_from_slice(b",\"routed_experts\":");
+    match &rollout.routed_experts {
+        Some(experts) => json_writer::write_base64(out, &experts.data),
+        None => out.extend_from_slice(b"null"),
+    }
 }
 
 fn write_stop_reason(out: &mut BytesMut, stop_string: Option<&str>) {

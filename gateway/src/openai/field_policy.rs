@@ -78,7 +78,7 @@ const UNSUPPORTED_FIELDS: &[(&str, &str, &str)] = &[
     (
         "return_weight_versions",
         "false",
-        ": read the x-starling-model-version header",
+        " on this endpoint; use /v1/completions",
     ),
     // SGLang
     ("json_schema", "null", USE_STRUCTURED_OUTPUTS),
@@ -96,7 +96,11 @@ const UNSUPPORTED_FIELDS: &[(&str, &str, &str)] = &[
         ": use `return_token_ids`",
     ),
     ("return_hidden_states", "false", ""),
-    ("return_routed_experts", "false", ""),
+    (
+        "return_routed_experts",
+        "false",
+        " on this endpoint; use /generate",
+    ),
     ("return_sampling_mask", "false", ""),
     ("watermark", "false", ""),
     // llama.cpp

@@ -50,6 +50,15 @@ pub fn build_spec(
         return Err(invalid_value("min_tokens", rule));
     }
 
+    // An engine reports the rows only of a sequence that it has ended itself.
+    if let Some(experts) = params.output.routed_experts
+        && experts.is_required
+        && (params.output.prompt_only || !params.stop_strings.is_empty())
+    {
+        let rule = "needs a token limit above 0, and `stop_token_ids` instead of `stop`";
+        return Err(invalid_value(experts.param(), rule));
+    }
+
     Ok(GenerateSpec {
         partial_outputs: Vec::new(),
         adapter: None,
@@ -71,6 +80,7 @@ pub fn build_spec(
             logit_bias: params.logit_bias.clone(),
             prompt_logprobs: params.output.engine_prompt_logprobs(),
             extra: params.extra.clone(),
+            routed_experts: params.output.routed_experts,
         },
         stop: StopParams {
             max_tokens: max_tokens.max(1),

@@ -1,6 +1,8 @@
 //! Writes JSON directly into a buffer, which avoids building a `Value` per token.
 
-use bytes::BytesMut;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use bytes::{BufMut, BytesMut};
+use serde::Serialize;
 
 /// The escape character of each byte: 0 for none, `u` for `\u00XX`.
 const ESCAPES: [u8; 256] = build_escape_table();
@@ -65,6 +67,29 @@ pub(crate) fn write_comma_separated<T>(
         }
         write_item(out, item);
     }
+}
+
+/// Writes a value whose serialization cannot fail.
+pub(crate) fn write_value(out: &mut BytesMut, value: &impl Serialize) {
+    serde_json::to_writer(out.writer(), value).ok();
+}
+
+/// Appends a member to an object that already has one.
+pub(crate) fn write_member(out: &mut BytesMut, name: &str, value: &impl Serialize) {
+    out.extend_from_slice(b",");
+    write_string(out, name);
+    out.extend_from_slice(b":");
+    write_value(out, value);
+}
+
+/// Writes `data` as a base64 string, without a temporary copy of all of it.
+pub(crate) fn write_base64(out: &mut BytesMut, data: &[u8]) {
+    out.extend_from_slice(b"\"");
+    // A multiple of three bytes needs no padding.
+    for chunk in data.chunks(3 << 14) {
+        out.extend_from_slice(BASE64_STANDARD.encode(chunk).as_bytes());
+    }
+    out.extend_from_slice(b"\"");
 }
 
 /// Writes an integer in decimal.

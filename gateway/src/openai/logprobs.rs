@@ -133,7 +133,7 @@ impl<'a> LogprobWriter<'a> {
     }
 
     /// Writes one object per prompt token, keyed by token ID, with the prompt's own token first.
-    pub(super) fn write_prompt_logprobs(
+    pub(crate) fn write_prompt_logprobs(
         &self,
         out: &mut BytesMut,
         tokens: &[SampledToken],

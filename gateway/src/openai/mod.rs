@@ -16,5 +16,5 @@ pub mod structured_output;
 pub mod template_params;
 pub mod tokenize;
 pub mod tools;
-mod usage;
+pub(crate) mod usage;
 pub mod validate;

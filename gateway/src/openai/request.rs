@@ -4,6 +4,7 @@ use serde_json::{Map, Value};
 use starling_ids::TokenId;
 use starling_protocol::codec::EngineDefaults;
 use starling_protocol::extra_params::ExtraParams;
+use starling_protocol::routed_experts::{PROMPT_START_PARAM, RoutedExpertsParams};
 use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::structured_output::StructuredOutput;
 
@@ -300,6 +301,14 @@ impl ParsedRequest for CompletionRequest {
         if !is_unlimited {
             params.default_max_tokens = DEFAULT_COMPLETION_TOKENS;
         }
+
+        params.output.weight_versions = fields.boolean("return_weight_versions")? == Some(true);
+        let start = fields.integer(PROMPT_START_PARAM, 0, MAX_TOKEN_LIMIT)?;
+        params.output.routed_experts = start.map(|start| RoutedExpertsParams {
+            start: start as u32,
+            is_required: true,
+            is_npy: true,
+        });
 
         let max = limits.max_choices;
         if prompts.len() * params.choices as usize > max {

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::json_writer;
 use crate::postprocess::Usage;
 
-pub(super) fn write_usage(out: &mut BytesMut, usage: &Usage) {
+pub(crate) fn write_usage(out: &mut BytesMut, usage: &Usage) {
     out.extend_from_slice(b"{\"prompt_tokens\":");
     json_writer::write_integer(out, usage.prompt_tokens);
     out.extend_from_slice(b",\"completion_tokens\":");

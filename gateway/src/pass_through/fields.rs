@@ -256,6 +256,14 @@ impl ForwardedFields {
     }
 
     fn add_generation(&mut self, params: &CommonParams) -> Result<(), ValidationError> {
+        let output = params.output;
+        let versions = output.weight_versions.then_some("return_weight_versions");
+        if let Some(param) = versions.or(output.routed_experts.map(|experts| experts.param())) {
+            return Err(ValidationError::Unsupported {
+                param: param.to_owned(),
+                hint: " when the engine processes the request; serve the model on the token path",
+            });
+        }
         if params.scalars.contains_key("prompt_logprobs") {
             return Err(ValidationError::Unsupported {
                 param: "prompt_logprobs".to_owned(),

@@ -10,6 +10,7 @@ use starling_protocol::generate::GenerateFrame;
 use starling_protocol::sampling::FinishReason;
 use thiserror::Error;
 
+use super::rollout::{RolloutCollector, RolloutDetails};
 use super::{
     ChoiceDecoder, ChoiceDelta, ChoiceFinishReason, LogprobEntry, PostprocessConfig, PromptDetails,
     PromptOutput,
@@ -30,6 +31,9 @@ pub enum FrameError {
     /// The first token came without the requested prompt logprobs.
     #[error("the engine did not return prompt logprobs")]
     MissingPromptLogprobs,
+    /// The choice ended without the required routed experts.
+    #[error("the engine did not return routed experts")]
+    MissingRoutedExperts,
     /// A tool call exceeds its parser's nesting limit.
     #[error("the model generated a tool call that cannot be parsed; retry the request")]
     MalformedToolCall,
@@ -44,6 +48,8 @@ pub enum FrameError {
 #[derive(Debug)]
 pub struct FrameDecoder {
     choices: Vec<ChoiceDecoder>,
+    /// One per choice, or none if the response has no [`RolloutDetails`].
+    rollouts: Vec<RolloutCollector>,
     cached_tokens: Option<u32>,
     config: Arc<PostprocessConfig>,
     prompt: Option<PromptOutput>,
@@ -55,8 +61,11 @@ impl FrameDecoder {
     /// Creates an independent decoder for each choice.
     pub fn new(config: &Arc<PostprocessConfig>, choices: u32) -> Self {
         let new_decoder = |_| ChoiceDecoder::new(config.clone());
+        let is_rollout = config.output.weight_versions || config.output.routed_experts.is_some();
+        let num_rollouts = if is_rollout { choices as usize } else { 0 };
         Self {
             choices: (0..choices).map(new_decoder).collect(),
+            rollouts: vec![RolloutCollector::default(); num_rollouts],
             cached_tokens: None,
             config: config.clone(),
             prompt: None,
@@ -104,12 +113,20 @@ impl FrameDecoder {
             *choice = ChoiceDecoder::new(self.config.clone());
             out.is_restart = true;
         }
-        if choice.finish_reason().is_some() || (frame.tokens.is_empty() && frame.finish.is_none()) {
+        if choice.finish_reason().is_some() {
+            return Ok(());
+        }
+
+        let position = choice.num_tokens();
+        if let Some(rollout) = self.rollouts.get_mut(frame.choice as usize) {
+            rollout.record(frame, position);
+        }
+        if frame.tokens.is_empty() && frame.finish.is_none() {
             return Ok(());
         }
 
         let options = self.config.output;
-        let is_first = choice.num_tokens() == 0;
+        let is_first = position == 0;
         let num_entries = out.logprobs.len();
         if options.prompt_only {
             choice.push(&[], Some(FinishReason::Length), out);
@@ -134,7 +151,32 @@ impl FrameDecoder {
             prompt.prepend(&self.config, &frame.prompt_logprobs, out);
         }
 
+        if choice.finish_reason().is_some() {
+            out.rollout = self.finish_rollout(frame, position)?.map(Box::new);
+        }
         Ok(())
+    }
+
+    /// Describes the choice that `frame` has finished. The frame follows `position` output tokens.
+    fn finish_rollout(
+        &mut self,
+        frame: &GenerateFrame,
+        position: u64,
+    ) -> Result<Option<RolloutDetails>, FrameError> {
+        let Some(rollout) = self.rollouts.get_mut(frame.choice as usize) else {
+            return Ok(None);
+        };
+
+        // After a stop string, the engine has rows for tokens that the client does not get.
+        let num_tokens = self.choices[frame.choice as usize].num_tokens();
+        let is_whole = num_tokens == position + frame.tokens.len() as u64;
+        let last_part = frame.routed_experts.as_deref().filter(|_| is_whole);
+        let params = self.config.output.routed_experts;
+        if last_part.is_none() && params.is_some_and(|params| params.is_required) {
+            return Err(FrameError::MissingRoutedExperts);
+        }
+
+        Ok(Some(std::mem::take(rollout).finish(num_tokens, last_part)))
     }
 
     /// Whether one choice has a finish reason.
@@ -193,6 +235,8 @@ pub struct ChoiceOutput {
     pub token_ids: Vec<TokenId>,
     /// The prompt, if requested.
     pub prompt: Option<Box<PromptDetails>>,
+    /// Set together with `finish_reason`, if requested.
+    pub rollout: Option<Box<RolloutDetails>>,
 }
 
 /// The accumulated deltas of a response.
@@ -235,6 +279,7 @@ impl AggregatedOutput {
         }
         output.token_ids.append(&mut delta.token_ids);
         output.prompt = output.prompt.take().or(delta.prompt.take());
+        output.rollout = output.rollout.take().or(delta.rollout.take());
         output.logprobs.append(&mut delta.logprobs);
         output.finish_reason = output.finish_reason.or(delta.finish_reason);
         output.stop_reason = output.stop_reason.take().or(delta.stop_reason.take());

@@ -207,8 +207,9 @@ impl ChoiceDecoder {
     }
 
     fn emit_logprobs(&mut self, end: usize, out: &mut ChoiceDelta) {
+        // A logprob accompanies its token ID, which is never held back.
         while let Some(first) = self.pending_logprobs.front()
-            && first.start < end
+            && (first.start < end || self.config.output.token_ids)
             && let Some(pending) = self.pending_logprobs.pop_front()
         {
             out.logprobs.push(pending.entry);

@@ -4,6 +4,8 @@ use starling_ids::TokenId;
 use starling_protocol::pass_through::{TextLogprob, ToolCallChunk};
 use starling_protocol::sampling::SampledToken;
 
+use super::RolloutDetails;
+
 /// The `finish_reason` reported to the client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
@@ -39,7 +41,7 @@ pub struct PromptDetails {
 }
 
 /// An incremental update to a choice.
-#[derive(Debug, Default, PartialEq)]
+#[derive(Debug, Clone, Default, PartialEq)]
 pub struct ChoiceDelta {
     /// New text, possibly none.
     pub text: String,
@@ -57,6 +59,8 @@ pub struct ChoiceDelta {
     pub token_ids: Vec<TokenId>,
     /// Set in the first delta of the choice, if requested.
     pub prompt: Option<Box<PromptDetails>>,
+    /// Set together with `finish_reason`, if requested.
+    pub rollout: Option<Box<RolloutDetails>>,
     /// Whether the delta replaces the choice's earlier output. Never set in a streamed response.
     pub is_restart: bool,
 }
@@ -72,6 +76,7 @@ impl ChoiceDelta {
         self.stop_reason = None;
         self.token_ids.clear();
         self.prompt = None;
+        self.rollout = None;
         self.is_restart = false;
     }
 

@@ -1,5 +1,7 @@
 //! Optional parts of a response.
 
+use starling_protocol::routed_experts::RoutedExpertsParams;
+
 /// What a response contains besides the generated text.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OutputOptions {
@@ -23,6 +25,10 @@ pub struct OutputOptions {
     pub hide_reasoning: bool,
     /// Report usage in every chunk.
     pub continuous_usage: bool,
+    /// Name the weights that sampled each span of the output.
+    pub weight_versions: bool,
+    /// Return the routed experts.
+    pub routed_experts: Option<RoutedExpertsParams>,
 }
 
 impl OutputOptions {

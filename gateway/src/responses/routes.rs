@@ -27,6 +27,7 @@ use crate::error::{HttpError, RequestError};
 use crate::generation::recording::Recording;
 use crate::http::json_response;
 use crate::metrics::Route;
+use crate::openai::request::ChatRequest;
 use crate::openai::validate::invalid_value;
 use crate::routes::dispatch::ReceivedRequest;
 use crate::routes::translated;
@@ -77,8 +78,14 @@ async fn create(
                 translation,
                 response: encoding,
             } = new.translated;
-            let response =
-                translated::generate(&app, &context, permit, new.received, translation).await;
+            let response = translated::generate::<ChatRequest>(
+                &app,
+                &context,
+                permit,
+                new.received,
+                translation,
+            )
+            .await;
             match log {
                 Some(log) => save_before_end(response, encoding, log).await,
                 None => response,

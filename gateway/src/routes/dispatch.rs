@@ -486,6 +486,9 @@ impl<R: ApiRequest> AdmittedRequest<R> {
 
         let params = request.params_mut();
         params.cache_salt.clone_from(&self.cache_salt);
+        if let Some(adapter) = &self.api_adapter {
+            adapter.configure(params);
+        }
         if omits_limit {
             params.max_tokens = Some(model.card.context_length);
         }

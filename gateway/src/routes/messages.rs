@@ -35,7 +35,7 @@ pub(crate) async fn create(
         .await;
     match result {
         Ok((received, translation)) => {
-            translated::generate(&app, &context, permit, received, translation).await
+            translated::generate::<ChatRequest>(&app, &context, permit, received, translation).await
         }
         Err(error) => json_response::reject(&error, permit),
     }

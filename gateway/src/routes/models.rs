@@ -7,6 +7,7 @@ use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use hyper::HeaderMap;
+use itertools::Itertools;
 use serde_json::{Value, json};
 use starling_ids::ModelId;
 use starling_protocol::model::ModelCard;
@@ -15,6 +16,7 @@ use crate::anthropic;
 use crate::error::RequestError;
 use crate::http::json_response;
 use crate::metrics::Route;
+use crate::openai::validate::ValidationError;
 use crate::state::AppState;
 
 /// A base model, or one of its aliases or LoRA adapters.
@@ -135,6 +137,20 @@ pub(crate) async fn retrieve(
         Ok(entry) => json_response::ok(openai_model(&entry).to_string().into(), permit),
         Err(error) => json_response::reject(&error, permit),
     }
+}
+
+/// Returns the model for a request that names none, if there is exactly one.
+pub(crate) fn sole_model(app: &AppState) -> Result<String, ValidationError> {
+    let routable = app
+        .backend
+        .models()
+        .into_iter()
+        .map(|served| served.card.id);
+    routable
+        .chain(app.backend.models_scaled_to_zero())
+        .map(String::from)
+        .all_equal_value()
+        .map_err(|_| ValidationError::Missing("model".to_owned()))
 }
 
 fn find_model(app: &AppState, name: String, tenant: &str) -> Result<ModelEntry, RequestError> {

@@ -1,7 +1,6 @@
 //! `POST /tokenize` and `POST /detokenize`, in vLLM's format.
 
 use bytes::Bytes;
-use itertools::Itertools;
 use serde::Serialize;
 use serde_json::json;
 use starling_ids::TokenId;
@@ -11,12 +10,13 @@ use starling_protocol::pass_through::EngineApi;
 
 use super::chat::tokenize_chat;
 use super::dispatch::{ReceivedRequest, resolve_model};
+use super::models::sole_model;
 use super::unary;
 use crate::admission::AdmissionPermit;
 use crate::error::RequestError;
 use crate::openai::generate_spec::check_token_ids;
 use crate::openai::tokenize::{TokenizerInput, TokenizerRequest};
-use crate::openai::validate::{ValidationError, invalid_value};
+use crate::openai::validate::invalid_value;
 use crate::pass_through;
 use crate::preprocess::prompt_options::max_tokenize_len;
 use crate::preprocess::{EncodeOptions, PromptError, WorkBudget};
@@ -63,17 +63,6 @@ pub(super) async fn call_tokenizer(
 
     permit.set_memory(document.len())?;
     Ok(Bytes::from(document))
-}
-
-fn sole_model(app: &AppState) -> Result<String, ValidationError> {
-    let mut names = app
-        .backend
-        .models()
-        .into_iter()
-        .map(|served| served.card.id.to_string());
-    names
-        .all_equal_value()
-        .map_err(|_| ValidationError::Missing("model".to_owned()))
 }
 
 /// Returns the response document.

@@ -1,18 +1,17 @@
-//! Serves a request that was translated to Chat Completions.
+//! Serves a request that was translated to a chat or text completion.
 
 use axum::response::Response;
 use bytes::BytesMut;
 
-use super::dispatch::ReceivedRequest;
+use super::dispatch::{ApiRequest, ReceivedRequest};
 use crate::admission::AdmissionPermit;
 use crate::error::ApiError;
 use crate::http::json_response;
-use crate::openai::request::ChatRequest;
 use crate::state::{AppState, RequestContext};
 use crate::translate::Translation;
 use crate::translate::field_paths::FieldPaths;
 
-pub(crate) async fn generate(
+pub(crate) async fn generate<R: ApiRequest>(
     app: &AppState,
     context: &RequestContext,
     mut permit: AdmissionPermit,
@@ -26,7 +25,7 @@ pub(crate) async fn generate(
     }
     received.body = translation.body;
     received.api_adapter = Some(translation.adapter);
-    let response = Box::pin(received.generate::<ChatRequest>(app, context, permit)).await;
+    let response = Box::pin(received.generate::<R>(app, context, permit)).await;
     with_client_field_names(response, &translation.paths)
 }
 

@@ -33,6 +33,7 @@ mod sessions;
 mod streaming;
 mod tenant_isolation;
 mod timeouts;
+mod token_routes;
 mod tool_calling;
 mod ui;
 mod waiting_streams;

@@ -69,3 +69,5 @@ torch.ops.sgl_kernel = _Operators()
 torch.Tensor.pin_memory = lambda tensor: tensor
 torch.tensor = _without_pinning(torch.tensor)
 torch.zeros = _without_pinning(torch.zeros)
+# So does the buffer of routed experts.
+torch.cuda.cudart = lambda: SimpleNamespace(cudaHostRegister=lambda *_: 0)

@@ -16,6 +16,7 @@ use starling_protocol::load::{EngineLoad, StepMeasurement};
 use starling_protocol::media::MediaItem;
 use starling_protocol::model::{Capabilities, LoraAdapters};
 use starling_protocol::pass_through::ParsedOutput;
+use starling_protocol::routed_experts::RoutedExperts;
 use starling_protocol::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
 use starling_protocol::structured_output::StructuredOutput;
 
@@ -95,6 +96,8 @@ pub struct SequenceDelta {
     pub prompt_logprobs: Vec<SampledToken>,
     /// See [`starling_protocol::generate::GenerateFrame::parsed`].
     pub parsed: Option<Box<ParsedOutput>>,
+    /// Set on the last delta, if [`SamplingParams::routed_experts`] is set.
+    pub routed_experts: Option<Box<RoutedExperts>>,
 }
 
 /// Result of [`Engine::step`].
@@ -129,6 +132,9 @@ pub struct EngineIdentity {
     pub weights_epoch: String,
     /// The `weights_epoch` with which the engine started, if this node has seen it.
     pub startup_weights: Option<String>,
+    /// Names weights that were loaded through the engine's own API: the version that the trainer
+    /// declared, or else `weights_epoch`.
+    pub trainer_version: Option<String>,
     /// Identifies the model configuration.
     pub configuration: String,
     /// All of the engine's LoRA adapters.

@@ -22,6 +22,7 @@ use starling_kv::events::KvEvent;
 use starling_protocol::generate::STRUCTURED_OUTPUT_PARAM;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::Capabilities;
+use starling_protocol::routed_experts::ROUTED_EXPERTS_PARAM;
 use starling_protocol::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
 
 use super::handler::{PythonHandler, Responses};
@@ -78,6 +79,10 @@ impl EngineContext {
             (
                 "prompt_logprobs",
                 request.sampling.prompt_logprobs.is_some(),
+            ),
+            (
+                ROUTED_EXPERTS_PARAM,
+                request.sampling.requires_routed_experts(),
             ),
             (STRUCTURED_OUTPUT_PARAM, request.structured_output.is_some()),
             // A generator would start over and repeat the output that the client already has.

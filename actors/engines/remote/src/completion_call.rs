@@ -99,15 +99,13 @@ async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSend
                 };
             }
         };
-    if let Some((support, chat)) = context
-        .kind
-        .capabilities
-        .codec
-        .as_ref()
-        .zip(request.codec.rendered())
-    {
+    if let Some(support) = &context.kind.capabilities.codec {
         let unconverted = converted.as_ref().unwrap_or(&request.http_request);
-        converted = Some((support.convert)(unconverted, chat));
+        if let Some(chat) = request.codec.rendered() {
+            converted = Some((support.convert)(unconverted, chat));
+        } else if request.returns_routed_experts {
+            converted = Some((support.convert_completion)(unconverted));
+        }
     }
 
     let HttpRequest { path, body } = converted.as_ref().unwrap_or(&request.http_request);

@@ -23,6 +23,7 @@ use starling_kv::hash::{HashSeed, block_hashes};
 use starling_kv::index::Tier;
 use starling_metrics::Metric;
 use starling_protocol::codec::Codec;
+use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::media::toggle_marks;
 use starling_protocol::model::Capabilities;
@@ -359,7 +360,8 @@ impl RemoteEngine {
         }
 
         let seed = self.unsalted_seed;
-        if let Some(param) = requests::unsupported_param(self.kind, &request, seed) {
+        let unsupported = requests::unsupported_param(self.kind, &request, seed);
+        if let Some(param) = unsupported.or(self.restrict_routed_experts(&mut request.sampling)) {
             return Err(SubmitError::Unsupported {
                 param,
                 engine: self.kind.name,
@@ -391,6 +393,27 @@ impl RemoteEngine {
         };
         self.waiting.insert((priority, self.arrival_counter), entry);
         Ok(())
+    }
+
+    /// Stops asking for routed experts that this server cannot stream. Returns the name of the
+    /// parameter if the request requires them.
+    fn restrict_routed_experts(&self, sampling: &mut SamplingParams) -> Option<&'static str> {
+        let experts = sampling.routed_experts?;
+        let can_stream = if self.kind.capabilities.codec.is_some() {
+            // vLLM's token route streams no prompt logprobs, and not all of the listed tokens.
+            self.context.expected.token_routes.is_some()
+                && sampling.prompt_logprobs.is_none()
+                && !sampling.extra.contains(LOGPROB_TOKEN_IDS)
+        } else {
+            !experts.is_npy
+        };
+
+        // A decode server has no rows for a prompt that another server computed.
+        if can_stream && self.native.is_none() {
+            return None;
+        }
+        sampling.routed_experts = None;
+        experts.is_required.then_some(experts.param())
     }
 
     /// Fails unless the server is serving with the weights that `request` was routed to.
@@ -561,6 +584,14 @@ impl RemoteEngine {
             && original.is_none()
         {
             *field_mut(body, support.params_field) = params.kv_transfer_params;
+
+            // A vLLM that captures routed experts loads no blocks whose rows it has to return.
+            if self.context.expected.token_routes.is_some()
+                && request.sampling.routed_experts.is_none()
+                && request.media.is_empty()
+            {
+                body["routed_experts_prompt_start"] = request.prompt.len().into();
+            }
         }
         if method == ResumeMethod::Connector {
             resume::mark_output(self.kind, body, request);

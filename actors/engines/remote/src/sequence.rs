@@ -9,8 +9,10 @@ use starling_engine::stall::RequestProgress;
 use starling_engine::{SequenceDelta, SequenceError, SequenceId, SequenceRequest, StepMeasurement};
 use starling_metrics::Metric;
 use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
+use starling_protocol::routed_experts::RoutedExperts;
 use starling_protocol::sampling::{FinishReason, SampledToken};
 
+use crate::protocol::routed_experts;
 use crate::protocol::types::{ResponseChunk, StreamEnd};
 use crate::resume::ResumeMethod;
 use crate::tokenizer::TextCodec;
@@ -228,6 +230,10 @@ impl RemoteSequence {
             finish,
             parsed,
             prompt_logprobs,
+            routed_experts: match finish {
+                Some(_) => self.check_routed_experts(chunk.routed_experts)?,
+                None => None,
+            },
         }))
     }
 
@@ -307,6 +313,30 @@ impl RemoteSequence {
             return Ok(());
         }
         let reason = "the server did not return `prompt_logprobs` for the whole prompt";
+        Err(SequenceError::Rejected(reason.to_owned()))
+    }
+
+    /// Returns the routed experts of a finished sequence, if they were requested.
+    fn check_routed_experts(
+        &self,
+        experts: Option<Box<RoutedExperts>>,
+    ) -> Result<Option<Box<RoutedExperts>>, SequenceError> {
+        let Some(params) = self.request.sampling.routed_experts else {
+            return Ok(None);
+        };
+
+        // The last token never passes through the model.
+        let num_tokens = self.request.prompt.len() + self.num_output_tokens as usize;
+        let num_rows = num_tokens.saturating_sub(params.start as usize + 1);
+        let reason = match &experts {
+            Some(experts) if !routed_experts::has_rows(experts, num_rows) => {
+                "the server's routed experts do not have one row per token"
+            }
+            None if params.is_required => {
+                "routed experts need a server started with --enable-return-routed-experts"
+            }
+            _ => return Ok(experts),
+        };
         Err(SequenceError::Rejected(reason.to_owned()))
     }
 

@@ -47,6 +47,7 @@ pub(crate) enum IoEvent {
 pub(crate) struct IoRequest {
     pub(crate) id: SequenceId,
     pub(crate) has_adapter: bool,
+    pub(crate) returns_routed_experts: bool,
     /// The files that the adapter's digest stands for.
     pub(crate) adapter_files: Option<Arc<Checkpoint>>,
     /// Whether a new health check must confirm the server's weights first.
@@ -76,6 +77,7 @@ impl IoRequest {
         Self {
             id: sequence.id,
             has_adapter: sequence.adapter.is_some(),
+            returns_routed_experts: sequence.sampling.routed_experts.is_some(),
             adapter_files: None,
             needs_confirmation: false,
             is_single_use: false,

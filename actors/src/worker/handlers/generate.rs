@@ -68,6 +68,7 @@ pub(super) async fn serve(worker: Arc<WorkerContext>, incoming: IncomingStream) 
             .allow_migration
             .then(|| MigrationTrigger::new(&worker)),
         spans,
+        weight_versions: admitted.weight_versions,
     });
 
     // If the worker has stopped, the dropped guards cancel the request and fail the stream.
@@ -80,6 +81,7 @@ struct AdmittedRequest {
     in_flight: InFlightGuard,
     ack: AdmissionAck,
     allow_migration: bool,
+    weight_versions: Vec<Option<String>>,
 }
 
 /// Obtains a request's KV blocks and submits it, after its stream has been accepted.
@@ -184,6 +186,8 @@ async fn admit(
     in_flight.record_prompt(&request.spec, is_moved);
 
     let spec = request.spec;
+    let weight_version = worker.state().weight_version(spec.adapter.as_deref());
+    let weight_versions = vec![Some(weight_version); spec.choices as usize];
     let seed = spec.hash_seed(capabilities.card.hash_seed);
     let (mut engine_request, mut outputs) = engine.new_request(spec, seed, context.clone());
     engine_request.is_migratable = allow_migration;
@@ -217,6 +221,7 @@ async fn admit(
         in_flight,
         ack: AdmissionAck { position },
         allow_migration,
+        weight_versions,
     })
 }
 

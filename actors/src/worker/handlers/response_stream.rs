@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use starling_cluster::transport::stream::{RpcError, StreamRx, StreamTx};
-use starling_protocol::generate::{MigrationEvent, NO_DEADLINE};
+use starling_protocol::generate::{GenerateFrame, MigrationEvent, NO_DEADLINE};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
@@ -100,6 +100,16 @@ pub(crate) struct RequestStream {
     /// `None` if the request cannot migrate.
     pub(crate) trigger: Option<MigrationTrigger>,
     pub(crate) spans: RequestSpans,
+    /// The name of the weights, for each choice until its first frame takes it.
+    pub(crate) weight_versions: Vec<Option<String>>,
+}
+
+/// Sends a frame in as many parts as it needs. Returns `None` if the stream has ended.
+async fn send_frame(sender: &StreamTx, frame: &mut GenerateFrame) -> Option<()> {
+    while let Some(part) = frame.split_part() {
+        sender.send(encode(&part)).await.ok()?;
+    }
+    sender.send(encode(frame)).await.ok()
 }
 
 /// Forwards outputs until the request ends, the client disconnects or the deadline passes.
@@ -112,6 +122,7 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
         deadline,
         mut trigger,
         mut spans,
+        mut weight_versions,
     } = stream;
     let Some(sender) = tx.0.as_ref() else { return };
 
@@ -120,6 +131,8 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
     let mut keep_alive = interval_at(Instant::now() + KEEP_ALIVE_INTERVAL, KEEP_ALIVE_INTERVAL);
     keep_alive.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
+    let started_at = Instant::now();
+    let mut preemptible_at = None;
     let mut is_preempted = false;
     let failure = loop {
         tokio::select! {
@@ -129,14 +142,20 @@ pub(crate) async fn forward_outputs(stream: RequestStream) {
             // A send fails only on disconnect or deadline expiry, which the client knows about.
             output = outputs.recv() => match output {
                 Some(RequestOutput::Admitted(_)) => {}
-                Some(RequestOutput::Frame(frame)) => {
+                Some(RequestOutput::Frame(mut frame)) => {
+                    let unsent = weight_versions.get_mut(frame.choice as usize);
+                    frame.weight_version = unsent.and_then(Option::take);
                     spans.record_frame(&frame);
-                    if sender.send(encode(&frame)).await.is_err() {
+                    if send_frame(sender, &mut frame).await.is_none() {
                         break None;
                     }
 
-                    // Only after output, so that every turn brings the request closer to its end.
-                    if !is_preempted && frame.has_output() && in_flight.must_yield_devices() {
+                    if is_preempted || !frame.has_output() {
+                        continue;
+                    }
+                    // A preempted request prefills again, so it first decodes for as long as that took.
+                    let earliest = *preemptible_at.get_or_insert_with(|| Instant::now() + started_at.elapsed());
+                    if in_flight.should_preempt() && Instant::now() >= earliest {
                         is_preempted = sender.try_send(encode(&MigrationEvent::Preempted)).is_ok();
                     }
                 }

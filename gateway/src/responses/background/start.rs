@@ -16,6 +16,7 @@ use crate::admission::AdmissionPermit;
 use crate::error::{HttpError, RequestError};
 use crate::http::json_response;
 use crate::metrics::{Route, StatusClass};
+use crate::openai::request::ChatRequest;
 use crate::responses::encoder::ResponseContext;
 use crate::responses::request::TranslatedRequest;
 use crate::responses::storage::{ResponseStorage, to_http_error};
@@ -72,7 +73,8 @@ pub(crate) async fn start(
     let (decision, decided) = oneshot::channel();
     storage.spawn(async move {
         let job = Job::new(writer, std::iter::empty());
-        let generating = translated::generate(&app, &context, permit, received, translation);
+        let generating =
+            translated::generate::<ChatRequest>(&app, &context, permit, received, translation);
         run(job, generating, &response, decision).await;
     });
 

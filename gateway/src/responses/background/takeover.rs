@@ -19,6 +19,7 @@ use super::job::{Job, JobError, LEASE, RETRY_INTERVAL, SavedRequest, not_resumab
 use crate::error::{ApiError, RequestError};
 use crate::generation::recording::Recording;
 use crate::metrics::Route;
+use crate::openai::request::ChatRequest;
 use crate::responses::encoder::{ResponseContext, ResponseTarget};
 use crate::responses::request::{ResponsesRequest, TranslatedRequest};
 use crate::responses::storage::{ResponseStorage, to_lines};
@@ -199,8 +200,14 @@ impl History {
         };
         let received =
             ReceivedRequest::new(saved.caller, saved.routing, saved.priority, saved.body);
-        let response =
-            translated::generate(app, &request_context, permit, received, translation).await;
+        let response = translated::generate::<ChatRequest>(
+            app,
+            &request_context,
+            permit,
+            received,
+            translation,
+        )
+        .await;
         match response.extensions().get::<ApiError>() {
             Some(error) => Err(JobError::Request(error.clone())),
             None => Ok((response, context)),

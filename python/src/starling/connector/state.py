@@ -75,8 +75,7 @@ class EngineState:
         self._last_version = version
         self._awaits_version = False
 
-        # A checkpoint's contents identify it better than a name.
-        if self.report["model"]["source"] is None and not self._is_tagged:
+        if not self._is_tagged:
             self._weights_serial = time.monotonic_ns()
             self._update_model(version=version)
 

@@ -50,6 +50,8 @@ def check_config(params: Any, model: Any) -> None:
         "context parallelism": params.attn_cp_size * parallel.dcp_size > 1,
         "--speculative-algorithm": context.get_spec().speculative_algorithm,
         "--disaggregation-mode": context.get_disagg().disaggregation_mode != "null",
+        # A loaded page would report the experts of the tokens that it held before.
+        "--enable-return-routed-experts": context.get_server_args().enable_return_routed_experts,
         "diffusion models": context.get_server_args().dllm_algorithm,
         "encoder models": model.is_encoder_decoder or not model.is_generation,
         allocator: allocator not in ("TokenToKVPoolAllocator", "PagedTokenToKVPoolAllocator"),

@@ -168,6 +168,8 @@ class StarlingConnector(base.KVConnectorBase_V1, base.SupportsHMA):
             from vllm.v1.engine.core import EngineCore
 
             resume.wrap_preprocessing(EngineCore)
+            if (connector_class := releases.routed_experts_connector()) is not None:
+                resume.wrap_routed_experts(connector_class)
         elif (state_class := releases.v1_request_state(self._vllm_config)) is not None:
             resume.wrap_request_state(state_class)
 

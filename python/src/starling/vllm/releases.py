@@ -8,6 +8,7 @@ release is used if it passes the node's self-check. To qualify it, extend `QUALI
 from __future__ import annotations
 
 import re
+import sys
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -83,6 +84,13 @@ def detached_checkpoints(step: SchedulerOutput) -> dict[str, dict[int, int]]:
         for request_id, (_, block_id) in requests.items():
             pages.setdefault(request_id, {})[table] = block_id
     return pages
+
+
+def routed_experts_connector() -> Any:
+    """Returns the scheduler's class that selects the routed experts to return, if there is one."""
+    module = sys.modules.get("vllm.distributed.aux_output_connector.connector")
+    connector_class = getattr(module, "AuxOutputSchedulerConnector", None)
+    return connector_class if hasattr(connector_class, "_emit_start") else None
 
 
 def v1_request_state(config: Any) -> Any:

@@ -49,6 +49,20 @@ def wrap_request_state(state_class: Any) -> None:
     state_class.__post_init__ = wrapper
 
 
+@functools.cache
+def wrap_routed_experts(connector_class: Any) -> None:
+    """Makes vLLM return the rows that it assumes a request with output has already returned."""
+    find_start = connector_class._emit_start
+
+    def wrapper(request: Request) -> Any:
+        params = _find_params(request.sampling_params)
+        if params is not None and request.num_output_tokens == params["num_tokens"]:
+            return request.sampling_params.routed_experts_prompt_start
+        return find_start(request)
+
+    connector_class._emit_start = staticmethod(wrapper)
+
+
 def resume_request(request: Request, grammar_manager: Any) -> None:
     sampling = request.sampling_params
     if (params := _find_params(sampling)) is None:

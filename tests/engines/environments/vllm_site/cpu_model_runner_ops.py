@@ -18,6 +18,7 @@ __all__ = [
     "compute_slot_mapping_cpu",
     "cpu_topk_topp_exact",
     "gather_block_table_cpu",
+    "get_prompt_logprobs_token_ids_cpu",
     "gumbel_sample_cpu",
     "post_update_cpu",
     "prepare_mrope_positions_cpu",
@@ -53,6 +54,15 @@ def gather_block_table_cpu(
 ) -> None:
     is_allocated = torch.arange(table.shape[1]) < num_blocks[slots, None]
     output[: len(slots)] = table[slots] * is_allocated
+
+
+def get_prompt_logprobs_token_ids_cpu(
+    num_tokens: int, query_starts: Tensor, slots: Tensor, num_computed: Tensor, token_ids: Tensor
+) -> Tensor:
+    targets = torch.zeros(num_tokens, dtype=torch.int64)
+    for query in queries(slots, query_starts):
+        targets[query.span] = token_ids[query.slot, query.positions(num_computed) + 1]
+    return targets
 
 
 def compute_slot_mapping_cpu(

@@ -7,6 +7,7 @@ The scheduler, the KV cache manager and the attention kernels are unchanged.
 
 import contextlib
 import os
+import sys
 from typing import Any
 from unittest import mock
 
@@ -92,6 +93,11 @@ if __name__ == "__main__":
         import cpu_offloading
 
         cpu_offloading.enable_fallback(os.environ["EMULATE_OFFLOADING"])
+
+    if "--enable-return-routed-experts" in sys.argv:
+        import cpu_routed_experts
+
+        cpu_routed_experts.install()
 
     if "SCRIPT_DIR" in os.environ:
         import scripted_worker

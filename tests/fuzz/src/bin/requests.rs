@@ -263,6 +263,8 @@ impl ScriptedBackend {
             cached_tokens: None,
             finish: Some(FinishReason::Stop),
             prompt_logprobs: scored.into_iter().flatten().copied().map(token).collect(),
+            weight_version: None,
+            routed_experts: None,
             discarded_tokens: None,
             parsed: parsed.map(Box::new),
         }

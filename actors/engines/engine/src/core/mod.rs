@@ -17,6 +17,7 @@ use starling_kv::pool::BlockId;
 use starling_kv_transport::EngineCache;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::Capabilities;
+use starling_protocol::routed_experts::ROUTED_EXPERTS_PARAM;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 use starling_protocol::structured_output::StructuredOutputError;
 
@@ -85,7 +86,11 @@ impl<B: Backend> CoreEngine<B> {
         &self,
         request: &mut SequenceRequest,
     ) -> Result<SamplingState, SubmitError> {
-        if let Some(param) = request.sampling.extra.find_unsupported(&[]) {
+        let sampling = &request.sampling;
+        let experts = sampling
+            .requires_routed_experts()
+            .then_some(ROUTED_EXPERTS_PARAM);
+        if let Some(param) = sampling.extra.find_unsupported(&[]).or(experts) {
             let engine = "in-process";
             return Err(SubmitError::Unsupported { param, engine });
         }
@@ -196,6 +201,7 @@ impl<B: Backend> CoreEngine<B> {
                 finish: update.finish,
                 parsed: None,
                 prompt_logprobs,
+                routed_experts: None,
             };
             deltas.push((update.arrival, delta));
         }

@@ -135,6 +135,7 @@ impl Observer {
                 let path = self.model_path.clone();
                 self.identify(Provenance::from_report(model, path, has_revision))
                     .await?;
+                self.state.declared_version.clone_from(&model.version);
             }
             (None, Some(weights)) => self.follow_api(weights).await?,
             // A busy engine has not answered, so its weights are unconfirmed.
@@ -215,6 +216,8 @@ impl Observer {
 
         self.identify(provenance).await?;
         self.state.tag = tag.unwrap_or_default();
+        let is_new = !was_polled || info.version != self.weight_info.version;
+        self.state.declared_version = info.version.clone().filter(|_| is_new);
         self.weight_info = info;
         Ok(())
     }

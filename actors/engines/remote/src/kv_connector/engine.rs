@@ -404,6 +404,7 @@ impl ConnectorEngine {
         // The decode worker computes the last token, and cannot rewind a recurrent state to do so.
         if is_prefill && let Some((_, prefix)) = tokens.split_last() {
             request.prompt = prefix.into();
+            request.sampling.routed_experts = None;
         }
         self.inner.submit(request.clone())?;
 

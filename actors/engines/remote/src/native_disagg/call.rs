@@ -217,6 +217,7 @@ impl NativeCall {
             end: Some(StreamEnd::Length),
             parsed: None,
             prompt_logprobs: Vec::new(),
+            routed_experts: None,
         };
         sender.send(IoEvent::Chunk(self.sequence.id, chunk)).await;
         Ok(())

@@ -8,6 +8,9 @@ use starling_protocol::sampling::SampledToken;
 
 use super::types::{FieldPath, ResponseChunk, ResponseError, ResponseParser};
 
+/// Leaves room in an event for 3,072 routed experts per token, over all layers.
+const ENTRIES_PER_EXPERT_ROW: usize = 128;
+
 /// Returns a cache salt if the request's block hash seed differs from the model's default `seed`,
 /// as it does for an isolated tenant or a LoRA adapter. The salt encodes the request's seed, so
 /// that block hashes can be recomputed from the server's KV events.
@@ -87,7 +90,12 @@ fn num_prompt_logprobs(request: &SequenceRequest) -> usize {
 /// coalesces a backlog, can span the whole output.
 pub(crate) fn max_event_entries(request: &SequenceRequest) -> usize {
     let logprobs_per_token = num_top_logprobs(request).map_or(0, |top| usize::from(top) + 1);
-    num_prompt_logprobs(request) + request.stop.max_tokens as usize * (1 + logprobs_per_token)
+    let max_tokens = request.stop.max_tokens as usize;
+    let experts = request.sampling.routed_experts;
+    let num_rows = experts.map_or(0, |_| request.prompt.len() + max_tokens);
+    num_prompt_logprobs(request)
+        + max_tokens * (1 + logprobs_per_token)
+        + num_rows * ENTRIES_PER_EXPERT_ROW
 }
 
 /// Compares the number of tokens received with the count in `usage`, if there is one.

@@ -2,4 +2,5 @@
 
 pub(crate) mod json_fields;
 pub(crate) mod media;
+pub(crate) mod routed_experts;
 pub(crate) mod types;

@@ -7,6 +7,7 @@ use serde_json::Value;
 use starling_engine::{SequenceError, SubmitError};
 use starling_kv::hash::HashSeed;
 use starling_protocol::pass_through::ParsedOutput;
+use starling_protocol::routed_experts::RoutedExperts;
 use starling_protocol::sampling::SampledToken;
 
 use crate::tokenizer::{CodecError, TextCodec};
@@ -90,6 +91,8 @@ pub(crate) struct ResponseChunk {
     pub(crate) prompt_logprobs: Vec<SampledToken>,
     /// See [`starling_protocol::generate::GenerateFrame::parsed`].
     pub(crate) parsed: Option<Box<ParsedOutput>>,
+    /// Set on the final chunk, if the server reports them.
+    pub(crate) routed_experts: Option<Box<RoutedExperts>>,
 }
 
 impl ResponseChunk {

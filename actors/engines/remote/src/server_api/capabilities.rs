@@ -80,6 +80,7 @@ pub(crate) enum Param {
     MinP,
     RepetitionPenalty,
     Logprobs,
+    ReturnRoutedExperts,
 }
 
 /// The routes that show whether a server is up.
@@ -122,6 +123,8 @@ pub(crate) trait EventPoller: Send {
 pub(crate) struct CodecSupport {
     /// Converts a completion request, after any conversion for its media.
     pub(crate) convert: fn(&HttpRequest, &RenderedChat) -> HttpRequest,
+    /// Moves a completion request to the same route, which alone streams routed experts.
+    pub(crate) convert_completion: fn(&HttpRequest) -> HttpRequest,
     /// Takes the chat's prompt.
     pub(crate) create_parser: fn(Vec<TokenId>, &RenderedChat) -> Box<dyn OutputParser>,
 }

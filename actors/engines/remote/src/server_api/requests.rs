@@ -82,6 +82,7 @@ fn is_set(param: Param, request: &SequenceRequest) -> bool {
         Param::MinP => sampling.min_p > 0.0,
         Param::RepetitionPenalty => sampling.repetition_penalty != 1.0,
         Param::Logprobs => request.logprobs.is_some(),
+        Param::ReturnRoutedExperts => sampling.requires_routed_experts(),
     }
 }
 

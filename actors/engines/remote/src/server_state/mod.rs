@@ -68,6 +68,8 @@ pub(crate) struct ServerState {
     /// The value of `weights` before any update, if this node has seen it.
     pub(crate) startup_weights: Option<String>,
     pub(crate) tag: WeightsTag,
+    /// The server's `weight_version`, unless it is the default or belongs to earlier weights.
+    pub(crate) declared_version: Option<String>,
     /// Renewed with each change of weights that polling finds; see [`StateTracker::cache_epoch`].
     pub(crate) cache_epoch: u64,
     /// See [`configuration::digest`].
@@ -90,7 +92,15 @@ impl ServerState {
         let adapters = self.adapters.iter();
         let foreign = self.adapters.keys().filter(|name| !is_on_demand(name));
         let abbreviate = |weights: &String| format!("{:012x}", hash_fields([weights]) >> 80);
+
+        let is_changed =
+            !self.weights.is_empty() && self.startup_weights.as_ref() != Some(&self.weights);
+        let trainer_version = (self.declared_version.clone())
+            .or_else(|| is_changed.then(|| abbreviate(&self.weights)))
+            .filter(|_| self.tag == WeightsTag::default());
+
         EngineIdentity {
+            trainer_version,
             weights_epoch: abbreviate(&self.weights),
             startup_weights: self.startup_weights.as_ref().map(abbreviate),
             configuration: self.configuration.clone(),

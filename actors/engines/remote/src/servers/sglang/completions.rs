@@ -19,6 +19,7 @@ use crate::protocol::json_fields::{
     add_extended_sampling, array_items, cache_salt, check_list_length, classify_error,
     max_event_entries, num_top_logprobs, parse_count, parse_token_id, remaining_min_tokens,
 };
+use crate::protocol::routed_experts;
 use crate::protocol::types::{
     HttpRequest, RequestContext, RequestError, ResponseChunk, ResponseError, ResponseParser,
     StreamEnd,
@@ -55,6 +56,10 @@ pub(super) fn build_request(
         let scores_prompt = request.sampling.prompt_logprobs.is_some();
         body["logprob_start_len"] = json!(if scores_prompt { 0 } else { -1 });
         body["top_logprobs_num"] = json!(top);
+    }
+    if let Some(experts) = request.sampling.routed_experts {
+        body["return_routed_experts"] = json!(true);
+        body["routed_experts_start_len"] = json!(experts.start);
     }
 
     select_cache(&mut body, request, context);
@@ -263,6 +268,7 @@ impl ResponseParser for SglangParser {
             cached_tokens,
             end,
             parsed: None,
+            routed_experts: routed_experts::parse(&meta["routed_experts"])?,
             prompt_logprobs,
         })
     }

@@ -26,6 +26,10 @@ const CONFLICTS: &[(&[&str], &str)] = &[
     ),
     (&["nnodes"], MULTI_NODE),
     (
+        &["enable-return-routed-experts"],
+        "KV transfer and offloading are unavailable with --enable-return-routed-experts, because SGLang has no routed experts for loaded blocks; pass --kv-connector off to accept this",
+    ),
+    (
         &["pp", "pp-size", "pipeline-parallel-size"],
         "KV transfer and offloading are unavailable with SGLang's pipeline parallelism; remove --pp-size, or pass --kv-connector off",
     ),

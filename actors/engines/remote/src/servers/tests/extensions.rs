@@ -29,9 +29,10 @@ fn first_delta(kind: ServerKind, event: &Value) -> Result<Option<SequenceDelta>,
 #[test]
 fn prompt_logprobs_arrive_with_the_first_token() {
     let top = json!([null, {"token_id:4": -2.0, "token_id:8": -0.5}, {"token_id:9": -1.0}]);
-    let logprobs = json!({"token_logprobs": [null, -2.0, -1.0], "top_logprobs": top});
-    let vllm =
-        json!({"choices": [{"prompt_token_ids": [3, 4], "token_ids": [9], "logprobs": logprobs}]});
+    let names = ["token_id:3", "token_id:4", "token_id:9"];
+    let logprobs =
+        json!({"tokens": names, "token_logprobs": [null, -2.0, -1.0], "top_logprobs": top});
+    let vllm = json!({"choices": [{"logprobs": logprobs}]});
     let sglang = json!({"output_ids": [9], "meta_info": {
         "completion_tokens": 1,
         "input_token_logprobs": [[null, 3, null], [-2.0, 4, null]],

@@ -539,8 +539,15 @@ fn runtime_adapters_are_enabled_only_for_one_server_on_loopback() {
 }
 
 #[test]
-fn development_routes_must_stay_on_loopback() {
-    for (mode, host, is_allowed) in [(1, "::1", true), (0, "::", true), (1, "::", false)] {
+fn development_routes_leave_loopback_only_for_an_explicit_address() {
+    for (mode, host, is_allowed) in [
+        (1, "::1", true),
+        (0, "::", true),
+        (1, "::", false),
+        (1, "0.0.0.0 --port 1", false),
+        (1, "10.0.0.1", false),
+        (1, "10.0.0.1 --port 1", true),
+    ] {
         let line = format!("env VLLM_SERVER_DEV_MODE={mode} vllm serve a/b --host {host}");
         assert_eq!(try_plan(&line, "", &[]).is_ok(), is_allowed, "{line}");
     }

@@ -14,8 +14,9 @@ use crate::codec::chat_parser::is_parsing_deferred;
 use crate::protocol::json_fields::{
     add_extended_sampling, array_items, cache_salt, check_list_length, check_token_count,
     max_event_entries, num_top_logprobs, parse_count, parse_optional_token_ids, parse_token_id,
-    parse_token_ids, remaining_min_tokens,
+    remaining_min_tokens,
 };
+use crate::protocol::routed_experts;
 use crate::protocol::types::{
     HttpRequest, RequestContext, RequestError, ResponseChunk, ResponseError, ResponseParser,
     StreamEnd,
@@ -54,13 +55,17 @@ pub(super) fn build_request(
     }
 
     if request.sampling.prompt_logprobs.is_some() {
-        // vLLM streams prompt logprobs only as part of an echo.
+        // vLLM streams prompt logprobs only as part of an echo, and 0.36 not along with token IDs.
         body["echo"] = json!(true);
+        body["return_token_ids"] = json!(false);
     }
     if let Some(top) = num_top_logprobs(request) {
         body["logprobs"] = json!(top);
         // Key `top_logprobs` by token ID, because different tokens can decode to the same text.
         body["return_tokens_as_token_ids"] = json!(true);
+    }
+    if let Some(experts) = request.sampling.routed_experts {
+        body["routed_experts_prompt_start"] = json!(experts.start);
     }
     if let Some(chat) = request.codec.rendered() {
         // Both modes report logprobs with the text of their tokens.
@@ -102,6 +107,7 @@ struct VllmParser {
     cached: Option<u32>,
     num_received: usize,
     echoes_prompt: bool,
+    num_prompt_tokens: usize,
     max_event_entries: usize,
 }
 
@@ -111,11 +117,35 @@ pub(super) fn create_parser(request: &SequenceRequest) -> Box<dyn ResponseParser
         cached: None,
         num_received: 0,
         echoes_prompt: request.sampling.prompt_logprobs.is_some(),
+        num_prompt_tokens: request.prompt.len(),
         max_event_entries: max_event_entries(request),
     })
 }
 
 impl VllmParser {
+    /// Returns the echoed prompt, if the event has it, and the new tokens.
+    fn parse_ids(&self, choice: &Value) -> Result<(Vec<TokenId>, Vec<TokenId>), ResponseError> {
+        let ids = &choice["token_ids"];
+        if self.echoes_prompt
+            && let Some(names) = choice["logprobs"]["tokens"].as_array()
+        {
+            let names = names.iter().map(|name| name.as_str().unwrap_or_default());
+            let mut echoed: Vec<_> = names.map(parse_token_name).try_collect()?;
+            let num_echoed = if self.num_received == 0 {
+                self.num_prompt_tokens
+            } else {
+                0
+            };
+            let new = echoed.split_off(num_echoed.min(echoed.len()));
+            return Ok((echoed, new));
+        }
+
+        if ids.is_null() && choice["text"].as_str().is_some_and(|text| !text.is_empty()) {
+            return Err(OLD_RELEASE);
+        }
+        Ok((Vec::new(), parse_optional_token_ids(ids)?))
+    }
+
     /// Checks the trailing usage event, which may count a stop token that the server did not send.
     fn check_usage(&self, usage: &Value) -> Result<(), ResponseError> {
         let end = self
@@ -145,20 +175,12 @@ impl ResponseParser for VllmParser {
             });
         };
 
-        let ids = &choice["token_ids"];
-        if ids.is_null() && choice["text"].as_str().is_some_and(|text| !text.is_empty()) {
-            return Err(OLD_RELEASE);
-        }
-        let ids = parse_optional_token_ids(ids)?;
+        let (echoed_ids, ids) = self.parse_ids(choice)?;
         if self.final_chunk.is_some() && !ids.is_empty() {
             return Err(ResponseError::Malformed("tokens after the finish reason"));
         }
         self.num_received += ids.len();
 
-        let echoed_ids = match &choice["prompt_token_ids"] {
-            ids @ Value::Array(_) if self.echoes_prompt => parse_token_ids(ids)?,
-            _ => Vec::new(),
-        };
         let num_scored = echoed_ids.len() + ids.len();
         check_list_length(&choice["logprobs"], "token_logprobs", num_scored)?;
         let prompt_logprobs = attach_logprobs(&echoed_ids, &choice["logprobs"], 0)?;
@@ -187,6 +209,7 @@ impl ResponseParser for VllmParser {
         self.final_chunk.get_or_insert(ResponseChunk {
             tokens: sampled,
             end: Some(end),
+            routed_experts: routed_experts::parse(&choice["routed_experts"])?,
             prompt_logprobs,
             ..ResponseChunk::default()
         });
@@ -245,14 +268,17 @@ fn parse_entry((&id, entry): (&TokenId, &Value)) -> Result<SampledToken, Respons
     Ok(SampledToken { id, logprob, top })
 }
 
-/// Parses a `top_logprobs` entry with a key such as `token_id:17`.
-fn parse_logprob(name: &str, logprob: &Value) -> Result<TokenLogprob, ResponseError> {
-    let id = name
-        .strip_prefix("token_id:")
+/// Parses a name such as `token_id:17`.
+fn parse_token_name(name: &str) -> Result<TokenId, ResponseError> {
+    name.strip_prefix("token_id:")
         .and_then(|id| id.parse().ok())
-        .ok_or_else(|| ResponseError::LogprobKey(name.to_owned()))?;
+        .ok_or_else(|| ResponseError::LogprobKey(name.to_owned()))
+}
+
+/// Parses a `top_logprobs` entry.
+fn parse_logprob(name: &str, logprob: &Value) -> Result<TokenLogprob, ResponseError> {
     Ok(TokenLogprob {
-        id,
+        id: parse_token_name(name)?,
         logprob: logprob.as_f64().unwrap_or(f64::NEG_INFINITY) as f32,
     })
 }

@@ -51,17 +51,22 @@ fn convert_media(
     Ok((HttpRequest { path: PATH, body }, prompt))
 }
 
+/// Converts a completion request, unless that has been done for its media.
+pub(super) fn convert_completion(request: &HttpRequest) -> HttpRequest {
+    if request.path == PATH {
+        return request.clone();
+    }
+
+    let mut body = convert_fields(request);
+    body["token_ids"] = request.body["prompt"].clone();
+    // This field only echoes the prompt.
+    body["return_token_ids"] = false.into();
+    HttpRequest { path: PATH, body }
+}
+
 /// Gives a completion request, or its conversion for media, the parameters that vLLM has rendered.
 pub(super) fn convert_chat(request: &HttpRequest, chat: &RenderedChat) -> HttpRequest {
-    let mut body = if request.path == PATH {
-        request.body.clone()
-    } else {
-        let mut body = convert_fields(request);
-        body["token_ids"] = request.body["prompt"].clone();
-        // This field only echoes the prompt.
-        body["return_token_ids"] = false.into();
-        body
-    };
+    let mut body = convert_completion(request).body;
 
     let own_sampling = body["sampling_params"].take();
     for (name, value) in super::derender::parse_fields(chat) {

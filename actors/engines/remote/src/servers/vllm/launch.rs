@@ -1,5 +1,7 @@
 //! Completes a `vllm serve` command.
 
+use std::net::IpAddr;
+
 use serde_json::{Value, json};
 
 use super::transfer::{self, FLAG as TRANSFER_FLAG};
@@ -165,9 +167,9 @@ fn configure_access(
             "the engine must serve HTTP; remove --headless (for an engine that spans machines, pass --engine-group)",
         );
     }
-    if is_dev_mode && !is_loopback {
+    if is_dev_mode && !is_loopback && !has_explicit_address(flags) {
         return refuse(
-            "VLLM_SERVER_DEV_MODE opens routes that ignore the API key; unset it or omit --host",
+            "VLLM_SERVER_DEV_MODE opens routes that ignore the API key; unset it, omit --host, or open them to a trainer with the IP address of one private interface in --host, and a --port",
         );
     }
 
@@ -199,12 +201,18 @@ fn configure_access(
     }
     if plan.address.is_some() {
         plan.warnings.push(if is_dev_mode || must_sleep {
-            "other users of this host and web pages can pause vLLM and replace its weights through its TCP port, because the routes of VLLM_SERVER_DEV_MODE ignore API keys; omit the engine's --port to use a private socket"
+            "any program or web page that reaches vLLM's TCP port can pause it and replace its weights, because the routes of VLLM_SERVER_DEV_MODE ignore API keys; omit the engine's --port to use a private socket"
         } else {
             "any program that reaches vLLM's TCP port can bypass the gateway, because routes such as /invocations ignore API keys; omit the engine's --host and --port to use a private socket"
         });
     }
     Ok(())
+}
+
+/// Published commands bind all interfaces, so only a single address shows the intent to open it.
+fn has_explicit_address(flags: &EngineFlags) -> bool {
+    let host = flags.value(&["host"]).map(str::parse::<IpAddr>);
+    flags.contains("port") && matches!(host, Some(Ok(ip)) if !ip.to_canonical().is_unspecified())
 }
 
 /// Returns an object with the command's [`MODEL_SETTINGS`], its codec and its limit on adapters.

@@ -79,6 +79,7 @@ pub(super) const SERVER: ServerKind = ServerKind {
 
 const CODEC: CodecSupport = CodecSupport {
     convert: generate::convert_chat,
+    convert_completion: generate::convert_completion,
     create_parser: derender::create_parser,
 };
 
