@@ -693,6 +693,5 @@ pub(crate) fn rolling_update(stage: UpdateStage) -> WeightUpdate {
         },
         is_rolling: true,
         timeout_secs: 600,
-        tickets: Default::default(),
     }
 }

@@ -57,19 +57,3 @@ def test_update_polls_by_id_and_reports_each_change() -> None:
 def test_failed_or_replaced_update_raises(ending: dict[str, Any], message: str) -> None:
     with gateway(status("loading"), ending) as (admin, _), pytest.raises(CallError, match=message):
         admin.update_weights("m", "/c")
-
-
-def test_exception_of_the_trainer_aborts_the_pause() -> None:
-    script = map(status, ["paused", "failed", "failed"])
-    with gateway(*script) as (admin, requests), pytest.raises(KeyError), admin.pause("m"):
-        raise KeyError
-
-    assert requests[1] == ("abort", {"model": "m", "id": 7})
-
-
-def test_committed_pause_is_not_aborted() -> None:
-    script = map(status, ["paused", "loading", "complete"])
-    with gateway(*script) as (admin, requests), admin.pause("m") as update:
-        update.commit()
-
-    assert [verb for verb, _ in requests] == ["pause", "commit", "status"]

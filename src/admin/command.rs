@@ -1,6 +1,5 @@
 //! The commands for adapters and weights. Each is both a CLI subcommand and an HTTP request body.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
@@ -83,27 +82,6 @@ pub(crate) enum WeightsCommand {
     },
     /// Return to the weights with which the engines started, as version 0.
     Reset { model: ModelId },
-    /// Pause the workers for a trainer that sends tensors.
-    Pause {
-        model: ModelId,
-        /// The number of the new weights [default: the next]
-        #[arg(long = "weights-version", value_name = "N")]
-        version: Option<u64>,
-        /// How long a worker waits for its requests, and then for the commit [default: 600]
-        #[arg(long, value_name = "SECS")]
-        timeout_secs: Option<u32>,
-    },
-    #[command(skip)]
-    Call(TrainerCall),
-    /// End a pause, and serve the trainer's tensors.
-    Commit {
-        model: ModelId,
-        #[arg(skip)]
-        id: Option<u64>,
-        /// The same weights as files, for workers that restart or join
-        #[arg(long, value_name = "DIR")]
-        checkpoint: Option<PathBuf>,
-    },
     /// End a running update, and roll the workers back.
     Abort(UpdateRef),
 }
@@ -116,29 +94,11 @@ pub(crate) struct UpdateRef {
     pub(crate) id: Option<u64>,
 }
 
-/// A request to paused engines. `Debug` omits the bodies, which may hold tensors.
-#[derive(derive_more::Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-pub(crate) struct TrainerCall {
-    pub(crate) model: ModelId,
-    pub(super) id: Option<u64>,
-    pub(super) route: String,
-    #[debug(skip)]
-    pub(super) body: Option<Value>,
-    #[debug(skip)]
-    #[serde(default)]
-    pub(super) bodies: BTreeMap<NodeId, Value>,
-}
-
 impl WeightsCommand {
     pub(crate) fn model(&self) -> &ModelId {
         match self {
             Self::Status(update) | Self::Abort(update) => &update.model,
-            Self::Call(call) => &call.model,
-            Self::Update { model, .. }
-            | Self::Reset { model }
-            | Self::Pause { model, .. }
-            | Self::Commit { model, .. } => model,
+            Self::Update { model, .. } | Self::Reset { model } => model,
         }
     }
 }
@@ -151,7 +111,7 @@ mod tests {
         AdminCommand::from_http(&format!("/admin/{name}"), body.to_string().as_bytes())
     }
 
-    fn minimal_requests() -> [(&'static str, Value); 10] {
+    fn minimal_requests() -> [(&'static str, Value); 7] {
         [
             ("adapters/list", json!({})),
             (
@@ -162,12 +122,6 @@ mod tests {
             ("weights/status", json!({"model": "m"})),
             ("weights/update", json!({"model": "m", "checkpoint": "/c"})),
             ("weights/reset", json!({"model": "m"})),
-            ("weights/pause", json!({"model": "m"})),
-            (
-                "weights/call",
-                json!({"model": "m", "route": "/r", "body": {}}),
-            ),
-            ("weights/commit", json!({"model": "m"})),
             ("weights/abort", json!({"model": "m"})),
         ]
     }
@@ -189,13 +143,5 @@ mod tests {
             let error = parse(name, &body).unwrap_err().to_string();
             assert!(error.contains("`dry_run`"), "{name}: {error}");
         }
-    }
-
-    #[test]
-    fn logged_form_of_a_call_omits_its_bodies() {
-        let body =
-            json!({"model": "m", "route": "/r", "body": "tensor", "bodies": {"a": "tensor"}});
-        let logged = format!("{:?}", parse("weights/call", &body).unwrap());
-        assert!(logged.contains("/r") && !logged.contains("tensor"));
     }
 }

@@ -15,10 +15,10 @@ use starling_protocol::endpoints;
 use starling_sdk::{Endpoint, RpcError};
 use tokio::sync::Semaphore;
 
-use super::command::{AdaptersCommand, AdminCommand, TrainerCall, WeightsCommand, WriterCommand};
+use super::command::{AdaptersCommand, AdminCommand, WeightsCommand, WriterCommand};
 use super::responses::{AdapterRow, WriterStatus, adapter_rows};
 
-/// A command may download an adapter, hash a checkpoint or wait for running requests.
+/// A command may download an adapter or hash a checkpoint.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(3_600);
 const MAX_CONCURRENT_COMMANDS: usize = 16;
 
@@ -109,7 +109,7 @@ impl CommandDispatcher {
             node: state.writer.clone(),
             term: state.revision.term,
             changes: state.revision.counter,
-            problem: writer::check_writer(&state, &mesh.snapshot()),
+            problem: writer::find_problem(&state, &mesh.snapshot()),
         }))
     }
 
@@ -132,19 +132,6 @@ impl CommandDispatcher {
                 Some(updater.update(Some(checkpoint), &options).await?)
             }
             WeightsCommand::Reset { .. } => Some(updater.update(None, &options).await?),
-            WeightsCommand::Pause {
-                version,
-                timeout_secs,
-                ..
-            } => {
-                options.version = version;
-                options.timeout_secs = timeout_secs;
-                Some(updater.pause(&options).await?)
-            }
-            WeightsCommand::Call(call) => return Self::forward(&updater, &call).await,
-            WeightsCommand::Commit { id, checkpoint, .. } => {
-                Some(updater.commit(id, checkpoint).await?)
-            }
             WeightsCommand::Abort(update) => Some(updater.abort(update.id).await?),
         };
 
@@ -159,29 +146,5 @@ impl CommandDispatcher {
         // Behind a load balancer, this node may not have heard of the update yet.
         status.is_settled &= latest_id >= id;
         Ok(json!(status))
-    }
-
-    async fn forward(updater: &WeightUpdater, call: &TrainerCall) -> Result<Value, RpcError> {
-        if call.body.is_none() == call.bodies.is_empty() {
-            return Err(RpcError::invalid("set either `body` or `bodies`"));
-        }
-
-        // A misspelled node would get no tensors, and be out of service after the commit.
-        let update = updater.status().update;
-        let tickets = update.map(|update| update.tickets).unwrap_or_default();
-        if let Some(node) = call.bodies.keys().find(|node| !tickets.contains_key(*node)) {
-            return Err(RpcError::invalid(format!("`bodies`: {node} is not paused")));
-        }
-
-        let sending = updater.forward(call.id, &call.route, |node| {
-            let body = call.bodies.get(node).or(call.body.as_ref());
-            body.map(Value::to_string)
-        });
-
-        let mut responses = json!({});
-        for (node, text) in sending.await? {
-            responses[node.as_str()] = text.parse().unwrap_or(Value::String(text));
-        }
-        Ok(responses)
     }
 }

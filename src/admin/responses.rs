@@ -228,8 +228,7 @@ impl AdapterRow {
     pub(super) fn new(name: &str, adapter: &RegisteredAdapter, catalog: &Catalog) -> Self {
         let versioned = versioned_name(name, &adapter.digest);
         let workers = catalog
-            .live_versions(&adapter.model)
-            .flat_map(|(_, version)| &version.workers)
+            .live_workers(&adapter.model)
             .filter(|worker| worker.status().adapters.contains_key(&versioned));
 
         Self {

@@ -14,6 +14,8 @@ pub(super) fn worker_fields(status: &WorkerStatus) -> Fields {
 
     // The version has a column of its own, and the tag is shown as engines report it.
     fields.retain(|name, _| name != "model-version" && !name.starts_with("weights-tag."));
+    // Only the writer reads these.
+    fields.retain(|name, _| name != "probe" && name != "failed-update");
     fields.extend(
         status
             .weights_tag

@@ -16,7 +16,7 @@ Examples:
   starling weights update qwen /checkpoints/step-100
   starling weights status qwen
 
-`update`, `reset` and `commit` wait for the workers, and exit with 1 if the update
+`update` and `reset` wait for the workers, and exit with 1 if the update
 fails. Interrupting the wait does not stop the update; `abort` does.";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -33,19 +33,14 @@ pub(super) struct WeightsArgs {
 
 impl WeightsArgs {
     pub(super) async fn run(self) -> Result<(), CliError> {
-        use WeightsCommand::{Abort, Commit, Pause, Status, Update};
+        use WeightsCommand::{Abort, Status, Update};
 
         let Self { mut command, admin } = self;
-        if let Update { checkpoint, .. }
-        | Commit {
-            checkpoint: Some(checkpoint),
-            ..
-        } = &mut command
-        {
+        if let Update { checkpoint, .. } = &mut command {
             *checkpoint = std::path::absolute(checkpoint.as_path()).map_err(CliError::usage)?;
         }
         let model = command.model().clone();
-        let should_wait = !matches!(command, Status(_) | Pause { .. });
+        let should_wait = !matches!(command, Status(_));
         let must_succeed = !matches!(command, Status(_) | Abort(_));
 
         let mut status: UpdateStatus = admin.send(AdminCommand::Weights(command)).await?;

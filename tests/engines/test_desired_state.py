@@ -24,14 +24,6 @@ from harness.weights import RANK
 ADAPTER = "law"
 MODELS = [SERVED_NAME, ADAPTER]
 
-# The checkpoints differ only in their value projections.
-SERIALIZE_TENSORS = """
-import base64, pickle, sys, safetensors.torch
-tensors = safetensors.torch.load_file(sys.argv[1])
-changed = [(name, tensor.clone()) for name, tensor in tensors.items() if "v_proj" in name]
-print(base64.b64encode(pickle.dumps(changed)).decode())
-"""
-
 
 @pytest.fixture(
     scope="module",
@@ -55,7 +47,7 @@ def fleet(shared_fleet: Fleet) -> Iterator[Fleet]:
     shared_fleet.wait_serving()
     yield shared_fleet
 
-    # A test that fails midway must not leave the workers paused.
+    # A test that fails midway must not leave an update running.
     update = shared_fleet.admin("weights/status")["update"]
     if update and update["stage"] not in ("complete", "failed"):
         shared_fleet.admin("weights/abort")
@@ -109,34 +101,6 @@ def write_bad_adapter(fleet: Fleet, fault: str) -> Path:
     adapter = fleet.write_adapter()
     truncate(adapter / "adapter_model.safetensors")
     return adapter
-
-
-def prepare_transfer(fleet: Fleet, checkpoint: Path) -> dict[str, object]:
-    """Returns the routes and bodies with which a trainer sends a checkpoint's tensors."""
-    file = checkpoint / "model.safetensors"
-    if fleet.kind == "vllm":
-        return {
-            "/init_weight_transfer_engine": {"init_info": {}},
-            "/start_weight_update": {},
-            "/update_weights": {"update_info": {"path": str(file)}},
-            "/finish_weight_update": {},
-        }
-
-    tensors = run_python(fleet, "-c", SERIALIZE_TENSORS, file)
-    return {
-        "/begin_weight_update": {},
-        "/update_weights_from_tensor": {"serialized_named_tensors": [tensors]},
-        "/end_weight_update": {},
-    }
-
-
-def pause_and_transfer(fleet: Fleet, calls: dict[str, object]) -> None:
-    nodes = {worker.node.name for worker in fleet.workers}
-    update = fleet.admin("weights/pause")["update"]
-    assert update["tickets"].keys() == nodes
-
-    for route, body in calls.items():
-        assert fleet.admin("weights/call", id=update["id"], route=route, body=body).keys() == nodes
 
 
 @pytest.mark.parametrize("fault", ["truncated", "hidden_size", "rank"])
@@ -193,32 +157,6 @@ def test_bad_checkpoint_leaves_the_previous_weights_serving(fleet: Fleet) -> Non
 
     assert fleet.worker_versions() == [fleet.version] * 2
     assert_no_ejection(fleet)
-
-
-def test_trainer_abort_rolls_its_tensors_back(fleet: Fleet) -> None:
-    calls = prepare_transfer(fleet, fleet.write_checkpoint())
-
-    with Traffic(fleet, MODELS).running() as traffic:
-        pause_and_transfer(fleet, calls)
-        fleet.admin("weights/abort")
-
-        assert fleet.wait_settled()["update"]["stage"] == "failed"
-        traffic.complete_on_every_worker()
-
-
-def test_trainer_commit_serves_its_tensors(fleet: Fleet) -> None:
-    checkpoint = fleet.write_checkpoint()
-    calls = prepare_transfer(fleet, checkpoint)
-
-    with Traffic(fleet, MODELS).running() as traffic:
-        pause_and_transfer(fleet, calls)
-        # Without a checkpoint, only the transfer can have delivered the weights.
-        fleet.admin("weights/commit")
-        fleet.wait_complete(checkpoint)
-        traffic.complete_on_every_worker()
-
-        fleet.update_weights()
-        traffic.complete_on_every_worker()
 
 
 def test_twelve_adapters_outlive_a_replacement_and_a_killed_engine(fleet: Fleet) -> None:

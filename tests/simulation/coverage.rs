@@ -82,12 +82,17 @@ const DESIRED_STATE_EVENTS: &[&str] = &[
     "answered with updated weights",
     "unregistered adapter requested",
     "update AbortedCheckpoint rolled back",
-    "update AbortedTrainer rolled back",
     "update BrokenCheckpoint rolled back",
     "update Checkpoint completed",
-    "update Trainer completed",
     "update began, all_at_once=false",
     "update began, all_at_once=true",
+    "writer: abort acknowledged",
+    "writer: all nodes restarted",
+    "writer: clock skewed",
+    "writer: lost with its disk",
+    "writer: returned after a promotion",
+    "writer: save failed",
+    "writer: stale node answered",
 ];
 
 /// Compared as a whole, because the name of one transport starts with that of another.

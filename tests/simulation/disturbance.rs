@@ -150,7 +150,6 @@ async fn apply(cluster: &Cluster, change: Change) {
             let kinds = [UpdateKind::BrokenCheckpoint, UpdateKind::AbortedCheckpoint];
             update(pick(&kinds)).await;
         }
-        Change::Train => update(pick(&[UpdateKind::Trainer, UpdateKind::AbortedTrainer])).await,
     }
 }
 

@@ -6,9 +6,8 @@ use itertools::Itertools;
 use rand::random_bool;
 use serde_json::{Value, json};
 use starling_actors::reconciler::UpdateStatus;
-use starling_fake_server::{Dialect, files};
+use starling_fake_server::files;
 use starling_protocol::model::hash_fields;
-use starling_protocol::weights::UpdateStage;
 use tokio::time::sleep;
 
 use crate::cluster::{Cluster, Member, eventually};
@@ -26,8 +25,6 @@ pub(crate) enum UpdateKind {
     Checkpoint,
     BrokenCheckpoint,
     AbortedCheckpoint,
-    Trainer,
-    AbortedTrainer,
 }
 
 /// A new checkpoint or adapter, in a directory that is named after its weights.
@@ -152,8 +149,8 @@ pub(crate) async fn update_weights(cluster: &Cluster, kind: UpdateKind) {
     let version = oracle.add_version(files.weights);
     let previous = oracle.settled_version.get();
     let expected = match kind {
-        UpdateKind::Checkpoint | UpdateKind::Trainer => vec![version],
-        UpdateKind::BrokenCheckpoint | UpdateKind::AbortedTrainer => vec![previous],
+        UpdateKind::Checkpoint => vec![version],
+        UpdateKind::BrokenCheckpoint => vec![previous],
         // The abort may come too late.
         UpdateKind::AbortedCheckpoint => vec![previous, version],
     };
@@ -162,13 +159,7 @@ pub(crate) async fn update_weights(cluster: &Cluster, kind: UpdateKind) {
     }
 
     let body = json!({"model": MODEL, "version": version, "timeout_secs": UPDATE_TIMEOUT_SECS});
-    let result = match kind {
-        UpdateKind::Trainer | UpdateKind::AbortedTrainer => {
-            send_tensors(cluster, kind, &files, body).await
-        }
-        _ => send_checkpoint(cluster, kind, &files, body).await,
-    };
-    if let Err(error) = result {
+    if let Err(error) = send_checkpoint(cluster, kind, &files, body).await {
         cluster.record_failure("update command", error);
     }
 
@@ -212,50 +203,17 @@ async fn send_checkpoint(
     Ok(())
 }
 
-async fn send_tensors(
-    cluster: &Cluster,
-    kind: UpdateKind,
-    files: &WeightFiles,
-    body: Value,
-) -> Result<(), HttpError> {
-    let status = call_any(cluster, "weights/pause", body).await?;
-    let id = status["update"]["id"].as_u64().unwrap();
-
-    let tensors = json!({"weights": files.weights});
-    let server = cluster.scenario.server;
-    let route = server
-        .map_or(Dialect::Vllm, |server| server.dialect)
-        .transfer_route();
-    let body = json!({"model": MODEL, "id": id, "route": route, "body": tensors});
-    call_any(cluster, "weights/call", body).await?;
-    sleep(random_ms(0..2_000)).await;
-
-    let mut body = json!({"model": MODEL, "id": id});
-    if kind == UpdateKind::AbortedTrainer {
-        return call_any(cluster, "weights/abort", body).await.map(drop);
-    }
-    // Without a checkpoint, a worker that restarts would stay out for good.
-    body["checkpoint"] = json!(files.path);
-    call_any(cluster, "weights/commit", body).await.map(drop)
-}
-
 async fn read_status(gateway: &Member) -> Result<UpdateStatus, String> {
     let status = call(gateway, "weights/status", json!({"model": MODEL})).await;
     let status = status.map_err(|error| error.to_string())?;
     Ok(serde_json::from_value(status).unwrap())
 }
 
-/// Also aborts a pause that its trainer has given up.
 async fn read_settled_version(gateway: &Member) -> Result<u64, String> {
     let status = read_status(gateway).await?;
     let Some(update) = &status.update else {
         return Ok(0);
     };
-    if update.stage <= UpdateStage::Paused {
-        let body = json!({"model": MODEL, "id": update.id});
-        call(gateway, "weights/abort", body).await.ok();
-    }
-
     if !status.is_settled {
         return Err(format!("{} sees {status:?}", gateway.machine.name));
     }

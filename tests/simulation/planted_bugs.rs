@@ -36,7 +36,12 @@ const BUGS: &[(&str, Invariant)] = &[
     ("WORKER_LEAKS_LEASE", Invariant::ResourcesAreReleased),
     ("WORKER_SKIPS_CHECKSUMS", Invariant::AnswersMatch),
     ("WORKER_UNLOADS_BUSY_ADAPTER", Invariant::AnswersMatch),
-    ("WORKER_KEEPS_ABORTED_TENSORS", Invariant::AnswersMatch),
+    (
+        "WRITER_IGNORES_FAILED_SAVE",
+        Invariant::AcknowledgedChangesHold,
+    ),
+    ("WRITER_COMPLETES_ABORTED_UPDATE", Invariant::AbortsHold),
+    ("REPLICA_SKIPS_SAVE", Invariant::VersionsNeverGoBack),
     ("REPLICA_IGNORES_REPLACEMENT", Invariant::AnswersMatch),
     ("STORE_DELETES_WITHOUT_QUORUM", Invariant::DeletionsHold),
     ("SDK_IGNORES_FAILED_SAVE", Invariant::SavesHold),

@@ -21,7 +21,7 @@ use crate::operator;
 use crate::oracle::ADAPTERS;
 use crate::os::{self, Process};
 use crate::scenario::{Scenario, random_ms};
-use crate::scenarios::{harness, hostile_tenant};
+use crate::scenarios::{harness, hostile_tenant, writer_faults};
 use crate::server::Server;
 use crate::workload::actors::Counters;
 use crate::workload::caching;
@@ -30,9 +30,10 @@ use crate::workload::prompt::Prompt;
 use crate::workload::responses::Responses;
 
 const INITIAL_RESPONSES: usize = 8;
-/// One seed in this many has a hostile tenant instead of the usual disturbances.
-const HOSTILE_SEED_PERIOD: u64 = 16;
+/// One seed in this many has a hostile tenant, and one has writer faults, instead of the usual disturbances.
+const SEED_PERIOD: u64 = 16;
 const HOSTILE_SEED_OFFSET: u64 = 7;
+const WRITER_SEED_OFFSET: u64 = 2;
 const STACK_BYTES: usize = 64 << 20;
 
 /// Gauges that are zero on an idle node.
@@ -52,10 +53,10 @@ const RESOURCE_GAUGES: &[Metric] = &[
 
 /// Runs `seed`, prints the nodes' logs and the report, and exits.
 pub(crate) fn simulate(seed: u64) {
-    if seed % HOSTILE_SEED_PERIOD == HOSTILE_SEED_OFFSET {
-        harness::simulate_seed(seed, hostile_tenant::exercise);
-    } else {
-        simulate_with(seed, Scenario::draw, exercise);
+    match seed % SEED_PERIOD {
+        HOSTILE_SEED_OFFSET => harness::simulate_seed(seed, hostile_tenant::exercise),
+        WRITER_SEED_OFFSET => harness::simulate_seed(seed, writer_faults::exercise),
+        _ => simulate_with(seed, Scenario::draw, exercise),
     }
 }
 

@@ -57,8 +57,6 @@ pub(crate) enum Change {
     Update,
     /// An update whose checkpoint is broken, or that is aborted.
     FailedUpdate,
-    /// Pauses all engines, sends them tensors, and commits or aborts.
-    Train,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
@@ -161,12 +159,7 @@ impl Scenario {
     }
 
     pub(crate) fn has_updates(&self) -> bool {
-        let is_update = |change: &Change| {
-            matches!(
-                change,
-                Change::Update | Change::FailedUpdate | Change::Train
-            )
-        };
+        let is_update = |change: &Change| matches!(change, Change::Update | Change::FailedUpdate);
         self.changes.iter().any(is_update)
     }
 

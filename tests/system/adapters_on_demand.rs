@@ -88,9 +88,7 @@ async fn admin_routes_need_the_admin_scope_even_on_an_open_gateway() {
     let open = fleet.cluster.up("open", &["--role", "gateway"]).await;
 
     let adapters = ["add", "remove", "list"].map(|verb| format!("/admin/adapters/{verb}"));
-    let weights = [
-        "update", "reset", "pause", "call", "commit", "abort", "status",
-    ];
+    let weights = ["update", "reset", "abort", "status"];
     let weights = weights.map(|verb| format!("/admin/weights/{verb}"));
     for path in adapters.iter().chain(&weights) {
         for (gateway, key, expected) in [

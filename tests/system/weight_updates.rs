@@ -1,7 +1,5 @@
 //! The `starling weights` commands. The simulation's scenarios cover the updates themselves.
 
-use serde_json::json;
-
 use crate::support::fleet::{Fleet, MODEL};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -20,25 +18,6 @@ async fn weights_commands_wait_for_the_workers_and_report_a_failure() {
     let output = fleet.try_cli(&["weights", "update", MODEL, &broken]).await;
     assert_eq!(output.status.code(), Some(1), "{output:?}");
 
-    fleet.cli(&["weights", "pause", MODEL]).await;
-    let call = json!({"model": MODEL, "route": "/update_weights", "body": {"weights": 7}});
-    fleet.admin("weights/call", call).await;
-    fleet.cli(&["weights", "commit", MODEL]).await;
-    assert_eq!(fleet.complete(MODEL).await.version, 3);
-
     fleet.cli(&["weights", "reset", MODEL]).await;
     assert_eq!(fleet.complete(MODEL).await, old);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn pause_right_after_an_abort_accepts_tensors() {
-    let (fleet, _workers) = Fleet::start(&["a"]).await;
-    for weights in 1..=5 {
-        let body = json!({"weights": weights});
-        let call = json!({"model": MODEL, "route": "/update_weights", "body": body});
-
-        fleet.admin("weights/pause", json!({"model": MODEL})).await;
-        fleet.admin("weights/call", call).await;
-        fleet.admin("weights/abort", json!({"model": MODEL})).await;
-    }
 }

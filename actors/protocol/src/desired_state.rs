@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use starling_ids::{ModelId, NodeId};
 
 use crate::adapters::RegisteredAdapter;
-use crate::weights::{UpdateStage, WeightUpdate};
+use crate::weights::WeightUpdate;
 
 /// Limit on the registered adapters.
 pub const MAX_ADAPTERS: usize = 4_096;
@@ -39,7 +39,7 @@ pub enum Change {
     },
     /// Registers or replaces the adapter of this name, or with `None` removes it.
     Adapter(String, Option<RegisteredAdapter>),
-    /// Begins a model's next update, or advances its running one.
+    /// Begins a model's next update, or ends its running one.
     Weights(ModelId, Box<WeightUpdate>),
 }
 
@@ -94,11 +94,26 @@ impl DesiredState {
 
         match change {
             Change::Writer { node, term, id } => {
+                // The lost writer may have acknowledged an abort that no other node has received.
+                for update in next.weights.values_mut() {
+                    if update.is_running() && term > self.revision.term {
+                        *update = update.failed("the writer was replaced".to_owned());
+                    }
+                }
+
                 next.writer = Some(node);
                 next.revision.term = term;
                 next.revision.writer_id = id;
             }
-            Change::Adapter(name, Some(adapter)) => drop(next.adapters.insert(name, adapter)),
+            Change::Adapter(name, Some(mut adapter)) => {
+                // A replacement that forgets its tenants must not make a private adapter public.
+                if let Some(replaced) = self.adapters.get(&name)
+                    && adapter.tenants.is_empty()
+                {
+                    adapter.tenants.clone_from(&replaced.tenants);
+                }
+                next.adapters.insert(name, adapter);
+            }
             Change::Adapter(name, None) => drop(next.adapters.remove(&name)),
             Change::Weights(model, update) => drop(next.weights.insert(model, *update)),
         }
@@ -113,25 +128,15 @@ fn check_update(last: Option<&WeightUpdate>, update: &WeightUpdate) -> Result<()
         Some(last) if is_next || last.target.tag != update.target.tag => {
             Err(Conflict::UpdateRunning)
         }
-        Some(last) if last.id == update.id && is_advance(last, update) => Ok(()),
+        Some(last) if last.id == update.id && !update.is_running() => Ok(()),
         _ => Err(Conflict::UpdateChanged),
-    }
-}
-
-/// A pause can lose workers, and no later change may bring one back: it has missed tensors.
-fn is_advance(last: &WeightUpdate, update: &WeightUpdate) -> bool {
-    let mut nodes = update.tickets.keys();
-    let adds_worker = nodes.any(|node| !last.tickets.contains_key(node));
-    match (last.stage, update.stage) {
-        (UpdateStage::Paused, UpdateStage::Paused | UpdateStage::Loading) => !adds_worker,
-        (last, next) => last < next,
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::weights::UpdateStage::{Complete, Failed, Loading, Paused};
+    use crate::weights::UpdateStage::{self, Complete, Failed, Loading};
     use crate::weights::Weights;
 
     fn register(name: &str) -> Change {
@@ -157,7 +162,6 @@ mod tests {
             target: Weights::default(),
             is_rolling: false,
             timeout_secs: 1,
-            tickets: BTreeMap::new(),
         };
         update.target.tag.id = target;
         Change::Weights(ModelId::new("m").unwrap(), Box::new(update))
@@ -181,35 +185,17 @@ mod tests {
     }
 
     #[test]
-    fn running_update_only_advances_and_excludes_others() {
+    fn running_update_only_ends_and_excludes_others() {
         let state = DesiredState::default().with_change(update(1, 5, Loading));
 
         for (change, expected) in [
             (update(1, 5, Failed), Ok(())),
-            (update(1, 5, Paused), Err(Conflict::UpdateChanged)),
+            (update(1, 5, Loading), Err(Conflict::UpdateChanged)),
             (update(1, 6, Loading), Err(Conflict::UpdateRunning)),
             (update(2, 6, Loading), Err(Conflict::UpdateRunning)),
         ] {
             assert_eq!(state.check(&change), expected, "{change:?}");
         }
-    }
-
-    #[test]
-    fn worker_that_has_left_a_pause_is_not_committed() {
-        let with_tickets = |stage, nodes: &[&str]| {
-            let mut change = update(1, 5, stage);
-            if let Change::Weights(_, update) = &mut change {
-                let nodes = nodes.iter().map(|node| NodeId::new(node).unwrap());
-                update.tickets = nodes.zip(0..).collect();
-            }
-            change
-        };
-        let both = DesiredState::default().with_change(with_tickets(Paused, &["a", "b"]));
-        assert_eq!(both.check(&with_tickets(Paused, &["a"])), Ok(()));
-
-        let one = both.with_change(with_tickets(Paused, &["a"]));
-        assert!(one.check(&with_tickets(Loading, &["a", "b"])).is_err());
-        assert_eq!(one.check(&with_tickets(Loading, &["a"])), Ok(()));
     }
 
     #[test]
@@ -232,6 +218,21 @@ mod tests {
                 .check(&Change::Adapter("new".to_owned(), None))
                 .is_err()
         );
+    }
+
+    #[test]
+    fn promotion_fails_a_running_update_and_a_rename_does_not() {
+        for (stage, term, expected) in [
+            (Loading, 2, Failed),
+            (Loading, 1, Loading),
+            (Complete, 2, Complete),
+        ] {
+            let state = DesiredState::default()
+                .with_change(promote(1))
+                .with_change(update(1, 5, stage))
+                .with_change(promote(term));
+            assert_eq!(state.weights.values().next().unwrap().stage, expected);
+        }
     }
 
     #[test]

@@ -253,7 +253,7 @@ fn published_statuses() {
         "kv-connector": "c", "resumes-output": true, "no-token-media": false,
         "native-disaggregation": "d", "single-phase": true, "model-version": 2, "aliases": ["e"],
         "model-config": "f", "weights-epoch": "g", "adapter": {"h": "i"}, "adapter-slots": 3,
-        "weights-tag": {"version": 4, "id": 5}, "finishing": false, "pause-ticket": 6,
+        "weights-tag": {"version": 4, "id": 5}, "finishing": false,
         "reconcile-error": "j", "startup-weights": "k", "failed-update": [7, "loading"],
     });
     let node = json!({

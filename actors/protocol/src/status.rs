@@ -17,7 +17,7 @@ use crate::desired_state::Revision;
 use crate::disagg::WorkerRole;
 use crate::model::{LoraAdapters, ModelVersion};
 use crate::phase::WorkerPhase;
-use crate::weights::{UpdateStage, WeightsTag};
+use crate::weights::{ProbeOutput, UpdateStage, WeightsTag};
 
 /// The state of one worker. The default is that of a worker whose engine has not started.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -78,8 +78,6 @@ pub struct WorkerStatus {
     /// Whether the worker is finishing its responses before an update.
     #[serde(rename = "finishing")]
     pub is_finishing: bool,
-    /// Identifies the worker's current pause for a trainer.
-    pub pause_ticket: Option<u64>,
     /// Why the worker cannot reach its desired state.
     pub reconcile_error: Option<String>,
 
@@ -95,6 +93,9 @@ pub struct WorkerStatus {
     /// The ID and stage of the update that `reconcile_error` is about.
     #[serde(default)]
     pub failed_update: Option<(u64, UpdateStage)>,
+    /// The result of the test after the last load of weights.
+    #[serde(default)]
+    pub probe: ProbeOutput,
 }
 
 impl WorkerStatus {

@@ -1,11 +1,10 @@
 //! Weight updates, and the tags that name a set of weights.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use derive_more::Display;
 use serde::{Deserialize, Serialize};
-use starling_ids::NodeId;
+use starling_ids::TokenId;
 
 /// Names a set of weights. The engine stores the tag as its `weight_version`, so the tag outlives
 /// the node and is lost with the weights. The default stands for the weights at start-up.
@@ -64,8 +63,6 @@ pub enum WeightsSource {
         /// Content digest when the update began. A worker refuses other contents.
         digest: String,
     },
-    /// A trainer sent the tensors, so no other worker can get them.
-    Trainer,
 }
 
 impl WeightsSource {
@@ -73,7 +70,7 @@ impl WeightsSource {
     pub fn path(&self) -> Option<PathBuf> {
         match self {
             Self::Checkpoint { path, .. } => Some(path.clone()),
-            Self::Startup | Self::Trainer => None,
+            Self::Startup => None,
         }
     }
 }
@@ -87,23 +84,40 @@ pub struct Weights {
     pub source: WeightsSource,
 }
 
-/// How far an update is. It only moves to later variants.
-#[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, strum::Display,
-)]
+/// How far an update is. One that has ended never changes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, strum::Display)]
 #[serde(rename_all = "snake_case")]
 #[strum(serialize_all = "snake_case")]
 pub enum UpdateStage {
-    /// The workers finish their requests and pause for a trainer.
-    Pausing,
-    /// The trainer sends tensors to the workers with a ticket.
-    Paused,
     /// The workers switch to the target.
     Loading,
     /// The workers return to the previous weights.
     Failed,
     /// Only workers with the target may serve.
     Complete,
+}
+
+/// An engine's greedy output for the test prompt: token IDs, with logprobs in thousandths.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct ProbeOutput(pub Vec<(TokenId, i32)>);
+
+impl ProbeOutput {
+    /// Leaves room for other kernels and parallel sizes, so only a gross difference counts.
+    const TOLERANCE: u32 = 500;
+
+    /// Returns whether both outputs may come from the same weights. An empty one agrees with any.
+    pub fn agrees_with(&self, other: &Self) -> bool {
+        for ((token, logprob), (other_token, other_logprob)) in self.0.iter().zip(&other.0) {
+            if logprob.abs_diff(*other_logprob) > Self::TOLERANCE {
+                return false;
+            }
+            // Rounding may have broken a tie the other way.
+            if token != other_token {
+                break;
+            }
+        }
+        true
+    }
 }
 
 /// The latest weight update of a model.
@@ -124,16 +138,14 @@ pub struct WeightUpdate {
     pub target: Weights,
     /// Whether the engines switch one after another, in the order of their nodes' names.
     pub is_rolling: bool,
-    /// Limits each stage, and while loading the time until one more worker has the target.
+    /// Limits each worker's drain, and then its load.
     pub timeout_secs: u32,
-    /// The pauses that the trainer knows of. An engine that has restarted since has no such ticket.
-    pub tickets: BTreeMap<NodeId, u64>,
 }
 
 impl WeightUpdate {
     /// Returns whether the update has neither completed nor failed.
     pub fn is_running(&self) -> bool {
-        self.stage < UpdateStage::Failed
+        self.stage == UpdateStage::Loading
     }
 
     /// Returns whether the update is meant for an engine that started with `startup_weights`.
@@ -145,18 +157,13 @@ impl WeightUpdate {
     pub fn desired(&self) -> &Weights {
         match self.stage {
             UpdateStage::Loading | UpdateStage::Complete => &self.target,
-            UpdateStage::Pausing | UpdateStage::Paused | UpdateStage::Failed => &self.previous,
+            UpdateStage::Failed => &self.previous,
         }
     }
 
     /// Returns whether a worker with the weights `tag` may serve.
     pub fn accepts(&self, tag: WeightsTag) -> bool {
         tag == self.target.tag || (tag == self.previous.tag && self.stage != UpdateStage::Complete)
-    }
-
-    /// Returns whether a worker with the weights `tag` cannot serve before the next update.
-    pub fn excludes(&self, tag: WeightsTag) -> bool {
-        !self.is_running() && !self.accepts(tag) && self.desired().source == WeightsSource::Trainer
     }
 
     /// Returns the update at `stage`.

@@ -47,11 +47,11 @@ mod tests {
             "weights": {"m": {
                 "id": 3, "stage": "failed", "error": "d", "base": "i",
                 "previous": {"tag": {"version": 4, "id": 5}, "source": "startup"},
-                "target": {"tag": {"version": 6, "id": 7}, "source": "trainer"},
-                "is_rolling": true, "timeout_secs": 8, "tickets": {"e": 9}
+                "target": {"tag": {"version": 6, "id": 7}, "source": "startup"},
+                "is_rolling": true, "timeout_secs": 8
             }}
         });
-        let stages = json!(["pausing", "paused", "loading", "failed", "complete"]);
+        let stages = json!(["loading", "failed", "complete"]);
         let checkpoint = json!({"checkpoint": {"path": "/a", "digest": "b"}});
 
         Fixtures::check("desired_state", |fixtures| {

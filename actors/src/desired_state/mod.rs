@@ -106,19 +106,9 @@ impl DesiredStore {
         change: Change,
     ) -> io::Result<()> {
         let state = current.with_change(change.clone());
+        let is_promotion = state.revision.term > current.revision.term;
         let store = self.clone();
-        spawn_blocking(move || {
-            let path = store.path.lock();
-            let writer_id = Some(state.revision.writer_id);
-            let saved = SavedState { state, writer_id };
-            path.iter().try_for_each(|path| file::write(path, &saved))?;
-
-            *store.writer_id.lock() = writer_id;
-            let is_newest = store.adopt(saved.state);
-            let replaced = || io::Error::other("another node has become the writer");
-            is_newest.then_some(()).ok_or_else(replaced)
-        })
-        .await??;
+        spawn_blocking(move || store.save_as_writer(state, is_promotion)).await??;
 
         let snapshot = mesh.snapshot();
         let members = snapshot.nodes.iter().map(|view| view.record.node.clone());
@@ -189,6 +179,22 @@ impl DesiredStore {
         // Ends the catalog's wait, and starts the next pull.
         self.state.send_modify(|_| {});
         result
+    }
+
+    fn save_as_writer(&self, state: DesiredState, is_promotion: bool) -> io::Result<()> {
+        let path = self.path.lock();
+        let replaced = || io::Error::other("another node has become the writer");
+        // A change on top of a successor's state would give both nodes the same ID.
+        if !is_promotion && !self.is_writer() {
+            return Err(replaced());
+        }
+
+        let writer_id = Some(state.revision.writer_id);
+        let saved = SavedState { state, writer_id };
+        path.iter().try_for_each(|path| file::write(path, &saved))?;
+
+        *self.writer_id.lock() = writer_id;
+        self.adopt(saved.state).then_some(()).ok_or_else(replaced)
     }
 
     async fn push(
@@ -280,4 +286,33 @@ fn push_endpoint(mesh: &Mesh) -> Endpoint<(Revision, Change), bool> {
 
 fn replace_endpoint(mesh: &Mesh) -> Endpoint<DesiredState, ()> {
     Endpoint::new(mesh, endpoints::desired_state("replace"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn replaced_writer_saves_nothing_under_its_successors_id() {
+        let store = DesiredStore::default();
+        let promoted = |term| {
+            let node = NodeId::new("a").unwrap();
+            store.get().with_change(Change::Writer {
+                node,
+                term,
+                id: term,
+            })
+        };
+        let changed = || {
+            store
+                .get()
+                .with_change(Change::Adapter("law".to_owned(), None))
+        };
+        store.save_as_writer(promoted(1), true).unwrap();
+        store.save_as_writer(changed(), false).unwrap();
+
+        store.adopt(promoted(2));
+        store.save_as_writer(changed(), false).unwrap_err();
+        assert!(!store.is_writer());
+    }
 }

@@ -121,10 +121,8 @@ pub(super) async fn build_snapshot(
 
     // Beside a replica that is awake, a sleeping one is spare capacity and no reason to wait.
     // Neither is a worker that cannot get the current weights.
-    let update = catalog.weight_update(model);
     let paused = catalog
         .paused_versions(model)
-        .filter(|(_, version)| !update.is_some_and(|update| update.excludes(version.card.weights)))
         .flat_map(|(_, version)| &version.workers)
         .filter(|worker| worker.status().reconcile_error.is_none())
         .filter(|worker| !(catalog.serves(model) && worker.status().wakes_on_request));

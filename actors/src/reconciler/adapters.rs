@@ -17,7 +17,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) async fn run(engine: &ControlledEngine) {
     let slots = &engine.adapters;
     loop {
-        let guard = engine.pause.lock().await;
+        let guard = engine.change_lock.lock().await;
         let loaded = list_loaded(engine);
         if engine.phase() != WorkerPhase::Serving || loaded.num_slots == 0 {
             slots.interrupt();

@@ -59,6 +59,6 @@ pub(super) async fn wake(engine: &ControlledEngine, lock: &DeviceLock) -> io::Re
 }
 
 async fn perform(engine: &ControlledEngine, action: EngineAction) -> io::Result<String> {
-    let _guard = engine.pause.lock().await;
+    let _guard = engine.change_lock.lock().await;
     engine.perform(action).await.map_err(io::Error::other)
 }

@@ -25,15 +25,6 @@ use crate::worker::state::WorkerState;
 pub(super) const WEIGHTS_TIMEOUT: Duration = Duration::from_secs(1_800);
 const ACTION_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A pause for a trainer, during which the engine has not restarted.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct TrainerPause {
-    pub(super) update: u64,
-    pub(super) ticket: u64,
-    /// The tag cannot tell, because an aborted update may have left it unknown.
-    pub(super) has_calls: bool,
-}
-
 /// A node's engine, with one worker per data-parallel rank.
 #[derive(derive_more::Debug)]
 #[debug("ControlledEngine({model})")]
@@ -46,7 +37,7 @@ pub struct ControlledEngine {
     pub(super) adapters: Arc<AdapterSlots>,
     pub(super) control: Arc<dyn EngineControl>,
     /// Locked during every change to the engine, so that no two overlap.
-    pub(super) pause: Mutex<Option<TrainerPause>>,
+    pub(super) change_lock: Mutex<()>,
     /// What a gateway or the planner last asked of an engine that shares its devices.
     pub(super) should_sleep: parking_lot::Mutex<Option<bool>>,
 }
@@ -71,7 +62,7 @@ impl ControlledEngine {
             workers: workers.to_vec(),
             adapters,
             control,
-            pause: Mutex::default(),
+            change_lock: Mutex::default(),
             should_sleep: parking_lot::Mutex::default(),
         }))
     }
@@ -176,8 +167,6 @@ fn shows_effect(state: &WorkerState, action: &EngineAction) -> bool {
         EngineAction::Pause => state.engine_phase().is_deliberate(),
         EngineAction::Sleep => state.engine_phase() == WorkerPhase::Asleep,
         EngineAction::Resume | EngineAction::Wake => state.is_engine_available(),
-        EngineAction::CheckWeights(_)
-        | EngineAction::LoadWeights(_)
-        | EngineAction::Forward { .. } => true,
+        EngineAction::CheckWeights(_) | EngineAction::LoadWeights(_) => true,
     }
 }

@@ -1,11 +1,9 @@
 //! Checks an operator's commands against the workers, and has the writer commit them.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
-use futures::future::{join_all, try_join_all};
+use futures::future::try_join_all;
 use itertools::Itertools;
 use rand::seq::SliceRandom;
 use serde::{Deserialize, Serialize};
@@ -15,7 +13,6 @@ use starling_ids::{ModelId, NodeId};
 use starling_protocol::adapters::{RegisteredAdapter, versioned_name};
 use starling_protocol::desired_state::{Change, Conflict};
 use starling_protocol::weights::{UpdateStage, WeightUpdate, Weights, WeightsSource, WeightsTag};
-use tokio::time::sleep;
 
 use super::plan::WorkerProgress;
 use super::rpc::EngineCall;
@@ -24,7 +21,6 @@ use crate::catalog::cache::CatalogCache;
 use crate::desired_state::DesiredStore;
 
 const DEFAULT_TIMEOUT_SECS: u32 = 600;
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How many workers are asked to try an adapter, if the first are unavailable.
 const MAX_TRIALS: usize = 3;
 
@@ -98,103 +94,28 @@ impl WeightUpdater {
         self.begin(source, options).await
     }
 
-    /// Pauses the model's workers for a trainer, and waits for them. Returns [`WeightUpdate::id`].
-    pub async fn pause(&self, options: &UpdateOptions) -> Result<u64, RpcError> {
-        self.engine_nodes()?;
-        // The statuses may still show the tickets of the last pause.
-        let earlier = self.status().workers;
-        let is_new = |ticket: &u64| earlier.iter().all(|worker| worker.ticket != Some(*ticket));
-        let id = self.begin(WeightsSource::Trainer, options).await?;
-
-        // The writer ends an update whose workers do not pause in time.
-        loop {
-            let mut update = self.require_stage(Some(id), UpdateStage::Pausing)?;
-            let workers = self.status().workers.into_iter();
-            let tickets: Option<BTreeMap<_, _>> = workers
-                .filter(WorkerProgress::is_present)
-                .map(|worker| Some((worker.worker.node, worker.ticket.filter(is_new)?)))
-                .collect();
-
-            if let Some(tickets) = tickets.filter(|tickets| !tickets.is_empty()) {
-                update.tickets = tickets;
-                return self.write(update.at_stage(UpdateStage::Paused)).await;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Posts JSON to `route` of paused engines at the same time, and returns their responses.
-    /// `body_for` gives each node's body, or `None` to skip it. A node whose call fails has no
-    /// response, and leaves the update. The update fails if every call does.
-    pub async fn forward(
-        &self,
-        id: Option<u64>,
-        route: &str,
-        body_for: impl Fn(&NodeId) -> Option<String>,
-    ) -> Result<BTreeMap<NodeId, String>, RpcError> {
-        let mut update = self.require_stage(id, UpdateStage::Paused)?;
-        let mut calls = Vec::new();
-        for (node, &ticket) in &update.tickets {
-            if let Some(body) = body_for(node) {
-                let call = EngineCall::Forward {
-                    ticket,
-                    route: route.to_owned(),
-                    body,
-                };
-                calls.push(async move { (node.clone(), call.send(&self.mesh, node).await) });
-            }
-        }
-
-        let mut responses = BTreeMap::new();
-        let mut failure = None;
-        for (node, result) in join_all(calls).await {
-            match result {
-                Ok(response) => drop(responses.insert(node, response)),
-                Err(error) => {
-                    tracing::warn!(route, %error, "a trainer's call failed");
-                    update.tickets.remove(&node);
-                    failure = Some(error);
-                }
-            }
-        }
-
-        match failure {
-            None => Ok(responses),
-            Some(_) if !responses.is_empty() => self.write(update).await.map(|_| responses),
-            Some(error) => {
-                self.write(update.failed(error.message.clone())).await?;
-                Err(error)
-            }
-        }
-    }
-
-    /// Starts to serve a trainer's tensors. Other workers catch up from `checkpoint`, which must
-    /// hold the same weights. Returns [`WeightUpdate::id`].
-    pub async fn commit(
-        &self,
-        id: Option<u64>,
-        checkpoint: Option<PathBuf>,
-    ) -> Result<u64, RpcError> {
-        let mut update = self.require_stage(id, UpdateStage::Paused)?;
-        if let Some(path) = checkpoint {
-            update.target.source = self.check_checkpoint(path).await?;
-        }
-        self.write(update.at_stage(UpdateStage::Loading)).await
-    }
-
     /// Ends a running update, so that the workers roll back. Returns [`WeightUpdate::id`].
     pub async fn abort(&self, id: Option<u64>) -> Result<u64, RpcError> {
         self.store.pull(&self.mesh).await?;
-        let update = self.find_update(id)?;
-        if update.stage == UpdateStage::Complete {
-            return Err(RpcError::invalid(
+        // Without the writer, this node may take an earlier update for the latest.
+        if let Some(problem) =
+            writer::find_problem(&self.store.get(), &self.mesh.current_snapshot())
+        {
+            return Err(RpcError::unavailable(problem));
+        }
+
+        let update = self.latest();
+        let update = update.filter(|update| id.is_none_or(|id| id == update.id));
+        let update = update.ok_or_else(|| {
+            RpcError::not_found("`model` has no such update; another may have replaced it")
+        })?;
+        match update.stage {
+            UpdateStage::Loading => self.write(update.failed("aborted".to_owned())).await,
+            UpdateStage::Failed => Ok(update.id),
+            UpdateStage::Complete => Err(RpcError::invalid(
                 "the update is complete; start another to undo it",
-            ));
+            )),
         }
-        if update.is_running() {
-            self.write(update.failed("aborted".to_owned())).await?;
-        }
-        Ok(update.id)
     }
 
     async fn begin(&self, source: WeightsSource, options: &UpdateOptions) -> Result<u64, RpcError> {
@@ -206,10 +127,17 @@ impl WeightUpdater {
         }
         let id = last.as_ref().map_or(1, |last| last.id + 1);
 
+        let mut workers = self.status().workers;
+        workers.retain(WorkerProgress::is_present);
+        if let Some(trained) = workers.iter().find(|worker| worker.has_trainers_weights()) {
+            return Err(RpcError::invalid(format!(
+                "the weights of {} were changed through its engine's API, and a rollback could not restore them; keep using that API, or restart the engine",
+                trained.worker
+            )));
+        }
+
         // Engines that started from another checkpoint begin at version 0 again.
-        let workers = self.status().workers;
-        let present = workers.iter().filter(|worker| worker.is_present());
-        let base = find_base(present.map(|worker| &worker.startup_weights))?;
+        let base = find_base(workers.iter().map(|worker| &worker.startup_weights))?;
         let last = last.filter(|last| last.applies_to(base.as_deref()));
         let base = base.or_else(|| last.as_ref()?.base.clone());
         if last.is_none() && source == WeightsSource::Startup {
@@ -239,21 +167,15 @@ impl WeightUpdater {
             }
         };
 
-        let is_trainer = source == WeightsSource::Trainer;
         let update = WeightUpdate {
             id,
-            stage: if is_trainer {
-                UpdateStage::Pausing
-            } else {
-                UpdateStage::Loading
-            },
+            stage: UpdateStage::Loading,
             error: None,
             base,
             previous,
             target: Weights { tag, source },
-            is_rolling: !options.all_at_once && !is_trainer && !self.has_single_phase_workers(),
+            is_rolling: !options.all_at_once && !self.has_single_phase_workers(),
             timeout_secs: options.timeout_secs.unwrap_or(DEFAULT_TIMEOUT_SECS),
-            tickets: BTreeMap::new(),
         };
         self.write(update).await
     }
@@ -261,9 +183,7 @@ impl WeightUpdater {
     /// Such workers cannot serve while their partners have other weights.
     fn has_single_phase_workers(&self) -> bool {
         let catalog = self.catalog.catalog();
-        let mut workers = catalog
-            .live_versions(&self.model)
-            .flat_map(|(_, model)| &model.workers);
+        let mut workers = catalog.live_workers(&self.model);
         workers.any(|worker| worker.status().is_single_phase)
     }
 
@@ -309,26 +229,6 @@ impl WeightUpdater {
         self.store.get().weights.get(&self.model).cloned()
     }
 
-    fn find_update(&self, id: Option<u64>) -> Result<WeightUpdate, RpcError> {
-        let update = self.latest();
-        let update = update.filter(|update| id.is_none_or(|id| id == update.id));
-        update.ok_or_else(|| {
-            RpcError::not_found("`model` has no such update; another may have replaced it")
-        })
-    }
-
-    fn require_stage(&self, id: Option<u64>, stage: UpdateStage) -> Result<WeightUpdate, RpcError> {
-        let update = self.find_update(id)?;
-        match &update.error {
-            _ if update.stage == stage => Ok(update),
-            Some(error) => Err(RpcError::invalid(format!("the update failed: {error}"))),
-            None => Err(RpcError::invalid(format!(
-                "the update is {}, not {stage}",
-                update.stage
-            ))),
-        }
-    }
-
     async fn write(&self, update: WeightUpdate) -> Result<u64, RpcError> {
         let id = update.id;
         let change = Change::Weights(self.model.clone(), Box::new(update));
@@ -372,22 +272,19 @@ pub async fn register_adapter(
     }
 
     let current = catalog.catalog();
-    let versions = current.live_versions(&adapter.model);
-    let workers = versions.flat_map(|(_, version)| &version.workers);
+    let workers = current.live_workers(&adapter.model);
     adapter.base = find_base(workers.map(|worker| &worker.status().startup_weights))?;
 
     try_adapter(catalog, name, &adapter).await?;
 
-    // A replacement that forgets its tenants must not make a private adapter public.
-    let store = catalog.mesh().extension::<DesiredStore>();
-    store.pull(catalog.mesh()).await?;
-    if let Some(replaced) = store.get().adapters.get(name)
-        && adapter.tenants.is_empty()
-    {
-        adapter.tenants.clone_from(&replaced.tenants);
-    }
     write_adapter(catalog, name, Some(adapter.clone())).await?;
-    Ok(adapter)
+
+    // The writer may have added the tenants of the adapter that this one replaces.
+    let desired = catalog.mesh().extension::<DesiredStore>().get();
+    let saved = desired.adapters.get(name).cloned();
+    Ok(saved
+        .filter(|saved| saved.digest == adapter.digest)
+        .unwrap_or(adapter))
 }
 
 /// Removes an adapter. Its running requests finish.

@@ -1,5 +1,6 @@
 //! Decides an engine's next step in a weight update, and how the update ends.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use itertools::Itertools;
@@ -9,9 +10,12 @@ use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::phase::WorkerPhase;
 use starling_protocol::status::WorkerStatus;
-use starling_protocol::weights::{UpdateStage, WeightUpdate, WeightsSource, WeightsTag};
+use starling_protocol::weights::{ProbeOutput, UpdateStage, WeightUpdate, WeightsTag};
 
 use crate::catalog::builder::worker_id;
+
+/// How long a worker has to report that its load has timed out, which then removes only that worker.
+const REPORT_DELAY: Duration = Duration::from_secs(5);
 
 /// What a worker has published of its weights.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,14 +28,18 @@ pub struct WorkerProgress {
     pub phase: WorkerPhase,
     /// The weights that it has. `None` if they cannot be updated.
     pub tag: Option<WeightsTag>,
-    /// Identifies its pause for a trainer.
-    pub ticket: Option<u64>,
     /// Why it cannot reach its desired state.
     pub error: Option<String>,
     /// The ID and stage of the update that `error` is about.
     pub failed_update: Option<(u64, UpdateStage)>,
     /// Identifies the weights with which its engine started, if known.
     pub startup_weights: Option<String>,
+    #[serde(skip)]
+    model_config: Option<String>,
+    #[serde(skip)]
+    weights_epoch: Option<String>,
+    #[serde(skip)]
+    probe: ProbeOutput,
 }
 
 impl WorkerProgress {
@@ -47,10 +55,12 @@ impl WorkerProgress {
                     engine: status.engine,
                     phase: status.phase,
                     tag: status.weights_tag,
-                    ticket: status.pause_ticket,
                     error: status.reconcile_error,
                     failed_update: status.failed_update,
                     startup_weights: status.startup_weights,
+                    model_config: status.model_config,
+                    weights_epoch: status.weights_epoch,
+                    probe: status.probe,
                 })
             })
             .collect()
@@ -79,6 +89,13 @@ impl WorkerProgress {
             && !self.has_failed(update)
     }
 
+    /// Returns whether the engine has weights that a trainer sent, which no rollback could restore.
+    pub(super) fn has_trainers_weights(&self) -> bool {
+        self.tag == Some(WeightsTag::default())
+            && self.startup_weights.is_some()
+            && self.weights_epoch != self.startup_weights
+    }
+
     /// No update waits for a worker that is down or draining. It catches up when it returns.
     pub(super) fn is_present(&self) -> bool {
         !matches!(self.phase, WorkerPhase::Down | WorkerPhase::Draining)
@@ -86,68 +103,46 @@ impl WorkerProgress {
 
     /// Returns whether the worker has yet to serve the desired weights, and can be expected to.
     pub(super) fn is_pending(&self, update: &WeightUpdate) -> bool {
-        let desired = update.desired();
-        let is_behind = match self.tag {
-            Some(tag) if tag == desired.tag => self.phase == WorkerPhase::Updating,
-            Some(_) => desired.source != WeightsSource::Trainer,
-            None => false,
-        };
+        let is_behind = |tag| tag != update.desired().tag || self.phase == WorkerPhase::Updating;
         self.is_present()
             && update.applies_to(self.startup_weights.as_deref())
             && !self.has_failed(update)
-            && (is_behind || self.ticket.is_some())
+            && self.tag.is_some_and(is_behind)
     }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     Serve,
-    /// Pause for the trainer, or stay paused.
-    Pause,
-    /// Name the trainer's tensors as the target.
-    Commit,
     /// Load the desired weights.
     Load,
-    /// The engine has weights that must not be served, and no way to get others.
+    /// The engine has weights that must not be served, and loads no others while it drains.
     StayOut,
 }
 
-/// An engine as its own node sees it.
-pub(super) struct LocalEngine<'a> {
-    pub(super) node: &'a NodeId,
-    pub(super) tag: WeightsTag,
-    pub(super) ticket: Option<u64>,
-}
+/// Decides for the engine of `node`, which has the weights `tag`. `workers` are all that take part.
+pub(super) fn next_step(
+    node: &NodeId,
+    tag: WeightsTag,
+    update: &WeightUpdate,
+    workers: &[WorkerProgress],
+) -> Step {
+    // An engine that stops while loading would fail the update for all workers.
+    let own = workers.iter().filter(|own| own.worker.node == *node);
+    let is_draining =
+        own.map(|own| own.phase).all_equal_value().ok() == Some(WorkerPhase::Draining);
 
-impl LocalEngine<'_> {
-    /// `workers` are all that take part in `update`.
-    pub(super) fn next_step(&self, update: &WeightUpdate, workers: &[WorkerProgress]) -> Step {
-        let has_ticket =
-            self.ticket.is_some() && update.tickets.get(self.node) == self.ticket.as_ref();
-        let may_serve = update.accepts(self.tag);
-        let desired = update.desired();
-        let can_load = desired.source != WeightsSource::Trainer;
-        let has_tensors = has_ticket && self.tag == WeightsTag::UNKNOWN;
-        let is_before =
-            |other: &WorkerProgress| other.worker.node < *self.node && other.is_pending(update);
+    let is_before = |other: &WorkerProgress| other.worker.node < *node && other.is_pending(update);
+    let should_wait = is_draining
+        || (update.is_rolling && workers.iter().any(is_before))
+        || find_fatal_failure(update, workers).is_some();
 
-        // An engine that stops while loading would fail the update for all workers.
-        let own = workers.iter().filter(|own| own.worker.node == *self.node);
-        let phase = own.map(|own| own.phase).all_equal_value().ok();
-        let skips_load = !can_load || phase == Some(WorkerPhase::Draining);
-
-        match update.stage {
-            // A trainer may send only some tensors, so the rest must be current.
-            UpdateStage::Pausing if may_serve || !can_load => Step::Pause,
-            UpdateStage::Paused if has_ticket => Step::Pause,
-            UpdateStage::Loading | UpdateStage::Complete if has_tensors => Step::Commit,
-            _ if self.tag == desired.tag => Step::Serve,
-            _ if skips_load && may_serve => Step::Serve,
-            _ if skips_load => Step::StayOut,
-            _ if may_serve && update.is_rolling && workers.iter().any(is_before) => Step::Serve,
-            _ if may_serve && find_fatal_failure(update, workers).is_some() => Step::Serve,
-            _ => Step::Load,
-        }
+    if tag == update.desired().tag || (should_wait && update.accepts(tag)) {
+        Step::Serve
+    } else if is_draining {
+        Step::StayOut
+    } else {
+        Step::Load
     }
 }
 
@@ -168,13 +163,47 @@ fn find_fatal_failure<'a>(
     let may_succeed = |worker: &WorkerProgress| {
         worker.has_target(update) || (!update.is_rolling && worker.is_pending(update))
     };
-    let is_fatal = match update.stage {
-        UpdateStage::Pausing | UpdateStage::Paused => true,
-        UpdateStage::Loading => !workers.iter().any(may_succeed),
-        UpdateStage::Failed | UpdateStage::Complete => false,
-    };
+    let is_fatal = update.is_running() && !workers.iter().any(may_succeed);
     let mut workers = workers.iter();
     workers.find(|worker| is_fatal && worker.has_failed(update))
+}
+
+/// Returns two nodes that have loaded the target with the same configuration, and different results.
+fn find_disagreement<'a>(
+    update: &WeightUpdate,
+    workers: &'a [WorkerProgress],
+) -> Option<[&'a NodeId; 2]> {
+    let mut first_by_config = BTreeMap::new();
+    let mut tested = workers.iter().filter(|worker| {
+        update.is_running() && worker.has_target(update) && !worker.probe.0.is_empty()
+    });
+
+    tested.find_map(|worker| {
+        let first = *first_by_config
+            .entry(&worker.model_config)
+            .or_insert(worker);
+        let nodes = [&first.worker.node, &worker.worker.node];
+        (!first.probe.agrees_with(&worker.probe)).then_some(nodes)
+    })
+}
+
+/// Returns whether the engine of `node`, which catches up with `tag`, disagrees with all of the
+/// comparable workers that have tested those weights.
+pub(super) fn is_outlier(
+    node: &NodeId,
+    tag: WeightsTag,
+    probe: &ProbeOutput,
+    workers: &[WorkerProgress],
+) -> bool {
+    let own = workers.iter().find(|own| own.worker.node == *node);
+    let is_comparable = |peer: &&WorkerProgress| {
+        peer.tag == Some(tag)
+            && !peer.probe.0.is_empty()
+            && own.is_some_and(|own| own.model_config == peer.model_config)
+    };
+
+    let mut peers = workers.iter().filter(is_comparable).peekable();
+    peers.peek().is_some() && !peers.any(|peer| peer.probe.agrees_with(probe))
 }
 
 /// Returns the final state of an update that has failed, or for which no worker has anything left
@@ -185,7 +214,14 @@ pub(super) fn conclude(update: &WeightUpdate, workers: &[WorkerProgress]) -> Opt
         return Some(update.failed(format!("{}: {error}", worker.node)));
     }
 
-    let is_finished = update.stage == UpdateStage::Loading
+    if let Some([one, other]) = find_disagreement(update, workers) {
+        let error = format!(
+            "{one} and {other} give different output with the new weights; compare their engines' flags and releases"
+        );
+        return Some(update.failed(error));
+    }
+
+    let is_finished = update.is_running()
         && workers.iter().any(WorkerProgress::is_present)
         && !workers.iter().any(|worker| worker.is_pending(update));
     is_finished.then(|| {
@@ -200,8 +236,11 @@ pub(super) fn conclude(update: &WeightUpdate, workers: &[WorkerProgress]) -> Opt
 /// Enforces [`WeightUpdate::timeout_secs`].
 #[derive(Debug, Default)]
 pub(super) struct ProgressTimer {
-    /// The update's ID, its stage and the number of workers that are done, and when they last grew.
-    furthest: Option<((u64, UpdateStage, usize), Duration)>,
+    update_id: u64,
+    /// The nodes that have begun to load in this update. Like `done`, it keeps those that have left.
+    loading: BTreeSet<NodeId>,
+    done: BTreeSet<NodeId>,
+    progressed_at: Duration,
 }
 
 impl ProgressTimer {
@@ -212,35 +251,44 @@ impl ProgressTimer {
         workers: &[WorkerProgress],
         now: Duration,
     ) -> Option<WeightUpdate> {
-        let is_done =
-            |worker: &&WorkerProgress| worker.has_target(update) || worker.has_failed(update);
-        let progress = (
-            update.id,
-            update.stage,
-            workers.iter().filter(is_done).count(),
-        );
-        self.furthest.take_if(|(furthest, _)| progress > *furthest);
-        let (_, since) = *self.furthest.get_or_insert((progress, now));
+        if self.update_id != update.id {
+            *self = Self {
+                update_id: update.id,
+                progressed_at: now,
+                ..Self::default()
+            };
+        }
 
-        let problem = match update.stage {
-            UpdateStage::Paused => "the trainer did not commit",
-            _ => "a worker did not finish its requests and switch",
-        };
-        (now.saturating_sub(since).as_secs() >= update.timeout_secs.into())
-            .then(|| update.failed(format!("{problem} within the update's timeout")))
+        let mut grace = Duration::ZERO;
+        for worker in workers {
+            let nodes = if worker.has_target(update) || worker.has_failed(update) {
+                &mut self.done
+            } else if worker.tag == Some(WeightsTag::UNKNOWN) && worker.is_pending(update) {
+                grace = REPORT_DELAY;
+                &mut self.loading
+            } else {
+                continue;
+            };
+            if nodes.insert(worker.worker.node.clone()) {
+                self.progressed_at = now;
+            }
+        }
+
+        let problem = "a worker did not finish its requests and switch within the update's timeout";
+        (now.saturating_sub(self.progressed_at + grace).as_secs() >= update.timeout_secs.into())
+            .then(|| update.failed(problem.to_owned()))
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use starling_protocol::weights::UpdateStage::{Complete, Failed, Loading, Paused, Pausing};
+    use starling_protocol::weights::UpdateStage::{Complete, Failed, Loading};
 
     use super::*;
     use crate::test_harness::{NEW_WEIGHTS as NEW, rolling_update};
 
     const OLD: WeightsTag = WeightsTag { version: 0, id: 0 };
     const UNKNOWN: WeightsTag = WeightsTag::UNKNOWN;
-    const TICKET: u64 = 5;
 
     fn worker(node: &str, tag: WeightsTag, phase: WorkerPhase) -> WorkerProgress {
         WorkerProgress {
@@ -251,10 +299,12 @@ mod tests {
             engine: "vllm".to_owned(),
             phase,
             tag: Some(tag),
-            ticket: None,
             error: None,
             failed_update: None,
             startup_weights: None,
+            model_config: None,
+            weights_epoch: None,
+            probe: ProbeOutput::default(),
         }
     }
 
@@ -266,23 +316,10 @@ mod tests {
         }
     }
 
-    fn trainer_update(stage: UpdateStage) -> WeightUpdate {
-        let mut update = rolling_update(stage);
-        update.is_rolling = false;
-        update.target.source = WeightsSource::Trainer;
-        update.tickets.insert(NodeId::new("b").unwrap(), TICKET);
-        update
-    }
-
     /// Returns the next step of node `b`.
-    fn step(
-        update: &WeightUpdate,
-        tag: WeightsTag,
-        ticket: Option<u64>,
-        peers: &[WorkerProgress],
-    ) -> Step {
+    fn step(update: &WeightUpdate, tag: WeightsTag, peers: &[WorkerProgress]) -> Step {
         let node = &NodeId::new("b").unwrap();
-        LocalEngine { node, tag, ticket }.next_step(update, peers)
+        next_step(node, tag, update, peers)
     }
 
     #[test]
@@ -299,7 +336,7 @@ mod tests {
         ] {
             let peers = [peer];
             assert_eq!(
-                step(&rolling_update(Loading), OLD, None, &peers),
+                step(&rolling_update(Loading), OLD, &peers),
                 expected,
                 "{peers:?}"
             );
@@ -310,22 +347,11 @@ mod tests {
     fn only_a_serving_engine_in_a_rolling_update_waits_for_its_turn() {
         let peers = [worker("a", OLD, WorkerPhase::Serving)];
         let mut update = rolling_update(Loading);
-        assert_eq!(step(&update, UNKNOWN, None, &peers), Step::Load);
-        assert_eq!(
-            step(&update.at_stage(Complete), OLD, None, &peers),
-            Step::Load
-        );
+        assert_eq!(step(&update, UNKNOWN, &peers), Step::Load);
+        assert_eq!(step(&update.at_stage(Complete), OLD, &peers), Step::Load);
 
         update.is_rolling = false;
-        assert_eq!(step(&update, OLD, None, &peers), Step::Load);
-    }
-
-    #[test]
-    fn only_a_worker_that_cannot_catch_up_is_excluded() {
-        assert!(trainer_update(Complete).excludes(OLD));
-        assert!(!trainer_update(Complete).excludes(NEW));
-        assert!(!trainer_update(Loading).excludes(UNKNOWN));
-        assert!(!rolling_update(Complete).excludes(OLD));
+        assert_eq!(step(&update, OLD, &peers), Step::Load);
     }
 
     #[test]
@@ -349,12 +375,12 @@ mod tests {
     fn rollback_skips_a_node_that_cannot_roll_back() {
         let update = rolling_update(Failed);
         let mut peers = [worker("a", NEW, WorkerPhase::Serving)];
-        assert_eq!(step(&update, NEW, None, &peers), Step::Serve);
+        assert_eq!(step(&update, NEW, &peers), Step::Serve);
 
         peers[0].failed_update = Some((update.id, Loading));
-        assert_eq!(step(&update, NEW, None, &peers), Step::Serve);
+        assert_eq!(step(&update, NEW, &peers), Step::Serve);
         peers[0].failed_update = Some((update.id, Failed));
-        assert_eq!(step(&update, NEW, None, &peers), Step::Load);
+        assert_eq!(step(&update, NEW, &peers), Step::Load);
     }
 
     #[test]
@@ -365,7 +391,7 @@ mod tests {
             worker("b", OLD, WorkerPhase::Serving),
         ];
 
-        assert_eq!(step(&update, OLD, None, &workers), Step::Serve);
+        assert_eq!(step(&update, OLD, &workers), Step::Serve);
         let error = conclude(&update, &workers).unwrap().error;
         assert_eq!(error.as_deref(), Some("a: the disk is full"));
     }
@@ -416,33 +442,64 @@ mod tests {
     }
 
     #[test]
-    fn tensors_are_committed_only_with_the_ticket_that_the_trainer_knows() {
-        for (stage, tag, ticket, expected) in [
-            (Pausing, OLD, None, Step::Pause),
-            (Pausing, UNKNOWN, None, Step::Load),
-            (Paused, UNKNOWN, Some(TICKET), Step::Pause),
-            (Paused, OLD, None, Step::Serve),
-            (Loading, UNKNOWN, Some(TICKET), Step::Commit),
-            (Loading, UNKNOWN, Some(TICKET + 1), Step::StayOut),
-            (Loading, OLD, Some(TICKET), Step::Serve),
-            (Loading, OLD, None, Step::Serve),
-            (Complete, UNKNOWN, Some(TICKET), Step::Commit),
-            (Complete, OLD, None, Step::StayOut),
-            (Failed, UNKNOWN, Some(TICKET), Step::Load),
-            (Failed, OLD, Some(TICKET), Step::Serve),
+    fn worker_whose_load_hangs_can_report_that_before_the_update_times_out() {
+        let update = rolling_update(Loading);
+        let mut workers =
+            [("a", NEW), ("b", OLD)].map(|(node, tag)| worker(node, tag, WorkerPhase::Serving));
+        let mut timer = ProgressTimer::default();
+        let at = Duration::from_secs;
+
+        timer.check(&update, &workers, at(0));
+        workers[1].tag = Some(UNKNOWN);
+        timer.check(&update, &workers, at(100));
+
+        assert_eq!(timer.check(&update, &workers, at(701)), None);
+        assert!(timer.check(&update, &workers, at(705)).is_some());
+    }
+
+    #[test]
+    fn update_fails_if_workers_of_one_version_disagree() {
+        for (output, config, expected) in [
+            ([(1, -1_020), (2, -90)], None, Complete),
+            ([(3, -1_020), (4, -4_000)], None, Complete),
+            ([(1, -1_020), (2, -4_000)], None, Failed),
+            ([(3, -4_000), (2, -100)], None, Failed),
+            ([(3, -4_000), (2, -100)], Some("fp8"), Complete),
         ] {
-            let found = step(&trainer_update(stage), tag, ticket, &[]);
-            assert_eq!(found, expected, "{stage} {tag} {ticket:?}");
+            // The first worker has no probe, as after a restart of its node.
+            let mut workers = ["a", "b", "c"].map(|node| worker(node, NEW, WorkerPhase::Serving));
+            workers[1].probe = ProbeOutput(vec![(1, -1_000), (2, -100)]);
+            workers[2].probe = ProbeOutput(output.into());
+            workers[2].model_config = config.map(str::to_owned);
+
+            let ended = conclude(&rolling_update(Loading), &workers).unwrap();
+            assert_eq!(ended.stage, expected, "{output:?}");
+
+            // The same holds for a worker that catches up later.
+            workers[2].tag = Some(UNKNOWN);
+            let WorkerProgress { worker, probe, .. } = &workers[2];
+            assert_eq!(
+                is_outlier(&worker.node, NEW, probe, &workers),
+                expected == Failed
+            );
         }
     }
 
     #[test]
-    fn engine_without_tensors_loads_the_committed_checkpoint() {
-        let mut update = trainer_update(Loading);
-        update.target = rolling_update(Loading).target;
+    fn update_does_not_time_out_because_finished_workers_have_left() {
+        let update = rolling_update(Loading);
+        let serving = |(node, tag)| worker(node, tag, WorkerPhase::Serving);
+        let mut timer = ProgressTimer::default();
 
-        assert_eq!(step(&update, OLD, Some(TICKET), &[]), Step::Load);
-        assert_eq!(step(&update, UNKNOWN, Some(TICKET), &[]), Step::Commit);
+        let workers = [("a", NEW), ("b", NEW), ("c", OLD), ("d", OLD)].map(serving);
+        timer.check(&update, &workers, Duration::ZERO);
+        let workers = [("c", NEW), ("d", OLD)].map(serving);
+        timer.check(&update, &workers, Duration::from_secs(400));
+
+        assert_eq!(
+            timer.check(&update, &workers, Duration::from_secs(800)),
+            None
+        );
     }
 
     #[test]
@@ -462,15 +519,5 @@ mod tests {
             assert_eq!(conclude(&rolling_update(Failed), &workers), None);
         }
         assert_eq!(conclude(&rolling_update(Loading), &[]), None);
-    }
-
-    #[test]
-    fn commit_fails_if_every_engine_has_lost_the_tensors() {
-        let update = trainer_update(Loading);
-        let mut workers = [worker("b", OLD, WorkerPhase::Serving)];
-        assert_eq!(conclude(&update, &workers).unwrap().stage, Failed);
-
-        workers[0].ticket = Some(TICKET);
-        assert_eq!(conclude(&update, &workers), None);
     }
 }

@@ -8,8 +8,8 @@ use starling_engine::control::ControlError::{self, Rejected, Unavailable};
 use starling_ids::RequestId;
 use starling_protocol::adapters::split_versioned;
 use starling_protocol::generate::GenerateSpec;
-use starling_protocol::pass_through::ProcessingMode;
 use starling_protocol::sampling::{SampledToken, SamplingParams};
+use starling_protocol::weights::ProbeOutput;
 use tokio::time::timeout;
 
 use crate::engine_handle::request::RequestOutput;
@@ -22,11 +22,14 @@ const OUTPUT_TOKENS: u32 = 4;
 const MIN_ADAPTER_EFFECT: f32 = 1e-5;
 
 /// Checks that the worker's engine generates with finite logprobs.
-pub(super) async fn check_weights(worker: &WorkerContext) -> Result<(), ControlError> {
-    if can_probe(worker) {
-        generate(worker, None).await?;
+pub(super) async fn check_weights(worker: &WorkerContext) -> Result<ProbeOutput, ControlError> {
+    if !can_probe(worker) {
+        return Ok(ProbeOutput::default());
     }
-    Ok(())
+
+    let tokens = generate(worker, None).await?;
+    let round = |token: &SampledToken| (token.id, (token.logprob.unwrap_or(0.0) * 1e3) as i32);
+    Ok(ProbeOutput(tokens.iter().map(round).collect()))
 }
 
 /// Checks that the loaded adapter `NAME@DIGEST` has finite logprobs, and changes the output.
@@ -46,8 +49,7 @@ pub(super) async fn check_adapter(worker: &WorkerContext, name: &str) -> Result<
 }
 
 fn can_probe(worker: &WorkerContext) -> bool {
-    let processing = worker.model.card().processing;
-    processing != ProcessingMode::Pooling && processing.has_tokenizer() && !worker.is_single_phase()
+    worker.model.card().processing.has_tokenizer() && !worker.is_single_phase()
 }
 
 fn is_same(left: &SampledToken, right: &SampledToken) -> bool {
@@ -65,9 +67,9 @@ async fn generate(
         generated.map_err(|error| Unavailable(format!("a test prompt failed: {error}")))?;
 
     let is_finite = |token: &SampledToken| token.logprob.is_some_and(f32::is_finite);
-    if !tokens.iter().all(is_finite) {
+    if tokens.is_empty() || !tokens.iter().all(is_finite) {
         return Err(Rejected(
-            "a test prompt has logprobs that are not finite".to_owned(),
+            "a test prompt has logprobs that are missing or not finite".to_owned(),
         ));
     }
     Ok(tokens)

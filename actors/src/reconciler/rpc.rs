@@ -10,7 +10,6 @@ use starling_engine::control::{ControlError, EngineAction};
 use starling_ids::NodeId;
 use starling_protocol::adapters::{RegisteredAdapter, versioned_name};
 use starling_protocol::endpoints;
-use starling_protocol::weights::WeightsTag;
 use starling_sdk::Endpoint;
 
 use super::engine::{ControlledEngine, WEIGHTS_TIMEOUT};
@@ -24,12 +23,6 @@ pub(super) enum EngineCall {
     TryAdapter(String, RegisteredAdapter),
     /// See [`EngineAction::CheckWeights`].
     CheckWeights(Option<PathBuf>),
-    /// See [`EngineAction::Forward`].
-    Forward {
-        ticket: u64,
-        route: String,
-        body: String,
-    },
 }
 
 impl EngineCall {
@@ -58,35 +51,6 @@ impl EngineCall {
                 }
             }
             Self::CheckWeights(path) => engine.perform(EngineAction::CheckWeights(path)).await,
-            Self::Forward {
-                ticket,
-                route,
-                body,
-            } => {
-                let allowed = engine.control.transfer_routes();
-                if !allowed.contains(&route.as_str()) {
-                    let problem = format!("`route` must be one of {allowed:?}");
-                    return Err(ControlError::Rejected(problem));
-                }
-
-                // A call that fails or is canceled leaves no ticket, so its tensors are never committed.
-                let mut pause = engine.pause.lock().await;
-                let ended = || ControlError::Unavailable("the engine's pause has ended".to_owned());
-                let taken = pause
-                    .take_if(|pause| pause.ticket == ticket)
-                    .ok_or_else(ended)?;
-
-                if engine.tag() != WeightsTag::UNKNOWN {
-                    engine.declare(WeightsTag::UNKNOWN).await?;
-                }
-                let response = tokio::select! {
-                    biased;
-                    () = engine.wait_for_update_end(taken.update) => return Err(ended()),
-                    response = engine.perform(EngineAction::Forward { route, body }) => response?,
-                };
-                pause.insert(taken).has_calls = true;
-                Ok(response)
-            }
         }
     }
 }
@@ -126,8 +90,7 @@ mod tests {
             {"TryAdapter": ["n", {
                 "model": "m", "source": "/a", "digest": "b", "origin": "c", "base": null, "tenants": []
             }]},
-            {"CheckWeights": "/d"},
-            {"Forward": {"ticket": 1, "route": "/e", "body": "{}"}}
+            {"CheckWeights": "/d"}
         ]);
         Fixtures::check("reconciler", |fixtures| {
             fixtures.named::<Vec<EngineCall>>("calls", calls);

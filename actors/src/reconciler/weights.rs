@@ -1,4 +1,4 @@
-//! Makes the changes for which an engine must be idle: new weights, a trainer's pause, and sleep.
+//! Makes the changes for which an engine must be idle: new weights and sleep.
 
 use std::time::Duration;
 
@@ -8,11 +8,13 @@ use starling_metrics::Metric;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::phase::WorkerPhase;
 use starling_protocol::status::WorkerStatus;
-use starling_protocol::weights::{UpdateStage, WeightUpdate, Weights, WeightsSource, WeightsTag};
+use starling_protocol::weights::{
+    ProbeOutput, UpdateStage, WeightUpdate, Weights, WeightsSource, WeightsTag,
+};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::engine::{ControlledEngine, TrainerPause};
-use super::plan::{self, LocalEngine, Step};
+use super::engine::ControlledEngine;
+use super::plan::{self, Step};
 use super::sleep_plan::SleepStep;
 use super::{device_sharing, probe};
 use crate::worker::state::{Hold, ReconcileStatus, StateEvent};
@@ -25,6 +27,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 const MAX_LOADS: u32 = 2;
 /// How long a managed engine may still load after its update has ended. It then restarts.
 const ABANDON_DELAY: Duration = Duration::from_secs(60);
+/// A rollback or catch-up gets at least this long, since the update's timeout may have been too short.
+const MIN_RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long preempted requests have to return to an engine that wakes for an update.
 const RETURN_WINDOW: Duration = Duration::from_secs(3);
 /// Limits the wait before a sleep for the requests that cannot be preempted.
@@ -44,7 +48,8 @@ struct WeightsReconciler<'a> {
     engine: &'a ControlledEngine,
     attempt: Attempt,
     hold: Option<Hold>,
-    ticket: Option<u64>,
+    /// The last weights that the engine loaded, and their output for the test prompt.
+    probe: Option<(WeightsTag, ProbeOutput)>,
     /// When the drain before a sleep began.
     yielding_since: Option<Instant>,
     /// Whether the engine's last turn ended with running requests.
@@ -65,7 +70,7 @@ pub(super) async fn run(engine: &ControlledEngine) {
         engine,
         attempt: Attempt::default(),
         hold: None,
-        ticket: None,
+        probe: None,
         yielding_since: None,
         has_preempted: false,
         woken_at: None,
@@ -121,24 +126,16 @@ impl WeightsReconciler<'_> {
         }
 
         let is_down = engine.phase() == WorkerPhase::Down;
-        let is_over = |pause: &mut TrainerPause| {
-            is_down || update.is_none_or(|update| update.id != pause.update)
-        };
-        let mut pause = engine.pause.lock().await;
-        pause.take_if(is_over);
-        self.ticket = pause.map(|pause| pause.ticket);
-        drop(pause);
-
         if is_down {
             self.yielding_since = None;
-            if self.follow_stop() {
+            if self.defer_restart() {
                 return Ok(());
             }
         } else if self.follow_sleep(update).await {
             return Ok(());
         }
 
-        let is_stale = update.is_some_and(|update| is_down || !update.accepts(engine.tag()));
+        let is_stale = update.is_some_and(|update| is_down || self.is_stale(update));
         // The writer must see a failure, so a running update gets no second attempt.
         let is_running = update.is_some_and(WeightUpdate::is_running);
         let mut failures = self.attempt.failure.iter();
@@ -151,7 +148,7 @@ impl WeightsReconciler<'_> {
             return Ok(());
         }
 
-        let is_asleep = self.ticket.is_none() && engine.phase() == WorkerPhase::Asleep;
+        let is_asleep = engine.phase() == WorkerPhase::Asleep;
         match update {
             _ if is_asleep && self.has_work(update) => Err(ControlError::Rejected(
                 "the engine was put to sleep through its own API; wake it".to_owned(),
@@ -162,7 +159,7 @@ impl WeightsReconciler<'_> {
             }
             Some(update) => self.follow_update(update).await,
             None if engine.tag() == WeightsTag::UNKNOWN => {
-                self.stay_out();
+                self.hold_or_restart();
                 Ok(())
             }
             None => self.serve().await,
@@ -181,7 +178,7 @@ impl WeightsReconciler<'_> {
 
     /// Lets an engine that is down start, unless it cannot sleep and no request needs it: each start
     /// takes the devices from the others. Returns whether requests should wait for it.
-    fn follow_stop(&mut self) -> bool {
+    fn defer_restart(&mut self) -> bool {
         let engine = self.engine;
         if let Some(devices) = &engine.workers[0].shared_devices {
             let is_requested = *engine.should_sleep.lock() == Some(false);
@@ -200,8 +197,7 @@ impl WeightsReconciler<'_> {
             return true;
         };
 
-        let is_updating =
-            self.ticket.is_some() || (self.attempt.failure.is_none() && self.has_work(update));
+        let is_updating = self.attempt.failure.is_none() && self.has_work(update);
         let step = device_sharing::next_step(engine, &lock, is_updating);
         let yielding_since = self.yielding_since.take().unwrap_or_else(Instant::now);
         if step == SleepStep::StayAwake {
@@ -238,40 +234,33 @@ impl WeightsReconciler<'_> {
         true
     }
 
+    /// The weights of a failed update serve only until their rollback, and not if that fails too.
+    fn is_stale(&self, update: &WeightUpdate) -> bool {
+        let tag = self.engine.tag();
+        let cannot_roll_back = update.stage == UpdateStage::Failed
+            && tag != update.previous.tag
+            && self.attempt.failure.is_some();
+        cannot_roll_back || !update.accepts(tag)
+    }
+
     fn has_work(&self, update: Option<&WeightUpdate>) -> bool {
-        update.is_some_and(|update| !matches!(self.next_step(update), Step::Serve | Step::StayOut))
+        update.is_some_and(|update| self.next_step(update) == Step::Load)
     }
 
     fn next_step(&self, update: &WeightUpdate) -> Step {
-        let local = LocalEngine {
-            node: self.engine.mesh.node(),
-            tag: self.engine.tag(),
-            ticket: self.ticket,
-        };
-        local.next_step(update, &self.engine.list_workers(update))
+        let workers = self.engine.list_workers(update);
+        plan::next_step(self.engine.mesh.node(), self.engine.tag(), update, &workers)
     }
 
     async fn follow_update(&mut self, update: &WeightUpdate) -> Result<(), ControlError> {
         let engine = self.engine;
-        let step = self.next_step(update);
-        if step != Step::Pause && self.ticket.take().is_some() {
-            // Waits for a trainer's call, which may have changed the tag or failed.
-            let pause = engine.pause.lock().await.take();
-            if step != Step::Commit || !pause.is_some_and(|pause| pause.has_calls) {
-                self.publish(Some(Hold::Updating));
-                return Ok(());
-            }
-        }
-
-        match step {
+        match self.next_step(update) {
             Step::Serve => self.serve().await?,
-            Step::Pause => self.pause_for_trainer(update).await?,
-            Step::Commit => engine.declare(update.target.tag).await?,
             Step::Load if engine.tag() == WeightsTag::UNKNOWN && engine.workers[0].is_managed => {
-                self.stay_out();
+                self.hold_or_restart();
             }
             Step::Load => self.load(update).await?,
-            Step::StayOut => self.stay_out(),
+            Step::StayOut => self.hold_or_restart(),
         }
         Ok(())
     }
@@ -288,35 +277,14 @@ impl WeightsReconciler<'_> {
         Ok(())
     }
 
-    async fn pause_for_trainer(&mut self, update: &WeightUpdate) -> Result<(), ControlError> {
-        let engine = self.engine;
-        let mut pause = engine.pause.lock().await;
-        if pause.is_some() || !self.drain(update) {
-            return Ok(());
-        }
-
-        self.may_have_paused = true;
-        engine.perform(EngineAction::Pause).await?;
-
-        let ticket = rand::random();
-        *pause = Some(TrainerPause {
-            update: update.id,
-            ticket,
-            has_calls: false,
-        });
-        self.ticket = Some(ticket);
-        self.publish(Some(Hold::Paused));
-        Ok(())
-    }
-
     async fn load(&mut self, update: &WeightUpdate) -> Result<(), ControlError> {
         let engine = self.engine;
         let weights = update.desired();
         if !self.attempt.is_source_checked {
             // An engine whose weights are still good serves meanwhile, and also if the check fails.
-            self.publish((!update.accepts(engine.tag())).then_some(Hold::Stale));
+            self.publish(self.is_stale(update).then_some(Hold::Stale));
             let checked = self.check_source(weights).await;
-            if checked.is_err() && update.accepts(engine.tag()) {
+            if checked.is_err() && update.is_running() && update.accepts(engine.tag()) {
                 self.serve().await?;
             }
             checked?;
@@ -326,27 +294,32 @@ impl WeightsReconciler<'_> {
             return Ok(());
         }
 
-        let _guard = engine.pause.lock().await;
+        let _guard = engine.change_lock.lock().await;
         self.may_have_paused = true;
         self.attempt.is_source_checked = false;
         self.attempt.num_loads += 1;
 
+        let limit = Duration::from_secs(update.timeout_secs.into());
         let abandoned = async {
-            engine.wait_for_update_end(update.id).await;
-            sleep(ABANDON_DELAY).await;
+            if !update.is_running() {
+                sleep(limit.max(MIN_RECOVERY_TIMEOUT)).await;
+            } else if (timeout(limit, engine.wait_for_update_end(update.id)).await).is_ok() {
+                sleep(ABANDON_DELAY).await;
+            }
         };
         tokio::select! {
             biased;
-            result = self.replace_weights(weights) => result,
-            () = abandoned, if update.is_running() && engine.workers[0].is_managed => {
-                Err(ControlError::Unavailable("the load outlasted its update".to_owned()))
+            result = self.replace_weights(update) => result,
+            () = abandoned, if engine.workers[0].is_managed => {
+                Err(ControlError::Unavailable("the load outlasted its update, or the update's timeout".to_owned()))
             }
         }
     }
 
-    /// Leaves the tag unknown unless the engine has loaded `weights`, and passed a test with them.
-    async fn replace_weights(&self, weights: &Weights) -> Result<(), ControlError> {
+    /// Leaves the tag unknown unless the engine has loaded the desired weights, and passed a test.
+    async fn replace_weights(&mut self, update: &WeightUpdate) -> Result<(), ControlError> {
         let engine = self.engine;
+        let weights = update.desired();
         engine.perform(EngineAction::Pause).await?;
         engine.declare(WeightsTag::UNKNOWN).await?;
         engine
@@ -356,8 +329,19 @@ impl WeightsReconciler<'_> {
         self.check_source(weights).await?;
 
         engine.perform(EngineAction::Resume).await?;
-        probe::check_weights(&engine.workers[0]).await?;
+        let probe = probe::check_weights(&engine.workers[0]).await?;
         engine.perform(EngineAction::Pause).await?;
+
+        // While the update runs, the writer compares the workers.
+        let workers = engine.list_workers(update);
+        if update.stage == UpdateStage::Complete
+            && plan::is_outlier(engine.mesh.node(), weights.tag, &probe, &workers)
+        {
+            return Err(ControlError::Rejected(
+                "the engine gives other output than its peers with these weights; compare their flags and releases".to_owned(),
+            ));
+        }
+        self.probe = Some((weights.tag, probe));
 
         if engine.tag() != WeightsTag::UNKNOWN {
             return Err(ControlError::Unavailable("the engine restarted".to_owned()));
@@ -366,8 +350,8 @@ impl WeightsReconciler<'_> {
     }
 
     /// Keeps requests from an engine with the wrong weights. If they are unknown, a restart ends
-    /// whatever has left them so, such as a transfer that hangs.
-    fn stay_out(&mut self) {
+    /// whatever has left them so, such as a load that hangs.
+    fn hold_or_restart(&mut self) {
         let should_restart = self.engine.tag() == WeightsTag::UNKNOWN
             && self.engine.workers[0].is_managed
             && self.attempt.num_loads < MAX_LOADS;
@@ -447,9 +431,14 @@ impl WeightsReconciler<'_> {
             .failure
             .as_ref()
             .map(|(_, error)| error.clone());
+        // An engine that has restarted has other weights than those that were tested.
+        let tested = self
+            .probe
+            .clone()
+            .filter(|(tag, _)| *tag == self.engine.tag());
         let status = ReconcileStatus {
             hold,
-            ticket: self.ticket,
+            probe: tested.map(|(_, probe)| probe).unwrap_or_default(),
             failed_update: self.attempt.stage.filter(|_| error.is_some()),
             error,
         };

@@ -75,7 +75,7 @@ struct WriterState {
 pub(super) async fn commit(mesh: &Mesh, change: Change) -> Result<(), RpcError> {
     let state = mesh.extension::<DesiredStore>().get();
     let snapshot = mesh.current_snapshot();
-    if let Some(problem) = check_writer(&state, &snapshot) {
+    if let Some(problem) = find_problem(&state, &snapshot) {
         return Err(RpcError::unavailable(problem));
     }
 
@@ -103,7 +103,7 @@ pub async fn promote(mesh: &Mesh, node: &NodeId) -> Result<(), RpcError> {
 }
 
 /// Explains why no change can be made, if the writer is down or has lost its data directory.
-pub fn check_writer(state: &DesiredState, snapshot: &Snapshot) -> Option<String> {
+pub fn find_problem(state: &DesiredState, snapshot: &Snapshot) -> Option<String> {
     let writer = state.writer.as_ref()?;
     let Some(view) = snapshot.node(writer) else {
         return Some(describe_lost_writer(writer, "is down"));
@@ -258,6 +258,12 @@ impl Writer {
             )));
         }
 
+        // A member whose record has not arrived may be the writer, or have a newer state.
+        let mut members = snapshot.nodes.iter();
+        if members.any(|view| view.record.version == 0 || view.record.partial) {
+            return Err(RpcError::unavailable("a node is still joining; retry"));
+        }
+
         tracing::info!("this node becomes the writer of adapters and weight updates");
         self.commit(Change::Writer {
             node: self.mesh.node().clone(),
@@ -295,6 +301,7 @@ impl Writer {
         if !self.store.is_writer() {
             return Ok(false);
         }
+        // The writer has restarted under another name.
         if state.writer.as_ref() != Some(self.mesh.node()) {
             self.commit(Change::Writer {
                 node: self.mesh.node().clone(),

@@ -11,7 +11,7 @@ use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{Capabilities, LoraAdapters, ModelVersion};
 use starling_protocol::phase::WorkerPhase;
 use starling_protocol::status::WorkerStatus;
-use starling_protocol::weights::{UpdateStage, WeightsTag};
+use starling_protocol::weights::{ProbeOutput, UpdateStage, WeightsTag};
 
 /// Maximum length of a text in the worker's status.
 const MAX_TEXT_BYTES: usize = 1_024;
@@ -61,8 +61,6 @@ pub(crate) enum Hold {
     Stale,
     #[display("the engine's weights are unknown, so it restarts")]
     Restart,
-    #[display("a trainer is sending weights")]
-    Paused,
     #[display("the engine shares its devices, and wakes for a request")]
     Asleep,
 }
@@ -71,9 +69,9 @@ pub(crate) enum Hold {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ReconcileStatus {
     pub(crate) hold: Option<Hold>,
-    pub(crate) ticket: Option<u64>,
     pub(crate) error: Option<String>,
     pub(crate) failed_update: Option<(u64, UpdateStage)>,
+    pub(crate) probe: ProbeOutput,
 }
 
 /// An input of [`WorkerState::apply`].
@@ -234,7 +232,6 @@ impl WorkerState {
                 Some(Hold::Finishing | Hold::Updating | Hold::Stale | Hold::Restart) => {
                     WorkerPhase::Updating
                 }
-                Some(Hold::Paused) => WorkerPhase::Paused,
                 Some(Hold::Asleep) => WorkerPhase::Asleep,
                 None => phase,
             },
@@ -427,10 +424,10 @@ impl WorkerState {
             num_adapter_slots: self.num_adapter_slots(),
             weights_tag: self.reconciled.is_some().then(|| self.weights_tag()),
             is_finishing: reconciled.hold == Some(Hold::Finishing),
-            pause_ticket: reconciled.ticket,
             reconcile_error: reconciled.error.and_then(status_text),
             startup_weights: self.identity.startup_weights.clone(),
             failed_update: reconciled.failed_update,
+            probe: reconciled.probe,
             ..WorkerStatus::default()
         }
     }
@@ -596,7 +593,6 @@ mod tests {
             (Hold::Finishing, WorkerPhase::Updating),
             (Hold::Updating, WorkerPhase::Updating),
             (Hold::Stale, WorkerPhase::Updating),
-            (Hold::Paused, WorkerPhase::Paused),
             (Hold::Asleep, WorkerPhase::Asleep),
         ] {
             let mut state = held(hold);
@@ -615,7 +611,7 @@ mod tests {
 
     #[test]
     fn continuations_are_admitted_only_before_the_weights_change() {
-        for hold in [Hold::Finishing, Hold::Updating, Hold::Stale, Hold::Paused] {
+        for hold in [Hold::Finishing, Hold::Updating, Hold::Stale] {
             let is_finishing = hold == Hold::Finishing;
             let mut state = held(hold);
             assert_eq!(state.admits_continuations(), is_finishing);

@@ -20,9 +20,6 @@ pub(crate) fn routes() -> Router<Arc<AppState>> {
         .route("/admin/adapters/list", post(serve))
         .route("/admin/weights/update", post(serve))
         .route("/admin/weights/reset", post(serve))
-        .route("/admin/weights/pause", post(serve))
-        .route("/admin/weights/call", post(serve))
-        .route("/admin/weights/commit", post(serve))
         .route("/admin/weights/abort", post(serve))
         .route("/admin/weights/status", post(serve))
 }
@@ -38,7 +35,7 @@ async fn serve(State(app): State<Arc<AppState>>, request: Request) -> Response {
         Err(error) => return json_response::reject(&error.into(), permit),
     };
 
-    // Requests that wait for a paused model may fill the gateway, and only a command frees them.
+    // Requests that wait for an update may fill the gateway, and `abort` must still be admitted.
     app.admit(&mut permit, &caller, &request).ok();
     let body = match app.read_body(&mut permit, request).await {
         Ok(body) => body,

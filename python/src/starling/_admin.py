@@ -2,8 +2,9 @@
 
 import json
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
 from os import PathLike, fspath
 from typing import Any
 from urllib.error import HTTPError
@@ -15,45 +16,13 @@ _Path = str | PathLike[str]
 _ERROR_KINDS = {404: "NotFound", 429: "Overloaded", 503: "Unavailable", 504: "DeadlineExceeded"}
 
 
+@dataclass(frozen=True)
 class WeightUpdate:
     """An update's `version`, `stage` and `workers`, as in `starling weights status --json`."""
 
-    def __init__(self, admin: "Admin", model: str, status: Any) -> None:
-        self._admin = admin
-        self._key = {"model": model, "id": status["update"]["id"]}
-        self.version: int = status["update"]["target"]["tag"]["version"]
-        self.stage: str = status["update"]["stage"]
-        self.workers: list[dict[str, Any]] = status["workers"]
-
-    def call(self, route: str, body: Any = None, *, bodies: dict[str, Any] | None = None) -> Any:
-        """Posts `body` to all paused engines, or `bodies` by node. Returns responses by node."""
-        return self._post("call", route=route, body=body, bodies=bodies or {})
-
-    def commit(self, checkpoint: _Path | None = None) -> "WeightUpdate":
-        """Serves the tensors that were sent. Workers that start later load `checkpoint`."""
-        self.stage = self._post("commit", checkpoint=checkpoint)["update"]["stage"]
-        return self._wait()
-
-    def _post(self, verb: str, **fields: Any) -> Any:
-        return self._admin._post(f"weights/{verb}", **self._key, **fields)
-
-    def _wait(self, on_progress: Callable[["WeightUpdate"], None] | None = None) -> "WeightUpdate":
-        previous, progressed_at = None, time.monotonic()
-        while time.monotonic() - progressed_at < self._admin.timeout:
-            status = self._post("status")
-            update = status["update"]
-            if status != previous and update and update["id"] == self._key["id"]:
-                previous, progressed_at = status, time.monotonic()
-                self.stage, self.workers = update["stage"], status["workers"]
-                if on_progress:
-                    on_progress(self)
-
-            if status["is_settled"]:
-                if self.stage == "failed":
-                    raise CallError("Internal", f"the update failed: {update['error']}")
-                return self
-            time.sleep(0.1)
-        raise CallError("DeadlineExceeded", "the update has stalled; abort it")
+    version: int
+    stage: str
+    workers: list[dict[str, Any]]
 
 
 class Admin:
@@ -92,21 +61,28 @@ class Admin:
     ) -> WeightUpdate:
         """Moves the workers to an absolute directory that all can read, and waits for them."""
         fields = {"checkpoint": checkpoint, "all_at_once": all_at_once, "version": version}
-        status = self._post("weights/update", model=model, **fields)
-        return WeightUpdate(self, model, status)._wait(on_progress)
+        update = self._post("weights/update", model=model, **fields)["update"]
+        number = update["target"]["tag"]["version"]
+        progress, progressed_at = None, time.monotonic()
 
-    @contextmanager
-    def pause(self, model: str, **options: int) -> Iterator[WeightUpdate]:
-        """Pauses the workers for a trainer. Leaving the block without a commit rolls them back."""
-        update = WeightUpdate(self, model, self._post("weights/pause", model=model, **options))
-        try:
-            yield update
-        finally:
-            if update.stage == "paused":
-                # Keeps the trainer's own exception. A pause also ends at its timeout.
-                with suppress(CallError, OSError):
-                    update._post("abort")
-                    update._wait()
+        while time.monotonic() - progressed_at < self.timeout:
+            status = self._post("weights/status", model=model, id=update["id"])
+            # The gateway may not have received the update yet.
+            if status["update"] and status["update"]["id"] == update["id"]:
+                update = status["update"]
+
+            current = WeightUpdate(number, update["stage"], status["workers"])
+            if current != progress:
+                progress, progressed_at = current, time.monotonic()
+                if on_progress:
+                    on_progress(current)
+
+            if status["is_settled"]:
+                if current.stage == "failed":
+                    raise CallError("Internal", f"the update failed: {update['error']}")
+                return current
+            time.sleep(0.1)
+        raise CallError("DeadlineExceeded", "the update has stalled; abort it")
 
     def _post(self, command: str, **fields: Any) -> Any:
         body = json.dumps(fields, default=fspath).encode()

@@ -97,8 +97,7 @@ pub(super) fn check_updates(catalog: &Catalog) -> impl Iterator<Item = StatusPro
 pub(super) fn check_adapters(catalog: &Catalog) -> impl Iterator<Item = StatusProblem> {
     let adapters = catalog.desired.adapters.iter();
     adapters.filter_map(move |(name, adapter)| {
-        let versions = catalog.live_versions(&adapter.model);
-        let workers = versions.flat_map(|(_, version)| &version.workers);
+        let workers = catalog.live_workers(&adapter.model);
         let startup_weights = workers.map(|worker| worker.status().startup_weights.as_deref());
         let fits = startup_weights.map(|weights| is_same_base(adapter.base.as_deref(), weights));
 
@@ -110,7 +109,7 @@ pub(super) fn check_adapters(catalog: &Catalog) -> impl Iterator<Item = StatusPr
 
 pub(super) fn check_writer(catalog: &Catalog, snapshot: &Snapshot) -> Option<StatusProblem> {
     let node = catalog.desired.writer.as_ref()?;
-    let reason = writer::check_writer(&catalog.desired, snapshot)?;
+    let reason = writer::find_problem(&catalog.desired, snapshot)?;
     Some(degraded("writer", node.as_str(), "down", &reason))
 }
 

@@ -145,7 +145,6 @@ fn failed_update_is_a_problem_while_its_model_has_workers() {
         target: Default::default(),
         is_rolling: true,
         timeout_secs: 1,
-        tickets: BTreeMap::new(),
     };
     let mut catalog = Catalog::default();
     let desired = Arc::make_mut(&mut catalog.desired);

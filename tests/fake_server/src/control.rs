@@ -21,7 +21,6 @@ const PARTIAL_WEIGHTS: u32 = u32::MAX;
 pub(crate) enum Command {
     SetPaused(bool),
     Reload(PathBuf),
-    ReceiveTensors(u32),
     DeclareVersion(String),
     LoadAdapter { name: String, path: String },
     UnloadAdapter(String),
@@ -47,16 +46,9 @@ async fn execute(shared: &Shared, command: Command) -> Outcome {
         Command::Reload(path) => {
             let number = read_weights(&path.join("model.safetensors"));
             let checkpoint = number.map(|_| path.as_path());
-            update(
-                shared,
-                "disk",
-                number.unwrap_or(PARTIAL_WEIGHTS),
-                checkpoint,
-            )
-            .await;
+            update(shared, number.unwrap_or(PARTIAL_WEIGHTS), checkpoint).await;
             number.ok_or("failed to load the checkpoint")?;
         }
-        Command::ReceiveTensors(number) => update(shared, "tensor", number, None).await,
         Command::DeclareVersion(version) => {
             shared.state.lock().weights.declare_version(version);
             announce(shared).await;
@@ -78,7 +70,7 @@ async fn execute(shared: &Shared, command: Command) -> Outcome {
     Ok(())
 }
 
-async fn update(shared: &Shared, source: &'static str, number: u32, checkpoint: Option<&Path>) {
+async fn update(shared: &Shared, number: u32, checkpoint: Option<&Path>) {
     shared.state.lock().weights.begin_update();
     announce(shared).await;
     work(shared, Duration::from_millis(100)).await;
@@ -86,7 +78,7 @@ async fn update(shared: &Shared, source: &'static str, number: u32, checkpoint: 
     {
         let state = &mut *shared.state.lock();
         state.weights.finish_update(number, checkpoint);
-        state.weights.load_times.insert(source, rand::random());
+        state.weights.load_secs = Some(rand::random());
         state.apply_weights();
 
         // vLLM keeps both its requests and its blocks.

@@ -117,6 +117,11 @@ impl FakeServer {
         self.0.submit(Command::SetPaused(is_paused));
     }
 
+    /// Returns whether generation is paused.
+    pub fn is_paused(&self) -> bool {
+        self.0.state.lock().is_paused
+    }
+
     /// Loads a checkpoint, as a trainer would that bypasses the node. Returns false if the server
     /// exits first.
     pub async fn reload(&self, checkpoint: PathBuf) -> bool {

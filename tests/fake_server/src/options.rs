@@ -31,14 +31,6 @@ impl Dialect {
             Self::Sglang | Self::SglangCumulative => "sglang",
         }
     }
-
-    /// Returns the route to which a trainer posts `{"weights": N}`.
-    pub fn transfer_route(self) -> &'static str {
-        match self {
-            Self::Vllm => "/update_weights",
-            Self::Sglang | Self::SglangCumulative => "/update_weights_from_tensor",
-        }
-    }
 }
 
 /// A failure of a server that keeps running.

@@ -18,8 +18,8 @@ pub(crate) struct Weights {
     /// The checkpoint that was loaded last.
     pub(crate) path: PathBuf,
     pub(crate) version: String,
-    /// The seconds that the last update from each source took.
-    pub(crate) load_times: BTreeMap<&'static str, f64>,
+    /// The seconds that the last update took.
+    pub(crate) load_secs: Option<f64>,
     /// The adapters that requests can name, with their paths.
     pub(crate) listed_adapters: BTreeMap<String, String>,
     /// The engine keeps an unloaded adapter for the requests that use it.
@@ -44,7 +44,7 @@ impl Weights {
             has_changed: false,
             path: path.to_owned(),
             version: DEFAULT_VERSION.to_owned(),
-            load_times: BTreeMap::new(),
+            load_secs: None,
             listed_adapters: [(STATIC_ADAPTER.to_owned(), "org/adapter".to_owned())].into(),
             adapters: BTreeMap::new(),
             report: json!({"serial": 0, "model": model, "adapters": {}}),

@@ -17,6 +17,8 @@ const READ_TIME: Duration = Duration::from_nanos(100);
 
 thread_local! {
     static ELAPSED: Cell<Option<Duration>> = const { Cell::new(None) };
+    /// How far the wall clock of the running process is ahead.
+    pub(super) static CLOCK_SKEW_SECS: Cell<i64> = const { Cell::new(0) };
     static ENTROPY: RefCell<Option<StdRng>> = const { RefCell::new(None) };
 }
 
@@ -46,9 +48,13 @@ unsafe extern "C" fn clock_gettime(
     };
     ELAPSED.set(Some(elapsed + READ_TIME));
 
+    let skew = match clock {
+        libc::CLOCK_REALTIME => CLOCK_SKEW_SECS.get(),
+        _ => 0,
+    };
     let now = START + elapsed;
     let now = libc::timespec {
-        tv_sec: now.as_secs().cast_signed(),
+        tv_sec: now.as_secs().cast_signed() + skew,
         tv_nsec: now.subsec_nanos().into(),
     };
     // SAFETY: the caller passes a writable `timespec`.

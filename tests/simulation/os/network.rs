@@ -57,6 +57,7 @@ impl Network {
             ip: kernels.lookup(name),
             network: self.clone(),
             kernel,
+            clock_skew_secs: Cell::new(0),
             has_input: Cell::new(false),
             reset: Notify::new(),
             is_congested: Cell::new(false),
@@ -101,6 +102,8 @@ fn is_http(from: SocketAddr, to: SocketAddr) -> bool {
 pub(crate) struct Machine {
     pub(crate) name: String,
     pub(crate) ip: IpAddr,
+    /// How far the wall clock is ahead.
+    pub(crate) clock_skew_secs: Cell<i64>,
     network: Network,
     kernel: mpsc::UnboundedSender<LocalBoxFuture<'static, ()>>,
     /// Set when a socket receives something.

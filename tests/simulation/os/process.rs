@@ -17,6 +17,7 @@ use tokio::task::LocalSet;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
+use super::libc_overrides::CLOCK_SKEW_SECS;
 use super::network::{Machine, Sockets};
 
 /// Time for the kernel to send what a process wrote before it returned from `main`.
@@ -129,6 +130,7 @@ impl Process {
 
     pub(super) fn tick(self: &Rc<Self>, duration: Duration) {
         CURRENT.set(Some(self.clone()));
+        CLOCK_SKEW_SECS.set(self.sockets.machine.clock_skew_secs.get());
         let _recorder = metrics::set_default_local_recorder(&self.recorder);
 
         if self.sockets.exit.is_cancelled() {
@@ -138,6 +140,7 @@ impl Process {
         } else {
             self.run_for(duration);
         }
+        CLOCK_SKEW_SECS.set(0);
         CURRENT.set(None);
     }
 

@@ -7,12 +7,13 @@ use serde_json::json;
 use starling_fake_server::{Dialect, MODEL_NAME};
 use starling_protocol::disagg::WorkerRole;
 
-use super::harness::in_child;
+use super::harness::{WAIT_TIMEOUT, in_child, wait_until};
 use crate::cluster::{Cluster, Member, eventually};
 use crate::history::Invariant;
 use crate::operator::call_any;
 use crate::run::{check_workers, simulate_with};
 use crate::scenario::{Change, NodeSpec, Scenario, ServerSpec};
+use crate::server::model_path;
 
 fn gateway_and_worker(dialect: Dialect) -> Scenario {
     let node = |roles| NodeSpec {
@@ -30,7 +31,7 @@ fn gateway_and_worker(dialect: Dialect) -> Scenario {
             stream_lag: Duration::ZERO,
         }),
         // Gives the gateway an admin key.
-        changes: vec![Change::Train],
+        changes: vec![Change::Update],
         ..Scenario::default()
     }
 }
@@ -42,19 +43,24 @@ async fn wait_for_workers(cluster: &Cluster) {
     .await;
 }
 
-/// Replaces the worker's node with one that has an empty disk, while a trainer has paused the server.
+/// Replaces the worker's node with one that has an empty disk, while an update has paused the server.
 async fn replace_node_in_a_pause(cluster: &Cluster) {
     join_all(cluster.members.iter().map(Member::start)).await;
     wait_for_workers(cluster).await;
-    let body = json!({"model": MODEL_NAME});
-    call_any(cluster, "weights/pause", body.clone())
-        .await
-        .unwrap();
+    let body = json!({"model": MODEL_NAME, "checkpoint": model_path(&cluster.directory, 1)});
+    call_any(cluster, "weights/update", body).await.unwrap();
 
     let worker = &cluster.members[1];
+    let (_, server) = worker.server.as_ref().unwrap().current().unwrap();
+    wait_until("the server is paused", WAIT_TIMEOUT, async || {
+        server.is_paused()
+    })
+    .await;
     std::fs::remove_dir_all(cluster.directory.join(&worker.machine.name)).unwrap();
     worker.crash(Duration::from_secs(1)).await;
-    call_any(cluster, "weights/abort", body).await.ok();
+    call_any(cluster, "weights/abort", json!({"model": MODEL_NAME}))
+        .await
+        .ok();
 
     worker.start().await;
     wait_for_workers(cluster).await;

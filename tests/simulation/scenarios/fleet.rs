@@ -9,7 +9,7 @@ use super::client::{RequestBuilder, Response};
 use super::harness::{Cluster, MODEL, Node, WAIT_TIMEOUT, wait_until};
 
 pub(crate) const USER_KEY: &str = "test-user-key";
-const ADMIN_KEY: &str = "test-admin-key";
+pub(crate) const ADMIN_KEY: &str = "test-admin-key";
 pub(crate) const OWNER_KEY: &str = "test-owner-key";
 const NUM_CLIENTS: usize = 4;
 

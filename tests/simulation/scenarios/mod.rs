@@ -24,3 +24,4 @@ mod shared_devices;
 mod version_skew;
 mod weight_updates;
 mod writer;
+pub(crate) mod writer_faults;

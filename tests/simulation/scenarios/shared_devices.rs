@@ -108,3 +108,32 @@ fn long_stream_yields_the_devices_and_continues_unchanged() {
         assert_eq!(nodes[0].metric(WAKES, ""), wakes_before + 1.0);
     });
 }
+
+#[test]
+fn request_whose_prefill_outlasts_a_turn_is_not_preempted_at_once() {
+    simulate(async |cluster| {
+        let front = cluster.up("front", &["--role", "router,gateway"]).await;
+        let nodes =
+            join_all(["a", "b"].map(|model| join(&cluster, &front, model, model, "gpu"))).await;
+        wait_for_phases(&front, &["asleep", "serving"]).await;
+
+        let long = fixed_length_request("a", &"A barge carries salt. ".repeat(1_200), 20);
+        let read = async {
+            let mut stream = front.stream(&long).await;
+            stream.first_text().await;
+            let wakes_before = nodes[0].metric(WAKES, "");
+
+            assert!(stream.read_to_end().await.done);
+            assert_eq!(nodes[0].metric(WAKES, ""), wakes_before);
+        };
+        let neighbor = async {
+            loop {
+                answer(&front, "b").await;
+            }
+        };
+        tokio::select! {
+            () = read => {}
+            () = neighbor => unreachable!("the neighbor loops forever"),
+        }
+    });
+}

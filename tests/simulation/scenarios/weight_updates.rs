@@ -1,11 +1,11 @@
-//! Weight updates from checkpoints and from a trainer.
+//! Weight updates from checkpoints.
 
 use std::time::Duration;
 
-use futures::future::join;
+use futures::future::{join, join_all};
 use serde_json::{Value, json};
 use starling::admin::op;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::fleet::{Completion, Fleet, complete, read_completion, under_load};
 use super::harness::{Cluster, MODEL, WAIT_TIMEOUT, simulate, wait_until};
@@ -47,17 +47,6 @@ pub(super) async fn wait_until_settled(fleet: &Fleet, stage: &str) {
     .await;
 }
 
-async fn send_tensors(fleet: &Fleet, weights: u64) -> Value {
-    let call = json!({"route": "/update_weights", "body": {"weights": weights}});
-    command(fleet, "call", call).await
-}
-
-async fn train(fleet: &Fleet, weights: u64) {
-    command(fleet, "pause", json!({})).await;
-    send_tensors(fleet, weights).await;
-    apply(fleet, "commit", json!({})).await;
-}
-
 /// Returns the responses to requests with three choices that are sent around `change`.
 async fn stream_during(fleet: &Fleet, change: impl Future<Output = ()>) -> Vec<Completion> {
     let send = async |_| complete(fleet.request(MODEL, &json!({"n": 3}))).await;
@@ -94,6 +83,69 @@ fn rolling_update_fails_no_stream_and_mixes_no_weights() {
 fn update_of_all_at_once_fails_no_stream_and_mixes_no_weights() {
     simulate(async |cluster| {
         check_update_under_load(cluster, true).await;
+    });
+}
+
+#[test]
+fn update_does_not_wait_for_rollouts_that_may_continue_across_weights() {
+    simulate(async |cluster| {
+        let (fleet, _) = Fleet::start(cluster, &[]).await;
+        let label = ["--label", "weight-changes=continue"];
+        let _workers = join(fleet.add_worker("a", &label), fleet.add_worker("b", &label)).await;
+
+        let sampling = json!({"max_tokens": 1_000, "ignore_eos": true, "n": 2});
+        let body = json!({"token_ids": [40, 41], "sampling_params": sampling});
+        let request = fleet.gateway.post("/inference/v1/generate", &body);
+        let updates = async {
+            for name in ["one", "two"] {
+                sleep(Duration::from_secs(2)).await;
+                update(&fleet, name, name).await;
+            }
+        };
+        let rollout = request.bearer_auth(super::fleet::USER_KEY).reply();
+        let ((status, response), ()) = join(rollout, updates).await;
+
+        assert_eq!(status, 200, "{response}");
+        for index in 0..2 {
+            let spans = response["choices"][index]["weight_versions"]
+                .as_array()
+                .unwrap();
+            let versions = Vec::from_iter(spans.iter().map(|span| &span["version"]));
+            assert_eq!(versions, ["default", "1", "2"]);
+            assert_eq!(spans[2]["end"], 1_000);
+        }
+    });
+}
+
+#[test]
+fn first_worker_to_resume_does_not_get_every_rollout() {
+    simulate(async |cluster| {
+        let (fleet, _) = Fleet::start(cluster, &[]).await;
+        let flags = ["--label", "weight-changes=continue"];
+        let _first = fleet.add_worker("a", &flags).await;
+        let late = fleet.add_worker("b", &flags).await;
+
+        let rollouts = (0..12).map(|index: u32| {
+            let fields = json!({"max_tokens": 200, "prompt": index.to_string()});
+            complete(fleet.request(MODEL, &fields))
+        });
+        let change = async {
+            sleep(Duration::from_secs(3)).await;
+            let checkpoint = fleet.write_files("one", "", "first");
+            let body = json!({"checkpoint": checkpoint, "all_at_once": true});
+            command(&fleet, "update", body).await;
+
+            sleep(Duration::from_millis(600)).await;
+            late.freeze();
+            sleep(Duration::from_secs(1)).await;
+            late.resume();
+            wait_until_settled(&fleet, "complete").await;
+
+            sleep(Duration::from_millis(500)).await;
+            let num_running = late.metric("starling_worker_sequences_running", "");
+            assert!(num_running >= 4.0, "{num_running} of 12");
+        };
+        join(join_all(rollouts), change).await;
     });
 }
 
@@ -178,6 +230,37 @@ fn overwritten_checkpoint_is_not_served_under_its_old_version() {
 }
 
 #[test]
+fn aborted_weights_are_not_served_if_their_rollback_fails() {
+    simulate(async |cluster| {
+        let (fleet, _workers) = Fleet::start(cluster, &["a", "b"]).await;
+        update(&fleet, "one", "first").await;
+        let first = fleet.complete(MODEL).await;
+
+        // The long stream keeps the update from completing.
+        let request = fleet.request(MODEL, &json!({"max_tokens": 1_000, "prompt": "Row on."}));
+        let _running = request.header("x-starling-worker", "b/0").send().await;
+        let checkpoint = fleet.write_files("two", "", "second");
+        command(&fleet, "update", json!({"checkpoint": checkpoint})).await;
+        wait_for_status(&fleet, "the first worker has switched", |status| {
+            let worker = &status["workers"][0];
+            worker["tag"]["version"] == 2 && worker["phase"] == "serving"
+        })
+        .await;
+
+        fleet.write_files("one", "", "overwritten");
+        command(&fleet, "abort", json!({})).await;
+        fleet.gateway.wait_for_workers("a", 0).await;
+
+        // The worker tries again meanwhile.
+        for _ in 0..30 {
+            assert_eq!(fleet.complete(MODEL).await, first);
+            assert_eq!(fleet.gateway.serving_workers("a").await, 0);
+            sleep(Duration::from_secs(1)).await;
+        }
+    });
+}
+
+#[test]
 fn drained_worker_loads_nothing_until_it_returns() {
     simulate(async |cluster| {
         let (fleet, _workers) = Fleet::start(cluster, &["a", "b"]).await;
@@ -213,84 +296,6 @@ fn disaggregated_workers_update_under_load() {
 }
 
 #[test]
-fn request_during_a_pause_gets_the_trainers_weights() {
-    simulate(async |cluster| {
-        let (fleet, _workers) = Fleet::start(cluster, &["a", "b"]).await;
-        let old = fleet.complete(MODEL).await;
-        command(&fleet, "pause", json!({"version": 40})).await;
-
-        let trainer = Box::pin(async {
-            // The request is waiting by then.
-            sleep(Duration::from_secs(1)).await;
-            let responses = send_tensors(&fleet, 7).await;
-            assert_eq!(responses.as_object().unwrap().len(), 2, "{responses}");
-            apply(&fleet, "commit", json!({})).await;
-        });
-        let (new, ()) = join(fleet.complete(MODEL), trainer).await;
-
-        assert_eq!(new.version, 40);
-        assert_ne!(new.text, old.text);
-        for node in ["a", "b"] {
-            assert_eq!(fleet.complete_on(node).await, new);
-        }
-    });
-}
-
-#[test]
-fn restarted_worker_stays_out_until_the_trainer_sends_again() {
-    simulate(async |cluster| {
-        let (fleet, workers) = Fleet::start(cluster, &["a", "b"]).await;
-        train(&fleet, 7).await;
-        let trained = fleet.complete(MODEL).await;
-
-        workers[1].kill().await;
-        let _restarted = fleet.launch_worker("b", &[]).await;
-        wait_for_status(&fleet, "the worker is back without the weights", |status| {
-            let worker = &status["workers"][1];
-            worker["phase"] == "updating" && worker["tag"]["version"] == 0
-        })
-        .await;
-        for response in stream_during(&fleet, async {}).await {
-            assert_eq!(response, trained);
-        }
-
-        train(&fleet, 7).await;
-        let caught_up = fleet.complete_on("b").await;
-        assert_eq!((caught_up.version, caught_up.text), (2, trained.text));
-    });
-}
-
-#[test]
-fn abort_and_timeout_discard_the_trainers_tensors() {
-    simulate(async |cluster| {
-        let (fleet, _workers) = Fleet::start(cluster, &["a"]).await;
-        let old = fleet.complete(MODEL).await;
-
-        command(&fleet, "pause", json!({})).await;
-        send_tensors(&fleet, 7).await;
-        command(&fleet, "abort", json!({})).await;
-        assert_eq!(fleet.complete(MODEL).await, old);
-
-        command(&fleet, "pause", json!({"timeout_secs": 2})).await;
-        let paused_at = Instant::now();
-        send_tensors(&fleet, 8).await;
-        assert_eq!(fleet.complete(MODEL).await, old);
-        let held = paused_at.elapsed();
-        assert!((2..5).contains(&held.as_secs()), "{held:?}");
-
-        wait_until_settled(&fleet, "failed").await;
-        let (status, response) = fleet
-            .try_admin("weights/commit", json!({"model": MODEL}))
-            .await;
-        assert_eq!(status, 400, "{response}");
-        assert!(
-            response.to_string().contains("did not commit"),
-            "{response}"
-        );
-    });
-}
-
-#[test]
 fn older_weights_never_answer_a_request_with_a_minimum_version() {
     simulate(async |cluster| {
         let (fleet, _workers) = Fleet::start(cluster, &["a", "b"]).await;
@@ -304,55 +309,6 @@ fn older_weights_never_answer_a_request_with_a_minimum_version() {
         let checkpoint = fleet.write_files("one", "", "first");
         command(&fleet, "update", json!({"checkpoint": checkpoint})).await;
         assert_eq!(complete(request()).await.version, 1);
-    });
-}
-
-#[test]
-fn commit_skips_an_engine_that_has_only_aborted_tensors() {
-    simulate(async |cluster| {
-        let (fleet, _workers) = Fleet::start(cluster, &["a", "b"]).await;
-        train(&fleet, 7).await;
-        command(&fleet, "pause", json!({})).await;
-        send_tensors(&fleet, 8).await;
-        command(&fleet, "abort", json!({})).await;
-        wait_until_settled(&fleet, "failed").await;
-
-        command(&fleet, "pause", json!({})).await;
-        let call = json!({"route": "/update_weights", "bodies": {"a": {"weights": 9}}});
-        command(&fleet, "call", call).await;
-        command(&fleet, "commit", json!({})).await;
-        wait_until_settled(&fleet, "complete").await;
-
-        let status = command(&fleet, "status", json!({})).await;
-        assert_eq!(status["workers"][0]["tag"]["version"], 3);
-        assert_eq!(status["workers"][1]["tag"]["version"], 0);
-    });
-}
-
-#[test]
-fn mistyped_route_keeps_the_trainers_last_weights() {
-    simulate(async |cluster| {
-        let (fleet, _workers) = Fleet::start(cluster, &["a"]).await;
-        train(&fleet, 7).await;
-        let trained = fleet.complete(MODEL).await;
-
-        command(&fleet, "pause", json!({})).await;
-        let call = json!({"model": MODEL, "route": "/update_weight", "body": {}});
-        let (status, response) = fleet.try_admin("weights/call", call).await;
-        assert_eq!(status, 400, "{response}");
-        assert_eq!(fleet.complete(MODEL).await, trained);
-    });
-}
-
-#[test]
-fn pause_times_out_after_its_only_worker_has_restarted() {
-    simulate(async |cluster| {
-        let (fleet, workers) = Fleet::start(cluster, &["a"]).await;
-        command(&fleet, "pause", json!({"timeout_secs": 3})).await;
-
-        workers[0].kill().await;
-        let _restarted = fleet.launch_worker("a", &[]).await;
-        wait_until_settled(&fleet, "failed").await;
     });
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use futures::future::BoxFuture;
 use starling_protocol::weights::WeightsTag;
 
-/// One step that [`EngineControl`] performs. All but [`Self::Forward`] are idempotent.
+/// One step that [`EngineControl`] performs. All are idempotent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EngineAction {
     /// Checks that a LoRA adapter fits the model, and loads it.
@@ -24,14 +24,6 @@ pub enum EngineAction {
     Pause,
     /// Loads a checkpoint into a paused engine, or with `None` the weights of its start.
     LoadWeights(Option<PathBuf>),
-    /// Posts a trainer's request to one of a paused engine's weight transfer routes. Returns the
-    /// response body.
-    Forward {
-        /// For example `/update_weights`.
-        route: String,
-        /// JSON.
-        body: String,
-    },
     /// Sets the tag that a paused engine reports in its model card, until it restarts.
     DeclareWeights(WeightsTag),
     /// Ends a pause.
@@ -59,9 +51,4 @@ pub trait EngineControl: Send + Sync {
     /// Performs `action`, whose effect every engine then reports without delay. The result is empty
     /// unless the action says otherwise. The caller sets the deadline.
     fn perform(&self, action: EngineAction) -> BoxFuture<'_, Result<String, ControlError>>;
-
-    /// Returns the routes to which the caller must restrict [`EngineAction::Forward`].
-    fn transfer_routes(&self) -> Vec<&'static str> {
-        vec!["/update_weights"]
-    }
 }

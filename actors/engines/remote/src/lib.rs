@@ -187,7 +187,6 @@ impl RemoteModel {
                 api,
                 client: server.http_client().map_err(LoadError::options)?,
                 ranks: ranks.clone(),
-                has_open_transfer: AtomicBool::new(false),
                 scanned_digest: Arc::default(),
             })),
             None => None,

@@ -96,7 +96,7 @@ const TONES = {
   good: ["alive", "serving", "running", "completed", "complete", "asleep", "scaled_to_zero"],
   warning: [
     ...["suspect", "draining", "drained", "warming", "joining", "starting", "restarting", "stopping"],
-    ...["slow", "recovering", "preempted", "paused", "pausing", "loading", "updating"],
+    ...["slow", "recovering", "preempted", "paused", "loading", "updating"],
   ],
 };
 

@@ -38,15 +38,12 @@ pub(crate) fn router(shared: Arc<Shared>) -> Router {
         Dialect::Sglang | Dialect::SglangCumulative => sglang::routes(),
     };
 
-    let receive_tensors =
-        |body: &Value| Command::ReceiveTensors(body["weights"].as_u64().unwrap() as u32);
     let declare_version = |body: &Value| Command::DeclareVersion(text(&body["new_version"]));
     routes
         .route("/health", get(health))
         .route("/v1/models", get(list_models))
         .route("/tokenize", post(tokenize))
         .route("/update_weight_version", control(declare_version))
-        .route(dialect.transfer_route(), control(receive_tensors))
         .fallback((StatusCode::NOT_FOUND, Json(json!({"detail": "Not Found"}))))
         .with_state(shared)
 }

@@ -70,10 +70,10 @@ async fn server_info(State(shared): App) -> Json<Value> {
 async fn metrics(State(shared): App) -> String {
     let state = shared.state.lock();
     let mut text = String::new();
-    for (source, seconds) in &state.weights.load_times {
+    if let Some(seconds) = state.weights.load_secs {
         writeln!(
             text,
-            "sglang:weight_load_duration_seconds{{source=\"{source}\"}} {seconds}"
+            "sglang:weight_load_duration_seconds{{source=\"disk\"}} {seconds}"
         )
         .unwrap();
     }

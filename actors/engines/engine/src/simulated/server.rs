@@ -96,13 +96,6 @@ impl SimulatedServer {
                 state.weights = Some(u32::MAX);
                 state.weights = path.map(|path| load(&path, "")).transpose()?;
             }
-            EngineAction::Forward { route, body } => {
-                let fields: BTreeMap<String, u32> = serde_json::from_str(&body).unwrap_or_default();
-                let weights = fields.get("weights").filter(|_| route == "/update_weights");
-                let usage = r#"expected `route` /update_weights and `body` {"weights": N}"#;
-                state.weights = Some(*weights.ok_or_else(|| Rejected(usage.to_owned()))?);
-                return Ok("{}".to_owned());
-            }
             EngineAction::DeclareWeights(tag) => state.tag = tag,
         }
         Ok(String::new())
@@ -113,7 +106,7 @@ impl EngineControl for SimulatedServer {
     fn perform(&self, action: EngineAction) -> BoxFuture<'_, Result<String, ControlError>> {
         let duration = Duration::from_millis(match action {
             EngineAction::LoadWeights(_) => 200,
-            EngineAction::Forward { .. } | EngineAction::Sleep | EngineAction::Wake => 100,
+            EngineAction::Sleep | EngineAction::Wake => 100,
             EngineAction::LoadAdapter { .. } => 50,
             _ => 1,
         });

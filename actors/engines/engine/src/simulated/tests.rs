@@ -588,10 +588,11 @@ mod control {
         assert_eq!(generate("one", EngineAction::Wake).await, expected);
         assert_ne!(generate("two", EngineAction::Resume).await, expected);
 
-        let update = EngineAction::Forward {
-            route: "/update_weights".to_owned(),
-            body: r#"{"weights": 1}"#.to_owned(),
-        };
+        let checkpoint = tempfile::tempdir().unwrap();
+        for file in ["config.json", "model.safetensors"] {
+            std::fs::write(checkpoint.path().join(file), "new").unwrap();
+        }
+        let update = EngineAction::LoadWeights(Some(checkpoint.path().to_owned()));
         for action in [update, EngineAction::UnloadAdapter(ADAPTER.to_owned())] {
             assert_ne!(generate("one", action).await, expected);
         }

@@ -4,7 +4,7 @@ mod validation;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, try_join_all};
@@ -33,7 +33,6 @@ pub(crate) struct ServerControl {
     pub(crate) client: HttpClient,
     /// Not empty.
     pub(crate) ranks: Vec<Arc<TaskContext>>,
-    pub(crate) has_open_transfer: AtomicBool,
     /// The digest of the last checkpoint that was found finite. An update checks its files several times.
     pub(crate) scanned_digest: Arc<Mutex<String>>,
 }
@@ -61,38 +60,31 @@ impl EngineControl for ServerControl {
             }
         })
     }
-
-    fn transfer_routes(&self) -> Vec<&'static str> {
-        let api = self.api;
-        [&[api.begin_transfer, api.end_transfer], api.transfer_routes].concat()
-    }
 }
 
 impl ServerControl {
     async fn execute(&self, action: EngineAction) -> Outcome {
         match action {
-            EngineAction::CheckWeights(path) => return self.check_weights(path).await,
-            EngineAction::Forward { route, body } => return self.forward(&route, &body).await,
+            EngineAction::CheckWeights(path) => self.check_weights(path).await,
             EngineAction::LoadAdapter { name, path } if !self.has_adapter(&name) => {
-                self.load_adapter(&name, path).await?
+                self.load_adapter(&name, path).await
             }
             EngineAction::UnloadAdapter(name) if self.has_adapter(&name) => {
                 let body = json!({"lora_name": name});
-                self.post(self.api.unload_adapter, body).await?
+                self.post(self.api.unload_adapter, body).await
             }
-            EngineAction::LoadAdapter { .. } | EngineAction::UnloadAdapter(_) => String::new(),
-            EngineAction::Pause => self.call(self.api.pause).await?,
-            EngineAction::Resume => self.call(self.api.resume).await?,
-            EngineAction::LoadWeights(path) => self.load_weights(path).await?,
-            EngineAction::DeclareWeights(tag) => self.declare(tag).await?,
-            EngineAction::Sleep => self.sleep().await?,
+            EngineAction::LoadAdapter { .. } | EngineAction::UnloadAdapter(_) => Ok(String::new()),
+            EngineAction::Pause => self.call(self.api.pause).await,
+            EngineAction::Resume => self.call(self.api.resume).await,
+            EngineAction::LoadWeights(path) => self.load_weights(path).await,
+            EngineAction::DeclareWeights(tag) => self.declare(tag).await,
+            EngineAction::Sleep => self.sleep().await,
             EngineAction::Wake => {
                 // The pause timeout applies again if the server fails to wake.
                 self.set_asleep(false);
-                self.call(self.api.wake).await?
+                self.call(self.api.wake).await
             }
-        };
-        Ok(String::new())
+        }
     }
 
     async fn load_adapter(&self, name: &str, path: PathBuf) -> Outcome {
@@ -131,36 +123,12 @@ impl ServerControl {
     }
 
     async fn load_weights(&self, path: Option<PathBuf>) -> Outcome {
-        if self.has_open_transfer.swap(false, Ordering::Relaxed)
-            && let Err(error) = self.call(self.api.end_transfer).await
-        {
-            tracing::warn!(%error, "failed to end an abandoned weight transfer");
-        }
-
         let path = path.unwrap_or(self.find_startup_model().await?);
         let request = (self.api.load_weights)(path.to_str());
         self.post(request.path, request.body).await
     }
 
-    async fn forward(&self, route: &str, body: &str) -> Outcome {
-        // The engine also executes a call that is canceled.
-        if route == self.api.begin_transfer {
-            self.has_open_transfer.store(true, Ordering::Relaxed);
-        }
-
-        let response = self.post(route, body.parse().map_err(rejected)?).await?;
-        if route == self.api.end_transfer {
-            self.has_open_transfer.store(false, Ordering::Relaxed);
-        }
-        Ok(response)
-    }
-
     async fn declare(&self, tag: WeightsTag) -> Outcome {
-        if tag != WeightsTag::UNKNOWN && self.has_open_transfer.load(Ordering::Relaxed) {
-            let route = self.api.end_transfer;
-            return Err(rejected(format!("call {route} before the commit")));
-        }
-
         let version = (tag != WeightsTag::default()).then(|| tag.to_string());
         let body = json!({"new_version": version.as_deref().unwrap_or("default")});
         self.post(self.api.declare_version, body).await
@@ -220,13 +188,13 @@ impl ServerControl {
         let response = self.client.post(route, &body).await.map_err(unavailable)?;
         let status = response.status().as_u16();
         let bytes = read_body(response).await.map_err(unavailable)?;
-        let text = String::from_utf8_lossy(&bytes).into_owned();
+        let text = String::from_utf8_lossy(&bytes);
 
         let answer: Value = text.parse().unwrap_or_default();
         // The whole answer may list the other adapters.
         let reason = answer["error_message"].as_str().unwrap_or(&text);
         match (status, &self.api.update_precondition) {
-            (200, _) if answer["success"] != false => Ok(text),
+            (200, _) if answer["success"] != false => Ok(String::new()),
             (404, Some(unmet)) if route == self.api.pause => Err(rejected(unmet.remedy)),
             (401 | 403, _) => Err(rejected(self.api.key_remedy)),
             _ => Err(rejected(format!("the engine refused: {reason:.500}"))),

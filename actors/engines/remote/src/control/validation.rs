@@ -155,11 +155,15 @@ fn find_non_finite(path: &Path) -> io::Result<Option<String>> {
     let tensors = header.tensors().into_iter();
     for (name, tensor) in tensors.sorted_by_key(|(_, tensor)| tensor.data_offsets) {
         // Some models store an infinite scalar as a bound.
-        let is_bound = tensor.shape.iter().product::<usize>() == 1;
+        let is_scalar = tensor.shape.iter().product::<usize>() == 1;
+        if is_scalar && (name.ends_with("min") || name.ends_with("max")) {
+            continue;
+        }
+
         let (start, end) = tensor.data_offsets;
         file.seek(SeekFrom::Start(data_start + start as u64))?;
 
-        for offset in (start..end).step_by(SCAN_CHUNK_BYTES).filter(|_| !is_bound) {
+        for offset in (start..end).step_by(SCAN_CHUNK_BYTES) {
             chunk.resize(SCAN_CHUNK_BYTES.min(end - offset), 0);
             file.read_exact(&mut chunk)?;
             if has_non_finite(tensor.dtype, &chunk) {

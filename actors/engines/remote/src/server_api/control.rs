@@ -16,11 +16,7 @@ pub(crate) struct ControlApi {
     pub(crate) declare_version: &'static str,
     /// Builds the request that loads the checkpoint at a path.
     pub(crate) load_weights: fn(Option<&str>) -> HttpRequest,
-    pub(crate) begin_transfer: &'static str,
-    pub(crate) end_transfer: &'static str,
-    /// The other routes that a trainer calls to send weights.
-    pub(crate) transfer_routes: &'static [&'static str],
-    /// What pauses and weight updates need.
+    /// What weight updates need.
     pub(crate) update_precondition: Option<Precondition>,
     pub(crate) sleep_precondition: Precondition,
     /// What to do if the server refuses the node's API key on these routes.

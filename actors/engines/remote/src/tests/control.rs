@@ -85,35 +85,13 @@ fn tag_decides_the_version_until_another_client_changes_the_weights() {
 }
 
 #[test]
-fn only_a_finished_transfer_on_allowed_routes_can_be_committed() {
+fn failure_in_a_response_with_status_200_is_a_refusal() {
     let server = start_server();
-    for route in [
-        "/start_weight_update",
-        "/finish_weight_update",
-        "/update_weight_version",
-    ] {
-        server.set_route(route, 200, &json!({}));
-    }
-    server.set_route("/update_weights", 200, &json!({"success": false}));
     let fixture = &mut Fixture::connect(VLLM, &server);
-    let forward = |route: &str| EngineAction::Forward {
-        route: route.to_owned(),
-        body: "{}".to_owned(),
-    };
 
-    let allowed = fixture.model.control().unwrap().transfer_routes();
-    assert!(allowed.contains(&"/start_weight_update"));
-    assert!(!allowed.contains(&"/collective_rpc") && !allowed.contains(&"/begin_weight_update"));
-
-    perform(fixture, forward("/start_weight_update")).unwrap();
-    assert_rejected(fixture, forward("/update_weights"), "refused");
-    assert_rejected(
-        fixture,
-        EngineAction::DeclareWeights(TAG),
-        "before the commit",
-    );
-
-    perform(fixture, forward("/finish_weight_update")).unwrap();
+    server.set_route("/update_weight_version", 200, &json!({"success": false}));
+    assert_rejected(fixture, EngineAction::DeclareWeights(TAG), "refused");
+    server.set_route("/update_weight_version", 200, &json!({}));
     perform(fixture, EngineAction::DeclareWeights(TAG)).unwrap();
 }
 

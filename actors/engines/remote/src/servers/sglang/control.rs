@@ -17,15 +17,6 @@ pub(super) const API: ControlApi = ControlApi {
         path: "/update_weights_from_disk",
         body: json!({"model_path": path}),
     },
-    begin_transfer: "/begin_weight_update",
-    end_transfer: "/end_weight_update",
-    transfer_routes: &[
-        "/init_weights_update_group",
-        "/update_weights_from_distributed",
-        "/update_weights_from_ipc",
-        "/update_weights_from_tensor",
-        "/destroy_weights_update_group",
-    ],
     update_precondition: None,
     sleep_precondition: Precondition {
         route: "/server_info",

@@ -19,13 +19,6 @@ pub(super) const API: ControlApi = ControlApi {
         path: "/collective_rpc",
         body: json!({"method": "reload_weights", "kwargs": {"weights_path": path}}),
     },
-    begin_transfer: "/start_weight_update",
-    end_transfer: "/finish_weight_update",
-    transfer_routes: &[
-        "/init_weight_transfer_engine",
-        "/update_weights",
-        "/shutdown_weight_transfer_engine",
-    ],
     update_precondition: Some(Precondition {
         route: "/is_paused",
         is_met: |answer| !answer["is_paused"].is_null(),
