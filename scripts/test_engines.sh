@@ -20,6 +20,7 @@ for release in $releases; do
 done
 [ -n "${STARLING_TEST_SGLANG_PYTHON:-}" ] || scripts/install_engine.sh sglang
 scripts/install_engine.sh llama.cpp
+scripts/install_engine.sh skyrl
 
 if [ -z "${STARLING_TEST_BINARY:-}" ]; then
     scripts/need.sh cargo cc
