@@ -1,4 +1,4 @@
-"""The admin client, against a gateway that answers from a script."""
+"""The admin client, against a gateway with scripted responses."""
 
 import json
 import threading

@@ -211,8 +211,8 @@ def test_restarted_engine_stays_out_until_the_next_update(trainer: Trainer) -> N
 
     def served_versions() -> set[str]:
         request = {"token_ids": PROMPTS[0], "sampling_params": {"max_tokens": 1}}
-        answers = [trainer.gateway.post("/inference/v1/generate", request) for _ in range(16)]
-        return {answer["choices"][0]["weight_versions"][0]["version"] for answer in answers}
+        bodies = [trainer.gateway.post("/inference/v1/generate", request) for _ in range(16)]
+        return {body["choices"][0]["weight_versions"][0]["version"] for body in bodies}
 
     trainer.update("transfer")
     [pid] = re.findall(r"engine process started pid=(\d+)", trainer.replicas[0].node.log())

@@ -1,4 +1,4 @@
-"""The gateway's token routes answer as the engines' own do."""
+"""The gateway's token routes respond as the engines' own do."""
 
 import base64
 import json
