@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use serde::{Deserialize, Serialize};
-use starling_cluster::discovery::{NodeRecord, NodeState, Snapshot};
+use starling_cluster::discovery::{NodeRecord, NodeState, NodeView, Snapshot};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Restart::Permanent;
 use starling_cluster::supervision::{ChildSpec, Handle};
@@ -21,7 +21,7 @@ use starling_protocol::endpoints;
 use starling_protocol::status::NodeStatus;
 use starling_sdk::Endpoint;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::plan::{self, ProgressTimer, WorkerProgress};
 use crate::desired_state::DesiredStore;
@@ -33,6 +33,7 @@ const WRITER_LABEL: &str = "writer";
 const MAX_QUEUED_REQUESTS: usize = 64;
 /// Covers the download of an adapter.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRIVE_INTERVAL: Duration = Duration::from_millis(50);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -223,6 +224,9 @@ impl WriterService {
 
 impl Writer {
     async fn run(&self, request: Request) -> Result<(), RpcError> {
+        if !self.store.is_writer() {
+            self.wait_for_records().await?;
+        }
         self.store.pull(&self.mesh).await?;
 
         let Request::Commit(change) = request else {
@@ -241,6 +245,20 @@ impl Writer {
         self.commit(change).await
     }
 
+    /// A member whose record has not arrived may be the writer, or have a newer state.
+    async fn wait_for_records(&self) -> Result<(), RpcError> {
+        let has_record = |view: &NodeView| view.record.version > 0 && !view.record.partial;
+        let deadline = Instant::now() + JOIN_TIMEOUT;
+
+        while !self.mesh.current_snapshot().nodes.iter().all(has_record) {
+            if Instant::now() >= deadline {
+                return Err(RpcError::unavailable("a node is still joining; retry"));
+            }
+            sleep(DRIVE_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     async fn promote(&self) -> Result<(), RpcError> {
         if self.store.is_writer() {
             return Ok(());
@@ -256,12 +274,6 @@ impl Writer {
             return Err(RpcError::invalid(format!(
                 "{node} is the writer; stop it first"
             )));
-        }
-
-        // A member whose record has not arrived may be the writer, or have a newer state.
-        let mut members = snapshot.nodes.iter();
-        if members.any(|view| view.record.version == 0 || view.record.partial) {
-            return Err(RpcError::unavailable("a node is still joining; retry"));
         }
 
         tracing::info!("this node becomes the writer of adapters and weight updates");
