@@ -11,7 +11,7 @@ const WAKES: &str = "starling_engine_wake_seconds_count";
 async fn join(cluster: &Cluster, front: &Node, name: &str, model: &str, device: &str) -> Node {
     let devices = format!("{}/{device},min-stay-secs=1", cluster.path().display());
     let mut args = vec!["--served-model-name", model, "--shared-devices", &devices];
-    args.extend(["--fault", "slow=5"]);
+    args.extend(["--fault", "slow=5", "--kv-cache-memory-mib", "128"]);
     cluster.join(name, &[&front.address], &args).await
 }
 
