@@ -55,7 +55,12 @@ pub(crate) enum WriterCommand {
     /// Show the writer, and how many changes it has saved.
     Status {},
     /// Make a node the writer, in place of one that is lost for good.
-    Promote { node: NodeId },
+    Promote {
+        /// The name of the new writer.
+        // `--node` has the default ID.
+        #[arg(id = "successor", value_name = "NODE")]
+        node: NodeId,
+    },
 }
 
 // With an `id`, a command fails if another update has replaced that one.

@@ -224,6 +224,26 @@ mod tests {
     }
 
     #[test]
+    fn every_plain_example_in_the_help_parses() {
+        for subcommand in Cli::command().get_subcommands() {
+            let help = subcommand.get_after_long_help().map(ToString::to_string);
+            let examples = help.iter().flat_map(|help| help.lines());
+            let is_plain = |line: &&str| !line.contains(['\\', '|', '>', '$', '#', '\'', '"']);
+
+            for line in examples
+                .filter(|line| line.starts_with("  starling "))
+                .filter(is_plain)
+            {
+                // A description may follow after two spaces.
+                let command = line.trim().split("  ").next().unwrap();
+                if let Err(error) = Cli::try_parse_from(command.split(' ')) {
+                    panic!("{line}: {error}");
+                }
+            }
+        }
+    }
+
+    #[test]
     fn served_model_names_may_be_separated_by_spaces_except_before_seeds() {
         let names = |line: &str| {
             let matches = Cli::command()
