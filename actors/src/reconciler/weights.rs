@@ -254,6 +254,16 @@ impl WeightsReconciler<'_> {
 
     async fn follow_update(&mut self, update: &WeightUpdate) -> Result<(), ControlError> {
         let engine = self.engine;
+        // Otherwise a reset would wait for an engine that waits for its trainer.
+        if update.is_running()
+            && update.target.source == WeightsSource::Startup
+            && engine.tag() == update.target.tag
+        {
+            for worker in &engine.workers {
+                worker.apply(StateEvent::WeightsReset);
+            }
+        }
+
         match self.next_step(update) {
             Step::Serve => self.serve().await?,
             Step::Load if engine.tag() == WeightsTag::UNKNOWN && engine.workers[0].is_managed => {

@@ -83,6 +83,8 @@ pub(crate) enum StateEvent {
     ActorStopped,
     Engine(Box<EngineReport>),
     Reconciled(ReconcileStatus),
+    /// An operator has asked for the start-up weights, which the engine has.
+    WeightsReset,
     /// Calibration and cache warm-up have ended.
     WarmedUp,
     SetRole(WorkerRole),
@@ -171,6 +173,7 @@ impl WorkerState {
             StateEvent::ActorStopped => self.engine = EngineStatus::Starting,
             StateEvent::Engine(report) => self.apply_report(*report),
             StateEvent::Reconciled(status) => self.reconciled = Some(status),
+            StateEvent::WeightsReset => self.has_lost_weights = false,
             StateEvent::WarmedUp if self.is_warming_up() => self.engine = EngineStatus::Ready,
             StateEvent::WarmedUp => {}
             StateEvent::SetRole(role) => self.role = role,
@@ -542,6 +545,11 @@ mod tests {
         state.apply(outage());
         assert_eq!(load(&mut state, None), WorkerPhase::Updating);
         assert_eq!(load(&mut state, Some("step-2")), WorkerPhase::Serving);
+
+        state.apply(outage());
+        assert_eq!(load(&mut state, None), WorkerPhase::Updating);
+        state.apply(StateEvent::WeightsReset);
+        assert_eq!(state.phase(), WorkerPhase::Serving);
     }
 
     #[test]
