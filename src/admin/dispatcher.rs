@@ -137,7 +137,7 @@ impl CommandDispatcher {
 
         let mut status = updater.status();
         if status.update.is_none() && status.workers.is_empty() {
-            return Err(RpcError::not_found("`model` has no workers or updates"));
+            return Err(RpcError::not_found("the model has no workers or updates"));
         }
         let latest_id = status.update.as_ref().map(|update| update.id);
         if id.is_some() && latest_id > id {

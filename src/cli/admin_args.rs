@@ -1,6 +1,7 @@
 //! Node lookup and RPC helpers shared by the admin subcommands.
 
 use std::path::PathBuf;
+use std::sync::Once;
 use std::time::Duration;
 
 use clap::Args;
@@ -122,7 +123,10 @@ pub(super) fn find_local_node(dir: Option<PathBuf>) -> Result<data_dir::NodeFile
             format!("{} ({})", node.name, dir.display())
         };
         let others = nodes.iter().map(describe).join(", ");
-        eprintln!("querying {}; other local nodes: {others}", describe(&first));
+        // A command that polls looks the node up again each time.
+        static NOTICE: Once = Once::new();
+        NOTICE
+            .call_once(|| eprintln!("querying {}; other local nodes: {others}", describe(&first)));
     }
     Ok(first.1)
 }

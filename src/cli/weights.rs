@@ -52,7 +52,7 @@ impl WeightsArgs {
             tokio::time::sleep(POLL_INTERVAL).await;
             let query = AdminCommand::Weights(Status(update.clone()));
             let latest: UpdateStatus = admin.send(query).await?;
-            if summarize(&latest) != summarize(&status) {
+            if !latest.is_settled && summarize(&latest) != summarize(&status) {
                 eprintln!("{}", summarize(&latest));
                 progressed_at = Instant::now();
             } else if progressed_at.elapsed() > COMMAND_TIMEOUT {

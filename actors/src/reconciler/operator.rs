@@ -141,7 +141,10 @@ impl WeightUpdater {
         let last = last.filter(|last| last.applies_to(base.as_deref()));
         let base = base.or_else(|| last.as_ref()?.base.clone());
         if last.is_none() && source == WeightsSource::Startup {
-            return Err(RpcError::not_found("`model` has never been updated"));
+            return Err(RpcError::not_found(format!(
+                "the model {} has never been updated",
+                self.model
+            )));
         }
 
         let previous = last
@@ -162,7 +165,7 @@ impl WeightUpdater {
             },
             _ => {
                 return Err(RpcError::invalid(format!(
-                    "`version` must be greater than {last_version}"
+                    "`version` (--weights-version) must be greater than {last_version}"
                 )));
             }
         };
@@ -209,7 +212,10 @@ impl WeightUpdater {
         let mut workers = self.status().workers;
         workers.retain(WorkerProgress::is_present);
         if workers.is_empty() {
-            return Err(RpcError::not_found("`model` has no running worker"));
+            return Err(RpcError::not_found(format!(
+                "the model {} has no running worker",
+                self.model
+            )));
         }
         if let Some(WorkerProgress { worker, engine, .. }) =
             workers.iter().find(|worker| worker.tag.is_none())

@@ -72,7 +72,9 @@ pub enum Hang {
     StartTimedOut(Duration),
     #[display("the engine printed nothing for {_0:.0?} while it restarted")]
     SilentRestart(Duration),
-    #[display("a failed update has left the engine's weights unknown")]
+    #[display(
+        "a failed load or another client has left the engine without the weights of `starling weights status`"
+    )]
     UnknownWeights,
 }
 
