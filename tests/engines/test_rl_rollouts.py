@@ -223,14 +223,3 @@ def test_restarted_engine_stays_out_until_the_next_update(trainer: Trainer) -> N
     trainer.update("transfer")
     wait_until(lambda: trainer.gateway.count_routable_workers() == 2, "both workers")
     assert served_versions() == {trainer.checkpoints[-1].name}
-
-
-def test_weight_update_is_refused_on_a_trainers_weights(
-    trainer: Trainer, capfd: pytest.CaptureFixture[str]
-) -> None:
-    trainer.update("reload")
-    wait_until(lambda: trainer.gateway.count_routable_workers() == 2, "both workers")
-
-    with pytest.raises(subprocess.CalledProcessError):
-        trainer.gateway.cli("weights", "update", SERVED_NAME, str(trainer.checkpoints[0]))
-    assert "a rollback could not restore them" in capfd.readouterr().err

@@ -1,4 +1,4 @@
-//! Replacement of a worker node while its attached vLLM or SGLang server keeps running.
+//! Weight updates of an attached vLLM or SGLang server, which outlives its node and has other clients.
 
 use std::time::Duration;
 
@@ -6,10 +6,12 @@ use futures::future::join_all;
 use serde_json::json;
 use starling_fake_server::{Dialect, MODEL_NAME};
 use starling_protocol::disagg::WorkerRole;
+use tokio::time::sleep;
 
 use super::harness::{WAIT_TIMEOUT, in_child, wait_until};
 use crate::cluster::{Cluster, Member, eventually};
 use crate::history::Invariant;
+use crate::http::HttpError;
 use crate::operator::call_any;
 use crate::run::{check_workers, simulate_with};
 use crate::scenario::{Change, NodeSpec, Scenario, ServerSpec};
@@ -76,4 +78,25 @@ fn vllm_resumes_after_its_node_is_replaced_in_a_pause() {
 fn sglang_resumes_after_its_node_is_replaced_in_a_pause() {
     let scenario = || gateway_and_worker(Dialect::Sglang);
     in_child(|seed| simulate_with(seed, scenario, replace_node_in_a_pause));
+}
+
+#[test]
+fn update_is_refused_on_weights_that_a_trainer_has_loaded() {
+    let check = async |cluster: &Cluster| {
+        join_all(cluster.members.iter().map(Member::start)).await;
+        wait_for_workers(cluster).await;
+        cluster.members[1].server.as_ref().unwrap().reload(1).await;
+        sleep(Duration::from_secs(5)).await;
+
+        let body = json!({"model": MODEL_NAME, "checkpoint": model_path(&cluster.directory, 0)});
+        let result = call_any(cluster, "weights/update", body).await;
+        let Err(HttpError::Status(400, message)) = result else {
+            panic!("the update is not refused: {result:?}");
+        };
+        assert!(
+            message.contains("a rollback could not restore"),
+            "{message}"
+        );
+    };
+    in_child(|seed| simulate_with(seed, || gateway_and_worker(Dialect::Vllm), check));
 }
