@@ -18,7 +18,7 @@ use tokio::sync::Semaphore;
 use super::command::{AdaptersCommand, AdminCommand, WeightsCommand, WriterCommand};
 use super::responses::{AdapterRow, WriterStatus, adapter_rows};
 
-/// A command may download an adapter or hash a checkpoint.
+/// Limits an admin command, which may download an adapter or hash a checkpoint.
 pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(3_600);
 const MAX_CONCURRENT_COMMANDS: usize = 16;
 

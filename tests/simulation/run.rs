@@ -30,7 +30,7 @@ use crate::workload::prompt::Prompt;
 use crate::workload::responses::Responses;
 
 const INITIAL_RESPONSES: usize = 8;
-/// One seed in this many has a hostile tenant, and one has writer faults, instead of the usual disturbances.
+/// Of every `SEED_PERIOD` seeds, one runs the hostile tenant scenario and one the writer faults.
 const SEED_PERIOD: u64 = 16;
 const HOSTILE_SEED_OFFSET: u64 = 7;
 const WRITER_SEED_OFFSET: u64 = 2;

@@ -15,7 +15,7 @@ pub struct WeightVersionSpan {
     pub end: u64,
 }
 
-/// Describes how a finished choice was generated.
+/// The weight versions and routed experts of a finished choice.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RolloutDetails {
     /// Covers the whole output. Neighbors have different versions.

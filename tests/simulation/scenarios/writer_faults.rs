@@ -227,7 +227,7 @@ impl WriterTrial {
         self.observe().await;
     }
 
-    /// Sends a command to a running node. Any node may crash meanwhile.
+    /// Sends a command to a random running node, and sometimes crashes a node while it is in flight.
     async fn send(&self, route: &str, body: Value) -> Result<Value, String> {
         let mut hosts = shuffled_indices()
             .into_iter()
