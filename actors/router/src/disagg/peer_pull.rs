@@ -182,8 +182,8 @@ fn pull_options<'a>(
                 }
 
                 let mut reads = offloaded.plan_reads(tiers, local_blocks, blocks);
-                if tiers.exclusive_blocks > 0 && ctx.hits[producer] > local_blocks {
-                    reads.wait_ms += flush_ms(ctx, producer, ctx.hits[producer].min(blocks));
+                if tiers.exclusive_blocks > 0 && offloaded.device > local_blocks {
+                    reads.wait_ms += flush_ms(ctx, producer, offloaded.device.min(blocks));
                 }
                 let checkpoint_blocks = workers.reports[producer].checkpoint_blocks;
                 let transfer_ms = workers.reports[consumer]

@@ -302,7 +302,7 @@ fn local_host_hit_beats_peer_pull() {
 }
 
 #[test]
-fn hybrid_pull_ends_at_a_checkpoint_that_the_peer_can_send() {
+fn hybrid_pull_ends_at_a_checkpoint_in_host_memory_and_waits_for_no_step() {
     let chain = hashes(9, 64);
     // The source's device has a checkpoint after 60 blocks.
     for (host, checkpoint_blocks, serves_peers, index_precision, expected) in [
@@ -324,6 +324,7 @@ fn hybrid_pull_ends_at_a_checkpoint_that_the_peer_can_send() {
                 }),
                 tiers: Some(TierRates {
                     serves_peers,
+                    exclusive_blocks: 1_000,
                     ..TIERS
                 }),
                 checkpoint_blocks,
