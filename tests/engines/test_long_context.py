@@ -42,3 +42,22 @@ def test_prompt_of_a_million_tokens_is_served(
     for response in responses:
         assert response["usage"]["prompt_tokens"] > 1_000_000
         assert response["usage"]["completion_tokens"] == 2
+
+
+@pytest.mark.parametrize(
+    ("route", "field", "limit"),
+    [
+        ("/inference/v1/generate", "token_ids", "max_tokens"),
+        ("/generate", "input_ids", "max_new_tokens"),
+    ],
+)
+def test_token_route_serves_a_million_tokens(
+    cluster: Cluster, family: LongContext, route: str, field: str, limit: str
+) -> None:
+    node = cluster.up("--engine-url", family.engine.url)
+    prompt = list(range(10_000, 20_000)) * 100
+
+    response = node.post(route, {field: prompt, "sampling_params": {limit: 2, "ignore_eos": True}})
+
+    usage = response.get("usage") or response["meta_info"]
+    assert (usage["prompt_tokens"], usage["completion_tokens"]) == (len(prompt), 2)

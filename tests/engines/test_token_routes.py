@@ -12,7 +12,7 @@ import pytest
 from harness import Client, Cluster, HttpError, Node, Sglang, Stream
 from harness.kv_connector import Deployment, measure, random_prompt
 from harness.paths import NEWEST_VLLM
-from harness.tiny_models import TinyVllm
+from harness.tiny_models import TinyNemotronH, TinyVllm
 
 VLLM = "/inference/v1/generate"
 SGLANG = "/generate"
@@ -256,3 +256,45 @@ def test_engine_without_capture_names_the_flag(cluster: Cluster) -> None:
     node = cluster.up(*cluster.sglang("--model-path", TinyMoe.checkpoint()).node_flags)
     with pytest.raises(HttpError, match=f"HTTP 400.*{CAPTURE}"):
         node.post(SGLANG, {**sglang_body(), "return_routed_experts": True})
+
+
+@pytest.mark.sglang
+def test_preferred_sampling_applies_only_where_the_engine_applies_it(cluster: Cluster) -> None:
+    # A negative penalty repeats tokens, so the output shows whether the penalty was applied.
+    preferred = {"top_k": 1, "max_new_tokens": 12, "frequency_penalty": -2}
+    flags = ["--preferred-sampling-params", json.dumps(preferred)]
+    engine = cluster.sglang("--model-path", TinyMoe.checkpoint(), *flags)
+    node = cluster.up(*engine.node_flags)
+
+    def generate(client: Client, **sampling: object) -> Any:
+        return client.post(SGLANG, {"input_ids": PROMPT, "sampling_params": sampling})["output_ids"]
+
+    expected = generate(engine)
+    overridden = generate(engine, frequency_penalty=0)
+    assert len(expected) == 12
+    assert expected != overridden
+
+    assert generate(node) == expected
+    assert generate(node, frequency_penalty=0) == overridden
+    completion = node.complete(PROMPT, max_tokens=12, return_token_ids=True)
+    assert completion.choices[0]["token_ids"] == overridden
+
+
+@pytest.mark.vllm
+def test_hybrid_model_continues_a_rollout_from_offloaded_state(cluster: Cluster) -> None:
+    fleet = Deployment(cluster, TinyNemotronH.on_release(NEWEST_VLLM), "--enable-scale-out")
+    worker = fleet.workers[0]
+    prompt = random_prompt(1, 640)
+
+    def generate(token_ids: list[int]) -> Any:
+        response = fleet.gateway.request(VLLM, vllm_body(token_ids, logprobs=1), worker.node.pin)
+        return json.load(response)["choices"][0]
+
+    next_turn = prompt + generate(prompt)["token_ids"] + random_prompt(2, 9)
+    worker.wait_idle()
+    worker.clear_engine_cache()
+    with measure(worker) as counts:
+        actual = generate(next_turn)
+
+    assert counts["loaded_tokens"] >= len(prompt) // 2
+    assert_contains(actual, uncached_choice(worker.engine, vllm_body(next_turn, logprobs=1)))

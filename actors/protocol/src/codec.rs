@@ -130,6 +130,9 @@ pub struct CodecReport {
     pub tool_difference: Option<CodecDifference>,
     /// Replaces the model's `generation_config.json`, if known.
     pub defaults: Option<EngineDefaults>,
+    /// Applies only on SGLang's `/generate`, where `max_tokens` is a default and not a bound.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preferred_sampling: Option<EngineDefaults>,
 }
 
 impl CodecReport {
@@ -147,6 +150,7 @@ impl CodecReport {
             chat_difference: self.chat_difference.max(other.chat_difference),
             tool_difference: self.tool_difference.max(other.tool_difference),
             defaults: self.defaults.or(other.defaults),
+            preferred_sampling: self.preferred_sampling.or(other.preferred_sampling),
         }
     }
 

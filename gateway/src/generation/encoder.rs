@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use starling_protocol::codec::{CodecReport, EngineDefaults};
 
 use super::recording::Recorder;
 use crate::error::{ApiError, RefusalWriter};
@@ -42,7 +43,12 @@ pub(crate) trait ResponseEncoder: Send {
 /// The response side of an API whose requests are translated to chat or text completions.
 pub(crate) trait ApiAdapter: Send + Sync {
     /// Sets the parameters for which the translated body has no field.
-    fn configure(&self, _: &mut CommonParams) {}
+    fn configure(&self, _: &mut CommonParams, _: &CodecReport) {}
+
+    /// Returns the settings that the engine applies on its own route for this API.
+    fn engine_defaults(&self, codec: &CodecReport) -> Option<EngineDefaults> {
+        codec.defaults
+    }
 
     /// Creates the encoder for one attempt at the request.
     fn encoder(&self, metadata: ResponseMetadata) -> Box<dyn ResponseEncoder>;

@@ -486,8 +486,10 @@ impl<R: ApiRequest> AdmittedRequest<R> {
 
         let params = request.params_mut();
         params.cache_salt.clone_from(&self.cache_salt);
+        let mut defaults = model.codec.defaults;
         if let Some(adapter) = &self.api_adapter {
-            adapter.configure(params);
+            adapter.configure(params, &model.codec);
+            defaults = adapter.engine_defaults(&model.codec);
         }
         if omits_limit {
             params.max_tokens = Some(model.card.context_length);
@@ -496,7 +498,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
             return pass_through::preprocess(app, permit, model, R::KIND, request).await;
         }
 
-        if let Some(defaults) = model.codec.defaults {
+        if let Some(defaults) = defaults {
             params.apply_engine_defaults(defaults);
         }
         request.preprocess(path, permit, resolver).await

@@ -41,17 +41,9 @@ impl CompletionBuilder {
         fields: &mut FieldReader,
         default_model: Option<String>,
     ) -> Result<(Self, FieldReader)> {
-        // On these routes, neither engine samples with the model's `generation_config.json`.
         let body = json!({
             "model": default_model,
             "max_tokens": null,
-            "temperature": 1,
-            "top_p": 1,
-            "top_k": 0,
-            "min_p": 0,
-            "repetition_penalty": 1,
-            "presence_penalty": 0,
-            "frequency_penalty": 0,
             "return_token_ids": true,
             "return_weight_versions": true,
         });

@@ -2,8 +2,9 @@
 
 use bytes::BytesMut;
 use serde_json::{Value, json};
+use starling_protocol::codec::{CodecReport, EngineDefaults};
 use starling_protocol::routed_experts::{ROUTED_EXPERTS_PARAM, RoutedExperts, RoutedExpertsParams};
-use starling_protocol::sampling::SampledToken;
+use starling_protocol::sampling::{SampledToken, SamplingDefaults};
 
 use super::builder::{CompletionBuilder, reject_unread, take_token_ids};
 use crate::error::{ApiError, RefusalWriter};
@@ -50,9 +51,7 @@ pub(super) fn translate(
     if sampling.take("n").is_some_and(|count| count != 1) {
         return Err(sampling.invalid("n", "must be 1; send a request per sample"));
     }
-    if !sampling.is_null("max_new_tokens") {
-        builder.body["max_tokens"] = DEFAULT_MAX_TOKENS.into();
-    }
+    let is_unlimited = sampling.is_null("max_new_tokens");
     for (from, to) in SAMPLING_PARAMS {
         builder.rename(&mut sampling, from, to);
     }
@@ -73,6 +72,7 @@ pub(super) fn translate(
     }
 
     let adapter = GenerateAdapter {
+        has_default_limit: !is_unlimited && builder.body["max_tokens"].is_null(),
         has_top_logprobs: num_top > Some(0),
         logprob_start: start.unwrap_or(0),
         routed_experts: take_routed_experts(&mut fields)?,
@@ -97,14 +97,29 @@ fn take_routed_experts(fields: &mut FieldReader) -> Result<Option<RoutedExpertsP
 
 #[derive(Clone, Copy)]
 struct GenerateAdapter {
+    has_default_limit: bool,
     has_top_logprobs: bool,
     logprob_start: usize,
     routed_experts: Option<RoutedExpertsParams>,
 }
 
 impl ApiAdapter for GenerateAdapter {
-    fn configure(&self, params: &mut CommonParams) {
+    fn configure(&self, params: &mut CommonParams, codec: &CodecReport) {
         params.output.routed_experts = self.routed_experts;
+        if self.has_default_limit {
+            let preferred = codec.preferred_sampling.and_then(|it| it.max_tokens);
+            params.max_tokens = Some(preferred.unwrap_or(DEFAULT_MAX_TOKENS));
+        }
+    }
+
+    fn engine_defaults(&self, codec: &CodecReport) -> Option<EngineDefaults> {
+        // On this route, SGLang does not sample with the model's `generation_config.json`.
+        let preferred = codec.preferred_sampling.unwrap_or_default();
+        Some(EngineDefaults {
+            sampling: preferred.sampling.or(SamplingDefaults::NEUTRAL),
+            max_tokens: codec.defaults.and_then(|defaults| defaults.max_tokens),
+            ..preferred
+        })
     }
 
     fn encoder(&self, metadata: ResponseMetadata) -> Box<dyn ResponseEncoder> {

@@ -3,8 +3,9 @@
 use bytes::BytesMut;
 use serde::Deserialize;
 use starling_ids::TokenId;
+use starling_protocol::codec::{CodecReport, EngineDefaults};
 use starling_protocol::routed_experts::RoutedExpertsParams;
-use starling_protocol::sampling::SampledToken;
+use starling_protocol::sampling::{SampledToken, SamplingDefaults};
 
 use super::builder::{CompletionBuilder, reject_unread, take_token_ids};
 use crate::error::{ApiError, RefusalWriter};
@@ -92,7 +93,16 @@ struct InferenceAdapter {
 }
 
 impl ApiAdapter for InferenceAdapter {
-    fn configure(&self, params: &mut CommonParams) {
+    fn engine_defaults(&self, codec: &CodecReport) -> Option<EngineDefaults> {
+        // On this route, vLLM does not sample with the model's `generation_config.json`.
+        Some(EngineDefaults {
+            sampling: SamplingDefaults::NEUTRAL,
+            max_tokens: codec.defaults.and_then(|defaults| defaults.max_tokens),
+            ..EngineDefaults::default()
+        })
+    }
+
+    fn configure(&self, params: &mut CommonParams, _: &CodecReport) {
         let unasked = RoutedExpertsParams {
             start: 0,
             is_required: false,

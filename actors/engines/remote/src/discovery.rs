@@ -142,6 +142,7 @@ mod tests {
             is_speech_only: false,
             token_routes: None,
             renderer: None,
+            preferred_sampling: None,
             warnings: Vec::new(),
         }
     }

@@ -72,6 +72,7 @@ pub(crate) async fn qualify(
         .any(|it| it.ignores_generation_config);
     Ok(CodecReport {
         defaults: read_defaults(&options.launch_settings, is_neutral),
+        preferred_sampling: metadata.preferred_sampling,
         ..compare_prompts(context, metadata, build).await?
     })
 }

@@ -1,6 +1,7 @@
 //! What a server reports about its model and its cache.
 
 use serde_json::Value;
+use starling_protocol::codec::EngineDefaults;
 
 use super::ServerKind;
 use super::query::DiscoveryError;
@@ -37,6 +38,8 @@ pub struct ServerMetadata {
     pub token_routes: Option<TokenRoutes>,
     /// Set if the server renders a whole chat request, but parses no tokens.
     pub renderer: Option<PromptRenderer>,
+    /// The defaults of the server's token route, if they are configured apart from its chats'.
+    pub preferred_sampling: Option<EngineDefaults>,
     /// The server's flags that cost performance, each with its remedy.
     pub warnings: Vec<&'static str>,
 }
@@ -79,6 +82,7 @@ impl ServerMetadata {
             is_speech_only: false,
             token_routes: None,
             renderer: None,
+            preferred_sampling: None,
             warnings: Vec::new(),
         }
     }

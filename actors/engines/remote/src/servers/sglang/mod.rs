@@ -105,6 +105,7 @@ impl ServerApi for Sglang {
         }
         metadata.is_pooling = model["is_generation"] == false;
         metadata.renderer = codec::find_renderer(client, &server).await?;
+        metadata.preferred_sampling = codec::read_preferred_sampling(&model)?;
         metadata.set_block_size(parse_positive(&server["page_size"]));
         let count = parse_positive(&server["dp_size"]).max(parse_positive(&server["attn_dp_size"]));
         metadata.ranks = (0..count.unwrap_or(1).min(MAX_RANKS + 1)).collect();
