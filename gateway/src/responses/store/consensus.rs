@@ -213,6 +213,8 @@ pub enum Step {
 struct Tally {
     num_agreed: usize,
     num_gone: usize,
+    /// Whether a voter was known to be gone before the round's requests were sent.
+    follows_loss: bool,
     highest_accepted: Option<Proposal>,
 }
 
@@ -304,6 +306,12 @@ impl Proposer {
                 self.enter(Phase::Accept(Proposal { ballot, decision }));
                 Step::Continue
             }
+            // One of two voters decides alone only by a vote cast after the other has gone.
+            // Otherwise, each could vote for a different proposal and then go.
+            phase @ Phase::Accept(_) if self.is_lone_vote() && !self.tally.follows_loss => {
+                self.enter(phase);
+                Step::Continue
+            }
             Phase::Accept(Proposal { decision, .. }) => {
                 let is_wanted = wanted.as_ref() == Some(&decision);
                 self.restart(decision);
@@ -316,7 +324,12 @@ impl Proposer {
         }
     }
 
+    fn is_lone_vote(&self) -> bool {
+        self.tally.num_agreed <= self.request.decided.voters.len() / 2
+    }
+
     fn restart(&mut self, decided: Decision) {
+        self.tally = Tally::default();
         match self.goal.next_decision(&decided) {
             Some(_) => self.prepare_above(self.ballot),
             None => self.enter(Phase::Learn),
@@ -331,7 +344,10 @@ impl Proposer {
 
     fn enter(&mut self, phase: Phase) {
         self.request.phase = phase;
-        self.tally = Tally::default();
+        self.tally = Tally {
+            follows_loss: self.tally.follows_loss || self.tally.num_gone > 0,
+            ..Tally::default()
+        };
     }
 }
 

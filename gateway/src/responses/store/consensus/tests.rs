@@ -63,6 +63,26 @@ fn a_read_needs_half_of_the_voters() {
 }
 
 #[test]
+fn a_vote_from_before_the_other_voter_left_decides_nothing() {
+    let first = undecided(2);
+    let mut acceptors = [0, 1].map(Acceptor::new);
+    let mut proposer = Proposer::new(Goal::Delete, first.clone(), 1);
+    let mut run_round = |is_up: [bool; 2]| {
+        (0..2).find_map(|index| {
+            acceptors[index].handle(proposer.request());
+            let reply = is_up[index].then(|| acceptors[index].clone());
+            proposer.on_reply(&first.voters[index], reply)
+        })
+    };
+    assert_eq!(run_round([true, true]), Some(Step::Continue));
+
+    // The second voter may have outlived the first, and chosen another proposal alone.
+    assert_eq!(run_round([true, false]), Some(Step::Continue));
+
+    assert_eq!(run_round([false, false]), Some(Step::Lost));
+}
+
+#[test]
 fn a_voter_that_left_after_enlisting_is_not_installed() {
     let [with_leaver, without_leaver] = [0..2, 0..1].map(|tokens| Goal::Reconfigure {
         after: 0,
