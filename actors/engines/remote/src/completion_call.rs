@@ -14,6 +14,7 @@ use starling_metrics::Metric;
 use starling_protocol::structured_output::StructuredOutput;
 use tokio::time::timeout;
 
+use crate::health::confirm_weights;
 use crate::http::{HttpError, read_body};
 use crate::pass_through::document;
 use crate::pass_through::request::classify_response;
@@ -246,6 +247,14 @@ async fn stream_response(
                 parse_event_or_error(&mut *request.parser, &data).unwrap_or_else(invalid_event);
             if !matches!(chunk.end, Some(StreamEnd::Error(_)))
                 && let Some(Err(error)) = expected_prompt.take().map(|prompt| prompt.check(&data))
+            {
+                return Ok(ResponseChunk::error(error));
+            }
+
+            // A server that resumes from a pause may send tokens before a poll finds its new weights.
+            if chunk.has_new_tokens()
+                && context.has_unconfirmed_weights.load(Ordering::Acquire)
+                && let Err(error) = Box::pin(confirm_weights(context, true, None)).await
             {
                 return Ok(ResponseChunk::error(error));
             }

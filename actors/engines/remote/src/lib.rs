@@ -178,6 +178,7 @@ impl RemoteModel {
             has_new_tokens: AtomicBool::new(false),
             has_requests: AtomicBool::new(false),
             is_put_to_sleep: AtomicBool::new(false),
+            has_unconfirmed_weights: AtomicBool::new(false),
             has_salted_prompts: AtomicBool::new(false),
         };
         let ranks = Vec::from_iter(connections.iter().map(create_context).map(Arc::new));

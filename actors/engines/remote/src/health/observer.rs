@@ -178,6 +178,9 @@ impl Observer {
         self.sender
             .send(IoEvent::State(Box::new(self.state.clone())))
             .await;
+
+        let is_unconfirmed = phase != ServerPhase::Serving && self.state.are_weights_polled;
+        (self.context.has_unconfirmed_weights).store(is_unconfirmed, Ordering::Release);
         Ok(())
     }
 
