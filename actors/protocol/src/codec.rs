@@ -130,7 +130,7 @@ pub struct CodecReport {
     pub tool_difference: Option<CodecDifference>,
     /// Replaces the model's `generation_config.json`, if known.
     pub defaults: Option<EngineDefaults>,
-    /// Applies only on SGLang's `/generate`, where `max_tokens` is a default and not a bound.
+    /// SGLang's `--preferred-sampling-params`: values for the fields that a `/generate` request omits.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub preferred_sampling: Option<EngineDefaults>,
 }

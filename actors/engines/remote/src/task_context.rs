@@ -116,7 +116,7 @@ pub(crate) struct TaskContext {
     pub(crate) has_requests: AtomicBool,
     /// Whether the server sleeps at this node's request.
     pub(crate) is_put_to_sleep: AtomicBool,
-    /// Whether the server was last seen paused, and only a health check would find new weights.
+    /// Whether the server was paused since its weights were last read, so they may have changed.
     pub(crate) has_unconfirmed_weights: AtomicBool,
     /// Whether a request with a cache salt (tenant isolation) has been sent to the server.
     pub(crate) has_salted_prompts: AtomicBool,

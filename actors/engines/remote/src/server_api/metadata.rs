@@ -38,7 +38,7 @@ pub struct ServerMetadata {
     pub token_routes: Option<TokenRoutes>,
     /// Set if the server renders a whole chat request, but parses no tokens.
     pub renderer: Option<PromptRenderer>,
-    /// The defaults of the server's token route, if they are configured apart from its chats'.
+    /// SGLang's `--preferred-sampling-params`, which apply to `/generate` but not to chat requests.
     pub preferred_sampling: Option<EngineDefaults>,
     /// The server's flags that cost performance, each with its remedy.
     pub warnings: Vec<&'static str>,
