@@ -186,6 +186,11 @@ impl PoisonTracker {
         self.tenants.workers_of_others(&key.tenant)
     }
 
+    /// Iterates over the workers that other confined tenants may have crashed already.
+    pub(crate) fn crashed_workers(&self, key: &RequestKey) -> impl Iterator<Item = &WorkerId> {
+        self.tenants.crashes_of_others(&key.tenant)
+    }
+
     /// Records that a request has been queued because of [`TenantVerdict::Canary`].
     pub(crate) fn record_wait(&mut self, tenant: &TenantKey) {
         self.tenants.record_wait(tenant);

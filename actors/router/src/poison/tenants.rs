@@ -154,6 +154,13 @@ impl Tenants {
         confinements.flat_map(|confinement| confinement.workers.iter())
     }
 
+    /// Iterates over the workers whose crashes count against the other confined tenants.
+    pub(super) fn crashes_of_others(&self, key: &TenantKey) -> impl Iterator<Item = &WorkerId> {
+        let others = self.tenants.iter().filter(move |(other, _)| *other != key);
+        let confined = others.filter(|(_, other)| other.confinement.is_some());
+        confined.flat_map(|(_, other)| other.crashes.iter().map(|crash| &crash.worker))
+    }
+
     pub(super) fn record_wait(&mut self, key: &TenantKey) {
         if let Some(tenant) = self.tenants.get_mut(key) {
             tenant.canaries.has_waited = true;

@@ -336,6 +336,39 @@ fn failovers_avoid_the_workers_of_a_confined_tenant() {
 }
 
 #[test]
+fn failovers_prefer_intact_workers_when_confinements_cover_all() {
+    let mut fleet = Fleet::new(4, 256, 1);
+    for tenant in ["first", "second", INNOCENT] {
+        earn_trust(&mut fleet, tenant);
+    }
+    for tenant in [["first"; 8], ["second"; 8]].concat() {
+        fleet.submit(Request {
+            defect: Some(Defect::Late(secs(60))),
+            ..request(tenant, 10)
+        });
+    }
+    fleet.run(Duration::from_millis(100));
+    fleet.crash(0);
+    fleet.crash(1);
+    fleet.run(Duration::from_millis(500));
+    fleet.restart_engines();
+
+    let clients: Vec<_> = (0..60)
+        .map(|_| fleet.submit(request(INNOCENT, 50)))
+        .collect();
+    fleet.run(Duration::from_millis(300));
+    assert_eq!(confined_tenants(&fleet), ["first", "second"]);
+
+    fleet.crash(0);
+    fleet.run(secs(2));
+
+    let failovers = clients
+        .iter()
+        .filter_map(|it| fleet.clients[*it].engines.get(1));
+    assert_eq!(Vec::from_iter(BTreeSet::from_iter(failovers)), [&2, &3]);
+}
+
+#[test]
 fn constraint_of_a_quarantined_request_is_refused_unless_it_has_worked() {
     for has_worked in [false, true] {
         let mut fleet = Fleet::new(6, 256, 1);

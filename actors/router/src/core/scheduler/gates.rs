@@ -121,8 +121,13 @@ pub(super) fn failover_workers(
     }
 
     let key = route.input.key();
-    let risky = poison.risky_workers(&key);
-    let risky: Vec<_> = risky.filter_map(|worker| workers.slot(worker)).collect();
+    let to_slot = |worker| workers.slot(worker);
+    let mut risky: Vec<_> = poison.risky_workers(&key).filter_map(to_slot).collect();
+    // The confinements of an attacker and a bystander can cover all workers between them.
+    if workers.occupied_slots().all(|slot| risky.contains(&slot)) {
+        risky = poison.crashed_workers(&key).filter_map(to_slot).collect();
+    }
+
     let others = workers
         .occupied_slots()
         .filter(|slot| !risky.contains(slot));
