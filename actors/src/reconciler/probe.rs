@@ -1,4 +1,4 @@
-//! Tests new weights and adapters with one fixed prompt. Engines load a tensor that is not finite,
+//! Tests new weights and adapters with fixed prompts. Engines load a tensor that is not finite,
 //! and skip one whose name they do not know, without an error.
 
 use std::time::Duration;
@@ -18,6 +18,8 @@ use crate::worker::context::WorkerContext;
 const TIMEOUT: Duration = Duration::from_secs(120);
 const PROMPT_TOKENS: u32 = 8;
 const OUTPUT_TOKENS: u32 = 4;
+/// One prompt can miss an adapter's effect, as when it selects none of the adapted experts.
+const ADAPTER_PROMPTS: u32 = 4;
 /// Logprobs that are closer than this differ only by rounding.
 const MIN_ADAPTER_EFFECT: f32 = 1e-5;
 
@@ -27,7 +29,7 @@ pub(super) async fn check_weights(worker: &WorkerContext) -> Result<ProbeOutput,
         return Ok(ProbeOutput::default());
     }
 
-    let tokens = generate(worker, None).await?;
+    let tokens = generate(worker, 0, None).await?;
     let round = |token: &SampledToken| (token.id, (token.logprob.unwrap_or(0.0) * 1e3) as i32);
     Ok(ProbeOutput(tokens.iter().map(round).collect()))
 }
@@ -38,14 +40,18 @@ pub(super) async fn check_adapter(worker: &WorkerContext, name: &str) -> Result<
         return Ok(());
     }
 
-    let (base, adapted) = tokio::join!(generate(worker, None), generate(worker, Some(name)));
-    let base = base.map_err(|error| Unavailable(error.to_string()))?;
-    if std::iter::zip(&base, &adapted?).all(|(base, adapted)| is_same(base, adapted)) {
-        return Err(Rejected(
-            "the adapter does not change the model's output; check that it is trained, and that its tensors are named as in this model".to_owned(),
-        ));
+    for prompt_index in 0..ADAPTER_PROMPTS {
+        let run = |adapter| generate(worker, prompt_index, adapter);
+        let (base, adapted) = tokio::join!(run(None), run(Some(name)));
+        let base = base.map_err(|error| Unavailable(error.to_string()))?;
+        if !std::iter::zip(&base, &adapted?).all(|(base, adapted)| is_same(base, adapted)) {
+            return Ok(());
+        }
     }
-    Ok(())
+
+    Err(Rejected(
+        "the adapter does not change the model's output; check that it is trained, and that its tensors are named as in this model".to_owned(),
+    ))
 }
 
 fn can_probe(worker: &WorkerContext) -> bool {
@@ -59,9 +65,10 @@ fn is_same(left: &SampledToken, right: &SampledToken) -> bool {
 
 async fn generate(
     worker: &WorkerContext,
+    prompt_index: u32,
     adapter: Option<&str>,
 ) -> Result<Vec<SampledToken>, ControlError> {
-    let generated = timeout(TIMEOUT, run_prompt(worker, adapter)).await;
+    let generated = timeout(TIMEOUT, run_prompt(worker, prompt_index, adapter)).await;
     let generated = generated.unwrap_or_else(|_| Err(format!("no output within {TIMEOUT:?}")));
     let tokens =
         generated.map_err(|error| Unavailable(format!("a test prompt failed: {error}")))?;
@@ -77,6 +84,7 @@ async fn generate(
 
 async fn run_prompt(
     worker: &WorkerContext,
+    prompt_index: u32,
     adapter: Option<&str>,
 ) -> Result<Vec<SampledToken>, String> {
     let state = worker.state();
@@ -85,7 +93,8 @@ async fn run_prompt(
     let card = &capabilities.card;
 
     // Special tokens are at either end of a vocabulary.
-    let prompt = (0..PROMPT_TOKENS).map(|index| card.vocab_size / 4 + index);
+    let first_token = card.vocab_size / 4 + prompt_index * PROMPT_TOKENS;
+    let prompt = first_token..first_token + PROMPT_TOKENS;
     let mut spec = GenerateSpec::new(card.id.clone(), prompt.collect());
     spec.version = Some(capabilities.version);
     spec.adapter = adapter.map(str::to_owned);
