@@ -239,10 +239,15 @@ async fn reload(cluster: &Cluster, member: &Member, worker: &str, weights: u32) 
     }
 }
 
-/// Selects other weights for the nodes that start from now on, and returns them.
+/// Returns other weights, and selects them for the nodes that start from now on.
+///
+/// Servers keep their checkpoint if the operator registers adapters or updates, because those do
+/// not apply to another one. `scenarios::attached_servers` checks that rule.
 fn draw_weights(cluster: &Cluster) -> u32 {
     let weights = (cluster.weights.get() + rand::random_range(1..NUM_WEIGHTS)) % NUM_WEIGHTS;
-    cluster.weights.set(weights);
+    if cluster.scenario.server.is_none() || !cluster.scenario.has_desired_state() {
+        cluster.weights.set(weights);
+    }
     weights
 }
 

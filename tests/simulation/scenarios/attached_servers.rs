@@ -1,18 +1,18 @@
-//! Weight updates of an attached vLLM or SGLang server, which outlives its node and has other clients.
+//! Weight updates and adapters of an attached vLLM or SGLang server, which outlives its node and has other clients.
 
 use std::time::Duration;
 
 use futures::future::join_all;
 use serde_json::json;
-use starling_fake_server::{Dialect, MODEL_NAME};
+use starling::admin::{WorkersResponse, op};
+use starling_fake_server::{Dialect, MODEL_NAME, files};
 use starling_protocol::disagg::WorkerRole;
-use tokio::time::sleep;
 
 use super::harness::{WAIT_TIMEOUT, in_child, wait_until};
 use crate::cluster::{Cluster, Member, eventually};
 use crate::history::Invariant;
-use crate::http::HttpError;
-use crate::operator::call_any;
+use crate::http::{self, HttpError};
+use crate::operator::{UpdateKind, add_adapter, call_any, update_weights};
 use crate::run::{check_workers, simulate_with};
 use crate::scenario::{Change, NodeSpec, Scenario, ServerSpec};
 use crate::server::model_path;
@@ -43,6 +43,22 @@ async fn wait_for_workers(cluster: &Cluster) {
         check_workers(cluster).await
     })
     .await;
+}
+
+/// Returns what identifies the worker's weights, as the gateway sees it.
+async fn weights_epoch(cluster: &Cluster) -> Option<String> {
+    let reply = cluster.admin(&cluster.members[0], op::WORKERS, ()).await;
+    let rows: WorkersResponse = starling_codec::decode(&reply.unwrap()).unwrap();
+    rows.workers.into_iter().next()?.weights_epoch
+}
+
+/// Returns the version of the weights that complete a prompt for `model`.
+async fn served_version(cluster: &Cluster, model: &str) -> Result<String, HttpError> {
+    let body = json!({"model": model, "prompt": "Hello", "max_tokens": 1});
+    let request = http::request("POST", "/v1/completions", Some(body));
+    let response = Box::pin(cluster.members[0].http.send(request)).await?;
+    let version = &response.headers()["x-starling-weights-version"];
+    Ok(version.to_str().unwrap().to_owned())
 }
 
 /// Replaces the worker's node with one that has an empty disk, while an update has paused the server.
@@ -85,8 +101,14 @@ fn update_is_refused_on_weights_that_a_trainer_has_loaded() {
     let check = async |cluster: &Cluster| {
         join_all(cluster.members.iter().map(Member::start)).await;
         wait_for_workers(cluster).await;
+        let at_startup = weights_epoch(cluster).await;
+
         cluster.members[1].server.as_ref().unwrap().reload(1).await;
-        sleep(Duration::from_secs(5)).await;
+        wait_until("the gateway sees new weights", WAIT_TIMEOUT, async || {
+            let epoch = weights_epoch(cluster).await;
+            epoch.is_some() && epoch != at_startup
+        })
+        .await;
 
         let body = json!({"model": MODEL_NAME, "checkpoint": model_path(&cluster.directory, 0)});
         let result = call_any(cluster, "weights/update", body).await;
@@ -97,6 +119,55 @@ fn update_is_refused_on_weights_that_a_trainer_has_loaded() {
             message.contains("a rollback could not restore"),
             "{message}"
         );
+    };
+    in_child(|seed| simulate_with(seed, || gateway_and_worker(Dialect::Vllm), check));
+}
+
+#[test]
+fn adapter_and_update_do_not_follow_a_rollout_of_another_checkpoint() {
+    let check = async |cluster: &Cluster| {
+        join_all(cluster.members.iter().map(Member::start)).await;
+        wait_for_workers(cluster).await;
+        add_adapter(cluster, "law").await;
+        Box::pin(update_weights(cluster, UpdateKind::Checkpoint)).await;
+        assert_eq!(served_version(cluster, "law").await.unwrap(), "1");
+
+        let worker = &cluster.members[1];
+        cluster.weights.set(1);
+        worker.stop().await;
+        let server = worker.server.as_ref().unwrap();
+        server.crash(Duration::from_secs(1)).await;
+        worker.start().await;
+        wait_for_workers(cluster).await;
+
+        assert_eq!(served_version(cluster, MODEL_NAME).await.unwrap(), "0");
+        let refused = served_version(cluster, "law").await;
+        assert!(matches!(refused, Err(HttpError::Status(503, _))));
+
+        add_adapter(cluster, "law").await;
+        assert_eq!(served_version(cluster, "law").await.unwrap(), "0");
+    };
+    in_child(|seed| simulate_with(seed, || gateway_and_worker(Dialect::Vllm), check));
+}
+
+#[test]
+fn adapter_is_accepted_although_it_leaves_the_first_test_prompt_unchanged() {
+    /// The simulated model continues that prompt with the same word as without an adapter.
+    const WEIGHTS: u32 = 3_272_453_461;
+
+    let check = async |cluster: &Cluster| {
+        join_all(cluster.members.iter().map(Member::start)).await;
+        wait_for_workers(cluster).await;
+        let register = async |weights: u32| {
+            let source = cluster.directory.join(weights.to_string());
+            files::write_adapter(&source, weights, false);
+            let body = json!({"name": "law", "model": MODEL_NAME, "source": source});
+            call_any(cluster, "adapters/add", body).await
+        };
+
+        let without_effect = register(0).await;
+        assert!(matches!(without_effect, Err(HttpError::Status(400, _))));
+        register(WEIGHTS).await.unwrap();
     };
     in_child(|seed| simulate_with(seed, || gateway_and_worker(Dialect::Vllm), check));
 }
