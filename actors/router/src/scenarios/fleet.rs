@@ -162,6 +162,7 @@ impl Client {
 pub(super) struct Engine {
     pub(super) sickness: Option<Sickness>,
     pub(super) is_dead: bool,
+    is_prefill_only: bool,
     /// The steps per token that the engine measured on its last request.
     measured_steps: u32,
     /// Client indexes, running ones first.
@@ -367,6 +368,14 @@ impl Fleet {
 
     pub(super) fn num_dead(&self) -> usize {
         self.engines.iter().filter(|engine| engine.is_dead).count()
+    }
+
+    pub(super) fn add_prefill_engine(&mut self) {
+        self.engines.push(Engine {
+            is_prefill_only: true,
+            ..Engine::default()
+        });
+        self.publish_catalog();
     }
 
     pub(super) fn restart_engines(&mut self) {
@@ -706,7 +715,7 @@ impl Fleet {
             adapters: [("tuned".to_owned(), String::new())].into(),
             ..WorkerStatus::default()
         };
-        let describe = |index| CatalogWorker {
+        let describe = |index: usize| CatalogWorker {
             id: worker(index),
             incarnation: Incarnation(1),
             limits: EngineLimits {
@@ -715,7 +724,11 @@ impl Fleet {
                 max_num_batched_tokens: 65_536,
                 kv_blocks: KV_BLOCKS,
             },
-            role: WorkerRole::Both,
+            role: if self.engines[index].is_prefill_only {
+                WorkerRole::Prefill
+            } else {
+                WorkerRole::Both
+            },
             suspect: false,
             attributes: Arc::new(status.clone().into()),
         };

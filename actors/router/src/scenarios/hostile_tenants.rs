@@ -359,6 +359,10 @@ fn failovers_prefer_intact_workers_when_confinements_cover_all() {
     fleet.run(Duration::from_millis(300));
     assert_eq!(confined_tenants(&fleet), ["first", "second"]);
 
+    // One of these is in no confinement, but cannot continue a stream.
+    for _ in 0..3 {
+        fleet.add_prefill_engine();
+    }
     fleet.crash(0);
     fleet.run(secs(2));
 

@@ -111,20 +111,26 @@ pub(super) fn confinement(
 }
 
 /// Returns the workers that a failover should prefer to those of a confined tenant, in ascending order.
+/// If that leaves it none, it avoids only the workers that such tenants have crashed.
 pub(super) fn failover_workers(
     route: &PendingRoute,
     poison: &PoisonTracker,
     workers: &WorkerTable,
 ) -> Option<Vec<WorkerSlot>> {
-    if route.input.request.blamed.is_empty() {
+    let blamed = &route.input.request.blamed;
+    if blamed.is_empty() {
         return None;
     }
 
     let key = route.input.key();
     let to_slot = |worker| workers.slot(worker);
     let mut risky: Vec<_> = poison.risky_workers(&key).filter_map(to_slot).collect();
+
     // The confinements of an attacker and a bystander can cover all workers between them.
-    if workers.occupied_slots().all(|slot| risky.contains(&slot)) {
+    let mut candidates = workers.iter_slots().filter(|(id, slot)| {
+        workers.limits[*slot].role.can_decode() && blamed.iter().all(|it| it.worker != **id)
+    });
+    if candidates.all(|(_, slot)| risky.contains(&slot)) {
         risky = poison.crashed_workers(&key).filter_map(to_slot).collect();
     }
 
