@@ -239,10 +239,10 @@ async fn reload(cluster: &Cluster, member: &Member, worker: &str, weights: u32) 
     }
 }
 
-/// Returns other weights, and selects them for the nodes that start from now on.
+/// Returns weights other than those that nodes start with, and makes nodes start with them.
 ///
-/// Servers keep their checkpoint if the operator registers adapters or updates, because those do
-/// not apply to another one. `scenarios::attached_servers` checks that rule.
+/// Servers still start with their first checkpoint if the operator registers adapters or updates,
+/// because those do not apply to another one. `scenarios::attached_servers` checks that rule.
 fn draw_weights(cluster: &Cluster) -> u32 {
     let weights = (cluster.weights.get() + rand::random_range(1..NUM_WEIGHTS)) % NUM_WEIGHTS;
     if cluster.scenario.server.is_none() || !cluster.scenario.has_desired_state() {

@@ -61,6 +61,13 @@ async fn served_version(cluster: &Cluster, model: &str) -> Result<String, HttpEr
     Ok(version.to_str().unwrap().to_owned())
 }
 
+async fn restart_with_server(worker: &Member) {
+    worker.stop().await;
+    let server = worker.server.as_ref().unwrap();
+    server.crash(Duration::from_secs(1)).await;
+    worker.start().await;
+}
+
 /// Replaces the worker's node with one that has an empty disk, while an update has paused the server.
 async fn replace_node_in_a_pause(cluster: &Cluster) {
     join_all(cluster.members.iter().map(Member::start)).await;
@@ -132,14 +139,15 @@ fn adapter_and_update_do_not_follow_a_rollout_of_another_checkpoint() {
         Box::pin(update_weights(cluster, UpdateKind::Checkpoint)).await;
         assert_eq!(served_version(cluster, "law").await.unwrap(), "1");
 
-        let worker = &cluster.members[1];
         cluster.weights.set(1);
-        worker.stop().await;
-        let server = worker.server.as_ref().unwrap();
-        server.crash(Duration::from_secs(1)).await;
-        worker.start().await;
+        restart_with_server(&cluster.members[1]).await;
         wait_for_workers(cluster).await;
+        for _ in 0..20 {
+            assert_eq!(served_version(cluster, "law").await.unwrap(), "1");
+        }
 
+        restart_with_server(&cluster.members[2]).await;
+        wait_for_workers(cluster).await;
         assert_eq!(served_version(cluster, MODEL_NAME).await.unwrap(), "0");
         let refused = served_version(cluster, "law").await;
         assert!(matches!(refused, Err(HttpError::Status(503, _))));
@@ -147,7 +155,12 @@ fn adapter_and_update_do_not_follow_a_rollout_of_another_checkpoint() {
         add_adapter(cluster, "law").await;
         assert_eq!(served_version(cluster, "law").await.unwrap(), "0");
     };
-    in_child(|seed| simulate_with(seed, || gateway_and_worker(Dialect::Vllm), check));
+    let two_workers = || {
+        let mut scenario = gateway_and_worker(Dialect::Vllm);
+        scenario.nodes.push(scenario.nodes[1].clone());
+        scenario
+    };
+    in_child(|seed| simulate_with(seed, two_workers, check));
 }
 
 #[test]
