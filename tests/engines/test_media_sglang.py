@@ -123,16 +123,22 @@ def test_another_image_reuses_only_the_blocks_before_it(deployment: Deployment) 
 
 
 def test_stream_fails_over_in_mid_answer(deployment: Deployment) -> None:
+    def busy_nodes() -> list[Node]:
+        return [node for node in deployment.nodes if node.metric(node.running_metric)]
+
+    # The gauge lags, so it can still count an earlier test's request.
+    wait_until(lambda: not busy_nodes())
+
     gateway = deployment.gateway
     body = chat_body("dog", 1) | {"max_tokens": 600, "temperature": 0}
     options = {"model": gateway.model, "stream": True, "stream_options": {"include_usage": True}}
     stream = Stream(gateway.request("/v1/chat/completions", body | options))
     assert len(list(islice(stream, 10))) == 10
 
-    busy = wait_until(lambda: [n for n in deployment.nodes if n.metric(n.running_metric)])
-    busy[0].kill()
+    [busy] = wait_until(busy_nodes)
+    busy.kill()
     completion = stream.finish()
-    busy[0].restart()
+    busy.restart()
 
     deployment.verify(body, completion)
     assert gateway.metric("starling_gateway_failovers_total") == 1
