@@ -66,7 +66,7 @@ test-observability: ## run the Grafana dashboard's queries and the alert rules o
 ##@ GPUs and RDMA
 .PHONY: test-gpu test-gpu-emulated test-rdma
 
-test-gpu:       ## run the CUDA and KV connector tests on an NVIDIA GPU; see docs/gpu.md
+test-gpu:       ## run the CUDA and KV connector tests on an NVIDIA GPU; see docs/guides/serve/gpu.md
 	@scripts/test_gpu.sh $(ARGS)
 
 test-gpu-emulated: ## install pinned UCX and NIXL, and test the GPU path on the driver emulator; ARGS is passed to pytest

@@ -336,7 +336,7 @@ def check_prerequisites():
     for name, reason in missing.items():
         print(f"tests that need {name} will be skipped: {reason}", flush=True)
     if missing.keys() - OPTIONAL_IN_CI and os.environ.get("CI", "") not in ("", "0", "false"):
-        sys.exit("CI must not skip these tests; see docs/testing.md")
+        sys.exit("CI must not skip these tests; see docs/development/testing.md")
     return missing
 
 

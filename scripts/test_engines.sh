@@ -1,6 +1,6 @@
 #!/bin/sh
 # Usage: test_engines.sh [--full] [PYTEST ARGUMENTS...]
-# Installs the pinned engines and runs tests/engines against a release build. See docs/testing.md.
+# Installs the pinned engines and runs tests/engines against a release build. See docs/development/testing.md.
 set -eu
 cd "$(dirname "$0")/.."
 

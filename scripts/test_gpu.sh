@@ -1,5 +1,5 @@
 #!/bin/sh
-# Runs the CUDA tests on the real driver, then the KV connector tests against a CUDA build of vLLM. See docs/gpu.md.
+# Runs the CUDA tests on the real driver, then the KV connector tests against a CUDA build of vLLM. See docs/guides/serve/gpu.md.
 set -eu
 cd "$(dirname "$0")/.."
 

@@ -1,4 +1,4 @@
-"""Recorded Claude Code sessions: downloads, converts and scales them. docs/sessions.md describes the format."""
+"""Recorded Claude Code sessions: downloads, converts and scales them. docs/concepts/sessions.md describes the format."""
 
 import hashlib
 import itertools

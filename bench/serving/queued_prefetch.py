@@ -1,4 +1,4 @@
-"""Compares `--mechanisms prefetch=act` with `prefetch=off` by the criteria of docs/testing.md#no-worse-than-off.
+"""Compares `--mechanisms prefetch=act` with `prefetch=off` by the criteria of docs/development/testing.md#no-worse-than-off.
 
 The cluster simulation cannot run a disk tier, so this uses real time, two simulated engines and the disk of TMPDIR.
 The agents' sessions exceed the device caches and fit on disk. In `healthy` their turns come in bursts that the workers

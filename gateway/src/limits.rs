@@ -1,4 +1,4 @@
-//! Resource limits of a gateway. `docs/limits.md` describes how they interact.
+//! Resource limits of a gateway. `docs/reference/limits.md` describes how they interact.
 
 use std::time::Duration;
 

@@ -71,90 +71,90 @@ nav:
   - Home: README.md
   - Getting started:
       - Overview: repository/README.md
-      - Tutorial: tutorial.md
-      - Install: install.md
-      - Cluster setup: cluster-setup.md
-      - Coming from Dynamo: coming-from-dynamo.md
+      - Tutorial: getting-started/tutorial.md
+      - Install: getting-started/install.md
+      - Cluster setup: guides/operate/cluster-setup.md
+      - Coming from Dynamo: getting-started/coming-from-dynamo.md
   - Guides:
       - Serve models:
-          - Engines and models: engines.md
-          - Managed engines: engines/managed.md
-          - vLLM: engines/vllm.md
-          - SGLang: engines/sglang.md
-          - TensorRT-LLM: engines/trtllm.md
-          - llama.cpp: engines/llama-cpp.md
-          - Engines that span machines: engines/multi-node.md
-          - Pauses and weight updates: engines/state.md
-          - Tokenizers and chat templates: models.md
-          - Feature matrix: features.md
-          - Media: media.md
-          - Codecs: codecs.md
-          - Pass-through: pass-through.md
-          - LoRA adapters: lora.md
-          - Weight updates: weight-updates.md
-          - Reinforcement learning: reinforcement-learning.md
+          - Engines and models: reference/engines/overview.md
+          - Managed engines: reference/engines/managed.md
+          - vLLM: guides/serve/vllm.md
+          - SGLang: guides/serve/sglang.md
+          - TensorRT-LLM: guides/serve/trtllm.md
+          - llama.cpp: guides/serve/llama-cpp.md
+          - Engines that span machines: guides/serve/multi-node.md
+          - Pauses and weight updates: reference/engines/state.md
+          - Tokenizers and chat templates: reference/engines/tokenizers.md
+          - Feature matrix: reference/features.md
+          - Media: guides/serve/media.md
+          - Codecs: concepts/codecs.md
+          - Pass-through: concepts/pass-through.md
+          - LoRA adapters: guides/serve/lora.md
+          - Weight updates: guides/serve/weight-updates.md
+          - Reinforcement learning: guides/serve/reinforcement-learning.md
       - Call models:
-          - Clients: clients.md
-          - Tool calling and reasoning: tool-calling.md
-          - Structured outputs: structured-outputs.md
+          - Clients: guides/build/clients.md
+          - Tool calling and reasoning: guides/build/tool-calling.md
+          - Structured outputs: guides/build/structured-outputs.md
       - Move and offload the KV cache:
-          - vLLM KV connector: engines/vllm-connector.md
-          - SGLang KV connector: engines/sglang-connector.md
-          - Offloading: offloading.md
-          - Engines' own cache tiers: engines/cache-tiers.md
-          - Native disaggregation: native-disaggregation.md
+          - vLLM KV connector: reference/engines/vllm-connector.md
+          - SGLang KV connector: reference/engines/sglang-connector.md
+          - Offloading: guides/serve/offloading.md
+          - Engines' own cache tiers: reference/engines/cache-tiers.md
+          - Native disaggregation: guides/serve/native-disaggregation.md
       - Write programs:
-          - Python workers: python-workers.md
-          - Actor SDK: actor-sdk.md
-          - Keyed and durable actors: keyed-actors.md
-          - Model client: model-client.md
+          - Python workers: guides/build/python-workers.md
+          - Actor SDK: guides/build/actor-sdk.md
+          - Keyed and durable actors: guides/build/keyed-actors.md
+          - Model client: guides/build/model-client.md
   - Operations:
       - Deploy and scale:
-          - Kubernetes: kubernetes.md
-          - Worker profiles: worker-profiles.md
-          - Sleeping models: sleeping-models.md
-          - Autoscaling: autoscaling.md
-          - Scaling: scaling.md
-          - Probes and draining: draining.md
-          - Rollouts: rollouts.md
-          - Upgrades: upgrades.md
+          - Kubernetes: guides/operate/kubernetes.md
+          - Worker profiles: guides/operate/worker-profiles.md
+          - Sleeping models: guides/serve/sleeping-models.md
+          - Autoscaling: guides/operate/autoscaling.md
+          - Scaling: guides/operate/scaling.md
+          - Probes and draining: guides/operate/draining.md
+          - Rollouts: guides/operate/rollouts.md
+          - Upgrades: guides/operate/upgrades.md
       - Control access:
-          - Security: security.md
-          - Tenants: tenants.md
+          - Security: guides/operate/security.md
+          - Tenants: guides/operate/tenants.md
       - Monitor and diagnose:
-          - Dashboard: dashboard.md
-          - Observability: observability.md
-          - Resilience: resilience.md
-          - Troubleshooting: troubleshooting.md
+          - Dashboard: guides/operate/dashboard.md
+          - Observability: guides/operate/observability.md
+          - Resilience: concepts/resilience.md
+          - Troubleshooting: guides/operate/troubleshooting.md
   - Concepts:
-      - KV-aware routing: kv-aware-routing.md
-      - Scheduling: scheduling.md
-      - Agent sessions: sessions.md
-      - Disaggregated serving: disaggregation.md
-      - KV transfer between GPUs: gpu.md
-      - Migration and failover: migration.md
-      - Supervision: supervision.md
+      - KV-aware routing: concepts/kv-aware-routing.md
+      - Scheduling: concepts/scheduling.md
+      - Agent sessions: concepts/sessions.md
+      - Disaggregated serving: guides/serve/disaggregation.md
+      - KV transfer between GPUs: guides/serve/gpu.md
+      - Migration and failover: concepts/migration.md
+      - Supervision: concepts/supervision.md
       - Architecture: repository/ARCHITECTURE.md
-      - Glossary: glossary.md
+      - Glossary: reference/glossary.md
   - Reference:
       - APIs:
-          - HTTP API: api.md
-          - Request parameters: api/parameters.md
-          - Token routes: api/token-routes.md
-          - Responses API: api/responses.md
-          - Anthropic Messages API: api/anthropic.md
+          - HTTP API: reference/api/http.md
+          - Request parameters: reference/api/parameters.md
+          - Token routes: reference/api/token-routes.md
+          - Responses API: reference/api/responses.md
+          - Anthropic Messages API: reference/api/anthropic.md
           - Python API: reference/python.md
       - Configuration and metrics:
           - Command line: reference/cli.md
           - Settings: reference/settings.md
           - Metrics: reference/metrics.md
-          - Gateway limits: limits.md
-          - Request timeouts: timeouts.md
+          - Gateway limits: reference/limits.md
+          - Request timeouts: reference/timeouts.md
       - Project:
           - Benchmark results: repository/bench/RESULTS.md
           - Running benchmarks: repository/bench/README.md
-          - Testing: testing.md
-          - Releasing: releasing.md
+          - Testing: development/testing.md
+          - Releasing: development/releasing.md
           - Contributing: repository/CONTRIBUTING.md
           - Security policy: repository/SECURITY.md
           - Changelog: repository/CHANGELOG.md

@@ -111,7 +111,7 @@ impl CheckGpusArgs {
         match pairs.iter().filter(|pair| verdict(pair) != "ok").count() {
             0 => Ok(()),
             count => Err(CliError::Failed(format!(
-                "{count} of {} pairs failed; see docs/gpu.md#troubleshooting",
+                "{count} of {} pairs failed; see docs/guides/serve/gpu.md#troubleshooting",
                 pairs.len()
             ))),
         }

@@ -1,4 +1,4 @@
-"""Runs client programs and reads the examples in docs/clients.md."""
+"""Runs client programs and reads the examples in docs/guides/build/clients.md."""
 
 import os
 import re
@@ -31,7 +31,7 @@ def run(*command: object, cwd: Path = NODE_DIR, inherit_env: bool = True, **env:
 
 def examples(language: str) -> dict[str, str]:
     """Returns the code blocks in `language` by the heading of their section."""
-    sections = (ROOT / "docs/clients.md").read_text().split("\n## ")
+    sections = (ROOT / "docs/guides/build/clients.md").read_text().split("\n## ")
     return {
         section.partition("\n")[0]: code
         for section in sections

@@ -1,4 +1,4 @@
-"""The Python and JavaScript examples in docs/clients.md."""
+"""The Python and JavaScript examples in docs/guides/build/clients.md."""
 
 import pytest
 

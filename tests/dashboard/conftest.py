@@ -17,7 +17,7 @@ NETWORK_ERROR = "Failed to load resource"
 @pytest.fixture(scope="session")
 def browser() -> Iterator[Browser]:
     executable = next(filter(None, map(shutil.which, BROWSERS)), None)
-    assert executable, "these tests need Chromium; see docs/testing.md"
+    assert executable, "these tests need Chromium; see docs/development/testing.md"
     expect.set_options(timeout=WAIT_TIMEOUT_S * 1000)
     with sync_playwright() as playwright:
         yield playwright.chromium.launch(executable_path=executable)

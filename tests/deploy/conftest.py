@@ -14,7 +14,7 @@ from harness import starling_binary
 from images import STARLING_IMAGE
 from namespace import CONTEXT, RUN_ID, RUN_LABEL, Namespace, kubectl, poll
 
-LOAD_IMAGES = "load the current test images into the cluster; see docs/testing.md"
+LOAD_IMAGES = "load the current test images into the cluster; see docs/development/testing.md"
 
 
 def pytest_sessionstart() -> None:

@@ -1,4 +1,4 @@
-"""The commands of docs/kubernetes.md, as they are written there."""
+"""The commands of docs/guides/operate/kubernetes.md, as they are written there."""
 
 import json
 import os
@@ -12,7 +12,7 @@ from harness import ROOT, Process, free_port, starling_binary
 from images import REGISTRY
 from namespace import GATEWAYS, SMALL, WORKERS, Namespace, poll
 
-GUIDE = (ROOT / "docs/kubernetes.md").read_text()
+GUIDE = (ROOT / "docs/guides/operate/kubernetes.md").read_text()
 
 
 def commands_under(heading: str) -> list[str]:

@@ -40,7 +40,7 @@ CHAT = "/v1/chat/completions"
 HELLO = [{"role": "user", "content": "Hi"}]
 # These do not affect the tokens. A request without a seed gets one if a failover may need it.
 IGNORED_PARAMS = {"output_kind", "skip_clone", "skip_special_tokens", "seed"}
-# Only vLLM returns these tokens of a truncated header; see docs/codecs.md.
+# Only vLLM returns these tokens of a truncated header; see docs/concepts/codecs.md.
 HARMONY_HEADER = re.compile(r"<\|(start|channel|constrain)\|>")
 
 
@@ -133,7 +133,7 @@ def find_differences(case: Case, ours: dict[str, Any], theirs: dict[str, Any]) -
 
 
 def cut_at_stop(message: dict[str, Any]) -> dict[str, Any]:
-    """Removes what docs/codecs.md allows to differ after a failover: a stop string's own tokens."""
+    """Removes what docs/concepts/codecs.md allows to differ after a failover: a stop string's own tokens."""
     texts = {name: json.dumps(message[name]) for name in message.keys() - {"completion_tokens"}}
     return {name: text.partition("H")[0].rstrip(' "\\]}') for name, text in texts.items()}
 

@@ -1,4 +1,4 @@
-"""Every kind of request with every capability, on vLLM. The cells are those of docs/features.md."""
+"""Every kind of request with every capability, on vLLM. The cells are those of docs/reference/features.md."""
 
 import os
 import re
@@ -194,7 +194,7 @@ def render_tables() -> str:
 
 
 def test_documented_matrix_is_current() -> None:
-    page = ROOT / "docs/features.md"
+    page = ROOT / "docs/reference/features.md"
     before, start, _, end, after = re.split(r"(<!--.*-->\n)", page.read_text())
     current = before + start + render_tables() + end + after
     if os.environ.get("UPDATE_REFERENCE_DOCS"):

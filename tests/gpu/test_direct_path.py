@@ -189,10 +189,10 @@ def test_router_disaggregates_at_h100_speed_only_over_a_fast_link(
 @pytest.mark.parametrize(
     ("fault", "remedy"),
     [
-        (Fault("cuIpcOpenMemHandle_v2", INVALID_HANDLE, after=2), "docs/gpu.md"),
+        (Fault("cuIpcOpenMemHandle_v2", INVALID_HANDLE, after=2), "docs/guides/serve/gpu.md"),
         (Fault("corrupt_d2d"), "Xid"),
         (Fault("drop_d2d"), "Xid"),
-        (Fault("cuMemAlloc_v2", OUT_OF_MEMORY), "docs/gpu.md"),
+        (Fault("cuMemAlloc_v2", OUT_OF_MEMORY), "docs/guides/serve/gpu.md"),
     ],
     ids=lambda value: getattr(value, "target", ""),
 )

@@ -1,4 +1,4 @@
-//! Deterministic simulation of real nodes. See `docs/testing.md`.
+//! Deterministic simulation of real nodes. See `docs/development/testing.md`.
 //!
 //! A seed draws a [`scenario`]. The [`cluster`] runs `Node::start` on a simulated [`os`], in most
 //! seeds beside a [`server`] that speaks vLLM's or SGLang's protocols. The [`workload`] checks every

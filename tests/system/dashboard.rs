@@ -16,7 +16,7 @@ fn find_browser() -> &'static str {
     ["chromium-headless-shell", "chromium", "google-chrome"]
         .into_iter()
         .find(|name| std::env::split_paths(&path).any(|dir| dir.join(name).exists()))
-        .expect("this test needs Chromium; see docs/testing.md")
+        .expect("this test needs Chromium; see docs/development/testing.md")
 }
 
 /// Returns the DOM after 4 s of virtual time, or `None` on timeout.

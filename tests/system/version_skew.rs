@@ -59,7 +59,11 @@ async fn nodes_and_doctor_fail_and_name_both_releases() {
         assert!(!output.status.success(), "{command:?}");
 
         let message = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-        for expected in [THIS_RELEASE, FUTURE_RELEASE, "docs/upgrades.md"] {
+        for expected in [
+            THIS_RELEASE,
+            FUTURE_RELEASE,
+            "docs/guides/operate/upgrades.md",
+        ] {
             assert!(message.contains(expected), "no {expected} in {message}");
         }
     }

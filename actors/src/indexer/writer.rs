@@ -301,7 +301,7 @@ impl IndexWriter {
         if std::mem::replace(&mut self.precision, stats.precision) != stats.precision {
             tracing::warn!(
                 max_error = stats.precision.max_error(),
-                "the KV index changed its precision to fit its memory budget; see docs/scaling.md"
+                "the KV index changed its precision to fit its memory budget; see docs/guides/operate/scaling.md"
             );
         }
     }

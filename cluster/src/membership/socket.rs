@@ -240,7 +240,8 @@ mod tests {
     async fn dual_stack_socket_supports_ipv4() {
         let keys = LiveKeyRing::from(&ClusterKey::generate());
         let (mut ipv4, ipv4_address) = socket("127.0.0.1:0", &keys, "four").await;
-        std::net::UdpSocket::bind("[::]:0").expect("this test needs IPv6; see docs/testing.md");
+        std::net::UdpSocket::bind("[::]:0")
+            .expect("this test needs IPv6; see docs/development/testing.md");
         let (mut dual_stack, dual_stack_address) = socket("[::]:0", &keys, "all").await;
         ipv4.send(
             SocketAddr::from(([127, 0, 0, 1], dual_stack_address.port())),

@@ -1,4 +1,4 @@
-# See docs/kubernetes.md. The files in examples/ define worker pools.
+# See docs/guides/operate/kubernetes.md. The files in examples/ define worker pools.
 
 image:
   # An image built from the Dockerfile.
@@ -18,7 +18,7 @@ clusterKey:
 
 apiKeys:
   enabled: true
-  # A Secret with the entry api-keys, which only gateways mount; see docs/tenants.md. If empty, the chart generates one with a single key.
+  # A Secret with the entry api-keys, which only gateways mount; see docs/guides/operate/tenants.md. If empty, the chart generates one with a single key.
   existingSecret: ""
 
 ports:
@@ -118,7 +118,7 @@ workerDefaults:
   # Includes downloading and loading the model.
   startupTimeoutSeconds: 3600
 
-# Applies to each model that has a pool with `autoscale: true`; see docs/autoscaling.md.
+# Applies to each model that has a pool with `autoscale: true`; see docs/guides/operate/autoscaling.md.
 autoscaling:
   # Workers able to run each phase. 0 scales an idle model to zero.
   minReplicas: 1

@@ -5,7 +5,7 @@
 //! time-sliced, so it would stall the engine's forward pass.
 //!
 //! The driver is loaded at run time, so the crate builds without CUDA. **The crate is tested
-//! against an emulated driver and has never run on a GPU**; see `docs/gpu.md`.
+//! against an emulated driver and has never run on a GPU**; see `docs/guides/serve/gpu.md`.
 
 mod device;
 mod error;

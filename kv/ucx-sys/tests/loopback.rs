@@ -18,7 +18,8 @@ const OPTIONS: &[(&str, &str)] = &[("TLS", "posix,sysv,self"), ("MM_ERROR_HANDLI
 
 fn library() -> Arc<Library> {
     let path = std::env::var_os("STARLING_UCX_LIB").map(PathBuf::from);
-    Library::load(path.as_deref(), true).expect("this test needs UCX; see docs/testing.md")
+    Library::load(path.as_deref(), true)
+        .expect("this test needs UCX; see docs/development/testing.md")
 }
 
 /// A thread that serves registered memory until shut down.

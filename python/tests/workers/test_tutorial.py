@@ -1,4 +1,4 @@
-"""Runs the commands of docs/tutorial.md, and checks the outputs that the page shows."""
+"""Runs the commands of docs/getting-started/tutorial.md, and checks the outputs that the page shows."""
 
 import json
 import os
@@ -16,7 +16,7 @@ from pathlib import Path
 
 from local_node import BINARY, ROOT, TIMEOUT
 
-TUTORIAL = ROOT / "docs/tutorial.md"
+TUTORIAL = ROOT / "docs/getting-started/tutorial.md"
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 # Commands that only read eventually consistent state, and are repeated until their output matches.
 QUERIES = ("starling instances", "starling requests", "curl -s http://127.0.0.1:8000/metrics")

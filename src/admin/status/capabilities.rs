@@ -149,7 +149,7 @@ fn check_connector(worker: &WorkerStatus) -> Obstacle {
             "only the connectors in the engine's command run; omit them to use Starling's"
         }
         None => {
-            "an engine runs without Starling's KV connector; docs/engines/managed.md lists what it needs, and --dry-run warns of obstacles"
+            "an engine runs without Starling's KV connector; docs/reference/engines/managed.md lists what it needs, and --dry-run warns of obstacles"
         }
     };
     Some(reason.to_owned())

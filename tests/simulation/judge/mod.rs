@@ -1,4 +1,4 @@
-//! Judges the scheduler's mechanisms. See `docs/testing.md`.
+//! Judges the scheduler's mechanisms. See `docs/development/testing.md`.
 //!
 //! No [`configuration`] may serve a [`healthy`] workload worse than with every mechanism off, and
 //! each mechanism must win its [`adverse`] scenario.

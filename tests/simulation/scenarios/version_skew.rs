@@ -68,7 +68,11 @@ fn join_fails_and_names_both_releases() {
             .expect_err("the join should fail");
 
         let message = error.to_string();
-        for expected in [THIS_RELEASE, FUTURE_RELEASE, "docs/upgrades.md"] {
+        for expected in [
+            THIS_RELEASE,
+            FUTURE_RELEASE,
+            "docs/guides/operate/upgrades.md",
+        ] {
             assert!(message.contains(expected), "no {expected} in {message}");
         }
     });

@@ -17,7 +17,7 @@ pub enum LaunchError {
     #[error("cannot read the engine's --config {0}: {1}")]
     ConfigFile(String, io::Error),
     #[error(
-        "--kv-connector on requires a vLLM command without --kv-transfer-config and --kv-offloading-size, or an SGLang command within the limits in docs/engines/sglang-connector.md"
+        "--kv-connector on requires a vLLM command without --kv-transfer-config and --kv-offloading-size, or an SGLang command within the limits in docs/reference/engines/sglang-connector.md"
     )]
     ConnectorUnsupported,
     #[error("--shared-devices: {0}")]

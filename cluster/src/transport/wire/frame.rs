@@ -194,7 +194,7 @@ impl Hello {
 pub enum NegotiationError {
     /// The version ranges do not overlap.
     #[error(
-        "{} ({}) supports link protocol {} to {}, but {} ({}) supports {} to {}; upgrade one minor release at a time (see docs/upgrades.md)",
+        "{} ({}) supports link protocol {} to {}, but {} ({}) supports {} to {}; upgrade one minor release at a time (see docs/guides/operate/upgrades.md)",
         .local.node, .local.software, .local.protocol.0, .local.protocol.1,
         .peer.node, .peer.software, .peer.protocol.0, .peer.protocol.1
     )]

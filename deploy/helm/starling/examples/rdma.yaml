@@ -1,4 +1,4 @@
-# Prefill and decode pools whose KV blocks go from GPU to GPU over RDMA, unencrypted. See docs/gpu.md.
+# Prefill and decode pools whose KV blocks go from GPU to GPU over RDMA, unencrypted. See docs/guides/serve/gpu.md.
 # Needs nvidia-peermem and an RDMA device plugin, such as that of NVIDIA's network operator. Untested on RDMA hardware.
 workerDefaults:
   model: meta-llama/Llama-3.3-70B-Instruct

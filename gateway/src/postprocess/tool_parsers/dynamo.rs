@@ -1,7 +1,7 @@
 //! Adapter for the parsers of the `dynamo-parsers-v2` crate.
 //!
 //! The crate's parser is created at the tag that opens the calls, so ordinary content never reaches
-//! it. `docs/tool-calling.md` explains which families use the crate.
+//! it. `docs/guides/build/tool-calling.md` explains which families use the crate.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

@@ -236,7 +236,7 @@ fn pull_over_ucx(source: &Region, destination: &Region) {
         });
         (cache, thread.unwrap(), offer.recv().unwrap().unwrap())
     });
-    assert_eq!(offer.ucx_error(), None, "see docs/testing.md");
+    assert_eq!(offer.ucx_error(), None, "see docs/development/testing.md");
 
     let plan = Plan::between_pools(&cache.layout, &cache.layout).unwrap();
     let blocks = Plan::probe_blocks(1);

@@ -151,7 +151,7 @@ impl TestDevice {
         assert_eq!(
             offer.ucx_error().filter(|_| has_ucx),
             None,
-            "see docs/testing.md"
+            "see docs/development/testing.md"
         );
         Self { thread, offer }
     }

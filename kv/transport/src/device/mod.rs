@@ -221,7 +221,7 @@ impl Memory {
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum DeviceError {
     /// A call to the GPU driver failed.
-    #[error("failed to {operation}: {code}; see docs/gpu.md#troubleshooting")]
+    #[error("failed to {operation}: {code}; see docs/guides/serve/gpu.md#troubleshooting")]
     Driver {
         /// What the call was to do.
         operation: &'static str,

@@ -55,7 +55,7 @@ impl NetworkCluster {
     /// Creates a network of `host_count` hosts. Panics if network namespaces are unavailable.
     pub(crate) async fn new(host_count: usize) -> Self {
         Self::build(Cluster::new().await, host_count)
-            .expect("this test needs network namespaces; see docs/testing.md")
+            .expect("this test needs network namespaces; see docs/development/testing.md")
     }
 
     fn build(cluster: Cluster, count: usize) -> Result<Self, String> {

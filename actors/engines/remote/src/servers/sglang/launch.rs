@@ -66,7 +66,7 @@ fn connector_probe(command: &EngineCommand) -> Option<ConnectorProbe> {
         conflict: None,
         has_fallback: false,
         script: CONNECTOR_PROBE,
-        obstacles: &[(6, "KV transfer and offloading are unavailable: this SGLang version cannot load the connector; install a release from docs/engines/sglang-connector.md, or pass --kv-connector off")],
+        obstacles: &[(6, "KV transfer and offloading are unavailable: this SGLang version cannot load the connector; install a release from docs/reference/engines/sglang-connector.md, or pass --kv-connector off")],
     })
 }
 

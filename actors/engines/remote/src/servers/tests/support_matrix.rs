@@ -1,4 +1,4 @@
-//! Checks that the support matrix in `docs/engines.md` matches the servers' capabilities.
+//! Checks that the support matrix in `docs/reference/engines/overview.md` matches the servers' capabilities.
 
 use std::path::Path;
 
@@ -79,7 +79,8 @@ fn render_table() -> String {
 
 #[test]
 fn support_matrix_is_current() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/engines.md");
+    let path =
+        Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../docs/reference/engines/overview.md");
     let page = std::fs::read_to_string(&path).unwrap();
     let (before, rest) = page.split_once(BEGIN).unwrap();
     let (table, after) = rest.split_once(END).unwrap();

@@ -101,7 +101,7 @@ fn connector_probe(command: &EngineCommand) -> Option<ConnectorProbe> {
         script: CONNECTOR_PROBE,
         has_fallback: true,
         obstacles: &[
-            (4, "KV transfer and offloading are unavailable: this vLLM version is too old for the connector; install a release from docs/engines/vllm-connector.md, or pass --kv-connector off"),
+            (4, "KV transfer and offloading are unavailable: this vLLM version is too old for the connector; install a release from docs/reference/engines/vllm-connector.md, or pass --kv-connector off"),
             (5, "KV transfer and offloading are unavailable: KV connectors do not work with expandable_segments:True; remove it from PYTORCH_CUDA_ALLOC_CONF and PYTORCH_ALLOC_CONF, or pass --kv-connector off"),
         ],
     })
@@ -277,7 +277,7 @@ fn find_connector_conflict(flags: &EngineFlags) -> Option<&'static str> {
     let executor = flags.value(&["distributed-executor-backend"]);
 
     let warning = if num_nodes.is_some_and(|count| count != "1") {
-        "KV transfer and offloading are unavailable: Starling's KV connector cannot serve ranks on several machines (--nnodes); see docs/engines/multi-node.md, or pass --kv-connector off"
+        "KV transfer and offloading are unavailable: Starling's KV connector cannot serve ranks on several machines (--nnodes); see docs/guides/serve/multi-node.md, or pass --kv-connector off"
     } else if executor == Some("ray") || has_ray_data_parallelism(flags) {
         // A Ray worker that cannot import the connector would stop the engine.
         "KV transfer and offloading are unavailable: Ray may place ranks on other machines; pass --kv-connector on if all run on this one, or --kv-connector off"
