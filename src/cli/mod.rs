@@ -196,6 +196,25 @@ mod tests {
     }
 
     #[test]
+    fn short_help_of_a_node_fits_in_50_lines_and_long_help_has_every_setting() {
+        for name in ["up", "join"] {
+            let command = Cli::command().find_subcommand(name).unwrap().clone();
+            let mut command = command.term_width(80);
+
+            let short = command.render_help().to_string();
+            assert!(short.lines().count() <= 50, "{short}");
+
+            let long = command.render_long_help().to_string();
+            for setting in crate::config::settings::SETTINGS {
+                assert!(
+                    long.contains(&format!("  --{}", setting.name)),
+                    "{setting:?}"
+                );
+            }
+        }
+    }
+
+    #[test]
     fn every_subcommand_is_in_one_help_group() {
         let command = Cli::command();
         let visible = command.get_subcommands().filter(|each| !each.is_hide_set());

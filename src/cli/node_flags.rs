@@ -7,6 +7,19 @@ use itertools::Itertools;
 
 use crate::config::settings::{Key, SETTINGS, Setting};
 
+/// The settings that `-h` shows. `--help` shows all.
+const COMMON_SETTINGS: &[Key] = &[
+    Key::roles,
+    Key::bind,
+    Key::key_file,
+    Key::engine_url,
+    Key::worker_role,
+    Key::http,
+    Key::tls_cert_file,
+    Key::tls_key_file,
+    Key::api_keys_file,
+];
+
 /// Parsed flags as `(setting, value)` pairs. The help shows the defaults of `starling join` if
 /// `JOIN` is set, and those of `starling up` otherwise.
 #[derive(Debug, Default)]
@@ -46,6 +59,7 @@ impl<const JOIN: bool> NodeFlags<JOIN> {
             .help(format!("{} [default: {default}]", setting.help))
             .long_help(long_help)
             .help_heading(setting.topic)
+            .hide_short_help(!COMMON_SETTINGS.contains(&setting.key))
             .action(if is_repeatable {
                 ArgAction::Append
             } else {
