@@ -1,4 +1,4 @@
-"""Benchmark harness: starts local clusters, streams completions and reads metrics. Standard library only."""
+"""Benchmark harness: starts local clusters, sends completions and reads metrics. Standard library only."""
 
 import argparse
 import contextlib
@@ -11,7 +11,6 @@ import re
 import socket
 import subprocess
 import tempfile
-import threading
 import time
 import urllib.request
 from pathlib import Path
@@ -26,13 +25,6 @@ DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 ANY_PORT = "127.0.0.1:0"
 # Outside the ephemeral range, where another socket could take a port while its server is still starting.
 CANDIDATE_PORTS = iter(random.sample(range(15_000, 20_000), 5_000))
-
-# Prefixes of the Prometheus series that several benchmarks read.
-MIGRATIONS = 'starling_gateway_migrations_total{outcome="migrated"}'
-PEER_PULLS = 'starling_worker_remote_kv_requests_total{kind="pull",outcome="complete"}'
-REMOTE_PREFILLS = 'starling_worker_remote_kv_requests_total{kind="remote_prefill",outcome="complete"}'
-RECOMPUTED_TOKENS = "starling_worker_tokens_recomputed_total"
-RUNNING_SEQUENCES = "starling_worker_sequences_running"
 
 SINGLE_TOKEN_WORDS = (
     "river stone cloud amber field north quiet light copper valley summer branch harbour silver meadow night wind "
@@ -67,10 +59,6 @@ def percentile(values, fraction):
     """Returns the nearest-rank percentile, or infinity if there are no values."""
     values = sorted(values)
     return values[math.ceil(fraction * len(values)) - 1] if values else math.inf
-
-
-def count_equal(actual, expected):
-    return sum(left == right for left, right in zip(actual, expected))
 
 
 def describe_machine():
@@ -162,79 +150,10 @@ def post(url, body, headers=None):
     return urllib.request.urlopen(urllib.request.Request(url, json.dumps(body).encode(), headers), timeout=600)
 
 
-def sse_events(response):
-    return (json.loads(line[6:]) for line in response if line.startswith(b"data: {"))
-
-
 def scrape(url, prefix):
     """Returns the value of each Prometheus series that starts with the prefix (or one of a tuple of prefixes)."""
     samples = (line.rsplit(" ", 1) for line in get(f"{url}/metrics").splitlines() if line.startswith(prefix))
     return {series: float(value) for series, value in samples}
-
-
-class Stream:
-    """A streamed greedy completion. `prompt` is a text, or a list of chat messages."""
-
-    def __init__(self, url, model, prompt, max_tokens, headers=None, **fields):
-        chat = isinstance(prompt, list)
-        body = {
-            "model": model,
-            "messages" if chat else "prompt": prompt,
-            "max_tokens": max_tokens,
-            "temperature": 0,
-            "stream": True,
-            "stream_options": {"include_usage": True},
-            **fields,
-        }
-        self.text = ""
-        self.usage = {}
-        self.error = None
-        self.chunk_times = []
-        self.reader = threading.Thread(target=self.read, args=(lambda: self._cancelled,), daemon=True)
-        self._cancelled = False
-        self._start = time.perf_counter()
-        self._response = post(url + ("/v1/chat/completions" if chat else "/v1/completions"), body, headers)
-
-    @property
-    def ttft_ms(self):
-        return (self.chunk_times[0] - self._start) * 1e3
-
-    @property
-    def cached_tokens(self):
-        return self.usage["prompt_tokens_details"]["cached_tokens"]
-
-    def intervals(self):
-        """Returns the arrival times of each pair of consecutive chunks."""
-        return list(zip(self.chunk_times, self.chunk_times[1:]))
-
-    def read(self, until=lambda: False):
-        for event in sse_events(self._response):
-            self.usage = event.get("usage") or self.usage
-            self.error = event.get("error") or self.error
-            for choice in event.get("choices", []):
-                if text := choice.get("text") or choice.get("delta", {}).get("content"):
-                    self.chunk_times.append(time.perf_counter())
-                    self.text += text
-            if until():
-                break
-        return self
-
-    def read_first_token(self):
-        return self.read(until=lambda: self.text)
-
-    def read_in_background(self):
-        self.reader.start()
-        return self
-
-    def join(self):
-        if self.reader.is_alive():
-            self.reader.join()
-        return self
-
-    def cancel(self):
-        self._cancelled = True
-        self.join()
-        self._response.close()
 
 
 class Node:
@@ -323,24 +242,17 @@ class Cluster:
         wait_for("workers", lambda: len(pattern.findall(self.gateway.cli("instances"))) >= num_workers, interval=0.1)
         self.model = json.loads(get(f"{self.gateway.url}/v1/models", self.headers))["data"][0]["id"]
 
-    def set_role(self, name, role):
-        self.gateway.cli("workers", "role", f"{name}/0", role)
-
-    def stream(self, prompt, max_tokens, worker=None, ignore_eos=True, **fields):
-        headers = self.headers | ({"x-starling-worker": f"{worker}/0"} if worker else {})
-        return Stream(self.gateway.url, self.model, prompt, max_tokens, headers, ignore_eos=ignore_eos, **fields)
-
-    def complete(self, prompt, max_tokens, **options):
-        return self.stream(prompt, max_tokens, **options).read()
+    def complete(self, prompt, max_tokens):
+        """Returns the usage of a greedy completion."""
+        body = {"model": self.model, "prompt": prompt, "max_tokens": max_tokens, "temperature": 0, "ignore_eos": True}
+        with post(f"{self.gateway.url}/v1/completions", body, self.headers) as response:
+            return json.load(response)["usage"]
 
     def metric(self, prefix):
         return sum(node.metric(prefix) for node in self.nodes.values())
 
     def wait_for_zero(self, prefix):
         wait_for(f"{prefix} to reach zero", lambda: self.metric(prefix) == 0, timeout=30)
-
-    def stop(self, name):
-        terminate(self.nodes.pop(name).process)
 
     def kill(self, name):
         process = self.nodes.pop(name).process

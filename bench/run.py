@@ -14,9 +14,6 @@ from harness import PEERS_TARGET, RELEASE, ROOT
 
 # Binaries that are built in workspaces of their own under bench/peers.
 PEER_CRATES = {"dynamo-index"}
-# Lives with the engine tests because it uses their harness.
-CONNECTOR_BENCHMARK = ROOT / "tests/engines/benchmark_kv_connector.py"
-SGLANG_BENCHMARK = CONNECTOR_BENCHMARK.with_name("benchmark_sglang_connector.py")
 
 
 class Benchmark(NamedTuple):
@@ -46,30 +43,15 @@ def native(description, binary, *arguments):
 GROUPS = {
     "Serving": {
         "gateways": script("gateway throughput, latency and CPU cost", "gateways", "starling", "http-load"),
-        "smoke": serving("startup, prefix caching, determinism and worker failure", "smoke"),
         "next-turn": serving("gateway CPU time for a turn of one of many long chats", "next_turn"),
         "noisy-neighbor": serving("tenant isolation under abusive workloads", "noisy_neighbor"),
-        "disagg-latency": serving("TTFT and ITL of disaggregated serving", "disagg_latency"),
-        "disagg-failover": serving("loss of the prefill worker", "disagg_failover"),
-        "migration": serving("pause during live migration", "migration"),
-        "rolling-replacement": serving("hit rate of agent sessions while workers are replaced", "rolling_replacement"),
-        "peer-kv-pull": serving("TTFT with KV blocks pulled from a peer", "peer_kv_pull"),
-        "disk-offload": serving("TTFT with KV blocks restored from disk", "disk_offload"),
         "queued-prefetch": serving("agents on a disk tier, with and without prefetching", "queued_prefetch"),
-        "output-equivalence": serving("identical output on every KV transfer path", "output_equivalence"),
-        "remote-engine": serving("Starling in front of vLLM or llama.cpp", "remote_engine"),
         "network-faults": serving("recovery from partitions, freezes and packet loss (root)", "network_faults"),
     },
     "Microbenchmarks": {
-        "engine": native("prefill and decode throughput of the CPU engine", "microbench", "engine"),
-        "accuracy": native("greedy outputs against the f32 reference", "microbench", "accuracy"),
-        "selection": native("worker selection latency", "microbench", "selection"),
-        "links": native("node-to-node streams against raw TCP", "microbench", "links"),
-        "activations": native("memory and call rate of keyed actors", "microbench", "activations"),
         "index": native("prefix index throughput and memory", "prefix-index"),
-        "fleet": script("one router with up to 1,000 full caches", "routers.fleet", "starling", "microbench"),
+        "fleet": script("one router with up to 1,000 full caches", "routers.fleet", "starling", "fleet"),
         "transfer": native("KV transfer bandwidth and failure detection", "transfer"),
-        "gpu-restore": script("restores to emulated GPUs against the bare copies", "gpu.restore", "starling"),
     },
     "Simulations": {
         "replay": native("routing policies on a request trace", "starling", "bench", "replay"),
@@ -80,23 +62,8 @@ GROUPS = {
     "Comparisons": {
         "agents": script_with_packages("coding agents beside Dynamo and sglang-router", "routers.agents", "starling"),
         "routers": script_with_packages("latency against load beside sglang-router", "routers.compare", "starling"),
-        "compare-actors": script("Python actor calls against Ray", "peers.compare_actors", "starling"),
         "compare-index": script("prefix index against Dynamo", "peers.compare_index", "prefix-index", "dynamo-index"),
-        "compare-selection": script(
-            "selection against Dynamo", "peers.compare_selection", "microbench", "dynamo-index"
-        ),
         "compare-transfer": script("KV transfer against UCX, NIXL and Mooncake", "peers.compare_transfer", "transfer"),
-        "vllm-connector": Benchmark(
-            "vLLM KV connector against recomputation and NixlConnector",
-            ["env", f"STARLING_TEST_BINARY={RELEASE / 'starling'}", sys.executable, str(CONNECTOR_BENCHMARK)],
-            ("starling",),
-        ),
-        "sglang-connector": Benchmark(
-            "SGLang KV connector against recomputation and HiCache",
-            ["env", f"STARLING_TEST_BINARY={RELEASE / 'starling'}", sys.executable, str(SGLANG_BENCHMARK)],
-            ("starling",),
-        ),
-        "llama-cpp": script("llama.cpp throughput or greedy outputs", "peers.llama_cpp"),
     },
     "Tools": {
         "to-gguf": script("convert a Hugging Face model to GGUF", "tools.to_gguf"),

@@ -31,7 +31,7 @@ def main():
     )
     for workers in args.workers:
         flags = ["--binary", args.binary, "--workers", workers, "--secs", args.secs]
-        result = run_json(RELEASE / "microbench", "fleet", *flags)
+        result = run_json(RELEASE / "fleet", *flags)
         if result["failed"]:
             raise SystemExit(f"{result['failed']} turns failed: {result['first_error']}")
 

@@ -1,4 +1,4 @@
-"""Compares `--mechanisms prefetch=act` with `prefetch=off` by the criteria of docs/development/testing.md#no-worse-than-off.
+"""Compares `--mechanisms prefetch=act` with `prefetch=off` as docs/development/testing.md#no-worse-than-off does.
 
 The cluster simulation cannot run a disk tier, so this uses real time, two simulated engines and the disk of TMPDIR.
 The agents' sessions exceed the device caches and fit on disk. In `healthy` their turns come in bursts that the workers
@@ -11,8 +11,6 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 from harness import Cluster, percentile, print_header, print_machine, print_row, serving_parser
-
-from serving.rolling_replacement import random_text
 
 NUM_WORKERS = 2
 CONTEXT_TOKENS = (4_000, 8_000)
@@ -52,6 +50,11 @@ class Trials:
         return percentile(self.latencies, 0.99)
 
 
+def random_text(num_tokens, rng):
+    """The simulated engine has one token per byte."""
+    return rng.randbytes(num_tokens // 2).hex()
+
+
 def run_agent(cluster, workload, seconds, rng, trials):
     prompt = random_text(rng.randint(*CONTEXT_TOKENS), rng)
     start = time.monotonic() + WARMUP_SECONDS
@@ -60,7 +63,7 @@ def run_agent(cluster, workload, seconds, rng, trials):
     while (sent_at := time.monotonic()) < end:
         prompt += random_text(TURN_TOKENS, rng)
         try:
-            cached_tokens = cluster.complete(prompt, rng.randint(*OUTPUT_TOKENS)).cached_tokens
+            usage = cluster.complete(prompt, rng.randint(*OUTPUT_TOKENS))
         except (OSError, KeyError) as error:
             trials.errors.append(error)
             return
@@ -68,7 +71,7 @@ def run_agent(cluster, workload, seconds, rng, trials):
         now = time.monotonic()
         if start <= now < end:
             trials.latencies.append(now - sent_at)
-            trials.hit_rates.append(cached_tokens / len(prompt))
+            trials.hit_rates.append(usage["prompt_tokens_details"]["cached_tokens"] / len(prompt))
         time.sleep(max(0, sent_at + workload.period_seconds - now))
 
 

@@ -13,7 +13,7 @@ import os
 from pathlib import Path
 
 from harness import ROOT, argument_parser, json_lines
-from peers import llama_cpp
+from tools import llama_cpp
 
 GOLDEN = ROOT / "actors/engines/cpu/src/testdata/greedy.jsonl"
 

@@ -3,7 +3,7 @@
 import json
 
 from harness import argument_parser
-from peers import llama_cpp
+from tools import llama_cpp
 
 TEXTS = [
     "Hello, world!",

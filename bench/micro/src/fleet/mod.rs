@@ -1,6 +1,6 @@
 //! Feeds a real router process the events and requests of a fleet with full caches.
 //!
-//! Usage: `microbench fleet --binary STARLING [--workers N] [--secs S]`. Prints one line of JSON.
+//! Usage: `fleet --binary STARLING [--workers N] [--secs S]`. Prints one line of JSON.
 //! Workers and agents are emulated in this process, and reach the router over real links.
 
 mod agent;
