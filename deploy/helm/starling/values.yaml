@@ -78,6 +78,10 @@ gateway:
     type: ClusterIP
     port: 8000
     annotations: {}
+  # A Gateway API route to /v1, if it has a parent such as {name: public}.
+  httpRoute:
+    parentRefs: []
+    hostnames: []
 
 router:
   # `external` leaves the count to an autoscaler, such as an HPA.
