@@ -144,10 +144,10 @@ audit:          ## check the Rust dependencies for security advisories, yanked r
 doc:            ## build the Rust API documentation; warnings are errors
 	RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --features starling/test-dependencies --no-deps
 
-docs-reference: ## regenerate the command-line, settings and metrics references, and the support and feature matrices
+docs-reference: ## regenerate the command-line, settings and metrics references, and the tables of engines, features and models
 	UPDATE_REFERENCE_DOCS=1 cargo test --locked --workspace --test reference_docs
 	UPDATE_REFERENCE_DOCS=1 cargo test --locked --workspace --lib support_matrix
-	UPDATE_REFERENCE_DOCS=1 "$$(scripts/venv.sh)" -m pytest -q tests/engines/test_feature_matrix.py -m "not vllm"
+	UPDATE_REFERENCE_DOCS=1 "$$(scripts/venv.sh)" -m pytest -q tests/engines/test_feature_matrix.py tests/engines/test_supported_models.py -m "not vllm"
 
 golden-fixtures: ## rewrite this version's wire and disk fixtures
 	UPDATE_GOLDEN=1 cargo test --locked --workspace --lib golden

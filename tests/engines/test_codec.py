@@ -133,7 +133,7 @@ def find_differences(case: Case, ours: dict[str, Any], theirs: dict[str, Any]) -
 
 
 def cut_at_stop(message: dict[str, Any]) -> dict[str, Any]:
-    """Removes what docs/concepts/codecs.md allows to differ after a failover: a stop string's own tokens."""
+    """Removes what may differ after a failover: a stop string's own tokens."""
     texts = {name: json.dumps(message[name]) for name in message.keys() - {"completion_tokens"}}
     return {name: text.partition("H")[0].rstrip(' "\\]}') for name, text in texts.items()}
 
@@ -165,9 +165,10 @@ def deploy(kind: type[Family]) -> Iterator[Deployment]:
         yield Deployment(cluster, family, gateway, worker, cases)
 
 
-@pytest.fixture(
-    scope="module", params=[Family, Reasoning, DeepSeekV4, DeepSeekV31, Mistral, GptOss]
-)
+FAMILIES = [Family, Reasoning, DeepSeekV4, DeepSeekV31, Mistral, GptOss]
+
+
+@pytest.fixture(scope="module", params=FAMILIES)
 def deployment(request: pytest.FixtureRequest) -> Iterator[Deployment]:
     with deploy(request.param) as deployment:
         yield deployment

@@ -1,6 +1,5 @@
-"""Every kind of request with every capability, on vLLM. The cells are those of docs/reference/features.md."""
+"""Every kind of request with every capability, on vLLM, as in docs/reference/features.md."""
 
-import os
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -11,6 +10,7 @@ import pytest
 
 from harness import ROOT, Cluster, capabilities
 from harness.capabilities import NODE_ENV, Chat, parse_answers, random_text
+from harness.generated_docs import assert_current, render_table
 from harness.kv_connector import Deployment
 from harness.vision import TinyQwen2Vl, image_part, random_png
 from harness.weights import RANK, write_adapter
@@ -84,19 +84,29 @@ KINDS = [
     ),
 ]
 CAPABILITIES = [
-    Capability("Cache routing", "kv-aware-routing.md", capabilities.check_cache_routing),
-    Capability("Sessions", "sessions.md", capabilities.check_sessions),
     Capability(
-        "Failover", "migration.md#failover", capabilities.check_failover, LONG_ANSWER_TOKENS
+        "Cache routing", "../concepts/kv-aware-routing.md", capabilities.check_cache_routing
     ),
-    Capability("Migration", "migration.md", capabilities.check_migration, LONG_ANSWER_TOKENS),
+    Capability("Sessions", "../concepts/sessions.md", capabilities.check_sessions),
     Capability(
-        "Preemption", "tenants.md#preemption", capabilities.check_preemption, LONG_ANSWER_TOKENS
+        "Failover",
+        "../concepts/migration.md#failover",
+        capabilities.check_failover,
+        LONG_ANSWER_TOKENS,
     ),
-    Capability("Offloading", "offloading.md", capabilities.check_offloading),
+    Capability(
+        "Migration", "../concepts/migration.md", capabilities.check_migration, LONG_ANSWER_TOKENS
+    ),
+    Capability(
+        "Preemption",
+        "../guides/operate/tenants.md#preemption",
+        capabilities.check_preemption,
+        LONG_ANSWER_TOKENS,
+    ),
+    Capability("Offloading", "../guides/serve/offloading.md", capabilities.check_offloading),
     Capability(
         "Disaggregation",
-        "disaggregation.md",
+        "../guides/serve/disaggregation.md",
         capabilities.check_disaggregation,
         roles=("prefill", "decode"),
     ),
@@ -180,23 +190,13 @@ def render_tables() -> str:
             return "No"
         return "Before output" if capability.name in kind.before_output else "Yes"
 
-    def table(header: list[str], rows: list[list[str]]) -> str:
-        lines = [f"| {' | '.join(row)} |\n" for row in [header, *rows]]
-        lines.insert(1, "|---" * len(header) + "|\n")
-        return "".join(lines)
-
-    matrix = table(
+    matrix = render_table(
         ["Request", *(f"[{each.name}]({each.page})" for each in CAPABILITIES)],
         [[kind.name, *(describe(kind, each) for each in CAPABILITIES)] for kind in KINDS],
     )
     checks = [[each.name, str(each.check.__doc__)] for each in CAPABILITIES]
-    return f"\n{matrix}\n{table(['Capability', 'Test'], checks)}\n"
+    return f"{matrix}\n{render_table(['Capability', 'Test'], checks)}"
 
 
 def test_documented_matrix_is_current() -> None:
-    page = ROOT / "docs/reference/features.md"
-    before, start, _, end, after = re.split(r"(<!--.*-->\n)", page.read_text())
-    current = before + start + render_tables() + end + after
-    if os.environ.get("UPDATE_REFERENCE_DOCS"):
-        page.write_text(current)
-    assert page.read_text() == current, "run `make docs-reference`"
+    assert_current(ROOT / "docs/reference/features.md", render_tables())
