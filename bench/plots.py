@@ -14,16 +14,6 @@ def values(rows, column):
     return [row[column] for row in rows]
 
 
-def draw_agents(figure, rows):
-    columns = ["Turns/s", "Hit rate", "TTFT p99, s", "Longest turn, s"]
-    for axes, column in zip(figure.subplots(1, len(columns)), columns):
-        for router, series in group_by(rows, "Router").items():
-            axes.plot(values(series, "Agents"), values(series, column), marker="o", label=router)
-        axes.set(title=column, xlabel="Concurrent agents", xticks=list(group_by(rows, "Agents")))
-
-    figure.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=5, frameon=False)
-
-
 def draw_capacity(figure, rows):
     targets = {"TTFT p95, s": 5, "Tokens/s p25": 20, "Turns/s": None}
     for axes, (column, target) in zip(figure.subplots(1, len(targets)), targets.items()):

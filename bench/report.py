@@ -15,15 +15,10 @@ from harness import ROOT, argument_parser, markdown_row
 
 PAGES = [ROOT / "README.md", ROOT / "bench/RESULTS.md"]
 PLOTS = {
-    "agents": (ROOT / "docs/images/sessions.svg", plots.draw_agents),
     "capacity": (ROOT / "docs/images/capacity.svg", plots.draw_capacity),
     "wait-target": (ROOT / "docs/images/wait-target.svg", plots.draw_wait_target),
 }
 GENERATED_PART = re.compile(r"(<!-- bench: (\S+) -->).*?(<!-- end -->)", re.DOTALL)
-
-# The load at which the peers were tuned.
-HEADLINE_AGENTS = 96
-HEADLINE_COLUMNS = ["Turns/s", "Hit rate", "TTFT p99, s", "Longest turn, s"]
 
 
 def format_column(values):
@@ -39,39 +34,14 @@ def render_table(columns, rows):
 
 def render_record(name):
     record = records.load(name)
-    origin = "**Transcribed** from a run" if record.get("transcribed") else "Measured"
-    source = f"{origin} at {record['commit']} on {record['machine']} ([data](results/{name}.json))."
+    source = f"Measured at {record['commit']} on {record['machine']} ([data](results/{name}.json))."
     tables = [render_table(**table) for table in record["tables"]]
     return "\n\n".join([f"```sh\n{record['command']}\n```", *tables, f"{source}\n{record.get('note', '')}".strip()])
 
 
-def select_rows(name, conditions):
-    rows = [row for row in records.rows(records.load(name)["tables"][0]) if conditions.items() <= row.items()]
-    if not rows:
-        sys.exit(f"the README needs a row with {conditions} in bench/results/{name}.json")
-    return rows
-
-
 def render_headline():
-    rows = []
-    for row in select_rows("agents", {"Agents": HEADLINE_AGENTS}):
-        label = row["Router"]
-        label += " (short of CPU)" if row.get("Short of CPU") == "yes" else ""
-        label += f" ({row['Failed']} turns failed)" if row["Failed"] else ""
-        rows.append([label, *(row[column] for column in HEADLINE_COLUMNS)])
-    table = render_table([f"{HEADLINE_AGENTS} agents", *HEADLINE_COLUMNS], rows)
-
-    (off,) = select_rows("wait-target", {"Sizes": "real", "Wait target, s": 0})
-    (on,) = select_rows("wait-target", {"Sizes": "real", "Wait target, s": "default"})
-    text = (
-        "Starling makes some agents wait so that the rest keep their cache. In a simulation "
-        "[at real sizes](bench/RESULTS.md#wait-target), that takes\n"
-        f"throughput from {off['Turns/s']:.1f} to {on['Turns/s']:.1f} turns/s, "
-        f"and TTFT p99 from {off['TTFT p99, s']:.0f} to {on['TTFT p99, s']:.0f} s."
-    )
-    if any(records.load(name).get("transcribed") for name in ("agents", "wait-target")):
-        text += " These figures are transcribed from runs of an earlier build."
-    return f"{table}\n\n{text}"
+    _curves, capacities = records.load("capacity")["tables"]
+    return render_table(**capacities)
 
 
 def render_part(match):
