@@ -1,6 +1,6 @@
 #!/bin/sh
 # Usage: qualify_vllm.sh VERSION [PYTEST ARGUMENTS...]
-# Tests the KV connector against the official wheel of a vLLM release. See docs/reference/engines/vllm-connector.md.
+# Tests the KV connector against the official wheel of a vLLM release. See docs/development/testing.md.
 set -eu
 cd "$(dirname "$0")/.."
 

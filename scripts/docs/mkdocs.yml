@@ -71,90 +71,91 @@ nav:
   - Home: README.md
   - Getting started:
       - Overview: repository/README.md
-      - Tutorial: getting-started/tutorial.md
+      - From vllm serve to production: getting-started/production.md
+      - Does my model work?: getting-started/supported-models.md
       - Install: getting-started/install.md
-      - Cluster setup: guides/operate/cluster-setup.md
+      - Tutorial without a GPU: getting-started/tutorial.md
       - Coming from Dynamo: getting-started/coming-from-dynamo.md
   - Guides:
       - Serve models:
-          - Engines and models: reference/engines/overview.md
-          - Managed engines: reference/engines/managed.md
+          - Recipes: guides/serve/recipes.md
           - vLLM: guides/serve/vllm.md
           - SGLang: guides/serve/sglang.md
           - TensorRT-LLM: guides/serve/trtllm.md
           - llama.cpp: guides/serve/llama-cpp.md
           - Engines that span machines: guides/serve/multi-node.md
-          - Pauses and weight updates: reference/engines/state.md
-          - Tokenizers and chat templates: reference/engines/tokenizers.md
-          - Feature matrix: reference/features.md
-          - Media: guides/serve/media.md
-          - Codecs: concepts/codecs.md
-          - Pass-through: concepts/pass-through.md
+          - Offloading: guides/serve/offloading.md
+          - Disaggregated serving: guides/serve/disaggregation.md
+          - Native disaggregation: guides/serve/native-disaggregation.md
+          - KV transfer between GPUs: guides/serve/gpu.md
+          - Images, audio and video: guides/serve/media.md
           - LoRA adapters: guides/serve/lora.md
           - Weight updates: guides/serve/weight-updates.md
           - Reinforcement learning: guides/serve/reinforcement-learning.md
-      - Call models:
+          - More models than GPUs: guides/serve/sleeping-models.md
+      - Operate a cluster:
+          - Cluster setup: guides/operate/cluster-setup.md
+          - Kubernetes: guides/operate/kubernetes.md
+          - Security: guides/operate/security.md
+          - Tenants: guides/operate/tenants.md
+          - Dashboard: guides/operate/dashboard.md
+          - Observability: guides/operate/observability.md
+          - Troubleshooting: guides/operate/troubleshooting.md
+          - Probes and draining: guides/operate/draining.md
+          - Model rollouts: guides/operate/rollouts.md
+          - Upgrades: guides/operate/upgrades.md
+          - Autoscaling: guides/operate/autoscaling.md
+          - Worker profiles: guides/operate/worker-profiles.md
+          - Large clusters: guides/operate/scaling.md
+          - Compare with your router: guides/operate/compare-routers.md
+      - Build applications:
           - Clients: guides/build/clients.md
           - Tool calling and reasoning: guides/build/tool-calling.md
           - Structured outputs: guides/build/structured-outputs.md
-      - Move and offload the KV cache:
-          - vLLM KV connector: reference/engines/vllm-connector.md
-          - SGLang KV connector: reference/engines/sglang-connector.md
-          - Offloading: guides/serve/offloading.md
-          - Engines' own cache tiers: reference/engines/cache-tiers.md
-          - Native disaggregation: guides/serve/native-disaggregation.md
-      - Write programs:
           - Python workers: guides/build/python-workers.md
-          - Actor SDK: guides/build/actor-sdk.md
-          - Keyed and durable actors: guides/build/keyed-actors.md
+          - Rust SDK: guides/build/actor-sdk.md
+          - Keyed actors: guides/build/keyed-actors.md
           - Model client: guides/build/model-client.md
-  - Operations:
-      - Deploy and scale:
-          - Kubernetes: guides/operate/kubernetes.md
-          - Worker profiles: guides/operate/worker-profiles.md
-          - Sleeping models: guides/serve/sleeping-models.md
-          - Autoscaling: guides/operate/autoscaling.md
-          - Scaling: guides/operate/scaling.md
-          - Probes and draining: guides/operate/draining.md
-          - Rollouts: guides/operate/rollouts.md
-          - Upgrades: guides/operate/upgrades.md
-      - Control access:
-          - Security: guides/operate/security.md
-          - Tenants: guides/operate/tenants.md
-      - Monitor and diagnose:
-          - Dashboard: guides/operate/dashboard.md
-          - Observability: guides/operate/observability.md
-          - Resilience: concepts/resilience.md
-          - Troubleshooting: guides/operate/troubleshooting.md
   - Concepts:
       - KV-aware routing: concepts/kv-aware-routing.md
-      - Scheduling: concepts/scheduling.md
       - Agent sessions: concepts/sessions.md
-      - Disaggregated serving: guides/serve/disaggregation.md
-      - KV transfer between GPUs: guides/serve/gpu.md
+      - Scheduling: concepts/scheduling.md
       - Migration and failover: concepts/migration.md
+      - Resilience: concepts/resilience.md
       - Supervision: concepts/supervision.md
-      - Architecture: repository/ARCHITECTURE.md
-      - Glossary: reference/glossary.md
+      - Codecs: concepts/codecs.md
+      - Pass-through: concepts/pass-through.md
   - Reference:
       - APIs:
           - HTTP API: reference/api/http.md
           - Request parameters: reference/api/parameters.md
-          - Token routes: reference/api/token-routes.md
           - Responses API: reference/api/responses.md
           - Anthropic Messages API: reference/api/anthropic.md
+          - Token routes: reference/api/token-routes.md
           - Python API: reference/python.md
-      - Configuration and metrics:
+      - Engines:
+          - Engines and models: reference/engines/overview.md
+          - Feature matrix: reference/features.md
+          - Managed engines: reference/engines/managed.md
+          - Tokenizers and chat templates: reference/engines/tokenizers.md
+          - vLLM KV connector: reference/engines/vllm-connector.md
+          - SGLang KV connector: reference/engines/sglang-connector.md
+          - Engines' own cache tiers: reference/engines/cache-tiers.md
+          - Pauses and new weights: reference/engines/state.md
+      - Nodes:
           - Command line: reference/cli.md
           - Settings: reference/settings.md
           - Metrics: reference/metrics.md
+          - Diagnostics: reference/diagnostics.md
           - Gateway limits: reference/limits.md
           - Request timeouts: reference/timeouts.md
-      - Project:
-          - Benchmark results: repository/bench/RESULTS.md
-          - Running benchmarks: repository/bench/README.md
-          - Testing: development/testing.md
-          - Releasing: development/releasing.md
-          - Contributing: repository/CONTRIBUTING.md
-          - Security policy: repository/SECURITY.md
-          - Changelog: repository/CHANGELOG.md
+          - Glossary: reference/glossary.md
+  - Development:
+      - Architecture: repository/ARCHITECTURE.md
+      - Contributing: repository/CONTRIBUTING.md
+      - Testing: development/testing.md
+      - Releasing: development/releasing.md
+      - Benchmark results: repository/bench/RESULTS.md
+      - Running benchmarks: repository/bench/README.md
+      - Security policy: repository/SECURITY.md
+      - Changelog: repository/CHANGELOG.md

@@ -1,7 +1,7 @@
 """Every KV feature, for each kind of KV cache, on the official wheel of a vLLM release.
 
 The oracle is a cold run of the same prompt, sent straight to an engine. vLLM's own counters show
-that the prefill was skipped. `-s` prints the figures of docs/reference/engines/vllm-connector.md.
+that the prefill was skipped. `-s` prints the largest errors.
 """
 
 import os

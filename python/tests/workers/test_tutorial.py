@@ -1,4 +1,4 @@
-"""Runs the commands of docs/getting-started/tutorial.md, and checks the outputs that the page shows."""
+"""Runs the commands of docs/getting-started/tutorial.md, and checks their outputs."""
 
 import json
 import os
@@ -35,11 +35,8 @@ def code_blocks(markdown: str) -> list[tuple[str, str]]:
 
 
 def read_steps() -> list[Step]:
-    sections = TUTORIAL.read_text(encoding="utf-8").split("\n## ")
-    runnable = [section for section in sections if "vLLM" not in section.splitlines()[0]]
-
     steps = []
-    for language, code in code_blocks("\n".join(runnable)):
+    for language, code in code_blocks(TUTORIAL.read_text(encoding="utf-8")):
         if language == "sh":
             steps.append(Step(code))
         elif language == "text":

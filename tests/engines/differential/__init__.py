@@ -1,4 +1,4 @@
-"""A seeded differential test of the KV connector against vLLM's scheduler. See docs/development/testing.md.
+"""A seeded differential test of the KV connector against vLLM's scheduler.
 
 client -> nodes -> server.py -> vLLM's EngineCore -> executor.py -> model.py
             ^                          |                               |

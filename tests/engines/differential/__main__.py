@@ -1,4 +1,4 @@
-"""Checks the KV connector against the scheduler of the installed vLLM. See docs/development/testing.md."""
+"""Checks the KV connector against the scheduler of the installed vLLM."""
 
 import argparse
 import os

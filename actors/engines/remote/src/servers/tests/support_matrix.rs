@@ -24,38 +24,38 @@ const ROWS: &[Row] = &[
         kind.capabilities.params.contains(&Param::PromptLogprobs)
     }),
     (
-        "[Structured output](structured-outputs.md) without pass-through",
+        "[Structured output](../../guides/build/structured-outputs.md) without pass-through",
         |kind| constraint::request_field(kind, &StructuredOutput::Object).is_ok(),
     ),
     ("Images without pass-through", |kind| {
         kind.capabilities.media.is_some()
     }),
-    ("[KV events](kv-aware-routing.md#cache-tracking)", |kind| {
-        kind.capabilities.kv_events.is_some()
-    }),
     (
-        "[`cache_salt`](tenants.md#prefix-cache-isolation)",
+        "[KV events](../../concepts/kv-aware-routing.md#cache-tracking)",
+        |kind| kind.capabilities.kv_events.is_some(),
+    ),
+    (
+        "[`cache_salt`](../../guides/operate/tenants.md#prefix-cache-isolation)",
         |kind| kind.capabilities.cache_isolation == CacheIsolation::Salted,
     ),
     ("[Data-parallel ranks](#data-parallelism)", |kind| {
         kind.capabilities.data_parallel.is_some()
     }),
-    ("[LoRA adapters](lora.md)", |kind| {
+    ("[LoRA adapters](../../guides/serve/lora.md)", |kind| {
         kind.capabilities.lists_adapters
     }),
     ("Weight updates and sleep", |kind| {
         kind.capabilities.control.is_some()
     }),
+    ("Recognized as a [managed engine](managed.md)", |kind| {
+        !kind.capabilities.launcher.entry_points.is_empty()
+    }),
     (
-        "Recognized as a [managed engine](engines/managed.md)",
-        |kind| !kind.capabilities.launcher.entry_points.is_empty(),
-    ),
-    (
-        "[One engine on several machines](engines/multi-node.md)",
+        "[One engine on several machines](../../guides/serve/multi-node.md)",
         |kind| kind.capabilities.launcher.group_flags.is_some(),
     ),
     (
-        "[Native disaggregation](native-disaggregation.md)",
+        "[Native disaggregation](../../guides/serve/native-disaggregation.md)",
         |kind| kind.capabilities.native_disagg.is_some(),
     ),
     (
