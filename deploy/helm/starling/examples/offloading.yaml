@@ -2,6 +2,8 @@
 workers:
   qwen:
     replicas: 1
+    # An update needs no spare GPUs, but the model is unavailable while it loads.
+    strategy: {rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}
     model: Qwen/Qwen3.8-27B
     engine:
       image: vllm/vllm-openai:v0.36.0

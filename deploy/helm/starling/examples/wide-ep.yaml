@@ -3,6 +3,8 @@
 workers:
   deepseek:
     replicas: 1
+    # An update needs no spare GPUs, but the model is unavailable while it loads.
+    strategy: {rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}
     groupSize: 2
     model: deepseek-ai/DeepSeek-V3.2
     engine:
@@ -13,6 +15,8 @@ workers:
     # For each of a pod's eight workers.
     settings: {kv-host-size: 96GiB}
     sharedMemory: 32Gi
+    # Set cacheVolume to download the model only once.
+    startupTimeoutSeconds: 10800
     resources:
       requests: {cpu: "64"}
       limits: {nvidia.com/gpu: 8, memory: 1280Gi}
