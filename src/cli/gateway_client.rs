@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::Args;
 use itertools::Itertools;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
-use reqwest::{ClientBuilder, RequestBuilder, Response, Url};
+use reqwest::{ClientBuilder, RequestBuilder, Response, StatusCode, Url};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -172,6 +172,12 @@ async fn send_request(request: RequestBuilder, url: &str) -> Result<Response, Cl
     if status.is_success() {
         return Ok(response);
     }
+    if status == StatusCode::UNAUTHORIZED {
+        return Err(CliError::failed(
+            "a valid API key is needed: pass --api-key or set STARLING_API_KEY",
+        ));
+    }
+
     let body: Value = response.json().await.unwrap_or_default();
     let message = body["error"]["message"].as_str();
     Err(message.map_or_else(|| CliError::failed(status), CliError::failed))

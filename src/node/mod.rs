@@ -843,18 +843,18 @@ fn startup_summary(
 
 fn node_file(summary: &StartupSummary, data_dir: &DataDir) -> NodeFile {
     let since_epoch = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    // Commands run in other directories. Symlinks stay unresolved, because their targets change
+    // when a certificate or key is replaced.
+    let to_absolute = |path: &PathBuf| std::path::absolute(path).unwrap_or_else(|_| path.clone());
+
     NodeFile {
         name: summary.name.clone(),
         address: summary.address,
         http: summary.http,
-        // Symlinks stay unresolved, because their targets change when the certificate is renewed.
-        tls_cert_file: summary
-            .tls_cert_file
-            .as_ref()
-            .map(|path| std::path::absolute(path).unwrap_or_else(|_| path.clone())),
+        tls_cert_file: summary.tls_cert_file.as_ref().map(to_absolute),
         pid: std::process::id(),
         started: since_epoch.as_secs(),
-        key_file: data_dir.key_file.clone(),
+        key_file: to_absolute(&data_dir.key_file),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 
 use serde_json::Value;
+use tokio::io::AsyncBufReadExt;
 
 use crate::support::harness::{Cluster, chat_request, client, open_log};
 
@@ -143,7 +144,6 @@ async fn first_start_creates_private_key_and_commands_find_node_by_data_dir() {
     let mut lines = tokio::io::BufReader::new(child.stdout.take().unwrap());
     let mut banner = String::new();
     while !banner.contains("ready name=") {
-        use tokio::io::AsyncBufReadExt;
         assert!(
             lines.read_line(&mut banner).await.unwrap() > 0,
             "node exited before it was ready: {banner}"
@@ -192,6 +192,27 @@ async fn first_start_creates_private_key_and_commands_find_node_by_data_dir() {
         "{}",
         lossy_utf8(&second.stderr)
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_find_a_relative_key_file_from_another_directory() {
+    let cluster = Cluster::new().await;
+    let key = cluster.path().join("relative.key");
+    cluster.run(&["keys", "new", key.to_str().unwrap()]).await;
+
+    let args = "up --role router --bind 127.0.0.1:0 --http 127.0.0.1:0 --key-file relative.key";
+    let mut node = cluster
+        .command(&Vec::from_iter(args.split(' ')))
+        .current_dir(cluster.path())
+        .stdout(std::process::Stdio::piped())
+        .stderr(open_log(&cluster.path().join("node.log")))
+        .spawn()
+        .unwrap();
+    let mut lines = tokio::io::BufReader::new(node.stdout.take().unwrap()).lines();
+    while !(lines.next_line().await.unwrap().unwrap()).starts_with("ready ") {}
+
+    let nodes = cluster.run(&["nodes"]).await;
+    assert!(nodes.status.success(), "{}", lossy_utf8(&nodes.stderr));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -272,6 +293,9 @@ async fn gateway_with_key_file_requires_a_valid_api_key() {
 
     let url = node.url("");
     let mut chat = cluster.command(&["chat", "-m", "hello", "--max-tokens", "4", "--url", &url]);
+    let refusal = lossy_utf8(&chat.output().await.unwrap().stderr);
+    assert!(refusal.contains("STARLING_API_KEY"), "{refusal}");
+
     let out = chat
         .env("STARLING_API_KEY", "secret-of-team-a")
         .output()
