@@ -15,6 +15,10 @@ use crate::node::shutdown_signals::ShutdownSignals;
 use crate::node::{ExitReason, Node, StartError, predict_address, systemd};
 use starling_managed_engine::{EngineLaunch, LaunchError, ManagedEngine, RunOptions};
 
+const SHORT_EXAMPLE: &str = "\
+Example: starling up -- vllm serve ORG/NAME
+Add nodes with `starling join`.";
+
 const EXAMPLES: &str = "\
 Examples:
   starling up
@@ -46,7 +50,7 @@ Exit codes: 0 graceful shutdown, 1 failure, 2 usage or configuration error.";
 /// Generates the cluster key on first start (`cluster.key` in the data directory), loads the model
 /// and serves the OpenAI API on 127.0.0.1:8000. Add nodes with `starling join`.
 #[derive(Debug, Args)]
-#[command(after_long_help = EXAMPLES)]
+#[command(after_help = SHORT_EXAMPLE, after_long_help = EXAMPLES)]
 pub(super) struct UpArgs {
     #[command(flatten)]
     engine: EngineArgs,
