@@ -22,6 +22,7 @@ class Row:
 
 CACHES = {
     tiny_models.TinyLlama: "Llama",
+    tiny_models.TinyLlama4: "Llama 4",
     tiny_models.TinyDeepSeekV3: "DeepSeek V3",
     tiny_models.TinyGptOss: "gpt-oss",
     tiny_models.TinyGemma4: "Gemma 4",
@@ -55,6 +56,8 @@ ROWS = [
     Row("gpt-oss", tiny_models.TinyGptOss, True, model_families.GptOss),
     Row("Kimi K2", tiny_models.TinyDeepSeekV3, has_sglang_connector=True),
     Row("Llama 3", tiny_models.TinyLlama, is_same_architecture=True, has_sglang_connector=True),
+    # Only its restore from host memory is tested.
+    Row("Llama 4", tiny_models.TinyLlama4),
     full_attention("Mistral with full attention", model_families.Mistral),
     Row("Nemotron-H, Nemotron 3", tiny_models.TinyNemotronH, is_same_architecture=True),
     full_attention("Qwen2.5", model_families.Family),
@@ -78,7 +81,7 @@ def render_row(row: Row) -> list[str]:
 
 def test_table_cites_exactly_the_models_under_test() -> None:
     matrix = {model if isinstance(model, type) else model.values[0] for model in MODELS}
-    assert {row.cache for row in ROWS} - {None} == matrix
+    assert {row.cache for row in ROWS} - {None, tiny_models.TinyLlama4} == matrix
     assert {row.chat_format for row in ROWS} - {None} == set(FAMILIES)
 
 
