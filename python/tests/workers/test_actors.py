@@ -352,6 +352,8 @@ def test_durable_state_survives_failed_requests_and_processes(stopped_node: Node
 
     with pytest.raises(CallError, match="Internal"):
         run(kill())
+    # A dying process closes its sockets one by one, so it can still be given a call.
+    wait_until(lambda: "actors/tally" not in node.instances())
     process = host(node, "durable")
     assert run(actor.add(0)) == 4
 
