@@ -241,8 +241,8 @@ async fn reload(cluster: &Cluster, member: &Member, worker: &str, weights: u32) 
 
 /// Returns weights other than those that nodes start with, and makes nodes start with them.
 ///
-/// Servers still start with their first checkpoint if the operator registers adapters or updates,
-/// because those do not apply to another one. `scenarios::attached_servers` checks that rule.
+/// Adapters and weight updates apply only to the checkpoint for which they were made, so servers
+/// keep their initial checkpoint in scenarios that have either.
 fn draw_weights(cluster: &Cluster) -> u32 {
     let weights = (cluster.weights.get() + rand::random_range(1..NUM_WEIGHTS)) % NUM_WEIGHTS;
     if cluster.scenario.server.is_none() || !cluster.scenario.has_desired_state() {

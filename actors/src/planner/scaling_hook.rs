@@ -73,7 +73,8 @@ impl Scaler for ScalingHook {
     }
 }
 
-/// Builds the hook's input. The field names are an external contract; see `docs/guides/operate/autoscaling.md`.
+/// Builds the hook's input. The field names are an external contract; see
+/// `docs/guides/operate/autoscaling.md`.
 pub(super) fn hook_input(request: &ScaleRequest) -> Value {
     let current = request.current();
     let role = |role: WorkerRole| json!({"role": role, "current": current.count(role), "desired": request.desired.count(role)});

@@ -18,7 +18,8 @@ use crate::worker::context::WorkerContext;
 const TIMEOUT: Duration = Duration::from_secs(120);
 const PROMPT_TOKENS: u32 = 8;
 const OUTPUT_TOKENS: u32 = 4;
-/// One prompt can miss an adapter's effect, as when it selects none of the adapted experts.
+/// Prompts to try before an adapter is rejected as having no effect. One is not enough: in an MoE
+/// model, its tokens may be routed to none of the adapted experts.
 const ADAPTER_PROMPTS: u32 = 4;
 /// Logprobs that are closer than this differ only by rounding.
 const MIN_ADAPTER_EFFECT: f32 = 1e-5;

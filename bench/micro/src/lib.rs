@@ -1,4 +1,4 @@
-//! Microbenchmarks and their shared helpers for CPU time, random prompts and argument parsing.
+//! Benchmarks of the prefix index, and of a router with an emulated fleet.
 
 #[allow(
     clippy::print_stdout,

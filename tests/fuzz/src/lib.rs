@@ -1,4 +1,5 @@
-//! Seeds, mutations and a model for the fuzz targets in `bin/`; see "Fuzzing" in `docs/development/testing.md`.
+//! Seeds, mutations and a model for the fuzz targets in `bin/`.
+//! See "Fuzzing" in `docs/development/testing.md`.
 #![cfg(feature = "targets")]
 #![forbid(unsafe_code)]
 

@@ -52,7 +52,7 @@ async fn weights_epoch(cluster: &Cluster) -> Option<String> {
     rows.workers.into_iter().next()?.weights_epoch
 }
 
-/// Returns the version of the weights that complete a prompt for `model`.
+/// Sends a completion request for `model`, and returns its `x-starling-weights-version` header.
 async fn served_version(cluster: &Cluster, model: &str) -> Result<String, HttpError> {
     let body = json!({"model": model, "prompt": "Hello", "max_tokens": 1});
     let request = http::request("POST", "/v1/completions", Some(body));

@@ -186,7 +186,7 @@ impl PoisonTracker {
         self.tenants.workers_of_others(&key.tenant)
     }
 
-    /// Iterates over the workers that other confined tenants may have crashed already.
+    /// Iterates over the workers whose crashes count against other confined tenants.
     pub(crate) fn crashed_workers(&self, key: &RequestKey) -> impl Iterator<Item = &WorkerId> {
         self.tenants.crashes_of_others(&key.tenant)
     }

@@ -25,8 +25,8 @@ use crate::protocol::types::{
 };
 use crate::tokenizer::TextCodec;
 
-/// The features of one kind of server. The support matrix in `docs/reference/engines/overview.md` is generated from
-/// these tables.
+/// The features of one kind of server. The support matrix in
+/// `docs/reference/engines/overview.md` is generated from these tables.
 pub(crate) struct ServerCapabilities {
     /// Builds a streaming completion request, without its constraint, media and extra parameters.
     pub(crate) build_request:

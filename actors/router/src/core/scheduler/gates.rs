@@ -111,7 +111,7 @@ pub(super) fn confinement(
 }
 
 /// Returns the workers that a failover should prefer to those of a confined tenant, in ascending order.
-/// If that leaves it none, it avoids only the workers that such tenants have crashed.
+/// If every candidate is in a confinement, excludes only the workers that such tenants have crashed.
 pub(super) fn failover_workers(
     route: &PendingRoute,
     poison: &PoisonTracker,

@@ -1,4 +1,4 @@
-//! Checks that the support matrix in `docs/reference/engines/overview.md` matches the servers' capabilities.
+//! Checks the support matrix in `docs/reference/engines/overview.md` against the code.
 
 use std::path::Path;
 
