@@ -46,14 +46,23 @@ def full_attention(models: str, chat_format: type[model_families.Family] | None 
 
 ROWS = [
     Row(
-        "DeepSeek V3, V3.1, R1", tiny_models.TinyDeepSeekV3, True, model_families.DeepSeekV31, True
+        "DeepSeek V3, V3.1, R1",
+        tiny_models.TinyDeepSeekV3,
+        is_same_architecture=True,
+        chat_format=model_families.DeepSeekV31,
+        has_sglang_connector=True,
     ),
     Row("DeepSeek V3.2, GLM-5", None),
     Row("DeepSeek V4", tiny_models.TinyCompressed, chat_format=model_families.DeepSeekV4),
     Row("DeepSeek V4.1, GLM-5.3-Flash, Kimi K3.1, Qwen4, Step 5", tiny_models.TinyCompressed),
     Row("Gemma 4", tiny_models.TinyGemma4, is_same_architecture=True),
     full_attention("GLM-4.5 to 4.7, MiniMax M2"),
-    Row("gpt-oss", tiny_models.TinyGptOss, True, model_families.GptOss),
+    Row(
+        "gpt-oss",
+        tiny_models.TinyGptOss,
+        is_same_architecture=True,
+        chat_format=model_families.GptOss,
+    ),
     Row("Kimi K2", tiny_models.TinyDeepSeekV3, has_sglang_connector=True),
     Row("Llama 3", tiny_models.TinyLlama, is_same_architecture=True, has_sglang_connector=True),
     # Only its restore from host memory is tested.
