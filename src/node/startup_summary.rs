@@ -18,6 +18,8 @@ pub struct StartupSummary {
     pub http: Option<SocketAddr>,
     /// The certificate, if the HTTP listener serves HTTPS.
     pub tls_cert_file: Option<PathBuf>,
+    /// Whether requests need an API key.
+    pub uses_api_keys: bool,
     /// Enabled components.
     pub roles: NodeRoles,
     /// Served model name, if the node has workers.
@@ -85,6 +87,9 @@ impl StartupSummary {
             ));
             lines.push(format!("  dashboard {base}/ui"));
             lines.push("\nTry it:".to_owned());
+            if self.uses_api_keys {
+                lines.push("  export STARLING_API_KEY=YOUR_KEY".to_owned());
+            }
             lines.push(self.curl_example(&base));
             lines.push(format!("  {} chat", self.executable));
         }
@@ -132,8 +137,14 @@ impl StartupSummary {
             .map_or_else(String::new, |path| {
                 format!(" --cacert {}", shell_quote(&path.to_string_lossy()))
             });
+        let authorization = if self.uses_api_keys {
+            r#" -H "authorization: Bearer $STARLING_API_KEY""#
+        } else {
+            ""
+        };
+
         format!(
-            "  curl -N{cacert} {base}/v1/chat/completions -H 'content-type: application/json' -d {body}"
+            "  curl -N{cacert} {base}/v1/chat/completions{authorization} -H 'content-type: application/json' -d {body}"
         )
     }
 }
@@ -162,6 +173,7 @@ mod tests {
             address: "127.0.0.1:7400".parse().unwrap(),
             http: Some("0.0.0.0:8000".parse().unwrap()),
             tls_cert_file: None,
+            uses_api_keys: false,
             roles: NodeRoles {
                 worker: true,
                 router: true,
@@ -204,6 +216,17 @@ mod tests {
             banner.contains("target/release/starling join 127.0.0.1:7400 --key-file /k"),
             "{banner}"
         );
+    }
+
+    #[test]
+    fn examples_send_an_api_key_only_if_the_cluster_needs_one() {
+        let mut summary = summary(None);
+        assert!(!summary.banner().contains("STARLING_API_KEY"));
+
+        summary.uses_api_keys = true;
+        let banner = summary.banner();
+        assert!(banner.contains("export STARLING_API_KEY="), "{banner}");
+        assert!(banner.contains("Bearer $STARLING_API_KEY\""), "{banner}");
     }
 
     #[test]
