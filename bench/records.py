@@ -10,7 +10,7 @@ from harness import PRINTED_TABLES, ROOT, describe_machine, run
 
 RESULTS = ROOT / "bench/results"
 # These say where things are on one machine, so a recorded command omits them.
-LOCATION_FLAGS = {"--json", "--binary", "--starling", "--dynamo", "--load"}
+LOCATION_FLAGS = {"--json", "--binary", "--starling", "--dynamo"}
 
 
 def add_json_flag(parser):

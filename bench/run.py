@@ -42,7 +42,6 @@ def native(description, binary, *arguments):
 
 GROUPS = {
     "Serving": {
-        "gateways": script("gateway throughput, latency and CPU cost", "gateways", "starling", "http-load"),
         "next-turn": serving("gateway CPU time for a turn of one of many long chats", "next_turn"),
         "noisy-neighbor": serving("tenant isolation under abusive workloads", "noisy_neighbor"),
         "queued-prefetch": serving("agents on a disk tier, with and without prefetching", "queued_prefetch"),
@@ -51,7 +50,6 @@ GROUPS = {
     "Microbenchmarks": {
         "index": native("prefix index throughput and memory", "prefix-index"),
         "fleet": script("one router with up to 1,000 full caches", "routers.fleet", "starling", "fleet"),
-        "transfer": native("KV transfer bandwidth and failure detection", "transfer"),
     },
     "Simulations": {
         "replay": native("routing policies on a request trace", "starling", "bench", "replay"),
@@ -61,9 +59,7 @@ GROUPS = {
     },
     "Comparisons": {
         "agents": script_with_packages("coding agents beside Dynamo and sglang-router", "routers.agents", "starling"),
-        "routers": script_with_packages("latency against load beside sglang-router", "routers.compare", "starling"),
         "compare-index": script("prefix index against Dynamo", "peers.compare_index", "prefix-index", "dynamo-index"),
-        "compare-transfer": script("KV transfer against UCX, NIXL and Mooncake", "peers.compare_transfer", "transfer"),
     },
     "Tools": {
         "to-gguf": script("convert a Hugging Face model to GGUF", "tools.to_gguf"),

@@ -22,7 +22,7 @@ import uvloop
 
 import records
 from harness import cpu_seconds, integers, percentile, print_header, print_machine, print_row, serving_parser
-from routers import client, deployment, mock_engine, network, sessions
+from routers import client, deployment, network, sessions
 from routers.sizes import SIZES
 from routers.timed_vllm import servers, spec
 
@@ -138,7 +138,7 @@ class Agents:
 
         if self.router.session_end_header:
             headers[self.router.session_end_header] = "true"
-            await client.complete(self.http, url, f" {mock_engine.OUTPUT_WORD}", 1, headers)
+            await client.complete(self.http, url, f" {spec.OUTPUT_WORD}", 1, headers)
 
     def summarize(self, at_start, before, after):
         seconds = after.seconds - before.seconds
@@ -217,7 +217,7 @@ def describe_tier(args, router):
 
 def parse_arguments():
     parser = serving_parser(__doc__)
-    deployment.add_flags(parser, ROUTERS, ENGINES, blocks=None)
+    deployment.add_flags(parser, ROUTERS, ENGINES)
     add = parser.add_argument
     add("--clients", type=integers, default="96,144,192", help="concurrent agents; default: %(default)s")
     add("--sizes", choices=SIZES, default="scaled", help="of prompts, outputs, pauses and caches; default: %(default)s")
@@ -269,7 +269,7 @@ def compare(args, scaled, note):
         results = {router: [] for router in args.routers}
         # Routers alternate, so that a change in the machine's speed affects all of them.
         for seed, router in itertools.product(range(1, args.seeds + 1), args.routers):
-            with deployment.deploy(deployment.TimedDeployment, args, router) as target:
+            with deployment.deploy(args, router) as target:
                 pending_sessions = draw_sessions(scaled, num_clients, seed)
                 result = uvloop.run(measure(args, router, target, num_clients, pending_sessions))
                 if args.metrics:

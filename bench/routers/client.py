@@ -1,4 +1,4 @@
-"""Streams completions from a router that fronts mock engines or timed vLLM servers."""
+"""Streams completions from a router that fronts timed vLLM servers."""
 
 import asyncio
 import random
@@ -7,9 +7,9 @@ from typing import NamedTuple
 
 import aiohttp
 
-from routers import mock_engine
+from routers.timed_vllm import spec
 
-OUTPUT_TOKEN = f" {mock_engine.OUTPUT_WORD}".encode()
+OUTPUT_TOKEN = f" {spec.OUTPUT_WORD}".encode()
 
 
 class Outcome(NamedTuple):
@@ -25,7 +25,7 @@ def connect(timeout_seconds):
 
 async def complete(http, url, prompt, max_tokens, headers=None):
     """Sends one request, which succeeds only if every token arrives."""
-    body = mock_engine.completion_body(prompt, max_tokens)
+    body = spec.completion_body(prompt, max_tokens)
     start = time.perf_counter()
     ttft = None
     received = bytearray()

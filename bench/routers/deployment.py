@@ -1,10 +1,9 @@
-"""Starts mock engines or timed vLLM servers, and a real router in front of them."""
+"""Starts timed vLLM servers, and a real router in front of them."""
 
 import argparse
 import contextlib
 import functools
 import json
-import multiprocessing
 import os
 import re
 import shutil
@@ -17,15 +16,12 @@ from typing import NamedTuple
 import uvloop
 
 import environments
-from harness import DOWNLOADS, Cluster, free_port, get, run, scrape, terminate, wait_for
-from routers import client, mock_engine, network
-from routers.timed_vllm import servers
+from harness import DOWNLOADS, Cluster, free_port, get, run, terminate, wait_for
+from routers import client, network
+from routers.timed_vllm import servers, spec
 
-SLOWDOWN = 2.5
 PEER_LOG = DOWNLOADS / "peer.log"
 
-# Tuned on Mooncake's conversation trace. Dynamo's defaults are 1 and 1.
-TUNED_DYNAMO_POLICY = '[policy]\nscorers = [{ name = "dynamo", prefill = 8.0, overlap = 2.0 }]\n'
 # Tuned on the agent sessions with 96 clients. The interval is Dynamo's default, scaled like the pauses.
 TUNED_DYNAMO_SCHEDULER = (
     "--scheduler-interval-seconds 0.25 --pause-threshold 1.0 --pause-target 0.98 --resume-hysteresis 0.01"
@@ -33,13 +29,15 @@ TUNED_DYNAMO_SCHEDULER = (
 
 
 class Deployment:
-    """One run's engines and router. Closing `cleanup` stops them. A subclass starts the engines."""
+    """One run's engines and router. Closing `cleanup` stops them.
 
-    max_model_len = mock_engine.MAX_MODEL_LEN
+    `args` has the flags of agents.py, and the `fork_server`.
+    """
 
     def __init__(self, args, cleanup):
         self.args = args
         self.cleanup = cleanup
+        self.max_num_batched_tokens = args.sizes.max_num_batched_tokens * args.sizes.stride
         self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="starling-bench-")))
         self.model = self.copy_model()
         self.engines = []
@@ -61,18 +59,16 @@ class Deployment:
 
     def copy_model(self):
         """Returns a directory with the model's tokenizer and the engines' context length."""
-        model = self.directory / mock_engine.MODEL
+        model = self.directory / spec.MODEL
         model.mkdir()
         for path in self.args.model_dir.glob("*.json"):
             shutil.copyfile(path, model / path.name)
 
         config = json.loads((model / "config.json").read_text())
-        config["max_position_embeddings"] = self.max_model_len
+        config["max_position_embeddings"] = self.args.sizes.max_model_len
         (model / "config.json").write_text(json.dumps(config))
+        servers.shrink_model(model)
         return model
-
-    def count_cached_blocks(self, engine):
-        return engine.num_blocks
 
     def save_metrics(self, directory):
         directory.mkdir(parents=True, exist_ok=True)
@@ -83,48 +79,14 @@ class Deployment:
         for process in self.processes:
             if process.poll() is not None:
                 raise SystemExit(f"{process.args[:3]} exited with {process.returncode}; peers log to {PEER_LOG}")
+        for engine in self.engines:
+            engine.check_running()
 
     def is_ready(self):
         """Sends a few requests, and returns whether all succeeded and the router has used every engine."""
         self.check_running()
         succeeded = uvloop.run(client.probe(self.urls * len(self.engines), list(self.args.token_ids)))
-        return succeeded and self.has_used_all_engines()
-
-
-class MockDeployment(Deployment):
-    max_num_batched_tokens = mock_engine.MAX_NUM_BATCHED_TOKENS
-
-    def start_engines(self, _router):
-        for index in range(self.args.engines):
-            slowdown = SLOWDOWN if index < self.args.slow else 1
-            self.engines.append(mock_engine.EngineConfig(free_port(), free_port(), self.args.blocks, slowdown))
-
-        process = multiprocessing.Process(target=mock_engine.serve_engines, args=(self.engines, self.args.token_ids))
-        process.start()
-        self.cleanup.callback(process.join)
-        self.cleanup.callback(process.kill)
-        wait_for("the engines", lambda: all(get(f"{engine.url}/health") for engine in self.engines))
-
-    def plan_workers(self):
-        """Returns the flags of each of Starling's workers."""
-        endpoints = (["--engine-url", each.url, "--kv-events-endpoint", each.events_url] for each in self.engines)
-        return [[*flags, "--label", "revision=mock"] for flags in endpoints]
-
-    def engine_metric(self, name):
-        return [scrape(engine.url, name)[name] for engine in self.engines]
-
-    def has_used_all_engines(self):
-        return all(self.engine_metric(mock_engine.PROMPT_TOKENS))
-
-
-class TimedDeployment(Deployment):
-    """`args` also has the `fork_server`, the `sizes`, and the `network` in Gbit/s."""
-
-    def __init__(self, args, cleanup):
-        self.max_model_len = args.sizes.max_model_len
-        self.max_num_batched_tokens = args.sizes.max_num_batched_tokens * args.sizes.stride
-        super().__init__(args, cleanup)
-        servers.shrink_model(self.model)
+        return succeeded and all(engine.read_counters().prefill_tokens for engine in self.engines)
 
     def start_engines(self, router):
         args = self.args
@@ -137,7 +99,7 @@ class TimedDeployment(Deployment):
                 args.fork_server,
                 self.model,
                 args.sizes.engine_timing(),
-                args.token_ids[mock_engine.OUTPUT_WORD],
+                args.token_ids[spec.OUTPUT_WORD],
                 self.max_num_batched_tokens,
                 publishes_events=router.peer != "sglang",
             )
@@ -165,14 +127,6 @@ class TimedDeployment(Deployment):
         """vLLM's host tier repeats the device."""
         return engine.num_blocks if engine.tier == "none" else max(engine.num_blocks, engine.num_host_blocks)
 
-    def check_running(self):
-        super().check_running()
-        for engine in self.engines:
-            engine.check_running()
-
-    def has_used_all_engines(self):
-        return all(engine.read_counters().prefill_tokens for engine in self.engines)
-
 
 def start_starling(deployment, flags):
     args = deployment.args
@@ -188,12 +142,6 @@ def start_starling(deployment, flags):
     cluster.wait_ready(args.engines)
     deployment.nodes = cluster.nodes
     deployment.processes += [node.process for node in cluster.nodes.values()]
-
-
-def start_dynamo_policy(deployment, flags):
-    config = deployment.directory / "router.toml"
-    config.write_text(TUNED_DYNAMO_POLICY)
-    start_starling(deployment, ["--config", config, *flags])
 
 
 def start_sglang(deployment, flags):
@@ -229,7 +177,7 @@ def start_dynamo(deployment, flags, agent_scheduler=False):
         start("routers.dynamo_backend", *model, *settings)
 
     if agent_scheduler:
-        settings = ["--model-name", mock_engine.MODEL, "--router-block-size", mock_engine.BLOCK_SIZE]
+        settings = ["--model-name", spec.MODEL, "--router-block-size", spec.BLOCK_SIZE]
         start("dynamo.thunderagent_router", *model, *settings, *flags)
 
     routing = ["--router-mode", "round-robin"] if agent_scheduler else ["--router-mode", "kv", *flags]
@@ -268,7 +216,6 @@ ROUTERS = {
     "dynamo-agents-capped": dynamo_scheduler("Dynamo agent scheduler, 12 s cap", "--resume-timeout-seconds 12"),
     "dynamo": Router("Dynamo KV router", start_dynamo, "dynamo", session_header="x-dynamo-session-id"),
     "sglang": Router("sglang-router", start_sglang, "sglang", session_header="x-smg-routing-key"),
-    "dynamo-policy": Router("Dynamo's formula, tuned", start_dynamo_policy),
 }
 
 
@@ -291,7 +238,7 @@ def parse_router(text):
     )
 
 
-def add_flags(parser, routers, engines, blocks):
+def add_flags(parser, routers, engines):
     parser.add_argument(
         "--routers",
         type=lambda text: [parse_router(router) for router in text.split(",")],
@@ -300,7 +247,7 @@ def add_flags(parser, routers, engines, blocks):
     )
     parser.add_argument("--seeds", type=int, default=3, help="the table shows medians over this many runs")
     parser.add_argument("--engines", type=int, default=engines)
-    parser.add_argument("--blocks", type=int, default=blocks, help="KV blocks of 32 tokens per engine")
+    parser.add_argument("--blocks", type=int, help="KV blocks of 32 tokens per engine")
     parser.add_argument("--gateways", type=int, default=1)
     parser.add_argument("--peers", type=Path, metavar="DIR", help="use the environments DIR/dynamo and DIR/sglang")
 
@@ -331,9 +278,9 @@ def prepare(args):
 
 
 @contextlib.contextmanager
-def deploy(kind, args, router):
+def deploy(args, router):
     with contextlib.ExitStack() as cleanup:
-        deployment = kind(args, cleanup)
+        deployment = Deployment(args, cleanup)
         deployment.start_engines(router)
         router.start(deployment, router.flags.split())
         wait_for(f"{router.label} to use every engine", deployment.is_ready, timeout=180, interval=0.5)

@@ -8,7 +8,7 @@ from dynamo.common.utils.token_ids import token_ids_to_list
 from dynamo.runtime import dynamo_worker
 
 from harness import argument_parser
-from routers import mock_engine
+from routers.timed_vllm import spec
 
 JSON = {"content-type": "application/json"}
 
@@ -20,7 +20,7 @@ class EngineClient:
 
     async def generate(self, request):
         prompt = token_ids_to_list(request["token_ids"])
-        body = mock_engine.completion_body(prompt, request["stop_conditions"]["max_tokens"])
+        body = spec.completion_body(prompt, request["stop_conditions"]["max_tokens"])
         body["return_token_ids"] = True
 
         async with self.http.post("/v1/completions", data=orjson.dumps(body), headers=JSON) as response:
@@ -47,7 +47,7 @@ async def serve(runtime, args):
     endpoint = runtime.endpoint(args.endpoint)
     # The publisher relays the engine's KV events until it is dropped.
     _publisher = llm.KvEventPublisher(
-        endpoint, zmq_endpoint=args.events, kv_block_size=mock_engine.BLOCK_SIZE, enable_local_indexer=True
+        endpoint, zmq_endpoint=args.events, kv_block_size=spec.BLOCK_SIZE, enable_local_indexer=True
     )
 
     limits = llm.ModelRuntimeConfig()
@@ -60,8 +60,8 @@ async def serve(runtime, args):
         llm.ModelType.Empty if args.behind_scheduler else llm.ModelType.Chat | llm.ModelType.Completions,
         endpoint,
         args.model_path,
-        mock_engine.MODEL,
-        kv_cache_block_size=mock_engine.BLOCK_SIZE,
+        spec.MODEL,
+        kv_cache_block_size=spec.BLOCK_SIZE,
         runtime_config=limits,
         worker_type=llm.WorkerType.Aggregated,
     )

@@ -5,6 +5,8 @@ import os
 from dataclasses import asdict, dataclass
 from typing import NamedTuple
 
+MODEL = "mock"
+OUTPUT_WORD = "and"
 BLOCK_SIZE = 32
 HIDDEN_SIZE = 32
 # Keys and values of one layer with one head, in bfloat16.
@@ -46,3 +48,7 @@ class Counters(NamedTuple):
     checked_hits: float = 0
     wrong_hits: float = 0
     preemptions: float = 0
+
+
+def completion_body(prompt, max_tokens):
+    return {"model": MODEL, "prompt": prompt, "max_tokens": max_tokens, "stream": True}
