@@ -48,7 +48,7 @@ impl RequestKind {
         } else {
             (
                 Vec::new(),
-                "a grammar or penalties need the KV connector on every worker",
+                "a grammar or penalties need vLLM with the KV connector on every worker",
             )
         };
 
