@@ -135,6 +135,27 @@ fn requests_migrate_when_worker_role_changes() {
 }
 
 #[test]
+fn requests_do_not_migrate_between_prefill_workers() {
+    simulate(async |cluster| {
+        let frontend = cluster.up("front", &["--role", "router,gateway"]).await;
+        let timing = cluster.write_file("timing.toml", "speedup = 0.1\n");
+        let args = ["--timing", &timing, "--worker-role", "prefill"];
+        let _workers = join_all(["one", "two"].map(async |name| {
+            let worker = cluster.join(name, &[&frontend.address], &args).await;
+            frontend.wait_for_workers(name, 1).await;
+            worker
+        }))
+        .await;
+
+        for stream in open_streams(&frontend, "whole").await {
+            let output = stream.read_to_end().await;
+            assert!(output.done && output.error.is_none(), "{output:?}");
+        }
+        assert_eq!(num_migrations(&frontend), 0.0);
+    });
+}
+
+#[test]
 fn stream_that_progresses_between_migrations_survives_the_loss_of_each_target() {
     const NUM_LOSSES: usize = 3;
 

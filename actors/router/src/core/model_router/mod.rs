@@ -447,6 +447,12 @@ impl ModelRouter {
     /// Fills `self.eligible` regardless of capacity. Workers that are suspected to have failed, are
     /// ejected or have failed this request are included only if no other worker qualifies.
     fn collect_eligible(&mut self, request: &SchedulingRequest<'_>, seed: u64) {
+        // Another prefill worker would pass the request on before generating a token.
+        let can_decode = |slot: &WorkerSlot| self.workers.limits[*slot].role.can_decode();
+        let source = request.migration_source;
+        let source = source.and_then(|worker| self.workers.slot(worker));
+        let leaves_prefill_worker = source.is_some_and(|slot| !can_decode(&slot));
+
         let ctx = ScoringContext::new(request, &self.workers, &self.hits, &self.offloaded, seed);
         for last_resort in [false, true] {
             collect_candidates(request, &self.workers, last_resort, &mut self.eligible);
@@ -455,6 +461,9 @@ impl ModelRouter {
                 self.eligible.retain(|slot| !ctx.is_off_limits(*slot));
             }
             disagg::native::retain_decode_capable(&self.workers, &mut self.eligible);
+            if leaves_prefill_worker {
+                self.eligible.retain(can_decode);
+            }
             if !self.eligible.is_empty() {
                 break;
             }
