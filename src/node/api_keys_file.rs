@@ -20,6 +20,14 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{sleep, timeout};
 
 const MAX_FILE_BYTES: u64 = 1 << 20;
+const OPTIONS: &[&str] = &[
+    "tenant",
+    "weight",
+    "priority",
+    "budget",
+    "cache-group",
+    "scopes",
+];
 
 /// How often the file is checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,6 +64,8 @@ enum FieldError {
         "after the key only tenant=NAME, weight=N, priority=N, budget=N, cache-group=NAME and scopes=NAME,.. are allowed"
     )]
     Unknown,
+    #[error("the key is missing; write it before options such as tenant=NAME")]
+    MissingKey,
     #[error("{0} must be an integer")]
     NotAnInteger(&'static str),
     #[error("budget must be a positive integer (tokens per minute)")]
@@ -73,7 +83,8 @@ pub(crate) fn read(path: &Path) -> Result<Vec<ApiKey>, ApiKeysError> {
         _ => parse_keys(&std::fs::read_to_string(path).map_err(unreadable)?),
     };
     read_keys().map_err(|reason| ApiKeysError {
-        path: path.to_owned(),
+        // Shows where a relative path was looked for.
+        path: std::path::absolute(path).unwrap_or_else(|_| path.to_owned()),
         reason,
     })
 }
@@ -155,7 +166,16 @@ fn parse_keys(text: &str) -> Result<Vec<ApiKey>, KeysFileError> {
 
 fn parse_line(line: &str) -> Result<ApiKey, FieldError> {
     let mut fields = line.split_whitespace();
-    let mut entry = ApiKey::from(fields.next().unwrap_or_default());
+    let key = fields.next().unwrap_or_default();
+    // An unset shell variable leaves such a line, whose first option would be an easy key to guess.
+    if key
+        .split_once('=')
+        .is_some_and(|(name, _)| OPTIONS.contains(&name))
+    {
+        return Err(FieldError::MissingKey);
+    }
+
+    let mut entry = ApiKey::from(key);
     let caller: &mut Caller = &mut entry.caller;
 
     for field in fields {
@@ -202,6 +222,14 @@ mod tests {
             "{error}"
         );
         assert!(read(&dir.path().join("missing")).is_err());
+    }
+
+    #[test]
+    fn option_in_the_place_of_the_key_is_rejected() {
+        let missing = Err(KeysFileError::Line(1, FieldError::MissingKey));
+        assert_eq!(parse_keys(" tenant=demo"), missing);
+        assert_eq!(parse_keys("scopes=admin tenant=demo"), missing);
+        assert!(parse_keys("c2VjcmV0LWtleQ== tenant=demo").is_ok());
     }
 
     #[test]

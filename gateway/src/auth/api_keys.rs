@@ -88,6 +88,8 @@ pub(crate) fn validate(keys: &[ApiKey]) -> Result<(), ConfigError> {
             Some(format!(
                 "{DIGEST_PREFIX} must be followed by 64 lowercase hexadecimal digits"
             ))
+        } else if has_misspelled_prefix(key) {
+            Some(format!("a digest must start with {DIGEST_PREFIX}"))
         } else if *tenant_limit.or_insert(caller.tokens_per_minute) != caller.tokens_per_minute {
             Some("all keys of a tenant must have the same budget".to_owned())
         } else {
@@ -98,6 +100,14 @@ pub(crate) fn validate(keys: &[ApiKey]) -> Result<(), ConfigError> {
         }
     }
     Ok(())
+}
+
+/// Such an entry would lock out the real key, and make its digest a valid key.
+fn has_misspelled_prefix(key: &str) -> bool {
+    let looks_like_digest = key
+        .split_once([':', '='])
+        .is_some_and(|(name, hex)| name.to_ascii_lowercase().starts_with("sha") && is_digest(hex));
+    looks_like_digest && !key.starts_with(DIGEST_PREFIX)
 }
 
 fn is_digest(text: &str) -> bool {
@@ -143,6 +153,16 @@ mod tests {
         for wrong in [&entry, &entry[DIGEST_PREFIX.len()..], "other-key", ""] {
             assert_eq!(keys.find_caller(wrong.as_bytes()), None, "{wrong}");
         }
+    }
+
+    #[test]
+    fn digest_with_a_misspelled_prefix_is_not_taken_for_a_key() {
+        let entry = |prefix| digest_entry("secret-key").replace(DIGEST_PREFIX, prefix);
+        for prefix in ["SHA256:", "sha256=", "sha265:", "sha-256:"] {
+            let error = validate(&[entry(prefix).as_str().into()]).unwrap_err();
+            assert!(error.rule.contains("must start with sha256:"), "{error}");
+        }
+        assert_eq!(validate(&[entry("team:").as_str().into()]), Ok(()));
     }
 
     #[test]
