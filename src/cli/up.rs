@@ -104,6 +104,7 @@ pub(super) async fn run(
     }
 
     let (mut launch, config) = prepare_launch(join, &settings, engine_command).await?;
+    check_gateway_keys(&config, &mut launch)?;
     if !launch.plan().address_variables.is_empty()
         && let Some(address) = predict_address(&config).await
     {
@@ -159,6 +160,21 @@ async fn prepare_launch(
     }
     launch.warn("the node listens on the port in the engine's command, so the engine's --host and --port are omitted; use --http to choose the address that clients reach");
     Ok((launch, config))
+}
+
+/// Keeps the gateway from opening an API that the engine's command protects with a key.
+fn check_gateway_keys(config: &Config, launch: &mut EngineLaunch) -> Result<(), CliError> {
+    let is_open = config.roles.gateway && config.api_keys_file.is_none();
+    if !is_open || !launch.plan().is_key_in_command {
+        return Ok(());
+    }
+
+    let message = "the engine's API key does not protect the gateway; pass --api-keys-file with your clients' keys, or remove the key from the engine's command";
+    if config.http.is_some_and(|http| !http.ip().is_loopback()) {
+        return Err(CliError::usage(message));
+    }
+    launch.warn(message);
+    Ok(())
 }
 
 fn without_address(command: Vec<String>) -> Vec<String> {

@@ -350,6 +350,30 @@ async fn dry_run_promises_no_cache_feature_without_a_prefix_cache() {
 }
 
 #[tokio::test]
+async fn engine_with_an_api_key_is_not_exposed_through_a_gateway_without_keys() {
+    let cluster = Cluster::new().await;
+    let keys = cluster.path().join("keys");
+    fs::write(&keys, "client-key").unwrap();
+    let with_keys = format!("--http 0.0.0.0:8000 --api-keys-file {}", keys.display());
+
+    for (flags, engine_flag, exit_code, is_reported) in [
+        ("--http 0.0.0.0:8000", "--api-key=secret", 2, true),
+        ("--http 127.0.0.1:8000", "--api-key=secret", 0, true),
+        (&with_keys, "--api-key=secret", 0, false),
+        ("--http 0.0.0.0:8000", "--port=8001", 0, false),
+    ] {
+        let line = format!("up --dry-run {flags} -- vllm serve org/name {engine_flag}");
+        let mut command = cluster.command(&Vec::from_iter(line.split(' ')));
+        let output = tokio::time::timeout(WAIT_TIMEOUT, command.output()).await;
+
+        let output = output.unwrap().unwrap();
+        let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+        assert_eq!(output.status.code(), Some(exit_code), "{line}: {text}");
+        assert_eq!(text.contains("--api-keys-file"), is_reported, "{line}");
+    }
+}
+
+#[tokio::test]
 async fn engine_inherits_no_api_key() {
     let cluster = Cluster::new().await;
     let program = cluster.path().join("vllm");

@@ -62,6 +62,8 @@ pub struct LaunchPlan {
     pub address: Option<String>,
     /// The key that the node sends, unless the user has put it in a file.
     pub api_key: Option<String>,
+    /// Whether the user's command has an API key, as opposed to a generated one or none.
+    pub is_key_in_command: bool,
     /// The features that the command rules out, each with its remedy.
     pub warnings: Vec<&'static str>,
     /// Set if the engine spans machines.
@@ -158,6 +160,9 @@ impl LaunchPlan {
         } else if let Some(path) = command.flags.value(&["api-key-file"]) {
             self.set_default(EngineApiKeyFile, path);
         }
+        self.is_key_in_command = ["api-key", "api-key-file"]
+            .iter()
+            .any(|flag| command.flags.contains(flag));
 
         let is_open = self.address.is_some() && !self.has_api_key();
         is_open.then(|| format!("{:032x}", resources.secret))
