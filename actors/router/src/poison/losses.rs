@@ -57,6 +57,15 @@ impl Losses {
         all.filter(|lost| !lost.is_pending())
     }
 
+    /// Returns whether requests were lost on `worker`, but its engine is not known to have died.
+    pub(super) fn is_unconfirmed(&self, worker: &WorkerId) -> bool {
+        let losses = self.iter().map(|lost| &lost.loss);
+        let mut there = losses
+            .filter(|loss| loss.engine.worker == *worker)
+            .peekable();
+        there.peek().is_some() && there.all(|loss| loss.confirmed_at.is_none())
+    }
+
     pub(super) fn last_loss_at(&self) -> Option<Duration> {
         self.iter().map(|lost| lost.loss.at).max()
     }

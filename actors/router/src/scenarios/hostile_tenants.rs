@@ -7,7 +7,7 @@ use std::time::Duration;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::health::{QuarantineEntry, RequestShape};
 
-use super::fleet::{Defect, Fleet, Outcome, Request, secs};
+use super::fleet::{Defect, Fleet, Outcome, Request, Sickness, secs};
 use crate::core::RouteRejection;
 use crate::poison::QUARANTINE_DURATION;
 
@@ -203,6 +203,24 @@ fn first_request_without_a_constraint_fails_over_to_the_last_worker() {
     fleet.run(secs(1));
 
     assert!(fleet.clients[client].has_completed());
+}
+
+#[test]
+fn sick_workers_do_not_keep_a_tenant_from_the_last_healthy_one() {
+    for seed in 0..8 {
+        let mut fleet = Fleet::new(3, 256, seed);
+        earn_trust(&mut fleet, INNOCENT);
+        for engine in &mut fleet.engines[..2] {
+            engine.sickness = Some(Sickness::FailsAfterOneToken(100));
+        }
+
+        let clients = run_innocent_load(&mut fleet, secs(2));
+        fleet.run(secs(40));
+
+        let clients = &fleet.clients[clients];
+        let failed = clients.iter().filter(|client| !client.has_completed());
+        assert_eq!(failed.count(), 0, "seed {seed}");
+    }
 }
 
 #[test]
