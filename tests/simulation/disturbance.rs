@@ -62,7 +62,7 @@ async fn lose_events(cluster: &Cluster) {
         // A lost removal does the most harm, and the cache may not be full yet.
         for _ in 0..4 {
             sleep(random_ms(500..2_000)).await;
-            server.evict_all();
+            server.evict_half();
         }
         server.set_lossy(false);
     }

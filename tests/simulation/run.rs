@@ -268,7 +268,7 @@ async fn check_cache_reports(cluster: &Cluster) {
 
     let servers = cluster.wanted().into_iter();
     for (_, server) in servers.filter_map(|member| member.server.as_ref()?.current()) {
-        server.evict_all();
+        server.evict_half();
     }
     converge().await;
 }

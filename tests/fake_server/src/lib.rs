@@ -145,10 +145,18 @@ impl FakeServer {
         bounds.fold((0, 0), |sum, each| (sum.0 + each.0, sum.1 + each.1))
     }
 
-    /// Evicts all blocks that are not in use, with an event for each.
-    pub fn evict_all(&self) {
+    /// Starts saving the blocks of finished requests, as the connector does before their eviction.
+    pub fn write_back_all(&self) {
+        let state = &mut *self.0.state.lock();
+        for rank in &mut state.ranks {
+            rank.write_back(0, &state.weights);
+        }
+    }
+
+    /// Evicts unused blocks, with an event for each, until half of the pool is free.
+    pub fn evict_half(&self) {
         for rank in &mut self.0.state.lock().ranks {
-            rank.evict_all();
+            rank.evict_half();
         }
     }
 }

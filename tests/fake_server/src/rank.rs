@@ -141,12 +141,7 @@ impl Rank {
     /// Returns `None` if there is nothing to compute.
     pub(crate) fn start_step(&mut self, weights: &Weights, is_paused: bool) -> Option<StepOutput> {
         self.collect_jobs(weights);
-        while self.idle.len() > MAX_IDLE_REQUESTS {
-            let request = self.idle.pop_front().unwrap();
-            if !self.save_all(&request, "write_back", weights) {
-                self.send_about(&request, "finish");
-            }
-        }
+        self.write_back(MAX_IDLE_REQUESTS, weights);
         for id in self.select_requests(|request| request.outputs.is_closed()) {
             self.remove_request(id);
         }
@@ -219,7 +214,17 @@ impl Rank {
         }
     }
 
-    pub(crate) fn evict_all(&mut self) {
+    /// Writes back all idle requests but the newest `num_kept`.
+    pub(crate) fn write_back(&mut self, num_kept: usize, weights: &Weights) {
+        while self.idle.len() > num_kept {
+            let request = self.idle.pop_front().unwrap();
+            if !self.save_all(&request, "write_back", weights) {
+                self.send_about(&request, "finish");
+            }
+        }
+    }
+
+    pub(crate) fn evict_half(&mut self) {
         let blocks = std::iter::from_fn(|| self.engine.reserve(1));
         let blocks = Vec::from_iter(blocks.flatten());
         self.engine.release_blocks(&blocks);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use hyper::header::AUTHORIZATION;
 use rand::distr::{Alphanumeric, SampleString};
 use serde_json::{Value, json};
+use starling_fake_server::FakeServer;
 use tokio::time::sleep;
 
 use crate::cluster::Cluster;
@@ -40,11 +41,26 @@ pub(crate) async fn probe_isolation(cluster: &Cluster) {
 }
 
 /// Repeats a new prompt until it is cached, which it must be before any worker has had it twice.
-/// Servers with the connector evict their own blocks before each repeat.
+/// Servers with the connector evict half of their own blocks before each repeat.
 pub(crate) async fn probe_reuse(cluster: &Cluster) {
     let prompt = Alphanumeric.sample_string(&mut rand::rng(), SECRET_CHARS);
     let workers = cluster.with_role("worker");
     let num_workers: u16 = workers.iter().map(|member| member.spec.num_workers).sum();
+
+    let has_connector = cluster.scenario.server.is_some_and(|it| it.has_connector);
+    let for_each_connector = |action: fn(&FakeServer)| {
+        let servers = workers.iter().filter_map(|member| member.server.as_ref());
+        for (_, server) in servers
+            .filter_map(Server::current)
+            .filter(|_| has_connector)
+        {
+            action(&server);
+        }
+    };
+
+    // Earlier requests would take the blocks that the prompt's write-back may pin.
+    for_each_connector(FakeServer::write_back_all);
+    sleep(PROPAGATION_DELAY).await;
 
     let mut counts = Vec::new();
     for _ in 0..=num_workers {
@@ -54,17 +70,10 @@ pub(crate) async fn probe_reuse(cluster: &Cluster) {
             Err(error) => return cluster.record_failure("cache probe", error),
         }
 
+        // A full host tier keeps no copy of the device's blocks until they are written back.
+        for_each_connector(FakeServer::write_back_all);
         sleep(PROPAGATION_DELAY).await;
-        if cluster
-            .scenario
-            .server
-            .is_some_and(|server| server.has_connector)
-        {
-            let servers = workers.iter().filter_map(|member| member.server.as_ref());
-            for (_, server) in servers.filter_map(Server::current) {
-                server.evict_all();
-            }
-        }
+        for_each_connector(FakeServer::evict_half);
     }
 
     let detail = format!("a repeated prompt had {counts:?} cached tokens");
