@@ -361,6 +361,7 @@ async fn engine_with_an_api_key_is_not_exposed_through_a_gateway_without_keys() 
         ("--http 127.0.0.1:8000", "--api-key=secret", 0, true),
         (&with_keys, "--api-key=secret", 0, false),
         ("--http 0.0.0.0:8000", "--port=8001", 0, false),
+        ("--http 0.0.0.0:8000", "--api-key=", 0, false),
     ] {
         let line = format!("up --dry-run {flags} -- vllm serve org/name {engine_flag}");
         let mut command = cluster.command(&Vec::from_iter(line.split(' ')));

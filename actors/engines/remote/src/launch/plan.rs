@@ -160,9 +160,8 @@ impl LaunchPlan {
         } else if let Some(path) = command.flags.value(&["api-key-file"]) {
             self.set_default(EngineApiKeyFile, path);
         }
-        self.is_key_in_command = ["api-key", "api-key-file"]
-            .iter()
-            .any(|flag| command.flags.contains(flag));
+        let given = command.flags.value(&["api-key", "api-key-file"]);
+        self.is_key_in_command = given.is_some_and(|value| !value.is_empty());
 
         let is_open = self.address.is_some() && !self.has_api_key();
         is_open.then(|| format!("{:032x}", resources.secret))
