@@ -102,7 +102,7 @@ pub(crate) fn validate(keys: &[ApiKey]) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Such an entry would lock out the real key, and make its digest a valid key.
+/// Returns whether `key` is a digest with a mistyped prefix, which would be read as a plaintext key.
 fn has_misspelled_prefix(key: &str) -> bool {
     let looks_like_digest = key
         .split_once([':', '='])

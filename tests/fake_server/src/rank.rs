@@ -214,7 +214,7 @@ impl Rank {
         }
     }
 
-    /// Writes back all idle requests but the newest `num_kept`.
+    /// Saves the blocks of finished requests to the host tier, except for the newest `num_kept`.
     pub(crate) fn write_back(&mut self, num_kept: usize, weights: &Weights) {
         while self.idle.len() > num_kept {
             let request = self.idle.pop_front().unwrap();

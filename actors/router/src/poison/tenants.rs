@@ -46,9 +46,9 @@ struct Confinement {
     workers: Arc<[WorkerId]>,
     since: Duration,
     has_serving_worker: bool,
-    /// Whether each of `workers` has failed a request without a confirmed crash. They may only be
-    /// sick, in which case more attempts there would fail and prolong the confinement.
-    is_in_doubt: bool,
+    /// Whether all `workers` have failed requests, but none is confirmed to have crashed. Requests
+    /// then wait, because each further failure would extend the confinement.
+    awaits_confirmation: bool,
 }
 
 #[derive(Debug, Default)]
@@ -118,7 +118,7 @@ impl Tenants {
         // A single crash incriminates only new constraints.
         let applies = tenant.crashes.len() > 1 || tenant.has_new_constraint(key.shape);
         match tenant.confinement.as_ref().filter(|_| applies) {
-            Some(confinement) if confinement.is_in_doubt => return TenantVerdict::Wait,
+            Some(confinement) if confinement.awaits_confirmation => return TenantVerdict::Wait,
             Some(confinement) if confinement.has_serving_worker => {
                 return TenantVerdict::Confined(confinement.workers.clone());
             }
@@ -341,7 +341,7 @@ impl Tenants {
         let confinement = Confinement {
             has_serving_worker: serving
                 .any(|worker| worker.role.can_decode() && workers.contains(&worker.id)),
-            is_in_doubt: workers.iter().all(|it| tenant.losses.is_unconfirmed(it)),
+            awaits_confirmation: workers.iter().all(|it| tenant.losses.is_unconfirmed(it)),
             workers: workers.into(),
             since,
         };
