@@ -25,13 +25,14 @@ struct LostRequest {
     is_prefill: bool,
     /// `None` once the request has run well.
     evidence: Option<Evidence>,
-    /// Whether the client left first. The loss then counts only once it is confirmed.
-    was_canceled: bool,
+    /// Whether the loss counts only once it is confirmed: the client left first, or the worker has
+    /// lost requests before without crashing.
+    needs_confirmation: bool,
 }
 
 impl LostRequest {
     fn is_pending(&self) -> bool {
-        self.was_canceled && self.loss.confirmed_at.is_none()
+        self.needs_confirmation && self.loss.confirmed_at.is_none()
     }
 }
 
@@ -40,6 +41,8 @@ impl LostRequest {
 pub(super) struct Losses {
     /// Canceled requests have no fingerprint here, so nothing clears them.
     requests: BTreeMap<Option<Fingerprint>, BTreeMap<WorkerId, LostRequest>>,
+    /// When each worker last turned out to have lost a request without crashing.
+    false_alarms: BTreeMap<WorkerId, Duration>,
 }
 
 impl Losses {
@@ -59,8 +62,10 @@ impl Losses {
 
     /// Returns whether requests were lost on `worker`, but its engine is not known to have died.
     pub(super) fn is_unconfirmed(&self, worker: &WorkerId) -> bool {
-        let losses = self.iter().map(|lost| &lost.loss);
-        let mut there = losses
+        // An earlier crash says nothing about the engine that has replaced it.
+        let is_past = |it: &LostRequest| it.evidence.is_none() && it.loss.confirmed_at.is_some();
+        let mut there = (self.iter().filter(|lost| !is_past(lost)))
+            .map(|lost| &lost.loss)
             .filter(|loss| loss.engine.worker == *worker)
             .peekable();
         there.peek().is_some() && there.all(|loss| loss.confirmed_at.is_none())
@@ -93,7 +98,7 @@ impl Losses {
             loss,
             is_prefill,
             evidence: Some(evidence),
-            was_canceled: false,
+            needs_confirmation: self.false_alarms.contains_key(&worker),
         };
         losses.insert(worker, lost);
         if losses.len() >= REPEATED_LOSSES {
@@ -120,7 +125,7 @@ impl Losses {
             loss,
             is_prefill: false,
             evidence: (stage == Stage::Dispatched).then_some(evidence),
-            was_canceled: true,
+            needs_confirmation: true,
         };
         canceled.insert(worker, lost);
     }
@@ -150,13 +155,21 @@ impl Losses {
         now: Duration,
     ) {
         self.requests.retain(|_, losses| {
-            losses.retain(|_, lost| {
-                !(lost.is_pending() && has_outlived(&lost.loss))
-                    && lost.loss.review(deaths, now)
-                    && now < lost.loss.at + QUARANTINE_DURATION
+            losses.retain(|worker, lost| {
+                if lost.is_pending() && has_outlived(&lost.loss) {
+                    return false;
+                }
+
+                let counts = lost.loss.review(deaths, now);
+                if !counts && !lost.needs_confirmation && now >= lost.loss.confirm_by {
+                    self.false_alarms.insert(worker.clone(), now);
+                }
+                counts && now < lost.loss.at + QUARANTINE_DURATION
             });
             !losses.is_empty()
         });
+        self.false_alarms
+            .retain(|_, at| now < *at + QUARANTINE_DURATION);
     }
 
     /// Returns the crashes that count, one per worker.

@@ -46,8 +46,8 @@ struct Confinement {
     workers: Arc<[WorkerId]>,
     since: Duration,
     has_serving_worker: bool,
-    /// Whether all `workers` have failed requests, but none is confirmed to have crashed. Requests
-    /// then wait, because each further failure would extend the confinement.
+    /// Whether all serving `workers` that decode have failed requests, but none is confirmed to have
+    /// crashed. Requests then wait, because each further failure would extend the confinement.
     awaits_confirmation: bool,
 }
 
@@ -337,11 +337,15 @@ impl Tenants {
             workers.clear();
         }
 
-        let mut serving = (catalog.versions(&key.model)).flat_map(|(_, each)| &each.workers);
+        let mut serving = (catalog.versions(&key.model))
+            .flat_map(|(_, each)| &each.workers)
+            .filter(|worker| worker.role.can_decode() && workers.contains(&worker.id))
+            .peekable();
+        let has_serving_worker = serving.peek().is_some();
         let confinement = Confinement {
-            has_serving_worker: serving
-                .any(|worker| worker.role.can_decode() && workers.contains(&worker.id)),
-            awaits_confirmation: workers.iter().all(|it| tenant.losses.is_unconfirmed(it)),
+            has_serving_worker,
+            awaits_confirmation: has_serving_worker
+                && serving.all(|worker| tenant.losses.is_unconfirmed(&worker.id)),
             workers: workers.into(),
             since,
         };

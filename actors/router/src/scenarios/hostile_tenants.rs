@@ -205,11 +205,12 @@ fn first_request_without_a_constraint_fails_over_to_the_last_worker() {
     assert!(fleet.clients[client].has_completed());
 }
 
-#[test]
-fn sick_workers_do_not_keep_a_tenant_from_the_last_healthy_one() {
+/// Makes two of three engines fail every request, and checks that requests fail over to the third.
+fn assert_served_beside_sick_workers(prepare: fn(&mut Fleet)) {
     for seed in 0..8 {
         let mut fleet = Fleet::new(3, 256, seed);
         earn_trust(&mut fleet, INNOCENT);
+        prepare(&mut fleet);
         for engine in &mut fleet.engines[..2] {
             engine.sickness = Some(Sickness::FailsAfterOneToken(100));
         }
@@ -217,10 +218,33 @@ fn sick_workers_do_not_keep_a_tenant_from_the_last_healthy_one() {
         let clients = run_innocent_load(&mut fleet, secs(2));
         fleet.run(secs(40));
 
-        let clients = &fleet.clients[clients];
-        let failed = clients.iter().filter(|client| !client.has_completed());
-        assert_eq!(failed.count(), 0, "seed {seed}");
+        for client in &fleet.clients[clients] {
+            assert!(client.has_completed(), "seed {seed}: {client:?}");
+            assert_eq!(client.engines.last(), Some(&2), "seed {seed}");
+            assert!(client.engines.len() <= 3, "seed {seed}: {client:?}");
+        }
     }
+}
+
+#[test]
+fn sick_workers_do_not_keep_a_tenant_from_the_last_healthy_one() {
+    assert_served_beside_sick_workers(|_| {});
+}
+
+#[test]
+fn prefill_worker_does_not_keep_a_tenant_on_sick_workers() {
+    assert_served_beside_sick_workers(Fleet::add_prefill_engine);
+}
+
+#[test]
+fn earlier_crash_does_not_keep_a_tenant_on_sick_workers() {
+    assert_served_beside_sick_workers(|fleet| {
+        run_innocent_load(fleet, secs(1));
+        fleet.crash(0);
+        fleet.run(secs(10));
+        fleet.restart_engines();
+        fleet.run(secs(60));
+    });
 }
 
 #[test]
