@@ -162,14 +162,14 @@ async fn prepare_launch(
     Ok((launch, config))
 }
 
-/// Keeps the gateway from opening an API that the engine's command protects with a key.
+/// Keeps the gateway from opening an API that the user has protected with the engine's key.
 fn check_gateway_keys(config: &Config, launch: &mut EngineLaunch) -> Result<(), CliError> {
     let is_open = config.roles.gateway && config.api_keys_file.is_none();
-    if !is_open || !launch.plan().is_key_in_command {
+    if !is_open || !launch.plan().has_user_api_key {
         return Ok(());
     }
 
-    let message = "the engine's API key does not protect the gateway; pass --api-keys-file with your clients' keys, or remove the key from the engine's command";
+    let message = "the engine's API key does not protect the gateway; pass --api-keys-file with your clients' keys, or remove the key from the engine's command, environment and config file";
     if config.http.is_some_and(|http| !http.ip().is_loopback()) {
         return Err(CliError::usage(message));
     }

@@ -80,7 +80,8 @@ impl ServerCommand {
                 .argv
                 .iter()
                 .find_map(|arg| arg.strip_prefix(&prefix));
-            if let Some(value) = assigned.map(str::to_owned).or_else(|| env_var(variable)) {
+            let inherited = || env_var(variable).filter(|value| !value.is_empty());
+            if let Some(value) = assigned.map(str::to_owned).or_else(inherited) {
                 command.flags.add_default(flag, &value);
             }
         }

@@ -62,8 +62,8 @@ pub struct LaunchPlan {
     pub address: Option<String>,
     /// The key that the node sends, unless the user has put it in a file.
     pub api_key: Option<String>,
-    /// Whether the user's command has an API key, as opposed to a generated one or none.
-    pub is_key_in_command: bool,
+    /// Whether the user has given the engine an API key: in its command, environment or config file.
+    pub has_user_api_key: bool,
     /// The features that the command rules out, each with its remedy.
     pub warnings: Vec<&'static str>,
     /// Set if the engine spans machines.
@@ -155,13 +155,16 @@ impl LaunchPlan {
         command: &EngineCommand,
         resources: &LaunchResources<'_>,
     ) -> Option<String> {
-        if let Some(key) = command.flags.value(&["api-key"]) {
-            self.api_key = Some(key.to_owned());
-        } else if let Some(path) = command.flags.value(&["api-key-file"]) {
-            self.set_default(EngineApiKeyFile, path);
+        let key = command.flags.value(&["api-key"]);
+        let path = command.flags.value(&["api-key-file"]);
+        match (key, path) {
+            (Some(key), _) => self.api_key = Some(key.to_owned()),
+            (None, Some(path)) => self.set_default(EngineApiKeyFile, path),
+            // An empty key disables authentication, and would override a generated one.
+            (None, None) if command.flags.contains("api-key") => return None,
+            (None, None) => {}
         }
-        let given = command.flags.value(&["api-key", "api-key-file"]);
-        self.is_key_in_command = given.is_some_and(|value| !value.is_empty());
+        self.has_user_api_key = key.or(path).is_some();
 
         let is_open = self.address.is_some() && !self.has_api_key();
         is_open.then(|| format!("{:032x}", resources.secret))

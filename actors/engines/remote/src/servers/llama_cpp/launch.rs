@@ -30,6 +30,8 @@ fn configure(
     if let Some(key) = plan.adopt_api_key(command, resources) {
         plan.set_api_key(KEY_VARIABLE, &key);
     }
+    plan.report_open_port();
+
     // The flag takes a list of keys.
     if let Some(keys) = &mut plan.api_key {
         keys.truncate(keys.find(',').unwrap_or(keys.len()));

@@ -21,7 +21,14 @@ fn plan_in_group(
 ) -> Result<LaunchPlan, PlanError> {
     let mut command = parse(line, None)?;
     command.add_defaults(yaml, &|_| None);
+    plan_command(&command, settings, group)
+}
 
+fn plan_command(
+    command: &ServerCommand,
+    settings: &[(Key, &str)],
+    group: Option<GroupOptions>,
+) -> Result<LaunchPlan, PlanError> {
     let settings = settings.iter().map(|&(key, text)| (key, text.to_owned()));
     let resources = LaunchResources {
         runtime_dir: "/run/s",
@@ -606,6 +613,24 @@ fn tcp_port_gets_a_key_that_is_not_in_the_command() {
         assert!(!plan.added_args.concat().contains(&key), "{line}");
         assert_eq!(plan.env, [(variable, key)]);
     }
+}
+
+#[test]
+fn empty_key_does_not_leave_a_tcp_port_open_in_silence() {
+    for line in [
+        "vllm serve a/b --port 1 --api-key=",
+        "env LLAMA_API_KEY= llama-server --port 1",
+        "sglang serve --api-key=",
+    ] {
+        let plan = plan(line);
+        assert_eq!(plan.api_key, None, "{line}");
+        assert!(plan.warnings.concat().contains("can bypass"), "{line}");
+    }
+
+    // An inherited variable is replaced.
+    let mut command = parse("llama-server --port 1", None).unwrap();
+    command.add_defaults("", &|_| Some(String::new()));
+    assert!(plan_command(&command, &[], None).unwrap().api_key.is_some());
 }
 
 #[test]
