@@ -10,6 +10,7 @@
 //! c91d-another-one       tenant=search weight=4 priority=-10 budget=60000
 //! ```
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -49,6 +50,8 @@ enum KeysFileError {
     Unreadable(String),
     #[error("is not a regular file")]
     NotAFile,
+    #[error("every user can add keys to it; run `chmod o-w` on it")]
+    WorldWritable,
     #[error("has {0} bytes, the limit is {MAX_FILE_BYTES}")]
     TooLarge(u64),
     #[error("holds no keys; expected one per line")]
@@ -78,8 +81,9 @@ enum FieldError {
 /// so authentication fails closed.
 pub(crate) fn read(path: &Path) -> Result<Vec<ApiKey>, ApiKeysError> {
     let unreadable = |error: std::io::Error| KeysFileError::Unreadable(error.to_string());
-    let read_keys = || match std::fs::metadata(path).map_err(unreadable)?.len() {
-        size if size > MAX_FILE_BYTES => Err(KeysFileError::TooLarge(size)),
+    let read_keys = || match std::fs::metadata(path).map_err(unreadable)? {
+        file if file.len() > MAX_FILE_BYTES => Err(KeysFileError::TooLarge(file.len())),
+        file if file.is_file() && file.mode() & 0o002 != 0 => Err(KeysFileError::WorldWritable),
         _ => parse_keys(&std::fs::read_to_string(path).map_err(unreadable)?),
     };
     read_keys().map_err(|reason| ApiKeysError {
@@ -203,6 +207,9 @@ fn parse_line(line: &str) -> Result<ApiKey, FieldError> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs::Permissions;
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
 
     #[test]
@@ -222,6 +229,17 @@ mod tests {
             "{error}"
         );
         assert!(read(&dir.path().join("missing")).is_err());
+    }
+
+    #[test]
+    fn file_that_every_user_can_write_is_rejected() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, "secret").unwrap();
+
+        for (mode, problem) in [(0o664, None), (0o666, Some(KeysFileError::WorldWritable))] {
+            std::fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();
+            assert_eq!(read(file.path()).err().map(|error| error.reason), problem);
+        }
     }
 
     #[test]

@@ -104,9 +104,11 @@ pub(crate) fn validate(keys: &[ApiKey]) -> Result<(), ConfigError> {
 
 /// Returns whether `key` is a digest with a mistyped prefix, which would be read as a plaintext key.
 fn has_misspelled_prefix(key: &str) -> bool {
-    let looks_like_digest = key
-        .split_once([':', '='])
-        .is_some_and(|(name, hex)| name.to_ascii_lowercase().starts_with("sha") && is_digest(hex));
+    let looks_like_digest = key.split_once([':', '=']).is_some_and(|(name, hex)| {
+        name.to_ascii_lowercase().starts_with("sh")
+            && hex.len() >= 64
+            && hex.bytes().all(|byte| byte.is_ascii_hexdigit())
+    });
     looks_like_digest && !key.starts_with(DIGEST_PREFIX)
 }
 
@@ -162,6 +164,8 @@ mod tests {
             let error = validate(&[entry(prefix).as_str().into()]).unwrap_err();
             assert!(error.rule.contains("must start with sha256:"), "{error}");
         }
+        assert!(validate(&[entry("sha256:").to_uppercase().as_str().into()]).is_err());
+        assert!(validate(&[format!("sha512:{}", "0".repeat(128)).as_str().into()]).is_err());
         assert_eq!(validate(&[entry("team:").as_str().into()]), Ok(()));
     }
 
