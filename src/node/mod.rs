@@ -828,8 +828,7 @@ fn startup_summary(
         address: mesh.address(),
         http: http.map(HttpServer::address),
         tls_cert_file: config.tls.as_ref().map(|tls| tls.cert_file.clone()),
-        uses_api_keys: config.api_keys_file.is_some()
-            || cluster_auth::uses_api_keys(&mesh.snapshot()),
+        uses_api_keys: config.api_keys_file.is_some(),
         roles: config.roles,
         model,
         workers: config.workers,
