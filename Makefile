@@ -155,7 +155,7 @@ golden-fixtures: ## rewrite this version's wire and disk fixtures
 model:          ## download the default model from the Hugging Face hub and print its folder
 	@cargo run --locked --quiet --features test-dependencies --bin starling -- fetch
 
-bench:          ## list the benchmarks, or run one: ARGS="links --all"
+bench:          ## list the benchmarks, or run one: ARGS=index
 	@python3 bench/run.py $(ARGS)
 
 ci:             ## run the CI pipeline
