@@ -131,7 +131,8 @@ def test_killed_engine_restarts(cluster: Cluster) -> None:
 def test_frozen_engine_core_is_replaced_while_its_streams_finish_elsewhere(
     cluster: Cluster,
 ) -> None:
-    gateway = cluster.up("--role", "router,gateway")
+    # Rebalancing could move the streams away before the stall timeout, and leave none to fail over.
+    gateway = cluster.up("--role", "router,gateway", "--mechanisms", "rebalancing=off")
     flags = ("--role", "worker", "--engine-stall-timeout-secs", 20, "--", *Vllm.base_command())
     nodes = [cluster.join(gateway, *flags, env=Vllm.base_env(), wait=False) for _ in range(2)]
     cluster.wait_ready()
