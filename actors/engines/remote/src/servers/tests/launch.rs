@@ -616,7 +616,7 @@ fn tcp_port_gets_a_key_that_is_not_in_the_command() {
 }
 
 #[test]
-fn empty_key_does_not_leave_a_tcp_port_open_in_silence() {
+fn tcp_port_with_an_empty_key_is_reported() {
     for line in [
         "vllm serve a/b --port 1 --api-key=",
         "env LLAMA_API_KEY= llama-server --port 1",
