@@ -25,8 +25,8 @@ struct LostRequest {
     is_prefill: bool,
     /// `None` once the request has run well.
     evidence: Option<Evidence>,
-    /// Whether the loss counts only once it is confirmed: the client left first, or the worker has
-    /// lost requests before without crashing.
+    /// Whether the loss counts only once it is confirmed: the client left first, or the worker is
+    /// known to fail requests without crashing.
     needs_confirmation: bool,
 }
 
@@ -41,8 +41,9 @@ impl LostRequest {
 pub(super) struct Losses {
     /// Canceled requests have no fingerprint here, so nothing clears them.
     requests: BTreeMap<Option<Fingerprint>, BTreeMap<WorkerId, LostRequest>>,
-    /// When each worker last turned out to have lost a request without crashing.
-    false_alarms: BTreeMap<WorkerId, Duration>,
+    /// Each worker's latest loss that was not a crash, until the worker runs any request well. Keeping
+    /// it longer would let a tenant delay its confinement on healthy workers.
+    false_alarms: BTreeMap<WorkerId, Loss>,
 }
 
 impl Losses {
@@ -147,7 +148,7 @@ impl Losses {
         }
     }
 
-    /// Confirms or drops losses. `has_outlived` tells whether an engine survived a cancellation.
+    /// Confirms or drops losses. `has_outlived` tells whether an engine survived a loss.
     pub(super) fn review(
         &mut self,
         deaths: &EngineDeaths,
@@ -162,14 +163,14 @@ impl Losses {
 
                 let counts = lost.loss.review(deaths, now);
                 if !counts && !lost.needs_confirmation && now >= lost.loss.confirm_by {
-                    self.false_alarms.insert(worker.clone(), now);
+                    self.false_alarms.insert(worker.clone(), lost.loss.clone());
                 }
                 counts && now < lost.loss.at + QUARANTINE_DURATION
             });
             !losses.is_empty()
         });
         self.false_alarms
-            .retain(|_, at| now < *at + QUARANTINE_DURATION);
+            .retain(|_, loss| !has_outlived(loss) && now < loss.at + QUARANTINE_DURATION);
     }
 
     /// Returns the crashes that count, one per worker.

@@ -247,6 +247,31 @@ fn earlier_crash_does_not_keep_a_tenant_on_sick_workers() {
     });
 }
 
+/// Makes every engine fail requests of the hostile tenant without crashing, then heals them all.
+fn raise_false_alarms(fleet: &mut Fleet) {
+    earn_trust(fleet, HOSTILE);
+    for engine in &mut fleet.engines {
+        engine.sickness = Some(Sickness::FailsAfterOneToken(100));
+    }
+    fleet.run_with_load(secs(2), 20, |_| request(HOSTILE, 50));
+    fleet.run(secs(90));
+
+    for engine in &mut fleet.engines {
+        engine.sickness = None;
+    }
+    fleet.run_with_load(secs(200), 5, |_| request(INNOCENT, 10));
+}
+
+#[test]
+fn false_alarms_do_not_let_a_tenant_crash_more_workers() {
+    assert_contained(&[4, 8], raise_false_alarms, |fleet, _| {
+        fleet.submit(poison(None));
+    });
+    assert_contained(&[2, 3, 4, 8], raise_false_alarms, |fleet, round| {
+        fleet.submit(poison(Some(round)));
+    });
+}
+
 #[test]
 fn engines_that_die_together_confine_a_tenant_only_until_its_requests_have_resumed() {
     let mut fleet = Fleet::new(4, 256, 1);
