@@ -11,6 +11,8 @@ use super::settings::LaunchSetting::{
 };
 use super::settings::{LaunchSettings, MAX_NUM_SEQS};
 
+const EMPTY_KEY_WARNING: &str = "the engine's API key is empty, so any program that reaches its TCP port can bypass the gateway; remove the empty key from the engine's command or config file";
+
 /// Name of the engine's socket in the runtime directory. llama.cpp requires the extension.
 pub const HTTP_SOCKET: &str = "http.sock";
 /// With these flags, an engine needs a TCP port or the node a URL that has a host.
@@ -161,7 +163,12 @@ impl LaunchPlan {
             (Some(key), _) => self.api_key = Some(key.to_owned()),
             (None, Some(path)) => self.set_default(EngineApiKeyFile, path),
             // An empty key disables authentication, and would override a generated one.
-            (None, None) if command.flags.contains("api-key") => return None,
+            (None, None) if command.flags.contains("api-key") => {
+                if self.address.is_some() {
+                    self.warnings.push(EMPTY_KEY_WARNING);
+                }
+                return None;
+            }
             (None, None) => {}
         }
         self.has_user_api_key = key.or(path).is_some();
@@ -178,7 +185,8 @@ impl LaunchPlan {
 
     /// Warns if the engine listens on TCP without a key.
     pub(crate) fn report_open_port(&mut self) {
-        if self.address.is_some() && !self.has_api_key() {
+        let is_open = self.address.is_some() && !self.has_api_key();
+        if is_open && !self.warnings.contains(&EMPTY_KEY_WARNING) {
             self.warnings.push("any program that reaches the engine's TCP port can bypass the gateway, because the node cannot give this engine an API key; run it in a container or on a host of its own");
         }
     }

@@ -624,7 +624,10 @@ fn tcp_port_with_an_empty_key_is_reported() {
     ] {
         let plan = plan(line);
         assert_eq!(plan.api_key, None, "{line}");
-        assert!(plan.warnings.concat().contains("can bypass"), "{line}");
+
+        let warnings = plan.warnings.concat();
+        assert!(warnings.contains("remove the empty key"), "{line}");
+        assert!(!warnings.contains("in a container"), "{line}");
     }
 
     // An inherited variable is replaced.
