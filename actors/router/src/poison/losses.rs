@@ -25,14 +25,16 @@ struct LostRequest {
     is_prefill: bool,
     /// `None` once the request has run well.
     evidence: Option<Evidence>,
-    /// Whether the loss counts only once it is confirmed: the client left first, or the worker is
-    /// known to fail requests without crashing.
-    needs_confirmation: bool,
+    /// Whether the client left first.
+    was_canceled: bool,
+    /// Whether the worker was known to fail requests without crashing.
+    follows_false_alarm: bool,
 }
 
 impl LostRequest {
+    /// Returns whether the loss needs a confirmed crash to count, and has none yet.
     fn is_pending(&self) -> bool {
-        self.needs_confirmation && self.loss.confirmed_at.is_none()
+        (self.was_canceled || self.follows_false_alarm) && self.loss.confirmed_at.is_none()
     }
 }
 
@@ -41,8 +43,8 @@ impl LostRequest {
 pub(super) struct Losses {
     /// Canceled requests have no fingerprint here, so nothing clears them.
     requests: BTreeMap<Option<Fingerprint>, BTreeMap<WorkerId, LostRequest>>,
-    /// Each worker's latest loss that was not a crash, until the worker runs any request well. Keeping
-    /// it longer would let a tenant delay its confinement on healthy workers.
+    /// Each worker's latest loss that was not a crash, until the worker crashes or runs any request
+    /// well. Keeping it longer would let a tenant delay its confinement on healthy workers.
     false_alarms: BTreeMap<WorkerId, Loss>,
 }
 
@@ -61,8 +63,14 @@ impl Losses {
         all.filter(|lost| !lost.is_pending())
     }
 
+    /// Returns whether all `workers` fail requests without a known crash, and one may yet be confirmed.
+    pub(super) fn await_confirmation(&self, workers: &[&WorkerId]) -> bool {
+        let is_failing = |it| self.is_unconfirmed(it) || self.false_alarms.contains_key(it);
+        workers.iter().any(|it| self.is_unconfirmed(it)) && workers.iter().copied().all(is_failing)
+    }
+
     /// Returns whether requests were lost on `worker`, but its engine is not known to have died.
-    pub(super) fn is_unconfirmed(&self, worker: &WorkerId) -> bool {
+    fn is_unconfirmed(&self, worker: &WorkerId) -> bool {
         // An earlier crash says nothing about the engine that has replaced it.
         let is_past = |it: &LostRequest| it.evidence.is_none() && it.loss.confirmed_at.is_some();
         let mut there = (self.iter().filter(|lost| !is_past(lost)))
@@ -99,7 +107,8 @@ impl Losses {
             loss,
             is_prefill,
             evidence: Some(evidence),
-            needs_confirmation: self.false_alarms.contains_key(&worker),
+            was_canceled: false,
+            follows_false_alarm: self.false_alarms.contains_key(&worker),
         };
         losses.insert(worker, lost);
         if losses.len() >= REPEATED_LOSSES {
@@ -126,7 +135,8 @@ impl Losses {
             loss,
             is_prefill: false,
             evidence: (stage == Stage::Dispatched).then_some(evidence),
-            needs_confirmation: true,
+            was_canceled: true,
+            follows_false_alarm: false,
         };
         canceled.insert(worker, lost);
     }
@@ -157,20 +167,24 @@ impl Losses {
     ) {
         self.requests.retain(|_, losses| {
             losses.retain(|worker, lost| {
-                if lost.is_pending() && has_outlived(&lost.loss) {
+                if lost.was_canceled && lost.is_pending() && has_outlived(&lost.loss) {
                     return false;
                 }
 
                 let counts = lost.loss.review(deaths, now);
-                if !counts && !lost.needs_confirmation && now >= lost.loss.confirm_by {
+                let is_false_alarm = !counts && !lost.was_canceled && now >= lost.loss.confirm_by;
+                if is_false_alarm {
                     self.false_alarms.insert(worker.clone(), lost.loss.clone());
                 }
                 counts && now < lost.loss.at + QUARANTINE_DURATION
             });
             !losses.is_empty()
         });
-        self.false_alarms
-            .retain(|_, loss| !has_outlived(loss) && now < loss.at + QUARANTINE_DURATION);
+
+        self.false_alarms.retain(|_, loss| {
+            let is_alive = deaths.has_died(&loss.engine, loss.at) == Some(false);
+            is_alive && !has_outlived(loss) && now < loss.at + QUARANTINE_DURATION
+        });
     }
 
     /// Returns the crashes that count, one per worker.

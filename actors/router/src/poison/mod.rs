@@ -531,6 +531,34 @@ mod tests {
     }
 
     #[test]
+    fn crash_counts_against_a_tenant_after_a_false_alarm_on_that_worker() {
+        // Each step has its time, whether the request is lost then, and the next catalog.
+        let dies_with_its_node = [(30, true, None)];
+        let loses_it_again = [(30, true, Some(RESTARTED)), (40, true, Some(RESTARTED))];
+        for (before, steps) in [
+            (IN_PROCESS, &dies_with_its_node[..]),
+            (RUNNING, &loses_it_again),
+        ] {
+            let mut deaths = tracker(before).deaths;
+            let mut losses = losses::Losses::default();
+            let false_alarm = [(1, true, Some(before)), (20, false, Some(before))];
+
+            for &(at, is_lost, state) in false_alarm.iter().chain(steps) {
+                let now = Duration::from_secs(at);
+                if is_lost {
+                    let loss = deaths.describe_loss(&engine(0), now - Duration::from_secs(1), now);
+                    let evidence = confinement::Evidence::Present;
+                    losses.record_loss(&attempt(0), loss.unwrap(), false, evidence);
+                }
+                deaths.observe(&catalog(state), now);
+                losses.review(&deaths, |_| state.is_none(), now);
+            }
+
+            assert_eq!(losses.crashes(&Default::default()).len(), 1, "{steps:?}");
+        }
+    }
+
+    #[test]
     fn worker_that_leaves_a_living_node_has_died() {
         let mut deaths = tracker(RUNNING).deaths;
         let mut without_workers = catalog(Some(RUNNING));

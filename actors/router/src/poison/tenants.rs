@@ -337,15 +337,14 @@ impl Tenants {
             workers.clear();
         }
 
-        let mut serving = (catalog.versions(&key.model))
+        let serving: Vec<_> = (catalog.versions(&key.model))
             .flat_map(|(_, each)| &each.workers)
             .filter(|worker| worker.role.can_decode() && workers.contains(&worker.id))
-            .peekable();
-        let has_serving_worker = serving.peek().is_some();
+            .map(|worker| &worker.id)
+            .collect();
         let confinement = Confinement {
-            has_serving_worker,
-            awaits_confirmation: has_serving_worker
-                && serving.all(|worker| tenant.losses.is_unconfirmed(&worker.id)),
+            has_serving_worker: !serving.is_empty(),
+            awaits_confirmation: tenant.losses.await_confirmation(&serving),
             workers: workers.into(),
             since,
         };

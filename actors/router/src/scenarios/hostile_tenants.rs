@@ -247,6 +247,27 @@ fn earlier_crash_does_not_keep_a_tenant_on_sick_workers() {
     });
 }
 
+#[test]
+fn workers_that_fall_sick_in_turn_do_not_keep_a_tenant_from_the_last_healthy_one() {
+    for seed in 0..8 {
+        let mut fleet = Fleet::new(4, 256, seed);
+        earn_trust(&mut fleet, INNOCENT);
+
+        for sick in [0..1, 1..3] {
+            for engine in &mut fleet.engines[sick] {
+                engine.sickness = Some(Sickness::FailsAfterOneToken(100));
+            }
+            run_innocent_load(&mut fleet, secs(2));
+            fleet.run(secs(60));
+        }
+
+        for client in &fleet.clients {
+            assert!(client.has_completed(), "seed {seed}: {client:?}");
+            assert!(client.engines.len() <= 4, "seed {seed}: {client:?}");
+        }
+    }
+}
+
 /// Makes every engine fail requests of the hostile tenant without crashing, then heals them all.
 fn raise_false_alarms(fleet: &mut Fleet) {
     earn_trust(fleet, HOSTILE);
