@@ -105,7 +105,7 @@ pub(crate) fn validate(keys: &[ApiKey]) -> Result<(), ConfigError> {
 /// Returns whether `key` is a digest with a mistyped prefix, which would be read as a plaintext key.
 fn has_misspelled_prefix(key: &str) -> bool {
     let looks_like_digest = key.split_once([':', '=']).is_some_and(|(name, hex)| {
-        name.to_ascii_lowercase().starts_with("sh")
+        (name.to_ascii_lowercase().starts_with("sha") || name.ends_with("256"))
             && hex.len() >= 64
             && hex.bytes().all(|byte| byte.is_ascii_hexdigit())
     });
@@ -160,13 +160,13 @@ mod tests {
     #[test]
     fn digest_with_a_misspelled_prefix_is_not_taken_for_a_key() {
         let entry = |prefix| digest_entry("secret-key").replace(DIGEST_PREFIX, prefix);
-        for prefix in ["SHA256:", "sha256=", "sha265:", "sha-256:"] {
+        for prefix in ["SHA256:", "sha256=", "sha265:", "sha-256:", "sah256:"] {
             let error = validate(&[entry(prefix).as_str().into()]).unwrap_err();
             assert!(error.rule.contains("must start with sha256:"), "{error}");
         }
         assert!(validate(&[entry("sha256:").to_uppercase().as_str().into()]).is_err());
         assert!(validate(&[format!("sha512:{}", "0".repeat(128)).as_str().into()]).is_err());
-        assert_eq!(validate(&[entry("team:").as_str().into()]), Ok(()));
+        assert_eq!(validate(&[entry("shop:").as_str().into()]), Ok(()));
     }
 
     #[test]
