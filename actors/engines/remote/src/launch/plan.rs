@@ -151,7 +151,7 @@ impl LaunchPlan {
     }
 
     /// Gives the node the API key in the engine's command. Returns a new key if the engine listens
-    /// on TCP and has none.
+    /// on TCP and has none. An empty key is kept, with a warning.
     pub(crate) fn adopt_api_key(
         &mut self,
         command: &EngineCommand,
