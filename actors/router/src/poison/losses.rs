@@ -43,8 +43,8 @@ impl LostRequest {
 pub(super) struct Losses {
     /// Canceled requests have no fingerprint here, so nothing clears them.
     requests: BTreeMap<Option<Fingerprint>, BTreeMap<WorkerId, LostRequest>>,
-    /// Each worker's latest loss that was not a crash, until the worker crashes or runs any request
-    /// well. Keeping it longer would let a tenant delay its confinement on healthy workers.
+    /// Each worker's latest loss that was not a crash, until it expires, or the worker crashes or runs
+    /// any request well. Keeping it longer would let a tenant delay its confinement on healthy workers.
     false_alarms: BTreeMap<WorkerId, Loss>,
 }
 
@@ -63,8 +63,9 @@ impl Losses {
         all.filter(|lost| !lost.is_pending())
     }
 
-    /// Returns whether all `workers` fail requests without a known crash, and one may yet be confirmed.
-    pub(super) fn await_confirmation(&self, workers: &[&WorkerId]) -> bool {
+    /// Returns whether all `workers` fail requests without a known crash, and a crash of at least one
+    /// may yet be confirmed.
+    pub(super) fn awaits_confirmation(&self, workers: &[&WorkerId]) -> bool {
         let is_failing = |it| self.is_unconfirmed(it) || self.false_alarms.contains_key(it);
         workers.iter().any(|it| self.is_unconfirmed(it)) && workers.iter().copied().all(is_failing)
     }
@@ -167,6 +168,7 @@ impl Losses {
     ) {
         self.requests.retain(|_, losses| {
             losses.retain(|worker, lost| {
+                // Other losses stay, because an in-process engine also leaves the catalog by crashing.
                 if lost.was_canceled && lost.is_pending() && has_outlived(&lost.loss) {
                     return false;
                 }

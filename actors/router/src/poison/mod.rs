@@ -435,6 +435,8 @@ mod tests {
     use starling_ids::{Incarnation, ModelId, NodeId};
     use starling_protocol::health::RequestShape;
 
+    use super::confinement::Evidence;
+    use super::losses::Losses;
     use super::*;
     use crate::catalog::CatalogEngine;
 
@@ -530,32 +532,42 @@ mod tests {
         }
     }
 
-    #[test]
-    fn crash_counts_against_a_tenant_after_a_false_alarm_on_that_worker() {
-        // Each step has its time, whether the request is lost then, and the next catalog.
-        let dies_with_its_node = [(30, true, None)];
-        let loses_it_again = [(30, true, Some(RESTARTED)), (40, true, Some(RESTARTED))];
-        for (before, steps) in [
-            (IN_PROCESS, &dies_with_its_node[..]),
-            (RUNNING, &loses_it_again),
-        ] {
-            let mut deaths = tracker(before).deaths;
-            let mut losses = losses::Losses::default();
-            let false_alarm = [(1, true, Some(before)), (20, false, Some(before))];
+    /// Raises a false alarm on a worker, and loses the same request there before each of `catalogs`.
+    fn crashes_after_false_alarm(
+        before: CatalogEngine,
+        catalogs: &[Option<CatalogEngine>],
+    ) -> usize {
+        let secs = Duration::from_secs;
+        let mut deaths = tracker(before).deaths;
+        let mut losses = Losses::default();
+        let lose = |losses: &mut Losses, deaths: &EngineDeaths, now| {
+            let loss = deaths.describe_loss(&engine(0), now - secs(1), now);
+            losses.record_loss(&attempt(0), loss.unwrap(), false, Evidence::Present);
+        };
 
-            for &(at, is_lost, state) in false_alarm.iter().chain(steps) {
-                let now = Duration::from_secs(at);
-                if is_lost {
-                    let loss = deaths.describe_loss(&engine(0), now - Duration::from_secs(1), now);
-                    let evidence = confinement::Evidence::Present;
-                    losses.record_loss(&attempt(0), loss.unwrap(), false, evidence);
-                }
-                deaths.observe(&catalog(state), now);
-                losses.review(&deaths, |_| state.is_none(), now);
-            }
+        lose(&mut losses, &deaths, secs(1));
+        losses.review(&deaths, |_| false, secs(20));
 
-            assert_eq!(losses.crashes(&Default::default()).len(), 1, "{steps:?}");
+        for (&state, now) in catalogs.iter().zip([30, 40].map(secs)) {
+            lose(&mut losses, &deaths, now);
+            deaths.observe(&catalog(state), now);
+            losses.review(&deaths, |_| state.is_none(), now);
         }
+        losses.crashes(&Default::default()).len()
+    }
+
+    #[test]
+    fn in_process_crash_counts_after_a_false_alarm() {
+        assert_eq!(
+            crashes_after_false_alarm(IN_PROCESS, &[Some(IN_PROCESS)]),
+            0
+        );
+        assert_eq!(crashes_after_false_alarm(IN_PROCESS, &[None]), 1);
+    }
+
+    #[test]
+    fn crash_ends_a_false_alarm() {
+        assert_eq!(crashes_after_false_alarm(RUNNING, &[Some(RESTARTED); 2]), 1);
     }
 
     #[test]

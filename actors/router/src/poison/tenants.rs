@@ -46,8 +46,8 @@ struct Confinement {
     workers: Arc<[WorkerId]>,
     since: Duration,
     has_serving_worker: bool,
-    /// Whether all serving `workers` that decode have failed requests, but none is confirmed to have
-    /// crashed. Requests then wait, because each further failure would extend the confinement.
+    /// [`Losses::awaits_confirmation`] for the serving `workers` that decode. Requests then wait,
+    /// because each further failure would extend the confinement.
     awaits_confirmation: bool,
 }
 
@@ -344,7 +344,7 @@ impl Tenants {
             .collect();
         let confinement = Confinement {
             has_serving_worker: !serving.is_empty(),
-            awaits_confirmation: tenant.losses.await_confirmation(&serving),
+            awaits_confirmation: tenant.losses.awaits_confirmation(&serving),
             workers: workers.into(),
             since,
         };

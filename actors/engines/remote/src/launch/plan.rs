@@ -183,7 +183,7 @@ impl LaunchPlan {
         self.api_key = Some(key.to_owned());
     }
 
-    /// Warns if the engine listens on TCP without a key.
+    /// Warns if the engine listens on TCP without a key, unless an empty key has been reported.
     pub(crate) fn report_open_port(&mut self) {
         let is_open = self.address.is_some() && !self.has_api_key();
         if is_open && !self.warnings.contains(&EMPTY_KEY_WARNING) {
