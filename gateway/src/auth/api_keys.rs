@@ -105,7 +105,8 @@ pub(crate) fn validate(keys: &[ApiKey]) -> Result<(), ConfigError> {
 /// Returns whether `key` is a digest with a mistyped prefix, which would be read as a plaintext key.
 fn has_misspelled_prefix(key: &str) -> bool {
     let looks_like_digest = key.split_once([':', '=']).is_some_and(|(name, hex)| {
-        (name.to_ascii_lowercase().starts_with("sha") || name.ends_with("256"))
+        let name = name.to_ascii_lowercase();
+        (name.starts_with("sha") || name.starts_with('s') && name.ends_with("256"))
             && hex.len() >= 64
             && hex.bytes().all(|byte| byte.is_ascii_hexdigit())
     });
@@ -166,7 +167,9 @@ mod tests {
         }
         assert!(validate(&[entry("sha256:").to_uppercase().as_str().into()]).is_err());
         assert!(validate(&[format!("sha512:{}", "0".repeat(128)).as_str().into()]).is_err());
-        assert_eq!(validate(&[entry("shop:").as_str().into()]), Ok(()));
+        for prefix in ["team:", "shop:", "hs256:"] {
+            assert_eq!(validate(&[entry(prefix).as_str().into()]), Ok(()));
+        }
     }
 
     #[test]
