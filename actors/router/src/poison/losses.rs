@@ -3,6 +3,8 @@
 //! A crash counts until each request that the tenant lost there has run well elsewhere. A request may
 //! also crash an engine once and then complete, so crashes that follow one another count for as long
 //! as their workers are down.
+//!
+//! A *false alarm* is a lost request whose engine turns out not to have died.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -159,7 +161,8 @@ impl Losses {
         }
     }
 
-    /// Confirms or drops losses. `has_outlived` tells whether an engine survived a loss.
+    /// Confirms or drops losses. `has_outlived` tells whether an engine has run a request well since a
+    /// loss, is draining or paused, or has left.
     pub(super) fn review(
         &mut self,
         deaths: &EngineDeaths,
