@@ -78,6 +78,9 @@ pub struct SchedulingRequest<'a> {
     pub blamed: &'a [BlamedWorker],
     /// The only workers that may compute any part of the request, if its tenant crashes engines.
     pub confinement: Option<&'a [WorkerId]>,
+    /// The sorted slots of workers to skip if `placement` leaves another with capacity. Keeps a request
+    /// that has lost two engines apart from other tenants with crashes.
+    pub avoided: &'a [usize],
     /// Overrides of the admission thresholds.
     pub placement: Placement<'a>,
 }
@@ -164,6 +167,7 @@ impl Default for SchedulingRequest<'_> {
             is_resumed: false,
             blamed: &[],
             confinement: None,
+            avoided: &[],
             placement: Placement::default(),
         }
     }

@@ -4,7 +4,9 @@
 //! fingerprint so that it outlives the request and applies to retries through any gateway. One
 //! strike changes nothing: failover must stay fast. A request with two is a *suspect*. It is retried
 //! on a worker that runs no other suspect, so that the next crash identifies it. It is quarantined
-//! if that engine dies too, or after a fourth death if it could not be isolated.
+//! if that engine dies too, or after a fourth death if it could not be isolated. While workers have
+//! room, a suspect is also kept apart from other tenants with crashes, whose next crash would give it
+//! a third strike.
 //!
 //! A broken stream is not yet a death. A strike is dropped unless service discovery shows that the
 //! engine died while its node lived, or that an in-process engine vanished with its node. Engines
@@ -189,6 +191,22 @@ impl PoisonTracker {
     /// Iterates over the workers whose crashes count against other confined tenants.
     pub(crate) fn crashed_workers(&self, key: &RequestKey) -> impl Iterator<Item = &WorkerId> {
         self.tenants.crashes_of_others(&key.tenant)
+    }
+
+    /// Iterates over the workers on which suspects of other tenants are isolated.
+    pub(crate) fn workers_of_other_suspects(
+        &self,
+        tenant: &TenantKey,
+        now: Duration,
+    ) -> impl Iterator<Item = &WorkerId> {
+        let active = self.isolations.iter().filter(move |it| now < it.until);
+        let others = active.filter(move |it| it.key.tenant != *tenant);
+        others.map(|it| &it.worker)
+    }
+
+    /// Returns whether any crash counts against `tenant`.
+    pub(crate) fn has_crashes(&self, tenant: &TenantKey) -> bool {
+        self.tenants.has_crashes(tenant)
     }
 
     /// Records that a request has been queued because of [`TenantVerdict::Canary`].

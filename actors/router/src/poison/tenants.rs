@@ -146,6 +146,11 @@ impl Tenants {
         }
     }
 
+    pub(super) fn has_crashes(&self, key: &TenantKey) -> bool {
+        let tenant = self.tenants.get(key);
+        tenant.is_some_and(|tenant| !tenant.crashes.is_empty())
+    }
+
     pub(super) fn knows_shape(&self, key: &RequestKey) -> bool {
         let tenant = self.tenants.get(&key.tenant);
         tenant.is_some_and(|tenant| tenant.canaries.shapes.contains(key.shape))

@@ -7,12 +7,13 @@ use std::time::Duration;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::health::{QuarantineEntry, RequestShape};
 
-use super::fleet::{Defect, Fleet, Outcome, Request, Sickness, secs};
+use super::fleet::{Defect, Fleet, Outcome, Request, Sickness, secs, worker};
 use crate::core::RouteRejection;
 use crate::poison::QUARANTINE_DURATION;
 
 const HOSTILE: &str = "hostile";
 const INNOCENT: &str = "innocent";
+const MAX_NUM_SEQS: u32 = 16;
 
 /// Returns a request of one of several tenants.
 fn request(tenant: &'static str, output_tokens: u32) -> Request {
@@ -430,10 +431,7 @@ fn failovers_prefer_intact_workers_when_confinements_cover_all() {
         earn_trust(&mut fleet, tenant);
     }
     for tenant in [["first"; 8], ["second"; 8]].concat() {
-        fleet.submit(Request {
-            defect: Some(Defect::Late(secs(60))),
-            ..request(tenant, 10)
-        });
+        fleet.submit(slow_request(tenant));
     }
     fleet.run(Duration::from_millis(100));
     fleet.crash(0);
@@ -458,6 +456,110 @@ fn failovers_prefer_intact_workers_when_confinements_cover_all() {
         .iter()
         .filter_map(|it| fleet.clients[*it].engines.get(1));
     assert_eq!(Vec::from_iter(BTreeSet::from_iter(failovers)), [&2, &3]);
+}
+
+fn current_engine(fleet: &Fleet, client: usize) -> usize {
+    *fleet.clients[client].engines.last().unwrap()
+}
+
+fn crash_engine_of(fleet: &mut Fleet, client: usize) {
+    fleet.crash(current_engine(fleet, client));
+    fleet.run(Duration::from_millis(500));
+}
+
+/// Returns a request that stays short of its first token, so that nothing clears its crashes.
+fn slow_request(tenant: &'static str) -> Request {
+    Request {
+        defect: Some(Defect::Late(secs(60))),
+        ..request(tenant, 10)
+    }
+}
+
+/// Returns a fleet, and a hostile and an innocent client that have each lost an engine. With eight
+/// engines, a second loss confines neither tenant.
+fn lose_an_engine_each(seed: u64) -> (Fleet, [usize; 2]) {
+    let mut fleet = Fleet::new(8, MAX_NUM_SEQS, seed);
+    for tenant in [HOSTILE, INNOCENT, "third"] {
+        earn_trust(&mut fleet, tenant);
+    }
+    let clients = [HOSTILE, INNOCENT].map(|tenant| fleet.submit(slow_request(tenant)));
+    fleet.run(Duration::from_millis(500));
+
+    for client in clients {
+        crash_engine_of(&mut fleet, client);
+    }
+    (fleet, clients)
+}
+
+#[test]
+fn only_a_tenant_with_crashes_avoids_the_suspect_of_another() {
+    for (tenant, is_avoided) in [(HOSTILE, true), (INNOCENT, false), ("third", false)] {
+        let (mut fleet, [_, suspect]) = lose_an_engine_each(1);
+        crash_engine_of(&mut fleet, suspect);
+
+        let clients: Vec<_> = (0..30).map(|_| fleet.submit(request(tenant, 50))).collect();
+        fleet.run(Duration::from_millis(100));
+
+        let mut engines = clients.iter().map(|it| current_engine(&fleet, *it));
+        let is_shared = engines.any(|engine| engine == current_engine(&fleet, suspect));
+        assert_eq!(is_shared, !is_avoided, "{tenant}");
+    }
+}
+
+#[test]
+fn suspect_avoids_the_starting_request_of_a_tenant_with_crashes() {
+    for seed in 0..8 {
+        let (mut fleet, [hostile, suspect]) = lose_an_engine_each(seed);
+        // These fill the four idle engines, which leaves the hostile request's as the least loaded.
+        for _ in 0..4 {
+            fleet.submit(Request {
+                prompt_tokens: 16_000,
+                ..slow_request("third")
+            });
+        }
+        fleet.run(Duration::from_millis(100));
+
+        crash_engine_of(&mut fleet, suspect);
+
+        assert_eq!(fleet.clients[suspect].engines.len(), 3, "seed {seed}");
+        let engine = current_engine(&fleet, suspect);
+        assert_ne!(engine, current_engine(&fleet, hostile), "seed {seed}");
+    }
+}
+
+#[test]
+fn suspect_gets_a_decode_worker_although_a_tenant_with_crashes_runs_on_all() {
+    let (mut fleet, [_, suspect]) = lose_an_engine_each(1);
+    for _ in 0..30 {
+        fleet.submit(slow_request(HOSTILE));
+    }
+    let prefill_engine = fleet.engines.len();
+    fleet.add_prefill_engine();
+    fleet.run(Duration::from_millis(100));
+
+    crash_engine_of(&mut fleet, suspect);
+
+    assert_eq!(fleet.clients[suspect].engines.len(), 3);
+    assert_ne!(current_engine(&fleet, suspect), prefill_engine);
+}
+
+#[test]
+fn suspect_does_not_queue_at_a_saturated_worker_to_avoid_a_tenant_with_crashes() {
+    let (mut fleet, [hostile, suspect]) = lose_an_engine_each(1);
+    let used = [hostile, suspect].map(|client| current_engine(&fleet, client));
+    let is_idle = |it: &usize| !used.contains(it) && !fleet.engines[*it].is_dead;
+    for engine in Vec::from_iter((0..fleet.engines.len()).filter(is_idle)) {
+        for _ in 0..2 * MAX_NUM_SEQS {
+            let mut filler = slow_request("third");
+            filler.constraints.worker = Some(worker(engine));
+            fleet.submit(filler);
+        }
+    }
+    fleet.run(Duration::from_millis(100));
+
+    crash_engine_of(&mut fleet, suspect);
+
+    assert_eq!(current_engine(&fleet, suspect), used[0]);
 }
 
 #[test]

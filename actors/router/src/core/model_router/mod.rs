@@ -411,17 +411,7 @@ impl ModelRouter {
         let workers = &self.workers;
         match request.placement {
             Placement::WithCapacity | Placement::Preferring(_) => {
-                self.eligibility.retain_with_capacity(
-                    request,
-                    workers,
-                    CachedPrefixes {
-                        device: &self.hits,
-                        offloaded: &self.offloaded,
-                    },
-                    allow_kv_overcommit,
-                    now,
-                    &mut self.eligible,
-                )
+                self.retain_with_capacity(request, allow_kv_overcommit, now);
             }
             Placement::On(slot) => self.eligible.retain(|other| *other == slot),
             Placement::AwayFrom(occupied) => self.eligible.retain(|slot| {
@@ -435,6 +425,34 @@ impl ModelRouter {
         if has_preference && self.eligible.iter().any(|slot| request.prefers(*slot)) {
             self.eligible.retain(|slot| request.prefers(*slot));
         }
+
+        if !request.avoided.is_empty() {
+            let all = self.eligible.clone();
+            (self.eligible).retain(|slot| request.avoided.binary_search(slot).is_err());
+            self.retain_with_capacity(request, allow_kv_overcommit, now);
+            if self.eligible.is_empty() {
+                self.eligible = all;
+            }
+        }
+    }
+
+    fn retain_with_capacity(
+        &mut self,
+        request: &SchedulingRequest<'_>,
+        allow_kv_overcommit: bool,
+        now: Duration,
+    ) {
+        self.eligibility.retain_with_capacity(
+            request,
+            &self.workers,
+            CachedPrefixes {
+                device: &self.hits,
+                offloaded: &self.offloaded,
+            },
+            allow_kv_overcommit,
+            now,
+            &mut self.eligible,
+        );
     }
 
     fn prefer_decoding_workers(&mut self) {

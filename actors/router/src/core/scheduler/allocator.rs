@@ -98,6 +98,7 @@ impl Allocator {
                 },
             },
             preferred_workers: Vec::from_iter(self.sessions.paths.find(&request.constraints)),
+            avoided_workers: Vec::new(),
             input,
             block_size: self.block_size,
             arrived_at: now,
@@ -148,6 +149,19 @@ impl Allocator {
             && route.propose(Mechanism::Quarantine, &mut self.router.interventions)
         {
             route.preferred_workers = preferred;
+        }
+
+        let running = self.running.values().map(|other| &other.attempt);
+        let poison = &cx.shared.poison;
+        let workers = self.router.workers();
+        route.avoided_workers = match isolation {
+            Some(_) => gates::workers_likely_to_crash(route, running, poison, workers),
+            None => gates::workers_of_other_suspects(route, poison, workers, cx.now),
+        };
+        if !route.avoided_workers.is_empty()
+            && !route.propose(Mechanism::Quarantine, &mut self.router.interventions)
+        {
+            route.avoided_workers.clear();
         }
 
         if isolation.is_none()

@@ -1,5 +1,6 @@
 //! The gates that a request passes before it gets a worker. Each is a pure function.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use super::route::PendingRoute;
 use crate::core::effect::RouteRejection;
 use crate::core::model_router::ModelRouter;
 use crate::ledger::{Ledger, Resources};
-use crate::poison::{PoisonTracker, TenantVerdict, Verdict};
+use crate::poison::{Attempt, PoisonTracker, Stage, TenantVerdict, Verdict};
 use crate::request::SchedulingRequest;
 use crate::sessions::{Sessions, Turn};
 use crate::workers::saturation_thresholds::QueueReason;
@@ -138,6 +139,40 @@ pub(super) fn failover_workers(
         .occupied_slots()
         .filter(|slot| !risky.contains(slot));
     (!risky.is_empty()).then(|| others.collect())
+}
+
+/// Returns the workers that a suspect should avoid, in ascending order: those where another tenant
+/// with crashes has a request that is not yet decoding.
+pub(super) fn workers_likely_to_crash<'a>(
+    suspect: &PendingRoute,
+    running: impl Iterator<Item = &'a Attempt>,
+    poison: &PoisonTracker,
+    workers: &WorkerTable,
+) -> Vec<WorkerSlot> {
+    let tenant = suspect.input.key().tenant;
+    let slots = running
+        .filter(|other| other.stage == Stage::Dispatched)
+        .filter(|other| other.key.tenant != tenant && poison.has_crashes(&other.key.tenant))
+        .filter_map(|other| workers.slot(&other.engine.worker));
+    Vec::from_iter(BTreeSet::from_iter(slots))
+}
+
+/// Returns the workers that a tenant with crashes should leave to other tenants' suspects, in
+/// ascending order.
+pub(super) fn workers_of_other_suspects(
+    route: &PendingRoute,
+    poison: &PoisonTracker,
+    workers: &WorkerTable,
+    now: Duration,
+) -> Vec<WorkerSlot> {
+    let tenant = route.input.key().tenant;
+    if !poison.has_crashes(&tenant) {
+        return Vec::new();
+    }
+
+    let isolating = poison.workers_of_other_suspects(&tenant, now);
+    let slots = isolating.filter_map(|worker| workers.slot(worker));
+    Vec::from_iter(BTreeSet::from_iter(slots))
 }
 
 /// Returns whether the request would take its tenant over its cap on sequence slots. Migration and

@@ -64,6 +64,8 @@ pub(super) struct PendingRoute {
     /// The workers with room for the session, in ascending order, if it needs a new place. Otherwise
     /// the worker with its cache, if the block hashes cannot show that.
     pub(super) preferred_workers: Vec<WorkerSlot>,
+    /// See [`SchedulingRequest::avoided`].
+    pub(super) avoided_workers: Vec<WorkerSlot>,
     /// The only workers that the tenant may use, as of the last pass through the gates.
     pub(super) confinement: Option<Arc<[WorkerId]>>,
     pub(super) waits: Waits,
@@ -148,6 +150,7 @@ impl PendingRoute {
             constraints: Some(&request.constraints),
             overdue: now >= self.arrived_at + KV_WAIT_TIMEOUT,
             tenant: Some(&self.input.tenant),
+            avoided: &self.avoided_workers,
             is_resumed: request.is_resumed || request.is_preempted,
             blamed: &request.blamed,
             confinement: self.confinement.as_deref(),
