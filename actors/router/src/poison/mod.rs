@@ -194,7 +194,7 @@ impl PoisonTracker {
     }
 
     /// Iterates over the workers on which suspects of other tenants are isolated.
-    pub(crate) fn workers_of_other_suspects(
+    pub(crate) fn workers_of_other_tenants_suspects(
         &self,
         tenant: &TenantKey,
         now: Duration,

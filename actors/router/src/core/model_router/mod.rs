@@ -429,6 +429,7 @@ impl ModelRouter {
         if !request.avoided.is_empty() {
             let all = self.eligible.clone();
             (self.eligible).retain(|slot| request.avoided.binary_search(slot).is_err());
+            // `AwayFrom` has not checked capacity.
             self.retain_with_capacity(request, allow_kv_overcommit, now);
             if self.eligible.is_empty() {
                 self.eligible = all;

@@ -156,7 +156,7 @@ impl Allocator {
         let workers = self.router.workers();
         route.avoided_workers = match isolation {
             Some(_) => gates::workers_likely_to_crash(route, running, poison, workers),
-            None => gates::workers_of_other_suspects(route, poison, workers, cx.now),
+            None => gates::workers_of_other_tenants_suspects(route, poison, workers, cx.now),
         };
         if !route.avoided_workers.is_empty()
             && !route.propose(Mechanism::Quarantine, &mut self.router.interventions)

@@ -159,7 +159,7 @@ pub(super) fn workers_likely_to_crash<'a>(
 
 /// Returns the workers that a tenant with crashes should leave to other tenants' suspects, in
 /// ascending order.
-pub(super) fn workers_of_other_suspects(
+pub(super) fn workers_of_other_tenants_suspects(
     route: &PendingRoute,
     poison: &PoisonTracker,
     workers: &WorkerTable,
@@ -170,7 +170,7 @@ pub(super) fn workers_of_other_suspects(
         return Vec::new();
     }
 
-    let isolating = poison.workers_of_other_suspects(&tenant, now);
+    let isolating = poison.workers_of_other_tenants_suspects(&tenant, now);
     let slots = isolating.filter_map(|worker| workers.slot(worker));
     Vec::from_iter(BTreeSet::from_iter(slots))
 }
