@@ -1,7 +1,7 @@
 //! Dispatches one request to a worker, with retries and mid-stream failover.
 //!
 //! A rejected or undeliverable request is retried immediately on another worker, subject to the
-//! client's retry budget. If a worker fails mid-stream, another resumes from the prompt and the
+//! tenant's retry budget. If a worker fails mid-stream, another resumes from the prompt and the
 //! tokens received so far. Sampling depends only on the seed and position, so the output is
 //! unchanged. A preempted request resumes in the same way.
 //! If that is impossible, a request whose caller still holds all of its output starts again.
@@ -168,7 +168,7 @@ impl RequestDispatcher {
 
     /// Finds a worker that accepts the request before its deadline and returns the open stream.
     pub(super) async fn dispatch(&mut self) -> Result<Attempt, GenerateError> {
-        self.client.failures.record_request();
+        self.client.failures.record_request(&self.context.tenant);
         let dispatched = timeout_at(self.deadline, self.dispatch_or_wait()).await;
         let dispatched = dispatched.map_err(|_| GenerateError::Deadline)??;
         // Best-effort requests are rejected instead of queued. Once accepted, a request must be
@@ -197,7 +197,7 @@ impl RequestDispatcher {
                 .await;
             let catalog = catalog_cache.catalog();
             if !catalog.models.contains_key(&self.route_request.model)
-                || !self.client.failures.try_acquire_retry()
+                || !self.client.failures.try_acquire_retry(&self.context.tenant)
             {
                 return dispatched;
             }
@@ -649,8 +649,9 @@ impl RequestDispatcher {
     /// Sends a request that an engine has called invalid to one other worker. Only that tells a bad
     /// request from a misconfigured engine.
     async fn retry_rejected(&mut self, worker: &WorkerId) -> Option<Attempt> {
+        let tenant = &self.context.tenant;
         if std::mem::replace(&mut self.was_rejected, true)
-            || !self.client.failures.try_acquire_rejection_retry()
+            || !self.client.failures.try_acquire_rejection_retry(tenant)
         {
             return None;
         }
@@ -760,8 +761,7 @@ impl RequestDispatcher {
             .update_for_resume(&mut self.route_request, &self.spec);
 
         while attempt < MAX_ATTEMPTS {
-            if attempt > 0 && !self.client.failures.try_acquire_retry() {
-                metrics::counter!(Metric::GatewayRetriesDenied.name()).increment(1);
+            if attempt > 0 && !self.client.failures.try_acquire_retry(&self.context.tenant) {
                 break;
             }
 

@@ -1,4 +1,4 @@
-//! The client's retry budget, and the workers and requests that have failed.
+//! The client's retry budgets, and the workers and requests that have failed.
 //!
 //! Router shards detect outliers and poison requests. The client's own record applies only when no shard responds and
 //! the client selects a worker itself.
@@ -7,11 +7,13 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use starling_balance::{RetryBudget, RetryBudgetConfig};
 use starling_ids::{Incarnation, WorkerId};
+use starling_metrics::Metric;
 use starling_protocol::health::Fingerprint;
 use starling_router::poison::QUARANTINE_DURATION;
 use tokio::time::Instant;
+
+use super::retry_budgets::TenantRetryBudgets;
 
 /// A worker is avoided after this many consecutive failures, for a second per failure.
 const FAILURE_THRESHOLD: u32 = 3;
@@ -21,15 +23,15 @@ const MAX_BACKOFF: Duration = Duration::from_secs(30);
 const MAX_TRACKED_WORKERS: usize = 1_024;
 const MAX_SUSPECTS: usize = 1_024;
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct TrackerState {
     /// When each request lost one engine too many.
     suspects: HashMap<Fingerprint, Duration>,
     /// The number of consecutive failures, and the time of the last one.
     failures: HashMap<(WorkerId, Incarnation), (u32, Duration)>,
-    retry_budget: RetryBudget,
+    retry_budgets: TenantRetryBudgets,
     /// For requests that an engine has called invalid, of which a client can send any number.
-    rejection_retry_budget: RetryBudget,
+    rejection_retry_budgets: TenantRetryBudgets,
 }
 
 #[derive(Debug)]
@@ -40,15 +42,9 @@ pub(super) struct FailureTracker {
 
 impl FailureTracker {
     pub(super) fn new() -> Self {
-        let state = TrackerState {
-            suspects: HashMap::new(),
-            failures: HashMap::new(),
-            retry_budget: RetryBudget::new(RetryBudgetConfig::INFERENCE),
-            rejection_retry_budget: RetryBudget::new(RetryBudgetConfig::INFERENCE),
-        };
         Self {
             created_at: Instant::now(),
-            state: Mutex::new(state),
+            state: Mutex::default(),
         }
     }
 
@@ -98,29 +94,38 @@ impl FailureTracker {
         recorded_at.is_some_and(|at| self.now() < at + QUARANTINE_DURATION)
     }
 
-    /// Credits the retry budgets for a new request.
-    pub(super) fn record_request(&self) {
+    /// Credits the tenant's retry budgets for a new request.
+    pub(super) fn record_request(&self, tenant: &str) {
         let now = self.now();
         let mut state = self.state.lock();
-        state.retry_budget.deposit(now);
-        state.rejection_retry_budget.deposit(now);
+        state.retry_budgets.deposit(tenant, now);
+        state.rejection_retry_budgets.deposit(tenant, now);
     }
 
-    /// Withdraws one retry from the budget. Returns `false` if it is exhausted.
-    pub(super) fn try_acquire_retry(&self) -> bool {
+    /// Withdraws one retry from the tenant's budget. Returns `false` if it is exhausted.
+    pub(super) fn try_acquire_retry(&self, tenant: &str) -> bool {
         let now = self.now();
-        self.state.lock().retry_budget.try_withdraw(now)
+        let budgets = &mut self.state.lock().retry_budgets;
+        count_if_denied(budgets.try_withdraw(tenant, now))
     }
 
     /// Like [`Self::try_acquire_retry`], for a request that an engine has called invalid.
-    pub(super) fn try_acquire_rejection_retry(&self) -> bool {
+    pub(super) fn try_acquire_rejection_retry(&self, tenant: &str) -> bool {
         let now = self.now();
-        self.state.lock().rejection_retry_budget.try_withdraw(now)
+        let budgets = &mut self.state.lock().rejection_retry_budgets;
+        count_if_denied(budgets.try_withdraw(tenant, now))
     }
 
     fn now(&self) -> Duration {
         self.created_at.elapsed()
     }
+}
+
+fn count_if_denied(is_allowed: bool) -> bool {
+    if !is_allowed {
+        metrics::counter!(Metric::GatewayRetriesDenied.name()).increment(1);
+    }
+    is_allowed
 }
 
 #[cfg(test)]

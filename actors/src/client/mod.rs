@@ -14,6 +14,7 @@ mod fingerprint;
 mod generate;
 mod migration;
 mod response_stream;
+mod retry_budgets;
 mod route_request;
 mod routing;
 mod state;

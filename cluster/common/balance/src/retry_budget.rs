@@ -63,6 +63,12 @@ impl RetryBudget {
         allowed
     }
 
+    /// Returns whether the budget equals a new one.
+    pub fn is_full(&mut self, now: Duration) -> bool {
+        self.refill(now);
+        self.balance >= self.config.burst * self.config.deposits_per_retry
+    }
+
     fn refill(&mut self, now: Duration) {
         let config = self.config;
         let elapsed = now.saturating_sub(self.refilled_at).as_secs_f64();
