@@ -9,7 +9,7 @@ use starling_sdk::Mesh;
 use super::error::CliError;
 use super::node_flags::NodeFlags;
 use super::{dry_run, table};
-use crate::config::{Config, EngineKind, MergedSettings, launch_options};
+use crate::config::{Config, EngineKind, Key, MergedSettings, launch_options};
 use crate::node::logging::{self, LogGuard};
 use crate::node::shutdown_signals::ShutdownSignals;
 use crate::node::{ExitReason, Node, StartError, predict_address, systemd};
@@ -90,6 +90,8 @@ pub(super) async fn run(
         engine_command,
         dry_run,
     } = engine;
+    let has_engine_key_file = settings.contains_key(&Key::engine_api_key_file);
+
     if engine_command.is_empty() {
         let options = launch_options(&settings)?;
         let config = Config::from_layers(join, &settings)?.validate()?;
@@ -99,12 +101,20 @@ pub(super) async fn run(
         if config.shared_devices.is_some() && config.engine != EngineKind::Simulated {
             return Err(CliError::usage(PlanError::SharingUnsupported));
         }
+        let warning = check_gateway_keys(&config, has_engine_key_file)?;
+
         let (_log, mut signals) = init_process(&config)?;
+        if let Some(warning) = warning {
+            tracing::warn!("{warning}");
+        }
         return exit_result(run_node(&config, None, &mut signals).await?);
     }
 
     let (mut launch, config) = prepare_launch(join, &settings, engine_command).await?;
-    check_gateway_keys(&config, &mut launch)?;
+    let has_engine_key = has_engine_key_file || launch.plan().has_user_api_key;
+    if let Some(warning) = check_gateway_keys(&config, has_engine_key)? {
+        launch.warn(warning);
+    }
     if !launch.plan().address_variables.is_empty()
         && let Some(address) = predict_address(&config).await
     {
@@ -163,18 +173,21 @@ async fn prepare_launch(
 }
 
 /// Keeps the gateway from opening an API that the user has protected with the engine's key.
-fn check_gateway_keys(config: &Config, launch: &mut EngineLaunch) -> Result<(), CliError> {
+/// Returns a warning instead of an error if only this host reaches the gateway.
+fn check_gateway_keys(
+    config: &Config,
+    has_engine_key: bool,
+) -> Result<Option<&'static str>, CliError> {
     let is_open = config.roles.gateway && config.api_keys_file.is_none();
-    if !is_open || !launch.plan().has_user_api_key {
-        return Ok(());
+    if !is_open || !has_engine_key {
+        return Ok(None);
     }
 
-    let message = "the engine's API key does not protect the gateway; pass --api-keys-file with your clients' keys, or remove the key from the engine's command, environment and config file";
+    let message = "the engine's API key does not protect the gateway; pass --api-keys-file with your clients' keys, or remove the key from --engine-api-key-file and from the engine's command, environment and config file";
     if config.http.is_some_and(|http| !http.ip().is_loopback()) {
         return Err(CliError::usage(message));
     }
-    launch.warn(message);
-    Ok(())
+    Ok(Some(message))
 }
 
 fn without_address(command: Vec<String>) -> Vec<String> {

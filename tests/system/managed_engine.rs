@@ -355,11 +355,13 @@ async fn engine_with_an_api_key_is_not_exposed_through_a_gateway_without_keys() 
     let keys = cluster.path().join("keys");
     fs::write(&keys, "client-key").unwrap();
     let with_keys = format!("--http 0.0.0.0:8000 --api-keys-file {}", keys.display());
+    let with_engine_key = with_keys.replace("--api-keys-file", "--engine-api-key-file");
 
     for (flags, engine_flag, exit_code, is_reported) in [
         ("--http 0.0.0.0:8000", "--api-key=secret", 2, true),
         ("--http 127.0.0.1:8000", "--api-key=secret", 0, true),
         (&with_keys, "--api-key=secret", 0, false),
+        (&with_engine_key, "--port=8001", 2, true),
         ("--http 0.0.0.0:8000", "--port=8001", 0, false),
         ("--http 0.0.0.0:8000", "--api-key=", 0, false),
     ] {

@@ -340,3 +340,46 @@ async fn the_only_unconfigured_port_is_on_loopback_and_opens_no_control_session(
     socket.read_exact(&mut first).unwrap();
     assert_eq!(first, [TLS_ALERT], "the node continued the handshake");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn remote_engine_with_an_api_key_is_not_exposed_through_a_gateway_without_keys() {
+    const REPORT: &str = "does not protect the gateway; pass --api-keys-file";
+
+    let cluster = Cluster::new().await;
+    let key = cluster.path().join("key");
+    fs::write(&key, "a-secret-key").unwrap();
+    let engine_key = format!("--engine-api-key-file {}", key.display());
+    let client_keys = format!("--api-keys-file {}", key.display());
+    let [engine] = free_addresses();
+    let launch = |name: &str, flags: &str| {
+        let flags = format!("--engine-url http://{engine} --bind 127.0.0.1:0 {flags}");
+        cluster.launch(name, &["up"], &Vec::from_iter(flags.split(' ')))
+    };
+
+    let exposed = launch("exposed", &format!("--http 0.0.0.0:0 {engine_key}"));
+    let (exit_code, log) = exposed.try_ready().await.unwrap_err();
+    assert_eq!(exit_code, Some(2), "{log}");
+    assert!(log.contains(REPORT), "{log}");
+
+    for (name, flags, is_reported) in [
+        ("loopback", format!("--http 127.0.0.1:0 {engine_key}"), true),
+        (
+            "keyed",
+            format!("--http 0.0.0.0:0 {engine_key} {client_keys}"),
+            false,
+        ),
+        (
+            "worker",
+            format!("--http 0.0.0.0:0 {engine_key} --role worker"),
+            false,
+        ),
+        ("keyless", "--http 0.0.0.0:0".to_owned(), false),
+    ] {
+        let node = launch(name, &flags);
+        wait_until("the node waits for its engine", WAIT_TIMEOUT, async || {
+            node.log_tail().contains(&engine.to_string())
+        })
+        .await;
+        assert_eq!(node.log_tail().contains(REPORT), is_reported, "{name}");
+    }
+}
