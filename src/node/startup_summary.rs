@@ -90,7 +90,10 @@ impl StartupSummary {
             if self.uses_api_keys {
                 lines.push("  export STARLING_API_KEY=YOUR_KEY".to_owned());
             }
-            lines.push(self.curl_example(&base));
+            // curl rejects a certificate that does not name the listen address; `chat` pins it.
+            if self.tls_cert_file.is_none() {
+                lines.push(self.curl_example(&base));
+            }
             lines.push(format!("  {} chat", self.executable));
         }
 
@@ -131,12 +134,6 @@ impl StartupSummary {
             "messages": [{"role": "user", "content": "Why is the sky blue?"}],
         });
         let body = shell_quote(&body.to_string());
-        let cacert = self
-            .tls_cert_file
-            .as_ref()
-            .map_or_else(String::new, |path| {
-                format!(" --cacert {}", shell_quote(&path.to_string_lossy()))
-            });
         let authorization = if self.uses_api_keys {
             r#" -H "authorization: Bearer $STARLING_API_KEY""#
         } else {
@@ -144,7 +141,7 @@ impl StartupSummary {
         };
 
         format!(
-            "  curl -N{cacert} {base}/v1/chat/completions{authorization} -H 'content-type: application/json' -d {body}"
+            "  curl -N {base}/v1/chat/completions{authorization} -H 'content-type: application/json' -d {body}"
         )
     }
 }
@@ -230,11 +227,13 @@ mod tests {
     }
 
     #[test]
-    fn https_curl_example_trusts_the_certificate() {
+    fn https_example_does_not_depend_on_the_names_in_the_certificate() {
         let mut summary = summary(None);
-        summary.tls_cert_file = Some("my tls.crt".into());
+        summary.tls_cert_file = Some("tls.crt".into());
+
         let banner = summary.banner();
-        let expected = "curl -N --cacert 'my tls.crt' https://127.0.0.1:8000/";
-        assert!(banner.contains(expected), "{banner}");
+        assert!(banner.contains("https://127.0.0.1:8000/v1"), "{banner}");
+        assert!(banner.contains("starling chat"), "{banner}");
+        assert!(!banner.contains("curl"), "{banner}");
     }
 }
