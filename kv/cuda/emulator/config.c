@@ -1,6 +1,7 @@
 // Reads the environment when the library is loaded. The README lists the variables.
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 
 #include "emulator.h"
 
@@ -66,6 +67,11 @@ __attribute__((constructor)) static void configure(void) {
     config.h2d_bytes_per_second = read_number("CUDA_EMULATOR_H2D_BYTES_PER_SECOND", 0);
     config.batch_limit = read_number("CUDA_EMULATOR_BATCH_LIMIT", UINT64_MAX);
     config.host_register_limit = read_number("CUDA_EMULATOR_HOST_REGISTER_LIMIT", 512ULL << 30);
+    config.memory_bytes = read_number("CUDA_EMULATOR_MEMORY_BYTES", 80ULL << 30);
+    config.context_bytes = read_number("CUDA_EMULATOR_CONTEXT_BYTES", 512ULL << 20);
+    config.page_table_entry_bytes = read_number("CUDA_EMULATOR_PAGE_TABLE_ENTRY_BYTES", 8);
 
-    open_state(getenv("CUDA_EMULATOR_STATE_DIR"), getenv("CUDA_EMULATOR_FAULTS"));
+    const char *state_dir = getenv("CUDA_EMULATOR_STATE_DIR");
+    config.state_dir = strdup(state_dir ? state_dir : "");
+    open_state(config.state_dir, getenv("CUDA_EMULATOR_FAULTS"));
 }

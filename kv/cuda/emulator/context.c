@@ -1,4 +1,6 @@
 // Primary contexts, and each thread's context stack.
+#include <unistd.h>
+
 #include "emulator.h"
 
 #define MAX_STACK_DEPTH 64
@@ -13,6 +15,10 @@ CUcontext current_context(void) {
     return depth > 0 ? stack[depth - 1] : NULL;
 }
 
+bool has_context(CUdevice device) {
+    return contexts[device].num_references > 0;
+}
+
 static bool is_context(CUcontext context) {
     return context >= contexts && context < contexts + config.num_visible;
 }
@@ -23,7 +29,10 @@ EXPORT CUresult cuDevicePrimaryCtxRetain(CUcontext *context, CUdevice device) {
     REQUIRE(device >= 0 && device < config.num_visible, INVALID_DEVICE);
 
     if (contexts[device].num_references == 0) {
-        contexts[device] = (struct context){.device = device, .id = ++last_context_id};
+        int fd = take_gpu_memory(device, config.context_bytes);
+        REQUIRE(fd >= 0, OUT_OF_MEMORY);
+        contexts[device] =
+            (struct context){.device = device, .id = ++last_context_id, .memory_fd = fd};
         adjust_gauge("live_contexts", 1);
     }
     contexts[device].num_references++;
@@ -41,6 +50,7 @@ EXPORT CUresult cuDevicePrimaryCtxRelease_v2(CUdevice device) {
     if (--context->num_references == 0) {
         destroy_context_streams(context);
         release_context_memory(context);
+        close(context->memory_fd);
         context->id = 0;
         adjust_gauge("live_contexts", -1);
     }

@@ -71,7 +71,7 @@ EXPORT CUresult cuDeviceTotalMem_v2(size_t *size, CUdevice device) {
     REQUIRE(size, INVALID_VALUE);
     REQUIRE(is_visible(device), INVALID_DEVICE);
 
-    *size = DEVICE_MEMORY_BYTES;
+    *size = config.memory_bytes;
     return CUDA_SUCCESS;
 }
 
@@ -82,6 +82,9 @@ EXPORT CUresult cuDeviceGetAttribute(int *value, int attribute, CUdevice device)
     REQUIRE(is_visible(device), INVALID_DEVICE);
 
     switch (attribute) {
+    case CU_DEVICE_ATTRIBUTE_MAX_PITCH:
+        *value = MAX_PITCH;
+        break;
     case CU_DEVICE_ATTRIBUTE_PCI_BUS_ID:
         *value = pci_bus(device);
         break;

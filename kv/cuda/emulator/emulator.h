@@ -10,7 +10,7 @@
 
 #define EXPORT __attribute__((visibility("default")))
 #define MAX_GPUS 16
-#define DEVICE_MEMORY_BYTES (80ULL << 30)
+#define MAX_PITCH INT32_MAX
 
 // entry.c
 
@@ -60,6 +60,11 @@ struct config {
     uint64_t h2d_bytes_per_second;
     uint64_t batch_limit;
     uint64_t host_register_limit;
+    uint64_t memory_bytes;
+    uint64_t context_bytes;
+    uint64_t page_table_entry_bytes;
+    // Empty if there is none.
+    const char *state_dir;
 };
 
 extern struct config config;
@@ -104,13 +109,36 @@ struct context {
     CUstream default_stream;
     // When the rate limits allow the next copy to start.
     uint64_t link_idle_at_ns;
+    // The GPU memory that the context itself takes.
+    int memory_fd;
 };
 
 CUcontext current_context(void);
+bool has_context(CUdevice device);
+
+// usage.c
+
+size_t count_free_bytes(CUdevice device);
+// Returns a memfd that counts as GPU memory until it is closed, or -1 if too little is free.
+int take_gpu_memory(CUdevice device, size_t size);
+// Returns the visible GPU of such a memfd, or -1.
+CUdevice find_device_of(int fd);
+
+// virtual_memory.c
+
+// Returns whether the range lies in one reservation, and is mapped without a gap.
+bool is_mapped_range(CUdeviceptr address, size_t size);
 
 // memory.c
 
-enum memory_kind { MEMORY_ALLOCATED, MEMORY_POOLED, MEMORY_IMPORTED, MEMORY_REGISTERED };
+enum memory_kind {
+    MEMORY_ALLOCATED,
+    MEMORY_POOLED,
+    MEMORY_IMPORTED,
+    MEMORY_REGISTERED,
+    // By cuMemMap. It belongs to no context.
+    MEMORY_MAPPED,
+};
 
 struct memory {
     struct memory *next;
@@ -125,6 +153,12 @@ struct memory {
     CUcontext context;
     // The GPU that holds the bytes. For imported memory it can differ from the context's.
     CUdevice device;
+    // Whether another process has allocated the bytes.
+    bool is_foreign;
+    // Of a mapping: what cuMemSetAccess has granted to each GPU.
+    int access[MAX_GPUS];
+    // Of a host registration: the memory that its page tables take on each GPU, or -1.
+    int page_table_fds[MAX_GPUS];
     int num_opens;
     int num_pending_copies;
     bool is_released;
@@ -134,6 +168,9 @@ struct memory {
 
 bool reserve_device_addresses(void);
 bool is_device_address(CUdeviceptr address);
+// Returns the start of an unused range, or 0.
+CUdeviceptr take_device_addresses(size_t size);
+struct memory *add_memory(struct memory fields);
 // Returns memory that overlaps the range, or NULL.
 struct memory *find_memory(CUdeviceptr address, size_t size);
 struct memory *find_import(uint64_t inode);
@@ -151,6 +188,8 @@ static inline uint64_t align_up(uint64_t value) {
     return (value + HUGE_PAGE_BYTES - 1) & ~(HUGE_PAGE_BYTES - 1);
 }
 
+// Returns an inaccessible range that starts at a huge page, or NULL.
+char *reserve_shadow(size_t size);
 char *map_shadow(int fd, size_t size);
 void unmap_shadow(char *shadow, size_t size);
 // Needs no lock. Ignores host memory.

@@ -113,10 +113,20 @@ static CUresult resolve_batch(struct transfer *transfer, const struct batch *bat
             attribute++;
         int order = batch->attributes[attribute].srcAccessOrder;
         copy->is_staged = order == CU_MEMCPY_SRC_ACCESS_ORDER_DURING_API_CALL;
+        if (!batch->attributes[attribute].flags)
+            count("batch_entries_without_overlap", 1);
     }
 
     *failed_index = SIZE_MAX;
     return CUDA_SUCCESS;
+}
+
+static void check_batch_size(size_t num_entries) {
+    raise_gauge("max_batch_entries", num_entries);
+    if (num_entries > config.batch_limit) {
+        fprintf(stderr, "CUDA emulator: crashing on a batch of %zu copies\n", num_entries);
+        abort();
+    }
 }
 
 static CUresult copy_batch(const struct batch *batch, size_t *failed_index, CUstream stream) {
@@ -126,12 +136,7 @@ static CUresult copy_batch(const struct batch *batch, size_t *failed_index, CUst
     TRY(check_attributes(batch));
     TRY(resolve_stream(&stream));
 
-    raise_gauge("max_batch_entries", batch->num_copies);
-    if (batch->num_copies > config.batch_limit) {
-        fprintf(stderr, "CUDA emulator: crashing on a batch of %zu copies\n", batch->num_copies);
-        abort();
-    }
-
+    check_batch_size(batch->num_copies);
     struct transfer *transfer = new_transfer(batch->num_copies);
     CUresult error = resolve_batch(transfer, batch, failed_index);
     if (error) {
@@ -168,4 +173,65 @@ EXPORT CUresult cuMemcpyBatchAsync_v2(const CUdeviceptr *destinations, const CUd
     struct batch batch = {destinations, sources, sizes,         num_copies,
                           attributes,   starts,  num_attributes};
     return copy_batch(&batch, &failed_index, stream);
+}
+
+static size_t pitch_of(const CUmemcpy3DOperand *operand, size_t width) {
+    return operand->rowLength ? operand->rowLength : width;
+}
+
+// The rows and the gaps between them must lie in one range of memory.
+static CUresult check_rows(const CUmemcpy3DOperand *operand, size_t width, size_t height) {
+    size_t pitch = pitch_of(operand, width);
+    REQUIRE(operand->type == CU_MEMCPY_OPERAND_TYPE_POINTER, NOT_SUPPORTED);
+    REQUIRE(pitch >= width && pitch <= MAX_PITCH, INVALID_VALUE);
+    REQUIRE(operand->layerHeight == 0 || operand->layerHeight >= height, INVALID_VALUE);
+
+    size_t span = pitch * (height - 1) + width;
+    struct memory *memory = find_memory(operand->ptr, span);
+    REQUIRE(!memory || is_mapped_range(operand->ptr, span) ||
+                (operand->ptr >= memory->base && operand->ptr + span <= memory->base + memory->size),
+            INVALID_VALUE);
+    return CUDA_SUCCESS;
+}
+
+// Only copies of depth 1 between pointers, in stream order. Each row becomes a copy of the transfer.
+EXPORT CUresult cuMemcpy3DBatchAsync_v2(size_t num_entries, const CUDA_MEMCPY3D_BATCH_OP *entries,
+                                        uint64_t flags, CUstream stream) {
+    ENTER(NEEDS_CONTEXT);
+    REQUIRE(config.driver_version >= 13000, NOT_SUPPORTED);
+    REQUIRE(num_entries > 0 && entries && flags == 0, INVALID_VALUE);
+    REQUIRE(stream && stream != CU_STREAM_LEGACY, INVALID_VALUE);
+    TRY(resolve_stream(&stream));
+    check_batch_size(num_entries);
+
+    size_t num_rows = 0;
+    const CUDA_MEMCPY3D_BATCH_OP *end = entries + num_entries;
+    for (const CUDA_MEMCPY3D_BATCH_OP *entry = entries; entry < end; entry++) {
+        REQUIRE(entry->width > 0 && entry->height > 0 && entry->depth > 0, INVALID_VALUE);
+        REQUIRE(entry->flags <= CU_MEMCPY_FLAG_PREFER_OVERLAP_WITH_COMPUTE, INVALID_VALUE);
+        REQUIRE(entry->depth == 1 && entry->srcAccessOrder == CU_MEMCPY_SRC_ACCESS_ORDER_STREAM,
+                NOT_SUPPORTED);
+        TRY(check_rows(&entry->src, entry->width, entry->height));
+        TRY(check_rows(&entry->dst, entry->width, entry->height));
+        num_rows += entry->height;
+        if (!entry->flags)
+            count("batch_entries_without_overlap", 1);
+    }
+
+    struct transfer *transfer = new_transfer(num_rows);
+    struct copy *copy = transfer->copies;
+    CUresult error = CUDA_SUCCESS;
+    for (const CUDA_MEMCPY3D_BATCH_OP *entry = entries; entry < end; entry++)
+        for (size_t row = 0; row < entry->height && !error; row++)
+            error = resolve_copy(copy++, entry->dst.ptr + row * pitch_of(&entry->dst, entry->width),
+                                 entry->src.ptr + row * pitch_of(&entry->src, entry->width),
+                                 entry->width);
+    if (error) {
+        free(transfer);
+        return error;
+    }
+
+    count("batch_entries", num_entries);
+    submit_transfer(stream, transfer);
+    return CUDA_SUCCESS;
 }

@@ -11,6 +11,7 @@
 #include "emulator.h"
 
 #define RESERVATION_BYTES (8ULL << 40)
+#define SMALL_PAGE_BYTES 4096
 
 static CUdeviceptr reservation;
 static CUdeviceptr next_address;
@@ -23,6 +24,7 @@ static const char *const GAUGES[][2] = {
     [MEMORY_POOLED] = {"live_allocations", "live_allocated_bytes"},
     [MEMORY_IMPORTED] = {"live_ipc_mappings", "live_ipc_mapped_bytes"},
     [MEMORY_REGISTERED] = {"live_host_registrations", "live_host_registered_bytes"},
+    [MEMORY_MAPPED] = {"live_virtual_mappings", "live_virtual_mapped_bytes"},
 };
 
 bool reserve_device_addresses(void) {
@@ -40,6 +42,16 @@ bool is_device_address(CUdeviceptr address) {
     return address - reservation < RESERVATION_BYTES;
 }
 
+CUdeviceptr take_device_addresses(size_t size) {
+    if (size > RESERVATION_BYTES || !is_device_address(next_address + size))
+        return 0;
+
+    // The gap keeps an overrun out of the next allocation.
+    CUdeviceptr base = next_address;
+    next_address += align_up(size) + HUGE_PAGE_BYTES;
+    return base;
+}
+
 struct memory *find_memory(CUdeviceptr address, size_t size) {
     for (struct memory *memory = live_memory; memory; memory = memory->next)
         if (address - memory->base < memory->size || memory->base - address < size)
@@ -55,10 +67,10 @@ struct memory *find_import(uint64_t inode) {
     return NULL;
 }
 
-static struct memory *add_memory(struct memory fields) {
+struct memory *add_memory(struct memory fields) {
     struct memory *memory = calloc(1, sizeof *memory + fields.size / HUGE_PAGE_BYTES);
     *memory = fields;
-    memory->context = current_context();
+    memory->context = memory->kind == MEMORY_MAPPED ? NULL : current_context();
     memory->buffer_id = ++last_buffer_id;
     memory->next = live_memory;
     live_memory = memory;
@@ -70,31 +82,32 @@ static struct memory *add_memory(struct memory fields) {
 
 struct memory *map_device_memory(enum memory_kind kind, int fd, CUdevice device) {
     struct stat file;
-    char *shadow = NULL;
-    if (fstat(fd, &file) == 0 && is_device_address(next_address + file.st_size))
-        shadow = map_shadow(fd, file.st_size);
+    CUdeviceptr base = fstat(fd, &file) == 0 ? take_device_addresses(file.st_size) : 0;
+    char *shadow = base ? map_shadow(fd, file.st_size) : NULL;
     if (!shadow) {
         close(fd);
         return NULL;
     }
 
-    // The gap keeps an overrun out of the next allocation.
-    CUdeviceptr base = next_address;
-    next_address += align_up(file.st_size) + HUGE_PAGE_BYTES;
     return add_memory((struct memory){.kind = kind,
                                       .base = base,
                                       .size = file.st_size,
                                       .shadow = shadow,
                                       .fd = fd,
                                       .inode = file.st_ino,
-                                      .device = device});
+                                      .device = device,
+                                      .is_foreign = kind == MEMORY_IMPORTED});
 }
 
 static void free_if_unused(struct memory *memory) {
     if (!memory->is_released || memory->num_pending_copies > 0)
         return;
 
-    if (memory->kind != MEMORY_REGISTERED) {
+    if (memory->kind == MEMORY_REGISTERED) {
+        for (int device = 0; device < config.num_visible; device++)
+            if (memory->page_table_fds[device] >= 0)
+                close(memory->page_table_fds[device]);
+    } else if (memory->kind != MEMORY_MAPPED) {
         unmap_shadow(memory->shadow, memory->size);
         close(memory->fd);
     }
@@ -130,21 +143,12 @@ static bool is_allocation(const struct memory *memory) {
     return memory && (memory->kind == MEMORY_ALLOCATED || memory->kind == MEMORY_POOLED);
 }
 
-static size_t free_bytes(CUdevice device) {
-    size_t size = DEVICE_MEMORY_BYTES;
-    for (struct memory *memory = live_memory; memory; memory = memory->next)
-        if (is_allocation(memory) && memory->device == device)
-            size -= memory->size;
-    return size;
-}
-
 static CUresult allocate(CUdeviceptr *pointer, size_t size, enum memory_kind kind) {
     CUdevice device = current_context()->device;
     REQUIRE(pointer && size > 0, INVALID_VALUE);
-    REQUIRE(size <= free_bytes(device), OUT_OF_MEMORY);
 
-    int fd = memfd_create("cuda-emulator-memory", MFD_CLOEXEC);
-    REQUIRE(fd >= 0 && ftruncate(fd, size) == 0, OUT_OF_MEMORY);
+    int fd = take_gpu_memory(device, size);
+    REQUIRE(fd >= 0, OUT_OF_MEMORY);
     struct memory *memory = map_device_memory(kind, fd, device);
     REQUIRE(memory, OUT_OF_MEMORY);
 
@@ -173,15 +177,6 @@ EXPORT CUresult cuMemFree_v2(CUdeviceptr pointer) {
     return CUDA_SUCCESS;
 }
 
-EXPORT CUresult cuMemGetInfo_v2(size_t *available, size_t *total) {
-    ENTER(NEEDS_CONTEXT);
-    REQUIRE(available && total, INVALID_VALUE);
-
-    *available = free_bytes(current_context()->device);
-    *total = DEVICE_MEMORY_BYTES;
-    return CUDA_SUCCESS;
-}
-
 EXPORT CUresult cuMemGetAddressRange_v2(CUdeviceptr *base, size_t *size, CUdeviceptr pointer) {
     ENTER(NEEDS_CONTEXT);
     struct memory *memory = find_memory(pointer, 1);
@@ -205,11 +200,26 @@ EXPORT CUresult cuMemHostRegister_v2(void *pointer, size_t size, unsigned flags)
     size_t page_offset = base % getpagesize();
     REQUIRE(msync((char *)pointer - page_offset, page_offset + size, MS_ASYNC) == 0, INVALID_VALUE);
 
-    add_memory((struct memory){.kind = MEMORY_REGISTERED,
-                               .base = base,
-                               .size = size,
-                               .shadow = pointer,
-                               .device = current_context()->device});
+    struct memory *memory = add_memory((struct memory){.kind = MEMORY_REGISTERED,
+                                                       .base = base,
+                                                       .size = size,
+                                                       .shadow = pointer,
+                                                       .device = current_context()->device});
+
+    // Each GPU that can access the range needs page tables for it. The manual does not promise
+    // that huge pages make them smaller.
+    size_t table_bytes = (size + SMALL_PAGE_BYTES - 1) / SMALL_PAGE_BYTES;
+    table_bytes *= config.page_table_entry_bytes;
+    bool has_room = true;
+    for (int device = 0; device < config.num_visible; device++) {
+        bool is_portable = (flags & CU_MEMHOSTREGISTER_PORTABLE) && has_context(device);
+        bool is_mapped = is_portable || device == memory->device;
+        memory->page_table_fds[device] = is_mapped ? take_gpu_memory(device, table_bytes) : -1;
+        has_room &= !is_mapped || memory->page_table_fds[device] >= 0;
+    }
+    if (!has_room)
+        release_memory(memory);
+    REQUIRE(has_room, OUT_OF_MEMORY);
     return CUDA_SUCCESS;
 }
 

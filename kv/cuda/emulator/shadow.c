@@ -1,7 +1,7 @@
 // The CPU's view of device memory.
 //
 // Faulting in 4 KiB pages takes several times as long as copying them, and would dominate every
-// measurement. A shadow therefore gets a huge page wherever it is first used.
+// measurement. A shadow therefore gets a huge page wherever a kernel or a large copy first uses it.
 #include <sys/mman.h>
 
 #include "emulator.h"
@@ -11,7 +11,7 @@
 #define MADV_COLLAPSE 25
 #endif
 
-char *map_shadow(int fd, size_t size) {
+char *reserve_shadow(size_t size) {
     size_t padded = align_up(size) + HUGE_PAGE_BYTES;
     char *start = mmap(NULL, padded, PROT_NONE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE, -1, 0);
     if (start == MAP_FAILED)
@@ -21,6 +21,14 @@ char *map_shadow(int fd, size_t size) {
     char *end = shadow + align_up(size);
     munmap(start, shadow - start);
     munmap(end, start + padded - end);
+    return shadow;
+}
+
+char *map_shadow(int fd, size_t size) {
+    char *shadow = reserve_shadow(size);
+    if (!shadow)
+        return NULL;
+
     if (mmap(shadow, size, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_FIXED, fd, 0) == MAP_FAILED) {
         unmap_shadow(shadow, size);
         return NULL;
@@ -59,10 +67,12 @@ EXPORT void *cuda_emulator_shadow(CUdeviceptr pointer, size_t size) {
         return NULL;
 
     size_t offset = pointer - memory->base;
-    return size <= memory->size - offset ? memory->shadow + offset : NULL;
+    bool is_within = size <= memory->size - offset || is_mapped_range(pointer, size);
+    return is_within ? memory->shadow + offset : NULL;
 }
 
-// Speeds up the first use of a range's shadow. The caller must keep the memory allocated.
+// Speeds up the first use of a range's shadow. The range must lie in one allocation or mapping,
+// which the caller must keep.
 EXPORT void cuda_emulator_prefault(CUdeviceptr pointer, size_t size) {
     char *bytes = cuda_emulator_shadow(pointer, size);
     pthread_mutex_lock(&driver_lock);

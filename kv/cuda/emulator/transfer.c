@@ -35,17 +35,31 @@ static CUresult resolve_operand(struct operand *operand, CUdeviceptr address, si
     return CUDA_SUCCESS;
 }
 
+static bool has_access(const struct memory *memory, int flags) {
+    return !memory || memory->kind != MEMORY_MAPPED ||
+           (memory->access[current_context()->device] & flags) == flags;
+}
+
 CUresult resolve_copy(struct copy *copy, CUdeviceptr destination, CUdeviceptr source, size_t size) {
     *copy = (struct copy){
         .size = size,
         .direction = is_device_address(source) | is_device_address(destination) << 1,
     };
     TRY(resolve_operand(&copy->destination, destination, size));
-    return resolve_operand(&copy->source, source, size);
+    TRY(resolve_operand(&copy->source, source, size));
+    REQUIRE(has_access(copy->destination.memory, CU_MEM_ACCESS_FLAGS_PROT_READWRITE) &&
+                has_access(copy->source.memory, CU_MEM_ACCESS_FLAGS_PROT_READ),
+            INVALID_VALUE);
+    return CUDA_SUCCESS;
 }
 
 bool uses_pageable_memory(const struct copy *copy) {
     return copy->size > 0 && (!copy->source.memory || !copy->destination.memory);
+}
+
+static bool reaches(CUcontext context, const struct memory *memory) {
+    return context->device == memory->device || context->can_access[memory->device] ||
+           memory->access[context->device];
 }
 
 // Without peer access, the real driver stages a copy between two GPUs in host memory.
@@ -56,10 +70,7 @@ static bool lacks_peer_access(const struct copy *copy, CUcontext context) {
         source->device == destination->device)
         return false;
 
-    bool reaches_source = context->device == source->device || context->can_access[source->device];
-    bool reaches_destination =
-        context->device == destination->device || context->can_access[destination->device];
-    return !reaches_source || !reaches_destination;
+    return !reaches(context, source) || !reaches(context, destination);
 }
 
 static uint64_t now_ns(void) {
@@ -116,8 +127,11 @@ static void move_bytes(const struct transfer *transfer) {
         if (copy->size == 0)
             continue;
 
-        prefault_shadow(copy->source.memory, copy->source.bytes, copy->size);
-        prefault_shadow(copy->destination.memory, copy->destination.bytes, copy->size);
+        // A huge page for each small copy would make one batch zero gigabytes, and look stuck.
+        if (copy->size >= HUGE_PAGE_BYTES / 4) {
+            prefault_shadow(copy->source.memory, copy->source.bytes, copy->size);
+            prefault_shadow(copy->destination.memory, copy->destination.bytes, copy->size);
+        }
         memmove(copy->destination.bytes, copy->source.bytes, copy->size);
         if (transfer->is_corrupted)
             copy->destination.bytes[copy->size / 2] ^= 0x10;
@@ -200,6 +214,9 @@ static void begin_copy(struct copy *copy, CUcontext context) {
         count("pageable_bytes", copy->size);
     if (lacks_peer_access(copy, context))
         count("d2d_bytes_without_peer_access", copy->size);
+    if (copy->direction == DEVICE_TO_DEVICE && copy->size > 0 &&
+        copy->destination.memory->is_foreign)
+        count("d2d_bytes_into_imports", copy->size);
 
     if (copy->is_staged) {
         char *staging = memcpy(malloc(copy->size), copy->source.bytes, copy->size);

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use cudarc::driver::{CudaContext, result, sys};
 use starling_kv_transport::{
     Access, CudaAllocation, Device, DeviceError, DeviceEvent, Memory, MemoryHandle, Rank, Region,
-    Resource, Stream,
+    Resource, Stream, VirtualAllocation,
 };
 
 use crate::error::{CudaError, DriverResultExt};
 use crate::ipc::{self, IpcEvent};
 use crate::resources::ResourceGuard;
 use crate::stream::{BatchApi, CudaQueue};
+use crate::virtual_memory::{GuardedEvent, VirtualCache};
 
 /// Loads the driver and returns the number of GPUs that this process can use.
 ///
@@ -70,24 +71,49 @@ impl CudaDevice {
     ) -> Result<Rank, CudaError> {
         let first = allocations.first();
         let first = first.ok_or(DeviceError::InvalidHandle("it lists no allocation"))?;
-
-        // Ordinals depend on each process's `CUDA_VISIBLE_DEVICES`.
-        let uuid = &first.device_uuid;
-        let is_match = |ordinal: &i32| read_uuid(*ordinal).is_ok_and(|other| other == *uuid);
-        let ordinal = (0..device_count()?).find(is_match);
-        let device = Self::open(ordinal.ok_or_else(|| CudaError::DeviceNotFound(uuid.clone()))?)?;
-
-        let memory = device.import(&MemoryHandle::Cuda(allocations), Access::ReadWrite)?;
-        let open_event = |handle: &String| -> Result<Box<dyn DeviceEvent>, DeviceError> {
-            Ok(Box::new(IpcEvent::open(&device.context, handle)?))
-        };
-        let step_events = events.iter().map(open_event).collect::<Result<_, _>>()?;
+        let device = Self::open_by_uuid(&first.device_uuid)?;
 
         Ok(Rank {
+            memory: device.import(&MemoryHandle::Cuda(allocations), Access::ReadWrite)?,
+            step_events: device.open_events(events)?,
             device: Arc::new(device),
-            memory,
-            step_events,
         })
+    }
+
+    /// As [`Self::open_rank`], for memory that the engine exports as file descriptors.
+    pub fn open_virtual_rank(
+        allocation: &VirtualAllocation,
+        events: &[String],
+    ) -> Result<Rank, CudaError> {
+        if events.is_empty() {
+            return Err(DeviceError::InvalidHandle("it lists no step event").into());
+        }
+        let device = Self::open_by_uuid(&allocation.device_uuid)?;
+        let (cache, memory) = VirtualCache::open(&device.context, allocation)?;
+
+        let guard = |event| -> Box<dyn DeviceEvent> {
+            let cache = cache.clone();
+            Box::new(GuardedEvent { event, cache })
+        };
+        Ok(Rank {
+            memory,
+            step_events: device.open_events(events)?.into_iter().map(guard).collect(),
+            device: Arc::new(device),
+        })
+    }
+
+    /// Ordinals depend on each process's `CUDA_VISIBLE_DEVICES`.
+    fn open_by_uuid(uuid: &str) -> Result<Self, CudaError> {
+        let is_match = |ordinal: &i32| read_uuid(*ordinal).is_ok_and(|other| other == uuid);
+        let ordinal = (0..device_count()?).find(is_match);
+        Self::open(ordinal.ok_or_else(|| CudaError::DeviceNotFound(uuid.to_owned()))?)
+    }
+
+    fn open_events(&self, handles: &[String]) -> Result<Vec<Box<dyn DeviceEvent>>, DeviceError> {
+        let open = |handle: &String| -> Result<Box<dyn DeviceEvent>, DeviceError> {
+            Ok(Box::new(IpcEvent::open(&self.context, handle)?))
+        };
+        handles.iter().map(open).collect()
     }
 }
 
@@ -124,6 +150,22 @@ impl Device for CudaDevice {
         let import = |allocation| ipc::import_memory(&self.context, allocation, access);
         let parts = allocations.iter().map(import).collect::<Result<_, _>>()?;
         Memory::concat(parts, handle.clone())
+    }
+
+    fn map_peer(&self, memory: &Memory) -> Result<Memory, DeviceError> {
+        let Some(cache) = memory.mapping().downcast_ref::<VirtualCache>() else {
+            return self.import(memory.handle(), Access::ReadWrite);
+        };
+
+        self.bind_to_thread()?;
+        cache.grant_access(self.context.cu_device())?;
+        Ok(memory.clone())
+    }
+
+    fn free_bytes(&self) -> Result<u64, DeviceError> {
+        self.bind_to_thread()?;
+        let (free, _) = result::mem_get_info().operation("query a GPU's free memory")?;
+        Ok(free as u64)
     }
 
     fn pin(&self, region: &Region, range: Range<u64>) -> Result<Resource, DeviceError> {

@@ -18,6 +18,12 @@ pub enum CudaError {
          container's GPUs"
     )]
     DeviceNotFound(String),
+    /// The connection to the engine's worker failed, for this reason.
+    #[error(
+        "failed to get the KV cache from the engine's worker: {0}; run the engine as the node's \
+         user, and share the whole directory of --kv-connector-socket with it"
+    )]
+    Worker(String),
     /// A driver call failed.
     #[error(transparent)]
     Device(#[from] DeviceError),

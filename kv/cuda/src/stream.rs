@@ -3,9 +3,19 @@
 use std::sync::Arc;
 
 use cudarc::driver::{CudaStream, DriverError, result, sys};
-use starling_kv_transport::{CopyQueue, DeviceError, RawCopy};
+use starling_kv_transport::{CopyQueue, DeviceError, MAX_BATCH_COPIES, RawCopy};
 
 use crate::error::DriverResultExt;
+
+/// Asks for the copy engines. The driver may otherwise use a kernel, which takes turns with the
+/// engine's.
+const COPY_FLAGS: u32 = sys::CUmemcpyFlags::CU_MEMCPY_FLAG_PREFER_OVERLAP_WITH_COMPUTE as u32;
+const ACCESS_ORDER: sys::CUmemcpySrcAccessOrder =
+    sys::CUmemcpySrcAccessOrder::CU_MEMCPY_SRC_ACCESS_ORDER_STREAM;
+const NO_HINT: sys::CUmemLocation = sys::CUmemLocation {
+    type_: sys::CUmemLocationType::CU_MEM_LOCATION_TYPE_INVALID,
+    id: 0,
+};
 
 /// `cuMemcpyBatchAsync` of CUDA 12.8. CUDA 13 dropped its second last argument, and `cudarc` binds
 /// only one of the two.
@@ -24,6 +34,7 @@ type MemcpyBatchV1 = unsafe extern "C" fn(
 /// The driver's call for a batch of copies.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum BatchApi {
+    /// Also used for pitched copies, which the others do row by row.
     V2,
     V1(MemcpyBatchV1),
     /// One call per copy.
@@ -57,17 +68,36 @@ pub(crate) struct CudaQueue {
 impl CudaQueue {
     /// # Safety
     /// As for [`CopyQueue::enqueue`].
-    unsafe fn enqueue_batch(&self, copies: &[RawCopy]) -> Result<(), DriverError> {
+    unsafe fn enqueue_any(&self, copies: &[RawCopy]) -> Result<(), DriverError> {
         self.stream.context().bind_to_thread()?;
+        if matches!(self.batch_api, BatchApi::V2) && copies.iter().any(|copy| copy.num_rows > 1) {
+            let mut batch: Vec<_> = copies.iter().map(describe_pitched).collect();
+            let stream = self.stream.cu_stream();
+            // SAFETY: `batch` has that many entries, and the caller guarantees their ranges.
+            return unsafe {
+                sys::cuMemcpy3DBatchAsync_v2(batch.len(), batch.as_mut_ptr(), 0, stream).result()
+            };
+        }
+
+        let rows: Vec<_> = copies.iter().flat_map(RawCopy::rows).collect();
+        let mut batches = rows.chunks(MAX_BATCH_COPIES);
+        // SAFETY: guaranteed by the caller.
+        batches.try_for_each(|batch| unsafe { self.enqueue_batch(batch) })
+    }
+
+    /// # Safety
+    /// As for [`CopyQueue::enqueue`]. Each copy must have one row.
+    unsafe fn enqueue_batch(&self, copies: &[RawCopy]) -> Result<(), DriverError> {
         let stream = self.stream.cu_stream();
 
         let mut to: Vec<_> = copies.iter().map(|copy| copy.to).collect();
         let mut from: Vec<_> = copies.iter().map(|copy| copy.from).collect();
         let mut sizes: Vec<_> = copies.iter().map(|copy| copy.len).collect();
         let mut attributes = sys::CUmemcpyAttributes {
-            srcAccessOrder: sys::CUmemcpySrcAccessOrder::CU_MEMCPY_SRC_ACCESS_ORDER_STREAM,
-            // SAFETY: zeros mean no location hints and no flags.
-            ..unsafe { std::mem::zeroed() }
+            srcAccessOrder: ACCESS_ORDER,
+            srcLocHint: NO_HINT,
+            dstLocHint: NO_HINT,
+            flags: COPY_FLAGS,
         };
         let mut first_index = 0;
         let mut failed_index = 0;
@@ -106,10 +136,37 @@ impl CudaQueue {
     }
 }
 
+fn describe_pitched(copy: &RawCopy) -> sys::CUDA_MEMCPY3D_BATCH_OP {
+    // Lengths of 0 mean that rows and layers are as large as the extent.
+    let operand = |ptr, pitch: u64| sys::CUmemcpy3DOperand {
+        type_: sys::CUmemcpy3DOperandType::CU_MEMCPY_OPERAND_TYPE_POINTER,
+        op: sys::CUmemcpy3DOperand_st__bindgen_ty_1 {
+            ptr: sys::CUmemcpy3DOperand_st__bindgen_ty_1__bindgen_ty_1 {
+                ptr,
+                rowLength: pitch as usize,
+                layerHeight: 0,
+                locHint: NO_HINT,
+            },
+        },
+    };
+
+    sys::CUDA_MEMCPY3D_BATCH_OP {
+        src: operand(copy.from, copy.from_pitch),
+        dst: operand(copy.to, copy.to_pitch),
+        extent: sys::CUextent3D {
+            width: copy.len,
+            height: copy.num_rows as usize,
+            depth: 1,
+        },
+        srcAccessOrder: ACCESS_ORDER,
+        flags: COPY_FLAGS,
+    }
+}
+
 impl CopyQueue for CudaQueue {
     unsafe fn enqueue(&mut self, copies: &[RawCopy]) -> Result<(), DeviceError> {
         // SAFETY: guaranteed by the caller.
-        unsafe { self.enqueue_batch(copies) }.operation("copy KV pages")
+        unsafe { self.enqueue_any(copies) }.operation("copy KV pages")
     }
 
     fn synchronize(&mut self) -> Result<(), DeviceError> {

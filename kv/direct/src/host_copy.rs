@@ -10,10 +10,11 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use starling_kv_transport::{
-    CacheLayout, CopyList, DeviceError, EngineCache, HostDevice, JobPriority, MAX_BATCH_COPIES,
-    Memory, Region, Segment, SlicedJob, Stream, TurnOutcome,
+    CacheLayout, CopyList, Device, DeviceError, EngineCache, HostDevice, JobPriority,
+    MAX_BATCH_COPIES, Memory, Region, Segment, SlicedJob, Stream, TurnOutcome,
 };
 use starling_platform::thread::Thread;
+use tokio::sync::watch;
 
 use crate::buffer::SLOT_BYTES;
 use crate::error::DirectError;
@@ -68,6 +69,9 @@ pub struct HostPath {
     host: Memory,
     /// From the host cache to the engine, with one group per shape. A save runs it backwards.
     plan: Plan,
+    stride: u64,
+    /// Every copy keeps the path alive, so this closes only after the last.
+    in_use: watch::Sender<()>,
 }
 
 impl HostPath {
@@ -102,7 +106,25 @@ impl HostPath {
             host: HostDevice::share(region)?,
             region: region.clone(),
             cache,
+            stride,
+            in_use: watch::Sender::new(()),
         }))
+    }
+
+    pub(crate) fn devices(&self) -> Vec<Arc<dyn Device>> {
+        let ranks = self.cache.ranks.iter();
+        ranks.map(|rank| rank.device.clone()).collect()
+    }
+
+    /// Returns a channel that closes when the path is dropped.
+    pub(crate) fn subscribe(&self) -> watch::Receiver<()> {
+        self.in_use.subscribe()
+    }
+
+    /// Groups pages by host block. The next block may belong to another page lock, so no copy may
+    /// continue into it.
+    fn by_block<'a>(&self, pages: &'a [PagePair]) -> impl Iterator<Item = &'a [PagePair]> {
+        pages.chunk_by(|a, b| a.source.offset / self.stride == b.source.offset / self.stride)
     }
 
     /// Queues `copy` on every rank. Calls `on_end` exactly once, when no rank accesses the blocks
@@ -148,8 +170,10 @@ impl HostPath {
             .map_err(DeviceError::from)?;
 
         let mut copies = CopyList::default();
-        let pairs = pages.iter().map(|page| (page.source, page.target.offset));
-        copies.add(&self.host, engine, pairs)?;
+        for block in self.by_block(pages) {
+            let pairs = block.iter().map(|page| (page.source, page.target.offset));
+            copies.add(&self.host, engine, pairs)?;
+        }
         stream.copy(&copies)?;
 
         let mut sample = draw_sample(pages);
@@ -179,8 +203,10 @@ impl HostPath {
         Stream::new(HostDevice).write(&self.host, sample.source.offset, &poison)?;
 
         let mut copies = CopyList::default();
-        let pairs = pages.iter().map(|page| (page.target, page.source.offset));
-        copies.add(engine, &self.host, pairs)?;
+        for block in self.by_block(pages) {
+            let pairs = block.iter().map(|page| (page.target, page.source.offset));
+            copies.add(engine, &self.host, pairs)?;
+        }
         stream.copy(&copies)?;
         self.verify(stream, engine, sample)
     }

@@ -6,12 +6,15 @@
 //!
 //! ```text
 //! engines, IPC   sender's pages -------------------------------------------> receiver's pages
+//! the same, VMM  sender's pages --> sender's buffer -------------------------> receiver's pages
 //! engines, UCX   sender's pages --> sender's buffer ==> receiver's buffer --> receiver's pages
 //! pools          sender's blocks ========= mapping, UCX or TCP ============> receiver's blocks
 //! ```
 //!
 //! `-->` is one batch of device copies. UCX reads an engine's pages from a buffer of the node's own,
-//! because CUDA does not allow exporting memory that was imported by IPC.
+//! because CUDA does not allow exporting memory that was imported by IPC. So does IPC if the
+//! engine maps its cache with CUDA's virtual memory management (VMM): that memory has no IPC handle,
+//! and a peer's mapping would keep the engine from freeing it when it sleeps.
 //!
 //! Between engines, both sides hash a sample of each slice, and no other byte reaches the CPU.
 //! Between [pools](starling_kv_transport::Pool), the receiver hashes every byte. A [`HostPath`]
@@ -20,6 +23,7 @@
 mod buffer;
 mod error;
 mod host_copy;
+mod pinning;
 mod plan;
 mod pool;
 mod sample;
@@ -35,6 +39,7 @@ mod worker;
 pub use buffer::NUM_SEND_SLOTS;
 pub use error::DirectError;
 pub use host_copy::{CopyKind, HostBlock, HostCopy, HostCopyThread, HostPath};
+pub use pinning::HostPinner;
 pub use plan::{Plan, RankPair, Slice};
 pub use slice::{Destination, ReadySlice, Sample};
 pub use tcp::{PublishedSlice, SliceClient, SliceServer, SliceTable, TcpOffer};

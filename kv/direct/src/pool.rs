@@ -31,12 +31,18 @@ impl<'a> LockedBlocks<'a> {
         };
 
         let ranges = blocks.iter().map(|block| block.range()).collect();
+        let guard = pool.region.lock(Vec::new(), ranges);
+        let mut guard = guard.map_err(DeviceError::from)?;
+
+        // The fetch may fail halfway; see `TRAILER_IS_PENDING`.
+        for trailer in blocks.iter().filter_map(|block| pool.split_block(*block).1) {
+            let bytes = guard.bytes_mut(&trailer.range());
+            bytes.ok_or(DeviceError::OutOfBounds)?.fill(0);
+        }
+
         Ok(Self {
             pool,
-            guard: pool
-                .region
-                .lock(Vec::new(), ranges)
-                .map_err(DeviceError::from)?,
+            guard,
             blocks,
             checksums,
         })

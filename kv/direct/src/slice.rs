@@ -64,7 +64,7 @@ pub struct ReadySlice {
 }
 
 impl ReadySlice {
-    /// Describes pinned blocks of `pool`. Blocks while it hashes those that have no trailer.
+    /// Describes pinned blocks of `pool`. Blocks while it hashes those that have no checksum yet.
     pub fn from_pool(pool: &Pool, plan: &Plan, slice: Slice) -> Result<Self, DirectError> {
         let blocks = plan.source_extents(&slice)?.into_iter();
         let checksums: Option<_> = blocks.map(|block| pool.checksum(block)).collect();

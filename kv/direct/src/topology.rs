@@ -80,6 +80,17 @@ pub(crate) fn move_thread_near(sysfs: &Path, pci_address: &str) {
     }
 }
 
+/// Runs `work` on the GPU's NUMA node, where Linux then allocates the pages that it touches first.
+pub(crate) fn run_near(sysfs: &Path, pci_address: Option<&str>, work: impl FnOnce()) {
+    let (Some(address), Ok(allowed)) = (pci_address, sched_getaffinity(None)) else {
+        return work();
+    };
+
+    move_thread_near(sysfs, address);
+    work();
+    sched_setaffinity(None, &allowed).ok();
+}
+
 /// Parses a list such as `0-3,8`.
 fn parse_cpu_list(text: &str) -> impl Iterator<Item = usize> {
     let ranges = text.split(',').filter_map(|range| {
@@ -157,6 +168,26 @@ mod tests {
         assert_eq!(nearest("gpu1", 1).as_deref(), Some("mlx5_3:1"));
         assert_eq!(nearest("gpu1", 2).as_deref(), Some("mlx5_2:1"));
         assert_eq!(nearest("gpu2", 0), None);
+    }
+
+    #[test]
+    fn work_runs_on_the_cpus_near_a_gpu_and_the_thread_then_moves_back() {
+        let allowed = sched_getaffinity(None).unwrap();
+        let cpu = (0..CpuSet::MAX_CPU)
+            .find(|cpu| allowed.is_set(*cpu))
+            .unwrap();
+        let sysfs = Sysfs(tempfile::tempdir().unwrap());
+        sysfs.add_gpu("root0/gpu0", 0);
+        let list = sysfs.0.path().join("bus/pci/devices/gpu0/local_cpulist");
+        fs::write(list, cpu.to_string()).unwrap();
+
+        let mut num_cpus = 0;
+        run_near(sysfs.0.path(), Some("gpu0"), || {
+            num_cpus = sched_getaffinity(None).unwrap().count();
+        });
+
+        assert_eq!(num_cpus, 1);
+        assert_eq!(sched_getaffinity(None).unwrap(), allowed);
     }
 
     #[test]

@@ -46,6 +46,11 @@ impl RankOffer {
         self.cache != MemoryHandle::Private
     }
 
+    /// Returns whether peers can map only the rank's buffer, into which slices must then be packed.
+    pub fn needs_packing(&self) -> bool {
+        self.cache == MemoryHandle::Cuda(Vec::new())
+    }
+
     /// Removes the handles by which the rank's memory is mapped.
     pub fn forbid_mapping(&mut self) {
         self.cache = MemoryHandle::Private;
@@ -64,6 +69,8 @@ enum Source {
         cache: Memory,
         buffer: Memory,
     },
+    /// See [`RankOffer::needs_packing`].
+    IpcBuffer(Memory),
     Ucx(UcxAddress),
     /// A read has failed. Further ones could each block the thread until their timeout.
     Failed(DirectError),
@@ -151,9 +158,13 @@ impl DeviceWorker {
         offer: &RankOffer,
     ) -> Result<(), DirectError> {
         let import = |handle| self.device.import(handle, Access::ReadOnly);
-        let source = Source::Ipc {
-            cache: import(&offer.cache).map_err(DirectError::Import)?,
-            buffer: import(&offer.buffer).map_err(DirectError::Import)?,
+        let source = if offer.needs_packing() {
+            Source::IpcBuffer(import(&offer.buffer).map_err(DirectError::Import)?)
+        } else {
+            Source::Ipc {
+                cache: import(&offer.cache).map_err(DirectError::Import)?,
+                buffer: import(&offer.buffer).map_err(DirectError::Import)?,
+            }
         };
         self.sources.insert((id, rank), source);
         Ok(())
@@ -181,9 +192,9 @@ impl DeviceWorker {
     pub fn map_replicas(&mut self, plan: &Plan) -> Result<(), DirectError> {
         for index in plan.replicas_of(self.rank) {
             let rank = self.cache.ranks.get(index);
-            let handle = rank.ok_or(DirectError::LayoutMismatch)?.memory.handle();
+            let memory = &rank.ok_or(DirectError::LayoutMismatch)?.memory;
             if let Entry::Vacant(entry) = self.replicas.entry(index) {
-                entry.insert(self.device.import(handle, Access::ReadWrite)?);
+                entry.insert(self.device.map_peer(memory)?);
             }
         }
         Ok(())
@@ -376,6 +387,10 @@ impl DeviceWorker {
             (Some(Source::Ipc { cache, buffer }), Location::Pages, _) => {
                 let memory = if plan.is_probe { buffer } else { cache };
                 Ok((memory.clone(), plan.source_extents(&ready.slice)?))
+            }
+            (Some(Source::IpcBuffer(buffer)), Location::Slot(slot), _) => {
+                let offset = send_offset(slot).ok_or(DirectError::InvalidSlice)?;
+                Ok((buffer.clone(), pack(extents, offset).collect()))
             }
             (Some(Source::Ucx(address)), Location::Slot(slot), Ok(ucx)) => {
                 let offset = send_offset(slot).ok_or(DirectError::InvalidSlice)?;

@@ -26,7 +26,7 @@ const COMPACTION_SLACK_RECORDS: usize = 4_096;
 const DIR_MODE: u32 = 0o700;
 const FILE_MODE: u32 = 0o600;
 
-/// Failure to open a disk tier.
+/// Failure to open a disk tier, or to write to it.
 #[derive(Debug, Error)]
 pub enum DiskError {
     /// A file system operation failed.
@@ -78,6 +78,7 @@ impl BlockFile for File {
 /// The block file of one worker's disk tier.
 #[derive(Debug)]
 pub(super) struct DiskTier {
+    path: PathBuf,
     blocks: Arc<dyn BlockFile>,
     slot_bytes: u64,
     /// Exclusive lock on the directory.
@@ -89,8 +90,8 @@ pub(super) struct DiskTier {
 pub(super) struct IndexLog {
     dir: PathBuf,
     spec: OffloadBlockSpec,
-    /// `None` after a failed append. Appends are then skipped until the next rewrite, because the
-    /// log may end with a torn record.
+    /// `None` after a failed append. The log must then be rewritten, because it may end with a torn
+    /// record.
     file: Option<File>,
     records: usize,
 }
@@ -101,15 +102,9 @@ impl DiskTier {
         options: &DiskOptions,
         spec: &OffloadBlockSpec,
     ) -> Result<(Self, IndexLog, TierSlots), DiskError> {
-        let DiskOptions { dir, bytes, file } = options;
+        let DiskOptions { dir, file, .. } = options;
         let slot_size = slot_bytes(spec);
-        let num_slots = u32::try_from(bytes / slot_size as u64).unwrap_or(u32::MAX);
-        if num_slots == 0 {
-            return Err(DiskError::TooSmall {
-                bytes: *bytes,
-                slot_bytes: slot_size,
-            });
-        }
+        let num_slots = count_slots(options, spec)?;
 
         create_private_dir(dir).map_err(io_error(dir))?;
         let lock = lock_dir(dir)?;
@@ -141,6 +136,7 @@ impl DiskTier {
         );
 
         let tier = Self {
+            path: dir.join("blocks"),
             blocks,
             slot_bytes: slot_size as u64,
             lock,
@@ -155,9 +151,10 @@ impl DiskTier {
         Ok(buffer)
     }
 
-    pub(super) fn write(&self, slot: u32, buffer: &AlignedBuffer) -> io::Result<()> {
+    pub(super) fn write(&self, slot: u32, buffer: &AlignedBuffer) -> Result<(), DiskError> {
         self.blocks
             .store_at(buffer, u64::from(slot) * self.slot_bytes)
+            .map_err(io_error(&self.path))
     }
 
     /// Unlocks the directory. All I/O threads must have finished.
@@ -170,8 +167,8 @@ impl DiskTier {
 
 impl IndexLog {
     /// Returns whether to rewrite the log of a tier that stores `num_blocks`.
-    pub(super) fn is_due_for_compaction(&self, num_blocks: usize) -> bool {
-        self.records >= 2 * num_blocks + COMPACTION_SLACK_RECORDS
+    pub(super) fn needs_rewrite(&self, num_blocks: usize) -> bool {
+        self.file.is_none() || self.records >= 2 * num_blocks + COMPACTION_SLACK_RECORDS
     }
 
     /// Logs a write, which also supersedes the block that had the slot before.
@@ -205,11 +202,27 @@ impl IndexLog {
         Ok(())
     }
 
+    pub(super) fn describe(&self, error: io::Error) -> DiskError {
+        io_error(&self.dir.join("index"))(error)
+    }
+
     /// Makes the appended records durable. Losing them costs only cache misses.
     pub(super) fn sync(&self) {
         if let Some(Err(error)) = self.file.as_ref().map(File::sync_data) {
             tracing::debug!(%error, "failed to sync disk tier index");
         }
+    }
+}
+
+pub(super) fn count_slots(
+    options: &DiskOptions,
+    spec: &OffloadBlockSpec,
+) -> Result<u32, DiskError> {
+    let bytes = options.bytes;
+    let slot_bytes = slot_bytes(spec);
+    match u32::try_from(bytes / slot_bytes as u64).unwrap_or(u32::MAX) {
+        0 => Err(DiskError::TooSmall { bytes, slot_bytes }),
+        num_slots => Ok(num_slots),
     }
 }
 

@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn golden_block_and_index() {
+    fn block_and_index_equal_the_frozen_sample() {
         let (buffer, checksum) = encoded_block();
         let entry = SlotEntry {
             slot: 1,
@@ -308,10 +308,13 @@ mod tests {
             checksum,
         };
         let index = [index_header(&SPEC), encode_record(BlockHash(5), entry)];
-        starling_golden::Fixtures::check("disk_tier", |fixtures| {
-            // The rest of the slot is padding.
-            fixtures.exact("block", &buffer[..256]);
-            fixtures.exact("index", index.concat());
-        });
+        let sample = starling_golden::stored_sample("disk-tier", 2);
+        let read = |name| std::fs::read(sample.path().join(name)).unwrap();
+
+        // The rest of the slot is padding.
+        assert_eq!(read("block"), &buffer[..256]);
+        assert_eq!(read("index"), index.concat());
+        let parsed = parse_index(&read("index"), &SPEC).unwrap();
+        assert_eq!(parsed.records, [(BlockHash(5), entry)]);
     }
 }

@@ -75,6 +75,20 @@ impl DiskManager {
         }
     }
 
+    /// Drops all writes until [`Self::recover`], because the tier's files are not open.
+    pub(super) fn suspend_writes(&mut self) {
+        self.writes_paused_until = Duration::MAX;
+    }
+
+    /// Takes and announces the blocks of a tier that has opened late, and resumes its writes.
+    pub(super) fn recover(&mut self, slots: TierSlots) {
+        for (hash, entry) in slots.iter() {
+            self.events.record_stored(entry.parent, hash);
+        }
+        self.slots = slots;
+        self.writes_paused_until = Duration::ZERO;
+    }
+
     // Read path.
 
     /// Marks `chain`, a request's block hashes in prompt order, as used. Later blocks are then
@@ -235,13 +249,12 @@ impl DiskManager {
         self.events.record_stored(entry.parent, hash);
     }
 
-    /// Frees a reserved slot after a failed write, drops the queued writes and pauses new ones.
-    pub(super) fn abort_slot(&mut self, slot: SlotId, now: Duration) {
+    /// After a failed write, drops the queued writes and pauses new ones.
+    pub(super) fn back_off(&mut self, now: Duration) {
         let num_dropped = std::mem::take(&mut self.write_queue).len() as u64;
         self.stats.pending_writes -= num_dropped;
         self.stats.disk.dropped += num_dropped;
 
-        self.slots.release(slot);
         self.stats.disk.write_errors += 1;
         self.writes_paused_until = now + WRITE_ERROR_BACKOFF;
     }

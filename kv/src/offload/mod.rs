@@ -59,7 +59,7 @@ pub struct OffloadOptions {
 }
 
 /// Configuration of the disk tier.
-#[derive(Debug, Clone)]
+#[derive(derive_more::Debug, Clone)]
 pub struct DiskOptions {
     /// Directory for this tier's exclusive use, created if missing.
     pub dir: PathBuf,
@@ -67,7 +67,21 @@ pub struct DiskOptions {
     pub bytes: u64,
     /// Replaces the block file in tests.
     pub file: Option<Arc<dyn BlockFile>>,
+    /// Gets the outcome of each attempt to open the tier or to write a block.
+    #[debug(skip)]
+    pub observer: Option<Arc<WriteObserver>>,
 }
+
+impl DiskOptions {
+    fn report<T>(&self, result: &Result<T, DiskError>) {
+        if let Some(observer) = &self.observer {
+            observer(result.as_ref().map(drop));
+        }
+    }
+}
+
+/// See [`DiskOptions::observer`]. May be called on the tier's writer thread.
+pub type WriteObserver = dyn Fn(Result<(), &DiskError>) + Send + Sync;
 
 /// Identifies the block that a buffer of KV data belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 //! The mutex is never held during I/O, and threads are never joined, so a hung read cannot block
 //! the engine. If a thread hangs or dies, the affected request times out and recomputes its blocks.
 
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -11,11 +11,11 @@ use starling_ids::BlockHash;
 
 use super::aligned_buffer::AlignedBuffer;
 use super::cost_model::FetchPlan;
-use super::disk::{DiskTier, IndexLog};
+use super::disk::{DiskTier, IndexLog, count_slots};
 use super::disk_format::{decode_block, encode_block, slot_bytes};
 use super::manager::{DiskManager, ReadError};
 use super::reader::TierReader;
-use super::tier_slots::SlotEntry;
+use super::tier_slots::{SlotEntry, TierSlots};
 use super::{BlockLabel, BlockWrite, DiskError, DiskOptions, OffloadBlockSpec, OffloadStats};
 use crate::events::KvEvent;
 use crate::pool::EvictedBlock;
@@ -26,6 +26,10 @@ const READER_THREADS: usize = 4;
 /// How long `drop` waits for the I/O threads to exit. The disk tier's directory stays locked until
 /// they do.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// The delay between attempts to open a tier doubles from the first of these to the second.
+const MIN_REOPEN_DELAY: Duration = Duration::from_millis(100);
+const MAX_REOPEN_DELAY: Duration = Duration::from_secs(10);
 
 /// Limit on the tokens of queued writes. Excess blocks are dropped.
 const MAX_QUEUED_TOKENS: usize = 1 << 22;
@@ -44,6 +48,7 @@ pub(super) struct StoreState {
 #[derive(Debug)]
 pub(super) struct SharedStore {
     spec: OffloadBlockSpec,
+    options: DiskOptions,
     opened_at: Instant,
     state: Mutex<StoreState>,
     /// Signaled when a read is queued and on shutdown.
@@ -52,7 +57,8 @@ pub(super) struct SharedStore {
     write_ready: Condvar,
     /// Signaled when a read or write completes or a thread exits.
     progress: Condvar,
-    disk: DiskTier,
+    /// Until this is set, the manager has no blocks and takes no writes.
+    disk: OnceLock<DiskTier>,
 }
 
 /// The disk tier of one engine.
@@ -64,22 +70,47 @@ pub struct DiskStore {
 impl DiskStore {
     /// Opens the store and recovers the blocks persisted on disk.
     pub fn open(options: &DiskOptions, spec: OffloadBlockSpec) -> Result<Self, DiskError> {
-        let (disk, index, slots) = DiskTier::open(options, &spec)?;
+        let opened = DiskTier::open(options, &spec);
+        options.report(&opened);
 
+        let (disk, index, slots) = opened?;
+        let manager = DiskManager::with_slots(spec, slots);
+        Ok(Self::start(options, spec, manager, Some((disk, index))))
+    }
+
+    /// Like [`Self::open`], but a full disk, a locked directory or another error that may pass
+    /// leaves the store empty until a later attempt succeeds. Fails only if no block fits.
+    pub fn open_or_retry(options: &DiskOptions, spec: OffloadBlockSpec) -> Result<Self, DiskError> {
+        Self::open(options, spec).or_else(|_| {
+            let slots = TierSlots::new(count_slots(options, &spec)?, &[]);
+            let mut manager = DiskManager::with_slots(spec, slots);
+            manager.suspend_writes();
+            Ok(Self::start(options, spec, manager, None))
+        })
+    }
+
+    fn start(
+        options: &DiskOptions,
+        spec: OffloadBlockSpec,
+        manager: DiskManager,
+        files: Option<(DiskTier, IndexLog)>,
+    ) -> Self {
+        let (disk, index) = files.unzip();
         let state = StoreState {
-            manager: DiskManager::with_slots(spec, slots),
+            manager,
             is_stopping: false,
             running_threads: 0,
             thread_panicked: false,
         };
         let shared = Arc::new(SharedStore {
             spec,
+            options: options.clone(),
             opened_at: Instant::now(),
             state: Mutex::new(state),
             read_ready: Condvar::new(),
             write_ready: Condvar::new(),
             progress: Condvar::new(),
-            disk,
+            disk: disk.map(OnceLock::from).unwrap_or_default(),
         });
 
         let store = Self { shared };
@@ -87,9 +118,11 @@ impl DiskStore {
             store.start_thread(format!("kv-read-{number}"), read_loop);
         }
         store.start_thread("kv-write".to_owned(), move |shared| {
-            write_loop(shared, index)
+            if let Some(index) = index.or_else(|| reopen(shared)) {
+                write_loop(shared, index);
+            }
         });
-        Ok(store)
+        store
     }
 
     /// A spawn failure is only logged: fetches then time out, as with a slow disk.
@@ -246,7 +279,9 @@ impl Drop for DiskStore {
         let has_stopped = |state: &StoreState| state.running_threads == 0;
         if self.shared.wait_until(SHUTDOWN_TIMEOUT, has_stopped) {
             // Unlock explicitly, because an exiting thread may briefly keep the lock file open.
-            self.shared.disk.unlock();
+            if let Some(disk) = self.shared.disk.get() {
+                disk.unlock();
+            }
         } else {
             tracing::warn!("disk tier I/O threads did not stop in time; detaching them");
         }
@@ -269,6 +304,11 @@ impl Drop for ThreadGuard {
 impl SharedStore {
     pub(super) fn lock(&self) -> MutexGuard<'_, StoreState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn disk(&self) -> &DiskTier {
+        let disk = self.disk.get();
+        disk.expect("the manager has no job until the tier is open")
     }
 
     pub(super) fn now(&self) -> Duration {
@@ -310,7 +350,7 @@ fn read_loop(shared: &SharedStore) {
     let next_read = |manager: &mut DiskManager| manager.next_read(shared.now());
 
     while let Some(job) = shared.next_job(&shared.read_ready, next_read) {
-        let read = match shared.disk.read(job.entry.slot) {
+        let read = match shared.disk().read(job.entry.slot) {
             Ok(buffer) => decode_block(buffer, &shared.spec, job.hash, job.entry.checksum)
                 .ok_or(ReadError::Corrupt),
             Err(error) => {
@@ -325,13 +365,40 @@ fn read_loop(shared: &SharedStore) {
     }
 }
 
+/// Opens the tier as soon as that is possible. Returns `None` on shutdown.
+fn reopen(shared: &SharedStore) -> Option<IndexLog> {
+    let mut delay = MIN_REOPEN_DELAY;
+    loop {
+        let is_running = |state: &mut StoreState| !state.is_stopping;
+        let waited = (shared.write_ready).wait_timeout_while(shared.lock(), delay, is_running);
+        if waited.unwrap_or_else(PoisonError::into_inner).0.is_stopping {
+            return None;
+        }
+
+        let opened = DiskTier::open(&shared.options, &shared.spec).map(|(disk, index, slots)| {
+            shared.disk.get_or_init(|| disk);
+            shared.lock().manager.recover(slots);
+            index
+        });
+        shared.options.report(&opened);
+        match opened {
+            Ok(index) => return Some(index),
+            Err(_) => delay = (2 * delay).min(MAX_REOPEN_DELAY),
+        }
+    }
+}
+
 fn write_loop(shared: &SharedStore, mut index: IndexLog) {
     let mut buffer = AlignedBuffer::new(slot_bytes(&shared.spec));
 
     while let Some(block) = shared.next_job(&shared.write_ready, DiskManager::next_write) {
         let hash = block.label.hash;
-        if let Some(entry) = write_block(shared, block, &mut buffer) {
-            log_write(shared, &mut index, hash, entry);
+        if let Some(written) = write_block(shared, block, &mut buffer) {
+            let logged = written.and_then(|entry| log_write(shared, &mut index, hash, entry));
+            if logged.is_err() {
+                shared.lock().manager.back_off(shared.now());
+            }
+            shared.options.report(&logged);
         }
 
         shared.lock().manager.end_write();
@@ -340,12 +407,12 @@ fn write_loop(shared: &SharedStore, mut index: IndexLog) {
     index.sync();
 }
 
-/// Returns where the block is now, unless it was skipped or the write failed.
+/// Returns where the block is now, or `None` if it was skipped.
 fn write_block(
     shared: &SharedStore,
     block: BlockWrite,
     buffer: &mut AlignedBuffer,
-) -> Option<SlotEntry> {
+) -> Option<Result<SlotEntry, DiskError>> {
     // The source is read first, so that a block which it has lost evicts nothing.
     let BlockLabel { hash, parent } = block.label;
     let Some(checksum) = encode_block(block, &shared.spec, buffer) else {
@@ -354,10 +421,9 @@ fn write_block(
     };
 
     let slot = shared.lock().manager.allocate_slot(hash)?;
-    if let Err(error) = shared.disk.write(slot, buffer) {
-        tracing::warn!(%error, "failed to write KV block to disk");
-        shared.lock().manager.abort_slot(slot, shared.now());
-        return None;
+    if let Err(error) = shared.disk().write(slot, buffer) {
+        shared.lock().manager.slots.release(slot);
+        return Some(Err(error));
     }
 
     let entry = SlotEntry {
@@ -366,21 +432,22 @@ fn write_block(
         checksum,
     };
     shared.lock().manager.commit_slot(hash, entry);
-    Some(entry)
+    Some(Ok(entry))
 }
 
-/// Appends a committed write to the index, or rewrites the index if it has grown too long.
-fn log_write(shared: &SharedStore, index: &mut IndexLog, hash: BlockHash, entry: SlotEntry) {
+/// Appends a committed write to the index, or rewrites the index if it is torn or too long.
+fn log_write(
+    shared: &SharedStore,
+    index: &mut IndexLog,
+    hash: BlockHash,
+    entry: SlotEntry,
+) -> Result<(), DiskError> {
     let num_blocks = shared.lock().manager.slots.len();
-    let logged = if index.is_due_for_compaction(num_blocks) {
+    let logged = if index.needs_rewrite(num_blocks) {
         let entries: Vec<_> = shared.lock().manager.slots.iter().collect();
         index.rewrite(&entries)
     } else {
         index.append(hash, entry)
     };
-
-    if let Err(error) = logged {
-        tracing::warn!(%error, "failed to write disk tier index; new blocks will not survive a restart");
-        shared.lock().manager.stats.disk.write_errors += 1;
-    }
+    logged.map_err(|error| index.describe(error))
 }

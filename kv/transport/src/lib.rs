@@ -21,10 +21,12 @@ pub use checksum::page_checksum;
 pub use device::{
     Access, CopyList, CopyQueue, CudaAllocation, Device, DeviceError, DeviceEvent, Extent,
     HostDevice, MAX_BATCH_COPIES, Memory, MemoryHandle, RawCopy, Resource, Stream,
+    VirtualAllocation,
 };
 pub use engine_cache::{
     BlockPosition, CacheLayout, EngineBlock, EngineCache, HeldBlocks, JobPriority, JobQueue,
-    MAX_BLOCK_BYTES, Pool, Rank, Segment, SlicedJob, TRAILER_BYTES, TRAILER_CHECKSUM, TurnOutcome,
+    MAX_BLOCK_BYTES, Pool, Rank, Segment, SlicedJob, TRAILER_BYTES, TRAILER_CHECKSUM,
+    TRAILER_IS_PENDING, TurnOutcome,
 };
 pub use error::RegionError;
 pub use kind::TransportKind;

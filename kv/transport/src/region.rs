@@ -30,6 +30,9 @@ use crate::range_lock::{Claim, RangeLock, RangeSet};
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Copies up to this size are cheaper than creating a guard.
 const INLINE_COPY_BYTES: u64 = 1024;
+const HUGE_PAGE_BYTES: usize = 2 << 20;
+/// Since Linux 6.1. Unlike `MADV_HUGEPAGE`, it works on a memfd with the default `shmem_enabled`.
+const MADV_COLLAPSE: libc::c_int = 25;
 
 /// Reference-counted memory mapping, unmapped when the last clone is dropped.
 #[derive(Debug, Clone)]
@@ -105,8 +108,8 @@ impl Region {
         let mut protection = mm::ProtFlags::READ;
         protection.set(mm::ProtFlags::WRITE, writable);
         let flags = mm::MapFlags::SHARED;
-        // SAFETY: a new mapping at an address that the kernel chooses.
-        let base = unsafe { mm::mmap(ptr::null_mut(), len, protection, flags, &fd, 0)? };
+        // SAFETY: a new mapping. Without `MAP_FIXED`, the address is only a hint.
+        let base = unsafe { mm::mmap(find_aligned_gap(len), len, protection, flags, &fd, 0)? };
         // SAFETY: `mmap` has just returned this mapping.
         Ok(unsafe { Self::from_mapping(base, len, writable, Some(fd)) })
     }
@@ -133,12 +136,32 @@ impl Region {
         Self { map }
     }
 
-    /// Prefaults the region so that transfers do not incur page faults.
-    pub fn populate(&self) -> Result<(), RegionError> {
-        let advice = mm::Advice::LinuxPopulateWrite;
-        // SAFETY: `self` owns the mapping, and the advice does not change its contents.
-        unsafe { mm::madvise(self.map.base.cast::<c_void>(), self.map.len, advice)? };
-        Ok(())
+    /// Prefaults a range that starts at a page, on huge pages if Linux has them. Others may use the
+    /// range meanwhile. An empty range, or one that is out of bounds, does nothing.
+    pub fn populate(&self, range: Range<u64>) -> Result<(), RegionError> {
+        let len = range.end.saturating_sub(range.start);
+        let Some(start) = self.ptr_at(range.start, len) else {
+            return Ok(());
+        };
+        let populate = |start: *mut u8, len| {
+            // SAFETY: the range is within the mapping, and the advice does not change its contents.
+            unsafe { mm::madvise(start.cast(), len, mm::Advice::LinuxPopulateWrite) }
+        };
+
+        // A huge page that reaches into the next range is made now, because a page lock prevents it.
+        let first = (range.start as usize).next_multiple_of(HUGE_PAGE_BYTES);
+        let last_end = self.len() - self.len() % HUGE_PAGE_BYTES;
+        let end = last_end.min((range.end as usize).next_multiple_of(HUGE_PAGE_BYTES));
+        if first < end {
+            // Linux collapses only a range that has a page, on the NUMA node of that page.
+            for offset in (first..end).step_by(HUGE_PAGE_BYTES) {
+                populate(self.base().wrapping_add(offset), 1)?;
+            }
+            let huge = self.base().wrapping_add(first);
+            // SAFETY: as above. After a failure, the range gets small pages.
+            unsafe { libc::madvise(huge.cast(), end - first, MADV_COLLAPSE) };
+        }
+        Ok(populate(start, len as usize)?)
     }
 
     /// Size in bytes.
@@ -245,6 +268,24 @@ impl Region {
         }
         Some(())
     }
+}
+
+/// Returns an unused address at which `len` bytes of a file can have huge pages, or null.
+fn find_aligned_gap(len: usize) -> *mut c_void {
+    if len < HUGE_PAGE_BYTES {
+        return ptr::null_mut();
+    }
+
+    let padded = len.saturating_add(HUGE_PAGE_BYTES);
+    let flags = mm::MapFlags::PRIVATE | mm::MapFlags::NORESERVE;
+    // SAFETY: a new, inaccessible mapping, which is removed at once.
+    let gap = unsafe {
+        mm::mmap_anonymous(ptr::null_mut(), padded, mm::ProtFlags::empty(), flags)
+            .and_then(|start| mm::munmap(start, padded).map(|()| start))
+    };
+    gap.map_or(ptr::null_mut(), |start| {
+        start.map_addr(|address| address.next_multiple_of(HUGE_PAGE_BYTES))
+    })
 }
 
 /// Locked byte ranges of a [`Region`]. Keeps the mapping alive and unlocks on drop.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use starling_kv_transport::{
     BlockPosition, EngineBlock, EngineCache, Pool, Region, Resource, TRAILER_BYTES,
-    TRAILER_CHECKSUM, TransportKind, UcxConfig, page_checksum,
+    TRAILER_CHECKSUM, TRAILER_IS_PENDING, TransportKind, UcxConfig, page_checksum,
 };
 use starling_platform::net::TcpListener;
 use tokio::task::JoinSet;
@@ -77,6 +77,7 @@ impl Pools {
             let (payload, trailer) =
                 bytes.split_at_mut((self.source.block_bytes - TRAILER_BYTES) as usize);
             trailer[TRAILER_CHECKSUM].copy_from_slice(&page_checksum(payload).to_le_bytes());
+            trailer[TRAILER_IS_PENDING] = 0;
         }
         bytes
     }

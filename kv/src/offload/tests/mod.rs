@@ -17,6 +17,7 @@ use crate::tier::Tier;
 
 mod host_cache;
 mod reader;
+mod recovery;
 
 const BLOCK_SIZE: usize = 4;
 const BLOCK_BYTES: usize = 5_000;
@@ -72,6 +73,7 @@ fn options(dir: &Path, disk_blocks: u64) -> DiskOptions {
         dir: dir.to_owned(),
         bytes: disk_blocks * SLOT_BYTES,
         file: None,
+        observer: None,
     }
 }
 
@@ -410,9 +412,8 @@ impl BlockFile for FaultyFile {
 fn open_faulty(dir: &Path) -> (DiskStore, Arc<FaultyFile>) {
     let file = FaultyFile::new();
     let disk = DiskOptions {
-        dir: dir.to_owned(),
-        bytes: 64 * SLOT_BYTES,
         file: Some(file.clone()),
+        ..options(dir, 64)
     };
     (open(&disk), file)
 }

@@ -125,7 +125,7 @@ impl Device for HostDevice {
 
 impl CopyQueue for HostDevice {
     unsafe fn enqueue(&mut self, copies: &[RawCopy]) -> Result<(), DeviceError> {
-        for &RawCopy { from, to, len } in copies {
+        for RawCopy { from, to, len, .. } in copies.iter().flat_map(RawCopy::rows) {
             // SAFETY: guaranteed by the caller.
             unsafe { copy::copy_page(from as *const u8, to as *mut u8, len, false) };
         }

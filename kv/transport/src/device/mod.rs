@@ -9,10 +9,12 @@ mod host;
 use std::any::Any;
 use std::fmt;
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 pub use copy_list::{CopyList, Extent, MAX_BATCH_COPIES, RawCopy, Stream};
 pub use host::HostDevice;
+use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
 
 use crate::error::RegionError;
@@ -37,6 +39,16 @@ pub trait Device: fmt::Debug + Send + Sync {
 
     /// Maps memory of another process on this machine. It may belong to another GPU.
     fn import(&self, handle: &MemoryHandle, access: Access) -> Result<Memory, DeviceError>;
+
+    /// Makes writable memory of another device in this process accessible to this one.
+    fn map_peer(&self, memory: &Memory) -> Result<Memory, DeviceError> {
+        self.import(memory.handle(), Access::ReadWrite)
+    }
+
+    /// Returns how many bytes of a GPU's memory no process uses. The CPU has no such limit.
+    fn free_bytes(&self) -> Result<u64, DeviceError> {
+        Ok(u64::MAX)
+    }
 
     /// Page-locks a range of `region`, which makes copies faster. No copy may cross its ends.
     fn pin(&self, region: &Region, range: Range<u64>) -> Result<Resource, DeviceError>;
@@ -91,7 +103,7 @@ pub enum MemoryHandle {
         /// Tells it from a later file with the same descriptor.
         inode: u64,
     },
-    /// GPU memory: the concatenation of these ranges.
+    /// GPU memory: the concatenation of these ranges. A [`VirtualAllocation`] has none.
     Cuda(Vec<CudaAllocation>),
 }
 
@@ -110,6 +122,17 @@ pub struct CudaAllocation {
     pub size: u64,
 }
 
+/// GPU memory that an engine maps with CUDA's virtual memory management, which has no IPC handle.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
+pub struct VirtualAllocation {
+    /// The GPU's UUID, as 32 lowercase hex digits.
+    pub device_uuid: String,
+    /// The Unix socket at which the engine's worker hands out a file descriptor for each chunk.
+    pub socket: PathBuf,
+    /// The size in bytes of each chunk of physical memory. Offsets run through them in turn.
+    pub chunk_sizes: Vec<u64>,
+}
+
 /// Memory that one [`Device`] can address. It is accessed only through a [`Stream`].
 ///
 /// Its offsets run through one or more allocations in turn. No copy may span two of them.
@@ -121,19 +144,21 @@ pub struct Memory {
     len: u64,
     access: Access,
     handle: MemoryHandle,
+    /// See [`Self::while_mapped`].
+    is_mapped: Option<Arc<RwLock<bool>>>,
 }
 
 #[derive(Clone)]
 struct Allocation {
     offsets: Range<u64>,
     address: u64,
-    _mapping: Resource,
+    mapping: Resource,
 }
 
 impl Memory {
     /// # Safety
     /// While `mapping` lives, the device must have `access` to the `len` bytes at `address`, and no
-    /// Rust reference may point to them.
+    /// Rust reference may point to them. [`Self::while_mapped`] narrows the first condition.
     pub unsafe fn new(
         address: u64,
         len: u64,
@@ -144,14 +169,22 @@ impl Memory {
         let allocation = Allocation {
             offsets: 0..len,
             address,
-            _mapping: mapping,
+            mapping,
         };
         Self {
             allocations: vec![allocation],
             len,
             access,
             handle,
+            is_mapped: None,
         }
+    }
+
+    /// Permits copies only while `is_mapped` is true. Each holds a read lock, so the owner of the
+    /// mapping may remove it once it has written false.
+    pub fn while_mapped(self, is_mapped: Arc<RwLock<bool>>) -> Self {
+        let is_mapped = Some(is_mapped);
+        Self { is_mapped, ..self }
     }
 
     /// Joins `parts` of one device, for which `handle` stands. Fails if there are none.
@@ -162,6 +195,7 @@ impl Memory {
     }
 
     fn append(mut self, other: Self) -> Self {
+        assert!(other.is_mapped.is_none(), "a part can be unmapped");
         for mut allocation in other.allocations {
             allocation.offsets.start += self.len;
             allocation.offsets.end += self.len;
@@ -206,9 +240,9 @@ impl Memory {
         Ok(allocation.address + (extent.offset - allocation.offsets.start))
     }
 
-    /// Returns whether a copy at `offset` must not be merged with one that ends at its address.
-    pub fn starts_allocation(&self, offset: u64) -> bool {
-        self.allocation_at(offset).offsets.start == offset
+    /// Returns what keeps the first allocation mapped.
+    pub fn mapping(&self) -> &Resource {
+        &self.allocations[0].mapping
     }
 
     fn allocation_at(&self, offset: u64) -> &Allocation {
@@ -217,11 +251,31 @@ impl Memory {
     }
 }
 
+/// Returns what an operator can do about a failed call to the driver.
+fn driver_remedy(operation: &str, code: &str) -> &'static str {
+    match code {
+        "CUDA_ERROR_OUT_OF_MEMORY" if operation.contains("host cache") => {
+            "lower --kv-host-size, or raise the container's memory limit"
+        }
+        "CUDA_ERROR_OUT_OF_MEMORY" => "lower the engine's --gpu-memory-utilization",
+        "CUDA_ERROR_DEVICE_UNAVAILABLE" => {
+            "set the GPU's compute mode with `nvidia-smi -c DEFAULT`"
+        }
+        "CUDA_ERROR_ILLEGAL_ADDRESS" | "CUDA_ERROR_LAUNCH_FAILED" => "restart the node",
+        _ if operation.contains("IPC handle") => {
+            "run nodes and engines as one user, in the same IPC and PID namespaces"
+        }
+        _ => {
+            "check `nvidia-smi` and CUDA_VISIBLE_DEVICES in the node's environment, and look for Xid errors in the kernel log"
+        }
+    }
+}
+
 /// The reason a device operation failed.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum DeviceError {
     /// A call to the GPU driver failed.
-    #[error("failed to {operation}: {code}; see docs/guides/serve/gpu.md#troubleshooting")]
+    #[error("failed to {operation}: {code}; {}", driver_remedy(.operation, .code))]
     Driver {
         /// What the call was to do.
         operation: &'static str,
@@ -234,6 +288,9 @@ pub enum DeviceError {
     /// A copy names a block or bytes that do not exist or must not be written.
     #[error("a copy is out of bounds")]
     OutOfBounds,
+    /// The engine has taken its memory back, as it does to sleep, or has exited.
+    #[error("the engine has released its KV cache")]
+    Unmapped,
     /// The GPU event of the step that wrote the blocks did not complete.
     #[error("timed out waiting for the engine's GPU to finish a step")]
     StepTimeout,

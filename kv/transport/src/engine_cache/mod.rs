@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 pub use job_queue::{JobPriority, JobQueue, SlicedJob, TurnOutcome};
-pub use pool::{MAX_BLOCK_BYTES, Pool, TRAILER_BYTES, TRAILER_CHECKSUM};
+pub use pool::{MAX_BLOCK_BYTES, Pool, TRAILER_BYTES, TRAILER_CHECKSUM, TRAILER_IS_PENDING};
 use serde::{Deserialize, Serialize};
 
 use crate::device::{Device, DeviceError, DeviceEvent, HostDevice, Memory};
