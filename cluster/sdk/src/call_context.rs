@@ -3,6 +3,7 @@
 //! Spawned tasks do not inherit the context unless they use [`CallInfo::scope`].
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use starling_cluster::transport::stream::Context;
@@ -23,6 +24,8 @@ pub struct CallInfo {
     pub context: Context,
     received_at: Instant,
     pub(crate) deadline: Option<Instant>,
+    /// How far the deadline has been moved.
+    extension_ms: AtomicU64,
 }
 
 impl CallInfo {
@@ -30,6 +33,7 @@ impl CallInfo {
         Arc::new(Self {
             deadline: context.deadline(),
             received_at: Instant::now(),
+            extension_ms: AtomicU64::new(0),
             peer,
             context,
         })
@@ -45,15 +49,27 @@ impl CallInfo {
         Self::new(self.peer.clone(), context)
     }
 
+    /// Gives the call as much time again as it had on arrival.
+    pub(crate) fn restart_deadline(&self) {
+        let elapsed_ms = self.received_at.elapsed().as_millis() as u64;
+        self.extension_ms.store(elapsed_ms, Ordering::Relaxed);
+    }
+
+    /// Returns the time since the arrival, or since the deadline was restarted.
+    fn elapsed(&self) -> Duration {
+        let extension = Duration::from_millis(self.extension_ms.load(Ordering::Relaxed));
+        self.received_at.elapsed().saturating_sub(extension)
+    }
+
     /// Returns the time until the deadline, or `None` if there is no deadline.
     pub fn time_left(&self) -> Option<Duration> {
         self.deadline
-            .map(|deadline| deadline.saturating_duration_since(Instant::now()))
+            .map(|_| self.context.time_left.saturating_sub(self.elapsed()))
     }
 
     /// Returns the context for a downstream call, with the elapsed time deducted.
     pub fn child(&self) -> Context {
-        self.context.child(self.received_at.elapsed())
+        self.context.child(self.elapsed())
     }
 
     /// Runs `future` with this call as its [`current_call`]. Use this to carry the context into a

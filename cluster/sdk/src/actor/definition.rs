@@ -16,6 +16,7 @@ use starling_metrics::Metric;
 use tokio::sync::mpsc;
 use tokio::task::{AbortHandle, JoinSet};
 
+use super::checkpoint::Checkpoints;
 use super::reminders::{Reminder, Reminders, Timer};
 use crate::call_context::current_call;
 use crate::codec::encode_reply;
@@ -114,6 +115,20 @@ pub(crate) fn unix_time() -> Duration {
     UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
+/// What an actor may do with saved state.
+pub(crate) enum Durability<A> {
+    Volatile,
+    /// A copy that answers one read-only request.
+    ReadOnly,
+    Durable(Checkpoints<A>),
+}
+
+pub(crate) fn read_only_violation() -> RpcError {
+    RpcError::invalid(
+        "a read-only method may not change the state or the timers, save a checkpoint, or stop or delete the actor; do that in another method",
+    )
+}
+
 /// An actor's access to itself, its node and the caller of the current request.
 #[derive(derive_more::Debug)]
 #[debug("ActorContext({key})")]
@@ -128,6 +143,7 @@ pub struct ActorContext<A: Actor> {
     timers: HashMap<Timer, AbortHandle>,
     /// Set for a durable actor, which has these instead of `timers`.
     pub(crate) reminders: Option<Reminders>,
+    pub(crate) durability: Durability<A>,
     pub(crate) is_deleting: bool,
     is_stopping: bool,
     /// Set while a handler runs whose caller streams.
@@ -147,6 +163,7 @@ impl<A: Actor> ActorContext<A> {
             timer_tasks: JoinSet::new(),
             timers: HashMap::new(),
             reminders: None,
+            durability: Durability::Volatile,
             is_deleting: false,
             is_stopping: false,
             emitted: None,
@@ -197,7 +214,7 @@ impl<A: Actor> ActorContext<A> {
         delay: Duration,
         request: A::Request,
     ) -> Result<(), RpcError> {
-        self.cancel_timer(&timer);
+        self.remove_timer(&timer);
         let num_reminders = self.reminders.as_ref().map_or(0, Reminders::len);
         if self.num_timers() + num_reminders >= MAX_TIMERS {
             let message = format!("an actor may have at most {MAX_TIMERS} pending timers");
@@ -233,13 +250,47 @@ impl<A: Actor> ActorContext<A> {
         Ok(())
     }
 
-    /// Cancels a timer, unless it has fired.
+    /// Cancels a timer, unless it has fired. Also ends the retries of a reminder that has failed.
     pub fn cancel_timer(&mut self, timer: &Timer) {
+        self.remove_timer(timer);
+        self.remove_timer(&timer.unfinished());
+    }
+
+    pub(crate) fn remove_timer(&mut self, timer: &Timer) {
         if let Some(reminders) = &mut self.reminders {
             reminders.remove(timer);
         } else if let Some(task) = self.timers.remove(timer) {
             task.abort();
         }
+    }
+
+    /// Saves the state and the timers of a durable actor in the middle of [`Actor::handle`] or
+    /// [`Actor::started`]: `context.checkpoint(self).await?`.
+    ///
+    /// An error, a cancellation, a timeout or a crash afterwards returns the actor to this state.
+    /// The handler timeout starts again, and so does the deadline of a one-way message.
+    ///
+    /// A reminder is delivered again until its handler succeeds, so it can resume from here. If the
+    /// actor has to move, a reminder's [cancellable](Actor::is_cancellable) handler ends at this
+    /// call, and the next host delivers the reminder again.
+    ///
+    /// # Errors
+    /// `Invalid` without a store, and in a read-only request. If the store fails or another
+    /// activation has saved first, the request fails whatever its handler returns.
+    pub async fn checkpoint(&mut self, actor: &mut A) -> Result<(), RpcError> {
+        let reminders = self.reminders.clone().unwrap_or_default();
+        match &mut self.durability {
+            Durability::Durable(checkpoints) => checkpoints.save(actor, reminders).await,
+            Durability::ReadOnly => Err(read_only_violation()),
+            Durability::Volatile => Err(RpcError::invalid(
+                "only a durable actor can save a checkpoint; host its kind with a store",
+            )),
+        }
+    }
+
+    /// Returns whether this is a copy of the actor that answers a read-only request.
+    pub fn is_read_only(&self) -> bool {
+        matches!(self.durability, Durability::ReadOnly)
     }
 
     /// Erases the saved state and reminders and stops the actor, if the current request succeeds.
@@ -282,6 +333,13 @@ impl<A: Actor> ActorContext<A> {
         replies: impl Stream<Item = Result<A::Reply, RpcError>> + Send + 'static,
     ) {
         *self.continuation.get_mut() = Some(replies.boxed());
+    }
+
+    pub(crate) fn checkpoints(&mut self) -> Option<&mut Checkpoints<A>> {
+        match &mut self.durability {
+            Durability::Durable(checkpoints) => Some(checkpoints),
+            Durability::Volatile | Durability::ReadOnly => None,
+        }
     }
 
     pub(crate) fn is_stopping(&self) -> bool {

@@ -3,9 +3,10 @@
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use futures::future::OptionFuture;
 use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt, stream};
 use starling_cluster::transport::stream::RpcError;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::definition::{Actor, ActorContext, Replies};
@@ -37,7 +38,7 @@ impl<Reply: 'static> Outcome<Reply> {
     }
 }
 
-type TurnResult<Reply> = Result<Outcome<Reply>, RpcError>;
+pub(crate) type TurnResult<Reply> = Result<Outcome<Reply>, RpcError>;
 
 pub(crate) struct Envelope<A: Actor> {
     turn: Turn<A>,
@@ -116,6 +117,10 @@ impl<A: Actor> Envelope<A> {
         (envelope, receiver.unwrap_or_else(exited))
     }
 
+    pub(crate) fn request(&self) -> &A::Request {
+        &self.turn.request
+    }
+
     pub(crate) fn is_one_way(&self) -> bool {
         self.responder.0.is_none()
     }
@@ -167,6 +172,8 @@ impl<A: Actor> Turn<A> {
     ) -> TurnResult<A::Reply> {
         context.emitted = self.emitted;
         let is_cancellable = actor.is_cancellable(&self.request);
+        let interrupt = context.checkpoints().and_then(|saved| saved.interrupt());
+        let interrupted = OptionFuture::from(interrupt.as_deref().map(Notify::notified));
         let handler = actor.handle(self.request, context);
         let handler = match self.call {
             Some(call) => call.scope(handler).left_future(),
@@ -177,6 +184,9 @@ impl<A: Actor> Turn<A> {
             result = handler => result,
             () = responder.closed(), if is_cancellable => {
                 Err(RpcError::unavailable("the caller canceled the request"))
+            }
+            Some(()) = interrupted, if is_cancellable => {
+                Err(RpcError::unavailable("the actor is moving, and will resume from its checkpoint"))
             }
         };
 

@@ -10,6 +10,7 @@ use starling_cluster::transport::stream::Context;
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 /// Starts a generated name, here and in the Python package.
 const UNNAMED_PREFIX: &str = "starling/unnamed/";
+const UNFINISHED_PREFIX: &str = "starling/unfinished/";
 
 /// The name of a timer, which can be kept in an actor's state. Dropping it cancels nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -24,6 +25,12 @@ impl Timer {
 
     pub(crate) fn unnamed(id: u64) -> Self {
         Self(format!("{UNNAMED_PREFIX}{id:x}"))
+    }
+
+    /// Names a running reminder whose handler has set this timer again. The name is not random, so
+    /// that a periodic reminder that keeps failing does not multiply, and can be canceled.
+    pub(crate) fn unfinished(&self) -> Self {
+        Self(format!("{UNFINISHED_PREFIX}{}", self.0))
     }
 
     fn is_unnamed(&self) -> bool {
@@ -52,6 +59,10 @@ impl Reminders {
 
     pub(crate) fn first(&self) -> Option<&Reminder> {
         self.0.first()
+    }
+
+    pub(crate) fn get(&self, timer: &Timer) -> Option<&Reminder> {
+        self.0.iter().find(|reminder| reminder.timer == *timer)
     }
 
     pub(crate) fn insert(&mut self, reminder: Reminder) {

@@ -31,7 +31,7 @@ impl InitialSync {
 
         let is_complete = |snapshot: &Arc<Snapshot>| {
             let mut records = snapshot.nodes.iter().map(|view| &view.record);
-            records.len() > 1 && records.all(|record| record.version > 0 && !record.partial)
+            records.len() > 1 && records.all(|record| record.is_complete())
         };
         drop(timeout_at(deadline, mesh.watch().wait_for(is_complete)).await);
     }

@@ -3,17 +3,19 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures::StreamExt;
 use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutPayload};
 
-use super::versioned::{StoreFuture, Version, VersionedStore, if_found, write_error};
+use super::versioned::{StoreFuture, StoreStream, Version, VersionedStore, if_found, write_error};
 
 #[derive(Debug)]
 pub(super) struct ConditionalPut(pub(super) Arc<dyn ObjectStore>);
 
 impl VersionedStore for ConditionalPut {
-    fn plain(&self) -> &dyn ObjectStore {
-        &*self.0
+    fn list(&self, prefix: &Path) -> StoreStream<'static, Path> {
+        let objects = self.0.list(Some(prefix));
+        objects.map(|object| Ok(object?.location)).boxed()
     }
 
     fn load<'a>(&'a self, path: &'a Path) -> StoreFuture<'a, Option<(Version, Bytes)>> {

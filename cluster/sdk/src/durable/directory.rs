@@ -8,19 +8,25 @@
 //! | `root` | The lineage: a random number from the first write. Created once, exclusively. |
 //! | `LINEAGE-SEQUENCE-RANDOM.state` | One version of the object |
 //! | `LINEAGE-SEQUENCE-RANDOM.head` | Empty. Names the current version. |
+//! | `LINEAGE-SEQUENCE-RANDOM.root` | Exists during the first write, which links it as `root`. |
+//! | `entry.ENTRY` | Belongs to the [reminder index](super::index::BucketIndex). |
 //!
 //! A write creates its `.state` file and then renames the `.head` file that it has read. Names are
-//! never reused, so the rename fails if another write came first.
+//! never reused, so the rename fails if another write came first. It removes the files that it no
+//! longer needs only once that is on disk, so a version without leftovers is durable.
 
-use std::io;
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path as FilePath, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use futures::TryStreamExt;
-use object_store::local::LocalFileSystem;
+use futures::{StreamExt, TryFutureExt, stream};
+use object_store::PutPayload;
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt, PutMode, PutPayload};
 
-use super::versioned::{StoreError, StoreFuture, Version, VersionedStore, if_found, write_error};
+use super::files::{blocking, create_dirs, if_exists, list_names, sync_dir, write_new};
+use super::versioned::{StoreError, StoreFuture, StoreStream, Version, VersionedStore};
 
 const ROOT: &str = "root";
 const STATE: &str = "state";
@@ -61,8 +67,14 @@ impl Stem {
         }
     }
 
-    fn file(self, path: &Path, extension: &str) -> Path {
-        path.clone().join(format!("{self}.{extension}"))
+    /// Splits a file name into its stem and its extension.
+    fn of_file(name: &str) -> Option<(Self, &str)> {
+        let (stem, extension) = name.split_once('.')?;
+        Some((Self::parse(stem)?, extension))
+    }
+
+    fn file(self, dir: &FilePath, extension: &str) -> PathBuf {
+        dir.join(format!("{self}.{extension}"))
     }
 
     /// Returns whether a version can never become current once `current` is.
@@ -71,97 +83,171 @@ impl Stem {
     }
 }
 
+/// The files of one object at one moment.
+struct Listing {
+    head: Stem,
+    /// The files that neither the current version nor a write that can still succeed needs.
+    leftovers: Vec<String>,
+}
+
+impl Listing {
+    /// Returns `None` if the names lack a head, as they can during a rename.
+    fn new(mut names: Vec<String>, root: &[u8]) -> Option<Self> {
+        let files = names.iter().filter_map(|name| Stem::of_file(name));
+        let heads = files
+            .filter(|(stem, extension)| *extension == HEAD && stem.lineage.to_be_bytes() == root);
+        let head = heads.map(|(stem, _)| stem).max_by_key(|s| s.sequence)?;
+
+        // Format 2 staged each file as `NAME#NUMBER`.
+        names.retain(|name| match Stem::of_file(name) {
+            Some((stem, extension)) if stem == head => ![STATE, HEAD].contains(&extension),
+            Some((stem, _)) => stem.is_superseded_by(head),
+            None => name.starts_with("root#"),
+        });
+        Some(Self {
+            head,
+            leftovers: names,
+        })
+    }
+}
+
+/// The blocking operations on one object.
+struct ObjectDir {
+    store: Arc<FilePath>,
+    path: Path,
+    dir: PathBuf,
+}
+
+impl ObjectDir {
+    /// Calls `read` with the current listing until it finds what it needs. Returns `None` if the
+    /// object does not exist.
+    fn with_listing<T>(
+        &self,
+        read: impl Fn(Listing) -> io::Result<Option<T>>,
+    ) -> Result<Option<T>, StoreError> {
+        let Some(root) = if_exists(fs::read(self.dir.join(ROOT)))? else {
+            return Ok(None);
+        };
+        for _ in 0..MAX_LOAD_ATTEMPTS {
+            if let Some(listing) = Listing::new(list_names(&self.dir)?, &root)
+                && let Some(found) = read(listing)?
+            {
+                return Ok(Some(found));
+            }
+        }
+        Err(StoreError::NoCurrentVersion(self.path.clone()))
+    }
+
+    fn load(&self) -> Result<Option<(Version, Bytes)>, StoreError> {
+        self.with_listing(|Listing { head, leftovers }| {
+            let Some(content) = if_exists(fs::read(head.file(&self.dir, STATE)))? else {
+                return Ok(None);
+            };
+            if !leftovers.is_empty() {
+                sync_dir(&self.dir)?;
+                // A store that has become read-only can still be read.
+                self.remove_files(&leftovers).ok();
+            }
+            Ok(Some((head.to_version(), content.into())))
+        })
+    }
+
+    fn purge(&self) -> Result<(), StoreError> {
+        let purged = self.with_listing(|listing| {
+            if !listing.leftovers.is_empty() {
+                sync_dir(&self.dir)?;
+                self.remove_files(&listing.leftovers)?;
+            }
+            // Also covers the removals of the last save.
+            sync_dir(&self.dir).map(Some)
+        });
+        purged.map(drop)
+    }
+
+    fn remove_files(&self, names: &[String]) -> io::Result<()> {
+        let remove = |name| if_exists(fs::remove_file(self.dir.join(name))).map(drop);
+        names.iter().try_for_each(remove)
+    }
+
+    fn save(&self, previous: Option<Stem>, payload: &PutPayload) -> Result<Version, StoreError> {
+        let next = Stem {
+            lineage: previous.map_or_else(rand::random, |stem| stem.lineage),
+            sequence: previous.map_or(0, |stem| stem.sequence + 1),
+            random: rand::random(),
+        };
+        if previous.is_none() {
+            create_dirs(&self.store, &self.dir)?;
+        }
+        write_new(&next.file(&self.dir, STATE), payload)?;
+
+        let Some(obsolete) = self.commit(previous, next)? else {
+            // The state must not outlive a deletion that came first.
+            self.purge().ok();
+            return Err(StoreError::Conflict);
+        };
+        sync_dir(&self.dir)?;
+
+        // The next load removes a file that stays behind.
+        fs::remove_file(obsolete).ok();
+        Ok(next.to_version())
+    }
+
+    /// Makes `next` the current version, if `previous` still is. Returns the file that this makes
+    /// obsolete, or `None` if another write came first.
+    fn commit(&self, previous: Option<Stem>, next: Stem) -> io::Result<Option<PathBuf>> {
+        let dir = &self.dir;
+        if let Some(previous) = previous {
+            sync_dir(dir)?;
+            let renamed = fs::rename(previous.file(dir, HEAD), next.file(dir, HEAD));
+            return Ok(if_exists(renamed)?.map(|()| previous.file(dir, STATE)));
+        }
+
+        let root = next.file(dir, ROOT);
+        write_new(&next.file(dir, HEAD), &PutPayload::new())?;
+        write_new(&root, &next.lineage.to_be_bytes().to_vec().into())?;
+        sync_dir(dir)?;
+        match fs::hard_link(&root, dir.join(ROOT)) {
+            Err(error) if error.kind() == ErrorKind::AlreadyExists => Ok(None),
+            // A load removes the files of another lineage.
+            linked => Ok(if_exists(linked)?.map(|()| root)),
+        }
+    }
+}
+
 #[derive(Debug)]
-pub(super) struct Directory(LocalFileSystem);
+pub(super) struct Directory(pub(super) Arc<FilePath>);
 
 impl Directory {
-    pub(super) async fn create(dir: &std::path::Path) -> Result<Self, StoreError> {
+    pub(super) async fn create(dir: &FilePath) -> Result<Self, StoreError> {
         // States may hold prompts.
         let mut builder = tokio::fs::DirBuilder::new();
         let created = builder.recursive(true).mode(0o700).create(dir).await;
         created.map_err(|error| io::Error::other(format!("{}: {error}", dir.display())))?;
 
-        Ok(Self(
-            LocalFileSystem::new_with_prefix(dir)?.with_fsync(true),
-        ))
+        Ok(Self(tokio::fs::canonicalize(dir).await?.into()))
     }
 
-    async fn read(&self, file: &Path) -> Result<Option<Bytes>, StoreError> {
-        if_found(async { self.0.get(file).await?.bytes().await }.await)
-    }
-
-    /// Finds the current version, and removes the files of writes that failed or were cut short.
-    async fn find_head(&self, path: &Path, root: &[u8]) -> Result<Option<Stem>, StoreError> {
-        let listing = self.0.list_with_delimiter(Some(path)).await?;
-        let files = listing.objects.iter().filter_map(|object| {
-            let (stem, extension) = object.location.filename()?.split_once('.')?;
-            Some((Stem::parse(stem)?, extension, &object.location))
-        });
-
-        let heads = files.clone().filter(|(stem, extension, _)| {
-            *extension == HEAD && stem.lineage.to_be_bytes() == root
-        });
-        let Some(head) = heads
-            .map(|(stem, ..)| stem)
-            .max_by_key(|stem| stem.sequence)
-        else {
-            return Ok(None);
-        };
-
-        for (.., file) in files.filter(|(stem, ..)| stem.is_superseded_by(head)) {
-            self.discard(file).await;
+    fn object(&self, path: &Path) -> ObjectDir {
+        ObjectDir {
+            store: self.0.clone(),
+            path: path.clone(),
+            dir: self.0.join(path.as_ref()),
         }
-        Ok(Some(head))
-    }
-
-    /// Makes `next` the current version, if `previous` still is.
-    async fn commit(
-        &self,
-        path: &Path,
-        previous: Option<Stem>,
-        next: Stem,
-    ) -> Result<(), StoreError> {
-        let head = next.file(path, HEAD);
-        if let Some(previous) = previous {
-            let renamed = self.0.rename(&previous.file(path, HEAD), &head).await;
-            return if_found(renamed)?.ok_or(StoreError::Conflict);
-        }
-
-        self.0.put(&head, PutPayload::new()).await?;
-        let lineage = next.lineage.to_be_bytes().to_vec();
-        let root = path.clone().join(ROOT);
-        let created = self
-            .0
-            .put_opts(&root, lineage.into(), PutMode::Create.into())
-            .await;
-        created.map(drop).map_err(write_error)
-    }
-
-    /// The next load removes a file that stays behind.
-    async fn discard(&self, file: &Path) {
-        self.0.delete(file).await.ok();
     }
 }
 
 impl VersionedStore for Directory {
-    fn plain(&self) -> &dyn ObjectStore {
-        &self.0
+    fn list(&self, prefix: &Path) -> StoreStream<'static, Path> {
+        let ObjectDir { path, dir, .. } = self.object(prefix);
+        let paths = blocking(move || Ok(list_names(&dir)?)).map_ok(|names| {
+            stream::iter(names).map(move |name| Ok(path.clone().join(name.as_str())))
+        });
+        paths.try_flatten_stream().boxed()
     }
 
     fn load<'a>(&'a self, path: &'a Path) -> StoreFuture<'a, Option<(Version, Bytes)>> {
-        Box::pin(async move {
-            let Some(root) = self.read(&path.clone().join(ROOT)).await? else {
-                return Ok(None);
-            };
-            for _ in 0..MAX_LOAD_ATTEMPTS {
-                if let Some(head) = self.find_head(path, &root).await?
-                    && let Some(bytes) = self.read(&head.file(path, STATE)).await?
-                {
-                    return Ok(Some((head.to_version(), bytes)));
-                }
-            }
-            Err(StoreError::NoCurrentVersion(path.clone()))
-        })
+        let object = self.object(path);
+        blocking(move || object.load())
     }
 
     fn is_current<'a>(
@@ -170,11 +256,14 @@ impl VersionedStore for Directory {
         version: Option<&'a Version>,
     ) -> StoreFuture<'a, bool> {
         Box::pin(async move {
+            let dir = self.0.join(path.as_ref());
             let file = match version {
-                Some(version) => Stem::from_version(path, version)?.file(path, HEAD),
-                None => path.clone().join(ROOT),
+                Some(version) => Stem::from_version(path, version)?.file(&dir, HEAD),
+                None => dir.join(ROOT),
             };
-            Ok(if_found(self.0.head(&file).await)?.is_some() == version.is_some())
+            // Unlike `stat`, opening a file makes an NFS client ask its server.
+            let exists = blocking(move || Ok(if_exists(fs::File::open(file))?.is_some()));
+            Ok(exists.await? == version.is_some())
         })
     }
 
@@ -184,34 +273,19 @@ impl VersionedStore for Directory {
         previous: Option<&'a Version>,
         payload: PutPayload,
     ) -> StoreFuture<'a, Version> {
-        Box::pin(async move {
-            let previous = previous.map(|version| Stem::from_version(path, version));
-            let previous = previous.transpose()?;
-            let next = Stem {
-                lineage: previous.map_or_else(rand::random, |stem| stem.lineage),
-                sequence: previous.map_or(0, |stem| stem.sequence + 1),
-                random: rand::random(),
-            };
+        let object = self.object(path);
+        let previous = previous.map(|version| Stem::from_version(path, version));
+        blocking(move || object.save(previous.transpose()?, &payload))
+    }
 
-            self.0.put(&next.file(path, STATE), payload).await?;
-            self.commit(path, previous, next).await?;
-
-            if let Some(previous) = previous {
-                self.discard(&previous.file(path, STATE)).await;
-            }
-            Ok(next.to_version())
-        })
+    fn purge<'a>(&'a self, path: &'a Path) -> StoreFuture<'a, ()> {
+        let object = self.object(path);
+        blocking(move || object.purge())
     }
 
     fn remove<'a>(&'a self, path: &'a Path) -> StoreFuture<'a, ()> {
-        Box::pin(async move {
-            let store = self.0.clone().with_automatic_cleanup(true);
-            let files: Vec<_> = store.list(Some(path)).try_collect().await?;
-            for file in files {
-                store.delete(&file.location).await?;
-            }
-            Ok(())
-        })
+        let dir = self.0.join(path.as_ref());
+        blocking(move || Ok(if_exists(fs::remove_dir_all(dir)).map(drop)?))
     }
 }
 
@@ -231,23 +305,36 @@ mod tests {
         for (lineage, sequence, extension, is_kept) in [
             (lineage, 0, STATE, false),
             (lineage, 1, STATE, false),
+            (lineage, 1, "state#1", false),
             (lineage, 2, STATE, true),
             (!lineage, 9, HEAD, false),
+            (!lineage, 0, ROOT, false),
         ] {
             let stem = Stem {
                 lineage,
                 sequence,
                 random: 0,
             };
-            let file = stem.file(&path, extension);
-            store.0.put(&file, "lost".into()).await.unwrap();
+            let file = stem.file(&dir.path().join("object"), extension);
+            fs::write(&file, "lost").unwrap();
 
             assert_eq!(store.load(&path).await.unwrap().unwrap().1, "new");
-            assert_eq!(
-                store.read(&file).await.unwrap().is_some(),
-                is_kept,
-                "{file}"
-            );
+            assert_eq!(file.exists(), is_kept, "{file:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn write_that_loses_a_race_leaves_no_file() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Directory::create(dir.path()).await.unwrap();
+        let path = Path::from("object");
+        let first = store.save(&path, None, "old".into()).await.unwrap();
+        store.save(&path, Some(&first), "new".into()).await.unwrap();
+
+        for stale in [None, Some(&first)] {
+            let saved = store.save(&path, stale, "lost".into()).await;
+            assert!(matches!(saved, Err(StoreError::Conflict)));
+            assert_eq!(list_names(&dir.path().join("object")).unwrap().len(), 3);
         }
     }
 }

@@ -17,6 +17,8 @@ use crate::keyed::persistence::REMINDER_HORIZON;
 
 /// How overdue an entry must be for the write of its record to count as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(600);
+/// The last time with ten digits. A later one could sort before the entries that are due.
+const MAX_DUE_SECS: u64 = 9_999_999_999;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Record {
@@ -39,7 +41,7 @@ pub(super) struct State {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, derive_more::Display)]
 #[display("{due_secs}-{sequence}-{random}")]
 pub(super) struct IndexEntry {
-    due_secs: u64,
+    pub(super) due_secs: u64,
     /// Sequence number of the first record that refers to this entry.
     sequence: u64,
     random: u64,
@@ -64,10 +66,6 @@ impl IndexEntry {
             sequence: numbers.next()??,
             random: numbers.next()??,
         })
-    }
-
-    pub(super) fn is_near(self, now: Duration) -> bool {
-        is_near(self.due_secs, now)
     }
 
     pub(super) fn status(self, record: &Record, now: Duration) -> EntryStatus {
@@ -98,7 +96,7 @@ impl Record {
     ) -> Self {
         let sequence = self.sequence + 1;
         let entry = reminders.first().map(|reminder| {
-            let due_secs = reminder.due.as_secs();
+            let due_secs = reminder.due.as_secs().min(MAX_DUE_SECS);
             let is_reusable = |entry: &IndexEntry| match entry.due_secs.cmp(&due_secs) {
                 Ordering::Less => is_near(due_secs, now),
                 Ordering::Equal => true,

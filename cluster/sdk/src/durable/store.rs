@@ -4,24 +4,33 @@
 //! bytes, the XXH3 checksum of its content, and the content. The random bytes give each write an
 //! entity tag of its own.
 //!
-//! The object `Store-ID` tells stores apart, and an empty store from one that is not mounted.
+//! The object `Store-ID` tells stores apart, and an empty store from one that is not mounted. Its
+//! format byte is that of the store as a whole: 2, or 3 for a directory with a [`BucketIndex`].
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, future, stream};
 use object_store::path::Path;
-use object_store::{ObjectStore, ObjectStoreExt, PutPayload};
+use object_store::{ObjectStore, PutPayload};
+use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
 use twox_hash::XxHash3_64;
 
 use super::conditional_put::ConditionalPut;
 use super::directory::Directory;
-use super::versioned::{StoreError, Version, VersionedStore, if_found};
+use super::index::{BucketIndex, ReminderIndex, SortedIndex};
+use super::record::IndexEntry;
+use super::versioned::{StoreError, StoreStream, Version, VersionedStore};
+use crate::codec::decode;
 
 const FORMAT: u8 = 2;
+/// Keeps out the releases that would not find a directory's reminders.
+const DIRECTORY_FORMAT: u8 = 3;
 /// Not a valid kind, so no actor has this path.
 const ID_PATH: &str = "Store-ID";
+const PROBE_PREFIX: &str = "Probe-";
 const CHECKSUM_OFFSET: usize = 17;
 const HEADER_BYTES: usize = CHECKSUM_OFFSET + 8;
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,7 +39,14 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone)]
 pub struct StateStore {
     objects: Arc<dyn VersionedStore>,
+    index: Arc<dyn ReminderIndex>,
     id: Bytes,
+}
+
+struct StoreId {
+    id: Bytes,
+    format: u8,
+    version: Version,
 }
 
 impl StateStore {
@@ -38,10 +54,10 @@ impl StateStore {
     /// `s3` feature, and reads `AWS_ENDPOINT`, `AWS_ACCESS_KEY_ID` and the other usual variables.
     ///
     /// # Errors
-    /// Fails if the store cannot be written, or ignores conditional writes.
+    /// Fails if the store cannot be written, ignores conditional writes, or has a newer format.
     pub async fn open(location: &str) -> Result<Self, StoreError> {
         match location.split_once("://") {
-            None => Self::checked(Directory::create(location.as_ref()).await?).await,
+            None => Self::open_directory(location.as_ref()).await,
             #[cfg(feature = "s3")]
             Some(("s3", rest)) => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
@@ -56,45 +72,84 @@ impl StateStore {
         }
     }
 
-    /// Uses any store that supports `PutMode::Create` and `PutMode::Update`.
+    /// Uses any store that supports `PutMode::Create` and `PutMode::Update`. Unless it lists
+    /// objects in lexicographic order, every search for due reminders reads all their names.
     ///
     /// # Errors
     /// See [`Self::open`].
     pub async fn new(store: Arc<dyn ObjectStore>) -> Result<Self, StoreError> {
-        Self::checked(ConditionalPut(store)).await
+        Self::checked(ConditionalPut(store.clone()), SortedIndex(store), FORMAT).await
     }
 
-    async fn checked(store: impl VersionedStore + 'static) -> Result<Self, StoreError> {
+    async fn open_directory(dir: &std::path::Path) -> Result<Self, StoreError> {
+        let objects = Directory::create(dir).await?;
+        let index = BucketIndex(objects.0.clone());
+
+        // The format changes first, so that no older release opens a half-moved index.
+        let store = Self::checked(objects, index.clone(), DIRECTORY_FORMAT).await?;
+        index.migrate().await?;
+        Ok(store)
+    }
+
+    async fn checked(
+        objects: impl VersionedStore + 'static,
+        index: impl ReminderIndex + 'static,
+        format: u8,
+    ) -> Result<Self, StoreError> {
         let mut store = Self {
-            objects: Arc::new(store),
+            objects: Arc::new(objects),
+            index: Arc::new(index),
             id: Bytes::new(),
         };
-        let probe = Path::from(format!("Probe-{:x}", rand::random::<u128>()));
+        let probe = Path::from(probe_name());
 
         let checked = store.check_conditions(&probe).await;
         let removed = with_timeout(store.objects.remove(&probe)).await;
         checked.and(removed)?;
 
-        store.id = store.read_or_create_id().await?;
+        store.id = store.read_or_create_id(format).await?;
         Ok(store)
     }
 
-    async fn read_or_create_id(&self) -> Result<Bytes, StoreError> {
-        let path = Path::from(ID_PATH);
-        if self.read(&path).await?.is_none() {
-            let id = Bytes::copy_from_slice(&rand::random::<[u8; 8]>());
-            match self.save(&path, None, id).await {
-                Ok(_) | Err(StoreError::Conflict) => {}
-                Err(error) => return Err(error),
+    /// Also raises the store's format to `format`.
+    async fn read_or_create_id(&self, format: u8) -> Result<Bytes, StoreError> {
+        let (previous, id) = match self.read_id().await? {
+            Some(found) if found.format > format => {
+                return Err(StoreError::NewerFormat(found.format));
             }
+            Some(found) if found.format == format => return Ok(found.id),
+            Some(found) => (Some(found.version), found.id),
+            None => (None, Bytes::copy_from_slice(&rand::random::<[u8; 8]>())),
+        };
+
+        let path = Path::from(ID_PATH);
+        let save = self
+            .objects
+            .save(&path, previous.as_ref(), seal(format, id));
+        match with_timeout(save).await {
+            Ok(_) | Err(StoreError::Conflict) => {}
+            Err(error) => return Err(error),
         }
-        Ok(self.read(&path).await?.ok_or(StoreError::Replaced)?.1)
+        Ok(self.read_id().await?.ok_or(StoreError::Replaced)?.id)
+    }
+
+    async fn read_id(&self) -> Result<Option<StoreId>, StoreError> {
+        let path = Path::from(ID_PATH);
+        let Some((version, object)) = with_timeout(self.objects.load(&path)).await? else {
+            return Ok(None);
+        };
+        let format = object.first().map_or(FORMAT, |byte| FORMAT.max(*byte));
+        Ok(Some(StoreId {
+            id: unseal(format, &path, &object)?,
+            format,
+            version,
+        }))
     }
 
     /// A missing state only counts as new in the store that was opened.
     async fn check_id(&self) -> Result<(), StoreError> {
-        match self.read(&Path::from(ID_PATH)).await? {
-            Some((_, id)) if id == self.id => Ok(()),
+        match self.read_id().await? {
+            Some(found) if found.id == self.id => Ok(()),
             _ => Err(StoreError::Replaced),
         }
     }
@@ -130,7 +185,7 @@ impl StateStore {
         let Some((version, object)) = with_timeout(self.objects.load(path)).await? else {
             return Ok(None);
         };
-        Ok(Some((version, unseal(path, &object)?)))
+        Ok(Some((version, unseal(FORMAT, path, &object)?)))
     }
 
     pub(super) async fn is_current(
@@ -150,34 +205,72 @@ impl StateStore {
         previous: Option<&Version>,
         state: Bytes,
     ) -> Result<Version, StoreError> {
-        with_timeout(self.objects.save(path, previous, seal(state))).await
+        with_timeout(self.objects.save(path, previous, seal(FORMAT, state))).await
     }
 
-    /// Lists the objects directly under `prefix`. In a directory, a state is itself a directory.
-    pub(super) async fn list(&self, prefix: &Path) -> Result<Vec<Path>, StoreError> {
-        let listing = with_timeout(self.objects.plain().list_with_delimiter(Some(prefix))).await?;
-        let objects = listing.objects.into_iter().map(|object| object.location);
-        Ok(objects.chain(listing.common_prefixes).collect())
+    pub(super) async fn purge(&self, path: &Path) -> Result<(), StoreError> {
+        with_timeout(self.objects.purge(path)).await
     }
 
-    pub(super) async fn put_immutable(
+    /// Checks that the store is still there, and that `kind` can save a state of `size` bytes.
+    pub(super) async fn probe(&self, kind: &str, size: usize) -> Result<(), StoreError> {
+        self.check_id().await?;
+
+        let probe = Path::from_iter([kind, &probe_name()]);
+        let saved = self.save(&probe, None, vec![0; size].into()).await;
+        let removed = with_timeout(self.objects.remove(&probe)).await;
+        saved.and(removed)
+    }
+
+    /// Lists the states of `kind`.
+    pub(super) fn list(&self, kind: &str) -> StoreStream<'static, Path> {
+        let is_probe = |name: &str| name.starts_with(PROBE_PREFIX);
+        let paths = with_item_timeout(self.objects.list(&Path::from_iter([kind])));
+        paths
+            .try_filter(move |path| future::ready(!path.filename().is_some_and(is_probe)))
+            .boxed()
+    }
+
+    pub(super) async fn put_entry(
         &self,
-        path: &Path,
+        kind: &str,
+        entry: IndexEntry,
+        state: &Path,
         content: Bytes,
     ) -> Result<(), StoreError> {
-        with_timeout(self.objects.plain().put(path, seal(content))).await?;
-        Ok(())
+        let path = self.index.path(kind, entry);
+        with_timeout(self.index.put(&path, state, seal(FORMAT, content))).await
     }
 
-    pub(super) async fn get_immutable(&self, path: &Path) -> Result<Option<Bytes>, StoreError> {
-        let read = async { self.objects.plain().get(path).await?.bytes().await };
-        let object = with_timeout(async { if_found(read.await) }).await?;
-        object.map(|object| unseal(path, &object)).transpose()
+    pub(super) async fn get_entry<T: DeserializeOwned>(
+        &self,
+        kind: &str,
+        entry: IndexEntry,
+    ) -> Result<Option<T>, StoreError> {
+        let path = self.index.path(kind, entry);
+        let Some(object) = with_timeout(self.index.get(&path)).await? else {
+            return Ok(None);
+        };
+        let content = decode(&unseal(FORMAT, &path, &object)?);
+        content.map(Some).map_err(|_| StoreError::Format(path))
     }
 
-    pub(super) async fn remove_immutable(&self, path: &Path) -> Result<(), StoreError> {
-        with_timeout(async { if_found(self.objects.plain().delete(path).await) }).await?;
-        Ok(())
+    pub(super) async fn remove_entry(
+        &self,
+        kind: &str,
+        entry: IndexEntry,
+        state: &Path,
+    ) -> Result<(), StoreError> {
+        with_timeout(self.index.remove(&self.index.path(kind, entry), state)).await
+    }
+
+    pub(super) async fn entries_of(&self, state: &Path) -> Result<Vec<IndexEntry>, StoreError> {
+        with_timeout(self.index.entries_of(state)).await
+    }
+
+    /// Lists the index entries that are due by `until`.
+    pub(super) fn due_entries(&self, kind: &str, until: Duration) -> StoreStream<'_, IndexEntry> {
+        with_item_timeout(self.index.due(kind, until.as_secs()))
     }
 }
 
@@ -185,17 +278,17 @@ fn checksum(content: &[u8]) -> [u8; 8] {
     XxHash3_64::oneshot(content).to_be_bytes()
 }
 
-fn seal(content: Bytes) -> PutPayload {
+fn seal(format: u8, content: Bytes) -> PutPayload {
     let mut header: [u8; HEADER_BYTES] = rand::random();
-    header[0] = FORMAT;
+    header[0] = format;
     header[CHECKSUM_OFFSET..].copy_from_slice(&checksum(&content));
     PutPayload::from_iter([Bytes::copy_from_slice(&header), content])
 }
 
-fn unseal(path: &Path, object: &Bytes) -> Result<Bytes, StoreError> {
+fn unseal(format: u8, path: &Path, object: &Bytes) -> Result<Bytes, StoreError> {
     match object.split_at_checked(HEADER_BYTES) {
         Some((header, content))
-            if header[0] == FORMAT && header[CHECKSUM_OFFSET..] == checksum(content) =>
+            if header[0] == format && header[CHECKSUM_OFFSET..] == checksum(content) =>
         {
             Ok(object.slice(HEADER_BYTES..))
         }
@@ -208,6 +301,19 @@ pub(super) fn state_path(kind: &str, key: &str) -> Path {
     Path::from_iter([kind, &hex::encode(Sha256::digest(key))])
 }
 
+fn probe_name() -> String {
+    format!("{PROBE_PREFIX}{:x}", rand::random::<u128>())
+}
+
+/// Limits the wait for each item, so that the length of a listing is unlimited.
+fn with_item_timeout<'a, T: Send + 'a>(items: StoreStream<'a, T>) -> StoreStream<'a, T> {
+    let next = |mut items: StoreStream<'a, T>| async move {
+        let item = with_timeout(async { items.next().await.transpose() }).await?;
+        Ok(item.map(|item| (item, items)))
+    };
+    stream::try_unfold(items, next).boxed()
+}
+
 async fn with_timeout<T, E: Into<StoreError>>(
     operation: impl Future<Output = Result<T, E>>,
 ) -> Result<T, StoreError> {
@@ -217,6 +323,7 @@ async fn with_timeout<T, E: Into<StoreError>>(
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt;
     use futures::future::join_all;
     use object_store::memory::InMemory;
     use starling_golden::Fixtures;
@@ -232,8 +339,8 @@ mod tests {
     }
 
     impl VersionedStore for Unconditional {
-        fn plain(&self) -> &dyn ObjectStore {
-            self.inner.plain()
+        fn list(&self, prefix: &Path) -> StoreStream<'static, Path> {
+            self.inner.list(prefix)
         }
 
         fn load<'a>(&'a self, path: &'a Path) -> StoreFuture<'a, Option<(Version, Bytes)>> {
@@ -275,7 +382,9 @@ mod tests {
     async fn store_that_ignores_a_condition_is_refused() {
         for on_create in [false, true] {
             let inner = ConditionalPut(Arc::new(InMemory::new()));
-            let opened = StateStore::checked(Unconditional { inner, on_create }).await;
+            let index = SortedIndex(inner.0.clone());
+            let objects = Unconditional { inner, on_create };
+            let opened = StateStore::checked(objects, index, FORMAT).await;
             assert!(matches!(opened, Err(StoreError::Unconditional)));
         }
         assert!(StateStore::new(Arc::new(InMemory::new())).await.is_ok());
@@ -284,10 +393,37 @@ mod tests {
     #[tokio::test]
     async fn opening_leaves_only_the_id() {
         let store = StateStore::new(Arc::new(InMemory::new())).await.unwrap();
-        assert_eq!(
-            store.list(&Path::default()).await.unwrap(),
-            [Path::from(ID_PATH)]
-        );
+        let paths = store.objects.list(&Path::default());
+        let paths: Vec<_> = paths.try_collect().await.unwrap();
+        assert_eq!(paths, [Path::from(ID_PATH)]);
+    }
+
+    #[tokio::test]
+    async fn directory_of_format_2_is_raised_and_a_newer_one_is_left_alone() {
+        for (format, expected) in [(2, 3), (3, 3), (4, 4)] {
+            let dir = tempfile::tempdir().unwrap();
+            let objects = Directory::create(dir.path()).await.unwrap();
+            let path = Path::from(ID_PATH);
+            let id = seal(format, "id".into());
+            objects.save(&path, None, id).await.unwrap();
+
+            match StateStore::open(dir.path().to_str().unwrap()).await {
+                Ok(store) => assert_eq!((store.id.as_ref(), expected), (&b"id"[..], 3)),
+                Err(error) => assert!(matches!((error, format), (StoreError::NewerFormat(4), 4))),
+            }
+            assert_eq!(objects.load(&path).await.unwrap().unwrap().1[0], expected);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn listing_times_out_only_if_it_stalls() {
+        let after = |delay| tokio::time::sleep(delay).map(Ok);
+        let slow = stream::iter([OPERATION_TIMEOUT / 2; 5]).then(after);
+        let stalled = with_item_timeout(slow.chain(stream::pending()).boxed());
+
+        let items: Vec<_> = stalled.collect().await;
+        assert_eq!(items.len(), 6);
+        assert!(matches!(items[5], Err(StoreError::Timeout)));
     }
 
     #[tokio::test]
@@ -299,14 +435,14 @@ mod tests {
     #[test]
     fn damaged_or_truncated_object_is_refused() {
         let path = state_path("kind", "key");
-        let object = Bytes::from(seal("state".into()));
-        assert_eq!(unseal(&path, &object).unwrap(), "state");
+        let object = Bytes::from(seal(FORMAT, "state".into()));
+        assert_eq!(unseal(FORMAT, &path, &object).unwrap(), "state");
 
         for index in (CHECKSUM_OFFSET..object.len()).chain([0]) {
             let mut damaged = object.to_vec();
             damaged[index] ^= 1;
-            assert!(unseal(&path, &damaged.into()).is_err());
-            assert!(unseal(&path, &object.slice(..index)).is_err());
+            assert!(unseal(FORMAT, &path, &damaged.into()).is_err());
+            assert!(unseal(FORMAT, &path, &object.slice(..index)).is_err());
         }
     }
 

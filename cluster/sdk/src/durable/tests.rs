@@ -1,19 +1,21 @@
-//! Tests for saved states and the reminder index, on a store in memory.
+//! Tests for saved states and the reminder index, in memory and in a directory.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::TryStreamExt;
+use bytes::Bytes;
+use futures::{FutureExt, TryStreamExt};
 use object_store::memory::InMemory;
-use object_store::path::Path;
+use object_store::throttle::{ThrottleConfig, ThrottledStore};
 use serde::Deserialize;
 use starling_golden::json;
 
-use super::record::Record;
+use super::record::{IndexEntry, Record, State};
 use super::store::state_path;
 use super::*;
-use crate::actor::definition::ActorContext;
-use crate::actor::reminders::{Reminder, Timer};
+use crate::actor::definition::{ActorContext, unix_time};
+use crate::actor::reminders::{Reminder, Reminders, Timer};
+use crate::codec::encode_reply;
 
 const KIND: &str = "account";
 const KEY: &str = "k";
@@ -72,11 +74,30 @@ impl<A: Durable + Default> Loaded<A> {
     }
 }
 
-async fn empty_store() -> KindStore {
+fn kind_store(store: StateStore, kind: &str) -> KindStore {
     KindStore {
-        store: StateStore::new(Arc::new(InMemory::new())).await.unwrap(),
-        kind: KIND.into(),
+        store,
+        kind: kind.into(),
+        health: Arc::new(StoreHealth::new(|_| {})),
     }
+}
+
+async fn empty_store() -> KindStore {
+    let store = StateStore::new(Arc::new(InMemory::new())).await;
+    kind_store(store.unwrap(), KIND)
+}
+
+async fn directory_store(dir: &std::path::Path, kind: &str) -> KindStore {
+    kind_store(StateStore::open(dir.to_str().unwrap()).await.unwrap(), kind)
+}
+
+/// Returns the contents of all files under `path`.
+fn read_all(path: &std::path::Path) -> Vec<Vec<u8>> {
+    let Ok(entries) = std::fs::read_dir(path) else {
+        return vec![std::fs::read(path).unwrap()];
+    };
+    let files = entries.flat_map(|entry| read_all(&entry.unwrap().path()));
+    files.collect()
 }
 
 /// Returns a store whose record for [`KEY`] claims to belong to `key`, and has an unknown field.
@@ -127,15 +148,19 @@ async fn scan(store: &KindStore, is_owner: bool) -> usize {
 }
 
 async fn num_entries(store: &KindStore) -> usize {
-    let index = Path::from("Reminders/account");
-    store.store.list(&index).await.unwrap().len()
+    let entries = store.store.due_entries(&store.kind, 1_000_000_000 * HOUR);
+    entries.try_collect::<Vec<_>>().await.unwrap().len()
 }
 
 /// Leaves the index entry of a first write whose record has not arrived.
 async fn interrupt_write(store: &KindStore, due: Duration) {
-    let path = Path::from(format!("Reminders/account/{}-1-7", due.as_secs()));
+    let entry = IndexEntry::parse(&format!("{}-1-7", due.as_secs())).unwrap();
     let address = encode_reply(&(KEY, LabelSelector::default())).unwrap();
-    store.store.put_immutable(&path, address).await.unwrap();
+    store
+        .store
+        .put_entry(KIND, entry, &state_path(KIND, KEY), address)
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
@@ -227,18 +252,102 @@ async fn deletion_erases_everything_and_fences_an_older_activation() {
 }
 
 #[tokio::test]
+async fn deletion_erases_the_files_of_every_interrupted_write() {
+    const SECRET: u64 = u64::from_be_bytes(*b"a secret");
+
+    for num_saves in 0..3 {
+        let dir = tempfile::tempdir().unwrap();
+        let store = directory_store(dir.path(), KIND).await;
+        let mut account = load(&store).await;
+        account.actor.balance = SECRET;
+        for hours in 1..=num_saves {
+            account.save(Some(hours * HOUR)).await.unwrap();
+        }
+
+        let files = dir.path().join(state_path(KIND, KEY).as_ref());
+        std::fs::create_dir_all(&files).unwrap();
+        let root = std::fs::read(files.join("root")).unwrap_or(vec![7; 8]);
+        let lineage = u64::from_be_bytes(root.try_into().unwrap());
+        for sequence in 0..=num_saves {
+            for extension in ["state", "state#1"] {
+                let file = files.join(format!("{lineage:x}-{sequence}-7.{extension}"));
+                std::fs::write(file, SECRET.to_be_bytes()).unwrap();
+            }
+        }
+
+        interrupt_write(&store, 9 * HOUR).await;
+        load(&store).await.saved.delete().await.unwrap();
+        let has_secret = |file: &Vec<u8>| file.windows(8).any(|bytes| bytes == b"a secret");
+        assert!(!read_all(dir.path()).iter().any(has_secret));
+        assert_eq!(read_all(&files).len(), 3, "only the tombstone remains");
+        assert_eq!(num_entries(&store).await, 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn checkpoint_that_is_dropped_is_finished_before_the_rollback() {
+    let slow = ThrottleConfig {
+        wait_put_per_call: Duration::from_secs(1),
+        ..ThrottleConfig::default()
+    };
+    let objects = Arc::new(ThrottledStore::new(InMemory::new(), slow));
+    let store = kind_store(StateStore::new(objects).await.unwrap(), KIND);
+    let Loaded { actor, saved } = &mut load(&store).await;
+
+    actor.balance = 1;
+    let checkpoint = saved.checkpoint(actor, Reminders::default());
+    assert!(checkpoint.now_or_never().is_none());
+    actor.balance = 2;
+
+    saved.flush().await.unwrap();
+    saved.roll_back(actor).unwrap();
+    assert_eq!([actor.balance, load(&store).await.actor.balance], [1, 1]);
+    assert!(saved.is_current().await.unwrap());
+}
+
+#[tokio::test]
+async fn failed_write_is_reported_until_a_probe_succeeds_but_a_conflict_is_not() {
+    let dir = tempfile::tempdir().unwrap();
+    let (report, reports) = std::sync::mpsc::channel();
+    let health = StoreHealth::new(move |result| report.send(result.is_ok()).unwrap());
+    let store = KindStore {
+        health: Arc::new(health),
+        ..directory_store(dir.path(), KIND).await
+    };
+    let probe = async || {
+        store.probe_if_in_doubt().await;
+        Vec::from_iter(reports.try_iter())
+    };
+    let [mut blocked, mut winner, mut loser] =
+        [load(&store).await, load(&store).await, load(&store).await];
+
+    std::fs::write(dir.path().join(KIND), "").unwrap();
+    blocked.save(Some(HOUR)).await.unwrap_err();
+    assert_eq!(probe().await, [false, false]);
+
+    std::fs::remove_file(dir.path().join(KIND)).unwrap();
+    assert_eq!(probe().await, [true]);
+
+    winner.save(Some(HOUR)).await.unwrap();
+    loser.save(Some(HOUR)).await.unwrap_err();
+    assert!(probe().await.is_empty());
+}
+
+#[tokio::test]
 async fn scan_finds_a_reminder_only_on_its_owner_and_when_it_is_near() {
-    let store = empty_store().await;
-    let mut account = load(&store).await;
-    let now = unix_time();
+    let dir = tempfile::tempdir().unwrap();
+    for store in [empty_store().await, directory_store(dir.path(), KIND).await] {
+        let mut account = load(&store).await;
+        let now = unix_time();
 
-    for (due, found) in [(now + HOUR, 0), (now, 1), (now, 1)] {
-        account.actor.balance += 1;
-        account.save(Some(due)).await.unwrap();
+        for (due, found) in [(Duration::MAX, 0), (now + HOUR, 0), (now, 1), (now, 1)] {
+            account.actor.balance += 1;
+            account.save(Some(due)).await.unwrap();
 
-        assert_eq!(num_entries(&store).await, 1);
-        assert_eq!(scan(&store, false).await, 0);
-        assert_eq!(scan(&store, true).await, found);
+            assert_eq!(num_entries(&store).await, 1);
+            assert_eq!(scan(&store, false).await, 0);
+            assert_eq!(scan(&store, true).await, found);
+        }
     }
 }
 
@@ -263,5 +372,31 @@ async fn scan_fences_an_abandoned_write_before_it_removes_the_entry() {
         assert_eq!(scan(&store, true).await, 0);
         assert!(!writer.saved.is_current().await.unwrap());
         assert_eq!(num_entries(&store).await, remaining);
+    }
+}
+
+#[tokio::test]
+async fn frozen_directory_of_every_format_opens_with_its_states_and_reminders() {
+    for format in [2, 3] {
+        let dir = starling_golden::stored_sample("actor-store", format);
+        // The second time, there is nothing left to migrate.
+        for _ in 0..2 {
+            let store = directory_store(dir.path(), "ledger").await;
+            let alice = store.load("alice").await.unwrap().record;
+            let entries: Vec<String> = decode_state(&alice.state.unwrap().encoded).unwrap();
+            assert_eq!(entries, ["first", "second"]);
+
+            for (key, num_due) in [("bob", 1), ("alice", 2)] {
+                let record = store.load(key).await.unwrap().record;
+                let entry = record.entry.unwrap();
+                let until = record.reminders.first().unwrap().due;
+                let due = store.store.due_entries("ledger", until);
+                let due: Vec<_> = due.try_collect().await.unwrap();
+                assert_eq!((due.len(), due.contains(&entry)), (num_due, true));
+
+                let address = store.store.get_entry::<Address>("ledger", entry).await;
+                assert_eq!(address.unwrap().unwrap().0, key);
+            }
+        }
     }
 }

@@ -2,14 +2,16 @@
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use futures::stream::BoxStream;
 use object_store::path::Path;
-use object_store::{ObjectStore, PutPayload, UpdateVersion};
+use object_store::{PutPayload, UpdateVersion};
 use thiserror::Error;
 
 /// Identifies one write of an object.
 pub(super) type Version = UpdateVersion;
 
 pub(super) type StoreFuture<'a, T> = BoxFuture<'a, Result<T, StoreError>>;
+pub(super) type StoreStream<'a, T> = BoxStream<'a, Result<T, StoreError>>;
 
 /// An error of a [`crate::StateStore`].
 #[derive(Debug, Error)]
@@ -33,6 +35,11 @@ pub enum StoreError {
         "{0} is damaged, or has the format of another release; restore it from a backup, or use a new store"
     )]
     Format(Path),
+    /// The store has a format that this release does not know.
+    #[error(
+        "the store has format {0}, written by a newer Starling; upgrade this node, or restore a backup"
+    )]
+    NewerFormat(u8),
     /// A directory has no current version of the object, or it kept changing during a read.
     #[error("found no current version of {0}; if this persists, its files are damaged")]
     NoCurrentVersion(Path),
@@ -42,19 +49,30 @@ pub enum StoreError {
     /// The store did not respond in time.
     #[error("the store did not respond in time")]
     Timeout,
-    /// The directory could not be created.
-    #[error("failed to create the directory: {0}")]
+    /// The directory could not be created, read or written.
+    #[error("failed to access the directory: {0}")]
     Directory(#[from] std::io::Error),
     /// The store returned an error.
     #[error(transparent)]
     Store(#[from] object_store::Error),
 }
 
+impl StoreError {
+    /// Returns whether the store as a whole is at fault, rather than one object.
+    pub(super) fn is_outage(&self) -> bool {
+        matches!(
+            self,
+            Self::Replaced | Self::Timeout | Self::Directory(_) | Self::Store(_)
+        )
+    }
+}
+
 /// A version of `None` stands for an object that does not exist.
 pub(super) trait VersionedStore: std::fmt::Debug + Send + Sync {
-    /// Returns the underlying store, for listings and for objects that never change.
-    fn plain(&self) -> &dyn ObjectStore;
+    /// Lists the objects under `prefix`.
+    fn list(&self, prefix: &Path) -> StoreStream<'static, Path>;
 
+    /// Returns only a version that a power failure cannot undo.
     fn load<'a>(&'a self, path: &'a Path) -> StoreFuture<'a, Option<(Version, Bytes)>>;
 
     fn is_current<'a>(
@@ -70,6 +88,11 @@ pub(super) trait VersionedStore: std::fmt::Debug + Send + Sync {
         previous: Option<&'a Version>,
         payload: PutPayload,
     ) -> StoreFuture<'a, Version>;
+
+    /// Erases what earlier and interrupted writes of an object have left behind.
+    fn purge<'a>(&'a self, _path: &'a Path) -> StoreFuture<'a, ()> {
+        Box::pin(async { Ok(()) })
+    }
 
     /// Removes an object that nothing else uses.
     fn remove<'a>(&'a self, path: &'a Path) -> StoreFuture<'a, ()>;

@@ -1,53 +1,27 @@
 //! One instance of a keyed actor, from its constructor until it stops.
 
 use std::future::ready;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
-use futures::future::BoxFuture;
-use starling_cluster::transport::stream::{Context, RpcError};
-use starling_ids::NodeId;
+use futures::future::{BoxFuture, Shared};
+use starling_cluster::transport::stream::RpcError;
 use starling_metrics::Metric;
+use tokio::sync::Notify;
 use tokio::time::Instant;
-use tracing::{Instrument, Span};
+use tracing::Instrument;
 
-use super::persistence::{KindStorage, Persistence, REMINDER_HORIZON};
+use super::kind::KindSpec;
+use super::persistence::REMINDER_HORIZON;
 use super::protocol::from_handler;
 use super::status::KeyStatus;
-use crate::actor::definition::{Actor, ActorContext, MAX_TIMERS, unix_time};
+use crate::actor::checkpoint::{Checkpoints, Delivery, Phase};
+use crate::actor::definition::{Actor, ActorContext, Durability, MAX_TIMERS, unix_time};
 use crate::actor::envelope::Envelope;
 use crate::actor::reminders::Reminder;
 use crate::call_context::{CallInfo, outgoing_context};
 use crate::codec::decode_request;
-
-pub(crate) type Constructor<A> = dyn Fn(&str) -> A + Send + Sync;
-
-pub(super) type StopSignal<A> = dyn Fn(&A) -> BoxFuture<'static, ()> + Send + Sync;
-
-/// How the activations of a kind are created and limited.
-pub(super) struct KindSpec<A> {
-    pub(super) name: String,
-    pub(super) node: NodeId,
-    pub(super) constructor: Box<Constructor<A>>,
-    pub(super) storage: Option<Box<dyn KindStorage<A>>>,
-    /// Identifies the store of a durable kind.
-    pub(super) store_id: Option<String>,
-    pub(super) stop_signal: Box<StopSignal<A>>,
-    pub(super) turn_span: fn(&str, &str, &mut Context) -> Span,
-    pub(super) idle_timeout: Duration,
-    pub(super) handler_timeout: Duration,
-    pub(super) max_activations: usize,
-}
-
-impl<A> KindSpec<A> {
-    pub(super) fn count_call(&self, outcome: &'static str) {
-        let kind = self.name.clone();
-        metrics::counter!(Metric::SdkActorCalls.name(), "kind" => kind, "outcome" => outcome)
-            .increment(1);
-    }
-}
 
 /// Why an activation ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,8 +52,9 @@ impl Deactivation {
 pub(super) struct Activation<A: Actor> {
     actor: A,
     context: ActorContext<A>,
-    pub(super) stop_signal: BoxFuture<'static, ()>,
-    persistence: Option<Box<dyn Persistence<A>>>,
+    pub(super) stop_signal: Shared<BoxFuture<'static, ()>>,
+    /// Notified by each checkpoint.
+    progress: Arc<Notify>,
     spec: Arc<KindSpec<A>>,
     status: Arc<KeyStatus>,
 }
@@ -97,17 +72,18 @@ impl<A: Actor> Activation<A> {
         callers: Option<Vec<(String, u64)>>,
     ) -> Result<Option<Self>, RpcError> {
         let has_request = callers.is_some();
+        let progress = Arc::new(Notify::new());
         let starting = async {
             let mut actor = (spec.constructor)(context.key());
-            let storage = spec.storage.as_ref();
-            let mut persistence =
-                storage.map(|storage| storage.open(context.key(), context.selector()));
-            if let Some(persistence) = &mut persistence {
+            if let Some(storage) = &spec.storage {
+                let mut persistence = storage.open(context.key(), context.selector());
                 persistence.load(&mut actor).await?;
                 if !has_request && persistence.reminders().first().is_none() {
                     return Ok(None);
                 }
                 context.reminders = Some(persistence.reminders().clone());
+                let checkpoints = Checkpoints::new(persistence, progress.clone());
+                context.durability = Durability::Durable(checkpoints);
             }
 
             actor.started(&mut context).await?;
@@ -116,17 +92,20 @@ impl<A: Actor> Activation<A> {
                     "call `delete` in a request, not in `started`",
                 ));
             }
-            if let (Some(persistence), Some(reminders)) = (&mut persistence, &mut context.reminders)
+            if let Durability::Durable(saved) = &mut context.durability
+                && let Phase::Starting(loaded) = std::mem::take(&mut saved.phase)
+                && let Some(reminders) = &mut context.reminders
             {
-                reminders.merge_repeated(persistence.reminders());
+                reminders.merge_repeated(&loaded);
+                let persistence = &mut saved.persistence;
                 persistence.save(&mut actor, reminders.clone()).await?;
             }
 
             Ok(Some(Self {
-                stop_signal: (spec.stop_signal)(&actor),
+                stop_signal: (spec.stop_signal)(&actor).shared(),
                 actor,
                 context,
-                persistence,
+                progress: progress.clone(),
                 spec: spec.clone(),
                 status: status.clone(),
             }))
@@ -136,7 +115,7 @@ impl<A: Actor> Activation<A> {
         call.callers = callers.unwrap_or_default();
         status.begin_turn("started", &mut call);
         let starting = CallInfo::new(spec.node.clone(), call).scope(starting);
-        let started = isolate(spec.handler_timeout, starting).await;
+        let started = spec.isolate(&progress, starting).await;
         status.end_turn();
         started?.map_err(from_handler)
     }
@@ -144,8 +123,8 @@ impl<A: Actor> Activation<A> {
     /// Returns whether the state in memory is the latest saved one. A node that was frozen or cut
     /// off cannot tell from membership alone.
     pub(super) async fn is_current(&mut self) -> Result<bool, RpcError> {
-        match &mut self.persistence {
-            Some(persistence) => persistence.is_current().await,
+        match self.context.checkpoints() {
+            Some(saved) => saved.persistence.is_current().await,
             None => Ok(true),
         }
     }
@@ -163,21 +142,23 @@ impl<A: Actor> Activation<A> {
 
     /// Runs the handler, and saves the state before it responds.
     pub(super) async fn handle(&mut self, envelope: Envelope<A>) -> Result<(), Deactivation> {
-        let kind = [("kind", self.spec.name.clone())];
+        let spec = self.spec.clone();
+        let progress = self.progress.clone();
         let began = Instant::now();
-        metrics::histogram!(Metric::SdkActorQueueSeconds.name(), &kind)
+        metrics::histogram!(Metric::SdkActorQueueSeconds.name(), "kind" => spec.name.clone())
             .record(began - envelope.queued_at);
 
+        let is_one_way = envelope.is_one_way();
         let (mut turn, mut responder) = envelope.open();
-        let timeout = self.spec.handler_timeout;
-        let (peer, mut call) = match &turn.call {
-            Some(call) => (call.peer.clone(), call.child()),
-            None => (self.spec.node.clone(), outgoing_context(Duration::MAX)),
-        };
-        let method = A::method_name(&turn.request).unwrap_or("handle");
-        let span = (self.spec.turn_span)(&self.spec.name, method, &mut call);
-        self.status.begin_turn(method, &mut call);
-        turn.call = Some(CallInfo::new(peer, call));
+        let span = spec.begin_turn(&mut turn, |method, call| {
+            self.status.begin_turn(method, call);
+            if is_one_way {
+                call.time_left = call.time_left.max(spec.handler_timeout);
+            }
+        });
+        if let Some(saved) = self.context.checkpoints() {
+            saved.one_way_call = turn.call.clone().filter(|_| is_one_way);
+        }
 
         let transaction = async {
             let result = turn
@@ -187,21 +168,14 @@ impl<A: Actor> Activation<A> {
             if result.is_ok() {
                 self.commit().await?;
             } else {
-                self.roll_back()?;
+                self.roll_back().await?;
             }
             let result = result.map(|outcome| outcome.map_errors(from_handler));
             Ok(result.map_err(from_handler))
         };
-        let finished = isolate(timeout, transaction).instrument(span).await;
+        let finished = spec.isolate(&progress, transaction).instrument(span).await;
         let finished = finished.and_then(|committed| committed);
-
-        metrics::histogram!(Metric::SdkActorTurnSeconds.name(), &kind).record(began.elapsed());
-        self.spec.count_call(match &finished {
-            Ok(Ok(_)) => "ok",
-            Ok(Err(_)) if responder.is_closed() => "cancelled",
-            Ok(Err(_)) => "error",
-            Err(_) => "failed",
-        });
+        spec.end_turn(began, &finished, &responder);
 
         match finished {
             Ok(result) => responder.respond(result),
@@ -218,17 +192,30 @@ impl<A: Actor> Activation<A> {
         Ok(())
     }
 
-    /// Delivers the earliest reminder. The handler's own save removes it from the store.
-    pub(super) async fn remind(&mut self) -> Result<(), Deactivation> {
+    /// Delivers the earliest reminder. The handler's final save removes it from the store.
+    pub(super) async fn remind(
+        &mut self,
+        has_moved: impl Fn() -> bool + Send + Sync + 'static,
+    ) -> Result<(), Deactivation> {
         let reminders = self.context.reminders.as_ref();
         let Some(reminder) = reminders.and_then(|all| all.first().cloned()) else {
             return Ok(());
         };
-        self.context.cancel_timer(&reminder.timer);
+        self.context.remove_timer(&reminder.timer);
 
         let origin = reminder.origin.clone();
         let call = origin.map(|origin| CallInfo::new(self.spec.node.clone(), origin));
-        let handled = match decode_request(&reminder.request) {
+        let request = decode_request(&reminder.request);
+
+        let stop_signal = self.stop_signal.clone();
+        let must_leave = move || has_moved() || stop_signal.clone().now_or_never().is_some();
+        self.replace_phase(Phase::Reminder(Box::new(Delivery {
+            reminder,
+            must_leave: Box::new(must_leave),
+            interrupt: Arc::default(),
+        })));
+        let has_run = request.is_ok();
+        let handled = match request {
             Ok(request) => self.handle(Envelope::one_way(request, call)).await,
             Err(error) => {
                 tracing::warn!(%error, "a reminder does not fit the actor's request type");
@@ -236,18 +223,32 @@ impl<A: Actor> Activation<A> {
             }
         };
 
-        if let Err(error) = self.retry_if_pending(reminder).await {
+        // A handler that was interrupted for a move has not failed, so it gets no backoff.
+        if let Some(Phase::Reminder(delivery)) = self.replace_phase(Phase::Request)
+            && !(has_run && handled.is_ok() && (delivery.must_leave)())
+            && let Err(error) = self.retry_if_pending(delivery.reminder).await
+        {
             tracing::warn!(%error, "failed to reschedule a reminder");
             return Err(Deactivation::Failed);
         }
         handled
     }
 
+    fn replace_phase(&mut self, phase: Phase) -> Option<Phase> {
+        let saved = self.context.checkpoints()?;
+        Some(std::mem::replace(&mut saved.phase, phase))
+    }
+
     /// Saves the backoff, so that a reminder that crashes the actor does not hold up the others.
     async fn retry_if_pending(&mut self, reminder: Reminder) -> Result<(), RpcError> {
-        if let Some(persistence) = &mut self.persistence
-            && persistence.reminders().first() == Some(&reminder)
-        {
+        let Durability::Durable(Checkpoints { persistence, .. }) = &mut self.context.durability
+        else {
+            return Ok(());
+        };
+        // A handler that timed out may have left a checkpoint unfinished.
+        persistence.flush().await.ok();
+
+        if persistence.reminders().get(&reminder.timer) == Some(&reminder) {
             let mut reminders = persistence.reminders().clone();
             reminders.retry(reminder, unix_time());
             self.context.reminders = Some(reminders.clone());
@@ -271,18 +272,24 @@ impl<A: Actor> Activation<A> {
     }
 
     async fn commit(&mut self) -> Result<(), RpcError> {
-        let reminders = self.context.reminders.clone().unwrap_or_default();
-        match &mut self.persistence {
-            Some(persistence) if self.context.is_deleting => persistence.delete().await,
-            Some(persistence) => persistence.save(&mut self.actor, reminders).await,
-            None => Ok(()),
-        }
-    }
-
-    fn roll_back(&mut self) -> Result<(), RpcError> {
-        let Some(persistence) = &mut self.persistence else {
+        let Durability::Durable(Checkpoints { persistence, .. }) = &mut self.context.durability
+        else {
             return Ok(());
         };
+        if self.context.is_deleting {
+            return persistence.delete().await;
+        }
+        let reminders = self.context.reminders.clone().unwrap_or_default();
+        persistence.save(&mut self.actor, reminders).await
+    }
+
+    /// Returns to the last checkpoint, which a cancellation may have left unfinished.
+    async fn roll_back(&mut self) -> Result<(), RpcError> {
+        let Durability::Durable(Checkpoints { persistence, .. }) = &mut self.context.durability
+        else {
+            return Ok(());
+        };
+        persistence.flush().await?;
         self.context.reminders = Some(persistence.reminders().clone());
         persistence.roll_back(&mut self.actor)
     }
@@ -292,7 +299,7 @@ impl<A: Actor> Activation<A> {
             return;
         }
 
-        let timeout = self.spec.handler_timeout;
+        let spec = self.spec.clone();
         let stopping = async {
             self.actor.stopped().await;
             if reason == Deactivation::Stale || self.context.is_deleting {
@@ -300,20 +307,8 @@ impl<A: Actor> Activation<A> {
             }
             self.commit().await
         };
-        if let Err(error) | Ok(Err(error)) = isolate(timeout, stopping).await {
+        if let Err(error) | Ok(Err(error)) = spec.isolate(&Notify::new(), stopping).await {
             tracing::warn!(%error, "keyed actor failed to stop cleanly");
         }
-    }
-}
-
-/// Runs actor code. After an error, the actor's fields may be inconsistent.
-async fn isolate<T>(timeout: Duration, work: impl Future<Output = T>) -> Result<T, RpcError> {
-    let caught = AssertUnwindSafe(Box::pin(work)).catch_unwind();
-    match tokio::time::timeout(timeout, caught).await {
-        Ok(Ok(output)) => Ok(output),
-        Ok(Err(_)) => Err(RpcError::internal("the actor panicked; see its node's log")),
-        Err(_) => Err(RpcError::internal(format!(
-            "the actor did not return within its handler timeout of {timeout:?}"
-        ))),
     }
 }

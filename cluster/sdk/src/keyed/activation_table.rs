@@ -17,12 +17,14 @@ use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{interval, sleep, timeout};
 
-use super::activation::{Activation, Deactivation, KindSpec};
+use super::activation::{Activation, Deactivation};
 use super::client::KeyedActors;
 use super::handover::Handover;
+use super::kind::KindSpec;
 use super::persistence::{REMINDER_HORIZON, REMINDER_SCAN_INTERVAL};
 use super::placement::{Placement, PlacementCache};
-use super::protocol::{ActorInfo, KindEndpoints, ListRequest, not_owner};
+use super::protocol::{ActorInfo, KindEndpoints, ListRequest, from_handler, not_owner};
+use super::read_only;
 use super::status::KeyStatus;
 use crate::actor::definition::{Actor, ActorContext, ActorSender, Replies};
 use crate::actor::envelope::{Envelope, MAILBOX_CAPACITY, mailbox_full};
@@ -32,6 +34,9 @@ use crate::server::drain::DrainState;
 
 /// How often a host checks whether its moved keys have stopped. A shorter handover causes no gossip.
 const HANDOVER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a store that has failed is probed.
+const STORE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_CONCURRENT_READS: usize = 16_384;
 
 /// Boxed, because a channel allocates its slots 32 at a time.
 type MailboxSender<A> = mpsc::Sender<Box<Envelope<A>>>;
@@ -61,6 +66,8 @@ pub(super) struct ActivationTable<A: Actor> {
     owners_changed: Notify,
     /// Counts the key tasks.
     pub(super) active: Arc<ConcurrencyLimiter>,
+    /// Counts the running read-only requests.
+    pub(super) reads: Arc<ConcurrencyLimiter>,
     pub(super) tasks: TaskSpawner,
 }
 
@@ -72,6 +79,7 @@ impl<A: Actor> ActivationTable<A> {
             handover: Handover::new(mesh, endpoints, spec.handler_timeout),
             slots: Mutex::default(),
             active: ConcurrencyLimiter::new(spec.max_activations),
+            reads: ConcurrencyLimiter::new(MAX_CONCURRENT_READS),
             tasks: TaskSpawner::closed(usize::MAX),
             owners_changed: Notify::new(),
             spec: Arc::new(spec),
@@ -85,6 +93,11 @@ impl<A: Actor> ActivationTable<A> {
         selector: LabelSelector,
         envelope: Envelope<A>,
     ) -> Result<(), RpcError> {
+        let read_only = self.spec.read_only.as_ref();
+        if read_only.is_some_and(|filter| filter.matches(envelope.request())) {
+            return self.spawn_read(key, selector, envelope);
+        }
+
         let slots = self.slots.lock();
         let is_from_itself = |slot: &Slot<A>| {
             current_call().is_some_and(|call| slot.status.is_sender(&call.context.callers))
@@ -99,6 +112,47 @@ impl<A: Actor> ActivationTable<A> {
         };
         slot.status.check_cycle(envelope.callers())?;
         try_send(&slot.mailbox, envelope)
+    }
+
+    fn spawn_read(
+        self: &Arc<Self>,
+        key: &str,
+        selector: LabelSelector,
+        envelope: Envelope<A>,
+    ) -> Result<(), RpcError> {
+        if !self.owns(key, &selector) {
+            return Err(not_owner());
+        }
+        self.check_store()?;
+        let permits = [
+            self.reads.try_acquire()?,
+            DrainState::from_mesh(&self.mesh).outgoing.try_acquire()?,
+        ];
+
+        let key = Arc::<str>::from(key);
+        let myself = self.sender_to(key.clone(), selector.clone());
+        let mut context = ActorContext::new(self.mesh.clone(), key, myself);
+        context.selector = selector;
+
+        let spec = self.spec.clone();
+        let read = async move {
+            let _permits = permits;
+            read_only::answer(&spec, context, envelope).await;
+        };
+        if !self.tasks.spawn(read) {
+            return Err(not_running());
+        }
+        Ok(())
+    }
+
+    /// Returns a sender that activates the key if need be.
+    fn sender_to(self: &Arc<Self>, key: Arc<str>, selector: LabelSelector) -> ActorSender<A> {
+        let table = self.clone();
+        ActorSender::new(move |request| {
+            let envelope = Envelope::one_way(request, current_call());
+            let queued = table.enqueue(&key, selector.clone(), envelope);
+            queued.map_err(from_handler)
+        })
     }
 
     /// Activates a key for its reminders.
@@ -162,7 +216,7 @@ impl<A: Actor> ActivationTable<A> {
         // A task that is not spawned removes its slot.
         drop(slots);
         if !self.tasks.spawn(task.run()) {
-            return Err(RpcError::unavailable("the host is not running"));
+            return Err(not_running());
         }
         Ok(())
     }
@@ -260,6 +314,14 @@ impl<A: Actor> ActivationTable<A> {
         }
     }
 
+    /// Keeps the node's report on the store up to date. Runs until dropped.
+    pub(super) async fn watch_store(&self) {
+        while let Some(storage) = &self.spec.storage {
+            sleep(STORE_CHECK_INTERVAL).await;
+            storage.check_health().await;
+        }
+    }
+
     pub(super) fn list(&self, request: ListRequest) -> Replies<ActorInfo> {
         if request.saved {
             let storage = self.spec.storage.as_ref();
@@ -318,6 +380,10 @@ fn try_send<A: Actor>(mailbox: &MailboxSender<A>, envelope: Envelope<A>) -> Resu
             TrySendError::Full(_) => mailbox_full(),
             TrySendError::Closed(_) => has_stopped(),
         })
+}
+
+fn not_running() -> RpcError {
+    RpcError::unavailable("the host is not running")
 }
 
 fn has_stopped() -> RpcError {
@@ -492,7 +558,7 @@ impl<A: Actor> KeyTask<A> {
                 Box::pin(activation.handle(*envelope)).await?;
             }
             if activation.time_to_reminder() == Some(Duration::ZERO) && self.is_owner() {
-                Box::pin(activation.remind()).await?;
+                Box::pin(activation.remind(self.has_moved())).await?;
             }
 
             loop {
@@ -561,6 +627,13 @@ impl<A: Actor> KeyTask<A> {
 
     fn is_owner(&self) -> bool {
         self.table.owns(&self.key, &self.selector)
+    }
+
+    fn has_moved(&self) -> impl Fn() -> bool + Send + Sync + use<A> {
+        let table = self.table.clone();
+        let key = self.key.clone();
+        let selector = self.selector.clone();
+        move || !table.owns(&key, &selector)
     }
 
     fn has_owner(&self) -> bool {

@@ -5,6 +5,7 @@ use std::future::{pending, ready};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::join;
 use futures::{FutureExt, StreamExt, stream};
 use starling_cluster::discovery::{Lifecycle, PublishError};
 use starling_cluster::mesh::Mesh;
@@ -14,8 +15,8 @@ use starling_ids::{EndpointName, LabelSelector};
 use tokio::sync::oneshot;
 use tracing::Span;
 
-use super::activation::{Constructor, KindSpec};
 use super::activation_table::ActivationTable;
+use super::kind::{Constructor, KindSpec};
 use super::persistence::KindStorage;
 use super::placement::STORE_LABEL;
 use super::protocol::{CallMode, KeyedRequest, KindEndpoints, check_key};
@@ -55,6 +56,7 @@ impl<A: Actor> HostBuilder<A> {
                 storage: None,
                 turn_span: |kind, method, _| tracing::debug_span!("actor.turn", kind, method),
                 store_id: None,
+                read_only: None,
                 stop_signal: Box::new(|_| pending().boxed()),
                 idle_timeout: Duration::from_secs(600),
                 handler_timeout: Duration::from_secs(600),
@@ -70,7 +72,8 @@ impl<A: Actor> HostBuilder<A> {
     }
 
     /// Sets the time after which a handler counts as stuck. It is then dropped, and the actor starts
-    /// again as after a panic. Defaults to 10 minutes.
+    /// again as after a panic. The time starts again with every
+    /// [checkpoint](crate::ActorContext::checkpoint). Defaults to 10 minutes.
     pub fn handler_timeout(mut self, timeout: Duration) -> Self {
         self.spec.handler_timeout = timeout;
         self
@@ -101,15 +104,24 @@ impl<A: Actor> HostBuilder<A> {
         self
     }
 
-    /// Calls `create` with the kind.
+    #[cfg_attr(not(feature = "durable"), expect(dead_code))]
+    pub(crate) fn with_read_only(
+        mut self,
+        filter: impl Fn(&A::Request) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.spec.read_only = Some(Box::new(filter));
+        self
+    }
+
+    /// Calls `create` with the node and the kind.
     #[cfg_attr(not(feature = "durable"), expect(dead_code))]
     pub(crate) fn with_persistence(
         mut self,
         store_id: String,
-        create: impl FnOnce(String) -> Box<dyn KindStorage<A>>,
+        create: impl FnOnce(Mesh, String) -> Box<dyn KindStorage<A>>,
     ) -> Self {
         self.spec.store_id = Some(store_id);
-        self.spec.storage = Some(create(self.spec.name.clone()));
+        self.spec.storage = Some(create(self.mesh.clone(), self.spec.name.clone()));
         self
     }
 
@@ -118,10 +130,14 @@ impl<A: Actor> HostBuilder<A> {
     ///
     /// # Errors
     /// Fails if the kind is not a valid name or is already hosted here, if another host uses another
-    /// store, or if the node is leaving.
+    /// store, if read-only requests lack a store, or if the node is leaving.
     pub async fn start(self) -> Result<KeyedHost, SpawnError> {
         let Self { mesh, spec } = self;
         let endpoints = KindEndpoints::new(&spec.name)?;
+        if spec.read_only.is_some() && spec.storage.is_none() {
+            let message = "read-only requests are answered from the store; also call `durable`";
+            return Err(RpcError::invalid(message).into());
+        }
         let child_name = format!("keyed:{}", spec.name);
         let supervisor = SdkRegistry::from_mesh(&mesh)
             .supervisor(&mesh)
@@ -135,6 +151,7 @@ impl<A: Actor> HostBuilder<A> {
         let (running, is_running) = oneshot::channel();
         let running = Arc::new(parking_lot::Mutex::new(Some(running)));
         let active = table.active.clone();
+        let reads = table.reads.clone();
         let run = move || {
             let table = table.clone();
             let registration = registration.clone();
@@ -143,7 +160,8 @@ impl<A: Actor> HostBuilder<A> {
                 let _tasks = TaskOwner::open(&table.tasks);
                 let publish = registration.publish(&table);
                 let report = async { running.map(|running| running.send(())) };
-                tokio::join!(biased; table.watch_placement(), table.watch_reminders(), publish, report);
+                let watch_store = join(table.watch_reminders(), table.watch_store());
+                tokio::join!(biased; table.watch_placement(), watch_store, publish, report);
             }
         };
         let spec = supervised_task(&child_name, "keyed-actor-host", run);
@@ -156,6 +174,7 @@ impl<A: Actor> HostBuilder<A> {
             supervisor,
             child_name,
             active,
+            reads,
         })
     }
 }
@@ -265,6 +284,7 @@ pub struct KeyedHost {
     supervisor: SupervisorHandle,
     child_name: String,
     active: Arc<ConcurrencyLimiter>,
+    reads: Arc<ConcurrencyLimiter>,
 }
 
 impl KeyedHost {
@@ -294,9 +314,14 @@ impl KeyedHost {
     pub async fn drain(&self) {
         let published = self.set_lifecycle(Lifecycle::Draining);
         self.active.close();
+        self.reads.close();
         match published {
-            // The handler timeout and the capacity of a mailbox bound this.
-            Ok(()) => self.active.wait_idle().await,
+            // The handler timeout and the capacity of a mailbox bound this, unless a handler that
+            // cannot be interrupted keeps saving checkpoints.
+            Ok(()) => {
+                self.active.wait_idle().await;
+                self.reads.wait_idle().await;
+            }
             Err(error) => tracing::warn!(%error, "stopping keyed actors without a drain"),
         }
 

@@ -9,6 +9,8 @@ mod groups;
 mod keyed_actors;
 mod linked_actors;
 mod load_balancing;
+#[cfg(feature = "durable")]
+mod long_methods;
 mod pipelines;
 mod send;
 mod shutdown;
