@@ -154,13 +154,11 @@ fn discovery_messages() {
 }
 
 #[test]
-fn key_files_and_gossip_encryption() {
+fn key_id_and_gossip_encryption() {
     let key = ClusterKey::from_bytes([1; 32]);
     let single = KeyRing::from(&key);
     let ring = single.add(ClusterKey::from_bytes([2; 32])).unwrap();
     Fixtures::check("keys", |fixtures| {
-        fixtures.exact("key_file", single.to_secret_text().as_str());
-        fixtures.exact("key_ring_file", ring.to_secret_text().as_str());
         fixtures.exact("key_id", key.id().to_string());
         let sender = SenderId::new(&NodeId::new("a").unwrap(), Incarnation(1), 2);
         let mut sealer = GossipSealer::new(&ring.gossip_keys()[0], "starling", sender);

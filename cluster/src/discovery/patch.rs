@@ -61,6 +61,8 @@ struct RecordDetails {
     instance_details: Vec<InstanceDetails>,
     #[serde(default)]
     status: Bytes,
+    #[serde(default)]
+    write_errors: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -113,6 +115,7 @@ impl RecordPatch {
             removals: record.removals.clone(),
             instance_details: instance_details.collect(),
             status: record.status.clone(),
+            write_errors: record.write_errors.clone(),
         };
         // A replica built from a summary has no details to send.
         let record_details = (!record.partial).then_some(record_details);
@@ -234,6 +237,7 @@ impl RecordPatch {
             partial,
             uses_api_keys: self.uses_api_keys,
             status: details.status,
+            write_errors: details.write_errors,
         };
 
         if encoded_len(&record) > MAX_RECORD_BYTES {

@@ -16,6 +16,7 @@ use std::{fmt, io};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use starling_metrics::Metric;
+use starling_platform::fs::decode_text;
 use starling_platform::thread::spawn_blocking;
 use thiserror::Error;
 
@@ -263,11 +264,11 @@ async fn read_seed_file(path: &Path) -> io::Result<Vec<(usize, String)>> {
     let path = path.to_owned();
     // Reads from a network file system can block.
     let reading = spawn_blocking(move || {
-        let mut text = String::new();
+        let mut bytes = Vec::new();
         std::fs::File::open(&path)?
             .take(MAX_FILE_BYTES)
-            .read_to_string(&mut text)?;
-        Ok::<_, io::Error>(text)
+            .read_to_end(&mut bytes)?;
+        Ok::<_, io::Error>(decode_text(&bytes).into_owned())
     });
     let text = match tokio::time::timeout(RESOLVE_TIMEOUT, reading).await {
         Ok(read) => read.map_err(io::Error::other)??,

@@ -12,6 +12,7 @@
 mod extension;
 mod fatal_error;
 mod startup;
+mod write_errors;
 
 #[cfg(test)]
 mod tests;

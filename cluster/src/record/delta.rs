@@ -132,6 +132,7 @@ fn diff_instances(before: &NodeRecord, after: &NodeRecord) -> Option<Vec<Instanc
         && before.protocol == after.protocol
         && before.labels == after.labels
         && before.status == after.status
+        && before.write_errors == after.write_errors
         && before.removals == after.removals
         && before.address == after.address
         && before.instances.len() == after.instances.len();

@@ -158,6 +158,9 @@ pub struct NodeRecord {
     /// State of the node that is opaque to discovery.
     #[serde(default)]
     pub status: Bytes,
+    /// The error of each store on the node whose last write has failed.
+    #[serde(default)]
+    pub write_errors: BTreeMap<String, String>,
 }
 
 impl NodeRecord {
@@ -178,7 +181,13 @@ impl NodeRecord {
             partial: false,
             uses_api_keys: false,
             status: Bytes::new(),
+            write_errors: BTreeMap::new(),
         }
+    }
+
+    /// Returns whether the record has arrived with its labels and statuses.
+    pub fn is_complete(&self) -> bool {
+        self.version > 0 && !self.partial
     }
 
     /// Returns the state of the most active instance. A node without instances counts as serving

@@ -15,11 +15,11 @@ use std::collections::HashMap;
 
 use aws_lc_rs::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
 use bytes::Buf;
-use hkdf::Hkdf;
-use sha2::Sha256;
 use starling_ids::{Incarnation, NodeId};
 use thiserror::Error;
 use twox_hash::XxHash3_64;
+
+use super::hkdf;
 
 /// Bytes added to each payload.
 pub const OVERHEAD: usize = HEADER_LEN + TAG_LEN;
@@ -105,8 +105,7 @@ impl Drop for GossipKey {
 impl GossipKey {
     /// Wraps a gossip-specific secret derived from the cluster key, and derives its ID.
     pub fn new(secret: [u8; 32]) -> Self {
-        let mut id = [0u8; 4];
-        expand(&secret, &[b"starling gossip key id"], &mut id);
+        let id = hkdf::derive(&[], &secret, &[b"starling gossip key id"]);
         Self {
             id: u32::from_be_bytes(id),
             secret,
@@ -114,12 +113,8 @@ impl GossipKey {
     }
 
     fn cipher(&self, sender: SenderId) -> Cipher {
-        let mut key = [0u8; 32];
-        expand(
-            &self.secret,
-            &[b"starling gossip sender", &sender.0.to_be_bytes()],
-            &mut key,
-        );
+        let info: [&[u8]; 2] = [b"starling gossip sender", &sender.0.to_be_bytes()];
+        let mut key: [u8; 32] = hkdf::derive(&[], &self.secret, &info);
         let aead_key = UnboundKey::new(&CHACHA20_POLY1305, &key).map(LessSafeKey::new);
         super::keys::cluster_key::zeroize(&mut key);
         debug_assert!(aead_key.is_ok(), "any 32-byte key is valid");
@@ -150,15 +145,6 @@ impl Cipher {
         message.truncate(plaintext_len);
         Ok(message)
     }
-}
-
-/// HKDF-SHA256. Cannot fail for the outputs of at most 32 bytes used here.
-fn expand(secret: &[u8; 32], info: &[&[u8]], out: &mut [u8]) {
-    let result = Hkdf::<Sha256>::new(None, secret).expand_multi_info(info, out);
-    debug_assert!(
-        result.is_ok(),
-        "HKDF-SHA256 output must not exceed 8160 bytes"
-    );
 }
 
 /// Encrypts outgoing gossip.

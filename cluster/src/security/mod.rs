@@ -4,6 +4,7 @@
 //! and leave the process only in the key file or over TLS.
 
 mod gossip_encryption;
+mod hkdf;
 mod keys;
 mod tls;
 

@@ -109,7 +109,7 @@ metrics! {
     WorkerRemoteKvRequests Counter "starling_worker_remote_kv_requests_total" "Requests routed with a remote KV source, by `kind` (`remote_prefill`, `native_prefill` or `pull`) and `outcome`."
     WorkerPrefetches Counter "starling_worker_prefetches_total" "Prefixes loaded ahead of their request, by `reason` (`handover`, `warmup` or `queued`) and `outcome`."
     WorkerPrefetchedBlocks Counter "starling_worker_prefetched_blocks_total" "KV blocks loaded ahead of their request, by `reason`."
-    EngineUp Gauge "starling_engine_up" "1 if the remote engine is reachable and 0 otherwise, by `engine`."
+    EngineUp Gauge "starling_engine_up" "0 if the remote engine is unreachable, stalled or hung, and 1 otherwise, by `engine`."
     EngineRequests Counter "starling_engine_requests_total" "Requests to the remote engine by `engine` and `outcome`."
     EngineForeignListeners Counter "starling_engine_foreign_listeners_total" "Connections to a managed engine that were abandoned because another program listens on its port."
     EngineResumes Counter "starling_engine_resumes_total" "Sequences with earlier output that were sent to the remote engine, by `method`: `prompt`, `connector` or `regenerate`."

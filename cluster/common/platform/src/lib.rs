@@ -1,4 +1,4 @@
-//! The sockets and threads of a node, which a simulation can replace.
+//! The sockets, threads and disk faults of a node, which a simulation can replace.
 //!
 //! [`net`] and [`thread`] use the operating system unless a [`simulator`] is installed. The choice
 //! is made at run time, so a simulation runs the code that ships, and callers cannot ask which is in
@@ -6,6 +6,7 @@
 //! and `getrandom`.
 #![forbid(unsafe_code)]
 
+pub mod disk;
 pub mod fs;
 pub mod net;
 pub mod process_group;

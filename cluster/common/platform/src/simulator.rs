@@ -3,6 +3,7 @@
 use std::fmt::Debug;
 use std::io;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::sync::OnceLock;
 
 use futures::future::{BoxFuture, LocalBoxFuture};
@@ -26,6 +27,19 @@ pub trait Simulator: Sync {
 
     /// Runs `body` as a task of the process.
     fn spawn_thread(&self, name: String, body: ThreadBody);
+
+    /// Identifies the boot of the process's machine. A new value stands for a power loss.
+    fn boot_id(&self) -> String {
+        String::new()
+    }
+
+    /// Fails if the disk that holds a database takes no writes.
+    fn check_write(&self, _file: &Path) -> io::Result<()> {
+        Ok(())
+    }
+
+    /// Notes that a power loss would keep the present contents of a database and its log.
+    fn on_sync(&self, _file: &Path) {}
 }
 
 /// A simulated TCP listener.

@@ -8,10 +8,10 @@ use std::sync::Arc;
 use std::sync::atomic::{Ordering, compiler_fence};
 
 use derive_more::{Debug, Display};
-use hkdf::Hkdf;
 use serde::{Deserialize, Serialize};
-use sha2::Sha256;
 use thiserror::Error;
+
+use crate::security::hkdf;
 
 /// Public key ID for tables, logs and certificates. A truncated hash that does not reveal the key.
 #[derive(
@@ -69,14 +69,7 @@ impl ClusterKey {
 
     /// A 32-byte key for one purpose (HKDF-SHA256 with the label as info).
     pub fn derive(&self, label: &str) -> [u8; 32] {
-        let mut derived = [0; 32];
-        let expanded = Hkdf::<Sha256>::new(Some(b"starling/1"), &self.0.0)
-            .expand(label.as_bytes(), &mut derived);
-        debug_assert!(
-            expanded.is_ok(),
-            "32 bytes is a valid HKDF-SHA256 output length"
-        );
-        derived
+        hkdf::derive(b"starling/1", &self.0.0, &[label.as_bytes()])
     }
 
     /// Appends the secret as 64 hex digits. The caller must zeroize `text`.

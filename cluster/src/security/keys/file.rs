@@ -8,9 +8,10 @@ use std::io::{Read, Write};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use starling_platform::fs::decode_text;
 use thiserror::Error;
 
-use super::cluster_key::SecretText;
+use super::cluster_key::{SecretText, zeroize};
 use super::ring::ParseKeyRingError;
 use crate::security::{ClusterKey, KeyRing};
 
@@ -130,10 +131,13 @@ impl KeyRing {
     fn read(path: &Path) -> Result<Self, KeyFileError> {
         let file = File::open(path).map_err(io_error(path))?;
         check_permissions(path, &file.metadata().map_err(io_error(path))?)?;
-        let mut text = SecretText(String::with_capacity(4096));
-        file.take(MAX_FILE_BYTES)
-            .read_to_string(&mut text.0)
-            .map_err(io_error(path))?;
+
+        let mut bytes = Vec::with_capacity(4096);
+        let read = file.take(MAX_FILE_BYTES).read_to_end(&mut bytes);
+        let text = SecretText(decode_text(&bytes).into_owned());
+        zeroize(&mut bytes);
+        read.map_err(io_error(path))?;
+
         Self::parse(text.as_str()).map_err(|reason| KeyFileError::Malformed {
             path: path.to_owned(),
             reason,

@@ -50,7 +50,7 @@ pub enum KeyRingError {
 /// The text is neither a valid key nor a valid ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
-    "not a cluster key: expected the line \"starling cluster key v1\" and then 64 hex digits, or a key ring"
+    "not a cluster key: expected the line \"starling cluster key v1\" and then 64 hex digits, or a key ring; if the file has a later version, upgrade this node"
 )]
 pub struct ParseKeyRingError;
 
@@ -391,6 +391,24 @@ mod tests {
                 ParseKeyRingError,
                 "{bad}"
             );
+        }
+    }
+
+    #[test]
+    fn frozen_samples_open_whole_and_a_later_version_names_the_remedy() {
+        let sample = starling_golden::stored_sample("cluster-key", 1);
+        for (name, version, keys) in [
+            ("cluster.key", 0, vec![key(1)]),
+            ("ring.key", 1, vec![key(1), key(2)]),
+        ] {
+            let text = std::fs::read_to_string(sample.path().join(name)).unwrap();
+            let ring = KeyRing::parse(&text).unwrap();
+            assert_eq!(ring.version(), version);
+            assert_eq!(ring.ids(), Vec::from_iter(keys.iter().map(ClusterKey::id)));
+            assert_eq!(ring.to_secret_text().as_str(), text);
+
+            let error = KeyRing::parse(&text.replace(" v1", " v2")).unwrap_err();
+            assert!(error.to_string().contains("upgrade this node"));
         }
     }
 

@@ -5,7 +5,6 @@
 //! clock skew irrelevant. Certificates identify the key by its public ID and the node by a keyed
 //! hash.
 
-use hkdf::Hkdf;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose,
@@ -17,7 +16,7 @@ use rustls::{DistinguishedName, RootCertStore};
 use sha2::{Digest, Sha256};
 use starling_ids::NodeId;
 
-use crate::security::{ClusterKey, KeyId, TlsError};
+use crate::security::{ClusterKey, KeyId, TlsError, hkdf};
 
 /// Subject alternative name (SAN) in every leaf, used by clients that accept any node.
 pub(super) const ANY_NODE: &str = "node.starling";
@@ -35,12 +34,7 @@ pub(super) struct NodeNameHasher([u8; 32]);
 impl NodeNameHasher {
     /// Maps a [`local_name`] to the SAN used in certificates.
     pub(super) fn hash(&self, local_name: &str) -> String {
-        let mut hash = [0; 16];
-        let result = Hkdf::<Sha256>::new(None, &self.0).expand(local_name.as_bytes(), &mut hash);
-        debug_assert!(
-            result.is_ok(),
-            "16 bytes is a valid HKDF-SHA256 output length"
-        );
+        let hash: [u8; 16] = hkdf::derive(&[], &self.0, &[local_name.as_bytes()]);
         format!("{}.{ANY_NODE}", hex::encode(hash))
     }
 }

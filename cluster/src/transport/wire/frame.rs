@@ -13,8 +13,8 @@ use crate::transport::context::Context;
 /// Minimum and maximum supported protocol versions.
 ///
 /// Each minor release adds one version and keeps the one that its predecessor added, so only the
-/// ranges of adjacent releases overlap. Release 0.2 is the first that supports this.
-pub const PROTOCOL: (u16, u16) = (11, 11);
+/// ranges of adjacent releases overlap. Release 0.3 is the first that supports this.
+pub const PROTOCOL: (u16, u16) = (12, 12);
 
 /// Returns the highest version in both of two inclusive ranges.
 pub fn common_version(local: (u16, u16), peer: (u16, u16)) -> Option<u16> {
@@ -194,7 +194,7 @@ impl Hello {
 pub enum NegotiationError {
     /// The version ranges do not overlap.
     #[error(
-        "{} ({}) supports link protocol {} to {}, but {} ({}) supports {} to {}; upgrade one minor release at a time (see docs/guides/operate/upgrades.md)",
+        "{} ({}) supports link protocol {} to {}, but {} ({}) supports {} to {}; these releases cannot share a cluster; stop all nodes, and start them with the same release",
         .local.node, .local.software, .local.protocol.0, .local.protocol.1,
         .peer.node, .peer.software, .peer.protocol.0, .peer.protocol.1
     )]
@@ -248,7 +248,7 @@ mod tests {
     fn protocol_range_covers_this_and_the_previous_minor_release() {
         let minor: u16 = env!("CARGO_PKG_VERSION_MINOR").parse().unwrap();
         let newest = minor + 9;
-        assert_eq!(PROTOCOL, ((newest - 1).max(11), newest));
+        assert_eq!(PROTOCOL, ((newest - 1).max(12), newest));
     }
 
     #[test]
