@@ -131,8 +131,10 @@ pub struct CodecReport {
     /// Replaces the model's `generation_config.json`, if known.
     pub defaults: Option<EngineDefaults>,
     /// SGLang's `--preferred-sampling-params`: values for the fields that a `/generate` request omits.
-    #[serde(skip_serializing_if = "Option::is_none")]
     pub preferred_sampling: Option<EngineDefaults>,
+    /// Whether an engine with token routes lacks Starling's plugin, so that it parses a resumed
+    /// stream only in separate calls.
+    pub defers_resumed_parsing: bool,
 }
 
 impl CodecReport {
@@ -151,6 +153,7 @@ impl CodecReport {
             tool_difference: self.tool_difference.max(other.tool_difference),
             defaults: self.defaults.or(other.defaults),
             preferred_sampling: self.preferred_sampling.or(other.preferred_sampling),
+            defers_resumed_parsing: self.defers_resumed_parsing || other.defers_resumed_parsing,
         }
     }
 

@@ -87,6 +87,9 @@ pub struct RoutingConstraints {
     /// The [base](crate::adapters::RegisteredAdapter::base) of a registered `adapter`.
     #[serde(default)]
     pub adapter_base: Option<String>,
+    /// Excludes the workers with a [`REVISION_LABEL`], because the response began on one without.
+    #[serde(default)]
+    pub lacks_revision: bool,
 }
 
 impl RoutingConstraints {
@@ -137,7 +140,14 @@ impl RoutingConstraints {
 
     /// Returns whether `labels` match the required revision, if any.
     pub fn matches_revision(&self, labels: &Labels) -> bool {
-        self.revision.is_none() || labels.get(REVISION_LABEL) == self.revision.as_ref()
+        let is_pinned = self.revision.is_some() || self.lacks_revision;
+        !is_pinned || labels.get(REVISION_LABEL) == self.revision.as_ref()
+    }
+
+    /// Allows only the workers that have the same revision as `labels`, or like them have none.
+    pub fn pin_revision(&mut self, labels: &Labels) {
+        self.revision = labels.get(REVISION_LABEL).cloned();
+        self.lacks_revision = self.revision.is_none();
     }
 
     /// Returns whether a worker with `status` has or can load the required adapter, if any.

@@ -11,7 +11,7 @@ pub type ParamTable = &'static [(&'static str, &'static str)];
 
 /// Parameters that are forwarded to vLLM.
 pub const VLLM_PARAMS: ParamTable = &[
-    ("allowed_token_ids", "null"),
+    (ALLOWED_TOKEN_IDS, "null"),
     ("bad_words", "[]"),
     (LOGPROB_TOKEN_IDS, "[]"),
     ("repetition_detection", "{}"),
@@ -19,6 +19,11 @@ pub const VLLM_PARAMS: ParamTable = &[
     ("vllm_xargs", "{}"),
     ("watermarking", "null"),
 ];
+
+const ALLOWED_TOKEN_IDS: &str = "allowed_token_ids";
+
+/// The parameters that are lists of token IDs.
+pub const TOKEN_ID_PARAMS: ParamTable = &[(ALLOWED_TOKEN_IDS, "null"), (LOGPROB_TOKEN_IDS, "[]")];
 
 /// Replaces the top logprobs with those of the listed tokens.
 pub const LOGPROB_TOKEN_IDS: &str = "logprob_token_ids";

@@ -21,6 +21,7 @@ pub mod aliases;
 pub mod cache_miss;
 pub mod codec;
 pub mod constraints;
+pub mod control_tokens;
 pub mod decision;
 pub mod decision_trace;
 pub mod desired_state;

@@ -34,6 +34,18 @@ pub struct EngineLoad {
     pub tokens_cached: u64,
     /// Prompt and output tokens recomputed for resumed requests since start.
     pub tokens_recomputed: u64,
+    /// What a server can take now; `None` for an engine whose advertised limits always apply.
+    #[serde(default)]
+    pub capacity: Option<ServerCapacity>,
+}
+
+/// The limits of an external server, which its worker may learn under load.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerCapacity {
+    /// Replaces the advertised batch size. If it is set, further requests wait in the server.
+    pub max_num_seqs: Option<u32>,
+    /// The prefill backlog that the server has taken without queueing any of it, in tokens.
+    pub unqueued_tokens: u64,
 }
 
 /// Read times of a worker's offload tiers. Defaults are reported until the first read is measured.
@@ -172,6 +184,7 @@ impl LoadReport {
         let token_delta = self.load.prefill_tokens.abs_diff(previous_tokens);
         self.draining != previous.draining
             || self.cache_groups != previous.cache_groups
+            || self.load.capacity != previous.load.capacity
             || (sequences(self) == 0) != (sequences(previous) == 0)
             || sequences(self).abs_diff(sequences(previous)) * 4 > sequences(previous)
             || token_delta * 4 > previous_tokens.max(256)

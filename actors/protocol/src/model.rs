@@ -28,7 +28,7 @@ pub struct ModelCard {
     pub checkpoint: String,
     /// Maximum number of prompt and output tokens combined.
     pub context_length: u32,
-    /// Number of token ids; every id is below it. 0 if only the engine has the tokenizer.
+    /// Number of token ids; every id is below it. 0 if only the engine has the model's files.
     pub vocab_size: u32,
     /// Tokens per KV block.
     pub block_size: u32,
@@ -49,7 +49,12 @@ pub struct ModelCard {
 }
 
 impl ModelCard {
-    /// Returns whether `id` is in the vocabulary, or only the engine knows.
+    /// Returns whether workers have read the model's files, and so publish its tokenizer.
+    pub fn has_vocabulary(&self) -> bool {
+        self.vocab_size > 0
+    }
+
+    /// Returns whether `id` is in the vocabulary, or comes from the engine's own tokenizer.
     pub fn may_have_token(&self, id: TokenId) -> bool {
         id < self.vocab_size || !self.processing.has_tokenizer()
     }

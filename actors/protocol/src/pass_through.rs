@@ -96,6 +96,9 @@ pub const NAMED_TOOL_CHOICE: &str = "tool_choice.function";
 /// The entry of [`PassThroughRequest::extensions`] for a tokenization that must expand media. The
 /// response may be a chat completion with `prompt_token_ids`.
 pub const EXPAND_MEDIA: &str = "expand_media";
+/// The entry of [`PassThroughRequest::extensions`] for a prompt of token IDs that no node could
+/// check. Only an engine that checks them itself may get it.
+pub const UNCHECKED_TOKEN_IDS: &str = "token IDs without the node's --model";
 
 /// The media items of one chat that engines expand at a time.
 pub const MAX_CONCURRENT_EXPANSIONS: usize = 4;

@@ -46,6 +46,42 @@ pub struct SamplingParams {
     /// Reports the routed experts when the sequence ends.
     #[serde(default)]
     pub routed_experts: Option<RoutedExpertsParams>,
+    /// The parameters that only hold the model's defaults, which an engine's flags may replace.
+    #[serde(default)]
+    pub omitted: OmittedParams,
+}
+
+/// A set of the fields of [`SamplingDefaults`], with one bit for each.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct OmittedParams(u8);
+
+impl OmittedParams {
+    /// Returns the fields that `given` does not set.
+    pub fn of(given: SamplingDefaults) -> Self {
+        let flags = [
+            given.temperature.is_none(),
+            given.top_p.is_none(),
+            given.top_k.is_none(),
+            given.min_p.is_none(),
+            given.repetition_penalty.is_none(),
+        ];
+        let bits = flags.into_iter().rev().map(u8::from);
+        Self(bits.fold(0, |set, bit| (set << 1) | bit))
+    }
+
+    /// Iterates over the names of the fields.
+    pub fn names(self) -> impl Iterator<Item = &'static str> {
+        let names = [
+            "temperature",
+            "top_p",
+            "top_k",
+            "min_p",
+            "repetition_penalty",
+        ];
+        let indexed = names.into_iter().enumerate();
+        indexed.filter_map(move |(bit, name)| ((self.0 >> bit) & 1 == 1).then_some(name))
+    }
 }
 
 impl SamplingParams {
@@ -65,6 +101,7 @@ impl SamplingParams {
             extra: ExtraParams::default(),
             is_seed_generated: false,
             routed_experts: None,
+            omitted: OmittedParams::default(),
         }
     }
 

@@ -25,7 +25,7 @@ use crate::weights::{ProbeOutput, UpdateStage, WeightsTag};
 pub struct WorkerStatus {
     /// What the worker is doing.
     pub phase: WorkerPhase,
-    /// Explains a phase other than serving.
+    /// Explains a phase other than serving, or a stall.
     pub phase_reason: Option<String>,
     /// Prefill, decode or aggregated.
     pub role: WorkerRole,
@@ -96,6 +96,9 @@ pub struct WorkerStatus {
     /// The result of the test after the last load of weights.
     #[serde(default)]
     pub probe: ProbeOutput,
+    /// Whether the engine has gone silent. It keeps its requests, but other workers are preferred.
+    #[serde(default)]
+    pub is_stalled: bool,
 }
 
 impl WorkerStatus {
@@ -110,6 +113,11 @@ impl WorkerStatus {
     /// Encodes the status for service discovery.
     pub fn encode(&self) -> Bytes {
         encode(self)
+    }
+
+    /// Returns whether the engine has other weights than at its start.
+    pub fn has_changed_weights(&self) -> bool {
+        self.weights_epoch != self.startup_weights
     }
 
     /// Iterates over the names and digests of the LoRA adapters, except for those loaded on demand.
@@ -149,6 +157,18 @@ pub struct NodeStatus {
     /// Whether the node is the writer of its desired state.
     #[serde(default, rename = "writer")]
     pub is_writer: bool,
+    /// Whether the user has given the node's engine an API key.
+    #[serde(default, rename = "keyed-engine")]
+    pub has_keyed_engine: bool,
+    /// Whether the node runs a gateway with `--allow-unauthenticated`.
+    #[serde(default, rename = "allow-unauthenticated")]
+    pub allows_unauthenticated: bool,
+    /// The first error in the node's API keys file since the file last changed.
+    #[serde(default)]
+    pub api_keys_error: Option<String>,
+    /// Whether the node's gateway has lately evicted stored responses before they expired.
+    #[serde(default, rename = "evicting-responses")]
+    pub is_evicting_responses: bool,
 }
 
 impl NodeStatus {

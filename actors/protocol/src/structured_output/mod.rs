@@ -2,10 +2,14 @@
 //! compilation.
 
 mod complexity;
+pub mod conjunction;
+pub mod format_pattern;
 mod keywords;
+pub mod recognizer;
 pub(crate) mod regex_limits;
 pub mod schema;
 mod structural_tag;
+pub mod xgrammar;
 
 use std::collections::HashSet;
 
@@ -146,7 +150,7 @@ impl StructuredOutput {
 pub fn validate_unenforced(schema: &serde_json::Value) -> Result<(), StructuredOutputError> {
     let patterns = complexity::check_unenforced(schema)
         .map_err(|error| StructuredOutputError::Invalid(error.to_string()))?;
-    let text = Vec::from_iter(patterns).join("\n");
+    let text = patterns.join("\n");
     if text.len() > MAX_CONSTRAINT_BYTES {
         return Err(StructuredOutputError::too_large());
     }

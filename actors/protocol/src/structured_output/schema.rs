@@ -5,26 +5,16 @@ use std::collections::HashMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
+use super::keywords::{has_look_around, is_asserted_format};
 pub use super::keywords::{required, resolve};
-use super::{MAX_CONSTRAINT_BYTES, StructuredOutputError};
+use super::{MAX_CONSTRAINT_BYTES, StructuredOutputError, conjunction, format_pattern};
 
 /// The values of the `type` keyword.
-const TYPES: [&str; 7] = [
+pub(super) const TYPES: [&str; 7] = [
     "string", "number", "integer", "boolean", "null", "array", "object",
 ];
-/// Other values of `format` are annotations.
-const FORMATS: [&str; 10] = [
-    "date",
-    "time",
-    "date-time",
-    "duration",
-    "email",
-    "hostname",
-    "ipv4",
-    "ipv6",
-    "uuid",
-    "uri",
-];
+
+const UNSUPPORTED_KEYWORD: &str = "this use of the schema keyword";
 
 /// No output has this many characters, items or properties.
 const UNREACHABLE_COUNT: f64 = 10_000_000.0;
@@ -147,8 +137,13 @@ impl JsonSchema {
 /// Returns the error for a keyword of a strict schema that cannot be enforced.
 pub fn unsupported_keyword(keyword: &str) -> StructuredOutputError {
     StructuredOutputError::Invalid(format!(
-        "this use of the schema keyword `{keyword}` is not supported; remove it or set `strict` to false"
+        "{UNSUPPORTED_KEYWORD} `{keyword}` is not supported; remove it, or send the schema in a tool or `response_format` with `strict` set to false"
     ))
+}
+
+/// Returns whether an error message stems from [`unsupported_keyword`].
+pub fn names_unsupported_keyword(message: &str) -> bool {
+    message.contains(UNSUPPORTED_KEYWORD)
 }
 
 /// Returns the types that a schema declares or, failing that, implies.
@@ -180,22 +175,24 @@ pub fn variants(schema: &Value) -> Option<&Vec<Value>> {
     members.filter(|_| schema.get("properties").is_none())
 }
 
-/// Returns the keyword, if any, through which a value must match several schemas at once.
-pub fn intersection_keyword(schema: &Value) -> Option<&'static str> {
-    let keywords = schema.as_object()?;
-    let mut applicators = ["allOf", "anyOf", "oneOf", "$ref"].into_iter();
-    let found = applicators.find(|name| keywords.contains_key(*name))?;
-    let neutral = [found, "type", "$defs", "title", "description", "default"];
-    let is_assertion = |name: &String| !neutral.contains(&name.as_str());
-    (keywords.keys().any(is_assertion) || schema["allOf"].get(1).is_some()).then_some(found)
-}
-
 /// Copies `schema`, a part of `root`, without annotations and without the keywords that
-/// `enforcement` omits. Reachable `$ref` targets are collected in `$defs`.
+/// `enforcement` omits. Reachable `$ref` targets are collected in `$defs`, and the
+/// [tags of unions](conjunction::require_tags) become required.
 ///
 /// # Errors
 /// Fails if the result is too large, or if a strict schema has a keyword that no engine enforces.
 pub fn reduce(
+    root: &Value,
+    schema: &Value,
+    enforcement: Enforcement,
+) -> Result<Value, StructuredOutputError> {
+    let mut reduced = copy_assertions(root, schema, enforcement)?;
+    conjunction::require_tags(&mut reduced);
+    Ok(reduced)
+}
+
+/// Like [`reduce`], but adds no assertion.
+pub(super) fn copy_assertions(
     root: &Value,
     schema: &Value,
     enforcement: Enforcement,
@@ -254,10 +251,20 @@ impl<'a> Reducer<'a> {
         if schema.is_boolean() {
             return Ok(schema.clone());
         }
+        let pattern =
+            format_pattern::find(schema).filter(|_| self.enforcement != Enforcement::Shape);
         let mut reduced = Map::new();
         for (keyword, value) in schema.as_object().into_iter().flatten() {
             self.charge(1)?;
-            if let Some(value) = self.reduce_keyword(keyword, value)? {
+            let kept = match (keyword.as_str(), pattern) {
+                ("format", Some(_)) => None,
+                ("pattern", Some(pattern)) => {
+                    self.charge(pattern.len())?;
+                    Some(Value::from(pattern))
+                }
+                _ => self.reduce_keyword(keyword, value)?,
+            };
+            if let Some(value) = kept {
                 reduced.insert(keyword.clone(), value);
             }
         }
@@ -359,7 +366,7 @@ fn is_enforceable(root: &Value, keyword: &str, value: &Value) -> Option<bool> {
         _ if value.is_null() || is_unreachable_bound(keyword, value) => return None,
         "uniqueItems" if *value == false => return None,
         "propertyNames" if *value == json!({"type": "string"}) => return None,
-        "format" if FORMATS.iter().any(|name| value == name) => true,
+        "format" if is_asserted_format(value) => true,
         "type" => {
             is_type(value)
                 || items
@@ -383,10 +390,9 @@ fn is_enforceable(root: &Value, keyword: &str, value: &Value) -> Option<bool> {
         "minLength" | "maxLength" | "minItems" | "maxItems" | "minProperties" | "maxProperties" => {
             value.is_u64()
         }
-        "pattern" => value.as_str().is_some_and(|pattern| {
-            let look_around = ["(?=", "(?!", "(?<=", "(?<!"];
-            !look_around.iter().any(|group| pattern.contains(group))
-        }),
+        "pattern" => value
+            .as_str()
+            .is_some_and(|pattern| !has_look_around(pattern)),
         "uniqueItems"
         | "contains"
         | "not"
@@ -396,7 +402,8 @@ fn is_enforceable(root: &Value, keyword: &str, value: &Value) -> Option<bool> {
         | "dependentSchemas"
         | "unevaluatedItems"
         | "unevaluatedProperties"
-        | "$dynamicRef" => false,
+        | "$dynamicRef"
+        | "$recursiveRef" => false,
         _ => return None,
     })
 }

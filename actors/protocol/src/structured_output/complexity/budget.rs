@@ -1,6 +1,6 @@
 //! The limits on a constraint, and the costs that count toward them.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 
 use thiserror::Error;
 
@@ -52,11 +52,35 @@ pub(crate) enum ComplexityError {
     NestedId,
     #[error("`type` lists a type twice; remove the duplicate")]
     DuplicateType,
-    #[error("the schema is not valid JSON, or is nested too deeply")]
+    #[error("a schema or the argument of `Regex` is not valid JSON, or is nested too deeply")]
     Json,
+    #[error("a comment contains a carriage return, at which only some engines end it; remove it")]
+    CarriageReturn,
 }
 
 pub(crate) type Result<T = ()> = std::result::Result<T, ComplexityError>;
+
+/// The measures of a schema, pattern or grammar, which add to those of one that embeds it.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Measures {
+    /// See [`MAX_NESTING`].
+    pub(super) nesting: usize,
+    /// See [`MAX_DEPTH`].
+    pub(super) depth: usize,
+    /// See [`MAX_EXPANDED_SIZE`].
+    pub(super) size: u64,
+}
+
+/// The deepest level that a reader has reached.
+#[derive(Default)]
+pub(super) struct NestingTracker(pub(super) usize);
+
+impl NestingTracker {
+    pub(super) fn record(&mut self, level: usize) -> Result {
+        self.0 = self.0.max(level);
+        ensure(level <= MAX_NESTING, ComplexityError::Nesting)
+    }
+}
 
 /// The costs that add up over all parts of a constraint.
 #[derive(Default)]
@@ -65,7 +89,7 @@ pub(crate) struct Budget {
     transitions: u64,
     is_unenforced: bool,
     /// Compilers share the rules of equal patterns and equal length limits.
-    pub(super) patterns: HashSet<String>,
+    pub(super) patterns: HashMap<String, Measures>,
     pub(super) lengths: HashSet<[Option<u64>; 2]>,
 }
 

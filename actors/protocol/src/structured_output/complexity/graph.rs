@@ -1,6 +1,8 @@
 //! Measures the depth and the expanded size of a constraint's elements.
 
-use super::budget::{ComplexityError, MAX_DEPTH, MAX_EXPANDED_SIZE, Result, ensure};
+use super::budget::{
+    ComplexityError, MAX_DEPTH, MAX_EXPANDED_SIZE, Measures, NestingTracker, Result, ensure,
+};
 
 /// The index of a subschema, group or rule.
 pub(super) type NodeId = usize;
@@ -13,6 +15,8 @@ pub(super) struct Edge {
     pub(super) repeats: u64,
     /// Whether the target is named instead of nested, and so may be recursive.
     pub(super) is_reference: bool,
+    /// The levels inside an element that was measured on its own.
+    pub(super) inner_depth: usize,
 }
 
 impl Edge {
@@ -20,6 +24,7 @@ impl Edge {
         target: None,
         repeats: 1,
         is_reference: false,
+        inner_depth: 0,
     };
 
     pub(super) fn nested(target: NodeId) -> Self {
@@ -62,9 +67,18 @@ impl Graph {
     }
 
     /// Checks every node, because compilers also read the unreachable ones.
-    pub(super) fn check(&self) -> Result {
+    pub(super) fn check(&self, nesting: &NestingTracker) -> Result<Measures> {
         let mut extents = vec![None; self.0.len()];
-        (0..self.0.len()).try_for_each(|node| self.measure(node, 0, &mut extents).map(drop))
+        let mut largest = Measures {
+            nesting: nesting.0,
+            ..Measures::default()
+        };
+        for node in 0..self.0.len() {
+            let extent = self.measure(node, 0, &mut extents)?;
+            largest.depth = largest.depth.max(extent.depth);
+            largest.size = largest.size.max(extent.size);
+        }
+        Ok(largest)
     }
 
     /// Depth-first search that visits each node once and recurses at most [`MAX_DEPTH`] times.
@@ -98,7 +112,7 @@ impl Graph {
             extent.size = extent
                 .size
                 .saturating_add(size.saturating_mul(edge.repeats));
-            extent.depth = extent.depth.max(part.depth + 1);
+            extent.depth = extent.depth.max(part.depth + edge.inner_depth + 1);
 
             // A cycle that has closed below this node does not include it.
             let is_open = |(_, start): &(_, NodeId)| extents[*start].is_some_and(|it| it.is_open);

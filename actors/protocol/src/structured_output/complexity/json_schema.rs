@@ -7,7 +7,7 @@ use std::collections::{HashMap, HashSet};
 use serde_json::Value;
 
 use super::budget::{
-    Budget, ComplexityError, MAX_COUNT, MAX_NESTING, MAX_PATTERN_BYTES, Result, ensure,
+    Budget, ComplexityError, MAX_COUNT, MAX_PATTERN_BYTES, Measures, NestingTracker, Result, ensure,
 };
 use super::graph::{Edge, Graph, NodeId};
 use super::syntax;
@@ -24,23 +24,25 @@ const COUNT_KEYWORDS: [&str; 8] = [
     "maxProperties",
 ];
 
-pub(super) fn check(root: &Value, budget: &mut Budget) -> Result {
+pub(super) fn check(root: &Value, budget: &mut Budget) -> Result<Measures> {
     let mut reader = SchemaReader {
         root,
         budget,
         graph: Graph::default(),
+        nesting: NestingTracker::default(),
         nodes: HashMap::new(),
         pending: Vec::new(),
         references: Vec::new(),
     };
     reader.find_node(root, 0);
     while let Some(subschema) = reader.pending.pop() {
-        ensure(subschema.level <= MAX_NESTING, ComplexityError::Nesting)?;
+        reader.nesting.record(subschema.level)?;
         reader.charge_keywords(subschema.value)?;
+        reader.add_patterns(&subschema)?;
         reader.add_edges(&subschema)?;
     }
     reader.link_references()?;
-    reader.graph.check()
+    reader.graph.check(&reader.nesting)
 }
 
 struct Subschema<'a> {
@@ -53,6 +55,7 @@ struct SchemaReader<'a> {
     root: &'a Value,
     budget: &'a mut Budget,
     graph: Graph,
+    nesting: NestingTracker,
     /// Identifies subschemas by address, so that each is read once.
     nodes: HashMap<*const Value, NodeId>,
     pending: Vec<Subschema<'a>>,
@@ -92,15 +95,30 @@ impl<'a> SchemaReader<'a> {
             self.budget.add_positions(longest)?;
         }
 
-        let keys = member_names(&schema["patternProperties"]);
-        for pattern in keys.chain(schema["pattern"].as_str()) {
-            ensure(pattern.len() <= MAX_PATTERN_BYTES, ComplexityError::Size)?;
-            if self.budget.patterns.insert(pattern.to_owned()) {
-                syntax::check_regex(pattern, self.budget)?;
-            }
-        }
-
         self.budget.add_transitions(count_transitions(schema))
+    }
+
+    fn add_patterns(&mut self, subschema: &Subschema<'a>) -> Result {
+        let keys = member_names(&subschema.value["patternProperties"]);
+        for pattern in keys.chain(subschema.value["pattern"].as_str()) {
+            ensure(pattern.len() <= MAX_PATTERN_BYTES, ComplexityError::Size)?;
+            let inner = match self.budget.patterns.get(pattern) {
+                Some(known) => *known,
+                None => {
+                    let inner = syntax::check_regex(pattern, self.budget)?;
+                    self.budget.patterns.insert(pattern.to_owned(), inner);
+                    inner
+                }
+            };
+
+            self.nesting.record(subschema.level + inner.nesting)?;
+            // The size does not count again, because equal patterns share their rule.
+            self.graph.edges_mut(subschema.node).push(Edge {
+                inner_depth: inner.depth,
+                ..Edge::LEAF
+            });
+        }
+        Ok(())
     }
 
     fn add_edges(&mut self, subschema: &Subschema<'a>) -> Result {
@@ -209,7 +227,8 @@ fn subschemas<'a>(keyword: &str, value: &'a Value) -> Vec<&'a Value> {
     match (keyword, value) {
         ("const" | "enum" | "default" | "examples" | "required" | "type", _) => Vec::new(),
         (
-            "properties" | "patternProperties" | "dependentSchemas" | "$defs" | "definitions",
+            "properties" | "patternProperties" | "dependencies" | "dependentSchemas" | "$defs"
+            | "definitions",
             Value::Object(members),
         ) => members.values().collect(),
         (_, Value::Array(items)) => items.iter().collect(),

@@ -10,21 +10,26 @@ mod syntax;
 #[cfg(test)]
 mod tests;
 
-use std::collections::HashSet;
-
 use budget::Result;
 pub(super) use budget::{Budget, ComplexityError};
 use serde_json::Value;
-pub(super) use syntax::{check_grammar, check_regex};
 
 pub(super) fn check_schema(text: &str, budget: &mut Budget) -> Result {
     let root = serde_json::from_str(text).or(Err(ComplexityError::Json))?;
-    json_schema::check(&root, budget)
+    json_schema::check(&root, budget).map(drop)
+}
+
+pub(super) fn check_regex(pattern: &str, budget: &mut Budget) -> Result {
+    syntax::check_regex(pattern, budget).map(drop)
+}
+
+pub(super) fn check_grammar(text: &str, budget: &mut Budget) -> Result {
+    syntax::check_grammar(text, budget).map(drop)
 }
 
 /// Checks a schema that is not enforced, and returns its patterns.
-pub(super) fn check_unenforced(schema: &Value) -> Result<HashSet<String>> {
+pub(super) fn check_unenforced(schema: &Value) -> Result<Vec<String>> {
     let mut budget = Budget::unenforced();
     json_schema::check(schema, &mut budget)?;
-    Ok(budget.patterns)
+    Ok(budget.patterns.into_keys().collect())
 }

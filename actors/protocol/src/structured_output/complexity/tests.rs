@@ -157,6 +157,72 @@ fn expensive_grammars_are_rejected() {
     assert_all(&[Grammar(rules(1, &"[".repeat(65)))], Err(Nesting));
 }
 
+/// Returns `levels` times `open`, then `inner`, and then `levels` times `close`.
+fn wrap(levels: usize, open: &str, inner: &str, close: &str) -> String {
+    open.repeat(levels) + inner + &close.repeat(levels)
+}
+
+#[test]
+fn every_way_to_nest_a_grammar_counts() {
+    let ways: [fn(usize) -> String; 12] = [
+        |levels| wrap(levels, "%lark { start: ", "\"a\"", " }"),
+        |levels| wrap(levels, "%lark {\n// (\nstart: a\na: ", "\"a\"", "\n}"),
+        |levels| wrap(levels / 2, "(%lark{start:", "\"a\"", "})"),
+        |levels| wrap(levels, "list{", "a", "}"),
+        |levels| wrap(levels, "(a::_ ", "a", ")"),
+        |levels| wrap(levels, "[\"::=\" ", "a", "]"),
+        |levels| wrap(levels, "[</a> ", "a", " </a>]"),
+        |levels| wrap(levels, "(<#> ", "a", ")"),
+        |levels| wrap(levels - 1, "(/))/ ", "a", ")"),
+        |levels| format!("/{}/", wrap(levels, "[", "a", "]")),
+        |levels| {
+            let schema = nest(levels - 30, |inner| json!({"items": inner}));
+            wrap(30, "(", &format!("%json {schema}"), ")")
+        },
+        |levels| {
+            let pattern = wrap(levels - 31, "(", "a", ")");
+            let schema = json!({"items": {"pattern": pattern}});
+            wrap(30, "%lark { start: ", &format!("%json {schema}"), "}")
+        },
+    ];
+    for way in ways {
+        assert_all(&[Grammar(format!("start: {}", way(64)))], Ok(()));
+        assert_all(&[Grammar(format!("start: {}", way(66)))], Err(Nesting));
+    }
+
+    let in_macro = |pattern: &str| [Grammar(format!("root ::= Regex({})", json!(pattern)))];
+    assert_all(&in_macro(&wrap(63, "(", r"\(", ")")), Ok(()));
+    assert_all(&in_macro(&wrap(64, "(", "a", ")")), Err(Nesting));
+
+    let hidden = format!("# \r\"\nstart: {} # \"", wrap(65, "(", "a", ")"));
+    assert_all(&[Grammar(hidden)], Err(CarriageReturn));
+}
+
+#[test]
+fn rules_are_followed_whatever_their_heads_hold() {
+    for head in ["[capture]", "[stop=\":\"]", ".-1", "::_", "{x}"] {
+        let rules = |count: usize, body: fn(usize) -> String| {
+            let rule = |index| format!("?r{index}{head}: {}\r\n", body(index + 1));
+            [Grammar((0..count).map(rule).collect())]
+        };
+        assert_all(&rules(300, |next| format!("r{next}")), Err(Depth));
+        assert_all(&rules(30, |next| format!("r{next} r{next}")), Err(Size));
+        assert_all(&rules(300, |_| "\"a\" ~ 1".to_owned()), Ok(()));
+    }
+}
+
+#[test]
+fn embedded_constraints_multiply_with_their_repetitions() {
+    for text in [
+        "start: %json {\"minItems\": 1000} {1000}",
+        "start: %lark { start: \"a\"{1000} }{1000}",
+        "start: (\"a\"{+1000}){+1000}",
+        "root ::= (\"a\"{\n1000}){\n1000}",
+    ] {
+        assert_all(&[Grammar(text.into())], Err(Size));
+    }
+}
+
 #[test]
 fn constraints_of_real_applications_are_accepted() {
     let uuid = "^[0-9a-fA-F]{8}-[0-9a-fA-F]{4}-[1-8][0-9a-fA-F]{3}-[0-9a-fA-F]{4}-[0-9a-fA-F]{12}$";
