@@ -88,11 +88,11 @@ pub enum UnavailableError {
     /// The server failed its health check for this reason.
     #[error("{0}")]
     Unhealthy(String),
-    /// The server passes health checks, but produced nothing for this long.
-    #[error("the server made no progress within --engine-stall-timeout-secs ({0:?})")]
-    Stalled(Duration),
-    /// The server's KV connector may still register, or is running its self-check.
-    #[error("waiting for the KV connector to register")]
+    /// The server accepts connections, but produced nothing for this long.
+    #[error("the server made no progress for {0:?}; see --engine-stall-timeout-secs")]
+    Hung(Duration),
+    /// The server's KV connector, which names the weights, may still connect.
+    #[error("waiting for the KV connector to connect")]
     ConnectorPending,
     /// Generation was paused through the engine's API.
     #[error("the engine is paused")]

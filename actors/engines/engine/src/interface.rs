@@ -147,24 +147,62 @@ pub struct EngineIdentity {
     pub codec: CodecReport,
 }
 
-/// Whether an engine's KV connector is in use, and on what evidence.
-#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
-pub enum ConnectorStatus {
-    /// The self-check has not finished.
-    #[display("checking")]
-    Checking,
-    /// The engine's release is qualified, and passed the self-check.
-    #[display("qualified")]
-    Qualified,
-    /// The engine's release is not qualified, but passed the self-check.
-    #[display("self-checked")]
-    SelfChecked,
-    /// The engine serves without the connector, for this reason.
-    #[display("off: {_0}")]
-    Off(String),
-    /// As [`Self::Off`], but the engine offloads to a host tier of its own.
-    #[display("fallback: {_0}")]
-    Fallback(String),
+/// The ladder that a KV connector steps down, from the top. `ladder.py` has the same names.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, derive_more::Display)]
+pub enum ConnectorLevel {
+    /// The device is a write-back cache above the node's host cache.
+    #[display("write-back")]
+    WriteBack,
+    /// The node saves blocks as they fill, and loads them.
+    #[display("plain-saves")]
+    PlainSaves,
+    /// vLLM offloads to a host tier of its own, which the node cannot read.
+    #[display("engine-tier")]
+    EngineTier,
+    /// No block leaves the device.
+    #[display("no-connector")]
+    NoConnector,
+}
+
+/// How far an engine uses its KV connector, and why no further.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConnectorStatus {
+    /// `None` while the connector registers and is checked.
+    pub level: Option<ConnectorLevel>,
+    /// `None` if the connector does all that it can with this kind of engine, or its check is not
+    /// overdue.
+    pub reason: Option<String>,
+    /// Whether the connector can make the engine continue another worker's output.
+    pub resumes_output: bool,
+}
+
+impl ConnectorStatus {
+    /// The status until the self-check has a verdict.
+    pub const CHECKING: Self = Self {
+        level: None,
+        reason: None,
+        resumes_output: false,
+    };
+
+    /// Returns the status of a connector that has stepped down to `level`.
+    pub fn stepped_down(level: ConnectorLevel, reason: impl Into<String>) -> Self {
+        Self {
+            level: Some(level),
+            reason: Some(reason.into()),
+            resumes_output: false,
+        }
+    }
+}
+
+impl std::fmt::Display for ConnectorStatus {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match (self.level, &self.reason) {
+            (None, None) => f.write_str("checking"),
+            (None, Some(reason)) => write!(f, "checking: {reason}"),
+            (Some(level), None) => write!(f, "{level}"),
+            (Some(level), Some(reason)) => write!(f, "{level}: {reason}"),
+        }
+    }
 }
 
 /// The structure of a remote server's KV cache.

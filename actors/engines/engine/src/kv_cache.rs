@@ -63,7 +63,7 @@ pub trait KvCache {
     ) -> Result<(), SubmitError>;
 
     /// Enables offloading of evicted blocks to host memory and disk. Called once, before the first
-    /// sequence. If the disk tier is unusable, this fails and the engine continues without it.
+    /// sequence. If no block fits in the disk tier, this fails and the engine continues without it.
     fn open_tiers(&mut self, options: &OffloadOptions) -> Result<(), DiskError>;
     /// Returns offloading statistics, or `None` if offloading is disabled.
     fn tier_stats(&self) -> Option<OffloadStats>;

@@ -27,8 +27,8 @@ pub mod structured_output;
 pub use error::{EngineError, LoadError, SequenceError, SubmitError, UnavailableError};
 pub use identity::{IdentityOptions, KvIdentity};
 pub use interface::{
-    BlockSink, CacheInventory, ConnectorStatus, DisaggPhase, Engine, EngineIdentity,
-    RemoteCacheInfo, SequenceDelta, SequenceId, SequenceRequest, StepOutput, Waker,
+    BlockSink, CacheInventory, ConnectorLevel, ConnectorStatus, DisaggPhase, Engine,
+    EngineIdentity, RemoteCacheInfo, SequenceDelta, SequenceId, SequenceRequest, StepOutput, Waker,
 };
 pub use kv_cache::{IncomingBlocks, KvCache, MigratedSequence};
 pub use model::{CacheIsolation, LoadedModel, ModelOptions, ProgressUpdate, TransferSupport};

@@ -40,8 +40,10 @@ pub struct Progress {
     pub has_refused: bool,
     /// Whether the server is paused, asleep or loading weights.
     pub is_paused: bool,
-    /// Whether the server has yet to complete a probe after a [`Stall::Server`].
+    /// Whether the server has yet to recover from a stall or a hang.
     pub is_stalled: bool,
+    /// Whether a request may be silent because the server has queued or preempted it.
+    pub may_queue: bool,
     /// The requests that the server is running.
     pub requests: Vec<RequestProgress>,
     /// For each device, the number of turns that its saves and loads have had so far, or `None` if
@@ -65,9 +67,12 @@ pub struct RequestProgress {
 /// A worker's verdict on the [`Progress`] of a server.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Stall {
-    /// The server, or its last probe, has exceeded the stall timeout. The engine must fail every
-    /// request, send a new probe, and stay unavailable until one completes.
-    Server(Duration),
+    /// The server, or its last probe, has exceeded the stall timeout, which compiling a kernel can
+    /// cause. The engine must keep its requests, and send a new probe.
+    Server,
+    /// The server has stayed stalled for longer than any compilation. The engine must fail every
+    /// request, and stay unavailable until a probe completes. Holds the time that it was allowed.
+    Hung(Duration),
     /// The engine must fail these requests, which timed out individually.
     Requests(Vec<SequenceId>),
 }

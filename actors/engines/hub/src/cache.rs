@@ -35,6 +35,16 @@ impl HubModel {
     pub fn revision(&self) -> &str {
         &self.revision
     }
+
+    /// Returns the model at the commit of `snapshot`, one of its directories in the cache.
+    #[must_use]
+    pub fn at_snapshot(&self, snapshot: &Path) -> Self {
+        let commit = snapshot.file_name().unwrap_or_default();
+        Self {
+            repo: self.repo.clone(),
+            revision: commit.to_string_lossy().into_owned(),
+        }
+    }
 }
 
 impl fmt::Display for HubModel {

@@ -14,7 +14,7 @@ use reqwest::{Method, Response, StatusCode, Url};
 use thiserror::Error;
 
 use super::cache::{HubModel, is_commit};
-use super::{HubError, HubOptions};
+use super::{HubError, HubOptions, SnapshotStatus, retry};
 
 const MAX_REDIRECTS: usize = 10;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -31,12 +31,18 @@ pub(super) struct RemoteFile {
 pub(super) struct HubClient<'a> {
     pub(super) options: &'a HubOptions,
     pub(super) model: &'a HubModel,
+    /// What the cache offers if the requests fail.
+    pub(super) cached: SnapshotStatus,
     http: reqwest::Client,
     token: Option<HeaderValue>,
 }
 
 impl<'a> HubClient<'a> {
-    pub(super) fn new(options: &'a HubOptions, model: &'a HubModel) -> Result<Self, HubError> {
+    pub(super) fn new(
+        options: &'a HubOptions,
+        model: &'a HubModel,
+        cached: SnapshotStatus,
+    ) -> Result<Self, HubError> {
         if options.offline {
             return Err(unreachable_error(options, model, NetworkError::Offline));
         }
@@ -54,13 +60,19 @@ impl<'a> HubClient<'a> {
         Ok(Self {
             options,
             model,
+            cached,
             http,
             token,
         })
     }
 
     pub(super) async fn resolve_commit(&self) -> Result<String, HubError> {
-        let response = self.head(self.model.revision(), "config.json").await?;
+        let revision = self.model.revision();
+        if is_commit(revision) {
+            return Ok(revision.to_owned());
+        }
+
+        let response = self.head(revision, "config.json").await?;
         // The header is present even if the file does not exist.
         match header(response.headers(), "x-repo-commit") {
             Some(commit) if is_commit(&commit) => Ok(commit),
@@ -110,8 +122,31 @@ impl<'a> HubClient<'a> {
         self.send(Method::GET, commit, file, offset).await
     }
 
+    /// Waits before the next attempt after `failures` consecutive ones, or returns `error`.
+    pub(super) async fn back_off(&self, error: HubError, failures: u32) -> Result<(), HubError> {
+        let HubError::Unreachable { reason, .. } = &error else {
+            return Err(error);
+        };
+        let initial = self.options.initial_backoff;
+        let Some(delay) = retry::next_delay(reason, failures, self.cached, initial) else {
+            return Err(error);
+        };
+
+        tracing::warn!(model = %self.model, %reason, ?delay, "hub request failed; retrying");
+        tokio::time::sleep(delay).await;
+        Ok(())
+    }
+
     async fn head(&self, revision: &str, file: &str) -> Result<Response, HubError> {
-        self.send(Method::HEAD, revision, file, 0).await
+        let mut failures = 0;
+        loop {
+            let error = match self.send(Method::HEAD, revision, file, 0).await {
+                Ok(response) => return Ok(response),
+                Err(error) => error,
+            };
+            failures += 1;
+            self.back_off(error, failures).await?;
+        }
     }
 
     async fn send(
@@ -183,8 +218,9 @@ impl<'a> HubClient<'a> {
             }
             (StatusCode::NOT_FOUND, _) => Ok(response),
             (status, _) if status.is_success() || status.is_redirection() => Ok(response),
-            (status, _) if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS => {
-                Err(self.unreachable_error(NetworkError::Status(status)))
+            (status, _) if retry::is_transient(status) => {
+                let wait = retry::requested_wait(status, response.headers());
+                Err(self.unreachable_error(NetworkError::Status(status, wait)))
             }
             (status, _) => Err(self.unexpected_response(&status.to_string())),
         }
@@ -255,9 +291,9 @@ pub enum NetworkError {
     /// The response body is shorter than the file.
     #[error("the connection ended early")]
     Truncated,
-    /// The Hub is failing or overloaded.
+    /// The Hub is failing or overloaded. It may have said how long to wait.
     #[error("HTTP {0}")]
-    Status(StatusCode),
+    Status(StatusCode, Option<Duration>),
     /// The response does not hold the requested part of the named file.
     #[error("HTTP {0} for {1}")]
     FileStatus(StatusCode, Box<str>),

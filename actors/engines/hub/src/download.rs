@@ -17,8 +17,6 @@ use reqwest::header::CONTENT_RANGE;
 use super::client::{NetworkError, RemoteFile};
 use super::{HubError, SnapshotDownload, io_error};
 
-/// Maximum consecutive attempts without progress.
-pub(super) const MAX_ATTEMPTS: u32 = 5;
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Writes a file atomically, creating its parent directories.
@@ -43,7 +41,7 @@ pub(super) async fn download_file(
 ) -> Result<(), HubError> {
     let blob = fetch.repo_cache.blob_path(&remote.digest);
     let partial = blob.with_extension("incomplete");
-    let _lock = lock_blob(fetch, remote, &partial).await?;
+    let _lock = lock_blob(fetch, remote).await?;
 
     if !blob.exists() {
         let dir = blob.parent().unwrap_or(&blob);
@@ -71,11 +69,7 @@ pub(super) async fn download_file(
 }
 
 /// Acquires the blob's lock, waiting as long as the other process's download makes progress.
-async fn lock_blob(
-    fetch: &SnapshotDownload<'_>,
-    remote: &RemoteFile,
-    partial: &Path,
-) -> Result<File, HubError> {
+async fn lock_blob(fetch: &SnapshotDownload<'_>, remote: &RemoteFile) -> Result<File, HubError> {
     let path = fetch.repo_cache.lock_path(&remote.digest);
     let dir = path.parent().unwrap_or(&path);
     fs::create_dir_all(dir).map_err(io_error(dir))?;
@@ -85,7 +79,7 @@ async fn lock_blob(
         .open(&path)
         .map_err(io_error(&path))?;
 
-    let size = || fs::metadata(partial).map_or(0, |partial| partial.len());
+    let size = || partial_bytes(&fetch.repo_cache.blob_path(&remote.digest));
     let mut last_size = size();
     let mut last_progress = Instant::now();
     loop {
@@ -105,6 +99,22 @@ async fn lock_blob(
             return Err(io_error(&path)(error));
         }
     }
+}
+
+/// Sums the incomplete files of `blob`. `huggingface_hub` names its own `DIGEST.RANDOM.incomplete`.
+pub(super) fn partial_bytes(blob: &Path) -> u64 {
+    let entries = fs::read_dir(blob.with_file_name("")).into_iter().flatten();
+    let is_partial = |path: &PathBuf| {
+        path.extension() == Some("incomplete".as_ref())
+            && path.with_extension("").with_extension("") == blob
+    };
+    let partials = entries
+        .flatten()
+        .map(|entry| entry.path())
+        .filter(is_partial);
+    partials
+        .filter_map(|path| Some(path.metadata().ok()?.len()))
+        .sum()
 }
 
 /// An incomplete download and its running hash.
@@ -199,13 +209,7 @@ async fn download_and_verify(
         } else {
             failed_attempts + 1
         };
-        if !matches!(error, HubError::Unreachable { .. }) || failed_attempts >= MAX_ATTEMPTS {
-            return Err(error);
-        }
-
-        tracing::warn!(file, %error, "download interrupted; resuming");
-        tokio::time::sleep(fetch.client.options.initial_backoff * (1 << (failed_attempts - 1)))
-            .await;
+        fetch.client.back_off(error, failed_attempts).await?;
     }
 
     let actual_digest = hex::encode(partial.hasher.finish());

@@ -1,8 +1,8 @@
 //! Downloads models from the Hugging Face Hub into the standard Hub cache.
 //!
-//! [`Hub::snapshot_download`] fetches only the files needed for serving. Cached revisions are not
-//! revalidated, so a restarted node serves the same commit even if the branch has advanced.
-//! Interrupted downloads resume, with bounded retries and the timeouts in [`HubOptions`].
+//! [`Hub::snapshot_download`] fetches only the files needed for serving. As in
+//! `huggingface_hub`, a branch or tag is resolved again each time, and the cache stands in for a Hub
+//! that fails or denies access. Requests are [retried](retry), and interrupted downloads resume.
 //! Downloaded content is never executed, and the access token is never logged.
 
 #![forbid(unsafe_code)]
@@ -10,6 +10,7 @@
 mod cache;
 mod client;
 mod download;
+mod retry;
 mod source;
 #[cfg(test)]
 mod tests;
@@ -20,6 +21,7 @@ use std::time::Duration;
 
 use thiserror::Error;
 
+use self::cache::is_commit;
 pub use self::cache::{FileStatus, HubModel, HubModelError, RepoCache};
 use self::client::{HubClient, RemoteFile};
 pub use self::client::{NetworkError, redact_url};
@@ -130,9 +132,7 @@ pub enum HubError {
         hint: &'static str,
     },
     /// A connection failure, timeout or transient server error, or offline mode.
-    #[error(
-        "{model}: {hub} cannot be reached ({reason}), and the cache {cache} has no complete copy"
-    )]
+    #[error("{model}: {hub} cannot be reached ({reason}) to update the cache {cache}")]
     Unreachable {
         /// Requested model.
         model: HubModel,
@@ -187,6 +187,24 @@ pub enum HubError {
     },
 }
 
+impl HubError {
+    /// Returns whether the files are out of reach for good. After any other error, a later attempt
+    /// with the same settings may succeed.
+    pub fn is_permanent(&self) -> bool {
+        matches!(
+            self,
+            Self::ModelNotFound { .. }
+                | Self::RevisionNotFound { .. }
+                | Self::Gated { .. }
+                | Self::MissingFile { .. }
+                | Self::Unreachable {
+                    reason: NetworkError::Offline,
+                    ..
+                }
+        )
+    }
+}
+
 fn io_error(path: &Path) -> impl FnOnce(std::io::Error) -> HubError + '_ {
     move |source| HubError::Io {
         path: path.to_owned(),
@@ -222,24 +240,52 @@ impl Hub {
         on_progress: &mut (dyn FnMut(f32) + Send),
     ) -> Result<PathBuf, HubError> {
         let repo_cache = RepoCache::new(&self.options.cache, model);
-        let commit = repo_cache.commit(model.revision());
-        let mut fallback = None;
-        if let Some(commit) = &commit {
-            match snapshot_status(&repo_cache, commit, scope) {
-                SnapshotStatus::Complete => return Ok(repo_cache.snapshot(commit)),
-                SnapshotStatus::Usable => fallback = Some(repo_cache.snapshot(commit)),
-                SnapshotStatus::Incomplete => {}
-            }
-        }
+        let mut commit = repo_cache.commit(model.revision());
+        let cached = commit
+            .as_ref()
+            .map_or(SnapshotStatus::Incomplete, |commit| {
+                snapshot_status(&repo_cache, commit, scope)
+            });
 
-        let fetch = self.fetch(model, &repo_cache, commit, scope, on_progress);
-        match (fetch.await, fallback) {
-            (Err(HubError::Unreachable { reason, .. }), Some(snapshot)) => {
-                tracing::info!(%model, %reason, "hub is unreachable; using the cached model without checking for optional files");
-                Ok(snapshot)
+        let fetch = async {
+            let mut client = HubClient::new(&self.options, model, cached)?;
+            let current = client.resolve_commit().await?;
+            // A Hub that has answered is worth waiting for.
+            if !is_commit(model.revision()) {
+                client.cached = SnapshotStatus::Incomplete;
             }
-            (fetched, _) => fetched,
+
+            let fetch = SnapshotDownload {
+                client,
+                repo_cache: &repo_cache,
+                commit: commit.insert(current).clone(),
+            };
+            fetch.complete(scope, on_progress).await
+        };
+        let fetched = fetch.await;
+
+        // Once the Hub has named a new commit, the earlier one is no substitute.
+        let usable = commit.filter(|commit| {
+            snapshot_status(&repo_cache, commit, scope) != SnapshotStatus::Incomplete
+        });
+        match (fetched, usable) {
+            (Ok(snapshot), _) => Ok(snapshot),
+            (Err(error @ HubError::RevisionNotFound { .. }), _) | (Err(error), None) => Err(error),
+            (Err(error), Some(commit)) => {
+                tracing::info!(%model, commit, reason = %error, "using the cached model");
+                Ok(repo_cache.snapshot(&commit))
+            }
         }
+    }
+
+    /// Returns whether the Hub resolves the revision of `model` to another commit than that of
+    /// `snapshot`. An engine that gets no answer uses its cache, so an error counts as no change.
+    pub async fn has_moved(&self, model: &HubModel, snapshot: &Path) -> bool {
+        let Ok(client) = HubClient::new(&self.options, model, SnapshotStatus::Complete) else {
+            return false;
+        };
+        let current = client.resolve_commit().await;
+        current.is_ok_and(|commit| !snapshot.ends_with(commit))
     }
 
     /// Downloads those of `files` that the revision has now, into a directory named by its commit.
@@ -248,7 +294,7 @@ impl Hub {
         model: &HubModel,
         files: &[&str],
     ) -> Result<PathBuf, HubError> {
-        let client = HubClient::new(&self.options, model)?;
+        let client = HubClient::new(&self.options, model, SnapshotStatus::Incomplete)?;
         let fetch = SnapshotDownload {
             commit: client.resolve_commit().await?,
             client,
@@ -257,64 +303,69 @@ impl Hub {
         fetch.download_files(files, &mut |_| {}).await?;
         Ok(fetch.snapshot())
     }
-
-    async fn fetch(
-        &self,
-        model: &HubModel,
-        repo_cache: &RepoCache,
-        commit: Option<String>,
-        scope: DownloadScope,
-        on_progress: &mut (dyn FnMut(f32) + Send),
-    ) -> Result<PathBuf, HubError> {
-        let client = HubClient::new(&self.options, model)?;
-        let commit = match commit {
-            Some(commit) => commit,
-            None => client.resolve_commit().await?,
-        };
-
-        let fetch = SnapshotDownload {
-            client,
-            repo_cache,
-            commit,
-        };
-        download::write_atomic(&repo_cache.ref_path(model.revision()), &fetch.commit)?;
-
-        fetch.download_files(&COMPANION_FILES, &mut |_| {}).await?;
-        for group in METADATA_FILES {
-            fetch.download_first(group).await?;
-        }
-
-        // A tokenizer repository has no configuration, and a model's tokenizer may be elsewhere.
-        if scope == DownloadScope::Full || !has_any(repo_cache, &fetch.commit, TOKENIZER_FILES) {
-            fetch.require_file(
-                "config.json",
-                "the model must be in Hugging Face transformers format",
-            )?;
-        }
-
-        if scope == DownloadScope::Full {
-            fetch.download_files(&[INDEX_FILE], &mut |_| {}).await?;
-            let files = weight_files(&fetch.snapshot())?;
-            let files: Vec<_> = files.iter().map(String::as_str).collect();
-            fetch.download_files(&files, on_progress).await?;
-            for file in files {
-                let hint = match file {
-                    WEIGHTS_FILE => {
-                        "weights must be safetensors; serve a GGUF file with `starling up -- llama-server -m FILE`"
-                    }
-                    _ => "the checkpoint is incomplete, so choose another revision",
-                };
-                fetch.require_file(file, hint)?;
-            }
-        }
-
-        Ok(fetch.snapshot())
-    }
 }
 
 impl SnapshotDownload<'_> {
     fn snapshot(&self) -> PathBuf {
         self.repo_cache.snapshot(&self.commit)
+    }
+
+    /// Downloads what the snapshot lacks, and only then points the cached revision at it.
+    async fn complete(
+        &self,
+        scope: DownloadScope,
+        on_progress: &mut (dyn FnMut(f32) + Send),
+    ) -> Result<PathBuf, HubError> {
+        if snapshot_status(self.repo_cache, &self.commit, scope) != SnapshotStatus::Complete {
+            self.download_metadata(scope).await?;
+            if scope == DownloadScope::Full {
+                self.download_weights(on_progress).await?;
+            }
+        }
+
+        let revision = self.client.model.revision();
+        if self.repo_cache.commit(revision).as_ref() != Some(&self.commit) {
+            record(&self.repo_cache.ref_path(revision), &self.commit);
+        }
+        Ok(self.snapshot())
+    }
+
+    async fn download_metadata(&self, scope: DownloadScope) -> Result<(), HubError> {
+        self.download_files(&COMPANION_FILES, &mut |_| {}).await?;
+        for group in METADATA_FILES {
+            self.download_first(group).await?;
+        }
+
+        // A tokenizer repository has no configuration, and a model's tokenizer may be elsewhere.
+        if scope == DownloadScope::Full || !has_any(self.repo_cache, &self.commit, TOKENIZER_FILES)
+        {
+            self.require_file(
+                "config.json",
+                "the model must be in Hugging Face transformers format",
+            )?;
+        }
+        Ok(())
+    }
+
+    async fn download_weights(
+        &self,
+        on_progress: &mut (dyn FnMut(f32) + Send),
+    ) -> Result<(), HubError> {
+        self.download_files(&[INDEX_FILE], &mut |_| {}).await?;
+        let files = weight_files(&self.snapshot())?;
+        let files: Vec<_> = files.iter().map(String::as_str).collect();
+        self.download_files(&files, on_progress).await?;
+
+        for file in files {
+            let hint = match file {
+                WEIGHTS_FILE => {
+                    "weights must be safetensors; serve a GGUF file with `starling up -- llama-server -m FILE`"
+                }
+                _ => "the checkpoint is incomplete, so choose another revision",
+            };
+            self.require_file(file, hint)?;
+        }
+        Ok(())
     }
 
     /// Returns metadata for the uncached files that exist on the Hub, and marks nonexistent files
@@ -327,9 +378,7 @@ impl SnapshotDownload<'_> {
             }
             match self.client.file_metadata(&self.commit, file).await? {
                 Some(remote) => found.push(((*file).to_owned(), remote)),
-                None => {
-                    download::write_atomic(&self.repo_cache.no_exist_path(&self.commit, file), "")?
-                }
+                None => record(&self.repo_cache.no_exist_path(&self.commit, file), ""),
             }
         }
         Ok(found)
@@ -379,6 +428,13 @@ impl SnapshotDownload<'_> {
             file: file.to_owned(),
             hint,
         })
+    }
+}
+
+/// Caches an answer of the Hub. A read-only cache is still usable.
+fn record(path: &Path, text: &str) {
+    if let Err(error) = download::write_atomic(path, text) {
+        tracing::debug!(%error, "failed to update the Hub cache");
     }
 }
 

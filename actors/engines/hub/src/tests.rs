@@ -15,7 +15,11 @@ use tokio::task::JoinSet;
 use super::*;
 
 const COMMIT: &str = "12fd25f77366fa6b3b4b768ec3050bf629380bac";
+const NEXT_COMMIT: &str = "34fd25f77366fa6b3b4b768ec3050bf629380bac";
 const NAME: &str = "org/tiny";
+
+/// The requests that resolve a branch: one, and its redirect.
+const REVISION_CHECK: [&str; 2] = ["HEAD config.json"; 2];
 
 /// Repository contents and injected failures.
 #[derive(Default)]
@@ -25,6 +29,10 @@ struct MockRepo {
     disconnect_after: Mutex<Vec<usize>>,
     /// Status and `x-error-code` returned for every request.
     error_response: Option<(StatusCode, &'static str)>,
+    /// Statuses that answer the next requests, last entry first. `None` lets a request through.
+    failures: Mutex<Vec<Option<StatusCode>>>,
+    /// Replaces [`COMMIT`] as the head of every branch.
+    pushed: Mutex<Option<&'static str>>,
     ignore_range: bool,
     /// Serves weights that do not match their digest.
     corrupt: bool,
@@ -81,6 +89,11 @@ async fn hub(State(repo): State<Arc<MockRepo>>, request: Request) -> Response {
         return (status, [("x-error-code", code)]).into_response();
     }
 
+    if let Some(status) = repo.failures.lock().unwrap().pop().flatten() {
+        return (status, [("retry-after", "0")]).into_response();
+    }
+    let commit = repo.pushed.lock().unwrap().unwrap_or(COMMIT);
+
     // Like the real Hub, small files redirect within the same origin.
     if let Some(rest) = path.strip_prefix("/cached/") {
         let content = repo.files[rest].clone();
@@ -95,7 +108,7 @@ async fn hub(State(repo): State<Arc<MockRepo>>, request: Request) -> Response {
 
         let headers = [
             ("etag", tag.as_str()),
-            ("x-repo-commit", COMMIT),
+            ("x-repo-commit", commit),
             ("content-length", &size),
         ];
         return (headers, content).into_response();
@@ -105,14 +118,17 @@ async fn hub(State(repo): State<Arc<MockRepo>>, request: Request) -> Response {
         .strip_prefix("/org/tiny/resolve/")
         .and_then(|rest| rest.split('/').next());
     assert!(
-        matches!(revision, Some("main" | COMMIT | "refs%2Fpr%2F1")),
+        matches!(
+            revision,
+            Some("main" | COMMIT | NEXT_COMMIT | "refs%2Fpr%2F1")
+        ),
         "{path}"
     );
 
     let Some(content) = repo.files.get(file) else {
         return (
             StatusCode::NOT_FOUND,
-            [("x-error-code", "EntryNotFound"), ("x-repo-commit", COMMIT)],
+            [("x-error-code", "EntryNotFound"), ("x-repo-commit", commit)],
         )
             .into_response();
     };
@@ -134,7 +150,7 @@ async fn hub(State(repo): State<Arc<MockRepo>>, request: Request) -> Response {
         ("location", format!("{}/{file}?signature=s", repo.store_url)),
         ("x-linked-etag", format!("\"{digest}\"")),
         ("x-linked-size", size),
-        ("x-repo-commit", COMMIT.to_owned()),
+        ("x-repo-commit", commit.to_owned()),
     ];
     (StatusCode::FOUND, headers).into_response()
 }
@@ -282,8 +298,8 @@ async fn downloads_once_into_standard_cache_layout() {
     server.get(DownloadScope::Full).await.unwrap();
     assert_eq!(
         server.take_requests(),
-        [""; 0],
-        "a cached model needs no requests"
+        REVISION_CHECK,
+        "a cached model needs no download"
     );
 }
 
@@ -410,7 +426,7 @@ async fn downloads_shards_listed_in_index() {
     assert_eq!(fs::read(snapshot.join("m-2.safetensors")).unwrap(), [2; 10]);
     server.take_requests();
     server.get(DownloadScope::Full).await.unwrap();
-    assert_eq!(server.take_requests(), [""; 0]);
+    assert_eq!(server.take_requests(), REVISION_CHECK);
 }
 
 #[tokio::test]
@@ -455,7 +471,7 @@ async fn downloads_the_preferred_tokenizer_and_its_companions() {
 
     server.take_requests();
     server.get(DownloadScope::Metadata).await.unwrap();
-    assert_eq!(server.take_requests(), [""; 0]);
+    assert_eq!(server.take_requests(), ["HEAD config.json"]);
 }
 
 #[tokio::test]
@@ -621,4 +637,122 @@ async fn named_files_come_from_the_current_commit_despite_a_cached_ref() {
 
     assert!(snapshot.ends_with(COMMIT));
     assert_eq!(fs::read_dir(snapshot).unwrap().count(), 1);
+}
+
+#[tokio::test]
+async fn branch_is_resolved_again_and_a_commit_is_not() {
+    let server = MockHub::new(mock_repo()).await;
+    let hub = Hub::new(server.options());
+    let branch: HubModel = NAME.parse().unwrap();
+    let old = server.get(DownloadScope::Metadata).await.unwrap();
+    assert!(!hub.has_moved(&branch, &old).await);
+
+    *server.repo.pushed.lock().unwrap() = Some(NEXT_COMMIT);
+    assert!(hub.has_moved(&branch, &old).await);
+    *server.repo.failures.lock().unwrap() = vec![Some(StatusCode::BAD_GATEWAY)];
+    let new = server.get(DownloadScope::Metadata).await.unwrap();
+    assert!(new.ends_with(NEXT_COMMIT) && new.join("tokenizer.json").exists());
+    let cache = RepoCache::new(server.cache.path(), &branch);
+    assert_eq!(cache.cached_snapshot("main"), Some(new));
+
+    server.take_requests();
+    let pinned = branch.at_snapshot(&old);
+    assert_eq!(pinned.to_string(), format!("{NAME}@{COMMIT}"));
+    let snapshot = hub
+        .snapshot_download(&pinned, DownloadScope::Metadata, &mut |_| {})
+        .await;
+    assert_eq!(snapshot.unwrap(), old);
+    assert!(!hub.has_moved(&pinned, &old).await);
+    assert_eq!(server.take_requests(), [""; 0]);
+}
+
+#[tokio::test]
+async fn failed_download_of_a_new_commit_does_not_return_the_old_one() {
+    let server = MockHub::new(mock_repo()).await;
+    let old = server.get(DownloadScope::Metadata).await.unwrap();
+
+    *server.repo.pushed.lock().unwrap() = Some(NEXT_COMMIT);
+    let outage = vec![Some(StatusCode::BAD_GATEWAY); 100];
+    *server.repo.failures.lock().unwrap() = [outage, vec![None; REVISION_CHECK.len()]].concat();
+    let error = server.get(DownloadScope::Metadata).await.unwrap_err();
+
+    assert!(!error.is_permanent(), "{error}");
+    let cache = RepoCache::new(server.cache.path(), &NAME.parse().unwrap());
+    assert_eq!(cache.cached_snapshot("main"), Some(old));
+}
+
+#[tokio::test]
+async fn every_request_survives_a_passing_error() {
+    for status in [408, 429, 500, 503] {
+        // Every fourth request fails, which leaves room for an attempt and its redirect.
+        let pattern = [None, None, None, StatusCode::from_u16(status).ok()];
+        let server = MockHub::new(MockRepo {
+            failures: Mutex::new(pattern.repeat(100)),
+            ..mock_repo()
+        })
+        .await;
+
+        let snapshot = server.get(DownloadScope::Full).await.unwrap();
+        assert_eq!(fs::read(snapshot.join(WEIGHTS_FILE)).unwrap(), weights());
+        assert_eq!(server.blob_count(), 4, "{status}");
+    }
+}
+
+#[tokio::test]
+async fn cached_model_is_used_without_access_to_its_repository() {
+    let server = MockHub::new(mock_repo()).await;
+    let snapshot = server.get(DownloadScope::Metadata).await.unwrap();
+    fs::remove_dir_all(server.cache.path().join("models--org--tiny/.no_exist")).unwrap();
+
+    for (code, is_served) in [
+        ("GatedRepo", true),
+        ("RepoNotFound", true),
+        ("RevisionNotFound", false),
+    ] {
+        let refusing = MockHub::new(MockRepo {
+            error_response: Some((StatusCode::UNAUTHORIZED, code)),
+            ..mock_repo()
+        })
+        .await;
+        let hub = Hub::new(HubOptions {
+            endpoint: refusing.endpoint.clone(),
+            ..server.options()
+        });
+
+        let found = hub
+            .snapshot_download(&NAME.parse().unwrap(), DownloadScope::Metadata, &mut |_| {})
+            .await;
+        assert_eq!(found.ok(), is_served.then(|| snapshot.clone()), "{code}");
+    }
+}
+
+#[tokio::test]
+async fn cache_that_cannot_be_written_is_used() {
+    let server = MockHub::new(mock_repo()).await;
+    let snapshot = server.get(DownloadScope::Metadata).await.unwrap();
+
+    // A file in place of a directory also stops root, which ignores permissions.
+    for name in ["models--org--tiny/.no_exist", ".locks"] {
+        let path = server.cache.path().join(name);
+        fs::remove_dir_all(&path).unwrap();
+        fs::write(&path, "").unwrap();
+    }
+    assert_eq!(server.get(DownloadScope::Metadata).await.unwrap(), snapshot);
+
+    fs::remove_file(snapshot.join("tokenizer_config.json")).unwrap();
+    assert_eq!(server.get(DownloadScope::Metadata).await.unwrap(), snapshot);
+}
+
+#[test]
+fn download_by_huggingface_hub_counts_as_progress() {
+    let blobs = tempfile::tempdir().unwrap();
+    for (name, size) in [
+        ("abc.incomplete", 1),
+        ("abc.0f3a9c21.incomplete", 20),
+        ("abcd.incomplete", 300),
+        ("abc", 4_000),
+    ] {
+        fs::write(blobs.path().join(name), vec![0; size]).unwrap();
+    }
+    assert_eq!(download::partial_bytes(&blobs.path().join("abc")), 21);
 }

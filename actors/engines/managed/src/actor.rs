@@ -50,7 +50,9 @@ impl EngineProcess {
 
         let failure = FailureSignal::new(&myself);
         let on_exit = move |status| drop(myself.send_message(EngineMsg::Exited(status)));
-        let engine = RunningEngine::spawn(&self.spec, &failure, on_exit)
+        let fallback = &self.monitor.fallback;
+        let spec = fallback.select(&self.spec, fallback.has_stepped_down());
+        let engine = RunningEngine::spawn(&spec, &failure, on_exit)
             .map_err(|error| LaunchError::Spawn(self.spec.program.clone(), error))?;
         run.engine = Some(engine);
         Ok(())
@@ -125,8 +127,11 @@ impl Actor for EngineProcess {
             }
         };
 
-        // A first start most likely fails on its command, so it is not repeated.
+        // A first start most likely fails on its command, so it is repeated only with another.
         if self.monitor.is_first_start() {
+            if self.monitor.fallback.step_down(&error) {
+                return Err(summary.into());
+            }
             self.monitor.escalate(error);
             myself.stop(None);
             return Ok(());

@@ -3,7 +3,7 @@
 use std::io;
 use std::ops::Range;
 
-use starling_backend_remote::PlanError;
+use starling_backend_remote::{PlanError, YamlError};
 use starling_cluster::supervision::SupervisorError;
 
 use super::run_history::{Hang, MAX_FAILED_STARTS};
@@ -16,8 +16,10 @@ pub enum LaunchError {
     Plan(#[from] PlanError),
     #[error("cannot read the engine's --config {0}: {1}")]
     ConfigFile(String, io::Error),
+    #[error("the engine's --config {0}: {1}")]
+    ConfigSyntax(String, YamlError),
     #[error(
-        "--kv-connector on requires a vLLM command without --kv-transfer-config and --kv-offloading-size, or an SGLang command within the limits in docs/reference/engines/sglang-connector.md"
+        "--kv-connector on requires a vLLM command without --kv-transfer-config and --kv-offloading-size, or an SGLang command that the connector supports; omit --kv-connector and add --dry-run to see which flag is in the way"
     )]
     ConnectorUnsupported,
     #[error("--shared-devices: {0}")]

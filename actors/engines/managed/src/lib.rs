@@ -7,6 +7,7 @@
 #![forbid(unsafe_code)]
 
 mod actor;
+mod connector_fallback;
 mod error;
 pub mod group;
 mod log;
@@ -20,9 +21,10 @@ mod search_paths;
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, TcpListener};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use actor::EngineProcess;
+use connector_fallback::ConnectorFallback;
 pub use error::LaunchError;
 use group::EngineGroup;
 use monitor::{EngineMonitor, Workers};
@@ -43,6 +45,7 @@ use tokio::sync::{mpsc, watch};
 /// A planned engine that has not started yet.
 pub struct EngineLaunch {
     plan: LaunchPlan,
+    fallback: ConnectorFallback,
     secrets: Vec<String>,
     runtime_dir: RuntimeDir,
     port: PortReservation,
@@ -53,12 +56,15 @@ impl EngineLaunch {
     pub async fn prepare(argv: Vec<String>, options: LaunchOptions) -> Result<Self, LaunchError> {
         let engine = options.settings.get(&LaunchSetting::Engine);
         let mut command = ServerCommand::parse(argv, engine.map(String::as_str))?;
-        let yaml = match command.config_file() {
-            Some(path) => std::fs::read_to_string(path)
-                .map_err(|error| LaunchError::ConfigFile(path.to_owned(), error))?,
-            None => String::new(),
-        };
-        command.add_defaults(&yaml, &env_var);
+        let path = command.config_file().unwrap_or_default().to_owned();
+        let yaml = command
+            .config_file()
+            .map(starling_platform::fs::read_text)
+            .transpose();
+        let yaml = yaml.map_err(|error| LaunchError::ConfigFile(path.clone(), error))?;
+        command
+            .add_defaults(&yaml.unwrap_or_default(), &env_var)
+            .map_err(|error| LaunchError::ConfigSyntax(path, error))?;
 
         let mut obstacle = None;
         let is_group = options.group.is_some();
@@ -67,8 +73,6 @@ impl EngineLaunch {
             (_, Some(probe)) if is_group && !probe.has_fallback => false,
             (ConnectorMode::On, Some(_)) => true,
             (ConnectorMode::On, None) => return Err(LaunchError::ConnectorUnsupported),
-            // vLLM does not start an encoder-decoder model that has a KV connector.
-            (ConnectorMode::Auto, Some(_)) if command.serves_whisper() => false,
             (ConnectorMode::Auto, Some(probe)) => {
                 obstacle = probes::find_connector_obstacle(&command, probe).await;
                 obstacle.is_none()
@@ -76,10 +80,11 @@ impl EngineLaunch {
             (ConnectorMode::Auto, None) | (ConnectorMode::Off, _) => false,
         };
         let optional_flag = probes::find_optional_flag(&command).await;
+        let has_guard = probes::has_guard(&command).await;
 
         let runtime_dir = RuntimeDir::create()?;
         let port = PortReservation::acquire()?;
-        let resources = LaunchResources {
+        let mut resources = LaunchResources {
             runtime_dir: &runtime_dir.path,
             free_port: port.port,
             secret: rand::random(),
@@ -88,9 +93,28 @@ impl EngineLaunch {
             shared_memory_bytes: rustix::fs::statvfs("/dev/shm")
                 .map_or(0, |space| space.f_bavail * space.f_frsize),
             optional_flag,
+            has_guard,
         };
-        let mut plan = command.plan(options.settings, options.group, &resources)?;
+        let mut plan = command.plan(options.settings.clone(), options.group.clone(), &resources)?;
         plan.warnings.extend(obstacle);
+
+        resources.connector = false;
+        let bare = command.plan(options.settings, options.group, &resources)?;
+        let is_optional =
+            options.connector == ConnectorMode::Auto && bare.added_args != plan.added_args;
+        let fallback = ConnectorFallback {
+            args: is_optional.then(|| [&bare.argv[1..], &bare.added_args[..]].concat()),
+            reason: Arc::default(),
+        };
+        // With native disaggregation, the engine has no room for the connector anyway. With a socket
+        // of the user's, a script may add the connector itself.
+        let is_set = |setting| plan.settings.contains_key(&setting);
+        if let Some((_, reason)) = obstacle.and_then(|warning| warning.split_once(": "))
+            && !is_set(LaunchSetting::NativeDisaggregation)
+            && !is_set(LaunchSetting::KvConnectorSocket)
+        {
+            fallback.reason.get_or_init(|| reason.to_owned());
+        }
 
         // The user's own script may import its neighbors.
         if command.is_recognized() {
@@ -107,6 +131,7 @@ impl EngineLaunch {
 
         Ok(Self {
             plan,
+            fallback,
             secrets,
             runtime_dir,
             port,
@@ -116,6 +141,11 @@ impl EngineLaunch {
     /// Returns the completed command and settings.
     pub fn plan(&self) -> &LaunchPlan {
         &self.plan
+    }
+
+    /// Returns the cell that says why the engine runs without the KV connector, once that is known.
+    pub fn no_connector_reason(&self) -> Arc<OnceLock<String>> {
+        self.fallback.reason.clone()
     }
 
     /// Makes the engine announce `address` to other engines, unless its environment names another.
@@ -177,6 +207,7 @@ impl EngineLaunch {
         let workers = watch::Sender::new(None);
         let monitor = EngineMonitor {
             history: RunHistory::new(timeouts),
+            fallback: self.fallback,
             workers: workers.subscribe(),
             escalations: sender,
         };

@@ -69,8 +69,7 @@ impl EngineLog {
         for secret in &self.secrets {
             line = line.replace(secret, "[redacted]");
         }
-        // The node polls the engine every second, which would fill the log with access lines.
-        if line.contains("GET /") && line.contains(" 200") {
+        if is_routine_access_line(&line) {
             tracing::debug!(target: "engine", "{line}");
         } else if !line.is_empty() {
             tracing::info!(target: "engine", "{line}");
@@ -80,6 +79,19 @@ impl EngineLog {
             self.tail.push_back(line);
         }
     }
+}
+
+/// Returns whether `line` records an HTTP request, other than a POST that the engine failed.
+///
+/// The node polls the engine every second, and tests its routes and parsers with dozens of requests
+/// at each start. Some of those are meant to be refused, and the node reports the others' failures.
+fn is_routine_access_line(line: &str) -> bool {
+    let status = |method: &str| {
+        let (_, rest) = line.split_once(method)?;
+        let mut words = rest.split_whitespace().filter(|word| word.len() == 3);
+        words.find_map(|word| word.parse::<u16>().ok())
+    };
+    status("GET /").is_some() || status("POST /").is_some_and(|status| status < 500)
 }
 
 #[cfg(test)]
@@ -105,6 +117,24 @@ mod tests {
     #[test]
     fn progress_bars_are_throttled() {
         assert_eq!(tail(&["\r1%\r2%\r100%\r\ndone\r\n"]), "1%\n100%\ndone");
+    }
+
+    #[test]
+    fn probes_are_omitted_but_failed_requests_are_kept() {
+        for probe in [
+            r#"(APIServer pid=712) INFO:  - "POST /v1/chat/completions/render HTTP/1.1" 200 OK"#,
+            r#"INFO: 127.0.0.1:500 - "POST /tokenize HTTP/1.1" 400 Bad Request"#,
+            r#"INFO: 127.0.0.1:41234 - "GET /server_info HTTP/1.1" 404 Not Found"#,
+            "srv  log_server_r: done request: GET /health 127.0.0.1 503",
+        ] {
+            assert_eq!(tail(&[probe]), "");
+        }
+        for line in [
+            r#"INFO:  - "POST /v1/completions HTTP/1.1" 500 Internal Server Error"#,
+            "ERROR: the handler of GET /health raised an exception",
+        ] {
+            assert_eq!(tail(&[line]), line);
+        }
     }
 
     #[test]

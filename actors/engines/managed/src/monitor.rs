@@ -8,6 +8,7 @@ use starling_protocol::phase::WorkerPhase;
 use tokio::sync::{mpsc, watch};
 
 use super::LaunchError;
+use super::connector_fallback::ConnectorFallback;
 use super::run_history::{EngineStatus, Hang, Run, RunHistory};
 
 pub(super) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -18,6 +19,7 @@ pub(super) type Workers = Option<Vec<Arc<WorkerContext>>>;
 /// The state that outlives the restarts of an engine and of its actor.
 pub(super) struct EngineMonitor {
     pub(super) history: RunHistory,
+    pub(super) fallback: ConnectorFallback,
     pub(super) workers: watch::Receiver<Workers>,
     pub(super) escalations: mpsc::Sender<LaunchError>,
 }

@@ -44,6 +44,14 @@ pub(super) async fn find_optional_flag(command: &ServerCommand) -> Option<&'stat
     (run_probe(command, flag.probe).await == Some(0)).then_some(flag.name)
 }
 
+/// Returns whether the engine is known to be able to load Starling's guard for its routes.
+pub(super) async fn has_guard(command: &ServerCommand) -> bool {
+    match command.guard_probe() {
+        Some(script) => run_probe(command, script).await == Some(0),
+        None => false,
+    }
+}
+
 /// Returns the exit code of `script`, or `None` if the interpreter is unknown or does not finish.
 async fn run_probe(command: &ServerCommand, script: &str) -> Option<i32> {
     let interpreter = command.interpreter()?;

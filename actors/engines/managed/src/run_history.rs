@@ -18,8 +18,8 @@ const SILENCE_FACTOR: u32 = 3;
 const MIN_SILENCE_DIVISOR: u32 = 20;
 /// For this long after a start, the workers may not have noticed the end of the previous run.
 const STALE_STATUS: Duration = Duration::from_secs(10);
-/// Covers two probe requests, the second with twice the time.
-const STALL_TIMEOUTS_TO_HANG: u32 = 3;
+/// How long an engine may stay down, whether it is unreachable or its workers have found it hung.
+const STALL_TIMEOUTS_TO_KILL: u32 = 3;
 
 /// Measures the time between periodic checks, leaving out pauses of this process.
 #[derive(Debug, Default)]
@@ -45,7 +45,7 @@ pub(super) struct EngineTimeouts {
 
 impl EngineTimeouts {
     pub(super) fn new(start: Duration, stall: Duration) -> Self {
-        let hang = stall * STALL_TIMEOUTS_TO_HANG;
+        let hang = stall * STALL_TIMEOUTS_TO_KILL;
         Self { start, hang }
     }
 }

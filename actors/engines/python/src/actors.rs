@@ -8,28 +8,20 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use bytes::Bytes;
 use parking_lot::Mutex;
 use rmpv::Value;
 use starling_sdk::{
     Actor, ActorContext, Context, Durable, KeyedHost, Mesh, OlderState, RpcError, StateStore,
 };
 use starling_telemetry::{inject_trace_parent, request_span};
-use tokio::io::BufReader;
-use tokio::net::UnixStream;
-use tokio::sync::{Notify, Semaphore, watch};
-use tokio::time::timeout;
 use tracing::Span;
 
+use super::actor_process::{Instance, Process, Processes, Turn};
 use super::handler::PythonHandler;
 use super::wire::{
-    ActorCommand, ActorMessage, ActorOutput, Frame, InboundCall, ServeActor, TurnEnd, decode,
-    encode,
+    ActorCommand, ActorMessage, ActorOutput, Changes, InboundCall, ServeActor, TurnEnd, encode,
 };
-
-/// Limit on a process's running requests, each of which takes a socket.
-const MAX_CONCURRENT_TURNS: usize = 512;
-/// The running requests may be waiting for this one, if actors call each other.
-const TURN_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The kinds that local processes have registered.
 pub(super) struct ActorTable {
@@ -43,21 +35,6 @@ struct Kind {
     processes: Arc<Processes>,
     host: Arc<KeyedHost>,
     is_draining: bool,
-}
-
-type Processes = Mutex<Vec<Arc<Process>>>;
-
-/// One process's registration of a class.
-pub(super) struct Process {
-    spec: ServeActor,
-    handler: PythonHandler,
-    turns: Semaphore,
-    /// Becomes true when the instances must stop. Each one holds a receiver.
-    is_retired: watch::Sender<bool>,
-    idle_sockets: Mutex<Vec<BufReader<UnixStream>>>,
-    /// Instances whose actor ended without telling the process.
-    abandoned: Mutex<Vec<u64>>,
-    has_abandoned: Notify,
 }
 
 impl ActorTable {
@@ -75,15 +52,7 @@ impl ActorTable {
         spec: &ServeActor,
         handler: PythonHandler,
     ) -> Result<Arc<Process>, RpcError> {
-        let process = Arc::new(Process {
-            spec: spec.clone(),
-            handler,
-            turns: Semaphore::new(MAX_CONCURRENT_TURNS),
-            is_retired: watch::Sender::new(false),
-            idle_sockets: Mutex::default(),
-            abandoned: Mutex::default(),
-            has_abandoned: Notify::new(),
-        });
+        let process = Arc::new(Process::new(spec.clone(), handler));
 
         let mut kinds = self.kinds.lock().await;
         match kinds.get(&spec.name) {
@@ -146,6 +115,7 @@ impl ActorTable {
         spec: &ServeActor,
         processes: Arc<Processes>,
     ) -> Result<KeyedHost, RpcError> {
+        let readers = processes.clone();
         let construct = move |key: &str| PythonActor {
             key: key.to_owned(),
             instance: Instance::new(&processes),
@@ -157,11 +127,14 @@ impl ActorTable {
             .mesh
             .host(&spec.name, construct)
             .idle_timeout(idle_timeout)
+            .handler_timeout(Duration::from_millis(spec.handler_timeout_ms))
             .turn_span(turn_span)
             .stop_when(|actor| actor.instance.retired());
         if spec.durable {
             let missing = || RpcError::invalid("a durable actor needs a node with --actor-store");
-            host = host.durable(self.store.as_ref().ok_or_else(missing)?);
+            host = host
+                .durable(self.store.as_ref().ok_or_else(missing)?)
+                .read_only(move |request| is_read_only(&readers, request));
         }
         Ok(host.start().await?)
     }
@@ -173,45 +146,15 @@ fn turn_span(kind: &str, method: &str, context: &mut Context) -> Span {
     span
 }
 
-/// An object in a process. Dropping it has the process forget the object.
-struct Instance {
-    process: Arc<Process>,
-    id: u64,
-    is_retired: watch::Receiver<bool>,
-    is_stopped: bool,
+/// Any of the processes may get the request, and they may run different versions of the class.
+fn is_read_only(processes: &Processes, request: &Value) -> bool {
+    let declares = |process: &Arc<Process>| names_one_of(request, &process.spec.read_only);
+    processes.lock().iter().all(declares)
 }
 
-impl Instance {
-    fn new(processes: &Processes) -> Self {
-        let load = |process: &&Arc<Process>| {
-            let is_retired = &process.is_retired;
-            (*is_retired.borrow(), is_retired.receiver_count())
-        };
-        let process = processes.lock().iter().min_by_key(load).cloned();
-        let process = process.expect("the last process stays listed until the host has stopped");
-
-        Self {
-            id: rand::random(),
-            is_retired: process.is_retired.subscribe(),
-            is_stopped: false,
-            process,
-        }
-    }
-
-    /// Resolves when the process drains or is lost.
-    fn retired(&self) -> impl Future<Output = ()> + use<> {
-        let mut is_retired = self.is_retired.clone();
-        async move { drop(is_retired.wait_for(|is_retired| *is_retired).await) }
-    }
-}
-
-impl Drop for Instance {
-    fn drop(&mut self) {
-        if !self.is_stopped {
-            self.process.abandoned.lock().push(self.id);
-            self.process.has_abandoned.notify_one();
-        }
-    }
+fn names_one_of(request: &Value, methods: &[String]) -> bool {
+    let name = PythonActor::method_name(request);
+    name.is_some_and(|name| methods.iter().any(|method| method == name))
 }
 
 pub(super) struct PythonActor {
@@ -219,7 +162,7 @@ pub(super) struct PythonActor {
     instance: Instance,
     /// Nil until a durable actor has changed its state.
     state: Value,
-    /// Set until the process has migrated `state`, which it does when the instance starts.
+    /// Set until the process has migrated `state`, which it does when it creates the object.
     older_version: Option<u32>,
 }
 
@@ -231,8 +174,10 @@ impl PythonActor {
         request: &Value,
         context: &mut ActorContext<Self>,
     ) -> Result<Value, RpcError> {
+        let process = self.instance.process.clone();
+        let creates_object = matches!(command, ActorCommand::Start | ActorCommand::Read);
         let message = ActorMessage {
-            selector: matches!(command, ActorCommand::Start).then(|| context.selector()),
+            selector: creates_object.then(|| context.selector()),
             request,
             state: &self.state,
             older_version: self.older_version.take(),
@@ -240,23 +185,13 @@ impl PythonActor {
             call: InboundCall::current(),
             ..ActorMessage::new(command, self.instance.id, &self.key)
         };
-        let end = self
-            .instance
-            .process
-            .exchange(message, Some(context))
-            .await?;
 
-        if let Some(state) = end.state {
-            self.state = state;
-        }
-        for (timer, setting) in end.timers {
-            match setting {
-                Some((delay_ms, request)) => {
-                    context.set_timer(timer, Duration::from_millis(delay_ms), request)?;
-                }
-                None => context.cancel_timer(&timer),
-            }
-        }
+        let mut turn = process.begin(message).await?;
+        let end = self.follow(&mut turn, context).await;
+        turn.release();
+        let end = end?;
+
+        self.apply(end.changes, context)?;
         if end.delete {
             context.delete();
         }
@@ -265,6 +200,54 @@ impl PythonActor {
         }
         Ok(end.reply)
     }
+
+    /// Passes what the method yields to the caller, and saves its checkpoints, until it ends.
+    async fn follow(
+        &mut self,
+        turn: &mut Turn<'_>,
+        context: &mut ActorContext<Self>,
+    ) -> Result<TurnEnd, RpcError> {
+        loop {
+            match turn.receive().await? {
+                ActorOutput::Yield(reply) => {
+                    let emit = context.emit(reply);
+                    self.instance.process.unless_lost(emit).await?;
+                }
+                ActorOutput::Checkpoint(changes) => {
+                    // A method that caught this error would go on with only some of its timers.
+                    self.apply(changes, context)?;
+                    let answer = self.checkpoint(context).await;
+                    turn.send(answer).await?;
+                }
+                ActorOutput::Return(end) => return Ok(end),
+            }
+        }
+    }
+
+    /// Returns the answer for the process: a checkpoint can extend the deadline of nested calls.
+    async fn checkpoint(&mut self, context: &mut ActorContext<Self>) -> Result<Bytes, RpcError> {
+        context.checkpoint(self).await?;
+        encode(&InboundCall::current().map(|call| call.time_left_ms()))
+    }
+
+    fn apply(
+        &mut self,
+        changes: Changes,
+        context: &mut ActorContext<Self>,
+    ) -> Result<(), RpcError> {
+        if let Some(state) = changes.state {
+            self.state = state;
+        }
+        for (timer, setting) in changes.timers {
+            match setting {
+                Some((delay_ms, request)) => {
+                    context.set_timer(timer, Duration::from_millis(delay_ms), request)?;
+                }
+                None => context.cancel_timer(&timer),
+            }
+        }
+        Ok(())
+    }
 }
 
 impl Actor for PythonActor {
@@ -272,6 +255,7 @@ impl Actor for PythonActor {
     type Reply = Value;
 
     async fn started(&mut self, context: &mut ActorContext<Self>) -> Result<(), RpcError> {
+        self.instance.is_started = true;
         let started = self.run(ActorCommand::Start, &Value::Nil, context).await;
         started.map(drop)
     }
@@ -281,12 +265,16 @@ impl Actor for PythonActor {
         request: Value,
         context: &mut ActorContext<Self>,
     ) -> Result<Value, RpcError> {
-        self.run(ActorCommand::Handle, &request, context).await
+        let command = if context.is_read_only() {
+            ActorCommand::Read
+        } else {
+            ActorCommand::Handle
+        };
+        self.run(command, &request, context).await
     }
 
     fn is_cancellable(&self, request: &Value) -> bool {
-        let methods = &self.instance.process.spec.cancellable;
-        Self::method_name(request).is_some_and(|name| methods.iter().any(|method| method == name))
+        names_one_of(request, &self.instance.process.spec.cancellable)
     }
 
     fn method_name(request: &Value) -> Option<&str> {
@@ -302,10 +290,10 @@ impl Actor for PythonActor {
             state: &self.state,
             ..ActorMessage::new(ActorCommand::Stop, self.instance.id, &self.key)
         };
-        match self.instance.process.exchange(message, None).await {
+        match self.instance.process.run_plain(message).await {
             Ok(end) => {
-                self.instance.is_stopped = true;
-                if let Some(state) = end.state {
+                self.instance.is_started = false;
+                if let Some(state) = end.changes.state {
                     self.state = state;
                 }
             }
@@ -329,76 +317,4 @@ impl Durable for PythonActor {
         self.older_version = Some(older.version);
         older.decode()
     }
-}
-
-impl Process {
-    /// Has the process cancel and forget abandoned instances. Runs until dropped.
-    pub(super) async fn abort_abandoned(&self) {
-        loop {
-            self.has_abandoned.notified().await;
-            let ids = std::mem::take(&mut *self.abandoned.lock());
-            for id in ids {
-                // A process that fails here is lost, with all its instances.
-                let abort = ActorMessage::new(ActorCommand::Abort, id, "");
-                drop(self.exchange(abort, None).await);
-            }
-        }
-    }
-
-    /// Sends `message`, and passes what the instance yields to the caller.
-    async fn exchange(
-        &self,
-        message: ActorMessage<'_>,
-        context: Option<&ActorContext<PythonActor>>,
-    ) -> Result<TurnEnd, RpcError> {
-        let full = |_| {
-            RpcError::overloaded(format!(
-                "the Python process is running {MAX_CONCURRENT_TURNS} requests; start more processes"
-            ))
-        };
-        let _permit = match message.command {
-            ActorCommand::Abort => None,
-            _ => Some(
-                timeout(TURN_WAIT_TIMEOUT, self.turns.acquire())
-                    .await
-                    .map_err(full)?,
-            ),
-        };
-
-        let turn = async {
-            let idle = self.idle_sockets.lock().pop();
-            let mut socket = match idle {
-                Some(socket) => socket,
-                None => self.handler.connect().await?,
-            };
-            Frame::Message(encode(&message)?)
-                .write(&mut socket)
-                .await
-                .map_err(lost)?;
-
-            let result = loop {
-                match Frame::read(&mut socket).await.map_err(lost)? {
-                    Frame::Message(output) => match (decode(&output).map_err(lost)?, context) {
-                        (ActorOutput::Yield(reply), Some(context)) => context.emit(reply).await?,
-                        (ActorOutput::Yield(_), None) => {}
-                        (ActorOutput::Return(end), _) => break Ok(end),
-                    },
-                    Frame::Error(error) => break Err(error),
-                    Frame::End => return Err(RpcError::internal("unexpected frame from Python")),
-                }
-            };
-            self.idle_sockets.lock().push(socket);
-            result
-        };
-        tokio::select! {
-            biased;
-            result = turn => result,
-            error = self.handler.deregistered() => Err(lost(error)),
-        }
-    }
-}
-
-/// The method may have run, so the error must not invite a retry.
-fn lost(error: RpcError) -> RpcError {
-    RpcError::internal(error.message)
 }

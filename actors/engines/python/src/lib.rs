@@ -6,6 +6,7 @@
 //! closing the socket cancels the call.
 #![forbid(unsafe_code)]
 
+mod actor_process;
 mod actors;
 mod calls;
 mod endpoints;

@@ -5,7 +5,7 @@
 //! | Socket | Opening messages | Then |
 //! |---|---|---|
 //! | Call from Python | [`VERSION`], [`Hello`], request | Responses, then `End` or `Error`. After `End`, another call may follow. |
-//! | Call to an actor | [`ActorMessage`] | [`ActorOutput`]s up to `Return`, or `Error`. Another message may follow. Closing the socket cancels the method. |
+//! | Call to an actor | [`ActorMessage`] | [`ActorOutput`]s up to `Return`, or `Error`. The node answers each `Checkpoint`. Another message may follow. Closing the socket cancels the method. |
 //! | Call to Python | [`InboundCall`] or nil, request | Responses, then `End` or `Error` |
 //! | Registration | [`VERSION`], [`Hello`] | The node replies `End` or `Error`, then sends one byte with a descriptor per call. Python sends empty messages as heartbeats, and `End` to drain. |
 
@@ -22,7 +22,7 @@ use starling_ids::baggage::Baggage;
 use starling_sdk::{ModelApi, Timer, current_call};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-pub(super) const VERSION: u32 = 3;
+pub(super) const VERSION: u32 = 4;
 
 const MESSAGE: u8 = 0;
 const END: u8 = 1;
@@ -102,15 +102,20 @@ pub(super) struct ServeActor {
     pub(super) name: String,
     pub(super) durable: bool,
     pub(super) idle_timeout_ms: u64,
+    pub(super) handler_timeout_ms: u64,
     pub(super) schema_version: u32,
     /// The methods that are canceled when their caller leaves.
     pub(super) cancellable: Vec<String>,
+    /// The methods that run on a copy of the saved state.
+    pub(super) read_only: Vec<String>,
 }
 
 impl ServeActor {
     /// Returns whether one host can serve both, which may be two versions of a class.
     pub(super) fn can_share_host(&self, other: &Self) -> bool {
-        self.durable == other.durable && self.idle_timeout_ms == other.idle_timeout_ms
+        self.durable == other.durable
+            && self.idle_timeout_ms == other.idle_timeout_ms
+            && self.handler_timeout_ms == other.handler_timeout_ms
     }
 }
 
@@ -161,6 +166,8 @@ pub(super) enum ActorCommand {
     /// Create the instance, and run its `started` method.
     Start,
     Handle,
+    /// Create an instance without `started`, handle a read-only request, and forget it.
+    Read,
     /// Run its `stopped` method, and forget it.
     Stop,
     /// Cancel its running method, and forget it.
@@ -173,7 +180,7 @@ pub(super) struct ActorMessage<'a> {
     pub(super) command: ActorCommand,
     pub(super) instance: u64,
     pub(super) key: &'a str,
-    /// Set for `Start`.
+    /// Set for `Start` and `Read`.
     pub(super) selector: Option<&'a LabelSelector>,
     pub(super) request: &'a Value,
     /// The durable state, or nil for that of the constructor.
@@ -203,17 +210,25 @@ impl<'a> ActorMessage<'a> {
 #[derive(Deserialize)]
 pub(super) enum ActorOutput {
     Yield(Value),
+    /// The node answers with `Error`, or with the milliseconds until the call's deadline, if any.
+    Checkpoint(Changes),
     Return(TurnEnd),
+}
+
+/// What a method has changed since its start or its last checkpoint.
+#[derive(Deserialize)]
+pub(super) struct Changes {
+    /// Set if the durable state has changed.
+    pub(super) state: Option<Value>,
+    /// Each timer's delay in milliseconds and its request, or nil to cancel it.
+    pub(super) timers: Vec<(Timer, Option<(u64, Value)>)>,
 }
 
 /// The result of a method, and what it has asked of its context.
 #[derive(Deserialize)]
 pub(super) struct TurnEnd {
     pub(super) reply: Value,
-    /// Set if the durable state has changed.
-    pub(super) state: Option<Value>,
-    /// Each timer's delay in milliseconds and its request, or nil to cancel it.
-    pub(super) timers: Vec<(Timer, Option<(u64, Value)>)>,
+    pub(super) changes: Changes,
     pub(super) delete: bool,
     pub(super) stop: bool,
 }
@@ -227,6 +242,10 @@ impl InboundCall {
         let context = current_call()?.child();
         let time_left_ms = u64::try_from(context.time_left.as_millis()).unwrap_or(u64::MAX);
         Some(Self(CallContext::new(&context), time_left_ms))
+    }
+
+    pub(super) fn time_left_ms(&self) -> u64 {
+        self.1
     }
 }
 

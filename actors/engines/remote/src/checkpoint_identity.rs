@@ -128,6 +128,20 @@ impl CheckpointSource {
         }
     }
 
+    /// Returns whether the engine may have loaded the model's repository at another commit than the
+    /// one from which the node has its tokenizer.
+    pub(crate) fn may_differ_in_commit(&self, provenance: &Provenance) -> bool {
+        let engine_repo = match provenance {
+            Provenance::Startup(path) => path.as_deref(),
+            Provenance::Checkpoint {
+                source: WeightSource::HubCommit(commit),
+                update: 0,
+            } if *commit != self.loaded_id => commit.split('@').next(),
+            _ => None,
+        };
+        engine_repo.is_some() && engine_repo == repo_from_snapshot(&self.path).as_deref()
+    }
+
     /// Returns the directory of the model that the engine calls `engine_path`.
     pub(crate) fn resolve(&self, engine_path: Option<&str>) -> PathBuf {
         let distinct = engine_path.filter(|path| !self.is_same_model(path));

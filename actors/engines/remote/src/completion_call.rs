@@ -22,6 +22,7 @@ use crate::protocol::json_fields::{classify_error, error_message, parse_event_or
 use crate::protocol::media::ExpectedPrompt;
 use crate::protocol::types::{HttpRequest, ResponseChunk, ResponseError, StreamEnd};
 use crate::server_api::ServerKind;
+use crate::server_api::capabilities::Parsing;
 use crate::server_api::requests::{convert_media, pin_rank};
 use crate::sse::{MAX_EVENT_BYTES, SseDecoder};
 use crate::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
@@ -103,7 +104,12 @@ async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSend
     if let Some(support) = &context.kind.capabilities.codec {
         let unconverted = converted.as_ref().unwrap_or(&request.http_request);
         if let Some(chat) = request.codec.rendered() {
-            converted = Some((support.convert)(unconverted, chat));
+            let resumes_parsers = context.resumes_parsers.load(Ordering::Relaxed);
+            let parsing = Parsing::select(chat, request.resumed_tokens, resumes_parsers);
+            if parsing != Parsing::Deferred {
+                request.parser.parse_inline();
+            }
+            converted = Some((support.convert)(unconverted, chat, parsing));
         } else if request.returns_routed_experts {
             converted = Some((support.convert_completion)(unconverted));
         }
@@ -299,8 +305,16 @@ async fn complete_chunk(
     }
 
     while let Some(call) = request.parser.next_call(&chunk, Instant::now()) {
-        let calling = context.client.call(call.path, &call.body, PARSE_TIMEOUT);
-        let (status, response) = Box::pin(calling).await?;
+        let calling = Box::pin(context.client.call(call.path, &call.body, PARSE_TIMEOUT));
+        // A whole message takes one call, which replaces the server's own parsing.
+        let (result, next_round_at) = if request.codec.rendered().is_some_and(|it| it.is_streamed) {
+            let (result, next_round_at) = context.parse_queue.run(calling).await;
+            (result, Some(next_round_at))
+        } else {
+            (calling.await, None)
+        };
+
+        let (status, response) = result?;
         if status != 200 {
             let message = error_message(&response).unwrap_or_default();
             let reason = format!("the engine cannot parse the output: status {status}: {message}");
@@ -312,7 +326,7 @@ async fn complete_chunk(
 
         if let Err(error) = request
             .parser
-            .complete_call(&mut chunk, &response, Instant::now())
+            .complete_call(&mut chunk, &response, next_round_at)
         {
             return Ok(invalid_event(error));
         }

@@ -1,8 +1,10 @@
 //! [`Engine`] implementation that forwards requests to a remote server and tracks their load.
 //!
-//! Steps never block: the I/O tasks wake the engine when events arrive. Requests beyond the
-//! concurrency limit wait in a bounded local queue, lowest priority value first. Priorities are
-//! applied here because each kind of server interprets them differently.
+//! Steps never block: the I/O tasks wake the engine when events arrive. Requests beyond
+//! `--max-num-seqs` wait in a bounded local queue, lowest priority value first. Priorities are
+//! applied here and in routers, because each kind of server interprets them differently.
+
+mod capacity;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
@@ -30,6 +32,7 @@ use starling_protocol::model::Capabilities;
 use starling_protocol::pass_through::EngineApi;
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 
+use self::capacity::{Capacity, SentRequests};
 use crate::io_tasks::{CancelGuard, IoTasks};
 use crate::kv_events::cached_blocks::{BlockInventory, PrefixHit};
 use crate::native_disagg::call::{NativeCall, NativeDisagg};
@@ -49,6 +52,16 @@ use crate::task_context::{IoEvent, IoRequest, TaskContext};
 /// Output tokens of the probe request that checks whether a stalled server has recovered: enough to
 /// exercise both prefill and decode.
 const PROBE_TOKENS: u32 = 4;
+
+/// Whether a server that is up does its work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Liveness {
+    Working,
+    /// The server is silent, and keeps its requests until it decodes or completes one, or a probe.
+    Stalled,
+    /// The server is unavailable until it completes a probe. See [`Stall::Hung`].
+    Hung(Duration),
+}
 
 /// A request running on the server. Dropping it cancels the HTTP request.
 struct InflightRequest {
@@ -84,6 +97,7 @@ pub(crate) struct RemoteEngine {
     /// See [`IoRequest::defers_grammar`].
     defers_grammar: Arc<OnceLock<bool>>,
     server_load: ServerLoad,
+    capacity: Capacity,
     inventory: BlockInventory,
     /// `None` once the server has reported a cache hit count.
     sent_prefixes: Option<SentPrefixes>,
@@ -109,8 +123,8 @@ pub(crate) struct RemoteEngine {
     progress: Progress,
     /// The worker's verdict, on which the next step acts.
     new_stall: Option<Stall>,
-    /// Set from a stall until a probe completes.
-    stall_reason: Option<UnavailableError>,
+    liveness: Liveness,
+    last_stall_at: Option<Instant>,
     /// Cancels the latest probe requests when dropped.
     probes: Vec<CancelGuard>,
 }
@@ -118,10 +132,13 @@ pub(crate) struct RemoteEngine {
 impl RemoteEngine {
     /// Starts the I/O tasks, which begin health checks immediately.
     pub(crate) fn start(
-        capabilities: Capabilities,
+        mut capabilities: Capabilities,
         context: Arc<TaskContext>,
         max_model_len: Option<u32>,
     ) -> Self {
+        let capacity = Capacity::new(&capabilities.limits);
+        capacity.advertise(&mut capabilities.limits);
+
         let options = &context.options;
         let card = &capabilities.card;
 
@@ -131,6 +148,7 @@ impl RemoteEngine {
             served_name: None,
             defers_grammar: Arc::default(),
             server_load: ServerLoad::default(),
+            capacity,
             inventory: BlockInventory::default(),
             sent_prefixes: Some(SentPrefixes::default()),
             cache_info: RemoteCacheInfo {
@@ -150,7 +168,8 @@ impl RemoteEngine {
             last_prefill_end: None,
             progress: Progress::default(),
             new_stall: None,
-            stall_reason: None,
+            liveness: Liveness::Working,
+            last_stall_at: None,
             probes: Vec::new(),
             max_model_len: max_model_len.unwrap_or(u32::MAX),
             io: IoTasks::start(context.clone()),
@@ -216,7 +235,14 @@ impl RemoteEngine {
                 self.cache_info.groups = groups;
                 output.remote_cache = Some(self.cache_info.clone());
             }
-            IoEvent::State(state) => self.update_state(*state, now, output),
+            IoEvent::State(state) => {
+                self.update_capacity(&state);
+                self.update_state(*state, now, output);
+            }
+            IoEvent::Unresponsive if self.liveness == Liveness::Working => {
+                self.apply_stall(Stall::Server, now, output)
+            }
+            IoEvent::Unresponsive => {}
             IoEvent::Load(load) => {
                 self.progress.has_activity |= load.progress != self.server_load.progress;
                 self.server_load = load;
@@ -232,7 +258,7 @@ impl RemoteEngine {
                 self.served_name = metadata.served_name;
                 self.unavailable_reason = None;
                 self.update_up_gauge();
-                if self.stall_reason.is_some() {
+                if self.liveness != Liveness::Working {
                     self.send_probe();
                 }
             }
@@ -240,6 +266,7 @@ impl RemoteEngine {
                 // A restarted server may have other flags.
                 self.defers_grammar = Arc::default();
                 self.server_load = ServerLoad::default();
+                self.capacity.reset();
                 self.fail_all(&reason, output);
                 self.unavailable_reason = Some(UnavailableError::Unhealthy(reason));
                 self.update_up_gauge();
@@ -274,6 +301,15 @@ impl RemoteEngine {
             self.cache_info.offload_capacity = capacity;
             output.remote_cache = Some(self.cache_info.clone());
         }
+    }
+
+    /// Applies a poll, which ends with `state` whether or not the server reports its load.
+    fn update_capacity(&mut self, state: &ServerState) {
+        let sent = self.sent_requests();
+        let used_blocks = self.server_used_blocks();
+        self.capacity.stated = state.traits.limits;
+        self.capacity.observe(&self.server_load, used_blocks, sent);
+        self.capacity.advertise(&mut self.capabilities.limits);
     }
 
     fn update_state(&mut self, state: ServerState, now: Instant, output: &mut StepOutput) {
@@ -374,8 +410,10 @@ impl RemoteEngine {
         }
 
         self.check_admissible(&request)?;
-        let waiting = self.waiting.len();
-        let limit = self.capabilities.limits.max_waiting as usize;
+        // The next step sends as many of the waiting requests as there are free slots.
+        let free_slots = self.capacity.max_sent().saturating_sub(self.running.len());
+        let waiting = self.waiting.len().saturating_sub(free_slots);
+        let limit = self.capacity.max_waiting();
         if waiting >= limit {
             return Err(SubmitError::QueueFull { waiting, limit });
         }
@@ -441,15 +479,21 @@ impl RemoteEngine {
         Ok(())
     }
 
-    fn apply_stall(&mut self, stall: Stall, output: &mut StepOutput) {
+    fn apply_stall(&mut self, stall: Stall, now: Instant, output: &mut StepOutput) {
         match stall {
-            Stall::Server(timeout) => {
-                let error = UnavailableError::Stalled(timeout);
-                let reason = error.to_string();
-                if self.stall_reason.replace(error).is_none() {
-                    tracing::error!(engine = %self.kind, reason, "engine stalled; restart the server if it does not recover");
+            Stall::Server => {
+                if self.liveness == Liveness::Working {
+                    tracing::warn!(engine = %self.kind, "engine stalled; its requests wait unless another worker can take them");
+                    self.liveness = Liveness::Stalled;
+                    self.last_stall_at = Some(now);
+                    self.update_up_gauge();
                 }
-                self.update_up_gauge();
+                self.send_probe();
+            }
+            Stall::Hung(timeout) => {
+                let reason = UnavailableError::Hung(timeout).to_string();
+                tracing::error!(engine = %self.kind, reason, "engine hangs; restart the server if it does not recover");
+                self.liveness = Liveness::Hung(timeout);
                 self.fail_all(&reason, output);
                 self.send_probe();
             }
@@ -463,7 +507,7 @@ impl RemoteEngine {
         }
     }
 
-    /// Records a chunk as progress. The last chunk of a probe ends a stall.
+    /// Records a chunk as progress. Only the last chunk of a probe ends a hang.
     fn record_chunk(&mut self, id: SequenceId, chunk: &ResponseChunk) {
         if matches!(chunk.end, Some(StreamEnd::Error(_))) {
             self.progress.has_refused = true;
@@ -471,8 +515,18 @@ impl RemoteEngine {
         }
 
         self.progress.has_output = true;
-        if id == PROBE_ID && chunk.end.is_some() && self.stall_reason.take().is_some() {
-            tracing::info!(engine = %self.kind, "probe request completed; the server has recovered");
+        let has_recovered = match self.liveness {
+            Liveness::Working => false,
+            // A server that cannot decode may still return the first token of each new request.
+            Liveness::Stalled => {
+                let has_token = |entry: &InflightRequest| entry.sequence.last_token_at.is_some();
+                chunk.end.is_some() || self.running.get(&id).is_some_and(has_token)
+            }
+            Liveness::Hung(_) => id == PROBE_ID && chunk.end.is_some(),
+        };
+        if has_recovered {
+            tracing::info!(engine = %self.kind, "the server has recovered");
+            self.liveness = Liveness::Working;
             self.update_up_gauge();
         }
     }
@@ -606,7 +660,7 @@ impl RemoteEngine {
 
     fn update_up_gauge(&self) {
         metrics::gauge!(Metric::EngineUp.name(), "engine" => self.kind.name).set(f64::from(
-            self.unavailable_reason.is_none() && self.stall_reason.is_none(),
+            self.unavailable_reason.is_none() && self.liveness == Liveness::Working,
         ));
     }
 
@@ -615,6 +669,31 @@ impl RemoteEngine {
         let tokens = self.server_load.kv_capacity_tokens?;
         let blocks = tokens.div_ceil(self.capabilities.card.block_size.into());
         Some(u32::try_from(blocks).unwrap_or(u32::MAX))
+    }
+
+    /// Returns the KV blocks in use at the last poll.
+    fn server_used_blocks(&self) -> Option<u32> {
+        Some((self.server_load.kv_usage? * f64::from(self.server_kv_blocks()?)) as u32)
+    }
+
+    fn sent_requests(&self) -> SentRequests {
+        let mut sent = SentRequests::default();
+        let mut blocks = 0;
+        for InflightRequest { sequence, .. } in self.running.values() {
+            let has_token = sequence.last_token_at.is_some();
+            if has_token || sequence.request.codec.is_pass_through() {
+                sent.num_started += u32::from(needs_slot(&sequence.request));
+            } else {
+                sent.num_pending += 1;
+            }
+            if !has_token {
+                sent.prefill_tokens += sequence.num_prefill_tokens();
+            }
+            blocks += sequence.num_blocks(self.capabilities.card.block_size);
+        }
+
+        sent.blocks = u32::try_from(blocks).unwrap_or(u32::MAX);
+        sent
     }
 
     /// Fails all running and waiting requests.
@@ -786,7 +865,7 @@ impl RemoteEngine {
 
     /// Sends waiting requests to the server, up to the concurrency limit.
     fn dispatch_waiting(&mut self, now: Instant, output: &mut StepOutput) {
-        let max_num_seqs = self.capabilities.limits.max_num_seqs as usize;
+        let max_num_seqs = self.capacity.max_sent();
         while self.unavailable_reason.is_none() && !self.waiting.is_empty() {
             let has_slot =
                 self.running.len() < max_num_seqs || self.num_used_slots() < max_num_seqs;
@@ -957,10 +1036,15 @@ impl Engine for RemoteEngine {
             ..StepOutput::default()
         };
         if let Some(stall) = self.new_stall.take() {
-            self.apply_stall(stall, &mut output);
+            self.apply_stall(stall, now, &mut output);
         }
         for event in events {
             self.handle_event(event, now, &mut output);
+        }
+
+        if let Some((stall, steps)) = self.last_stall_at.zip(output.measurements.as_mut()) {
+            // A step that spans a stall says nothing about the server's speed.
+            steps.retain(|step| step.duration < now.saturating_duration_since(stall));
         }
 
         self.dispatch_waiting(now, &mut output);
@@ -974,29 +1058,16 @@ impl Engine for RemoteEngine {
 
     fn load(&self) -> EngineLoad {
         let to_u32 = |count: u64| u32::try_from(count).unwrap_or(u32::MAX);
-        let num_inflight = self.num_used_slots() as u64;
-        let queued = u64::from(self.server_load.waiting.unwrap_or(0));
-        // The server may have other clients, so its request count can exceed `num_inflight`.
-        let server_requests = u64::from(self.server_load.running.unwrap_or(0)) + queued;
+        let sent = self.sent_requests();
+        let num_requests = self.capacity.current_requests(sent);
+        let queued = self.server_load.waiting.unwrap_or(0).min(num_requests);
 
         let blocks_total = self
             .server_kv_blocks()
             .unwrap_or(self.capabilities.limits.kv_blocks);
-        let used_blocks = self
-            .server_load
-            .kv_usage
-            .zip(self.server_kv_blocks())
-            .map(|(usage, total)| (usage * f64::from(total)) as u32);
 
-        let running = || self.running.values().map(|inflight| &inflight.sequence);
-        let num_blocks =
-            |sequence: &RemoteSequence| sequence.num_blocks(self.capabilities.card.block_size);
-        let estimate_blocks = || to_u32(running().map(num_blocks).sum());
-        let prefilling = running().filter(|sequence| sequence.last_token_at.is_none());
-        let pending_prefill: u64 = prefilling
-            .clone()
-            .map(RemoteSequence::num_prefill_tokens)
-            .sum();
+        let running = self.running.values().map(|inflight| &inflight.sequence);
+        let prefilling = running.filter(|sequence| sequence.last_token_at.is_none());
         // The server's usage lacks the blocks that queued requests are going to load.
         let loading_tokens: u32 = prefilling.map(|sequence| sequence.num_loaded_tokens).sum();
         let loading_blocks = loading_tokens / self.capabilities.card.block_size;
@@ -1006,15 +1077,18 @@ impl Engine for RemoteEngine {
             .map(|entry| entry.request.num_prompt_tokens() as u64)
             .sum();
 
-        let blocks_pinned = used_blocks.map_or_else(estimate_blocks, |used| used + loading_blocks);
+        let blocks_pinned = self.server_used_blocks().map_or(sent.blocks, |used| {
+            self.capacity.current_blocks(used, sent) + loading_blocks
+        });
         EngineLoad {
-            running: to_u32(num_inflight.max(server_requests).saturating_sub(queued)),
-            waiting: to_u32(self.waiting.len() as u64 + queued),
-            prefill_tokens: pending_prefill + queued_tokens,
+            running: num_requests - queued,
+            waiting: to_u32(self.waiting.len() as u64 + u64::from(queued)),
+            prefill_tokens: sent.prefill_tokens + queued_tokens,
             blocks_pinned,
             // KV events also name the blocks of running requests.
             blocks_cached: to_u32(self.inventory.len() as u64).saturating_sub(blocks_pinned),
             blocks_total,
+            capacity: Some(self.capacity.report(sent)),
             ..self.totals
         }
     }
@@ -1023,7 +1097,10 @@ impl Engine for RemoteEngine {
         self.unavailable_reason
             .clone()
             .or_else(|| self.state.check_serving().err())
-            .or_else(|| self.stall_reason.clone())
+            .or(match self.liveness {
+                Liveness::Hung(timeout) => Some(UnavailableError::Hung(timeout)),
+                Liveness::Working | Liveness::Stalled => None,
+            })
             .map_or(Ok(()), Err)
     }
 
@@ -1044,11 +1121,16 @@ impl Engine for RemoteEngine {
     }
 
     fn take_progress(&mut self) -> Progress {
+        // Servers count a preempted request as waiting.
+        let has_queue = self.server_load.waiting.map(|count| count > 0);
+        let may_queue = has_queue.unwrap_or(self.running.len() > 1);
+
         let sequences = self.running.values_mut().map(|entry| &mut entry.sequence);
         Progress {
+            may_queue,
             requests: sequences.map(RemoteSequence::take_progress).collect(),
             is_paused: self.state.check_serving().is_err(),
-            is_stalled: self.stall_reason.is_some(),
+            is_stalled: self.liveness != Liveness::Working,
             ..std::mem::take(&mut self.progress)
         }
     }

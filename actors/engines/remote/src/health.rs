@@ -1,11 +1,12 @@
 //! Polls the server's health, load and state every second, and at once on a sign of a change.
 //!
 //! A connection or authentication failure marks the server unavailable at once. Other errors do so
-//! after [`MAX_CONSECUTIVE_FAILURES`] checks or one timeout, but never while tokens arrive: a
-//! saturated API server answers probes slowly, on every replica at once.
+//! after [`MAX_CONSECUTIVE_FAILURES`] checks, but never while tokens arrive: a saturated API server
+//! answers probes slowly, on every replica at once. A timeout is only a stall, because a server with
+//! one process answers nothing while it compiles a kernel.
 //!
-//! When the server comes up, its model metadata is
-//! fetched, and it is used only if its tokenizer and configuration still match the worker's.
+//! When the server comes up, its model metadata is fetched, and it is used only if its tokenizer and
+//! configuration still match the worker's.
 
 mod adapters;
 mod observer;
@@ -100,6 +101,13 @@ pub(crate) async fn monitor(
                 }
             }
             Err(HealthError::Transient(_)) if is_up && is_generating => failures = 0,
+            Err(HealthError::Transient(_))
+                if is_up
+                    && observer.is_serving()
+                    && started_at.elapsed() >= HealthRoutes::TIMEOUT =>
+            {
+                sender.send(IoEvent::Unresponsive).await
+            }
             Err(HealthError::Transient(_))
                 if is_up
                     && failures + 1 < MAX_CONSECUTIVE_FAILURES
@@ -217,7 +225,8 @@ async fn check_health(context: &TaskContext, is_up: bool) -> Result<bool, Health
 /// Fetches model metadata and verifies the server's tokenizer.
 async fn fetch_metadata(context: &TaskContext) -> Result<ServerMetadata, ValidationError> {
     let metadata = discovery::fetch_metadata(&context.client, Some(context.kind)).await?;
-    context.expected.check_compatible(&metadata)?;
+    let compatibility = context.expected.check_compatible(&metadata);
+    compatibility.inspect_err(|error| context.report_replacement(error))?;
     if !context.options.processing.has_tokenizer() {
         return Ok(metadata);
     }

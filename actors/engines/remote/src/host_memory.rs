@@ -5,7 +5,7 @@ use std::path::Path;
 
 /// Assumed where the GPUs cannot be counted.
 const DEFAULT_NUM_GPUS: u64 = 8;
-/// The largest default, as a multiple of the engine's cache. Page-locking more would slow the start.
+/// The largest default, as a multiple of the engine's cache.
 const MAX_GPU_RATIO: u64 = 8;
 /// A CPU engine's own cache is in host memory already.
 const MAX_CPU_RATIO: u64 = 2;

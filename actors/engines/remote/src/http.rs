@@ -6,6 +6,7 @@
 
 use std::borrow::BorrowMut;
 use std::error::Error;
+use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -16,8 +17,9 @@ use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use reqwest::redirect::Policy;
 use reqwest::{Certificate, Client, ClientBuilder, RequestBuilder, Response, Url};
 use serde_json::Value;
+use starling_platform::fs::{decode_text, read_text};
 use starling_protocol::multipart::FormWriter;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tower::layer::layer_fn;
 
 use crate::listener_verifier::{ListenerVerifier, VerifiedConnector};
@@ -25,7 +27,8 @@ use crate::listener_verifier::{ListenerVerifier, VerifiedConnector};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Below the 5 s after which uvicorn, the HTTP server of vLLM and SGLang, closes idle connections.
 const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(3);
-const MAX_IDLE_CONNECTIONS: usize = 256;
+/// How often to retry a Unix socket whose listen queue is full.
+const BACKLOG_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 /// How long the end of a response may lag behind its last event.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const MAX_BODY_BYTES: usize = 4 << 20;
@@ -113,7 +116,7 @@ pub(crate) enum CredentialsError {
 
 /// Reads an API key file and returns the `Authorization` header value.
 pub(crate) fn read_api_key(path: &Path) -> Result<HeaderValue, CredentialsError> {
-    let text = std::fs::read_to_string(path)
+    let text = read_text(path)
         .map_err(|error| CredentialsError::Unreadable("engine-api-key-file", path.into(), error))?;
     let key = text.trim();
     let is_valid =
@@ -130,7 +133,7 @@ pub(crate) fn read_api_key(path: &Path) -> Result<HeaderValue, CredentialsError>
 pub(crate) fn read_ca_file(path: &Path) -> Result<Vec<Certificate>, CredentialsError> {
     let pem = std::fs::read(path)
         .map_err(|error| CredentialsError::Unreadable("engine-ca-file", path.into(), error))?;
-    Certificate::from_pem_bundle(&pem)
+    Certificate::from_pem_bundle(decode_text(&pem).as_bytes())
         .ok()
         .filter(|roots| !roots.is_empty())
         .ok_or_else(|| CredentialsError::Certificates(path.into()))
@@ -269,7 +272,6 @@ impl HttpClient {
             .options
             .client_builder()
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
-            .pool_max_idle_per_host(MAX_IDLE_CONNECTIONS)
             .build()?;
         Ok(Self {
             pooled: Some(pooled),
@@ -414,7 +416,7 @@ impl HttpClient {
     /// gets no response on one is repeated on a new connection. If the server did receive the first
     /// request, it has aborted it.
     async fn send(&self, build: impl Fn(&Client) -> RequestBuilder) -> Result<Response, HttpError> {
-        let send_with = async |client| build(client).send().await.map_err(HttpError::from);
+        let send_with = async |client| send_when_accepted(|| build(client)).await;
         let Some(pooled) = &self.pooled else {
             return send_with(&self.unpooled).await;
         };
@@ -430,6 +432,25 @@ impl HttpClient {
             result => result,
         }
     }
+}
+
+/// Sends a request. A burst can fill the server's listen queue, for which TCP waits, but a Unix
+/// socket fails at once.
+async fn send_when_accepted(build: impl Fn() -> RequestBuilder) -> Result<Response, HttpError> {
+    let deadline = Instant::now() + CONNECT_TIMEOUT;
+    loop {
+        match build().send().await {
+            Err(error) if is_backlog_full(&error) && Instant::now() < deadline => {}
+            result => return Ok(result?),
+        }
+        sleep(BACKLOG_RETRY_INTERVAL).await;
+    }
+}
+
+fn is_backlog_full(error: &reqwest::Error) -> bool {
+    let mut causes = std::iter::successors(error.source(), |&cause| cause.source());
+    let io_error = causes.find_map(|cause| cause.downcast_ref::<std::io::Error>());
+    error.is_connect() && io_error.is_some_and(|error| error.kind() == ErrorKind::WouldBlock)
 }
 
 #[cfg(test)]
@@ -488,6 +509,29 @@ mod tests {
             .await
             .unwrap()
             .unwrap();
+    }
+
+    #[tokio::test]
+    async fn request_waits_while_the_listen_queue_of_a_unix_socket_is_full() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("http");
+        let socket = tokio::net::UnixSocket::new_stream().unwrap();
+        socket.bind(&path).unwrap();
+        let listener = socket.listen(0).unwrap();
+        let _queued = tokio::net::UnixStream::connect(&path).await.unwrap();
+
+        let client = HttpClient::anonymous(&format!("unix://{}", path.display())).unwrap();
+        let serve = async {
+            sleep(2 * BACKLOG_RETRY_INTERVAL).await;
+            axum::serve(listener, axum::Router::new()).await
+        };
+        tokio::select! {
+            biased;
+            response = client.get("/", Duration::from_secs(30)) => {
+                assert_eq!(response, Ok((404, Vec::new())));
+            }
+            result = serve => panic!("server stopped: {result:?}"),
+        }
     }
 
     #[tokio::test]

@@ -30,6 +30,7 @@ mod launch;
 mod listener_verifier;
 mod native_disagg;
 mod options;
+mod parse_queue;
 mod pass_through;
 mod protocol;
 mod resume;
@@ -46,6 +47,7 @@ mod task_context;
 mod tests;
 mod tokenizer;
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -54,6 +56,7 @@ use checkpoint_identity::CheckpointSource;
 pub use discovery::{discover_server, query_server};
 pub use host_memory::memory_limit;
 pub use http::{ServerUrl, UrlError};
+pub use launch::config_file::YamlError;
 pub use launch::error::PlanError;
 pub use launch::group::{GroupOptions, GroupPlan, GroupSpec, RankAssignment};
 pub use launch::launcher::{ConnectorProbe, OptionalFlag};
@@ -163,6 +166,8 @@ impl RemoteModel {
 
         let codec = Arc::new(codec);
         let bundle = Arc::new(metadata.bundle);
+        // The ranks share one API server.
+        let parse_queue = Arc::default();
         let create_context = |rank: &RankConnection| TaskContext {
             kind: server.kind,
             client: rank.client.clone(),
@@ -180,6 +185,8 @@ impl RemoteModel {
             is_put_to_sleep: AtomicBool::new(false),
             has_unconfirmed_weights: AtomicBool::new(false),
             has_salted_prompts: AtomicBool::new(false),
+            resumes_parsers: AtomicBool::new(false),
+            parse_queue: Arc::clone(&parse_queue),
         };
         let ranks = Vec::from_iter(connections.iter().map(create_context).map(Arc::new));
 
@@ -226,6 +233,32 @@ impl RemoteModel {
     }
 }
 
+/// Reads what gateways need to check a request that only the server tokenizes, if the files allow.
+fn read_vocabulary(
+    path: &Path,
+    overrides: &ModelOverrides,
+    context_length: u32,
+) -> Option<ModelMetadata> {
+    let overrides = ModelOverrides {
+        max_model_len: Some(context_length),
+        ..overrides.clone()
+    };
+    let files = model_files::read_metadata(path, &overrides)
+        .inspect_err(
+            |error| tracing::warn!(%error, "gateways will not know the model's vocabulary"),
+        )
+        .ok()?;
+
+    Some(ModelMetadata {
+        bundle: TokenizerBundle {
+            tokenizer_json: files.bundle.tokenizer_json,
+            ..TokenizerBundle::default()
+        },
+        eos_ids: Vec::new(),
+        ..files
+    })
+}
+
 /// Reads the model's files, or returns an empty tokenizer if the server does all the processing.
 fn load_tokenizer(
     options: &ModelOptions,
@@ -240,12 +273,15 @@ fn load_tokenizer(
                 "the engine reports no context length; pass --max-model-len"
             );
         }
-        let metadata = ModelMetadata {
+        let context_length = max_model_len.unwrap_or(ASSUMED_CONTEXT_LENGTH);
+        let read = |path| read_vocabulary(path, &options.overrides, context_length);
+        let vocabulary = options.path.as_deref().and_then(read);
+        let metadata = vocabulary.unwrap_or_else(|| ModelMetadata {
             bundle: TokenizerBundle::default(),
             eos_ids: Vec::new(),
             vocab_size: 0,
-            context_length: max_model_len.unwrap_or(ASSUMED_CONTEXT_LENGTH),
-        };
+            context_length,
+        });
         return Ok((metadata, TextCodec::empty()));
     }
     let Some(path) = &options.path else {

@@ -1,11 +1,14 @@
 //! Remote backend options: server addresses, credentials and timeouts.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use starling_protocol::codec::BuildProbes;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::pass_through::ProcessingMode;
+use tokio::sync::watch;
 
 use crate::addresses::{BootstrapAddress, DataParallelRank, ZmqEndpoint};
 use crate::http::{
@@ -79,8 +82,11 @@ pub struct NativeDisaggOptions {
     pub bootstrap: Option<BootstrapAddress>,
 }
 
+/// Asks the hub whether the model's branch or tag names another commit than at the node's start.
+type RevisionCheck = Arc<dyn Fn() -> BoxFuture<'static, bool> + Send + Sync>;
+
 /// Connection settings for a remote engine.
-#[derive(Debug, Clone)]
+#[derive(derive_more::Debug, Clone)]
 pub struct ServerOptions {
     /// The kind of server.
     pub kind: ServerKind,
@@ -110,6 +116,11 @@ pub struct ServerOptions {
     pub processing: ProcessingMode,
     /// Runs the gateway's codec, for comparison with the server's. `None` if the user has chosen it.
     pub build_probes: Option<BuildProbes>,
+    /// `None` unless the model is from the hub.
+    #[debug(skip)]
+    pub has_revision_moved: Option<RevisionCheck>,
+    /// Receives the reason once a new server needs other files or settings than the node has loaded.
+    pub replaced: watch::Sender<Option<String>>,
 }
 
 impl ServerOptions {

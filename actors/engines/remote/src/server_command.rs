@@ -3,6 +3,7 @@
 use itertools::Itertools;
 
 use crate::launch::command::{EngineCommand, SECRET_FLAGS};
+use crate::launch::config_file::{ConfigFile, YamlError};
 use crate::launch::error::PlanError;
 use crate::launch::group::{GroupOptions, GroupPlan};
 use crate::launch::launcher::{ConnectorProbe, Launcher, OptionalFlag};
@@ -51,6 +52,13 @@ impl ServerCommand {
             (Some(detected), _) => detected,
             (None, engine) => engine.and_then(find_server).ok_or_else(unknown_command)?,
         };
+        let mut args = argv[entry_point.unwrap_or(0)..].iter();
+        if kind.capabilities.launcher.reads_flag_file
+            && args.any(|arg| arg.starts_with("--config="))
+        {
+            return Err(PlanError::JoinedConfigFlag);
+        }
+
         let command = EngineCommand::new(argv, entry_point);
         Ok(Self { kind, command })
     }
@@ -68,13 +76,20 @@ impl ServerCommand {
 
     /// Adds the flags that the engine takes from its [configuration file](Self::config_file) and
     /// its environment, including assignments in an `env` wrapper.
-    pub fn add_defaults(&mut self, yaml: &str, env_var: &dyn Fn(&str) -> Option<String>) {
-        let variables = self.launcher().flag_variables;
+    ///
+    /// # Errors
+    /// Fails if `yaml` is not a mapping that the node can read as the engine will.
+    pub fn add_defaults(
+        &mut self,
+        yaml: &str,
+        env_var: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<(), YamlError> {
+        let launcher = self.launcher();
         let command = &mut self.command;
-        yaml.clone_into(&mut command.yaml);
-        command.flags.add_yaml(yaml);
+        command.file = ConfigFile::parse(yaml)?;
+        command.flags.add_file(&command.file);
 
-        for (variable, flag) in variables {
+        for (variable, flag) in launcher.flag_variables {
             let prefix = format!("{variable}=");
             let assigned = command
                 .argv
@@ -85,6 +100,11 @@ impl ServerCommand {
                 command.flags.add_default(flag, &value);
             }
         }
+
+        if !launcher.is_guarded_by_key {
+            command.confine_to_loopback();
+        }
+        Ok(())
     }
 
     /// Returns a command that runs the engine's Python interpreter under the same wrappers.
@@ -114,14 +134,13 @@ impl ServerCommand {
     /// Returns the flag to add that only newer releases have, unless the user has set it.
     pub fn optional_flag(&self) -> Option<OptionalFlag> {
         let flag = self.launcher().optional_flag;
-        flag.filter(|flag| !self.command.flags.contains(flag.name))
+        flag.filter(|flag| self.command.flags.switch(flag.name).is_none())
     }
 
-    /// Whether the model is named like Whisper. Its architecture is unknown until the engine runs.
-    pub fn serves_whisper(&self) -> bool {
-        let model = self.command.model().unwrap_or_default();
-        let name = file_name(model.trim_end_matches('/'));
-        name.to_ascii_lowercase().contains("whisper")
+    /// Returns a Python script that exits with 0 if the engine can load Starling's guard for the
+    /// routes that ignore its API key.
+    pub fn guard_probe(&self) -> Option<&'static str> {
+        self.launcher().guard_probe
     }
 
     /// Returns the values that must not appear in logs, longest first.

@@ -1,12 +1,38 @@
-//! Reads a server's Prometheus `/metrics` output.
+//! Reads a server's Prometheus `/metrics` output, and the limits that it states.
+
+use serde_json::Value;
+
+/// The batch limits of one data-parallel rank, where the server's API or command line shows them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct StatedLimits {
+    pub(crate) max_num_seqs: Option<u32>,
+    pub(crate) max_num_batched_tokens: Option<u32>,
+}
+
+impl StatedLimits {
+    /// Reads positive numbers, or their text from a command line.
+    pub(crate) fn parse(num_seqs: &Value, batched_tokens: &Value) -> Self {
+        let parse = |value: &Value| {
+            let number = value.as_u64().or_else(|| value.as_str()?.parse().ok())?;
+            u32::try_from(number).ok().filter(|number| *number > 0)
+        };
+        Self {
+            max_num_seqs: parse(num_seqs),
+            max_num_batched_tokens: parse(batched_tokens),
+        }
+    }
+}
 
 /// Load reported by the server. Missing metrics are `None`.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct ServerLoad {
     pub(crate) running: Option<u32>,
     pub(crate) waiting: Option<u32>,
+    /// The waiting requests that lack something other than room, such as an adapter or a KV load.
+    pub(crate) deferred: Option<u32>,
     /// Fraction of the KV cache in use, from 0 to 1.
     pub(crate) kv_usage: Option<f64>,
+    /// Also `None` for a model without a KV cache.
     pub(crate) kv_capacity_tokens: Option<u64>,
     /// Advances only when the server computes. Only changes are meaningful.
     pub(crate) progress: Option<u64>,

@@ -1,6 +1,6 @@
 //! State shared by the I/O tasks, and the messages they exchange with the engine.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -18,6 +18,7 @@ use tokio::sync::{Notify, mpsc, watch};
 use crate::checkpoint_identity::CheckpointSource;
 use crate::http::HttpClient;
 use crate::options::ServerOptions;
+use crate::parse_queue::ParseQueue;
 use crate::protocol::types::{HttpRequest, ResponseChunk, ResponseParser};
 use crate::server_api::ServerKind;
 use crate::server_api::metadata::ServerMetadata;
@@ -28,6 +29,11 @@ use crate::tokenizer::TextCodec;
 /// Minimum interval between engine wakeups for decode tokens. The tokens of one engine step arrive on
 /// separate connections; batching them amortizes the step and the network write.
 const BATCH_INTERVAL: Duration = Duration::from_millis(1);
+/// This many decode tokens in one interval mean that a large step is still arriving.
+const BURST_TOKENS: usize = 16;
+/// How long a large step is held back. Servers send a step's first tokens last, and forwarding the
+/// other tokens in the meantime would take the CPU from reading them.
+const MAX_HELD_INTERVALS: u32 = 4;
 
 /// An event sent from the I/O tasks to the engine.
 pub(crate) enum IoEvent {
@@ -35,6 +41,8 @@ pub(crate) enum IoEvent {
     Available(Box<ServerMetadata>),
     /// Holds the reason the health check failed.
     Unavailable(String),
+    /// A health check of a serving server has timed out.
+    Unresponsive,
     Load(ServerLoad),
     State(Box<ServerState>),
     /// KV events, translated to Starling block hashes.
@@ -58,6 +66,8 @@ pub(crate) struct IoRequest {
     pub(crate) http_request: HttpRequest,
     pub(crate) parser: Box<dyn ResponseParser>,
     pub(crate) codec: Codec,
+    /// See [`SequenceRequest::resumed_tokens`].
+    pub(crate) resumed_tokens: u32,
     pub(crate) media: Vec<MediaItem>,
     /// Whether this run of the server applies grammars only after the reasoning, once probed.
     pub(crate) defers_grammar: Arc<OnceLock<bool>>,
@@ -84,6 +94,7 @@ impl IoRequest {
             http_request,
             parser,
             codec: sequence.codec.clone(),
+            resumed_tokens: sequence.resumed_tokens,
             media: sequence.media.clone(),
             defers_grammar,
             constrained: is_constrained.then(|| Box::new(sequence.clone())),
@@ -120,12 +131,21 @@ pub(crate) struct TaskContext {
     pub(crate) has_unconfirmed_weights: AtomicBool,
     /// Whether a request with a cache salt (tenant isolation) has been sent to the server.
     pub(crate) has_salted_prompts: AtomicBool,
+    /// Whether this run of the server parses a resumed stream as it generates.
+    pub(crate) resumes_parsers: AtomicBool,
+    pub(crate) parse_queue: Arc<ParseQueue>,
 }
 
 impl TaskContext {
     /// Requests an immediate health check.
     pub(crate) fn trigger_health_check(&self) {
         self.health_check_trigger.send_replace(());
+    }
+
+    /// Tells the node that it must start again to serve the server's model.
+    pub(crate) fn report_replacement(&self, reason: impl std::fmt::Display) {
+        let reason = self.describe_error(reason);
+        self.options.replaced.send_replace(Some(reason));
     }
 
     /// Returns the largest size of a prompt's token IDs as JSON. vLLM repeats them in its response.
@@ -144,6 +164,8 @@ impl TaskContext {
 pub(crate) struct EngineNotifier {
     pub(crate) waker: OnceLock<Waker>,
     wakeup_requested: Notify,
+    /// The batched events of the current interval.
+    num_batched: AtomicUsize,
 }
 
 impl EngineNotifier {
@@ -157,7 +179,13 @@ impl EngineNotifier {
         loop {
             self.wakeup_requested.notified().await;
             self.wake();
-            tokio::time::sleep(BATCH_INTERVAL).await;
+            self.num_batched.store(0, Ordering::Relaxed);
+            for _ in 0..MAX_HELD_INTERVALS {
+                tokio::time::sleep(BATCH_INTERVAL).await;
+                if self.num_batched.swap(0, Ordering::Relaxed) < BURST_TOKENS {
+                    break;
+                }
+            }
         }
     }
 }
@@ -176,9 +204,10 @@ impl EventSender {
         }
     }
 
-    /// Like [`Self::send`], but may delay the wakeup by [`BATCH_INTERVAL`] plus one timer tick.
+    /// Like [`Self::send`], but may delay the wakeup by up to [`MAX_HELD_INTERVALS`] batch intervals.
     pub(crate) async fn send_batched(&self, event: IoEvent) {
         if self.events.send(event).await.is_ok() {
+            self.notifier.num_batched.fetch_add(1, Ordering::Relaxed);
             self.notifier.wakeup_requested.notify_one();
         }
     }
@@ -217,5 +246,35 @@ mod tests {
             assert_eq!(std::iter::from_fn(|| received.try_recv().ok()).count(), 10);
         }
         assert!(start.elapsed() >= 2 * BATCH_INTERVAL);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_step_is_held_back_for_a_bounded_time() {
+        let (events, _received) = mpsc::channel(4_096);
+        let sender = EventSender {
+            events,
+            notifier: Arc::default(),
+        };
+        let num_wakeups = Arc::new(AtomicUsize::new(0));
+        let count = num_wakeups.clone();
+        let waker: Waker = Arc::new(move || _ = count.fetch_add(1, Ordering::Relaxed));
+        sender.notifier.waker.get_or_init(|| waker);
+        let mut tasks = JoinSet::new();
+        tasks.spawn(sender.notifier.clone().run_wakeup_throttle());
+
+        let num_holds = 10;
+        for _ in 0..num_holds * MAX_HELD_INTERVALS {
+            tokio::time::sleep(BATCH_INTERVAL).await;
+            for _ in 0..BURST_TOKENS {
+                let event = IoEvent::Load(ServerLoad::default());
+                sender.send_batched(event).await;
+            }
+        }
+
+        let num_wakeups = num_wakeups.load(Ordering::Relaxed) as u32;
+        assert!(
+            (num_holds..=num_holds + 1).contains(&num_wakeups),
+            "{num_wakeups}"
+        );
     }
 }

@@ -94,6 +94,8 @@ fn model_dir() -> tempfile::TempDir {
 pub(crate) fn server_options(kind: ServerKind, url: &str) -> ServerOptions {
     ServerOptions {
         build_probes: None,
+        has_revision_moved: None,
+        replaced: Default::default(),
         kind,
         url: url.parse().expect("valid URL"),
         rank: None,

@@ -1,6 +1,7 @@
 //! Local tokenizer for servers that send or expect text instead of token IDs.
 
 use starling_ids::TokenId;
+use starling_protocol::control_tokens::{ControlTokens, is_control_token};
 use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::tokenizer::TokenizerBundle;
 use tokenizers::models::bpe::BPE;
@@ -24,6 +25,7 @@ pub struct TextCodec {
     pub(crate) sampling_defaults: SamplingDefaults,
     /// The BOS token that servers prepend to text prompts.
     bos: Option<TokenId>,
+    control_tokens: ControlTokens,
 }
 
 impl TextCodec {
@@ -46,7 +48,9 @@ impl TextCodec {
             .as_deref()
             .filter(|_| bundle.add_bos)
             .and_then(|text| tokenizer.token_to_id(text));
+        let added = tokenizer.get_added_tokens_decoder().into_values();
         Ok(Self {
+            control_tokens: ControlTokens::new(added.map(|token| (token.content, token.special))),
             tokenizer,
             eos_ids: eos_ids.to_vec(),
             vocab_size,
@@ -63,6 +67,7 @@ impl TextCodec {
             vocab_size: 0,
             sampling_defaults: SamplingDefaults::default(),
             bos: None,
+            control_tokens: ControlTokens::new([]),
         }
     }
 
@@ -77,11 +82,32 @@ impl TextCodec {
 
     /// Decodes `tokens`, keeping special tokens except a leading BOS, which the server adds again.
     pub fn decode(&self, tokens: &[TokenId]) -> Result<String, CodecError> {
-        let tokens = match (tokens.first(), self.bos) {
-            (Some(first), Some(bos)) if *first == bos => &tokens[1..],
-            _ => tokens,
-        };
+        let tokens = self.without_bos(tokens);
         self.tokenizer.decode(tokens, false).map_err(CodecError)
+    }
+
+    /// Like [`Self::decode`], but a server that tokenizes the text finds no further control tokens.
+    pub(crate) fn decode_prompt(&self, tokens: &[TokenId]) -> Result<String, CodecError> {
+        let is_control = |id: &TokenId| {
+            let token = self.added_token(*id);
+            token.is_some_and(|token| is_control_token(&token.content, token.special))
+        };
+
+        let mut prompt = String::new();
+        let tokens = self.without_bos(tokens);
+        for run in tokens.chunk_by(|left, right| is_control(left) == is_control(right)) {
+            let mut text = self.tokenizer.decode(run, false).map_err(CodecError)?;
+            if !is_control(&run[0]) {
+                self.control_tokens.neutralize(&mut text);
+            }
+            prompt.push_str(&text);
+        }
+        Ok(prompt)
+    }
+
+    fn without_bos<'a>(&self, tokens: &'a [TokenId]) -> &'a [TokenId] {
+        let rest = tokens.strip_prefix(self.bos.as_slice());
+        rest.unwrap_or(tokens)
     }
 
     /// Returns a token that was added to the trained vocabulary, as tags and special tokens are.

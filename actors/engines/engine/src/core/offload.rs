@@ -86,7 +86,7 @@ impl<B: Backend> CoreEngine<B> {
         self.host_cache()?.disk.as_ref()
     }
 
-    /// Opens the offload tiers. If the disk is unusable, returns the error and keeps the host tier.
+    /// Opens the offload tiers. If the disk is too small, returns the error and keeps the host tier.
     pub(super) fn open_offload_tiers(&mut self, options: &OffloadOptions) -> Result<(), DiskError> {
         let (Some(device), Some(layout_digest)) = (self.memory(), self.capabilities.layout_digest)
         else {
@@ -104,7 +104,7 @@ impl<B: Backend> CoreEngine<B> {
         let opened = options
             .disk
             .as_ref()
-            .map(|disk| DiskStore::open(disk, spec));
+            .map(|disk| DiskStore::open_or_retry(disk, spec));
         let (disk, result) = match opened.transpose() {
             Ok(disk) => (disk, Ok(())),
             Err(error) => (None, Err(error)),

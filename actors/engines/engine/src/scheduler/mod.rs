@@ -200,6 +200,7 @@ impl Scheduler {
             tokens_prefilled: self.stats.prefilled,
             tokens_cached: self.stats.cached,
             tokens_recomputed: self.stats.recomputed,
+            capacity: None,
         }
     }
 

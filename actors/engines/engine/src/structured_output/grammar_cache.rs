@@ -9,13 +9,15 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread;
 
-use llguidance::api::{GrammarInit, ParserLimits, TopLevelGrammar};
 use llguidance::panic_utils::catch_unwind;
 use llguidance::toktrie::{ApproximateTokEnv, TokEnv, TokRxInfo, TokTrie};
 use llguidance::{Matcher, ParserFactory, token_bytes_from_tokenizer_json};
 use parking_lot::Mutex;
 use starling_ids::TokenId;
 use starling_protocol::model::ModelCard;
+use starling_protocol::structured_output::recognizer::{
+    self, COMPILER_STACK_BYTES, parser_limits, to_client_error,
+};
 use starling_protocol::structured_output::{StructuredOutput, StructuredOutputError};
 use starling_protocol::tokenizer::TokenizerBundle;
 
@@ -26,27 +28,6 @@ const MAX_ENTRIES: usize = 32;
 const MAX_WAITERS: usize = 16;
 /// Total source size of the cached grammars. The compiled form can be 1,000 times larger.
 const MAX_SOURCE_BYTES: usize = 4 * starling_protocol::structured_output::MAX_CONSTRAINT_BYTES;
-
-/// Stack size of the compiler thread. Only touched pages use memory, and a maximum-size grammar
-/// touches up to 60 MB.
-const STACK_BYTES: usize = 512 << 20;
-
-/// Lexer fuel for the first bytes of all lexemes together.
-const FIRST_BYTE_FUEL: u64 = 2_000_000;
-
-/// Tighter than llguidance's defaults, which allow a single mask to take 0.5 s.
-fn parser_limits() -> ParserLimits {
-    ParserLimits {
-        max_items_in_row: 1_000,
-        initial_lexer_fuel: 500_000,
-        step_lexer_fuel: 50_000,
-        step_max_items: 10_000,
-        max_lexer_states: 10_000,
-        max_grammar_size: 10_000,
-        precompute_large_lexemes: true,
-        verbose_errors: false,
-    }
-}
 
 /// Compiles and caches structured output grammars for one model.
 #[derive(derive_more::Debug)]
@@ -188,11 +169,7 @@ impl GrammarCache {
         let factory = factory.get_or_init(|| self.build_factory(has_markers));
         let factory = factory.as_ref().map_err(Clone::clone)?;
 
-        let grammar = check_lexer_cost(factory, grammar::from_constraint(constraint)?)?;
-        let parser = factory
-            .create_parser_from_init_default(grammar)
-            .map_err(|error| to_client_error(&error))?;
-
+        let parser = recognizer::compile(factory, grammar::from_constraint(constraint)?)?;
         let pristine = Matcher::new(Ok(parser));
         let mut warmed = pristine.deep_clone();
         warmed
@@ -251,34 +228,6 @@ impl GrammarCache {
     }
 }
 
-/// Computes the lexer's first transitions with limited fuel, and returns the parsed grammar.
-/// llguidance computes them without a limit, which takes gigabytes for a large `multipleOf`.
-fn check_lexer_cost(
-    factory: &ParserFactory,
-    grammar: TopLevelGrammar,
-) -> Result<GrammarInit, StructuredOutputError> {
-    let check = || {
-        let environment = Some(factory.tok_env().clone());
-        let (rules, lexemes) =
-            GrammarInit::Serialized(grammar).to_internal(environment, parser_limits())?;
-
-        let mut lexer = lexemes.to_regex_vec(&mut parser_limits())?;
-        lexer.set_fuel(FIRST_BYTE_FUEL);
-        let start = lexer.initial_state(&lexemes.all_lexemes());
-        let is_affordable = (0..=u8::MAX).all(|byte| {
-            lexer.transition(start, byte);
-            !lexer.has_error()
-        });
-        Ok(is_affordable.then_some(GrammarInit::Internal(rules, lexemes)))
-    };
-
-    let checked = catch_unwind(AssertUnwindSafe(check)).map_err(|error| to_client_error(&error))?;
-    checked.ok_or_else(|| {
-        let reason = "grammar is too complex; use simpler patterns or a smaller `multipleOf`";
-        StructuredOutputError::Invalid(reason.to_owned())
-    })
-}
-
 /// A slot in the bounded compilation queue.
 struct CompilePermit<'a>(&'a AtomicUsize);
 
@@ -312,7 +261,7 @@ fn run_on_large_stack<T: Send>(
     thread::scope(|scope| {
         let builder = thread::Builder::new()
             .name("grammar".to_owned())
-            .stack_size(STACK_BYTES);
+            .stack_size(COMPILER_STACK_BYTES);
         let thread = builder.spawn_scoped(scope, work).map_err(spawn_error)?;
         thread
             .join()
@@ -333,11 +282,4 @@ fn without_source(error: &StructuredOutputError) -> StructuredOutputError {
         .take_while(|line| !is_source(line))
         .collect();
     StructuredOutputError::Invalid(lines.join("\n"))
-}
-
-/// Strips debug details from an llguidance error and truncates it to 300 characters.
-pub(super) fn to_client_error(error: &impl ToString) -> StructuredOutputError {
-    let message = error.to_string();
-    let message = message.split("\n<").next().unwrap_or_default().trim();
-    StructuredOutputError::Invalid(message.chars().take(300).collect())
 }

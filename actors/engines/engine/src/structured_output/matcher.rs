@@ -9,8 +9,9 @@ use llguidance::Matcher;
 use llguidance::toktrie::SimpleVob;
 use starling_ids::TokenId;
 use starling_protocol::structured_output::StructuredOutputError;
+use starling_protocol::structured_output::recognizer::to_client_error;
 
-use super::grammar_cache::{CompiledGrammar, to_client_error};
+use super::grammar_cache::CompiledGrammar;
 
 /// Output length after which `simulate_token` starts closing open JSON strings, arrays and objects.
 const SIMULATED_OUTPUT_TOKENS: usize = 48;

@@ -1,6 +1,8 @@
 //! Lowers a [`Format`] to an XGrammar structural tag, for vLLM, SGLang and TensorRT-LLM.
 
 use serde_json::{Value, json};
+use starling_protocol::structured_output::schema::Enforcement;
+use starling_protocol::structured_output::xgrammar::check_strict;
 use starling_protocol::structured_output::{Format, StructuredOutputError, ValueSyntax};
 
 use super::ebnf::{self, Dialect};
@@ -11,7 +13,7 @@ const MAX_WHITESPACE: usize = 3;
 /// Returns a structural tag that matches `format`.
 ///
 /// # Errors
-/// Fails if XGrammar cannot express the format.
+/// Fails if XGrammar cannot express the format, or would ignore a keyword of a strict schema.
 pub fn lower(format: &Format) -> Result<Value, StructuredOutputError> {
     Ok(json!({"type": "structural_tag", "format": lower_node(format)?}))
 }
@@ -23,11 +25,17 @@ fn lower_node(format: &Format) -> Result<Value, StructuredOutputError> {
     Ok(match format {
         Format::Literal(text) => json!({"type": "const_string", "value": text}),
         Format::Regex(pattern) => json!({"type": "regex", "pattern": pattern}),
-        Format::Value(schema, ValueSyntax::Json) => json!({
-            "type": "json_schema",
-            "json_schema": schema.parse()?,
-            "max_whitespace_cnt": MAX_WHITESPACE,
-        }),
+        Format::Value(schema, ValueSyntax::Json) => {
+            let parsed = schema.parse()?;
+            if schema.enforcement == Enforcement::Strict {
+                check_strict(&parsed)?;
+            }
+            json!({
+                "type": "json_schema",
+                "json_schema": parsed,
+                "max_whitespace_cnt": MAX_WHITESPACE,
+            })
+        }
         Format::Grammar(gbnf) if gbnf.contains("::=") => {
             json!({"type": "grammar", "grammar": gbnf})
         }

@@ -100,6 +100,8 @@ impl Actor for GroupActor {
                 is_serving: false,
                 is_leaving: false,
                 is_busy: false,
+                omits_connector: self.context.monitor.fallback.has_stepped_down(),
+                has_failed_start: false,
             },
         };
 
@@ -142,7 +144,11 @@ impl Actor for GroupActor {
             Some(Action::Start(assignment)) => self.start_rank(&myself, state, assignment),
             Some(Action::Stop(reason)) => {
                 let tail = stop_rank(state, &reason).await;
-                self.record_failure(&state.run, reason, tail);
+                if self.steps_down(&state.formation, &reason) {
+                    state.formation.omit_connector();
+                } else {
+                    self.record_failure(&state.run, reason, tail);
+                }
             }
             None => {}
         }
@@ -207,6 +213,23 @@ impl GroupActor {
         }
     }
 
+    /// Any rank may be the first to refuse the connector, so the leader counts the loss of each.
+    fn steps_down(&self, formation: &Formation, reason: &StopReason) -> bool {
+        let monitor = &self.context.monitor;
+        let announcement = formation.announcement();
+        if announcement.role != Some(GroupRole::Leader)
+            || announcement.omits_connector
+            || !monitor.is_first_start()
+            || *reason == StopReason::Drained
+        {
+            return false;
+        }
+
+        // This node may already have stepped down under an earlier leader.
+        monitor.fallback.step_down(reason);
+        monitor.fallback.has_stepped_down()
+    }
+
     /// Counts only this node's own failures, so that healthy members stay up.
     fn record_failure(&self, run: &Run, reason: StopReason, tail: String) {
         let error = match reason {
@@ -254,7 +277,13 @@ impl GroupActor {
             metrics::counter!(Metric::ActorRestarts.name(), "kind" => ACTOR_KIND).increment(1);
         }
 
-        let mut spec = self.context.process.clone();
+        let fallback = &self.context.monitor.fallback;
+        let omits_connector = state.formation.announcement().omits_connector;
+        if omits_connector {
+            fallback.step_down(&"the group's first start failed");
+        }
+
+        let mut spec = fallback.select(&self.context.process, omits_connector);
         spec.args.extend(args);
         for &name in plan.address_variables() {
             if env_var(name).is_none() {

@@ -1,7 +1,7 @@
 //! Reads the response to a rendered chat: token IDs along with the server's parsed output.
 //!
-//! A server parses a new stream as it generates. Parsing is *deferred* to separate calls for a
-//! message that is not streamed, and for a resumed one, whose start the server takes for prompt.
+//! A server parses a stream as it generates. Parsing is *deferred* to separate calls for a message
+//! that is not streamed, and for a resumed one on a server that takes its start for prompt.
 
 use std::mem::take;
 use std::sync::Arc;
@@ -16,12 +16,8 @@ use super::deferred_parser::DeferredParser;
 use crate::pass_through::stream_parser::StreamParser;
 use crate::protocol::json_fields::{check_token_count, max_event_entries, without_logprobs};
 use crate::protocol::types::{HttpRequest, ResponseChunk, ResponseError, ResponseParser};
-use crate::server_api::capabilities::CodecSupport;
+use crate::server_api::capabilities::{CodecSupport, Parsing};
 use crate::tokenizer::TextCodec;
-
-pub(crate) fn is_parsing_deferred(request: &SequenceRequest, chat: &RenderedChat) -> bool {
-    !chat.is_streamed || request.resumed_tokens > 0
-}
 
 pub(crate) struct ChatParser {
     events: StreamParser,
@@ -42,8 +38,9 @@ impl ChatParser {
         chat: &RenderedChat,
         vocabulary: &Arc<TextCodec>,
     ) -> Self {
-        let deferred = is_parsing_deferred(request, chat)
-            .then(|| DeferredParser::new(support, request, chat, vocabulary.clone()));
+        let may_defer = Parsing::select(chat, request.resumed_tokens, false) == Parsing::Deferred;
+        let deferred =
+            may_defer.then(|| DeferredParser::new(support, request, chat, vocabulary.clone()));
 
         Self {
             events: StreamParser::default(),
@@ -51,7 +48,8 @@ impl ChatParser {
             last_chunk: ResponseChunk::default(),
             num_received: 0,
             max_top_logprobs: request.logprobs.map_or(usize::MAX, usize::from),
-            max_event_entries: max_event_entries(request),
+            // The first event of a resumed stream repeats the message so far.
+            max_event_entries: max_event_entries(request) + request.resumed_tokens as usize,
             deferred,
         }
     }
@@ -121,6 +119,10 @@ impl ResponseParser for ChatParser {
         chunk
     }
 
+    fn parse_inline(&mut self) {
+        self.deferred = None;
+    }
+
     fn next_call(&mut self, chunk: &ResponseChunk, now: Instant) -> Option<HttpRequest> {
         let has_news = chunk.end.is_some() || !chunk.tokens.is_empty();
         let deferred = self.deferred.as_mut().filter(|_| has_news)?;
@@ -131,12 +133,14 @@ impl ResponseParser for ChatParser {
         &mut self,
         chunk: &mut ResponseChunk,
         response: &Value,
-        now: Instant,
+        next_round_at: Option<Instant>,
     ) -> Result<(), ResponseError> {
         match &mut self.deferred {
-            Some(deferred) => {
-                deferred.complete_call(chunk.parsed.get_or_insert_default(), response, now)
-            }
+            Some(deferred) => deferred.complete_call(
+                chunk.parsed.get_or_insert_default(),
+                response,
+                next_round_at,
+            ),
             None => Ok(()),
         }
     }

@@ -1,11 +1,13 @@
 //! Decides when, and in which pieces, a server parses output that it has already generated.
 //!
-//! A stream is parsed in *rounds*, because each call parses all earlier output again. Some of vLLM's
-//! parsers expect at most one tag per delta, so a round makes a call of its own for each tag.
+//! A whole message takes one call. A resumed stream on a server without Starling's plugin is parsed
+//! in *rounds*. Each call reads the prompt and all earlier output again, so rounds grow with both,
+//! which keeps their total cost proportional to the output. Some of vLLM's parsers expect at most
+//! one tag per delta, so a round makes a call of its own for each tag.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use serde_json::Value;
 use starling_engine::SequenceRequest;
@@ -18,9 +20,12 @@ use crate::protocol::types::{HttpRequest, ResponseError};
 use crate::server_api::capabilities::{CodecSupport, OutputParser};
 use crate::tokenizer::TextCodec;
 
-/// The pause after a round is at least this many times its duration.
-const PAUSE_PER_ROUND_TIME: u32 = 4;
-const MIN_PAUSE: Duration = Duration::from_millis(100);
+/// Costs count replayed output tokens. A round begins once its new tokens pay for a call at this rate.
+const COST_PER_NEW_TOKEN: usize = 32;
+/// The cost of a call without tokens.
+const CALL_COST: usize = 128;
+/// vLLM only decodes a prompt's JSON and scans it for tags, but detokenizes and parses the output.
+const PROMPT_TOKENS_PER_COST: usize = 128;
 /// Bounds the cost of a message that consists of tags.
 const MAX_SPLITS: usize = 256;
 
@@ -32,9 +37,17 @@ pub(super) struct DeferredParser {
     /// The special tokens of the output, if the text omits them. vLLM keeps them if it has a parser.
     skipped: Option<BTreeSet<String>>,
     num_splits: usize,
-    round_started_at: Option<Instant>,
-    paused_until: Option<Instant>,
-    is_finished: bool,
+    /// Without the call's new tokens.
+    next_call_cost: usize,
+    phase: Phase,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    /// Between rounds, and paused until the given time.
+    Waiting(Option<Instant>),
+    InRound,
+    Finished,
 }
 
 impl DeferredParser {
@@ -52,9 +65,8 @@ impl DeferredParser {
             unparsed: Vec::new(),
             skipped: chat.skips_special_tokens.then(BTreeSet::new),
             num_splits: 0,
-            round_started_at: None,
-            paused_until: None,
-            is_finished: false,
+            next_call_cost: CALL_COST + prompt.len() / PROMPT_TOKENS_PER_COST,
+            phase: Phase::Waiting(None),
         };
         parser.push(output);
         parser
@@ -72,19 +84,28 @@ impl DeferredParser {
 
     /// `last_choice` is null until the output is complete.
     pub(super) fn next_call(&mut self, last_choice: &Value, now: Instant) -> Option<HttpRequest> {
-        let is_due =
-            self.is_streamed && !self.unparsed.is_empty() && self.paused_until <= Some(now);
-        if self.is_finished || (last_choice.is_null() && !is_due) {
+        let is_due = match self.phase {
+            Phase::Waiting(paused_until) => {
+                let is_paid = self.unparsed.len() * COST_PER_NEW_TOKEN >= self.next_call_cost;
+                !last_choice.is_null() || (self.is_streamed && is_paid && paused_until <= Some(now))
+            }
+            Phase::InRound => true,
+            Phase::Finished => false,
+        };
+        if !is_due {
             return None;
         }
-        self.round_started_at.get_or_insert(now);
+        self.phase = Phase::InRound;
 
         let piece = Vec::from_iter(self.unparsed.drain(..self.next_piece_len()));
+        self.next_call_cost += piece.len();
         if !self.unparsed.is_empty() {
             self.num_splits += 1;
             return Some(self.parser.build_request(&piece, &Value::Null));
         }
-        self.is_finished = !last_choice.is_null();
+        if !last_choice.is_null() {
+            self.phase = Phase::Finished;
+        }
         Some(self.parser.build_request(&piece, last_choice))
     }
 
@@ -104,7 +125,7 @@ impl DeferredParser {
         &mut self,
         output: &mut ParsedOutput,
         response: &Value,
-        now: Instant,
+        next_round_at: Option<Instant>,
     ) -> Result<(), ResponseError> {
         let parsed = self.parser.parse_response(response)?;
         let clean = |text: String| {
@@ -118,10 +139,72 @@ impl DeferredParser {
         output.tool_calls.extend(parsed.tool_calls);
         output.reasoning_tokens = parsed.reasoning_tokens;
 
-        if let Some(started_at) = self.round_started_at.take_if(|_| self.unparsed.is_empty()) {
-            let pause = (now - started_at) * PAUSE_PER_ROUND_TIME;
-            self.paused_until = Some(now + pause.max(MIN_PAUSE));
+        if self.phase == Phase::InRound && self.unparsed.is_empty() {
+            self.phase = Phase::Waiting(next_round_at);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use serde_json::json;
+
+    use super::*;
+    use crate::servers::tests::{VLLM, codec};
+    use crate::tests::request;
+
+    /// Returns the calls for a stream that is resumed after one token, on a stopped clock.
+    fn list_calls(num_prompt_tokens: usize, num_new_tokens: usize, pause: Duration) -> Vec<Value> {
+        let request = SequenceRequest {
+            resumed_tokens: 1,
+            ..request(1, &vec![1; num_prompt_tokens + 1])
+        };
+        let chat = RenderedChat {
+            fields: "{}".to_owned(),
+            grammar_hash: None,
+            is_streamed: true,
+            skips_special_tokens: false,
+        };
+        let support = VLLM.capabilities.codec.as_ref().unwrap();
+        let mut parser = DeferredParser::new(support, &request, &chat, codec());
+        let response = json!({"choices": [{"delta": {}}]});
+        let now = Instant::now();
+
+        let mut calls = Vec::new();
+        for remaining in (0..num_new_tokens).rev() {
+            parser.push(&[1]);
+            let last_choice = json!((remaining == 0).then(|| json!({"finish_reason": "stop"})));
+            while let Some(mut call) = parser.next_call(&last_choice, now) {
+                calls.push(call.body["generate_chunk"]["choices"][0]["token_ids"].take());
+                let output = &mut ParsedOutput::default();
+                (parser.complete_call(output, &response, Some(now + pause))).unwrap();
+            }
+        }
+        calls
+    }
+
+    #[test]
+    fn tokens_that_the_server_reads_again_are_proportional_to_the_output() {
+        for num_new_tokens in [500, 8_000] {
+            let calls = list_calls(10_000, num_new_tokens, Duration::ZERO);
+            let (mut num_parsed, mut num_replayed) = (0, 0);
+            for call in &calls {
+                num_replayed += num_parsed;
+                num_parsed += call.as_array().unwrap().len();
+            }
+
+            assert_eq!(num_parsed, num_new_tokens + 1);
+            assert!(calls.len() > 20, "the output is streamed");
+            assert!(calls.len() * 10_000 <= 2_000 * num_new_tokens);
+            assert!(num_replayed <= 33 * num_new_tokens, "{num_replayed}");
+        }
+    }
+
+    #[test]
+    fn only_the_last_call_ignores_a_pause() {
+        assert_eq!(list_calls(10, 100, Duration::from_secs(1)).len(), 2);
     }
 }

@@ -95,6 +95,10 @@ pub(crate) fn read_defaults(launch_settings: &Value, is_neutral: bool) -> Option
 }
 
 async fn build_probes(context: &TaskContext, build: BuildProbes) -> Vec<CodecProbe> {
+    if !context.options.processing.has_tokenizer() {
+        return Vec::new();
+    }
+
     let bundle = context.bundle.clone();
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let building = spawn_blocking(move || build(&bundle, now.as_secs().cast_signed()));
@@ -191,6 +195,7 @@ impl ServerCodec<'_> {
             has_token_routes: true,
             refuses_tools: !probes.is_empty(),
             refuses_template_kwargs: self.refuses_template_kwargs().await?,
+            defers_resumed_parsing: !self.resumes_parsers().await,
             chat_difference: probes.is_empty().then_some(CodecDifference::Prompt),
             defaults: self.fetch_defaults().await?,
             ..CodecReport::default()
@@ -241,6 +246,13 @@ impl ServerCodec<'_> {
         let request = json!({"messages": messages, "chat_template_kwargs": {}});
         let (status, _) = post(self.client, EngineApi::Render.path(), &request).await?;
         Ok(status == 400)
+    }
+
+    async fn resumes_parsers(&self) -> bool {
+        let probe = (self.support.resume_probe)();
+        // Only a server that cannot resume them gets as far as refusing the probe for its load.
+        let response = post(self.client, probe.path, &probe.body).await;
+        response.is_ok_and(|(_, body)| (self.support.resumes_parsers)(&body))
     }
 
     fn count_remaining(&self, rendering: &Rendering) -> u32 {

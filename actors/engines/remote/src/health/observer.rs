@@ -28,6 +28,9 @@ const UNLOAD_GRACE: Duration = Duration::from_secs(2);
 /// More adapters may not fit in the discovery record.
 const MAX_ADAPTER_SLOTS: u64 = 96;
 
+/// Keeps a server that fails its validation again and again from using up the hub's rate limit.
+const REVISION_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+
 /// Why a server that passed its health check cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ObserveError {
@@ -37,6 +40,10 @@ pub(super) enum ObserveError {
     Checkpoint(#[from] LoadError),
     #[error(transparent)]
     Hashing(#[from] JoinError),
+    #[error(
+        "the model has a new commit on the hub, which the server may have loaded; restart both the engine and this node"
+    )]
+    RevisionMoved,
     #[error("the server reports that it is not ready, but it is not paused")]
     NotReady,
     #[error("the server has been {0} for longer than --engine-pause-timeout-secs ({1:?})")]
@@ -57,6 +64,8 @@ pub(super) struct Observer {
     provenance: Option<Provenance>,
     adapters: AdapterTracker,
     adapter_missing_since: Option<Instant>,
+    /// When the hub was last asked, and whether the model's revision had moved.
+    revision_check: Option<(Instant, bool)>,
 }
 
 impl Observer {
@@ -77,6 +86,7 @@ impl Observer {
             provenance: None,
             adapters: AdapterTracker::default(),
             adapter_missing_since: None,
+            revision_check: None,
         }
     }
 
@@ -95,6 +105,10 @@ impl Observer {
         let context = monitor_context(&self.context, has_report, true);
         self.state.traits = self.monitor.connect(&context).await?;
         self.state.codec = qualify(&self.context, metadata).await?;
+
+        let codec = self.state.codec;
+        let resumes_parsers = codec.has_token_routes && !codec.defers_resumed_parsing;
+        (self.context.resumes_parsers).store(resumes_parsers, Ordering::Relaxed);
         Ok(())
     }
 
@@ -193,6 +207,9 @@ impl Observer {
                 .unwrap_or_else(|| self.weight_info.loads.clone()),
         };
         self.state.are_weights_polled = weights.shows_changes;
+        // The reconciler recovers from its own loads, during which the tag is unknown.
+        let declared = info.version.as_deref().and_then(WeightsTag::parse);
+        self.state.has_failed_load = weights.has_failed && declared != Some(WeightsTag::UNKNOWN);
 
         let was_polled = self.provenance.is_some() && self.state.report.is_none();
         if was_polled && info == self.weight_info {
@@ -227,6 +244,10 @@ impl Observer {
 
     async fn identify(&mut self, provenance: Provenance) -> Result<(), ObserveError> {
         if self.provenance.as_ref() != Some(&provenance) {
+            if self.context.checkpoint.may_differ_in_commit(&provenance) {
+                self.check_revision().await?;
+            }
+
             let source = self.context.checkpoint.clone();
             let loaded = provenance.clone();
             self.state.weights = spawn_blocking(move || source.identify_loaded(&loaded)).await??;
@@ -236,6 +257,33 @@ impl Observer {
             self.provenance = Some(provenance);
         }
         Ok(())
+    }
+
+    /// A server that is given a repository name resolves its revision again at each start, and may
+    /// have a cache of its own.
+    async fn check_revision(&mut self) -> Result<(), ObserveError> {
+        let Some(check) = &self.context.options.has_revision_moved else {
+            return Ok(());
+        };
+
+        let is_new_process = self.revision_check.is_none();
+        let is_due = |(at, has_moved): (Instant, bool)| {
+            !has_moved && at.elapsed() >= REVISION_CHECK_INTERVAL
+        };
+        if self.revision_check.is_none_or(is_due) {
+            let has_moved = check().await;
+            self.revision_check = Some((Instant::now(), has_moved));
+        }
+        if !self.revision_check.is_some_and(|(_, has_moved)| has_moved) {
+            return Ok(());
+        }
+
+        // After a mere outage the server may still have the old commit, which a restarted node
+        // would take for the new one.
+        if is_new_process {
+            self.context.report_replacement(ObserveError::RevisionMoved);
+        }
+        Err(ObserveError::RevisionMoved)
     }
 
     async fn update_adapters(

@@ -2,8 +2,11 @@
 //!
 //! A host block holds the segments of one block or part, zeros, and a trailer with the block's
 //! [`BlockLabel`] and the XXH3 checksum of the bytes before the trailer. Blocks are verified when
-//! they arrive from disk or a peer, so that a load has nothing to hash.
+//! they arrive from disk or a peer, so that a load has nothing to hash. A saved block is cached
+//! at once, with its checksum pending: the [`ChecksumThread`] adds that, unless a disk or a peer needs
+//! it first.
 
+use std::io;
 use std::sync::Arc;
 
 use starling_engine::backend::{BlockId, KvMemory};
@@ -11,9 +14,15 @@ use starling_ids::BlockHash;
 use starling_kv::groups::CacheGroups;
 use starling_kv::offload::BlockLabel;
 use starling_kv_direct::{CopyKind, DirectError, HostBlock, HostCopy, HostPath};
-use starling_kv_transport::{EngineCache, Segment, TRAILER_BYTES, TRAILER_CHECKSUM, page_checksum};
+use starling_kv_transport::{
+    EngineCache, Extent, Pool, Segment, TRAILER_BYTES, TRAILER_CHECKSUM, TRAILER_IS_PENDING,
+    page_checksum,
+};
+use starling_platform::thread::Thread;
+use tokio::sync::mpsc::{Sender, channel};
 
-/// Little-endian: hash (16 bytes), parent (16), checksum (8), whether there is a parent (1).
+/// Little-endian: hash (16 bytes), parent (16), checksum (8), whether there is a parent (1),
+/// [`TRAILER_IS_PENDING`] (1).
 type Trailer = [u8; TRAILER_BYTES as usize];
 
 /// The engine's side of a copy.
@@ -69,7 +78,7 @@ impl BlockCopier {
     }
 
     /// Completes a saved block: overwrites what its previous contents left after the segments, then
-    /// the trailer.
+    /// the trailer, whose checksum is left pending.
     pub(super) fn seal(&self, block: &BlockMapping) -> Option<()> {
         let sizes = self.segments(block).iter().map(|segment| segment.size);
         let used_bytes = u64::from(sizes.sum::<u32>());
@@ -79,7 +88,8 @@ impl BlockCopier {
             self.host.region.write(offset, &zeros)?;
         }
 
-        let trailer = compute_trailer(&self.host, block.host_block, block.label)?;
+        let mut trailer = encode_trailer(block.label, 0);
+        trailer[TRAILER_IS_PENDING] = 1;
         let offset = trailer_offset(&self.host, block.host_block);
         self.host.region.write(offset, &trailer)
     }
@@ -89,6 +99,8 @@ impl BlockCopier {
     }
 
     /// Describes a copy of `blocks` that begins once the engine has finished `step`.
+    ///
+    /// A save erases the trailers first, as [`TRAILER_IS_PENDING`] requires.
     pub(super) fn describe(
         &self,
         kind: CopyKind,
@@ -98,6 +110,12 @@ impl BlockCopier {
         let describe = |BlockMapping {
                             host_block, engine, ..
                         }| {
+            if kind != CopyKind::Load {
+                let offset = trailer_offset(&self.host, host_block);
+                // A block that cannot be written fails the copy too.
+                self.host.region.write(offset, &[0; TRAILER_BYTES as usize]);
+            }
+
             let first_shape: usize = self.parts[..engine.group].iter().map(Vec::len).sum();
             HostBlock {
                 id: host_block.0,
@@ -108,6 +126,59 @@ impl BlockCopier {
         let blocks = blocks.into_iter().map(describe).collect();
         HostCopy { kind, step, blocks }
     }
+}
+
+/// Hashes saved blocks soon after their save, so that a later change to their bytes is detected.
+pub(super) struct ChecksumThread(Sender<BlockId>);
+
+impl ChecksumThread {
+    /// The thread exits when the handle is dropped.
+    pub(super) fn start(host: &KvMemory) -> io::Result<Self> {
+        let (sender, mut queue) = channel(host.region.len() / host.block_bytes as usize);
+        let host = host.clone();
+        Thread::spawn("kv-checksum".to_owned(), async move || {
+            while let Some(block_id) = queue.recv().await {
+                complete_checksum(&host, block_id);
+            }
+        })?;
+        Ok(Self(sender))
+    }
+
+    /// Skips the blocks for which the queue has no room. They are hashed if they leave.
+    pub(super) fn submit(&self, block_ids: impl Iterator<Item = BlockId>) {
+        for block_id in block_ids {
+            self.0.try_send(block_id).ok();
+        }
+    }
+
+    pub(super) fn has_panicked(&self) -> bool {
+        self.0.is_closed()
+    }
+}
+
+fn locate(host: &KvMemory, block_id: BlockId) -> (Pool, Extent) {
+    let pool = Pool {
+        region: host.region.clone(),
+        block_bytes: host.block_bytes,
+        has_trailers: true,
+    };
+    let block = Extent {
+        offset: host.offset(block_id),
+        len: host.block_bytes as u32,
+    };
+    (pool, block)
+}
+
+/// Hashes a block if its checksum is pending.
+pub(super) fn complete_checksum(host: &KvMemory, block_id: BlockId) {
+    let (pool, block) = locate(host, block_id);
+    pool.checksum(block);
+}
+
+/// Returns whether a cached block has changed since it was first hashed.
+pub(super) fn is_corrupt(host: &KvMemory, block_id: BlockId) -> bool {
+    let (pool, block) = locate(host, block_id);
+    pool.is_corrupt(block)
 }
 
 /// Cuts `segments` into parts of `part_bytes`. Only the last part can be shorter.
@@ -160,6 +231,7 @@ pub(super) fn read_verified(
     label: BlockLabel,
     buffer: &mut [u8],
 ) -> bool {
+    complete_checksum(host, block_id);
     host.region.read(host.offset(block_id), buffer).is_some() && is_intact(buffer, label)
 }
 
@@ -180,13 +252,6 @@ fn read_trailer(host: &KvMemory, block_id: BlockId) -> Option<Trailer> {
     host.region
         .read(trailer_offset(host, block_id), &mut trailer)?;
     Some(trailer)
-}
-
-/// Returns the trailer that matches a block's current bytes.
-fn compute_trailer(host: &KvMemory, block_id: BlockId, label: BlockLabel) -> Option<Trailer> {
-    let payload_bytes = host.block_bytes - TRAILER_BYTES;
-    let checksum = host.region.checksum(host.offset(block_id), payload_bytes)?;
-    Some(encode_trailer(label, checksum))
 }
 
 fn encode_trailer(label: BlockLabel, checksum: u64) -> Trailer {

@@ -1,7 +1,10 @@
 //! Tracks each sequence's blocks in the host cache and runs the engine's save and load jobs.
 //!
 //! A sequence runs one copy at a time, so its block table only changes between copies. The copies
-//! run in the transfer actors of the engine's devices. Disk reads and checksums have threads here.
+//! run in the transfer actors of the engine's devices. Disk reads and checksums have threads here,
+//! and no job waits for a checksum.
+
+mod idle;
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -14,12 +17,13 @@ use starling_engine::{BlockSink, DisaggPhase, EngineError, SequenceId, SequenceR
 use starling_ids::BlockHash;
 use starling_kv::groups::CacheGroups;
 use starling_kv::offload::{DiskStore, HostCache};
-use starling_kv_direct::{CopyKind, DirectError};
+use starling_kv_direct::{CopyKind, DirectError, HostPinner};
 use starling_kv_transport::HeldBlocks;
 use starling_metrics::Metric;
 
+use self::idle::IdleSequences;
 use super::block_copier::{
-    BlockCopier, BlockMapping, EnginePart, is_intact, read_label, read_verified,
+    BlockCopier, BlockMapping, ChecksumThread, EnginePart, is_corrupt, read_verified,
 };
 use super::block_table::{BlockTable, SequenceBlock};
 use super::connection::{Connection, Job, JobKind};
@@ -40,6 +44,8 @@ const MAX_SAVE_DELAY: Duration = Duration::from_secs(2);
 const MAX_FLUSH_RATIO: usize = 8;
 /// Number of LRU refreshes of idle sequences' checkpoints per turnover of the host cache.
 const CHECKPOINT_REFRESHES: u64 = 8;
+/// Spreads such a refresh over several saves, so that it does not delay token streams.
+const MAX_REFRESHES_PER_SAVE: usize = 64;
 
 struct SequenceState {
     table: BlockTable,
@@ -119,6 +125,15 @@ impl SequenceState {
         write_back.map_or(0, |it| it.count_shared(self.table.full_hashes(), prefix))
     }
 
+    /// Returns whether nothing happens to the sequence until it is flushed or evicted.
+    fn is_at_rest(&self, now: Instant) -> bool {
+        self.residence() == Some(Residence::Idle)
+            && self.ended_at.is_some()
+            && !self.is_copying
+            && self.jobs.is_empty()
+            && !self.is_flushing(now)
+    }
+
     fn is_done(&self, now: Instant) -> bool {
         let expects_saves = match self.residence() {
             Some(Residence::Idle) => return false,
@@ -141,6 +156,13 @@ enum DirectTransfer {
     },
     /// The load that the transfer is filling.
     Importing(Weak<Job>),
+}
+
+/// A sequence that has `num_shared` leading blocks of a prefix on the device.
+struct Holder<'a> {
+    id: SequenceId,
+    sequence: &'a SequenceState,
+    num_shared: usize,
 }
 
 /// A block that a job copies, and its place in the engine.
@@ -174,15 +196,21 @@ pub(super) struct BlockManager {
     pub(super) memory: KvMemory,
     /// The blocks that failed verification on their way to disk: overwritten, or corrupt.
     skipped_writes: Receiver<BlockId>,
+    /// All but those in `idle`.
     sequences: HashMap<SequenceId, SequenceState>,
+    /// The sequences that are [at rest](SequenceState::is_at_rest).
+    idle: IdleSequences<SequenceState>,
     queues: Option<CopyQueues>,
     /// The current connection, if its connector writes back.
     write_back_connection: Option<Weak<Connection>>,
     /// The count of stored blocks at which all idle checkpoints are refreshed next.
     next_checkpoint_refresh: u64,
-    /// Completes the copies for which a request waits.
-    foreground: CopyThread<(SequenceId, CopyResult)>,
-    background: CopyThread<(SequenceId, CopyResult)>,
+    /// The idle sequences that the current refresh has yet to visit.
+    unrefreshed: Vec<SequenceId>,
+    /// Completes saves and loads.
+    completions: CopyThread<(SequenceId, CopyResult)>,
+    checksums: ChecksumThread,
+    pub(super) pinner: HostPinner,
     disk_reads: CopyThread<(SequenceId, CopyResult)>,
 }
 
@@ -206,22 +234,27 @@ impl BlockManager {
             is_read
         });
 
+        let wake = waker.clone();
         Ok(Self {
+            pinner: HostPinner::spawn(memory.region.clone(), memory.block_bytes, move || wake())?,
             skipped_writes,
+            checksums: ChecksumThread::start(&memory)?,
             cache,
             memory,
             sequences: HashMap::new(),
+            idle: IdleSequences::new(),
             queues: None,
             write_back_connection: None,
             next_checkpoint_refresh: 0,
-            foreground: CopyThread::start("kv-hand-off", waker.clone())?,
-            background: CopyThread::start("kv-checksum", waker.clone())?,
+            unrefreshed: Vec::new(),
+            completions: CopyThread::start("kv-hand-off", waker.clone())?,
             disk_reads: CopyThread::start("kv-onboard", waker.clone())?,
         })
     }
 
     /// Prepares for the jobs of a new connection to the engine.
     pub(super) fn connect(&mut self, connection: &Arc<Connection>, now: Instant) {
+        self.pinner.pin_for(&connection.copier.path);
         self.queues = Some(CopyQueues::new(&connection.copier.cache, now));
         self.write_back_connection =
             (connection.process.writes_back).then(|| Arc::downgrade(connection));
@@ -266,10 +299,10 @@ impl BlockManager {
 
         // The device may evict an earlier sequence's blocks before it admits this one.
         let prefix = table.full_hashes_within(max_tokens);
-        let holder = self.find_holder(prefix).filter(|(id, shared)| {
-            shared * MAX_FLUSH_RATIO >= self.sequences[id].table.full_hashes().len()
+        let holder = self.find_holder(prefix).filter(|holder| {
+            holder.num_shared * MAX_FLUSH_RATIO >= holder.sequence.table.full_hashes().len()
         });
-        let num_on_device = holder.map_or(0, |(_, shared)| shared);
+        let num_on_device = holder.map_or(0, |holder| holder.num_shared);
         let device_hit = self.pin_hit(&mut table, num_on_device * block_size);
         let connection = self.write_back_connection.clone();
 
@@ -310,11 +343,35 @@ impl BlockManager {
         loadable
     }
 
-    /// Returns the sequence that has the most blocks of `prefix` on the device, and their number.
-    fn find_holder(&self, prefix: &[BlockHash]) -> Option<(SequenceId, usize)> {
-        let sequences = self.sequences.iter();
-        let holders = sequences.map(|(id, sequence)| (*id, sequence.count_shared(prefix)));
-        holders.max_by_key(|(id, shared)| (*shared, id.0))
+    /// Lists sequences, among which are the two with the most blocks of `prefix` on the device.
+    fn list_holders<'a>(&'a self, prefix: &[BlockHash]) -> impl Iterator<Item = Holder<'a>> {
+        let active = self.sequences.iter().map(|(id, sequence)| (*id, sequence));
+        let candidates = active.chain(self.idle.nearest(prefix));
+        candidates.map(|(id, sequence)| Holder {
+            id,
+            sequence,
+            num_shared: sequence.count_shared(prefix),
+        })
+    }
+
+    /// Returns the sequence that has the most blocks of `prefix` on the device.
+    fn find_holder(&self, prefix: &[BlockHash]) -> Option<Holder<'_>> {
+        let holders = self.list_holders(prefix);
+        holders.max_by_key(|holder| (holder.num_shared, holder.id.0))
+    }
+
+    /// Returns a sequence for a change, after which it may no longer be at rest.
+    fn activate(&mut self, id: SequenceId) -> Option<&mut SequenceState> {
+        if let Some(sequence) = self.idle.remove(id) {
+            self.sequences.insert(id, sequence);
+        }
+        self.sequences.get_mut(&id)
+    }
+
+    /// Returns the number of sequences that each step visits.
+    #[cfg(test)]
+    pub(super) fn num_active(&self) -> usize {
+        self.sequences.len()
     }
 
     /// See [`starling_engine::KvCache::flush_prefix`].
@@ -323,12 +380,12 @@ impl BlockManager {
         prefix: &[BlockHash],
         now: Instant,
     ) -> Option<SequenceId> {
-        let (id, num_shared) = self.find_holder(prefix)?;
+        let Holder { id, num_shared, .. } = self.find_holder(prefix)?;
         if num_shared <= self.cache.count_cached(prefix) {
             return None;
         }
 
-        let sequence = self.sequences.get_mut(&id)?;
+        let sequence = self.activate(id)?;
         if !sequence.has_full_save() {
             sequence.write_back.as_mut()?.request_flush(now);
         }
@@ -338,7 +395,6 @@ impl BlockManager {
     /// See [`starling_engine::KvCache::flush_sequence`].
     pub(super) fn flush_sequence(&mut self, id: SequenceId, now: Instant) {
         let Some(SequenceState {
-            table,
             write_back: Some(write_back),
             ..
         }) = self.sequences.get_mut(&id)
@@ -346,11 +402,12 @@ impl BlockManager {
             return;
         };
 
+        // The flush also ends the connector's batching of output blocks.
+        if write_back.residence == Residence::Running {
+            write_back.request_flush(now);
+        }
         if matches!(write_back.residence, Residence::Queued | Residence::Running) {
             write_back.residence = Residence::Exported;
-            if table.prefix().len() < write_back.num_blocks {
-                write_back.request_flush(now);
-            }
         }
     }
 
@@ -363,11 +420,11 @@ impl BlockManager {
         self.cache.demote_moved(prefix);
 
         // Sequences that share equally many blocks only have a system prompt in common with it.
-        let num_shared = self.find_holder(prefix).map_or(0, |(_, shared)| shared);
-        let mut holders =
-            (self.sequences.values()).filter(|it| it.count_shared(prefix) == num_shared);
+        let num_shared = self.find_holder(prefix).map_or(0, |it| it.num_shared);
+        let holders = self.list_holders(prefix);
+        let mut holders = holders.filter(|it| it.num_shared == num_shared);
         if let (Some(holder), None) = (holders.next(), holders.next())
-            && let Some(write_back) = &holder.write_back
+            && let Some(write_back) = &holder.sequence.write_back
         {
             write_back.discard_if_replaced(num_shared);
         }
@@ -442,7 +499,7 @@ impl BlockManager {
 
     /// Records that the engine sends no further saves for the sequence.
     pub(super) fn finish_saves(&mut self, id: SequenceId) {
-        if let Some(sequence) = self.sequences.get_mut(&id) {
+        if let Some(sequence) = self.activate(id) {
             sequence.expects_saves = false;
             sequence.direct = None;
             sequence.set_residence(Residence::Evicted);
@@ -461,6 +518,7 @@ impl BlockManager {
 
     pub(super) fn cancel_all_jobs(&mut self) {
         self.queues.iter().for_each(CopyQueues::close);
+        self.sequences.extend(self.idle.drain());
         for sequence in self.sequences.values_mut() {
             sequence.expects_saves = false;
             sequence.direct = None;
@@ -511,6 +569,7 @@ impl BlockManager {
     pub(super) fn add_job(&mut self, job: Job) {
         let id = SequenceId(job.request.sequence);
         let now = job.received_at;
+        self.activate(id);
         if job.request.save != SaveKind::Incremental && self.cache.groups.is_hybrid() {
             self.refresh_checkpoints(id);
         }
@@ -541,13 +600,17 @@ impl BlockManager {
     /// Keeps checkpoints from aging in host memory while their prefixes are on the device.
     fn refresh_checkpoints(&mut self, saving: SequenceId) {
         let host = self.cache.stats().host;
-        let is_due = host.stored >= self.next_checkpoint_refresh;
-        if is_due {
+        if host.stored >= self.next_checkpoint_refresh && self.unrefreshed.is_empty() {
             self.next_checkpoint_refresh = host.stored + host.max_blocks / CHECKPOINT_REFRESHES;
+            let active = self.sequences.iter();
+            let not_at_rest = active.filter(|(_, it)| it.residence() == Some(Residence::Idle));
+            let ids = not_at_rest.map(|(id, _)| *id).chain(self.idle.ids());
+            self.unrefreshed.extend(ids);
         }
 
-        for (id, sequence) in &self.sequences {
-            if *id == saving || (is_due && sequence.residence() == Some(Residence::Idle)) {
+        let first = (self.unrefreshed.len()).saturating_sub(MAX_REFRESHES_PER_SAVE);
+        for id in self.unrefreshed.drain(first..).chain([saving]) {
+            if let Some(sequence) = self.sequences.get(&id).or(self.idle.get(id)) {
                 let checkpoints = sequence.table.find_checkpoints(&self.cache);
                 self.cache.record_access(&checkpoints);
             }
@@ -556,9 +619,10 @@ impl BlockManager {
 
     /// Applies finished copies and releases ended sequences. Returns whether a copy finished.
     pub(super) fn poll(&mut self, now: Instant) -> Result<bool, EngineError> {
-        let threads = [&self.foreground, &self.background, &self.disk_reads];
+        let threads = [&self.completions, &self.disk_reads];
         let disk = self.cache.disk.as_ref();
         if threads.into_iter().any(CopyThread::has_panicked)
+            || self.checksums.has_panicked()
             || disk.is_some_and(DiskStore::has_failed)
         {
             return Err(EngineError::Step("a KV copy thread panicked".to_owned()));
@@ -589,6 +653,13 @@ impl BlockManager {
                 write_back.record_outcome(sequence.table.prefix().len());
             }
             sequence.table.release(&mut self.cache);
+        }
+
+        for (id, mut sequence) in self.sequences.extract_if(|_, it| it.is_at_rest(now)) {
+            sequence.demote_duplicates(&mut self.cache);
+            let hashes = sequence.table.full_hashes();
+            let chain = hashes[..sequence.count_shared(hashes)].into();
+            self.idle.insert(id, chain, sequence);
         }
 
         // Loads do not hash host memory, so the engine would compute with the wrong bytes.
@@ -628,10 +699,7 @@ impl BlockManager {
     fn find_corrupt_block(&self) -> Option<BlockId> {
         let mut skipped = self.skipped_writes.try_iter();
         let block_id = skipped.find(|id| self.cache.pool().content(*id).is_some())?;
-
-        let label = read_label(&self.memory, block_id)?;
-        let bytes = self.memory.read_block(block_id)?;
-        (!is_intact(&bytes, label)).then_some(block_id)
+        is_corrupt(&self.memory, block_id).then_some(block_id)
     }
 
     /// Keeps the engine from timing out jobs that wait for their turn, unless a device is stuck.
@@ -713,20 +781,18 @@ impl BlockManager {
         sequence.is_copying = true;
         sequence.is_copy_full_save = save != SaveKind::Incremental;
 
-        let (kind, thread) = if save == SaveKind::WriteBack {
-            // The engine waits for the copy, but not for the checksums.
-            (CopyKind::Save, &self.background)
-        } else if sequence.is_handed_off || save == SaveKind::Flush {
-            (CopyKind::Save, &self.foreground)
+        let kind = if sequence.is_handed_off || save != SaveKind::Incremental {
+            CopyKind::Save
         } else {
             let start_by = job.received_at + MAX_SAVE_DELAY;
-            (CopyKind::BackgroundSave { start_by }, &self.background)
+            CopyKind::BackgroundSave { start_by }
         };
         let copier = job.connection.copier.clone();
         let path = copier.path.clone();
         let copy = copier.describe(kind, job.step(), map_blocks(blocks.clone(), &block_ids));
 
-        let seal = thread.defer(move |copied| (id, seal(&copier, copied, blocks, block_ids)));
+        let seal = move |copied| (id, seal(&copier, copied, blocks, block_ids));
+        let seal = self.completions.defer(seal);
         path.submit(copy, move |copied| {
             // An engine that has given up may have reused the blocks during the copy.
             let copied = if job.is_held() {
@@ -807,7 +873,7 @@ impl BlockManager {
         let copier = load.connection.copier.clone();
         let copy = copier.describe(CopyKind::Load, load.step(), map_blocks(blocks, &block_ids));
 
-        let report = self.foreground.defer(move |result| (id, result));
+        let report = self.completions.defer(move |result| (id, result));
         copier.path.submit(copy, move |copied| {
             let result = match copied {
                 Ok(elapsed) => {
@@ -844,6 +910,9 @@ impl BlockManager {
         match result {
             CopyResult::Saved { blocks, is_valid } => {
                 sequence.expects_saves &= is_valid;
+                if is_valid {
+                    self.checksums.submit(blocks.iter().map(|(_, id)| *id));
+                }
                 self.commit(table, &blocks, if is_valid { blocks.len() } else { 0 });
                 table.release_superseded(&mut self.cache);
             }
@@ -923,7 +992,7 @@ fn offer_to_transfer(direct: &mut Option<DirectTransfer>, job: Arc<Job>) -> Opti
     Some(job)
 }
 
-/// Hashes the leading `blocks`, if they have been `copied` to `block_ids`.
+/// Labels the leading `blocks`, if they have been `copied` to `block_ids`.
 fn seal(
     copier: &BlockCopier,
     copied: Result<Duration, DirectError>,

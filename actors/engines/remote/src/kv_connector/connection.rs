@@ -23,7 +23,9 @@ use tokio::sync::mpsc::{Receiver, Sender, channel};
 use tokio::time::timeout;
 
 use super::block_copier::BlockCopier;
-use super::messages::{BlockEntry, JobRequest, LoadablePrefix, NodeMessage, RequestParams};
+use super::messages::{
+    BlockEntry, Indexer, JobRequest, LoadablePrefix, NodeMessage, RequestParams,
+};
 use super::rejection::Rejection;
 use crate::engine::{ConnectorParams, RemoteEngine};
 
@@ -101,7 +103,9 @@ impl SessionSocket {
 #[derive(Debug, Default)]
 pub(super) struct EngineProcess {
     pub(super) id: String,
-    pub(super) is_qualified: bool,
+    /// See [`super::messages::CacheDescription::step_down_reason`].
+    pub(super) step_down_reason: Option<String>,
+    pub(super) indexer: Option<Indexer>,
     /// See [`super::messages::CacheDescription::writes_back`].
     pub(super) writes_back: bool,
     /// See [`super::messages::CacheDescription::num_replayed_tokens`].

@@ -1,4 +1,4 @@
-//! A thread that runs disk reads or checksums in order, so that they do not delay token streams.
+//! A thread that runs disk reads or completes copies in order, so that they do not delay token streams.
 
 use std::sync::mpsc::{Receiver, channel};
 

@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 use starling_engine::backend::{BlockId, KvMemory};
 use starling_engine::stall::{Progress, Stall};
 use starling_engine::{
-    CacheInventory, ConnectorStatus, DisaggPhase, Engine, EngineError, IdentityOptions,
-    IncomingBlocks, KvCache, MigratedSequence, SequenceId, SequenceRequest, StepOutput,
-    SubmitError, UnavailableError, Waker,
+    CacheInventory, ConnectorLevel, ConnectorStatus, DisaggPhase, Engine, EngineError,
+    IdentityOptions, IncomingBlocks, KvCache, MigratedSequence, SequenceId, SequenceRequest,
+    StepOutput, SubmitError, UnavailableError, Waker,
 };
 use starling_ids::{BlockHash, TokenId};
 use starling_kv::events::KvEvent;
@@ -33,11 +33,13 @@ use super::copy_thread::CopyThread;
 use super::listener::{ConnectorEvent, ConnectorSocket, Listener};
 use super::registration::Registrar;
 use super::self_check::SelfCheck;
-use super::startup_gate::{StartupGate, StartupStage};
 use crate::engine::RemoteEngine;
 use crate::sequence::is_self_check;
 use crate::server_api::capabilities::ConnectorSupport;
 
+/// How long a new worker waits for a connector's hello, which names the weights and so the model
+/// version. It serves while the connector registers and is checked.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a cutover waits for the engine to ask for a save of the sequence's latest blocks.
 const CUTOVER_IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long it waits while they are being saved.
@@ -77,7 +79,8 @@ pub(crate) struct ConnectorEngine {
     listener: Option<Listener>,
     /// Whether a connector reports changes of weights, even if its KV cache is not used.
     has_session: bool,
-    gate: StartupGate,
+    /// `None` once the first hello has arrived or is overdue.
+    hello_deadline: Option<Instant>,
     self_check: SelfCheck,
     /// A change that no step has reported yet.
     new_status: Option<ConnectorStatus>,
@@ -89,6 +92,10 @@ pub(crate) struct ConnectorEngine {
     disk_opener: Option<CopyThread<Result<DiskStore, DiskError>>>,
     /// Created when the first engine passes, and kept when the engine restarts.
     blocks: Option<BlockManager>,
+    /// Whether routers are kept from counting the blocks of `blocks`, which the engine cannot load.
+    are_tiers_withdrawn: bool,
+    /// What the status says about the part of the host cache that is not page-locked.
+    pin_shortfall: Option<String>,
     sequences: HashMap<SequenceId, SequenceProgress>,
     up_gauge: metrics::Gauge,
     pinned_gauge: metrics::Gauge,
@@ -112,13 +119,15 @@ impl ConnectorEngine {
             waker: Arc::new(|| {}),
             listener: None,
             has_session: false,
-            gate: StartupGate::new(Instant::now()),
+            hello_deadline: Some(Instant::now() + HELLO_TIMEOUT),
             self_check: SelfCheck::default(),
             new_status: None,
             connection: None,
             passed: None,
             disk_opener: None,
             blocks: None,
+            are_tiers_withdrawn: false,
+            pin_shortfall: None,
             sequences: HashMap::new(),
             up_gauge: gauge(Metric::KvConnectorUp),
             pinned_gauge: gauge(Metric::KvConnectorBlocksPinned),
@@ -163,7 +172,10 @@ impl ConnectorEngine {
         match (event, &mut self.blocks) {
             (ConnectorEvent::Registering(report), _) => {
                 self.has_session = true;
-                self.wait_for(StartupStage::Registration);
+                if self.hello_deadline.take().is_some() {
+                    tracing::info!("serving while the KV connector registers and is checked");
+                    self.set_status(ConnectorStatus::CHECKING);
+                }
                 self.inner.apply_report(report, None, output);
             }
             (ConnectorEvent::StateChanged(report, ack), _) => {
@@ -172,8 +184,10 @@ impl ConnectorEngine {
                 // The engine may go on only now that its requests have ended.
                 drop(ack);
             }
-            (ConnectorEvent::Connected(connection), _) => self.start_self_check(connection)?,
-            (ConnectorEvent::Rejected(status), _) => self.finish_startup(status),
+            (ConnectorEvent::Connected(connection), _) => {
+                self.start_self_check(connection, output)?;
+            }
+            (ConnectorEvent::Rejected(status), _) => self.refuse_cache(status, output),
             // Restarting the worker replaces the host cache.
             (ConnectorEvent::LayoutChanged, _) => {
                 let reason = "the engine restarted with different model or KV cache settings";
@@ -204,61 +218,59 @@ impl ConnectorEngine {
         }
     }
 
-    fn wait_for(&mut self, stage: StartupStage) {
-        let is_available = self.inner.check_available().is_ok();
-        self.gate.enter(stage, is_available, Instant::now());
-    }
-
-    fn finish_startup(&mut self, status: ConnectorStatus) {
+    fn set_status(&mut self, status: ConnectorStatus) {
         self.inner.reports_own_tiers =
-            matches!(status, ConnectorStatus::Fallback(_)) && self.blocks.is_none();
-        self.gate.open();
+            status.level == Some(ConnectorLevel::EngineTier) && self.blocks.is_none();
         self.new_status = Some(status);
     }
 
-    fn check_startup_timeout(&mut self, now: Instant) {
-        match self.gate.expire(now) {
-            None => {}
-            Some(StartupStage::Connection) => {
-                let reason = "no KV connector has registered yet; serving without it. Check that the engine's flags load the connector and name this socket. A data-parallel rank on another machine cannot use the connector";
-                tracing::warn!(socket = %self.socket.path.display(), "{reason}");
-                self.new_status = Some(ConnectorStatus::Off(reason.to_owned()));
-            }
-            Some(stage) => {
-                tracing::warn!(
-                    ?stage,
-                    "the KV connector is slow to start; serving without it meanwhile"
-                );
-            }
+    /// Steps down to a level at which the node does not use the engine's KV cache.
+    fn refuse_cache(&mut self, status: ConnectorStatus, output: &mut StepOutput) {
+        if self.blocks.is_some() && !std::mem::replace(&mut self.are_tiers_withdrawn, true) {
+            let cleared = [Tier::Host, Tier::Disk].map(|tier| KvEvent::OffloadCleared { tier });
+            output.events.extend(cleared);
+        }
+        self.set_status(status);
+    }
+
+    fn check_hello_timeout(&mut self, now: Instant) {
+        if self.hello_deadline.take_if(|at| now >= *at).is_some() {
+            let reason = "no KV connector has registered yet; serving without it. Check that the engine's flags load the connector and name this socket. A data-parallel rank on another machine cannot use the connector";
+            tracing::warn!(socket = %self.socket.path.display(), "{reason}");
+            self.set_status(no_connector(reason));
         }
     }
 
-    fn start_self_check(&mut self, connection: Arc<Connection>) -> Result<(), EngineError> {
+    fn start_self_check(
+        &mut self,
+        connection: Arc<Connection>,
+        output: &mut StepOutput,
+    ) -> Result<(), EngineError> {
         if self.inner.known_vocab_size().is_none() {
             let reason = "the engine tokenizes all requests, so their KV blocks cannot be shared";
             tracing::info!(reason, "the KV connector is not used");
-            self.finish_startup(ConnectorStatus::Off(reason.to_owned()));
+            self.refuse_cache(no_connector(reason), output);
             return Ok(());
         }
 
-        self.wait_for(StartupStage::SelfCheck);
-        self.new_status = Some(ConnectorStatus::Checking);
+        self.set_status(ConnectorStatus::CHECKING);
         self.self_check.connect(connection);
-        self.apply_verdict()
+        self.apply_verdict(output)
     }
 
-    fn apply_verdict(&mut self) -> Result<(), EngineError> {
+    fn apply_verdict(&mut self, output: &mut StepOutput) -> Result<(), EngineError> {
+        if let reason @ Some(_) = self.self_check.take_delay_reason() {
+            self.set_status(ConnectorStatus {
+                reason,
+                ..ConnectorStatus::CHECKING
+            });
+        }
+
         match self.self_check.take_verdict() {
             None => {}
             Some(Ok(connection)) => self.passed = Some(connection),
-            // Restarting the worker withdraws the tiers that it offered for an earlier engine.
-            Some(Err(error)) if self.blocks.is_some() => {
-                return Err(EngineError::Step(format!(
-                    "the restarted engine failed the self-check: {error}"
-                )));
-            }
             Some(Err(error)) => {
-                self.finish_startup(ConnectorStatus::Off(format!("self-check failed: {error}")));
+                self.refuse_cache(no_connector(format!("self-check failed: {error}")), output);
             }
         }
 
@@ -280,12 +292,7 @@ impl ConnectorEngine {
         }
         let had_passed = self.connection.take().or(self.passed.take()).is_some();
         if had_passed || self.self_check.disconnect() {
-            self.new_status = Some(ConnectorStatus::Off(
-                "the connector disconnected".to_owned(),
-            ));
-        }
-        if !self.gate.is_open() {
-            self.wait_for(StartupStage::Connection);
+            self.set_status(no_connector("the connector disconnected"));
         }
     }
 
@@ -305,13 +312,30 @@ impl ConnectorEngine {
             blocks.connect(&connection, Instant::now());
         }
 
-        self.finish_startup(if connection.process.is_qualified {
-            ConnectorStatus::Qualified
-        } else {
-            ConnectorStatus::SelfChecked
-        });
+        let status = connected_status(&connection, self.pin_shortfall.as_deref());
+        if let Some(reason) = &connection.process.step_down_reason {
+            let level = status.level.map(tracing::field::display);
+            tracing::warn!(level, reason, "the KV connector has stepped down");
+        }
+        self.set_status(status);
+
+        // The worker's next audit publishes the blocks that were withdrawn.
+        self.are_tiers_withdrawn = false;
         self.passed = None;
         self.connection = Some(connection);
+    }
+
+    fn report_pin_shortfall(&mut self) {
+        let (Some(connection), Some(blocks)) = (&self.connection, &self.blocks) else {
+            return;
+        };
+
+        let shortfall = blocks.pinner.shortfall();
+        if shortfall != self.pin_shortfall {
+            let status = connected_status(connection, shortfall.as_deref());
+            self.set_status(status);
+            self.pin_shortfall = shortfall;
+        }
     }
 
     /// Creates the host and disk tiers for the first engine. Returns whether they exist.
@@ -333,7 +357,7 @@ impl ConnectorEngine {
             self.tiers.disk.clone().zip(self.block_spec(&copier.host))
         {
             let opener = CopyThread::start("kv-open", self.waker.clone()).map_err(thread_error)?;
-            opener.submit(move || DiskStore::open(&options, spec));
+            opener.submit(move || DiskStore::open_or_retry(&options, spec));
             self.disk_opener = Some(opener);
             return Ok(false);
         } else {
@@ -436,6 +460,27 @@ impl ConnectorEngine {
     }
 }
 
+fn connected_status(connection: &Connection, pin_shortfall: Option<&str>) -> ConnectorStatus {
+    let process = &connection.process;
+    let level = if process.writes_back {
+        ConnectorLevel::WriteBack
+    } else {
+        ConnectorLevel::PlainSaves
+    };
+    let reasons = process.step_down_reason.as_deref().into_iter();
+    let reasons = Vec::from_iter(reasons.chain(pin_shortfall));
+
+    ConnectorStatus {
+        level: Some(level),
+        reason: (!reasons.is_empty()).then(|| reasons.join("; ")),
+        resumes_output: process.step_down_reason.is_none(),
+    }
+}
+
+fn no_connector(reason: impl Into<String>) -> ConnectorStatus {
+    ConnectorStatus::stepped_down(ConnectorLevel::NoConnector, reason)
+}
+
 fn thread_error(error: std::io::Error) -> EngineError {
     EngineError::Step(format!("failed to start the KV connector: {error}"))
 }
@@ -466,7 +511,7 @@ impl Engine for ConnectorEngine {
             DisaggPhase::Prefill | DisaggPhase::DirectPrefill(_) => {}
         }
         if self.connection.is_none() {
-            let reason = "the KV connector is disconnected";
+            let reason = "the KV connector is disconnected or has not passed its self-check";
             return Err(SubmitError::Unavailable(reason.to_owned()));
         }
 
@@ -490,7 +535,8 @@ impl Engine for ConnectorEngine {
         }
 
         let now = Instant::now();
-        self.inner.has_connector = self.connection.is_some();
+        self.inner.has_connector =
+            (self.connection.iter()).any(|it| it.process.step_down_reason.is_none());
         let mut output = self.inner.step()?;
         for event in self.receive_events()? {
             output.idle = false;
@@ -501,18 +547,20 @@ impl Engine for ConnectorEngine {
         self.record_output(&mut output);
 
         let cache = self.blocks.as_mut().map(|blocks| &mut blocks.cache);
+        let is_busy = !self.sequences.is_empty();
         self.self_check
-            .poll(&mut self.inner, cache, &self.waker, now)?;
-        self.apply_verdict()?;
-        self.check_startup_timeout(now);
+            .poll(&mut self.inner, cache, is_busy, &self.waker, now)?;
+        self.apply_verdict(&mut output)?;
+        self.check_hello_timeout(now);
+        self.report_pin_shortfall();
         output.connector = self.new_status.take();
 
         if let Some(blocks) = &mut self.blocks {
             output.idle &= !blocks.poll(now)?;
-            output.events.extend(blocks.cache.take_events());
             let counts = blocks.cache.pool().counts();
             self.pinned_gauge.set(counts.pinned + counts.filling);
         }
+        output.events.extend(self.take_events());
         self.up_gauge.set(f64::from(self.connection.is_some()));
         Ok(output)
     }
@@ -523,8 +571,8 @@ impl Engine for ConnectorEngine {
 
     fn check_available(&self) -> Result<(), UnavailableError> {
         self.inner.check_available()?;
-        self.gate
-            .is_open()
+        self.hello_deadline
+            .is_none()
             .then_some(())
             .ok_or(UnavailableError::ConnectorPending)
     }
@@ -538,14 +586,18 @@ impl Engine for ConnectorEngine {
         let mut blocks = self.inner.list_bucket(bucket);
         if let Some(cache) = self.cache() {
             blocks.retain(|(tier, _)| *tier == Tier::Device);
-            blocks.extend(cache.list_bucket(bucket));
+            if !self.are_tiers_withdrawn {
+                blocks.extend(cache.list_bucket(bucket));
+            }
         }
         blocks
     }
 
     fn take_events(&mut self) -> Vec<KvEvent> {
         let events = self.cache_mut().map(HostCache::take_events);
-        events.unwrap_or_default()
+        events
+            .filter(|_| !self.are_tiers_withdrawn)
+            .unwrap_or_default()
     }
 
     fn kv(&mut self) -> Option<&mut dyn KvCache> {
@@ -710,7 +762,7 @@ impl KvCache for ConnectorEngine {
 
     fn tier_stats(&self) -> Option<OffloadStats> {
         self.blocks.as_ref().map(|blocks| OffloadStats {
-            is_exclusive: blocks.is_exclusive(),
+            is_exclusive: blocks.is_exclusive() && !self.are_tiers_withdrawn,
             ..blocks.cache.stats()
         })
     }

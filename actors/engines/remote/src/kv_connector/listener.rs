@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_engine::{ConnectorStatus, EngineError, SequenceId, Waker};
+use starling_engine::{ConnectorLevel, ConnectorStatus, EngineError, SequenceId, Waker};
 use starling_platform::thread::Thread;
 use tokio::sync::mpsc::error::TryRecvError;
 use tokio::sync::mpsc::{Receiver, Sender, channel};
@@ -182,21 +182,22 @@ impl ListenerThread {
         self.emit(ConnectorEvent::Registering(hello.state.map(Arc::new)))
             .await;
 
-        let process = EngineProcess {
-            id: hello.process_id,
-            is_qualified: matches!(&hello.engine, EngineStatus::Cache(cache) if cache.is_qualified),
-            writes_back: matches!(&hello.engine, EngineStatus::Cache(cache) if cache.writes_back),
-            num_replayed_tokens: match &hello.engine {
-                EngineStatus::Cache(cache) => cache.num_replayed_tokens,
-                _ => 0,
+        let process = match &hello.engine {
+            EngineStatus::Cache(cache) => EngineProcess {
+                id: hello.process_id,
+                step_down_reason: cache.step_down_reason.clone(),
+                indexer: cache.indexer.clone(),
+                writes_back: cache.writes_back,
+                num_replayed_tokens: cache.num_replayed_tokens,
             },
+            _ => EngineProcess::default(),
         };
         let registration = match hello.engine {
             EngineStatus::Cache(cache) => {
                 weights.and_then(|()| self.registrar.register(cache, fds))
             }
-            EngineStatus::Disabled(reason) => Err(Rejection::Disabled(reason)),
-            EngineStatus::Fallback(reason) => Err(Rejection::Fallback(reason)),
+            EngineStatus::NoConnector(reason) => Err(Rejection::NoConnector(reason)),
+            EngineStatus::EngineTier(reason) => Err(Rejection::EngineTier(reason)),
         };
         let copier = match registration {
             Ok(Registration::Accepted(copier)) => copier,
@@ -249,17 +250,18 @@ impl ListenerThread {
         socket.send(&NodeMessage::Rejected { reason: &reason });
         let is_new = self.last_rejection.replace(reason.clone()).as_ref() != Some(&reason);
 
-        let status = if matches!(rejection, Rejection::Fallback(_)) {
+        let level = if matches!(rejection, Rejection::EngineTier(_)) {
             if is_new {
                 tracing::warn!(reason, "KV transfer is disabled");
             }
-            ConnectorStatus::Fallback(reason)
+            ConnectorLevel::EngineTier
         } else {
             if is_new {
                 tracing::error!(reason, "KV transfer and offloading are disabled");
             }
-            ConnectorStatus::Off(reason)
+            ConnectorLevel::NoConnector
         };
+        let status = ConnectorStatus::stepped_down(level, reason);
         self.emit(ConnectorEvent::Rejected(status)).await;
     }
 

@@ -3,18 +3,19 @@
 //! The engine sends one byte with [`PROTOCOL_VERSION`] and its memfds attached, then JSON objects,
 //! one per line: a [`Hello`] followed by [`EngineMessage`]s. The node sends [`NodeMessage`]s.
 
-use std::num::NonZeroU32;
+use std::num::{NonZeroU32, NonZeroUsize};
 
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 use starling_ids::TokenId;
 use starling_kv::groups::SparseKind;
-use starling_kv_transport::{CudaAllocation, Segment};
+use starling_kv_transport::{CudaAllocation, Segment, VirtualAllocation};
 
 use crate::server_state::report::StateReport;
 
 /// Part of the layout digest, so blocks saved under another version are never loaded.
-pub(super) const PROTOCOL_VERSION: u8 = 8;
+pub(super) const PROTOCOL_VERSION: u8 = 9;
 
 #[derive(Debug, Deserialize)]
 pub(super) struct Hello {
@@ -28,13 +29,14 @@ pub(super) struct Hello {
 }
 
 #[derive(Debug, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(rename_all = "kebab-case")]
 pub(super) enum EngineStatus {
+    /// The levels `write-back` and `plain-saves`.
     Cache(CacheDescription),
-    /// The reason why the engine cannot share its KV cache.
-    Disabled(String),
-    /// The same, from an engine that offloads to a host tier of its own instead.
-    Fallback(String),
+    /// The reason why the engine offloads to a host tier of its own instead of sharing its cache.
+    EngineTier(String),
+    /// The reason why the engine does neither.
+    NoConnector(String),
 }
 
 #[derive(Debug, Deserialize)]
@@ -47,15 +49,26 @@ pub(super) struct CacheDescription {
     pub(super) ranks: Vec<RankDescription>,
     /// The full-attention group, followed by the sparse groups.
     pub(super) groups: Vec<GroupDescription>,
-    /// Whether the connector's full test suite has passed on the engine's release.
-    #[serde(default)]
-    pub(super) is_qualified: bool,
+    /// Why the connector does only what the self-check proves: it neither writes back nor resumes
+    /// output. A connector that steps down ends its session, and says so in its next hello.
+    pub(super) step_down_reason: Option<String>,
+    /// Set for a model with sparse attention.
+    pub(super) indexer: Option<Indexer>,
     /// Whether the connector saves a sequence again before the engine evicts it; see [`SaveKind`].
     #[serde(default)]
     pub(super) writes_back: bool,
     /// The engine recomputes this many tokens at the end of a hit, and loads only a longer one.
     #[serde(default)]
     pub(super) num_replayed_tokens: usize,
+}
+
+/// The keys by which sparse attention selects tokens. They have no effect on a short prompt.
+#[derive(Debug, Clone, Deserialize)]
+pub(super) struct Indexer {
+    /// An estimate of the longest prefix of which all tokens are selected.
+    pub(super) num_dense_tokens: usize,
+    /// The offset and size of each of the indexer's pages in a full-attention block.
+    pub(super) pages: Vec<(u32, u32)>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -72,13 +85,20 @@ pub(super) struct GroupDescription {
 #[serde(deny_unknown_fields)]
 pub(super) struct RankDescription {
     /// `None` for a cache in host memory, which is the next of the attached file descriptors.
-    pub(super) cuda: Option<CudaAllocation>,
+    pub(super) cuda: Option<GpuMemory>,
     /// Further allocations on the same GPU, through which the offsets of segments continue.
     #[serde(default)]
     pub(super) extra_allocations: Vec<CudaAllocation>,
     /// `CUipcEventHandle`s in hex; see [`starling_kv_transport::Rank::step_events`].
     #[serde(default)]
     pub(super) step_events: Vec<String>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(untagged)]
+pub(super) enum GpuMemory {
+    LegacyIpc(CudaAllocation),
+    Virtual(VirtualAllocation),
 }
 
 #[derive(Debug, Deserialize)]
@@ -107,6 +127,7 @@ pub(super) struct JobRequest {
     /// The engine step that the GPUs must finish before the blocks are accessed.
     pub(super) step: u64,
     /// Full-attention blocks come first.
+    #[serde(deserialize_with = "expand_runs")]
     pub(super) blocks: Vec<BlockEntry>,
     /// The output tokens of the prefix that no earlier job has carried.
     #[serde(default)]
@@ -128,8 +149,8 @@ pub(super) enum SaveKind {
     WriteBack,
 }
 
-/// Where the engine keeps one block of a sequence. Sent as an array.
-#[derive(Debug, Deserialize)]
+/// Where the engine keeps one block of a sequence.
+#[derive(Debug)]
 pub(super) struct BlockEntry {
     /// Index into [`CacheDescription::groups`].
     pub(super) group: usize,
@@ -137,6 +158,36 @@ pub(super) struct BlockEntry {
     pub(super) index: usize,
     /// One block number for each of the engine's block tables that the group combines.
     pub(super) ids: Vec<u32>,
+}
+
+/// Consecutive blocks of one group, which spare the engine's scheduler some work for each block.
+/// Sent as an array.
+#[derive(Deserialize)]
+struct BlockRun {
+    group: usize,
+    first_index: usize,
+    /// The block numbers in the group's first block table, then those in the next, and so on.
+    ids: Vec<u32>,
+    /// A single block may omit it.
+    #[serde(default)]
+    num_blocks: Option<NonZeroUsize>,
+}
+
+fn expand_runs<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<BlockEntry>, D::Error> {
+    let mut blocks = Vec::new();
+    for run in Vec::<BlockRun>::deserialize(deserializer)? {
+        let count = run.num_blocks.map_or(1, NonZeroUsize::get);
+        if count > run.ids.len().max(1) || run.ids.len() % count != 0 {
+            return Err(D::Error::custom("a run has too few block numbers"));
+        }
+
+        blocks.extend((0..count).map(|offset| BlockEntry {
+            group: run.group,
+            index: run.first_index.saturating_add(offset),
+            ids: run.ids[offset..].iter().step_by(count).copied().collect(),
+        }));
+    }
+    Ok(blocks)
 }
 
 #[derive(Debug, Serialize)]
@@ -150,7 +201,8 @@ pub(super) enum NodeMessage<'a> {
     Acknowledged {
         serial: u64,
     },
-    /// Another worker needs the blocks of this running or idle sequence.
+    /// Another worker needs the blocks of this running or idle sequence. A running one then saves
+    /// each block as it fills. Until then, a connector that writes back saves its output in batches.
     Flush {
         sequence: u64,
     },

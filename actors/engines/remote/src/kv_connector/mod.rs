@@ -29,7 +29,6 @@ mod reader;
 mod registration;
 mod rejection;
 mod self_check;
-mod startup_gate;
 #[cfg(test)]
 mod tests;
 mod write_back;

@@ -9,20 +9,19 @@ use starling_engine::IdentityOptions;
 use starling_engine::backend::KvMemory;
 use starling_kv::groups::{CacheGroups, SparseGroup};
 use starling_kv_transport::{
-    CacheLayout, Device, EngineCache, HostDevice, MAX_BLOCK_BYTES, Rank, Region, Resource, Segment,
-    TRAILER_BYTES,
+    CacheLayout, EngineCache, HostDevice, MAX_BLOCK_BYTES, Rank, Region, Segment, TRAILER_BYTES,
 };
 use starling_protocol::model::hash_fields;
 
 use super::block_copier::BlockCopier;
-use super::messages::{CacheDescription, GroupDescription, PROTOCOL_VERSION, RankDescription};
+use super::messages::{
+    CacheDescription, GpuMemory, GroupDescription, PROTOCOL_VERSION, RankDescription,
+};
 use super::rejection::Rejection;
 use crate::host_memory::{MemoryScope, default_host_bytes};
 use crate::server_state::report::{ModelReport, WeightSource};
 
 const MIN_HOST_BLOCKS: u64 = 8;
-/// Drivers from R580 refuse to page-lock 512 GiB or more at once.
-const PIN_CHUNK_BYTES: u64 = 16 << 30;
 
 pub(super) struct Registrar {
     block_size: u32,
@@ -31,8 +30,6 @@ pub(super) struct Registrar {
     identity: IdentityOptions,
     /// The host cache's memory and layout digest, fixed by the first registration.
     host: Option<(KvMemory, u64)>,
-    /// Kept when the engine reconnects, because page-locking takes about 0.1 s per GB.
-    page_locks: Vec<Resource>,
 }
 
 pub(super) enum Registration {
@@ -48,7 +45,6 @@ impl Registrar {
             host_bytes,
             identity,
             host: None,
-            page_locks: Vec::new(),
         }
     }
 
@@ -63,7 +59,7 @@ impl Registrar {
         is_distinct.then_some(()).ok_or(Rejection::UnknownWeights)
     }
 
-    /// Blocks while memory is faulted in.
+    /// Blocks while it creates a CUDA context on each GPU. No host memory is touched yet.
     pub(super) fn register(
         &mut self,
         cache: CacheDescription,
@@ -87,12 +83,7 @@ impl Registrar {
             return Err(Rejection::InvalidCache("a segment exceeds a rank's memory"));
         }
 
-        if self.host.is_none() {
-            // Only an optimization: otherwise the first copies fault the pages in.
-            host.region.populate().ok();
-            self.page_locks = page_lock(&*ranks[0].device, &host, PIN_CHUNK_BYTES);
-            self.host = Some((host.clone(), layout_digest));
-        }
+        self.host = Some((host.clone(), layout_digest));
 
         let segments = cache.groups.into_iter().map(|group| group.segments);
         let layout = CacheLayout {
@@ -214,10 +205,19 @@ fn map_rank(
     rank: &RankDescription,
     fds: &mut impl Iterator<Item = OwnedFd>,
 ) -> Result<Rank, Box<dyn std::error::Error>> {
-    if let Some(allocation) = &rank.cuda {
-        let mut allocations = vec![allocation.clone()];
-        allocations.extend_from_slice(&rank.extra_allocations);
-        return Ok(CudaDevice::open_rank(allocations, &rank.step_events)?);
+    match &rank.cuda {
+        Some(GpuMemory::LegacyIpc(allocation)) => {
+            let mut allocations = vec![allocation.clone()];
+            allocations.extend_from_slice(&rank.extra_allocations);
+            return Ok(CudaDevice::open_rank(allocations, &rank.step_events)?);
+        }
+        Some(GpuMemory::Virtual(allocation)) => {
+            return Ok(CudaDevice::open_virtual_rank(
+                allocation,
+                &rank.step_events,
+            )?);
+        }
+        None => {}
     }
 
     let fd = fds.next().ok_or("no file descriptor was received")?;
@@ -226,25 +226,4 @@ fn map_rank(
         memory: HostDevice::map(fd)?,
         step_events: Vec::new(),
     })
-}
-
-/// Page-locks as much of the host cache as the driver allows, in chunks of about `chunk_bytes`.
-fn page_lock(device: &dyn Device, host: &KvMemory, chunk_bytes: u64) -> Vec<Resource> {
-    // A chunk must end where both a block and a memory page do.
-    let unit = host.block_bytes << 12u32.saturating_sub(host.block_bytes.trailing_zeros());
-    let chunk_bytes = (chunk_bytes / unit).max(1) * unit;
-    let len = host.region.len() as u64;
-
-    let mut locks = Vec::new();
-    for start in (0..len).step_by(chunk_bytes as usize) {
-        match device.pin(&host.region, start..len.min(start + chunk_bytes)) {
-            Ok(lock) => locks.push(lock),
-            Err(error) => {
-                let pageable_mib = (len - start) >> 20;
-                tracing::warn!(%error, pageable_mib, "part of the host cache is not page-locked, which slows its copies; lower --kv-host-size");
-                break;
-            }
-        }
-    }
-    locks
 }

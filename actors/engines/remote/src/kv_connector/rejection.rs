@@ -17,10 +17,10 @@ pub(super) enum Rejection {
     InvalidMessage(serde_json::Error),
     /// The connector's own reason.
     #[error("{0}")]
-    Disabled(String),
+    NoConnector(String),
     /// The connector's reason for using the engine's own host tier.
     #[error("{0}")]
-    Fallback(String),
+    EngineTier(String),
     #[error("the engine has more than {0} pending jobs")]
     TooManyJobs(usize),
     #[error(

@@ -341,7 +341,7 @@ impl<'a> Subscriber<'a> {
             if before == 0 && matches!(reason, "over_limit" | "forgotten" | "unknown_medium") {
                 tracing::warn!(
                     reason,
-                    "routers miss some of the engine's cached blocks; see docs/reference/engines/cache-tiers.md"
+                    "routers miss some of the engine's cached blocks; unless they are in an unknown cache tier (unknown_medium), give the node more memory, or the engine pages of at least 16 tokens"
                 );
             } else if before == 0 {
                 tracing::info!(reason, "skipping blocks in the engine's KV events");

@@ -1,8 +1,12 @@
 //! The command that starts an engine, which may begin with wrappers such as `uv run`.
 
+use std::net::IpAddr;
+
+use super::config_file::ConfigFile;
 use super::flags::EngineFlags;
 use crate::http::is_loopback_host;
 
+pub(crate) const LOOPBACK: &str = "127.0.0.1";
 pub(crate) const SECRET_FLAGS: &[&str] = &["api-key", "admin-api-key", "hf-token", "hft"];
 
 /// The command that follows `--`. Not `Debug`, because it may contain API keys.
@@ -12,14 +16,17 @@ pub(crate) struct EngineCommand {
     pub(crate) entry_point: Option<usize>,
     pub(crate) flags: EngineFlags,
     /// The contents of the engine's `--config` file.
-    pub(crate) yaml: String,
+    pub(crate) file: ConfigFile,
+    /// Whether `flags` has loopback in place of the user's wildcard `--host`.
+    pub(crate) is_confined: bool,
 }
 
 impl EngineCommand {
     pub(crate) fn new(argv: Vec<String>, entry_point: Option<usize>) -> Self {
         Self {
             flags: EngineFlags::parse(&argv[entry_point.unwrap_or(0)..]),
-            yaml: String::new(),
+            file: ConfigFile::default(),
+            is_confined: false,
             argv,
             entry_point,
         }
@@ -32,6 +39,17 @@ impl EngineCommand {
         let first = args.iter().map(String::as_str).find(|arg| *arg != "serve");
         let positional = first.filter(|arg| !arg.starts_with('-'));
         positional.or_else(|| self.flags.value(&["model", "model-path"]))
+    }
+
+    /// Replaces a `--host` that names every interface with loopback. Published commands have such a
+    /// host, so only a single address shows the intent to open the engine.
+    pub(crate) fn confine_to_loopback(&mut self) {
+        let host = self.flags.value(&["host"]).unwrap_or_default();
+        let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        if address.is_ok_and(|address| address.to_canonical().is_unspecified()) {
+            self.flags.add_override("host", LOOPBACK);
+            self.is_confined = true;
+        }
     }
 
     /// Whether only this machine will reach the engine.

@@ -26,6 +26,8 @@ pub enum PlanError {
     GroupUnsupported,
     #[error("--engine-group assigns the engine's ranks and addresses; remove the engine's --{0}")]
     GroupFlag(&'static str),
+    #[error("the engine ignores --config=FILE; write --config FILE")]
+    JoinedConfigFlag,
     #[error("the engine's --port must be from 1 to 65535; omit it to use a free port")]
     InvalidPort,
     #[error(

@@ -9,6 +9,7 @@ use super::settings::LaunchSetting::{KvEvents, KvEventsEndpoint, KvEventsReplayE
 use crate::protocol::json_fields::merge;
 
 const FLAG: &str = "kv-events-config";
+const DEFAULT_ENDPOINT: &str = "tcp://*:5557";
 
 /// What differs between the servers' `--kv-events-config`.
 pub(crate) struct PublisherFormat {
@@ -41,35 +42,82 @@ pub(crate) fn configure_events(
     }
 
     match (has_publisher, plan.get(KvEventsEndpoint)) {
-        (false, None) => add_publisher(plan, runtime_dir, format.extra_fields),
+        (false, None) => {
+            let mut config = json!({"publisher": "zmq"});
+            merge(&mut config, use_private_sockets(plan, runtime_dir));
+            merge(&mut config, format.extra_fields);
+            plan.add_flag(FLAG, config);
+        }
         (false, Some(_)) => return Err(PlanError::DerivedSetting(KvEventsEndpoint, FLAG)),
-        (true, None) => subscribe(plan, &command.flags.object(FLAG), format.is_enabled),
+        (true, None) => {
+            let config = command.flags.object(FLAG);
+            let is_enabled = (format.is_enabled)(&config);
+            let has_local_publishers =
+                !has_remote_publishers && (plan.group.is_some() || !format.places_ranks);
+            if is_enabled && has_local_publishers && binds_tcp(&config) {
+                replace_endpoints(plan, command, runtime_dir, config);
+            } else {
+                subscribe(plan, &config, is_enabled);
+            }
+        }
         (true, Some(_)) => {}
     }
     Ok(())
 }
 
-fn add_publisher(plan: &mut LaunchPlan, runtime_dir: &str, extra_fields: Value) {
+/// Subscribes to sockets in the runtime directory, and returns the fields that name them.
+fn use_private_sockets(plan: &mut LaunchPlan, runtime_dir: &str) -> Value {
     // vLLM derives a socket per data-parallel rank from a path that contains `inproc`, and
     // fails to start those ranks with any other path.
     let events = format!("ipc://{runtime_dir}/inproc-events");
     let replay = format!("ipc://{runtime_dir}/inproc-replay");
-    let mut config = json!({"publisher": "zmq", "endpoint": events, "replay_endpoint": replay});
-    merge(&mut config, extra_fields);
 
-    plan.add_flag(FLAG, config);
-    plan.set_default(KvEventsEndpoint, events);
-    plan.set_default(KvEventsReplayEndpoint, replay);
+    plan.set_default(KvEventsEndpoint, &events);
+    plan.set_default(KvEventsReplayEndpoint, &replay);
+    json!({"endpoint": events, "replay_endpoint": replay})
+}
+
+/// Whether the engine binds `endpoint`. It connects to any other.
+fn is_bound(endpoint: &str) -> bool {
+    let parts = ["*", "::", "ipc://"];
+    parts.iter().any(|part| endpoint.contains(part))
+}
+
+/// Whether the publisher would listen on TCP, where anyone can read the tokens of prompts.
+fn binds_tcp(config: &Value) -> bool {
+    let events = config["endpoint"].as_str().unwrap_or(DEFAULT_ENDPOINT);
+    let replay = config["replay_endpoint"].as_str().unwrap_or_default();
+    let has_tcp = events.starts_with("tcp://") || replay.starts_with("tcp://");
+    // SGLang also binds this address.
+    has_tcp && (is_bound(events) || events.starts_with("tcp://0.0.0.0:"))
+}
+
+/// Moves the user's publisher to private sockets.
+fn replace_endpoints(
+    plan: &mut LaunchPlan,
+    command: &EngineCommand,
+    runtime_dir: &str,
+    mut config: Value,
+) {
+    let sockets = use_private_sockets(plan, runtime_dir);
+    if command.flags.has_fields(FLAG) {
+        for (field, endpoint) in sockets.as_object().into_iter().flatten() {
+            plan.add_flag(
+                &format!("{FLAG}.{field}"),
+                endpoint.as_str().unwrap_or_default(),
+            );
+        }
+    } else {
+        merge(&mut config, sockets);
+        plan.add_flag(FLAG, config);
+    }
+    plan.warnings.push("KV events contain the tokens of prompts, so the engine publishes them on private sockets instead of the TCP ports in its --kv-events-config; remove that flag, or pass --kv-events-endpoint to keep the ports");
 }
 
 /// Subscribes to the publisher that the user has configured.
-fn subscribe(plan: &mut LaunchPlan, config: &Value, is_enabled: fn(&Value) -> bool) {
-    let events = config["endpoint"].as_str().unwrap_or("tcp://*:5557");
-    // The engines bind these endpoints, and connect to any other.
-    let is_bound = ["*", "::", "ipc://"]
-        .iter()
-        .any(|part| events.contains(part));
-    if !is_enabled(config) || !is_bound || events.ends_with(":0") {
+fn subscribe(plan: &mut LaunchPlan, config: &Value, is_enabled: bool) {
+    let events = config["endpoint"].as_str().unwrap_or(DEFAULT_ENDPOINT);
+    if !is_enabled || !is_bound(events) || events.ends_with(":0") {
         plan.warnings.push("found no endpoint to subscribe to in the engine's --kv-events-config, so routers will approximate its cache; remove that flag or pass --kv-events-endpoint");
         return;
     }

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 
+use super::config_file::ConfigFile;
+
 /// Engine flags in increasing order of precedence. Not `Debug`, because values include API keys.
 #[derive(Default)]
 pub(crate) struct EngineFlags(Vec<Flag>);
@@ -33,45 +35,40 @@ impl EngineFlags {
         flags
     }
 
-    /// Adds the keys of an engine's `--config` file, which the command line overrides. Supports the
-    /// YAML that maps to flags: scalars, lists and one level of nested keys.
-    pub(crate) fn add_yaml(&mut self, text: &str) {
-        let mut file = Self::default();
-        let mut parent = "";
-        for line in text.lines().filter(|line| !line.trim().starts_with('#')) {
-            let line = line.split_once(" #").map_or(line, |(content, _)| content);
-            if let Some(item) = line.trim().strip_prefix("- ") {
-                file.push_value(unquote(item));
-            } else if let Some((key, value)) = line.split_once(':') {
-                if key.starts_with(' ') {
-                    file.push_flag(&format!("{parent}.{}", unquote(key)));
-                } else {
-                    parent = unquote(key);
-                    file.push_flag(parent);
-                }
-                match value.trim().strip_prefix('[') {
-                    Some(list) => list
-                        .split([',', ']'])
-                        .for_each(|item| file.push_value(unquote(item))),
-                    None => file.push_value(unquote(value)),
-                }
+    /// Adds the entries of an engine's `--config` file, which the command line overrides.
+    pub(crate) fn add_file(&mut self, file: &ConfigFile) {
+        let mut flags = Self::default();
+        for (name, values) in file.flags() {
+            flags.push_flag(&name);
+            // vLLM's optional flags take `None` for no value.
+            for value in values.iter().filter(|value| *value != "None") {
+                flags.push_value(value);
             }
         }
-        self.0.splice(0..0, file.0);
+        self.0.splice(0..0, flags.0);
+    }
+
+    /// Adds a value with the highest precedence.
+    pub(crate) fn add_override(&mut self, name: &str, value: &str) {
+        self.push_flag(name);
+        self.push_value(value);
     }
 
     /// Adds a value with the lowest precedence.
     pub(crate) fn add_default(&mut self, name: &str, value: &str) {
-        self.push_flag(name);
-        self.push_value(value);
+        self.add_override(name, value);
         self.0.rotate_right(1);
     }
 
-    /// Whether the flag or its `--no-` form is present.
+    /// Whether the flag is present. Its `--no-` form does not count.
     pub(crate) fn contains(&self, name: &str) -> bool {
-        self.0
-            .iter()
-            .any(|flag| flag.name.trim_start_matches("no-") == name)
+        self.0.iter().any(|flag| flag.name == name)
+    }
+
+    /// Whether the flag appears as `--name.field`, which makes vLLM ignore its other occurrences.
+    pub(crate) fn has_fields(&self, name: &str) -> bool {
+        let mut flags = self.0.iter();
+        flags.any(|flag| flag.name == name && flag.field.is_some())
     }
 
     /// Returns the last setting of a boolean flag, which its `--no-` form or `false` turns off.
@@ -98,7 +95,9 @@ impl EngineFlags {
     /// Parses a flag whose value is a JSON object. Invalid JSON is treated as an empty object.
     pub(crate) fn object(&self, name: &str) -> Value {
         let mut object = Map::new();
-        for flag in self.0.iter().filter(|flag| flag.name == name) {
+        let has_fields = self.has_fields(name);
+        let applies = |flag: &&Flag| flag.name == name && flag.field.is_some() == has_fields;
+        for flag in self.0.iter().filter(applies) {
             let text = flag.values.first().map_or("", String::as_str);
             match &flag.field {
                 None => object = serde_json::from_str(text).unwrap_or_default(),
@@ -137,8 +136,4 @@ impl EngineFlags {
             flag.values.push(value.to_owned());
         }
     }
-}
-
-fn unquote(text: &str) -> &str {
-    text.trim().trim_matches(['"', '\''])
 }

@@ -37,7 +37,7 @@ pub(crate) struct GroupFlags {
 }
 
 /// The values of `--engine-group`, `--engine-group-size` and `--engine-group-rank`.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct GroupOptions {
     /// The name that all members have.
     pub name: String,

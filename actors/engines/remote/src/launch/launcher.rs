@@ -15,6 +15,10 @@ pub(crate) struct Launcher {
     pub(crate) flag_variables: &'static [(&'static str, &'static str)],
     /// Whether `--config` names a YAML file with more flags.
     pub(crate) reads_flag_file: bool,
+    /// Whether an API key guards every route that generates text or controls the server.
+    pub(crate) is_guarded_by_key: bool,
+    /// A Python script that exits with 0 if Starling's package can make the key guard those routes.
+    pub(crate) guard_probe: Option<&'static str>,
     /// A flag to add that only newer releases have.
     pub(crate) optional_flag: Option<OptionalFlag>,
     /// Returns `None` if the command leaves no room for Starling's KV connector.
@@ -36,6 +40,8 @@ impl Launcher {
         python_module: None,
         flag_variables: &[],
         reads_flag_file: false,
+        is_guarded_by_key: false,
+        guard_probe: None,
         optional_flag: None,
         connector_probe: |_| None,
         group_flags: None,

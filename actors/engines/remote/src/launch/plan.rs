@@ -2,14 +2,13 @@
 
 use serde_json::Value;
 
-use super::command::EngineCommand;
+use super::command::{EngineCommand, LOOPBACK};
 use super::error::PlanError;
 use super::group::GroupPlan;
 use super::settings::LaunchSetting::{
-    self, ChatTemplate, EngineApiKeyFile, EngineUrl, KvConnectorSocket, MaxNumSeqs, Model,
-    Tokenizer,
+    self, ChatTemplate, EngineApiKeyFile, EngineUrl, KvConnectorSocket, Model, Tokenizer,
 };
-use super::settings::{LaunchSettings, MAX_NUM_SEQS};
+use super::settings::LaunchSettings;
 
 const EMPTY_KEY_WARNING: &str = "the engine's API key is empty, so any program that reaches its TCP port can bypass the gateway; remove the empty key from the engine's command or config file";
 
@@ -37,6 +36,8 @@ pub struct LaunchResources<'a> {
     pub shared_memory_bytes: u64,
     /// The [optional flag](crate::OptionalFlag), if the installed release supports it.
     pub optional_flag: Option<&'static str>,
+    /// Whether the [guard's probe](crate::ServerCommand::guard_probe) has succeeded.
+    pub has_guard: bool,
 }
 
 /// How to start an engine and connect to it. Not `Debug`, because it may contain API keys.
@@ -89,7 +90,7 @@ impl LaunchPlan {
 
     /// Adds a flag without a value, unless the user has turned it on or off.
     pub(crate) fn enable(&mut self, command: &EngineCommand, name: &str) {
-        if !command.flags.contains(name) {
+        if command.flags.switch(name).is_none() {
             self.added_args.push(format!("--{name}"));
         }
     }
@@ -119,6 +120,11 @@ impl LaunchPlan {
             return Err(PlanError::DerivedSetting(EngineUrl, "port"));
         }
 
+        if command.is_confined {
+            self.add_flag("host", LOOPBACK);
+            self.warnings.push("the engine has routes that no API key guards, so it does not listen on every interface as its --host asks; clients use the node's --http, and one interface's IP address in --host opens the engine itself");
+        }
+
         let needs_tcp = TCP_FLAGS.iter().any(|flag| flags.contains(flag));
         if let Some(flag) = socket_flag.filter(|_| !needs_tcp) {
             let path = format!("{}/{HTTP_SOCKET}", resources.runtime_dir);
@@ -128,8 +134,8 @@ impl LaunchPlan {
         }
 
         let host = flags.value(&["host"]).unwrap_or_else(|| {
-            self.add_flag("host", "127.0.0.1");
-            "127.0.0.1"
+            self.add_flag("host", LOOPBACK);
+            LOOPBACK
         });
 
         let port = match flags.value(&["port"]).map(str::parse::<u16>) {
@@ -211,11 +217,6 @@ impl LaunchPlan {
         if let Some(tokenizer) = flags.value(&["tokenizer", "tokenizer-path"]) {
             let pinned = pin(tokenizer, "tokenizer-revision");
             self.set_default(Tokenizer, pinned.as_deref().unwrap_or(tokenizer));
-        }
-
-        let batch_size = flags.value(&["max-num-seqs", "max-batch-size"]);
-        if let Some(Ok(size)) = batch_size.map(str::parse::<u32>) {
-            self.set_default(MaxNumSeqs, size.clamp(1, MAX_NUM_SEQS));
         }
     }
 

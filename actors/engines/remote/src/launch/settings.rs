@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-/// Largest value of `--max-num-seqs`.
-pub const MAX_NUM_SEQS: u32 = 1024;
+/// Largest value of `--max-num-seqs`: as many requests as a worker can have.
+pub const MAX_NUM_SEQS: u32 = 16_384;
 /// Largest value of `--native-lease-secs`.
 pub const MAX_NATIVE_LEASE_SECS: u64 = 3600;
 
@@ -23,7 +23,6 @@ pub enum LaunchSetting {
     KvEvents,
     KvEventsEndpoint,
     KvEventsReplayEndpoint,
-    MaxNumSeqs,
     Model,
     NativeBootstrapAddress,
     NativeDisaggregation,

@@ -121,16 +121,18 @@ pub(crate) trait ResponseParser: Send {
     fn finish(&mut self) -> ResponseChunk {
         ResponseChunk::default()
     }
+    /// Notes that the events will have the parsed output of a rendered chat, which needs no calls.
+    fn parse_inline(&mut self) {}
     /// Returns the next call to the server that must complete the latest chunk before it is forwarded.
     fn next_call(&mut self, _: &ResponseChunk, _now: Instant) -> Option<HttpRequest> {
         None
     }
-    /// Adds the response of that call to the chunk.
+    /// Adds the response of that call to the chunk, and pauses the calls that can wait.
     fn complete_call(
         &mut self,
         _: &mut ResponseChunk,
         _response: &Value,
-        _now: Instant,
+        _next_round_at: Option<Instant>,
     ) -> Result<(), ResponseError> {
         Ok(())
     }

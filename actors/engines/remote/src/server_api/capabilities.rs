@@ -45,8 +45,6 @@ pub(crate) struct ServerCapabilities {
     pub(crate) reports_template_errors_as_500: bool,
     /// Whether idle connections may stay open.
     pub(crate) keeps_connections: bool,
-    /// See [`super::ServerKind::batch_limits`].
-    pub(crate) batch_limits: Option<(u32, u32)>,
     /// See [`super::ServerKind::uses_shared_memory`].
     pub(crate) uses_shared_memory: bool,
     pub(crate) health: HealthRoutes,
@@ -122,11 +120,34 @@ pub(crate) trait EventPoller: Send {
 /// How a server generates and parses the response to a chat that it has rendered.
 pub(crate) struct CodecSupport {
     /// Converts a completion request, after any conversion for its media.
-    pub(crate) convert: fn(&HttpRequest, &RenderedChat) -> HttpRequest,
+    pub(crate) convert: fn(&HttpRequest, &RenderedChat, Parsing) -> HttpRequest,
     /// Moves a completion request to the same route, which alone streams routed experts.
     pub(crate) convert_completion: fn(&HttpRequest) -> HttpRequest,
     /// Takes the chat's prompt.
     pub(crate) create_parser: fn(Vec<TokenId>, &RenderedChat) -> Box<dyn OutputParser>,
+    /// Builds a request that every server refuses without running the model.
+    pub(crate) resume_probe: fn() -> HttpRequest,
+    /// Returns whether that refusal comes from a server that can resume its parsers.
+    pub(crate) resumes_parsers: fn(&Value) -> bool,
+}
+
+/// When a server parses the output of a rendered chat.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Parsing {
+    /// As it generates, after it has parsed this much output at the end of the prompt.
+    Inline { resumed_tokens: u32 },
+    /// In the calls of an [`OutputParser`].
+    Deferred,
+}
+
+impl Parsing {
+    pub(crate) fn select(chat: &RenderedChat, resumed_tokens: u32, resumes_parsers: bool) -> Self {
+        if chat.is_streamed && (resumed_tokens == 0 || resumes_parsers) {
+            Self::Inline { resumed_tokens }
+        } else {
+            Self::Deferred
+        }
+    }
 }
 
 /// The calls in which a server parses the tokens of one message.

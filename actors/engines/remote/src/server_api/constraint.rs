@@ -6,6 +6,7 @@ use itertools::Itertools;
 use serde_json::Value;
 use starling_engine::SubmitError;
 use starling_protocol::generate::STRUCTURED_OUTPUT_PARAM;
+use starling_protocol::structured_output::schema::Enforcement;
 use starling_protocol::structured_output::{Format, StructuralTag, StructuredOutput};
 
 use super::ServerKind;
@@ -50,7 +51,7 @@ pub(crate) fn request_field(
     constraint: &StructuredOutput,
 ) -> Result<Field, SubmitError> {
     match constraint {
-        StructuredOutput::Schema(text) => encode(kind, Constraint::Schema(text)),
+        StructuredOutput::Schema(text) => encode_strict(kind, text),
         StructuredOutput::Object => encode(kind, Constraint::Object),
         StructuredOutput::Regex(pattern) => encode(kind, Constraint::Regex(pattern)),
         StructuredOutput::Choice(choices) => encode(kind, Constraint::Choice(choices)),
@@ -71,10 +72,19 @@ fn encode(kind: ServerKind, constraint: Constraint<'_>) -> Result<Field, SubmitE
         (None, Constraint::Choice(choices)) => {
             encode(kind, Constraint::Regex(&choice_regex(choices)))
         }
-        (None, _) => Err(SubmitError::Unsupported {
-            param: STRUCTURED_OUTPUT_PARAM,
-            engine: kind.name,
-        }),
+        (None, _) => Err(unsupported(kind)),
+    }
+}
+
+fn encode_strict(kind: ServerKind, schema: &str) -> Result<Field, SubmitError> {
+    let field = kind.api.encode_strict_schema(schema)?;
+    field.ok_or_else(|| unsupported(kind))
+}
+
+fn unsupported(kind: ServerKind) -> SubmitError {
+    SubmitError::Unsupported {
+        param: STRUCTURED_OUTPUT_PARAM,
+        engine: kind.name,
     }
 }
 
@@ -82,7 +92,10 @@ fn encode(kind: ServerKind, constraint: Constraint<'_>) -> Result<Field, SubmitE
 fn encode_tag(kind: ServerKind, tag: &StructuralTag) -> Result<Field, SubmitError> {
     // Every grammar backend accepts a plain schema, but not all accept structural tags.
     if let Some(schema) = tag.as_json() {
-        return encode(kind, Constraint::Schema(&schema.text));
+        return match schema.enforcement {
+            Enforcement::Strict => encode_strict(kind, &schema.text),
+            _ => encode(kind, Constraint::Schema(&schema.text)),
+        };
     }
 
     let mut tag = StructuralTag::from(tag.full_format());

@@ -16,9 +16,10 @@ use async_trait::async_trait;
 use serde_json::Value;
 use starling_engine::{SequenceRequest, SubmitError};
 use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
+use starling_protocol::structured_output::xgrammar;
 
 use self::capabilities::{KvEventSource, ServerCapabilities};
-use self::constraint::{Constraint, Field};
+use self::constraint::{Constraint, Field, parse_schema};
 use self::metadata::ServerMetadata;
 use self::monitor::{HealthOnly, ServerMonitor};
 use self::query::DiscoveryError;
@@ -42,12 +43,6 @@ impl ServerKind {
     /// Returns the name used in `--engine` and in metric labels.
     pub fn name(self) -> &'static str {
         self.name
-    }
-
-    /// Returns the defaults of `--max-num-seqs` and `--max-num-batched-tokens`, unless they are
-    /// those of an in-process engine.
-    pub fn batch_limits(self) -> Option<(u32, u32)> {
-        self.capabilities.batch_limits
     }
 
     /// Returns whether the server can publish its KV events over ZeroMQ.
@@ -99,6 +94,13 @@ pub(crate) trait ServerApi: Sync {
     /// Returns the request field that holds a constraint, or `None` if there is none.
     fn encode_constraint(&self, _: Constraint<'_>) -> Result<Option<Field>, SubmitError> {
         Ok(None)
+    }
+
+    /// Returns the request field for a schema of which every keyword must be enforced. By default, the
+    /// server's grammar backend is taken to be XGrammar.
+    fn encode_strict_schema(&self, text: &str) -> Result<Option<Field>, SubmitError> {
+        xgrammar::check_strict(&parse_schema(text)?)?;
+        self.encode_constraint(Constraint::Schema(text))
     }
 
     /// Returns the body for `/tokenize`, or `None` if the server has no such endpoint.

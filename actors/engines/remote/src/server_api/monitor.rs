@@ -89,6 +89,8 @@ pub(crate) struct PolledWeights {
     pub(crate) version: Option<String>,
     /// `None` if unknown.
     pub(crate) loads: Option<Vec<WeightLoad>>,
+    /// Whether an update has failed, and no version has been declared since.
+    pub(crate) has_failed: bool,
 }
 
 impl PolledWeights {
@@ -100,6 +102,7 @@ impl PolledWeights {
             path: text("model_path"),
             version: text("weight_version").filter(|version| version != "default"),
             loads: None,
+            has_failed: false,
         }
     }
 }

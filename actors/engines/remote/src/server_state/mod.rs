@@ -24,6 +24,9 @@ use starling_protocol::model::hash_fields;
 use starling_protocol::weights::WeightsTag;
 
 use self::report::StateReport;
+use crate::server_metrics::StatedLimits;
+
+const LOAD_FAILED: &str = "the engine's last load of weights failed; load them again and declare their version, or restart the engine";
 
 /// What a healthy server is doing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, strum::Display)]
@@ -57,6 +60,7 @@ pub(crate) struct ServerTraits {
     pub(crate) lacks_token_media: bool,
     /// Whether a request with a sampling seed can crash the server.
     pub(crate) has_seed_bug: bool,
+    pub(crate) limits: StatedLimits,
 }
 
 /// The result of one health check.
@@ -83,6 +87,8 @@ pub(crate) struct ServerState {
     pub(crate) report: Option<Arc<StateReport>>,
     /// Whether new weights show in the server's API, but only after the fact.
     pub(crate) are_weights_polled: bool,
+    /// Whether the API shows that the last load of weights failed. A report takes precedence.
+    pub(crate) has_failed_load: bool,
     /// The start of the last health check that found these weights loaded.
     pub(crate) confirmed_at: Option<Instant>,
 }
@@ -215,8 +221,12 @@ impl StateTracker {
     /// Fails while the server must get no new requests.
     pub(crate) fn check_serving(&self) -> Result<(), UnavailableError> {
         let [latest, identified] = self.reports().map(|report| Some(&report?.model));
+        let has_failed = latest.map_or(self.observed.has_failed_load, |model| model.has_failed);
         match self.observed.phase {
             _ if latest != identified => Err(UnavailableError::Updating),
+            ServerPhase::Serving if has_failed => {
+                Err(UnavailableError::Unhealthy(LOAD_FAILED.to_owned()))
+            }
             ServerPhase::Serving => Ok(()),
             ServerPhase::Paused => Err(UnavailableError::Paused),
             ServerPhase::Asleep => Err(UnavailableError::Asleep),

@@ -21,6 +21,9 @@ pub(crate) struct ModelReport {
     /// 0 at start-up, and a new random number after every call that may have changed the weights.
     pub(crate) epoch: u64,
     pub(crate) is_updating: bool,
+    /// Whether the last update failed, and no version has been declared since.
+    #[serde(default)]
+    pub(crate) has_failed: bool,
     /// `None` unless all weights come from one checkpoint.
     pub(crate) source: Option<WeightSource>,
     /// The `weight_version` that was declared after the last change, or the tag of unknown weights.

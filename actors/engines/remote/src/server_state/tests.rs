@@ -163,3 +163,27 @@ fn configuration_ignores_spelling_defaults_and_hardware() {
         ""
     );
 }
+
+#[test]
+fn weights_of_a_failed_load_get_no_request() {
+    let now = Instant::now();
+    let mut tracker = serving(report(0, 1), now);
+
+    let failure = UnavailableError::Unhealthy(LOAD_FAILED.to_owned());
+    for (has_failed, expected) in [(true, Err(failure)), (false, Ok(()))] {
+        let mut report = StateReport::default();
+        report.model.has_failed = has_failed;
+        let report = Some(Arc::new(report));
+        tracker.apply_report(report.clone(), Some(now));
+        tracker.apply_state(state("unidentified", report, now), now);
+        assert_eq!(tracker.check_serving(), expected);
+
+        let polled = ServerState {
+            has_failed_load: has_failed,
+            ..state("old", None, now)
+        };
+        let mut without_connector = serving(None, now);
+        without_connector.apply_state(polled, now);
+        assert_eq!(without_connector.check_serving(), expected);
+    }
+}

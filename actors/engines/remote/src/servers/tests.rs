@@ -1,13 +1,17 @@
 //! Tests request encoding and response parsing against each server's documented format.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use serde_json::{Value, json};
 use starling_engine::{LoadedModel, SequenceError, SequenceId, SequenceRequest};
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
-use starling_protocol::sampling::{SamplingDefaults, SamplingParams, StopParams, TokenLogprob};
-use starling_protocol::structured_output::StructuredOutput;
+use starling_protocol::sampling::{
+    OmittedParams, SamplingDefaults, SamplingParams, StopParams, TokenLogprob,
+};
+use starling_protocol::structured_output::schema::{Enforcement, JsonSchema};
+use starling_protocol::structured_output::{Format, StructuredOutput, ValueSyntax};
 
 use crate::protocol::json_fields::{
     cache_salt, error_message, parse_event_or_error, seed_from_salt,
@@ -32,7 +36,7 @@ pub(crate) const OPENAI: ServerKind = super::openai::SERVER;
 
 const SEED: HashSeed = HashSeed(5);
 
-fn codec() -> Arc<TextCodec> {
+pub(crate) fn codec() -> Arc<TextCodec> {
     Arc::new(TextCodec::new(simulated().bundle(), &[257], 258).expect("tokenizer should load"))
 }
 
@@ -81,6 +85,51 @@ fn full_request() -> SequenceRequest {
         logprobs: Some(2),
         ..request(1, &[3, 4, 5])
     }
+}
+
+#[test]
+fn text_prompt_spells_only_the_control_tokens_that_it_has() {
+    let spelled = ["<|im_", "end|>"].map(|half| codec().encode(half).unwrap());
+    let prompt = [vec![256], spelled.concat(), vec![257]].concat();
+    assert_eq!(
+        body(OPENAI, &request(1, &prompt))["prompt"],
+        "<|im_start|><\u{2060}|im_end|><|im_end|>"
+    );
+}
+
+#[test]
+fn vllm_applies_its_own_defaults_to_omitted_params() {
+    let mut request = full_request();
+    request.sampling.omitted = OmittedParams::of(SamplingDefaults {
+        top_p: Some(0.25),
+        min_p: Some(0.125),
+        ..SamplingDefaults::default()
+    });
+
+    let body = body(VLLM, &request);
+    let names = [
+        "temperature",
+        "top_p",
+        "top_k",
+        "min_p",
+        "repetition_penalty",
+    ];
+    let sent = names.map(|name| body.get(name).and_then(Value::as_f64));
+    assert_eq!(sent, [None, Some(0.25), None, Some(0.125), None]);
+}
+
+#[test]
+fn model_that_only_the_server_processes_keeps_its_vocabulary() {
+    let tokenizer = simulated().bundle().tokenizer_json.clone();
+    let folder = tempfile::tempdir().unwrap();
+    std::fs::write(folder.path().join("tokenizer.json"), &tokenizer).unwrap();
+    std::fs::write(folder.path().join("config.json"), r#"{"vocab_size": 300}"#).unwrap();
+    let read = |path: &Path| crate::read_vocabulary(path, &Default::default(), 100);
+
+    let files = read(folder.path()).unwrap();
+    assert_eq!(files.vocab_size, 300);
+    assert!(files.bundle.tokenizer_json.contains("<|im_end|>"));
+    assert!(read(&folder.path().join("missing")).is_none());
 }
 
 #[test]
@@ -560,6 +609,45 @@ fn error_message_is_extracted_from_any_envelope() {
 }
 
 #[test]
+fn strict_schema_is_refused_where_the_backend_would_ignore_a_keyword() {
+    let multiple = json!({"type": "number", "multipleOf": 0.5});
+    let overlapping = json!({"oneOf": [{"type": "integer"}, {"type": "number"}]});
+    let plain = |schema: &Value| StructuredOutput::Schema(schema.to_string());
+    let tagged = |schema: &Value, enforcement| {
+        let value = Format::Value(JsonSchema::new(schema, enforcement), ValueSyntax::Json);
+        StructuredOutput::from(Format::sequence([Format::literal("<call>"), value]))
+    };
+    let refuses = |kind, constraint: StructuredOutput, keyword: &str| {
+        let result = constraint::request_field(kind, &constraint);
+        result.is_err_and(|error| error.to_string().contains(keyword))
+    };
+
+    for kind in [VLLM, SGLANG, LLAMA_CPP] {
+        assert_eq!(refuses(kind, plain(&multiple), "multipleOf"), kind != VLLM);
+        assert!(refuses(kind, plain(&overlapping), "oneOf"), "{kind}");
+        assert!(refuses(kind, plain(&json!({"not": {}})), "`not`"), "{kind}");
+
+        for (schema, keyword) in [(&multiple, "multipleOf"), (&overlapping, "oneOf")] {
+            assert!(refuses(kind, tagged(schema, Enforcement::Strict), keyword));
+            constraint::request_field(kind, &tagged(schema, Enforcement::BestEffort)).unwrap();
+        }
+    }
+
+    let embedded = StructuredOutput::Grammar(format!("start: %json {multiple}"));
+    assert!(refuses(VLLM, embedded, "multipleOf"));
+
+    let bounded = plain(&json!({"type": "number", "minimum": 0, "maximum": 1}));
+    for (kind, field) in [
+        (VLLM, "structured_outputs"),
+        (SGLANG, "json_schema"),
+        (LLAMA_CPP, "grammar"),
+    ] {
+        let (path, _) = constraint::request_field(kind, &bounded).unwrap();
+        assert_eq!(path.last(), Some(&field));
+    }
+}
+
+#[test]
 fn structured_output_maps_to_protocol_fields() {
     let schema = r#"{"type":"object","properties":{"b":{},"a":{}}}"#;
     let request_with = |constraint: &StructuredOutput| SequenceRequest {
@@ -571,9 +659,10 @@ fn structured_output_maps_to_protocol_fields() {
     let choice = StructuredOutput::Choice(vec!["a|b".to_owned(), "say \"c\"\n".to_owned()]);
     let parsed_schema: Value = serde_json::from_str(schema).expect("JSON");
     let any: Value = json!({"type": "object"});
+    let non_strict = JsonSchema::new(&parsed_schema, Enforcement::BestEffort);
     let cases = [
         (
-            StructuredOutput::Schema(schema.to_owned()),
+            Format::Value(non_strict, ValueSyntax::Json).into(),
             [
                 Some(("structured_outputs", json!({"json": parsed_schema}))),
                 Some(("json_schema", json!(schema))),

@@ -81,7 +81,7 @@ fn paused_sglang_keeps_its_streams_until_the_pause_timeout() {
 }
 
 #[test]
-fn stalled_server_fails_its_requests_and_serves_again_after_a_probe() {
+fn stalled_server_fails_its_requests_only_once_it_hangs_and_serves_again_after_a_probe() {
     let server = start_server();
     let mut fixture = Fixture::connect(VLLM, &server);
     server.set_fault(InjectedFault::Hang(0));
@@ -91,14 +91,37 @@ fn stalled_server_fails_its_requests_and_serves_again_after_a_probe() {
     assert!(!progress.has_output);
     assert_eq!(progress.requests[0].pending_prompt_tokens, Some(5));
 
-    fixture.engine.handle_stall(Stall::Server(TIMEOUT));
-    wait_for(&mut fixture, &Err(UnavailableError::Stalled(TIMEOUT)));
+    fixture.engine.handle_stall(Stall::Server);
+    fixture.step_until("the probe is sent", |_| server.active_requests() == 2);
+    assert!(fixture.engine.take_progress().is_stalled);
+    assert_eq!(fixture.engine.check_available(), Ok(()));
+    assert_eq!(fixture.finish_reason(1), None);
+
+    fixture.engine.handle_stall(Stall::Hung(TIMEOUT));
+    wait_for(&mut fixture, &Err(UnavailableError::Hung(TIMEOUT)));
     assert_eq!(fixture.finish_reason(1), Some(FinishReason::Error));
     assert!(fixture.engine.take_progress().is_stalled);
 
     server.set_fault(InjectedFault::None);
-    fixture.engine.handle_stall(Stall::Server(TIMEOUT));
+    fixture.engine.handle_stall(Stall::Server);
     wait_for(&mut fixture, &Ok(()));
+}
+
+#[test]
+fn first_token_of_a_new_request_does_not_end_a_stall() {
+    let server = start_server();
+    let mut fixture = Fixture::connect(VLLM, &server);
+    server.set_fault(InjectedFault::Hang(1));
+    fixture.engine.handle_stall(Stall::Server);
+    fixture.step_until("the probe is sent", |_| server.active_requests() == 1);
+
+    fixture.submit(request(1, &prompt(5)));
+    fixture.step_until("a token arrives", |fixture| fixture.tokens(1).len() == 1);
+    assert!(fixture.engine.take_progress().is_stalled);
+
+    server.set_fault(InjectedFault::None);
+    fixture.run_request(request(2, &prompt(5)));
+    assert!(!fixture.engine.take_progress().is_stalled);
 }
 
 #[test]

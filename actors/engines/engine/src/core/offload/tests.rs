@@ -166,6 +166,7 @@ fn tiers(dir: &Path, host_blocks: u64, disk_blocks: u64) -> OffloadOptions {
         dir: dir.to_owned(),
         bytes: disk_blocks * DISK_SLOT_BYTES,
         file: None,
+        observer: None,
     };
     let host_bytes = host_blocks * BLOCK_BYTES as u64;
     OffloadOptions {
@@ -606,14 +607,11 @@ fn hung_disk_times_out_without_failing_requests() {
 #[test]
 fn unusable_disk_falls_back_to_host_tier() {
     let dir = tempfile::tempdir().expect("temp dir");
-    let options = tiers(dir.path(), 8, 100);
-    let dir_owner = engine(64, &options);
+    let mut options = tiers(dir.path(), 8, 100);
+    options.disk.as_mut().expect("disk tier").bytes = 1;
     let mut other = engine(32, &OffloadOptions::default());
     assert!(other.tier_stats().is_none());
-    assert!(
-        other.open_tiers(&options).is_err(),
-        "the directory is locked"
-    );
+    assert!(other.open_tiers(&options).is_err(), "no block fits");
     assert_eq!(
         other
             .tier_stats()
@@ -624,5 +622,24 @@ fn unusable_disk_falls_back_to_host_tier() {
         run_one(&mut other, 1, &prompt(1, 30)).0,
         expected_output(&prompt(1, 30), 3)
     );
+}
+
+#[test]
+fn locked_disk_is_used_once_its_owner_has_left() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let options = tiers(dir.path(), 0, 100);
+    let dir_owner = engine(64, &options);
+    let mut other = engine(32, &options);
     drop(dir_owner);
+
+    let deadline = Instant::now() + Duration::from_secs(20);
+    for id in 1.. {
+        let prompt = prompt(id, 30);
+        let (output, _) = run_one(&mut other, id.into(), &prompt);
+        assert_eq!(output, expected_output(&prompt, 3));
+        if other.tier_stats().expect("offloading is on").disk.stored > 0 {
+            break;
+        }
+        assert!(Instant::now() < deadline, "the disk tier stays unused");
+    }
 }

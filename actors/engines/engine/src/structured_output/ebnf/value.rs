@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use starling_protocol::structured_output::schema::{
     self, Enforcement, JsonSchema, unsupported_keyword,
 };
-use starling_protocol::structured_output::{StructuredOutputError, ValueSyntax};
+use starling_protocol::structured_output::{StructuredOutputError, ValueSyntax, conjunction};
 
 use super::rules::{Expression, RuleSet, alternatives, escape, quote, repeat};
 use super::{free_text, number, regex};
@@ -59,7 +59,7 @@ impl<'a> ValueWriter<'a> {
     /// With `is_arguments`, the value is an object that is written as Python keyword arguments.
     fn value(&mut self, schema: &'a Value, is_arguments: bool) -> Expression {
         self.rules.check_size()?;
-        if let Some(keyword) = schema::intersection_keyword(schema) {
+        if let Some(keyword) = conjunction::find_keyword(self.root, schema) {
             self.enforcement.allow_unenforced(keyword)?;
         }
 

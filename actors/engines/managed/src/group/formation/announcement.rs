@@ -59,6 +59,11 @@ pub(crate) struct Announcement {
     pub(crate) is_leaving: bool,
     /// Whether a follower's own workers have or admit requests.
     pub(crate) is_busy: bool,
+    /// Whether the rank starts without the KV connector. A follower takes its leader's choice.
+    #[serde(default)]
+    pub(crate) omits_connector: bool,
+    /// Whether the last rank of a follower that has never served exited by itself.
+    pub(crate) has_failed_start: bool,
 }
 
 impl Announcement {

@@ -121,6 +121,11 @@ impl Formation {
         self.local.state.rank = self.local.state.rank.or(rank);
     }
 
+    /// Makes all ranks of this leader's later generations start without the KV connector.
+    pub(super) fn omit_connector(&mut self) {
+        self.local.state.omits_connector = true;
+    }
+
     /// Asks the leader to drain and end the generation. The node joins no further one.
     pub(super) fn leave(&mut self) {
         self.local.state.is_leaving = true;
@@ -162,6 +167,10 @@ impl Formation {
                 None
             }
             Phase::Available(id) if self.is_leader(&view) => {
+                // A follower can refuse the connector so quickly that rank 0 never starts, in which
+                // case the leader has no failure of its own to go by.
+                let has_refused = peers.iter().any(|peer| peer.state.has_failed_start);
+                self.local.state.omits_connector |= has_refused && local.state.role.is_none();
                 self.local.state.phase = Phase::Proposing(Generation {
                     id: *id,
                     roster: view.roster()?,
@@ -193,6 +202,9 @@ impl Formation {
             ticket,
             generation: generation.id,
         };
+        // All ranks need the same flags, and this node may yet replace the leader.
+        self.local.state.omits_connector = leader.state.omits_connector;
+        self.local.state.has_failed_start = false;
         Some(self.start(
             rank,
             SocketAddr::new(leader.address.ip(), generation.port),
@@ -288,6 +300,10 @@ impl Formation {
             self.consecutive_failures = 0;
         }
         self.consecutive_failures = self.consecutive_failures.saturating_add(1);
+
+        // Only a follower that has never served runs without a role.
+        self.local.state.has_failed_start =
+            matches!(reason, StopReason::Exited(_)) && self.local.state.role.is_none();
 
         let until = now + self.policy.delay(self.consecutive_failures);
         self.backoff = Some((until, reason.clone()));

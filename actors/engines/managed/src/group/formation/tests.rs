@@ -82,6 +82,8 @@ impl Simulation {
                 is_serving: false,
                 is_leaving: false,
                 is_busy: false,
+                omits_connector: false,
+                has_failed_start: false,
             },
         };
         let node = Node {
@@ -444,4 +446,58 @@ fn new_node_that_claims_a_silent_members_rank_does_not_wait() {
     group.run(10);
 
     assert_eq!(group.engines(), [["a", "c"]]);
+}
+
+#[test]
+fn follower_takes_each_leaders_choice_about_the_connector() {
+    let mut group = Simulation::new(0, 2, &["b"]);
+    for omits_connector in [true, false] {
+        group.add("a").omits_connector = omits_connector;
+        group.run(90);
+
+        assert_eq!(group.engines(), [["a", "b"]]);
+        let follower = group.node("b").formation.announcement();
+        assert_eq!(follower.omits_connector, omits_connector);
+    }
+}
+
+#[test]
+fn group_omits_the_connector_if_a_follower_exits_before_rank_0_starts() {
+    let mut group = Simulation::new(0, 2, &["a", "b"]);
+    while group.node("b").process.is_none() {
+        for name in ["a", "b"] {
+            group.gossip_to(name);
+            group.step(name);
+        }
+    }
+    group.crash_rank("b");
+    assert_eq!(group.node("a").process, None);
+    group.run(30);
+
+    assert_eq!(group.engines(), [["a", "b"]]);
+    for name in ["a", "b"] {
+        assert!(group.node(name).formation.announcement().omits_connector);
+    }
+}
+
+#[test]
+fn group_that_has_served_keeps_the_connector_if_a_new_follower_exits() {
+    let mut group = Simulation::new(0, 2, &["a", "b"]);
+    group.run(30);
+    group.nodes.remove("b");
+    group.add("c");
+    while group.node("c").process.is_none() {
+        group.now += TICK;
+        for name in ["a", "c"] {
+            group.gossip_to(name);
+            group.step(name);
+        }
+    }
+    group.crash_rank("c");
+    group.run(30);
+
+    assert_eq!(group.engines(), [["a", "c"]]);
+    for name in ["a", "c"] {
+        assert!(!group.node(name).formation.announcement().omits_connector);
+    }
 }

@@ -183,7 +183,7 @@ impl Attempt {
                 Run::Save | Run::SaveDecoy => {}
                 Run::Cached => self.outputs.cached = tokens,
                 Run::Restore => self.outputs.restored = tokens,
-                Run::Control(_) => self.outputs.controls.push(tokens),
+                Run::Control(_) | Run::IndexerControl => self.outputs.controls.push(tokens),
                 Run::Cold => self.outputs.cold = tokens,
             }
         }
@@ -219,7 +219,7 @@ impl Attempt {
 fn job_kind(run: Run) -> Option<JobKind> {
     match run {
         Run::Save | Run::SaveDecoy => Some(JobKind::Save),
-        Run::Restore | Run::Control(_) => Some(JobKind::Load),
+        Run::Restore | Run::Control(_) | Run::IndexerControl => Some(JobKind::Load),
         Run::Cached | Run::Cold => None,
     }
 }

@@ -2,7 +2,10 @@
 //!
 //! An *attempt* saves a random prompt, restores it and compares the logprobs with the engine's own.
 //! A *control* restores one cache group from another prompt, the *decoy*, to show that wrong blocks
-//! would be noticed. A verdict holds for the life of the engine's process.
+//! would be noticed. A model with sparse attention then has attempts with a long prompt, whose control
+//! spoils only the indexer's pages. A verdict holds for the life of the engine's process.
+//!
+//! The worker serves meanwhile, without the connector.
 
 mod attempt;
 mod plan;
@@ -40,9 +43,28 @@ struct Progress {
     process_id: String,
     started_at: Option<Instant>,
     tally: Tally,
+    has_indexer: bool,
+    /// Whether the short prompt has passed, and `tally` is the indexer's.
+    is_at_indexer: bool,
+    /// Whether other requests have run beside the current attempt.
+    was_busy: bool,
     backoff: Duration,
     retry_at: Option<Instant>,
+    /// Why the verdict is overdue, until the status has taken it.
+    delay_reason: Option<String>,
     verdict: Option<Result<(), CheckError>>,
+}
+
+impl Progress {
+    /// Returns whether the check may have caused the exit of its engine.
+    fn may_have_crashed_engine(&self) -> bool {
+        match &self.verdict {
+            None => self.started_at.is_some(),
+            Some(Ok(())) => false,
+            // vLLM's frontend can refuse requests for a while after its engine core has died.
+            Some(Err(error)) => error.is_refusal(),
+        }
+    }
 }
 
 #[derive(Default)]
@@ -57,15 +79,10 @@ pub(super) struct SelfCheck {
 impl SelfCheck {
     pub(super) fn connect(&mut self, connection: Arc<Connection>) {
         if self.progress.process_id != connection.process.id {
-            // vLLM's frontend can refuse requests for a while after its engine core has died.
-            let has_crashed = self.progress.started_at.is_some()
-                && matches!(
-                    self.progress.verdict,
-                    None | Some(Err(CheckError::Refused(_)))
-                );
-            self.num_crashes += u32::from(has_crashed);
+            self.num_crashes += u32::from(self.progress.may_have_crashed_engine());
             self.progress = Progress {
                 process_id: connection.process.id.clone(),
+                has_indexer: connection.process.indexer.is_some(),
                 ..Progress::default()
             };
         }
@@ -103,17 +120,26 @@ impl SelfCheck {
         Some(verdict.clone().map(|()| connection))
     }
 
+    /// Says why a connection has no verdict, once after each interruption at the longest backoff.
+    pub(super) fn take_delay_reason(&mut self) -> Option<String> {
+        let reason = self.progress.delay_reason.take();
+        reason.filter(|_| self.candidate.is_some())
+    }
+
     /// Advances the check. `cache` is `None` while nothing else uses the host memory.
     pub(super) fn poll(
         &mut self,
         engine: &mut RemoteEngine,
         cache: Option<&mut HostCache>,
+        is_busy: bool,
         waker: &Waker,
         now: Instant,
     ) -> Result<(), EngineError> {
         let Some(attempt) = &mut self.attempt else {
+            self.progress.was_busy = false;
             return self.start_attempt(engine, cache, waker, now);
         };
+        self.progress.was_busy |= is_busy;
 
         let previous_request = attempt.request_id();
         let outcome = attempt.poll(engine, now)?;
@@ -128,6 +154,7 @@ impl SelfCheck {
             }
             self.attempt = None;
             self.record(outcome, now);
+            waker();
         }
         Ok(())
     }
@@ -192,7 +219,10 @@ impl SelfCheck {
         let copier = &connection.copier;
         let count_tables =
             |segments: &Vec<Segment>| segments.iter().map(|each| each.table).max().unwrap_or(0) + 1;
+        let indexer = connection.process.indexer.as_ref();
         let capacity = Capacity {
+            num_dense_tokens: (indexer.map(|indexer| indexer.num_dense_tokens))
+                .filter(|_| self.progress.is_at_indexer),
             num_replayed_tokens: connection.process.num_replayed_tokens,
             groups: &copier.groups,
             num_tables: copier
@@ -220,6 +250,13 @@ impl SelfCheck {
         let progress = &mut self.progress;
         let duration_ms = (now - progress.started_at.unwrap_or(now)).as_millis();
 
+        let outcome = match outcome {
+            Outcome::Finished(Err(error)) if progress.was_busy && error.may_come_from_load() => {
+                Outcome::Interrupted(format!("the engine was busy, and {error}"))
+            }
+            outcome => outcome,
+        };
+
         let label = match outcome {
             Outcome::Interrupted(reason) => {
                 tracing::info!(
@@ -228,6 +265,8 @@ impl SelfCheck {
                 );
                 progress.backoff = (2 * progress.backoff).clamp(MIN_BACKOFF, MAX_BACKOFF);
                 progress.retry_at = Some(now + progress.backoff);
+                progress.delay_reason = (progress.backoff == MAX_BACKOFF)
+                    .then(|| format!("the self-check is repeated until it has a result: {reason}"));
                 "interrupted"
             }
             Outcome::Finished(result) if !progress.tally.record(&result) => {
@@ -236,6 +275,12 @@ impl SelfCheck {
                     result,
                     "repeating the KV connector self-check with another prompt"
                 );
+                "repeated"
+            }
+            Outcome::Finished(Ok(margins)) if progress.has_indexer && !progress.is_at_indexer => {
+                tracing::info!(%margins, "repeating the KV connector self-check for the indexer");
+                progress.is_at_indexer = true;
+                progress.tally = Tally::default();
                 "repeated"
             }
             Outcome::Finished(Ok(margins)) => {
@@ -248,12 +293,47 @@ impl SelfCheck {
                 self.num_crashes = 0;
                 "passed"
             }
-            Outcome::Finished(Err(error)) => {
+            Outcome::Finished(Err(mut error)) => {
+                if progress.is_at_indexer {
+                    error = CheckError::Indexer(Box::new(error));
+                }
                 tracing::error!(duration_ms, %error, "KV connector self-check failed; serving without KV transfer and offloading");
                 progress.verdict = Some(Err(error));
                 "failed"
             }
         };
         metrics::counter!(Metric::KvConnectorSelfChecks.name(), "outcome" => label).increment(1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_count_as_a_crash_for_either_prompt() {
+        for is_at_indexer in [false, true] {
+            let mut check = SelfCheck::default();
+            check.progress.is_at_indexer = is_at_indexer;
+            while check.progress.verdict.is_none() {
+                let refusal = CheckError::Refused("EngineDeadError".to_owned());
+                check.record(refusal.into(), Instant::now());
+            }
+            assert!(check.progress.may_have_crashed_engine());
+        }
+    }
+
+    #[test]
+    fn check_that_load_keeps_inconclusive_gives_a_reason() {
+        let mut check = SelfCheck::default();
+        check.progress.was_busy = true;
+        while check.progress.backoff < MAX_BACKOFF {
+            assert_eq!(check.progress.delay_reason, None);
+            check.record(CheckError::NotLoaded.into(), Instant::now());
+        }
+
+        assert_eq!(check.progress.verdict, None);
+        let reason = check.progress.delay_reason.unwrap();
+        assert!(reason.contains("busy, and the engine did not load"));
     }
 }

@@ -36,6 +36,8 @@ pub(super) enum Run {
     /// Restores the cache groups of this kind from the decoy. A single group may have no effect:
     /// DeepSeek V4 does not read one of its windows at a block boundary.
     Control(GroupKind),
+    /// Restores only the pages of the sparse-attention indexer from the decoy.
+    IndexerControl,
     Cold,
 }
 
@@ -64,6 +66,8 @@ pub(super) struct Capacity<'a> {
     pub(super) host_blocks: usize,
     pub(super) context_length: usize,
     pub(super) num_replayed_tokens: usize,
+    /// Set for an attempt that checks the indexer: the tokens that attention reads without it.
+    pub(super) num_dense_tokens: Option<usize>,
 }
 
 impl Capacity<'_> {
@@ -80,7 +84,12 @@ impl Capacity<'_> {
             }
         }
 
+        // The indexer then leaves out half of the prefix.
+        let sparse_tokens = self
+            .num_dense_tokens
+            .map_or(0, |count| count.saturating_mul(2));
         let wanted = MIN_PREFIX_TOKENS.max(window.max(alignment) + alignment);
+        let wanted = wanted.max(sparse_tokens.min(self.context_length));
         let mut num_tokens = wanted.next_multiple_of(alignment);
         while let Some(setting) = self.find_limit(num_tokens) {
             num_tokens -= alignment;
@@ -158,8 +167,13 @@ impl Plan {
 
         // If the engine reuses freed pages at once, the decoy overwrites them before the restore.
         let mut runs = vec![Run::Save, Run::Cached, Run::SaveDecoy, Run::Restore];
-        let kinds = (0..capacity.num_tables.len()).map(|group| group_kind(capacity.groups, group));
-        runs.extend(kinds.unique().map(Run::Control));
+        if capacity.num_dense_tokens.is_some() {
+            runs.push(Run::IndexerControl);
+        } else {
+            let kinds =
+                (0..capacity.num_tables.len()).map(|group| group_kind(capacity.groups, group));
+            runs.extend(kinds.unique().map(Run::Control));
+        }
         runs.push(Run::Cold);
 
         let saved_salt = rng.random();
@@ -220,6 +234,7 @@ mod tests {
             host_blocks: 1_000,
             context_length: 8_192,
             num_replayed_tokens: 0,
+            num_dense_tokens: None,
         }
     }
 
@@ -232,6 +247,21 @@ mod tests {
             num_parts: 2,
         });
         assert_eq!(roomy(&groups).choose_prefix_tokens(), Ok(160));
+    }
+
+    #[test]
+    fn indexer_gets_a_prefix_beyond_its_selection_and_a_control_of_its_own() {
+        let groups = CacheGroups::dense(64);
+        let capacity = Capacity {
+            num_dense_tokens: Some(2_048),
+            ..roomy(&groups)
+        };
+        let mut rng = rand::SeedableRng::seed_from_u64(0);
+        let plan = Plan::new(&capacity, 1_000, 0, &mut rng).unwrap();
+
+        assert_eq!(plan.prefix_tokens, 4_096);
+        let runs = plan.runs.iter().map(|(run, _)| *run).collect_vec();
+        assert_eq!(runs[3..], [Run::Restore, Run::IndexerControl, Run::Cold]);
     }
 
     #[test]

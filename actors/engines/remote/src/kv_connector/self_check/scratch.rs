@@ -39,6 +39,10 @@ impl ScratchBlocks {
                     // Freed pages may still hold the right bytes, which would hide a dropped copy.
                     self.load(job, &self.map_blocks(job, |_| true))?;
                 }
+                if run == Run::IndexerControl {
+                    let decoy = self.map_blocks(job, |_| true);
+                    spoil_indexer(job, &blocks, &decoy).ok_or(CheckError::NoIndexer)?;
+                }
                 self.load(job, &blocks)?;
                 job.mark_loaded();
             }
@@ -87,6 +91,28 @@ impl ScratchBlocks {
         }
         Ok(())
     }
+}
+
+/// Overwrites the indexer's pages in the host copy of the prefix, which no later run loads.
+fn spoil_indexer(job: &Job, prefix: &[BlockMapping], decoy: &[BlockMapping]) -> Option<()> {
+    let copier = &job.connection.copier;
+    let host = &copier.host;
+    let indexer = job.connection.process.indexer.as_ref()?;
+
+    let pairs = prefix.iter().zip(decoy);
+    for (block, decoy) in pairs.filter(|(block, _)| block.engine.group == 0) {
+        for &(offset, size) in &indexer.pages {
+            if u64::from(offset) + u64::from(size) > host.block_bytes {
+                return None;
+            }
+            let locate = |block: &BlockMapping| host.offset(block.host_block) + u64::from(offset);
+            let mut page = vec![0; size as usize];
+            host.region.read(locate(decoy), &mut page)?;
+            host.region.write(locate(block), &page)?;
+        }
+        copier.seal(block)?;
+    }
+    Some(())
 }
 
 /// The transfer actors start only for an engine that has passed, so the copy runs on this thread.

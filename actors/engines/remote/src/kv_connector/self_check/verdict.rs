@@ -24,9 +24,7 @@ const REMEDY: &str = "install a qualified vLLM release, and run `starling check-
 pub(crate) enum CheckError {
     #[error("restored KV blocks change the logprobs ({0}); {REMEDY}")]
     Mismatch(Margins),
-    #[error(
-        "wrong KV blocks cannot be told from right ones ({0}); restart the node while the engine is idle, or {REMEDY}"
-    )]
+    #[error("wrong KV blocks cannot be told from right ones ({0}); {REMEDY}")]
     Blind(Margins),
     #[error("a KV block that was copied to the engine reads back differently; {REMEDY}")]
     ReadBack,
@@ -46,6 +44,27 @@ pub(crate) enum CheckError {
     Crashed(u32),
     #[error("there is no room to restore one KV block; raise {0}")]
     NoRoom(&'static str),
+    #[error("the connector has not said where the indexer's pages are; {REMEDY}")]
+    NoIndexer,
+    #[error(
+        "for the sparse-attention indexer, which needs room for twice its top-k in --max-model-len and --kv-host-size: {0}"
+    )]
+    Indexer(Box<Self>),
+}
+
+impl CheckError {
+    /// Returns whether other requests can cause this error, through noise or a lack of blocks.
+    pub(super) fn may_come_from_load(&self) -> bool {
+        matches!(self, Self::Blind(_) | Self::NotSaved | Self::NotLoaded)
+    }
+
+    /// Returns whether the engine refused a request, for either prompt.
+    pub(super) fn is_refusal(&self) -> bool {
+        match self {
+            Self::Indexer(cause) => cause.is_refusal(),
+            error => matches!(error, Self::Refused(_)),
+        }
+    }
 }
 
 /// The outputs for one prompt, by the origin of its prefix's KV blocks.

@@ -1,6 +1,7 @@
 //! Tests of registration, copies and fencing. `tests/engines/test_kv_connector.py` covers the
 //! connector end to end.
 
+mod idle;
 mod write_back;
 
 use std::fs::File;
@@ -20,11 +21,13 @@ use starling_engine::backend::{BlockId, KvMemory};
 use starling_engine::{IdentityOptions, SequenceId, Waker};
 use starling_kv::hash::HashSeed;
 use starling_kv::offload::{DiskOptions, DiskStore, OffloadBlockSpec};
-use starling_kv_direct::HostCopyThread;
+use starling_kv_direct::{CopyKind, HostCopyThread};
 use tokio::io::AsyncBufReadExt;
 
 use super::ConnectorSocket;
-use super::block_copier::{is_intact, read_label};
+use super::block_copier::{
+    BlockMapping, EnginePart, complete_checksum, is_intact, read_label, read_verified,
+};
 use super::block_manager::BlockManager;
 use super::block_table::BlockTable;
 use super::connection::{Connection, EngineProcess, Job, JobKind, SessionSocket};
@@ -345,6 +348,7 @@ fn block_with_a_changed_byte_or_another_label_is_not_intact() {
     fixture.run(JobKind::Save, 6, &prefix(&[0, 1, 2]));
     let memory = &fixture.manager.memory;
     let label = |index| read_label(memory, BlockId(index)).unwrap();
+    complete_checksum(memory, BlockId(1));
     let mut bytes = memory.read_block(BlockId(1)).unwrap();
 
     assert!(is_intact(&bytes, label(1)));
@@ -353,11 +357,71 @@ fn block_with_a_changed_byte_or_another_label_is_not_intact() {
     assert!(!is_intact(&bytes, label(1)));
 }
 
+#[test]
+fn save_ends_before_its_checksum_which_the_background_then_adds() {
+    let mut fixture = Fixture::new();
+    let memory = fixture.manager.memory.clone();
+    let region = &memory.region;
+    let payload = 0..memory.block_bytes - 64;
+
+    // Stops the checksum thread at the first block, which a later save has to overtake.
+    fixture.add_sequence(0, &PROMPT);
+    fixture
+        .manager
+        .add_job(fixture.job(JobKind::Save, 0, 2, &prefix(&[0])));
+    fixture
+        .wakeups
+        .recv_timeout(Duration::from_secs(30))
+        .unwrap();
+    let guard = region.lock(Vec::new(), vec![payload]).unwrap();
+    fixture.manager.poll(Instant::now()).unwrap();
+    fixture.copy(fixture.job(JobKind::Save, 0, 4, &prefix(&[0, 1])));
+
+    let label = read_label(&memory, BlockId(1)).unwrap();
+    let is_hashed = || is_intact(&memory.read_block(BlockId(1)).unwrap(), label);
+    assert_eq!(fixture.manager.saved_blocks(SequenceId(0), 4).count(), 2);
+    assert!(!is_hashed());
+
+    drop(guard);
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while !is_hashed() {
+        assert!(Instant::now() < deadline, "the block was never hashed");
+        std::thread::yield_now();
+    }
+}
+
+#[test]
+fn pending_block_is_hashed_for_the_disk_unless_another_save_has_begun() {
+    let fixture = Fixture::new();
+    let copier = &fixture.connection.copier;
+    let table = BlockTable::new(HashSeed(0), BLOCK_SIZE as usize, &PROMPT);
+    let block = BlockMapping {
+        label: table.block(0, 2).label,
+        host_block: BlockId(0),
+        engine: EnginePart {
+            group: 0,
+            part: 0,
+            ids: vec![3],
+        },
+    };
+    let mut buffer = vec![0; copier.host.block_bytes as usize];
+    let mut is_readable = || read_verified(&copier.host, BlockId(0), block.label, &mut buffer);
+
+    copier.seal(&block).unwrap();
+    assert!(is_readable());
+
+    copier.seal(&block).unwrap();
+    let save = copier.describe(CopyKind::Save, 0, [block.clone()]);
+    copier.path.run_blocking(save).unwrap();
+    assert!(!is_readable());
+}
+
 fn disk_tier(dir: &Path, memory: &KvMemory) -> DiskStore {
     let options = DiskOptions {
         dir: dir.to_owned(),
         bytes: 1 << 20,
         file: None,
+        observer: None,
     };
     let spec = OffloadBlockSpec {
         block_bytes: memory.block_bytes as usize,
@@ -374,6 +438,7 @@ fn corrupt_block_on_its_way_to_disk_fails_the_worker() {
     fixture.run(JobKind::Save, 6, &prefix(&[0, 1, 2]));
     let memory = fixture.manager.memory.clone();
     let label = read_label(&memory, BlockId(0)).unwrap();
+    complete_checksum(&memory, BlockId(0));
     let flipped = [!memory.read_block(BlockId(0)).unwrap()[0]];
     memory.region.write(0, &flipped).unwrap();
 
@@ -403,6 +468,7 @@ fn disk_writer_skips_a_corrupt_host_block() {
     fixture.run(JobKind::Save, 6, &prefix(&[0, 1, 2]));
     let memory = &fixture.manager.memory;
     let label = |index| read_label(memory, BlockId(index)).unwrap();
+    complete_checksum(memory, BlockId(0));
     let flipped = [!memory.read_block(BlockId(0)).unwrap()[0]];
     memory.region.write(0, &flipped).unwrap();
 

@@ -15,6 +15,7 @@ pub(super) const LAUNCHER: Launcher = Launcher {
         ("LLAMA_ARG_PORT", "port"),
         ("LLAMA_ARG_API_PREFIX", "api-prefix"),
     ],
+    is_guarded_by_key: true,
     configure,
     ..Launcher::GENERIC
 };

@@ -9,7 +9,8 @@ use starling_engine::structured_output::ebnf::{self, Dialect};
 use starling_engine::{CacheIsolation, SequenceRequest, SubmitError};
 use starling_protocol::extra_params::LLAMA_CPP_PARAMS;
 use starling_protocol::pass_through::PassThroughRequest;
-use starling_protocol::structured_output::Format;
+use starling_protocol::structured_output::schema::{self, Enforcement, JsonSchema};
+use starling_protocol::structured_output::{Format, ValueSyntax};
 
 use crate::http::HttpClient;
 use crate::protocol::json_fields::{parse_positive, parse_text};
@@ -20,7 +21,8 @@ use crate::server_api::metadata::ServerMetadata;
 use crate::server_api::monitor::{MonitorContext, Observation, ServerMonitor};
 use crate::server_api::query::{DiscoveryError, get_json, poll_metrics};
 use crate::server_api::{ServerApi, ServerKind};
-use crate::server_metrics::{Samples, ServerLoad};
+use crate::server_metrics::{Samples, ServerLoad, StatedLimits};
+use crate::server_state::ServerTraits;
 
 pub(super) const SERVER: ServerKind = ServerKind {
     name: "llama.cpp",
@@ -44,7 +46,6 @@ pub(super) const SERVER: ServerKind = ServerKind {
         reports_template_errors_as_500: true,
         // An idle connection would occupy one of the server's few HTTP threads.
         keeps_connections: false,
-        batch_limits: None,
         uses_shared_memory: false,
         health: HealthRoutes::new("/health"),
         cache_isolation: CacheIsolation::DisablesCache,
@@ -98,6 +99,17 @@ impl ServerApi for LlamaCpp {
         )))
     }
 
+    /// Sends a grammar, because the server's own converter skips the keywords that it lacks.
+    fn encode_strict_schema(&self, text: &str) -> Result<Option<Field>, SubmitError> {
+        let parsed = parse_schema(text)?;
+        let reduced = schema::reduce(&parsed, &parsed, Enforcement::Strict)?;
+        let schema = JsonSchema::new(&reduced, Enforcement::Strict);
+        self.encode_constraint(Constraint::Format(&Format::Value(
+            schema,
+            ValueSyntax::Json,
+        )))
+    }
+
     fn tokenize_body(&self, _: Option<&str>, text: &str) -> Option<Value> {
         Some(json!({"content": text, "add_special": false}))
     }
@@ -121,6 +133,17 @@ struct LoadMonitor;
 
 #[async_trait]
 impl ServerMonitor for LoadMonitor {
+    async fn connect(
+        &mut self,
+        context: &MonitorContext<'_>,
+    ) -> Result<ServerTraits, DiscoveryError> {
+        let props = get_json(context.client, "/props").await?;
+        Ok(ServerTraits {
+            limits: StatedLimits::parse(&props["total_slots"], &Value::Null),
+            ..ServerTraits::default()
+        })
+    }
+
     async fn poll(&mut self, context: &MonitorContext<'_>) -> Option<Observation> {
         let metrics = poll_metrics(context.client).await;
         Some(Observation::serving(metrics.as_deref().map(load)))

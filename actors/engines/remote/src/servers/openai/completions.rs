@@ -22,7 +22,7 @@ pub(super) fn build_request(
 ) -> Result<HttpRequest, RequestError> {
     let stop = &request.stop;
     let mut body = json!({
-        "prompt": context.codec.decode(&request.prompt)?,
+        "prompt": context.codec.decode_prompt(&request.prompt)?,
         "max_tokens": stop.max_tokens,
         "stream": true,
     });

@@ -22,7 +22,6 @@ pub(super) const SERVER: ServerKind = ServerKind {
         penalizes_prompt: false,
         reports_template_errors_as_500: false,
         keeps_connections: true,
-        batch_limits: None,
         uses_shared_memory: true,
         health: HealthRoutes::new("/v1/models"),
         cache_isolation: CacheIsolation::Unsupported,

@@ -1,6 +1,6 @@
 //! Completes an `sglang serve` command.
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::linker;
 use crate::launch::command::EngineCommand;
@@ -44,6 +44,8 @@ pub(super) const LAUNCHER: Launcher = Launcher {
         ("SGLANG_GRPC_PORT", "grpc-port"),
     ],
     reads_flag_file: true,
+    is_guarded_by_key: true,
+    guard_probe: None,
     // Makes SGLang send only the new tokens in each event.
     optional_flag: Some(OptionalFlag {
         name: "incremental-streaming-output",
@@ -66,7 +68,7 @@ fn connector_probe(command: &EngineCommand) -> Option<ConnectorProbe> {
         conflict: None,
         has_fallback: false,
         script: CONNECTOR_PROBE,
-        obstacles: &[(6, "KV transfer and offloading are unavailable: this SGLang version cannot load the connector; install a release from docs/reference/engines/sglang-connector.md, or pass --kv-connector off")],
+        obstacles: &[(6, "KV transfer and offloading are unavailable: this SGLang version cannot load the connector; install SGLang 1.0, or pass --kv-connector off")],
     })
 }
 
@@ -143,26 +145,14 @@ fn configure_api_key(
     let key = admin_key.unwrap_or(&generated);
     plan.set_api_key(ADMIN_KEY_VARIABLE, key);
 
-    let path = plan.add_file(resources, "config.yaml", build_config(key, &command.yaml));
+    // SGLang reads its key from no environment variable, and accepts only one `--config` file.
+    let config = command.file.to_text_with("api-key", key);
+    let path = plan.add_file(resources, "config.yaml", config);
     let mut args = plan.argv.iter_mut().skip_while(|arg| *arg != "--config");
     match args.nth(1) {
         Some(users_path) => *users_path = path,
         None => plan.add_flag("config", path),
     }
-}
-
-/// Returns a `--config` file that gives SGLang `key`, for which it reads no environment variable.
-/// SGLang accepts one such file, so the user's `yaml` is merged in.
-fn build_config(key: &str, yaml: &str) -> String {
-    let mut config = format!("api-key: {}\n", Value::from(key));
-
-    let is_marker = |line: &&str| line.starts_with("---") || line.starts_with("...");
-    let lines = Vec::from_iter(yaml.lines().filter(|line| !is_marker(line)));
-    let is_content = |line: &&str| line.trim().chars().next().is_some_and(|first| first != '#');
-    if lines.iter().any(is_content) {
-        config += &format!("<<:\n  {}\n", lines.join("\n  "));
-    }
-    config
 }
 
 fn configure_linker(

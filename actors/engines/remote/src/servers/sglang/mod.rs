@@ -49,7 +49,6 @@ pub(super) const SERVER: ServerKind = ServerKind {
         penalizes_prompt: false,
         reports_template_errors_as_500: false,
         keeps_connections: true,
-        batch_limits: Some((256, 8_192)),
         uses_shared_memory: true,
         // `/health` generates a token and waits up to 20 s for it, so it fails during a long prefill.
         health: HealthRoutes {

@@ -10,7 +10,7 @@ use super::phase::SglangPhase;
 use crate::http::HttpClient;
 use crate::server_api::monitor::{MonitorContext, Observation, PolledWeights, ServerMonitor};
 use crate::server_api::query::{DiscoveryError, get_json, poll_json, poll_metrics};
-use crate::server_metrics::{Samples, ServerLoad};
+use crate::server_metrics::{Samples, ServerLoad, StatedLimits};
 use crate::server_state::provenance::WeightLoad;
 use crate::server_state::{ServerPhase, ServerTraits};
 
@@ -29,6 +29,7 @@ impl ServerMonitor for SglangMonitor {
         self.settings = get_info(context.client, "server_info").await?.into();
         Ok(ServerTraits {
             settings: self.settings.clone(),
+            limits: stated_limits(&self.settings),
             ..ServerTraits::default()
         })
     }
@@ -87,6 +88,15 @@ async fn poll_model_info(context: &MonitorContext<'_>) -> Option<Value> {
     }
 }
 
+/// Reads `/server_info`. Only a scheduler's state has the batch size that SGLang derives from its
+/// memory, and all ranks have the same.
+fn stated_limits(info: &Value) -> StatedLimits {
+    let num_seqs = &info["internal_states"][0]["effective_max_running_requests_per_dp"];
+    // The chunk size is -1 without chunked prefill.
+    let chunk_size = Some(&info["chunked_prefill_size"]).filter(|size| size.is_u64());
+    StatedLimits::parse(num_seqs, chunk_size.unwrap_or(&info["max_prefill_tokens"]))
+}
+
 /// Returns the load of one data-parallel `rank`, or else of all.
 fn load(metrics: &str, rank: Option<u32>) -> ServerLoad {
     let mut samples = Samples::parse(metrics);
@@ -95,6 +105,7 @@ fn load(metrics: &str, rank: Option<u32>) -> ServerLoad {
     ServerLoad {
         running: samples.count(&["sglang:num_running_reqs"]),
         waiting: samples.count(&["sglang:num_queue_reqs"]),
+        deferred: None,
         kv_usage: samples.fraction(&["sglang:token_usage"]),
         kv_capacity_tokens: samples.total(&["sglang:max_total_num_tokens"]),
         progress: samples.total(&[
@@ -129,6 +140,7 @@ mod tests {
         let expected = ServerLoad {
             running: Some(4),
             waiting: Some(7),
+            deferred: None,
             kv_usage: Some(0.5),
             kv_capacity_tokens: Some(4_096),
             progress: None,
@@ -136,6 +148,23 @@ mod tests {
 
         assert_eq!(load(text, Some(1)), expected);
         assert_eq!(load(text, None).waiting, Some(12));
+    }
+
+    #[test]
+    fn limits_are_those_that_the_scheduler_has_derived() {
+        for (chunk_size, tokens) in [(4_096, 4_096), (-1, 16_384)] {
+            let info = serde_json::json!({
+                "max_running_requests": null,
+                "chunked_prefill_size": chunk_size,
+                "max_prefill_tokens": 16_384,
+                "internal_states": [{"effective_max_running_requests_per_dp": 2_048}],
+            });
+            let expected = StatedLimits {
+                max_num_seqs: Some(2_048),
+                max_num_batched_tokens: Some(tokens),
+            };
+            assert_eq!(stated_limits(&info), expected);
+        }
     }
 
     #[test]

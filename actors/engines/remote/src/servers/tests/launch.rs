@@ -5,6 +5,9 @@ use crate::launch::flags;
 use crate::launch::settings::LaunchSetting as Key;
 use crate::{GroupOptions, LaunchPlan, LaunchResources, PlanError, RankAssignment, ServerCommand};
 
+/// Stands for an interpreter that has Starling's package.
+const WITH_PACKAGE: &str = "/starling/bin/vllm";
+
 fn parse(line: &str, engine: Option<&str>) -> Result<ServerCommand, PlanError> {
     ServerCommand::parse(line.split(' ').map(str::to_owned).collect(), engine)
 }
@@ -20,7 +23,7 @@ fn plan_in_group(
     group: Option<GroupOptions>,
 ) -> Result<LaunchPlan, PlanError> {
     let mut command = parse(line, None)?;
-    command.add_defaults(yaml, &|_| None);
+    command.add_defaults(yaml, &|_| None).unwrap();
     plan_command(&command, settings, group)
 }
 
@@ -39,6 +42,9 @@ fn plan_command(
         host_bytes: 1_000,
         shared_memory_bytes: 2_000,
         optional_flag: command.optional_flag().map(|flag| flag.name),
+        has_guard: command
+            .interpreter()
+            .is_some_and(|argv| argv.contains(&WITH_PACKAGE)),
     };
     command.plan(settings.collect(), group, &resources)
 }
@@ -89,7 +95,7 @@ fn engine_that_shares_devices_gets_its_sleep_flags_and_stays_on_loopback() {
             .unwrap()
             .contains("--enable-memory-saver --enable-weights-cpu-backup")
     );
-    for line in ["vllm serve a/b --host 0.0.0.0", "llama-server"] {
+    for line in ["vllm serve a/b --host 10.0.0.1", "llama-server"] {
         assert!(matches!(added(line), Err(PlanError::SharingUnsupported)));
     }
 }
@@ -115,36 +121,113 @@ fn added_flags_match_the_node_settings() {
 #[test]
 fn user_flags_are_read_in_any_spelling_and_never_overridden() {
     let plan = plan(
-        "vllm serve a/b --host :: --port 1 --port=8001 --no-enable_prompt_tokens_details \
-         --kv_events_config.enable_kv_cache_events true --kv-events-config.endpoint=tcp://*:7000 \
+        "vllm serve a/b --host ::1 --port 1 --port=8001 --no-enable_prompt_tokens_details \
+         --kv_events_config.enable_kv_cache_events true --kv-events-config.endpoint=ipc://events \
          --kv-transfer-config={} --max_num_seqs 8 --revision v1 --no-enable-scale-out",
     );
     assert!(plan.added_args.is_empty());
     assert_eq!(plan.address.unwrap(), "[::1]:8001");
-    assert_eq!(
-        plan.settings[&Key::KvEventsEndpoint],
-        "tcp://127.0.0.1:7000"
-    );
-    assert_eq!(plan.settings[&Key::MaxNumSeqs], "8");
+    assert_eq!(plan.settings[&Key::KvEventsEndpoint], "ipc://events");
+    assert_eq!(plan.model_settings["max_num_seqs"], "8");
     assert_eq!(plan.settings[&Key::Model], "a/b@v1");
     assert!(!plan.settings.contains_key(&Key::KvConnectorSocket));
 }
 
 #[test]
 fn engine_config_file_is_not_overridden() {
-    let yaml = "host: '0.0.0.0' # public\nport: 1\napi_key:\n  - one\n  - two\n\
-                kv-events-config:\n  enable_kv_cache_events: true\nkv-offloading-size: 4\n";
+    let yaml = "host: '10.0.0.1' # private\nport: 1\napi_key:\n  - one\n  - two\n\
+                kv-events-config:\n  enable_kv_cache_events: true\n  endpoint: ipc://events\nkv-offloading-size: 4\n";
     let plan = try_plan("vllm serve --config c.yaml --port 2", yaml, &[]).unwrap();
     assert_eq!(
         plan.added_args,
         ["--enable-prompt-tokens-details", "--enable-scale-out"]
     );
-    assert_eq!(plan.address.unwrap(), "127.0.0.1:2");
+    assert_eq!(plan.address.unwrap(), "10.0.0.1:2");
     assert_eq!(plan.api_key.as_deref(), Some("one"));
-    assert_eq!(
-        plan.settings[&Key::KvEventsEndpoint],
-        "tcp://127.0.0.1:5557"
-    );
+    assert_eq!(plan.settings[&Key::KvEventsEndpoint], "ipc://events");
+}
+
+#[test]
+fn entries_that_vllm_takes_as_unset_change_nothing() {
+    let yaml = "headless: false\nrevision: null\ntokenizer: None\nkv-offloading-size: no";
+    let configured = try_plan("vllm serve a/b", yaml, &[]).unwrap();
+    let plain = plan("vllm serve a/b");
+    assert_eq!(configured.settings, plain.settings);
+    assert_eq!(configured.added_args, plain.added_args);
+}
+
+#[test]
+fn dotted_flag_replaces_the_whole_object_in_the_config_file() {
+    let yaml = "override-generation-config: {temperature: 0.25}";
+    for (line, expected) in [
+        ("vllm serve a/b", r#"{"temperature":0.25}"#),
+        (
+            "vllm serve a/b --override-generation-config.top_k 5",
+            r#"{"top_k":5}"#,
+        ),
+    ] {
+        let settings = try_plan(line, yaml, &[]).unwrap().model_settings;
+        assert_eq!(settings["override_generation_config"].to_string(), expected);
+    }
+}
+
+#[test]
+fn wildcard_host_does_not_expose_routes_that_no_key_guards() {
+    for (line, yaml, url) in [
+        (
+            "vllm serve a/b --host 0.0.0.0",
+            "",
+            "unix:///run/s/http.sock",
+        ),
+        (
+            "vllm serve a/b --port 1",
+            "host: '::'",
+            "http://127.0.0.1:1",
+        ),
+        (
+            "trtllm-serve a/b --host 0.0.0.0",
+            "",
+            "http://127.0.0.1:9000",
+        ),
+    ] {
+        let plan = try_plan(line, yaml, &[]).unwrap();
+        assert_eq!(plan.added_args[..2], ["--host", "127.0.0.1"], "{line}");
+        assert_eq!(plan.settings[&Key::EngineUrl], url);
+        assert!(plan.warnings[0].contains("every interface"), "{line}");
+    }
+
+    for line in [
+        "vllm serve a/b --host 10.0.0.1",
+        "sglang serve --host 0.0.0.0",
+    ] {
+        assert!(
+            !plan(line).added_args.contains(&"--host".to_owned()),
+            "{line}"
+        );
+    }
+}
+
+#[test]
+fn publisher_on_tcp_moves_to_private_sockets_unless_the_node_names_its_port() {
+    for line in [
+        r#"vllm serve a/b --kv-events-config {"enable_kv_cache_events":true,"topic":"t"}"#,
+        "vllm serve a/b --kv-events-config.enable_kv_cache_events true --kv-events-config.topic t",
+        r#"sglang serve --kv-events-config {"publisher":"zmq","topic":"t","endpoint":"ipc://e","replay_endpoint":"tcp://*:1"}"#,
+    ] {
+        let plan = plan(line);
+        let command = flags::EngineFlags::parse(&[plan.argv, plan.added_args].concat());
+        let config = command.object("kv-events-config");
+        assert_eq!(config["topic"], "t", "{line}");
+        assert_eq!(config["endpoint"], "ipc:///run/s/inproc-events");
+        assert_eq!(config["replay_endpoint"], "ipc:///run/s/inproc-replay");
+        assert_eq!(config["endpoint"], plan.settings[&Key::KvEventsEndpoint]);
+
+        let kept = try_plan(line, "", &[(Key::KvEventsEndpoint, "tcp://a:1")]).unwrap();
+        assert!(
+            !kept.added_args.concat().contains("kv-events-config"),
+            "{line}"
+        );
+    }
 }
 
 #[test]
@@ -211,9 +294,9 @@ fn users_connector_runs_alone_with_a_warning() {
 
 #[test]
 fn node_settings_are_not_overridden() {
-    let settings = [(Key::MaxNumSeqs, "4"), (Key::KvEvents, "off")];
-    let plan = try_plan("vllm serve a/b --max-num-seqs 8", "", &settings).unwrap();
-    assert_eq!(plan.settings[&Key::MaxNumSeqs], "4");
+    let settings = [(Key::Tokenizer, "c/d"), (Key::KvEvents, "off")];
+    let plan = try_plan("vllm serve a/b --tokenizer e/f", "", &settings).unwrap();
+    assert_eq!(plan.settings[&Key::Tokenizer], "c/d");
     assert!(!plan.settings.contains_key(&Key::KvEventsEndpoint));
 }
 
@@ -281,6 +364,7 @@ fn unusable_commands_are_rejected_with_a_remedy() {
         ("sh -c vllm", "directly after"),
         ("vllm serve a/b --port 0", "omit it"),
         ("vllm serve a/b --uds /s", "remove --uds"),
+        ("vllm serve a/b --config=c.yaml", "write --config FILE"),
     ] {
         let error = try_plan(line, "", &[]).err().unwrap().to_string();
         assert!(error.contains(remedy), "{error}");
@@ -335,14 +419,6 @@ fn model_aliases_cause_no_warning() {
             .warnings
             .is_empty()
     );
-}
-
-#[test]
-fn whisper_is_recognized_by_its_name() {
-    let is_whisper = |line| parse(line, None).unwrap().serves_whisper();
-    assert!(is_whisper("vllm serve openai/whisper-tiny"));
-    assert!(is_whisper("vllm serve --model /models/Whisper-large/"));
-    assert!(!is_whisper("vllm serve whisper-labs/llama"));
 }
 
 fn group_plan(line: &str, settings: &[(Key, &str)]) -> Result<LaunchPlan, PlanError> {
@@ -512,7 +588,7 @@ fn ray_data_parallel_ranks_get_no_local_event_sockets() {
 
 #[test]
 fn flags_for_one_machine_do_not_conflict_with_the_connector() {
-    let line = "nice -n 5 vllm serve a/b --nnodes 1 -dp 2 -dpb mp --no-enable-extensible-kv-cache";
+    let line = "nice -n 5 vllm serve a/b --nnodes 1 -dp 2 -dpb mp --enable-extensible-kv-cache";
     let probe = parse(line, None).unwrap().connector_probe().unwrap();
     assert_eq!(probe.conflict, None);
 }
@@ -536,7 +612,7 @@ fn runtime_adapters_are_enabled_only_for_one_server_on_loopback() {
     assert_eq!(plan("vllm serve a/b --enable-lora").env.len(), 1);
     for line in [
         "vllm serve a/b",
-        "vllm serve a/b --enable-lora --host 0.0.0.0",
+        "vllm serve a/b --enable-lora --host 10.0.0.1",
         "vllm serve a/b --enable-lora -dp 2",
         "env VLLM_ALLOW_RUNTIME_LORA_UPDATING=0 vllm serve a/b --enable-lora",
     ] {
@@ -549,9 +625,8 @@ fn runtime_adapters_are_enabled_only_for_one_server_on_loopback() {
 fn development_routes_leave_loopback_only_for_an_explicit_address() {
     for (mode, host, is_allowed) in [
         (1, "::1", true),
-        (0, "::", true),
-        (1, "::", false),
-        (1, "0.0.0.0 --port 1", false),
+        (0, "gpu.example", true),
+        (1, "gpu.example --port 1", false),
         (1, "10.0.0.1", false),
         (1, "10.0.0.1 --port 1", true),
     ] {
@@ -632,7 +707,7 @@ fn tcp_port_with_an_empty_key_is_reported() {
 
     // An inherited variable is replaced.
     let mut command = parse("llama-server --port 1", None).unwrap();
-    command.add_defaults("", &|_| Some(String::new()));
+    command.add_defaults("", &|_| Some(String::new())).unwrap();
     assert!(plan_command(&command, &[], None).unwrap().api_key.is_some());
 }
 
@@ -641,7 +716,7 @@ fn sglang_reads_its_key_and_the_users_config_from_one_file() {
     let plain = plan("sglang serve --admin-api-key a");
     let added = flags::EngineFlags::parse(&plain.added_args);
     assert_eq!(added.value(&["config"]), Some("/run/s/config.yaml"));
-    assert_eq!(plain.files[0].1, "api-key: \"a\"\n");
+    assert_eq!(plain.files[0].1, r#"{"api-key":"a"}"#);
 
     let yaml = "---\nadmin-api-key: a\ntp-size: 2\n";
     let merged = try_plan("sglang serve --config c.yaml", yaml, &[]).unwrap();
@@ -649,14 +724,37 @@ fn sglang_reads_its_key_and_the_users_config_from_one_file() {
     assert!(!merged.added_args.contains(&"--config".to_owned()));
     assert_eq!(
         merged.files[0].1,
-        "api-key: \"a\"\n<<:\n  admin-api-key: a\n  tp-size: 2\n"
+        r#"{"admin-api-key":"a","tp-size":"2","api-key":"a"}"#
     );
+}
+
+#[test]
+fn key_guards_all_routes_of_vllms_port_unless_it_is_opened_to_a_trainer() {
+    let sharing = [(Key::SharedDevices, "/gpu0")];
+    for (variable, flags, settings, is_guarded) in [
+        ("A=1", "--port 1", &[][..], true),
+        ("A=1", "--host 10.0.0.1 --api-key k", &[], true),
+        ("A=1", "--port 1", &sharing, true),
+        ("A=1", "--port 1 --api-key=", &[], false),
+        ("VLLM_SERVER_DEV_MODE=1", "--port 1 --api-key k", &[], false),
+        ("VLLM_USE_RUST_FRONTEND=1", "--port 1", &[], false),
+    ] {
+        let line = format!("env {variable} {WITH_PACKAGE} serve a/b {flags}");
+        let plan = try_plan(&line, "", settings).unwrap();
+        let has_middleware = plan.added_args.contains(&"--middleware".to_owned());
+        let has_warning = plan.warnings.concat().contains("ignore API keys");
+        assert_eq!(
+            [has_middleware, has_warning],
+            [is_guarded, !is_guarded],
+            "{line}"
+        );
+    }
 }
 
 #[test]
 fn routes_that_no_key_guards_are_reported() {
     let sharing = [(Key::SharedDevices, "/gpu0")];
-    let publisher = r#"sglang serve --kv-events-config {"publisher":"zmq"}"#;
+    let publisher = r#"vllm serve a/b -dpb ray --kv-events-config {"enable_kv_cache_events":true}"#;
     for (line, settings, warning) in [
         ("vllm serve a/b --port 1", &[][..], "/invocations"),
         ("vllm serve a/b --port 1", &sharing, "replace its weights"),
@@ -667,7 +765,7 @@ fn routes_that_no_key_guards_are_reported() {
         ),
         ("sglang serve --grpc-port 1", &[], "cannot give this engine"),
         ("trtllm-serve a/b", &[], "cannot give this engine"),
-        (publisher, &[], "tokens of prompts"),
+        (publisher, &[], "can read the tokens of prompts"),
     ] {
         let plan = try_plan(line, "", settings).unwrap();
         assert!(plan.warnings.concat().contains(warning), "{line}");

@@ -78,3 +78,14 @@ fn another_expansion_is_refused() {
         assert!(matches!(checked, Err(SequenceError::Media(_))));
     }
 }
+
+#[test]
+fn omitted_params_are_sent_with_media() {
+    let mut sequence = full_request();
+    sequence.sampling.omitted = OmittedParams::of(SamplingDefaults::default());
+    assert_eq!(body(VLLM, &sequence).get("top_k"), None);
+
+    sequence.prompt = PROMPT.into();
+    sequence.media = items().into();
+    assert_eq!(body(VLLM, &sequence)["top_k"], 7);
+}

@@ -16,8 +16,11 @@ use crate::protocol::json_fields::parse_positive;
 use crate::server_api::capabilities::{HealthRoutes, KvEventSource, Param, ServerCapabilities};
 use crate::server_api::constraint::{Constraint, Field, parse_schema};
 use crate::server_api::metadata::ServerMetadata;
+use crate::server_api::monitor::{MonitorContext, Observation, ServerMonitor};
 use crate::server_api::query::{DiscoveryError, get_json};
 use crate::server_api::{ServerApi, ServerKind};
+use crate::server_metrics::StatedLimits;
+use crate::server_state::ServerTraits;
 
 pub(super) const SERVER: ServerKind = ServerKind {
     name: "trtllm",
@@ -40,7 +43,6 @@ pub(super) const SERVER: ServerKind = ServerKind {
         penalizes_prompt: false,
         reports_template_errors_as_500: false,
         keeps_connections: true,
-        batch_limits: Some((256, 8_192)),
         uses_shared_memory: true,
         health: HealthRoutes::new("/health"),
         cache_isolation: CacheIsolation::Unsupported,
@@ -58,7 +60,6 @@ pub(super) const SERVER: ServerKind = ServerKind {
     },
 };
 
-/// Its `/metrics` is a queue of iteration statistics that each request drains, so it has no monitor.
 struct Trtllm;
 
 #[async_trait]
@@ -72,6 +73,10 @@ impl ServerApi for Trtllm {
         let server = get_json(client, "/server_info").await?;
         metadata.set_block_size(parse_positive(&server["tokens_per_block"]));
         Ok(())
+    }
+
+    fn monitor(&self) -> Box<dyn ServerMonitor> {
+        Box::new(LimitsMonitor)
     }
 
     fn encode_constraint(&self, constraint: Constraint<'_>) -> Result<Option<Field>, SubmitError> {
@@ -88,6 +93,27 @@ impl ServerApi for Trtllm {
     fn honors_field(&self, field: &str, request: &PassThroughRequest) -> bool {
         PASS_THROUGH_FIELDS.contains(&field)
             || (field == "echo" && request.api == EngineApi::Completions)
+    }
+}
+
+/// Polls no load, because `/metrics` is a queue of iteration statistics that each request drains.
+struct LimitsMonitor;
+
+#[async_trait]
+impl ServerMonitor for LimitsMonitor {
+    async fn connect(
+        &mut self,
+        context: &MonitorContext<'_>,
+    ) -> Result<ServerTraits, DiscoveryError> {
+        let server = get_json(context.client, "/server_info").await?;
+        Ok(ServerTraits {
+            limits: StatedLimits::parse(&server["max_batch_size"], &Value::Null),
+            ..ServerTraits::default()
+        })
+    }
+
+    async fn poll(&mut self, _: &MonitorContext<'_>) -> Option<Observation> {
+        Some(Observation::serving(None))
     }
 }
 

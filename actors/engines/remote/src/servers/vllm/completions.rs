@@ -10,7 +10,6 @@ use starling_engine::{SequenceError, SequenceRequest};
 use starling_ids::TokenId;
 use starling_protocol::sampling::{SampledToken, TokenLogprob};
 
-use crate::codec::chat_parser::is_parsing_deferred;
 use crate::protocol::json_fields::{
     add_extended_sampling, array_items, cache_salt, check_list_length, check_token_count,
     max_event_entries, num_top_logprobs, parse_count, parse_optional_token_ids, parse_token_id,
@@ -50,6 +49,16 @@ pub(super) fn build_request(
         body["model"] = json!(model);
     }
     add_extended_sampling(&mut body, request, "seed");
+    // Only the server knows its `--override-generation-config`, unless it has token routes. The
+    // endpoint for media and routed experts does not apply even the model's defaults.
+    if request.media.is_empty()
+        && request.sampling.routed_experts.is_none()
+        && let Some(fields) = body.as_object_mut()
+    {
+        for name in request.sampling.omitted.names() {
+            fields.shift_remove(name);
+        }
+    }
     if let Some(salt) = cache_salt(request, context.seed) {
         body["cache_salt"] = json!(salt);
     }
@@ -66,11 +75,6 @@ pub(super) fn build_request(
     }
     if let Some(experts) = request.sampling.routed_experts {
         body["routed_experts_prompt_start"] = json!(experts.start);
-    }
-    if let Some(chat) = request.codec.rendered() {
-        // Both modes report logprobs with the text of their tokens.
-        let is_deferred = is_parsing_deferred(request, chat);
-        body["output_mode"] = json!(if is_deferred { "text" } else { "derender" });
     }
 
     Ok(HttpRequest { path: PATH, body })

@@ -25,6 +25,7 @@ const LORA_VARIABLE: &str = "VLLM_ALLOW_RUNTIME_LORA_UPDATING";
 const LORA_FLAG: &str = "allow-runtime-lora-updating";
 const RUST_FRONTEND_FLAG: &str = "use-rust-frontend";
 const SCALE_OUT_FLAG: &str = "enable-scale-out";
+const GUARD_MIDDLEWARE: &str = "starling.vllm.access.RequireKey";
 const HYBRID_FLAG: &str = "data-parallel-hybrid-lb";
 /// The flags that change only the form of vLLM's own responses.
 const RESPONSE_FLAGS: [&str; 3] = [
@@ -33,15 +34,15 @@ const RESPONSE_FLAGS: [&str; 3] = [
     "return-tokens-as-token-ids",
 ];
 
-/// Does not import vLLM, which is slow.
+/// Imports neither vLLM nor PyTorch, which is slow.
 const CONNECTOR_PROBE: &str = "
-import os, sys
+import os, pathlib, runpy, sys
 from importlib import metadata, util
 if not (util.find_spec('starling') and util.find_spec('starling.vllm')):
     sys.exit(3)
-from starling.vllm.releases import Release, UnsupportedEngineError
+from starling.vllm.releases import UnsupportedEngineError, check_release
 try:
-    Release.parse(metadata.version('vllm'))
+    check_release(metadata.version('vllm'))
 except UnsupportedEngineError:
     sys.exit(4)
 except metadata.PackageNotFoundError:
@@ -49,6 +50,9 @@ except metadata.PackageNotFoundError:
 for name in ('PYTORCH_CUDA_ALLOC_CONF', 'PYTORCH_ALLOC_CONF'):
     if 'expandable_segments:True' in os.environ.get(name, ''):
         sys.exit(5)
+if torch := util.find_spec('torch'):
+    if runpy.run_path(str(pathlib.Path(torch.origin).with_name('version.py'))).get('hip'):
+        sys.exit(7)
 ";
 
 const SCALE_OUT_PROBE: &str = "
@@ -72,6 +76,8 @@ pub(super) const LAUNCHER: Launcher = Launcher {
         ),
     ],
     reads_flag_file: true,
+    is_guarded_by_key: false,
+    guard_probe: Some("import starling.vllm.access"),
     // Makes vLLM render and parse tokens, and take media along with them.
     optional_flag: Some(OptionalFlag {
         name: SCALE_OUT_FLAG,
@@ -101,8 +107,9 @@ fn connector_probe(command: &EngineCommand) -> Option<ConnectorProbe> {
         script: CONNECTOR_PROBE,
         has_fallback: true,
         obstacles: &[
-            (4, "KV transfer and offloading are unavailable: this vLLM version is too old for the connector; install a release from docs/reference/engines/vllm-connector.md, or pass --kv-connector off"),
+            (4, "KV transfer and offloading are unavailable: this vLLM version is too old for the connector; install vLLM 0.36, or pass --kv-connector off"),
             (5, "KV transfer and offloading are unavailable: KV connectors do not work with expandable_segments:True; remove it from PYTORCH_CUDA_ALLOC_CONF and PYTORCH_ALLOC_CONF, or pass --kv-connector off"),
+            (7, "KV transfer and offloading are unavailable: on AMD GPUs any KV connector rules out some of vLLM's fast kernels; pass --kv-offloading-size to vLLM for its own host tier, or pass --kv-connector off"),
         ],
     })
 }
@@ -199,20 +206,27 @@ fn configure_access(
     if must_sleep {
         plan.env.push((DEV_MODE_VARIABLE, "1".to_owned()));
     }
-    if plan.address.is_some() {
+    if plan.address.is_none() {
+        return Ok(());
+    }
+
+    // The Rust frontend runs no Python middleware.
+    let can_guard = resources.has_guard && flags.switch(RUST_FRONTEND_FLAG) != Some(true);
+    if can_guard && plan.api_key.is_some() && !is_dev_mode {
+        plan.add_flag("middleware", GUARD_MIDDLEWARE);
+    } else {
         plan.warnings.push(if is_dev_mode || must_sleep {
             "any program or web page that reaches vLLM's TCP port can pause it and replace its weights, because the routes of VLLM_SERVER_DEV_MODE ignore API keys; omit the engine's --port to use a private socket"
         } else {
-            "any program that reaches vLLM's TCP port can bypass the gateway, because routes such as /invocations ignore API keys; omit the engine's --host and --port to use a private socket"
+            "any program that reaches vLLM's TCP port can bypass the gateway, because routes such as /invocations ignore API keys; install Starling's wheel for vLLM's Python frontend, or omit the engine's --host and --port to use a private socket"
         });
     }
     Ok(())
 }
 
-/// Published commands bind all interfaces, so only a single address shows the intent to open it.
 fn has_explicit_address(flags: &EngineFlags) -> bool {
-    let host = flags.value(&["host"]).map(str::parse::<IpAddr>);
-    flags.contains("port") && matches!(host, Some(Ok(ip)) if !ip.to_canonical().is_unspecified())
+    let host = flags.value(&["host"]).unwrap_or_default();
+    flags.contains("port") && host.parse::<IpAddr>().is_ok()
 }
 
 /// Returns an object with the command's [`MODEL_SETTINGS`], its codec and its limit on adapters.
@@ -229,6 +243,8 @@ fn model_settings(flags: &EngineFlags) -> Value {
         "tool_call_parser",
         "reasoning_parser",
         "override_generation_config",
+        "max_num_seqs",
+        "max_num_batched_tokens",
     ] {
         settings[name] = read(name);
     }
@@ -277,12 +293,10 @@ fn find_connector_conflict(flags: &EngineFlags) -> Option<&'static str> {
     let executor = flags.value(&["distributed-executor-backend"]);
 
     let warning = if num_nodes.is_some_and(|count| count != "1") {
-        "KV transfer and offloading are unavailable: Starling's KV connector cannot serve ranks on several machines (--nnodes); see docs/guides/serve/multi-node.md, or pass --kv-connector off"
+        "KV transfer and offloading are unavailable: Starling's KV connector cannot serve ranks on several machines (--nnodes); replace that flag with Starling's --engine-group to get vLLM's own host tier, or pass --kv-connector off"
     } else if executor == Some("ray") || has_ray_data_parallelism(flags) {
         // A Ray worker that cannot import the connector would stop the engine.
         "KV transfer and offloading are unavailable: Ray may place ranks on other machines; pass --kv-connector on if all run on this one, or --kv-connector off"
-    } else if flags.switch("enable-extensible-kv-cache") == Some(true) {
-        "KV transfer and offloading are unavailable: CUDA IPC cannot share the cache of --enable-extensible-kv-cache; remove that flag, or pass --kv-connector off"
     } else if flags.switch("disable-log-stats") == Some(true) {
         "KV transfer and offloading are unavailable: --disable-log-stats hides vLLM's block size; remove that flag, or pass --kv-connector off"
     } else {

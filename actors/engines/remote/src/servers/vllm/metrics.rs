@@ -16,9 +16,15 @@ pub(super) fn load(mut samples: Samples<'_>, rank: Option<u32>) -> ServerLoad {
     let capacity: u64 = configs
         .filter_map(|config| kv_capacity(config, num_ranks))
         .sum();
+    let deferred = samples
+        .named("vllm:num_requests_waiting_by_reason")
+        .filter(|series| series.label("reason") == Some("deferred"))
+        .map(|series| series.value as u32);
+
     ServerLoad {
         running: samples.count(&["vllm:num_requests_running"]),
         waiting: samples.count(&["vllm:num_requests_waiting"]),
+        deferred: deferred.reduce(u32::saturating_add),
         kv_usage: samples.fraction(&["vllm:kv_cache_usage_perc", "vllm:gpu_cache_usage_perc"]),
         kv_capacity_tokens: (capacity > 0).then_some(capacity),
         progress: samples.total(&["vllm:prompt_tokens_total", "vllm:generation_tokens_total"]),
@@ -27,12 +33,14 @@ pub(super) fn load(mut samples: Samples<'_>, rank: Option<u32>) -> ServerLoad {
 
 /// Returns one rank's capacity in tokens. Older releases report only the total blocks of all ranks.
 fn kv_capacity(config: &MetricLine<'_>, num_ranks: u64) -> Option<u64> {
-    let from_blocks = || {
-        let blocks = config
-            .integer_label("num_gpu_blocks")?
-            .checked_div(num_ranks)?;
-        blocks.checked_mul(config.integer_label("block_size")?)
-    };
+    let blocks = config.integer_label("num_gpu_blocks");
+    let blocks = blocks.and_then(|blocks| blocks.checked_div(num_ranks));
+    // A model without a KV cache, such as an encoder, has only vLLM's placeholder block.
+    if blocks.is_some_and(|blocks| blocks <= 1) {
+        return None;
+    }
+
+    let from_blocks = || blocks?.checked_mul(config.integer_label("block_size")?);
     config
         .integer_label("kv_cache_size_tokens")
         .or_else(from_blocks)
@@ -99,6 +107,23 @@ mod tests {
     }
 
     #[test]
+    fn encoder_has_no_kv_capacity() {
+        for tokens in ["None", "16"] {
+            let labels =
+                format!(r#"block_size="16",num_gpu_blocks="1",kv_cache_size_tokens="{tokens}""#);
+            let load = parse(&format!("vllm:cache_config_info{{{labels}}} 1.0"));
+            assert_eq!(load.kv_capacity_tokens, None);
+        }
+    }
+
+    #[test]
+    fn deferred_requests_are_told_from_those_that_wait_for_room() {
+        let text = "vllm:num_requests_waiting_by_reason{reason=\"capacity\"} 3.0\n\
+            vllm:num_requests_waiting_by_reason{reason=\"deferred\"} 2.0\n";
+        assert_eq!(parse(text).deferred, Some(2));
+    }
+
+    #[test]
     fn invalid_samples_are_ignored() {
         assert_eq!(
             parse("vllm:num_requests_running NaN\n{} {}\n\nvllm:num_requests_waiting{ -1"),
@@ -115,6 +140,7 @@ mod tests {
         let load = ServerLoad {
             running: Some(5),
             waiting: Some(7),
+            deferred: None,
             kv_usage: Some(0.25),
             kv_capacity_tokens: Some(16_000),
             progress: None,

@@ -9,6 +9,7 @@ mod launch;
 mod metrics;
 mod monitor;
 mod transfer;
+mod update_history;
 
 use std::sync::Arc;
 
@@ -18,6 +19,7 @@ use starling_engine::structured_output::xgrammar;
 use starling_engine::{CacheIsolation, SequenceRequest, SubmitError};
 use starling_protocol::extra_params::{VLLM_PARAMS, all_params};
 use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
+use starling_protocol::structured_output::xgrammar::{check_grammar, check_strict_or_defer};
 use strum::VariantArray;
 
 use crate::PREFIX_CACHE_OFF;
@@ -52,7 +54,6 @@ pub(super) const SERVER: ServerKind = ServerKind {
         penalizes_prompt: false,
         reports_template_errors_as_500: false,
         keeps_connections: true,
-        batch_limits: Some((256, 8_192)),
         uses_shared_memory: true,
         health: HealthRoutes::new("/health"),
         cache_isolation: CacheIsolation::Salted,
@@ -81,6 +82,8 @@ const CODEC: CodecSupport = CodecSupport {
     convert: generate::convert_chat,
     convert_completion: generate::convert_completion,
     create_parser: derender::create_parser,
+    resume_probe: generate::build_resume_probe,
+    resumes_parsers: generate::has_plugin,
 };
 
 fn create_parser(
@@ -139,12 +142,20 @@ impl ServerApi for Vllm {
             Constraint::Object => json!({"json_object": true}),
             Constraint::Regex(pattern) => json!({"regex": pattern}),
             Constraint::Choice(choices) => json!({"choice": choices}),
-            Constraint::Grammar(text) => json!({"grammar": text}),
+            Constraint::Grammar(text) => {
+                check_grammar(text)?;
+                json!({"grammar": text})
+            }
             Constraint::Format(format) => {
                 json!({"structural_tag": xgrammar::lower(format)?.to_string()})
             }
         };
         Ok(Some((&["structured_outputs"], value)))
+    }
+
+    fn encode_strict_schema(&self, text: &str) -> Result<Option<Field>, SubmitError> {
+        check_strict_or_defer(&parse_schema(text)?)?;
+        self.encode_constraint(Constraint::Schema(text))
     }
 
     fn tokenize_body(&self, model: Option<&str>, text: &str) -> Option<Value> {

@@ -6,11 +6,12 @@ use async_trait::async_trait;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
+use super::update_history::UpdateHistory;
 use super::{control, generate, metrics};
 use crate::http::HttpClient;
 use crate::server_api::monitor::{MonitorContext, Observation, PolledWeights, ServerMonitor};
 use crate::server_api::query::{DiscoveryError, POLL_TIMEOUT, poll_json, poll_metrics};
-use crate::server_metrics::Samples;
+use crate::server_metrics::{Samples, StatedLimits};
 use crate::server_state::{ServerPhase, ServerTraits};
 
 /// vLLM lists the installed packages for its first `/server_info`.
@@ -22,6 +23,7 @@ pub(super) struct VllmMonitor {
     has_lora_routes: Option<bool>,
     max_cpu_loras: Option<u64>,
     is_paused: bool,
+    updates: UpdateHistory,
 }
 
 #[async_trait]
@@ -41,6 +43,10 @@ impl ServerMonitor for VllmMonitor {
 
         let version = poll_json(client, "/version").await;
         Ok(ServerTraits {
+            limits: StatedLimits::parse(
+                &settings["max_num_seqs"],
+                &settings["max_num_batched_tokens"],
+            ),
             settings: settings.into(),
             lacks_token_media: lacks_token_media(client).await,
             // A server that does not answer in time may be an affected release.
@@ -66,6 +72,14 @@ impl ServerMonitor for VllmMonitor {
 
         let text = poll_metrics(client).await;
         let samples = text.as_deref().map(Samples::parse);
+        if let Some(samples) = &samples {
+            self.updates.observe(samples);
+        }
+        let weights = weights.as_ref().map(PolledWeights::parse);
+        if let Some(weights) = &weights {
+            self.updates.observe_version(weights.version.as_deref());
+        }
+
         let phase = if !self.has_dev_routes || !self.is_paused {
             ServerPhase::Serving
         } else if samples.as_ref().is_some_and(metrics::is_asleep) {
@@ -78,7 +92,10 @@ impl ServerMonitor for VllmMonitor {
         Some(Observation {
             phase,
             load: samples.map(|samples| metrics::load(samples, rank)),
-            weights: weights.as_ref().map(PolledWeights::parse),
+            weights: weights.map(|weights| PolledWeights {
+                has_failed: self.updates.has_failed(),
+                ..weights
+            }),
             adapter_capacity: self.find_adapter_capacity(client, text.as_deref()).await,
         })
     }
@@ -106,6 +123,9 @@ impl VllmMonitor {
         }
         settings["kv_cache_dtype"] = config["cache_config"]["cache_dtype"].clone();
         settings["max_cpu_loras"] = config["lora_config"]["max_cpu_loras"].clone();
+        for name in ["max_num_seqs", "max_num_batched_tokens"] {
+            settings[name] = config["scheduler_config"][name].clone();
+        }
         Ok(settings)
     }
 
