@@ -30,6 +30,7 @@ mod test_harness;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod versioned_file;
 pub mod worker;
 
 pub use transfer::check as path_check;

@@ -4,7 +4,6 @@
 //! request arrives after its parent completes and starts with the parent's prompt and output.
 
 use std::collections::HashMap;
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
@@ -187,7 +186,7 @@ pub(crate) fn read_lines<T>(
     parse: impl Fn(usize, &str) -> Result<Option<T>, RecordError>,
 ) -> Result<Vec<T>, TraceError> {
     let name = || path.display().to_string();
-    let text = fs::read_to_string(path).map_err(|source| TraceError::Io {
+    let text = starling_platform::fs::read_text(path).map_err(|source| TraceError::Io {
         path: name(),
         source,
     })?;

@@ -33,7 +33,8 @@ pub struct CatalogWorker {
     pub limits: EngineLimits,
     /// Prefill, decode or aggregated.
     pub role: WorkerRole,
-    /// Whether the node failed a SWIM probe. Suspect workers are selected only as a last resort.
+    /// Whether the node failed a SWIM probe or the engine has stalled. Suspect workers are selected
+    /// only as a last resort.
     pub suspect: bool,
     /// The labels of the worker's node, and the worker's status.
     pub attributes: Arc<WorkerAttributes>,
@@ -63,7 +64,7 @@ impl CatalogWorker {
 pub struct CatalogEngine {
     /// See [`WorkerStatus::epoch`]; 0 if unknown.
     pub epoch: u64,
-    /// Whether the engine has failed or is starting.
+    /// Whether the engine has failed, has stalled or is starting.
     pub is_down: bool,
     /// See [`WorkerStatus::is_in_process`].
     pub is_in_process: bool,

@@ -49,7 +49,10 @@ pub(super) fn publish(staged: &Path, target: &Path) -> io::Result<()> {
         File::open(staged.join(name))?.sync_all()?;
         fs::rename(staged.join(name), target.join(name))?;
     }
-    File::open(target)?.sync_all()
+
+    // A directory's name is in its parent, and both the target and the root above it may be new.
+    let mut dirs = target.ancestors().take(3);
+    dirs.try_for_each(|dir| File::open(dir)?.sync_all())
 }
 
 pub(super) fn read_chunk(file: &File) -> io::Result<Option<Vec<u8>>> {

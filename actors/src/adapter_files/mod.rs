@@ -6,7 +6,7 @@ mod tests;
 mod transfer;
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{fs, io};
@@ -59,7 +59,10 @@ pub struct AdapterCache {
     mesh: CoreMesh,
     root: PathBuf,
     hub: Option<Hub>,
+    /// Async tasks take this lock, so it is never held during I/O.
     copies: Arc<Mutex<BTreeMap<String, LocalCopy>>>,
+    /// Held from the choice of a copy to delete until it is gone. Only blocking threads take it.
+    deletion: Arc<Mutex<()>>,
     tasks: Arc<TaskOwner>,
 }
 
@@ -72,6 +75,7 @@ impl AdapterCache {
             root,
             hub,
             copies: Arc::default(),
+            deletion: Arc::default(),
             tasks: Arc::new(TaskOwner::isolated(MAX_DETACHED_DOWNLOADS)),
         })
     }
@@ -125,7 +129,8 @@ impl AdapterCache {
 
     /// Frees disk space, and creates a directory for incoming files.
     fn stage(&self) -> io::Result<TempDir> {
-        self.evict(&self.mesh.extension::<DesiredStore>().get(), Instant::now());
+        let desired = self.mesh.extension::<DesiredStore>().get();
+        self.evict(&desired, Instant::now(), |dir| fs::remove_dir_all(dir));
         create_private_dir(&self.root)?;
         TempDir::new_in(&self.root)
     }
@@ -133,9 +138,15 @@ impl AdapterCache {
     /// Stores the files under their own digest, in place of any damaged copy.
     fn insert(&self, staged: &TempDir) -> io::Result<String> {
         let digest = folder::digest(staged.path())?;
-        touch(&mut self.copies.lock(), &digest);
-        folder::publish(staged.path(), &self.root.join(&digest))?;
+        folder::publish(staged.path(), &self.reserve(&digest))?;
         Ok(digest)
+    }
+
+    /// Returns the directory of a copy, once no deletion is running or due.
+    fn reserve(&self, digest: &str) -> PathBuf {
+        let _deletion = self.deletion.lock();
+        touch(&mut self.copies.lock(), digest);
+        self.root.join(digest)
     }
 
     async fn download(
@@ -144,8 +155,9 @@ impl AdapterCache {
         registered: Option<RegisteredAdapter>,
     ) -> Result<PathBuf, ControlError> {
         let dir = self.root.join(&digest);
-        let local = dir.clone();
-        let verified = spawn_blocking(move || folder::digest(&local)).await;
+        let cache = self.clone();
+        let wanted = digest.clone();
+        let verified = spawn_blocking(move || folder::digest(&cache.reserve(&wanted))).await;
         if matches!(verified, Ok(Ok(found)) if found == digest) {
             return Ok(dir);
         }
@@ -190,30 +202,47 @@ impl AdapterCache {
 
     /// Deletes the unused copies and staging directories. The writer keeps every registered adapter,
     /// and an origin its own.
-    fn evict(&self, desired: &DesiredState, now: Instant) {
+    fn evict(
+        &self,
+        desired: &DesiredState,
+        now: Instant,
+        delete: impl Fn(&Path) -> io::Result<()>,
+    ) {
         let node = self.mesh.node();
         let is_writer = self.mesh.extension::<DesiredStore>().is_writer();
         for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
             let digest = entry.file_name().display().to_string();
-            let mut copies = self.copies.lock();
-            let copy = copies.entry(digest.clone()).or_insert(LocalCopy::new(now));
-            if now < copy.used_at + RETENTION {
-                continue;
-            }
+            let is_kept = || {
+                let mut adapters = desired.adapters.values();
+                adapters.any(|each| each.digest == digest && (is_writer || each.origin == *node))
+                    || self.list_holders(&digest).contains(node)
+            };
 
-            let mut adapters = desired.adapters.values();
-            let is_kept =
-                adapters.any(|each| each.digest == digest && (is_writer || each.origin == *node));
-            if is_kept || self.list_holders(&digest).contains(node) {
-                copy.used_at = now;
-                continue;
-            }
-
-            copies.remove(&digest);
-            if let Err(error) = fs::remove_dir_all(entry.path()) {
+            let _deletion = self.deletion.lock();
+            if self.forget_if_unused(&digest, now, is_kept)
+                && let Err(error) = delete(&entry.path())
+            {
                 tracing::warn!(%digest, %error, "failed to delete an unused LoRA adapter");
             }
         }
+    }
+
+    /// Returns whether the copy is to be deleted. A later fetch then starts a new download.
+    fn forget_if_unused(&self, digest: &str, now: Instant, is_kept: impl Fn() -> bool) -> bool {
+        let mut copies = self.copies.lock();
+        let copy = copies
+            .entry(digest.to_owned())
+            .or_insert(LocalCopy::new(now));
+        if now < copy.used_at + RETENTION {
+            return false;
+        }
+        if is_kept() {
+            copy.used_at = now;
+            return false;
+        }
+
+        copies.remove(digest);
+        true
     }
 }
 

@@ -1,7 +1,6 @@
 //! Importing, fetching and evicting adapters, on real nodes.
 
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 
 use starling_protocol::adapters::{is_on_demand, versioned_name};
 use starling_sdk::{ClusterConfig, ClusterKey, Mesh};
@@ -128,11 +127,57 @@ async fn eviction_spares_recent_copies_and_those_registered_here() {
     let mut desired = DesiredState::default();
     desired.adapters.insert("a".to_owned(), registered.clone());
 
-    node.cache.evict(&desired, Instant::now());
+    let delete = |dir: &Path| fs::remove_dir_all(dir);
+    node.cache.evict(&desired, Instant::now(), delete);
     assert!(node.copy_of(&unused).exists());
 
-    node.cache.evict(&desired, Instant::now() + RETENTION);
+    node.cache
+        .evict(&desired, Instant::now() + RETENTION, delete);
     assert!(node.copy_of(&registered).exists());
     assert!(!node.copy_of(&unused).exists());
     assert_eq!(node.fetch(&unused).await.unwrap(), b"other");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_deletion_blocks_no_request_and_takes_no_files_from_one() {
+    let node = TestNode::start(None).await;
+    let adapter = node.import(b"first").await;
+    let fetched = Mutex::new(None);
+
+    let delete = |dir: &Path| {
+        assert!(!node.cache.copies.is_locked());
+        let fetch = node
+            .cache
+            .fetch(adapter.digest.clone(), Some(adapter.clone()));
+        *fetched.lock() = Some(fetch);
+        // Gives a fetch that ignored the deletion the time to verify the files.
+        std::thread::park_timeout(Duration::from_millis(100));
+        fs::remove_dir_all(dir)
+    };
+    let later = Instant::now() + RETENTION;
+    node.cache.evict(&DesiredState::default(), later, delete);
+
+    let dir = fetched.into_inner().unwrap().await.unwrap();
+    assert_eq!(fs::read(dir.join(FILES[1])).unwrap(), b"first");
+}
+
+#[tokio::test]
+async fn frozen_data_directories_give_every_adapter_and_the_weights() {
+    let node = TestNode::start(None).await;
+    for version in [0, 1] {
+        let sample = starling_golden::stored_sample("data-dir", version);
+        let path = sample.path().join("desired-state.json");
+        let (state, is_writer) = DesiredStore::peek(&path).unwrap();
+        let stored: serde_json::Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
+        assert!(is_writer);
+        assert_eq!(serde_json::to_value(&state).unwrap(), stored["state"]);
+        assert_eq!(Vec::from_iter(state.adapters.keys()), ["law", "private"]);
+
+        let cache = AdapterCache::new(&node.mesh, sample.path().join("adapters"), None);
+        for (name, adapter) in &state.adapters {
+            let dir = cache.fetch(adapter.digest.clone(), None).await.unwrap();
+            let files = FILES.map(|file| fs::read_to_string(dir.join(file)).unwrap());
+            assert_eq!(files, ["{}", name.as_str()]);
+        }
+    }
 }

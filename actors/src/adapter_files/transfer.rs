@@ -24,7 +24,9 @@ pub(super) fn serve(mesh: &CoreMesh, root: PathBuf) {
             }
 
             let unreadable = |error: io::Error| RpcError::unavailable(error.to_string());
-            let file = File::open(path).map_err(unreadable)?;
+            let opened = spawn_blocking(move || File::open(path)).await;
+            let file = opened.unwrap_or_else(|error| Err(error.into()));
+            let file = file.map_err(unreadable)?;
             Ok(stream::try_unfold(file, next_chunk).map_err(unreadable))
         }
     });
@@ -45,7 +47,8 @@ pub(super) async fn pull(
         let request = (digest.to_owned(), name.to_owned());
         let mut chunks = client.stream(&request).await.map_err(io::Error::other)?;
 
-        let mut file = File::create(to.join(name))?;
+        let path = to.join(name);
+        let mut file = spawn_blocking(move || File::create(path)).await??;
         while let Some(chunk) = chunks.next().await {
             let chunk = chunk.map_err(io::Error::other)?;
             file = spawn_blocking(move || file.write_all(&chunk).map(|()| file)).await??;

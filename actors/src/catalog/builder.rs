@@ -151,7 +151,8 @@ fn add_engine(
     let engine = match status {
         Some(status) => CatalogEngine {
             epoch: status.epoch,
-            is_down: status.phase == WorkerPhase::Down,
+            // A request that hangs engines moves on at the stall, long before they are down.
+            is_down: status.phase == WorkerPhase::Down || status.is_stalled,
             is_in_process: status.is_in_process,
         },
         // A missing status is no evidence of a crash.
@@ -211,7 +212,7 @@ fn add_worker(
         incarnation: view.record.incarnation,
         limits: capabilities.limits.clone(),
         role: status.role,
-        suspect: routable == Routability::LastResort,
+        suspect: routable == Routability::LastResort || status.is_stalled,
         attributes: Arc::new(WorkerAttributes { labels, status }),
     };
 

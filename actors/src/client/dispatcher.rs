@@ -21,7 +21,6 @@ use starling_cluster::transport::stream::{
 };
 use starling_ids::{AttemptId, Incarnation, WorkerId};
 use starling_metrics::Metric;
-use starling_protocol::constraints::REVISION_LABEL;
 use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
@@ -44,6 +43,7 @@ use super::error_classification::{
 };
 use super::route_request::{RouteRequestBuilder, selection_key};
 use super::routing::{ReservationGuard, WorkerAssignment, assign_locally, route};
+use super::stall::find_avoidable_stall;
 use super::state::ClientState;
 use super::weights_pin::{PinStatus, WeightsPin};
 use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
@@ -539,6 +539,20 @@ impl RequestDispatcher {
             && (can_fail_over(error) || failure_kind(error) == Some(FailureKind::Invalid))
     }
 
+    /// Returns the error with which to leave a stalled engine. A request that could not fail over
+    /// stays, because the engine may resume.
+    pub(super) fn check_stall(&self, attempt: &Attempt) -> Option<StreamError> {
+        let catalog = self.client.catalog_cache.catalog();
+        let model = catalog.models.get(&self.route_request.model)?;
+        let error = find_avoidable_stall(attempt, model, &self.route_request.constraints)?;
+
+        let has_failovers_left = self.num_failovers < MAX_FAILOVERS
+            && self.num_untracked_losses < MAX_UNTRACKED_LOSSES
+            && (self.losses_without_progress < MAX_FAILOVERS_WITHOUT_PROGRESS
+                || attempt.output.is_decoding());
+        (has_failovers_left && self.can_resume(&error)).then_some(error)
+    }
+
     fn can_restart(&self) -> bool {
         self.route_request.kind.is_buffered
             && !self.spec.partial_outputs.is_empty()
@@ -897,15 +911,13 @@ impl RequestDispatcher {
     /// Matching on the model card is not enough, because two revisions of a custom model may have
     /// identical cards.
     fn pin_revision(&mut self, worker: &WorkerId) {
-        let catalog = self.client.catalog_cache.catalog();
-        if let Some(model) = catalog.models.get(&self.route_request.model)
-            && let Ok(index) = model.workers.binary_search_by(|other| other.id.cmp(worker))
+        // Unlike the catalog, service discovery also lists a worker that has just begun to drain.
+        let snapshot = self.client.catalog_cache.mesh().snapshot();
+        if let Some(node) = snapshot.node(&worker.node)
+            && node.record.is_complete()
         {
-            self.route_request.constraints.revision = model.workers[index]
-                .attributes
-                .labels
-                .get(REVISION_LABEL)
-                .cloned();
+            let constraints = &mut self.route_request.constraints;
+            constraints.pin_revision(&node.record.labels);
         }
     }
 

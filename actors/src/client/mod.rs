@@ -17,6 +17,7 @@ mod response_stream;
 mod retry_budgets;
 mod route_request;
 mod routing;
+mod stall;
 mod state;
 #[cfg(test)]
 mod test_harness;

@@ -165,7 +165,10 @@ impl ResponseReader {
                 // Keepalive.
                 Some(Ok(bytes)) if bytes.is_empty() => {
                     self.record_pause_if_any();
-                    continue;
+                    match Box::pin(self.leave_stalled_engine()).await {
+                        Ok(()) => continue,
+                        Err(error) => Err(error),
+                    }
                 }
                 Some(Ok(bytes)) => match self.handle_message(&bytes).await {
                     Some(item) => item,
@@ -189,6 +192,17 @@ impl ResponseReader {
             return Some(item);
         }
         None
+    }
+
+    /// Fails over if the engine has stalled and another worker can take the request.
+    async fn leave_stalled_engine(&mut self) -> Result<(), GenerateError> {
+        match self.dispatcher.check_stall(&self.attempt) {
+            Some(error) if self.num_unfinished > 0 => {
+                self.attempt.rx = None;
+                self.fail_over(error).await
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Keeps the gateway's stream idle timeout from ending a stream whose engine is paused.

@@ -320,7 +320,7 @@ mod tests {
     fn adapter_without_a_revision_label_lacks_kv_transfer() {
         let mut spec = spec(vec![7], 1);
         let mut unlabeled = WorkerAttributes::default();
-        unlabeled.status.kv_connector = Some("qualified".to_owned());
+        unlabeled.status.kv_connector = Some("write-back".to_owned());
         let mut labeled = unlabeled.clone();
         labeled.labels.insert(REVISION_LABEL.into(), "1".into());
         assert!(missing_capabilities(&spec, [&unlabeled; 2]).is_empty());

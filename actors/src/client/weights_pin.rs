@@ -120,9 +120,7 @@ impl WeightsPin<'_> {
     /// Excludes the weights before a running update, and those of an engine that has just started.
     fn is_later(&self, catalog: &Catalog, model: &CatalogModel) -> bool {
         let tag = model.card.weights;
-        let is_trained = |worker: &CatalogWorker| {
-            worker.status().weights_epoch != worker.status().startup_weights
-        };
+        let is_trained = |worker: &CatalogWorker| worker.status().has_changed_weights();
 
         // With the same card, only the adapter has changed.
         model.card == *self.card

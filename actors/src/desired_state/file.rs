@@ -1,11 +1,18 @@
 //! The desired state as a JSON file.
 
-use std::path::Path;
-use std::{fs, io};
+use std::io;
+use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
-use starling_platform::fs::write_atomic;
+use starling_cluster::mesh::WeakMesh;
 use starling_protocol::desired_state::DesiredState;
+
+use crate::versioned_file;
+
+/// Version 0 lacks only the version field, which the next save adds.
+const VERSION: u32 = 1;
+/// The file's name in `starling status`.
+pub(super) const STORE_NAME: &str = "desired-state";
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct SavedState {
@@ -14,30 +21,41 @@ pub(super) struct SavedState {
     pub(super) writer_id: Option<u64>,
 }
 
-pub(super) fn read(path: &Path) -> io::Result<SavedState> {
-    match fs::read(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(SavedState::default()),
-        Err(error) => Err(io::Error::other(format!("{}: {error}", path.display()))),
-        saved => saved,
+/// Where a node saves its state, and reports that it cannot.
+#[derive(derive_more::Debug)]
+pub(super) struct StateFile {
+    pub(super) path: PathBuf,
+    #[debug(skip)]
+    pub(super) mesh: WeakMesh,
+}
+
+impl StateFile {
+    pub(super) fn write(&self, saved: &SavedState) -> io::Result<()> {
+        let written = versioned_file::write(&self.path, VERSION, saved)
+            .map_err(|error| io::Error::other(format!("{}: {error}", self.path.display())));
+        if let Some(mesh) = self.mesh.upgrade() {
+            mesh.report_write(STORE_NAME, &written);
+        }
+        written
     }
 }
 
-pub(super) fn write(path: &Path, saved: &SavedState) -> io::Result<()> {
-    write_atomic(path, serde_json::to_vec(saved)?)
+pub(super) fn read(path: &Path) -> io::Result<SavedState> {
+    Ok(versioned_file::read(path, VERSION)?.unwrap_or_default())
 }
 
 #[cfg(test)]
 mod tests {
-    use starling_golden::{Fixtures, json};
+    use std::fs;
+
+    use starling_golden::{Fixtures, Json, json, stored_sample};
     use starling_protocol::weights::{UpdateStage, WeightsSource, WeightsTag};
 
     use super::*;
 
-    #[test]
-    fn golden_desired_state() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("state.json");
-        let state = json!({
+    /// What the frozen samples hold.
+    fn sample_state() -> Json {
+        json!({
             "revision": {"term": 1, "counter": 2, "writer_id": 12},
             "writer": "f",
             "adapters": {"kept": {
@@ -50,7 +68,11 @@ mod tests {
                 "target": {"tag": {"version": 6, "id": 7}, "source": "startup"},
                 "is_rolling": true, "timeout_secs": 8
             }}
-        });
+        })
+    }
+
+    #[test]
+    fn golden_desired_state() {
         let stages = json!(["loading", "failed", "complete"]);
         let checkpoint = json!({"checkpoint": {"path": "/a", "digest": "b"}});
 
@@ -60,27 +82,46 @@ mod tests {
             let tag: WeightsTag = fixtures.positional("tag", json!({"version": 10, "id": 11}));
             fixtures.exact("tag_text", tag.to_string());
             assert_eq!(WeightsTag::parse(&tag.to_string()), Some(tag));
-
-            let state: DesiredState = fixtures.named("state", state);
-            let writer_id = Some(13);
-            let state = SavedState { state, writer_id };
-            write(&path, &state).unwrap();
-            fixtures.readable("file", fs::read(&path).unwrap(), |bytes| {
-                fs::write(&path, bytes).unwrap();
-                assert_eq!(read(&path).unwrap(), state);
-            });
+            fixtures.named::<DesiredState>("state", sample_state());
         });
     }
 
     #[test]
-    fn damaged_or_old_file_is_not_taken_for_an_empty_state() {
+    fn every_version_opens_whole_and_is_saved_as_the_newest() {
+        let newest = stored_sample("desired-state", VERSION);
+        let newest = fs::read_to_string(newest.path().join("desired-state.json")).unwrap();
+
+        for version in 0..=VERSION {
+            let sample = stored_sample("desired-state", version);
+            let path = sample.path().join("desired-state.json");
+            let saved = read(&path).unwrap();
+            assert_eq!(
+                json!(saved),
+                json!({"state": sample_state(), "writer_id": 13})
+            );
+
+            versioned_file::write(&path, VERSION, &saved).unwrap();
+            assert_eq!(fs::read_to_string(&path).unwrap(), newest);
+        }
+    }
+
+    #[test]
+    fn damaged_or_newer_file_is_not_taken_for_an_empty_state() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state.json");
         assert_eq!(read(&path).unwrap(), SavedState::default());
 
-        for text in ["{", r#"{"adapters": {}, "weights": {}}"#] {
+        for (text, remedy) in [
+            ("{", "delete it"),
+            (r#"{"adapters": {}, "weights": {}}"#, "delete it"),
+            (r#"{"state": [], "version": 2}"#, "upgrade this node"),
+        ] {
             fs::write(&path, text).unwrap();
-            assert!(read(&path).unwrap_err().to_string().contains("state.json"));
+            let error = read(&path).unwrap_err().to_string();
+            assert!(
+                error.contains("state.json") && error.contains(remedy),
+                "{error}"
+            );
         }
     }
 }

@@ -1,20 +1,23 @@
 //! Replicates the [`DesiredState`] from its writer to every node, each of which keeps it on disk.
 //!
 //! The writer pushes each change to all members. Each node also publishes its [`Revision`], and
-//! pulls the state of a member with a greater one.
+//! pulls the state of a member with a greater one. A state that only a data directory vouches for
+//! may be that of an earlier cluster, so the member that pulls it may have it discarded instead.
 
 mod file;
 
-use std::io;
-use std::path::PathBuf;
-use std::sync::Arc;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use std::{fs, io};
 
+use futures::future::BoxFuture;
 use futures::{StreamExt, stream};
 use itertools::Itertools;
 use parking_lot::Mutex;
 use rand::seq::IndexedRandom;
+use serde::{Deserialize, Serialize};
 use starling_cluster::discovery::{NodeState, Snapshot};
 use starling_cluster::mesh::{Extension, Mesh};
 use starling_cluster::transport::stream::RpcError;
@@ -25,14 +28,39 @@ use starling_protocol::endpoints;
 use starling_protocol::status::NodeStatus;
 use starling_sdk::Endpoint;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{MissedTickBehavior, interval, sleep};
 
-use self::file::SavedState;
+use self::file::{STORE_NAME, SavedState, StateFile};
 use crate::node_status::update_node_status;
 
 const MAX_CONCURRENT_PUSHES: usize = 64;
 const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Decides whether the state that a member has restored is from another cluster.
+pub(crate) type ForeignCheck =
+    for<'a> fn(&'a Mesh, &'a NodeId, &'a DesiredState) -> BoxFuture<'a, bool>;
+
+/// What has become of the state that the node found in its file.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Restoration {
+    /// There was none, or the cluster shares it.
+    #[default]
+    Settled,
+    /// No other member has been seen with its writer's ID.
+    Unconfirmed,
+    /// It was from an earlier cluster.
+    Discarded,
+}
+
+/// The answer to a pull.
+#[derive(Debug, Serialize, Deserialize)]
+struct Offer {
+    state: DesiredState,
+    /// See [`Restoration::Unconfirmed`].
+    is_unconfirmed: bool,
+}
 
 /// This node's copy of the desired state. [`Mesh::extension`] returns it.
 #[derive(Debug, Default)]
@@ -41,26 +69,49 @@ pub struct DesiredStore {
     /// See [`SavedState::writer_id`].
     writer_id: Mutex<Option<u64>>,
     has_pulled: AtomicBool,
+    restoration: Mutex<Restoration>,
+    is_foreign: OnceLock<ForeignCheck>,
     /// Locked while the file is written.
-    path: Mutex<Option<PathBuf>>,
+    file: Mutex<Option<StateFile>>,
 }
 
 impl Extension for DesiredStore {}
 
 impl DesiredStore {
     /// Loads the file at `path`, if it exists, and serves the state to other nodes.
-    pub(crate) fn open(mesh: &Mesh, path: Option<PathBuf>) -> io::Result<Arc<Self>> {
+    pub(crate) fn open(
+        mesh: &Mesh,
+        path: Option<PathBuf>,
+        is_foreign: ForeignCheck,
+    ) -> io::Result<Arc<Self>> {
         let store = mesh.extension::<Self>();
+        store.is_foreign.get_or_init(|| is_foreign);
         if let Some(path) = path {
             let saved = file::read(&path)?;
-            store.adopt(saved.state);
+            if store.adopt(saved.state) {
+                *store.restoration.lock() = Restoration::Unconfirmed;
+            }
             *store.writer_id.lock() = saved.writer_id;
-            *store.path.lock() = Some(path);
+            let mesh = mesh.downgrade();
+            *store.file.lock() = Some(StateFile { path, mesh });
         }
 
         let reader = store.clone();
-        pull_endpoint(mesh)
-            .serve_unlisted(move |()| std::future::ready(Ok(DesiredState::clone(&reader.get()))));
+        pull_endpoint(mesh).serve_unlisted(move |()| {
+            std::future::ready(Ok(Offer {
+                state: DesiredState::clone(&reader.get()),
+                is_unconfirmed: reader.is_unconfirmed(),
+            }))
+        });
+        let holder = store.clone();
+        discard_endpoint(mesh).serve_unlisted(move |writer_id| {
+            let store = holder.clone();
+            async move {
+                let discarded = spawn_blocking(move || store.discard(writer_id)).await;
+                let discarded = discarded.unwrap_or_else(|error| Err(error.into()));
+                discarded.map_err(|error| RpcError::unavailable(error.to_string()))
+            }
+        });
         let replica = store.clone();
         push_endpoint(mesh).serve_unlisted(move |(revision, change)| {
             let store = replica.clone();
@@ -75,6 +126,34 @@ impl DesiredStore {
             }
         });
         Ok(store)
+    }
+
+    /// Returns the state in the file at `path`, and whether the file is that of its writer.
+    pub(crate) fn peek(path: &Path) -> io::Result<(DesiredState, bool)> {
+        let saved = file::read(path)?;
+        let is_writer = saved.writer_id == Some(saved.state.revision.writer_id);
+        Ok((saved.state, is_writer))
+    }
+
+    /// Renames the file at `path`, whose state is from an earlier cluster.
+    pub(crate) fn set_aside(&self, path: &Path, revision: Revision) -> io::Result<()> {
+        let backup = path.with_extension(format!("{:x}.json", revision.writer_id));
+        fs::rename(path, &backup)?;
+        *self.restoration.lock() = Restoration::Discarded;
+        tracing::warn!(
+            backup = %backup.display(),
+            "ignoring the adapters and weight updates that this node saved in an earlier cluster; to impose them, restore the file and pass --label writer=yes"
+        );
+        Ok(())
+    }
+
+    /// Returns whether this node has set aside the state of an earlier cluster.
+    pub(crate) fn has_discarded(&self) -> bool {
+        *self.restoration.lock() == Restoration::Discarded
+    }
+
+    fn is_unconfirmed(&self) -> bool {
+        *self.restoration.lock() == Restoration::Unconfirmed
     }
 
     /// Returns the current state.
@@ -125,13 +204,17 @@ impl DesiredStore {
         Ok(())
     }
 
-    /// Publishes the revision and pulls newer states, until the node stops.
+    /// Publishes the revision, pulls newer states and repeats failed saves, until the node stops.
     pub(crate) async fn replicate(self: Arc<Self>, mesh: Mesh) {
         let mut directory = mesh.watch();
         let mut changes = self.watch();
         changes.mark_changed();
+        let mut save_retries = interval(SAVE_RETRY_INTERVAL);
+        save_retries.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
+            // Reporting a failed save changes the directory, which ends the wait below.
+            let is_unsaved = mesh.local_record().write_errors.contains_key(STORE_NAME);
             tokio::select! {
                 biased;
                 Ok(()) = changes.changed() => {
@@ -143,11 +226,13 @@ impl DesiredStore {
                         status.is_writer = is_writer;
                     });
                 }
+                _ = save_retries.tick(), if is_unsaved => self.save_copy().await,
                 changed = directory.changed() => if changed.is_err() {
                     return;
                 },
             }
 
+            self.confirm(&mesh);
             if let Err(error) = self.pull(&mesh).await {
                 tracing::debug!(%error, "failed to pull the desired state");
                 sleep(RETRY_DELAY).await;
@@ -163,9 +248,8 @@ impl DesiredStore {
 
         let client = pull_endpoint(mesh).client().on_node(&node);
         let result = match client.deadline(CALL_TIMEOUT).unary(&()).await {
-            Ok(state) if state.revision > self.get().revision => {
-                self.follow(state).await;
-                Ok(())
+            Ok(offer) if offer.state.revision > self.get().revision => {
+                self.consider(mesh, &node, offer).await
             }
             // The member has restarted without its state, or a push has come first.
             Ok(_) => {
@@ -181,8 +265,70 @@ impl DesiredStore {
         result
     }
 
+    /// Follows the newer state that `node` offers, unless it is from another cluster.
+    async fn consider(
+        self: &Arc<Self>,
+        mesh: &Mesh,
+        node: &NodeId,
+        offer: Offer,
+    ) -> Result<(), RpcError> {
+        let Offer {
+            state,
+            is_unconfirmed,
+        } = offer;
+        if is_unconfirmed
+            && state.revision.writer_id != self.get().revision.writer_id
+            && let Some(is_foreign) = self.is_foreign.get()
+            && is_foreign(mesh, node, &state).await
+        {
+            let client = discard_endpoint(mesh).client().on_node(node);
+            client
+                .deadline(CALL_TIMEOUT)
+                .unary(&state.revision.writer_id)
+                .await?;
+        } else {
+            self.follow(state).await;
+        }
+        Ok(())
+    }
+
+    fn confirm(&self, mesh: &Mesh) {
+        if !self.is_unconfirmed() {
+            return;
+        }
+
+        let writer_id = self.get().revision.writer_id;
+        let snapshot = mesh.snapshot();
+        let peers = snapshot
+            .nodes
+            .iter()
+            .filter(|view| view.record.node != *mesh.node());
+        let is_shared = peers
+            .filter_map(|view| NodeStatus::decode(&view.record.status).ok()?.desired_state)
+            .any(|revision| revision.writer_id == writer_id);
+        let mut restoration = self.restoration.lock();
+        if is_shared && *restoration == Restoration::Unconfirmed {
+            *restoration = Restoration::Settled;
+        }
+    }
+
+    /// Starts over without the unconfirmed state of `writer_id`, which a member has found foreign.
+    fn discard(&self, writer_id: u64) -> io::Result<()> {
+        let file = self.file.lock();
+        let revision = self.get().revision;
+        if revision.writer_id != writer_id || !self.is_unconfirmed() {
+            return Ok(());
+        }
+
+        file.iter()
+            .try_for_each(|file| self.set_aside(&file.path, revision))?;
+        *self.writer_id.lock() = None;
+        self.state.send_replace(Arc::default());
+        Ok(())
+    }
+
     fn save_as_writer(&self, state: DesiredState, is_promotion: bool) -> io::Result<()> {
-        let path = self.path.lock();
+        let file = self.file.lock();
         let replaced = || io::Error::other("another node has become the writer");
         // A change on top of a successor's state would give both nodes the same ID.
         if !is_promotion && !self.is_writer() {
@@ -191,7 +337,7 @@ impl DesiredStore {
 
         let writer_id = Some(state.revision.writer_id);
         let saved = SavedState { state, writer_id };
-        path.iter().try_for_each(|path| file::write(path, &saved))?;
+        file.iter().try_for_each(|file| file.write(&saved))?;
 
         *self.writer_id.lock() = writer_id;
         self.adopt(saved.state).then_some(()).ok_or_else(replaced)
@@ -204,7 +350,9 @@ impl DesiredStore {
         message: &(Revision, Change),
     ) -> Result<(), RpcError> {
         let client = push_endpoint(mesh).client().on_node(node);
-        if client.deadline(CALL_TIMEOUT).unary(message).await? {
+        let is_applied = client.deadline(CALL_TIMEOUT).unary(message).await?;
+        // Only a pull checks where a state is from.
+        if is_applied || self.is_unconfirmed() {
             return Ok(());
         }
 
@@ -260,24 +408,40 @@ impl DesiredStore {
             );
         }
 
+        self.save_copy().await;
+    }
+
+    /// Saves the current state. The file reports a failure.
+    async fn save_copy(self: &Arc<Self>) {
         let store = self.clone();
         let save = spawn_blocking(move || {
             // Reading under the lock keeps an older state from overwriting a newer one.
-            let path = store.path.lock();
+            let file = store.file.lock();
             let saved = SavedState {
                 state: DesiredState::clone(&store.get()),
                 writer_id: *store.writer_id.lock(),
             };
-            path.iter().try_for_each(|path| file::write(path, &saved))
+            file.iter().try_for_each(|file| file.write(&saved))
         });
         if let Err(error) = save.await.unwrap_or_else(|error| Err(error.into())) {
-            tracing::error!(%error, "failed to save the desired state; check --data-dir");
+            tracing::debug!(%error, "failed to save the desired state; it will be saved again");
         }
     }
 }
 
-fn pull_endpoint(mesh: &Mesh) -> Endpoint<(), DesiredState> {
+/// Returns whether the member `node` has read its file, and knows of no change.
+pub(crate) async fn is_empty_on(mesh: &Mesh, node: &NodeId) -> bool {
+    let client = pull_endpoint(mesh).client().on_node(node);
+    let offer = client.deadline(CALL_TIMEOUT).unary(&()).await;
+    offer.is_ok_and(|offer| offer.state.writer.is_none())
+}
+
+fn pull_endpoint(mesh: &Mesh) -> Endpoint<(), Offer> {
     Endpoint::new(mesh, endpoints::desired_state("pull"))
+}
+
+fn discard_endpoint(mesh: &Mesh) -> Endpoint<u64, ()> {
+    Endpoint::new(mesh, endpoints::desired_state("discard"))
 }
 
 fn push_endpoint(mesh: &Mesh) -> Endpoint<(Revision, Change), bool> {

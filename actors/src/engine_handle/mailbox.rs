@@ -9,8 +9,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::command::EngineCommand;
 
-/// Commands that may wait for the engine, not counting those that release something.
-const MAX_QUEUED_COMMANDS: usize = 1_024;
+/// Commands that may wait for the engine, not counting those that release something. A burst may
+/// submit as many requests as a worker can have.
+const MAX_QUEUED_COMMANDS: usize = 16_384;
 
 #[derive(Debug)]
 pub(crate) enum WorkerMsg {

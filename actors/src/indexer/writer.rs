@@ -301,7 +301,7 @@ impl IndexWriter {
         if std::mem::replace(&mut self.precision, stats.precision) != stats.precision {
             tracing::warn!(
                 max_error = stats.precision.max_error(),
-                "the KV index changed its precision to fit its memory budget; see docs/guides/operate/scaling.md"
+                "the KV index changed its precision to fit its memory budget, which is an eighth of the node's memory; give the router more memory for more precise cache hits"
             );
         }
     }

@@ -180,6 +180,10 @@ fn observe_worker(
     let report = status.and_then(|status| status.report);
     let report = report.as_ref().map(|(_, report)| report);
     let load = report.map(|report| report.load).unwrap_or_default();
+    // A server reports a learned batch size only while it is full, and otherwise an upper bound.
+    let advertised = worker.limits.max_num_seqs;
+    let reported = load.capacity.and_then(|capacity| capacity.max_num_seqs);
+    let max_num_seqs = reported.map_or(advertised, |size| size.min(advertised.max(load.running)));
 
     WorkerObservation {
         id: worker.id.clone(),
@@ -189,7 +193,7 @@ fn observe_worker(
         healthy: is_healthy && report.is_some() && !worker.suspect,
         removable,
         rates: report.and_then(|report| report.rates),
-        max_num_seqs: worker.limits.max_num_seqs,
+        max_num_seqs,
         max_num_batched_tokens: worker.limits.max_num_batched_tokens,
         blocks: worker.limits.kv_blocks,
         blocks_pinned: load.blocks_pinned,

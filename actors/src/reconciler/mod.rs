@@ -7,6 +7,7 @@
 mod adapters;
 mod device_sharing;
 mod engine;
+pub(crate) mod foreign_state;
 pub mod operator;
 mod plan;
 mod probe;
@@ -14,6 +15,7 @@ mod rpc;
 mod sleep_plan;
 mod weights;
 pub mod writer;
+pub(crate) mod writer_wait;
 
 use std::sync::Arc;
 

@@ -41,7 +41,7 @@ impl EngineCall {
         match self {
             Self::TryAdapter(name, adapter) => {
                 let name = versioned_name(&name, &adapter.digest);
-                match engine.adapters.acquire(&name, Some(adapter)).await {
+                match engine.adapters.acquire(&name, 0, Some(adapter)).await {
                     Ok(_lease) => {
                         probe::check_adapter(&engine.workers[0], &name).await?;
                         Ok(String::new())

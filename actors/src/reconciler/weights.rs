@@ -162,6 +162,11 @@ impl WeightsReconciler<'_> {
                 self.hold_or_restart();
                 Ok(())
             }
+            // The engine has the weights of an earlier cluster's update.
+            None if engine.store.has_discarded() && engine.tag() != WeightsTag::default() => {
+                self.publish(Some(Hold::Stale));
+                engine.declare(WeightsTag::UNKNOWN).await
+            }
             None => self.serve().await,
         }
     }

@@ -27,8 +27,10 @@ use super::plan::{self, ProgressTimer, WorkerProgress};
 use crate::desired_state::DesiredStore;
 use crate::worker::adapters::AdapterFiles;
 
-/// With `yes`, a node is preferred as the first writer. With `no`, only a promotion makes it one.
-const WRITER_LABEL: &str = "writer";
+/// With `yes`, a node is preferred as the first writer. With `no`, it never becomes the writer,
+/// because its data directory does not last.
+pub(super) const WRITER_LABEL: &str = "writer";
+const DURABLE_WRITER_REMEDY: &str = "start a node with a persistent --data-dir and --label writer=yes; with the Helm chart, set stateVolume";
 /// Bounds the mailbox.
 const MAX_QUEUED_REQUESTS: usize = 64;
 /// Covers the download of an adapter.
@@ -85,9 +87,9 @@ pub(super) async fn commit(mesh: &Mesh, change: Change) -> Result<(), RpcError> 
         .as_ref()
         .or_else(|| select_first_writer(&snapshot));
     let writer = writer.ok_or_else(|| {
-        RpcError::unavailable(
-            "no running node may become the writer; start the one with the label writer=yes",
-        )
+        RpcError::unavailable(format!(
+            "nothing has changed, because no running node may store adapters and weight updates; {DURABLE_WRITER_REMEDY}"
+        ))
     })?;
     send(mesh, writer, Request::Commit(change)).await
 }
@@ -129,12 +131,6 @@ fn select_first_writer(snapshot: &Snapshot) -> Option<&NodeId> {
         // The SDK's members publish no role, and run no writer.
         .filter(|view| !view.record.roles.is_empty())
         .map(|view| &view.record);
-    let has_label = |record: &NodeRecord, value: &str| {
-        record
-            .labels
-            .get(WRITER_LABEL)
-            .is_some_and(|it| it == value)
-    };
 
     let candidates = records.filter(|record| !has_label(record, "no"));
     let first = candidates.min_by_key(|record| {
@@ -147,6 +143,11 @@ fn select_first_writer(snapshot: &Snapshot) -> Option<&NodeId> {
         (std::cmp::Reverse(preference), &record.node)
     });
     first.map(|record| &record.node)
+}
+
+pub(super) fn has_label(record: &NodeRecord, value: &str) -> bool {
+    let label = record.labels.get(WRITER_LABEL);
+    label.is_some_and(|it| it == value)
 }
 
 async fn send(mesh: &Mesh, node: &NodeId, request: Request) -> Result<(), RpcError> {
@@ -247,7 +248,7 @@ impl Writer {
 
     /// A member whose record has not arrived may be the writer, or have a newer state.
     async fn wait_for_records(&self) -> Result<(), RpcError> {
-        let has_record = |view: &NodeView| view.record.version > 0 && !view.record.partial;
+        let has_record = |view: &NodeView| view.record.is_complete();
         let deadline = Instant::now() + JOIN_TIMEOUT;
 
         while !self.mesh.current_snapshot().nodes.iter().all(has_record) {
@@ -262,6 +263,13 @@ impl Writer {
     async fn promote(&self) -> Result<(), RpcError> {
         if self.store.is_writer() {
             return Ok(());
+        }
+
+        if has_label(&self.mesh.local_record(), "no") {
+            let node = self.mesh.node();
+            return Err(RpcError::invalid(format!(
+                "{node} has the label writer=no; {DURABLE_WRITER_REMEDY}"
+            )));
         }
 
         // A writer that runs could acknowledge a change that its successor lacks.

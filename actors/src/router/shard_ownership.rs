@@ -77,7 +77,7 @@ pub(super) fn count_unknown_caches(
         .nodes
         .iter()
         .filter(|it| it.state == NodeState::Alive);
-    let lacks_records = alive.any(|it| it.record.version == 0 || it.record.partial);
+    let lacks_records = alive.any(|it| !it.record.is_complete());
 
     let catalog = catalog_cache.catalog();
     if is_isolated || lacks_records || !catalog.missing_cards.is_empty() {

@@ -8,6 +8,7 @@
 //! ├─ workers/transfer     the TCP server for KV transfers
 //! ├─ workers/transfer-0-R KV copies on rank R of an external engine, or in the pool (R = pool-0)
 //! ├─ workers/reconciler   changes the engine's adapters and weights
+//! ├─ workers/training-run holds back an engine that lacks its trainer's weights
 //! ├─ workers/0            one engine per worker
 //! └─ workers/N
 //! router                  supervisor, on router nodes
@@ -24,7 +25,7 @@ mod dynamic_workers;
 #[cfg(test)]
 mod tests;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,6 +62,7 @@ use crate::worker::adapters::AdapterFiles;
 use crate::worker::admin::register_admin_ops;
 use crate::worker::config::{EngineOptions, WorkerConfig};
 use crate::worker::context::WorkerContext;
+use crate::worker::training_run::TrainingRun;
 use crate::worker::{self, wait_drained};
 
 /// Selects and configures the actors that a node runs.
@@ -92,6 +94,8 @@ pub struct NodeOptions {
     pub expects_peers: bool,
     /// The file that keeps the desired state across restarts.
     pub desired_state_file: Option<PathBuf>,
+    /// The file that records that a trainer has changed the engine's weights.
+    pub training_file: Option<PathBuf>,
     /// Provides registered adapters. With `None`, the workers ignore the desired state.
     pub adapter_files: Option<Arc<dyn AdapterFiles>>,
 }
@@ -106,8 +110,11 @@ pub enum NodeError {
     #[error("failed to publish the tokenizer bundle; see the log for details")]
     Bundle,
     /// The saved desired state is unreadable.
-    #[error("{0}; delete the file to take the adapters and weight updates from the other nodes")]
+    #[error("adapters and weight updates: {0}")]
     DesiredState(std::io::Error),
+    /// The record of a training run is unreadable.
+    #[error("training run: {0}")]
+    TrainingRun(std::io::Error),
 }
 
 /// The inference actors of one node. They keep running after a drop; call [`Node::stop`] to stop
@@ -132,8 +139,8 @@ impl Node {
     /// Starts the configured actors under the mesh's root supervisor. Use [`Node::ready`] to wait
     /// for the engines and the router's index.
     pub async fn start(mesh: &Mesh, options: NodeOptions) -> Result<Self, NodeError> {
-        let store = DesiredStore::open(mesh, options.desired_state_file.clone())
-            .map_err(NodeError::DesiredState)?;
+        let store = open_desired_state(mesh, options.desired_state_file.as_deref());
+        let store = Box::pin(store).await.map_err(NodeError::DesiredState)?;
         let catalog_cache = CatalogCache::new(mesh);
         let index_bytes = options.index_bytes.unwrap_or(usize::MAX);
         let index = options
@@ -160,6 +167,7 @@ impl Node {
         supervisor.add(spec).await?;
 
         if let Some(worker_config) = &options.worker {
+            Box::pin(reconciler::writer_wait::wait_for_state(mesh)).await;
             node.start_workers(worker_config, &options).await?;
         }
         node.dynamic_workers.set_configured(&node.workers);
@@ -195,13 +203,15 @@ impl Node {
         &self.dynamic_workers
     }
 
-    /// Waits until this node's service discovery snapshot lists all of its workers as serving or
-    /// asleep, and its router shard has read the workers' caches.
+    /// Waits until this node's service discovery snapshot lists all of its workers as serving, asleep
+    /// or waiting for a trainer, and its router shard has read the workers' caches.
     pub async fn ready(&self) {
         for worker in &self.workers {
             let endpoint = endpoints::worker_generate(worker.id().index);
             self.wait_for_instance(&endpoint, |lifecycle| {
-                lifecycle >= Lifecycle::Serving || worker.phase() == WorkerPhase::Asleep
+                lifecycle >= Lifecycle::Serving
+                    || worker.phase() == WorkerPhase::Asleep
+                    || worker.awaits_trainer()
             })
             .await;
         }
@@ -323,6 +333,13 @@ impl Node {
             supervisor.add(reconciler::child(engine)).await?;
         }
 
+        let run = TrainingRun::new(&self.workers, options.training_file.clone());
+        if let Some(run) = run.map_err(NodeError::TrainingRun)? {
+            let follow = move || run.clone().follow();
+            let spec = supervised_task("training-run", "training-run", follow);
+            supervisor.add(spec).await?;
+        }
+
         for context in &self.workers {
             supervisor.add(worker::serve(context.clone())).await?;
         }
@@ -385,4 +402,21 @@ impl Node {
         supervisor.add(spec).await?;
         Ok(())
     }
+}
+
+/// Opens the node's copy of the desired state, and brings it up to date before any worker serves.
+async fn open_desired_state(
+    mesh: &Mesh,
+    path: Option<&Path>,
+) -> std::io::Result<Arc<DesiredStore>> {
+    if let Some(path) = path {
+        reconciler::foreign_state::set_aside(mesh, path).await?;
+    }
+
+    let is_foreign = reconciler::foreign_state::is_foreign_offer;
+    let store = DesiredStore::open(mesh, path.map(Path::to_owned), is_foreign)?;
+    if let Err(error) = store.pull(mesh).await {
+        tracing::debug!(%error, "failed to pull the desired state; the replica will retry");
+    }
+    Ok(store)
 }

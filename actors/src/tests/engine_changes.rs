@@ -11,7 +11,7 @@ use futures::StreamExt;
 use futures::future::join_all;
 use starling_cluster::discovery::Instance;
 use starling_cluster::transport::stream::Context;
-use starling_engine::{ConnectorStatus, SequenceError, UnavailableError};
+use starling_engine::{ConnectorLevel, ConnectorStatus, SequenceError, UnavailableError};
 use starling_ids::{RequestId, TokenId};
 use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints;
@@ -207,8 +207,11 @@ async fn late_layout_and_connector_status_are_published_and_withdrawn() {
     let fixture = Fixture::start(1).await;
 
     for (layout, status) in [
-        (Some(7), ConnectorStatus::SelfChecked),
-        (None, ConnectorStatus::Off("why".to_owned())),
+        (Some(7), ConnectorStatus::CHECKING),
+        (
+            None,
+            ConnectorStatus::stepped_down(ConnectorLevel::NoConnector, "why"),
+        ),
     ] {
         fixture
             .model

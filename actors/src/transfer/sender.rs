@@ -490,9 +490,10 @@ impl SlicePreparer {
             sample,
         } = queued;
         let device = self.devices.get(self.plan.pair(&slice)?.source)?.clone();
-        let slot = match self.choice.transport {
-            TransportKind::Ucx => Some(device.acquire_slot(self.choice.path_id).await?),
-            _ => None,
+        let slot = if self.choice.transport == TransportKind::Ucx || device.offer.needs_packing() {
+            Some(device.acquire_slot(self.choice.path_id).await?)
+        } else {
+            None
         };
 
         let step = blocks.as_ref().map_or(0, |blocks| blocks.step());

@@ -1,6 +1,6 @@
 //! Worker and engine options.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use starling_engine::LoadedModel;
 use starling_engine::simulated::TimingModel;
@@ -45,6 +45,8 @@ pub struct EngineOptions {
     pub stall: StallConfig,
     /// Whether the node started the engine, and restarts it on request.
     pub is_managed: bool,
+    /// Why the node started the engine without the KV connector. Set before the engine answers.
+    pub no_connector_reason: Arc<OnceLock<String>>,
     /// Whether responses may continue on new weights, so that an update need not wait for them.
     pub continues_across_weights: bool,
     /// The devices on which the engine takes turns with others.

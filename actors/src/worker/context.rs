@@ -75,7 +75,7 @@ pub struct WorkerContext {
     /// Offload tiers. Each worker has its own disk directory.
     pub(super) tiers: OffloadOptions,
     pub(super) kv_events_disabled: bool,
-    prefix_cache_disabled: bool,
+    pub(super) prefix_cache_disabled: bool,
     pub(super) allow_fault_injection: bool,
     aliases: ModelAliases,
     pub(crate) is_managed: bool,
@@ -121,6 +121,13 @@ impl WorkerContext {
     ) -> Arc<Self> {
         if let Some(disk) = &mut tiers.disk {
             disk.dir.push(format!("worker-{index}"));
+            let store = format!("kv-disk-{index}");
+            let mesh = mesh.downgrade();
+            disk.observer = Some(Arc::new(move |outcome| {
+                if let Some(mesh) = mesh.upgrade() {
+                    mesh.report_write(&store, &outcome);
+                }
+            }));
         }
 
         let faults = (config.engine == SIMULATED_ENGINE).then(FaultSwitch::default);
@@ -136,6 +143,9 @@ impl WorkerContext {
             .collect();
         let mut state = WorkerState::new(config.role, adapters);
         state.continues_across_weights = options.continues_across_weights;
+        if let Some(reason) = options.no_connector_reason.get() {
+            state.omit_connector(reason);
+        }
 
         Arc::new(Self {
             id: WorkerId {
@@ -224,6 +234,17 @@ impl WorkerContext {
     /// Returns whether the managed engine is in an unknown state, which only a restart ends.
     pub fn needs_restart(&self) -> bool {
         self.state().hold() == Some(Hold::Restart)
+    }
+
+    /// Returns whether the worker gets no requests because its weights are unknown or outdated.
+    pub fn lacks_weights(&self) -> bool {
+        self.state().lacks_weights()
+    }
+
+    /// Returns whether the engine is up, and lacks only weights that its trainer must send. Its node
+    /// then counts as ready, because a trainer may wait for that before it sends them.
+    pub fn awaits_trainer(&self) -> bool {
+        self.state().awaits_trainer()
     }
 
     /// Returns whether the engine was started for either prefill or decode, and cannot do both.
@@ -426,11 +447,12 @@ impl InFlightGuard {
     pub(super) fn lease_adapter(
         &self,
         spec: &GenerateSpec,
+        priority: i32,
     ) -> Option<impl Future<Output = Result<(), AdapterError>> + use<>> {
         let versioned = spec.adapter.clone()?;
         let (name, _) = split_versioned(&versioned)?;
         let slots = self.worker.adapter_slots.get()?.clone();
-        if let Some(lease) = slots.try_acquire(&versioned)
+        if let Some(lease) = slots.try_acquire(&versioned, priority)
             && self.worker.state().adapters().contains_key(&versioned)
         {
             self.adapter.get_or_init(|| lease);
@@ -441,14 +463,19 @@ impl InFlightGuard {
         let registered = desired.adapters.get(name).cloned();
         let held = self.adapter.clone();
         Some(async move {
-            let lease = slots.acquire(&versioned, registered).await?;
+            let lease = slots.acquire(&versioned, priority, registered).await?;
             held.get_or_init(|| lease);
             Ok(())
         })
     }
 
-    /// Returns whether the engine waits for its requests to leave before it sleeps or loads weights.
+    /// Returns whether the engine waits for its requests to leave before it sleeps or loads weights,
+    /// or a more urgent request waits for this one's adapter slot.
     pub(super) fn should_preempt(&self) -> bool {
+        if self.adapter.get().is_some_and(AdapterLease::should_preempt) {
+            return true;
+        }
+
         let state = self.worker.state.borrow();
         match state.hold() {
             Some(Hold::Asleep) => true,

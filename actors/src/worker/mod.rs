@@ -26,6 +26,7 @@ pub(crate) mod state;
 mod structured_output;
 #[cfg(test)]
 mod tests;
+pub(crate) mod training_run;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -159,6 +160,11 @@ impl WorkerResources {
 
         let handle = KvPoolHandle::new(info, self.engine.clone(), endpoint, worker.agent.clone());
         self._kv_pool = Some((worker.kv_pool.install(Arc::new(handle)), guard));
+
+        // A server gets its pool from its KV connector, which is checked while the worker serves.
+        if worker.state().is_engine_available() && !self.is_warming_cache {
+            self.warm_cache();
+        }
     }
 
     fn set_engine_cache(&mut self, cache: Option<Arc<EngineCache>>) {

@@ -112,6 +112,15 @@ impl<R> RequestTable<R> {
             .map_or(0, |entry| entry.num_output_tokens)
     }
 
+    /// Moves the deltas of requests without output to the front, so that a first token does not wait
+    /// until the rest of its step has been sent. Each request's deltas keep their order.
+    pub(crate) fn put_first_tokens_first(&self, deltas: &mut [SequenceDelta]) {
+        deltas.sort_by_cached_key(|delta| {
+            let sequence = self.sequences.get(&delta.id);
+            sequence.is_some_and(|(key, _)| self.num_output_tokens(*key) > 0)
+        });
+    }
+
     pub(crate) fn get_mut(&mut self, key: EngineRequestId) -> Option<&mut R> {
         self.requests.get_mut(&key).map(|entry| &mut entry.request)
     }
@@ -204,6 +213,27 @@ mod tests {
         assert!(last(table.apply(delta(ids[0], Some(FinishReason::Length)))));
         assert_eq!(table.remove(EngineRequestId(1)), Some(((), Vec::new())));
         assert_eq!(table.len(), 0);
+    }
+
+    #[test]
+    fn first_tokens_overtake_only_other_requests() {
+        let mut table = RequestTable::new();
+        let [old, new] = [1, 2].map(|key| table.insert(EngineRequestId(key), 0..1, ())[0]);
+        table
+            .requests
+            .get_mut(&EngineRequestId(1))
+            .unwrap()
+            .num_output_tokens = 1;
+        let stop = Some(FinishReason::Stop);
+        let mut deltas = [(old, None), (new, None), (old, stop), (new, stop)]
+            .map(|(id, finish)| delta(id, finish));
+
+        table.put_first_tokens_first(&mut deltas);
+
+        assert_eq!(
+            deltas.map(|delta| (delta.id, delta.finish)),
+            [(new, None), (new, stop), (old, None), (old, stop)]
+        );
     }
 
     #[test]

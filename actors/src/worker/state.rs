@@ -1,20 +1,23 @@
 //! The state machine that decides a worker's phase, what it serves and what it publishes.
 
+use std::collections::BTreeSet;
 use std::ops::Deref;
 use std::sync::Arc;
 
 use starling_cluster::discovery::Lifecycle;
-use starling_engine::{ConnectorStatus, EngineIdentity, UnavailableError};
+use starling_engine::{ConnectorLevel, ConnectorStatus, EngineIdentity, UnavailableError};
 use starling_protocol::adapters::is_on_demand;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{Capabilities, LoraAdapters, ModelVersion};
 use starling_protocol::phase::WorkerPhase;
 use starling_protocol::status::WorkerStatus;
-use starling_protocol::weights::{ProbeOutput, UpdateStage, WeightsTag};
+use starling_protocol::weights::{ProbeOutput, UpdateStage, WeightsTag, is_same_base};
 
 /// Maximum length of a text in the worker's status.
 const MAX_TEXT_BYTES: usize = 1_024;
+
+const STALL_REASON: &str = "the engine makes no progress, so it gets only requests that no other worker can take; it may be compiling a kernel";
 
 /// An engine's capabilities with the version of their model card.
 #[derive(Debug, PartialEq, Eq)]
@@ -85,9 +88,13 @@ pub(crate) enum StateEvent {
     Reconciled(ReconcileStatus),
     /// An operator has asked for the start-up weights, which the engine has.
     WeightsReset,
+    /// Lists the start-up weights from which the training run has moved on; `None` if unknown.
+    TrainedFrom(BTreeSet<Option<String>>),
     /// Calibration and cache warm-up have ended.
     WarmedUp,
     SetRole(WorkerRole),
+    /// The server has gone silent, or has recovered.
+    SetStalled(bool),
     /// Starts or ends a drain during which service discovery lists the worker as warming.
     SetSuspended(bool),
     /// Advances the drain to this stage, unless it is further along.
@@ -133,10 +140,14 @@ pub(crate) struct WorkerState {
     drain: Option<DrainStage>,
     is_scaling_down: bool,
     is_suspended: bool,
+    /// Whether the server is silent. The worker stays routable, as a last resort.
+    pub(crate) is_stalled: bool,
     /// Whether the node has opted in to responses that span several weights.
     pub(crate) continues_across_weights: bool,
-    /// Whether the engine has restarted without the weights that its trainer had sent.
+    /// Whether the engine has started without the weights that its trainer has sent.
     has_lost_weights: bool,
+    /// See [`StateEvent::TrainedFrom`].
+    trained_from: BTreeSet<Option<String>>,
     /// Number of times the actor has started in this process.
     pub(crate) epoch: u64,
 }
@@ -157,8 +168,10 @@ impl WorkerState {
             drain: None,
             is_scaling_down: false,
             is_suspended: false,
+            is_stalled: false,
             continues_across_weights: false,
             has_lost_weights: false,
+            trained_from: BTreeSet::new(),
             epoch: 0,
         }
     }
@@ -174,9 +187,11 @@ impl WorkerState {
             StateEvent::Engine(report) => self.apply_report(*report),
             StateEvent::Reconciled(status) => self.reconciled = Some(status),
             StateEvent::WeightsReset => self.has_lost_weights = false,
+            StateEvent::TrainedFrom(bases) => self.trained_from = bases,
             StateEvent::WarmedUp if self.is_warming_up() => self.engine = EngineStatus::Ready,
             StateEvent::WarmedUp => {}
             StateEvent::SetRole(role) => self.role = role,
+            StateEvent::SetStalled(is_stalled) => self.is_stalled = is_stalled,
             StateEvent::SetSuspended(is_suspended) => self.is_suspended = is_suspended,
             StateEvent::Drain(stage) => self.drain = self.drain.max(Some(stage)),
             StateEvent::DrainForRemoval => {
@@ -199,7 +214,7 @@ impl WorkerState {
                 let phase = match reason {
                     UnavailableError::Paused => WorkerPhase::Paused,
                     UnavailableError::Asleep => WorkerPhase::Asleep,
-                    // Identifying the weights and registering the connector are also part of a
+                    // Identifying the weights and awaiting the connector are also part of a
                     // start, which ends with a warm-up.
                     UnavailableError::Updating | UnavailableError::ConnectorPending
                         if !was_down =>
@@ -219,11 +234,24 @@ impl WorkerState {
         if let Some(identity) = report.identity {
             let was_trained = self.identity.trainer_version.is_some();
             self.has_lost_weights |= self.continues_across_weights && was_down && was_trained;
-            self.has_lost_weights &=
-                identity.trainer_version.is_none() && self.weights_tag() == WeightsTag::default();
             self.identity = identity;
         }
-        self.connector = report.connector;
+
+        // The start-up weights are known only once the engine is up.
+        if was_down && !matches!(self.engine, EngineStatus::Unavailable(WorkerPhase::Down, _)) {
+            let mut bases = self.trained_from.iter();
+            let is_behind = bases.any(|base| is_same_base(base.as_deref(), self.startup_weights()));
+            self.has_lost_weights |= is_behind;
+        }
+        self.has_lost_weights &=
+            self.identity.trainer_version.is_none() && self.weights_tag() == WeightsTag::default();
+        self.connector = report.connector.or(self.connector.take());
+    }
+
+    /// Records why the engine was started without a KV connector.
+    pub(crate) fn omit_connector(&mut self, reason: &str) {
+        let level = ConnectorLevel::NoConnector;
+        self.connector = Some(ConnectorStatus::stepped_down(level, reason));
     }
 
     pub(crate) fn phase(&self) -> WorkerPhase {
@@ -244,6 +272,21 @@ impl WorkerState {
     pub(crate) fn hold(&self) -> Option<Hold> {
         let reconciled = self.reconciled.as_ref().and_then(|status| status.hold);
         reconciled.or(self.has_lost_weights.then_some(Hold::Stale))
+    }
+
+    /// Returns whether the engine's weights are unknown or outdated.
+    pub(crate) fn lacks_weights(&self) -> bool {
+        matches!(self.hold(), Some(Hold::Stale | Hold::Restart))
+    }
+
+    /// Returns whether the engine is up, and lacks only weights that its trainer must send.
+    pub(crate) fn awaits_trainer(&self) -> bool {
+        self.has_lost_weights && self.engine_phase() != WorkerPhase::Down
+    }
+
+    /// Returns whether the engine has weights from a trainer, or waits for them.
+    pub(crate) fn follows_trainer(&self) -> bool {
+        self.identity.trainer_version.is_some() || self.has_lost_weights
     }
 
     /// Returns whether the engine was stopped in place of a sleep.
@@ -406,18 +449,17 @@ impl WorkerState {
     pub(crate) fn status(&self) -> WorkerStatus {
         let reconciled = self.reconciled.clone().unwrap_or_default();
         let connector = self.connector.as_ref().map(ToString::to_string);
+        let stall_reason = self.is_stalled.then(|| STALL_REASON.to_owned());
 
         WorkerStatus {
             phase: self.phase(),
-            phase_reason: self.reason().and_then(status_text),
+            phase_reason: self.reason().or(stall_reason).and_then(status_text),
+            is_stalled: self.is_stalled,
             role: self.role,
             epoch: self.epoch,
             is_scaling_down: self.is_scaling_down,
             kv_connector: connector.and_then(status_text),
-            resumes_output: matches!(
-                self.connector,
-                Some(ConnectorStatus::Qualified | ConnectorStatus::SelfChecked)
-            ),
+            resumes_output: self.connector.iter().any(|it| it.resumes_output),
             codec: self.identity.codec,
             lacks_token_media: self.identity.lacks_token_media,
             model_version: self.version(),
@@ -648,5 +690,31 @@ mod tests {
             "€".repeat(MAX_TEXT_BYTES),
         ))));
         assert!(state.status().phase_reason.unwrap().len() <= MAX_TEXT_BYTES);
+    }
+
+    #[test]
+    fn engine_that_starts_behind_its_training_run_waits_for_the_trainer() {
+        let identified = |version: Option<&str>| {
+            let mut event = report(Ok(()));
+            if let StateEvent::Engine(report) = &mut event {
+                let identity = report.identity.get_or_insert_default();
+                identity.startup_weights = Some("step-0".to_owned());
+                identity.trainer_version = version.map(str::to_owned);
+            }
+            event
+        };
+
+        for (base, is_behind) in [(Some("step-0"), true), (None, true), (Some("other"), false)] {
+            let mut state = WorkerState::new(WorkerRole::Both, LoraAdapters::new());
+            state.apply(StateEvent::TrainedFrom([base.map(str::to_owned)].into()));
+            state.apply(report(Err(UnavailableError::ConnectorPending)));
+            state.apply(identified(None));
+            state.apply(StateEvent::WarmedUp);
+            assert_eq!(state.lacks_weights(), is_behind, "{base:?}");
+            assert_eq!(state.phase() == WorkerPhase::Serving, !is_behind);
+
+            state.apply(identified(Some("step-7")));
+            assert_eq!(state.phase(), WorkerPhase::Serving);
+        }
     }
 }

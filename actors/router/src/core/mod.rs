@@ -123,6 +123,7 @@ impl RouterCore {
             transfer_rate: report.transfer_rate,
             tiers: report.tiers,
             checkpoint_blocks: u32::try_from(checkpoint_blocks).unwrap_or(u32::MAX),
+            capacity: report.load.capacity.unwrap_or_default(),
         };
         if let Some(router) = self.models.router_for_worker(worker) {
             router.update_load(worker, incarnation, load);

@@ -102,7 +102,7 @@ impl ModelRegistry {
         Scheduler::new(router, config, block_size)
     }
 
-    /// Sets a worker's health. If its node is suspected to have failed, the worker stays `Suspect`
+    /// Sets a worker's health. A worker that the catalog lists as suspect stays `Suspect`
     /// regardless of `is_healthy`.
     pub(super) fn update_health(&mut self, worker: &WorkerId, is_healthy: bool) {
         let health = if is_healthy && !self.suspects.contains(worker) {

@@ -31,7 +31,8 @@ fn retain_matching(
     slots: &mut Vec<WorkerSlot>,
 ) {
     let has_taints = ctx.workers.has_taints();
-    let needs_features = constraints.token_media || constraints.parsers.is_some();
+    let needs_features =
+        constraints.token_media || constraints.parsers.is_some() || constraints.lacks_revision;
     if !constraints.is_restricted() && !needs_features && !has_taints {
         return;
     }

@@ -3,9 +3,10 @@
 use crate::mechanisms::MechanismModes;
 use crate::workers::saturation_thresholds::AdmissionThresholds;
 
-/// The default capacity of a queue, and its bounds.
+/// The default capacity of a queue, and its bounds. An engine alone queues any burst, so the least
+/// capacity holds all the requests that a gateway admits by default.
 const CAPACITY_PER_WORKER: usize = 64;
-const MIN_CAPACITY: usize = 1_024;
+const MIN_CAPACITY: usize = 16_384;
 const MAX_CAPACITY: usize = 65_536;
 
 /// The order of requests within a tenant and priority. Ties are FIFO.
@@ -45,7 +46,7 @@ pub struct QueueConfig {
 }
 
 impl QueueConfig {
-    pub(super) fn capacity_for(&self, num_workers: usize) -> usize {
+    pub(crate) fn capacity_for(&self, num_workers: usize) -> usize {
         let default = (CAPACITY_PER_WORKER * num_workers).clamp(MIN_CAPACITY, MAX_CAPACITY);
         self.capacity.unwrap_or(default)
     }

@@ -453,19 +453,16 @@ fn router_that_loses_a_model_returns_its_held_agents() {
 }
 
 #[test]
-fn default_queue_grows_with_the_fleet() {
-    let num_refused = |num_engines| {
-        let mut fleet = Fleet::new(num_engines, 1, 1);
-        for _ in 0..1_200 {
-            fleet.submit(Request::new(5));
-        }
-        fleet.run(Duration::from_millis(20));
-        let outcomes = fleet.clients.iter().flat_map(|client| &client.outcome);
-        outcomes.count()
-    };
+fn default_queue_holds_a_burst_and_grows_with_the_fleet() {
+    let mut fleet = Fleet::new(1, 1, 1);
+    for _ in 0..1_200 {
+        fleet.submit(Request::new(5));
+    }
+    fleet.run(Duration::from_millis(20));
+    assert!(fleet.clients.iter().all(|client| client.outcome.is_none()));
 
-    assert!(num_refused(4) > 100);
-    assert_eq!(num_refused(20), 0);
+    let capacity = |num_workers| crate::queue::QueueConfig::default().capacity_for(num_workers);
+    assert_eq!([1, 500, 5_000].map(capacity), [16_384, 32_000, 65_536]);
 }
 
 #[test]

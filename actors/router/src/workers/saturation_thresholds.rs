@@ -8,6 +8,10 @@
 
 use super::table::{WorkerSlot, WorkerTable};
 
+/// The steps from the end of a request in a server to the start of its successor from the router: the
+/// step that is already scheduled, and one for each direction.
+const REFILL_STEPS: f64 = 3.0;
+
 /// Per-worker load limits above which requests queue at the router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AdmissionThresholds {
@@ -108,14 +112,17 @@ impl AdmissionThresholds {
         }
 
         let lookahead = (limits.max_num_seqs.saturating_mul(self.lookahead_percent) / 100)
+            .max(refill_seqs(workers, slot))
             .max(1)
             .min(limits.max_waiting);
         let max_queued_tokens =
             u64::from(self.prefill_steps) * u64::from(limits.max_num_batched_tokens);
+        let unqueued_tokens = workers.reports[slot].capacity.unqueued_tokens;
+        let queued_tokens = workers.queued_tokens(slot).saturating_sub(unqueued_tokens);
 
         if workers.in_flight(slot) >= limits.max_num_seqs.saturating_add(lookahead) {
             Some(QueueReason::BatchFull)
-        } else if max_queued_tokens > 0 && workers.queued_tokens(slot) >= max_queued_tokens {
+        } else if max_queued_tokens > 0 && queued_tokens >= max_queued_tokens {
             Some(QueueReason::PrefillBacklog)
         } else if self.available_blocks(workers, slot, block_size) == 0 {
             Some(QueueReason::KvCacheFull)
@@ -146,6 +153,13 @@ impl AdmissionThresholds {
         let max_blocks = max_blocks + pool.min(tiers.exclusive_blocks.into()) / 2;
         max_blocks.saturating_sub(workers.used_blocks(slot) + queued_blocks)
     }
+}
+
+/// Returns the slots that a server frees within [`REFILL_STEPS`]. For embeddings, that is several batches.
+fn refill_seqs(workers: &WorkerTable, slot: WorkerSlot) -> u32 {
+    let batch_size = workers.reports[slot].capacity.max_num_seqs.unwrap_or(0);
+    let steps_per_request = workers.mean_output_tokens(slot).max(1.0);
+    (REFILL_STEPS * f64::from(batch_size) / steps_per_request) as u32
 }
 
 /// A scalar reference for the vectorized capacity checks.

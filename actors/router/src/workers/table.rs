@@ -10,7 +10,7 @@ use std::time::Duration;
 use starling_ids::{Incarnation, WorkerId};
 use starling_protocol::constraints::{Labels, TAINT_LABEL_PREFIX, WorkerAttributes};
 use starling_protocol::disagg::{DirectPath, DirectRate, KvTransferRate, WorkerRole};
-use starling_protocol::load::{StepRates, TierRates, WRITE_BACK_RESERVE};
+use starling_protocol::load::{ServerCapacity, StepRates, TierRates, WRITE_BACK_RESERVE};
 use starling_protocol::status::WorkerStatus;
 use twox_hash::XxHash3_64;
 
@@ -82,6 +82,8 @@ pub struct ReportedLoad {
     pub tiers: Option<TierRates>,
     /// The size of a hybrid model's largest checkpoint, in blocks; 0 for a dense model.
     pub checkpoint_blocks: u32,
+    /// The current limits of an external server.
+    pub capacity: ServerCapacity,
 }
 
 impl ReportedLoad {
@@ -107,7 +109,7 @@ pub struct InboundPath {
 pub struct WorkerTable {
     /// Whether each worker may be selected.
     pub health: Vec<WorkerHealth>,
-    /// Advertised engine limits.
+    /// Advertised engine limits, with the batch size of the latest load report if it has one.
     pub limits: Vec<WorkerLimits>,
     /// The latest load report; zeros until the first arrives.
     pub reports: Vec<ReportedLoad>,
@@ -269,6 +271,10 @@ impl WorkerTable {
     /// change.
     pub(crate) fn refresh(&mut self, slot: WorkerSlot) {
         let report = &self.reports[slot];
+        if let Some(max_num_seqs) = report.capacity.max_num_seqs {
+            self.limits[slot].max_num_seqs = max_num_seqs;
+        }
+
         // Take the larger of two estimates: the router's own reservations miss requests from before
         // it restarted, and a load report may be out of date.
         let in_flight = (report.running + report.waiting + self.unreported_seqs[slot])
@@ -277,10 +283,7 @@ impl WorkerTable {
             in_flight,
             queued_tokens: self.queued_tokens(slot),
             used_blocks: self.used_blocks(slot),
-            output_tokens: match self.requests[slot] {
-                0 => DEFAULT_OUTPUT_TOKENS,
-                requests => self.output_tokens[slot] as f64 / f64::from(requests),
-            },
+            output_tokens: self.mean_output_tokens(slot),
             since_turnover: self.turnover[slot].1,
             burst_age: self.burst_age(slot),
             lateness_ms: self.lateness_ms[slot],
@@ -293,6 +296,14 @@ impl WorkerTable {
         let available = thresholds.available_blocks(self, slot, block_size);
         let has_capacity = thresholds.has_capacity(self, slot, block_size);
         self.columns.set_capacity(slot, available, has_capacity);
+    }
+
+    /// Returns the mean expected output length of the worker's requests.
+    pub(crate) fn mean_output_tokens(&self, slot: WorkerSlot) -> f64 {
+        match self.requests[slot] {
+            0 => DEFAULT_OUTPUT_TOKENS,
+            requests => self.output_tokens[slot] as f64 / f64::from(requests),
+        }
     }
 
     /// Returns the age of the burst that fills the worker, as of the last update of its turnover.

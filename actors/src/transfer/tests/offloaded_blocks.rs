@@ -218,6 +218,7 @@ pub(super) fn disk_tier(dir: &Path, file: Option<Arc<dyn BlockFile>>) -> Offload
         dir: dir.to_owned(),
         bytes: DISK_BYTES,
         file,
+        observer: None,
     };
     OffloadOptions {
         host_bytes: 0,

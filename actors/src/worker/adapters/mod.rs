@@ -15,7 +15,7 @@ use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;
 
 pub(crate) use self::table::LoadedAdapters;
-use self::table::{SlotChange, SlotTable};
+use self::table::{Demand, SlotChange, SlotTable};
 
 /// Limits the wait for the files, a slot and the load together.
 const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -49,7 +49,7 @@ pub(crate) enum AdapterError {
 struct Waiter {
     name: String,
     path: PathBuf,
-    since: Instant,
+    demand: Demand,
     reply: oneshot::Sender<Result<AdapterLease, ControlError>>,
 }
 
@@ -82,15 +82,20 @@ impl AdapterSlots {
     }
 
     /// Leases an adapter that is loaded.
-    pub(super) fn try_acquire(self: &Arc<Self>, name: &str) -> Option<AdapterLease> {
-        let is_acquired = self.state.lock().table.try_acquire(name, Instant::now());
-        is_acquired.then(|| AdapterLease::new(self, name))
+    pub(super) fn try_acquire(self: &Arc<Self>, name: &str, priority: i32) -> Option<AdapterLease> {
+        let is_acquired = self
+            .state
+            .lock()
+            .table
+            .try_acquire(name, priority, Instant::now());
+        is_acquired.then(|| AdapterLease::new(self, name, priority))
     }
 
     /// Waits until the adapter `NAME@DIGEST` is loaded.
     pub(crate) async fn acquire(
         &self,
         name: &str,
+        priority: i32,
         registered: Option<RegisteredAdapter>,
     ) -> Result<AdapterLease, AdapterError> {
         if let Some((_, error)) = self.state.lock().rejected.get(name) {
@@ -104,7 +109,10 @@ impl AdapterSlots {
             self.state.lock().waiters.push(Waiter {
                 name: name.to_owned(),
                 path: fetched.map_err(AdapterError::Files)?,
-                since: Instant::now(),
+                demand: Demand {
+                    priority,
+                    since: Instant::now(),
+                },
                 reply,
             });
             self.changed.notify_one();
@@ -134,10 +142,11 @@ impl AdapterSlots {
             .retain(|_, (at, _)| at.elapsed() < REJECTION_TTL);
         state.waiters.retain(|waiter| !waiter.reply.is_closed());
 
-        let mut waiters = state.waiters.iter();
-        let wanted = waiters.find(|waiter| !loaded.names.contains(&waiter.name));
-        let since = wanted.map(|waiter| waiter.since);
-        match state.table.plan(loaded, since, Instant::now())? {
+        let waiters = state.waiters.iter();
+        let unserved = waiters.filter(|waiter| !loaded.names.contains(&waiter.name));
+        let wanted = unserved.min_by_key(|waiter| waiter.demand);
+        let demand = wanted.map(|waiter| waiter.demand);
+        match state.table.plan(loaded, demand, Instant::now())? {
             SlotChange::Unload(name) => Some(EngineAction::UnloadAdapter(name)),
             SlotChange::Load => wanted.map(|waiter| EngineAction::LoadAdapter {
                 name: waiter.name.clone(),
@@ -167,13 +176,14 @@ impl AdapterSlots {
         let mut state = self.state.lock();
         let SlotState { table, waiters, .. } = &mut *state;
         let acquire = |waiter: &mut Waiter| {
-            loaded.names.contains(&waiter.name) && table.try_acquire(&waiter.name, Instant::now())
+            loaded.names.contains(&waiter.name)
+                && table.try_acquire(&waiter.name, waiter.demand.priority, Instant::now())
         };
         let served: Vec<_> = waiters.extract_if(.., acquire).collect();
         drop(state);
 
         for waiter in served {
-            let lease = AdapterLease::new(self, &waiter.name);
+            let lease = AdapterLease::new(self, &waiter.name, waiter.demand.priority);
             waiter.reply.send(Ok(lease)).ok();
         }
     }
@@ -184,22 +194,33 @@ impl AdapterSlots {
 pub(crate) struct AdapterLease {
     slots: Arc<AdapterSlots>,
     name: String,
+    priority: i32,
 }
 
 impl AdapterLease {
     /// The table must have counted the request.
-    fn new(slots: &Arc<AdapterSlots>, name: &str) -> Self {
+    fn new(slots: &Arc<AdapterSlots>, name: &str, priority: i32) -> Self {
         Self {
             slots: slots.clone(),
             name: name.to_owned(),
+            priority,
         }
+    }
+
+    /// Returns whether a more urgent request waits for the adapter's slot.
+    pub(super) fn should_preempt(&self) -> bool {
+        self.slots.state.lock().table.should_preempt(&self.name)
     }
 }
 
 impl Drop for AdapterLease {
     fn drop(&mut self) {
         let now = Instant::now();
-        self.slots.state.lock().table.release(&self.name, now);
+        self.slots
+            .state
+            .lock()
+            .table
+            .release(&self.name, self.priority, now);
         self.slots.changed.notify_one();
     }
 }
@@ -230,7 +251,7 @@ mod tests {
     }
 
     fn enqueue<'a>(slots: &'a AdapterSlots, name: &'a str) -> Request<'a> {
-        let mut request = slots.acquire(name, None).boxed();
+        let mut request = slots.acquire(name, 0, None).boxed();
         assert!(request.as_mut().now_or_never().is_none());
         request
     }
@@ -267,6 +288,16 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn urgent_request_gets_the_next_load() {
+        let slots = AdapterSlots::new(Arc::new(LocalFiles));
+        let _earlier = enqueue(&slots, LAW);
+        let mut urgent = slots.acquire(ART, -1, None).boxed();
+        assert!(urgent.as_mut().now_or_never().is_none());
+
+        assert_eq!(slots.next_action(&one_slot(None)), Some(load(ART)));
+    }
+
+    #[tokio::test]
     async fn canceled_request_evicts_nothing() {
         let slots = AdapterSlots::new(Arc::new(LocalFiles));
         drop(enqueue(&slots, ART));
@@ -279,7 +310,7 @@ mod tests {
         let [rejected, _other] = [LAW, ART].map(|name| enqueue(&slots, name));
         slots.record_failure(LAW, &ControlError::Rejected("wrong rank".to_owned()));
 
-        for request in [rejected, slots.acquire(LAW, None).boxed()] {
+        for request in [rejected, slots.acquire(LAW, 0, None).boxed()] {
             let error = request.now_or_never().unwrap().unwrap_err();
             assert_eq!(error.to_string(), "wrong rank");
         }

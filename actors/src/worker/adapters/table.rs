@@ -1,8 +1,11 @@
 //! Decides which on-demand adapters an engine holds.
 //!
-//! Adapters are loaded in the order of their oldest waiting requests, in place of the least recently
-//! used idle one. If none becomes idle, the one with the fewest requests admits no more.
+//! Adapters are loaded for the most urgent waiting request, and among equals for the oldest, in place
+//! of the least recently used idle one. If none becomes idle, the one with the least urgent requests,
+//! or else the fewest, admits only requests that are more urgent than the waiting one. Its requests
+//! are preempted if all of them are less urgent. Lower priority values are more urgent.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -25,77 +28,126 @@ pub(super) enum SlotChange {
     Unload(String),
 }
 
+/// A request that waits for an adapter. Orders by the turn that it gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Demand {
+    pub(super) priority: i32,
+    pub(super) since: Instant,
+}
+
+#[derive(Debug)]
 struct Usage {
-    num_requests: usize,
+    /// The number of requests of each priority that has any.
+    requests: BTreeMap<i32, usize>,
     last_used_at: Instant,
+}
+
+impl Usage {
+    /// Returns the priority of the most urgent request, or `None` if the adapter is idle.
+    fn priority(&self) -> Option<i32> {
+        self.requests.keys().next().copied()
+    }
+}
+
+/// The adapter that must leave.
+#[derive(Debug)]
+struct Victim {
+    name: String,
+    /// It admits only requests that are more urgent than this.
+    priority: i32,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct SlotTable {
     usage: BTreeMap<String, Usage>,
-    /// Admits no requests.
-    victim: Option<String>,
+    victim: Option<Victim>,
 }
 
 impl SlotTable {
     /// Counts a request for a loaded adapter, unless the adapter is about to be unloaded.
-    pub(super) fn try_acquire(&mut self, name: &str, now: Instant) -> bool {
-        let is_open = self.victim.as_deref() != Some(name);
-        self.usage(name, now).num_requests += usize::from(is_open);
+    pub(super) fn try_acquire(&mut self, name: &str, priority: i32, now: Instant) -> bool {
+        let is_open = self
+            .victim_priority(name)
+            .is_none_or(|limit| priority < limit);
+        if is_open {
+            *self.usage(name, now).requests.entry(priority).or_default() += 1;
+        }
         is_open
     }
 
-    pub(super) fn release(&mut self, name: &str, now: Instant) {
+    pub(super) fn release(&mut self, name: &str, priority: i32, now: Instant) {
         let usage = self.usage(name, now);
-        usage.num_requests -= 1;
         usage.last_used_at = now;
+        match usage.requests.get_mut(&priority) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => drop(usage.requests.remove(&priority)),
+        }
     }
 
-    /// Returns what to do next. `wanted_since` is when the oldest request for an adapter that is not
-    /// loaded arrived.
+    /// Returns whether a request that is more urgent than all of the adapter's waits for its slot.
+    pub(super) fn should_preempt(&self, name: &str) -> bool {
+        self.victim_priority(name).is_some_and(|waiting| {
+            let running = self.usage.get(name).and_then(Usage::priority);
+            running.is_some_and(|running| waiting < running)
+        })
+    }
+
+    /// Returns what to do next. `wanted` is the first in turn of the requests for adapters that are
+    /// not loaded.
     pub(super) fn plan(
         &mut self,
         loaded: &LoadedAdapters,
-        wanted_since: Option<Instant>,
+        wanted: Option<Demand>,
         now: Instant,
     ) -> Option<SlotChange> {
         self.usage
-            .retain(|name, usage| usage.num_requests > 0 || loaded.names.contains(name));
-        let previous_victim = self.victim.take();
-        if wanted_since.is_some() && loaded.names.len() < loaded.num_slots {
+            .retain(|name, usage| !usage.requests.is_empty() || loaded.names.contains(name));
+        let previous_victim = self.victim.take().map(|victim| victim.name);
+        if wanted.is_some() && loaded.names.len() < loaded.num_slots {
             return Some(SlotChange::Load);
         }
 
-        let candidates = loaded
-            .names
-            .iter()
-            .map(|name| (name, *self.usage(name, now)));
-        let (name, usage) = candidates.min_by_key(|(name, usage)| {
-            let is_new_victim = previous_victim.as_ref() != Some(*name);
+        let name = loaded.names.iter().min_by_key(|name| {
+            let usage = self.usage(name, now);
             (
-                usage.num_requests > 0,
-                is_new_victim,
+                // `None`, which means idle, is the least.
+                usage.priority().map(Reverse),
+                previous_victim.as_ref() != Some(*name),
                 !loaded.retired.contains(*name),
-                *usage,
+                usage.requests.values().sum::<usize>(),
+                usage.last_used_at,
             )
         })?;
 
-        let is_idle = usage.num_requests == 0;
-        let must_leave = match wanted_since {
-            Some(since) => is_idle || now >= since + EVICTION_PATIENCE,
-            None => {
-                is_idle
-                    && (loaded.retired.contains(name) || now >= usage.last_used_at + IDLE_TIMEOUT)
-            }
-        };
-        self.victim = must_leave.then(|| name.clone());
-        (must_leave && is_idle).then(|| SlotChange::Unload(name.clone()))
+        let usage = self.usage(name, now);
+        if !usage.requests.is_empty() {
+            let overdue = wanted.filter(|wanted| now >= wanted.since + EVICTION_PATIENCE);
+            self.victim = overdue.map(|wanted| Victim {
+                name: name.clone(),
+                priority: wanted.priority,
+            });
+            return None;
+        }
+
+        let is_unused = loaded.retired.contains(name) || now >= usage.last_used_at + IDLE_TIMEOUT;
+        if wanted.is_none() && !is_unused {
+            return None;
+        }
+        self.victim = Some(Victim {
+            name: name.clone(),
+            priority: i32::MIN,
+        });
+        Some(SlotChange::Unload(name.clone()))
+    }
+
+    fn victim_priority(&self, name: &str) -> Option<i32> {
+        let victim = self.victim.as_ref().filter(|victim| victim.name == name);
+        victim.map(|victim| victim.priority)
     }
 
     fn usage(&mut self, name: &str, now: Instant) -> &mut Usage {
         self.usage.entry(name.to_owned()).or_insert(Usage {
-            num_requests: 0,
+            requests: BTreeMap::new(),
             last_used_at: now,
         })
     }
@@ -118,9 +170,13 @@ mod tests {
     fn running(requests: &[&str], now: Instant) -> SlotTable {
         let mut table = SlotTable::default();
         for name in requests {
-            assert!(table.try_acquire(name, now));
+            assert!(table.try_acquire(name, 0, now));
         }
         table
+    }
+
+    fn demand(priority: i32, since: Instant) -> Option<Demand> {
+        Some(Demand { priority, since })
     }
 
     fn unload(name: &str) -> SlotChange {
@@ -132,16 +188,16 @@ mod tests {
         let start = Instant::now();
         let now = start + TICK;
         let mut table = running(&["a", "b"], start);
-        table.release("b", start);
-        table.release("a", now);
+        table.release("b", 0, start);
+        table.release("a", 0, now);
 
         assert_eq!(
-            table.plan(&loaded(&["a", "b"]), Some(now), now),
+            table.plan(&loaded(&["a", "b"]), demand(0, now), now),
             Some(unload("b"))
         );
-        assert!(!table.try_acquire("b", now));
+        assert!(!table.try_acquire("b", 0, now));
         assert_eq!(
-            table.plan(&loaded(&["a"]), Some(now), now),
+            table.plan(&loaded(&["a"]), demand(0, now), now),
             Some(SlotChange::Load)
         );
     }
@@ -151,22 +207,55 @@ mod tests {
         let start = Instant::now();
         let full = loaded(&["a", "b"]);
         let mut table = running(&["a", "a", "a", "b"], start);
-        assert_eq!(table.plan(&full, Some(start), start), None);
-        assert!(table.try_acquire("b", start));
+        assert_eq!(table.plan(&full, demand(0, start), start), None);
+        assert!(table.try_acquire("b", 0, start));
 
         let now = start + EVICTION_PATIENCE;
-        assert_eq!(table.plan(&full, Some(start), now), None);
-        assert!(!table.try_acquire("b", now));
+        assert_eq!(table.plan(&full, demand(0, start), now), None);
+        assert!(!table.try_acquire("b", 0, now));
 
         // The victim stays the same when the other adapter has fewer requests.
-        table.release("a", now);
-        table.release("a", now);
-        assert_eq!(table.plan(&full, Some(start), now), None);
-        assert!(table.try_acquire("a", now));
+        table.release("a", 0, now);
+        table.release("a", 0, now);
+        assert_eq!(table.plan(&full, demand(0, start), now), None);
+        assert!(table.try_acquire("a", 0, now));
 
-        table.release("b", now);
-        table.release("b", now);
-        assert_eq!(table.plan(&full, Some(start), now), Some(unload("b")));
+        table.release("b", 0, now);
+        table.release("b", 0, now);
+        assert_eq!(table.plan(&full, demand(0, start), now), Some(unload("b")));
+    }
+
+    #[test]
+    fn urgent_load_preempts_the_adapter_with_the_least_urgent_requests() {
+        let start = Instant::now();
+        let now = start + EVICTION_PATIENCE;
+        let full = loaded(&["a", "b"]);
+        let mut table = running(&["a"], start);
+        assert!(table.try_acquire("b", 5, start) && table.try_acquire("b", 9, start));
+
+        for (priority, preempts) in [(9, false), (5, false), (4, true), (-1, true)] {
+            assert_eq!(table.plan(&full, demand(priority, start), now), None);
+            assert_eq!(
+                ["a", "b"].map(|name| table.should_preempt(name)),
+                [false, preempts]
+            );
+        }
+    }
+
+    #[test]
+    fn victim_admits_more_urgent_requests_until_it_is_unloaded() {
+        let start = Instant::now();
+        let now = start + EVICTION_PATIENCE;
+        let full = loaded(&["a", "b"]);
+        let mut table = running(&["a", "a", "b"], start);
+        assert_eq!(table.plan(&full, demand(0, start), now), None);
+        assert!(!table.try_acquire("b", 0, now));
+        assert!(table.try_acquire("b", -1, now));
+
+        table.release("b", -1, now);
+        table.release("b", 0, now);
+        assert_eq!(table.plan(&full, demand(0, start), now), Some(unload("b")));
+        assert!(!table.try_acquire("b", -1, now));
     }
 
     #[test]
@@ -175,10 +264,10 @@ mod tests {
         let now = start + EVICTION_PATIENCE;
         let full = loaded(&["a", "b"]);
         let mut table = running(&["a", "a", "b"], start);
-        assert_eq!(table.plan(&full, Some(start), now), None);
+        assert_eq!(table.plan(&full, demand(0, start), now), None);
 
         assert_eq!(table.plan(&full, None, now), None);
-        assert!(table.try_acquire("b", now));
+        assert!(table.try_acquire("b", 0, now));
     }
 
     #[test]
@@ -189,7 +278,7 @@ mod tests {
         let mut table = running(&["b"], now);
         assert_eq!(table.plan(&full, None, now), None);
 
-        table.release("b", now);
+        table.release("b", 0, now);
         assert_eq!(table.plan(&full, None, now), Some(unload("b")));
     }
 

@@ -23,6 +23,7 @@ use tokio::task::JoinSet;
 use watchdog::{Hang, Watchdog};
 
 use super::context::{MAX_ENGINES, WorkerContext};
+use super::state::StateEvent;
 use crate::engine_handle::mailbox::{Mailbox, QueuedCommand, WorkerMsg};
 
 /// How often an idle engine runs a step, in which it checks its own deadlines.
@@ -202,6 +203,10 @@ impl EngineDriver {
         if let Some(stall) = verdict? {
             engine.handle_stall(stall);
             self.mailbox.wake();
+        }
+        if progress.is_stalled != self.worker.state().is_stalled {
+            self.worker
+                .apply(StateEvent::SetStalled(progress.is_stalled));
         }
         // The watchdog counts checks, and a stalled server causes few steps.
         if progress.is_stalled {

@@ -234,9 +234,10 @@ impl Serving {
     pub(super) fn deliver_step(
         &mut self,
         engine: &mut dyn Engine,
-        output: StepOutput,
+        mut output: StepOutput,
         elapsed: Duration,
     ) {
+        self.requests.put_first_tokens_first(&mut output.deltas);
         for delta in output.deltas {
             let error = output.errors.get(&delta.id);
             self.deliver(engine, delta, error);

@@ -1,8 +1,9 @@
 //! Decides that an engine hangs, from the progress that it reports. I/O-free.
 //!
 //! An engine that computes shows progress by the heartbeats of its thread, and a server by its
-//! [`Progress`]. A hung thread or copy restarts the worker. A hung server stays out of service until
-//! it completes a probe, a short test request.
+//! [`Progress`]. A hung thread or copy restarts the worker. A silent server is first only stalled:
+//! it keeps its requests and gets a probe, a short test request. If it stays silent it is hung, and
+//! out of service until it completes a probe.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,7 +12,11 @@ use starling_engine::SequenceId;
 use starling_engine::stall::{CHECK_INTERVAL, Progress, Stall, StallConfig};
 use starling_kv_direct::DirectError;
 
-/// Timeouts for a single request on a server that is otherwise making progress.
+/// A server hangs after this many stall timeouts. By default that is 300 s, which vLLM and SGLang
+/// themselves allow a step.
+const STALL_TIMEOUTS_TO_HANG: u32 = 15;
+
+/// Timeouts for a single request on a server that is otherwise making progress, and has no queue.
 const FIRST_TOKEN_TIMEOUT: Duration = Duration::from_secs(300);
 const NEXT_TOKEN_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -30,7 +35,7 @@ const MAX_ALLOWANCE: Duration = Duration::from_secs(480);
 
 /// A slice of a copy normally takes about a millisecond.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);
-/// A longer gap between two checks is a pause of this process, which is no fault of a device.
+/// A longer gap between two checks is a pause of this process, which is no fault of the engine.
 const MAX_CHECK_GAP: Duration = Duration::from_secs(2);
 
 /// A hang that only a restart of the worker ends.
@@ -55,6 +60,8 @@ pub(super) struct Watchdog {
     residual_allowance: Duration,
     /// Doubles with every probe, so that a server which is slow to start can finish one.
     probe_timeout: Duration,
+    /// Time since the server stalled.
+    stalled_for: Duration,
     requests: BTreeMap<SequenceId, StallTimer>,
     devices: Vec<DeviceCopies>,
 }
@@ -75,6 +82,7 @@ impl Watchdog {
             num_heartbeats: 0,
             residual_allowance: Duration::ZERO,
             probe_timeout: config.timeout,
+            stalled_for: Duration::ZERO,
             requests: BTreeMap::new(),
             devices: Vec::new(),
         }
@@ -118,17 +126,23 @@ impl Watchdog {
         progress: &Progress,
         now: Instant,
     ) -> Result<Option<Stall>, Hang> {
-        let elapsed = now.saturating_duration_since(self.checked_at);
+        let gap = now.saturating_duration_since(self.checked_at);
+        let elapsed = gap.min(MAX_CHECK_GAP);
         self.checked_at = now;
-        self.check_copies(progress, elapsed.min(MAX_CHECK_GAP))?;
+        self.check_copies(progress, elapsed)?;
 
         self.record_progress(progress);
         if progress.is_paused {
             return Ok(None);
         }
 
+        if self.has_server_hung(progress, elapsed) {
+            return Ok(Some(Stall::Hung(
+                self.config.timeout * STALL_TIMEOUTS_TO_HANG,
+            )));
+        }
         if self.has_server_stalled(progress) {
-            return Ok(Some(Stall::Server(self.config.timeout)));
+            return Ok(Some(Stall::Server));
         }
         let expired = self.find_stalled_requests(progress);
         Ok((!expired.is_empty()).then_some(Stall::Requests(expired)))
@@ -170,6 +184,20 @@ impl Watchdog {
         }
     }
 
+    /// Returns true once per hang.
+    fn has_server_hung(&mut self, progress: &Progress, elapsed: Duration) -> bool {
+        if !progress.is_stalled {
+            self.stalled_for = Duration::ZERO;
+            return false;
+        }
+
+        // The first timeout has passed before the stall.
+        let limit = self.config.timeout * (STALL_TIMEOUTS_TO_HANG - 1);
+        let was_hung = self.stalled_for > limit;
+        self.stalled_for += elapsed;
+        !was_hung && self.stalled_for > limit
+    }
+
     fn has_server_stalled(&mut self, progress: &Progress) -> bool {
         self.residual_allowance = self.residual_allowance.saturating_sub(CHECK_INTERVAL);
         if progress.requests.is_empty() && !progress.is_stalled {
@@ -207,6 +235,13 @@ impl Watchdog {
     }
 
     fn find_stalled_requests(&mut self, progress: &Progress) -> Vec<SequenceId> {
+        // Neither a queue nor the silence of the whole server is the fault of one request.
+        let max_silence = self.config.timeout.min(NEXT_TOKEN_TIMEOUT / 2);
+        let is_silent = progress.is_stalled || self.timer.time_since_progress > max_silence;
+        if progress.may_queue || is_silent {
+            return Vec::new();
+        }
+
         // A request may be served after the whole backlog.
         let allowance = self.prefill_allowance(pending_prompts(progress).sum());
 
@@ -282,7 +317,7 @@ mod tests {
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(20);
-    const SERVER: Stall = Stall::Server(TIMEOUT);
+    const SERVER: Stall = Stall::Server;
     const CHECKS_PER_SECOND: u32 = 4;
 
     fn watchdog() -> Watchdog {
@@ -345,15 +380,17 @@ mod tests {
         let mut watchdog = watchdog();
         next_stall(&mut watchdog, |_| prefilling(&[1]));
 
-        let probing = |_| Progress {
+        let probing = Progress {
             is_stalled: true,
             has_activity: true,
             ..Progress::default()
         };
-        assert_eq!(
-            [(); 6].map(|()| next_stall(&mut watchdog, probing).unwrap().1),
-            [20, 40, 80, 160, 300, 300]
-        );
+        // The probes go on after the server has been found hung.
+        let seconds_to_probe = |()| {
+            let checks = (0..4_000).find(|_| check(&mut watchdog, &probing) == Some(SERVER));
+            checks.unwrap() / CHECKS_PER_SECOND
+        };
+        assert_eq!([(); 6].map(seconds_to_probe), [20, 40, 80, 160, 300, 300]);
         assert_eq!(
             next_stall(&mut watchdog, |_| prefilling(&[1])),
             Some((SERVER, 20))
@@ -426,6 +463,67 @@ mod tests {
             next_stall(&mut watchdog(), active),
             Some((Stall::Requests(vec![SequenceId(1)]), 300))
         );
+    }
+
+    #[test]
+    fn queued_or_preempted_request_waits_while_the_server_makes_progress() {
+        let queueing = |_| {
+            let mut progress = prefilling(&[1, 1]);
+            progress.has_output = true;
+            progress.may_queue = true;
+            progress.requests[1].pending_prompt_tokens = None;
+            progress
+        };
+        assert_eq!(next_stall(&mut watchdog(), queueing), None);
+    }
+
+    #[test]
+    fn stuck_request_fails_although_the_server_sometimes_has_a_queue() {
+        let bursty = |checks: u32| {
+            let mut progress = prefilling(&[1]);
+            progress.has_output = true;
+            progress.may_queue = checks / CHECKS_PER_SECOND % 2 == 1;
+            progress.requests[0].pending_prompt_tokens = None;
+            progress
+        };
+        assert_eq!(
+            next_stall(&mut watchdog(), bursty),
+            Some((Stall::Requests(vec![SequenceId(1)]), 120))
+        );
+    }
+
+    #[test]
+    fn silent_server_fails_no_request_until_it_hangs_after_300_seconds() {
+        let mut watchdog = watchdog();
+        let mut progress = prefilling(&[0]);
+        progress.requests[0].pending_prompt_tokens = None;
+
+        let mut failures = Vec::new();
+        for checks in 0..4_000 {
+            match check(&mut watchdog, &progress) {
+                Some(SERVER) => progress.is_stalled = true,
+                Some(stall) => failures.push((stall, checks / CHECKS_PER_SECOND)),
+                None => {}
+            }
+        }
+        assert_eq!(failures, [(Stall::Hung(Duration::from_secs(300)), 300)]);
+    }
+
+    #[test]
+    fn late_checks_do_not_postpone_a_hang_and_a_pause_of_the_node_does_not_cause_one() {
+        let progress = Progress {
+            is_stalled: true,
+            ..Progress::default()
+        };
+        for (gap_secs, expected_checks) in [(1, 281), (3_600, 141)] {
+            let mut watchdog = watchdog();
+            let checks = (1..2_000).find(|_| {
+                let now = watchdog.checked_at + Duration::from_secs(gap_secs);
+                let verdict = watchdog.check_server(&progress, now);
+                matches!(verdict, Ok(Some(Stall::Hung(_))))
+            });
+            assert_eq!(checks, Some(expected_checks));
+        }
     }
 
     #[test]

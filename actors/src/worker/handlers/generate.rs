@@ -14,6 +14,7 @@ use starling_engine::native_disagg::NativeDisaggSupport;
 use starling_metrics::Metric;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::generate::{AdmissionAck, MigrationSource, WorkerRequest};
+use starling_protocol::pass_through::EngineApi;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
@@ -168,6 +169,8 @@ async fn admit(
     if request.spec.cache_salt.is_some() {
         let isolation = worker.model.cache_isolation();
         check_cache_isolation(&worker.engine_name, isolation, &context.tenant)?;
+        let api = request.spec.codec.pass_through().map(|call| call.api);
+        check_audio_isolation(api, !worker.prefix_cache_disabled)?;
     }
     compile_grammar(worker, request.spec.structured_output.as_ref()).await?;
 
@@ -181,7 +184,7 @@ async fn admit(
         && kv.is_some()
         && worker.model.transfer_support(&request.spec).blocks;
     let plan = AdmissionPlan::select(worker, &request, kv, capabilities.limits.kv_blocks)?;
-    let loading = in_flight.lease_adapter(&request.spec);
+    let loading = in_flight.lease_adapter(&request.spec, context.priority);
     let is_moved = matches!(plan, AdmissionPlan::Migrate(..));
     in_flight.record_prompt(&request.spec, is_moved);
 
@@ -369,4 +372,31 @@ fn check_cache_isolation(
     };
     let message = format!("engine {engine} cannot isolate its prefix cache; {remedy}");
     Err(invalid(message, "cache_salt"))
+}
+
+/// Rejects a request with a `cache_salt` for an audio endpoint, where no engine takes one, unless the
+/// engine caches nothing.
+fn check_audio_isolation(api: Option<EngineApi>, has_prefix_cache: bool) -> Result<(), RpcError> {
+    if !(has_prefix_cache && api.is_some_and(EngineApi::is_audio)) {
+        return Ok(());
+    }
+    let message = "the engine cannot isolate its prefix cache on audio endpoints; turn its prefix \
+                   caching off or, to share the cache, set cache-group=public for this key in \
+                   --api-keys-file and omit `cache_salt`";
+    Err(invalid(message.to_owned(), "cache_salt"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn isolated_audio_needs_an_engine_without_a_prefix_cache() {
+        for api in [EngineApi::Transcription, EngineApi::Translation] {
+            assert!(check_audio_isolation(Some(api), true).is_err());
+            assert!(check_audio_isolation(Some(api), false).is_ok());
+        }
+        assert!(check_audio_isolation(Some(EngineApi::Chat), true).is_ok());
+        assert!(check_audio_isolation(None, true).is_ok());
+    }
 }

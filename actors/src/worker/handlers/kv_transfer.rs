@@ -131,7 +131,9 @@ impl ServedCache {
 
         if *purpose == Purpose::Prefill {
             check_admitting(&self.worker)?;
-            if let Some(loading) = in_flight.and_then(|guard| guard.lease_adapter(spec)) {
+            if let Some(loading) =
+                in_flight.and_then(|guard| guard.lease_adapter(spec, context.priority))
+            {
                 loading.await.map_err(adapter_error)?;
             }
             compile_grammar(&self.worker, spec.structured_output.as_ref()).await?;

@@ -75,7 +75,7 @@ async fn prefill(
     let in_flight = InFlightGuard::new(worker);
     let (engine, capabilities) = validate_request(worker, &request)?;
 
-    if let Some(loading) = in_flight.lease_adapter(&request.spec) {
+    if let Some(loading) = in_flight.lease_adapter(&request.spec, context.priority) {
         loading.await.map_err(adapter_error)?;
     }
 

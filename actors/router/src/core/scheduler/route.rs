@@ -122,7 +122,8 @@ impl PendingRoute {
                 &constraints.selector,
                 &constraints.tolerations,
             ),
-            (&constraints.revision, adapter, constraints.token_media),
+            (&constraints.revision, constraints.lacks_revision),
+            (adapter, constraints.token_media),
             (&request.failed, blamed, &request.migrate_from),
         ))
     }

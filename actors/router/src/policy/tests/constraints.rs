@@ -88,6 +88,16 @@ fn constraints_and_taints_exclude_workers() {
         selected_workers(&mut fixture, &with_revision("1")),
         Vec::<usize>::new()
     );
+
+    // A response that began without a revision does not continue on one.
+    let mut unlabeled = RoutingConstraints::default();
+    assert!(selected_workers(&mut fixture, &unlabeled).contains(&3));
+    unlabeled.pin_revision(&Default::default());
+    let selected = selected_workers(&mut fixture, &unlabeled);
+    assert!(
+        !selected.is_empty() && !selected.contains(&3),
+        "{selected:?}"
+    );
     set_labels(&mut fixture, 3, &[]);
 
     // A suspect worker is selected if no other is eligible.

@@ -9,7 +9,7 @@ use starling_protocol::model::EngineLimits;
 use starling_protocol::routing::RequestProgress;
 use starling_protocol::status::WorkerStatus;
 
-use super::slot_table::{LoadedAdapters, SlotChange, SlotTable};
+use super::slot_table::{Demand, LoadedAdapters, SlotChange, SlotTable};
 
 /// Roughly an 8B model on one GPU.
 pub(super) const RATES: StepRates = StepRates {
@@ -127,7 +127,7 @@ impl Engine {
 
     fn try_admit(&mut self, job: &Job, now: Duration) -> bool {
         let is_admitted = self.loaded.names.contains(&job.adapter)
-            && self.table.try_acquire(&job.adapter, self.epoch + now);
+            && self.table.try_acquire(&job.adapter, 0, self.epoch + now);
         if is_admitted {
             self.num_admitted += 1;
             self.sequences.push(Sequence {
@@ -150,8 +150,11 @@ impl Engine {
             .waiters
             .iter()
             .find(|(job, _)| !self.loaded.names.contains(&job.adapter));
-        let since = wanted.map(|(_, since)| self.epoch + *since);
-        match self.table.plan(&self.loaded, since, self.epoch + now) {
+        let demand = wanted.map(|(_, since)| Demand {
+            priority: 0,
+            since: self.epoch + *since,
+        });
+        match self.table.plan(&self.loaded, demand, self.epoch + now) {
             Some(SlotChange::Load) => {
                 let (job, _) = wanted.unwrap();
                 self.loading = Some(job.adapter.clone());
@@ -188,7 +191,7 @@ impl Engine {
                 };
                 self.progress
                     .push((job.index, RequestProgress::Completed(outcome)));
-                self.table.release(&job.adapter, self.epoch + now);
+                self.table.release(&job.adapter, 0, self.epoch + now);
             }
         }
         self.sequences

@@ -8,6 +8,50 @@ use super::*;
 use crate::workers::saturation_thresholds::reference::ResourceDemand;
 
 #[test]
+fn server_saturates_only_beyond_the_capacity_that_it_reports() {
+    use starling_protocol::load::ServerCapacity;
+
+    use crate::workers::table::{ReportedLoad, WorkerLimits};
+
+    let worker = starling_ids::WorkerId {
+        node: starling_ids::NodeId::new("n").expect("valid name"),
+        index: 0,
+    };
+    let advertised = WorkerLimits {
+        max_num_seqs: 256,
+        max_waiting: 16_384,
+        max_num_batched_tokens: 1_000,
+        ..WorkerLimits::default()
+    };
+    let reason = |running, output_tokens, prefill_tokens| {
+        let mut workers = WorkerTable::default();
+        let slot = workers.insert(&worker, starling_ids::Incarnation(1), advertised);
+        workers.requests[slot] = 1;
+        workers.output_tokens[slot] = output_tokens;
+        let report = ReportedLoad {
+            running,
+            prefill_tokens,
+            capacity: ServerCapacity {
+                max_num_seqs: Some(1_024),
+                unqueued_tokens: 50_000,
+            },
+            ..ReportedLoad::default()
+        };
+        workers.update_load(slot, report);
+
+        // Each change of the catalog repeats the advertised limits.
+        workers.insert(&worker, starling_ids::Incarnation(1), advertised);
+        AdmissionThresholds::default().saturation_reason(&workers, slot, 16)
+    };
+
+    assert_eq!(reason(1_279, 128, 52_999), None);
+    assert_eq!(reason(1_280, 128, 0), Some(QueueReason::BatchFull));
+    assert_eq!(reason(1, 128, 53_000), Some(QueueReason::PrefillBacklog));
+    assert_eq!(reason(4_095, 1, 0), None);
+    assert_eq!(reason(4_096, 1, 0), Some(QueueReason::BatchFull));
+}
+
+#[test]
 fn worker_saturates_on_sequences_and_prefill_backlog() {
     use crate::workers::table::{ReportedLoad, WorkerLimits, WorkerTable};
 
