@@ -4,6 +4,6 @@ import subprocess
 import sys
 
 
-def test_import_loads_no_engine() -> None:
-    code = "import starling, sys; assert not {'torch', 'vllm'} & set(sys.modules)"
+def test_import_loads_no_engine_and_no_pydantic() -> None:
+    code = "import starling, sys; assert not {'pydantic', 'torch', 'vllm'} & set(sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

@@ -149,3 +149,12 @@ def test_only_replicated_pages_move_between_parallel_sizes(is_replicated: bool) 
 def test_other_pools_are_refused_with_the_reason(pool: object, reason: str) -> None:
     with pytest.raises(UnsupportedEngineError, match=reason):
         list_buffers(pool)
+
+
+def test_failed_update_is_reported_until_a_version_is_declared(engine: Engine) -> None:
+    request = instance_of("UpdateWeightsFromTensorReqInput")
+    engine.fence.dispatch(lambda _: SimpleNamespace(success=False), request)
+    assert engine.state.report["model"]["has_failed"]
+
+    engine.state.declare_version("step-1")
+    assert not engine.state.report["model"]["has_failed"]

@@ -15,8 +15,7 @@ from starling.connector.jobs import GRACE_SECONDS, RELEASE_DELAY_SECONDS
 from starling.connector.state import EngineState
 from starling.vllm import compatibility
 from starling.vllm.groups import CacheGroup
-from starling.vllm.releases import Release
-from starling.vllm.scheduler import ConnectorScheduler, LoadResults
+from starling.vllm.scheduler import OUTPUT_SAVE_TOKENS, ConnectorScheduler, LoadResults
 from starling.vllm.write_back import MAX_SLACK_SECONDS, SchedulingSlack
 
 BLOCK_SIZE = 4
@@ -27,7 +26,7 @@ FULL = CacheGroup("full", BLOCK_SIZE, reach=1 << 40, tables=[0])
 class Fixture:
     """A scheduler with one 13-token request. Also stands in for its client and vLLM's cache."""
 
-    def __init__(self) -> None:
+    def __init__(self, writes_back: bool = False) -> None:
         engine_socket, self.node_socket = socket.socketpair()
         self.node_socket.setblocking(False)
         self.session = Session(engine_socket)
@@ -35,12 +34,20 @@ class Fixture:
         self.block_pool = self
         self.held: list[int] = []
         self.num_gpu_blocks = 20
+        self.hash_block_size = BLOCK_SIZE
+        self.free_block_queue = SimpleNamespace(num_free_blocks=19, fake_free_list_tail=None)
         self.now = 0.0
 
         self.state = EngineState(None, {})
         stand_in: Any = self
         self.scheduler = ConnectorScheduler(
-            stand_in, self.state, stand_in, [FULL], TIMEOUT - 1, clock=lambda: self.now
+            stand_in,
+            self.state,
+            stand_in,
+            [FULL],
+            TIMEOUT - 1,
+            writes_back=writes_back,
+            clock=lambda: self.now,
         )
 
         self.request: Any = SimpleNamespace(
@@ -57,6 +64,7 @@ class Fixture:
                 }
             },
             all_token_ids=list(range(13)),
+            block_hashes=[],
             num_tokens=13,
             num_prompt_tokens=13,
             num_computed_tokens=0,
@@ -65,7 +73,7 @@ class Fixture:
 
     def get_blocks(self, request_id: str) -> Any:
         return SimpleNamespace(
-            blocks=[[SimpleNamespace(block_id=n, is_null=False) for n in range(10, 20)]]
+            blocks=[[SimpleNamespace(block_id=n, is_null=False) for n in range(10, 200)]]
         )
 
     def touch(self, blocks: Iterable[Any]) -> None:
@@ -95,6 +103,12 @@ class Fixture:
         self.request.num_in_flight_tokens -= num_tokens
         self.scheduler.step({})
 
+    def decode(self, num_tokens: int) -> None:
+        for _ in range(num_tokens):
+            self.request.num_tokens += 1
+            self.scheduler.step({"a": 1})
+            self.request.num_computed_tokens += 1
+
     def preempt(self) -> None:
         self.request.num_computed_tokens = 0
         self.scheduler.step({})
@@ -111,7 +125,7 @@ class Fixture:
         except BlockingIOError:
             return []
         saves = (each for each in messages if each["type"] == "save")
-        return [block for each in saves for _, _, [block] in each["blocks"]]
+        return [block for each in saves for _, _, ids, _ in each["blocks"] for block in ids]
 
     def step_after(self, seconds: float) -> LoadResults:
         self.now += seconds
@@ -119,8 +133,8 @@ class Fixture:
 
 
 @pytest.fixture
-def fixture() -> Iterator[Fixture]:
-    fixture = Fixture()
+def fixture(request: pytest.FixtureRequest) -> Iterator[Fixture]:
+    fixture = Fixture(writes_back=getattr(request, "param", False))
     yield fixture
     fixture.session.close()
     fixture.node_socket.close()
@@ -138,6 +152,27 @@ def test_timed_out_load_keeps_its_blocks_until_the_node_disconnects(fixture: Fix
     assert fixture.held and fixture.scheduler.needs_step
     fixture.step_after(RELEASE_DELAY_SECONDS)
     assert not fixture.held and not fixture.scheduler.needs_step
+
+
+def test_abandoned_connector_fails_its_loads_and_tracks_no_request(fixture: Fixture) -> None:
+    fixture.start_load()
+    fixture.scheduler.abandon()
+    assert fixture.step_after(0) == LoadResults({"a"}, {"a"})
+    assert fixture.held == [11, 12]
+
+    fixture.session.aborted = False
+    fixture.scheduler.add_request(fixture.request)
+    assert fixture.scheduler.count_loadable_tokens(fixture.request, 0) == 0
+
+
+def test_messages_of_a_finished_request_keep_the_engine_stepping(fixture: Fixture) -> None:
+    fixture.scheduler.add_request(fixture.request)
+    fixture.scheduler.finish_request(fixture.request)
+    assert fixture.scheduler.needs_step
+
+    fixture.scheduler.step({})
+    assert json.loads(fixture.node_socket.recv(4096))["type"] == "finish"
+    assert not fixture.scheduler.needs_step
 
 
 def test_load_leaves_room_to_recompute_the_prompt(fixture: Fixture) -> None:
@@ -205,6 +240,31 @@ def test_blocks_of_a_step_in_flight_are_not_saved(fixture: Fixture) -> None:
     assert fixture.saved_blocks() == [10]
 
 
+def test_plain_saves_follow_each_block_of_the_output(fixture: Fixture) -> None:
+    fixture.start_save(13)
+    fixture.decode(4)
+    assert fixture.saved_blocks() == [10, 11, 12, 13]
+    fixture.decode(4)
+    assert fixture.saved_blocks() == [14]
+
+
+@pytest.mark.parametrize("fixture", [True], indirect=True)
+def test_write_back_saves_the_output_in_batches_until_a_flush(fixture: Fixture) -> None:
+    fixture.start_save(13)
+    fixture.decode(OUTPUT_SAVE_TOKENS - 1)
+    assert fixture.saved_blocks() == [10, 11, 12]
+    fixture.decode(1)
+    assert fixture.saved_blocks() == list(range(13, 77))
+
+    fixture.decode(4)
+    assert fixture.saved_blocks() == []
+    fixture.session.replies.append({"type": "flush", "sequence": 1})
+    fixture.decode(1)
+    assert fixture.saved_blocks() == [77, *range(10, 78)]
+    fixture.decode(3)
+    assert fixture.saved_blocks() == [78]
+
+
 def test_prefix_hit_is_saved_only_after_a_step_of_the_request(fixture: Fixture) -> None:
     """The hit may be on blocks that another request writes in the same step."""
     fixture.scheduler.add_request(fixture.request)
@@ -221,6 +281,7 @@ def test_request_aborted_during_its_first_step_saves_nothing(fixture: Fixture) -
     fixture.scheduler.add_request(fixture.request)
     fixture.admit(2 * BLOCK_SIZE)
     fixture.scheduler.finish_request(fixture.request)
+    fixture.scheduler.step({})
     assert fixture.saved_blocks() == []
 
 
@@ -266,6 +327,7 @@ def test_request_aborted_during_a_load_saves_nothing(fixture: Fixture) -> None:
     fixture.start_load()
     fixture.scheduler.step({})
     fixture.scheduler.finish_request(fixture.request)
+    fixture.scheduler.step({})
     assert json.loads(fixture.node_socket.recv(4096))["type"] == "finish"
 
 
@@ -298,18 +360,6 @@ def test_node_that_stops_reading_does_not_block_the_engine(fixture: Fixture) -> 
     assert fixture.session.aborted
 
 
-def test_newer_releases_are_accepted_but_not_qualified() -> None:
-    assert Release.parse("0.32.1").is_qualified
-    assert not Release.parse("0.320.0").is_qualified
-    assert not Release.parse("1.32.0rc1").is_qualified
-
-
-@pytest.mark.parametrize("version", ["0.31.1", "0.4.0", "dev"])
-def test_unsupported_version_names_the_supported_ones(version: str) -> None:
-    with pytest.raises(UnsupportedEngineError, match=r"install 0\.32 or newer"):
-        Release.parse(version)
-
-
 @pytest.fixture
 def config() -> Any:
     return SimpleNamespace(
@@ -335,20 +385,6 @@ def test_priority_scheduling_is_refused(config: Any) -> None:
     config.scheduler_config.policy = "priority"
     with pytest.raises(UnsupportedEngineError, match="remove --scheduling-policy"):
         compatibility.check_config(config)
-
-
-def test_partial_hits_are_refused_where_vllm_caches_stale_states() -> None:
-    spec = type("MambaSpec", (), {"mamba_type": None, "num_prefill_checkpoint_blocks": 1})()
-    group = SimpleNamespace(kv_cache_spec=spec, layer_names=["a"], kv_cache_specs={"a": spec})
-    cache: Any = SimpleNamespace(kv_cache_groups=[group])
-    flags = {"enable_prefix_caching": True, "use_replayssm": False, "use_kda_recoverssm": False}
-    config: Any = SimpleNamespace(cache_config=SimpleNamespace(prefix_match_unit=None, **flags))
-    compatibility.check_states(Release(34), config, cache)
-
-    config.cache_config.prefix_match_unit = 8
-    compatibility.check_states(Release(35), config, cache)
-    with pytest.raises(UnsupportedEngineError, match="remove --prefix-match-unit"):
-        compatibility.check_states(Release(34), config, cache)
 
 
 def test_request_from_before_an_update_neither_loads_nor_saves(fixture: Fixture) -> None:

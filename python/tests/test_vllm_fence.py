@@ -34,7 +34,7 @@ class Core:
         self.scheduler = SimpleNamespace(get_kv_connector=lambda: self)
         self.state = EngineState(loader.startup_source, {})
         self.weight_fence = WeightFence(
-            self.state, loader, self._announce, lambda _: None, lambda: None
+            self.state, loader, self._announce, lambda _: None, lambda: None, self._on_error
         )
         self.events: list[str] = []
 
@@ -44,6 +44,9 @@ class Core:
 
     def _announce(self) -> None:
         self.events.append("updating" if self.model["is_updating"] else "ready")
+
+    def _on_error(self, error: Exception) -> None:
+        self.events.append(type(error).__name__)
 
     def collective_rpc(
         self, method: str, timeout: Any = None, args: Any = (), kwargs: Any = None
@@ -84,10 +87,14 @@ def test_checkpoint_of_another_structure_does_not_identify_a_reload(
     assert core.model["source"] is None
 
 
-def test_failed_reload_leaves_unidentified_weights(core: Core) -> None:
+def test_failed_reload_is_reported_until_the_next_update(core: Core) -> None:
     with pytest.raises(TimeoutError):
         core.collective_rpc("reload_weights", timeout=0)
-    assert core.model["source"] is None and core.events[-1] == "ready"
+    assert core.model["source"] is None and core.model["has_failed"]
+    assert core.events[-1] == "ready"
+
+    core.collective_rpc("reload_weights")
+    assert not core.model["has_failed"]
 
 
 def test_random_weights_are_unidentified(tmp_path: Path) -> None:
@@ -182,3 +189,21 @@ def test_rollback_restores_the_source_of_the_start(core: Core) -> None:
 
     core.set_weight_version("default")
     assert (core.model["source"], core.model["version"]) == (source, None)
+
+
+@pytest.mark.parametrize(
+    ("broken", "events"),
+    [("begin_update", ["KeyError", "train"]), ("finish_update", ["updating", "train", "KeyError"])],
+)
+def test_error_of_the_fence_is_reported_and_the_method_runs_once(
+    core: Core, broken: str, events: list[str]
+) -> None:
+    setattr(core.state, broken, lambda *_: {}["renamed"])
+    core.collective_rpc("train")
+    assert core.events == events
+
+
+def test_error_of_the_method_is_not_the_fences(core: Core) -> None:
+    with pytest.raises(TimeoutError):
+        core.collective_rpc("train", timeout=0)
+    assert core.events == ["updating", "train", "ready"]

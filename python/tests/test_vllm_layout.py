@@ -6,13 +6,8 @@ from typing import Any
 import pytest
 
 from starling.connector.errors import UnsupportedEngineError
-from starling.vllm.groups import (
-    CacheGroup,
-    CheckpointSelector,
-    GroupBlock,
-    check_policies,
-    combine_groups,
-)
+from starling.vllm.checkpoints import CheckpointSelector
+from starling.vllm.groups import BlockRun, CacheGroup, check_policies, combine_groups, find_spans
 from starling.vllm.layout import Layer, PageFormat, describe_groups
 
 FULL = CacheGroup("full", 4, reach=1 << 40, tables=[0])
@@ -68,8 +63,24 @@ def select(
         SimpleNamespace(is_null=False, block_hash_num_tokens=end if end == cached else None)
         for end in range(4, 40, 4)
     ]
-    selector = CheckpointSelector([FULL, group], 22, is_speculative)
-    return [block.index for end in step_ends for block in selector.select([[], pages], end, {})]
+    selector = CheckpointSelector([FULL, group], 22, False, is_speculative)
+    runs = []
+    for end in step_ends:
+        boundaries = [each for each in (20, 24) if selector.num_scheduled_tokens < each <= end]
+        runs += selector.select([[], pages], boundaries, end, {})
+    return list_indexes(runs)
+
+
+def list_indexes(runs: list[BlockRun]) -> list[int]:
+    return [run.start + offset for run in runs for offset in range(len(run))]
+
+
+@pytest.mark.parametrize(
+    ("indexes", "spans"),
+    [([], []), ([3, 4, 5], [(3, 6)]), ([0, 2, 3, 4, 5, 7, 8], [(0, 1), (2, 6), (7, 9)])],
+)
+def test_consecutive_blocks_form_one_run(indexes: list[int], spans: list[tuple[int, int]]) -> None:
+    assert find_spans(indexes) == spans
 
 
 def test_window_is_saved_from_the_end_of_the_prompt_and_where_vllm_keeps_it() -> None:
@@ -81,8 +92,8 @@ def test_short_window_is_saved_only_where_a_sequence_can_resume() -> None:
     groups = [CacheGroup("full", 16, reach=1 << 40), CacheGroup("sliding_window", 2, 1, [0])]
     table: Any = [SimpleNamespace(is_null=False, block_hash_num_tokens=None)] * 20
 
-    blocks = CheckpointSelector(groups, 22, False).select([table], 40, {})
-    assert [2 * (block.index + 1) for block in blocks] == [16, 22, 32]
+    runs = CheckpointSelector(groups, 22, True, False).select([table], [16, 32], 40, {})
+    assert [2 * (index + 1) for index in list_indexes(runs)] == [16, 22, 32]
 
 
 def test_state_is_saved_only_where_a_step_ends_or_vllm_keeps_it() -> None:
@@ -98,8 +109,9 @@ def test_detached_checkpoint_is_saved_if_it_ends_a_block(
     table: Any = [SimpleNamespace(is_null=False, block_hash_num_tokens=None)] * 6
     page: Any = SimpleNamespace(block_hash_num_tokens=position)
 
-    blocks = CheckpointSelector([FULL, STATE], 22, False).select([[], table], 22, {1: page})
-    assert blocks == [GroupBlock(1, index, [page]) for index in indexes]
+    selector = CheckpointSelector([FULL, STATE], 22, False, False)
+    runs = selector.select([[], table], [20], 22, {1: page})
+    assert runs == [BlockRun(1, index, [[page]]) for index in indexes]
 
 
 def test_state_is_not_saved_after_draft_tokens() -> None:

@@ -5,8 +5,8 @@ Decorate a class with `actor`, or an async generator with `endpoint` or `model`,
 actors, endpoints and models on any node.
 """
 
-from starling._actor_client import ActorCall, ActorRef, get_actor, list_actors
-from starling._actors import ActorContext, actor, current_actor, uncancellable
+from starling._actor_client import ActorCall, ActorRef, as_async, get_actor, list_actors, send
+from starling._actors import ActorContext, actor, current_actor, myself, read_only, uncancellable
 from starling._admin import Admin, WeightUpdate
 from starling._client import Call, call, current_context, time_left
 from starling._exceptions import ActorError
@@ -32,6 +32,7 @@ __all__ = [
     "SamplingParams",
     "WeightUpdate",
     "actor",
+    "as_async",
     "call",
     "current_actor",
     "current_context",
@@ -39,7 +40,10 @@ __all__ = [
     "get_actor",
     "list_actors",
     "model",
+    "myself",
+    "read_only",
     "run",
+    "send",
     "serve",
     "start_worker",
     "stop_worker",

@@ -21,25 +21,39 @@ _TIMEOUT_GRACE = 5.0
 # A call's context and the milliseconds until its deadline, as the node sends them.
 InboundCall = tuple[Context, int]
 
-# The call being handled, and its deadline on the monotonic clock.
-_inbound: ContextVar[tuple[Context, float] | None] = ContextVar("inbound", default=None)
+
+@dataclass(slots=True)
+class _Inbound:
+    """The call being handled. The tasks of its handler share this object."""
+
+    context: Context
+    # On the monotonic clock.
+    deadline: float
+
+
+_inbound: ContextVar[_Inbound | None] = ContextVar("inbound", default=None)
 serving_socket: ContextVar[StrPath | None] = ContextVar("serving_socket", default=None)
 
 
 def current_context() -> Context | None:
     """Returns the metadata of the call being handled, or None outside an endpoint or actor."""
     inbound = _inbound.get()
-    return inbound[0] if inbound else None
+    return inbound.context if inbound else None
 
 
 def time_left() -> float | None:
     """Returns the seconds until the deadline of the call being handled, or None outside one."""
     inbound = _inbound.get()
-    return max(inbound[1] - time.monotonic(), 0) if inbound else None
+    return max(inbound.deadline - time.monotonic(), 0) if inbound else None
 
 
 def set_inbound(call: InboundCall | None) -> None:
-    _inbound.set((call[0], time.monotonic() + call[1] / 1000) if call else None)
+    _inbound.set(_Inbound(call[0], time.monotonic() + call[1] / 1000) if call else None)
+
+
+def renew_deadline(time_left_ms: int | None) -> None:
+    if (inbound := _inbound.get()) and time_left_ms is not None:
+        inbound.deadline = time.monotonic() + time_left_ms / 1000
 
 
 @dataclass(frozen=True)
@@ -52,7 +66,9 @@ class Channel:
     ext_hook: Callable[[int, memoryview], object] | None = None
 
     async def stream(self, target: dict[str, object], request: object) -> AsyncGenerator[Any, None]:
-        context, inherited_deadline = _inbound.get() or (None, float("inf"))
+        inbound = _inbound.get()
+        context = inbound.context if inbound else None
+        inherited_deadline = inbound.deadline if inbound else float("inf")
         if context and is_in_background():
             context = structs.replace(context, callers=())
             inherited_deadline = float("inf")

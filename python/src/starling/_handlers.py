@@ -10,6 +10,7 @@ from typing import Any
 import msgspec
 
 from starling._types import GenerateRequest
+from starling._values import ValueType
 from starling._wire import StrPath
 
 EndpointFunction = Callable[[Any], AsyncIterator[object]]
@@ -46,11 +47,11 @@ def endpoint(
     """Declares the endpoint `namespace/component/endpoint`. Each yielded value is a response.
 
     Args:
-        request_type: A type that msgspec can decode, such as a dataclass. Requests that do not
-            match are rejected.
+        request_type: A type such as a dataclass or a Pydantic model. Requests that do not match
+            are rejected.
         max_concurrency: Further requests are rejected, and clients try another instance.
     """
-    decode = msgspec.msgpack.Decoder(request_type).decode
+    decode = ValueType(request_type).decode
     return lambda function: Handler(name, function, decode, max_concurrency)
 
 

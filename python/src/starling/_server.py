@@ -7,8 +7,8 @@ from collections.abc import Callable, Coroutine
 from contextlib import closing, suppress
 from functools import partial
 
+from starling._actor_class import ActorClass, declared_actor
 from starling._actor_host import ActorHost
-from starling._actors import ActorClass, declared_actor
 from starling._calls import serve_call
 from starling._client import serving_socket
 from starling._handlers import Handler
@@ -55,6 +55,10 @@ async def serve(
     declared = [each if isinstance(each, Handler) else declared_actor(each) for each in handlers]
     if not declared or not all(declared):
         raise TypeError("pass what @starling.actor, @starling.endpoint or @starling.model returns")
+    for handler in declared:
+        if isinstance(handler, ActorClass):
+            handler.check_annotations()
+
     path = socket or default_socket()
     registrations = [_Registration(handler, path) for handler in declared if handler]
     tasks = [registration.task for registration in registrations]
@@ -81,7 +85,9 @@ def _hello(handler: Handler | ActorClass) -> dict[str, object]:
             "durable": handler.durable,
             "idle_timeout_ms": int(handler.idle_timeout * 1000),
             "schema_version": handler.version,
+            "handler_timeout_ms": int(handler.handler_timeout * 1000),
             "cancellable": handler.cancellable,
+            "read_only": handler.read_only,
         }
     return {
         "type": "ServeEndpoint" if handler.model_options is None else "ServeModel",

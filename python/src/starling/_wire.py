@@ -5,14 +5,16 @@ import contextlib
 import os
 import socket
 import struct
-from pathlib import Path
+from collections import deque
+from pathlib import Path, PurePath
 
 from msgspec import msgpack
 
+from starling import _pydantic
 from starling._exceptions import unpack
 from starling._types import CallError
 
-VERSION = 3
+VERSION = 4
 MAX_PAYLOAD = 8 << 20
 MESSAGE, END, ERROR = range(3)
 
@@ -31,14 +33,23 @@ def default_socket() -> StrPath:
     return os.environ.get("STARLING_PYTHON_SOCKET") or Path(data_dir, "python.sock")
 
 
-def _to_extension(value: object) -> object:
-    if not hasattr(value, "_starling_extension"):
-        raise TypeError(f"cannot encode an object of type {type(value).__name__}")
-    return value._starling_extension()
+def _to_plain(value: object) -> object:
+    """msgspec calls this for a class that it does not know."""
+    if _pydantic.is_model(type(value)):
+        return _pydantic.dump(value, _to_plain)
+    if hasattr(value, "_starling_extension"):
+        return value._starling_extension()
+    if isinstance(value, PurePath):
+        return str(value)
+    if isinstance(value, deque):
+        return list(value)
+    if type(value).__module__.partition(".")[0] in ("pydantic", "pydantic_core"):
+        return _pydantic.dump_scalar(value)
+    raise TypeError(f"cannot encode an object of type {type(value).__name__}")
 
 
 def encode(value: object) -> bytes:
-    payload = msgpack.encode(value, enc_hook=_to_extension)
+    payload = msgpack.encode(value, enc_hook=_to_plain)
     if len(payload) > MAX_PAYLOAD:
         raise ValueError(f"message of {len(payload)} bytes exceeds the limit of {MAX_PAYLOAD}")
     return payload

@@ -16,7 +16,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import Any
 
-PROTOCOL_VERSION = 8
+PROTOCOL_VERSION = 9
 RECONNECT_INTERVAL_SECONDS = 0.25
 REJECTED_RETRY_SECONDS = 5.0
 POLL_INTERVAL_SECONDS = 0.001
@@ -30,8 +30,12 @@ logger = logging.getLogger("vllm.starling")
 Message = dict[str, Any]
 
 
+# `json.dumps` would build an encoder for each message.
+_encoder = json.JSONEncoder(separators=(",", ":"), check_circular=False)
+
+
 def encode(message: Message) -> bytes:
-    return json.dumps(message, separators=(",", ":")).encode() + b"\n"
+    return _encoder.encode(message).encode() + b"\n"
 
 
 class Session:
@@ -50,16 +54,30 @@ class Session:
         self.acknowledged = 0
         self._socket = connection
         self._unsent = bytearray()
+        self._is_corked = False
         self._lock = threading.Lock()
 
     @property
     def is_active(self) -> bool:
         return not (self.aborted or self.closed)
 
+    @property
+    def is_corked(self) -> bool:
+        return self._is_corked and self.is_active
+
     def send(self, message: Message) -> None:
         if self.is_active:
             self._unsent += encode(message)
-            self.flush()
+            if not self._is_corked:
+                self.flush()
+
+    def cork(self) -> None:
+        """Collects messages until `uncork`, so that they cost one system call."""
+        self._is_corked = True
+
+    def uncork(self) -> None:
+        self._is_corked = False
+        self.flush()
 
     def flush(self) -> None:
         """Sends as much buffered data as the socket accepts."""

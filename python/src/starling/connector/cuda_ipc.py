@@ -17,7 +17,7 @@ _IPC_HANDLE_BYTES = 64
 _UUID_BYTES = 16
 
 
-class _Driver:
+class Driver:
     """The CUDA driver API, with error codes raised as RuntimeError."""
 
     def __init__(self) -> None:
@@ -48,6 +48,19 @@ class _Driver:
         self.call("cuDeviceGet", ctypes.byref(device), ordinal)
         return device
 
+    def uuid_of(self, device: ctypes.c_int) -> str:
+        uuid = ctypes.create_string_buffer(_UUID_BYTES)
+        self.call("cuDeviceGetUuid_v2", uuid, device)
+        return uuid.raw.hex()
+
+    def address_range(self, address: int) -> tuple[int, int]:
+        """Returns the start and the size of the allocation or mapping that holds `address`."""
+        base = ctypes.c_uint64()
+        length = ctypes.c_size_t()
+        pointer = ctypes.c_uint64(address)
+        self.call("cuMemGetAddressRange_v2", ctypes.byref(base), ctypes.byref(length), pointer)
+        return base.value, length.value
+
     @contextmanager
     def primary_context(self, device: ctypes.c_int) -> Iterator[None]:
         """Makes the context that PyTorch uses for `device` current on this thread."""
@@ -72,7 +85,7 @@ class StepEvents:
 
     def __init__(self, data_ptr: int, max_steps_in_flight: int) -> None:
         """Creates the events on the GPU that owns `data_ptr`."""
-        self._driver = driver = _Driver()
+        self._driver = driver = Driver()
         self._max_steps_in_flight = max_steps_in_flight
         num_events = _EVENTS_PER_STEP_IN_FLIGHT * max_steps_in_flight
         self._events = [ctypes.c_void_p() for _ in range(num_events)]
@@ -101,11 +114,9 @@ def export_allocation(data_ptr: int, size: int) -> dict[str, object]:
     Raises:
         RuntimeError: The memory cannot be shared through CUDA IPC.
     """
-    driver = _Driver()
+    driver = Driver()
     pointer = ctypes.c_uint64(data_ptr)
     device = driver.device_of(pointer)
-    uuid = ctypes.create_string_buffer(_UUID_BYTES)
-    driver.call("cuDeviceGetUuid_v2", uuid, device)
 
     with driver.primary_context(device):
         if not driver.pointer_attribute(_IS_LEGACY_CUDA_IPC_CAPABLE, pointer):
@@ -116,20 +127,17 @@ def export_allocation(data_ptr: int, size: int) -> dict[str, object]:
                 "expandable_segments:True and backend:cudaMallocAsync from PYTORCH_ALLOC_CONF and "
                 "PYTORCH_CUDA_ALLOC_CONF"
             )
-        base = ctypes.c_uint64()
-        length = ctypes.c_size_t()
-        driver.call("cuMemGetAddressRange_v2", ctypes.byref(base), ctypes.byref(length), pointer)
-        offset = data_ptr - base.value
-        if not 0 < size <= length.value - offset:
+        base, length = driver.address_range(data_ptr)
+        offset = data_ptr - base
+        if not 0 < size <= length - offset:
             raise RuntimeError(
-                f"{size} bytes at offset {offset} do not fit a CUDA allocation of "
-                f"{length.value} bytes"
+                f"{size} bytes at offset {offset} do not fit a CUDA allocation of {length} bytes"
             )
         handle = ctypes.create_string_buffer(_IPC_HANDLE_BYTES)
-        driver.call("cuIpcGetMemHandle", handle, base)
+        driver.call("cuIpcGetMemHandle", handle, ctypes.c_uint64(base))
 
     return {
-        "device_uuid": uuid.raw.hex(),
+        "device_uuid": driver.uuid_of(device),
         "ipc_handle": handle.raw.hex(),
         "offset": offset,
         "size": size,

@@ -29,6 +29,7 @@ class EngineState:
         model = {
             "epoch": 0,
             "is_updating": False,
+            "has_failed": False,
             "source": source,
             "version": None,
             "configuration": configuration,
@@ -42,11 +43,18 @@ class EngineState:
     def begin_update(self) -> None:
         self._weights_serial = time.monotonic_ns()
         tag = UNKNOWN_TAG if self._is_tagged else None
-        self._update_model(epoch=secrets.randbits(63), is_updating=True, source=None, version=tag)
+        self._update_model(
+            epoch=secrets.randbits(63), is_updating=True, has_failed=False, source=None, version=tag
+        )
 
     def finish_update(self, source: Message | None) -> None:
         self._awaits_version = True
         self._update_model(is_updating=False, source=source)
+
+    def fail_update(self) -> None:
+        """Some of the weights may have been replaced. A tag already marks them as unknown."""
+        self._awaits_version = True
+        self._update_model(is_updating=False, has_failed=not self._is_tagged, source=None)
 
     def cancel_update(self, previous_report: Message) -> None:
         self._update_model(**previous_report["model"])
@@ -63,7 +71,7 @@ class EngineState:
             self._last_version = version
             self._awaits_version = False
             self._weights_serial = time.monotonic_ns()
-            self._update_model(version=None if is_rollback else version)
+            self._update_model(version=None if is_rollback else version, has_failed=False)
             return
 
         if version == self._last_version:
@@ -77,7 +85,7 @@ class EngineState:
 
         if not self._is_tagged:
             self._weights_serial = time.monotonic_ns()
-            self._update_model(version=version)
+            self._update_model(version=version, has_failed=False)
 
     def record_adapter(self, name: str, load_id: int, files: Message, is_forced: bool) -> None:
         """Records a load, unless it repeats the last one under `name` and is not forced."""

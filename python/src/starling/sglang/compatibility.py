@@ -20,8 +20,12 @@ QUALIFIED = ("1.0.",)
 CHECKPOINT_FORMATS = {"auto", "pt", "safetensors", "fastsafetensors", "gguf", "mistral", "layered"}
 
 
-def is_qualified() -> bool:
-    return str(sglang.__version__).startswith(QUALIFIED)
+def check_release() -> str | None:
+    """Returns a reason for `starling status` unless the release is qualified."""
+    version = str(sglang.__version__)
+    if version.startswith(QUALIFIED):
+        return None
+    return f"SGLang {version} is not qualified, and has passed only the self-check"
 
 
 def has_hooks() -> bool:

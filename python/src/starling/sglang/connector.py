@@ -91,12 +91,12 @@ class Connector:
     def _describe(self, ranks: list[Any], page_size: int) -> Message:
         """Returns the node's `EngineStatus`."""
         if reasons := [rank for rank in ranks if isinstance(rank, str)]:
-            return {"disabled": reasons[0]}
+            return {"no-connector": reasons[0]}
         try:
             cache = layout.describe_cache(ranks, page_size, self._numerics)
         except UnsupportedEngineError as error:
-            return {"disabled": str(error)}
-        return {"cache": {**cache, "is_qualified": compatibility.is_qualified()}}
+            return {"no-connector": str(error)}
+        return {"cache": {**cache, "step_down_reason": compatibility.check_release()}}
 
     def _connect(self, socket: str, status: Message, ranks: list[Any], page_size: int) -> None:
         parallel = context.get_parallel()
@@ -108,7 +108,7 @@ class Connector:
             fds = [os.open(rank.memfd_path, os.O_RDWR) for rank in ranks if rank.memfd_path]
         else:
             logger.error(
-                "Starling: KV transfer and offloading are disabled: %s", status["disabled"]
+                "Starling: KV transfer and offloading are disabled: %s", status["no-connector"]
             )
 
         loader = compatibility.create_loader()

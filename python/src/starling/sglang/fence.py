@@ -95,8 +95,10 @@ class WeightFence:
             name == "BeginWeightUpdateReqInput" and has_succeeded
         )
         if not is_transferring or name == "EndWeightUpdateReqInput":
-            # A failed update may have replaced some of the weights.
-            self._state.finish_update(source if has_succeeded else None)
+            if has_succeeded:
+                self._state.finish_update(source)
+            else:
+                self._state.fail_update()
         if has_succeeded and (version := getattr(request, "weight_version", None)):
             self._state.declare_version(version)
 

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 HEADROOM = 1 / 16
 # Bounds `wait_for_jobs`. All ranks count alike, which they could not do with a clock.
 MAX_IDLE_POLLS = 10_000
+# SGLang does not release a request that finishes without pages, so all are checked this often.
+SWEEP_INTERVAL_STEPS = 256
 # SGLang's salt for a prompt in which any token may depend on a later image.
 WHOLE_PROMPT_SALT = "sglang-mm-v1:"
 
@@ -54,8 +56,12 @@ class ConnectorScheduler(UnifiedCacheLinkerWrapper):
         # These two are keyed by SGLang's requests, in the order of arrival.
         self._sequences: dict[Any, Sequence] = {}
         self._waiting_loads: dict[Any, Sequence] = {}
-        self._released_ids: set[str] = set()
+        # The requests that have not ended, by ID.
+        self._active: dict[str, Any] = {}
+        self._ended: list[Any] = []
+        self._num_steps = 0
         self._new_jobs: list[Job] = []
+        # Counts only the steps that submit jobs, and selects the GPU event.
         self._step = 0
 
     def prefetch(self, request: Any) -> None:
@@ -74,6 +80,9 @@ class ConnectorScheduler(UnifiedCacheLinkerWrapper):
 
         sequence = Sequence(params, has_adapter=request.lora_id is not None)
         self._sequences[request] = sequence
+        # SGLang reuses an ID only once its request has finished.
+        self._end_request(request.rid)
+        self._active[request.rid] = request
         if params.num_tokens > 0:
             request.init_next_round_input(self.cache, cow_mamba=False)
             self._waiting_loads[request] = sequence
@@ -81,7 +90,7 @@ class ConnectorScheduler(UnifiedCacheLinkerWrapper):
     def release_request(self, handle: Any) -> None:
         """Called before the request's last pages enter the tree."""
         super().release_request(handle)
-        self._released_ids.add(handle.rid)
+        self._end_request(handle.rid)
 
     def save_new_pages(self, request: Any) -> None:
         if (sequence := self._sequences.get(request)) is None:
@@ -108,12 +117,10 @@ class ConnectorScheduler(UnifiedCacheLinkerWrapper):
 
     def step(self) -> None:
         """Called before SGLang schedules a batch, the only time at which pages can be taken."""
-        ended = [
-            each for each in self._sequences if each.finished() or each.rid in self._released_ids
-        ]
-        self._released_ids.clear()
-        for request in ended:
-            self._waiting_loads.pop(request, None)
+        self._num_steps += 1
+        if self._num_steps % SWEEP_INTERVAL_STEPS == 0:
+            for request in [each for each in self._active.values() if each.finished()]:
+                self._end_request(request.rid)
 
         if self._jobs is not None:
             self._jobs.poll()
@@ -121,6 +128,7 @@ class ConnectorScheduler(UnifiedCacheLinkerWrapper):
         if self._new_jobs or self.prefetches:
             self._submit_jobs()
 
+        ended, self._ended = self._ended, []
         for request in ended:
             sequence = self._sequences.pop(request)
             if self._jobs is not None:
@@ -139,13 +147,19 @@ class ConnectorScheduler(UnifiedCacheLinkerWrapper):
             self._jobs.abort()
         super().close()
 
+    def _end_request(self, request_id: str) -> None:
+        """The node hears of it in the next step, after the request's last save."""
+        if (request := self._active.pop(request_id, None)) is not None:
+            self._waiting_loads.pop(request, None)
+            self._ended.append(request)
+
     def _start_loads(self) -> None:
         allocator = self.cache.token_to_kv_pool_allocator
         headroom = int(allocator.size * HEADROOM)
 
         for request, sequence in list(self._waiting_loads.items()):
             num_missing = sequence.params.num_tokens - request.prefix_len
-            if num_missing > 0 and not request.kv.holds_kv:
+            if num_missing > 0 and not (request.kv.holds_kv or request.finished()):
                 room = allocator.available_size() + self.cache.evictable_size() - headroom
                 # SGLang has no room to compute this prompt either.
                 if room < min(num_missing, allocator.size - headroom):

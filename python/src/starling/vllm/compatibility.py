@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Any
 
 from starling.connector.errors import UnsupportedEngineError
 from starling.connector.weights import without_paths
 
 from .groups import check_policies
-from .releases import Release
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
-    from vllm.v1.kv_cache_interface import KVCacheConfig, MambaSpec
+    from vllm.v1.kv_cache_interface import KVCacheConfig
 
 
 def check_config(config: VllmConfig) -> None:
@@ -40,7 +40,7 @@ def check_config(config: VllmConfig) -> None:
         )
 
 
-def check_groups(release: Release, config: VllmConfig, cache: KVCacheConfig) -> None:
+def check_groups(config: VllmConfig, cache: KVCacheConfig) -> None:
     groups = cache.kv_cache_groups
     cached = [groups[table] for table in cache.prefix_cacheable_group_ids]
 
@@ -51,17 +51,25 @@ def check_groups(release: Release, config: VllmConfig, cache: KVCacheConfig) -> 
         raise UnsupportedEngineError(
             "this model can resume only where vLLM's prefix cache can; pass --enable-prefix-caching"
         )
-    check_policies([release.group_policy(group) for group in cached])
+    check_policies([(group.manager_cls, group.block_size) for group in cached])
 
 
-def check_states(release: Release, config: VllmConfig, cache: KVCacheConfig) -> None:
-    for group in cache.kv_cache_groups:
-        for spec in release.layer_specs(group).values():
-            if hasattr(spec, "mamba_type"):
-                _check_recurrent_state(release, config, spec)
+def check_backends(backends: Iterable[Any]) -> None:
+    """vLLM asks only the attention backends that it selects, not those that a model fixes."""
+    for backend in backends:
+        if not backend.supports_kv_connector():
+            raise UnsupportedEngineError(
+                f"vLLM's attention backend {backend.get_name()} supports no KV connector"
+            )
 
 
-def _check_recurrent_state(release: Release, config: VllmConfig, spec: MambaSpec) -> None:
+def check_states(config: VllmConfig, cache: KVCacheConfig) -> None:
+    specs = (spec for group in cache.kv_cache_groups for spec in group.kv_cache_specs.values())
+    if any(hasattr(spec, "mamba_type") for spec in specs):
+        _check_recurrent_state(config)
+
+
+def _check_recurrent_state(config: VllmConfig) -> None:
     cache = config.cache_config
     if not cache.enable_prefix_caching:
         raise UnsupportedEngineError(
@@ -70,10 +78,6 @@ def _check_recurrent_state(release: Release, config: VllmConfig, spec: MambaSpec
         )
     if cache.use_replayssm or cache.use_kda_recoverssm:
         raise UnsupportedEngineError("remove --use-replayssm, with which states lag their tokens")
-    if cache.prefix_match_unit is not None and release.caches_stale_states(spec):
-        raise UnsupportedEngineError(
-            "remove --prefix-match-unit, with which vLLM before 0.35 can cache a wrong state"
-        )
 
 
 def describe_numerics(config: VllmConfig, version: str) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""vLLM's own host tier, for an engine whose KV cache the node cannot share.
+"""The level `engine-tier`: vLLM's own host tier, if the node cannot share the KV cache.
 
 The scheduler and every worker decide by themselves, and must agree. The decision therefore uses
 only the configuration that they have in common.
@@ -10,12 +10,15 @@ import copy
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from vllm.distributed.kv_transfer.kv_connector.utils import get_current_attn_backends
 from vllm.distributed.kv_transfer.kv_connector.v1 import base
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading.config import build_offloading_config
 from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 from vllm.platforms import current_platform
 
 from starling.connector.client import logger
+
+from .compatibility import check_backends
 
 if TYPE_CHECKING:
     from vllm.config import VllmConfig
@@ -53,7 +56,7 @@ def has_copy_kernels() -> bool:
 
 
 class FallbackConnector(OffloadingConnector):
-    """`reporter` is a disabled connector, which still reports changes of weights to the node."""
+    """`reporter` is a connector that has stepped down, and only reports changes of weights."""
 
     def __init__(
         self, config: VllmConfig, cache: KVCacheConfig, num_bytes: int, reporter: StarlingConnector
@@ -65,6 +68,11 @@ class FallbackConnector(OffloadingConnector):
     @property
     def weight_fence(self) -> Any:
         return self._reporter.weight_fence
+
+    def register_kv_caches(self, kv_caches: dict[str, Any]) -> None:
+        # Only workers know their backends, so this stops the start. A node then tries without.
+        check_backends(get_current_attn_backends(self._vllm_config))
+        super().register_kv_caches(kv_caches)
 
     def get_handshake_metadata(self) -> TierSize:
         return TierSize(self._num_bytes)
@@ -79,7 +87,7 @@ class FallbackConnector(OffloadingConnector):
             self.connector_scheduler = resized.connector_scheduler
             self.bind_kv_cache_manager(self._kv_cache_manager)
 
-        self._reporter.report_fallback(self._num_bytes)
+        self._reporter.report_engine_tier(self._num_bytes)
 
     def build_connector_meta(self, scheduler_output: SchedulerOutput) -> Any:
         self._reporter.build_connector_meta(scheduler_output)

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import functools
 import inspect
+import weakref
 from collections.abc import Callable, Mapping
+from concurrent.futures import Future
 from typing import Any
 
 from starling.connector.errors import UnsupportedEngineError
@@ -45,6 +47,8 @@ WRAPPED_METHODS = {
 Call = Callable[[], Any]
 Arguments = Mapping[str, Any]
 
+_fences: weakref.WeakSet[WeightFence] = weakref.WeakSet()
+
 
 class WeightFence:
     """Each public method runs `call`, which is `EngineCore`'s method of the same name.
@@ -52,6 +56,7 @@ class WeightFence:
     `announce` sends the state to the node, and returns once that has ended the affected requests.
     `release_blocks` makes the connector of an `EngineCore` give up the blocks that it holds.
     `write_back` starts to save the blocks that only the device has.
+    `on_error` gets an error of the fence itself, after which changes can go unreported.
     """
 
     def __init__(
@@ -61,7 +66,10 @@ class WeightFence:
         announce: Callable[[], None],
         release_blocks: Callable[[Any], None],
         write_back: Callable[[], None],
+        on_error: Callable[[Exception], None],
     ) -> None:
+        self.on_error = on_error
+        _fences.add(self)
         self._state = state
         self._loader = loader
         self._announce = announce
@@ -138,7 +146,7 @@ class WeightFence:
             if method in TRANSFER_STARTS or f"Method {method!r} is not implemented" in str(error):
                 self._state.cancel_update(previous)
             else:
-                self._state.finish_update(None)
+                self._state.fail_update()
             self._announce()
             raise
 
@@ -172,13 +180,29 @@ def _wrap(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
 
     @functools.wraps(method)
     def wrapper(core: Any, *args: Any, **kwargs: Any) -> Any:
-        call = functools.partial(method, core, *args, **kwargs)
-        if (fence := _find_fence(core)) is None:
-            return call()
-
         bound = signature.bind(core, *args, **kwargs)
         bound.apply_defaults()
-        return getattr(fence, name)(call, bound.arguments)
+
+        # The method runs exactly once, whether the fence fails before it, after it or not at all.
+        outcome: Future[Any] = Future()
+
+        def call() -> Any:
+            if not outcome.done():
+                try:
+                    outcome.set_result(method(core, *args, **kwargs))
+                except Exception as error:
+                    outcome.set_exception(error)
+            return outcome.result()
+
+        fence = None
+        try:
+            if (fence := _find_fence(core)) is not None:
+                getattr(fence, name)(call, bound.arguments)
+        except Exception as error:
+            if not (outcome.done() and error is outcome.exception()):
+                for each in [fence] if fence else list(_fences):
+                    each.on_error(error)
+        return call()
 
     return wrapper
 

@@ -1,4 +1,4 @@
-"""Cache groups: which blocks a sequence needs in order to resume, and which to save for that.
+"""Cache groups: which blocks a sequence needs in order to resume.
 
 See "KV blocks" in ARCHITECTURE.md. `kv/src/groups.rs` has the node's side of these rules.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Literal
 
@@ -57,16 +57,33 @@ class CacheGroup:
 
 
 @dataclass(slots=True)
-class GroupBlock:
-    """One block of a request, which has a page in each of its group's tables."""
+class BlockRun:
+    """Consecutive blocks of a request in one group. Each has a page in each of the group's tables.
+
+    The scheduler's thread paces the engine, so blocks are handled in slices, not one by one.
+    """
 
     group: int
-    index: int
-    pages: list[KVCacheBlock]
+    start: int
+    tables: list[Sequence[KVCacheBlock]]
+
+    def __len__(self) -> int:
+        return len(self.tables[0])
+
+    def split(self, index: int) -> tuple[BlockRun, BlockRun]:
+        """Returns the blocks before `index`, and the others. Either part can be empty."""
+        count = max(index - self.start, 0)
+        head = BlockRun(self.group, self.start, [pages[:count] for pages in self.tables])
+        tail = BlockRun(self.group, self.start + count, [pages[count:] for pages in self.tables])
+        return head, tail
 
 
-def list_pages(blocks: Iterable[GroupBlock]) -> list[KVCacheBlock]:
-    return [page for block in blocks for page in block.pages]
+def list_pages(runs: Iterable[BlockRun]) -> list[KVCacheBlock]:
+    pages: list[KVCacheBlock] = []
+    for run in runs:
+        for table in run.tables:
+            pages += table
+    return pages
 
 
 @dataclass(frozen=True)
@@ -133,78 +150,32 @@ def combine_groups(managers: Sequence[Any], cached_tables: Sequence[int]) -> lis
     return [groups[key] for key in sorted(groups)]
 
 
+def slice_blocks(
+    groups: Sequence[CacheGroup], tables: BlockTables, group: int, start: int, stop: int
+) -> BlockRun:
+    """Returns blocks that the request is known to have, as it has all full-attention blocks."""
+    return BlockRun(group, start, [tables[table][start:stop] for table in groups[group].tables])
+
+
 def find_blocks(
-    groups: Sequence[CacheGroup], tables: BlockTables, group: int, indexes: range
-) -> Iterator[GroupBlock]:
-    """Yields the blocks of `group` at `indexes`, except those that vLLM has skipped or freed."""
-    for index in indexes:
-        pages = [tables[table][index] for table in groups[group].tables]
-        if not any(page.is_null for page in pages):
-            yield GroupBlock(group, index, pages)
+    groups: Sequence[CacheGroup], tables: BlockTables, group: int, indexes: Iterable[int]
+) -> list[BlockRun]:
+    """Returns the blocks at ascending `indexes`, except those that vLLM has skipped or freed."""
+    for table in groups[group].tables:
+        pages = tables[table]
+        indexes = [index for index in indexes if not pages[index].is_null]
+    return [slice_blocks(groups, tables, group, *span) for span in find_spans(list(indexes))]
 
 
-class CheckpointSelector:
-    """Selects the sparse blocks of one request that are worth saving.
+def find_spans(indexes: Sequence[int]) -> list[tuple[int, int]]:
+    """Returns the start and the stop of each span of consecutive numbers in ascending `indexes`."""
+    if not indexes:
+        return []
+    if indexes[-1] - indexes[0] == len(indexes) - 1:
+        return [(indexes[0], indexes[-1] + 1)]
 
-    Those are the blocks that vLLM keeps in its own prefix cache, and all that are needed to resume
-    at the prompt's last block boundary, at its end or at a later boundary. The node drops those
-    that become obsolete.
-    """
-
-    def __init__(
-        self, groups: Sequence[CacheGroup], num_prompt_tokens: int, is_speculative: bool
-    ) -> None:
-        alignment = math.lcm(*(group.block_size for group in groups))
-        self._groups = groups
-        self._alignment = alignment
-        self._num_prompt_tokens = num_prompt_tokens
-        self._last_prompt_boundary = (num_prompt_tokens - 1) // alignment * alignment
-        # Draft tokens can be rejected, so it is unknown where a state ends once decoding has begun.
-        self._max_state_tokens = num_prompt_tokens if is_speculative else math.inf
-        self.num_scheduled_tokens = 0
-
-    def select(
-        self, tables: BlockTables, step_end: int, detached: Mapping[int, KVCacheBlock]
-    ) -> list[GroupBlock]:
-        """Returns the blocks that are full after a step that was just scheduled, each once.
-
-        `detached` has, by table, the pages of a checkpoint that is in no block table.
-        """
-        selected = []
-        for number, group in enumerate(self._groups[1:], start=1):
-            size = group.block_size
-            indexes = range(self.num_scheduled_tokens // size, step_end // size)
-            blocks = [
-                *self._find_detached_block(number, indexes, detached),
-                *find_blocks(self._groups, tables, number, indexes),
-            ]
-            useful = {each.index: each for each in blocks if self._is_useful(group, each, step_end)}
-            selected += [useful[index] for index in sorted(useful)]
-
-        self.num_scheduled_tokens = max(self.num_scheduled_tokens, step_end)
-        return selected
-
-    def _find_detached_block(
-        self, number: int, indexes: range, detached: Mapping[int, KVCacheBlock]
-    ) -> Iterator[GroupBlock]:
-        """Yields a group's detached checkpoint if it is at the end of a block in `indexes`."""
-        group = self._groups[number]
-        if all(table in detached for table in group.tables):
-            pages = [detached[table] for table in group.tables]
-            num_blocks, remainder = divmod(pages[0].block_hash_num_tokens or 0, group.block_size)
-            if remainder == 0 and num_blocks - 1 in indexes:
-                yield GroupBlock(number, num_blocks - 1, pages)
-
-    def _is_useful(self, group: CacheGroup, block: GroupBlock, step_end: int) -> bool:
-        end = (block.index + 1) * group.block_size
-        is_cached = all(page.block_hash_num_tokens == end for page in block.pages)
-
-        # A short window of small blocks, such as a compressor's, skips most of a full block.
-        next_boundary = math.ceil(end / self._alignment) * self._alignment
-        positions = [max(next_boundary, self._last_prompt_boundary), self._num_prompt_tokens]
-        is_needed = any(block.index in group.needed_blocks(each) for each in positions)
-        if group.kind != "recurrent":
-            return is_cached or is_needed
-
-        # A step leaves the state at its last token. A block before that can hold anything.
-        return step_end <= self._max_state_tokens and (is_cached or (is_needed and end == step_end))
+    middle = len(indexes) // 2
+    left, right = find_spans(indexes[:middle]), find_spans(indexes[middle:])
+    if left[-1][1] == right[0][0]:
+        right[0] = (left.pop()[0], right[0][1])
+    return left + right

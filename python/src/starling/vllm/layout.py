@@ -17,7 +17,6 @@ from typing import TYPE_CHECKING, Any
 from starling.connector.errors import UnsupportedEngineError
 
 from .groups import CacheGroup
-from .releases import Release
 
 if TYPE_CHECKING:
     import torch
@@ -66,7 +65,7 @@ class Layer:
 
 
 def describe_layers(
-    release: Release, config: VllmConfig, cache: KVCacheConfig, views: Mapping[str, torch.Tensor]
+    config: VllmConfig, cache: KVCacheConfig, views: Mapping[str, torch.Tensor]
 ) -> list[Layer]:
     """Describes a worker's layers. `views` have the shape [kernel block, head, token, content]."""
     layout = config.cache_config.get_resolved_kv_cache_layout()
@@ -79,7 +78,7 @@ def describe_layers(
     owners = {name for tensor in cache.kv_cache_tensors for name in tensor.layers}
     layers = []
     for table in cache.prefix_cacheable_group_ids:
-        for name, spec in release.layer_specs(cache.kv_cache_groups[table]).items():
+        for name, spec in cache.kv_cache_groups[table].kv_cache_specs.items():
             if name not in owners:
                 continue
             if not spec.has_layer_views:
@@ -88,7 +87,7 @@ def describe_layers(
             view = views[name]
             num_kernel_blocks = view.shape[0] // cache.num_blocks
             if type(spec).__name__ == "MambaSpec":
-                page = _state_format(release, config, spec)
+                page = _state_format(config, spec)
             elif type(spec).__name__ in PLAIN_SPECS and spec.tokens_per_state == 1:
                 page = _attention_format(config, spec, view, num_kernel_blocks)
             else:
@@ -157,10 +156,10 @@ def _kv_head_counts(model: ModelConfig) -> Iterator[int]:
                 yield value
 
 
-def _state_format(release: Release, config: VllmConfig, spec: MambaSpec) -> PageFormat:
+def _state_format(config: VllmConfig, spec: MambaSpec) -> PageFormat:
     from vllm.model_executor.layers.mamba.mamba_utils import is_conv_state_dim_first
 
-    alignment = release.state_alignment(spec)
+    alignment = spec.component_alignment
     states = zip(spec.shapes, spec.dtypes, strict=True)
     sizes = [math.prod(shape) * dtype.itemsize for shape, dtype in states]
     starts = [0, *itertools.accumulate(math.ceil(size / alignment) * alignment for size in sizes)]

@@ -15,38 +15,40 @@ import functools
 from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any
 
+from .ladder import report_error
+
 if TYPE_CHECKING:
     from vllm.v1.request import Request
 
 PARAM = "starling_resume"
 
 
+class InvalidResumeError(ValueError):
+    """The request is at fault, so the connector does not step down."""
+
+
 @functools.cache
 def wrap_preprocessing(core_class: Any) -> None:
-    """Resumes requests in `EngineCore`'s input thread, where an error fails only its request."""
+    """Resumes requests in `EngineCore`'s input thread, where an error cannot stop the engine."""
     preprocess = core_class.preprocess_add_request
 
     @functools.wraps(preprocess)
     def wrapper(core: Any, *args: Any, **kwargs: Any) -> Any:
         result = preprocess(core, *args, **kwargs)
-        resume_request(result[0], core.structured_output_manager)
+        request = result[0]
+        try:
+            resume_request(request, core.structured_output_manager)
+        except InvalidResumeError:
+            raise
+        except Exception as error:
+            # The node resubmits an aborted request. Dropping it makes even an idle engine run a
+            # step, in which the connector steps down.
+            report_error(error)
+            request.abort_immediately = True
+            core._send_abort_outputs_to_client([request.request_id], request.client_index)
         return result
 
     core_class.preprocess_add_request = wrapper
-
-
-@functools.cache
-def wrap_request_state(state_class: Any) -> None:
-    """Passes the output to model runner V1, which assumes that a new request has none."""
-    initialize = state_class.__post_init__
-
-    @functools.wraps(initialize)
-    def wrapper(state: Any) -> None:
-        initialize(state)
-        if (params := _find_params(state.sampling_params)) is not None:
-            state.output_token_ids = list(params["token_ids"])
-
-    state_class.__post_init__ = wrapper
 
 
 @functools.cache
@@ -68,19 +70,19 @@ def resume_request(request: Request, grammar_manager: Any) -> None:
     if (params := _find_params(sampling)) is None:
         return
 
-    count = params["num_tokens"]
+    count = params.get("num_tokens") if isinstance(params, dict) else None
     prompt = request.prompt_token_ids
     media_ends = (item.mm_position.offset + item.mm_position.length for item in request.mm_features)
     # Any client can set `kv_transfer_params`.
-    if not 0 < count <= len(prompt) - max(media_ends, default=1):
-        raise ValueError(f"the prompt does not end with {count} output tokens")
+    if type(count) is not int or not 0 < count <= len(prompt) - max(media_ends, default=1):
+        raise InvalidResumeError(f"the prompt does not end with {count} output tokens")
     if sampling.prompt_logprobs is not None:
-        raise ValueError("a resumed request cannot return prompt logprobs")
+        raise InvalidResumeError("a resumed request cannot return prompt logprobs")
 
     # `num_prompt_tokens` stays: vLLM asserts that a new request's cache hit does not exceed it, and
     # the node expects saves to report only the tokens after it.
-    params["token_ids"] = list(prompt[-count:])
-    request._output_token_ids.extend(params["token_ids"])
+    output = list(prompt[-count:])
+    request._output_token_ids.extend(output)
     del prompt[-count:]
 
     request.max_tokens += count
@@ -89,7 +91,7 @@ def resume_request(request: Request, grammar_manager: Any) -> None:
         sampling.min_tokens += count
 
     if request.structured_output_request is not None:
-        _advance_grammar(request, params["token_ids"], grammar_manager)
+        _advance_grammar(request, output, grammar_manager)
 
 
 def _advance_grammar(request: Request, output: list[int], manager: Any) -> None:

@@ -6,22 +6,13 @@ vLLM adds blocks to its prefix cache when it schedules them, so a request can be
 on blocks that are not written yet. Steps run in order, so a request saves nothing until one of its
 own steps has completed since it was last admitted.
 
-A step's output can reach the scheduler before the GPU has finished the step. Each job therefore
-names a step, and the node waits for the GPU event that the workers recorded after it. A load names
-the latest step, because an earlier one may still write to blocks that an aborted request has freed.
-vLLM frees those only once the step's output has arrived, and thus its event has been recorded.
-
 vLLM frees the blocks of sparse groups while a request runs. They are referenced from the step that
-fills them, and saved once that step has completed.
+completes their checkpoint, and saved once that step has completed.
 
 Full-attention blocks are saved once more before vLLM evicts them: see `write_back.py`.
 
-If the node stops responding, the session is aborted and requests recompute their prompts:
-
-- The blocks of a save are released at once. The node checks for an abort after copying and then
-  discards the copy.
-- The blocks of a load stay referenced until the node closes the connection, because a frozen node
-  may resume writing. The request is restarted in other blocks.
+These hooks run on the thread that paces the engine, so their work follows the tokens that they
+move. A step visits only the requests that may have something to save.
 """
 
 from __future__ import annotations
@@ -29,34 +20,34 @@ from __future__ import annotations
 import itertools
 import math
 import time
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from starling.connector.client import POLL_INTERVAL_SECONDS, Message, NodeClient, Session
-from starling.connector.jobs import MAX_JOBS, JobTimer
+from starling.connector.client import Message, NodeClient
 from starling.connector.state import EngineState
 
-from .groups import (
-    CacheGroup,
-    CheckpointSelector,
-    GroupBlock,
-    UncachedGroups,
-    find_blocks,
-    list_pages,
-)
-from .write_back import MAX_IDLE_SEQUENCES, IdleSequences, SchedulingSlack
+from .checkpoints import CheckpointSelector
+from .groups import BlockRun, CacheGroup, UncachedGroups, find_blocks, list_pages, slice_blocks
+from .job_table import Job, JobTable, NodeSequence
+from .steps import StepLog
+from .write_back import WriteBackCache
 
 if TYPE_CHECKING:
     from vllm.v1.core.kv_cache_manager import KVCacheManager
     from vllm.v1.core.kv_cache_utils import KVCacheBlock
     from vllm.v1.request import Request
 
+    from .groups import BlockTables
+
 # A load of fewer tokens, or of less than a block if that is smaller, is not worth its extra steps.
 MIN_LOAD_TOKENS = 64
 # A prefix is flushed only for a load that saves at least one in this many of its tokens.
 MIN_FLUSH_GAIN = 8
+# With write-back, the node can ask for a request's blocks, so its output is saved only this often.
+OUTPUT_SAVE_TOKENS = 256
+# An estimate, by which a request is visited in time. A late visit costs at most one checkpoint.
+SPECULATIVE_TOKENS_PER_STEP = 4
 
 
 @dataclass
@@ -68,14 +59,12 @@ class LoadResults:
     failed_requests: set[str] = field(default_factory=set)
 
 
-@dataclass
+@dataclass(slots=True, eq=False)
 class _RequestState:
     request: Request
-    session: Session
-    # The node's ID for the request.
-    sequence: int
-    # The state report from which the node derived the request's block hashes.
-    serial: int
+    sequence: NodeSequence
+    # Orders the requests.
+    arrival: int
     # Length of the prefix that the node can load. Reset on use: vLLM would otherwise retry a
     # failing load forever.
     num_loadable_tokens: int
@@ -83,37 +72,21 @@ class _RequestState:
     num_device_tokens: int
     # Whether to also save the prompt's partial block, for a decode worker.
     is_prefill_only: bool
-    checkpoints: CheckpointSelector
+    # The output is saved, and gets a checkpoint, after each this many tokens.
+    save_interval: int
+    # Nothing is saved until this many tokens are written.
+    next_save_tokens: int = 0
+    # For a hybrid model, from the request's admission.
+    checkpoints: CheckpointSelector | None = None
     # Referenced sparse blocks that a step has yet to fill.
-    pending_blocks: list[GroupBlock] = field(default_factory=list)
+    pending_blocks: list[BlockRun] = field(default_factory=list)
     num_local_tokens: int = 0
     num_saved_tokens: int = 0
     num_failed_loads: int = 0
-    # Whether the adapter's files were checked since the last admission, and have ever differed.
+    # Whether the adapter's files were checked since the last admission.
     has_checked_adapter: bool = False
-    has_modified_adapter: bool = False
-    # Whether the request waits for other loads to finish.
-    is_deferred: bool = False
-    # From the start of a load until the request runs: the most pages that its prompt can occupy.
-    num_reserved_pages: int = 0
     # `num_computed_tokens` before the request's first step since it was last admitted.
     num_tokens_at_start: int | None = None
-    # The number and the scheduled tokens of each step whose output has not arrived.
-    steps_in_flight: deque[tuple[int, int]] = field(default_factory=deque)
-
-
-@dataclass
-class _Job:
-    session: Session
-    pages: list[KVCacheBlock]
-    num_tokens: int
-    # The request that waits for this load. None for a save.
-    waiting_request: str | None
-    timer: JobTimer
-    # For a write-back, the number of pages that it makes available.
-    num_evicted_pages: int = 0
-    # Likewise, the number of pages that vLLM would have allocated before them.
-    queue_position: float = math.inf
 
 
 class ConnectorScheduler:
@@ -134,59 +107,72 @@ class ConnectorScheduler:
         self._client = client
         self._engine_state = engine_state
         self._manager = manager
+        self._pool = manager.block_pool
         self._groups = groups
         self._uncached = uncached or UncachedGroups()
         self._block_size = groups[0].block_size
+        # Checkpoints are at multiples of this.
+        self._alignment = math.lcm(*(group.block_size for group in groups))
+        self._has_state = any(group.kind == "recurrent" for group in groups)
         self._is_speculative = is_speculative
-        self._timeout_seconds = timeout_seconds
         self._clock = clock
+        self._steps = StepLog()
+        self._jobs = JobTable(engine_state, timeout_seconds, clock, self._release_job)
+        self._write_back: WriteBackCache | None = None
+        if writes_back:
+            self._write_back = WriteBackCache(self._pool, groups, self._jobs, self._steps, clock)
+        self._is_abandoned = False
+
         self._requests: dict[str, _RequestState] = {}
-        self._jobs: dict[int, _Job] = {}
-        self._job_ids = itertools.count()
-        self._abandoned_loads: list[_Job] = []
-        self._writes_back = writes_back
-        self._idle: IdleSequences[_RequestState] = IdleSequences(
-            manager.block_pool, self._block_size
-        )
-        # Set once a request of this step waits for a write-back, so that none overtakes it.
-        self._is_admission_blocked = False
-        self._max_step_tokens = 0
-        self._slack = SchedulingSlack()
-        self._tokens_until_reserve_check = 0
-        # The number of the last step that scheduled any token, from 1.
-        self.step_number = 0
-        # The last step whose output is known to have arrived.
-        self._completed_step = 0
+        self._arrivals = itertools.count()
+        # The requests that the next step visits.
+        self._watched: dict[str, _RequestState] = {}
+        # The others, by the number of the step that visits them next.
+        self._wake_ups: dict[int, list[str]] = {}
+        # The arrivals of the requests that wait for other loads to finish.
+        self._deferred: set[int] = set()
+        # From the start of a request's load until it runs: the most pages that its prompt can take.
+        self._reserved_pages: dict[str, int] = {}
+
+    @property
+    def step_number(self) -> int:
+        """The number of the last step that scheduled any token, from 1."""
+        return self._steps.latest
 
     @property
     def needs_step(self) -> bool:
-        """Whether a later step will release blocks. A frozen node must not keep the engine busy."""
-        if (session := self._client.session) is not None and session.replies:
-            return True
-        return bool(self._jobs) or any(job.session.closed for job in self._abandoned_loads)
+        """Whether a later step will exchange messages with the node, or release blocks."""
+        session = self._client.session
+        has_messages = session is not None and (session.is_corked or bool(session.replies))
+        return has_messages or self._jobs.will_release
 
     @property
     def will_free_blocks(self) -> bool:
         """Whether a pending job holds the only reference to a block."""
-        return any(page.ref_cnt == 1 for job in self._jobs.values() for page in job.pages)
+        return any(page.ref_cnt == 1 for job in self._jobs.pending.values() for page in job.pages)
 
     def add_request(self, request: Request) -> None:
         """Tracks a request if it came from the node. Any client can set `kv_transfer_params`."""
-        session = self._client.session
+        session = None if self._is_abandoned else self._client.session
         match request.kv_transfer_params:
             case {"starling": dict(params)} if session and params.get("session") == session.id:
                 # If vLLM expanded media to another length, the node's hashes name other blocks.
                 if params.get("num_prompt_tokens") not in (None, request.num_prompt_tokens):
                     return
+
+                # A recurrent state is overwritten at once, so it cannot be saved later.
+                is_batched = self._write_back is not None and not self._has_state
+                num_blocks = math.ceil(OUTPUT_SAVE_TOKENS / self._alignment) if is_batched else 1
                 self._requests[request.request_id] = _RequestState(
                     request,
-                    session,
-                    params["sequence"],
-                    params["serial"],
+                    NodeSequence(
+                        session, params["sequence"], params["serial"], request.lora_request
+                    ),
+                    next(self._arrivals),
                     params["num_tokens"],
                     params["num_device_tokens"],
                     params["prefill_only"],
-                    self._new_selector(request),
+                    num_blocks * self._alignment,
                 )
 
     def has_loadable_tokens(self, request: Request) -> bool:
@@ -195,178 +181,43 @@ class ConnectorScheduler:
 
     def count_loadable_tokens(self, request: Request, num_local_tokens: int) -> int | None:
         """Returns None if the request should wait for other loads or for a write-back."""
-        self._finish_write_backs()
-        if self._idle and not self._can_admit(request, num_local_tokens):
-            return None
+        if self._write_back is not None:
+            num_pages = self._count_pages(0, request.num_tokens + 1)
+            if not self._write_back.can_admit(request, num_local_tokens, num_pages):
+                return None
 
         state = self._requests.get(request.request_id)
         if state is None:
             return 0
 
-        num_tokens = self._plan_load(state, num_local_tokens) if self._can_submit(state) else 0
-        state.is_deferred = num_tokens is None
+        state.num_local_tokens = num_local_tokens
+        self._reserved_pages.pop(request.request_id, None)
+        self._deferred.discard(state.arrival)
+        has_more = max(state.num_loadable_tokens, state.num_device_tokens) > num_local_tokens
+        if not (has_more and self._jobs.can_submit(state.sequence)):
+            return 0
+
+        num_tokens = self._plan_load(state, num_local_tokens)
+        if num_tokens is None:
+            self._deferred.add(state.arrival)
         return num_tokens
-
-    def _finish_write_backs(self) -> None:
-        """Frees their blocks for the step that vLLM is scheduling, rather than for the next."""
-        if self._count_evicting():
-            self._complete_early(lambda job, _: job.num_evicted_pages > 0)
-
-    def on_step_output(self) -> set[str]:
-        """Returns the requests whose loads have succeeded since the last step was scheduled."""
-        self._slack.record_output(self._clock())
-
-        def has_loaded(job: _Job, reply: Message) -> bool:
-            return job.waiting_request is not None and reply["num_tokens"] == job.num_tokens
-
-        return self._complete_early(has_loaded).finished_requests
-
-    def _complete_early(self, is_selected: Callable[[_Job, Message], bool]) -> LoadResults:
-        """Completes some of the finished jobs, and leaves all other replies to `step`."""
-        results = LoadResults()
-        if (session := self._client.session) is None:
-            return results
-
-        others = []
-        while session.replies:
-            reply = session.replies.popleft()
-            job = self._jobs.get(reply["job"]) if reply["type"] == "done" else None
-            if job and is_selected(job, reply):
-                self._complete_job(reply, results)
-            else:
-                others.append(reply)
-        session.replies.extendleft(reversed(others))
-        return results
-
-    def _can_admit(self, request: Request, num_local_tokens: int) -> bool:
-        """Returns whether the request can have its blocks without evicting dirty ones."""
-        if self._is_admission_blocked:
-            return False
-
-        # A hit on clean blocks takes them from the front of the free queue too.
-        start = num_local_tokens if self._idle.find_predecessors(request) else 0
-        num_pages = self._count_pages(start, request.num_tokens + 1)
-        num_pages += self._count_window_pages(request.num_tokens - num_local_tokens)
-        num_evicting = self._count_evicting()
-        is_clean = self._start_write_backs(num_pages)
-
-        lacks_pages = not is_clean or self._manager.block_pool.get_num_free_blocks() < num_pages
-        if lacks_pages and self._count_evicting() > num_evicting:
-            self._await_write_backs()
-            is_clean = self._start_write_backs(num_pages)
-        self._is_admission_blocked = not is_clean
-        return is_clean
-
-    def _await_write_backs(self) -> None:
-        """Spares a request one step if the copies are short, or the node has the blocks already."""
-        is_gpu_busy = any(each.request.num_in_flight_tokens for each in self._requests.values())
-        deadline = self._slack.find_deadline()
-        while is_gpu_busy and self._count_evicting() and self._clock() < deadline:
-            time.sleep(POLL_INTERVAL_SECONDS)
-            self._finish_write_backs()
-
-    def _start_write_backs(self, num_pages: int) -> bool:
-        """Starts the write-backs that `num_pages` and the reserve need.
-
-        Returns whether `num_pages` are clean already, beyond those of the admitted prompts.
-        """
-        admitted = (each.request for each in self._requests.values())
-        remaining = (
-            each.num_tokens - each.num_computed_tokens
-            for each in admitted
-            if each.num_computed_tokens
-        )
-        num_tokens = sum(max(count, 0) for count in remaining)
-        num_pages += num_tokens // self._block_size * len(self._groups[0].tables)
-        num_pages += self._count_window_pages(num_tokens)
-        target = max(num_pages + self._idle.reserve // 4, self._idle.reserve)
-
-        while (num_clean := self._idle.count_clean(target)) + self._count_evicting() < target:
-            self._write_back(self._idle.oldest(), num_clean + self._count_evicting())
-
-        # A job takes its pages out of the free queue, where newer ones must not go in their place.
-        positions = (job.queue_position for job in self._jobs.values() if job.num_evicted_pages)
-        return min([num_clean, *positions]) >= num_pages
-
-    def _count_window_pages(self, num_prefill_tokens: int) -> int:
-        """A sliding window has pages for all tokens of the two steps in flight."""
-        num_tokens = min(num_prefill_tokens, 2 * self._max_step_tokens)
-        windows = (group for group in self._groups if group.kind == "sliding_window")
-        return sum(num_tokens // group.block_size * len(group.tables) for group in windows)
-
-    def _count_evicting(self) -> int:
-        return sum(job.num_evicted_pages for job in self._jobs.values())
-
-    def _write_back(self, key: int, queue_position: float = math.inf) -> None:
-        sequence = self._idle.pop(key)
-        intact = sequence.find_intact_blocks()
-        if not self._can_submit(sequence.state):
-            self._send_finish(sequence.state)
-            return
-
-        num_unused = len(self._idle.select_unused(list_pages(intact)))
-        job = self._save_all(sequence.state, intact, len(sequence.blocks), "write_back")
-        job.num_evicted_pages = num_unused
-        job.queue_position = queue_position
-
-    def _save_all(
-        self, state: _RequestState, blocks: list[GroupBlock], num_blocks: int, kind: str
-    ) -> _Job:
-        message = {"type": "save", "save": kind}
-        return self._submit(state, message, blocks, num_blocks * self._block_size)
-
-    def _flush(self, key: int) -> None:
-        """Saves the blocks of an idle or running sequence for another worker."""
-        running = (each for each in self._requests.values() if each.session.is_active)
-        if (sequence := self._idle.get(key)) is not None:
-            state, num_blocks = sequence.state, len(sequence.blocks)
-            blocks = sequence.find_intact_blocks()
-            # The job returns the pages to the back of the free queue.
-            self._idle.move_to_end(key)
-        elif named := [each for each in running if each.sequence == key]:
-            state = named[0]
-            blocks = self._find_saved_blocks(state)
-            num_blocks = len(blocks)
-        else:
-            return
-
-        if self._can_submit(state):
-            self._save_all(state, blocks, num_blocks, "flush")
-
-    def _discard(self, key: int) -> None:
-        if self._idle.get(key) is not None:
-            sequence = self._idle.pop(key)
-            self._idle.evict_first(list_pages(sequence.find_intact_blocks()))
-            self._send_finish(sequence.state)
-
-    def _find_saved_blocks(self, state: _RequestState) -> list[GroupBlock]:
-        """Returns the full-attention blocks that the request has offered, and still has."""
-        num_tokens = min(self._count_written_tokens(state), state.num_saved_tokens)
-        if num_tokens < self._block_size:
-            return []
-        tables = self._manager.get_blocks(state.request.request_id).blocks
-        num_blocks = min(num_tokens // self._block_size, len(tables[self._groups[0].tables[0]]))
-        return list(find_blocks(self._groups, tables, 0, range(num_blocks)))
-
-    def _send_finish(self, state: _RequestState) -> None:
-        state.session.send({"type": "finish", "sequence": state.sequence})
 
     def _find_load_end(self, state: _RequestState) -> int:
         # With checkpoints or a draft model, vLLM's hit can end before the blocks that it has.
         gain = state.num_device_tokens - state.num_local_tokens
-        may_be_dirty = gain <= self._block_size or self._idle.find_predecessors(state.request)
-        if may_be_dirty and gain * MIN_FLUSH_GAIN < state.num_device_tokens:
+        if gain * MIN_FLUSH_GAIN < state.num_device_tokens and (
+            gain <= self._block_size
+            or (self._write_back is not None and self._write_back.has_predecessor(state.request))
+        ):
             return state.num_loadable_tokens
         return max(state.num_loadable_tokens, state.num_device_tokens)
 
     def _plan_load(self, state: _RequestState, num_local_tokens: int) -> int | None:
         request = state.request
-        state.num_local_tokens = num_local_tokens
-        state.num_reserved_pages = 0
 
         # Abandoned loads keep their blocks, so leave enough room to recompute the prompt elsewhere.
         # One block of the pool is vLLM's null block.
-        pool_size: int = self._manager.block_pool.num_gpu_blocks
+        pool_size: int = self._pool.num_gpu_blocks
         room = pool_size - 1 - self._count_pages(0, request.num_tokens + 1)
         end = self._find_load_end(state)
         if len(self._groups) == 1:
@@ -377,68 +228,89 @@ class ConnectorScheduler:
 
         # vLLM pads a lone token with drafts, which would spoil the state for the decode worker.
         is_padded = self._is_speculative and end == request.num_tokens - 1
-        has_state = any(group.kind == "recurrent" for group in self._groups)
-        if state.is_prefill_only and is_padded and has_state:
+        if state.is_prefill_only and is_padded and self._has_state:
             return 0
 
         num_pages = self._count_pages(num_local_tokens, end)
         if end - num_local_tokens < min(self._block_size, MIN_LOAD_TOKENS) or num_pages > room:
             return 0
 
-        loading = sum(len(job.pages) for job in self._jobs.values() if job.waiting_request)
+        loading = self._jobs.num_loading_pages
         if loading and num_pages + loading > min(room, pool_size // 2):
             return None
 
         # Remote prefills overlap, so small loads could keep a large one waiting forever.
-        earlier = itertools.takewhile(lambda each: each is not state, self._requests.values())
-        if loading and any(each.is_deferred for each in earlier):
+        if loading and any(arrival < state.arrival for arrival in self._deferred):
             return None
 
         # vLLM cannot preempt a request that has loaded but not run, and reserves too few blocks for
         # its sparse groups. If such requests filled the pool, none of them could ever run.
-        reserved = sum(each.num_reserved_pages for each in self._requests.values())
+        reserved = sum(self._reserved_pages.values())
         if reserved and reserved + self._count_prompt_pages(request, end) > pool_size // 2:
             return None
         return end - num_local_tokens
 
     def on_blocks_allocated(self, request: Request, num_external_tokens: int) -> None:
-        state = self._requests.get(request.request_id)
+        name = request.request_id
+        state = self._requests.get(name)
         if state is None:
             return
 
-        state.num_loadable_tokens = state.num_device_tokens = 0
-        state.num_reserved_pages = 0
+        state.num_loadable_tokens = state.num_device_tokens = state.next_save_tokens = 0
         state.num_tokens_at_start = None
         state.has_checked_adapter = False
-        state.checkpoints = self._new_selector(request)
-        self._drop_pending_blocks(state)
+        self._reserved_pages.pop(name, None)
+        self._watched[name] = state
+        if len(self._groups) > 1:
+            self._drop_pending_blocks(state)
+            state.checkpoints = CheckpointSelector(
+                self._groups, request.num_prompt_tokens, state.is_prefill_only, self._is_speculative
+            )
 
+        end = state.num_local_tokens + num_external_tokens
+        # A request that has loaded is admitted a second time.
+        if self._write_back is not None and (
+            num_external_tokens or not request.num_computed_tokens
+        ):
+            self._write_back.record_admission(request.num_tokens - end)
         if num_external_tokens > 0:
-            end = state.num_local_tokens + num_external_tokens
-            state.num_reserved_pages = self._count_prompt_pages(request, end)
-            blocks = self._find_blocks(state, self._missing_blocks(state.num_local_tokens, end))
-            self._submit(state, {"type": "load"}, blocks, end)
+            self._reserved_pages[name] = self._count_prompt_pages(request, end)
+            runs = self._find_blocks(state, self._missing_blocks(state.num_local_tokens, end))
+            job = Job(state.sequence, list_pages(runs), end, waiting_request=name)
+            self._pool.touch(job.pages)
+            self._jobs.submit(job, {"type": "load"}, runs, self._steps.latest)
 
     def finish_request(self, request: Request) -> None:
         state = self._requests.pop(request.request_id, None)
         if state is None:
             return
 
-        self._save_new_blocks(state, is_finished=True)
+        self._watched.pop(request.request_id, None)
+        self._reserved_pages.pop(request.request_id, None)
+        self._deferred.discard(state.arrival)
+        state.sequence.session.cork()
+        self._catch_up(state, is_finished=True)
         self._drop_pending_blocks(state)
 
-        may_idle = self._writes_back and self._can_submit(state)
-        saved = self._find_saved_blocks(state) if may_idle else []
-        # vLLM reuses a page at once unless it is in its prefix cache.
-        cached = itertools.takewhile(lambda each: all(it.block_hash for it in each.pages), saved)
-        if not (blocks := list(cached)):
-            self._send_finish(state)
-            return
+        if self._write_back is not None and self._jobs.can_submit(state.sequence):
+            blocks = _keep_cached(self._find_saved_blocks(state))
+            if blocks:
+                return self._write_back.add(state.sequence, request, blocks)
+        state.sequence.send("finish")
 
-        self._drop_idle_of_ended_sessions()
-        self._idle.add(state.sequence, state, request, blocks)
-        state.session.send({"type": "idle", "sequence": state.sequence})
-        self._tokens_until_reserve_check = 0
+    def on_step_output(self) -> set[str]:
+        """Returns the requests whose loads have succeeded since the last step was scheduled."""
+        if self._write_back is not None:
+            self._write_back.slack.record_output(self._clock())
+        session = self._client.session
+        if session is None or not self._jobs.num_loading_pages:
+            return set()
+
+        def has_loaded(job: Job, reply: Message) -> bool:
+            return job.waiting_request is not None and reply["num_tokens"] == job.num_tokens
+
+        loaded = self._jobs.complete_early(session, has_loaded)
+        return {job.waiting_request for job in loaded if job.waiting_request}
 
     def step(
         self,
@@ -450,77 +322,92 @@ class ConnectorScheduler:
         Call this once vLLM has scheduled a step, and before it counts those tokens as computed.
         """
         results = LoadResults()
-        now = self._clock()
-        self.step_number += bool(num_scheduled_tokens)
-        self._drop_idle_of_ended_sessions()
         if (session := self._client.session) is not None:
-            session.flush()
+            session.cork()
             while session.replies:
                 self._handle_reply(session.replies.popleft(), results)
-        self._abandon_failed_jobs(now, results)
-        self._release_abandoned_loads(now)
+        failed = self._jobs.abandon_failed()
+        results.finished_requests.update(failed)
+        results.failed_requests.update(failed)
 
-        for request_id, state in self._requests.items():
-            num_computed = state.request.num_computed_tokens
-            self._save_new_blocks(state, is_finished=False)
+        num_prefill_tokens = self._visit_requests(num_scheduled_tokens, detached_checkpoints or {})
+        if num_scheduled_tokens:
+            witness = self._requests.get(next(iter(num_scheduled_tokens)))
+            self._steps.add(num_scheduled_tokens, witness and witness.request)
+        if self._write_back is not None:
+            self._write_back.step(sum(num_scheduled_tokens.values()), num_prefill_tokens)
 
-            if request_id in num_scheduled_tokens:
-                state.steps_in_flight.append((self.step_number, num_scheduled_tokens[request_id]))
-                if state.num_tokens_at_start is None:
-                    state.num_tokens_at_start = num_computed
-                step_end = num_computed + num_scheduled_tokens[request_id]
-                detached_ids = (detached_checkpoints or {}).get(request_id, {})
-                self._hold_sparse_blocks(state, step_end, detached_ids)
-            elif num_computed == 0:
-                # The request was preempted, to free its blocks.
-                self._drop_pending_blocks(state)
-
-        self._is_admission_blocked = False
-        self._keep_reserve(sum(num_scheduled_tokens.values()))
+        if session is not None:
+            session.uncork()
         return results
 
-    def _drop_idle_of_ended_sessions(self) -> None:
-        """A restarted node restarts its sequence IDs."""
-        while self._idle and not self._idle.oldest_state().session.is_active:
-            self._idle.pop(self._idle.oldest())
+    def _visit_requests(
+        self, num_scheduled_tokens: Mapping[str, int], detached: Mapping[str, Mapping[int, int]]
+    ) -> int:
+        """Returns how many prompt tokens the admitted requests have left after this step."""
+        number = self._steps.latest + 1
+        for name in self._wake_ups.pop(number, ()):
+            if state := self._requests.get(name):
+                self._watched[name] = state
 
-    def _keep_reserve(self, num_scheduled_tokens: int) -> None:
-        self._max_step_tokens = max(self._max_step_tokens, num_scheduled_tokens)
-        while len(self._idle) > MAX_IDLE_SEQUENCES:
-            self._write_back(self._idle.oldest())
+        num_prefill_tokens = 0
+        for name, state in list(self._watched.items()):
+            request = state.request
+            step_end = request.num_computed_tokens + num_scheduled_tokens.get(name, 0)
+            if step_end == 0:
+                # The request was preempted, to free its blocks.
+                self._drop_pending_blocks(state)
+                del self._watched[name]
+                continue
 
-        # A check walks through the whole reserve.
-        self._tokens_until_reserve_check -= num_scheduled_tokens
-        if self._idle and self._tokens_until_reserve_check <= 0:
-            pages_per_token = sum(len(each.tables) / each.block_size for each in self._groups)
-            self._tokens_until_reserve_check = int(self._idle.reserve / pages_per_token / 8)
-            self._start_write_backs(0)
+            self._save_new_blocks(state, is_finished=False)
+            if name in num_scheduled_tokens:
+                if state.num_tokens_at_start is None:
+                    state.num_tokens_at_start = request.num_computed_tokens
+                if state.checkpoints is not None:
+                    self._hold_checkpoints(state, state.checkpoints, step_end, detached.get(name))
+            num_prefill_tokens += max(request.num_tokens - step_end, 0)
+
+            num_steps = state.next_save_tokens - step_end
+            num_steps //= SPECULATIVE_TOKENS_PER_STEP if self._is_speculative else 1
+            if num_steps > 1 and not state.pending_blocks and not state.is_prefill_only:
+                del self._watched[name]
+                self._wake_ups.setdefault(number + num_steps, []).append(name)
+        return num_prefill_tokens
 
     def write_back_all(self) -> None:
-        while self._idle:
-            self._write_back(self._idle.oldest())
+        if self._write_back is not None:
+            self._write_back.write_back_all()
 
     def release_blocks(self) -> list[str]:
         """Prepares for a reset of vLLM's cache, which preempts all running requests.
 
         Returns the requests that have loaded blocks but not run, which vLLM cannot preempt.
         """
-        for state in self._requests.values():
+        for state in self._watched.values():
             self._drop_pending_blocks(state)
-        while self._idle:
-            self._send_finish(self._idle.pop(self._idle.oldest()).state)
-        return [name for name, state in self._requests.items() if state.num_reserved_pages]
+        if self._write_back is not None:
+            self._write_back.end_all()
+        return list(self._reserved_pages)
 
-    def _new_selector(self, request: Request) -> CheckpointSelector:
-        return CheckpointSelector(self._groups, request.num_prompt_tokens, self._is_speculative)
+    def stop_write_back(self) -> None:
+        """Ends all idle sequences, and leaves vLLM's free queue alone from now on."""
+        write_back, self._write_back = self._write_back, None
+        if write_back is not None:
+            write_back.close()
 
-    def _can_submit(self, state: _RequestState) -> bool:
-        return (
-            state.session.is_active
-            and len(self._jobs) < MAX_JOBS
-            and not state.has_modified_adapter
-            and self._engine_state.is_current(state.serial, state.request.lora_request)
-        )
+    def abandon(self) -> None:
+        """Aborts the session and tracks no more requests. `step` still ends the pending jobs."""
+        self._is_abandoned = True
+        if (session := self._client.session) is not None:
+            session.abort()
+
+        watched, self._watched, self._requests = self._watched, {}, {}
+        self._wake_ups.clear()
+        self._reserved_pages.clear()
+        self.stop_write_back()
+        for state in watched.values():
+            self._drop_pending_blocks(state)
 
     def _missing_blocks(self, start: int, end: int) -> list[range]:
         """Returns the blocks of each group that resuming at `end` needs beyond those at `start`."""
@@ -528,8 +415,12 @@ class ConnectorScheduler:
         return [range(max(blocks.start, start // size), blocks.stop) for blocks, size in needed]
 
     def _count_pages(self, start: int, end: int) -> int:
-        missing = zip(self._groups, self._missing_blocks(start, end), strict=True)
-        return sum(len(group.tables) * len(indexes) for group, indexes in missing)
+        num_pages = 0
+        for group in self._groups:
+            size = group.block_size
+            first = max(end - group.reach, start) // size
+            num_pages += len(group.tables) * max(math.ceil(end / size) - first, 0)
+        return num_pages
 
     def _count_prompt_pages(self, request: Request, start: int) -> int:
         """Returns the pages that a request needs to compute its tokens from `start` in one step."""
@@ -539,143 +430,169 @@ class ConnectorScheduler:
             for group in self._groups
         )
 
-    def _find_blocks(self, state: _RequestState, indexes: Iterable[range]) -> list[GroupBlock]:
-        tables = self._manager.get_blocks(state.request.request_id).blocks
+    def _get_tables(self, state: _RequestState) -> BlockTables:
+        tables: BlockTables = self._manager.get_blocks(state.request.request_id).blocks
+        return tables
+
+    def _find_blocks(self, state: _RequestState, indexes: Iterable[range]) -> list[BlockRun]:
+        tables = self._get_tables(state)
         found = (find_blocks(self._groups, tables, *each) for each in enumerate(indexes))
         return list(itertools.chain.from_iterable(found))
 
-    def _hold_sparse_blocks(
-        self, state: _RequestState, step_end: int, detached_ids: Mapping[int, int]
+    def _find_saved_blocks(self, state: _RequestState) -> BlockRun:
+        """Returns the full-attention blocks that the request has offered, and still has."""
+        num_tokens = min(self._count_written_tokens(state), state.num_saved_tokens)
+        # After a preemption, later steps have written them again.
+        self._steps.confirm(state.request)
+        tables = self._get_tables(state)
+        return slice_blocks(self._groups, tables, 0, 0, num_tokens // self._block_size)
+
+    def _find_boundaries(self, state: _RequestState, num_tokens: int) -> tuple[int, int]:
+        """Returns the prompt's last block boundary, and the last save point within `num_tokens`."""
+        last_token = state.request.num_prompt_tokens - 1
+        first = last_token - last_token % self._alignment
+        return first, num_tokens - (num_tokens - first) % state.save_interval
+
+    def _hold_checkpoints(
+        self,
+        state: _RequestState,
+        selector: CheckpointSelector,
+        step_end: int,
+        detached_ids: Mapping[int, int] | None = None,
     ) -> None:
-        if len(self._groups) > 1:
-            tables = self._manager.get_blocks(state.request.request_id).blocks
-            pool = self._manager.block_pool
-            # vLLM may have freed these pages already, but cannot reuse them before the next step.
-            detached = {table: pool.blocks[block_id] for table, block_id in detached_ids.items()}
-            blocks = state.checkpoints.select(tables, step_end, detached)
-            pool.touch(list_pages(blocks))
-            state.pending_blocks += blocks
+        first, last = self._find_boundaries(state, step_end)
+        start = selector.num_scheduled_tokens
+        boundaries = [each for each in {first, last} if each >= first and start < each <= step_end]
+        if not boundaries and start >= state.request.num_prompt_tokens and not self._has_state:
+            return
+
+        # vLLM may have freed these pages already, but cannot reuse them before the next step.
+        detached = {table: self._pool.blocks[each] for table, each in (detached_ids or {}).items()}
+        self._hold(state, selector.select(self._get_tables(state), boundaries, step_end, detached))
+
+    def _hold(self, state: _RequestState, runs: list[BlockRun]) -> None:
+        self._pool.touch(list_pages(runs))
+        state.pending_blocks += runs
 
     def _drop_pending_blocks(self, state: _RequestState) -> None:
         if state.pending_blocks:
-            self._release(list_pages(state.pending_blocks))
-            state.pending_blocks = []
-
-    def _note_completed_steps(self, state: _RequestState) -> None:
-        steps = state.steps_in_flight
-        while sum(num_tokens for _, num_tokens in steps) > state.request.num_in_flight_tokens:
-            self._completed_step = max(self._completed_step, steps.popleft()[0])
+            runs, state.pending_blocks = state.pending_blocks, []
+            self._release(list_pages(runs))
 
     def _count_written_tokens(self, state: _RequestState) -> int:
         """Returns 0 until a step of the request has completed since it was last admitted."""
         request = state.request
-        self._note_completed_steps(state)
-
         # vLLM counts tokens as computed when it schedules them, including speculative ones.
         num_written: int = request.num_computed_tokens - request.num_in_flight_tokens
         if state.num_tokens_at_start is None or num_written <= state.num_tokens_at_start:
             return 0
         return num_written
 
+    def _catch_up(self, state: _RequestState, is_finished: bool) -> None:
+        """Saves all of the output so far, and from now on each block."""
+        end = min(self._count_written_tokens(state), state.request.num_tokens - 1)
+        was_batched = state.save_interval != self._alignment
+        state.save_interval, state.next_save_tokens = self._alignment, 0
+
+        # vLLM may have freed the start of this window. The checkpoint before it then serves.
+        first, last = self._find_boundaries(state, end)
+        if was_batched and state.checkpoints is not None and last > first:
+            self._hold(state, state.checkpoints.select(self._get_tables(state), [last], last, {}))
+        self._save_new_blocks(state, is_finished)
+
     def _save_new_blocks(self, state: _RequestState, is_finished: bool) -> None:
         request = state.request
-        if not (num_written := self._count_written_tokens(state)):
+        num_written = self._count_written_tokens(state)
+        if not num_written or num_written < state.next_save_tokens:
             return
 
         # vLLM reads an evicted adapter's files again in a request's first step.
         if not state.has_checked_adapter:
             state.has_checked_adapter = True
-            state.has_modified_adapter |= self._engine_state.has_modified_files(
+            state.sequence.has_modified_adapter |= self._engine_state.has_modified_files(
                 request.lora_request
             )
 
         end = min(num_written, request.num_tokens - 1)
         is_hand_off = state.is_prefill_only and is_finished and end == request.num_prompt_tokens
         saves_partial_block = is_hand_off and end % self._uncached.alignment == 0
+        if end >= request.num_prompt_tokens:
+            state.next_save_tokens = self._find_boundaries(state, end)[1] + state.save_interval
         if not saves_partial_block:
             end -= end % self._block_size
             if end <= state.num_saved_tokens and not state.pending_blocks:
                 return
 
-        filled = [block for block in state.pending_blocks if self._block_end(block) <= end]
-        state.pending_blocks = [
-            each for each in state.pending_blocks if self._block_end(each) > end
-        ]
-        if self._can_submit(state):
-            first = state.num_saved_tokens // self._block_size
-            blocks = self._find_blocks(state, [range(first, math.ceil(end / self._block_size))])
+        filled = self._take_filled_blocks(state, end) if state.pending_blocks else []
+        if self._jobs.can_submit(state.sequence):
+            start, stop = state.num_saved_tokens // self._block_size, -(-end // self._block_size)
+            new = slice_blocks(self._groups, self._get_tables(state), 0, start, stop)
             partial = self._find_partial_blocks(state, end) if saves_partial_block else []
-            self._submit_save(state, blocks + filled + partial, end)
-        self._release(list_pages(filled))
+            self._submit_save(state, [new, *filled, *partial], end)
+        if filled:
+            self._release(list_pages(filled))
 
-    def _block_end(self, block: GroupBlock) -> int:
-        return (block.index + 1) * self._groups[block.group].block_size
+    def _take_filled_blocks(self, state: _RequestState, end: int) -> list[BlockRun]:
+        runs = state.pending_blocks
+        parts = [run.split(end // self._groups[run.group].block_size) for run in runs]
+        state.pending_blocks = [tail for _, tail in parts if tail]
+        return [head for head, _ in parts if head]
 
-    def _find_partial_blocks(self, state: _RequestState, end: int) -> list[GroupBlock]:
+    def _find_partial_blocks(self, state: _RequestState, end: int) -> list[BlockRun]:
         """Returns the sparse blocks that a request which stopped at `end` has begun to fill."""
         # A step with draft tokens has advanced the recurrent states beyond `end`.
-        is_state_exact = state.checkpoints.num_scheduled_tokens == end
+        is_state_exact = state.checkpoints and state.checkpoints.num_scheduled_tokens == end
         indexes = [range(0)] * len(self._groups)
         for number, group in enumerate(self._groups[1:], start=1):
             if is_state_exact or group.kind != "recurrent":
                 indexes[number] = range(end // group.block_size, math.ceil(end / group.block_size))
         return self._find_blocks(state, indexes)
 
-    def _submit_save(self, state: _RequestState, blocks: list[GroupBlock], end: int) -> None:
-        if blocks:
-            request = state.request
-            output = request.all_token_ids[
-                max(state.num_saved_tokens, request.num_prompt_tokens) : end
-            ]
-            self._submit(state, {"type": "save", "output_tokens": output}, blocks, end)
-            if not state.num_saved_tokens:
-                self._replace_predecessors(request)
-            state.num_saved_tokens = max(state.num_saved_tokens, end)
+    def _submit_save(self, state: _RequestState, runs: list[BlockRun], end: int) -> None:
+        if not (pages := list_pages(runs)):
+            return
 
-    def _replace_predecessors(self, request: Request) -> None:
-        """Ends the earlier turns of the request's session, whose blocks it now has."""
-        # They may only share a long system prompt, so their own blocks are not evicted first.
-        for key in self._idle.find_predecessors(request):
-            self._send_finish(self._idle.pop(key).state)
+        request = state.request
+        start = max(state.num_saved_tokens, request.num_prompt_tokens)
+        message = {"type": "save", "output_tokens": request.all_token_ids[start:end]}
+        self._steps.confirm(request)
+        self._pool.touch(pages)
+        self._jobs.submit(Job(state.sequence, pages, end), message, runs, self._steps.completed)
 
-    def _submit(
-        self, state: _RequestState, message: Message, blocks: list[GroupBlock], num_tokens: int
-    ) -> _Job:
-        pages = list_pages(blocks)
-        self._manager.block_pool.touch(pages)
+        if not state.num_saved_tokens and self._write_back is not None:
+            self._write_back.replace_predecessors(request)
+        state.num_saved_tokens = max(state.num_saved_tokens, end)
 
-        job_id = next(self._job_ids)
-        waiting_request = state.request.request_id if message["type"] == "load" else None
-        backlog = len(pages) + sum(len(job.pages) for job in self._jobs.values())
-        timer = JobTimer(state.session, self._timeout_seconds, backlog, self._clock())
-        self._jobs[job_id] = _Job(state.session, pages, num_tokens, waiting_request, timer)
+    def _flush(self, key: int) -> None:
+        """Saves the blocks of an idle or running sequence for another worker."""
+        if self._write_back is None or self._write_back.flush(key):
+            return
 
-        message.update(job=job_id, sequence=state.sequence, num_tokens=num_tokens)
-        message["step"] = self.step_number if waiting_request else self._completed_step
-        message["blocks"] = [
-            [block.group, block.index, [page.block_id for page in block.pages]] for block in blocks
-        ]
-        state.session.send(message)
-        return self._jobs[job_id]
+        for name, state in self._requests.items():
+            if state.sequence.id == key and self._jobs.can_submit(state.sequence):
+                # The request may be migrating, and the other worker then follows its output.
+                self._catch_up(state, is_finished=False)
+                self._watched[name] = state
+
+                run = self._find_saved_blocks(state)
+                job = Job(state.sequence, list_pages([run]), len(run) * self._block_size)
+                self._pool.touch(job.pages)
+                message = {"type": "save", "save": "flush"}
+                self._jobs.submit(job, message, [run], self._steps.completed)
 
     def _handle_reply(self, reply: Message, results: LoadResults) -> None:
         if reply["type"] == "done":
             self._complete_job(reply, results)
         elif reply["type"] == "flush":
             self._flush(reply["sequence"])
-        elif reply["type"] == "discard":
-            self._discard(reply["sequence"])
-        elif job := self._jobs.get(reply["job"]):
-            job.timer.keep_alive(self._clock())
+        elif reply["type"] == "pending":
+            self._jobs.keep_alive(reply["job"])
+        elif reply["type"] == "discard" and self._write_back is not None:
+            self._write_back.discard(reply["sequence"])
 
     def _complete_job(self, reply: Message, results: LoadResults) -> None:
-        job = self._jobs.pop(reply["job"], None)
-        if job is None:
-            return
-        self._release(job.pages)
-        if job.num_evicted_pages:
-            self._idle.evict_first(job.pages)
-        if job.waiting_request is None:
+        job = self._jobs.complete(reply["job"])
+        if job is None or job.waiting_request is None:
             return
 
         results.finished_requests.add(job.waiting_request)
@@ -688,27 +605,21 @@ class ConnectorScheduler:
             state.num_failed_loads += 1
             state.num_loadable_tokens = reply["num_tokens"] if state.num_failed_loads == 1 else 0
 
-    def _abandon_failed_jobs(self, now: float, results: LoadResults) -> None:
-        for job_id, job in list(self._jobs.items()):
-            if not job.timer.check_abandoned(now):
-                continue
-            del self._jobs[job_id]
-            if job.waiting_request is None:
-                self._release(job.pages)
-            else:
-                results.finished_requests.add(job.waiting_request)
-                results.failed_requests.add(job.waiting_request)
-                self._abandoned_loads.append(job)
-
-    def _release_abandoned_loads(self, now: float) -> None:
-        remaining = []
-        for job in self._abandoned_loads:
-            if job.timer.may_still_write(now):
-                remaining.append(job)
-            else:
-                self._release(job.pages)
-        self._abandoned_loads = remaining
+    def _release_job(self, job: Job) -> None:
+        if job.queue_place is not None and self._write_back is not None:
+            self._write_back.release(job, job.queue_place)
+        else:
+            self._release(job.pages)
 
     def _release(self, pages: list[KVCacheBlock]) -> None:
         # vLLM evicts in the order of release, and the end of a prefix should go first.
-        self._manager.block_pool.free_blocks(reversed(pages))
+        self._pool.free_blocks(reversed(pages))
+
+
+def _keep_cached(run: BlockRun) -> BlockRun:
+    """Returns the leading blocks that are in vLLM's prefix cache, which reuses others at once."""
+    for table in range(len(run.tables)):
+        hashes = [page.block_hash for page in run.tables[table]]
+        if not all(hashes):
+            run, _ = run.split(hashes.index(None))
+    return run
