@@ -9,16 +9,20 @@ use async_openai::types::responses::{
 use bytes::{Bytes, BytesMut};
 use serde::Deserialize;
 use serde_json::{Value, json};
+use starling_protocol::generate::GenerateError;
 use starling_protocol::sampling::SamplingDefaults;
 
 use super::output_item::{EventSequence, ItemKind, OutputItem};
 use super::store::{LogWriter, ResponseId, Section};
-use super::tools::ToolTable;
-use crate::error::{ApiError, RefusalWriter};
-use crate::generation::encoder::{ApiAdapter, ResponseEncoder};
+use super::tools::{EchoedTools, ToolKind, ToolTable};
+use super::truncation::drop_oldest;
+use crate::error::{ApiError, RequestError};
+use crate::fallback::Fallback;
+use crate::generation::encoder::{ApiAdapter, BodyRevision, ResponseEncoder};
 use crate::generation::recording::{Recorder, Recording};
+use crate::http::keep_alive::{KEEP_ALIVE_COMMENT, WaitingEvents};
 use crate::openai::completion_writer::ResponseMetadata;
-use crate::postprocess::{AggregatedOutput, ChoiceDelta, ChoiceFinishReason, Usage};
+use crate::postprocess::{AggregatedOutput, ChoiceDelta, ChoiceFinishReason, FrameError, Usage};
 use crate::state::unix_time_secs;
 use crate::translate::blocks::{Block, BlockEvent, BlockSplitter, into_delta};
 use crate::translate::object_writer::ObjectWriter;
@@ -39,19 +43,17 @@ pub(crate) struct ResponseTarget {
 
 /// What remains to be stored once a response has ended.
 pub(super) struct FinishedResponse {
-    document: Bytes,
+    pub(super) document: Bytes,
     /// Without logprobs, as input for later requests.
     output_items: Vec<Bytes>,
 }
 
 impl FinishedResponse {
-    /// Adds the output and the final document to a log, and ends it.
-    pub(super) fn end_log(&self, writer: &mut LogWriter) {
+    /// Adds the output items to a log.
+    pub(super) fn push_output(&self, writer: &mut LogWriter) {
         for item in &self.output_items {
             writer.push(Section::OutputItem, item.clone());
         }
-        writer.push(Section::Document, self.document.clone());
-        writer.end();
     }
 }
 
@@ -60,14 +62,21 @@ pub(crate) struct ResponseContext {
     pub(super) target: ResponseTarget,
     pub(super) model: String,
     pub(super) echoed_fields: Vec<(&'static str, BytesMut)>,
+    pub(super) echoed_tools: EchoedTools,
+    /// Whether `truncation` is `auto`.
+    pub(super) truncates: bool,
     /// The request's parameters, and the model's defaults once a model version is chosen.
     pub(super) sampling: parking_lot::Mutex<SamplingDefaults>,
     /// Empty if the response is not stored.
     pub(super) input_items: Vec<Bytes>,
     pub(super) tools: ToolTable,
     pub(super) reasoning_as_summary: bool,
+    /// Whether reasoning items get `encrypted_content`.
+    pub(super) has_opaque_reasoning: bool,
     /// Set for a background response.
     pub(super) recorder: Option<Arc<Recorder>>,
+    /// Numbers the events that are sent before a worker accepts the request.
+    pub(super) early_events: parking_lot::Mutex<EventSequence>,
     /// The result of a response to store, once its last bytes have been encoded.
     pub(super) finished: OnceLock<FinishedResponse>,
 }
@@ -81,7 +90,7 @@ impl ResponseContext {
             .map(|item| size_of_val(item) + item.len())
             .sum();
         // The first write of a stream holds two more copies of the echoed fields.
-        3 * echoed + input + self.tools.heap_bytes()
+        3 * (echoed + self.echoed_tools.heap_bytes()) + input + self.tools.heap_bytes()
     }
 
     pub(super) fn is_background(&self) -> bool {
@@ -108,19 +117,13 @@ impl ResponseContext {
         })
     }
 
-    /// Writes all events of a stream that no worker accepted.
-    fn write_refusal(&self, error: &ApiError, out: &mut BytesMut) {
-        let created = self.in_progress_document();
-        let failed = self.document(Status::Failed(error), &[], None);
-
-        let mut events = EventSequence::starting_at(0);
-        events
-            .event(out, "response.created")
-            .raw_field("response", &created);
-        write_error_event(out, &mut events, error);
-        events
-            .event(out, "response.failed")
-            .raw_field("response", &failed);
+    /// Writes `response.created` unless it has been sent, and then `response.in_progress`.
+    fn write_progress(&self, out: &mut BytesMut, events: &mut EventSequence) {
+        let document = self.in_progress_document();
+        let created = events.is_at_start().then_some("response.created");
+        for name in created.into_iter().chain(["response.in_progress"]) {
+            events.event(out, name).raw_field("response", &document);
+        }
     }
 
     /// Only a background response is stored if it fails.
@@ -133,8 +136,9 @@ impl ResponseContext {
             Status::Failed(error) => Some(failure(error)),
             _ => None,
         };
-        let incomplete =
-            matches!(status, Status::Incomplete).then(|| json!({"reason": "max_output_tokens"}));
+        // The API has no reason for a malformed call.
+        let incomplete = matches!(status, Status::Incomplete { is_truncated: true })
+            .then(|| json!({"reason": "max_output_tokens"}));
         let completed_at = matches!(status, Status::Completed).then(unix_time_secs);
         let sampling = self.sampling.lock().or(SamplingDefaults::NEUTRAL);
 
@@ -153,7 +157,7 @@ impl ResponseContext {
             .field("temperature", sampling.temperature)
             .field("top_p", sampling.top_p)
             .field("service_tier", "default")
-            .field("truncation", "disabled");
+            .raw_field("tools", self.echoed_tools.json());
         for (field, json) in &self.echoed_fields {
             object = object.raw_field(field, json);
         }
@@ -191,7 +195,56 @@ pub(super) fn is_background(document: &[u8]) -> bool {
     serde_json::from_slice(document).is_ok_and(|document: Document| document.background)
 }
 
+/// Whether the gateway or an engine may have rejected a request for the constraint of its tools.
+fn may_concern_constraint(error: &RequestError) -> bool {
+    let param = match error {
+        RequestError::Validation(error) => error.param(),
+        RequestError::Generate(GenerateError::Invalid { param, .. }) => param.as_deref(),
+        _ => return false,
+    };
+    let fields = ["tool", "response_format", "structured_output"];
+    param.is_none_or(|param| fields.iter().any(|field| param.starts_with(field)))
+}
+
 impl ApiAdapter for Arc<ResponseContext> {
+    fn revise(&self, error: &RequestError) -> Option<BodyRevision> {
+        if error.to_api_error().code == "context_length_exceeded" {
+            return self.truncate();
+        }
+        if !may_concern_constraint(error) {
+            return None;
+        }
+
+        let context = self.clone();
+        Some(Box::new(move |body: &mut Value| {
+            if !context.echoed_tools.drop_default() {
+                return false;
+            }
+            for &index in context.tools.strict_by_default.values() {
+                body["tools"][index]["function"]["strict"] = Value::Null;
+            }
+            Fallback::StrictDefaultDropped.record();
+            true
+        }))
+    }
+
+    fn may_revise_constraint(&self) -> bool {
+        self.echoed_tools.has_default()
+    }
+
+    fn truncate(&self) -> Option<BodyRevision> {
+        if !self.truncates {
+            return None;
+        }
+        Some(Box::new(|body: &mut Value| {
+            let is_shorter = body["messages"].as_array_mut().is_some_and(drop_oldest);
+            if is_shorter {
+                Fallback::HistoryTruncated.record();
+            }
+            is_shorter
+        }))
+    }
+
     fn encoder(&self, mut metadata: ResponseMetadata) -> Box<dyn ResponseEncoder> {
         *self.sampling.lock() = metadata.sampling;
         // A gateway that continues the response must give its calls the same IDs.
@@ -206,20 +259,40 @@ impl ApiAdapter for Arc<ResponseContext> {
             history: Vec::new(),
             logprobs: Vec::new(),
             truncated: false,
+            has_broken_call: false,
+            error: None,
         })
     }
 
-    fn refusal_writer(&self) -> Option<RefusalWriter> {
+    fn waiting_events(&self) -> Option<Box<dyn WaitingEvents>> {
         if self.is_background() {
             return None;
         }
-        let context = self.clone();
-        let write = move |error: &ApiError, out: &mut BytesMut| context.write_refusal(error, out);
-        Some(Box::new(write))
+        Some(Box::new(self.clone()))
     }
 
     fn recorder(&self) -> Option<Arc<Recorder>> {
         self.recorder.clone()
+    }
+}
+
+impl WaitingEvents for Arc<ResponseContext> {
+    fn write_keep_alive(&self, out: &mut BytesMut) {
+        self.write_progress(out, &mut self.early_events.lock());
+    }
+
+    /// A keep-alive has already sent `response.created`, unless the refusal came at the same time.
+    fn write_refusal(&self, error: &ApiError, out: &mut BytesMut) {
+        let mut events = *self.early_events.lock();
+        if events.is_at_start() {
+            self.write_progress(out, &mut events);
+        }
+
+        let failed = self.document(Status::Failed(error), &[], None);
+        write_error_event(out, &mut events, error);
+        events
+            .event(out, "response.failed")
+            .raw_field("response", &failed);
     }
 }
 
@@ -229,7 +302,7 @@ enum Status<'a> {
     Queued,
     InProgress,
     Completed,
-    Incomplete,
+    Incomplete { is_truncated: bool },
     Failed(&'a ApiError),
 }
 
@@ -247,6 +320,9 @@ struct ResponsesApiEncoder {
     /// Logprobs that wait for the next text delta.
     logprobs: Vec<LogProb>,
     truncated: bool,
+    has_broken_call: bool,
+    /// Set once a stream can only fail. Later output is dropped.
+    error: Option<ApiError>,
 }
 
 impl ResponsesApiEncoder {
@@ -255,10 +331,36 @@ impl ResponsesApiEncoder {
         self.logprobs
             .extend(convert_logprobs(&self.metadata, delta));
         for event in self.splitter.push(delta) {
+            if matches!(event, BlockEvent::Start(_)) {
+                self.check_grammar();
+            }
             match event {
+                _ if self.error.is_some() => return,
                 BlockEvent::Start(block) => self.open_item(out, block),
                 BlockEvent::Append(text) => self.append(out, &text),
+                BlockEvent::Abandon => {
+                    self.has_broken_call = true;
+                    self.abandon_item();
+                }
             }
+        }
+    }
+
+    /// Treats the open item as malformed if it is a call whose input breaks its tool's grammar.
+    fn check_grammar(&mut self) {
+        let is_malformed = self.open.as_ref().is_some_and(|item| {
+            matches!(&item.kind, ItemKind::ToolCall { tool, .. } if tool.kind == ToolKind::Custom
+                && !self.context.tools.allows_input(tool, &item.custom_input()))
+        });
+        if !is_malformed {
+            return;
+        }
+
+        Fallback::ToolCallMalformed.record();
+        self.has_broken_call = true;
+        self.abandon_item();
+        if self.events.is_some() {
+            self.error = Some(RequestError::Frame(FrameError::MalformedToolCall).to_api_error());
         }
     }
 
@@ -284,6 +386,7 @@ impl ResponsesApiEncoder {
             kind,
             text: String::new(),
             logprobs: Vec::new(),
+            has_opaque_copy: context.has_opaque_reasoning,
         });
 
         if let Some(events) = &mut self.events {
@@ -305,18 +408,27 @@ impl ResponsesApiEncoder {
     }
 
     fn close_item(&mut self, out: &mut BytesMut, status: OutputStatus) {
-        let Some(mut item) = self.open.take() else {
-            return;
-        };
-        let logprobs = take(&mut item.logprobs);
-        let json = item.to_json(status, logprobs);
-        if let Some(events) = &mut self.events {
-            item.write_done(out, events, &json);
+        if let Some(item) = self.end_item(status)
+            && let Some(events) = &mut self.events
+        {
+            item.write_done(out, events, &self.output[item.index]);
         }
-        self.output.push(json);
+    }
+
+    /// Ends the open item without the `done` events, on which clients run a call of any status.
+    fn abandon_item(&mut self) {
+        self.end_item(OutputStatus::Incomplete);
+    }
+
+    /// Adds the open item to the output.
+    fn end_item(&mut self, status: OutputStatus) -> Option<OutputItem> {
+        let mut item = self.open.take()?;
+        let logprobs = take(&mut item.logprobs);
+        self.output.push(item.to_json(status, logprobs));
         if self.context.target.is_stored {
             self.history.push(item.to_json(status, Vec::new()).freeze());
         }
+        Some(item)
     }
 
     /// Returns the final response object, and hands it to the code that stores it.
@@ -349,14 +461,25 @@ impl ResponseEncoder for ResponsesApiEncoder {
     }
 
     fn write_start(&mut self, out: &mut BytesMut, _usage: &Usage) {
-        let document = self.context.in_progress_document();
-        if self.context.is_background() {
-            self.events = Some(EventSequence::starting_at(NUM_QUEUED_EVENTS));
+        let context = &self.context;
+        let events = if context.is_background() {
+            EventSequence::starting_at(NUM_QUEUED_EVENTS)
         } else {
-            self.events = Some(EventSequence::starting_at(0));
-            self.write_document(out, "response.created", &document);
+            *context.early_events.lock()
+        };
+        context.write_progress(out, self.events.insert(events));
+    }
+
+    fn write_keep_alive(&mut self, out: &mut BytesMut) {
+        let context = &self.context;
+        let has_output = self.open.is_some() || !self.output.is_empty();
+        // A gateway that continues a background response must repeat its events exactly.
+        match self.events.as_mut().filter(|_| !context.is_background()) {
+            None => out.extend_from_slice(KEEP_ALIVE_COMMENT),
+            // SDKs would replace the output so far with that of `response.in_progress`.
+            Some(events) if has_output => drop(events.event(out, "keepalive")),
+            Some(events) => context.write_progress(out, events),
         }
-        self.write_document(out, "response.in_progress", &document);
     }
 
     fn write_delta(
@@ -370,12 +493,14 @@ impl ResponseEncoder for ResponsesApiEncoder {
     }
 
     fn write_end(&mut self, out: &mut BytesMut, usage: &Usage) {
-        if let Some(error) = self.splitter.error() {
+        self.check_grammar();
+        if let Some(error) = self.error.take().or_else(|| self.splitter.error()) {
             return self.write_error(out, &error, usage);
         }
-        let (status, event) = if self.truncated {
+        let is_truncated = self.truncated;
+        let (status, event) = if is_truncated || self.has_broken_call {
             self.close_item(out, OutputStatus::Incomplete);
-            (Status::Incomplete, "response.incomplete")
+            (Status::Incomplete { is_truncated }, "response.incomplete")
         } else {
             self.close_item(out, OutputStatus::Completed);
             (Status::Completed, "response.completed")
@@ -385,11 +510,7 @@ impl ResponseEncoder for ResponsesApiEncoder {
     }
 
     fn write_error(&mut self, out: &mut BytesMut, error: &ApiError, usage: &Usage) {
-        // The open item gets no `done` event, on which a client would run a partial tool call.
-        if let Some(item) = self.open.take() {
-            self.output
-                .push(item.to_json(OutputStatus::Incomplete, Vec::new()));
-        }
+        self.abandon_item();
         if let Some(events) = &mut self.events {
             write_error_event(out, events, error);
         }
@@ -398,8 +519,12 @@ impl ResponseEncoder for ResponsesApiEncoder {
     }
 
     fn output_copies(&self) -> usize {
-        // Four of the final events repeat the text.
-        4
+        // Four of the final events repeat the text, and two its longer encoding.
+        if self.context.has_opaque_reasoning {
+            7
+        } else {
+            4
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! OpenAI's Responses API, translated to and from Chat Completions.
 
 pub(crate) mod background;
+mod custom_grammars;
 mod encoder;
 mod input;
 mod input_items;
@@ -11,5 +12,6 @@ mod save;
 mod storage;
 pub mod store;
 mod tools;
+mod truncation;
 
 pub use storage::ResponseStorage;

@@ -7,17 +7,23 @@ use async_openai::types::responses::{
 };
 use bytes::BytesMut;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
-use super::tools::{CUSTOM_INPUT, ClientTool};
+use super::tools::{CUSTOM_INPUT, ClientTool, ToolKind};
 use crate::translate::object_writer::{ObjectWriter, to_json};
+use crate::translate::opaque_reasoning;
 
 /// Numbers the events of one stream.
+#[derive(Clone, Copy, Default)]
 pub(super) struct EventSequence(usize);
 
 impl EventSequence {
     pub(super) fn starting_at(number: usize) -> Self {
         Self(number)
+    }
+
+    pub(super) fn is_at_start(self) -> bool {
+        self.0 == 0
     }
 
     pub(super) fn event<'a>(&mut self, out: &'a mut BytesMut, name: &str) -> ObjectWriter<'a> {
@@ -43,8 +49,11 @@ impl ItemKind {
         match self {
             Self::Message => "msg",
             Self::Reasoning | Self::ReasoningSummary => "rs",
-            Self::ToolCall { tool, .. } if tool.custom => "ctc",
-            Self::ToolCall { .. } => "fc",
+            Self::ToolCall { tool, .. } => match tool.kind {
+                ToolKind::Function => "fc",
+                ToolKind::Custom => "ctc",
+                ToolKind::Search => "tsc",
+            },
         }
     }
 }
@@ -65,6 +74,13 @@ enum WireItem<'a> {
         input: String,
         status: OutputStatus,
     },
+    ToolSearchCall {
+        id: &'a str,
+        call_id: &'a str,
+        execution: &'static str,
+        arguments: Value,
+        status: OutputStatus,
+    },
 }
 
 /// An item that is being generated.
@@ -76,6 +92,8 @@ pub(super) struct OutputItem {
     /// The text or tool call arguments so far.
     pub(super) text: String,
     pub(super) logprobs: Vec<LogProb>,
+    /// Whether the client asked for `encrypted_content`, without which some drop a reasoning item.
+    pub(super) has_opaque_copy: bool,
 }
 
 impl OutputItem {
@@ -83,6 +101,10 @@ impl OutputItem {
     pub(super) fn to_json(&self, status: OutputStatus, logprobs: Vec<LogProb>) -> BytesMut {
         let id = self.id.clone();
         let text = (status != OutputStatus::InProgress).then(|| self.text.clone());
+        let opaque_copy = || {
+            let is_included = self.has_opaque_copy && status != OutputStatus::InProgress;
+            is_included.then(|| opaque_reasoning::encode(&self.text))
+        };
 
         to_json(match &self.kind {
             ItemKind::Message => WireItem::Message(OutputMessage {
@@ -96,24 +118,35 @@ impl OutputItem {
                 id: Some(id),
                 summary: Vec::new(),
                 content: Some(Vec::from_iter(text.map(reasoning_part))),
-                encrypted_content: None,
+                encrypted_content: opaque_copy(),
                 status: Some(status),
             }),
             ItemKind::ReasoningSummary => WireItem::Reasoning(ReasoningItem {
                 id: Some(id),
                 summary: Vec::from_iter(text.map(summary_part)),
                 content: None,
-                encrypted_content: None,
+                encrypted_content: opaque_copy(),
                 status: Some(status),
             }),
-            ItemKind::ToolCall { tool, call_id } if tool.custom => WireItem::CustomToolCall {
-                id: &self.id,
-                call_id,
-                namespace: tool.namespace.as_deref(),
-                name: &tool.name,
-                input: self.custom_input(),
-                status,
-            },
+            ItemKind::ToolCall { tool, call_id } if tool.kind == ToolKind::Search => {
+                WireItem::ToolSearchCall {
+                    id: &self.id,
+                    call_id,
+                    execution: "client",
+                    arguments: serde_json::from_str(&self.text).unwrap_or_else(|_| json!({})),
+                    status,
+                }
+            }
+            ItemKind::ToolCall { tool, call_id } if tool.kind == ToolKind::Custom => {
+                WireItem::CustomToolCall {
+                    id: &self.id,
+                    call_id,
+                    namespace: tool.namespace.as_deref(),
+                    name: &tool.name,
+                    input: self.custom_input(),
+                    status,
+                }
+            }
             ItemKind::ToolCall { tool, call_id } => WireItem::FunctionCall(FunctionToolCall {
                 id: Some(id),
                 call_id: call_id.clone(),
@@ -146,8 +179,8 @@ impl OutputItem {
             ItemKind::Message => "response.output_text.delta",
             ItemKind::Reasoning => "response.reasoning_text.delta",
             ItemKind::ReasoningSummary => "response.reasoning_summary_text.delta",
-            // The input is known only once its JSON wrapper is complete.
-            ItemKind::ToolCall { tool, .. } if tool.custom => return,
+            // A custom input is known only once its JSON wrapper is complete, and a search has no deltas.
+            ItemKind::ToolCall { tool, .. } if tool.kind != ToolKind::Function => return,
             ItemKind::ToolCall { .. } => "response.function_call_arguments.delta",
         };
         let event = self.event(out, events, name).field("delta", text);
@@ -158,6 +191,15 @@ impl OutputItem {
 
     /// Writes the events that end the item, whose final form is `json`.
     pub(super) fn write_done(&self, out: &mut BytesMut, events: &mut EventSequence, json: &[u8]) {
+        self.write_content_done(out, events);
+        self.write_part(out, events, "done");
+        events
+            .event(out, "response.output_item.done")
+            .field("output_index", self.index)
+            .raw_field("item", json);
+    }
+
+    fn write_content_done(&self, out: &mut BytesMut, events: &mut EventSequence) {
         match &self.kind {
             ItemKind::Message => self
                 .event(out, events, "response.output_text.done")
@@ -169,7 +211,8 @@ impl OutputItem {
             ItemKind::ReasoningSummary => self
                 .event(out, events, "response.reasoning_summary_text.done")
                 .field("text", &self.text),
-            ItemKind::ToolCall { tool, .. } if tool.custom => {
+            ItemKind::ToolCall { tool, .. } if tool.kind == ToolKind::Search => return,
+            ItemKind::ToolCall { tool, .. } if tool.kind == ToolKind::Custom => {
                 let input = self.custom_input();
                 self.event(out, events, "response.custom_tool_call_input.delta")
                     .field("delta", &input);
@@ -181,12 +224,6 @@ impl OutputItem {
                 .field("name", &tool.name)
                 .field("arguments", &self.text),
         };
-
-        self.write_part(out, events, "done");
-        events
-            .event(out, "response.output_item.done")
-            .field("output_index", self.index)
-            .raw_field("item", json);
     }
 
     fn write_part(&self, out: &mut BytesMut, events: &mut EventSequence, stage: &str) {
@@ -220,7 +257,7 @@ impl OutputItem {
     }
 
     /// Unwraps a custom tool's input. Arguments of any other shape are returned as generated.
-    fn custom_input(&self) -> String {
+    pub(super) fn custom_input(&self) -> String {
         let arguments: Value = serde_json::from_str(&self.text).unwrap_or_default();
         arguments[CUSTOM_INPUT]
             .as_str()

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use starling_protocol::sampling::SamplingDefaults;
 
 use super::encoder::{ResponseContext, ResponseTarget};
-use super::input::translate_item;
-use super::tools::ToolTable;
+use super::input::{translate_configuration, translate_item};
+use super::tools::{EchoedTools, ToolTable};
 use crate::RequestLimits;
 use crate::generation::recording::Recorder;
 use crate::openai::field_reader::{FieldReader, type_error};
@@ -28,6 +28,19 @@ const UNSUPPORTED_FIELDS: [(&str, &str); 4] = [
     ("prompt", "; use `instructions`"),
     ("messages", " on this endpoint; use `input`"),
     ("moderation", ""),
+];
+
+const INCLUDE_LOGPROBS: &str = "message.output_text.logprobs";
+const INCLUDE_OPAQUE_REASONING: &str = "reasoning.encrypted_content";
+/// The other values of `include`. An input image always has its URL, and the rest are parts of
+/// built-in tools' items, which no response has.
+const INCLUDED_ANYWAY: [&str; 6] = [
+    "message.input_image.image_url",
+    "code_interpreter_call.outputs",
+    "computer_call_output.output.image_url",
+    "file_search_call.results",
+    "web_search_call.action.sources",
+    "web_search_call.results",
 ];
 
 /// A reference to a previous response or to one item.
@@ -128,6 +141,15 @@ impl ResponsesRequest {
         references.collect()
     }
 
+    /// Whether the translation may compile a custom tool's grammar, which takes long for its size.
+    pub(crate) fn may_declare_tools(&self) -> bool {
+        let may_declare = |input: &Input| match input {
+            Input::Item { item, .. } => !item["tools"].is_null(),
+            Input::Reference(_) => true,
+        };
+        !self.fields.peek("tools").is_null() || self.inputs.iter().any(may_declare)
+    }
+
     /// Replaces the input and its references by `items`, in JSON Lines format.
     pub(crate) fn with_input(mut self, items: Vec<u8>) -> Self {
         self.inputs = vec![Input::Reference(Reference {
@@ -142,9 +164,19 @@ impl ResponsesRequest {
         let mut fields = self.fields;
         let model = fields.peek("model").as_str().unwrap_or_default().to_owned();
         let echoed_fields = echoed_fields(&fields);
+        let declared_tools = fields.peek("tools").clone();
+        let truncates = match fields.string("truncation")?.as_deref() {
+            None | Some("disabled") => false,
+            Some("auto") => true,
+            Some(_) => return Err(fields.invalid("truncation", "must be auto or disabled")),
+        };
         let requested =
             json!({"temperature": fields.peek("temperature"), "top_p": fields.peek("top_p")});
-        let reasoning_as_summary = fields.peek("reasoning")["summary"].is_string();
+        let reasoning = fields.peek("reasoning");
+        let reasoning_as_summary =
+            reasoning["summary"].is_string() || reasoning["generate_summary"].is_string();
+        let drops_past_reasoning = reasoning["context"] == "current_turn";
+        let include = take_include(&mut fields)?;
 
         let mut chat = ChatBuilder::default();
         chat.paths.insert("messages", "input");
@@ -152,6 +184,14 @@ impl ResponsesRequest {
         tools.add_all(&mut fields, &mut chat)?;
         if let Some(text) = fields.string("instructions")? {
             chat.add_part(Role::System, text_part(text), "instructions");
+        }
+
+        // Input items may update these.
+        translate_params(&mut fields, &mut chat)?;
+        if include.contains(&INCLUDE_LOGPROBS) {
+            chat.set("logprobs", true, "include");
+        } else {
+            fields.take("top_logprobs");
         }
 
         let mut input_items = Vec::new();
@@ -173,10 +213,12 @@ impl ResponsesRequest {
             }
         }
 
+        if drops_past_reasoning {
+            chat.keep_current_reasoning();
+        }
         if let Some(choice) = fields.take("tool_choice") {
             chat.set_tool_choice(tools.translate_choice(choice)?);
         }
-        translate_params(&mut fields, &mut chat)?;
         if self.background {
             fields.boolean("stream")?;
             chat.set("stream", true, "background");
@@ -188,10 +230,14 @@ impl ResponsesRequest {
             target,
             model,
             echoed_fields,
+            echoed_tools: EchoedTools::new(declared_tools, &tools),
+            truncates,
             sampling: SamplingDefaults::from_generation_config(&requested).into(),
             input_items,
             tools,
             reasoning_as_summary,
+            has_opaque_reasoning: include.contains(&INCLUDE_OPAQUE_REASONING),
+            early_events: Default::default(),
             finished: Default::default(),
         });
         let translation = Translation {
@@ -223,8 +269,8 @@ fn echoed_fields(fields: &FieldReader) -> Vec<(&'static str, BytesMut)> {
         ("safety_identifier", "null"),
         ("text", r#"{"format":{"type":"text"}}"#),
         ("tool_choice", r#""auto""#),
-        ("tools", "[]"),
         ("top_logprobs", "0"),
+        ("truncation", r#""disabled""#),
         ("user", "null"),
     ];
     let echo = |(field, default): (&'static str, &str)| match fields.peek(field) {
@@ -253,15 +299,6 @@ fn complete_echo(field: &str, mut value: Value) -> Value {
             );
         }
         "text" => add_missing(&mut value, json!({"format": {"type": "text"}})),
-        "tools" => {
-            let tools = value.as_array_mut().into_iter().flatten();
-            for tool in tools.filter(|tool| tool["type"] == "function") {
-                add_missing(
-                    tool,
-                    json!({"description": null, "parameters": null, "strict": false}),
-                );
-            }
-        }
         _ => {}
     }
     value
@@ -272,27 +309,22 @@ fn translate_params(fields: &mut FieldReader, chat: &mut ChatBuilder) -> Result 
     fields.object("metadata")?;
     chat.set_from("max_tokens", fields, "max_output_tokens");
 
-    if let Some(mut reasoning) = fields.object("reasoning")? {
-        chat.set_from("reasoning_effort", &mut reasoning, "effort");
-        reasoning.string("summary")?;
-        reasoning.finish(&[])?;
+    translate_configuration(fields, chat)?;
+    if let Some(options) = fields.object("prompt_cache_options")?.as_mut() {
+        reject_field(options, "prewarm", "; send `max_output_tokens: 1`")?;
     }
+    Ok(())
+}
 
-    let include = fields.list("include")?.unwrap_or_default();
-    if include.contains(&json!("message.output_text.logprobs")) {
-        chat.set("logprobs", true, "include");
-    } else {
-        fields.take("top_logprobs");
-    }
-
-    let Some(mut text) = fields.object("text")? else {
-        return Ok(());
+fn take_include(fields: &mut FieldReader) -> Result<Vec<&'static str>> {
+    let recognize = |(index, value): (usize, Value)| {
+        let known = [INCLUDE_LOGPROBS, INCLUDE_OPAQUE_REASONING].into_iter();
+        let name = known.chain(INCLUDED_ANYWAY).find(|name| value == *name);
+        name.ok_or_else(|| {
+            let rule = format!("is unknown; use {INCLUDE_LOGPROBS} or {INCLUDE_OPAQUE_REASONING}");
+            invalid_value(format!("include[{index}]"), rule)
+        })
     };
-    if let Some(mut format) = text.object("format")? {
-        match format.required("type", FieldReader::string)?.as_str() {
-            "json_schema" => chat.set_json_schema(format.into_unread().into(), "text.format"),
-            kind => chat.set("response_format", json!({"type": kind}), "text.format"),
-        }
-    }
-    text.finish(&[])
+    let values = fields.list("include")?.unwrap_or_default();
+    values.into_iter().enumerate().map(recognize).collect()
 }

@@ -134,8 +134,13 @@ async fn translate(
     };
 
     let streams = request.streams;
+    let cost = if request.may_declare_tools() {
+        usize::MAX
+    } else {
+        bytes
+    };
     let translate = move || request.translate(target);
-    let translated = app.pool.run(permit.tenant(), bytes, translate).await??;
+    let translated = app.pool.run(permit.tenant(), cost, translate).await??;
     let new = NewResponse {
         received,
         translated,
@@ -255,14 +260,14 @@ async fn stream(
     permit: AdmissionPermit,
 ) -> Response {
     let mut follower = EventFollower::new(log, first, permit);
-    let error = match follower.read(false).await {
-        Ok(1..) => return follower.into_response(app.config.limits.sse_keep_alive),
-        Ok(0) => invalid_value(
+    let error = match follower.has_events().await {
+        Ok(true) => return follower.into_response(app.config.limits.sse_keep_alive),
+        Ok(false) => invalid_value(
             "stream",
             "requires a response that was created with `background: true`",
         )
         .into(),
-        Err(error) => to_http_error(error, RESPONSE_ID).into(),
+        Err(error) => error.into(),
     };
     json_response::reject(&error, follower.into_permit())
 }

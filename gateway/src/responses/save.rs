@@ -53,7 +53,9 @@ async fn save_if_finished(context: &ResponseContext, log: &LogHandle) -> bool {
     for item in &context.input_items {
         writer.push(Section::InputItem, item.clone());
     }
-    finished.end_log(&mut writer);
+    finished.push_output(&mut writer);
+    writer.push(Section::Document, finished.document.clone());
+    writer.end();
 
     let saved = Box::pin(writer.flush()).await;
     if let Err(error) = saved {

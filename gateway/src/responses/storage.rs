@@ -90,6 +90,12 @@ pub(super) async fn read_all(
     let mut values = Vec::new();
     while reader.has_more() {
         let page = reader.next_page(false).await;
+        // The response has ended meanwhile, and its log has been compacted.
+        if page == Err(LogError::Conflict) {
+            reader.rewind();
+            values.clear();
+            continue;
+        }
         for (section, value) in page.map_err(|error| to_http_error(error, param))? {
             permit.add_memory(value.len())?;
             values.push((section, value));

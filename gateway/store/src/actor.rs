@@ -10,8 +10,8 @@ use starling_gateway::responses::store::{LogError, LogRead, LogWrite, Page, Posi
 use starling_sdk::{Actor, ActorContext, RpcError};
 use tokio::time::timeout;
 
-use super::peers::FailedNodes;
 use super::replicas::Replicas;
+use super::responder::Purpose;
 
 /// A follower asks again after this time, and so finds a response that has moved.
 const FOLLOW_TIMEOUT: Duration = Duration::from_secs(1);
@@ -65,7 +65,8 @@ impl ResponseActor {
     /// Decides a final state, and brings the backup up to it.
     async fn finalize(&self, id: ResponseId, goal: &Goal) -> Result<Outcome, LogError> {
         let outcome = self.replicas.voting.decide(id, goal).await?;
-        self.replicas.repair(id, &FailedNodes::default()).await;
+        let calls = self.replicas.calls(Purpose::Request);
+        self.replicas.place_copies(id, &calls).await;
         Ok(outcome)
     }
 
@@ -98,7 +99,11 @@ impl ResponseActor {
 
             // Readers use this node's copy, so it is written last.
             match self.replicas.back_up(id, &batch).await {
-                Ok(()) => return table.apply(batch, Instant::now()),
+                Ok(()) => {
+                    let position = table.apply(batch, Instant::now())?;
+                    table.flush(id).await?;
+                    return Ok(position);
+                }
                 Err(LogError::Conflict) => {}
                 Err(error) => return Err(error),
             }
@@ -128,17 +133,19 @@ impl ResponseActor {
             return Err(LogError::NotFound);
         }
 
-        let (page, changed) = table.read(id, &read, Instant::now())?;
+        let (mut page, changed) = table.read(id, &read, Instant::now())?;
         Ok(async move {
-            let Some(mut changed) = changed else {
-                return Ok(page);
-            };
-            drop(timeout(FOLLOW_TIMEOUT, changed.changed()).await);
-            match table.read(id, &read, Instant::now()) {
-                Ok((page, _)) => Ok(page),
+            if let Some(mut changed) = changed {
+                drop(timeout(FOLLOW_TIMEOUT, changed.changed()).await);
                 // The copy may have moved to another host, which the next read reaches.
-                Err(_) => Ok(page),
+                if let Ok((next, _)) = table.read(id, &read, Instant::now()) {
+                    page = next;
+                }
             }
+
+            // A crash must not take back what a reader has seen.
+            table.flush(id).await?;
+            Ok(page)
         })
     }
 }

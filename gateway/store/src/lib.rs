@@ -2,44 +2,48 @@
 //!
 //! A response is a keyed actor, hosted by the gateways that have a store. The actor writes to the
 //! host that would take over from it, and then to its own node's table. When hosts come and go,
-//! `repair` moves the copies along with the keys.
+//! `repair` moves the copies along with the keys. A gateway that stops waits for its `handover`, and
+//! one that starts is ready after its `catch_up`.
 //!
 //! Each side of a partition may have an actor for the same response. So an actor ends, deletes or
 //! serves a response only with a quorum of its voters, which `voting` reaches.
 #![forbid(unsafe_code)]
 
 mod actor;
+mod catch_up;
 #[cfg(test)]
 mod golden_tests;
+mod handover;
 mod peers;
 mod repair;
 mod replicas;
+mod responder;
 mod voting;
 
-use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use actor::{Reply, Request, ResponseActor};
+use catch_up::CatchUp;
 use futures::future::BoxFuture;
+use peers::Peers;
 use replicas::Replicas;
 use starling_cluster::supervision::{SupervisorHandle, supervised_task};
-use starling_gateway::Limits;
 use starling_gateway::responses::ResponseStorage;
 use starling_gateway::responses::store::{
     LogError, LogRead, LogWrite, Page, Position, ResponseId, ResponseLogs, ResponseTable, Writer,
 };
 use starling_sdk::{CallError, KeyedActors, KeyedHost, Mesh, SpawnError};
-use tokio::time::{sleep, timeout};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout, timeout_at};
 
 const KIND: &str = "starling.response";
 /// Time for one operation, including the detection of a dead host.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for a gateway that shuts down to pass its copies on.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(15);
-const HANDOVER_RETRY_DELAY: Duration = Duration::from_millis(250);
-const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(3);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// How far a handover may exceed the drain timeout, which requests may have used up.
+const HANDOVER_OVERTIME: Duration = Duration::from_secs(15);
+/// A start waits this long for the catch-up, so that a gateway with little to receive is ready at once.
+const QUICK_CATCH_UP: Duration = Duration::from_millis(250);
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// This gateway's part in storing responses.
@@ -50,14 +54,15 @@ pub struct ResponseStore {
     pub storage: ResponseStorage,
     /// `None` if the gateway has no memory for responses.
     host: Option<(KeyedHost, Arc<Replicas>)>,
+    has_caught_up: watch::Receiver<bool>,
 }
 
 impl ResponseStore {
-    /// Hosts responses on this node, unless `limits` give them no memory.
+    /// Hosts responses on this node, if it has a `table` for them.
     pub async fn start(
         mesh: &Mesh,
         supervisor: &SupervisorHandle,
-        limits: &Limits,
+        table: Option<Arc<ResponseTable>>,
     ) -> Result<Self, SpawnError> {
         let actors = mesh.actors(KIND)?.deadline(CALL_TIMEOUT).idempotent();
         let mut logs = ActorLogs {
@@ -65,20 +70,34 @@ impl ResponseStore {
             actors: actors.clone(),
             replicas: None,
         };
-        if limits.response_store_size == 0 {
-            let storage = ResponseStorage::new(Arc::new(logs), None);
+        let Some(table) = table else {
+            // Without an answer, peers would take this gateway for one that is loading its responses.
+            Peers::serve(mesh, Arc::new(ResponseTable::new(0, Duration::ZERO)));
             return Ok(Self {
-                storage,
+                storage: ResponseStorage::new(Arc::new(logs), None),
                 host: None,
+                has_caught_up: watch::channel(true).1,
             });
-        }
+        };
 
-        let table = ResponseTable::new(limits.response_store_size, limits.response_store_ttl);
-        let replicas = Replicas::serve(mesh, Arc::new(table), move |key| actors.hosts(key));
+        let replicas = Replicas::serve(mesh, table, move |key| actors.hosts(key));
         logs.replicas = Some(replicas.clone());
 
-        let repaired = replicas.clone();
-        let repair = move || repair::run(repaired.clone());
+        let shared = replicas.clone();
+        let host = mesh
+            .host(KIND, move |key| ResponseActor::new(key, shared.clone()))
+            .idle_timeout(IDLE_TIMEOUT)
+            .handler_timeout(CALL_TIMEOUT);
+        let host = host.start().await?;
+
+        let (catch_up, mut has_caught_up) = CatchUp::serve(&replicas);
+        let shared = (replicas.clone(), Arc::new(catch_up));
+        let repair = move || {
+            let (replicas, catch_up) = shared.clone();
+            async move {
+                tokio::join!(repair::run(replicas), catch_up.run());
+            }
+        };
         supervisor
             .add(supervised_task(
                 "response-repair",
@@ -87,63 +106,33 @@ impl ResponseStore {
             ))
             .await?;
 
-        let shared = replicas.clone();
-        let host = mesh
-            .host(KIND, move |key| ResponseActor::new(key, shared.clone()))
-            .idle_timeout(IDLE_TIMEOUT)
-            .handler_timeout(CALL_TIMEOUT);
+        let caught_up = has_caught_up.wait_for(|is_done| *is_done);
+        drop(timeout(QUICK_CATCH_UP, caught_up).await);
         Ok(Self {
             storage: ResponseStorage::new(Arc::new(logs), Some(replicas.table.clone())),
-            host: Some((host.start().await?, replicas)),
+            host: Some((host, replicas)),
+            has_caught_up,
         })
     }
 
-    /// Leaves this gateway's responses to the others.
-    pub async fn hand_over(&self) {
+    /// Turns true once this gateway has its share of the responses, so that another one may stop.
+    pub fn has_caught_up(&self) -> watch::Receiver<bool> {
+        self.has_caught_up.clone()
+    }
+
+    /// Leaves this gateway's responses to the others. Ends at most 15 s after `drain_deadline` or
+    /// the call, whichever is later.
+    pub async fn hand_over(&self, drain_deadline: std::time::Instant) {
         let Some((host, replicas)) = &self.host else {
             return;
         };
-        let handover = async {
-            host.drain().await;
-            replicas.voting.stop_enlisting();
-            if replicas.table.ids().is_empty() {
-                return true;
-            }
+        let remaining = drain_deadline.saturating_duration_since(std::time::Instant::now());
+        let deadline = Instant::now() + remaining + HANDOVER_OVERTIME;
 
-            // A gateway that has just reported ready may not be listed yet.
-            let listed = async {
-                while replicas.mesh.snapshot().nodes.len() > 1 && replicas.hosts("").is_empty() {
-                    sleep(POLL_INTERVAL).await;
-                }
-            };
-            timeout(SUCCESSOR_TIMEOUT, listed).await.ok();
-
-            if replicas.hosts("").is_empty() {
-                return false;
-            }
-
-            // These may be the last copies, so a successor that stalls gets until the deadline.
-            while !copy_to_successors(replicas).await {
-                sleep(HANDOVER_RETRY_DELAY).await;
-            }
-            true
-        };
-        if timeout(HANDOVER_TIMEOUT, handover).await != Ok(true) {
-            tracing::warn!("no other gateway took this one's stored responses");
-        }
+        timeout_at(deadline, host.drain()).await.ok();
+        replicas.begin_leaving();
+        Box::pin(handover::run(replicas, deadline)).await;
     }
-}
-
-/// Returns whether the voters were replaced, and some host was listed and responded throughout.
-async fn copy_to_successors(replicas: &Replicas) -> bool {
-    let nodes = || -> HashSet<_> {
-        let hosts = replicas.hosts("").into_iter();
-        hosts.map(|host| host.record.node.clone()).collect()
-    };
-
-    let before = nodes();
-    let report = repair::repair_where(replicas, |_| true).await;
-    report.without_quorum.is_empty() && !(&before & &nodes()).is_subset(&report.failed)
 }
 
 struct ActorLogs {

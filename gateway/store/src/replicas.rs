@@ -1,42 +1,24 @@
 //! Copies response logs between gateways.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures::future::join_all;
-use serde::{Deserialize, Serialize};
 use starling_gateway::responses::store::consensus::{Goal, MAX_VOTERS};
 use starling_gateway::responses::store::{Batch, Head, LogError, ResponseId, ResponseTable};
-use starling_ids::{EndpointName, NodeId};
+use starling_ids::NodeId;
 use starling_metrics::Metric;
-use starling_sdk::{Client, Endpoint, Mesh, NodeState, NodeView};
+use starling_sdk::{Mesh, NodeState, NodeView};
 use tokio::sync::Notify;
-use tokio::time::timeout;
 
-use super::peers::{CALL_TIMEOUT, FailedNodes, has_no_store, other_gateways, retry};
+use super::peers::{Calls, Peers, other_gateways, retry};
+use super::repair::Progress;
+use super::responder::{Purpose, Request};
 use super::voting::Voting;
 
 const NUM_COPIES: usize = 2;
-/// Bounds the copying of one response, which may be growing.
-const REPAIR_TIMEOUT: Duration = Duration::from_secs(10);
 
 type RankHosts = dyn Fn(&str) -> Vec<NodeView> + Send + Sync;
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Request {
-    Head(ResponseId),
-    /// Asks for the next batch for a copy at this head.
-    Export(ResponseId, Option<Head>),
-    Apply(ResponseId, Batch),
-}
-
-/// Describes the responding node's copy after the request.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Reply {
-    head: Option<Head>,
-    exported: Option<Batch>,
-    error: Option<LogError>,
-}
 
 /// This node's copies, and its access to those of the other hosts.
 pub(super) struct Replicas {
@@ -45,8 +27,9 @@ pub(super) struct Replicas {
     /// Notified when a response may lack a copy.
     pub(super) needs_repair: Notify,
     pub(super) voting: Voting,
+    pub(super) progress: Progress,
+    peers: Arc<Peers>,
     rank_hosts: Box<RankHosts>,
-    client: Client<Request, Reply>,
 }
 
 impl Replicas {
@@ -56,20 +39,28 @@ impl Replicas {
         table: Arc<ResponseTable>,
         rank_hosts: impl Fn(&str) -> Vec<NodeView> + Send + Sync + 'static,
     ) -> Arc<Self> {
-        let name =
-            EndpointName::new("starling/gateway/response-copies").expect("the name is valid");
-        let endpoint = Endpoint::new(mesh, name);
-        let served = table.clone();
-        endpoint.serve_unlisted(move |request| std::future::ready(Ok(respond(&served, request))));
-
+        let peers = Arc::new(Peers::serve(mesh, table.clone()));
         Arc::new(Self {
             mesh: mesh.clone(),
-            voting: Voting::serve(mesh, table.clone()),
             table,
             needs_repair: Notify::new(),
+            voting: Voting::new(peers.clone()),
+            progress: Progress::default(),
+            peers,
             rank_hosts: Box::new(rank_hosts),
-            client: endpoint.client().deadline(CALL_TIMEOUT),
         })
+    }
+
+    pub(super) fn calls(&self, purpose: Purpose) -> Calls<'_> {
+        self.peers.calls(purpose)
+    }
+
+    pub(super) fn begin_leaving(&self) {
+        self.peers.local.begin_leaving();
+    }
+
+    pub(super) fn is_leaving(&self) -> bool {
+        self.peers.local.is_leaving()
     }
 
     pub(super) fn hosts(&self, key: &str) -> Vec<NodeView> {
@@ -78,16 +69,23 @@ impl Replicas {
 
     /// Gives a new response its voters.
     pub(super) async fn create(&self, id: ResponseId, tenant: &str) -> Result<(), LogError> {
-        self.voting.create(id, tenant)?;
+        // A repeated write finds voters, whose further votes would have to be flushed.
+        let purpose = match self.table.acceptor(id, Instant::now()) {
+            Some(_) => Purpose::Request,
+            None => Purpose::Creation,
+        };
+        if purpose == Purpose::Creation {
+            self.voting.create(id, tenant)?;
+        }
 
         // A client is waiting, so suspects and failures are left to the repair.
-        let failed = FailedNodes::default();
+        let calls = self.calls(purpose);
         for host in self.peers(id) {
             if host.state != NodeState::Alive {
-                failed.lock().insert(host.record.node.clone());
+                calls.mark_failed(&host.record.node);
             }
         }
-        if self.place_voters(id, &failed).await.is_err() {
+        if self.place_voters(id, &calls).await.is_err() {
             self.needs_repair.notify_one();
         }
         Ok(())
@@ -100,12 +98,12 @@ impl Replicas {
     pub(super) async fn place_voters(
         &self,
         id: ResponseId,
-        failed: &FailedNodes,
+        calls: &Calls<'_>,
     ) -> Result<(), LogError> {
         let hosts = self.hosts(&id.to_string());
         let mut candidates = hosts.clone();
         candidates.retain(|host| {
-            host.state != NodeState::Unreachable && !failed.lock().contains(&host.record.node)
+            host.state != NodeState::Unreachable && !calls.has_failed(&host.record.node)
         });
         // A suspect may still answer. One more host is asked in case it does not.
         let suspects = candidates
@@ -113,22 +111,28 @@ impl Replicas {
             .filter(|host| host.state == NodeState::Suspect);
         candidates.truncate(MAX_VOTERS + suspects.take(MAX_VOTERS).count());
 
-        let result = self.voting.reconfigure(id, &candidates, failed).await;
-        if result == Err(LogError::NotFound) && self.table.is_running(id) {
+        let result = self.voting.reconfigure(id, &candidates, calls).await;
+        let voters = result.inspect_err(|error| self.handle_failed_vote(id, *error, calls))?;
+
+        let wanted = hosts.iter().take(MAX_VOTERS).map(|host| &host.record.node);
+        if wanted.ne(voters.iter().map(|voter| &voter.node)) {
+            self.needs_repair.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Asks for another repair if that may help.
+    pub(super) fn handle_failed_vote(&self, id: ResponseId, error: LogError, calls: &Calls<'_>) {
+        if error == LogError::NotFound && self.table.is_running(id) {
             // Without voters the response cannot end, and would await a takeover until it expires.
             self.table.release(id);
         }
 
-        let mut wanted = hosts.iter().take(MAX_VOTERS).map(|host| &host.record.node);
-        let should_retry_soon = match &result {
-            Ok(voters) => wanted.ne(voters.iter().map(|voter| &voter.node)),
-            Err(LogError::Conflict) => true,
-            Err(_) => wanted.any(|node| failed.lock().contains(node)),
-        };
-        if should_retry_soon {
+        let hosts = self.hosts(&id.to_string());
+        let mut wanted = hosts.iter().take(MAX_VOTERS);
+        if error == LogError::Conflict || wanted.any(|host| calls.has_failed(&host.record.node)) {
             self.needs_repair.notify_one();
         }
-        result.map(drop)
     }
 
     /// Writes `batch` to the next host that responds, if there is one.
@@ -147,11 +151,12 @@ impl Replicas {
         });
         peers.sort_by_key(|peer| peer.state);
 
+        let calls = self.calls(Purpose::Request);
         let mut result = Ok(());
         for (index, peer) in peers.iter().take(NUM_COPIES).enumerate() {
             let node = &peer.record.node;
-            match self
-                .call(node, Request::Apply(id, batch.clone()))
+            match calls
+                .call(node, id, Request::Apply(batch.clone()))
                 .await
                 .map(|reply| (reply.error, reply.head))
             {
@@ -161,12 +166,12 @@ impl Replicas {
                     return Ok(());
                 }
                 Ok((Some(LogError::Full), _)) => {}
-                Ok((Some(_), head)) => match self.synchronize(id, node, head).await {
+                Ok((Some(_), head)) => match self.synchronize(id, node, head, &calls).await {
                     Ok(()) => return Err(LogError::Conflict),
                     Err(LogError::Full) => {}
                     Err(_) => result = Err(LogError::Unreachable),
                 },
-                Err(error) => result = Err(error),
+                Err(error) => result = Err(error.into()),
             }
         }
 
@@ -196,19 +201,18 @@ impl Replicas {
     }
 
     async fn try_fetch_latest(&self, id: ResponseId) -> Result<(), LogError> {
-        let query = async |peer: NodeView| {
-            if peer.state == NodeState::Unreachable {
-                return Err(LogError::Unreachable);
-            }
+        let calls = &self.calls(Purpose::Request);
+        let query = |peer: NodeView| async move {
             let node = peer.record.node.clone();
-            Ok((self.call(&node, Request::Head(id)).await?.head, node))
+            let reply = calls.call(&node, id, Request::Head).await;
+            reply.map(|reply| (reply.head, node))
         };
         let heads = join_all(other_gateways(&self.mesh).into_iter().map(query)).await;
 
         if let Some((head, node)) = heads.iter().flatten().max()
             && *head > self.table.head(id)
         {
-            self.synchronize(id, node, *head).await?;
+            self.synchronize(id, node, *head, calls).await?;
             // The copy may have moved on before it was fetched.
             if self.table.head(id) < *head {
                 return Err(LogError::Unreachable);
@@ -220,43 +224,71 @@ impl Replicas {
         Ok(())
     }
 
-    /// Makes the first two hosts that are not in `failed` hold the response, and drops this node's
-    /// copy unless it is one of them. Adds the hosts that do not respond to `failed`.
-    pub(super) async fn repair(&self, id: ResponseId, failed: &FailedNodes) {
-        if self.table.head(id).is_none() {
-            return;
-        }
+    /// Makes the first two hosts that respond hold the response, and drops this node's copy unless it
+    /// is one of them. Returns false if this node may have the only copy.
+    pub(super) async fn place_copies(&self, id: ResponseId, calls: &Calls<'_>) -> bool {
+        let mut hosts = self.hosts(&id.to_string());
+        while self.table.head(id).is_some() {
+            hosts.retain(|host| !calls.has_failed(&host.record.node));
+            let holders = hosts.iter().take(NUM_COPIES).map(|host| &host.record.node);
+            let others: Vec<_> = holders.filter(|node| *node != self.mesh.node()).collect();
 
-        let update = async |node: NodeId| {
-            let synchronized = async {
-                let head = self.call(&node, Request::Head(id)).await?.head;
-                self.synchronize(id, &node, head).await
-            };
-            let result = timeout(REPAIR_TIMEOUT, synchronized).await;
-            let result = result.unwrap_or(Err(LogError::Unreachable));
-            if result == Err(LogError::Unreachable) {
-                failed.lock().insert(node);
-                self.needs_repair.notify_one();
-            }
-            result
-        };
-
-        loop {
-            let hosts = self.hosts(&id.to_string()).into_iter();
-            let nodes = hosts.map(|host| host.record.node.clone());
-            let holders = nodes
-                .filter(|node| !failed.lock().contains(node))
-                .take(NUM_COPIES);
-            let others: Vec<_> = holders.filter(|node| node != self.mesh.node()).collect();
-
-            let results = join_all(others.into_iter().map(update)).await;
+            let pushes = others.iter();
+            let pushes = pushes.map(|node| self.push(id, node, Request::AddCopy, calls));
+            let results = join_all(pushes).await;
             if results == [Ok(()); NUM_COPIES] {
                 self.table.release(id);
             }
-            if !results.contains(&Err(LogError::Unreachable)) {
-                return;
+            if results.contains(&Err(LogError::Unreachable)) {
+                continue;
             }
+
+            return match others.first() {
+                _ if results.contains(&Ok(())) => true,
+                Some(node) if self.is_leaving() => {
+                    let moved = self.push(id, node, Request::MoveLastCopy, calls).await;
+                    moved.is_ok()
+                }
+                _ => false,
+            };
         }
+        true
+    }
+
+    /// Brings the copy on `node` up to this one. A copy that is ahead is left to that node's repair.
+    async fn push(
+        &self,
+        id: ResponseId,
+        node: &NodeId,
+        to_request: fn(Batch) -> Request,
+        calls: &Calls<'_>,
+    ) -> Result<(), LogError> {
+        // The log may be growing, and its writer backs up the rest.
+        let wanted = self.table.head(id);
+        let pushed = async {
+            let mut head = calls.call(node, id, Request::Head).await?.head;
+            while head < wanted
+                && let Some(batch) = self.table.export(id, head, Instant::now())
+            {
+                let reply = calls.call(node, id, to_request(batch)).await?;
+                // Another error means that the copy has changed meanwhile, or awaits a decision.
+                match reply.error {
+                    Some(LogError::Full) => return Err(LogError::Full),
+                    _ if reply.head == head => return Err(LogError::Conflict),
+                    _ => head = reply.head,
+                }
+            }
+            Ok(())
+        };
+
+        let result = pushed.await;
+        if result == Err(LogError::Unreachable) {
+            calls.mark_failed(node);
+        }
+        if matches!(result, Err(LogError::Unreachable | LogError::Conflict)) {
+            self.needs_repair.notify_one();
+        }
+        result
     }
 
     /// Returns whether this node is one of the two that should have a copy.
@@ -271,6 +303,7 @@ impl Replicas {
         id: ResponseId,
         node: &NodeId,
         mut head: Option<Head>,
+        calls: &Calls<'_>,
     ) -> Result<(), LogError> {
         loop {
             let local = self.table.head(id);
@@ -279,13 +312,13 @@ impl Replicas {
             }
 
             let request = match self.table.export(id, head, Instant::now()) {
-                Some(batch) => Request::Apply(id, batch),
-                None => Request::Export(id, local),
+                Some(batch) => Request::Apply(batch),
+                None => Request::Export(local),
             };
-            let reply = self.call(node, request).await?;
+            let reply = calls.call(node, id, request).await?;
             let applied = reply
                 .exported
-                .map(|batch| self.table.apply(batch, Instant::now()));
+                .map(|batch| self.table.apply_moved(batch, Instant::now()));
             // Another error means that a copy has changed meanwhile, which the next round sees.
             if reply.error.or(applied.and_then(Result::err)) == Some(LogError::Full) {
                 return Err(LogError::Full);
@@ -301,32 +334,5 @@ impl Replicas {
         let mut hosts = self.hosts(&id.to_string());
         hosts.retain(|host| host.record.node != *self.mesh.node());
         hosts
-    }
-
-    async fn call(&self, node: &NodeId, request: Request) -> Result<Reply, LogError> {
-        match self.client.clone().on_node(node).unary(&request).await {
-            Ok(reply) => Ok(reply),
-            Err(error) if has_no_store(&error) && matches!(request, Request::Head(_)) => {
-                Ok(Reply::default())
-            }
-            Err(error) => {
-                tracing::debug!(%node, %error, "failed to reach a copy of a response");
-                Err(LogError::Unreachable)
-            }
-        }
-    }
-}
-
-fn respond(table: &ResponseTable, request: Request) -> Reply {
-    let now = Instant::now();
-    let (id, exported, error) = match request {
-        Request::Head(id) => (id, None, None),
-        Request::Export(id, other) => (id, table.export(id, other, now), None),
-        Request::Apply(id, batch) => (id, None, table.apply(batch, now).err()),
-    };
-    Reply {
-        head: table.head(id),
-        exported,
-        error,
     }
 }

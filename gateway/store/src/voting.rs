@@ -1,108 +1,97 @@
 //! Carries the messages by which gateways decide the final state of a response.
 
-use std::io::ErrorKind;
+use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
-use serde::{Deserialize, Serialize};
+use parking_lot::Mutex;
 use starling_gateway::responses::store::consensus::{
     Acceptor, Decision, Goal, MAX_VOTERS, Outcome, Proposer, Step, VoteRequest, Voter,
 };
-use starling_gateway::responses::store::{LogError, ResponseId, ResponseTable, Retention};
-use starling_platform::net::TcpStream;
-use starling_sdk::{Client, Endpoint, EndpointName, Mesh, NodeId, NodeState, NodeView};
-use tokio::time::{sleep, timeout};
+use starling_gateway::responses::store::{LogError, ResponseId, ResponseTable};
+use starling_sdk::{Mesh, NodeId, NodeState, NodeView};
+use tokio::time::sleep;
 
-use super::peers::{CALL_TIMEOUT, FailedNodes, has_no_store, other_gateways, retry};
+use super::peers::{Calls, NoReply, Peers, other_gateways, retry};
+use super::responder::{Purpose, Reply, Request};
 
 /// An uncontested decision takes two rounds.
 const MAX_ROUNDS: u32 = 24;
 /// The longest delay of a preempted proposer grows by this much with each round.
 const BACKOFF_STEP: Duration = Duration::from_millis(10);
+/// How long after its start a gateway expects those that stopped with it to return.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 
-#[derive(Debug, Serialize, Deserialize)]
-pub(super) enum Request {
-    Inspect(ResponseId),
-    /// Asks for an acceptor that a decision can name as a voter.
-    Enlist(ResponseId, Retention),
-    Vote(ResponseId, VoteRequest),
-}
-
-/// The responding node's acceptor after the request.
-pub(super) type Reply = Option<(Acceptor, Retention)>;
-
-/// Answers for this node's acceptors, which the table owns.
-struct Responder {
-    table: Arc<ResponseTable>,
-    is_leaving: AtomicBool,
-}
-
-impl Responder {
-    fn respond(&self, request: &Request) -> Reply {
-        let now = Instant::now();
-        match request {
-            Request::Inspect(id) => self.table.acceptor(*id, now),
-            Request::Enlist(..) if self.is_leaving.load(Ordering::SeqCst) => None,
-            Request::Enlist(id, retention) => {
-                self.table
-                    .enlist(*id, retention, rand::random(), now)
-                    .ok()?;
-                self.table.acceptor(*id, now)
-            }
-            Request::Vote(id, request) => {
-                self.table.vote(*id, request);
-                self.table.acceptor(*id, now)
-            }
-        }
-    }
+/// What became of a request to a voter.
+enum Answer {
+    Voted(Acceptor),
+    /// Its node has no such acceptor.
+    Gone,
+    /// Its process has exited, and its disk may return.
+    Exited,
+    Silent,
 }
 
 /// This node's access to the voters of every response.
 pub(super) struct Voting {
     mesh: Mesh,
-    local: Arc<Responder>,
-    client: Client<Request, Reply>,
+    table: Arc<ResponseTable>,
+    peers: Arc<Peers>,
+    /// Set after a restart, until the voters of the responses on disk have answered.
+    recovery_deadline: Mutex<Option<Instant>>,
+    /// The responses without a quorum that a voter no longer had. A voter that has evicted a response
+    /// does not hand it over, and after its exit would look like one that may return with its vote.
+    forgotten: Mutex<HashSet<ResponseId>>,
 }
 
 impl Voting {
-    pub(super) fn serve(mesh: &Mesh, table: Arc<ResponseTable>) -> Self {
-        let local = Arc::new(Responder {
-            table,
-            is_leaving: AtomicBool::new(false),
-        });
-
-        let name = EndpointName::new("starling/gateway/response-votes").expect("the name is valid");
-        let endpoint = Endpoint::<Request, Reply>::new(mesh, name);
-        let served = local.clone();
-        endpoint.serve_unlisted(move |request| std::future::ready(Ok(served.respond(&request))));
-
+    pub(super) fn new(peers: Arc<Peers>) -> Self {
+        let table = peers.local.table.clone();
+        let deadline = (!table.is_empty()).then(|| Instant::now() + RECOVERY_TIMEOUT);
         Self {
-            mesh: mesh.clone(),
-            local,
-            client: endpoint.client().deadline(CALL_TIMEOUT),
+            mesh: peers.mesh.clone(),
+            table,
+            peers,
+            recovery_deadline: Mutex::new(deadline),
+            forgotten: Mutex::default(),
         }
     }
 
-    /// Keeps peers with an outdated view from making this node a voter again.
-    pub(super) fn stop_enlisting(&self) {
-        self.local.is_leaving.store(true, Ordering::SeqCst);
+    pub(super) fn end_recovery(&self) {
+        self.recovery_deadline.lock().take();
+    }
+
+    pub(super) fn is_forgotten(&self, id: ResponseId) -> bool {
+        self.forgotten.lock().contains(&id)
+    }
+
+    /// Frees what is noted about responses that have left the table.
+    pub(super) fn prune(&self) {
+        let mut forgotten = self.forgotten.lock();
+        forgotten.retain(|id| self.latest_known(*id).is_some());
+    }
+
+    fn is_recovering(&self) -> bool {
+        let deadline = *self.recovery_deadline.lock();
+        deadline.is_some_and(|deadline| Instant::now() < deadline)
     }
 
     /// Makes this node the only voter of a new response.
     pub(super) fn create(&self, id: ResponseId, tenant: &str) -> Result<(), LogError> {
-        let table = &self.local.table;
-        let retention = table.retention(tenant);
+        let (table, now) = (&self.table, Instant::now());
+        table.enlist(id, &table.retention(tenant), rand::random(), now)?;
+        let (acceptor, _) = table.acceptor(id, now).ok_or(LogError::Full)?;
+
         let creator = Voter {
             node: self.mesh.node().clone(),
             address: self.mesh.address(),
-            token: table.enlist(id, &retention, rand::random(), Instant::now())?,
+            token: acceptor.token,
+            session: acceptor.session,
         };
-        table.vote(id, &VoteRequest::learn(Decision::first(creator)));
-        Ok(())
+        table.vote(id, &VoteRequest::learn(Decision::first(creator)))
     }
 
     /// Pursues `goal`, and returns the response's outcome, which this node's copy then reflects.
@@ -111,7 +100,24 @@ impl Voting {
     /// `Unreachable` without a quorum, in which case the goal may still be decided later. `NotFound`
     /// if the response is unknown or lost. `Conflict` if the log to be ended has been replaced.
     pub(super) async fn decide(&self, id: ResponseId, goal: &Goal) -> Result<Outcome, LogError> {
-        retry(|| async { self.try_decide(id, goal, &FailedNodes::default()).await }).await
+        let attempt = || async {
+            let known = self.latest_known(id).map(|known| known.outcome);
+            // No decision undoes a deletion.
+            if *goal == Goal::Read && known == Some(Outcome::Deleted) {
+                return Ok(Outcome::Deleted);
+            }
+
+            let calls = self.peers.calls(Purpose::Request);
+            match self.try_decide(id, goal, &calls).await {
+                // The gateways that are not back yet may be the only ones that know the response.
+                Err(LogError::NotFound) if self.is_recovering() => Err(LogError::Unreachable),
+                result => result,
+            }
+        };
+
+        let outcome = retry(attempt).await?;
+        self.table.flush(id).await?;
+        Ok(outcome)
     }
 
     /// Replaces the voters with the first of `hosts` that respond and are willing, and returns them.
@@ -122,25 +128,25 @@ impl Voting {
         &self,
         id: ResponseId,
         hosts: &[NodeView],
-        failed: &FailedNodes,
+        calls: &Calls<'_>,
     ) -> Result<Vec<Voter>, LogError> {
-        self.try_decide(id, &Goal::Read, failed).await?;
-        let local = self.local.table.acceptor(id, Instant::now());
+        let local = self.table.acceptor(id, Instant::now());
         let (acceptor, retention) = local.ok_or(LogError::NotFound)?;
         let known = acceptor.decided.ok_or(LogError::NotFound)?;
 
-        let request = Request::Enlist(id, retention);
-        let calls = hosts
-            .iter()
-            .map(|host| self.call(&host.record.node, &request, failed));
-        let replies = join_all(calls).await;
+        let enlist = |host: &NodeView| {
+            let (node, request) = (host.record.node.clone(), Request::Enlist(retention.clone()));
+            async move { calls.call(&node, id, request).await }
+        };
+        let replies = join_all(hosts.iter().map(enlist)).await;
         let mut voters = Vec::new();
-        for (host, reply) in hosts.iter().zip(&replies) {
-            if let Ok(Some((acceptor, _))) = reply {
+        for (host, reply) in hosts.iter().zip(replies) {
+            if let Some(acceptor) = reply.ok().and_then(into_acceptor) {
                 voters.push(Voter {
                     node: host.record.node.clone(),
                     address: host.record.address,
                     token: acceptor.token,
+                    session: acceptor.session,
                 });
             }
         }
@@ -150,7 +156,7 @@ impl Voting {
         }
 
         // A leaving node needs a new version even if it is no voter, since a peer may have enlisted it.
-        let goal = if voters == known.voters && !self.local.is_leaving.load(Ordering::SeqCst) {
+        let goal = if known.has_voters(&voters) && !self.peers.local.is_leaving() {
             Goal::CheckQuorum
         } else {
             Goal::Reconfigure {
@@ -158,28 +164,29 @@ impl Voting {
                 voters: voters.clone(),
             }
         };
-        self.try_decide(id, &goal, failed).await?;
+        self.try_decide(id, &goal, calls).await?;
 
         match self.latest_known(id) {
-            Some(latest) if latest.voters == voters => Ok(voters),
+            Some(latest) if latest.has_voters(&voters) => Ok(voters),
             _ => Err(LogError::Conflict),
         }
     }
 
-    async fn try_decide(
+    /// Makes one attempt at [`Self::decide`].
+    pub(super) async fn try_decide(
         &self,
         id: ResponseId,
         goal: &Goal,
-        failed: &FailedNodes,
+        calls: &Calls<'_>,
     ) -> Result<Outcome, LogError> {
         let known = self.latest_known(id);
-        let result = self.propose(id, goal, failed).await;
+        let result = self.propose(id, goal, calls).await;
 
         // The voters that this node knows may have been replaced.
         if matches!(result, Err(LogError::NotFound | LogError::Unreachable))
-            && self.discover(id, known.as_ref(), failed).await?
+            && self.discover(id, known.as_ref(), calls).await?
         {
-            return self.propose(id, goal, failed).await;
+            return self.propose(id, goal, calls).await;
         }
         result
     }
@@ -188,9 +195,9 @@ impl Voting {
         &self,
         id: ResponseId,
         goal: &Goal,
-        failed: &FailedNodes,
+        calls: &Calls<'_>,
     ) -> Result<Outcome, LogError> {
-        let table = &self.local.table;
+        let table = &self.table;
         let known = self.latest_known(id).ok_or(LogError::NotFound)?;
         let mut proposer = Proposer::new(goal.clone(), known, rand::random());
 
@@ -199,15 +206,19 @@ impl Voting {
                 return Err(LogError::Conflict);
             }
             // Even if this node is not a voter, its table must keep a log that it proposes.
-            table.vote(id, proposer.request());
+            table.vote(id, proposer.request())?;
 
-            match self.run_round(id, &mut proposer, failed).await? {
+            match self.run_round(id, &mut proposer, calls).await? {
                 Step::Continue => {}
                 Step::Preempted => sleep((BACKOFF_STEP * round).mul_f64(rand::random())).await,
                 Step::Lost => return Err(LogError::NotFound),
-                Step::Confirmed => return Ok(proposer.request().decided.outcome),
+                Step::Confirmed => {
+                    let decided = &proposer.request().decided;
+                    table.vote(id, &VoteRequest::learn(decided.clone()))?;
+                    return Ok(decided.outcome);
+                }
                 Step::Chosen => {
-                    let is_known = self.announce(id, proposer.request(), failed).await;
+                    let is_known = self.announce(id, proposer.request(), calls).await?;
                     // The old voters may leave next, so another round must reach the new ones.
                     if is_known || !matches!(goal, Goal::Reconfigure { .. }) {
                         return Ok(proposer.request().decided.outcome);
@@ -222,34 +233,64 @@ impl Voting {
         &self,
         id: ResponseId,
         proposer: &mut Proposer,
-        failed: &FailedNodes,
+        calls: &Calls<'_>,
     ) -> Result<Step, LogError> {
-        let request = &Request::Vote(id, proposer.request().clone());
+        let request = &proposer.request().clone();
         let mut voters = proposer.request().decided.voters.clone();
         // The local reply may be enough, and then nothing is sent.
         voters.sort_by_key(|voter| voter.node != *self.mesh.node());
 
         let mut replies = FuturesUnordered::new();
         for voter in &voters {
-            replies.push(async move { (voter, self.ask_voter(voter, request, failed).await) });
+            replies.push(async move { (voter, self.ask_voter(id, voter, request, calls).await) });
         }
+
+        let (mut has_gone, mut has_silent) = (false, false);
         while let Some((voter, reply)) = replies.next().await {
-            if let Some(step) = reply.ok().and_then(|reply| proposer.on_reply(voter, reply)) {
-                return Ok(step);
+            has_gone |= matches!(reply, Answer::Gone);
+            has_silent |= matches!(reply, Answer::Silent);
+            let step = match reply {
+                Answer::Voted(acceptor) => proposer.on_reply(voter, Some(acceptor)),
+                Answer::Gone => proposer.on_reply(voter, None),
+                Answer::Exited => proposer.on_exit(voter),
+                Answer::Silent => None,
+            };
+            match step {
+                Some(Step::Lost) => {
+                    self.forgotten.lock().insert(id);
+                    return Ok(Step::Lost);
+                }
+                Some(step) => {
+                    self.forgotten.lock().remove(&id);
+                    return Ok(step);
+                }
+                None => {}
             }
+        }
+
+        if has_gone {
+            self.forgotten.lock().insert(id);
+        }
+        if self.is_forgotten(id) && !has_silent && !self.is_recovering() {
+            return Ok(Step::Lost);
         }
         Err(LogError::Unreachable)
     }
 
     /// Reports a new decision to its voters. Returns whether all of them responded.
-    async fn announce(&self, id: ResponseId, learn: &VoteRequest, failed: &FailedNodes) -> bool {
+    async fn announce(
+        &self,
+        id: ResponseId,
+        learn: &VoteRequest,
+        calls: &Calls<'_>,
+    ) -> Result<bool, LogError> {
         tracing::debug!(%id, decision = ?learn.decided, "decided the state of a response");
-        self.local.table.vote(id, learn);
+        self.table.vote(id, learn)?;
+        self.table.flush(id).await?;
 
-        let request = Request::Vote(id, learn.clone());
         let voters = learn.decided.voters.iter();
-        let calls = voters.map(|voter| self.call(&voter.node, &request, failed));
-        join_all(calls).await.iter().all(Result::is_ok)
+        let sent = voters.map(|voter| calls.call(&voter.node, id, Request::Vote(learn.clone())));
+        Ok(join_all(sent).await.iter().all(Result::is_ok))
     }
 
     /// Learns what the other gateways know. Returns whether that supersedes `known`.
@@ -257,20 +298,19 @@ impl Voting {
         &self,
         id: ResponseId,
         known: Option<&Decision>,
-        failed: &FailedNodes,
+        calls: &Calls<'_>,
     ) -> Result<bool, LogError> {
-        let request = Request::Inspect(id);
         let peers = other_gateways(&self.mesh);
-        let calls = peers
-            .iter()
-            .map(|peer| self.call(&peer.record.node, &request, failed));
-        let replies = join_all(calls).await;
+        let nodes = peers.iter().map(|peer| &peer.record.node);
+        let replies = join_all(nodes.map(|node| calls.call(node, id, Request::Inspect))).await;
 
-        let table = &self.local.table;
-        for (acceptor, retention) in replies.iter().flatten().flatten() {
-            if let Some(decided) = &acceptor.decided {
-                table.enlist(id, retention, rand::random(), Instant::now())?;
-                table.vote(id, &VoteRequest::learn(decided.clone()));
+        for reply in replies.iter().flatten() {
+            if let Some((acceptor, retention)) = &reply.acceptor
+                && let Some(decided) = &acceptor.decided
+            {
+                let table = &self.table;
+                table.enlist_moved(id, retention, rand::random(), Instant::now())?;
+                table.vote(id, &VoteRequest::learn(decided.clone()))?;
             }
         }
 
@@ -284,55 +324,70 @@ impl Voting {
     }
 
     fn latest_known(&self, id: ResponseId) -> Option<Decision> {
-        let (acceptor, _) = self.local.table.acceptor(id, Instant::now())?;
+        let (acceptor, _) = self.table.acceptor(id, Instant::now())?;
         acceptor.decided
     }
 
-    /// Returns `None` only if the voter is certainly gone.
+    /// A voter is its token, which moves with the data directory if the node's name changes.
     async fn ask_voter(
         &self,
+        id: ResponseId,
         voter: &Voter,
-        request: &Request,
-        failed: &FailedNodes,
-    ) -> Result<Option<Acceptor>, LogError> {
+        request: &VoteRequest,
+        calls: &Calls<'_>,
+    ) -> Answer {
+        let ask = |node: NodeId| async move {
+            match calls.call(&node, id, Request::Vote(request.clone())).await {
+                Ok(reply) => into_acceptor(reply)
+                    .filter(|acceptor| acceptor.token == voter.token)
+                    .map_or(Answer::Gone, Answer::Voted),
+                Err(NoReply::Starting) => Answer::Exited,
+                Err(NoReply::Unreachable) => Answer::Silent,
+            }
+        };
+
+        let local = self.table.acceptor(id, Instant::now());
+        if local.is_some_and(|(acceptor, _)| acceptor.token == voter.token) {
+            return ask(self.mesh.node().clone()).await;
+        }
+
+        let mut at_name = None;
         if voter.node == *self.mesh.node() || self.mesh.snapshot().node(&voter.node).is_some() {
-            let reply = self.call(&voter.node, request, failed).await?;
-            return Ok(reply.map(|(acceptor, _)| acceptor));
+            match ask(voter.node.clone()).await {
+                answer @ (Answer::Voted(_) | Answer::Silent) => return answer,
+                answer => at_name = Some(answer),
+            }
         }
 
-        // A node that was declared down may be frozen or cut off. A closed port shows that it exited.
-        if !failed.lock().contains(&voter.node) {
-            let probe = timeout(CALL_TIMEOUT, TcpStream::connect(voter.address)).await;
-            if matches!(probe, Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused) {
-                return Ok(None);
-            }
-            failed.lock().insert(voter.node.clone());
+        if let Some(node) = self.find_renamed(id, voter, calls).await {
+            return ask(node).await;
         }
-        Err(LogError::Unreachable)
+        match at_name {
+            Some(answer) => answer,
+            None if calls.has_exited(voter).await => Answer::Exited,
+            None => Answer::Silent,
+        }
     }
 
-    async fn call(
+    async fn find_renamed(
         &self,
-        node: &NodeId,
-        request: &Request,
-        failed: &FailedNodes,
-    ) -> Result<Reply, LogError> {
-        if node == self.mesh.node() {
-            return Ok(self.local.respond(request));
-        }
-        let state = self.mesh.snapshot().node(node).map(|view| view.state);
-        if matches!(state, None | Some(NodeState::Unreachable)) || failed.lock().contains(node) {
-            return Err(LogError::Unreachable);
-        }
+        id: ResponseId,
+        voter: &Voter,
+        calls: &Calls<'_>,
+    ) -> Option<NodeId> {
+        let mut peers = other_gateways(&self.mesh);
+        peers.retain(|peer| peer.state == NodeState::Alive && peer.record.node != voter.node);
 
-        match self.client.clone().on_node(node).unary(request).await {
-            Ok(reply) => Ok(reply),
-            Err(error) if has_no_store(&error) => Ok(None),
-            Err(error) => {
-                tracing::debug!(%node, %error, "failed to reach a voter of a response");
-                failed.lock().insert(node.clone());
-                Err(LogError::Unreachable)
-            }
-        }
+        let nodes = peers.iter().map(|peer| &peer.record.node);
+        let replies = join_all(nodes.map(|node| calls.call(node, id, Request::Inspect))).await;
+        let index = replies.into_iter().position(|reply| {
+            let acceptor = reply.ok().and_then(into_acceptor);
+            acceptor.is_some_and(|acceptor| acceptor.token == voter.token)
+        })?;
+        Some(peers[index].record.node.clone())
     }
+}
+
+fn into_acceptor(reply: Reply) -> Option<Acceptor> {
+    reply.acceptor.map(|(acceptor, _)| acceptor)
 }

@@ -1,18 +1,19 @@
 //! Generates one background response into its log.
 
-use std::collections::VecDeque;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::Response;
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
 use starling_protocol::generate::GenerateError;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::progress::{ProgressEncoder, push_snapshot};
 use super::terminate::{Ending, terminate};
+use super::transcript::{Cursor, Transcript};
 use crate::auth::identity::Caller;
 use crate::error::{ApiError, HttpError, RequestError};
 use crate::generation::sse::split_events;
@@ -58,16 +59,17 @@ impl From<RequestError> for JobError {
 
 pub(super) struct Job {
     pub(super) writer: LogWriter,
-    /// Events of an earlier writer, which the replay of its frames must produce again.
-    replayed_events: VecDeque<Bytes>,
+    transcript: Transcript,
+    progress: ProgressEncoder,
 }
 
 impl Job {
-    /// `logged_events` are all events so far.
-    pub(super) fn new(writer: LogWriter, logged_events: impl Iterator<Item = Bytes>) -> Self {
+    /// `transcript` has the events in the log.
+    pub(super) fn new(writer: LogWriter, transcript: Transcript) -> Self {
         Self {
             writer,
-            replayed_events: logged_events.skip(NUM_QUEUED_EVENTS).collect(),
+            transcript,
+            progress: ProgressEncoder::default(),
         }
     }
 
@@ -98,28 +100,41 @@ impl Job {
         self.writer
             .push(Section::Document, context.in_progress_document());
 
+        // The replay of an earlier writer's frames must produce its events again.
+        let num_logged = self.transcript.num_events();
+        let mut replay = Cursor::default();
+        let mut logged = BytesMut::new();
+        for _ in 0..NUM_QUEUED_EVENTS {
+            self.transcript.write_next(&mut replay, &mut logged);
+        }
+
         while let Some(Ok(chunk)) = self.keep_alive(chunks.next()).await? {
-            if let Some(frames) = context
-                .recorder
-                .as_ref()
-                .and_then(|recorder| recorder.take_unsaved())
+            let mut events = split_events(&chunk);
+            while replay.number() < num_logged
+                && let Some(event) = events.next()
             {
-                self.writer.push(Section::Frames, encode(&frames)?);
-            }
-            for event in split_events(&chunk) {
-                match self.replayed_events.pop_front() {
-                    None => self.writer.push(Section::Event, event),
-                    Some(logged) if logged == event => {}
-                    Some(_) => return Err(not_resumable()),
+                logged.clear();
+                self.transcript.write_next(&mut replay, &mut logged);
+                if logged != event {
+                    return Err(not_resumable());
                 }
             }
+            let events = self.transcript.append(events);
 
             if let Some(finished) = context.finished.get() {
-                finished.end_log(&mut self.writer);
+                self.writer.begin_summary();
+                finished.push_output(&mut self.writer);
+                let document = finished.document.clone();
+                push_snapshot(&mut self.writer, document, &self.transcript);
+                self.writer.end();
                 return Ok(self.flush().await?);
             }
 
-            self.writer.commit();
+            let frames = (context.recorder.as_ref()).and_then(|recorder| recorder.take_unsaved());
+            if frames.is_some() || !events.is_empty() {
+                let progress = self.progress.encode(events, frames);
+                self.writer.push(Section::Progress, progress);
+            }
             self.flush().await?;
             if chunk.len() < LARGE_BATCH_BYTES {
                 sleep(BATCH_INTERVAL).await;
@@ -138,7 +153,7 @@ impl Job {
                 return tracing::warn!(%error, "gave up a background response");
             }
             Err(JobError::Log(LogError::Full)) => {
-                RequestError::from(HttpError::StoreFull).to_api_error()
+                RequestError::from(HttpError::StoreOutgrown).to_api_error()
             }
             Err(JobError::Request(error)) => error,
         };
@@ -182,13 +197,13 @@ pub(super) fn encode(value: &impl Serialize) -> Result<Bytes, RequestError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::responses::store::Selection;
     use crate::responses::store::tests::{SingleCopy, new_log, start, values};
+    use crate::responses::store::{Position, Selection};
 
     #[tokio::test]
     async fn fenced_job_does_not_fail_the_response_of_its_successor() {
         let log = new_log(&SingleCopy::new(1 << 20), "a");
-        let job = Job::new(start(&log, b"0").await.unwrap(), std::iter::empty());
+        let job = Job::new(start(&log, b"0").await.unwrap(), Transcript::default());
         let mut successor = log.claim().await.unwrap();
 
         job.finish(Err(not_resumable())).await;
@@ -202,13 +217,17 @@ mod tests {
     #[tokio::test]
     async fn response_that_fills_the_store_ends_as_failed() {
         let log = new_log(&SingleCopy::new(4 << 10), "a");
-        let mut job = Job::new(start(&log, b"0").await.unwrap(), std::iter::empty());
+        let mut writer = log.writer(Position::default());
+        writer.begin();
+        writer.commit();
+        let mut job = Job::new(writer, Transcript::default());
+        let filler = Bytes::from(vec![0; 256 << 10]);
         let error = loop {
-            job.writer.push(Section::Event, "1".into());
-            job.writer.commit();
             if let Err(error) = job.flush().await {
                 break error;
             }
+            job.writer.push(Section::Request, filler.clone());
+            job.writer.commit();
         };
         assert_eq!(error, LogError::Full);
 

@@ -6,6 +6,8 @@
 
 pub(super) mod follow;
 mod job;
+mod progress;
 pub(super) mod start;
 pub(crate) mod takeover;
 pub(super) mod terminate;
+mod transcript;

@@ -12,6 +12,8 @@ use tokio::time::timeout;
 
 use super::follow::EventFollower;
 use super::job::{Job, SavedRequest, encode};
+use super::progress::push_snapshot;
+use super::transcript::Transcript;
 use crate::admission::AdmissionPermit;
 use crate::error::{HttpError, RequestError};
 use crate::http::json_response;
@@ -20,7 +22,7 @@ use crate::openai::request::ChatRequest;
 use crate::responses::encoder::ResponseContext;
 use crate::responses::request::TranslatedRequest;
 use crate::responses::storage::{ResponseStorage, to_http_error};
-use crate::responses::store::{LogHandle, LogWriter, Position, Section};
+use crate::responses::store::{LogHandle, Position, Section};
 use crate::routes::dispatch::ReceivedRequest;
 use crate::routes::translated;
 use crate::state::{AppState, RequestContext};
@@ -54,8 +56,8 @@ pub(crate) async fn start(
 
     // The client's timeouts apply to this HTTP request, which does not wait for the output.
     request.received.routing.timeouts = Default::default();
-    let writer = match create_log(&context, &request, &log).await {
-        Ok(writer) => writer,
+    let job = match create_log(&context, &request, &log).await {
+        Ok(job) => job,
         Err(error) => return json_response::reject(&error, client_permit),
     };
 
@@ -72,7 +74,6 @@ pub(crate) async fn start(
     let keep_alive = app.config.limits.sse_keep_alive;
     let (decision, decided) = oneshot::channel();
     storage.spawn(async move {
-        let job = Job::new(writer, std::iter::empty());
         let generating =
             translated::generate::<ChatRequest>(&app, &context, permit, received, translation);
         run(job, generating, &response, decision).await;
@@ -98,7 +99,7 @@ async fn create_log(
     context: &RequestContext,
     request: &NewResponse,
     log: &LogHandle,
-) -> Result<LogWriter, RequestError> {
+) -> Result<Job, RequestError> {
     let received = &request.received;
     let response = &request.translated.response;
     let saved = SavedRequest {
@@ -112,19 +113,18 @@ async fn create_log(
     };
 
     let mut writer = log.writer(Position::default());
-    writer.begin();
-    writer.push(Section::Request, encode(&saved)?);
     for item in &response.input_items {
         writer.push(Section::InputItem, item.clone());
     }
-    writer.push(Section::Document, response.queued_document());
-    for event in response.queued_events() {
-        writer.push(Section::Event, event);
-    }
+    writer.begin();
+    writer.push(Section::Request, encode(&saved)?);
+    let mut transcript = Transcript::default();
+    transcript.append(response.queued_events());
+    push_snapshot(&mut writer, response.queued_document(), &transcript);
 
     let flushed = writer.flush().await;
     flushed.map_err(|error| to_http_error(error, "background"))?;
-    Ok(writer)
+    Ok(Job::new(writer, transcript))
 }
 
 async fn run(

@@ -16,6 +16,8 @@ use starling_metrics::Metric;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use super::job::{Job, JobError, LEASE, RETRY_INTERVAL, SavedRequest, not_resumable};
+use super::progress::{ResponseState, read_frames};
+use super::transcript::Transcript;
 use crate::error::{ApiError, RequestError};
 use crate::generation::recording::Recording;
 use crate::metrics::Route;
@@ -33,8 +35,9 @@ use crate::state::{AppState, RequestContext};
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 /// A request that crashes gateways must not go on to crash all of them.
 const MAX_WRITERS: usize = 8;
-/// How long a response that was already accepted waits for capacity.
+/// How long a response that was already accepted waits for its model, or for capacity.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(300);
+const MODEL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until dropped.
 pub(crate) async fn maintain(app: &Arc<AppState>, storage: &ResponseStorage) {
@@ -93,8 +96,10 @@ async fn take_over(app: Arc<AppState>, writer: LogWriter, orphan: Orphan) {
     };
     metrics::counter!(Metric::GatewayResponseTakeovers.name()).increment(1);
 
-    let mut job = Job::new(writer, history.values(Section::Event).cloned());
-    let result = if orphan.num_writers < MAX_WRITERS {
+    let transcript = history.transcript();
+    let is_resumable = transcript.is_some() && orphan.num_writers < MAX_WRITERS;
+    let mut job = Job::new(writer, transcript.unwrap_or_default());
+    let result = if is_resumable {
         Box::pin(resume(&app, &mut job, history)).await
     } else {
         Err(not_resumable())
@@ -114,15 +119,19 @@ async fn resume(app: &AppState, job: &mut Job, history: History) -> Result<(), J
             Err(error) => error,
         };
 
-        match &error {
-            JobError::Request(ApiError {
-                retry_after: Some(delay),
-                ..
-            }) if Instant::now() < deadline => {
-                job.keep_alive(sleep(*delay)).await?;
-            }
+        match retry_delay(&error) {
+            Some(delay) if Instant::now() < deadline => job.keep_alive(sleep(delay)).await?,
             _ => return Err(error),
         }
+    }
+}
+
+fn retry_delay(error: &JobError) -> Option<Duration> {
+    match error {
+        // A gateway that has restarted knows only the models whose workers are back already.
+        JobError::Request(error) if error.code == "model_not_found" => Some(MODEL_POLL_INTERVAL),
+        JobError::Request(error) => error.retry_after,
+        JobError::Log(_) => None,
     }
 }
 
@@ -151,11 +160,19 @@ impl History {
         values.filter_map(move |(section, value)| (*section == wanted).then_some(value))
     }
 
+    fn transcript(&self) -> Option<Transcript> {
+        let mut state = ResponseState::default();
+        for (section, value) in &self.0 {
+            state.read(*section, value.clone()).ok()?;
+        }
+        Some(state.transcript)
+    }
+
     fn decode(&self) -> Option<(SavedRequest, Recording)> {
         let saved = starling_codec::decode(self.values(Section::Request).next()?).ok()?;
         let mut recording = Recording::default();
-        for frames in self.values(Section::Frames) {
-            recording.extend(starling_codec::decode(frames).ok()?);
+        for progress in self.values(Section::Progress) {
+            read_frames(progress, &mut recording)?;
         }
         Some((saved, recording))
     }
@@ -180,14 +197,14 @@ impl History {
         };
         let body = saved.body.clone();
         let items = to_lines(self.values(Section::InputItem));
-        let bytes = body.len() + items.len();
         let limits = app.config.limits.request;
         let translate = move || {
             ResponsesRequest::parse(&body, &limits)?
                 .with_input(items)
                 .translate(target)
         };
-        let translated = app.pool.run(permit.tenant(), bytes, translate).await?;
+        // A custom tool's grammar can take long to compile, whatever the request's size.
+        let translated = app.pool.run(permit.tenant(), usize::MAX, translate).await?;
         let TranslatedRequest {
             translation,
             response: context,

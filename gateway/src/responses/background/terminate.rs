@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use serde_json::{Map, Value};
 use tokio::time::sleep;
 
+use super::progress::{ResponseState, push_snapshot};
 use crate::error::ApiError;
+use crate::generation::sse::split_events;
 use crate::responses::encoder::{failure, write_error_event};
 use crate::responses::output_item::EventSequence;
-use crate::responses::store::{LogError, LogHandle, LogWriter, Section, Selection};
+use crate::responses::store::{LogError, LogHandle, LogWriter, Selection};
 use crate::translate::object_writer::to_json;
 
 const MAX_CANCEL_ATTEMPTS: usize = 8;
@@ -40,8 +42,13 @@ pub(crate) async fn cancel(log: LogHandle) -> Result<(), LogError> {
 
 /// Writes the final events and document. `writer` must have just claimed the log.
 pub(super) async fn terminate(mut writer: LogWriter, ending: Ending<'_>) -> Result<(), LogError> {
-    let (mut document, num_events) = read_progress(&writer.log).await?;
-    let mut sequence = EventSequence::starting_at(num_events);
+    let ResponseState {
+        document,
+        mut transcript,
+    } = read_state(&writer.log).await?;
+    let mut document: Map<String, Value> = serde_json::from_slice(&document).unwrap_or_default();
+    let mut sequence = EventSequence::starting_at(transcript.num_events());
+    let mut events = BytesMut::new();
 
     // The API has no event for a cancellation.
     let name = match ending {
@@ -52,40 +59,35 @@ pub(super) async fn terminate(mut writer: LogWriter, ending: Ending<'_>) -> Resu
         Ending::Failed(error) => {
             document.insert("status".to_owned(), "failed".into());
             document.insert("error".to_owned(), failure(error));
-            let mut event = BytesMut::new();
-            write_error_event(&mut event, &mut sequence, error);
-            writer.push(Section::Event, event.freeze());
+            write_error_event(&mut events, &mut sequence, error);
             "response.failed"
         }
     };
 
     let document = to_json(&document).freeze();
-    let mut event = BytesMut::new();
     sequence
-        .event(&mut event, name)
+        .event(&mut events, name)
         .raw_field("response", &document);
-    writer.push(Section::Event, event.freeze());
-    writer.push(Section::Document, document);
+    transcript.append(split_events(&events.freeze()));
+
+    writer.begin_summary();
+    push_snapshot(&mut writer, document, &transcript);
     writer.end();
     writer.flush().await
 }
 
-/// Returns the latest document and the number of events.
-async fn read_progress(log: &LogHandle) -> Result<(Map<String, Value>, usize), LogError> {
-    let mut document = Bytes::new();
-    let mut num_events = 0;
-    let mut reader = log.reader(Selection::All);
+/// Stops at a value that cannot be decoded, where every client's stream has stopped too, so that
+/// such a response can still end.
+async fn read_state(log: &LogHandle) -> Result<ResponseState, LogError> {
+    let mut state = ResponseState::default();
+    let mut reader = log.reader(Selection::Output);
     while reader.has_more() {
         for (section, value) in reader.next_page(false).await? {
-            match section {
-                Section::Document => document = value,
-                Section::Event => num_events += 1,
-                _ => {}
+            if let Err(error) = state.read(section, value) {
+                tracing::warn!(%error, "failed to decode a background response");
+                return Ok(state);
             }
         }
     }
-    Ok((
-        serde_json::from_slice(&document).unwrap_or_default(),
-        num_events,
-    ))
+    Ok(state)
 }

@@ -3,9 +3,12 @@
 //! Each response has a sequence of [`Decision`]s. The voters that one decision names choose the next
 //! by single-decree Paxos (Lamport, 2001), so replacing voters is a decision like any other.
 //!
-//! Votes are kept in memory. A voter that has lost them, by an exit or an eviction, is *gone* and
-//! never votes again. Any two of three voters decide. Two voters decide together unless one is gone,
-//! so either can answer a read alone.
+//! Votes are kept on disk, and outlast a voter's *session*, which is one run of its process. A voter
+//! that has lost them, with its disk or by an eviction, is *gone* and never votes again.
+//!
+//! A majority always decides. So does one of two voters, if it is still in the session that the
+//! decision names and the other's session has ended. That can hold for only one of them, so a voter
+//! in that session has missed no decision, and can answer a read alone.
 
 use std::net::SocketAddr;
 
@@ -26,6 +29,8 @@ pub struct Voter {
     pub address: SocketAddr,
     /// See [`Acceptor::token`].
     pub token: u64,
+    /// The [`Acceptor::session`] in which it enlisted.
+    pub session: u64,
 }
 
 /// The decided state of a response, which only moves down this list.
@@ -60,6 +65,16 @@ impl Decision {
         }
     }
 
+    /// Returns whether a decision that names `voters` would change nothing. Sessions and addresses
+    /// matter only where one voter may decide alone.
+    pub fn has_voters(&self, voters: &[Voter]) -> bool {
+        if voters.len() == 2 {
+            return self.voters == voters;
+        }
+        let named = self.voters.iter().map(|voter| (&voter.node, voter.token));
+        named.eq(voters.iter().map(|voter| (&voter.node, voter.token)))
+    }
+
     /// Returns whether this decision was made after `other`.
     pub fn supersedes(&self, other: Option<&Self>) -> bool {
         other.is_none_or(|other| self.version > other.version)
@@ -72,7 +87,7 @@ struct Ballot {
     proposer: u64,
 }
 
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Proposal {
     ballot: Ballot,
     decision: Decision,
@@ -104,10 +119,12 @@ impl VoteRequest {
 }
 
 /// One gateway's votes on one response.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Acceptor {
     /// Random, so that a gateway that has lost its votes returns as a different voter.
     pub token: u64,
+    /// Random for each run of the gateway's process.
+    pub session: u64,
     /// The latest decision that this gateway has learned.
     pub decided: Option<Decision>,
     promised: Ballot,
@@ -115,9 +132,10 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    pub(super) fn new(token: u64) -> Self {
+    pub(super) fn new(token: u64, session: u64) -> Self {
         Self {
             token,
+            session,
             decided: None,
             promised: Ballot::default(),
             accepted: None,
@@ -131,7 +149,7 @@ impl Acceptor {
                 debug_assert_eq!(*known, request.decided, "a version was decided twice");
             }
             _ => {
-                *self = Self::new(self.token);
+                *self = Self::new(self.token, self.session);
                 self.decided = Some(request.decided.clone());
             }
         }
@@ -212,10 +230,19 @@ pub enum Step {
 #[derive(Debug, Default)]
 struct Tally {
     num_agreed: usize,
+    /// The voters that agreed in a later session than the decision names.
+    num_restarted: usize,
     num_gone: usize,
-    /// Whether a voter was known to be gone before the round's requests were sent.
+    num_exited: usize,
+    /// Whether a voter's session was known to have ended before the round's requests were sent.
     follows_loss: bool,
     highest_accepted: Option<Proposal>,
+}
+
+impl Tally {
+    fn has_loss(&self) -> bool {
+        self.num_gone + self.num_exited > 0
+    }
 }
 
 /// Pursues one goal, in rounds that send [`Self::request`] to each of its decision's voters.
@@ -277,39 +304,46 @@ impl Proposer {
         let proposals = highest.take().into_iter().chain(acceptor.accepted);
         *highest = proposals.max_by_key(|proposal| proposal.ballot);
         self.tally.num_agreed += 1;
+        self.tally.num_restarted += usize::from(acceptor.session != voter.session);
+        self.check_quorum()
+    }
+
+    /// Counts a voter whose session has certainly ended, and which may return with its votes.
+    pub fn on_exit(&mut self, voter: &Voter) -> Option<Step> {
+        debug_assert!(self.request.decided.voters.contains(voter));
+        self.tally.num_exited += 1;
         self.check_quorum()
     }
 
     fn check_quorum(&mut self) -> Option<Step> {
         let num_voters = self.request.decided.voters.len();
-        let half = num_voters.div_ceil(2);
-        if num_voters - self.tally.num_gone < half {
-            return Some(Step::Lost);
-        }
-
-        // Half of the voters include one of every majority. A voter that is gone only breaks a tie.
+        let tally = &self.tally;
         let is_read = self.goal == Goal::Read && matches!(self.request.phase, Phase::Learn);
-        let is_majority = self.tally.num_agreed + self.tally.num_gone > num_voters / 2;
-        let is_quorum = self.tally.num_agreed >= half && (is_read || is_majority);
-        is_quorum.then(|| self.advance())
+        let may_act_alone = num_voters == 2 && tally.num_agreed > tally.num_restarted;
+
+        if !self.is_lone_vote() || (may_act_alone && (is_read || tally.has_loss())) {
+            return Some(self.advance());
+        }
+        // A voter that has not replied may know of later voters.
+        (tally.num_agreed + tally.num_gone == num_voters).then_some(Step::Lost)
     }
 
     fn advance(&mut self) -> Step {
         let wanted = self.goal.next_decision(&self.request.decided);
         match self.request.phase.clone() {
             Phase::Learn => Step::Confirmed,
+            // One of two voters counts alone only by a reply given after the other's session ended.
+            // Otherwise, the other may have outlived it and decided alone.
+            phase if self.is_lone_vote() && !self.tally.follows_loss => {
+                self.enter(phase);
+                Step::Continue
+            }
             Phase::Prepare(ballot) => {
                 let accepted = self.tally.highest_accepted.take();
                 let Some(decision) = accepted.map(|proposal| proposal.decision).or(wanted) else {
                     return Step::Confirmed;
                 };
                 self.enter(Phase::Accept(Proposal { ballot, decision }));
-                Step::Continue
-            }
-            // One of two voters decides alone only by a vote cast after the other has gone.
-            // Otherwise, each could vote for a different proposal and then go.
-            phase @ Phase::Accept(_) if self.is_lone_vote() && !self.tally.follows_loss => {
-                self.enter(phase);
                 Step::Continue
             }
             Phase::Accept(Proposal { decision, .. }) => {
@@ -345,7 +379,7 @@ impl Proposer {
     fn enter(&mut self, phase: Phase) {
         self.request.phase = phase;
         self.tally = Tally {
-            follows_loss: self.tally.follows_loss || self.tally.num_gone > 0,
+            follows_loss: self.tally.follows_loss || self.tally.has_loss(),
             ..Tally::default()
         };
     }

@@ -91,6 +91,11 @@ impl LogWriter {
         self.pending.push(Entry::Commit);
     }
 
+    /// Makes the values from here to the end replace all earlier ones but the input.
+    pub(crate) fn begin_summary(&mut self) {
+        self.pending.push(Entry::Summary);
+    }
+
     /// Like [`Self::commit`], for the last values.
     pub(crate) fn end(&mut self) {
         self.pending.push(Entry::End);
@@ -139,8 +144,16 @@ impl LogReader {
         self.is_ended
     }
 
+    /// Starts again at the log's beginning, as a reader must after `Conflict`.
+    pub(crate) fn rewind(&mut self) {
+        *self = self.log.reader(self.selection);
+    }
+
     /// Returns the values of the next page. If none are committed and `follows` is set, waits
     /// briefly for some.
+    ///
+    /// # Errors
+    /// `Conflict` if the log has been compacted or replaced since the previous page.
     pub(crate) async fn next_page(
         &mut self,
         follows: bool,

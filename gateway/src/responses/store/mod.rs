@@ -5,6 +5,7 @@
 //! by [`consensus`].
 
 pub mod consensus;
+mod database;
 mod handle;
 mod id;
 mod log;
@@ -12,13 +13,14 @@ mod request;
 mod shared_items;
 mod table;
 
+pub use database::DatabaseError;
 pub(crate) use handle::{LogHandle, LogReader, LogWriter};
 pub use id::ResponseId;
 pub use log::{Head, Page, Position, Writer};
 pub(crate) use log::{Section, Selection};
 pub use request::{LogError, LogRead, LogWrite, ResponseLogs};
 pub(crate) use table::Orphan;
-pub use table::{Batch, ResponseTable, Retention};
+pub use table::{Batch, ResponseTable, Retention, WriteError};
 
 #[cfg(test)]
 pub(crate) mod tests;

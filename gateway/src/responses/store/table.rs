@@ -1,51 +1,47 @@
 //! The copies of response logs that one gateway holds, bounded in size and age.
 //!
-//! A full table evicts the oldest response of the tenant that holds the most bytes (longest queue
-//! drop), so no tenant is pushed below an equal share.
+//! A full table evicts the oldest finished response of the tenant that holds the most bytes (longest
+//! queue drop), so no tenant is pushed below an equal share. It never evicts a running response.
 //!
 //! The table also owns the gateway's votes, so a decision and its effect on the log are one step.
+//! Reads and changes take place in memory, and a `writer` thread mirrors them in a file. Nothing
+//! may be acknowledged before [`ResponseTable::flush`].
 
-use std::collections::{BTreeSet, HashMap};
+mod backlog;
+mod batch;
+mod records;
+mod writer;
+
+use std::path::Path;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+pub use batch::Batch;
 use parking_lot::Mutex;
+use records::{ACCEPTOR_BYTES, RECORD_OVERHEAD_BYTES, Record, Records};
 use serde::{Deserialize, Serialize};
 use starling_metrics::Metric;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
+pub use writer::WriteError;
+use writer::WriterHandle;
 
 use super::consensus::{Acceptor, Outcome, VoteRequest};
+use super::database::{Database, DatabaseError};
 use super::id::ResponseId;
-use super::log::{Entry, Head, Log, LogState, Page, Position, Section, Writer};
+use super::log::{Entry, Head, LogState, Page, Position, Section, Writer};
 use super::request::{LogError, LogRead, LogWrite, WriteOperation};
-use super::shared_items::SharedItems;
 
-/// The memory of a record and its index entries.
-const RECORD_OVERHEAD_BYTES: usize = 768;
-/// The memory of an acceptor and its list of voters.
-const ACCEPTOR_BYTES: usize = 512;
-/// Records without a copy are evicted last while they take at most this much of a tenant's bytes.
-const VOTE_BUDGET_PERCENT: usize = 25;
+/// A running log is many times its final size, so running responses may take this much in any table.
+const MIN_RUNNING_BYTES: usize = 64 << 20;
+/// Copies that move here from another gateway may exceed the capacity by this much before they evict.
+const MOVE_OVERDRAFT_PERCENT: usize = 25;
+const EVICTION_WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Whose share a response counts toward, and for how long.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Retention {
     tenant: String,
     expires_in: Duration,
-}
-
-/// Entries to add to a copy of a log.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Batch {
-    id: ResponseId,
-    tenant: String,
-    after: Position,
-    entries: Vec<Entry>,
-    /// A lower bound on the log's bytes after the whole write, which may take several messages.
-    final_size: usize,
-    /// Applies if the batch creates the copy.
-    expires_in: Duration,
-    /// A diverged copy that the batch replaces.
-    replaces: Option<Head>,
 }
 
 /// A background response whose writer has stopped.
@@ -56,65 +52,125 @@ pub(crate) struct Orphan {
     pub(crate) num_writers: usize,
 }
 
-struct Record {
-    tenant: String,
-    /// Empty on a gateway that only votes.
-    log: Log,
-    acceptor: Option<Box<Acceptor>>,
-    size: usize,
-    expires_at: Instant,
-    written_at: Instant,
-    /// Created by the first reader that waits.
-    changed: Option<watch::Sender<()>>,
-}
-
-#[derive(Default)]
-struct TenantUsage {
-    /// The records with a copy, by expiry.
-    copies: BTreeSet<(Instant, ResponseId)>,
-    /// The other records, by expiry.
-    votes: BTreeSet<(Instant, ResponseId)>,
-    /// The sum of the records' sizes, which count a shared item in full.
-    unshared_bytes: usize,
-    items: SharedItems,
-}
-
-impl TenantUsage {
-    fn bytes(&self) -> usize {
-        self.unshared_bytes - self.items.saved_bytes()
-    }
-
-    fn release_items(&mut self, log: &Log) {
-        for entry in log.entries(log.head().position) {
-            self.items.release(entry);
-        }
-    }
-}
-
-#[derive(Default)]
-struct Records {
-    by_id: HashMap<ResponseId, Record>,
-    tenants: HashMap<String, TenantUsage>,
-    running: BTreeSet<ResponseId>,
-}
-
 /// One gateway's copies of responses.
 #[derive(derive_more::Debug)]
 pub struct ResponseTable {
     capacity: usize,
+    /// The size up to which running responses grow once nothing is left to evict.
+    running_limit: usize,
     ttl: Duration,
+    session: u64,
     #[debug(skip)]
-    records: Mutex<Records>,
+    records: Arc<Mutex<Records>>,
+    /// `None` if the table has no file.
+    #[debug(skip)]
+    writer: Option<WriterHandle>,
+    eviction_warned_at: Mutex<Option<Instant>>,
 }
 
 impl ResponseTable {
-    /// Creates a table that holds up to `capacity` bytes.
+    /// Creates a table that holds up to `capacity` bytes, in memory only.
     pub fn new(capacity: usize, ttl: Duration) -> Self {
         Self {
             capacity,
+            running_limit: capacity.max(MIN_RUNNING_BYTES),
             ttl,
-            records: Mutex::default(),
+            session: rand::random(),
+            records: Arc::default(),
+            writer: None,
+            eviction_warned_at: Mutex::default(),
         }
+    }
+
+    /// Loads the table that is kept in `dir`, or creates it. Blocks. No other table may be using `dir`.
+    ///
+    /// # Errors
+    /// Fails if the file cannot be read and written, is damaged, or has a later format.
+    pub fn open(dir: &Path, capacity: usize, ttl: Duration) -> Result<Self, DatabaseError> {
+        let mut table = Self::new(capacity, ttl);
+        let mut database = Database::open(dir)?;
+        let wake = Arc::new(Notify::new());
+
+        let mut records = table.records.lock();
+        records.backlog.wake = Some(wake.clone());
+        records.load(&database, table.session)?;
+        while records.size() > table.move_limit()
+            && let Some(victim) = records.victim(None, 0)
+        {
+            table.evict(&mut records, victim, Instant::now());
+        }
+
+        // This boot must be on record before the first vote.
+        let committed = records.backlog.settle();
+        if let Some((_, changes)) = records.take_changes() {
+            database.write(&changes)?;
+        }
+        drop(records);
+
+        let records = table.records.clone();
+        table.writer = Some(WriterHandle::spawn(database, records, wake, committed)?);
+        Ok(table)
+    }
+
+    /// Waits until the response's present copy and votes are in the file. They then outlast a crash.
+    /// A power loss may take the latest entries, or a new response's record whole, but no other vote.
+    ///
+    /// # Errors
+    /// `Unreachable` if the disk fails. The changes are written once it recovers.
+    pub async fn flush(&self, id: ResponseId) -> Result<(), LogError> {
+        let Some(writer) = &self.writer else {
+            return Ok(());
+        };
+        let transaction = {
+            let records = self.records.lock();
+            let record = records.by_id.get(&id);
+            record.map_or(records.backlog.last_removal, |record| record.transaction)
+        };
+        writer.wait_for(transaction).await
+    }
+
+    /// Waits until all changes so far would outlast a power loss.
+    ///
+    /// # Errors
+    /// As for [`Self::flush`].
+    pub async fn sync(&self) -> Result<(), LogError> {
+        let Some(writer) = &self.writer else {
+            return Ok(());
+        };
+        let transaction = self.records.lock().backlog.settle();
+        writer.wait_for(transaction).await
+    }
+
+    /// Stops using the file, without a further write.
+    pub fn close(&self) {
+        if let Some(writer) = &self.writer {
+            writer.stop();
+        }
+    }
+
+    /// Tells why the table takes no writes, if it does not.
+    pub fn check_disk(&self) -> Result<(), WriteError> {
+        self.writer.as_ref().map_or(Ok(()), WriterHandle::check)
+    }
+
+    /// Returns whether the table takes writes. Reads work regardless.
+    pub fn is_writable(&self) -> bool {
+        self.check_disk().is_ok()
+    }
+
+    /// Returns the time of the latest eviction, to within a minute.
+    pub fn evicted_at(&self) -> Option<Instant> {
+        *self.eviction_warned_at.lock()
+    }
+
+    /// Returns whether there is neither a copy nor an acceptor.
+    pub fn is_empty(&self) -> bool {
+        self.records.lock().by_id.is_empty()
+    }
+
+    /// Returns how much the table can take without an eviction.
+    pub fn free_bytes(&self) -> usize {
+        self.capacity.saturating_sub(self.records.lock().size())
     }
 
     /// Checks a write against this copy, and returns the batch that performs it on any equal copy.
@@ -150,27 +206,19 @@ impl ResponseTable {
         }
 
         if !records.is_applied(&batch)? {
-            self.check_share(&records, &batch)?;
+            self.check_share(&records, &batch, self.capacity)?;
         }
         Ok(batch)
     }
 
     /// Adds a batch, and returns the position of its end.
-    pub fn apply(&self, mut batch: Batch, now: Instant) -> Result<Position, LogError> {
-        let mut records = self.records.lock();
-        if records.is_applied(&batch)? {
-            return Ok(batch.end());
-        }
-        self.check_share(&records, &batch)?;
+    pub fn apply(&self, batch: Batch, now: Instant) -> Result<Position, LogError> {
+        self.apply_within(self.capacity, batch, now)
+    }
 
-        if batch.replaces.is_some() {
-            records.replace_log(batch.id, Vec::new());
-        }
-        let added = records.added_size(&batch);
-        if !self.make_room(&mut records, &mut batch, added) && !records.may_overdraw(&batch) {
-            return Err(LogError::Full);
-        }
-        Ok(records.append(batch, added, now))
+    /// Like [`Self::apply`], for a copy that another gateway passes on.
+    pub fn apply_moved(&self, batch: Batch, now: Instant) -> Result<Position, LogError> {
+        self.apply_within(self.move_limit(), batch, now)
     }
 
     /// Returns the retention of a new response.
@@ -189,36 +237,39 @@ impl ResponseTable {
         token: u64,
         now: Instant,
     ) -> Result<u64, LogError> {
-        let mut records = self.records.lock();
-        if let Some(acceptor) = records
-            .by_id
-            .get(&id)
-            .and_then(|record| record.acceptor.as_ref())
-        {
-            return Ok(acceptor.token);
-        }
+        self.enlist_within(self.capacity, id, retention, token, now)
+    }
 
-        // A copy may exceed the capacity for its acceptor, without which it cannot be served.
-        let mut batch = Batch::empty(id, &retention.tenant, retention.expires_in);
-        let added = records.added_size(&batch) + ACCEPTOR_BYTES;
-        if !self.make_room(&mut records, &mut batch, added) && records.copy(id).is_none() {
-            return Err(LogError::Full);
-        }
-        records.charge(&batch, added, now).acceptor = Some(Box::new(Acceptor::new(token)));
-        records.reindex(id);
-        Ok(token)
+    /// Like [`Self::enlist`], for a response that another gateway passes on.
+    pub fn enlist_moved(
+        &self,
+        id: ResponseId,
+        retention: &Retention,
+        token: u64,
+        now: Instant,
+    ) -> Result<u64, LogError> {
+        self.enlist_within(self.move_limit(), id, retention, token, now)
     }
 
     /// Passes `request` to the response's acceptor, if any, and ends or erases the log as decided.
-    pub fn vote(&self, id: ResponseId, request: &VoteRequest) {
+    ///
+    /// # Errors
+    /// `Unreachable` if the vote could not be written, and so was not cast.
+    pub fn vote(&self, id: ResponseId, request: &VoteRequest) -> Result<(), LogError> {
         let mut records = self.records.lock();
-        let Some(record) = records.by_id.get_mut(&id) else {
-            return;
-        };
-        if let Some(acceptor) = &mut record.acceptor {
+        let record = records.by_id.get(&id);
+        if let Some(before) = record.and_then(|record| record.acceptor.as_deref()) {
+            let mut acceptor = before.clone();
             acceptor.handle(request);
+            if acceptor != *before {
+                self.require_writable()?;
+                records.set_acceptor(id, acceptor);
+            }
         }
 
+        let Some(record) = records.by_id.get(&id) else {
+            return Ok(());
+        };
         let head = record.log.head();
         match (record.outcome(), head.state) {
             (Outcome::Undecided, _) | (_, LogState::Deleted) => {}
@@ -231,10 +282,9 @@ impl ResponseTable {
                 records.replace_log(id, entries);
             }
             // The decided log must come from another gateway.
-            (Outcome::Ended(_), LogState::Open) => {
-                records.running.remove(&id);
-            }
+            (Outcome::Ended(_), LogState::Open) => {}
         }
+        Ok(())
     }
 
     /// Returns the state of the response's acceptor.
@@ -282,7 +332,7 @@ impl ResponseTable {
             tenant: record.tenant.clone(),
             after,
             entries: record.log.export(after),
-            final_size: record.size,
+            final_size: record.overhead() + record.log.full_size(),
             expires_in: record.expires_at.saturating_duration_since(now),
             replaces: other.filter(|_| prefix.is_none()),
         })
@@ -349,280 +399,152 @@ impl ResponseTable {
     /// Frees the expired responses and returns the bytes still in use.
     pub(crate) fn remove_expired(&self, now: Instant) -> usize {
         let mut records = self.records.lock();
-        let usages = records.tenants.values();
-        let indexes = usages.flat_map(|usage| [&usage.copies, &usage.votes]);
-        let expired = indexes.flat_map(|index| {
-            let oldest_first = index.iter();
-            oldest_first.take_while(|(expires_at, _)| *expires_at <= now)
-        });
-        for id in expired.map(|(_, id)| *id).collect::<Vec<_>>() {
+        for id in records.expired(now) {
             records.remove(id);
         }
         records.size()
     }
 
-    /// Evicts responses until `batch`, which has `size` bytes without sharing, fits. Returns whether
-    /// it does.
-    fn make_room(&self, records: &mut Records, batch: &mut Batch, size: usize) -> bool {
-        if let Some(usage) = records.tenants.get(&batch.tenant) {
-            (batch.entries.iter_mut()).for_each(|entry| usage.items.resolve(entry));
+    fn move_limit(&self) -> usize {
+        self.capacity + self.capacity * MOVE_OVERDRAFT_PERCENT / 100
+    }
+
+    fn require_writable(&self) -> Result<(), LogError> {
+        self.check_disk().map_err(|_| LogError::Unreachable)
+    }
+
+    fn apply_within(&self, limit: usize, batch: Batch, now: Instant) -> Result<Position, LogError> {
+        let mut records = self.records.lock();
+        if records.is_applied(&batch)? {
+            return Ok(batch.end());
+        }
+        self.require_writable()?;
+        self.check_share(&records, &batch, limit)?;
+
+        if batch.replaces.is_some() {
+            records.replace_log(batch.id, Vec::new());
+        }
+        if !self.make_room(&mut records, &batch, 0, limit, now)
+            && !self.may_overdraw(&records, &batch)
+        {
+            return Err(LogError::Full);
         }
 
-        loop {
-            // An eviction can remove an item that the batch would have shared.
-            let usage = records.tenants.get(&batch.tenant);
-            let added = size - usage.map_or(0, |usage| usage.items.savings_for(&mut batch.entries));
-            if records.size() + added <= self.capacity {
-                return true;
-            }
+        let id = batch.id;
+        records.append(batch, now);
+        Ok(records.by_id[&id].log.head().position)
+    }
 
-            let Some(victim) = records.victim(batch, added) else {
+    fn enlist_within(
+        &self,
+        limit: usize,
+        id: ResponseId,
+        retention: &Retention,
+        token: u64,
+        now: Instant,
+    ) -> Result<u64, LogError> {
+        let mut records = self.records.lock();
+        let record = records.by_id.get(&id);
+        if let Some(acceptor) = record.and_then(|record| record.acceptor.as_ref()) {
+            return Ok(acceptor.token);
+        }
+        self.require_writable()?;
+
+        // A copy may exceed the capacity for its acceptor, without which it cannot be served.
+        let batch = Batch::empty(id, &retention.tenant, retention.expires_in);
+        if !self.make_room(&mut records, &batch, ACCEPTOR_BYTES, limit, now)
+            && records.copy(id).is_none()
+        {
+            return Err(LogError::Full);
+        }
+        records.create(&batch, now);
+        records.set_acceptor(id, Acceptor::new(token, self.session));
+        Ok(token)
+    }
+
+    /// Evicts responses until `batch` and `extra` bytes fit within `limit`, and returns whether they
+    /// do. In an overdrawn table they also fit once twice their size is freed, which spreads the
+    /// evictions over many writes.
+    fn make_room(
+        &self,
+        records: &mut Records,
+        batch: &Batch,
+        extra: usize,
+        limit: usize,
+        now: Instant,
+    ) -> bool {
+        let mut added = records.added_size(batch) + extra;
+        let target = limit.max(records.size().saturating_sub(added));
+
+        while records.size() + added > target {
+            let Some(victim) = records.victim(Some(batch), added) else {
                 return false;
             };
-            records.remove(victim);
-            metrics::counter!(Metric::GatewayResponseStoreEvictions.name()).increment(1);
+            let is_own = records.by_id[&victim].tenant == batch.tenant;
+            self.evict(records, victim, now);
+
+            // The eviction may have removed an item that the batch would have shared.
+            if is_own && records.size() + added <= target {
+                added = records.added_size(batch) + extra;
+            }
+        }
+        true
+    }
+
+    fn evict(&self, records: &mut Records, id: ResponseId, now: Instant) {
+        let early = records.by_id[&id].expires_at.saturating_duration_since(now);
+        records.remove(id);
+        metrics::counter!(Metric::GatewayResponseStoreEvictions.name()).increment(1);
+
+        let mut warned_at = self.eviction_warned_at.lock();
+        if warned_at.is_none_or(|at| now - at >= EVICTION_WARNING_INTERVAL) {
+            *warned_at = Some(now);
+            tracing::warn!(
+                early_secs = early.as_secs(),
+                "evicting stored responses before they expire; raise --response-store-size"
+            );
         }
     }
 
-    /// Eviction stops once a tenant holds no more than the log, so checks that the log can fit
-    /// before anything is evicted.
-    fn check_share(&self, records: &Records, batch: &Batch) -> Result<(), LogError> {
-        let held = records
-            .by_id
-            .get(&batch.id)
-            .filter(|_| batch.replaces.is_none());
-        let size = held.map_or(0, |record| record.size) + records.added_size(batch);
-        let size = size.max(batch.final_size);
+    /// A running response may grow beyond the capacity, and always end, so that its client learns
+    /// the outcome.
+    fn may_overdraw(&self, records: &Records, batch: &Batch) -> bool {
+        let is_last = matches!(
+            batch.entries.last(),
+            Some(Entry::Value(Section::Document, _) | Entry::End)
+        );
+        let is_ending = is_last
+            || batch.entries.contains(&Entry::Summary)
+            || (records.copy(batch.id)).is_some_and(|record| record.log.is_ending());
 
-        let others = records
-            .tenants
-            .iter()
-            .filter(|(name, _)| **name != batch.tenant);
+        ((batch.is_claim() || is_ending) && records.running.contains(&batch.id))
+            || (records.is_for_pinned(batch)
+                && records.size() + records.added_size(batch) <= self.running_limit)
+    }
+
+    /// Eviction stops once a tenant holds no more than the log, so checks that the log can fit
+    /// before anything is evicted. A running response has no share to keep to.
+    fn check_share(&self, records: &Records, batch: &Batch, limit: usize) -> Result<(), LogError> {
+        let held = records.by_id.get(&batch.id);
+        let held = held.filter(|_| batch.replaces.is_none());
+        let size = held.map_or(RECORD_OVERHEAD_BYTES, |record| {
+            record.overhead() + record.log.full_size()
+        });
+        let size = batch.final_size.max(size + batch.size());
+        if records.size() + size <= limit || held.is_some_and(Record::is_pinned) {
+            return Ok(());
+        }
+
+        let others = (records.tenants.iter()).filter(|(name, _)| **name != batch.tenant);
         let protected: usize = others.map(|(_, other)| other.bytes().min(size)).sum();
-        if protected + size > self.capacity && !records.may_overdraw(batch) {
+        if protected + size > limit && !records.running.contains(&batch.id) {
             return Err(LogError::Full);
         }
         Ok(())
     }
 }
 
-impl Batch {
-    fn empty(id: ResponseId, tenant: &str, expires_in: Duration) -> Self {
-        Self {
-            id,
-            tenant: tenant.to_owned(),
-            after: Position::default(),
-            entries: Vec::new(),
-            final_size: 0,
-            expires_in,
-            replaces: None,
-        }
-    }
-
-    /// Returns whether the batch only replaces the log's writer.
-    pub fn is_claim(&self) -> bool {
-        matches!(self.entries[..], [Entry::Begin(..)])
-    }
-
-    /// Returns whether the batch deletes its response.
-    pub fn is_deletion(&self) -> bool {
-        self.entries == [Entry::Deleted]
-    }
-
-    /// Returns the position after the batch.
-    pub fn end(&self) -> Position {
-        self.entries.iter().fold(self.after, Position::after)
-    }
-}
-
-impl Record {
-    fn outcome(&self) -> Outcome {
-        let decided = self
-            .acceptor
-            .as_ref()
-            .and_then(|acceptor| acceptor.decided.as_ref());
-        decided.map_or(Outcome::Undecided, |decided| decided.outcome)
-    }
-
-    /// Returns whether an open log may turn out to be the decided one, and so must not be replaced.
-    fn is_proposed(&self) -> bool {
-        let proposed = self
-            .acceptor
-            .as_deref()
-            .and_then(Acceptor::proposed_outcome);
-        self.log.head().is_open()
-            && matches!(proposed, Some(Outcome::Ended(position)) if self.log.has_prefix(position))
-    }
-}
-
-impl Records {
-    fn copy(&self, id: ResponseId) -> Option<&Record> {
-        self.by_id.get(&id).filter(|record| !record.log.is_empty())
-    }
-
-    fn find(&self, id: ResponseId, tenant: &str, now: Instant) -> Result<&Record, LogError> {
-        let is_visible = |record: &&Record| {
-            record.tenant == tenant
-                && record.expires_at > now
-                && record.log.head().state != LogState::Deleted
-        };
-        self.copy(id).filter(is_visible).ok_or(LogError::NotFound)
-    }
-
-    /// Returns whether the copy already has `batch`, or an error if the batch does not follow it.
-    fn is_applied(&self, batch: &Batch) -> Result<bool, LogError> {
-        let Some(record) = self.copy(batch.id) else {
-            let creates = batch.after == Position::default();
-            return creates.then_some(false).ok_or(LogError::NotFound);
-        };
-
-        let head = record.log.head();
-        let may_replace = batch.is_deletion() || !record.is_proposed();
-        let replaces = batch.replaces == Some(head) && may_replace;
-        if replaces || (head.is_open() && head.position == batch.after) {
-            Ok(false)
-        } else if !batch.entries.is_empty() && record.log.has_prefix(batch.end()) {
-            Ok(true)
-        } else {
-            Err(LogError::Conflict)
-        }
-    }
-
-    /// A running response may exceed the capacity by one batch in order to end, so that its client
-    /// learns the outcome.
-    fn may_overdraw(&self, batch: &Batch) -> bool {
-        let is_ending = matches!(
-            batch.entries.last(),
-            Some(Entry::Value(Section::Document, _) | Entry::End)
-        );
-        (batch.is_claim() || is_ending) && self.running.contains(&batch.id)
-    }
-
-    fn added_size(&self, batch: &Batch) -> usize {
-        let creates = !self.by_id.contains_key(&batch.id);
-        let entries: usize = batch.entries.iter().map(Entry::size).sum();
-        entries + if creates { RECORD_OVERHEAD_BYTES } else { 0 }
-    }
-
-    fn size(&self) -> usize {
-        self.tenants.values().map(|usage| usage.bytes()).sum()
-    }
-
-    /// Chooses a response to evict for `batch`. A running one is evicted only for another tenant.
-    fn victim(&self, batch: &Batch, added: usize) -> Option<ResponseId> {
-        let size = |name: &String| if *name == batch.tenant { added } else { 0 };
-        let tenants = self.tenants.iter();
-        let (name, largest) = tenants.max_by_key(|(name, usage)| usage.bytes() + size(name))?;
-
-        let [mut copies, mut votes] = [&largest.copies, &largest.votes]
-            .map(|index| index.iter().map(|(_, id)| *id).filter(|id| *id != batch.id));
-        let idle = copies.clone().find(|id| !self.running.contains(id));
-        let running = copies.next().filter(|_| *name != batch.tenant);
-
-        // Evicting a vote frees little, and leaves a response on other gateways one crash from loss.
-        let vote_bytes = largest.votes.len() * (RECORD_OVERHEAD_BYTES + ACCEPTOR_BYTES);
-        if vote_bytes * 100 > largest.bytes() * VOTE_BUDGET_PERCENT {
-            votes.next().or(idle).or(running)
-        } else {
-            idle.or(votes.next()).or(running)
-        }
-    }
-
-    /// Lists a new or changed record under its tenant's copies or votes.
-    fn reindex(&mut self, id: ResponseId) {
-        if let Some(record) = self.by_id.get(&id)
-            && let Some(usage) = self.tenants.get_mut(&record.tenant)
-        {
-            let key = (record.expires_at, id);
-            if record.log.is_empty() {
-                usage.copies.remove(&key);
-                usage.votes.insert(key);
-            } else {
-                usage.votes.remove(&key);
-                usage.copies.insert(key);
-            }
-        }
-    }
-
-    /// Adds to the size of the batch's record, which is created if there is none.
-    fn charge(&mut self, batch: &Batch, added: usize, now: Instant) -> &mut Record {
-        let record = self.by_id.entry(batch.id).or_insert_with(|| Record {
-            tenant: batch.tenant.clone(),
-            log: Log::default(),
-            acceptor: None,
-            size: 0,
-            expires_at: now + batch.expires_in,
-            written_at: now,
-            changed: None,
-        });
-        let usage = self.tenants.entry(record.tenant.clone()).or_default();
-        usage.unshared_bytes += added;
-        record.size += added;
-        record
-    }
-
-    fn append(&mut self, mut batch: Batch, added: usize, now: Instant) -> Position {
-        let tenant = (self.by_id.get(&batch.id)).map_or(&batch.tenant, |record| &record.tenant);
-        let items = &mut self.tenants.entry(tenant.clone()).or_default().items;
-        let entries = batch.entries.into_iter();
-        batch.entries = entries.map(|entry| items.acquire(entry)).collect();
-
-        let record = self.charge(&batch, added, now);
-        record.written_at = now;
-
-        // Dropping the sender wakes the readers.
-        record.changed.take_if(|_| !batch.entries.is_empty());
-        for entry in batch.entries {
-            record.log.push(entry);
-        }
-
-        let position = record.log.head().position;
-        if record.log.running_writer().is_some() && record.outcome() == Outcome::Undecided {
-            self.running.insert(batch.id);
-        } else {
-            self.running.remove(&batch.id);
-        }
-        self.reindex(batch.id);
-        position
-    }
-
-    /// Replaces the log with one that is empty or closed.
-    fn replace_log(&mut self, id: ResponseId, entries: Vec<Entry>) {
-        self.running.remove(&id);
-        let Some(record) = self.by_id.get_mut(&id) else {
-            return;
-        };
-
-        let overhead =
-            RECORD_OVERHEAD_BYTES + record.acceptor.as_ref().map_or(0, |_| ACCEPTOR_BYTES);
-        let size = overhead + entries.iter().map(Entry::size).sum::<usize>();
-        let usage = self.tenants.entry(record.tenant.clone()).or_default();
-        usage.unshared_bytes = usage.unshared_bytes - record.size + size;
-        record.size = size;
-
-        record.changed = None;
-        usage.release_items(&std::mem::take(&mut record.log));
-        for entry in entries {
-            record.log.push(usage.items.acquire(entry));
-        }
-        self.reindex(id);
-    }
-
-    fn remove(&mut self, id: ResponseId) {
-        self.running.remove(&id);
-        if let Some(record) = self.by_id.remove(&id)
-            && let Some(usage) = self.tenants.get_mut(&record.tenant)
-        {
-            usage.unshared_bytes -= record.size;
-            usage.release_items(&record.log);
-            usage.copies.remove(&(record.expires_at, id));
-            usage.votes.remove(&(record.expires_at, id));
-            if usage.copies.is_empty() && usage.votes.is_empty() {
-                self.tenants.remove(&record.tenant);
-            }
-        }
-    }
-}
-
+#[cfg(test)]
+mod disk_tests;
 #[cfg(test)]
 mod tests;

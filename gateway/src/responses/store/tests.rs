@@ -65,7 +65,7 @@ impl ResponseLogs for SingleCopy {
 
             let (page, changed) = self.table.read(id, &read, Instant::now())?;
             if let Some(mut changed) = changed {
-                changed.changed().await.ok();
+                drop(tokio::time::timeout(Duration::from_secs(1), changed.changed()).await);
             }
             Ok(page)
         })
@@ -205,11 +205,12 @@ async fn a_proposed_end_outlasts_a_longer_copy_and_a_later_writer() {
         node: NodeId::new("n").unwrap(),
         address: ([127, 0, 0, 1], 1).into(),
         token: table.enlist(log.id, &table.retention("a"), 1, now).unwrap(),
+        session: 0,
     };
     let goal = Goal::End(table.head(log.id).unwrap().position);
     let mut proposer = Proposer::new(goal, Decision::first(voter.clone()), 1);
     for step in [Step::Continue, Step::Chosen] {
-        table.vote(log.id, proposer.request());
+        table.vote(log.id, proposer.request()).unwrap();
         let (acceptor, _) = table.acceptor(log.id, now).unwrap();
         assert_eq!(proposer.on_reply(&voter, Some(acceptor)), Some(step));
     }
@@ -223,7 +224,7 @@ async fn a_proposed_end_outlasts_a_longer_copy_and_a_later_writer() {
     assert_eq!(table.apply(longer, now), Err(LogError::Conflict));
     let mut later = log.claim().await.unwrap();
 
-    table.vote(log.id, proposer.request());
+    table.vote(log.id, proposer.request()).unwrap();
     assert_eq!(values(&log, Selection::All).await.unwrap(), ["0", "last"]);
     assert_eq!(later.flush().await, Err(LogError::Conflict));
 }
@@ -294,20 +295,20 @@ async fn an_oversized_response_evicts_nothing() {
 }
 
 #[tokio::test]
-async fn a_running_response_is_evicted_only_for_another_tenant() {
+async fn running_responses_outgrow_a_small_store_and_stay() {
     let logs = SingleCopy::new(100_000);
-    let running = [(); 2].map(|()| new_log(&logs, "a"));
+    let running = [(); 3].map(|()| new_log(&logs, "a"));
     for log in &running {
         start(log, &[0; 45_000]).await.unwrap();
     }
 
-    assert!(matches!(
-        store(&logs, "a", 20_000).await,
-        Err(LogError::Full)
-    ));
-    assert!(is_stored(&running[0]).await);
-    store(&logs, "b", 20_000).await.unwrap();
-    assert!(!is_stored(&running[0]).await && is_stored(&running[1]).await);
+    for tenant in ["a", "b"] {
+        let stored = store(&logs, tenant, 20_000).await;
+        assert!(matches!(stored, Err(LogError::Full)));
+    }
+    for log in &running {
+        assert!(is_stored(log).await);
+    }
 }
 
 #[tokio::test]

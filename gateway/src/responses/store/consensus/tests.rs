@@ -13,8 +13,13 @@ fn voters(tokens: impl IntoIterator<Item = u64>) -> Vec<Voter> {
         node: NodeId::new("n").unwrap(),
         address: ([127, 0, 0, 1], 1).into(),
         token,
+        session: 0,
     };
     tokens.into_iter().map(voter).collect()
+}
+
+fn new_acceptor(token: u64) -> Acceptor {
+    Acceptor::new(token, 0)
 }
 
 fn undecided(num_voters: u64) -> Decision {
@@ -25,18 +30,23 @@ fn undecided(num_voters: u64) -> Decision {
     }
 }
 
-/// Runs a proposer against voters that are up (`u`), gone (`g`) or silent (`s`).
+/// Runs a proposer against voters that are up (`u`), restarted (`r`), exited (`x`), gone (`g`) or
+/// silent (`s`).
 fn run(goal: Goal, states: &str) -> Option<Step> {
     let first = undecided(states.len() as u64);
-    let mut acceptors = [0, 1, 2].map(Acceptor::new);
+    let mut acceptors = [0, 1, 2].map(new_acceptor);
     let mut proposer = Proposer::new(goal, first.clone(), 1);
     loop {
         let voters = first.voters.iter().zip(states.chars());
         let mut responding = voters.filter(|(_, state)| *state != 's');
         let step = responding.find_map(|(voter, state)| {
             let acceptor = &mut acceptors[voter.token as usize];
+            if state == 'x' {
+                return proposer.on_exit(voter);
+            }
+            acceptor.session = u64::from(state == 'r');
             acceptor.handle(proposer.request());
-            proposer.on_reply(voter, (state == 'u').then(|| acceptor.clone()))
+            proposer.on_reply(voter, (state != 'g').then(|| acceptor.clone()))
         });
         if step != Some(Step::Continue) {
             return step;
@@ -56,6 +66,44 @@ fn a_silent_voter_is_outvoted_but_never_presumed_gone() {
 }
 
 #[test]
+fn restarted_voters_count_in_a_majority_and_never_alone() {
+    for (goal, done) in [(Goal::Read, Step::Confirmed), (Goal::Delete, Step::Chosen)] {
+        for states in ["r", "rr", "ru", "xu", "rrx", "grr"] {
+            assert_eq!(run(goal.clone(), states), Some(done), "{states}");
+        }
+        // The missing voters may return, so the response is not lost.
+        for states in ["x", "rx", "rs", "xx", "uxx", "ggx"] {
+            assert_eq!(run(goal.clone(), states), None, "{states}");
+        }
+        assert_eq!(run(goal, "rg"), Some(Step::Lost));
+    }
+}
+
+#[test]
+fn only_two_voters_are_named_again_after_a_restart() {
+    for num_voters in 1..=3 {
+        let mut restarted = voters(0..num_voters);
+        restarted[0].session = 1;
+        let decided = undecided(num_voters);
+        assert_eq!(decided.has_voters(&restarted), num_voters != 2);
+        assert!(!decided.has_voters(&voters(1..=num_voters)));
+    }
+}
+
+#[test]
+fn a_promise_from_before_the_other_voter_exited_is_not_a_quorum() {
+    let first = undecided(2);
+    let mut acceptor = new_acceptor(0);
+    let mut proposer = Proposer::new(Goal::Delete, first.clone(), 1);
+    acceptor.handle(proposer.request());
+
+    proposer.on_reply(&first.voters[0], Some(acceptor));
+    assert_eq!(proposer.on_exit(&first.voters[1]), Some(Step::Continue));
+
+    assert!(matches!(proposer.request().phase, Phase::Prepare(_)));
+}
+
+#[test]
 fn a_read_needs_half_of_the_voters() {
     assert_eq!(run(Goal::Read, "us"), Some(Step::Confirmed));
     assert_eq!(run(Goal::Read, "uss"), None);
@@ -65,7 +113,7 @@ fn a_read_needs_half_of_the_voters() {
 #[test]
 fn a_vote_from_before_the_other_voter_left_decides_nothing() {
     let first = undecided(2);
-    let mut acceptors = [0, 1].map(Acceptor::new);
+    let mut acceptors = [0, 1].map(new_acceptor);
     let mut proposer = Proposer::new(Goal::Delete, first.clone(), 1);
     let mut run_round = |is_up: [bool; 2]| {
         (0..2).find_map(|index| {
@@ -117,7 +165,7 @@ fn only_a_deletion_follows_an_end_and_nothing_follows_a_deletion() {
 
 #[test]
 fn a_preempted_proposal_is_refused_and_succeeds_with_a_higher_ballot() {
-    let mut acceptor = Acceptor::new(0);
+    let mut acceptor = new_acceptor(0);
     let mut proposer = Proposer::new(Goal::Delete, undecided(1), 1);
     let mut rival = Proposer::new(Goal::Delete, undecided(1), 2);
     run_round(&mut proposer, &mut acceptor);
@@ -132,7 +180,7 @@ fn a_preempted_proposal_is_refused_and_succeeds_with_a_higher_ballot() {
 
 #[test]
 fn a_read_completes_an_accepted_proposal() {
-    let mut acceptor = Acceptor::new(0);
+    let mut acceptor = new_acceptor(0);
     let mut writer = Proposer::new(Goal::Delete, undecided(1), 1);
     run_round(&mut writer, &mut acceptor);
     run_round(&mut writer, &mut acceptor);
@@ -153,7 +201,7 @@ fn a_read_completes_an_accepted_proposal() {
 #[test]
 fn an_outdated_proposer_learns_the_latest_decision() {
     let deleted = Goal::Delete.next_decision(&undecided(1)).unwrap();
-    let mut acceptor = Acceptor::new(0);
+    let mut acceptor = new_acceptor(0);
     acceptor.handle(&VoteRequest::learn(deleted.clone()));
 
     let mut proposer = Proposer::new(Goal::End(Position::default()), undecided(1), 1);
@@ -188,7 +236,7 @@ proptest! {
         deliveries in vec((0..3usize, 0..6usize, 0..60u8), 300),
     ) {
         let mut history = vec![undecided(num_voters)];
-        let mut acceptors = [0, 1, 2, 3].map(Acceptor::new);
+        let mut acceptors = [0, 1, 2, 3].map(new_acceptor);
         let start = |(goal, id)| Attempt {
             proposer: Proposer::new(goal, undecided(num_voters), id),
             replied: Vec::new(),
@@ -204,15 +252,30 @@ proptest! {
 
             let acceptor = &mut acceptors[voter.token as usize];
             if fault == 0 {
-                *acceptor = Acceptor::new(u64::MAX);
+                *acceptor = new_acceptor(u64::MAX);
             }
-            acceptor.handle(&request);
+            let has_exited = (1..=2).contains(&fault);
+            if has_exited {
+                acceptor.session += 1;
+            } else {
+                acceptor.handle(&request);
+            }
             if fault > 45 || attempt.replied.contains(&voter.token) {
                 continue;
             }
 
             attempt.replied.push(voter.token);
-            let Some(step) = attempt.proposer.on_reply(voter, Some(acceptor.clone())) else {
+            let step = if has_exited {
+                attempt.proposer.on_exit(voter)
+            } else {
+                attempt.proposer.on_reply(voter, Some(acceptor.clone()))
+            };
+            let Some(step) = step else {
+                // A round without a quorum is repeated.
+                if attempt.replied.len() == request.decided.voters.len() {
+                    attempt.replied.clear();
+                    attempt.proposer.enter(request.phase);
+                }
                 continue;
             };
             attempt.replied.clear();

@@ -21,7 +21,10 @@ struct TestTable {
 impl TestTable {
     fn new(capacity: usize) -> Self {
         Self {
-            table: ResponseTable::new(capacity, TTL),
+            table: ResponseTable {
+                running_limit: capacity,
+                ..ResponseTable::new(capacity, TTL)
+            },
             now: Instant::now(),
         }
     }
@@ -73,11 +76,12 @@ impl TestTable {
             node: NodeId::new("n").unwrap(),
             address: ([127, 0, 0, 1], 1).into(),
             token: self.add_acceptor(id, 7).unwrap(),
+            session: 0,
         };
 
         let mut proposer = Proposer::new(goal, Decision::first(voter.clone()), 1);
         for _phase in 0..2 {
-            self.vote(id, proposer.request());
+            self.vote(id, proposer.request()).unwrap();
             let (acceptor, _) = self.acceptor(id, self.now).unwrap();
             proposer.on_reply(&voter, Some(acceptor));
         }
@@ -85,7 +89,7 @@ impl TestTable {
     }
 
     fn decide(&self, id: ResponseId, goal: Goal) {
-        self.vote(id, &self.propose(id, goal));
+        self.vote(id, &self.propose(id, goal)).unwrap();
     }
 
     fn position(&self, id: ResponseId) -> Position {
@@ -304,13 +308,56 @@ fn a_full_table_lets_a_running_response_end_but_not_grow() {
     let table = TestTable::new(10_000);
     let id = table.start(10_000);
 
-    let growth = table.prepare_append(id, &[event(500)]);
+    let growth = table.append(id, &[event(500)]);
     assert_eq!(growth.err(), Some(LogError::Full));
 
     let document = Entry::Value(Section::Document, "{}".into());
     for entry in [begin(), document, Entry::End] {
         table.append(id, &[entry]).unwrap();
     }
+}
+
+#[test]
+fn a_running_response_evicts_the_finished_ones_of_smaller_tenants() {
+    let table = TestTable::new(10_000);
+    let finished = ["b", "c", "d", "e"].map(|tenant| table.store(tenant, 2_000).unwrap());
+    let id = table.start(2_000);
+    assert_eq!(table.evicted_at(), None);
+
+    table.append(id, &[event(6_000)]).unwrap();
+
+    let kept = finished.iter().filter(|id| table.head(**id).is_some());
+    assert_eq!(kept.count(), 1);
+    assert_eq!(table.evicted_at(), Some(table.now));
+}
+
+#[test]
+fn a_finished_response_never_evicts_a_running_one() {
+    let table = TestTable::new(10_000);
+    let running = table.start(6_000);
+    let uncommitted = ResponseId::random();
+    table.append(uncommitted, &[begin(), event(1_000)]).unwrap();
+    let finished = table.store("b", 2_000).unwrap();
+
+    table.store("c", 2_000).unwrap();
+    assert_eq!(table.head(finished), None);
+    assert_eq!(table.store("d", 3_000), Err(LogError::Full));
+
+    assert!(table.is_running(running) && table.head(uncommitted).is_some());
+}
+
+#[test]
+fn moved_copies_overdraw_the_table_and_later_writes_repay_gradually() {
+    let table = TestTable::new(100_000);
+    let source = TestTable::new(1 << 20);
+    for _ in 0..60 {
+        let batch = source.export(source.store(TENANT, 2_000).unwrap(), None, source.now);
+        table.apply_moved(batch.unwrap(), table.now).unwrap();
+    }
+    assert_eq!((table.used_bytes(), table.free_bytes()), (120_000, 0));
+
+    table.store(TENANT, 2_000).unwrap();
+    assert_eq!(table.used_bytes(), 118_000);
 }
 
 #[test]
