@@ -14,6 +14,7 @@ use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
 
 use crate::auth::identity::RequestIdentity;
+use crate::auth::visibility::VisibleTenants;
 use crate::error::{ApiError, RequestError};
 
 /// The output of one request, as frames that each carry new tokens of one choice. It is an error
@@ -148,8 +149,13 @@ pub trait Backend: Send + Sync + 'static {
         None
     }
 
-    /// Returns cluster state as JSON. Succeeds only once [`Self::cluster_uses_api_keys`] is conclusive.
-    fn inspect(&self, _query: InspectionQuery) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
+    /// Returns cluster state as JSON, without what concerns hidden tenants. Succeeds only once
+    /// [`Self::requires_api_keys`] is conclusive.
+    fn inspect(
+        &self,
+        _query: InspectionQuery,
+        _visible: VisibleTenants,
+    ) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
         let message = "this node does not support cluster inspection".to_owned();
         Box::pin(std::future::ready(Err(GenerateError::Unavailable(message))))
     }
@@ -160,13 +166,13 @@ pub trait Backend: Send + Sync + 'static {
         Box::pin(std::future::ready(Err(error.to_api_error())))
     }
 
-    /// Whether any node of the cluster uses API keys. If so, a node without keys serves only its
-    /// probes and metrics.
-    fn cluster_uses_api_keys(&self) -> bool {
+    /// Whether this node needs API keys. If so, a node without them serves only its probes and
+    /// metrics.
+    fn requires_api_keys(&self) -> bool {
         false
     }
 
-    /// Waits, with a deadline, until [`Self::cluster_uses_api_keys`] is conclusive.
+    /// Waits, with a deadline, until [`Self::requires_api_keys`] is conclusive.
     fn wait_until_joined(&self) -> BoxFuture<'_, Result<(), GenerateError>> {
         Box::pin(std::future::ready(Ok(())))
     }

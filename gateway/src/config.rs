@@ -34,7 +34,7 @@ pub struct GatewayConfig {
     pub tokenization_cache_bytes: usize,
     /// Grace period for in-flight requests at shutdown.
     pub drain_timeout: Duration,
-    /// Accepted bearer tokens. An empty set disables authentication.
+    /// Accepted bearer tokens. A set that is created empty disables authentication.
     #[debug("{}", api_keys.load().len())]
     pub api_keys: ApiKeys,
     /// Web origins that may call the gateway, in addition to loopback origins.

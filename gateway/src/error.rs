@@ -58,7 +58,7 @@ pub(crate) enum HttpError {
     #[error("viewing the cluster requires an API key with the scope \"view\"")]
     MissingViewScope,
     #[error(
-        "the cluster uses API keys, which this node cannot verify; start it with --api-keys-file, or use a gateway that has the file"
+        "this node has no API keys, and needs them because other nodes or an engine use keys, or because its address is public; start it with --api-keys-file, or use a gateway that has the file"
     )]
     MissingKeyFile,
     #[error("this route requires an API key with the scope \"admin\"; see --api-keys-file")]
@@ -80,12 +80,27 @@ pub(crate) enum HttpError {
          lost with its gateways; to continue the conversation, send all of it in `input`"
     )]
     NotStored(String),
-    #[error("a gateway that stores the response is unreachable; retry later")]
+    #[error(
+        "a gateway that stores the response is unreachable, or cannot write to its disk; retry later, \
+         and see `starling status`"
+    )]
     StoreUnreachable,
     #[error(
-        "the tenant's share of --response-store-size is full; retry when other background responses have ended"
+        "the gateways have discarded events that this stream has sent, as they can after a network \
+         partition; read the response again from its start"
+    )]
+    EventsDiscarded,
+    #[error(
+        "the response store has no room for the request: its input exceeds the tenant's share, or \
+         running background responses fill the store; shorten the input, retry when some have ended, \
+         or raise --response-store-size"
     )]
     StoreFull,
+    #[error(
+        "the running background responses, with this one, have outgrown the response store; run fewer \
+         at once, lower `max_output_tokens`, or raise --response-store-size"
+    )]
+    StoreOutgrown,
     #[error(
         "the response's gateway was lost, and no other could continue the response; send the request again"
     )]
@@ -131,9 +146,6 @@ pub struct ApiError {
     pub retry_after: Option<Duration>,
 }
 
-/// Writes an API's events for a stream that is refused after its headers were sent.
-pub(crate) type RefusalWriter = Box<dyn Fn(&ApiError, &mut BytesMut) + Send + Sync>;
-
 const DEFAULT_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 impl RequestError {
@@ -145,6 +157,9 @@ impl RequestError {
             Self::Generate(error) => map_generate_error(error),
             Self::StreamIdle(_) => (StatusCode::GATEWAY_TIMEOUT, "stream_idle_timeout"),
             Self::SlowReader => (StatusCode::REQUEST_TIMEOUT, "slow_reader"),
+            Self::Frame(FrameError::MalformedToolCall) => {
+                (StatusCode::INTERNAL_SERVER_ERROR, "malformed_tool_call")
+            }
             Self::Frame(_) => (StatusCode::INTERNAL_SERVER_ERROR, "engine_error"),
         };
 
@@ -245,8 +260,12 @@ fn map_http_error(error: &HttpError) -> (StatusCode, &'static str) {
             (StatusCode::BAD_REQUEST, "previous_response_not_found")
         }
         HttpError::NotStored(_) => (StatusCode::NOT_FOUND, "not_found"),
-        HttpError::StoreUnreachable => (StatusCode::SERVICE_UNAVAILABLE, "store_unreachable"),
-        HttpError::StoreFull => (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded"),
+        HttpError::StoreUnreachable | HttpError::EventsDiscarded => {
+            (StatusCode::SERVICE_UNAVAILABLE, "store_unreachable")
+        }
+        HttpError::StoreFull | HttpError::StoreOutgrown => {
+            (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded")
+        }
         HttpError::NotResumable => (StatusCode::INTERNAL_SERVER_ERROR, "gateway_lost"),
         HttpError::ShuttingDown => (StatusCode::SERVICE_UNAVAILABLE, "shutting_down"),
     }

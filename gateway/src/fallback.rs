@@ -50,6 +50,12 @@ pub(crate) enum Fallback {
     ThinkingBudgetDropped,
     /// A non-strict schema exceeded a limit, so some of its keywords are not enforced.
     SchemaRelaxed,
+    /// The tools that were strict only by default could not be enforced.
+    StrictDefaultDropped,
+    /// A built-in tool, which no engine can run, was not offered to the model.
+    BuiltInToolOmitted,
+    /// Old messages were dropped for `truncation: auto`.
+    HistoryTruncated,
     /// The output limit exceeded the remaining context.
     MaxTokensLowered,
     /// A response was returned with `"store": false`, although the request asked to store it.

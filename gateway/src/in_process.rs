@@ -17,7 +17,7 @@ use starling_ids::baggage::Baggage;
 use starling_protocol::generate::GenerateError;
 use tower::ServiceExt as _;
 
-use crate::auth::identity::{Caller, PRIORITY_HEADER};
+use crate::auth::identity::PRIORITY_HEADER;
 use crate::error::{ApiError, JSON_CONTENT_TYPE, RequestError};
 use crate::generation::sse::split_events;
 use crate::http::timeout_headers::TIMEOUT_HEADER;
@@ -72,7 +72,7 @@ impl InProcessClient {
     }
 
     fn to_http(&self, request: InProcessRequest) -> Result<Request<Body>, RequestError> {
-        let caller = Caller::for_tenant(&request.tenant, &self.app.config.api_keys.load());
+        let caller = self.app.config.api_keys.find_tenant(&request.tenant);
         let rule = "must be empty or the tenant of an API key, of at most 64 visible characters";
         let caller = caller.ok_or_else(|| invalid_value("tenant", rule))?;
 

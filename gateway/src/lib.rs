@@ -50,6 +50,7 @@ pub use auth::allowlist::{AllowedHost, AllowedOrigin};
 pub use auth::api_keys::ApiKeys;
 pub use auth::error::ConfigError;
 pub use auth::identity::{ApiKey, Caller, RequestIdentity, Scope};
+pub use auth::visibility::VisibleTenants;
 pub use backend::{Backend, GenerationStream, InspectionQuery, Readiness};
 pub use codec::probes::build_probes;
 pub use config::{GatewayConfig, TlsFiles};

@@ -50,7 +50,7 @@ pub struct Limits {
     pub body_timeout: Duration,
     /// Time that a client may go without accepting any pending response data.
     pub write_timeout: Duration,
-    /// Idle time after which an SSE stream gets a keep-alive comment.
+    /// Idle time after which an SSE stream gets a keep-alive.
     pub sse_keep_alive: Duration,
     /// Bounds on the contents of a request body.
     pub request: RequestLimits,

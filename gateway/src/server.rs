@@ -16,7 +16,7 @@ use axum::routing::{get, post};
 use axum::{Router, middleware};
 use futures::future::OptionFuture;
 use hyper::header::{CONTENT_TYPE, ORIGIN};
-use hyper::{Method, Request, StatusCode, Uri};
+use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
 use starling_platform::net::TcpListener;
 use starling_protocol::pass_through::EngineApi;
 use thiserror::Error;
@@ -230,9 +230,9 @@ async fn preload_tokenizers(app: &AppState) {
     loop {
         ticks.tick().await;
         let mut models = app.backend.models();
-        models.retain(|served| served.card.processing.has_tokenizer());
         let digests = models.iter().map(|model| model.card.bundle_digest.clone());
         app.tokenizers.retain(&digests.collect());
+        models.retain(|served| served.card.processing.has_tokenizer());
         for served in models {
             let load = app.tokenizers.get(&*app.backend, &served.card);
             if let Err(error) = app.with_timeout(Instant::now(), load).await {
@@ -400,9 +400,11 @@ fn not_ready(reason: &str) -> Response {
     (StatusCode::SERVICE_UNAVAILABLE, body).into_response()
 }
 
-async fn metrics_text(State(app): State<Arc<AppState>>) -> Response {
+async fn metrics_text(State(app): State<Arc<AppState>>, headers: HeaderMap) -> Response {
+    let visible = app.visible_tenants(&headers);
+    let text = visible.redact_metrics((app.render_metrics)());
     let headers = [(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")];
-    (headers, (app.render_metrics)()).into_response()
+    (headers, text).into_response()
 }
 
 async fn unknown_route(app: State<Arc<AppState>>, method: Method, uri: Uri) -> Response {

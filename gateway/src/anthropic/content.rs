@@ -2,16 +2,18 @@
 
 use serde_json::{Value, json};
 
+use super::tool_list::ToolList;
 use crate::openai::field_reader::FieldReader;
 use crate::openai::messages::strip_billing_line;
 use crate::translate::chat_builder::{ChatBuilder, Role, text_part};
-use crate::translate::{Result, take_objects, take_parts};
+use crate::translate::{Result, opaque_reasoning, reject_field, take_objects, take_parts};
 
-/// Returns the tools that the conversation defines.
+/// Also applies the conversation's changes of tools and of the effort.
 pub(super) fn translate_conversation(
     fields: &mut FieldReader,
+    tools: &mut ToolList,
     chat: &mut ChatBuilder,
-) -> Result<Vec<FieldReader>> {
+) -> Result {
     for mut block in take_parts(fields, "system")?.unwrap_or_default() {
         block.take("type");
         let mut text = block.required("text", FieldReader::string)?;
@@ -25,8 +27,8 @@ pub(super) fn translate_conversation(
         return Err(fields.invalid("messages", "must contain at least one message"));
     }
 
-    let mut added_tools = Vec::new();
-    for mut message in messages {
+    let last_user = messages.iter().rposition(|it| it.peek("role") == "user");
+    for (index, mut message) in messages.into_iter().enumerate() {
         let role = match message.required("role", FieldReader::string)?.as_str() {
             "user" => Role::User,
             "assistant" => Role::Assistant,
@@ -34,27 +36,37 @@ pub(super) fn translate_conversation(
             _ => return Err(message.invalid("role", "must be one of user, assistant, system")),
         };
 
-        for block in message.required("content", take_parts)? {
-            if block.peek("type") == "tool_addition" {
-                added_tools.extend(take_tool_definition(block)?);
-            } else {
-                translate_block(block, role, message.path(), chat)?;
+        let is_cleared = match message.string("clear_at")?.as_deref() {
+            None | Some("never") => false,
+            Some("next_user_message") => Some(index) < last_user,
+            Some(_) => {
+                return Err(message.invalid("clear_at", "must be next_user_message or never"));
+            }
+        };
+
+        let blocks = match message.object("output_config")? {
+            Some(mut config) => {
+                chat.set_from("reasoning_effort", &mut config, "effort");
+                config.finish(&[])?;
+                take_parts(&mut message, "content")?.unwrap_or_default()
+            }
+            None => message.required("content", take_parts)?,
+        };
+        for block in blocks {
+            match (role, block.peek("type").as_str()) {
+                (_, Some("tool_addition")) => tools.add(block)?,
+                (Role::System, Some("tool_removal")) => {
+                    let text = format!("The tool {} is no longer available.", tools.remove(block)?);
+                    chat.add_part(role, text_part(text), message.path());
+                }
+                (Role::System, _) if is_cleared => {}
+                _ => translate_block(block, role, message.path(), chat)?,
             }
         }
         message.finish(&[])?;
     }
 
-    Ok(added_tools)
-}
-
-/// Returns the tool that a `tool_addition` block defines. A reference needs no translation, because
-/// deferred tools are always in the prompt.
-fn take_tool_definition(mut block: FieldReader) -> Result<Option<FieldReader>> {
-    let mut tool = block.required("tool", FieldReader::object)?;
-    if tool.peek("type") == "tool_reference" {
-        return Ok(None);
-    }
-    tool.required("definition", FieldReader::object).map(Some)
+    Ok(())
 }
 
 fn translate_block(
@@ -66,8 +78,12 @@ fn translate_block(
     let kind = block.required("type", FieldReader::string)?;
     match (role, kind.as_str()) {
         (Role::Assistant, "thinking") => {
-            block.take("signature");
-            chat.add_reasoning(block.required("thinking", FieldReader::string)?, source);
+            let signature = block.string("signature")?.unwrap_or_default();
+            let shown = block.required("thinking", FieldReader::string)?;
+            chat.add_reasoning(
+                opaque_reasoning::decode(&signature).unwrap_or(shown),
+                source,
+            );
         }
         (Role::Assistant, "redacted_thinking") => {}
         (Role::Assistant, "tool_use") => {
@@ -80,12 +96,6 @@ fn translate_block(
             };
             let function = json!({"name": name, "arguments": arguments});
             chat.add_tool_call(&id, function, source);
-        }
-        (Role::System, "tool_removal") => {
-            let mut tool = block.required("tool", FieldReader::object)?;
-            let name = tool.required("name", FieldReader::bounded_string)?;
-            let text = format!("The tool {name} is no longer available.");
-            chat.add_part(role, text_part(text), source);
         }
         (Role::User, "tool_result") => {
             let id = block.required("tool_use_id", FieldReader::bounded_string)?;
@@ -117,6 +127,17 @@ fn translate_block(
 
 /// Appends the content parts of a block that holds text or media.
 fn translate_content(kind: &str, block: &mut FieldReader, parts: &mut Vec<Value>) -> Result {
+    // A text block has a list in this field, which records an earlier answer's citations.
+    if kind != "text"
+        && let Some(mut citations) = block.object("citations")?
+    {
+        reject_field(
+            &mut citations,
+            "enabled",
+            "; ask the model to quote its sources",
+        )?;
+    }
+
     match kind {
         "text" => parts.push(text_part(block.required("text", FieldReader::string)?)),
         "tool_reference" => {

@@ -1,55 +1,103 @@
 //! Encodes the output as an Anthropic message or its event stream.
 
+use std::mem::take;
+
 use bytes::BytesMut;
-use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::error::error_object;
-use crate::error::{ApiError, RefusalWriter};
-use crate::generation::encoder::{ApiAdapter, ResponseEncoder};
+use crate::error::{ApiError, RequestError};
+use crate::fallback::Fallback;
+use crate::generation::encoder::{ApiAdapter, BodyRevision, ResponseEncoder};
+use crate::http::keep_alive::WaitingEvents;
 use crate::openai::completion_writer::ResponseMetadata;
+use crate::postprocess::delta::are_arguments_whole;
 use crate::postprocess::{AggregatedOutput, ChoiceDelta, ChoiceFinishReason, Usage};
 use crate::translate::blocks::{Block, BlockEvent, BlockSplitter, into_delta};
 use crate::translate::object_writer::ObjectWriter;
+use crate::translate::opaque_reasoning;
 
+/// The Chat Completions field for `thinking.budget_tokens`, which only vLLM enforces.
+pub(super) const THINKING_BUDGET_FIELD: &str = "thinking_token_budget";
 /// Clients drop thinking blocks that have no signature. The gateway does not verify it.
 const SIGNATURE: &str = "unsigned";
+/// SGLang and llama.cpp stop up to this many tokens before the end of the context.
+const CONTEXT_MARGIN: u64 = 2;
+
+/// What a thinking block shows.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum ThinkingDisplay {
+    Text,
+    /// The signature holds the reasoning, so that the model still sees it in later turns.
+    Omitted,
+}
 
 pub(super) struct MessagesAdapter {
     pub(super) max_tokens: Option<u64>,
+    pub(super) display: ThinkingDisplay,
 }
 
 impl ApiAdapter for MessagesAdapter {
+    /// The API defines the thinking budget as a target, not as a limit.
+    fn revise(&self, error: &RequestError) -> Option<BodyRevision> {
+        let drop_budget = |body: &mut Value| {
+            let budget = body[THINKING_BUDGET_FIELD].take().as_u64();
+            budget
+                .inspect(|_| Fallback::ThinkingBudgetDropped.record())
+                .is_some()
+        };
+        if !error.is_rejected_param(THINKING_BUDGET_FIELD) {
+            return None;
+        }
+        Some(Box::new(drop_budget))
+    }
+
     fn encoder(&self, metadata: ResponseMetadata) -> Box<dyn ResponseEncoder> {
         Box::new(MessageEncoder {
             metadata,
             max_tokens: self.max_tokens,
+            display: self.display,
+            omitted_thinking: String::new(),
             splitter: BlockSplitter::default(),
             open: None,
             index: 0,
             finish_reason: None,
             stop_sequence: None,
+            has_broken_call: false,
         })
     }
 
-    fn refusal_writer(&self) -> Option<RefusalWriter> {
-        Some(Box::new(write_error_event))
+    fn waiting_events(&self) -> Option<Box<dyn WaitingEvents>> {
+        Some(Box::new(StatelessEvents))
     }
 }
 
-fn write_error_event(error: &ApiError, out: &mut BytesMut) {
-    ObjectWriter::event(out, "error").field("error", error_object(error));
+/// The events that may come at any point of a stream.
+struct StatelessEvents;
+
+impl WaitingEvents for StatelessEvents {
+    fn write_keep_alive(&self, out: &mut BytesMut) {
+        ObjectWriter::event(out, "ping");
+    }
+
+    fn write_refusal(&self, error: &ApiError, out: &mut BytesMut) {
+        ObjectWriter::event(out, "error").field("error", error_object(error));
+    }
 }
 
 struct MessageEncoder {
     metadata: ResponseMetadata,
     max_tokens: Option<u64>,
+    display: ThinkingDisplay,
+    /// The text of the open block, while it is streamed without that text.
+    omitted_thinking: String,
     splitter: BlockSplitter,
     open: Option<Block>,
     /// Index of the open block, or else of the next one.
     index: usize,
     finish_reason: Option<ChoiceFinishReason>,
     stop_sequence: Option<String>,
+    has_broken_call: bool,
 }
 
 impl MessageEncoder {
@@ -58,17 +106,25 @@ impl MessageEncoder {
         if delta.finish_reason == Some(ChoiceFinishReason::Stop) {
             self.stop_sequence.clone_from(&delta.stop_reason);
         }
-        self.splitter.push(delta)
+
+        let events = self.splitter.push(delta);
+        self.has_broken_call |= events.contains(&BlockEvent::Abandon);
+        events
     }
 
     fn stop_reason(&self, usage: &Usage) -> Option<&'static str> {
         let below_limit = self
             .max_tokens
             .is_none_or(|max| usage.completion_tokens < max);
+        let fills_context = below_limit
+            && usage.total_tokens() + CONTEXT_MARGIN >= u64::from(self.metadata.context_length);
+
         Some(match self.finish_reason? {
             ChoiceFinishReason::Stop if self.stop_sequence.is_some() => "stop_sequence",
+            // The API's reason for a response whose calls must not be run.
+            ChoiceFinishReason::Stop if self.has_broken_call => "schema_enforcement_failed",
             ChoiceFinishReason::Stop => "end_turn",
-            ChoiceFinishReason::Length if below_limit => "model_context_window_exceeded",
+            ChoiceFinishReason::Length if fills_context => "model_context_window_exceeded",
             ChoiceFinishReason::Length => "max_tokens",
             ChoiceFinishReason::ToolCalls => "tool_use",
         })
@@ -87,23 +143,47 @@ impl MessageEncoder {
             .field("usage", usage_object(usage));
     }
 
-    /// Serializes a content block. `text` is empty at the start of a streamed block.
-    fn block_json(&self, block: &Block, text: &str) -> BytesMut {
+    /// Serializes a content block. `content` is `None` at the start of a streamed block.
+    fn block_json(&self, block: &Block, content: Option<&str>) -> BytesMut {
+        let text = content.unwrap_or_default();
         let mut out = BytesMut::new();
         match block {
             Block::Text => ObjectWriter::new(&mut out, "type", "text")
                 .field("text", text)
                 .field("citations", ()),
             Block::Reasoning => ObjectWriter::new(&mut out, "type", "thinking")
-                .field("thinking", text)
-                .field("signature", if text.is_empty() { "" } else { SIGNATURE }),
+                .field(
+                    "thinking",
+                    if self.display == ThinkingDisplay::Text {
+                        text
+                    } else {
+                        ""
+                    },
+                )
+                .field(
+                    "signature",
+                    content.map(|text| self.signature(text)).unwrap_or_default(),
+                ),
             Block::ToolCall { index, id, name } => ObjectWriter::new(&mut out, "type", "tool_use")
                 .field("id", self.metadata.call_id(0, *index, id.as_deref()))
                 .field("name", name)
                 .field("caller", json!({"type": "direct"}))
-                .field_with("input", |out| write_tool_input(out, text.trim())),
+                .field_with("input", |out| {
+                    write_tool_input(out, content.unwrap_or("{}").trim())
+                }),
         };
         out
+    }
+
+    fn signature(&self, thinking: &str) -> String {
+        match self.display {
+            ThinkingDisplay::Text => SIGNATURE.to_owned(),
+            ThinkingDisplay::Omitted => opaque_reasoning::encode(thinking),
+        }
+    }
+
+    fn omits_open_block(&self) -> bool {
+        self.display == ThinkingDisplay::Omitted && self.open == Some(Block::Reasoning)
     }
 
     fn write_block_delta(&self, out: &mut BytesMut, kind: &str, key: &str, text: &str) {
@@ -119,7 +199,13 @@ impl MessageEncoder {
             return;
         };
         if block == Block::Reasoning {
-            self.write_block_delta(out, "signature_delta", "signature", SIGNATURE);
+            let thinking = take(&mut self.omitted_thinking);
+            self.write_block_delta(
+                out,
+                "signature_delta",
+                "signature",
+                &self.signature(&thinking),
+            );
         }
         ObjectWriter::event(out, "content_block_stop").field("index", self.index);
         self.index += 1;
@@ -129,14 +215,17 @@ impl MessageEncoder {
 impl ResponseEncoder for MessageEncoder {
     fn write_response(&mut self, out: &mut BytesMut, output: AggregatedOutput, usage: &Usage) {
         let mut content = Vec::new();
-        let mut events = self.split(&into_delta(output)).into_iter().peekable();
+        let events = self.split(&into_delta(output)).into_iter();
+        let mut events = events
+            .filter(|event| *event != BlockEvent::Abandon)
+            .peekable();
         while let Some(BlockEvent::Start(block)) = events.next() {
             let mut text = String::new();
             while let Some(BlockEvent::Append(more)) = events.peek() {
                 text.push_str(more);
                 events.next();
             }
-            content.push(self.block_json(&block, &text));
+            content.push(self.block_json(&block, Some(&text)));
         }
         self.write_message(out, &content, usage);
     }
@@ -159,8 +248,13 @@ impl ResponseEncoder for MessageEncoder {
                     self.close_block(out);
                     ObjectWriter::event(out, "content_block_start")
                         .field("index", self.index)
-                        .raw_field("content_block", &self.block_json(&block, ""));
+                        .raw_field("content_block", &self.block_json(&block, None));
                     self.open = Some(block);
+                }
+                // The empty delta shows the client that the model is at work.
+                BlockEvent::Append(text) if self.omits_open_block() => {
+                    self.omitted_thinking.push_str(&text);
+                    self.write_block_delta(out, "thinking_delta", "thinking", "");
                 }
                 BlockEvent::Append(text) => {
                     let (kind, key) = match self.open {
@@ -171,8 +265,17 @@ impl ResponseEncoder for MessageEncoder {
 
                     self.write_block_delta(out, kind, key, &text);
                 }
+                // As at Anthropic, the block gets no `content_block_stop`, on which clients run it.
+                BlockEvent::Abandon => {
+                    self.open = None;
+                    self.index += 1;
+                }
             }
         }
+    }
+
+    fn write_keep_alive(&mut self, out: &mut BytesMut) {
+        StatelessEvents.write_keep_alive(out);
     }
 
     fn write_end(&mut self, out: &mut BytesMut, usage: &Usage) {
@@ -194,11 +297,15 @@ impl ResponseEncoder for MessageEncoder {
     }
 
     fn write_error(&mut self, out: &mut BytesMut, error: &ApiError, _usage: &Usage) {
-        write_error_event(error, out);
+        StatelessEvents.write_refusal(error, out);
     }
 
     fn output_copies(&self) -> usize {
-        // Text after a tool call is held back.
+        if self.omits_open_block() {
+            // The text, and its longer encoding.
+            return 3;
+        }
+        // The arguments of a call are kept, and text after it is held back.
         usize::from(matches!(self.open, Some(Block::ToolCall { .. })))
     }
 }
@@ -206,9 +313,7 @@ impl ResponseEncoder for MessageEncoder {
 /// Writes the arguments as generated. `input` must be an object, so truncated or malformed
 /// arguments are wrapped in one.
 fn write_tool_input(out: &mut BytesMut, arguments: &str) {
-    if arguments.is_empty() {
-        out.extend_from_slice(b"{}");
-    } else if arguments.starts_with('{') && serde_json::from_str::<IgnoredAny>(arguments).is_ok() {
+    if are_arguments_whole(arguments) {
         out.extend_from_slice(arguments.as_bytes());
     } else {
         ObjectWriter::new(out, "INVALID_JSON", arguments);

@@ -4,6 +4,7 @@ mod content;
 mod encoder;
 pub(crate) mod error;
 pub(crate) mod request;
+mod tool_list;
 
 /// The header that Anthropic's clients send with every request.
 pub(crate) const VERSION_HEADER: &str = "anthropic-version";

@@ -3,16 +3,14 @@
 use serde_json::json;
 
 use super::content;
-use super::encoder::MessagesAdapter;
+use super::encoder::{MessagesAdapter, THINKING_BUDGET_FIELD, ThinkingDisplay};
+use super::tool_list::ToolList;
 use crate::RequestLimits;
 use crate::openai::field_reader::FieldReader;
 use crate::openai::json_parser::ValueBudget;
 use crate::openai::template_params::set_reasoning_switch;
 use crate::translate::chat_builder::ChatBuilder;
-use crate::translate::{Result, Translation, reject_field, take_objects};
-
-/// The Chat Completions field for `thinking.budget_tokens`, which only vLLM enforces.
-pub(crate) const THINKING_BUDGET_FIELD: &str = "thinking_token_budget";
+use crate::translate::{Result, Translation, reject_field, require_direct_caller, take_objects};
 
 pub(crate) fn translate(body: &[u8], limits: &RequestLimits) -> Result<Translation> {
     let mut fields = FieldReader::parse(body, &ValueBudget::new(limits.max_json_values))?;
@@ -20,13 +18,25 @@ pub(crate) fn translate(body: &[u8], limits: &RequestLimits) -> Result<Translati
         reject_field(&mut fields, field, "; run tools in the client")?;
     }
     reject_field(&mut fields, "thread", "; send the whole conversation")?;
+    reject_field(&mut fields, "compaction", "; ask the model for a summary")?;
+    if fields.peek("resumption")["type"] == "enabled" {
+        reject_field(
+            &mut fields,
+            "resumption",
+            "; send the answer so far as the last message",
+        )?;
+    }
 
     // Chat Completions has these fields too, with other values.
     fields.take("service_tier");
     fields.take("metadata");
 
     let mut chat = ChatBuilder::default();
-    let added_tools = content::translate_conversation(&mut fields, &mut chat)?;
+    let mut tools = ToolList::new(take_objects(&mut fields, "tools")?);
+    // Messages may override this.
+    translate_output_config(&mut fields, &mut chat)?;
+    content::translate_conversation(&mut fields, &mut tools, &mut chat)?;
+    apply_context_edits(&mut fields, &mut chat)?;
     if chat.ends_with_assistant_text() {
         chat.set("continue_final_message", true, "messages");
         chat.set("add_generation_prompt", false, "messages");
@@ -34,26 +44,50 @@ pub(crate) fn translate(body: &[u8], limits: &RequestLimits) -> Result<Translati
 
     let max_tokens = fields.peek("max_tokens").as_u64();
     chat.set_from("stop", &mut fields, "stop_sequences");
-    for tool in take_objects(&mut fields, "tools")?
-        .into_iter()
-        .chain(added_tools)
-    {
+    for tool in tools.into_offered() {
         translate_tool(tool, &mut chat)?;
     }
     if let Some(choice) = fields.object("tool_choice")? {
         translate_tool_choice(choice, &mut chat)?;
     }
 
-    translate_thinking(&mut fields, &mut chat)?;
-    translate_output_config(&mut fields, &mut chat)?;
+    let display = translate_thinking(&mut fields, &mut chat)?;
 
     let (body, paths) = chat.finish(fields)?;
     Ok(Translation {
         body,
         paths,
-        adapter: Box::new(MessagesAdapter { max_tokens }),
+        adapter: Box::new(MessagesAdapter {
+            max_tokens,
+            display,
+        }),
         adapter_bytes: 0,
     })
+}
+
+fn apply_context_edits(fields: &mut FieldReader, chat: &mut ChatBuilder) -> Result {
+    let Some(mut management) = fields.object("context_management")? else {
+        return Ok(());
+    };
+
+    for mut edit in take_objects(&mut management, "edits")? {
+        if !edit
+            .required("type", FieldReader::string)?
+            .starts_with("clear_thinking_")
+        {
+            let rule = "must be \"clear_thinking_20251015\"; make other edits in the client";
+            return Err(edit.invalid("type", rule));
+        }
+        if edit.peek("keep") == "all" || edit.peek("keep")["type"] == "all" {
+            continue;
+        }
+        let num_turns = match edit.object("keep")? {
+            Some(mut keep) => keep.integer("value", 1, i32::MAX.into())?,
+            None => None,
+        };
+        chat.keep_reasoning(num_turns.unwrap_or(1) as usize);
+    }
+    management.finish(&[])
 }
 
 fn translate_tool(mut tool: FieldReader, chat: &mut ChatBuilder) -> Result {
@@ -61,9 +95,16 @@ fn translate_tool(mut tool: FieldReader, chat: &mut ChatBuilder) -> Result {
         let rule = "must be \"custom\": this server has no built-in tools";
         return Err(tool.invalid("type", rule));
     }
+    require_direct_caller(&mut tool)?;
+
+    let mut description = tool.string("description")?;
+    for example in tool.list("input_examples")?.unwrap_or_default() {
+        *description.get_or_insert_default() += &format!("\nExample input: {example}");
+    }
+
     let function = json!({
         "name": tool.take("name"),
-        "description": tool.take("description"),
+        "description": description,
         "parameters": tool.take("input_schema"),
         "strict": tool.take("strict"),
     });
@@ -87,10 +128,10 @@ fn translate_tool_choice(mut choice: FieldReader, chat: &mut ChatBuilder) -> Res
     choice.finish(&[])
 }
 
-fn translate_thinking(fields: &mut FieldReader, chat: &mut ChatBuilder) -> Result {
+fn translate_thinking(fields: &mut FieldReader, chat: &mut ChatBuilder) -> Result<ThinkingDisplay> {
     const KWARGS: &str = "chat_template_kwargs";
     let Some(mut thinking) = fields.object("thinking")? else {
-        return Ok(());
+        return Ok(ThinkingDisplay::Text);
     };
     let enabled = match thinking.required("type", FieldReader::string)?.as_str() {
         "enabled" | "adaptive" => true,
@@ -112,7 +153,17 @@ fn translate_thinking(fields: &mut FieldReader, chat: &mut ChatBuilder) -> Resul
         let source = thinking.field_path("budget_tokens");
         chat.set(THINKING_BUDGET_FIELD, budget, &source);
     }
-    thinking.finish(&[])
+
+    let display = match thinking.string("display")?.as_deref() {
+        None | Some("summarized") => ThinkingDisplay::Text,
+        // The last two show only short notes beside the reasoning, and open models write none.
+        Some("omitted" | "updates" | "titles") => ThinkingDisplay::Omitted,
+        Some(_) => {
+            let rule = "must be one of summarized, omitted, updates, titles";
+            return Err(thinking.invalid("display", rule));
+        }
+    };
+    thinking.finish(&[]).map(|()| display)
 }
 
 fn translate_output_config(fields: &mut FieldReader, chat: &mut ChatBuilder) -> Result {
@@ -121,7 +172,7 @@ fn translate_output_config(fields: &mut FieldReader, chat: &mut ChatBuilder) -> 
     if let Some(mut config) = fields.object("output_config")? {
         chat.set_from("reasoning_effort", &mut config, "effort");
         format = config.object("format")?.or(format);
-        config.finish(&[])?;
+        config.finish(&[("task_budget", "; state the budget in the system prompt")])?;
     }
     let Some(mut format) = format else {
         return Ok(());

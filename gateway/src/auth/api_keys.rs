@@ -1,6 +1,6 @@
 //! The API keys that a gateway accepts, replaceable while it serves.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
@@ -14,10 +14,13 @@ const KEY_LEN: RangeInclusive<usize> = 8..=512;
 /// Marks an entry that holds the SHA-256 digest of a key instead of the key.
 const DIGEST_PREFIX: &str = "sha256:";
 
-/// A shared set of API keys; clones observe [`ApiKeys::replace`]. An empty set disables
-/// authentication.
+/// A shared set of API keys; clones observe [`ApiKeys::replace`]. A set that is created empty
+/// disables authentication.
 #[derive(Debug, Clone, Default)]
-pub struct ApiKeys(Arc<ArcSwap<Vec<ApiKey>>>);
+pub struct ApiKeys {
+    keys: Arc<ArcSwap<Vec<ApiKey>>>,
+    is_enabled: bool,
+}
 
 impl ApiKeys {
     /// Describes the valid keys.
@@ -28,7 +31,12 @@ impl ApiKeys {
 
     /// The current keys.
     pub fn load(&self) -> Arc<Vec<ApiKey>> {
-        self.0.load_full()
+        self.keys.load_full()
+    }
+
+    /// Whether requests need a key. Stays true after every key is revoked.
+    pub(crate) fn is_enabled(&self) -> bool {
+        self.is_enabled
     }
 
     /// Returns the caller whose key is `provided`.
@@ -54,52 +62,98 @@ impl ApiKeys {
         matched.cloned()
     }
 
-    /// Replaces the keys atomically. Requests that are already authenticated keep running.
-    ///
-    /// # Errors
-    /// Fails if the new set is invalid or empty. The current keys then remain in use.
-    pub fn replace(&self, keys: Vec<ApiKey>) -> Result<(), ConfigError> {
-        if keys.is_empty() {
-            return Err(invalid("at least one key is required"));
+    /// Returns the caller for a cluster member that names its tenant: that of the tenant's first
+    /// key. Returns `None` for a name that no key has, which would escape the intended limits.
+    pub(crate) fn find_tenant(&self, tenant: &str) -> Option<Caller> {
+        let keys = self.load();
+        if let Some(key) = keys.iter().find(|key| key.caller.tenant == tenant) {
+            return Some(key.caller.clone());
         }
-        validate(&keys)?;
-        self.0.store(Arc::new(keys));
-        Ok(())
+
+        let caller = Caller {
+            tenant: tenant.to_owned(),
+            ..Caller::anonymous()
+        };
+        let is_allowed = !self.is_enabled || tenant.is_empty();
+        (is_allowed && caller.violated_constraint().is_none()).then_some(caller)
+    }
+
+    /// Replaces the keys atomically, and leaves out the invalid ones. Without any key, every request
+    /// is refused. Requests that are already authenticated keep running.
+    pub fn replace(&self, keys: Vec<ApiKey>) {
+        let violations = Self::find_violations(&keys);
+        let keys = keys.into_iter().enumerate();
+        let valid = keys.filter(|(index, _)| !violations.contains_key(index));
+        self.keys
+            .store(Arc::new(valid.map(|(_, key)| key).collect()));
+    }
+
+    /// Returns the positions of the invalid keys, each with the rule that it violates.
+    pub fn find_violations(keys: &[ApiKey]) -> BTreeMap<usize, String> {
+        let mut violations = BTreeMap::new();
+        let mut rate_limits = HashMap::new();
+        for (index, entry) in keys.iter().enumerate() {
+            let limit = entry.caller.tokens_per_minute;
+            let rule = if let Some(rule) = violated_rule(entry) {
+                rule
+            } else if *rate_limits.entry(&entry.caller.tenant).or_insert(limit) != limit {
+                "all keys of a tenant must have the same budget".to_owned()
+            } else {
+                continue;
+            };
+            violations.insert(index, rule);
+        }
+        violations
+    }
+
+    /// Returns the positions of the entries whose key is listed again with other options. The last
+    /// entry of a key applies.
+    pub fn find_overridden(keys: &[ApiKey]) -> BTreeSet<usize> {
+        let digests = Vec::from_iter(keys.iter().map(|entry| {
+            let stored = entry.key.strip_prefix(DIGEST_PREFIX);
+            stored.map_or_else(|| hex::encode(Sha256::digest(&entry.key)), str::to_owned)
+        }));
+        let last: HashMap<&str, &ApiKey> = digests.iter().map(String::as_str).zip(keys).collect();
+
+        (0..keys.len())
+            .filter(|&index| last[digests[index].as_str()].caller != keys[index].caller)
+            .collect()
     }
 }
 
 impl From<Vec<ApiKey>> for ApiKeys {
     fn from(keys: Vec<ApiKey>) -> Self {
-        Self(Arc::new(ArcSwap::from_pointee(keys)))
+        Self {
+            is_enabled: !keys.is_empty(),
+            keys: Arc::new(ArcSwap::from_pointee(keys)),
+        }
     }
 }
 
 /// Checks every key. Errors identify a key by its position, never by its value.
 pub(crate) fn validate(keys: &[ApiKey]) -> Result<(), ConfigError> {
-    let mut rate_limits = HashMap::new();
-    for (index, ApiKey { key, caller }) in keys.iter().enumerate() {
-        let tenant_limit = rate_limits.entry(&caller.tenant);
-        let violated = if !is_visible_ascii(key, KEY_LEN) {
-            Some(format!("each key must have {}", ApiKeys::key_rule()))
-        } else if key
-            .strip_prefix(DIGEST_PREFIX)
-            .is_some_and(|hex| !is_digest(hex))
-        {
-            Some(format!(
-                "{DIGEST_PREFIX} must be followed by 64 lowercase hexadecimal digits"
-            ))
-        } else if has_misspelled_prefix(key) {
-            Some(format!("a digest must start with {DIGEST_PREFIX}"))
-        } else if *tenant_limit.or_insert(caller.tokens_per_minute) != caller.tokens_per_minute {
-            Some("all keys of a tenant must have the same budget".to_owned())
-        } else {
-            caller.violated_constraint().map(str::to_owned)
-        };
-        if let Some(rule) = violated {
-            return Err(invalid(&format!("{rule} (key number {})", index + 1)));
-        }
+    match ApiKeys::find_violations(keys).pop_first() {
+        Some((index, rule)) => Err(ConfigError {
+            field: "api_keys",
+            rule: format!("{rule} (key number {})", index + 1),
+        }),
+        None => Ok(()),
     }
-    Ok(())
+}
+
+fn violated_rule(ApiKey { key, caller }: &ApiKey) -> Option<String> {
+    let digest = key.strip_prefix(DIGEST_PREFIX);
+    if !is_visible_ascii(key, KEY_LEN) {
+        Some(format!("each key must have {}", ApiKeys::key_rule()))
+    } else if digest.is_some_and(|hex| !is_digest(hex)) {
+        Some(format!(
+            "{DIGEST_PREFIX} must be followed by 64 lowercase hexadecimal digits"
+        ))
+    } else if has_misspelled_prefix(key) {
+        Some(format!("a digest must start with {DIGEST_PREFIX}"))
+    } else {
+        caller.violated_constraint().map(str::to_owned)
+    }
 }
 
 /// Returns whether `key` is a digest with a mistyped prefix, which would be read as a plaintext key.
@@ -126,13 +180,6 @@ fn constant_time_eq(key: &[u8], provided: &[u8]) -> bool {
         sum | (byte ^ provided.get(index).copied().unwrap_or(0))
     });
     (std::hint::black_box(diff) == 0) & (key.len() == provided.len())
-}
-
-fn invalid(rule: &str) -> ConfigError {
-    ConfigError {
-        field: "api_keys",
-        rule: rule.to_owned(),
-    }
 }
 
 #[cfg(test)]
@@ -170,6 +217,22 @@ mod tests {
         for prefix in ["team:", "shop:", "hs256:"] {
             assert_eq!(validate(&[entry(prefix).as_str().into()]), Ok(()));
         }
+    }
+
+    #[test]
+    fn last_entry_of_a_key_applies_even_as_a_digest() {
+        let mut entries = ["secret-key", "second-key", "second-key"]
+            .map(ApiKey::from)
+            .to_vec();
+        assert!(ApiKeys::find_overridden(&entries).is_empty());
+
+        let mut last = ApiKey::from(digest_entry("secret-key").as_str());
+        last.caller.tenant = "other".to_owned();
+        entries.push(last);
+        assert_eq!(ApiKeys::find_overridden(&entries), BTreeSet::from([0]));
+
+        let caller = ApiKeys::from(entries).find_caller(b"secret-key");
+        assert_eq!(caller.unwrap().tenant, "other");
     }
 
     #[test]

@@ -29,7 +29,8 @@ pub enum Scope {
     Pin,
     /// Select workers with `x-starling-select` and `x-starling-tolerate`.
     Select,
-    /// Read cluster state through `/ui`, and routing decisions through `x-starling-receipt`.
+    /// Read cluster state through `/ui`, routing decisions through `x-starling-receipt`, and the
+    /// usage of [some tenants](crate::VisibleTenants) through `/metrics`.
     View,
     /// Change adapters and weights through `/admin`.
     Admin,
@@ -106,21 +107,6 @@ impl Caller {
             min_priority: MIN_PRIORITY,
             ..Self::default()
         }
-    }
-
-    /// Returns the caller for a cluster member that names its tenant: that of the tenant's first
-    /// key. Returns `None` for a name that no key has, which would escape the intended limits.
-    pub(crate) fn for_tenant(tenant: &str, keys: &[ApiKey]) -> Option<Self> {
-        if let Some(key) = keys.iter().find(|key| key.caller.tenant == tenant) {
-            return Some(key.caller.clone());
-        }
-
-        let caller = Self {
-            tenant: tenant.to_owned(),
-            ..Self::anonymous()
-        };
-        let is_allowed = keys.is_empty() || tenant.is_empty();
-        (is_allowed && caller.violated_constraint().is_none()).then_some(caller)
     }
 
     /// Resolves the request's priority (the body overrides the header) and checks that the key

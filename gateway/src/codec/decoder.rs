@@ -10,7 +10,7 @@ use starling_protocol::pass_through::{ParsedOutput, TextLogprobs};
 use starling_protocol::sampling::{FinishReason, SampledToken, TokenLogprob};
 
 use super::replay::SentMessage;
-use super::tool_calls::{DeclaredTools, ToolCallChecker};
+use super::tool_calls::{DeclaredTools, ToolCallChecker, finish_calls};
 use crate::postprocess::OutputOptions;
 use crate::postprocess::aggregator::FrameError;
 use crate::postprocess::delta::{ChoiceDelta, ChoiceFinishReason, LogprobEntry, PromptDetails};
@@ -49,6 +49,8 @@ enum Source {
 pub(crate) struct ParsedDecoder {
     choices: Vec<ChoiceState>,
     source: Source,
+    /// Without any, a stop string that the engine reports is part of its chat template.
+    has_stop_strings: bool,
     usage: Usage,
 }
 
@@ -65,6 +67,7 @@ impl ParsedDecoder {
         Self {
             choices: (0..spec.choices).map(|_| ChoiceState::default()).collect(),
             source,
+            has_stop_strings: !config.stop_strings.is_empty(),
             usage: Usage {
                 prompt_tokens: spec.num_prompt_tokens() as u64,
                 ..Usage::default()
@@ -102,14 +105,15 @@ impl ParsedDecoder {
             usage.cached_tokens = cached.into();
         }
 
-        let has_calls = match &self.source {
+        let has_valid_calls = match &self.source {
             Source::PassThrough(tools) => {
+                let is_cut = is_cut(frame, &output, self.has_stop_strings);
                 out.text = output.text;
                 out.reasoning = output.reasoning;
                 for chunk in output.tool_calls {
                     choice.tool_calls.push(chunk, tools, out);
                 }
-                frame.finish == Some(FinishReason::Stop) && choice.tool_calls.finish(out)
+                frame.finish.is_some() && finish_calls(choice.tool_calls.arguments(), is_cut, out)
             }
             Source::TokenRoutes(config, prompt) => {
                 if !std::mem::replace(&mut choice.has_output, true) {
@@ -122,7 +126,11 @@ impl ParsedDecoder {
                 }
                 choice.message.push(&mut output, is_complete, out)?;
                 apply_options(config.output, frame, &mut output, out);
-                choice.message.has_calls() && !config.ends_calls_with_stop
+
+                let is_cut = is_cut(frame, &output, self.has_stop_strings);
+                frame.finish.is_some()
+                    && finish_calls(choice.message.arguments(), is_cut, out)
+                    && !config.ends_calls_with_stop
             }
         };
 
@@ -146,7 +154,7 @@ impl ParsedDecoder {
 
         out.finish_reason = match frame.finish {
             None => None,
-            Some(FinishReason::Stop) if has_calls => Some(ChoiceFinishReason::ToolCalls),
+            Some(FinishReason::Stop) if has_valid_calls => Some(ChoiceFinishReason::ToolCalls),
             Some(FinishReason::Stop) => Some(ChoiceFinishReason::Stop),
             Some(FinishReason::Length) => Some(ChoiceFinishReason::Length),
             Some(FinishReason::Error) => return Err(FrameError::EngineFailed),
@@ -166,6 +174,11 @@ impl ParsedDecoder {
     pub(crate) fn usage(&self) -> Usage {
         self.usage
     }
+}
+
+/// Whether anything but the model has ended the output, of which `frame` is the last part.
+fn is_cut(frame: &GenerateFrame, output: &ParsedOutput, has_stop_strings: bool) -> bool {
+    frame.finish != Some(FinishReason::Stop) || (has_stop_strings && output.stop_string.is_some())
 }
 
 /// Does what the engine's chat API would have done with the output.

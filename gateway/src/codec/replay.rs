@@ -96,8 +96,9 @@ impl SentMessage {
         Ok(())
     }
 
-    pub(super) fn has_calls(&self) -> bool {
-        !self.calls.is_empty()
+    /// Returns the arguments of each call so far.
+    pub(super) fn arguments(&self) -> impl ExactSizeIterator<Item = &str> {
+        self.calls.iter().map(|(_, sent)| sent.text.as_str())
     }
 
     fn fields(&mut self) -> impl Iterator<Item = &mut SentText> {

@@ -1,16 +1,14 @@
 //! Checks the tool calls that an engine has parsed. Engines pass on calls of undeclared tools, and
 //! finish with `tool_calls` whatever the arguments are.
 
-use std::collections::HashMap;
 use std::sync::OnceLock;
 
 use bytes::Bytes;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use starling_protocol::pass_through::ToolCallChunk;
 
 use crate::fallback::Fallback;
-use crate::postprocess::delta::ChoiceDelta;
+use crate::postprocess::delta::{ChoiceDelta, are_arguments_whole};
 use crate::postprocess::tool_parsers::find_tool;
 
 /// The function names in a request. The body is parsed at the first call.
@@ -95,26 +93,40 @@ impl ToolCallChecker {
         });
     }
 
-    /// Completes missing arguments with `{}`. Returns whether there were calls and all are valid.
-    pub(super) fn finish(&mut self, out: &mut ChoiceDelta) -> bool {
-        let mut are_valid = !self.arguments.is_empty();
-        for (index, arguments) in (0..).zip(std::mem::take(&mut self.arguments)) {
-            if arguments.trim().is_empty() {
-                out.tool_calls.push(ToolCallChunk {
-                    index,
-                    id: None,
-                    name: None,
-                    arguments: "{}".to_owned(),
-                });
-            } else if serde_json::from_str::<HashMap<String, IgnoredAny>>(&arguments).is_err() {
-                Fallback::ToolCallMalformed.record();
-                are_valid = false;
-            }
-        }
-
-        self.indices.clear();
-        are_valid
+    /// Returns the arguments of each call so far.
+    pub(super) fn arguments(&self) -> impl ExactSizeIterator<Item = &str> {
+        self.arguments.iter().map(String::as_str)
     }
+}
+
+/// Completes missing arguments with `{}`, and returns whether there were calls and all are valid.
+/// `is_cut` means that a limit or a stop string has ended the output, perhaps within the last call.
+pub(super) fn finish_calls<'a>(
+    calls: impl ExactSizeIterator<Item = &'a str>,
+    is_cut: bool,
+    out: &mut ChoiceDelta,
+) -> bool {
+    let num_calls = calls.len();
+    let mut are_valid = num_calls > 0;
+
+    for (index, arguments) in calls.enumerate() {
+        if is_cut && index + 1 == num_calls {
+            // Some parsers close the brackets of a cut call.
+            are_valid = false;
+        } else if arguments.trim().is_empty() {
+            out.tool_calls.push(ToolCallChunk {
+                index: index as u32,
+                id: None,
+                name: None,
+                arguments: "{}".to_owned(),
+            });
+        } else if !are_arguments_whole(arguments) {
+            Fallback::ToolCallMalformed.record();
+            out.has_malformed_call = true;
+            are_valid = false;
+        }
+    }
+    are_valid
 }
 
 #[cfg(test)]
@@ -139,7 +151,7 @@ mod tests {
                 checker.push(chunk, &tools, &mut out);
             }
         }
-        let are_valid = checker.finish(&mut out);
+        let are_valid = finish_calls(checker.arguments(), false, &mut out);
 
         let by_call = out.tool_calls.chunk_by(|a, b| a.index == b.index);
         let join = |deltas: &[ToolCallChunk]| {

@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use bytes::BytesMut;
+use serde_json::Value;
 use starling_protocol::codec::{CodecReport, EngineDefaults};
 
 use super::recording::Recorder;
-use crate::error::{ApiError, RefusalWriter};
+use crate::error::{ApiError, RequestError};
+use crate::http::keep_alive::{KEEP_ALIVE_COMMENT, WaitingChunks, WaitingEvents};
 use crate::openai::completion_writer::{ResponseMetadata, ResponseWriter};
 use crate::openai::request::CommonParams;
 use crate::postprocess::{AggregatedOutput, ChoiceDelta, Usage};
@@ -28,6 +30,11 @@ pub(crate) trait ResponseEncoder: Send {
         usage: &dyn Fn() -> Usage,
     );
 
+    /// Writes what the API's clients count as activity on an idle stream.
+    fn write_keep_alive(&mut self, out: &mut BytesMut) {
+        out.extend_from_slice(KEEP_ALIVE_COMMENT);
+    }
+
     /// Writes the events that end a successful stream.
     fn write_end(&mut self, out: &mut BytesMut, usage: &Usage);
 
@@ -40,6 +47,9 @@ pub(crate) trait ResponseEncoder: Send {
     }
 }
 
+/// Changes a translated body for another attempt. Returns false if there is nothing to change.
+pub(crate) type BodyRevision = Box<dyn FnOnce(&mut Value) -> bool + Send>;
+
 /// The response side of an API whose requests are translated to chat or text completions.
 pub(crate) trait ApiAdapter: Send + Sync {
     /// Sets the parameters for which the translated body has no field.
@@ -50,11 +60,28 @@ pub(crate) trait ApiAdapter: Send + Sync {
         codec.defaults
     }
 
+    /// Returns what the API allows the server to give up of a request that failed with the error.
+    fn revise(&self, _: &RequestError) -> Option<BodyRevision> {
+        None
+    }
+
+    /// Returns whether [`Self::revise`] would drop a constraint that the engine rejects.
+    fn may_revise_constraint(&self) -> bool {
+        false
+    }
+
+    /// Returns the revision that shortens the prompt, if the client allows that.
+    fn truncate(&self) -> Option<BodyRevision> {
+        None
+    }
+
     /// Creates the encoder for one attempt at the request.
     fn encoder(&self, metadata: ResponseMetadata) -> Box<dyn ResponseEncoder>;
 
-    /// Returns the writer of a late refusal, or `None` if no client waits for the stream.
-    fn refusal_writer(&self) -> Option<RefusalWriter>;
+    /// Returns `None` if no client waits for the stream.
+    fn waiting_events(&self) -> Option<Box<dyn WaitingEvents>> {
+        Some(Box::new(WaitingChunks))
+    }
 
     /// Returns the recorder of a request that another gateway may have to continue.
     fn recorder(&self) -> Option<Arc<Recorder>> {

@@ -88,6 +88,8 @@ pub(crate) struct OutputStream {
     decision_traces: Vec<DecisionTrace>,
     structured_output_field: Option<&'static str>,
     ending: SharedTurnEnding,
+    /// The choice and the delta that [`Self::wait_for_output`] has read ahead.
+    first_output: Option<Box<(u32, ChoiceDelta)>>,
 }
 
 /// A request's identity and routing inputs.
@@ -98,6 +100,7 @@ pub(crate) struct RequestMeta<'a> {
     pub(crate) routing: &'a RoutingHeaders,
     /// Maximum concurrent sequences over all workers of the selected model version.
     pub(crate) capacity: u32,
+    pub(crate) context_length: u32,
     pub(crate) origin: &'a ResponseOrigin,
     /// Set if the request was translated from another API.
     pub(crate) api_adapter: Option<&'a dyn ApiAdapter>,
@@ -200,6 +203,7 @@ impl OutputStream {
             decision_traces,
             structured_output_field: params.structured_output_field,
             ending,
+            first_output: None,
         };
 
         let queue_deadline = stream.permit.arrived_at() + app.config.limits.queue_timeout;
@@ -292,12 +296,25 @@ impl OutputStream {
         usage
     }
 
+    /// Waits for the first delta, which [`Self::poll_delta`] then returns.
+    pub(crate) async fn wait_for_output(&mut self) -> Result<(), RequestError> {
+        let mut delta = Box::<ChoiceDelta>::default();
+        let choice = poll_fn(|cx| self.poll_delta(cx, &mut delta)).await?;
+        self.first_output = choice.map(|choice| Box::new((choice, *delta)));
+        Ok(())
+    }
+
     /// Fills `delta` and returns its choice index, or `None` once all choices have finished.
     pub(crate) fn poll_delta(
         &mut self,
         cx: &mut Context<'_>,
         delta: &mut ChoiceDelta,
     ) -> Poll<Result<Option<u32>, RequestError>> {
+        if let Some(first) = self.first_output.take() {
+            let (choice, output) = *first;
+            *delta = output;
+            return Poll::Ready(Ok(Some(choice)));
+        }
         delta.clear();
 
         while let Poll::Ready(next) = self.batch.poll_frame(cx) {

@@ -10,17 +10,18 @@ use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
+use starling_ids::TokenId;
 use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec, PartialOutput};
 use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::model::{ModelVersion, hash_fields};
 use starling_protocol::origin::WeightsId;
-use starling_protocol::sampling::FinishReason;
+use starling_protocol::sampling::{FinishReason, SampledToken};
 use starling_protocol::weights::WeightsTag;
 
 use crate::{Backend, GenerationStream};
 
 /// Consecutive frames of a request with one choice.
-#[derive(derive_more::Debug, Default, Serialize, Deserialize)]
+#[derive(derive_more::Debug, Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Recording {
     version: Option<ModelVersion>,
     seed: u64,
@@ -43,6 +44,32 @@ impl Recording {
         self.media_digest = later.media_digest;
         self.seed = later.seed;
         self.frames.extend(later.frames);
+    }
+
+    pub(crate) fn without_frames(&self) -> Self {
+        Self {
+            frames: Vec::new(),
+            adapter_digest: self.adapter_digest.clone(),
+            ..*self
+        }
+    }
+
+    /// Returns the token IDs of each frame, if [`Self::push_tokens`] with them has the same effect
+    /// as [`Self::extend`]. `earlier` must have no frames.
+    pub(crate) fn only_tokens_after(&self, earlier: &Self) -> Option<Vec<Vec<TokenId>>> {
+        let only_tokens = |frame: &GenerateFrame| {
+            let ids: Vec<_> = frame.tokens.iter().map(|token| token.id).collect();
+            (*frame == token_frame(&ids)).then_some(ids)
+        };
+        if self.without_frames() != *earlier {
+            return None;
+        }
+        self.frames.iter().map(only_tokens).collect()
+    }
+
+    /// Adds a frame that has nothing but these tokens.
+    pub(crate) fn push_tokens(&mut self, ids: &[TokenId]) {
+        self.frames.push(token_frame(ids));
     }
 
     /// Turns `spec` into a request for the rest of the output. Returns false if none remains.
@@ -157,6 +184,14 @@ impl Recorder {
             });
             Ok(replayed.chain(recorded).boxed())
         })
+    }
+}
+
+fn token_frame(ids: &[TokenId]) -> GenerateFrame {
+    let tokens = ids.iter().copied().map(SampledToken::without_logprobs);
+    GenerateFrame {
+        tokens: tokens.collect(),
+        ..GenerateFrame::default()
     }
 }
 

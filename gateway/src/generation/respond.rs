@@ -6,7 +6,7 @@ use axum::response::Response;
 use bytes::BytesMut;
 use hyper::header::HeaderValue;
 
-use super::encoder::ResponseEncoder;
+use super::encoder::{ApiAdapter, ResponseEncoder};
 use super::output_stream::{
     FailedRequest, OutputStream, OutputStreamParams, Postprocessing, RequestMeta,
 };
@@ -54,6 +54,7 @@ pub(crate) async fn respond(
         output: job.params.output,
         created_s: unix_time_secs(),
         model: job.params.model,
+        context_length: meta.context_length,
         kind: job.kind,
         logprobs: job.params.logprobs.is_some(),
         decoder: job.tokenizer.map(|tokenizer| tokenizer.decoder().clone()),
@@ -75,6 +76,15 @@ pub(crate) async fn respond(
     let mut stream = OutputStream::start(permit, stream_params, job.specs).await?;
 
     let mode = job.params.response_mode;
+    // A server compiles a grammar only after its worker has accepted the request.
+    if mode != ResponseMode::Unary
+        && api_adapter.is_some_and(ApiAdapter::may_revise_constraint)
+        && let Err(error) = stream.wait_for_output().await
+    {
+        let permit = stream.into_permit();
+        return Err(FailedRequest { error, permit });
+    }
+
     let include_usage = matches!(mode, ResponseMode::Stream { include_usage } if include_usage);
     let encoder = match api_adapter {
         Some(adapter) => adapter.encoder(metadata),

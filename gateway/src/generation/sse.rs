@@ -1,7 +1,7 @@
 //! Streams a response as server-sent events (SSE).
 //!
 //! All ready deltas are coalesced into one write without waiting for more. The HTTP body is well
-//! formed even if generation fails. Idle streams get keep-alive comments.
+//! formed even if generation fails. Idle streams get keep-alives.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -21,14 +21,12 @@ use super::output_stream::OutputStream;
 use crate::error::RequestError;
 use crate::http::routing_headers::DECISION_RECORD_HEADER;
 use crate::metrics::StatusClass;
-use crate::postprocess::ChoiceDelta;
+use crate::postprocess::{ChoiceDelta, FrameError};
 use crate::request_record::CANCELLED;
 use crate::state::response_buffer;
 
 /// Coalescing stops once the buffer reaches this size.
 const MAX_WRITE_BYTES: usize = 32 * 1024;
-
-pub(crate) const KEEP_ALIVE_COMMENT: &[u8] = b": keep-alive\n\n";
 
 /// A streaming response body. Dropping it cancels generation and releases the admission permit.
 pub(crate) struct SseBody {
@@ -93,6 +91,11 @@ impl SseBody {
         while self.buffer.len() < MAX_WRITE_BYTES {
             match self.stream.poll_delta(cx, &mut self.delta) {
                 Poll::Pending => return false,
+                // Part of the call has been sent, and SDKs complete partial JSON to a valid call.
+                Poll::Ready(Ok(Some(_))) if self.delta.has_malformed_call => {
+                    self.fail(&RequestError::Frame(FrameError::MalformedToolCall));
+                    return true;
+                }
                 Poll::Ready(Ok(Some(choice))) => {
                     let copies = self.encoder.output_copies();
                     if let Err(error) = self.stream.retain(&self.delta, copies) {
@@ -148,14 +151,14 @@ impl SseBody {
             .finish(StatusClass::from_status(api_error.status.as_u16()));
     }
 
-    /// Writes a keep-alive comment if the stream has been idle for `keep_alive`.
+    /// Writes a keep-alive if the stream has been idle for `keep_alive`.
     fn poll_keep_alive(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         while self.keep_alive_timer.as_mut().poll(cx).is_ready() {
             let due = self.last_write + self.keep_alive;
             let now = Instant::now();
             if due <= now {
                 self.keep_alive_timer.as_mut().reset(now + self.keep_alive);
-                self.buffer.extend_from_slice(KEEP_ALIVE_COMMENT);
+                self.encoder.write_keep_alive(&mut self.buffer);
                 return Poll::Ready(());
             }
             // The timer is reset lazily here instead of on every write.

@@ -22,9 +22,10 @@ use hyper::body::Frame;
 use hyper::header::{HeaderMap, HeaderValue};
 use tokio::time::{Interval, MissedTickBehavior, timeout};
 
-use super::sse::{KEEP_ALIVE_COMMENT, event_stream_response};
+use super::sse::event_stream_response;
 use crate::auth::identity::Caller;
-use crate::error::{ApiError, RefusalWriter};
+use crate::error::ApiError;
+use crate::http::keep_alive::WaitingEvents;
 use crate::http::routing_headers::WEIGHTS_VERSION_HEADER;
 use crate::request_record::{CANCELLED, RequestRecord};
 use crate::state::RequestContext;
@@ -41,15 +42,15 @@ pub(crate) async fn keep_alive(
     let shared = request
         .extensions()
         .get::<RequestContext>()
-        .map(|context| (context.record.clone(), context.refusal_writer.clone()));
+        .map(|context| (context.record.clone(), context.waiting_events.clone()));
     let mut handler: BoxFuture<'static, Response> = Box::pin(next.run(request));
-    let Some((record, refusal_writer)) = shared.filter(|_| !is_in_process) else {
+    let Some((record, waiting_events)) = shared.filter(|_| !is_in_process) else {
         return handler.await;
     };
 
     // The handler declares a stream while it is polled, so the declaration needs no waker.
     let until_declared = poll_fn(|cx| match handler.as_mut().poll(cx) {
-        Poll::Pending if refusal_writer.get().is_some() => Poll::Ready(None),
+        Poll::Pending if waiting_events.get().is_some() => Poll::Ready(None),
         polled => polled.map(Some),
     });
     if let Some(response) = until_declared.await {
@@ -66,7 +67,7 @@ pub(crate) async fn keep_alive(
     event_stream_response(Body::new(WaitingBody {
         pending: Some(PendingResponse {
             record,
-            refusal_writer,
+            waiting_events,
             handler,
             ticks,
         }),
@@ -78,7 +79,7 @@ pub(crate) async fn keep_alive(
 struct PendingResponse {
     /// Declared before `handler`, so that a drain waits until the record is written.
     record: RequestRecord,
-    refusal_writer: Arc<OnceLock<RefusalWriter>>,
+    waiting_events: Arc<OnceLock<Box<dyn WaitingEvents>>>,
     handler: BoxFuture<'static, Response>,
     ticks: Interval,
 }
@@ -91,12 +92,21 @@ impl PendingResponse {
         self.record
             .update(|summary| summary.stream_error = error.map(|error| error.code));
 
-        let Some((error, write_refusal)) = error.zip(self.refusal_writer.get()) else {
+        let Some((error, waiting)) = error.zip(self.waiting_events.get()) else {
             return Poll::Ready(name_weights(&head.headers, body));
         };
         let mut events = BytesMut::new();
-        write_refusal(error, &mut events);
+        waiting.write_refusal(error, &mut events);
         Poll::Ready(events.freeze().into())
+    }
+
+    fn poll_keep_alive(&mut self, cx: &mut Context<'_>) -> Poll<Bytes> {
+        ready!(self.ticks.poll_tick(cx));
+        let mut events = BytesMut::new();
+        if let Some(waiting) = self.waiting_events.get() {
+            waiting.write_keep_alive(&mut events);
+        }
+        Poll::Ready(events.freeze())
     }
 }
 
@@ -109,7 +119,7 @@ fn name_weights(headers: &HeaderMap, events: Body) -> Body {
     Body::from_stream(stream::iter([Ok(comment)]).chain(events.into_data_stream()))
 }
 
-/// Keep-alive comments while the response is pending, then its events.
+/// Keep-alives while the response is pending, then its events.
 struct WaitingBody {
     pending: Option<PendingResponse>,
     events: Body,
@@ -125,8 +135,9 @@ impl hyper::body::Body for WaitingBody {
     ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
         if let Some(pending) = &mut self.pending {
             let Poll::Ready(events) = pending.poll_events(cx) else {
-                let comment = Frame::data(Bytes::from_static(KEEP_ALIVE_COMMENT));
-                return pending.ticks.poll_tick(cx).map(|_| Some(Ok(comment)));
+                return pending
+                    .poll_keep_alive(cx)
+                    .map(|bytes| Some(Ok(Frame::data(bytes))));
             };
             self.events = events;
             self.pending = None;

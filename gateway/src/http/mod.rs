@@ -2,6 +2,7 @@
 
 pub(crate) mod connection;
 pub(crate) mod json_response;
+pub(crate) mod keep_alive;
 pub(crate) mod origin_policy;
 pub(crate) mod rate_limit_headers;
 pub(crate) mod routing_headers;

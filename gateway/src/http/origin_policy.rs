@@ -38,7 +38,7 @@ pub(crate) fn check<B>(config: &GatewayConfig, request: &Request<B>) -> Result<(
     // The URI carries HTTP/2's `:authority`, which takes precedence over `Host`.
     let authority = request.uri().authority().map(|value| value.as_str());
     let host = authority.or_else(|| header(HOST));
-    let is_keyless = || config.api_keys.load().is_empty();
+    let is_keyless = || !config.api_keys.is_enabled();
     let restricts_hosts = !config.allowed_hosts.is_empty()
         || (config.http.ip().to_canonical().is_loopback() && is_keyless());
     if restricts_hosts

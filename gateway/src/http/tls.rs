@@ -11,6 +11,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
+use starling_platform::fs::decode_text;
 use thiserror::Error;
 use tokio_rustls::TlsAcceptor;
 
@@ -71,12 +72,12 @@ impl TlsFiles {
 
     fn parse(&self, pem: &PemPair) -> Result<CertifiedKey, TlsError> {
         // PEM errors are not shown, because they can quote the key.
-        let chain = CertificateDer::pem_slice_iter(&pem.chain)
+        let chain = CertificateDer::pem_slice_iter(decode_text(&pem.chain).as_bytes())
             .collect::<Result<Vec<_>, _>>()
             .ok()
             .filter(|chain| !chain.is_empty())
             .ok_or_else(|| self.cert_error("must hold a PEM certificate chain"))?;
-        let key = PrivateKeyDer::from_pem_slice(&pem.key)
+        let key = PrivateKeyDer::from_pem_slice(decode_text(&pem.key).as_bytes())
             .map_err(|_| self.key_error("must hold an unencrypted PEM private key"))?;
         CertifiedKey::from_der(chain, key, &default_provider()).map_err(|error| match error {
             rustls::Error::InconsistentKeys(_) => {

@@ -68,14 +68,6 @@ impl ProbePrompt {
         (!candidates.is_empty()).then_some(Self { ids, candidates })
     }
 
-    /// Returns the text of the placeholder and of its delimiters.
-    pub(crate) fn media_tokens(&self, tokenizer: &ModelTokenizer) -> Vec<String> {
-        let ids = self.candidates.iter().map(|&position| self.ids[position]);
-        let texts = ids.filter_map(|id| tokenizer.vocabulary_entry(id));
-        // Some vocabularies have added tokens for runs of newlines.
-        texts.filter(|text| !text.trim().is_empty()).collect()
-    }
-
     /// Returns the expansion that turns this prompt into the engine's, if there is one.
     pub(crate) fn find_expansion(&self, engine_ids: &[TokenId]) -> Option<Expansion> {
         let expansions = self.candidates.iter().filter_map(|&position| {

@@ -43,6 +43,8 @@ pub struct ResponseMetadata {
     pub created_s: u64,
     /// The served model name.
     pub model: String,
+    /// The model's limit on prompt plus output tokens.
+    pub context_length: u32,
     /// Chat or text completion.
     pub kind: CompletionKind,
     /// Whether logprobs were requested.

@@ -1,16 +1,44 @@
 //! Parses vLLM's and Dynamo's extensions to chat and text completion requests.
 
+use serde_json::{Value, json};
 use starling_protocol::extra_params::{self, ExtraParams};
 
 use super::field_policy::{ENGINE_INTERNAL_FIELDS, equals_json};
 use super::field_reader::FieldReader;
 use super::validate::{MAX_TOP_LOGPROBS, ValidationError, invalid_value};
+use crate::fallback::Fallback;
 use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
 use crate::postprocess::OutputOptions;
 use crate::preprocess::prompt_options::{PromptOptions, Truncation, TruncationSide};
 
 /// Enough for `allowed_token_ids` to list most of a vocabulary.
 const MAX_EXTRA_PARAM_BYTES: usize = 1 << 20;
+
+/// The fields of `nvext` that are also top-level fields.
+const NVEXT_SYNONYMS: [&str; 9] = [
+    "cache_salt",
+    "ignore_eos",
+    "top_k",
+    "min_p",
+    "repetition_penalty",
+    "guided_json",
+    "guided_regex",
+    "guided_choice",
+    "guided_grammar",
+];
+/// The fields of `nvext` that would change the response or its worker, with a hint each.
+const UNSUPPORTED_NVEXT_FIELDS: [(&str, &str); 9] = [
+    ("greed_sampling", ": set `temperature` to 0"),
+    ("use_raw_prompt", ": use /v1/completions"),
+    ("token_data", ": send the token IDs to /v1/completions"),
+    ("extra_fields", ""),
+    ("backend_instance_id", USE_ROUTING_HEADERS),
+    ("prefill_worker_id", USE_ROUTING_HEADERS),
+    ("decode_worker_id", USE_ROUTING_HEADERS),
+    ("dp_rank", USE_ROUTING_HEADERS),
+    ("routing_constraints", USE_ROUTING_HEADERS),
+];
+const USE_ROUTING_HEADERS: &str = ": use the routing headers";
 
 /// Parses the fields that change the prompt after tokenization.
 pub fn parse_prompt_options(fields: &mut FieldReader) -> Result<PromptOptions, ValidationError> {
@@ -64,14 +92,85 @@ pub fn parse_output_options(
     })
 }
 
-/// Takes Dynamo's `nvext` and returns the priority in its `agent_hints`, converted to vLLM's scale.
-/// Dynamo serves higher values first and does not limit them.
-pub fn parse_priority_hint(fields: &mut FieldReader) -> Result<Option<i32>, ValidationError> {
+/// Moves the members of a chat's `reasoning` object, which SGLang and OpenRouter take, and the budget
+/// in its `thinking` object, to the top-level fields that mean the same.
+pub fn adopt_reasoning_options(fields: &mut FieldReader) -> Result<(), ValidationError> {
+    const BUDGET: &str = "thinking_token_budget";
+    if fields.peek("thinking").is_object() {
+        let mut thinking = FieldReader::new("thinking", fields.peek("thinking").clone())?;
+        fields.adopt(BUDGET, &mut thinking, "budget_tokens")?;
+    }
+
+    let Some(mut reasoning) = fields.object("reasoning")? else {
+        return Ok(());
+    };
+    fields.adopt("reasoning_effort", &mut reasoning, "effort")?;
+    fields.adopt("thinking", &mut reasoning, "enabled")?;
+
+    // A budget alone turns reasoning on.
+    let has_switch =
+        !fields.peek("thinking").is_null() || !fields.peek("reasoning_effort").is_null();
+    let is_enabled = (!has_switch && !reasoning.peek("max_tokens").is_null()).then_some(true);
+    fields.adopt(BUDGET, &mut reasoning, "max_tokens")?;
+
+    let is_included = reasoning
+        .boolean("exclude")?
+        .map(|is_excluded| !is_excluded);
+    let implied = json!({"max_tokens": is_enabled, "exclude": is_included});
+    let mut implied = FieldReader::new("reasoning", implied)?;
+    fields.adopt("thinking", &mut implied, "max_tokens")?;
+    fields.adopt("include_reasoning", &mut implied, "exclude")?;
+    reasoning.finish(&[])
+}
+
+/// Removes the budgets in a chat's `thinking` and `reasoning` objects, for an engine that cannot
+/// enforce one. The APIs that define them treat them as targets. Returns whether there was any.
+pub(crate) fn drop_reasoning_budgets(body: &mut Value) -> bool {
+    let [in_thinking, in_reasoning] =
+        ["/thinking/budget_tokens", "/reasoning/max_tokens"].map(|pointer| {
+            let budget = body.pointer_mut(pointer).map(Value::take);
+            budget.is_some_and(|budget| !budget.is_null())
+        });
+
+    // A budget alone has turned reasoning on.
+    let switches = [
+        "/thinking",
+        "/reasoning_effort",
+        "/reasoning/effort",
+        "/reasoning/enabled",
+    ];
+    let is_unset = |pointer: &&str| body.pointer(pointer).is_none_or(Value::is_null);
+    if in_reasoning && switches.iter().all(is_unset) {
+        body["reasoning"]["enabled"] = true.into();
+    }
+
+    let had_budget = in_thinking || in_reasoning;
+    if had_budget {
+        Fallback::ThinkingBudgetDropped.record();
+    }
+    had_budget
+}
+
+/// Takes Dynamo's `nvext`, and moves its members to the top-level fields that mean the same.
+///
+/// Returns the priority in its `agent_hints`, converted to vLLM's scale. Dynamo serves higher values
+/// first and does not limit them.
+pub fn parse_nvext(fields: &mut FieldReader) -> Result<Option<i32>, ValidationError> {
     let Some(mut nvext) = fields.object("nvext")? else {
         return Ok(None);
     };
+    for name in NVEXT_SYNONYMS {
+        fields.adopt(name, &mut nvext, name)?;
+    }
+    fields.adopt("thinking_token_budget", &mut nvext, "max_thinking_tokens")?;
+    for (name, _) in UNSUPPORTED_NVEXT_FIELDS {
+        if *nvext.peek(name) == false {
+            nvext.take(name);
+        }
+    }
+
     let hints = nvext.object("agent_hints")?;
-    nvext.finish(&[])?;
+    nvext.finish(&UNSUPPORTED_NVEXT_FIELDS)?;
     let Some(mut hints) = hints else {
         return Ok(None);
     };

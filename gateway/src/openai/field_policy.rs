@@ -62,7 +62,16 @@ const UNSUPPORTED_FIELDS: &[(&str, &str, &str)] = &[
         r#""""#,
         ": write the model's fill-in-the-middle tokens in `prompt`",
     ),
+    (
+        "context_management",
+        "[]",
+        r#": send `truncation: "auto"` to /v1/responses"#,
+    ),
+    ("include[]", "[]", ""),
     // vLLM
+    ("return_token_offsets", "false", ""),
+    ("previous_input_messages", "[]", ": use `input`"),
+    ("enable_response_messages", "false", ""),
     (
         "use_beam_search",
         "false",
@@ -102,6 +111,19 @@ const UNSUPPORTED_FIELDS: &[(&str, &str, &str)] = &[
         " on this endpoint; use /generate",
     ),
     ("return_sampling_mask", "false", ""),
+    ("return_meta_info", "false", ""),
+    (
+        "return_input_ids_in_sglext",
+        "false",
+        ": use `return_token_ids`",
+    ),
+    (
+        "return_output_ids_in_sglext",
+        "false",
+        ": use `return_token_ids`",
+    ),
+    ("images_config", "{}", ""),
+    ("video_config", "{}", ""),
     ("watermark", "false", ""),
     // llama.cpp
     ("grammar", r#""""#, USE_STRUCTURED_OUTPUTS),

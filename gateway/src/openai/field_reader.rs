@@ -115,6 +115,23 @@ impl FieldReader {
             .filter(|value| !value.is_null())
     }
 
+    /// Moves `field` of the nested object `source` to this object's field `name`, which means the same.
+    pub fn adopt(
+        &mut self,
+        name: &str,
+        source: &mut Self,
+        field: &str,
+    ) -> Result<(), ValidationError> {
+        let Some(value) = source.take(field) else {
+            return Ok(());
+        };
+        if self.take(name).is_some_and(|own| own != value) {
+            return Err(source.invalid(field, format!("differs from `{name}`; send only one")));
+        }
+        self.map.insert(name.to_owned(), value);
+        Ok(())
+    }
+
     /// Takes the top-level `prompt` field.
     pub fn prompt(&mut self) -> Option<JsonNode> {
         self.prompt_at("prompt")

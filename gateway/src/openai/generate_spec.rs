@@ -1,9 +1,12 @@
 //! Converts a validated OpenAI request and its prompt tokens into a [`GenerateSpec`].
 
+use serde::Deserialize;
+use serde_json::Value;
 use starling_ids::TokenId;
+use starling_protocol::extra_params::TOKEN_ID_PARAMS;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{ModelCard, ModelVersion};
-use starling_protocol::sampling::{SamplingParams, StopParams};
+use starling_protocol::sampling::{OmittedParams, SamplingParams, StopParams};
 
 use super::request::CommonParams;
 use super::validate::{ValidationError, invalid_value};
@@ -34,11 +37,8 @@ pub fn build_spec(
 
     if card.processing.has_tokenizer() {
         check_token_ids(prompt_field, &prompt, card.vocab_size)?;
-        check_token_ids("stop_token_ids", &params.stop_token_ids, card.vocab_size)?;
-        for (id, _) in &params.logit_bias {
-            check_token_ids("logit_bias", &[*id], card.vocab_size)?;
-        }
     }
+    check_param_ids(params, card)?;
 
     let limit = params.max_tokens.unwrap_or(params.default_max_tokens);
     let max_tokens = limit.min(remaining_context as u32);
@@ -81,6 +81,7 @@ pub fn build_spec(
             prompt_logprobs: params.output.engine_prompt_logprobs(),
             extra: params.extra.clone(),
             routed_experts: params.output.routed_experts,
+            omitted: OmittedParams::default(),
         },
         stop: StopParams {
             max_tokens: max_tokens.max(1),
@@ -94,6 +95,36 @@ pub fn build_spec(
         codec: Default::default(),
         media: Vec::new(),
     })
+}
+
+/// Checks the token IDs in the sampling parameters, if the vocabulary is known.
+pub(crate) fn check_param_ids(
+    params: &CommonParams,
+    card: &ModelCard,
+) -> Result<(), ValidationError> {
+    if !card.has_vocabulary() {
+        return Ok(());
+    }
+
+    check_token_ids("stop_token_ids", &params.stop_token_ids, card.vocab_size)?;
+    for (id, _) in &params.logit_bias {
+        check_token_ids("logit_bias", &[*id], card.vocab_size)?;
+    }
+    let mut lists = params.extra.values(TOKEN_ID_PARAMS);
+    lists.try_for_each(|(name, list)| check_token_list(name, &list, card.vocab_size))
+}
+
+/// Like [`check_token_ids`], for a field that is still JSON.
+pub(crate) fn check_token_list(
+    param: &str,
+    list: &Value,
+    vocab_size: u32,
+) -> Result<(), ValidationError> {
+    let ids = Vec::<TokenId>::deserialize(list).map_err(|_| {
+        let rule = format!("must list token IDs of this model's vocabulary of {vocab_size} tokens");
+        invalid_value(param, rule)
+    })?;
+    check_token_ids(param, &ids, vocab_size)
 }
 
 /// Checks that the IDs in the field `param` are in the vocabulary.

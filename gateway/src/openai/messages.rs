@@ -65,6 +65,51 @@ pub(crate) fn argument_texts(messages: Option<&Value>) -> Vec<String> {
         .collect()
 }
 
+/// The tools that system and developer messages declare.
+#[derive(Debug, Default)]
+pub(crate) struct MessageTools {
+    /// Each definition with its path in the request.
+    pub(crate) definitions: Vec<(String, Value)>,
+    /// The indices of the messages that hold nothing else, in ascending order.
+    bare_messages: Vec<usize>,
+}
+
+impl MessageTools {
+    /// Takes the tools out of a request's `messages`.
+    pub(crate) fn take(messages: Option<&mut Value>) -> Result<Self, ValidationError> {
+        let mut taken = Self::default();
+        let messages = messages.and_then(Value::as_array_mut).into_iter().flatten();
+        for (index, message) in messages.enumerate() {
+            let is_instruction = matches!(message["role"].as_str(), Some("system" | "developer"));
+            if !is_instruction || message["tools"].is_null() {
+                continue;
+            }
+
+            let param = format!("messages[{index}].tools");
+            let tools = match message["tools"].take() {
+                Value::Array(tools) => tools.into_iter().enumerate(),
+                other => return Err(type_error(&param, "a list", &other)),
+            };
+            let paths = tools.map(|(position, tool)| (format!("{param}[{position}]"), tool));
+            taken.definitions.extend(paths);
+
+            if message["content"].is_null() || message["content"] == "" {
+                message["content"] = "".into();
+                taken.bare_messages.push(index);
+            }
+        }
+        Ok(taken)
+    }
+
+    /// Removes the messages that only declared tools, unless there are no others.
+    pub(crate) fn remove_bare(&self, messages: &mut Vec<Value>) {
+        if self.bare_messages.len() < messages.len() {
+            let mut are_kept = (0..).map(|index| self.bare_messages.binary_search(&index).is_err());
+            messages.retain(|_| are_kept.next() == Some(true));
+        }
+    }
+}
+
 /// Validates `messages`. Each returned object has `role`, `content` (string or null) and, if
 /// present, `name`, `tool_calls`, `tool_call_id` and `reasoning_content`. Content with media or
 /// several texts stays a list of parts.
@@ -135,7 +180,7 @@ fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value
     fields.finish(&[
         ("audio", ": send the transcript as `content`"),
         ("function_call", ": use `tool_calls`"),
-        ("tools", ": use the top-level `tools`"),
+        ("tools", " in this message: use the top-level `tools`"),
     ])?;
     Ok(Value::Object(normalized))
 }

@@ -9,7 +9,8 @@ use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::structured_output::StructuredOutput;
 
 use super::extensions::{
-    parse_extra_params, parse_output_options, parse_priority_hint, parse_prompt_options,
+    adopt_reasoning_options, parse_extra_params, parse_nvext, parse_output_options,
+    parse_prompt_options,
 };
 use super::field_reader::{FieldReader, type_error};
 use super::json_parser::{JsonNode, ValueBudget, heap_bytes};
@@ -233,9 +234,11 @@ impl ChatRequest {
         limits: &RequestLimits,
         value_budget: &ValueBudget,
     ) -> Result<Self, ValidationError> {
-        let messages = fields.take("messages");
+        let mut messages = fields.take("messages");
+        let added_tools = messages::MessageTools::take(messages.as_mut())?;
         let argument_texts = messages::argument_texts(messages.as_ref());
-        let messages = messages::parse_messages(messages, limits.max_messages, value_budget)?;
+        let mut messages = messages::parse_messages(messages, limits.max_messages, value_budget)?;
+        added_tools.remove_bare(&mut messages);
 
         let token_limit = parse_token_limit(&mut fields, "max_tokens", 1)?;
         // `max_completion_tokens` takes precedence.
@@ -249,7 +252,8 @@ impl ChatRequest {
         }
         let logprobs = logprobs_enabled.then_some(top_logprobs.unwrap_or(0) as u8);
 
-        let tools = tools::parse_tools(&mut fields, limits.max_tools)?;
+        let tools = tools::parse_tools(&mut fields, added_tools.definitions, limits.max_tools)?;
+        adopt_reasoning_options(&mut fields)?;
         let effort_variables = list_effort_variables(&fields);
         let template_kwargs = parse_template_kwargs(&mut fields)?;
         let prompt_end = parse_prompt_end(&mut fields)?;
@@ -345,6 +349,7 @@ fn parse_common_params(
     max_tokens: Option<u32>,
     logprobs: Option<u8>,
 ) -> Result<CommonParams, ValidationError> {
+    let priority_hint = parse_nvext(fields)?;
     let best_of = fields.integer("best_of", 1, i64::from(MAX_CHOICES))?;
     let choices = fields.integer("n", 1, i64::from(MAX_CHOICES))?.unwrap_or(1);
     if best_of.is_some_and(|count| count != choices) {
@@ -400,7 +405,7 @@ fn parse_common_params(
         priority: fields
             .integer("priority", i64::from(MIN_PRIORITY), i64::from(MAX_PRIORITY))?
             .map(|priority| priority as i32),
-        priority_hint: parse_priority_hint(fields)?,
+        priority_hint,
         session: fields
             .take("prompt_cache_key")
             .and_then(|key| session::normalize_name(key.as_str()?.as_bytes())),

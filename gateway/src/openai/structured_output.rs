@@ -7,7 +7,8 @@ use serde_json::Value;
 use starling_protocol::generate::{GenerateError, STRUCTURED_OUTPUT_PARAM};
 use starling_protocol::structured_output::schema::{self, Enforcement, JsonSchema};
 use starling_protocol::structured_output::{
-    Format, StructuredOutput, StructuredOutputError, ValueSyntax,
+    Format, MAX_CONSTRAINT_BYTES, StructuredOutput, StructuredOutputError, ValueSyntax,
+    conjunction, format_pattern,
 };
 
 use super::field_reader::{FieldReader, type_error};
@@ -215,6 +216,11 @@ fn parse_constraint(
             .transpose()?
             .map(|mut parsed| {
                 schema::remove_unreachable_bounds(&mut parsed);
+                format_pattern::remove_replaced_formats(&mut parsed);
+                // A larger schema is rejected below, and the search is not linear.
+                if parsed.to_string().len() <= MAX_CONSTRAINT_BYTES {
+                    conjunction::require_tags(&mut parsed);
+                }
                 StructuredOutput::Schema(parsed.to_string())
             }),
         ConstraintKind::Regex => fields.string(key)?.map(StructuredOutput::Regex),

@@ -104,16 +104,30 @@ impl ToolParams {
 
 /// Parses `tools`, `tool_choice` and `parallel_tool_calls`. With `tool_choice: none` the tools are
 /// dropped, because the model would otherwise emit calls as text.
-pub fn parse_tools(fields: &mut FieldReader, max: usize) -> Result<ToolParams, ValidationError> {
+///
+/// `added` holds the paths and definitions of the tools that messages declare. Each replaces an
+/// earlier tool of its name.
+pub fn parse_tools(
+    fields: &mut FieldReader,
+    added: Vec<(String, Value)>,
+    max: usize,
+) -> Result<ToolParams, ValidationError> {
     let items = fields.list("tools")?.unwrap_or_default();
-    let count = items.len();
+    let count = items.len() + added.len();
     if count > max {
         let rule = format!("may contain at most {max} tools (--max-tools), not {count}");
         return Err(invalid_value("tools", rule));
     }
 
     let parse_item = |(index, item)| parse_tool(&format!("tools[{index}]"), item);
-    let mut tools: Vec<_> = (0..).zip(items).map(parse_item).collect::<Result<_, _>>()?;
+    let mut tools: Vec<ParsedTool> = (0..).zip(items).map(parse_item).collect::<Result<_, _>>()?;
+    for (param, item) in added {
+        let parsed = parse_tool(&param, item)?;
+        match tools.iter_mut().find(|it| it.tool.name == parsed.tool.name) {
+            Some(earlier) => *earlier = parsed,
+            None => tools.push(parsed),
+        }
+    }
 
     let parallel = fields.boolean("parallel_tool_calls")?.unwrap_or(true);
     let choice = parse_tool_choice(fields.take("tool_choice"), &mut tools)?;
@@ -276,7 +290,7 @@ mod tests {
 
     fn parse_tools(body: Value) -> Result<ToolParams, ValidationError> {
         let mut fields = FieldReader::new("", body)?;
-        let tools = super::parse_tools(&mut fields, 16)?;
+        let tools = super::parse_tools(&mut fields, Vec::new(), 16)?;
         fields.finish(&[])?;
         Ok(tools)
     }

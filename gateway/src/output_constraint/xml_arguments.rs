@@ -5,7 +5,7 @@ use starling_protocol::structured_output::schema::{
     self, Enforcement, JsonSchema, unsupported_keyword,
 };
 use starling_protocol::structured_output::{
-    Format, MAX_CONSTRAINT_BYTES, StructuredOutputError, ValueSyntax,
+    Format, MAX_CONSTRAINT_BYTES, StructuredOutputError, ValueSyntax, conjunction,
 };
 
 use super::call_syntax::XmlSyntax;
@@ -59,7 +59,7 @@ impl<'a> ElementBuilder<'a> {
         if depth > MAX_DEPTH {
             return Err(unsupported_keyword("$ref"));
         }
-        if let Some(keyword) = schema::intersection_keyword(schema) {
+        if let Some(keyword) = conjunction::find_keyword(self.root, schema) {
             self.enforcement.allow_unenforced(keyword)?;
         }
         let reference = schema["$ref"].as_str();

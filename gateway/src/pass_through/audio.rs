@@ -95,6 +95,7 @@ impl FormField {
 pub(crate) struct AudioRequest {
     pub(crate) model: String,
     pub(crate) is_streaming: bool,
+    pub(crate) cache_salt: Option<String>,
     request: PassThroughRequest,
 }
 
@@ -114,6 +115,7 @@ impl AudioRequest {
         let model = require("model")?.text()?.to_owned();
         let file = require("file")?;
         let is_streaming = find("stream").map_or(Ok(false), FormField::boolean)?;
+        let cache_salt = find("cache_salt").map(FormField::text).transpose()?;
 
         let boundary = derive_boundary(&fields);
         let mut form = FormWriter::new(&boundary);
@@ -125,7 +127,7 @@ impl AudioRequest {
 
         for field in &fields {
             match field.name.as_str() {
-                "model" | "file" | "stream" => {}
+                "model" | "file" | "stream" | "cache_salt" => {}
                 name if STANDARD_FIELDS.contains(&name) => form.add_text(name, field.text()?),
                 name if EXTENSION_FIELDS.contains(&name) => {
                     form.add_text(name, field.text()?);
@@ -153,6 +155,7 @@ impl AudioRequest {
         Ok(Self {
             model,
             is_streaming,
+            cache_salt: cache_salt.map(str::to_owned),
             request,
         })
     }

@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 use starling_protocol::structured_output::schema::{self, Enforcement, JsonSchema};
 use starling_protocol::structured_output::{
-    Format, StructuredOutput, StructuredOutputError, ValueSyntax, validate_unenforced,
+    Format, StructuredOutput, StructuredOutputError, ValueSyntax, conjunction, format_pattern,
+    validate_unenforced, xgrammar,
 };
 
 use crate::fallback::Fallback;
@@ -36,6 +37,10 @@ pub(super) fn write_constraint(
         )
     };
 
+    check_keywords(param, |schema| {
+        xgrammar::check_strict_or_defer(schema).map(drop)
+    })?;
+
     let is_standard = param.field.starts_with("response_format");
     let options = match &param.constraint {
         StructuredOutput::Tag(tag) => {
@@ -55,6 +60,23 @@ pub(super) fn write_constraint(
         StructuredOutput::Grammar(text) => json!({"grammar": text}),
     };
     Ok(("structured_outputs", options))
+}
+
+/// Fails if XGrammar would ignore a keyword of `param`, for an engine that may use no other backend.
+pub(crate) fn check_for_xgrammar(param: &StructuredOutputParam) -> Result<(), ValidationError> {
+    check_keywords(param, xgrammar::check_strict)
+}
+
+fn check_keywords(
+    param: &StructuredOutputParam,
+    check_schema: fn(&Value) -> Result<(), StructuredOutputError>,
+) -> Result<(), ValidationError> {
+    let result = match &param.constraint {
+        StructuredOutput::Schema(text) => check_schema(&text.parse::<Value>().unwrap_or_default()),
+        StructuredOutput::Grammar(text) => xgrammar::check_grammar(text),
+        _ => Ok(()),
+    };
+    result.map_err(|error| unenforceable(param.field, &error))
 }
 
 /// Returns the definitions of the tools that the model sees.
@@ -110,8 +132,10 @@ fn limit_enforced(parameters: &mut Value, is_strict: bool) -> Result<(), Structu
 
     schema::remove_unreachable_bounds(parameters);
     if is_strict {
-        schema::reduce(parameters, parameters, Enforcement::Strict)?;
-        return check(parameters);
+        format_pattern::remove_replaced_formats(parameters);
+        check(parameters)?;
+        conjunction::require_tags(parameters);
+        return xgrammar::check_strict(parameters);
     }
     relax_to_fit(parameters, check)
 }

@@ -7,7 +7,8 @@ use std::sync::LazyLock;
 
 use serde_json::{Map, Value, json};
 use starling_protocol::extra_params::{ParamTable, all_params};
-use starling_protocol::pass_through::{EngineApi, NAMED_TOOL_CHOICE};
+use starling_protocol::model::ModelCard;
+use starling_protocol::pass_through::{EngineApi, NAMED_TOOL_CHOICE, UNCHECKED_TOKEN_IDS};
 
 use super::constraints::{write_constraint, write_tools};
 use crate::RequestLimits;
@@ -15,6 +16,7 @@ use crate::limits::MAX_TEXT_BYTES;
 use crate::openai::extensions::parse_prompt_options;
 use crate::openai::field_policy::{count_ignored, equals_json};
 use crate::openai::field_reader::FieldReader;
+use crate::openai::generate_spec::{check_param_ids, check_token_ids, check_token_list};
 use crate::openai::json_parser::{ValueBudget, heap_bytes};
 use crate::openai::media_parts::parse_processor_options;
 use crate::openai::messages::{argument_texts, has_media, parse_messages};
@@ -24,6 +26,7 @@ use crate::openai::template_params::{parse_prompt_end, parse_template_kwargs};
 use crate::openai::tokenize::{TokenizerInput, TokenizerRequest};
 use crate::openai::tools::{ToolChoice, ToolParams};
 use crate::openai::validate::{ValidationError, invalid_value};
+use crate::preprocess::neutralizer::Neutralizer;
 use crate::preprocess::prompt_options::{PromptOptions, Truncation, TruncationSide};
 use crate::preprocess::{ModelTokenizer, PromptEnd};
 
@@ -79,6 +82,23 @@ pub(crate) struct ForwardedRequest {
     /// Empty for a chat.
     pub(super) prompts: Vec<PromptInput>,
     pub(super) params: CommonParams,
+}
+
+impl ForwardedRequest {
+    /// Checks the token IDs of the prompts and the parameters against the model's vocabulary.
+    pub(super) fn check_vocabulary(&mut self, card: &ModelCard) -> Result<(), ValidationError> {
+        for prompt in &self.prompts {
+            let PromptInput::Tokens(ids) = prompt else {
+                continue;
+            };
+            if !card.has_vocabulary() {
+                self.fields.extensions.push(UNCHECKED_TOKEN_IDS.to_owned());
+                break;
+            }
+            check_token_ids("prompt", ids, card.vocab_size)?;
+        }
+        check_param_ids(&self.params, card)
+    }
 }
 
 impl TryFrom<ChatRequest> for ForwardedRequest {
@@ -204,6 +224,41 @@ impl ForwardedFields {
             param: param.unwrap_or("prompt"),
             limit: MAX_TEXT_BYTES,
         })
+    }
+
+    /// Checks the token IDs of a pooling or detokenization request against the model's vocabulary.
+    pub(super) fn check_vocabulary(&mut self, card: &ModelCard) -> Result<(), ValidationError> {
+        for name in ["input", "tokens"] {
+            let Some(value) = self.members.get(name) else {
+                continue;
+            };
+            let batch = value.as_array().into_iter().flatten();
+            for ids in batch.chain([value]).filter(|list| list[0].is_number()) {
+                if !card.has_vocabulary() {
+                    self.extensions.push(UNCHECKED_TOKEN_IDS.to_owned());
+                    break;
+                }
+                check_token_list(name, ids, card.vocab_size)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Neutralizes the control tokens in all that a chat template may write into the prompt.
+    pub(super) fn neutralize(&mut self, neutralizer: &mut Neutralizer) {
+        for (name, value) in &mut self.members {
+            match (name.as_str(), value) {
+                ("messages", Value::Array(messages)) => {
+                    for message in messages {
+                        neutralizer.neutralize_message(message);
+                    }
+                }
+                ("tools" | "tool_choice" | "chat_template_kwargs" | "reasoning_effort", value) => {
+                    neutralizer.neutralize(value);
+                }
+                _ => {}
+            }
+        }
     }
 
     /// Fits the template variables to the model's chat template, which the engine will render.

@@ -1,7 +1,7 @@
 //! Pass-through: requests that an engine renders, tokenizes and parses itself.
 
 pub(crate) mod audio;
-mod constraints;
+pub(crate) mod constraints;
 pub(crate) mod fields;
 mod preprocess;
 pub(crate) mod request;

@@ -3,7 +3,9 @@
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ServedModel;
 use starling_protocol::pass_through::ProcessingMode;
+use starling_protocol::structured_output::schema::names_unsupported_keyword;
 
+use super::constraints::check_for_xgrammar;
 use super::fields::ForwardedRequest;
 use super::request::{body_bytes, build_generation_specs};
 use crate::admission::AdmissionPermit;
@@ -12,6 +14,7 @@ use crate::openai::completion_writer::CompletionKind;
 use crate::openai::validate::{ValidationError, invalid_value};
 use crate::postprocess::MessageParserConfig;
 use crate::preprocess::PromptError;
+use crate::preprocess::neutralizer::Neutralizer;
 use crate::preprocessed::PreprocessedRequest;
 use crate::state::AppState;
 
@@ -32,6 +35,12 @@ pub(crate) fn should_fall_back(mode: ProcessingMode, error: &RequestError) -> bo
                     | UnsupportedReasoningFormat
                     | UnsupportedToolFormat
             )
+        }
+        // The engine's chat endpoint would ignore the keyword.
+        RequestError::Generate(GenerateError::Invalid { message, .. })
+            if names_unsupported_keyword(message) =>
+        {
+            false
         }
         // The worker rejected a constraint that the engine's chat endpoint may support. Every
         // engine accepts `response_format` and tools, and vLLM can apply a Lark grammar after
@@ -68,6 +77,10 @@ pub(crate) async fn preprocess(
         CompletionKind::Chat => "messages",
         CompletionKind::Text => "prompt",
     };
+    let mut neutralizer = match kind {
+        CompletionKind::Chat => app.tokenizers.get_neutralizer(&*app.backend, &card).await?,
+        CompletionKind::Text => Neutralizer::default(),
+    };
     let tokenizer = app.tokenizers.get_with_engine_template(model);
 
     let codec = model.codec;
@@ -76,12 +89,18 @@ pub(crate) async fn preprocess(
     let job = move || {
         let mut request: ForwardedRequest = request.try_into()?;
         request.fields.check_text_size(cost)?;
+        request.check_vocabulary(&card)?;
+        // Nothing shows whether the engine's parsers put the schema into a structural tag.
+        if let Some(param) = &request.params.structured_output {
+            check_for_xgrammar(param)?;
+        }
         if let Some(tokenizer) = tokenizer {
             request.fields.fit_template_kwargs(&tokenizer);
         }
         if codec.refuses_template_kwargs {
             request.fields.remove_derived_kwargs();
         }
+        request.fields.neutralize(&mut neutralizer);
         build_generation_specs(&mut request, &card, &limits, rand::random())
             .map(|specs| (specs, request.params))
     };

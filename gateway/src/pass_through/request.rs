@@ -15,12 +15,14 @@ use super::fields::{ForwardedFields, ForwardedRequest};
 use super::routing_key::RoutingKey;
 use crate::fallback::Fallback;
 use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
+use crate::openai::extensions::parse_nvext;
 use crate::openai::field_reader::FieldReader;
 use crate::openai::json_parser::{ValueBudget, heap_bytes};
 use crate::openai::request::{ChatRequest, CommonParams, PromptInput, parse_model};
 use crate::openai::tokenize::TokenizerRequest;
 use crate::openai::validate::{ValidationError, invalid_value};
 use crate::preprocess::ModelTokenizer;
+use crate::preprocess::neutralizer::Neutralizer;
 use crate::{Limits, RequestLimits};
 
 /// The optional features that make up a request's shape, as on the token path.
@@ -161,6 +163,7 @@ impl UnaryRequest {
     ) -> Result<Self, ValidationError> {
         let budget = ValueBudget::new(limits.max_json_values);
         let mut reader = FieldReader::parse(body, &budget)?;
+        parse_nvext(&mut reader)?;
         let priority = reader.integer("priority", MIN_PRIORITY.into(), MAX_PRIORITY.into())?;
         let request = Self {
             api,
@@ -185,21 +188,30 @@ impl UnaryRequest {
         mut self,
         card: &ModelCard,
         tokenizer: Option<&ModelTokenizer>,
-    ) -> GenerateSpec {
+        mut neutralizer: Neutralizer,
+    ) -> Result<GenerateSpec, ValidationError> {
+        self.fields.check_vocabulary(card)?;
         if let Some(tokenizer) = tokenizer {
             self.fields.fit_template_kwargs(tokenizer);
         }
+        self.fields.neutralize(&mut neutralizer);
 
         let body = serialize(&self.fields);
         if self.api.is_tokenization() {
             // The model does not run, so there is nothing to cache or to charge.
-            return build_spec(self.api, &self.fields, body, RoutingKey::new(0), card);
+            return Ok(build_spec(
+                self.api,
+                &self.fields,
+                body,
+                RoutingKey::new(0),
+                card,
+            ));
         }
         let key = build_key(&self.fields, card);
-        GenerateSpec {
+        Ok(GenerateSpec {
             cache_salt: self.cache_salt,
             ..build_spec(self.api, &self.fields, body, key, card)
-        }
+        })
     }
 }
 
@@ -222,6 +234,7 @@ pub(crate) fn build_render_spec(
     card: &ModelCard,
     codec: &CodecReport,
     tokenizer: Option<&ModelTokenizer>,
+    neutralizer: &mut Neutralizer,
 ) -> Result<(GenerateSpec, CommonParams), ValidationError> {
     let effort_variables = std::mem::take(&mut chat.effort_variables);
     let ForwardedRequest {
@@ -236,6 +249,7 @@ pub(crate) fn build_render_spec(
     if codec.refuses_template_kwargs {
         fields.remove_derived_kwargs();
     }
+    fields.neutralize(neutralizer);
     // The engine would reject a limit that exceeds the remaining context, which the gateway lowers.
     if params.prompt.truncation.is_some() {
         fields.insert("max_tokens", params.max_tokens);

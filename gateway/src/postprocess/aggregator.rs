@@ -34,8 +34,9 @@ pub enum FrameError {
     /// The choice ended without the required routed experts.
     #[error("the engine did not return routed experts")]
     MissingRoutedExperts,
-    /// A tool call exceeds its parser's nesting limit.
-    #[error("the model generated a tool call that cannot be parsed; retry the request")]
+    /// A tool call exceeds its parser's nesting limit, or a streamed one has invalid arguments.
+    /// opencode retries on the last words of the message.
+    #[error("the model generated a tool call that cannot be parsed; retry your request")]
     MalformedToolCall,
     /// The engine that resumed a request parses its earlier output differently.
     #[error(

@@ -1,5 +1,6 @@
 //! Incremental output of one choice: text, reasoning, tool calls, logprobs and finish reason.
 
+use serde::de::IgnoredAny;
 use starling_ids::TokenId;
 use starling_protocol::pass_through::{TextLogprob, ToolCallChunk};
 use starling_protocol::sampling::SampledToken;
@@ -49,6 +50,8 @@ pub struct ChoiceDelta {
     pub reasoning: String,
     /// Tool call updates in output order.
     pub tool_calls: Vec<ToolCallChunk>,
+    /// Whether a call has ended with invalid arguments, although no limit or stop string cut it.
+    pub has_malformed_call: bool,
     /// Logprobs of the emitted tokens, if requested.
     pub logprobs: Vec<LogprobEntry>,
     /// Set in the last delta of the choice.
@@ -71,6 +74,7 @@ impl ChoiceDelta {
         self.text.clear();
         self.reasoning.clear();
         self.tool_calls.clear();
+        self.has_malformed_call = false;
         self.logprobs.clear();
         self.finish_reason = None;
         self.stop_reason = None;
@@ -86,6 +90,12 @@ impl ChoiceDelta {
             self.text.is_empty() && self.reasoning.is_empty() && self.tool_calls.is_empty();
         let no_details =
             self.logprobs.is_empty() && self.token_ids.is_empty() && self.prompt.is_none();
-        no_content && no_details && self.finish_reason.is_none() && !self.is_restart
+        let no_event = self.finish_reason.is_none() && !self.is_restart && !self.has_malformed_call;
+        no_content && no_details && no_event
     }
+}
+
+/// Whether the arguments of a call are a JSON object. Those of a cut or malformed call are not.
+pub(crate) fn are_arguments_whole(arguments: &str) -> bool {
+    arguments.trim_start().starts_with('{') && serde_json::from_str::<IgnoredAny>(arguments).is_ok()
 }

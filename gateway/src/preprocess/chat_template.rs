@@ -11,12 +11,13 @@ mod sandbox;
 mod source_limits;
 mod text_parts;
 
+use itertools::Itertools;
 use minijinja::value::Serde;
 use minijinja::{Environment, Error, ErrorKind, Value, context};
 use serde_json::json;
 use starling_protocol::tokenizer::TokenizerBundle;
 
-use self::message_format::MessageFormat;
+use self::message_format::{MessageFormat, PROBE_TEXT, has_literal};
 use self::sandbox::Program;
 pub use self::sandbox::STACK_BYTES;
 use super::{Conversation, PromptEnd, PromptError, WorkBudget};
@@ -27,6 +28,8 @@ use crate::limits::MAX_TEXT_BYTES;
 const MAX_OUTPUT_BYTES: usize = 2 * MAX_TEXT_BYTES + (1 << 20);
 /// Loading a model renders dozens of short conversations, which take a few thousand units each.
 const MAX_PROBE_FUEL: u64 = 200_000;
+/// The roles that the gateway adapts to each template.
+const STANDARD_ROLES: [&str; 5] = ["system", "developer", "user", "assistant", "tool"];
 
 /// Bounds on one rendering.
 #[derive(Debug, Clone, Copy)]
@@ -57,6 +60,7 @@ impl Default for TemplateLimits {
 struct Variant {
     program: Program,
     format: MessageFormat,
+    source: String,
 }
 
 /// Renders the programs of one model.
@@ -170,6 +174,40 @@ impl ChatTemplate {
             .adapt_roles(&mut conversation.messages);
     }
 
+    /// Rejects a role whose messages the template would omit. A role that the template names is
+    /// accepted anyway, because it may be a switch, like Granite's `control`.
+    pub fn check_roles(
+        &self,
+        conversation: &Conversation,
+        budget: &WorkBudget,
+    ) -> Result<(), PromptError> {
+        let Variant {
+            program,
+            format,
+            source,
+        } = self.select(conversation);
+        let messages = conversation.messages.iter();
+        let roles = messages.filter_map(|message| message["role"].as_str());
+
+        for role in roles.filter(|role| !STANDARD_ROLES.contains(role)).unique() {
+            budget.check()?;
+            let probe = Conversation {
+                messages: vec![
+                    json!({"role": "user", "content": "text"}),
+                    json!({"role": role, "content": PROBE_TEXT}),
+                ],
+                ..Conversation::default()
+            };
+            let prompt = self.renderer.render(program, format, &probe, 0, budget);
+            if prompt.is_ok_and(|text| !text.contains(PROBE_TEXT)) && !has_literal(source, role) {
+                let known = STANDARD_ROLES.join(", ");
+                let reason = format!("it does not know the role {role:?}; use one of {known}");
+                return Err(PromptError::Rejected(reason));
+            }
+        }
+        Ok(())
+    }
+
     /// Renders a conversation. `unix_s` is the time that `strftime_now` formats, in UTC.
     pub fn render(
         &self,
@@ -177,14 +215,18 @@ impl ChatTemplate {
         unix_s: i64,
         budget: &WorkBudget,
     ) -> Result<String, PromptError> {
-        let Variant { program, format } = self.select(conversation);
+        let Variant {
+            program, format, ..
+        } = self.select(conversation);
         self.renderer
             .render(program, format, conversation, unix_s, budget)
     }
 
     /// Renders a conversation that tests the template while the model loads.
     pub(super) fn render_probe(&self, conversation: &Conversation) -> Result<String, PromptError> {
-        let Variant { program, format } = self.select(conversation);
+        let Variant {
+            program, format, ..
+        } = self.select(conversation);
         self.probe_renderer
             .render(program, format, conversation, 0, &self.probe_budget)
     }
@@ -201,7 +243,11 @@ impl Renderer {
             };
             self.render(&program, format, &probe, 0, budget).ok()
         });
-        Ok(Variant { program, format })
+        Ok(Variant {
+            program,
+            format,
+            source: source.to_owned(),
+        })
     }
 
     fn render(

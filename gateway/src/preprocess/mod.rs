@@ -4,6 +4,7 @@ pub mod chat_template;
 mod chunking;
 mod history_rules;
 mod media_parts;
+pub(crate) mod neutralizer;
 pub mod parser_selection;
 pub mod pretokenizer;
 pub mod prompt_end;

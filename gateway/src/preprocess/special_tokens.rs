@@ -11,6 +11,7 @@ use std::ops::Range;
 use aho_corasick::{AhoCorasick, MatchKind};
 use serde_json::Value as Json;
 use starling_ids::TokenId;
+use starling_protocol::control_tokens::is_control_token;
 use tokenizers::Tokenizer;
 
 use super::PromptError;
@@ -21,6 +22,10 @@ const PLACEHOLDER_RANGE: std::ops::Range<u32> = 0xF_0000..0xF_FFFE;
 /// Whether `c` may stand for an escaped special token, which a template must not rewrite.
 pub(super) fn is_placeholder(c: char) -> bool {
     PLACEHOLDER_RANGE.contains(&u32::from(c))
+}
+
+pub(super) fn is_control(token: &tokenizers::AddedToken) -> bool {
+    is_control_token(&token.content, token.special)
 }
 
 /// An entry of the tokenizer's `added_tokens`.
@@ -54,14 +59,14 @@ pub enum Segment<'a> {
 }
 
 impl AddedTokenMatcher {
-    /// Builds a matcher for the special tokens.
+    /// Builds a matcher for the special tokens, and for the control tokens not declared as such.
     pub fn special(tokenizer: &Tokenizer) -> Result<Self, PromptError> {
-        Self::build(tokenizer, |token| token.special)
+        Self::build(tokenizer, is_control)
     }
 
-    /// Builds a matcher for the added tokens that are not special.
+    /// Builds a matcher for the other added tokens.
     pub fn non_special(tokenizer: &Tokenizer) -> Result<Self, PromptError> {
-        Self::build(tokenizer, |token| !token.special)
+        Self::build(tokenizer, |token| !is_control(token))
     }
 
     /// Builds a matcher for the added tokens that are matched before normalization.
@@ -236,7 +241,7 @@ fn replace_all(
 }
 
 /// Whether any string or key in `value` satisfies `predicate`.
-pub(crate) fn any_string(value: &Json, predicate: &impl Fn(&str) -> bool) -> bool {
+pub(super) fn any_string(value: &Json, predicate: &impl Fn(&str) -> bool) -> bool {
     match value {
         Json::String(text) => predicate(text),
         Json::Array(items) => items.iter().any(|item| any_string(item, predicate)),
@@ -247,7 +252,7 @@ pub(crate) fn any_string(value: &Json, predicate: &impl Fn(&str) -> bool) -> boo
     }
 }
 
-fn for_each_string(value: &mut Json, visit: &mut impl FnMut(&mut String)) {
+pub(super) fn for_each_string(value: &mut Json, visit: &mut impl FnMut(&mut String)) {
     match value {
         Json::String(text) => visit(text),
         Json::Array(items) => items

@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::{Arc, OnceLock};
 
 use starling_ids::TokenId;
+use starling_protocol::control_tokens::ControlTokens;
 use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::tokenizer::TokenizerBundle;
 use tokenizers::pre_tokenizers::metaspace::PrependScheme;
@@ -15,7 +16,7 @@ use super::media_parts::MediaParts;
 use super::parser_selection::ParserSelection;
 use super::pretokenizer::CachedBpeEncoder;
 use super::reasoning_effort::EffortMapping;
-use super::special_tokens::{AddedTokenMatcher, Segment, TokenEscaper};
+use super::special_tokens::{AddedTokenMatcher, Segment, TokenEscaper, is_control};
 use super::template_capabilities::TemplateCapabilities;
 use super::tokenization_cache::{CacheKey, TokenizationCache};
 use super::{ChatPrompt, Conversation, PromptError, WorkBudget, tokenizer_limits};
@@ -53,10 +54,11 @@ const USUAL_EXPANSION: usize = 3;
 pub struct ModelTokenizer {
     tokenizer: Tokenizer,
     /// A lazily created copy that encodes special tokens as ordinary text.
-    plain_tokenizer: OnceLock<Tokenizer>,
+    plain_tokenizer: OnceLock<Result<Tokenizer, PromptError>>,
     /// `plain_tokenizer` without Metaspace's `first` prefix, for text after a special token.
-    unprefixed_tokenizer: OnceLock<Tokenizer>,
+    unprefixed_tokenizer: OnceLock<Result<Tokenizer, PromptError>>,
     special_tokens: AddedTokenMatcher,
+    control_tokens: ControlTokens,
     /// Non-special added tokens. Text that contains one bypasses `fast_encoder`.
     added_tokens: AddedTokenMatcher,
     /// Fast path for the text between special tokens, if supported.
@@ -129,6 +131,7 @@ impl ModelTokenizer {
             .map(|(template, source)| TemplateCapabilities::probe(template, source));
 
         let decoder = TokenDecoder::new(&tokenizer);
+        let added = tokenizer.get_added_tokens_decoder().into_values();
         Ok(Self {
             capabilities,
             efforts: template
@@ -143,6 +146,7 @@ impl ModelTokenizer {
                 .collect(),
             parsers: ParserSelection::new(bundle, capabilities.and_then(|probed| probed.format))?,
             special_tokens: AddedTokenMatcher::special(&tokenizer)?,
+            control_tokens: ControlTokens::new(added.map(|token| (token.content, token.special))),
             added_tokens: AddedTokenMatcher::non_special(&tokenizer)?,
             fast_encoder: if can_split_at_special_tokens(&tokenizer) {
                 CachedBpeEncoder::new(&tokenizer)
@@ -183,6 +187,10 @@ impl ModelTokenizer {
     /// Returns the token-to-bytes decoder.
     pub fn decoder(&self) -> &Arc<TokenDecoder> {
         &self.decoder
+    }
+
+    pub(crate) fn control_tokens(&self) -> &ControlTokens {
+        &self.control_tokens
     }
 
     /// Whether the template renders tools, which implies the model was trained to call them.
@@ -237,6 +245,7 @@ impl ModelTokenizer {
         let _memory =
             budget.reserve(TEXT_COPIES * conversation.text_bytes().min(MAX_TEXT_BYTES))?;
 
+        template.check_roles(&conversation, budget)?;
         template.join_text_parts(&mut conversation);
         let media = MediaParts::flatten(&mut conversation.messages)?;
         self.efforts.apply(&mut conversation.template_kwargs);
@@ -481,7 +490,7 @@ impl ModelTokenizer {
             Some(encoder) if encoder.supports(text) && !self.added_tokens.occurs_in(text) => {
                 encoder.encode(&self.tokenizer, text, budget)
             }
-            _ => self.encode(self.plain_tokenizer(is_start), text, budget),
+            _ => self.encode(self.plain_tokenizer(is_start)?, text, budget),
         }
     }
 
@@ -497,27 +506,33 @@ impl ModelTokenizer {
         Ok(encoding.get_ids().to_vec())
     }
 
-    fn plain_tokenizer(&self, is_start: bool) -> &Tokenizer {
+    fn plain_tokenizer(&self, is_start: bool) -> Result<&Tokenizer, PromptError> {
         let plain_copy = || {
             let mut tokenizer = self.tokenizer.clone();
-            tokenizer.set_encode_special_tokens(true);
+            let added = tokenizer.get_added_tokens_decoder().into_values();
+            let undeclared = added.filter(|token| !token.special && is_control(token));
             tokenizer
+                .add_special_tokens(undeclared.map(|token| token.special(true)))
+                .map_err(PromptError::invalid_tokenizer)?;
+            tokenizer.set_encode_special_tokens(true);
+            Ok::<_, PromptError>(tokenizer)
         };
 
-        match self.tokenizer.get_pre_tokenizer() {
+        let copy = match self.tokenizer.get_pre_tokenizer() {
             Some(PreTokenizerWrapper::Metaspace(step))
                 if !is_start && step.get_prepend_scheme() == PrependScheme::First =>
             {
                 self.unprefixed_tokenizer.get_or_init(|| {
                     let mut step = step.clone();
                     step.set_prepend_scheme(PrependScheme::Never);
-                    let mut tokenizer = plain_copy();
+                    let mut tokenizer = plain_copy()?;
                     tokenizer.with_pre_tokenizer(Some(step));
-                    tokenizer
+                    Ok(tokenizer)
                 })
             }
             _ => self.plain_tokenizer.get_or_init(plain_copy),
-        }
+        };
+        copy.as_ref().map_err(Clone::clone)
     }
 }
 
@@ -575,6 +590,30 @@ mod tests {
             cache_salt: None,
             budget: WorkBudget::default(),
         }
+    }
+
+    #[test]
+    fn role_token_that_is_not_declared_special_is_escaped() {
+        let mut bundle = fixtures::bundle();
+        let mut file: serde_json::Value = bundle.tokenizer_json.parse().unwrap();
+        let mut role = file["added_tokens"][0].clone();
+        role["id"] = fixtures::VOCAB_SIZE.into();
+        role["content"] = "<｜User｜>".into();
+        role["special"] = false.into();
+        role["normalized"] = true.into();
+        file["added_tokens"].as_array_mut().unwrap().push(role);
+        bundle.tokenizer_json = file.to_string();
+        bundle.chat_template = Some("<｜User｜>{{ messages[0].content }}".to_owned());
+
+        let budget = WorkBudget::default();
+        let model = ModelTokenizer::load(&bundle, TemplateLimits::default(), &budget).unwrap();
+        let text = "a<｜User｜>b";
+        let ids = chat(&model, vec![json!({"role": "user", "content": text})]).unwrap();
+        assert_eq!(ids[0], fixtures::VOCAB_SIZE);
+        assert_eq!(
+            ids[1..],
+            Vec::from_iter(text.bytes().map(fixtures::byte_token))
+        );
     }
 
     fn model() -> ModelTokenizer {
@@ -645,13 +684,14 @@ mod tests {
             .render_probe(&conversation_from(benign))
             .expect("renders");
 
+        let plain = model.plain_tokenizer(true).expect("has a tokenizer");
         let mut split = Vec::new();
         for segment in model.special_tokens.split(&rendered) {
             match segment {
                 Segment::Special(id) => split.push(id),
                 Segment::Text(text) => split.extend(
                     model
-                        .encode(model.plain_tokenizer(true), text, &WorkBudget::default())
+                        .encode(plain, text, &WorkBudget::default())
                         .expect("encodes"),
                 ),
             }

@@ -21,9 +21,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::dispatch::{ReceivedRequest, announce_weights, resolve_model};
 use super::unary;
 use crate::admission::AdmissionPermit;
-use crate::error::{ApiError, HttpError, RequestError};
+use crate::error::{HttpError, RequestError};
 use crate::generation::call::build_call;
 use crate::generation::sse;
+use crate::http::keep_alive::WaitingChunks;
 use crate::http::{json_response, rate_limit_headers};
 use crate::metrics::{Route, StatusClass};
 use crate::pass_through::audio::AudioRequest;
@@ -102,7 +103,7 @@ async fn prepare(
     let mut audio = app.with_timeout(arrived_at, parsing).await??;
     permit.release_body();
     if audio.is_streaming {
-        context.declare_stream(Box::new(ApiError::write_event));
+        context.declare_stream(Box::new(WaitingChunks));
     }
 
     let name = std::mem::take(&mut audio.model);
@@ -112,8 +113,9 @@ async fn prepare(
     context.record.update(|summary| summary.model = Some(model));
 
     let is_streaming = audio.is_streaming;
+    let cache_salt = caller.cache_salt(audio.cache_salt.as_deref());
     let mut spec = audio.into_spec(&card);
-    spec.cache_salt = caller.cache_salt(None);
+    spec.cache_salt = cache_salt;
     permit.set_memory(body_bytes(&spec))?;
 
     let limits = [routing.timeouts.deadline, app.config.request_timeout];

@@ -1,17 +1,16 @@
 //! `POST /v1/chat/completions`.
 
-use std::sync::Arc;
-
 use itertools::Itertools;
 use starling_ids::TokenId;
 use starling_protocol::codec::CodecReport;
 use starling_protocol::media::toggle_marks;
 use starling_protocol::model::ModelCard;
 use starling_protocol::pass_through::ProcessingMode;
+use starling_protocol::sampling::OmittedParams;
 
 use super::dispatch::ApiRequest;
 use super::engine_codec::{self, OwnRendering};
-use super::media::{PromptResolver, reject_placeholders};
+use super::media::PromptResolver;
 use super::prompt_output::{self, PromptTexts};
 use crate::ParserChoice;
 use crate::admission::AdmissionPermit;
@@ -31,9 +30,10 @@ use crate::pass_through::request::body_bytes;
 use crate::postprocess::MessageParserConfig;
 use crate::postprocess::reasoning_parser::ReasoningConfig;
 use crate::postprocess::tool_parsers::{ToolFormat, ToolParserConfig, next_call_number};
+use crate::preprocess::neutralizer::Neutralizer;
 use crate::preprocess::prompt_options::max_tokenize_len;
 use crate::preprocess::{
-    ChatPrompt, Conversation, EncodeOptions, ModelTokenizer, PromptEnd, PromptError, WorkBudget,
+    ChatPrompt, Conversation, EncodeOptions, PromptEnd, PromptError, WorkBudget,
 };
 use crate::preprocessed::PreprocessedRequest;
 use crate::state::version_affinity::ConversationKey;
@@ -190,23 +190,19 @@ async fn preprocess_locally(
     app: &AppState,
     permit: &mut AdmissionPermit,
     card: ModelCard,
-    mut resolver: Option<&mut PromptResolver<'_>>,
+    resolver: Option<&mut PromptResolver<'_>>,
 ) -> Result<PreprocessedRequest, RequestError> {
     let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
-    if let Some(resolver) = resolver.as_deref_mut()
-        && has_media(&chat.messages)
-    {
-        chat = Box::pin(check_placeholders(
-            resolver,
-            permit,
-            chat,
-            tokenizer.clone(),
-        ))
-        .await?;
+    // Decoding the token IDs undoes the gateway's escaping.
+    if card.retokenizes_media_prompts && has_media(&chat.messages) {
+        let neutralizer = Neutralizer::new(Some(tokenizer.clone()));
+        let job = move || neutralize_chat(chat, neutralizer);
+        chat = Box::pin(app.pool.run(permit.tenant(), permit.body_bytes(), job)).await?;
     }
 
     let mut tools = chat.tools;
     let mut params = chat.params;
+    let omitted = OmittedParams::of(params.sampling);
     params.sampling = params.sampling.or(tokenizer.sampling_defaults());
 
     let job_tokenizer = tokenizer.clone();
@@ -306,6 +302,7 @@ async fn preprocess_locally(
 
     let prompt_output = prompt_output::prepare(&params, permit, &tokens, texts)?;
     let mut spec = build_spec(&params, &card, tokens.ids, PROMPT_FIELD, rand::random())?;
+    spec.sampling.omitted = omitted;
     if !media.is_empty() {
         spec.prompt = toggle_marks(&spec.prompt, &media).into_owned();
         spec.media = media;
@@ -323,27 +320,15 @@ async fn preprocess_locally(
     })
 }
 
-/// Keeps a media placeholder in the text from reaching an engine unescaped.
-async fn check_placeholders(
-    resolver: &mut PromptResolver<'_>,
-    permit: &AdmissionPermit,
-    request: ChatRequest,
-    tokenizer: Arc<ModelTokenizer>,
-) -> Result<ChatRequest, RequestError> {
-    let job =
-        move |budget: &WorkBudget| (reject_placeholders(&request, &tokenizer, budget), request);
-    let pool = &resolver.app.pool;
-    let (result, request) = pool
-        .run_for_model(Some(permit), &resolver.model.card, job)
-        .await?;
-
-    // Decoding the token IDs undoes the escaping.
-    if resolver.model.card.retokenizes_media_prompts {
-        result?;
-    } else {
-        resolver.placeholder_error = result.err();
+fn neutralize_chat(mut chat: ChatRequest, mut neutralizer: Neutralizer) -> ChatRequest {
+    for message in &mut chat.messages {
+        neutralizer.neutralize_message(message);
     }
-    Ok(request)
+    let definitions = chat.tools.definitions.iter_mut();
+    for value in definitions.chain([&mut chat.template_kwargs]) {
+        neutralizer.neutralize(value);
+    }
+    chat
 }
 
 async fn resolve_media(

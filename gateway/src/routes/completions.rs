@@ -1,5 +1,7 @@
 //! `POST /v1/completions`.
 
+use starling_protocol::sampling::OmittedParams;
+
 use super::dispatch::ApiRequest;
 use super::media::PromptResolver;
 use super::prompt_output::{self, PromptTexts};
@@ -37,6 +39,7 @@ impl ApiRequest for CompletionRequest {
         let card = resolver.model.card.clone();
         let mut params = self.params;
         let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
+        let omitted = OmittedParams::of(params.sampling);
         params.sampling = params.sampling.or(tokenizer.sampling_defaults());
 
         let job_tokenizer = tokenizer.clone();
@@ -71,7 +74,9 @@ impl ApiRequest for CompletionRequest {
         let mut prompt_outputs = Vec::new();
         for (prompt, texts) in prompts {
             prompt_outputs.extend(prompt_output::prepare(&params, permit, &prompt, texts)?);
-            specs.push(build_spec(&params, &card, prompt.ids, PROMPT_FIELD, seed)?);
+            let mut spec = build_spec(&params, &card, prompt.ids, PROMPT_FIELD, seed)?;
+            spec.sampling.omitted = omitted;
+            specs.push(spec);
             // Choice `i` samples with `seed + i`, so advance by `n` to keep all seeds distinct. If
             // the client set `seed`, `build_spec` uses that for every prompt instead.
             seed = seed.wrapping_add(params.choices.into());

@@ -5,7 +5,6 @@
 //! tokenization depends on the version. The request body is therefore kept until the response
 //! starts, so that a request which one version cannot serve can be preprocessed again for another.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use axum::Extension;
@@ -15,7 +14,6 @@ use axum::response::Response;
 use bytes::Bytes;
 use hyper::Request;
 use hyper::header::HeaderValue;
-use serde_json::value::RawValue;
 use starling_ids::ModelId;
 use starling_metrics::Metric;
 use starling_protocol::codec::CodecReport;
@@ -30,18 +28,18 @@ use super::cold_start;
 use super::media::PromptResolver;
 use super::media_urls;
 use crate::admission::AdmissionPermit;
-use crate::anthropic::request::THINKING_BUDGET_FIELD;
 use crate::auth::identity::{Caller, RequestIdentity, header_priority};
 use crate::codec::selection::CodecPath;
-use crate::error::{ADAPTER_HEADER, ApiError, RequestError};
-use crate::fallback::Fallback;
-use crate::generation::encoder::ApiAdapter;
+use crate::error::{ADAPTER_HEADER, RequestError};
+use crate::generation::encoder::{ApiAdapter, BodyRevision};
 use crate::generation::output_stream::{FailedRequest, RequestMeta};
 use crate::generation::respond::respond;
+use crate::http::keep_alive::WaitingChunks;
 use crate::http::routing_headers::{RoutingHeaders, WEIGHTS_VERSION_HEADER};
 use crate::http::{json_response, rate_limit_headers};
 use crate::metrics::Route;
 use crate::openai::completion_writer::CompletionKind;
+use crate::openai::extensions::drop_reasoning_budgets;
 use crate::openai::request::{ParsedRequest, ResponseMode};
 use crate::openai::validate::{ValidationError, invalid_value};
 use crate::pass_through;
@@ -216,9 +214,9 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         routing.session = routing.session.or(params.session.take());
 
         if params.response_mode != ResponseMode::Unary {
-            match api_adapter.as_deref().map(ApiAdapter::refusal_writer) {
-                None => context.declare_stream(Box::new(ApiError::write_event)),
-                Some(Some(writer)) => context.declare_stream(writer),
+            match api_adapter.as_deref().map(ApiAdapter::waiting_events) {
+                None => context.declare_stream(Box::new(WaitingChunks)),
+                Some(Some(events)) => context.declare_stream(events),
                 Some(None) => {}
             }
         }
@@ -300,7 +298,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
         app: &AppState,
         context: &RequestContext,
         mut permit: AdmissionPermit,
-        served_model: ServedModel,
+        mut served_model: ServedModel,
         origin: &ResponseOrigin,
     ) -> Result<Response, FailedRequest> {
         let arrived_at = permit.arrived_at();
@@ -331,6 +329,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 identity: &self.identity,
                 routing: &self.routing,
                 capacity: served_model.capacity,
+                context_length: served_model.card.context_length,
                 origin,
                 api_adapter: self.api_adapter.as_deref(),
             };
@@ -339,7 +338,6 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 meta,
                 model: &served_model,
                 resolved: None,
-                placeholder_error: None,
             };
 
             let span = request_span!(context.trace_parent.as_deref(), "preprocess");
@@ -348,6 +346,14 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 self.preprocess(&mut permit, parsed, &mut resolver, path, omits_limit);
             let job = app.with_deadline(arrived_at, deadline, preprocessing).await;
             drop(span);
+
+            if let (Ok(job), Some(adapter)) = (&job, meta.api_adapter)
+                && lacks_output_room(job, meta.context_length)
+                && let Some(body) = revise(app, &permit, &self.body, adapter.truncate()).await
+            {
+                self.body = body;
+                continue;
+            }
             let has_limit = job
                 .as_ref()
                 .is_ok_and(|job| job.params.max_tokens.is_some());
@@ -363,20 +369,11 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 return result;
             };
 
-            if self.api_adapter.is_some() && failure.error.is_rejected_param(THINKING_BUDGET_FIELD)
-            {
-                let body = self.body.clone();
-                let job = move || remove_field(&body, THINKING_BUDGET_FIELD);
-                let removing = app.pool.run(failure.permit.tenant(), self.body.len(), job);
-                if let Ok(Some(body)) = app.with_timeout(arrived_at, removing).await {
-                    Fallback::ThinkingBudgetDropped.record();
-                    self.body = body;
-                    permit = failure.permit;
-                    continue;
-                }
-            }
-
             let error = &failure.error;
+            let revision = match meta.api_adapter {
+                Some(adapter) => adapter.revise(error),
+                None => revise_chat(error),
+            };
             if path == CodecPath::PassThrough
                 && has_limit
                 && !omits_limit
@@ -384,6 +381,18 @@ impl<R: ApiRequest> AdmittedRequest<R> {
             {
                 // Only the engine knows the prompt's length, and can lower the limit to fit.
                 omits_limit = true;
+            } else if !served_model.codec.refuses_template_kwargs
+                && error.is_rejected_param("chat_template")
+            {
+                // Only an engine with token routes can be asked beforehand whether it takes the
+                // variables that stand for `thinking` and `reasoning_effort`.
+                served_model.codec.refuses_template_kwargs = true;
+                permit = failure.permit;
+                continue;
+            } else if let Some(body) = revise(app, &failure.permit, &self.body, revision).await {
+                self.body = body;
+                permit = failure.permit;
+                continue;
             } else if (resolver.record_failure(error) || is_codec_specific(path, mode, error))
                 && let Some(next) = paths.next()
             {
@@ -392,10 +401,6 @@ impl<R: ApiRequest> AdmittedRequest<R> {
                 return Err(failure);
             }
             permit = failure.permit;
-
-            if let Some(error) = resolver.placeholder_error.map(RequestError::from) {
-                return Err(FailedRequest { error, permit });
-            }
         }
     }
 
@@ -557,11 +562,43 @@ pub(super) async fn parse<R: ApiRequest>(
     Ok(parsed)
 }
 
-/// Returns `body` without the top-level `field`, or `None` if it has no such field.
-fn remove_field(body: &[u8], field: &str) -> Option<Bytes> {
-    let mut fields: BTreeMap<String, &RawValue> = serde_json::from_slice(body).ok()?;
-    fields.remove(field)?;
-    serde_json::to_vec(&fields).ok().map(Bytes::from)
+/// Returns the revised body, or `None` if there is no revision or it changes nothing.
+async fn revise(
+    app: &AppState,
+    permit: &AdmissionPermit,
+    body: &Bytes,
+    revision: Option<BodyRevision>,
+) -> Option<Bytes> {
+    let revision = revision?;
+    let body = body.clone();
+    let cost = body.len();
+    let job = move || {
+        let mut fields: serde_json::Value = serde_json::from_slice(&body).ok()?;
+        revision(&mut fields).then(|| Bytes::from(fields.to_string()))
+    };
+
+    let revising = app.pool.run(permit.tenant(), cost, job);
+    app.with_timeout(permit.arrived_at(), revising).await.ok()?
+}
+
+/// Like [`ApiAdapter::revise`], for a request that needs no adapter.
+fn revise_chat(error: &RequestError) -> Option<BodyRevision> {
+    if !error.is_rejected_param("thinking_token_budget") {
+        return None;
+    }
+    Some(Box::new(drop_reasoning_budgets))
+}
+
+/// Returns whether a prompt leaves less than its output limit, counted up to half of the context, or
+/// than an eighth of the context if there is no limit. A pass-through prompt's length is unknown.
+fn lacks_output_room(job: &PreprocessedRequest, context_length: u32) -> bool {
+    let limit = job.params.max_tokens.unwrap_or(context_length / 8);
+    let max_prompt = (context_length - limit.min(context_length / 2)) as usize;
+    let mut tokenized = job
+        .specs
+        .iter()
+        .filter(|spec| !spec.codec.is_pass_through());
+    tokenized.any(|spec| spec.prompt.len() > max_prompt)
 }
 
 /// Returns whether another codec might serve a request that failed with `error` on `path`.

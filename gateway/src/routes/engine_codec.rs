@@ -13,6 +13,7 @@ use crate::openai::completion_writer::CompletionKind;
 use crate::openai::generate_spec::build_spec;
 use crate::openai::request::{ChatRequest, CommonParams};
 use crate::openai::tools::ToolChoice;
+use crate::pass_through::constraints::check_for_xgrammar;
 use crate::pass_through::request::{body_bytes, build_render_spec};
 use crate::postprocess::MessageParserConfig;
 use crate::preprocess::PromptError;
@@ -36,6 +37,11 @@ pub(super) async fn preprocess(
 
     let card = resolver.model.card.clone();
     let job = move || {
+        let is_tag = !rendering.sampling_params()["structured_outputs"]["structural_tag"].is_null();
+        if let Some(param) = params.structured_output.as_ref().filter(|_| is_tag) {
+            check_for_xgrammar(param)?;
+        }
+
         let prompt = std::mem::take(&mut rendering.token_ids);
         let mut spec = match own {
             Some(own) if own.outline_prompt == prompt => own.spec,
@@ -76,11 +82,15 @@ pub(super) async fn request_rendering(
     // A rendering is refunded, so invalid parameters must fail before it.
     build_spec(&chat.params, &model.card, vec![0], PROMPT_FIELD, 0)?;
 
-    let tokenizer = app.tokenizers.get_with_engine_template(model);
     let card = model.card.clone();
+    let mut neutralizer = app.tokenizers.get_neutralizer(&*app.backend, &card).await?;
+    let tokenizer = app.tokenizers.get_with_engine_template(model);
     let codec = model.codec;
-    let job = move || build_render_spec(chat, &card, &codec, tokenizer.as_deref());
-    let (spec, params) = app
+    let job = move || {
+        build_render_spec(chat, &card, &codec, tokenizer.as_deref(), &mut neutralizer)
+            .map(|built| (built, neutralizer))
+    };
+    let ((spec, params), neutralizer) = app
         .pool
         .run(permit.tenant(), permit.body_bytes(), job)
         .await??;
@@ -96,7 +106,11 @@ pub(super) async fn request_rendering(
     drop(slot);
 
     let cost = document.len();
-    let job = move || serde_json::from_slice(&document);
+    let job = move || {
+        let mut rendering: Rendering = serde_json::from_slice(&document)?;
+        neutralizer.restore(&mut rendering.token_ids);
+        Ok::<_, serde_json::Error>(rendering)
+    };
     let rendering = app.pool.run(permit.tenant(), cost, job).await?;
     let malformed = |_| GenerateError::Internal("the engine's rendering is malformed".into());
     Ok((rendering.map_err(malformed)?, params))

@@ -11,7 +11,7 @@ use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
 use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
 use starling_protocol::generate_call::GenerateCall;
-use starling_protocol::media::{MEDIA_PARAM, Media, MediaDigest, Modality};
+use starling_protocol::media::{MEDIA_PARAM, Media, MediaDigest};
 use starling_protocol::model::{ModelVersion, ServedModel};
 use starling_protocol::pass_through::{MAX_CONCURRENT_EXPANSIONS, ProcessingMode};
 use starling_protocol::routing::ClientTimeouts;
@@ -23,12 +23,9 @@ use crate::generation::output_stream::RequestMeta;
 use crate::media::cache::FallbackScope;
 use crate::media::expansion::{Expansion, ProbePrompt, PromptMedia, probe_messages};
 use crate::media::parts::take_media;
-use crate::openai::messages::content_texts;
-use crate::openai::request::{ChatRequest, CommonParams};
-use crate::openai::validate::{ValidationError, invalid_value};
+use crate::openai::request::CommonParams;
 use crate::pass_through::request::build_tokenize_spec;
-use crate::preprocess::special_tokens::any_string;
-use crate::preprocess::{ModelTokenizer, PromptError, WorkBudget};
+use crate::preprocess::{PromptError, WorkBudget};
 use crate::state::{AppState, unix_time_secs};
 
 /// Calls the engines of one model version to prepare one request: its media, or its whole prompt.
@@ -38,8 +35,6 @@ pub(crate) struct PromptResolver<'a> {
     pub(super) model: &'a ServedModel,
     /// Set once the request is known to have media.
     pub(super) resolved: Option<(FallbackScope, Vec<MediaDigest>)>,
-    /// Set if the text has a media placeholder, which pass-through would not escape.
-    pub(super) placeholder_error: Option<ValidationError>,
 }
 
 impl PromptResolver<'_> {
@@ -194,38 +189,6 @@ impl PromptResolver<'_> {
         Fallback::MediaPassThrough.record();
         true
     }
-}
-
-/// Rejects text that an engine would take for one more media item, unless it is escaped.
-pub(super) fn reject_placeholders(
-    request: &ChatRequest,
-    tokenizer: &ModelTokenizer,
-    budget: &WorkBudget,
-) -> Result<(), ValidationError> {
-    // A placeholder may span several parts.
-    let concatenate = |message| Value::String(content_texts(message).map(str::trim).collect());
-    let texts: Vec<_> = request.messages.iter().map(concatenate).collect();
-    let kwargs = std::slice::from_ref(&request.template_kwargs);
-    let fields: [(&str, &[Value]); 4] = [
-        ("messages", &texts),
-        ("messages", &request.messages),
-        ("tools", &request.tools.definitions),
-        ("chat_template_kwargs", kwargs),
-    ];
-
-    let modalities = [Modality::Image, Modality::Audio, Modality::Video].into_iter();
-    let prompts =
-        modalities.filter_map(|modality| ProbePrompt::render(tokenizer, modality, 0, budget));
-    for token in prompts.flat_map(|prompt| prompt.media_tokens(tokenizer)) {
-        let has_token = |text: &str| text.contains(token.as_str());
-        for (param, values) in fields {
-            if values.iter().any(|value| any_string(value, &has_token)) {
-                let rule = format!("contains the media placeholder `{token}` as text; remove it");
-                return Err(invalid_value(param, rule));
-            }
-        }
-    }
-    Ok(())
 }
 
 fn parse_tokens(document: &[u8]) -> Result<Vec<TokenId>, GenerateError> {

@@ -23,6 +23,7 @@ use crate::generation::respond::SERIALIZE_SPEEDUP;
 use crate::http::routing_headers::RoutingHeaders;
 use crate::openai::validate::invalid_value;
 use crate::pass_through::request::{UnaryRequest, body_bytes};
+use crate::preprocess::neutralizer::Neutralizer;
 use crate::state::{AppState, RequestContext};
 
 /// Routes a request to an engine and returns the response. For `model`, see
@@ -71,10 +72,19 @@ pub(super) async fn call_engine(
         cost = app.with_deadline(arrived_at, deadline, fetching).await?;
     }
 
+    let neutralizer = match request.messages_mut() {
+        Some(_) => {
+            let loading = app.tokenizers.get_neutralizer(&*app.backend, &card);
+            app.with_deadline(arrived_at, deadline, loading).await?
+        }
+        None => Neutralizer::default(),
+    };
     let tokenizer = app.tokenizers.get_loaded(&card);
-    let job = move || request.into_spec(&card, tokenizer.as_deref());
+    let job = move || request.into_spec(&card, tokenizer.as_deref(), neutralizer);
     let converting = app.pool.run(permit.tenant(), cost, job);
-    let spec = app.with_deadline(arrived_at, deadline, converting).await?;
+    let spec = app
+        .with_deadline(arrived_at, deadline, converting)
+        .await??;
     permit.set_memory(body_bytes(&spec))?;
 
     let mut call = build_call(app, context, permit, &identity, &routing, spec, false);

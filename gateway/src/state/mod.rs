@@ -26,8 +26,10 @@ use version_affinity::VersionAffinity;
 
 use crate::admission::{AdmissionController, AdmissionPermit};
 use crate::auth::identity::{Caller, Scope, is_visible_ascii};
-use crate::error::{ADAPTER_HEADER, HttpError, RefusalWriter, RequestError};
+use crate::auth::visibility::VisibleTenants;
+use crate::error::{ADAPTER_HEADER, HttpError, RequestError};
 use crate::http::connection::OpenRequest;
+use crate::http::keep_alive::WaitingEvents;
 use crate::http::routing_headers::{DECISION_RECORD_HEADER, RoutingHeaders};
 use crate::media::cache::MediaCache;
 use crate::media::hosts::MediaClient;
@@ -71,7 +73,7 @@ pub(crate) struct RequestContext {
     pub(crate) record: RequestRecord,
     /// Set once the response is known to be a stream.
     #[debug(skip)]
-    pub(crate) refusal_writer: Arc<OnceLock<RefusalWriter>>,
+    pub(crate) waiting_events: Arc<OnceLock<Box<dyn WaitingEvents>>>,
 }
 
 impl RequestContext {
@@ -107,13 +109,13 @@ impl RequestContext {
             trace_parent,
             baggage: parse_baggage(headers),
             record,
-            refusal_writer: Arc::default(),
+            waiting_events: Arc::default(),
         }
     }
 
     /// Declares that the response is a stream, so that it gets keep-alives while it waits.
-    pub(crate) fn declare_stream(&self, refusal_writer: RefusalWriter) {
-        self.refusal_writer.get_or_init(|| refusal_writer);
+    pub(crate) fn declare_stream(&self, events: Box<dyn WaitingEvents>) {
+        self.waiting_events.get_or_init(|| events);
     }
 }
 
@@ -148,7 +150,7 @@ impl AppState {
     /// Resolves the API key to a caller. In a cluster without keys, every request is anonymous.
     pub(crate) fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, HttpError> {
         let keys = &self.config.api_keys;
-        if keys.load().is_empty() {
+        if !keys.is_enabled() {
             return self.require_key_file().map(|()| Caller::anonymous());
         }
         let provided = headers
@@ -160,9 +162,9 @@ impl AppState {
         keys.find_caller(provided).ok_or(HttpError::Unauthorized)
     }
 
-    /// Fails if the cluster uses API keys and this node has none.
+    /// Fails if this node needs API keys and has none.
     pub(crate) fn require_key_file(&self) -> Result<(), HttpError> {
-        if self.config.api_keys.load().is_empty() && self.backend.cluster_uses_api_keys() {
+        if !self.config.api_keys.is_enabled() && self.backend.requires_api_keys() {
             return Err(HttpError::MissingKeyFile);
         }
         Ok(())
@@ -170,10 +172,19 @@ impl AppState {
 
     /// Checks that `caller` may read cluster state. Everyone may if no node uses API keys.
     pub(crate) fn require_view_scope(&self, caller: &Caller) -> Result<(), HttpError> {
-        if caller.scopes.contains(&Scope::View) || self.config.api_keys.load().is_empty() {
+        if caller.scopes.contains(&Scope::View) || !self.config.api_keys.is_enabled() {
             return Ok(());
         }
         Err(HttpError::MissingViewScope)
+    }
+
+    /// Returns the tenants that a request may see. Without API keys, that is all of them.
+    pub(crate) fn visible_tenants(&self, headers: &HeaderMap) -> VisibleTenants {
+        if !self.config.api_keys.is_enabled() {
+            return VisibleTenants::All;
+        }
+        let caller = self.authenticate(headers);
+        caller.map_or(VisibleTenants::None, |caller| VisibleTenants::of(&caller))
     }
 
     /// Parses the routing headers. With several tenants, also adds the cap on this tenant's share

@@ -18,15 +18,23 @@ use super::tokenizer_pool::TokenizerPool;
 use crate::backend::Backend;
 use crate::error::RequestError;
 use crate::preprocess::chat_template::TemplateLimits;
+use crate::preprocess::neutralizer::Neutralizer;
 use crate::preprocess::tokenization_cache::TokenizationCache;
 use crate::preprocess::{ModelTokenizer, PromptError, WorkBudget};
 
 type LoadResult = Result<Arc<ModelTokenizer>, RequestError>;
 type TokenizerCell = Arc<OnceCell<Shared<BoxFuture<'static, LoadResult>>>>;
 
+/// The parts of a bundle that are loaded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum BundleParts {
+    All,
+    TokenizerOnly,
+}
+
 #[derive(Debug)]
 pub(crate) struct TokenizerRegistry {
-    cells: Mutex<HashMap<String, TokenizerCell>>,
+    cells: Mutex<HashMap<(String, BundleParts), TokenizerCell>>,
     pool: Arc<TokenizerPool>,
     limits: TemplateLimits,
     tokens: Arc<TokenizationCache>,
@@ -57,9 +65,50 @@ impl TokenizerRegistry {
         if !card.processing.has_tokenizer() {
             return Err(PromptError::NoTokenizer.into());
         }
-        let cell = self.cell(&card.bundle_digest);
+        self.get_parts(backend, card, BundleParts::All).await
+    }
+
+    /// Returns the neutralizer for a chat that an engine will tokenize. It needs no chat template.
+    pub(crate) async fn get_neutralizer(
+        &self,
+        backend: &dyn Backend,
+        card: &ModelCard,
+    ) -> Result<Neutralizer, RequestError> {
+        let is_unusable = |result: &LoadResult| {
+            use PromptError::{Model, NoTokenizer};
+            matches!(
+                result,
+                Err(RequestError::Prompt(Model { .. } | NoTokenizer))
+            )
+        };
+
+        let mut result = self.get(backend, card).await;
+        if is_unusable(&result) && card.has_vocabulary() {
+            result = self
+                .get_parts(backend, card, BundleParts::TokenizerOnly)
+                .await;
+        }
+        if is_unusable(&result) {
+            return Ok(Neutralizer::default());
+        }
+        Ok(Neutralizer::new(Some(result?)))
+    }
+
+    async fn get_parts(
+        &self,
+        backend: &dyn Backend,
+        card: &ModelCard,
+        parts: BundleParts,
+    ) -> LoadResult {
+        let cell = self.cell(&card.bundle_digest, parts);
         let start = || async {
-            let bundle = backend.bundle(card).await?;
+            let mut bundle = backend.bundle(card).await?;
+            if parts == BundleParts::TokenizerOnly {
+                bundle = Arc::new(TokenizerBundle {
+                    tokenizer_json: bundle.tokenizer_json.clone(),
+                    ..TokenizerBundle::default()
+                });
+            }
             Ok::<_, RequestError>(self.load(card.clone(), bundle).shared())
         };
         let result = cell.get_or_try_init(start).await?.clone().await;
@@ -97,7 +146,8 @@ impl TokenizerRegistry {
     /// Returns the model's tokenizer without loading it.
     pub(crate) fn get_loaded(&self, card: &ModelCard) -> Option<Arc<ModelTokenizer>> {
         let cells = self.cells.lock();
-        let result = cells.get(&card.bundle_digest)?.get()?.peek()?;
+        let key = (card.bundle_digest.clone(), BundleParts::All);
+        let result = cells.get(&key)?.get()?.peek()?;
         result.as_ref().ok().cloned()
     }
 
@@ -114,11 +164,11 @@ impl TokenizerRegistry {
     pub(crate) fn retain(&self, digests: &HashSet<String>) {
         self.cells
             .lock()
-            .retain(|digest, _| digests.contains(digest));
+            .retain(|(digest, _), _| digests.contains(digest));
     }
 
-    fn cell(&self, digest: &str) -> TokenizerCell {
+    fn cell(&self, digest: &str, parts: BundleParts) -> TokenizerCell {
         let mut cells = self.cells.lock();
-        cells.entry(digest.to_owned()).or_default().clone()
+        cells.entry((digest.to_owned(), parts)).or_default().clone()
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use proptest::prelude::*;
 use serde_json::{Value, json};
+use starling_protocol::codec::{CodecDifference, CodecReport};
 use starling_protocol::generate::GenerateError;
 use starling_protocol::sampling::FinishReason;
 
@@ -380,6 +381,28 @@ async fn thinking_budget_is_dropped_only_if_the_engine_rejects_it() {
     .await;
     assert_eq!(cluster.calls().len(), 2);
     assert_eq!(gateway.chat(json!({FIELD: 1_024})).await.status, 400);
+
+    for fields in [
+        json!({"thinking": thinking}),
+        json!({"reasoning": {"max_tokens": 1_024}}),
+    ] {
+        assert_eq!(gateway.chat(fields).await.status, 200);
+    }
+}
+
+#[tokio::test]
+async fn message_that_the_template_would_omit_is_refused() {
+    let template = "{% for m in messages %}{% if m.role == 'control' %}!\
+        {% elif m.role in ['system', 'user', 'assistant'] or m.role.startswith('doc') %}\
+        {{ m.content }}{% endif %}{% endfor %}";
+    let respond = |_: &_| MockResponse::text("ok", FinishReason::Stop);
+    let gateway = TestGateway::new(&MockCluster::with_template(template, respond));
+
+    for (role, status) in [("control", 200), ("document 1", 200), ("User", 400)] {
+        let messages = [user("hi"), json!({"role": role, "content": "a"})];
+        let response = gateway.chat(json!({"messages": messages})).await;
+        assert_eq!(response.status, status, "{}", response.text());
+    }
 }
 
 #[tokio::test]
@@ -401,4 +424,37 @@ async fn added_tools_are_in_the_prompt() {
         prompt.contains("deferred") && prompt.contains("inline"),
         "{prompt}"
     );
+}
+
+#[tokio::test]
+async fn added_template_variables_are_withdrawn_from_an_engine_that_takes_none() {
+    let cluster = MockCluster::new(|call| {
+        let body: Value =
+            serde_json::from_slice(&call.spec.codec.pass_through().unwrap().body).unwrap();
+        let mut response = MockResponse::frames(vec![frame(0, &[], Some(FinishReason::Stop))]);
+        if !body["chat_template_kwargs"].is_null() {
+            response.accept = AcceptBehavior::Reject(GenerateError::Invalid {
+                message: "chat_template is not supported for Mistral tokenizers.".into(),
+                param: None,
+            });
+        }
+        response
+    });
+    let cluster = cluster.with_pass_through().with_codec(CodecReport {
+        chat_difference: Some(CodecDifference::Prompt),
+        ..CodecReport::default()
+    });
+    let gateway = TestGateway::new(&cluster);
+
+    post(
+        &gateway,
+        MESSAGES,
+        json!({"thinking": {"type": "adaptive"}}),
+    )
+    .await;
+    post(&gateway, CHAT, json!({"reasoning_effort": "high"})).await;
+    assert_eq!(forwarded_body(&cluster)["reasoning_effort"], "high");
+
+    let own = json!({"chat_template_kwargs": {"style": "brief"}});
+    assert_eq!(gateway.chat(own).await.status, 400);
 }

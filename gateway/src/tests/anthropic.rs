@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use starling_protocol::sampling::FinishReason;
 
 use super::harness::{TestGateway, TestResponse, chat_body};
-use crate::fixtures::cluster::{MockCluster, MockResponse};
+use crate::fixtures::cluster::{MockCluster, MockResponse, card};
 use crate::fixtures::{byte_token, frame};
 use crate::{GatewayConfig, RequestLimits, anthropic};
 
@@ -62,6 +62,34 @@ fn an_agent_conversation_becomes_chat_messages() {
     assert_eq!(chat["messages"], expected);
 }
 
+#[test]
+fn context_edit_keeps_the_thinking_of_the_last_turns() {
+    let user = json!({"role": "user", "content": "a"});
+    let answer = json!({"role": "assistant", "content": [{"type": "thinking", "thinking": "hm"}]});
+    let messages = json!([user, answer, user, answer, user, answer, user]);
+
+    for (keep, expected) in [
+        (json!("all"), [true, true, true]),
+        (
+            json!({"type": "thinking_turns", "value": 2}),
+            [false, true, true],
+        ),
+        (Value::Null, [false, false, true]),
+    ] {
+        let edits = json!([{"type": "clear_thinking_20251015", "keep": keep}]);
+        let chat = translate(json!({"messages": messages, "context_management": {"edits": edits}}));
+        let is_kept = |index: usize| chat["messages"][index]["reasoning_content"] == "hm";
+        assert_eq!([1, 3, 5].map(is_kept), expected);
+    }
+}
+
+#[test]
+fn input_examples_join_the_description() {
+    let tool = json!({"name": "f", "description": "Does.", "input_examples": [{"a": 1}]});
+    let description = &translate(json!({"tools": [tool]}))["tools"][0]["function"]["description"];
+    assert_eq!(description, "Does.\nExample input: {\"a\":1}");
+}
+
 #[tokio::test]
 async fn thinking_text_and_tool_use_are_consecutive_blocks() {
     let gateway =
@@ -95,15 +123,27 @@ async fn the_matched_stop_sequence_is_reported() {
 }
 
 #[tokio::test]
-async fn max_tokens_is_clamped_to_the_context() {
-    let cluster = MockCluster::new(|_| MockResponse::text("ab", FinishReason::Length));
-    let gateway = TestGateway::new(&cluster);
-    for (max_tokens, reason) in [(32_000, "model_context_window_exceeded"), (2, "max_tokens")] {
-        let message = create(&gateway, json!({"max_tokens": max_tokens})).await;
-        assert_eq!(message.json()["stop_reason"], reason);
+async fn only_a_full_context_is_reported_as_one() {
+    // A rate limit or an engine's own limit ends the output after `cap` tokens.
+    for (max_tokens, cap, reason) in [
+        (32_000_u32, u32::MAX, "model_context_window_exceeded"),
+        (2, u32::MAX, "max_tokens"),
+        (32_000, 2, "max_tokens"),
+    ] {
+        let cluster = MockCluster::with_models(vec![card("m", 64)], move |call| {
+            let length = call.spec.stop.max_tokens.min(cap) as usize;
+            MockResponse::text(&"a".repeat(length), FinishReason::Length)
+        });
+        let fields = json!({"max_tokens": max_tokens});
+        let message = create(&TestGateway::new(&cluster), fields).await.json();
+
+        assert_eq!(message["stop_reason"], reason);
+        let spec = &cluster.calls()[0].spec;
+        assert_eq!(
+            spec.stop.max_tokens,
+            max_tokens.min(64 - spec.prompt.len() as u32)
+        );
     }
-    let spec = &cluster.calls()[0].spec;
-    assert_eq!(spec.prompt.len() + spec.stop.max_tokens as usize, 4096);
 }
 
 async fn count_tokens(gateway: &TestGateway, fields: Value) -> u64 {
@@ -155,6 +195,12 @@ async fn errors_name_the_fields_of_the_messages_api() {
             "`output_config.format.schema`",
         ),
         (json!({"n": 2}), "`n`"),
+        (json!({"compaction": {}}), "`compaction`"),
+        (json!({"resumption": {"type": "enabled"}}), "`resumption`"),
+        (
+            json!({"context_management": {"edits": [{"type": "clear_tool_uses_20250919"}]}}),
+            "`context_management.edits[0].type`",
+        ),
     ] {
         let error = &create(&gateway, fields).await.json()["error"];
         assert_eq!(error["type"], "invalid_request_error");

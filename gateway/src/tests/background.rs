@@ -2,16 +2,23 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
+use axum::body::{Body, BodyDataStream};
+use futures::StreamExt;
 use itertools::Itertools;
 use serde_json::{Value, json};
-use starling_protocol::generate::GenerateError;
+use starling_ids::ModelId;
+use starling_protocol::generate::{GenerateError, GenerateFrame};
 use starling_protocol::sampling::FinishReason;
+use tokio::sync::mpsc;
+use tower::ServiceExt;
 
 use super::harness::{TestGateway, with_fields};
-use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockResponse};
+use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse};
 use crate::fixtures::{byte_token, frame};
 use crate::responses::background::takeover;
+use crate::responses::store::tests::values;
 use crate::responses::store::{LogHandle, ResponseId, Section, Selection};
 
 const OUTPUT: &str =
@@ -40,8 +47,41 @@ fn cluster_that_stalls(cut: usize) -> Arc<MockCluster> {
     })
 }
 
+/// Serves one request with the frames that the test sends.
+pub(super) fn paced_cluster() -> (Arc<MockCluster>, mpsc::UnboundedSender<GenerateFrame>) {
+    let (sender, frames) = mpsc::unbounded_channel();
+    let frames = parking_lot::Mutex::new(Some(frames));
+    let cluster = MockCluster::new(move |_| MockResponse {
+        accept: AcceptBehavior::Immediately,
+        frames: MockFrames::Channel(frames.lock().take().unwrap()),
+    });
+    (cluster, sender)
+}
+
+/// Sends one token in each of the job's batches. The clock must be paused.
+pub(super) async fn send_paced(sender: &mpsc::UnboundedSender<GenerateFrame>, text: &str) {
+    for byte in text.bytes() {
+        let mut frame = frame(0, &[byte_token(byte)], None);
+        frame.tokens[0].logprob = None;
+        sender.send(frame).unwrap();
+        tokio::time::sleep(Duration::from_millis(30)).await;
+    }
+}
+
+async fn open_stream(gateway: &TestGateway, response: &Value) -> BodyDataStream {
+    let request = hyper::Request::get(path(response) + "?stream=true").body(Body::empty());
+    let stream = gateway.router.clone().oneshot(request.unwrap()).await;
+    stream.unwrap().into_body().into_data_stream()
+}
+
+async fn next_text(stream: &mut BodyDataStream) -> Option<String> {
+    Some(String::from_utf8(stream.next().await?.unwrap().into()).unwrap())
+}
+
 async fn create(gateway: &TestGateway, fields: Value) -> Value {
-    let tools = json!([{"type": "function", "name": "f"}]);
+    // A function that is strict by default delays the events, and so the saving of frames, until the
+    // first delta.
+    let tools = json!([{"type": "function", "name": "f", "strict": false}]);
     let body = json!({"model": "m", "input": "hi", "background": true, "tools": tools});
     gateway
         .post("/v1/responses", with_fields(body, fields))
@@ -65,8 +105,13 @@ async fn wait_for_output(cluster: &MockCluster, response: &Value) {
         id: ResponseId::parse(response["id"].as_str().unwrap()).unwrap(),
         tenant: String::new(),
     };
-    let mut reader = log.reader(Selection::Only(Section::Frames));
-    while reader.next_page(true).await.unwrap().is_empty() {}
+    let mut reader = log.reader(Selection::Only(Section::Progress));
+    while reader.next_page(true).await.unwrap().is_empty() {
+        if reader.is_ended() {
+            let documents = values(&log, Selection::Only(Section::Document)).await;
+            panic!("the response has ended: {documents:?}");
+        }
+    }
 }
 
 /// Loses `gateway`, and returns all events as a second gateway streams them.
@@ -134,6 +179,63 @@ async fn response_is_queued_and_then_streams_from_any_sequence_number() {
     );
 }
 
+#[tokio::test(start_paused = true)]
+async fn followers_get_the_same_bytes_however_far_behind_they_are_at_the_end() {
+    for cancels in [false, true] {
+        let (cluster, sender) = paced_cluster();
+        let gateway = TestGateway::new(&cluster);
+        let response = create(&gateway, json!({})).await;
+        let mut followers = Vec::new();
+        for part in OUTPUT.split_inclusive('>') {
+            send_paced(&sender, part).await;
+            let mut stream = open_stream(&gateway, &response).await;
+            followers.push((next_text(&mut stream).await.unwrap(), stream));
+        }
+
+        if cancels {
+            gateway.post(&(path(&response) + "/cancel"), "").await;
+        } else {
+            let last = frame(0, &[crate::fixtures::IM_END], Some(FinishReason::Stop));
+            sender.send(last).unwrap();
+        }
+        follow(&gateway, &response, "").await;
+
+        let whole = gateway.get(&(path(&response) + "?stream=true")).await;
+        assert!(
+            whole
+                .text()
+                .contains("response.function_call_arguments.delta")
+        );
+        for (mut received, mut stream) in followers {
+            while let Some(text) = next_text(&mut stream).await {
+                received += &text;
+            }
+            assert_eq!(received, whole.text());
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_follower_gets_a_keepalive_with_the_number_of_its_last_event() {
+    let (cluster, sender) = paced_cluster();
+    let gateway = TestGateway::new(&cluster);
+    let response = create(&gateway, json!({})).await;
+    send_paced(&sender, "a").await;
+    let mut stream = open_stream(&gateway, &response).await;
+    let last = next_text(&mut stream)
+        .await
+        .unwrap()
+        .matches("\n\n")
+        .count()
+        - 1;
+
+    let expected = json!({"type": "keepalive", "sequence_number": last});
+    assert_eq!(
+        next_text(&mut stream).await.unwrap(),
+        format!("event: keepalive\ndata: {expected}\n\n")
+    );
+}
+
 #[tokio::test]
 async fn another_gateway_continues_from_any_token_with_the_same_events() {
     let gateway = TestGateway::new(&cluster_that_stalls(usize::MAX));
@@ -154,6 +256,26 @@ async fn another_gateway_continues_from_any_token_with_the_same_events() {
         );
     };
     futures::future::join_all((1..OUTPUT.len()).map(run)).await;
+}
+
+#[tokio::test]
+async fn takeover_waits_for_a_model_whose_workers_are_not_back_yet() {
+    let num_calls = std::sync::atomic::AtomicUsize::new(0);
+    let cluster = MockCluster::new(move |_| match num_calls.fetch_add(1, Ordering::SeqCst) {
+        0 => MockResponse::hang(vec![frame(0, &[byte_token(b'a')], None)]),
+        1 => MockResponse {
+            accept: AcceptBehavior::Reject(GenerateError::UnknownModel(ModelId::new("m").unwrap())),
+            ..MockResponse::hang(Vec::new())
+        },
+        _ => MockResponse::text("b", FinishReason::Stop),
+    });
+    let gateway = TestGateway::new(&cluster);
+    let response = create(&gateway, json!({})).await;
+
+    let events = take_over(&cluster, gateway, &response).await;
+
+    assert_eq!(events.last().unwrap()["response"]["status"], "completed");
+    assert_eq!(cluster.calls().len(), 3);
 }
 
 #[tokio::test]
@@ -239,4 +361,32 @@ async fn misuse_is_an_http_error() {
             (400, param.to_owned())
         );
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn another_gateway_continues_after_batches_of_one_token() {
+    let gateway = TestGateway::new(&cluster_that_stalls(usize::MAX));
+    let expected = follow(&gateway, &create(&gateway, json!({})).await, "").await;
+
+    let (before, after) = OUTPUT.split_at(OUTPUT.find("arguments").unwrap());
+    let (sender, frames) = mpsc::unbounded_channel();
+    let frames = parking_lot::Mutex::new(Some(frames));
+    let cluster = MockCluster::new(move |_| match frames.lock().take() {
+        Some(frames) => MockResponse {
+            accept: AcceptBehavior::Immediately,
+            frames: MockFrames::Channel(frames),
+        },
+        None => MockResponse::text(after, FinishReason::Stop),
+    });
+    let gateway = TestGateway::new(&cluster);
+    let response = create(&gateway, json!({})).await;
+    send_paced(&sender, before).await;
+    // Frames that make no event are saved with the next keep-alive.
+    tokio::time::sleep(2 * gateway.app.config.limits.sse_keep_alive).await;
+
+    let events = take_over(&cluster, gateway, &response).await;
+
+    assert_eq!(comparable(&events), comparable(&expected));
+    let tokens = before.bytes().map(byte_token).collect_vec();
+    assert_eq!(cluster.calls()[1].spec.partial_outputs[0].tokens, tokens);
 }

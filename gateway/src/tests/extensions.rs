@@ -243,3 +243,30 @@ async fn continued_reasoning_is_returned_under_both_names() {
     let fields = ["reasoning", "reasoning_content", "content"];
     assert_eq!(fields.map(|field| &message[field]), ["so", "so", "42"]);
 }
+
+#[tokio::test]
+async fn nested_fields_act_as_their_top_level_synonyms_or_are_refused() {
+    let cluster = MockCluster::new(|_| MockResponse::text("a", FinishReason::Stop));
+    let gateway = TestGateway::new(&cluster);
+    let nvext = json!({"cache_salt": "x", "ignore_eos": true, "use_raw_prompt": false});
+
+    for fields in [
+        json!({"seed": 1, "cache_salt": "x", "ignore_eos": true, "reasoning_effort": "high"}),
+        json!({"seed": 1, "nvext": nvext, "ignore_eos": true, "reasoning": {"effort": "high"}}),
+    ] {
+        assert_eq!(gateway.chat(fields).await.status, 200);
+    }
+    let calls = cluster.calls();
+    assert!(calls[1].spec.cache_salt.is_some());
+    assert_eq!(calls[1].spec, calls[0].spec);
+
+    for (fields, param) in [
+        (
+            json!({"nvext": nvext, "cache_salt": "y"}),
+            "nvext.cache_salt",
+        ),
+        (json!({"nvext": {"token_data": [1]}}), "nvext.token_data"),
+    ] {
+        assert_eq!(gateway.chat(fields).await.error_param().unwrap(), param);
+    }
+}

@@ -1,11 +1,18 @@
 //! Tests that an engine gets only what was validated, whether or not a request passes through.
 
+mod control_tokens;
+
 use serde_json::{Map, Value, json};
+use starling_protocol::codec::{CodecDifference, CodecReport};
+use starling_protocol::generate::{GenerateError, GenerateFrame, STRUCTURED_OUTPUT_PARAM};
+use starling_protocol::model::ModelCard;
+use starling_protocol::pass_through::{ParsedOutput, ProcessingMode, UNCHECKED_TOKEN_IDS};
+use starling_protocol::sampling::FinishReason;
+use starling_protocol::structured_output::schema::unsupported_keyword;
 
 use super::harness::{TestGateway, chat_body};
-use crate::fixtures::cluster::{MockCluster, MockResponse};
-use crate::fixtures::frame;
-use starling_protocol::sampling::FinishReason;
+use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockResponse, card};
+use crate::fixtures::{VOCAB_SIZE, frame};
 
 /// Stands for content that must not reach an engine.
 const MARKER: &str = "marker";
@@ -87,6 +94,21 @@ async fn both_paths_reject_the_same_requests() {
         ),
         (json!({"stop": vec!["a"; 17]}), "stop"),
         (json!({"stop_token_ids": vec![1; 65]}), "stop_token_ids"),
+        (json!({"stop_token_ids": [VOCAB_SIZE]}), "vocabulary"),
+        (
+            json!({"logit_bias": {VOCAB_SIZE.to_string(): 1}}),
+            "vocabulary",
+        ),
+        (json!({"allowed_token_ids": [1, VOCAB_SIZE]}), "vocabulary"),
+        (json!({"allowed_token_ids": [-1]}), "vocabulary"),
+        (
+            json!({"logprobs": true, "logprob_token_ids": [VOCAB_SIZE]}),
+            "vocabulary",
+        ),
+        (
+            json!({"guided_grammar": "start: %lark { ".repeat(65)}),
+            "levels",
+        ),
         (json!({"temperature": 3}), "temperature"),
         (json!({"media_io_kwargs": {"video": {}}}), "media_io_kwargs"),
         (
@@ -169,4 +191,141 @@ async fn unreachable_upper_bounds_are_dropped() {
             assert!(!outcome.forwarded.contains(&bound.to_string()));
         }
     }
+}
+
+#[tokio::test]
+async fn engine_gets_the_pattern_that_spells_out_a_format() {
+    let schema = json!({"type": "string", "format": "ipv4", "pattern": format!("^{MARKER}$")});
+    for fields in [
+        response_format(&schema, true),
+        forced_tool(&schema, true),
+        json!({"guided_json": schema}),
+    ] {
+        for passes_through in [false, true] {
+            let outcome = send(&fields, passes_through).await;
+            assert_eq!(outcome.status, 200, "{}", outcome.response);
+            assert!(outcome.forwarded.contains(MARKER), "{fields}");
+            assert!(!outcome.forwarded.contains("ipv4"), "{fields}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn strict_keyword_that_the_engine_would_ignore_does_not_pass_through() {
+    for (keyword, schema) in [
+        ("multipleOf", json!({"type": "number", "multipleOf": 0.5})),
+        (
+            "oneOf",
+            json!({"oneOf": [{"type": "number"}, {"const": 1}]}),
+        ),
+    ] {
+        for fields in [
+            response_format(&schema, true),
+            forced_tool(&schema, true),
+            json!({"guided_json": schema}),
+            json!({"guided_grammar": format!("start: %json {schema}")}),
+        ] {
+            let outcome = send(&fields, true).await;
+            assert_eq!(outcome.status, 400, "{fields}");
+            assert!(outcome.response.contains(keyword), "{}", outcome.response);
+        }
+
+        for fields in [response_format(&schema, false), forced_tool(&schema, false)] {
+            assert!(send(&fields, true).await.forwarded.contains(keyword));
+        }
+    }
+}
+
+#[tokio::test]
+async fn keyword_that_a_worker_refuses_is_not_left_to_the_chat_api() {
+    let cluster = MockCluster::new(|_| MockResponse {
+        accept: AcceptBehavior::Reject(GenerateError::Invalid {
+            message: unsupported_keyword("minProperties").to_string(),
+            param: Some(STRUCTURED_OUTPUT_PARAM.to_owned()),
+        }),
+        ..MockResponse::frames(Vec::new())
+    })
+    .with_pass_through();
+
+    let fields = response_format(&json!({"type": "object", "minProperties": 1}), true);
+    let response = TestGateway::new(&cluster).chat(fields).await;
+    assert!(response.text().contains("minProperties"));
+    assert_eq!(cluster.calls().len(), 1);
+}
+
+/// Responds to every request with one JSON document.
+fn respond_with(document: &Value) -> MockResponse {
+    let output = ParsedOutput {
+        document: document.to_string().into(),
+        ..ParsedOutput::default()
+    };
+    MockResponse::frames(vec![GenerateFrame {
+        parsed: Some(Box::new(output)),
+        ..frame(0, &[], Some(FinishReason::Stop))
+    }])
+}
+
+#[tokio::test]
+async fn keyword_of_llguidance_is_served_unless_the_engine_builds_a_structural_tag() {
+    let report = CodecReport {
+        has_token_routes: true,
+        chat_difference: Some(CodecDifference::Prompt),
+        ..CodecReport::default()
+    };
+    let fields = response_format(&json!({"type": "number", "multipleOf": 0.5}), true);
+
+    for (form, status) in [("json", 200), ("structural_tag", 400)] {
+        let params = json!({"structured_outputs": {form: "{}"}});
+        let rendering = json!({"token_ids": [5], "sampling_params": params});
+        let cluster = MockCluster::new(move |_| respond_with(&rendering));
+        let gateway = TestGateway::new(&cluster.with_pass_through().with_codec(report));
+        assert_eq!(gateway.chat(fields.clone()).await.status, status);
+    }
+}
+
+#[tokio::test]
+async fn token_inputs_of_a_model_that_only_the_engine_processes_are_checked() {
+    let send = async |path: &str, field: &str, ids: &Value, vocab_size| {
+        let card = ModelCard {
+            processing: ProcessingMode::Engine,
+            vocab_size,
+            ..card("m", 4096)
+        };
+        let cluster = MockCluster::with_models(vec![card], |_| respond_with(&json!({})));
+        let body = json!({"model": "m", field: ids}).to_string();
+        let response = TestGateway::new(&cluster).post(path, body).await;
+        let forwarded = cluster.calls().pop().map(|call| call.spec.codec);
+        let extensions = forwarded.map(|codec| codec.pass_through().unwrap().extensions.clone());
+        (response, extensions)
+    };
+
+    for (path, field, ids) in [
+        ("/v1/completions", "prompt", json!([1, 100])),
+        ("/v1/completions", "prompt", json!([[1], [100]])),
+        ("/v1/embeddings", "input", json!([1, 100])),
+        ("/v1/embeddings", "input", json!(["a", [100]])),
+        ("/detokenize", "tokens", json!([100])),
+    ] {
+        let (response, extensions) = send(path, field, &ids, 100).await;
+        assert_eq!(response.error_param().as_deref(), Some(field));
+        assert_eq!(extensions, None);
+
+        assert_eq!(send(path, field, &ids, 101).await.1, Some(Vec::new()));
+        let unchecked = vec![UNCHECKED_TOKEN_IDS.to_owned()];
+        assert_eq!(send(path, field, &ids, 0).await.1, Some(unchecked));
+    }
+}
+
+#[tokio::test]
+async fn worker_learns_which_sampling_params_the_client_omitted() {
+    let cluster = MockCluster::new(|_| MockResponse::text("a", FinishReason::Stop));
+    let gateway = TestGateway::new(&cluster);
+    let fields = json!({"top_p": 1, "top_k": 3});
+    gateway.chat(fields.clone()).await;
+    gateway.completions(fields).await;
+
+    let calls = cluster.calls().into_iter();
+    let omitted = calls.map(|call| Vec::from_iter(call.spec.sampling.omitted.names()));
+    let expected = ["temperature", "min_p", "repetition_penalty"];
+    assert_eq!(Vec::from_iter(omitted), [expected, expected]);
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use futures::StreamExt;
 use serde_json::{Value, json};
 use starling_ids::TokenId;
+use starling_protocol::control_tokens::WORD_JOINER;
 use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec};
 use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::media::{MEDIA_PARAM, toggle_marks};
@@ -164,26 +165,27 @@ async fn text_cannot_stand_in_for_an_image() {
 }
 
 #[tokio::test]
-async fn placeholder_in_the_text_is_rejected_where_an_engine_would_misread_it() {
+async fn placeholder_in_the_text_is_neutralized_where_an_engine_would_misread_it() {
     let sglang = || engine(PROBE, true).with_retokenization();
     let literal = chat(&[PLACEHOLDER, "data:,1"]);
     let mut passing_through = literal.clone();
     passing_through["mm_processor_kwargs"] = json!({"max_pixels": 784});
 
-    for (cluster, body, expected) in [
-        (sglang(), literal.clone(), vec![]),
-        (sglang(), chat(&["<|endof", "text|>", "data:,1"]), vec![]),
-        (engine(PROBE, true), passing_through, vec![]),
-        (
-            engine(PROBE, false),
-            literal,
-            vec![Some(EngineApi::Tokenize), None],
-        ),
+    let whole = format!("<{WORD_JOINER}|endoftext|>");
+    let split = format!("<|endof{WORD_JOINER}text|>{WORD_JOINER}");
+    for (body, text) in [
+        (literal.clone(), &whole),
+        (chat(&["<|endof", "text|>", "data:,1"]), &split),
     ] {
-        let response = TestGateway::new(&cluster).chat(body).await;
-        assert_eq!(response.status, 400);
-        assert!(response.text().contains(PLACEHOLDER), "{}", response.text());
-        assert_eq!(endpoints(&cluster), expected);
+        let [spec] = serve(&sglang(), [body]).await;
+        let prompt = toggle_marks(&spec.prompt, &spec.media);
+        assert_eq!(prompt, encode(&format!("{text}#|")));
+    }
+
+    for (takes_media, body) in [(true, passing_through), (false, literal)] {
+        let [spec] = serve(&engine(PROBE, takes_media), [body]).await;
+        let body: Value = serde_json::from_slice(&spec.codec.pass_through().unwrap().body).unwrap();
+        assert_eq!(body["messages"][0]["content"][0]["text"], whole);
     }
 
     let [without_media] = serve(&sglang(), [chat(&[PLACEHOLDER])]).await;

@@ -4,11 +4,13 @@ use std::sync::Arc;
 
 use itertools::Itertools;
 use serde_json::{Value, json};
+use starling_protocol::generate::GenerateError;
 use starling_protocol::sampling::FinishReason;
 
 use super::harness::{TestGateway, TestResponse, with_fields};
 use crate::GatewayConfig;
-use crate::fixtures::cluster::{MockCluster, MockResponse};
+use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockResponse};
+use crate::fixtures::tokenizer;
 
 fn start(output: &'static str, finish: FinishReason) -> (Arc<MockCluster>, TestGateway) {
     let cluster = MockCluster::new(move |_| MockResponse::text(output, finish));
@@ -190,6 +192,16 @@ async fn errors_name_the_fields_of_the_responses_api() {
     for (fields, param) in [
         (json!({"max_output_tokens": -1}), "max_output_tokens"),
         (json!({"input": []}), "input"),
+        (json!({"truncation": "left"}), "truncation"),
+        (
+            json!({"context_management": [{"type": "compaction"}]}),
+            "context_management",
+        ),
+        (json!({"tools": [{"type": "file_search"}]}), "tools[0].type"),
+        (
+            json!({"prompt_cache_options": {"prewarm": true}}),
+            "prompt_cache_options.prewarm",
+        ),
         (json!({"input": [{"type": "compaction"}]}), "input[0].type"),
         (json!({"input": [{"id": "msg_1"}]}), "input[0]"),
         (json!({"tools": tools}), "tools[1].name"),
@@ -200,5 +212,150 @@ async fn errors_name_the_fields_of_the_responses_api() {
         let response = create(&gateway, fields).await;
         assert_eq!(response.error_param().as_deref(), Some(param));
         assert!(response.text().contains(&format!("`{param}`")));
+    }
+}
+
+fn last_prompt(cluster: &MockCluster) -> String {
+    let ids = cluster.calls().pop().unwrap().spec.prompt;
+    tokenizer().decode(&ids, false).unwrap()
+}
+
+fn function(name: &str, value: Value) -> Value {
+    let parameters = json!({"type": "object", "properties": {"v": value}});
+    json!({"type": "function", "name": name, "parameters": parameters})
+}
+
+#[tokio::test]
+async fn function_is_strict_by_default_if_its_schema_can_be_enforced() {
+    let (cluster, gateway) = start("a", FinishReason::Stop);
+    let plain = function("f", json!({"type": "string"}));
+    let unique = function("f", json!({"type": "array", "uniqueItems": true}));
+    let opted_out = json!({"type": "function", "name": "f", "strict": false});
+
+    for (tool, is_strict) in [(plain, true), (unique, false), (opted_out, false)] {
+        let response = create(&gateway, json!({"tools": [tool]})).await.json();
+        assert_eq!(response["tools"][0]["strict"], is_strict, "{response}");
+        let spec = cluster.calls().pop().unwrap().spec;
+        assert_eq!(spec.structured_output.is_some(), is_strict);
+    }
+}
+
+#[tokio::test]
+async fn only_the_default_of_strict_yields_to_an_engine_without_constraints() {
+    let cluster = MockCluster::new(|call| {
+        let mut response = MockResponse::text("a", FinishReason::Stop);
+        if call.spec.structured_output.is_some() {
+            response.accept = AcceptBehavior::Reject(GenerateError::Invalid {
+                message: "not supported".into(),
+                param: Some("structured_output".into()),
+            });
+        }
+        response
+    });
+    let gateway = TestGateway::new(&cluster);
+    let mut tool = function("f", json!({"type": "string"}));
+
+    let events = stream(&gateway, json!({"tools": [tool]})).await;
+    let response = &events.last().unwrap()["response"];
+    assert_eq!(response["status"], "completed");
+    assert_eq!(response["tools"][0]["strict"], false);
+
+    tool["strict"] = true.into();
+    assert_eq!(create(&gateway, json!({"tools": [tool]})).await.status, 400);
+}
+
+#[tokio::test]
+async fn automatic_truncation_drops_old_turns_until_the_output_has_room() {
+    let (cluster, gateway) = start("a", FinishReason::Stop);
+    let conversation = |num_turns: usize, truncation: &str| {
+        let turns = (0..num_turns).flat_map(|turn| {
+            let text = format!("turn {turn}.{}", " a".repeat(220));
+            ["user", "assistant"].map(|role| json!({"role": role, "content": text}))
+        });
+        let input: Value = turns
+            .chain([json!({"role": "user", "content": "last"})])
+            .collect();
+        json!({"input": input, "instructions": "rules", "truncation": truncation})
+    };
+    assert_eq!(
+        create(&gateway, conversation(5, "disabled")).await.status,
+        400
+    );
+
+    // Four turns fit the context, but leave less than an eighth of it.
+    for (num_turns, keeps_all) in [(3, true), (4, false), (5, false), (40, false)] {
+        let response = create(&gateway, conversation(num_turns, "auto"))
+            .await
+            .json();
+        assert_eq!(response["truncation"], "auto", "{response}");
+
+        let prompt = last_prompt(&cluster);
+        assert_eq!(prompt.contains("turn 0."), keeps_all);
+        for text in ["rules", &format!("turn {}.", num_turns - 2), "last"] {
+            assert!(prompt.contains(text), "{text} of {num_turns} turns");
+        }
+    }
+
+    let oversized = json!({"input": "a ".repeat(3_000), "truncation": "auto"});
+    let error = create(&gateway, oversized).await.json();
+    assert_eq!(error["error"]["code"], "context_length_exceeded");
+}
+
+#[tokio::test]
+async fn agent_message_and_unrequested_output_are_user_text() {
+    let (cluster, gateway) = start("a", FinishReason::Stop);
+    let content = json!([
+        {"type": "input_text", "text": "Task: "},
+        {"type": "encrypted_content", "encrypted_content": "count"},
+    ]);
+
+    for item in [
+        json!({"type": "agent_message", "author": "/a", "recipient": "/a/b", "content": content}),
+        json!({"type": "function_call_output", "name": "notify", "output": "Task: count"}),
+    ] {
+        assert_eq!(create(&gateway, json!({"input": [item]})).await.status, 200);
+        assert!(last_prompt(&cluster).contains("user\nTask: count<|im_end|>"));
+    }
+}
+
+#[tokio::test]
+async fn configuration_update_overrides_the_request() {
+    let (cluster, gateway) = start("a", FinishReason::Stop);
+    let update = json!({"type": "configuration_update", "reasoning": {"effort": "high"}});
+    let input = json!([update, {"role": "user", "content": "hi"}]);
+
+    create(
+        &gateway,
+        json!({"input": input, "reasoning": {"effort": "none"}}),
+    )
+    .await;
+    assert!(last_prompt(&cluster).ends_with("<think>\n"));
+}
+
+#[tokio::test]
+async fn model_calls_the_clients_tool_search_and_sees_what_it_found() {
+    let output = r#"<tool_call>{"name": "tool_search", "arguments": {"q": "x"}}</tool_call>"#;
+    let (cluster, gateway) = start(output, FinishReason::Stop);
+    let tools = json!([{"type": "tool_search", "execution": "client"}]);
+
+    let events = stream(&gateway, json!({"tools": tools})).await;
+    assert!(event_names(&events).ends_with("output_item.added output_item.done completed"));
+    let first = &events.last().unwrap()["response"];
+    let call = &first["output"][0];
+    assert_eq!(call["type"], "tool_search_call");
+    assert_eq!(call["arguments"], json!({"q": "x"}));
+
+    let found = [function("found", json!({}))];
+    let result = json!({"type": "tool_search_output", "call_id": call["call_id"], "tools": found});
+    let next = json!({"tools": tools, "input": [result], "previous_response_id": first["id"]});
+    create(&gateway, next).await;
+
+    let prompt = last_prompt(&cluster);
+    for text in [
+        output,
+        r#""name": "found""#,
+        r#"{"loaded_tools":["found"]}"#,
+    ] {
+        assert!(prompt.contains(text), "{prompt}");
     }
 }

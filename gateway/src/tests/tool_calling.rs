@@ -367,3 +367,34 @@ async fn tools_are_rejected_for_an_unsupported_call_format() {
         200
     );
 }
+
+#[tokio::test]
+async fn tools_that_a_message_declares_act_as_the_requests() {
+    let output = r#"<tool_call>{"name": "weather", "arguments": {"city": "Ulm"}}</tool_call>"#;
+    let cluster = cluster_with_output(output, FinishReason::Stop);
+    let gateway = TestGateway::new(&cluster);
+    let user = json!({"role": "user", "content": "hi"});
+    let declare = |role: &str| json!({"role": role, "tools": weather_tools()});
+
+    for fields in [
+        json!({"messages": [user], "tools": weather_tools()}),
+        json!({"messages": [declare("developer"), user]}),
+        json!({"messages": [user, declare("system")], "tools": weather_tools()}),
+    ] {
+        let (_, finish) = chat_in_both_modes(&gateway, fields).await;
+        assert_eq!(finish, "tool_calls");
+    }
+    let calls = cluster.calls();
+    assert!(
+        calls
+            .iter()
+            .all(|call| call.spec.prompt == calls[0].spec.prompt)
+    );
+
+    let invalid = json!({"role": "system", "tools": [{"type": "function"}]});
+    let response = gateway.chat(json!({"messages": [user, invalid]})).await;
+    assert_eq!(
+        response.error_param().unwrap(),
+        "messages[1].tools[0].function"
+    );
+}

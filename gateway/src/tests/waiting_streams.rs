@@ -8,18 +8,20 @@ use axum::response::Response;
 use http_body_util::BodyExt as _;
 use hyper::Request;
 use hyper::header::{CONTENT_TYPE, RETRY_AFTER};
+use itertools::Itertools;
 use serde_json::json;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ModelVersion;
 use starling_protocol::origin::WeightsId;
 use starling_protocol::sampling::FinishReason;
 use starling_protocol::weights::WeightsTag;
+use tokio::time::timeout;
 use tower::ServiceExt as _;
 
 use super::harness::{TestGateway, TestResponse, chat_body};
 use crate::GatewayConfig;
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockResponse};
-use crate::generation::sse::KEEP_ALIVE_COMMENT;
+use crate::fixtures::{HANG_TIMEOUT, byte_token, frame};
 
 const INTERVAL: Duration = Duration::from_millis(100);
 const CHAT: &str = "/v1/chat/completions";
@@ -50,12 +52,26 @@ fn overloaded_cluster() -> Arc<MockCluster> {
     })
 }
 
-async fn read_keep_alive(response: &mut Response) {
-    let frame = response.body_mut().frame().await.unwrap().unwrap();
-    assert_eq!(frame.into_data().unwrap(), KEEP_ALIVE_COMMENT);
+/// Reads until `count` writes have contained `text`. Returns all that was read.
+async fn read_writes(response: &mut Response, text: &str, mut count: usize) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    while count > 0 {
+        let frame = response.body_mut().frame().await.unwrap().unwrap();
+        let data = frame.into_data().unwrap();
+        count -= usize::from(String::from_utf8_lossy(&data).contains(text));
+        bytes.extend(data);
+    }
+    bytes
 }
 
-/// Opens a stream that has to wait, and reads two keep-alives.
+fn keep_alive(path: &str) -> &'static str {
+    match path {
+        MESSAGES => "event: ping\n",
+        RESPONSES => "event: response.in_progress\n",
+        _ => ": keep-alive\n\n",
+    }
+}
+
 async fn open_stream(gateway: &TestGateway, path: &str) -> Response {
     let body = match path {
         COMPLETIONS => json!({"model": "m", "prompt": "hi", "stream": true}).to_string(),
@@ -63,23 +79,23 @@ async fn open_stream(gateway: &TestGateway, path: &str) -> Response {
         _ => chat_body(json!({"max_tokens": 8, "stream": true})),
     };
     let request = Request::post(path).body(Body::from(body)).unwrap();
-    let mut response = gateway.router.clone().oneshot(request).await.unwrap();
+    let response = gateway.router.clone().oneshot(request).await.unwrap();
 
     assert_eq!(response.status(), 200);
     assert_eq!(response.headers()[CONTENT_TYPE], "text/event-stream");
     assert!(response.headers().contains_key("x-request-id"));
-    read_keep_alive(&mut response).await;
-    read_keep_alive(&mut response).await;
     response
 }
 
 async fn stream_after_cold_start(cluster: &Arc<MockCluster>, path: &str) -> TestResponse {
     let gateway = new_gateway(cluster);
     cluster.is_scaled_to_zero.send_replace(true);
-    let response = open_stream(&gateway, path).await;
+    let mut response = open_stream(&gateway, path).await;
+    let start = read_writes(&mut response, keep_alive(path), 2).await;
 
     cluster.is_scaled_to_zero.send_replace(false);
-    let response = TestResponse::read(response).await;
+    let mut response = TestResponse::read(response).await;
+    response.body.splice(..0, start);
     assert_eq!(gateway.app.admission.in_flight(), 0);
     response
 }
@@ -120,15 +136,61 @@ async fn late_refusal_is_the_error_event_of_the_api() {
 
     let response = stream_after_cold_start(&cluster, MESSAGES).await;
     assert_eq!(
-        response.named_events()[0]["error"]["type"],
+        response.named_events().pop().unwrap()["error"]["type"],
         "overloaded_error"
     );
 
     let response = stream_after_cold_start(&cluster, RESPONSES).await;
+    assert_eq!(
+        numbered_events(&response),
+        "created in_progress error failed"
+    );
+    let failed = response.named_events().pop().unwrap();
+    assert_eq!(failed["response"]["error"]["code"], "server_error");
+}
+
+/// Checks the sequence numbers of a Responses stream, and returns its events without repeats.
+fn numbered_events(response: &TestResponse) -> String {
     let events = response.named_events();
-    let types: Vec<_> = events.iter().map(|event| event["type"].clone()).collect();
-    assert_eq!(types, ["response.created", "error", "response.failed"]);
-    assert_eq!(events[2]["response"]["error"]["code"], "server_error");
+    for (number, event) in events.iter().enumerate() {
+        assert_eq!(event["sequence_number"], number);
+    }
+    assert_eq!(
+        response.text().matches("event: response.created").count(),
+        1
+    );
+
+    let names = events.iter().filter_map(|event| event["type"].as_str());
+    names.dedup().join(" ").replace("response.", "")
+}
+
+#[tokio::test]
+async fn response_that_has_waited_goes_on_with_its_sequence() {
+    let cluster = MockCluster::new(|_| MockResponse::text("x", FinishReason::Stop));
+    let names = numbered_events(&stream_after_cold_start(&cluster, RESPONSES).await);
+    assert!(
+        names.starts_with("created in_progress output_item.added"),
+        "{names}"
+    );
+}
+
+#[tokio::test]
+async fn accepted_stream_gets_the_keep_alives_of_its_api() {
+    for (path, num_tokens, expected) in [
+        (CHAT, 1, keep_alive(CHAT)),
+        (MESSAGES, 1, keep_alive(MESSAGES)),
+        (RESPONSES, 0, keep_alive(RESPONSES)),
+        (RESPONSES, 1, "event: keepalive\n"),
+    ] {
+        let frames = vec![frame(0, &[byte_token(b'a')], None); num_tokens];
+        let gateway = new_gateway(&MockCluster::new(move |_| {
+            MockResponse::hang(frames.clone())
+        }));
+        let mut response = open_stream(&gateway, path).await;
+
+        let reading = read_writes(&mut response, expected, 3);
+        assert!(timeout(HANG_TIMEOUT, reading).await.is_ok(), "{expected}");
+    }
 }
 
 #[tokio::test]
@@ -155,7 +217,7 @@ async fn disconnect_cancels_a_queued_stream() {
     let gateway = new_gateway(&cluster);
     let mut response = open_stream(&gateway, CHAT).await;
     while cluster.calls().is_empty() {
-        read_keep_alive(&mut response).await;
+        read_writes(&mut response, keep_alive(CHAT), 1).await;
     }
     assert_eq!(gateway.app.admission.in_flight(), 1);
 

@@ -7,7 +7,7 @@ use starling_protocol::routed_experts::{ROUTED_EXPERTS_PARAM, RoutedExperts, Rou
 use starling_protocol::sampling::{SampledToken, SamplingDefaults};
 
 use super::builder::{CompletionBuilder, reject_unread, take_token_ids};
-use crate::error::{ApiError, RefusalWriter};
+use crate::error::ApiError;
 use crate::generation::encoder::{ApiAdapter, ResponseEncoder};
 use crate::openai::completion_writer::ResponseMetadata;
 use crate::openai::field_reader::FieldReader;
@@ -129,10 +129,6 @@ impl ApiAdapter for GenerateAdapter {
             output: AggregatedOutput::new(1),
             next_event_at: 0,
         })
-    }
-
-    fn refusal_writer(&self) -> Option<RefusalWriter> {
-        Some(Box::new(ApiError::write_event))
     }
 }
 

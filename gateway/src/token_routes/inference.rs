@@ -8,7 +8,7 @@ use starling_protocol::routed_experts::RoutedExpertsParams;
 use starling_protocol::sampling::{SampledToken, SamplingDefaults};
 
 use super::builder::{CompletionBuilder, reject_unread, take_token_ids};
-use crate::error::{ApiError, RefusalWriter};
+use crate::error::ApiError;
 use crate::generation::encoder::{ApiAdapter, ResponseEncoder};
 use crate::openai::completion_writer::{ResponseMetadata, write_rollout};
 use crate::openai::field_reader::FieldReader;
@@ -117,10 +117,6 @@ impl ApiAdapter for InferenceAdapter {
             options: self.clone(),
             metadata,
         })
-    }
-
-    fn refusal_writer(&self) -> Option<RefusalWriter> {
-        Some(Box::new(ApiError::write_event))
     }
 }
 

@@ -9,6 +9,8 @@ use starling_protocol::generate::GenerateError;
 use starling_protocol::pass_through::ToolCallChunk;
 
 use crate::error::{ApiError, RequestError};
+use crate::postprocess::ChoiceFinishReason::{Length, Stop};
+use crate::postprocess::delta::are_arguments_whole;
 use crate::postprocess::{AggregatedOutput, ChoiceDelta};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,11 +30,15 @@ pub(crate) enum BlockEvent {
     Start(Block),
     /// Extends the open block.
     Append(String),
+    /// Ends the open block, a call whose arguments are cut or malformed.
+    Abandon,
 }
 
 #[derive(Default)]
 pub(crate) struct BlockSplitter {
     open: Option<Block>,
+    /// The arguments so far, until the open call has been checked.
+    arguments: Option<String>,
     reasoning: String,
     text: String,
     /// Whether `text` holds more than whitespace. Whitespace around tool calls is not a block.
@@ -50,22 +56,36 @@ impl BlockSplitter {
 
         for call in &delta.tool_calls {
             if let Some(name) = call.name.clone() {
+                if self.arguments.take_if(|it| it.trim().is_empty()).is_some() {
+                    self.append("{}".to_owned());
+                }
+                self.end_call(false);
                 self.flush();
                 self.text.clear();
+                self.arguments = Some(String::new());
                 self.start(Block::ToolCall {
                     index: call.index,
                     id: call.id.clone(),
                     name,
                 });
             }
-            if self.open_call() == Some(call.index) {
+            let is_open = self.open_call() == Some(call.index);
+            if let Some(arguments) = self.arguments.as_mut().filter(|_| is_open) {
+                arguments.push_str(&call.arguments);
                 self.append(call.arguments.clone());
             } else {
-                self.interleaved |= !call.arguments.is_empty();
+                // A call without arguments gets its `{}` at the end of the output.
+                self.interleaved |= !matches!(call.arguments.as_str(), "" | "{}");
             }
         }
 
         let finished = delta.finish_reason.is_some();
+        if finished {
+            // An engine's parser may have closed the brackets of the call that a cut has ended.
+            let is_cut = delta.finish_reason == Some(Length)
+                || (delta.finish_reason == Some(Stop) && delta.stop_reason.is_some());
+            self.end_call(is_cut && !self.has_text);
+        }
         if finished || self.open_call().is_none() {
             self.flush();
         }
@@ -91,6 +111,13 @@ impl BlockSplitter {
         match self.open {
             Some(Block::ToolCall { index, .. }) => Some(index),
             _ => None,
+        }
+    }
+
+    fn end_call(&mut self, is_cut: bool) {
+        let arguments = self.arguments.take();
+        if arguments.is_some_and(|arguments| is_cut || !are_arguments_whole(&arguments)) {
+            self.events.push(BlockEvent::Abandon);
         }
     }
 
@@ -192,6 +219,23 @@ mod tests {
         let mut splitter = BlockSplitter::default();
         splitter.push(&call(0, Some("f"), "{}"));
         assert_eq!(splitter.push(&last("\n")), []);
+    }
+
+    #[test]
+    fn only_a_call_with_invalid_arguments_is_abandoned() {
+        let mut splitter = BlockSplitter::default();
+        splitter.push(&call(0, Some("f"), " "));
+        assert_eq!(
+            splitter.push(&call(1, Some("g"), "{"))[0],
+            Append("{}".into())
+        );
+        assert_eq!(
+            splitter.push(&call(2, Some("h"), "{}"))[0],
+            BlockEvent::Abandon
+        );
+        assert_eq!(splitter.push(&call(0, None, "{}")), []);
+        assert_eq!(splitter.push(&last("")), []);
+        assert!(splitter.error().is_none());
     }
 
     #[test]

@@ -91,6 +91,10 @@ impl ChatBuilder {
         path
     }
 
+    pub(crate) fn num_tools(&self) -> usize {
+        self.tools.len()
+    }
+
     pub(crate) fn set_tool_choice(&mut self, choice: Value) {
         // Engines reject any `tool_choice` without tools.
         if self.tools.is_empty() && (choice == "auto" || choice == "none") {
@@ -125,6 +129,28 @@ impl ChatBuilder {
     pub(crate) fn add_reasoning(&mut self, text: String, source: &str) {
         if !text.is_empty() {
             self.message(Role::Assistant, source).reasoning.push(text);
+        }
+    }
+
+    /// Removes the reasoning of all but the last `num_turns` turns. A turn includes its tool loop.
+    pub(crate) fn keep_reasoning(&mut self, num_turns: usize) {
+        let turns = self
+            .messages
+            .rsplit_mut(|message| message.role == Role::User);
+        for message in turns
+            .filter(|turn| !turn.is_empty())
+            .skip(num_turns)
+            .flatten()
+        {
+            message.reasoning.clear();
+        }
+    }
+
+    /// Removes the reasoning that precedes the last user message.
+    pub(crate) fn keep_current_reasoning(&mut self) {
+        let messages = self.messages.iter_mut().rev();
+        for message in messages.skip_while(|message| message.role != Role::User) {
+            message.reasoning.clear();
         }
     }
 

@@ -19,12 +19,12 @@ impl FieldPaths {
         size_of_val(self.0.as_slice()) + lengths.sum::<usize>()
     }
 
-    /// Renames the field of `error` by longest prefix match.
+    /// Renames the field of `error` by longest prefix match. The last of equal paths applies.
     pub(crate) fn rename(&self, error: &mut ApiError) {
         let Some(param) = &mut error.param else {
             return;
         };
-        let matches = self.0.iter().filter_map(|(chat, client)| {
+        let matches = self.0.iter().rev().filter_map(|(chat, client)| {
             let rest = param.strip_prefix(chat.as_str())?;
             (rest.is_empty() || rest.starts_with(['.', '['])).then_some((client, rest))
         });

@@ -4,6 +4,7 @@ pub(crate) mod blocks;
 pub(crate) mod chat_builder;
 pub(crate) mod field_paths;
 pub(crate) mod object_writer;
+pub(crate) mod opaque_reasoning;
 
 use bytes::Bytes;
 use field_paths::FieldPaths;
@@ -51,6 +52,16 @@ pub(crate) fn take_parts(
 fn read_objects(path: &str, items: Vec<Value>) -> Result<Vec<FieldReader>> {
     let read = |(index, item)| FieldReader::new(&format!("{path}[{index}]"), item);
     items.into_iter().enumerate().map(read).collect()
+}
+
+/// Rejects a tool that only a provider's code execution may call.
+pub(crate) fn require_direct_caller(tool: &mut FieldReader) -> Result {
+    let callers = tool.list("allowed_callers")?;
+    if callers.is_some_and(|callers| !callers.contains(&"direct".into())) {
+        let rule = "must include \"direct\": this server runs no code that could call the tool";
+        return Err(tool.invalid("allowed_callers", rule));
+    }
+    Ok(())
 }
 
 /// Rejects `field` unless it is absent, false or an empty list.

@@ -2,7 +2,7 @@
 //!
 //! The assets are embedded in the binary and load nothing from other hosts. The JSON endpoints
 //! return the same cluster state as the CLI. Once any node uses API keys, they need the `view`
-//! scope.
+//! scope, and show only the [tenants](crate::VisibleTenants) that the key may see.
 
 mod assets;
 
@@ -47,7 +47,10 @@ async fn serve_data(
         app.with_timeout(permit.arrived_at(), async {
             // The semaphore is never closed.
             let _query_permit = app.inspection_permits.acquire().await.ok();
-            let json = app.backend.inspect(query).await;
+            let json = app
+                .backend
+                .inspect(query, app.visible_tenants(&headers))
+                .await;
             // A joining node may have learned of API keys during the query.
             app.require_key_file()?;
             Ok(json?)

@@ -1,7 +1,8 @@
 //! Decides which part of a call's arguments may be sent to the client.
 //!
 //! A tag of the format inside a string is either text or the sign of a missing closing quote.
-//! Output is therefore held back from such a tag until the call proves to be valid.
+//! Output is therefore held back from such a tag until the call proves to be valid. So is the last
+//! brace, which may be part of a string with an unescaped quote.
 
 use super::json_validator::JsonValidator;
 use crate::postprocess::tag_scanner::TagScanner;
@@ -21,6 +22,7 @@ pub(super) struct ArgumentStream {
     scanner: TagScanner,
     /// The JSON from the first tag on.
     held: String,
+    holds_last_brace: bool,
     rejects_tags: bool,
 }
 
@@ -30,6 +32,7 @@ impl ArgumentStream {
             json: JsonValidator::default(),
             scanner: TagScanner::new(tags.tags),
             held: String::new(),
+            holds_last_brace: false,
             rejects_tags: tags.are_reserved,
         }
     }
@@ -40,6 +43,7 @@ impl ArgumentStream {
         let rejected = text
             .char_indices()
             .find(|(_, c)| !self.json.push(*c, &mut json));
+        self.holds_last_brace |= self.json.is_complete() && json.pop().is_some();
         self.write(&json, out);
         rejected.map(|(start, _)| self.json.take_pending() + &text[start..])
     }
@@ -60,6 +64,7 @@ impl ArgumentStream {
         self.scanner.finish(out);
         out.extend(self.held.drain(..));
         out.push_str(&self.json.take_pending());
+        out.extend(std::mem::take(&mut self.holds_last_brace).then_some('}'));
     }
 
     /// Leaves the arguments invalid, and returns the text that was held back.

@@ -48,7 +48,6 @@ impl ToolParser for DeepSeekParser {
         if let ParserState::Arguments(value) = &mut self.state {
             out.push_arguments(c.encode_utf8(&mut [0; 4]));
             if value.push(c) == ValuePosition::Last {
-                out.end_call();
                 self.state = ParserState::BetweenCalls;
             }
             return;
@@ -64,6 +63,8 @@ impl ToolParser for DeepSeekParser {
         self.scanner.finish(&mut self.pending);
         if matches!(self.state, ParserState::Fence) && !out.calls.truncated {
             out.abandon_call();
+        } else if matches!(self.state, ParserState::BetweenCalls) {
+            out.end_call_before(&self.pending);
         }
         self.flush_as_text(out);
     }
@@ -98,7 +99,7 @@ impl DeepSeekParser {
             }
             (_, SEPARATOR) => self.pending.push_str(tag),
             _ => {
-                out.end_call();
+                out.end_call_before(&self.pending);
                 self.flush_as_text(out);
                 self.state = match tag {
                     CALL => ParserState::Header,

@@ -252,9 +252,10 @@ impl JsonCallParser {
     }
 
     /// Handles the end of the output. A call that ends between its name and its arguments is
-    /// malformed, because `{}` would be a guess.
+    /// malformed, because `{}` would be a guess. So is one that ends in a key.
     pub(super) fn finish(&self, out: &mut ToolCallSink<'_>) {
-        if self.started && !self.has_arguments && !out.calls.truncated {
+        let is_in_key = matches!(self.state, ParserState::InKey(_) | ParserState::Colon);
+        if self.started && (!self.has_arguments || is_in_key) && !out.calls.truncated {
             out.abandon_call();
             out.push_text(&self.raw);
         }
@@ -283,7 +284,13 @@ impl JsonCallParser {
             }
             ParserState::Colon if c == ':' => self.state = ParserState::Value,
             ParserState::Colon | ParserState::Value if c.is_whitespace() => {}
-            ParserState::Colon => return self.on_unexpected_char(c, out),
+            ParserState::Colon => {
+                // What seemed to be a key may be the rest of a string in the arguments.
+                if self.started && self.has_arguments {
+                    out.abandon_call();
+                }
+                return self.on_unexpected_char(c, out);
+            }
             ParserState::Value => return self.begin_value(c, out),
             ParserState::Name(text) => {
                 if text.push(c, &mut self.name) {
@@ -386,6 +393,13 @@ impl JsonCallParser {
             }
             key => {
                 self.has_unknown_member |= key != "id";
+                // A brace has closed the arguments before this one.
+                let is_parameter = |tool: &Tool| {
+                    tool.name == self.name && !tool.parameters["properties"][key].is_null()
+                };
+                if key != "id" && self.has_arguments && out.calls.tools.iter().any(is_parameter) {
+                    out.abandon_call();
+                }
                 ParserState::SkippedValue(JsonValueScanner::starting_with(c))
             }
         };

@@ -28,6 +28,8 @@ enum ParserState {
     List,
     Object(Box<JsonCallParser>),
     Arguments(JsonValueScanner),
+    /// Holds the text up to the next call, which shows whether the arguments have really ended.
+    AfterArguments(String),
 }
 
 impl Default for MistralParser {
@@ -72,8 +74,15 @@ impl ToolParser for MistralParser {
             ParserState::Arguments(value) => {
                 out.push_arguments(c.encode_utf8(&mut [0; 4]));
                 if value.push(c) == ValuePosition::Last {
-                    out.end_call();
-                    self.state = ParserState::Text;
+                    self.state = ParserState::AfterArguments(String::new());
+                }
+            }
+            ParserState::AfterArguments(text) => {
+                text.push(c);
+                if text.ends_with(CALLS) {
+                    text.truncate(text.len() - CALLS.len());
+                    self.flush_as_text(out);
+                    self.state = ParserState::Header(String::new());
                 }
             }
         }
@@ -97,6 +106,10 @@ impl MistralParser {
         match std::mem::replace(&mut self.state, ParserState::Text) {
             ParserState::Header(header) => out.push_text(&(CALLS.to_owned() + &header)),
             ParserState::Object(object) => out.push_text(&object.into_raw()),
+            ParserState::AfterArguments(text) => {
+                out.end_call_before(&text);
+                out.push_text(&text);
+            }
             ParserState::Text | ParserState::List | ParserState::Arguments(_) => {}
         }
     }

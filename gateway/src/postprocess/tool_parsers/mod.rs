@@ -165,7 +165,7 @@ impl ToolCallExtractor {
     }
 
     /// Ends a call that unexpected input interrupted, and parses that input again from outside the
-    /// call. Missing brackets are added only before a tag or the end of the output, because other
+    /// call. The call is valid only before a tag or the end of the output, because other
     /// text may be the rest of a string with an unescaped quote.
     fn recover(&mut self, is_last: bool, delta: &mut ChoiceDelta) {
         let Some(text) = self.calls.unexpected.take() else {
@@ -185,7 +185,7 @@ impl ToolCallExtractor {
         let is_end = is_last && rest.is_empty() && !self.calls.truncated;
         let calls = &mut self.calls;
         let mut sink = ToolCallSink { calls, delta };
-        let remainder = if is_complete || is_tag || is_end {
+        let remainder = if (is_complete && may_be_tag) || is_tag || is_end {
             sink.record(Fallback::ToolCallRepaired);
             sink.end_call();
             rest

@@ -193,13 +193,24 @@ impl ToolCallSink<'_> {
         self.calls.is_after_call = true;
     }
 
+    /// Ends the open call, if any, whose arguments `rest` has followed. Text with a quote and a brace
+    /// may be their real end, after a string with an unescaped quote.
+    pub(super) fn end_call_before(&mut self, rest: &str) {
+        if rest.contains('"') && rest.contains('}') {
+            self.abandon_call();
+        } else {
+            self.end_call();
+        }
+    }
+
     /// Ends the open call, if any, as malformed. What was sent cannot be retracted, so its
-    /// arguments stay incomplete, which keeps clients from running it.
+    /// arguments stay incomplete.
     pub(super) fn abandon_call(&mut self) {
         let Some(arguments) = self.calls.arguments.take() else {
             return;
         };
         self.record(Fallback::ToolCallMalformed);
+        self.delta.has_malformed_call |= !self.calls.truncated;
 
         let mut json = String::new();
         let text = arguments.abandon(&mut json);

@@ -242,6 +242,24 @@ fn ambiguous_errors_leave_the_call_incomplete_and_the_rest_as_text() {
 }
 
 #[test]
+fn brace_that_ends_the_arguments_early_leaves_the_call_incomplete() {
+    use ToolFormat::{DeepseekV31, Harmony, Hermes, Mistral};
+    for (format, right, wrong) in [
+        (Mistral, r#""b""#, r#""print("}")""#),
+        (Hermes, r#""b""#, r#""print("}")""#),
+        (Hermes, r#""b""#, r#""{\"k\": \"v"} and more""#),
+        (Hermes, r#""b""#, r#""{\"k\": \"v"}""#),
+        (Hermes, r#""a""#, r#""a"}"#),
+        (DeepseekV31, r#""b""#, r#""print("}")""#),
+        (Harmony, r#""b""#, r#""print("}")""#),
+    ] {
+        let parsed = parse(format, &call(format).replace(right, wrong));
+        assert!(!parsed.has_valid_calls, "{wrong} gave {parsed:?}");
+        assert_eq!(parsed.calls, [(TOOL.to_owned(), None)], "{wrong}");
+    }
+}
+
+#[test]
 fn tags_that_a_value_mentions_stay_in_it() {
     for format in [
         ToolFormat::Qwen3Coder,

@@ -10,7 +10,7 @@ use serde_json::{Value as Json, json};
 
 use super::text_parts::TextJoiner;
 
-const PROBE_TEXT: &str = "starling probe text";
+pub(super) const PROBE_TEXT: &str = "starling probe text";
 
 /// The shape of the messages that a template expects. The default changes only `developer` roles.
 #[derive(Debug, Default)]
@@ -181,7 +181,7 @@ fn reasoning_alias(source: &str) -> Option<&'static str> {
     }
 }
 
-fn has_literal(source: &str, text: &str) -> bool {
+pub(super) fn has_literal(source: &str, text: &str) -> bool {
     source.contains(&format!("'{text}'")) || source.contains(&format!("\"{text}\""))
 }
 

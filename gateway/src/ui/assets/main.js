@@ -103,7 +103,14 @@ function navigate() {
 
 const needsLogin = () => failure instanceof ApiError && [401, 403].includes(failure.status);
 
+/** Reloads the page, so that the next key finds no chat and no data of this one. */
+function signOut() {
+  apiKey.clear();
+  location.reload();
+}
+
 function showLogin() {
+  if (updatedAt !== null) return signOut();
   const rejection = apiKey.get() ? "The node did not accept this API key." : "";
   byId("login-error").textContent = failure.status === 401 ? rejection : failure.message;
   apiKey.clear();
@@ -179,10 +186,7 @@ byId("login").addEventListener("submit", (event) => {
   byId("key").value = "";
   refresh();
 });
-byId("sign-out").addEventListener("click", () => {
-  apiKey.clear();
-  location.reload();
-});
+byId("sign-out").addEventListener("click", signOut);
 prefersDark.addEventListener("change", applyTheme);
 document.addEventListener("visibilitychange", poll);
 addEventListener("hashchange", navigate);
