@@ -69,10 +69,11 @@ pub(crate) enum WriterCommand {
 pub(crate) enum WeightsCommand {
     /// Show the latest update and each worker's weights.
     Status(UpdateRef),
-    /// Move the workers to a checkpoint.
+    /// Move the workers to new weights.
     Update {
         model: ModelId,
         /// A directory that every worker can read
+        #[arg(value_name = "DIRECTORY")]
         checkpoint: PathBuf,
         /// Switch all workers together, while requests wait
         #[arg(long)]

@@ -25,10 +25,10 @@ pub use responses::{
     WorkerRow, WorkersResponse,
 };
 pub(crate) use responses::{AdapterRow, WriterStatus};
-pub(crate) use status::MISSING_KEY_FILE;
 pub use status::capabilities::Capability;
 pub(crate) use status::capabilities::Pool;
 pub use status::{ClusterHealth, ClusterStatus, ModelState, ModelStatus, StatusProblem};
+pub(crate) use status::{MISSING_KEY_FILE, UNGUARDED_ENGINE, has_keyed_engine};
 pub(crate) use traffic::TrafficRecorder;
 pub(crate) use ui_data::dashboard_json;
 

@@ -112,7 +112,8 @@ pub struct WorkerRow {
     pub phase_reason: Option<String>,
     /// Identifies the weights that the engine has loaded.
     pub weights_epoch: Option<String>,
-    /// `checking`, `qualified`, `self-checked` or `off: REASON`.
+    /// `checking`, `write-back`, `plain-saves`, `engine-tier` or `no-connector`, with
+    /// `: REASON` if something has fallen short.
     pub kv_connector: Option<String>,
     /// Why the worker cannot reach its desired state.
     #[serde(default)]

@@ -5,7 +5,7 @@ use serde::Serialize;
 use starling_actors::client::ClusterClient;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::RpcError;
-use starling_gateway::InspectionQuery;
+use starling_gateway::{InspectionQuery, VisibleTenants};
 
 use super::catalog_views::collect_status;
 use super::handlers::{
@@ -17,7 +17,7 @@ use super::traffic::collect_traffic;
 
 const MAX_RECENT_REQUESTS: u32 = 200;
 
-/// Returns the data for one dashboard view.
+/// Returns the data for one dashboard view, without the requests and problems of hidden tenants.
 ///
 /// # Errors
 /// Fails if serialization fails.
@@ -25,19 +25,33 @@ pub(crate) async fn dashboard_json(
     mesh: &Mesh,
     client: &ClusterClient,
     query: InspectionQuery,
+    visible: &VisibleTenants,
 ) -> Result<Bytes, RpcError> {
     match query {
-        InspectionQuery::Status => to_json(&Box::pin(collect_status(mesh, client)).await?),
+        InspectionQuery::Status => {
+            let mut status = Box::pin(collect_status(mesh, client)).await?;
+            let problems = &mut status.problems;
+            problems.retain(|problem| problem.kind != "tenant" || visible.contains(&problem.name));
+            to_json(&status)
+        }
         InspectionQuery::Nodes => to_json(&list_nodes(mesh)),
         InspectionQuery::Instances => to_json(&instance_rows(&mesh.snapshot(), &client.catalog())),
         InspectionQuery::Workers => to_json(&collect_workers(mesh).await),
         InspectionQuery::Actors => to_json(&collect_actors(mesh).await),
         InspectionQuery::Caches => to_json(&collect_caches(mesh).await),
         InspectionQuery::Plan => to_json(&collect_plans(mesh).await),
-        InspectionQuery::Requests => to_json(&recent_requests(mesh, MAX_RECENT_REQUESTS).await?),
+        InspectionQuery::Requests => {
+            let mut recent = recent_requests(mesh, MAX_RECENT_REQUESTS).await?;
+            recent.requests.retain(|row| visible.contains(&row.tenant));
+            to_json(&recent)
+        }
         InspectionQuery::Traffic(count) => to_json(&collect_traffic(mesh, count).await?),
         InspectionQuery::Why(request) => {
-            to_json(&explain_request(mesh, request.to_string().into()).await)
+            let mut found = explain_request(mesh, request.to_string().into()).await;
+            found
+                .decisions
+                .retain(|(_, record)| visible.contains(&record.tenant));
+            to_json(&found)
         }
     }
 }

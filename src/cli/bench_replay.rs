@@ -93,7 +93,7 @@ struct ReplayArgs {
     /// Generate N branching agent sessions instead of reading a trace
     #[arg(long, value_name = "N", help_heading = "Workload")]
     agentic: Option<usize>,
-    /// Replay recorded agent sessions with --concurrency clients; docs/concepts/sessions.md has the format
+    /// Replay recorded agent sessions with --concurrency clients; one JSON session per line
     #[arg(long, value_name = "FILE", requires = "concurrency", help_heading = "Workload",
         conflicts_with_all = ["trace", "sessions", "agentic", "requests", "svg"])]
     agent_sessions: Option<PathBuf>,

@@ -111,7 +111,7 @@ impl CheckGpusArgs {
         match pairs.iter().filter(|pair| verdict(pair) != "ok").count() {
             0 => Ok(()),
             count => Err(CliError::Failed(format!(
-                "{count} of {} pairs failed; see docs/guides/serve/gpu.md#troubleshooting",
+                "{count} of {} pairs failed; without a direct path, blocks move through host memory, which is slower; do not serve on machines that report WRONG BYTES",
                 pairs.len()
             ))),
         }

@@ -18,14 +18,17 @@ Examples:
 
 The configuration file has one key per flag:
   http = \"0.0.0.0:8000\"
+  api-keys-file = \"/etc/starling/api-keys\"
   workers = 4
   role = [\"router\", \"gateway\"]
 The routing policy is a preset name. A table selects dynamo with other weights:
   [policy]
   scorers = [{ name = \"dynamo\", prefill = 8.0, overlap = 2.0 }]
+The file may state its format with `version = 1`.
 
-Flags override environment variables, which override the file. Unknown keys are
-rejected. Secrets are read from separate files and are never printed.
+Flags override environment variables, which override the file. Unknown keys, and
+misspelled or empty variables, are rejected. Secrets are read from separate files
+and are never printed.
 
 Exit codes: 0 success, 2 invalid configuration.";
 

@@ -12,8 +12,8 @@ use crate::doctor::{Status, diagnose};
 
 const EXAMPLES: &str = "\
 Examples:
-  starling doctor --http 0.0.0.0:8000
-      check `starling up --http 0.0.0.0:8000`
+  starling doctor --http 0.0.0.0:8000 --api-keys-file KEYS
+      check `starling up` with the same arguments
   starling doctor 10.0.0.5:7400 --key-file KEY -- vllm serve ORG/NAME
       check `starling join` with the same arguments
   starling doctor --join --config node.toml --json

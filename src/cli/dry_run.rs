@@ -71,7 +71,7 @@ fn list_capabilities(config: &Config, launch: &EngineLaunch) -> Vec<[String; 3]>
     };
     let plan = launch.plan();
     let connector = if plan.group.iter().any(|group| !group.has_local_ranks) {
-        "fallback: the ranks of one worker span machines; see docs/guides/serve/multi-node.md"
+        "engine-tier: the ranks of one worker span machines, so it can use only vLLM's own host tier"
     } else {
         "checking"
     };
@@ -108,7 +108,11 @@ fn list_capabilities(config: &Config, launch: &EngineLaunch) -> Vec<[String; 3]>
             Some(reason) => ("off", reason.as_str()),
             None if may_pass_through || capability.name == "fast-path" => (
                 "unknown",
-                "depends on the model's template and parsers; see docs/concepts/codecs.md",
+                "depends on the model's template and parsers, which the node checks once the engine runs",
+            ),
+            None if pool.codec.has_token_routes && capability.name == "fast-resume" => (
+                "unknown",
+                "depends on whether vLLM loads Starling's plugin, which comes with the starling-mesh wheel",
             ),
             None => ("on", ""),
         };

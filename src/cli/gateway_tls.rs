@@ -10,27 +10,34 @@ use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_t
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, SignatureScheme};
+use starling_platform::fs::decode_text;
 
 use super::error::CliError;
 
 /// Trusts only the CA certificates in a PEM file.
 pub(super) fn trust_ca(http: ClientBuilder, path: &Path) -> Result<ClientBuilder, CliError> {
-    let pem = std::fs::read(path).map_err(|error| error.to_string());
-    let roots = pem
+    let roots = read_pem(path)
         .and_then(|pem| Certificate::from_pem_bundle(&pem).map_err(|error| error.to_string()))
         .map_err(|reason| CliError::Usage(format!("--ca-file {}: {reason}", path.display())))?;
     Ok(http.tls_certs_only(roots))
 }
 
+fn read_pem(path: &Path) -> Result<Vec<u8>, String> {
+    let bytes = std::fs::read(path).map_err(|error| error.to_string())?;
+    Ok(decode_text(&bytes).as_bytes().to_vec())
+}
+
 /// Trusts only the first certificate in a PEM file. The CLI reaches the local node by its IP
 /// address, which the node's certificate rarely names.
 pub(super) fn pin_certificate(http: ClientBuilder, path: &Path) -> Result<ClientBuilder, CliError> {
-    let certificate = CertificateDer::from_pem_file(path).map_err(|error| {
-        let path = path.display();
-        CliError::Failed(format!(
-            "cannot read the gateway's certificate {path}: {error}; pass --url"
-        ))
-    })?;
+    let certificate = read_pem(path)
+        .and_then(|pem| CertificateDer::from_pem_slice(&pem).map_err(|error| error.to_string()))
+        .map_err(|error| {
+            let path = path.display();
+            CliError::Failed(format!(
+                "cannot read the gateway's certificate {path}: {error}; pass --url"
+            ))
+        })?;
     let provider = default_provider();
     let verifier = PinnedCertificate {
         certificate,

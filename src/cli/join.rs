@@ -15,7 +15,7 @@ Examples:
       join from another machine; one reachable seed is enough
   starling join 127.0.0.1:7400 -- vllm serve ORG/NAME --tensor-parallel-size 2
       start and supervise vLLM; SGLang, TensorRT-LLM and llama.cpp work the same way
-  starling join seeds.example.org:7400 --role router,gateway --http 0.0.0.0:8000
+  starling join seeds.example.org:7400 --role router,gateway --http 0.0.0.0:8000 --api-keys-file KEYS
   starling join 127.0.0.1:7400 --role gateway
       add a gateway on a free port
 
@@ -24,9 +24,9 @@ machine, copy the file shown by `starling keys path` and keep its mode 0600.
 
 A seed is HOST:PORT or file:PATH (one seed per line). All addresses of a DNS name
 are used, so a headless service works. Seeds are retried indefinitely, so nodes
-can start in any order.
+can start in any order. The node exits if they reject its key.
 
-When ready, the node prints one line to standard output:
+Once it has joined and serves, the node prints one line to standard output:
   ready name=NAME node=HOST:PORT http=HOST:PORT model=MODEL workers=N
 
 Exit codes: 0 graceful shutdown, 1 failure, 2 usage or configuration error.";

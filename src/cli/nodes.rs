@@ -17,7 +17,7 @@ States (nodes that are down are not listed):
   alive         responding to probes
   suspect       failed a probe and has not yet refuted the suspicion
   unreachable   no link can be opened, or gossip reports an outdated incarnation
-  incompatible  more than one minor release from the queried node; see SOFTWARE
+  incompatible  its release cannot share a cluster with the queried node; see SOFTWARE
 
 (also ADDRESS) marks a name conflict; restart one process with another --name.
 A node's lifecycle state is that of its most available instance, or `joining`

@@ -1,6 +1,7 @@
 //! `starling up`: runs a gateway, a router and workers in one process.
 
 use clap::Args;
+use futures::FutureExt;
 
 use starling_backend_remote::PlanError;
 use starling_cluster::discovery::InstanceKind;
@@ -9,7 +10,9 @@ use starling_sdk::Mesh;
 use super::error::CliError;
 use super::node_flags::NodeFlags;
 use super::{dry_run, table};
-use crate::config::{Config, EngineKind, Key, MergedSettings, launch_options};
+use crate::config::{
+    Config, EngineKind, MergedSettings, launch_options, warn_of_unknown_variables,
+};
 use crate::node::logging::{self, LogGuard};
 use crate::node::shutdown_signals::ShutdownSignals;
 use crate::node::{ExitReason, Node, StartError, predict_address, systemd};
@@ -24,7 +27,7 @@ Examples:
   starling up
   starling up -- vllm serve ORG/NAME
       start and supervise vLLM; SGLang, TensorRT-LLM and llama.cpp work the same way
-  starling up --http 0.0.0.0:8000 --bind 10.0.0.5:7400
+  starling up --http 0.0.0.0:8000 --api-keys-file KEYS --bind 10.0.0.5:7400
       accept remote clients and nodes
   starling up --model HuggingFaceTB/SmolLM2-360M-Instruct
       serve a model from the Hugging Face Hub
@@ -32,7 +35,7 @@ Examples:
   starling up --kv-host-size 1GiB --kv-disk-dir /var/cache/starling --kv-disk-size 50GiB
       offload the KV cache to host memory and disk
   starling up --engine-url http://127.0.0.1:8001 \\
-      --kv-events-endpoint tcp://127.0.0.1:5557 --kv-events-replay-endpoint tcp://127.0.0.1:5657
+      --kv-events-endpoint ipc:///run/vllm/events --kv-events-replay-endpoint ipc:///run/vllm/replay
       route to a running vLLM server
   starling up --engine simulated --http 127.0.0.1:0
       run without a model, on a free port
@@ -90,7 +93,6 @@ pub(super) async fn run(
         engine_command,
         dry_run,
     } = engine;
-    let has_engine_key_file = settings.contains_key(&Key::engine_api_key_file);
 
     if engine_command.is_empty() {
         let options = launch_options(&settings)?;
@@ -101,20 +103,12 @@ pub(super) async fn run(
         if config.shared_devices.is_some() && config.engine != EngineKind::Simulated {
             return Err(CliError::usage(PlanError::SharingUnsupported));
         }
-        let warning = check_gateway_keys(&config, has_engine_key_file)?;
 
         let (_log, mut signals) = init_process(&config)?;
-        if let Some(warning) = warning {
-            tracing::warn!("{warning}");
-        }
         return exit_result(run_node(&config, None, &mut signals).await?);
     }
 
     let (mut launch, config) = prepare_launch(join, &settings, engine_command).await?;
-    let has_engine_key = has_engine_key_file || launch.plan().has_user_api_key;
-    if let Some(warning) = check_gateway_keys(&config, has_engine_key)? {
-        launch.warn(warning);
-    }
     if !launch.plan().address_variables.is_empty()
         && let Some(address) = predict_address(&config).await
     {
@@ -172,24 +166,6 @@ async fn prepare_launch(
     Ok((launch, config))
 }
 
-/// Keeps the gateway from opening an API that the user has protected with the engine's key.
-/// Returns a warning instead of an error if only this host reaches the gateway.
-fn check_gateway_keys(
-    config: &Config,
-    has_engine_key: bool,
-) -> Result<Option<&'static str>, CliError> {
-    let is_open = config.roles.gateway && config.api_keys_file.is_none();
-    if !is_open || !has_engine_key {
-        return Ok(None);
-    }
-
-    let message = "the engine's API key does not protect the gateway; pass --api-keys-file with your clients' keys, or remove the key from --engine-api-key-file and from the engine's command, environment and config file";
-    if config.http.is_some_and(|http| !http.ip().is_loopback()) {
-        return Err(CliError::usage(message));
-    }
-    Ok(Some(message))
-}
-
 fn without_address(command: Vec<String>) -> Vec<String> {
     let mut kept = Vec::new();
     let mut words = command.into_iter();
@@ -206,6 +182,7 @@ fn without_address(command: Vec<String>) -> Vec<String> {
 /// Installs the logger and the signal handlers.
 fn init_process(config: &Config) -> Result<(LogGuard, ShutdownSignals), CliError> {
     let log = logging::init(config).map_err(CliError::failed)?;
+    warn_of_unknown_variables();
     Ok((log, ShutdownSignals::listen().map_err(CliError::failed)?))
 }
 
@@ -266,7 +243,8 @@ async fn run_once(
     println!("{}", summary.ready_line());
     systemd::notify_ready(&summary.ready_line());
 
-    let engine_failure = wait_for_engine_failure(config, node.mesh().clone(), engine);
+    let (mesh, replaced) = (node.mesh().clone(), node.engine_replaced());
+    let engine_failure = wait_for_engine_failure(config, summary.workers, mesh, engine, replaced);
     let mut engine_error = None;
     let failure = async { engine_error = Some(engine_failure.await) };
     let reason = Box::pin(node.run_until_failure(signals, failure)).await;
@@ -275,30 +253,40 @@ async fn run_once(
     if !matches!(reason, ExitReason::Forced) {
         crate::node::trace_export::flush().await;
     }
-    engine_error.map_or(Ok(reason), |error| Err(CliError::failed(error)))
+    engine_error.map_or(Ok(reason), Err)
 }
 
 /// Resolves when the node should exit, so that its orchestrator replaces it.
+///
+/// `num_workers` is one for each of the engine's ranks, which `config` may not know.
 async fn wait_for_engine_failure(
     config: &Config,
+    num_workers: u16,
     mesh: Mesh,
     mut engine: Option<&mut ManagedEngine>,
-) -> LaunchError {
-    while let Some(engine) = &mut engine
-        && let Some(error) = engine.next_escalation().await
-    {
+    replaced: impl Future<Output = String>,
+) -> CliError {
+    let mut replaced = std::pin::pin!(replaced.fuse());
+    loop {
+        let error = tokio::select! {
+            Some(error) = async { engine.as_mut()?.next_escalation().await } => error.to_string(),
+            reason = &mut replaced => reason,
+        };
+
         // After an exit, the node's other roles would not return until its engine does.
         let snapshot = mesh.snapshot();
         let has_others = snapshot.nodes.len() > 1
-            || snapshot.instances(InstanceKind::Worker).count() > config.workers as usize;
+            || snapshot.instances(InstanceKind::Worker).count() > usize::from(num_workers);
         let is_routing = config.roles.gateway || config.roles.router;
         let is_needed = (is_routing && has_others) || config.worker_profiles.is_some();
         if !is_needed {
-            return error;
+            return CliError::failed(error);
         }
-        tracing::error!("the engine cannot start; retrying, because this node has other roles");
+        tracing::error!(
+            reason = error,
+            "the engine cannot serve; the node keeps running, because it has other roles"
+        );
     }
-    std::future::pending().await
 }
 
 fn exit_result(reason: ExitReason) -> Result<(), CliError> {

@@ -13,7 +13,7 @@ use crate::admin::{AdminCommand, COMMAND_TIMEOUT, UpdateRef, WeightsCommand};
 
 const EXAMPLES: &str = "\
 Examples:
-  starling weights update qwen /checkpoints/step-100
+  starling weights update qwen /models/step-100
   starling weights status qwen
 
 `update` and `reset` wait for the workers, and exit with 1 if the update

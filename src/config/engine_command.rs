@@ -78,15 +78,15 @@ mod tests {
 
     #[test]
     fn launch_replaces_defaults_but_not_flags() {
-        let mut merged = merged(&[(Key::max_num_seqs, "4")]);
+        let mut merged = merged(&[(Key::model, "a/b")]);
         let mut launch = launch_options(&merged).unwrap().settings;
-        assert_eq!(launch, [(LaunchSetting::MaxNumSeqs, "4".to_owned())].into());
+        assert_eq!(launch, [(LaunchSetting::Model, "a/b".to_owned())].into());
 
         launch.insert(LaunchSetting::KvEvents, "off".to_owned());
         add_launch_settings(&mut merged, &launch);
 
         assert_eq!(merged[&Key::kv_events].text, "off");
-        assert_eq!(merged[&Key::max_num_seqs].source, SettingSource::Flag);
+        assert_eq!(merged[&Key::model].source, SettingSource::Flag);
     }
 
     #[test]

@@ -33,6 +33,12 @@ pub enum ConfigError {
         /// Where the value was set.
         origin: SettingSource,
     },
+    /// An environment variable is probably a misspelling of the second one.
+    #[error("the environment variable {0} is not a setting: did you mean {1}?")]
+    MisspelledVariable(String, String),
+    /// The environment variable of a setting has no usable value.
+    #[error("the environment variable {0} is empty or not UTF-8; give it a value, or unset it")]
+    UnusableVariable(String),
     /// The routing policy is invalid.
     #[error("{0} ({1})")]
     Policy(PolicyError, SettingSource),
@@ -91,6 +97,9 @@ pub enum ConfigFileError {
     /// The given line is not TOML. It is not quoted, because it may hold credentials.
     #[error("invalid TOML on line {0}: {1}")]
     Syntax(usize, String),
+    /// The file's `version` is not one that this release reads.
+    #[error("`version` must be 1; if the file is for a newer Starling, upgrade this node")]
+    Version,
     /// A key resembles no setting.
     #[error("unknown key `{0}`: `starling config` lists all keys")]
     UnknownKey(String),

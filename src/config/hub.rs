@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use starling_hub::{AccessToken, HubOptions};
+use starling_platform::fs::read_text;
 
 const DEFAULT_ENDPOINT: &str = "https://huggingface.co";
 const MAX_TIMEOUT_SECS: f64 = 86_400.0;
@@ -22,20 +23,25 @@ pub(super) fn resolve_options(
             .map(|text| text.trim().to_owned())
             .filter(|text| !text.is_empty())
     };
-    let env_path = |name: &str| env_text(name).map(PathBuf::from);
+    let env_path = |name: &str| env_text(name).map(|text| expand_path(&text, env_var));
 
     let home = env_path("HF_HOME")
         .or_else(|| env_path("XDG_CACHE_HOME").map(|cache| cache.join("huggingface")))
         .or_else(|| env_path("HOME").map(|home| home.join(".cache/huggingface")));
     let cache = cache
         .or_else(|| env_path("HF_HUB_CACHE"))
+        .or_else(|| env_path("HUGGINGFACE_HUB_CACHE"))
         .or_else(|| home.as_ref().map(|home| home.join("hub")))?;
 
     let token_file = env_path("HF_TOKEN_PATH").or_else(|| home.map(|home| home.join("token")));
-    let stored_token = || {
-        Some(std::fs::read_to_string(token_file?).ok()?.trim().to_owned())
-            .filter(|token| !token.is_empty())
-    };
+    let stored_token =
+        || Some(read_text(token_file?).ok()?.trim().to_owned()).filter(|token| !token.is_empty());
+
+    let is_true = |text: String| matches!(&*text.to_uppercase(), "1" | "ON" | "YES" | "TRUE");
+    let token = env_text("HF_TOKEN")
+        .or_else(|| env_text("HUGGING_FACE_HUB_TOKEN"))
+        .or_else(stored_token)
+        .filter(|_| !env_text("HF_HUB_DISABLE_IMPLICIT_TOKEN").is_some_and(is_true));
 
     let env_timeout = |name: &str, default_secs: f64| {
         let configured = env_text(name)
@@ -51,13 +57,33 @@ pub(super) fn resolve_options(
     Some(HubOptions {
         endpoint: endpoint.trim_end_matches('/').to_owned(),
         cache,
-        token: env_text("HF_TOKEN").or_else(stored_token).map(AccessToken),
+        token: token.map(AccessToken),
         offline: env_text("HF_HUB_OFFLINE")
-            .is_some_and(|text| matches!(&*text.to_uppercase(), "1" | "ON" | "YES" | "TRUE")),
-        metadata_timeout: env_timeout("HF_HUB_ETAG_TIMEOUT", 30.0),
+            .or_else(|| env_text("TRANSFORMERS_OFFLINE"))
+            .is_some_and(is_true),
+        metadata_timeout: env_timeout("HF_HUB_ETAG_TIMEOUT", 10.0),
         read_timeout: env_timeout("HF_HUB_DOWNLOAD_TIMEOUT", 60.0),
         initial_backoff: Duration::from_secs(1),
     })
+}
+
+/// Expands `~`, `$NAME` and `${NAME}` as Python's `expanduser` and `expandvars` do, which leave an
+/// unset variable as it is.
+fn expand_path(text: &str, env_var: &dyn Fn(&str) -> Option<String>) -> PathBuf {
+    let text = match text.strip_prefix('~') {
+        Some(rest) if rest.is_empty() || rest.starts_with('/') => format!("$HOME{rest}"),
+        _ => text.to_owned(),
+    };
+
+    let mut parts = text.split('$');
+    let mut path = parts.next().unwrap_or_default().to_owned();
+    for part in parts {
+        let end = part.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let braced = part.strip_prefix('{').and_then(|part| part.split_once('}'));
+        let (name, rest) = braced.unwrap_or(part.split_at(end.unwrap_or(part.len())));
+        path += &env_var(name).map_or_else(|| format!("${part}"), |value| value + rest);
+    }
+    path.into()
 }
 
 #[cfg(test)]
@@ -128,5 +154,57 @@ mod tests {
         );
         assert_eq!(options.token, Some(AccessToken("hf_env".into())));
         assert!(!format!("{options:?}").contains("hf_"));
+    }
+
+    #[test]
+    fn paths_are_expanded_as_in_python() {
+        for (text, expected) in [
+            ("~/models", "/home/ada/models"),
+            ("$SCRATCH/hub", "/scratch/hub"),
+            ("${SCRATCH}2/~", "/scratch2/~"),
+            ("/$UNSET/a$", "/$UNSET/a$"),
+        ] {
+            let vars = [
+                ("HOME", "/home/ada"),
+                ("SCRATCH", "/scratch"),
+                ("HF_HUB_CACHE", text),
+            ];
+            assert_eq!(
+                options_from_env(&vars).unwrap().cache,
+                PathBuf::from(expected)
+            );
+        }
+    }
+
+    #[test]
+    fn older_variables_apply_unless_their_successors_are_set() {
+        let read = |vars: &[(&str, &str)]| {
+            let options = options_from_env(vars).unwrap();
+            (
+                options.cache,
+                options.token.map(|token| token.0),
+                options.offline,
+            )
+        };
+        let old = [
+            ("HUGGINGFACE_HUB_CACHE", "/old"),
+            ("HUGGING_FACE_HUB_TOKEN", "hf_old"),
+            ("TRANSFORMERS_OFFLINE", "1"),
+        ];
+        let new = [
+            ("HF_HUB_CACHE", "/new"),
+            ("HF_TOKEN", "hf_new"),
+            ("HF_HUB_OFFLINE", "0"),
+        ];
+
+        assert_eq!(read(&old), ("/old".into(), Some("hf_old".into()), true));
+        assert_eq!(
+            read(&[old, new].concat()),
+            ("/new".into(), Some("hf_new".into()), false)
+        );
+        assert_eq!(
+            read(&[old[0], old[1], ("HF_HUB_DISABLE_IMPLICIT_TOKEN", "1")]).1,
+            None
+        );
     }
 }

@@ -41,8 +41,7 @@ pub struct SettingValue {
 /// Effective values by setting. A setting is absent if it is unset and has no fixed default.
 pub type MergedSettings = BTreeMap<Key, SettingValue>;
 
-/// Merges all layers. `file` holds the path and contents of the configuration file. Empty
-/// environment variables count as unset.
+/// Merges all layers. `file` holds the path and contents of the configuration file.
 pub(super) fn merge(
     join: bool,
     file: Option<(PathBuf, String)>,
@@ -67,7 +66,7 @@ pub(super) fn merge(
 
     for setting in SETTINGS {
         let name = setting.env_var();
-        if let Some(text) = env_var(&name).filter(|text| !text.is_empty()) {
+        if let Some(text) = env_var(&name) {
             set(setting.key, text, SettingSource::Environment(name));
         }
     }
@@ -96,9 +95,13 @@ pub(super) fn parse_setting<T>(
     })
 }
 
-/// Parses a TOML file into settings, rejecting unknown keys.
+/// Parses a TOML file into settings, rejecting unknown keys. A file without `version` has version 1.
 fn parse_file(text: &str) -> Result<Vec<(Key, String)>, ConfigFileError> {
-    parse_table(&text.parse().map_err(|error| syntax_error(text, &error))?)
+    let mut table: toml::Table = text.parse().map_err(|error| syntax_error(text, &error))?;
+    match table.remove("version") {
+        None | Some(toml::Value::Integer(1)) => parse_table(&table),
+        Some(_) => Err(ConfigFileError::Version),
+    }
 }
 
 /// Names the line without quoting it, because it may hold a secret.
@@ -198,6 +201,33 @@ mod tests {
     }
 
     #[test]
+    fn frozen_sample_opens_with_every_value() {
+        let sample = starling_golden::stored_sample("config", 1);
+        let read = |name| std::fs::read_to_string(sample.path().join(name)).unwrap();
+        let expected: BTreeMap<String, String> =
+            serde_json::from_str(&read("values.json")).unwrap();
+
+        for header in ["", "version = 1\n"] {
+            let text = format!("{header}{}", read("starling.toml"));
+            let merged = merge(false, file(&text), &empty_env, &[]).unwrap();
+            crate::config::Config::from_layers(false, &merged).unwrap();
+
+            let entries = parse_file(&text).unwrap();
+            assert_eq!(entries.len(), expected.len());
+            for (name, text) in &expected {
+                let entry = (setting(name).unwrap().key, text.clone());
+                assert!(entries.contains(&entry), "{name}");
+            }
+        }
+    }
+
+    #[test]
+    fn later_version_is_refused_before_its_unknown_keys() {
+        let error = parse_file("version = 2\nadded-later = 1").unwrap_err();
+        assert!(error.to_string().contains("upgrade this node"), "{error}");
+    }
+
+    #[test]
     fn unknown_key_is_rejected_with_suggestion() {
         let error = merge(false, file("worker = 4"), &empty_env, &[])
             .unwrap_err()
@@ -245,9 +275,14 @@ mod tests {
     }
 
     #[test]
-    fn lists_are_joined_and_empty_variables_ignored() {
-        let empty = |_: &str| Some(String::new());
-        let values = merge(true, file("role = [\"router\", \"gateway\"]"), &empty, &[]).unwrap();
+    fn lists_are_joined() {
+        let values = merge(
+            true,
+            file("role = [\"router\", \"gateway\"]"),
+            &empty_env,
+            &[],
+        )
+        .unwrap();
         assert_eq!(values[&Key::roles].text, "router,gateway");
     }
 }

@@ -6,6 +6,7 @@
 //! sockets and creates no files.
 
 mod engine_command;
+mod environment;
 mod error;
 mod hub;
 mod layers;
@@ -25,6 +26,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 pub(crate) use engine_command::launch_options;
+pub(crate) use environment::warn_of_unknown_variables;
 use error::require;
 pub use error::{ConfigError, ConfigFileError, TimingFileError};
 pub use layers::{MergedSettings, SettingSource, SettingValue};
@@ -72,6 +74,8 @@ pub struct Config {
     pub engine: EngineKind,
     /// Connection options. Set only for a remote engine.
     pub remote_engine: Option<ServerOptions>,
+    /// Whether the user has given the engine an API key. A generated key does not count.
+    pub has_engine_key: bool,
     /// KV events, LoRA adapters, stall detection and fault injection.
     pub engine_options: EngineOptions,
     /// Lets a cluster simulation extend the simulated model.
@@ -110,7 +114,9 @@ impl Config {
         file: Option<PathBuf>,
         flags: &[(Key, String)],
     ) -> Result<MergedSettings, ConfigError> {
-        let read = |path| match std::fs::read_to_string(&path) {
+        environment::check(std::env::vars_os())?;
+
+        let read = |path| match starling_platform::fs::read_text(&path) {
             Ok(text) => Ok((path, text)),
             Err(error) => Err(ConfigError::File(path, ConfigFileError::Read(error))),
         };
@@ -154,6 +160,10 @@ impl Config {
             hub: hub::resolve_options(hub_endpoint, settings.download_dir.clone(), &env_var),
             engine,
             remote_engine,
+            has_engine_key: roles.worker
+                && merged
+                    .get(&Key::engine_api_key_file)
+                    .is_some_and(|value| value.source != SettingSource::EngineCommand),
             engine_options: settings.engine_options()?,
             wrap_simulated_model: |model| Arc::new(model),
             workers,
@@ -181,9 +191,11 @@ impl Config {
             "the command after `--` requires the worker role; add worker to --role",
         )?;
 
+        config.has_engine_key |= launch.plan().has_user_api_key;
         if let Some(server) = &mut config.remote_engine {
             server.is_managed = true;
             config.engine_options.is_managed = true;
+            config.engine_options.no_connector_reason = launch.no_connector_reason();
             server.launch_settings = launch.plan().model_settings.clone();
         }
         Ok(config)
@@ -199,6 +211,16 @@ impl Config {
             !self.roles.gateway || self.http.is_some(),
             "the gateway role requires an HTTP address; pass --http ADDR",
         )?;
+        if self.roles.gateway && self.api_keys_file.is_none() && !self.allow_unauthenticated {
+            require(
+                !self.has_engine_key,
+                "the engine's API key does not protect the gateway; pass --api-keys-file with your clients' keys, or --allow-unauthenticated to serve without keys",
+            )?;
+            require(
+                !self.has_public_http(),
+                "other machines can reach --http, and the gateway has no API keys; pass --api-keys-file FILE, or --allow-unauthenticated to serve anyone",
+            )?;
+        }
         if let (Some(bind), Some(advertise)) = (self.bind, self.advertise) {
             require(
                 bind.is_ipv4() == advertise.is_ipv4(),
@@ -215,8 +237,9 @@ impl Config {
         planner::validate(&self)?;
 
         let (max_num_seqs, max_num_batched_tokens) = self.batch_limits();
+        let is_left_to_server = self.remote_engine.is_some() && self.max_num_seqs.is_none();
         require(
-            self.engine == EngineKind::Auto || max_num_batched_tokens >= max_num_seqs,
+            is_left_to_server || max_num_batched_tokens >= max_num_seqs,
             "max-num-batched-tokens must be at least max-num-seqs",
         )?;
         if let (EngineKind::Remote(_), Some(server)) = (self.engine, &self.remote_engine) {
@@ -241,17 +264,25 @@ impl Config {
         Ok(self)
     }
 
-    /// Returns `(max_num_seqs, max_num_batched_tokens)`, whose defaults depend on the engine.
+    /// Returns `(max_num_seqs, max_num_batched_tokens)`. For a remote engine, each defaults to its
+    /// greatest value, which leaves the limit to the server.
     pub fn batch_limits(&self) -> (u32, u32) {
-        let server_limits = match self.engine {
-            EngineKind::Remote(kind) => kind.batch_limits(),
-            _ => None,
+        let (sequences, tokens) = match self.engine {
+            EngineKind::Remote(_) | EngineKind::Auto => {
+                (starling_backend_remote::MAX_NUM_SEQS, u32::MAX)
+            }
+            EngineKind::Embedded | EngineKind::Simulated => (16, 512),
         };
-        let (sequences, tokens) = server_limits.unwrap_or((16, 512));
         (
             self.max_num_seqs.unwrap_or(sequences),
             self.max_num_batched_tokens.unwrap_or(tokens),
         )
+    }
+
+    /// Whether other machines may reach the HTTP listener.
+    pub(crate) fn has_public_http(&self) -> bool {
+        self.http
+            .is_some_and(|http| !http.ip().to_canonical().is_loopback())
     }
 
     pub(crate) fn ucx(&self) -> UcxConfig {
@@ -664,7 +695,7 @@ mod tests {
                 batch("sglang", &[]),
                 batch("llama.cpp", &[])
             ],
-            [(256, 8_192), (256, 8_192), (16, 512)]
+            [(16_384, u32::MAX); 3]
         );
         assert_eq!(
             batch(
@@ -820,6 +851,42 @@ mod tests {
                 error.contains("policy") && error.contains(hint) && error.contains("flag"),
                 "{error}"
             );
+        }
+    }
+
+    #[test]
+    fn file_is_decoded_by_its_byte_order_mark_or_rejected_by_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let read = |bytes: &[u8]| {
+            std::fs::write(&file, bytes).unwrap();
+            let template = parsers::chat_template(file.path().to_str().unwrap());
+            (starling_platform::fs::read_text(&file), template)
+        };
+
+        let marked = "\u{feff}{{ é }}";
+        let utf16 = Vec::from_iter(marked.encode_utf16().flat_map(u16::to_be_bytes));
+        for bytes in [marked.as_bytes(), &utf16] {
+            assert_eq!(read(bytes).1.as_deref(), Some("{{ é }}"));
+        }
+
+        let (text, template) = read(b"a\nJos\xe9");
+        assert!(text.unwrap_err().to_string().starts_with("line 2 "));
+        assert_eq!(template, None);
+    }
+
+    #[test]
+    fn public_gateway_needs_keys_or_the_opt_out() {
+        for (http, setting, is_valid) in [
+            ("0.0.0.0:8000", ("role", "all"), false),
+            ("[::]:8000", ("role", "gateway"), false),
+            ("10.0.0.5:8000", ("allowed-hosts", "llm.example"), false),
+            ("0.0.0.0:8000", ("api-keys-file", "keys"), true),
+            ("0.0.0.0:8000", ("allow-unauthenticated", "on"), true),
+            ("0.0.0.0:8000", ("role", "router,worker"), true),
+            ("[::1]:8000", ("role", "all"), true),
+        ] {
+            let config = parse_config(false, &[("engine", "simulated"), ("http", http), setting]);
+            assert_eq!(config.is_ok(), is_valid, "{http} {setting:?}");
         }
     }
 

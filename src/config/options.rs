@@ -104,6 +104,7 @@ impl Settings {
                 min_prefill_rate: self.engine_min_prefill_rate,
             },
             is_managed: false,
+            no_connector_reason: Default::default(),
             continues_across_weights: continues_across_weights(&self.labels),
             shared_devices: self.shared_devices.clone(),
             ..EngineOptions::default()

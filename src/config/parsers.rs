@@ -349,7 +349,7 @@ pub(super) fn model_source(text: &str) -> Option<ModelSource> {
 /// Returns the contents of the file `text`, or `text` itself if it is a template.
 pub(super) fn chat_template(text: &str) -> Option<String> {
     let is_template = text.contains("{{") || text.contains("{%");
-    let contents = std::fs::read_to_string(text).ok();
+    let contents = starling_platform::fs::read_text(text).ok();
     contents.or_else(|| is_template.then(|| text.to_owned()))
 }
 

@@ -74,6 +74,8 @@ pub(super) fn options(
         is_managed: false,
         launch_settings: serde_json::Value::Null,
         processing: settings.processing,
+        has_revision_moved: None,
+        replaced: Default::default(),
     }))
 }
 

@@ -245,7 +245,7 @@ settings! {
             Unset("the model's");
         /// Jinja chat template that replaces the model's on this worker
         chat_template: Option<String> = "chat-template" "FILE|TEMPLATE",
-            optional("a path to a readable file, or a template in one line", chat_template), Unset("the model's");
+            optional("a path to a readable UTF-8 file, or a template in one line", chat_template), Unset("the model's");
         /// Maximum prompt plus output tokens on this worker; cannot exceed the engine's limit
         max_model_len: Option<u32> = "max-model-len" "N", Optional(Integer(2..=16_777_216)),
             Unset("the remote engine's, else the model's");
@@ -269,17 +269,17 @@ settings! {
         worker_role: WorkerRole = "worker-role" "ROLE",
             Choice(&[("prefill", WorkerRole::Prefill), ("decode", WorkerRole::Decode), ("both", WorkerRole::Both)]),
             Fixed("both");
-        /// Maximum number of sequences in a worker's batch
+        /// Maximum number of sequences in a worker's batch; a remote engine is sent no more at once
         max_num_seqs: Option<u32> = "max-num-seqs" "N" alias "sequences-max", Optional(Integer(1..=MAX_NUM_SEQS)),
-            Unset("16; 256 for GPU servers");
+            Unset("16; a remote engine's own");
         /// Maximum number of prefill and decode tokens per engine step
         max_num_batched_tokens: Option<u32> = "max-num-batched-tokens" "N",
-            Optional(Integer(16..=65_536)), Unset("512; 8192 for GPU servers");
+            Optional(Integer(16..=65_536)), Unset("512; a remote engine's own");
         /// Maximum number of sequences queued at a worker; further requests get 503 with
         /// Retry-After
         max_num_waiting_seqs: u32 = "max-num-waiting-seqs" "N", Integer(1..=65_536), Fixed("256");
-        /// Time without progress after which an engine is considered hung; its requests fail over
-        /// and an in-process engine restarts
+        /// Time without progress after which an in-process engine restarts, and a remote engine's
+        /// requests move to other workers; a remote engine is hung after 15 times as long
         engine_stall_timeout: Duration = "engine-stall-timeout-secs" "SECS",
             Seconds(1..=86_400), Fixed("20");
     }
@@ -421,7 +421,7 @@ settings! {
         /// Maximum requests per model queued at the router while all workers are busy; 0 disables
         /// queueing
         max_queued_requests: Option<usize> = "max-queued-requests" "N", Optional(Integer(0..=1_048_576)),
-            Unset("64 per worker, from 1024 to 65536");
+            Unset("64 per worker, from 16384 to 65536");
         /// Maximum wait for a worker, counted from a request's arrival and including a cold start;
         /// requests predicted to exceed it are rejected immediately
         queue_timeout: Duration = "queue-timeout-secs" "SECS" alias "queue-secs", Seconds(1..=86_400), Fixed("300");
@@ -520,6 +520,9 @@ settings! {
         /// change and on SIGHUP
         api_keys_file: Option<PathBuf> = "api-keys-file" "FILE", Optional(API_KEYS_FILE),
             Unset("none: authentication is disabled");
+        /// Serve without API keys although --http is not a loopback address, or an engine of the
+        /// cluster has a key
+        allow_unauthenticated: bool = "allow-unauthenticated", SWITCH, Fixed("off");
         /// Tool call parser of this worker's model, or the default on a node without workers; auto
         /// detects the format from the chat template, and none disables parsing
         tool_call_parser: ParserChoice<ToolFormat> = "tool-call-parser" "NAME",
@@ -546,7 +549,7 @@ settings! {
             Unset("an eighth of the machine's memory, and at least 1GiB");
         /// Total memory for output buffered for slow clients
         stream_buffer_size: u64 = "stream-buffer-size" "BYTES", Bytes(0..=TIB), Fixed("64MiB");
-        /// Memory for this gateway's copies of stored responses; 0 disables storage
+        /// Memory for this gateway's copies of stored responses, which are also kept in the data directory; 0 disables storage and removes them
         response_store_size: Option<u64> = "response-store-size" "BYTES", Optional(Bytes(0..=TIB)),
             Unset("1/32 of the machine's memory, and at least 256MiB");
         /// Time for which /v1/responses stores a response
@@ -596,7 +599,7 @@ settings! {
         body_timeout: Duration = "body-timeout-secs" "SECS", Seconds(1..=3600), Fixed("30");
         /// Seconds that a client may go without reading pending response data
         write_timeout: Duration = "write-timeout-secs" "SECS", Seconds(1..=3600), Fixed("30");
-        /// Idle seconds after which an SSE stream gets a keep-alive comment
+        /// Idle seconds after which an SSE stream gets a keep-alive
         sse_keep_alive: Duration = "sse-keep-alive-secs" "SECS", Seconds(1..=3600), Fixed("15");
     }
 }

@@ -10,7 +10,7 @@ pub(crate) fn load_timing(text: &str) -> Result<TimingModel, ConfigError> {
         let timing = match text {
             "dynamo" => TimingModel::dynamo_mocker(),
             "analytical" => TimingModel::default(),
-            path => toml::from_str(&std::fs::read_to_string(path)?).map_err(Box::new)?,
+            path => toml::from_str(&starling_platform::fs::read_text(path)?).map_err(Box::new)?,
         };
         Ok(timing.validated()?)
     };

@@ -53,7 +53,7 @@ struct ProfileTable {
 }
 
 pub(super) fn load(path: &Path) -> Result<WorkerProfiles, ConfigError> {
-    let text = std::fs::read_to_string(path);
+    let text = starling_platform::fs::read_text(path);
     let text =
         text.map_err(|error| ConfigError::File(path.into(), ConfigFileError::Read(error)))?;
     parse_file(path, &text)
@@ -143,6 +143,7 @@ fn parse_profile(
         drain_timeout: parsed.drain_timeout,
         settings: settings
             .into_iter()
+            .filter(|(_, text)| !text.is_empty())
             .map(|(key, text)| (key.setting().env_var(), text))
             .collect(),
         env: table.env,

@@ -137,7 +137,7 @@ fn check_connector(config: &Config) -> Option<Finding> {
     };
 
     let message = format!(
-        "{setting} needs the KV connector; set it up as in docs/reference/engines/vllm-connector.md or sglang-connector.md, or remove the setting"
+        "{setting} needs the KV connector; install the starling-mesh wheel in the engine's Python environment and start the engine with `starling up -- COMMAND`, or remove the setting"
     );
     Some(Finding::error("kv-connector", message))
 }

@@ -64,16 +64,16 @@ fn check_data_dir(dir: &Path) -> Finding {
 }
 
 pub(super) fn check_api_keys(config: &Config) -> Option<Finding> {
-    let http = config.http?;
-    match config.api_keys_file.as_deref().map(api_keys_file::read) {
-        Some(Ok(keys)) => Some(Finding::ok("api-keys", format!("{} loaded", keys.len()))),
-        Some(Err(error)) => Some(Finding::error("api-keys", error)),
-        None if config.roles.gateway && !http.ip().is_loopback() => Some(Finding::warning(
-            "api-keys",
-            format!("the API on {http} requires no key; pass --api-keys-file FILE"),
-        )),
-        None => None,
-    }
+    config.http?;
+    Some(
+        match api_keys_file::read_checked(config.api_keys_file.as_deref()?) {
+            Ok(file) => match file.warnings.first() {
+                Some(warning) => Finding::warning("api-keys", warning),
+                None => Finding::ok("api-keys", format!("{} loaded", file.keys.len())),
+            },
+            Err(error) => Finding::error("api-keys", error),
+        },
+    )
 }
 
 pub(super) async fn check_certificate(config: &Config) -> Option<Finding> {

@@ -1,20 +1,70 @@
-//! Tracks whether the cluster uses API keys.
+//! Tracks whether the cluster or one of its engines uses API keys.
 //!
 //! Every node that learns of API keys republishes the fact and never retracts it, so the failure of
 //! the last node with a key file does not open the cluster, even on nodes that join later.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
+use starling_actors::node_status::update_node_status;
 use starling_cluster::discovery::{NodeState, NodeView, Snapshot};
 use starling_cluster::mesh::Mesh;
 use starling_ids::NodeId;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use crate::admin::{MISSING_KEY_FILE, UNGUARDED_ENGINE, has_keyed_engine};
+use crate::config::Config;
+
 /// Maximum wait for the records of members that gossip has just reported.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Decides whether a node that has no API keys may serve the API and the dashboard's data.
+#[derive(Debug)]
+pub(super) struct KeyPolicy {
+    has_key_file: bool,
+    allows_unauthenticated: bool,
+    is_public: bool,
+    /// Whether the last snapshot that was checked has a keyed engine. Saves requests from decoding
+    /// the status of every node.
+    last_check: Mutex<(Weak<Snapshot>, bool)>,
+}
+
+impl KeyPolicy {
+    pub(super) fn new(config: &Config) -> Self {
+        Self {
+            has_key_file: config.api_keys_file.is_some(),
+            allows_unauthenticated: config.allow_unauthenticated,
+            is_public: config.has_public_http(),
+            last_check: Mutex::default(),
+        }
+    }
+
+    /// Returns why the node may not serve. The opt-out does not open a cluster that has API keys.
+    pub(super) fn find_obstacle(&self, snapshot: &Arc<Snapshot>) -> Option<&'static str> {
+        if self.has_key_file {
+            None
+        } else if uses_api_keys(snapshot) {
+            Some(MISSING_KEY_FILE)
+        } else if self.allows_unauthenticated {
+            None
+        } else if self.is_public {
+            Some("the node's HTTP address is public")
+        } else {
+            self.has_keyed_engine(snapshot).then_some(UNGUARDED_ENGINE)
+        }
+    }
+
+    fn has_keyed_engine(&self, snapshot: &Arc<Snapshot>) -> bool {
+        let mut last_check = self.last_check.lock();
+        if last_check.0.as_ptr() != Arc::as_ptr(snapshot) {
+            *last_check = (Arc::downgrade(snapshot), has_keyed_engine(snapshot));
+        }
+        last_check.1
+    }
+}
 
 /// Holds back the requests of a joining node until it knows whether the cluster uses API keys.
 #[derive(Debug)]
@@ -48,11 +98,16 @@ impl JoinBarrier {
     }
 }
 
-/// Publishes that the cluster uses API keys: at once if `has_key_file`, and otherwise when any
-/// member does. Dropping the result stops the watch.
-pub(crate) fn publish_api_key_use(mesh: &Mesh, has_key_file: bool) -> JoinSet<()> {
+/// Publishes whether the node's engine has a key, and that the cluster uses API keys: at once if the
+/// node has them, and otherwise when any member does. Dropping the result stops the watch.
+pub(crate) fn publish_api_key_use(mesh: &Mesh, config: &Config) -> JoinSet<()> {
+    update_node_status(mesh, |status| {
+        status.has_keyed_engine = config.has_engine_key;
+        status.allows_unauthenticated = config.roles.gateway && config.allow_unauthenticated;
+    });
+
     let mut task = JoinSet::new();
-    if has_key_file {
+    if config.api_keys_file.is_some() {
         announce(mesh);
     } else {
         let mesh = mesh.clone();

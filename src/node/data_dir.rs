@@ -1,4 +1,4 @@
-//! Manages a node's data directory: the persistent node name, the lock file and `node.json`.
+//! Manages a node's data directory: its version, the persistent node name, the lock and `node.json`.
 //!
 //! An exclusive file lock limits each directory to one process. The OS releases the lock even after
 //! a crash.
@@ -18,9 +18,14 @@ use crate::config::{Config, default_data_dir};
 
 /// Name of the key file that `starling up` generates in its data directory.
 pub const KEY_FILE: &str = "cluster.key";
+pub(super) const RESPONSES_DIR: &str = "responses";
 const LOCK_FILE: &str = "lock";
 const NAME_FILE: &str = "name";
 const NODE_FILE: &str = "node.json";
+const VERSION_FILE: &str = "version";
+/// Covers the files that have no version of their own: the name, the boot counter and the adapters.
+/// A directory without [`VERSION_FILE`] has the same layout.
+const VERSION: u32 = 1;
 
 /// Contents of `node.json`, which describes a running node to the CLI and scripts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +68,11 @@ pub enum DataDirError {
         /// Node name and PID of the process holding the lock, or empty if unknown.
         owner: String,
     },
+    /// The version file names a layout that this release does not know.
+    #[error(
+        "data directory {0} was written by a newer Starling; upgrade this node, or restore a backup"
+    )]
+    Newer(PathBuf),
     /// The default directory cannot be determined.
     #[error("neither HOME nor XDG_DATA_HOME is set; pass --data-dir DIR")]
     NoDefaultDir,
@@ -106,11 +116,12 @@ impl DataDir {
     pub fn acquire(config: &Config) -> Result<Self, DataDirError> {
         let dir = locate(config)?;
         let (dir, lock) = if config.join && config.data_dir.is_none() && config.name.is_none() {
-            acquire_node_dir(&dir)?
+            acquire_node_dir(&dir, config.roles.gateway)?
         } else {
             (dir.clone(), lock_dir(&dir)?)
         };
         let dir = std::path::absolute(&dir).map_err(io_error(&dir))?;
+        check_version(&dir)?;
         let name = match &config.name {
             Some(name) => name.clone(),
             None => load_or_create_name(&dir, config.join)?,
@@ -194,6 +205,25 @@ fn lock_dir(dir: &Path) -> Result<File, DataDirError> {
     }
 }
 
+/// Refuses the directory of a later release, and marks one that has no version yet.
+fn check_version(dir: &Path) -> Result<(), DataDirError> {
+    let path = dir.join(VERSION_FILE);
+    let text = match std::fs::read_to_string(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return write_atomic(&path, format!("{VERSION}\n")).map_err(io_error(&path));
+        }
+        read => read.map_err(io_error(&path))?,
+    };
+
+    match text.trim().parse::<u32>() {
+        Ok(..=VERSION) => Ok(()),
+        Ok(_) => Err(DataDirError::Newer(dir.to_owned())),
+        Err(_) => Err(io_error(&path)(io::Error::other(
+            "expected a number; restore the file from a backup, or pass another --data-dir",
+        ))),
+    }
+}
+
 fn locked_error(dir: &Path) -> DataDirError {
     let owner = read_running_node(dir).map_or_else(String::new, |node| {
         format!(" ({}, pid {})", node.name, node.pid)
@@ -231,11 +261,16 @@ pub(crate) fn locate(config: &Config) -> Result<PathBuf, DataDirError> {
     Ok(dir)
 }
 
-/// Locks the first unlocked directory in `nodes`, or creates one with a random name.
-fn acquire_node_dir(nodes: &Path) -> Result<(PathBuf, File), DataDirError> {
+/// Locks the first unlocked directory in `nodes`, or creates one with a random name. Those with
+/// stored responses are left to gateways, which take them first.
+fn acquire_node_dir(nodes: &Path, is_gateway: bool) -> Result<(PathBuf, File), DataDirError> {
     // Reuse only directories of automatically named nodes, which have a `name` file.
-    let dirs = list_node_dirs(nodes).into_iter();
-    for dir in dirs.filter(|dir| dir.join(NAME_FILE).exists()) {
+    let (of_gateways, others): (Vec<_>, Vec<_>) = list_node_dirs(nodes)
+        .into_iter()
+        .filter(|dir| dir.join(NAME_FILE).exists())
+        .partition(|dir| dir.join(RESPONSES_DIR).exists());
+
+    for dir in of_gateways.into_iter().filter(|_| is_gateway).chain(others) {
         match lock_dir(&dir) {
             Err(DataDirError::Locked { .. }) => {}
             result => return result.map(|lock| (dir, lock)),
@@ -343,6 +378,37 @@ mod tests {
     }
 
     #[test]
+    fn every_version_opens_with_its_name_and_boot_counter() {
+        let newest = starling_golden::stored_sample("data-dir", VERSION);
+        let read_version = |dir: &Path| std::fs::read(dir.join(VERSION_FILE)).unwrap();
+
+        for version in 0..=VERSION {
+            let sample = starling_golden::stored_sample("data-dir", version);
+            let data_dir = DataDir::acquire(&config(Some(sample.path()), &[], false)).unwrap();
+            let counter = starling_cluster::membership::boot_counter::current(sample.path());
+
+            assert_eq!(data_dir.name.as_str(), "sample");
+            assert_eq!(
+                counter.unwrap(),
+                starling_ids::Incarnation(u64::from(version) + 1)
+            );
+            assert_eq!(read_version(sample.path()), read_version(newest.path()));
+        }
+    }
+
+    #[test]
+    fn newer_directory_is_refused_and_left_unchanged() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join(VERSION_FILE);
+        std::fs::write(&file, "2\n").unwrap();
+
+        let error = DataDir::acquire(&config(Some(dir.path()), &[], false)).unwrap_err();
+        assert!(error.to_string().contains("upgrade this node"), "{error}");
+        assert_eq!(std::fs::read_to_string(file).unwrap(), "2\n");
+        assert!(!dir.path().join(NAME_FILE).exists());
+    }
+
+    #[test]
     fn directory_is_locked_until_drop() {
         let dir = tempfile::tempdir().unwrap();
         let config = config(Some(dir.path()), &[("name", "one")], false);
@@ -383,14 +449,32 @@ mod tests {
     #[test]
     fn unnamed_join_reuses_free_directory_and_its_name() {
         let nodes = tempfile::tempdir().unwrap();
-        let (first, first_lock) = acquire_node_dir(nodes.path()).unwrap();
+        let (first, first_lock) = acquire_node_dir(nodes.path(), false).unwrap();
         let name = load_or_create_name(&first, true).unwrap();
-        let (second, _) = acquire_node_dir(nodes.path()).unwrap();
+        let (second, _) = acquire_node_dir(nodes.path(), false).unwrap();
         assert_ne!(first, second);
         drop(first_lock);
-        let (reused, _) = acquire_node_dir(nodes.path()).unwrap();
+        let (reused, _) = acquire_node_dir(nodes.path(), false).unwrap();
         assert_eq!(reused, first);
         assert_eq!(load_or_create_name(&reused, true).unwrap(), name);
+    }
+
+    #[test]
+    fn unnamed_gateway_gets_its_responses_back_in_any_order() {
+        for (gateway, worker) in [("a", "b"), ("b", "a")] {
+            let nodes = tempfile::tempdir().unwrap();
+            let [gateway, worker] = [gateway, worker].map(|name| nodes.path().join(name));
+            for dir in [&gateway, &worker] {
+                std::fs::create_dir(dir).unwrap();
+                load_or_create_name(dir, true).unwrap();
+            }
+            std::fs::create_dir(gateway.join(RESPONSES_DIR)).unwrap();
+
+            let (taken, _lock) = acquire_node_dir(nodes.path(), false).unwrap();
+            assert_eq!(taken, worker);
+            assert_ne!(acquire_node_dir(nodes.path(), false).unwrap().0, gateway);
+            assert_eq!(acquire_node_dir(nodes.path(), true).unwrap().0, gateway);
+        }
     }
 
     #[test]

@@ -12,8 +12,9 @@ use starling_protocol::pass_through::ProcessingMode;
 
 use crate::config::{Config, ConfigError, EngineKind, ModelSource};
 
-/// Interval between progress messages while the reason for waiting stays the same.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between the first two progress messages. While the reason for waiting stays the same,
+/// each later interval is as long as the whole wait so far, so an hour's download logs eight lines.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A remote engine that the node cannot use with its settings.
 #[derive(Debug, thiserror::Error)]
@@ -46,7 +47,8 @@ pub(super) async fn discover(
     let mut last_logged = started;
     let mut last_reason = String::new();
     let log_progress = |reason: &str| {
-        if reason != last_reason || last_logged.elapsed() >= PROGRESS_INTERVAL {
+        let interval = PROGRESS_INTERVAL.max(last_logged - started);
+        if reason != last_reason || last_logged.elapsed() >= interval {
             let elapsed_secs = started.elapsed().as_secs();
             tracing::info!(%url, elapsed_secs, reason, "waiting for the engine");
             last_logged = Instant::now();

@@ -11,6 +11,7 @@ use starling_cluster::mesh::Mesh;
 use starling_gateway::backend::{AdminResponse, ColdStart};
 use starling_gateway::{
     ApiError, Backend, GenerationStream, InspectionQuery, Readiness, RequestIdentity,
+    VisibleTenants,
 };
 use starling_ids::ModelId;
 use starling_protocol::constraints::RoutingConstraints;
@@ -21,7 +22,7 @@ use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
 use starling_sdk::{RpcError, RpcErrorKind};
 
-use super::cluster_auth::{self, JoinBarrier};
+use super::cluster_auth::{self, JoinBarrier, KeyPolicy};
 use super::readiness::ReadinessProbe;
 use crate::admin;
 
@@ -33,6 +34,7 @@ pub(crate) struct ClusterBackend {
     pub(crate) activator: Arc<ModelActivator>,
     pub(super) readiness: Arc<ReadinessProbe>,
     pub(super) join_barrier: JoinBarrier,
+    pub(super) key_policy: KeyPolicy,
     pub(super) commands: Arc<admin::CommandDispatcher>,
     /// False without the gateway role, which leaves only health, metrics and the dashboard.
     pub(super) serve_api: bool,
@@ -148,11 +150,15 @@ impl Backend for ClusterBackend {
         Some(self.client.rate_limit_status(&identity.tenant, limit))
     }
 
-    fn inspect(&self, view: InspectionQuery) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
+    fn inspect(
+        &self,
+        view: InspectionQuery,
+        visible: VisibleTenants,
+    ) -> BoxFuture<'static, Result<Bytes, GenerateError>> {
         let mesh = self.mesh.clone();
         let client = self.client.clone();
         async move {
-            let json = admin::dashboard_json(&mesh, &client, view).await;
+            let json = admin::dashboard_json(&mesh, &client, view, &visible).await;
             // Checked last, because the query may have reached members that joined while it ran.
             if !cluster_auth::wait_for_auth_state(mesh.watch(), mesh.node()).await {
                 return Err(still_joining());
@@ -173,8 +179,10 @@ impl Backend for ClusterBackend {
         })
     }
 
-    fn cluster_uses_api_keys(&self) -> bool {
-        cluster_auth::uses_api_keys(&self.mesh.snapshot())
+    fn requires_api_keys(&self) -> bool {
+        self.key_policy
+            .find_obstacle(&self.mesh.snapshot())
+            .is_some()
     }
 
     fn wait_until_joined(&self) -> BoxFuture<'_, Result<(), GenerateError>> {

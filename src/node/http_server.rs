@@ -148,7 +148,8 @@ impl Actor for HttpActor {
         }
         let gateway = settings.bind().await?;
         self.address.get_or_init(|| gateway.local_addr());
-        let reload_keys = api_keys_file::watch(settings.keys_file, settings.config.api_keys)?;
+        let mesh = starling_cluster::mesh::Mesh::clone(&settings.mesh);
+        let reload_keys = api_keys_file::watch(settings.keys_file, settings.config.api_keys, mesh)?;
 
         let (stop, stopped) = oneshot::channel();
         let mut server_task = JoinSet::new();

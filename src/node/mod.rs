@@ -5,6 +5,7 @@
 //! the CLI can find the node. A failed step releases what earlier steps acquired. Shutdown runs in
 //! reverse and drains for at most `--drain-timeout-secs`. Joining comes before loading so that
 //! the cluster can list a node whose engine is starting, and engine groups can form by gossip.
+//! Nothing serves until the node has [joined](join).
 
 pub(crate) mod api_keys_file;
 mod cluster_auth;
@@ -12,6 +13,7 @@ pub mod data_dir;
 pub(crate) mod engine_discovery;
 pub(crate) mod gateway_backend;
 pub(crate) mod http_server;
+mod join;
 pub mod load_progress;
 pub mod logging;
 mod model_calls;
@@ -19,12 +21,14 @@ pub(crate) mod model_loader;
 pub(crate) mod open_file_limit;
 pub mod prometheus;
 mod readiness;
+mod response_table;
 pub mod shutdown_signals;
 mod startup_server;
 pub mod startup_summary;
 pub(crate) mod systemd;
 pub(crate) mod trace_export;
 
+use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -33,11 +37,14 @@ use std::time::{Duration, Instant, SystemTime};
 use api_keys_file::ApiKeysError;
 use data_dir::{DataDir, DataDirError, NodeFile};
 pub use engine_discovery::EngineSetupError;
-use futures::future::OptionFuture;
+use futures::future::{OptionFuture, try_join};
 use gateway_backend::ClusterBackend;
 use http_server::{HttpServer, HttpSettings};
+use join::Join;
+pub use join::KeyRejected;
 use metrics_exporter_prometheus::PrometheusHandle;
 use readiness::ReadinessProbe;
+use response_table::OpenTable;
 use shutdown_signals::{ShutdownSignal, ShutdownSignals};
 use starling_actors::adapter_files::AdapterCache;
 use starling_actors::node_status::update_node_status;
@@ -54,9 +61,10 @@ use starling_cluster::membership;
 use starling_cluster::membership::Seeds;
 use starling_cluster::mesh::{ClusterError, FatalError};
 use starling_cluster::security::{KeyFileError, KeyRing};
-use starling_cluster::supervision::{RestartPolicy, SupervisorError};
+use starling_cluster::supervision::{RestartPolicy, SupervisorError, supervised_task};
 use starling_engine::{LoadError, LoadedModel};
 use starling_gateway::preprocess::chat_template::ChatTemplate;
+use starling_gateway::responses::store::ResponseTable;
 use starling_gateway::{GatewayConfig, GatewayError, Limits};
 use starling_hub::{Hub, HubError};
 use starling_kv::offload::{DiskOptions, OffloadOptions, create_private_dir};
@@ -68,8 +76,9 @@ use starling_planner::launcher::{Launcher, ParentNode, ProfileScaler};
 use starling_response_store::ResponseStore;
 use starling_sdk::{Mesh, ModelCall, SpawnError, StateStore, StoreError};
 use startup_server::StartupServer;
-use startup_summary::StartupSummary;
+use startup_summary::{ExampleRequest, StartupSummary, display_absolute, worker_flags};
 use thiserror::Error;
+use tokio::sync::watch;
 
 use crate::admin;
 use crate::config::{Config, MemoryBudget};
@@ -107,6 +116,9 @@ pub enum StartError {
     /// The node failed to join the cluster.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
+    /// A seed belongs to a cluster with another key.
+    #[error(transparent)]
+    Rejected(#[from] KeyRejected),
     /// The actor tree failed to start.
     #[error(transparent)]
     ActorTree(#[from] supervision_tree::NodeError),
@@ -116,6 +128,9 @@ pub enum StartError {
     /// The response store or the launcher failed to start.
     #[error(transparent)]
     Service(#[from] SpawnError),
+    /// The stored responses could not be loaded.
+    #[error(transparent)]
+    Responses(#[from] response_table::OpenError),
     /// The store of durable actors is unusable.
     #[error("actor-store: {0}")]
     ActorStore(#[from] StoreError),
@@ -137,6 +152,9 @@ pub enum StartError {
     /// A fatal error occurred before the node was ready.
     #[error("node failed during startup: {0}")]
     Aborted(FatalError),
+    /// The engine came back with another model before the node was ready.
+    #[error("engine: {0}")]
+    EngineReplaced(String),
     /// A signal or a failed engine ended the startup.
     #[error("startup was cancelled")]
     Cancelled,
@@ -173,6 +191,8 @@ pub struct Node {
     group: Option<EngineGroup>,
     metrics: PrometheusHandle,
     traffic: admin::TrafficRecorder,
+    /// Why the workers cannot serve the engine that now runs at their address.
+    engine_change: watch::Sender<Option<String>>,
     _api_key_watch: tokio::task::JoinSet<()>,
     _device_lock: Option<Arc<DeviceLock>>,
     drain_timeout: Duration,
@@ -185,6 +205,7 @@ struct Services {
     actors: supervision_tree::Node,
     http: Option<HttpServer>,
     responses: Option<ResponseStore>,
+    response_table: Option<OpenTable>,
     launcher: Option<Launcher>,
     readiness: Arc<ReadinessProbe>,
 }
@@ -193,10 +214,12 @@ struct Services {
 struct HttpStartup {
     server: StartupServer,
     gateway: Option<GatewayConfig>,
+    response_table: Option<OpenTable>,
 }
 
 impl Node {
-    /// Starts the configured roles and waits until the node is ready.
+    /// Starts the configured roles and waits until the node is ready: it has joined its seeds or is
+    /// the first of its cluster, and its workers serve.
     pub async fn start(config: Config) -> Result<Self, StartError> {
         Box::pin(Self::start_with_group(
             config,
@@ -222,6 +245,7 @@ impl Node {
 
         let data_dir = DataDir::acquire(&config)?;
         let keys = load_keys(&data_dir)?;
+        let join = Join::new(&config, keys.clone());
 
         // Built once, because the API keys file may be a pipe.
         let gateway = config
@@ -232,16 +256,30 @@ impl Node {
         let starting = StartupServer::start(gateway.clone(), metrics.clone(), group.clone());
         let startup_server = Box::pin(starting).await?;
 
+        // Before the node joins, so that no peer waits for its responses while they load.
+        let mut response_table = None;
+        if config.roles.gateway && gateway.is_some() {
+            let limits = config.gateway_limits(MemoryBudget::detect());
+            let opening = Box::pin(response_table::open(&data_dir.dir, &limits));
+            response_table = timed_step("responses", opening).await?;
+        }
+
         let mesh = tokio::select! {
             mesh = timed_step("mesh", Box::pin(start_mesh(&config, &data_dir, keys))) => mesh?,
             () = &mut cancel => return Err(StartError::Cancelled),
         };
-        let api_key_watch =
-            cluster_auth::publish_api_key_use(&mesh, config.api_keys_file.is_some());
+        let api_key_watch = cluster_auth::publish_api_key_use(&mesh, &config);
         let traffic = admin::TrafficRecorder::serve(&mesh);
         admin::serve(&mesh);
 
+        // A new channel, because an earlier start in this process may have used the configuration.
+        let engine_change = watch::Sender::default();
+        if let Some(server) = &mut config.remote_engine {
+            server.replaced = engine_change.clone();
+        }
+
         let mut model_name = None;
+        let mut example = ExampleRequest::default();
         let mut device_lock = None;
         let starting = async {
             // A managed engine has a lock for each of its runs.
@@ -250,12 +288,23 @@ impl Node {
                 device_lock = Some(lock.map_err(StartError::SharedDevices)?);
             }
 
-            let loading = Box::pin(load_model(group.as_ref(), &mesh, &mut config, &data_dir));
-            let model = tokio::select! {
-                model = timed_step("model", loading) => model?,
+            let joining = async {
+                startup_server.set_joining(true);
+                join.wait(&mesh).await?;
+                startup_server.set_joining(false);
+                Ok::<_, StartError>(())
+            };
+            let loading = load_model(group.as_ref(), &mesh, &mut config, &data_dir);
+            let loading = timed_step("model", Box::pin(loading));
+            let ((), model) = tokio::select! {
+                both = try_join(Box::pin(joining), loading) => both?,
                 fatal_error = mesh.failed() => return Err(aborted(fatal_error)),
             };
             model_name = model.as_ref().map(|model| model.card().id.to_string());
+            example = model
+                .as_deref()
+                .map(ExampleRequest::for_model)
+                .unwrap_or_default();
 
             Box::pin(Self::start_services(
                 &config,
@@ -266,6 +315,7 @@ impl Node {
                 HttpStartup {
                     server: startup_server,
                     gateway,
+                    response_table,
                 },
                 on_workers,
             ))
@@ -273,6 +323,7 @@ impl Node {
         };
         let started = tokio::select! {
             started = Box::pin(starting) => started,
+            reason = wait_for_change(engine_change.clone()) => Err(StartError::EngineReplaced(reason)),
             () = cancel => Err(StartError::Cancelled),
         };
 
@@ -286,10 +337,11 @@ impl Node {
                     &data_dir,
                     &mesh,
                     model_name,
+                    example,
                     services.http.as_ref(),
                 );
-                data_dir.write_node_file(&node_file(&summary, &data_dir))?;
-                Ok(Self {
+                let written = data_dir.write_node_file(&node_file(&summary, &data_dir));
+                let node = Self {
                     summary,
                     data_dir,
                     mesh,
@@ -297,11 +349,19 @@ impl Node {
                     group,
                     metrics,
                     traffic,
+                    engine_change,
                     _api_key_watch: api_key_watch,
                     _device_lock: device_lock,
                     drain_timeout: config.drain_timeout,
                     drain_delay: config.drain_delay,
-                })
+                };
+
+                // The node already serves, so it must drain and leave like any other.
+                if let Err(error) = written {
+                    Box::pin(node.shutdown()).await;
+                    return Err(error.into());
+                }
+                Ok(node)
             }
             Err(error) => {
                 mesh.leave().await;
@@ -322,6 +382,12 @@ impl Node {
     /// actors.
     pub fn mesh(&self) -> &Mesh {
         &self.mesh
+    }
+
+    /// Resolves with the reason once the node's engine has been replaced by one that only a new
+    /// start of the node can serve.
+    pub(crate) fn engine_replaced(&self) -> impl Future<Output = String> + use<> {
+        wait_for_change(self.engine_change.clone())
     }
 
     /// Serves until a signal or fatal error, then shuts down gracefully.
@@ -371,6 +437,7 @@ impl Node {
             actors,
             http,
             responses,
+            response_table,
             launcher,
             readiness,
         } = self.services;
@@ -384,7 +451,13 @@ impl Node {
             http.drain(self.drain_delay).await;
         }
         if let Some(responses) = responses {
-            responses.hand_over().await;
+            responses.hand_over(deadline).await;
+        }
+        // The node may next start on another machine, which trusts only what is synced.
+        if let Some(OpenTable(table)) = &response_table
+            && table.sync().await.is_err()
+        {
+            tracing::warn!("failed to write the latest changes to stored responses");
         }
         if let Some(launcher) = launcher {
             systemd::notify_stopping(self.drain_timeout.max(launcher.drain_timeout()));
@@ -449,6 +522,7 @@ impl Node {
             planner: planner_options(config, mesh).await?,
             expects_peers: !config.seeds.is_empty(),
             desired_state_file: Some(data_dir.dir.join("desired-state.json")),
+            training_file: Some(data_dir.dir.join("training-run.json")),
             adapter_files: Some(adapter_cache.clone()),
         };
 
@@ -469,11 +543,13 @@ impl Node {
         .await
         .map_err(StartError::PythonSocket)?;
 
-        let readiness = Arc::new(ReadinessProbe::new(config, mesh, actors.client().clone()));
+        let readiness = Arc::new(ReadinessProbe::new(config, mesh, &actors));
         http.server.stop().await;
+        let response_table = http.response_table;
+        let table = response_table.as_ref().map(|open| open.0.clone());
         let (http, responses) = start_http(
             config,
-            http.gateway,
+            http.gateway.map(|gateway| (gateway, table)),
             mesh,
             &actors,
             metrics,
@@ -487,12 +563,16 @@ impl Node {
             fatal_error = mesh.failed() => return Err(aborted(fatal_error)),
         }
 
+        if let Some(responses) = &responses {
+            readiness.wait_for_responses(responses.has_caught_up());
+        }
         readiness.mark_started();
         publish_gateway(mesh, http.as_ref(), Lifecycle::Serving);
         Ok(Services {
             actors,
             http,
             responses,
+            response_table,
             launcher: start_launcher(config, data_dir, mesh).await?,
             readiness,
         })
@@ -568,6 +648,16 @@ async fn load_model(
     Box::pin(model_loader::load(config, &data_dir.dir)).await
 }
 
+async fn wait_for_change(engine_change: watch::Sender<Option<String>>) -> String {
+    // This function holds a sender, so waiting cannot fail.
+    engine_change
+        .subscribe()
+        .wait_for(Option::is_some)
+        .await
+        .ok();
+    engine_change.borrow().clone().unwrap_or_default()
+}
+
 fn aborted(fatal_error: FatalError) -> StartError {
     match fatal_error {
         FatalError::StaleIncarnation { .. } => StartError::StaleIncarnation(fatal_error),
@@ -612,18 +702,26 @@ fn load_keys(data_dir: &DataDir) -> Result<KeyRing, KeyFileError> {
 }
 
 /// Builds the options for offloading KV blocks to host memory and disk. Creates the disk directory
-/// now, so that a bad path fails startup.
+/// now, so that a bad path fails startup. On a full disk, the tier creates it once there is room.
 fn tier_options(config: &Config, mesh: &Mesh) -> Result<OffloadOptions, StartError> {
     let disk = match config.kv_disk_dir.as_ref().filter(|_| config.roles.worker) {
         None => None,
         Some(path) => {
             // Use a subdirectory per node, because nodes on one machine may be given the same path.
             let dir = path.join(mesh.node().as_str());
-            create_private_dir(&dir).map_err(|error| StartError::Disk(dir.clone(), error))?;
+            if let Err(error) = create_private_dir(&dir)
+                && !matches!(
+                    error.kind(),
+                    ErrorKind::StorageFull | ErrorKind::QuotaExceeded
+                )
+            {
+                return Err(StartError::Disk(dir, error));
+            }
             Some(DiskOptions {
                 dir,
                 bytes: config.kv_disk_size,
                 file: None,
+                observer: None,
             })
         }
     };
@@ -739,14 +837,14 @@ fn gateway_config(config: &Config, http: SocketAddr) -> Result<GatewayConfig, St
 /// Starts the HTTP server if an address is configured. Only gateways serve the OpenAI API.
 async fn start_http(
     config: &Config,
-    gateway: Option<GatewayConfig>,
+    gateway: Option<(GatewayConfig, Option<Arc<ResponseTable>>)>,
     mesh: &Mesh,
     actors: &supervision_tree::Node,
     metrics: &PrometheusHandle,
     readiness: Arc<ReadinessProbe>,
     commands: Arc<admin::CommandDispatcher>,
 ) -> Result<(Option<HttpServer>, Option<ResponseStore>), StartError> {
-    let Some(gateway) = gateway else {
+    let Some((gateway, table)) = gateway else {
         return Ok((None, None));
     };
 
@@ -760,6 +858,7 @@ async fn start_http(
         join_barrier: cluster_auth::JoinBarrier::new(
             config.api_keys_file.is_some() || config.seeds.is_empty(),
         ),
+        key_policy: cluster_auth::KeyPolicy::new(config),
         commands,
         serve_api,
     });
@@ -769,8 +868,13 @@ async fn start_http(
         .supervisor()
         .child_supervisor("gateway", RestartPolicy::default())
         .await?;
-    let limits = config.gateway_limits(MemoryBudget::detect());
-    let responses = serve_api.then(|| ResponseStore::start(mesh, &supervisor, &limits));
+    if let Some(table) = table.clone() {
+        let mesh = starling_cluster::mesh::Mesh::clone(mesh);
+        let report = move || response_table::report(mesh.clone(), table.clone());
+        let task = supervised_task("response-status", "response-status", report);
+        supervisor.add(task).await?;
+    }
+    let responses = serve_api.then(|| ResponseStore::start(mesh, &supervisor, table));
     let responses = OptionFuture::from(responses).await.transpose()?;
 
     let settings = HttpSettings {
@@ -821,6 +925,7 @@ fn startup_summary(
     data_dir: &DataDir,
     mesh: &Mesh,
     model: Option<String>,
+    example: ExampleRequest,
     http: Option<&HttpServer>,
 ) -> StartupSummary {
     StartupSummary {
@@ -830,14 +935,16 @@ fn startup_summary(
         tls_cert_file: config.tls.as_ref().map(|tls| tls.cert_file.clone()),
         uses_api_keys: config.api_keys_file.is_some(),
         roles: config.roles,
+        worker_flags: worker_flags(config, model.as_deref()),
         model,
         workers: config.workers,
-        has_remote_engine: config.remote_engine.is_some(),
+        example,
+        data_dir: config.data_dir.as_deref().map(display_absolute),
         allow_unencrypted_kv: config.allow_unencrypted_kv,
         executable: std::env::args()
             .next()
             .unwrap_or_else(|| "starling".to_owned()),
-        key_file: data_dir.key_file.display().to_string(),
+        key_file: display_absolute(&data_dir.key_file),
         key_is_default: data_dir.key_is_default(),
     }
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use starling_backend_cpu::{CpuOptions, EmbeddedModel};
-use starling_backend_remote::{RemoteModel, ServerMetadata};
+use starling_backend_remote::{RemoteModel, ServerMetadata, ServerOptions};
 use starling_engine::model_files::ModelOverrides;
 use starling_engine::simulated::SimulatedModel;
 use starling_engine::{IdentityOptions, LoadError, LoadedModel, ModelOptions, ProgressUpdate};
@@ -47,7 +47,10 @@ pub(crate) async fn resolve_path(
 
     // Reject an unsupported model before downloading its weights.
     starling_backend_cpu::check_supported(&metadata_dir)?;
-    let download = hub.snapshot_download(model, DownloadScope::Full, &mut on_progress);
+
+    // Resolving the branch again could give another commit, or a second timeout.
+    let pinned = model.at_snapshot(&metadata_dir);
+    let download = hub.snapshot_download(&pinned, DownloadScope::Full, &mut on_progress);
     Ok(Some(download.await?))
 }
 
@@ -129,8 +132,8 @@ pub(crate) async fn load(
     let reported = engine_discovery::discover(config).await?;
 
     let mut result = load_files(config, reported.clone(), data_dir).await;
-    if let Err(error @ (StartError::Model(_) | StartError::Hub(_))) = &result
-        && !matches!(error, StartError::Model(LoadError::Connection(_)))
+    if let Err(error) = &result
+        && may_do_without_files(config, error)
         && engine_discovery::fall_back_to_engine(config, error)
     {
         config.model = None;
@@ -147,6 +150,38 @@ pub(crate) async fn load(
         Err(StartError::Hub(error)) if is_model_detected => Err(ask_for_model(error.into())),
         result => result.map(Some),
     }
+}
+
+/// A failure that may pass must not cost the worker its tokenizer until the next restart.
+fn may_do_without_files(config: &Config, error: &StartError) -> bool {
+    let mut servers = config.remote_engine.iter();
+    match error {
+        StartError::Hub(error) => {
+            error.is_permanent() || servers.any(|server| !server.processing.has_tokenizer())
+        }
+        StartError::Model(error) => !matches!(error, LoadError::Connection(_)),
+        _ => false,
+    }
+}
+
+/// Lets the health checks of `server` ask the hub whether `--model` still resolves to `snapshot`.
+fn set_revision_check(server: &mut ServerOptions, config: &Config, snapshot: &Path) {
+    let (Some(ModelSource::Hub(model)), Some(options)) = (&config.model, &config.hub) else {
+        return;
+    };
+
+    let source = Arc::new((
+        Hub::new(options.clone()),
+        model.clone(),
+        snapshot.to_owned(),
+    ));
+    server.has_revision_moved = Some(Arc::new(move || {
+        let source = source.clone();
+        Box::pin(async move {
+            let (hub, model, snapshot) = &*source;
+            hub.has_moved(model, snapshot).await
+        })
+    }));
 }
 
 /// Downloads the model's files if necessary and loads them on a blocking thread.
@@ -180,7 +215,15 @@ async fn load_files(
     // Such an engine renders the chats if the gateway cannot.
     let has_codec = reported.iter().any(|server| server.token_routes.is_some())
         && config.processing != ProcessingMode::Gateway;
-    let server = config.remote_engine.clone().zip(reported);
+    let mut server = config.remote_engine.clone().zip(reported);
+    if let Some((server, _)) = &mut server
+        && config.engine_options.no_connector_reason.get().is_some()
+    {
+        server.connector_socket = None;
+    }
+    if let (Some((server, _)), Some(snapshot)) = (&mut server, &options.path) {
+        set_revision_check(server, config, snapshot);
+    }
     let timing = config.engine_options.timing;
     let wrap = config.wrap_simulated_model;
     let is_simulated = config.engine == EngineKind::Simulated;

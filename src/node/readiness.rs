@@ -1,15 +1,18 @@
 //! Decides what a node's `/ready` reports.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use starling_actors::client::ClusterClient;
+use starling_actors::supervision_tree;
+use starling_actors::worker::context::WorkerContext;
 use starling_cluster::discovery::{InstanceKind, Lifecycle, NodeState};
 use starling_cluster::mesh::Mesh;
 use starling_gateway::Readiness;
 use starling_protocol::status::WorkerStatus;
+use tokio::sync::watch;
 
-use super::cluster_auth;
-use crate::admin::MISSING_KEY_FILE;
+use super::cluster_auth::KeyPolicy;
 use crate::config::Config;
 use starling_managed_engine::group;
 
@@ -20,27 +23,36 @@ const NO_PEERS: &str = "the node has no peers; check its seeds and cluster key";
 pub(super) struct ReadinessProbe {
     mesh: Mesh,
     client: ClusterClient,
+    workers: Vec<Arc<WorkerContext>>,
     is_gateway: bool,
     has_seeds: bool,
-    has_api_keys: bool,
+    key_policy: KeyPolicy,
     has_started: AtomicBool,
     is_stopping: AtomicBool,
     /// Stays set, so that a node that joins does not make every gateway unready at once.
     has_synced: AtomicBool,
+    has_responses: OnceLock<watch::Receiver<bool>>,
 }
 
 impl ReadinessProbe {
-    pub(super) fn new(config: &Config, mesh: &Mesh, client: ClusterClient) -> Self {
+    pub(super) fn new(config: &Config, mesh: &Mesh, actors: &supervision_tree::Node) -> Self {
         Self {
             mesh: mesh.clone(),
-            client,
+            client: actors.client().clone(),
+            workers: actors.workers().to_vec(),
             is_gateway: config.roles.gateway,
             has_seeds: !config.seeds.is_empty(),
-            has_api_keys: config.api_keys_file.is_some(),
+            key_policy: KeyPolicy::new(config),
             has_started: AtomicBool::new(false),
             is_stopping: AtomicBool::new(false),
             has_synced: AtomicBool::new(false),
+            has_responses: OnceLock::new(),
         }
+    }
+
+    /// Keeps a gateway from being ready until it has its share of the stored responses.
+    pub(super) fn wait_for_responses(&self, has_caught_up: watch::Receiver<bool>) {
+        self.has_responses.get_or_init(|| has_caught_up);
     }
 
     pub(super) fn mark_started(&self) {
@@ -66,11 +78,15 @@ impl ReadinessProbe {
 
     fn gateway_obstacle(&self) -> Option<&'static str> {
         let snapshot = self.mesh.snapshot();
-        if !self.has_api_keys && cluster_auth::uses_api_keys(&snapshot) {
-            return Some(MISSING_KEY_FILE);
+        if let Some(obstacle) = self.key_policy.find_obstacle(&snapshot) {
+            return Some(obstacle);
         }
         if self.has_seeds && snapshot.nodes.len() < 2 && !self.client.is_ready() {
             return Some(NO_PEERS);
+        }
+
+        if self.has_responses.get().is_some_and(|has| !*has.borrow()) {
+            return Some("the node is receiving stored responses from other gateways");
         }
 
         let mut nodes = snapshot.nodes.iter();
@@ -94,6 +110,14 @@ impl ReadinessProbe {
         let record = &snapshot.node(self.mesh.node())?.record;
         if snapshot.nodes.len() < 2 && (self.has_seeds || record.roles == ["worker"]) {
             return Some(NO_PEERS.to_owned());
+        }
+
+        let mut workers = self.workers.iter();
+        if let Some(worker) = workers.find(|it| it.lacks_weights() && !it.awaits_trainer()) {
+            return Some(format!(
+                "the engine of {} lacks the model's current weights",
+                worker.id()
+            ));
         }
 
         let unavailable = record.instances.iter().find(|instance| {

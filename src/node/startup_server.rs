@@ -1,9 +1,10 @@
-//! Serves the probes and `/metrics` while the node waits for its model or engine.
+//! Serves the probes and `/metrics` while the node waits for its peers, model or engine.
 //!
 //! The supervision tree does not exist yet, so the server is a plain task. Starting it also reports
 //! an unusable address, certificate or API key before the model loads.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use metrics_exporter_prometheus::PrometheusHandle;
 use starling_gateway::{Gateway, GatewayConfig, GatewayError};
@@ -11,10 +12,13 @@ use tokio::task::JoinSet;
 
 use starling_managed_engine::group::EngineGroup;
 
+use super::join::JOINING;
+
 /// Stops serving when dropped. The default value serves nothing.
 #[derive(Debug, Default)]
 pub(super) struct StartupServer {
     task: JoinSet<()>,
+    is_joining: Arc<AtomicBool>,
 }
 
 impl StartupServer {
@@ -28,14 +32,24 @@ impl StartupServer {
         };
 
         let render_metrics = Arc::new(move || metrics.render());
-        let reason = move || group.as_ref().map(EngineGroup::describe);
+        let is_joining = Arc::<AtomicBool>::default();
+        let shared = is_joining.clone();
+        let reason = move || {
+            let joining = shared.load(Ordering::Relaxed).then(|| JOINING.to_owned());
+            group.as_ref().map(EngineGroup::describe).or(joining)
+        };
         let gateway = Gateway::bind_starting(config, render_metrics, reason).await?;
 
         let mut task = JoinSet::new();
         task.spawn(async move {
             Box::pin(gateway.serve(std::future::pending())).await;
         });
-        Ok(Self { task })
+        Ok(Self { task, is_joining })
+    }
+
+    /// Sets whether the probes report that the node has yet to join.
+    pub(super) fn set_joining(&self, is_joining: bool) {
+        self.is_joining.store(is_joining, Ordering::Relaxed);
     }
 
     /// Closes the connections and returns once the address is free.

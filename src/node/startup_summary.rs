@@ -1,11 +1,71 @@
 //! Formats the startup banner and the machine-readable `ready` line.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use itertools::Itertools;
+use serde_json::json;
+use starling_engine::LoadedModel;
 use starling_ids::NodeId;
+use starling_protocol::pass_through::ProcessingMode;
 
-use crate::config::NodeRoles;
+use crate::config::{Config, EngineKind, ModelSource, NodeRoles};
+
+/// The request that the banner suggests, which must be one that the node's model accepts.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ExampleRequest {
+    /// For a model with a chat template.
+    Chat,
+    /// For any other model that is known to generate text from text.
+    Completion,
+    /// For an embedding or speech model, and for a node without workers.
+    #[default]
+    ListModels,
+}
+
+impl ExampleRequest {
+    pub(super) fn for_model(model: &dyn LoadedModel) -> Self {
+        let processing = model.card().processing;
+        if processing != ProcessingMode::Pooling && model.bundle().chat_template.is_some() {
+            Self::Chat
+        } else if processing.has_tokenizer() {
+            Self::Completion
+        } else {
+            Self::ListModels
+        }
+    }
+}
+
+/// Returns the flags with which `starling join` serves the same model as this node, or `None` for
+/// a remote engine. A second server needs its own GPU and port, which only the user knows.
+pub(super) fn worker_flags(config: &Config, served_name: Option<&str>) -> Option<Vec<String>> {
+    if config.remote_engine.is_some() {
+        return None;
+    }
+
+    let engine = (config.engine != EngineKind::Embedded).then(|| config.engine.name().to_owned());
+    let model = config.model.as_ref().map(|model| match model {
+        ModelSource::Hub(model) => model.to_string(),
+        ModelSource::Path(path) => display_absolute(path),
+    });
+    let served_name = config.served_model_name.as_ref().and(served_name);
+
+    let flags = [
+        ("--engine", engine),
+        ("--model", model),
+        ("--served-model-name", served_name.map(str::to_owned)),
+    ];
+    let given = flags
+        .into_iter()
+        .filter_map(|(flag, value)| Some([flag.to_owned(), value?]));
+    Some(given.flatten().collect())
+}
+
+/// Formats a path for a command that may run in another directory.
+pub(super) fn display_absolute(path: &Path) -> String {
+    let absolute = std::path::absolute(path);
+    absolute.as_deref().unwrap_or(path).display().to_string()
+}
 
 /// Description of a node that has finished starting.
 #[derive(Debug, Clone)]
@@ -26,8 +86,12 @@ pub struct StartupSummary {
     pub model: Option<String>,
     /// Number of workers.
     pub workers: u16,
-    /// Whether the workers forward requests to an inference server.
-    pub has_remote_engine: bool,
+    /// The request that the banner suggests.
+    pub example: ExampleRequest,
+    /// The flags that give another worker the same model. `None` for a remote engine.
+    pub worker_flags: Option<Vec<String>>,
+    /// The data directory, if other commands need `--data-dir` to find this node.
+    pub data_dir: Option<String>,
     /// Whether KV blocks may cross the network in plaintext.
     pub allow_unencrypted_kv: bool,
     /// `argv[0]`, used in suggested commands.
@@ -59,12 +123,6 @@ impl StartupSummary {
 
     /// Formats the human-readable banner with suggested commands.
     pub fn banner(&self) -> String {
-        let key = if self.key_is_default {
-            String::new()
-        } else {
-            format!(" --key-file {}", self.key_file)
-        };
-
         let version = env!("CARGO_PKG_VERSION");
         let mut lines = vec![format!("starling {version} · node {}", self.name)];
         lines.push(format!("  roles     {}", self.components().join(", ")));
@@ -86,26 +144,9 @@ impl StartupSummary {
                 "  API       {base}/v1   (OpenAI), metrics at {base}/metrics"
             ));
             lines.push(format!("  dashboard {base}/ui"));
-            lines.push("\nTry it:".to_owned());
-            if self.uses_api_keys {
-                lines.push("  export STARLING_API_KEY=YOUR_KEY".to_owned());
-            }
-            // curl rejects a certificate that does not name the listen address; `chat` pins it.
-            if self.tls_cert_file.is_none() {
-                lines.push(self.curl_example(&base));
-            }
-            lines.push(format!("  {} chat", self.executable));
+            lines.extend(self.request_examples(&base));
         }
-
-        let engine = if self.has_remote_engine {
-            " -- ENGINE_COMMAND"
-        } else {
-            ""
-        };
-        lines.push(format!(
-            "\nAdd a worker:\n  {} join {}{key}{engine}\n",
-            self.executable, self.address
-        ));
+        lines.push(self.join_example());
 
         lines.join("\n")
     }
@@ -126,28 +167,79 @@ impl StartupSummary {
         components
     }
 
-    /// Builds a `curl` command with a shell-escaped body.
+    fn request_examples(&self, base: &str) -> Vec<String> {
+        let mut commands = Vec::new();
+        // curl rejects a certificate that does not name the listen address; `chat` pins it.
+        if self.tls_cert_file.is_none() {
+            commands.push(self.curl_example(base));
+        }
+        if self.example == ExampleRequest::Chat {
+            let mut words = vec!["chat"];
+            words.extend(self.data_dir.iter().flat_map(|dir| ["--data-dir", dir]));
+            commands.push(format!("  {}", self.command(words)));
+        }
+
+        let heading = if self.uses_api_keys {
+            "\nTry it, with your API key exported as STARLING_API_KEY:"
+        } else {
+            "\nTry it:"
+        };
+        if !commands.is_empty() {
+            commands.insert(0, heading.to_owned());
+        }
+        commands
+    }
+
     fn curl_example(&self, base: &str) -> String {
-        let body = serde_json::json!({
-            "model": self.model.as_deref().unwrap_or("MODEL"),
-            "stream": true,
-            "messages": [{"role": "user", "content": "Why is the sky blue?"}],
-        });
-        let body = shell_quote(&body.to_string());
         let authorization = if self.uses_api_keys {
             r#" -H "authorization: Bearer $STARLING_API_KEY""#
         } else {
             ""
         };
+        let (route, mut body) = match self.example {
+            ExampleRequest::Chat => (
+                "chat/completions",
+                json!({"messages": [{"role": "user", "content": "Why is the sky blue?"}]}),
+            ),
+            ExampleRequest::Completion => ("completions", json!({"prompt": "The sky is"})),
+            ExampleRequest::ListModels => return format!("  curl {base}/v1/models{authorization}"),
+        };
+        body["model"] = json!(self.model);
+        body["max_tokens"] = json!(64);
 
+        // Single quotes keep the JSON readable, where `shlex` would escape each double quote.
+        let body = body.to_string().replace('\'', "'\\''");
         format!(
-            "  curl -N {base}/v1/chat/completions{authorization} -H 'content-type: application/json' -d {body}"
+            "  curl {base}/v1/{route}{authorization} -H 'content-type: application/json' -d '{body}'"
         )
     }
-}
 
-fn shell_quote(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "'\\''"))
+    fn join_example(&self) -> String {
+        let address = self.address.to_string();
+        let mut words = vec!["join", &address];
+        if !self.key_is_default {
+            words.extend(["--key-file", &self.key_file]);
+        }
+
+        match &self.worker_flags {
+            Some(flags) => {
+                words.extend(flags.iter().map(String::as_str));
+                format!("\nAdd a worker:\n  {}\n", self.command(words))
+            }
+            None => format!(
+                "\nTo add a worker, put `{} --` before another engine's command.\n",
+                self.command(words)
+            ),
+        }
+    }
+
+    /// Formats a subcommand for a POSIX shell.
+    fn command(&self, arguments: Vec<&str>) -> String {
+        // Only a NUL cannot be quoted, and no argument of a process has one.
+        let quote = |word| shlex::try_quote(word).unwrap_or_default();
+        let words = std::iter::once(self.executable.as_str()).chain(arguments);
+        words.map(quote).join(" ")
+    }
 }
 
 /// Replaces an unspecified listen address with loopback.
@@ -178,7 +270,9 @@ mod tests {
             },
             model: model.map(str::to_owned),
             workers: 2,
-            has_remote_engine: false,
+            example: ExampleRequest::Chat,
+            worker_flags: Some(Vec::new()),
+            data_dir: None,
             allow_unencrypted_kv: false,
             executable: "target/release/starling".into(),
             key_file: "/k".into(),
@@ -222,8 +316,32 @@ mod tests {
 
         summary.uses_api_keys = true;
         let banner = summary.banner();
-        assert!(banner.contains("export STARLING_API_KEY="), "{banner}");
+        assert!(banner.contains("exported as STARLING_API_KEY"), "{banner}");
         assert!(banner.contains("Bearer $STARLING_API_KEY\""), "{banner}");
+    }
+
+    #[test]
+    fn only_a_chat_model_gets_chat_examples() {
+        for (example, route) in [
+            (ExampleRequest::Completion, "/v1/completions -H"),
+            (ExampleRequest::ListModels, "/v1/models\n"),
+        ] {
+            let mut summary = summary(Some("m"));
+            summary.example = example;
+
+            let banner = summary.banner();
+            assert!(banner.contains(route), "{banner}");
+            assert!(!banner.contains("chat"), "{banner}");
+        }
+    }
+
+    #[test]
+    fn remote_engine_gets_no_join_command_that_would_serve_another_model() {
+        let mut summary = summary(Some("m"));
+        summary.worker_flags = None;
+
+        let banner = summary.banner();
+        assert!(banner.contains("--key-file /k --` before"), "{banner}");
     }
 
     #[test]

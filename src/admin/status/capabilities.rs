@@ -49,6 +49,7 @@ impl Pool<'_> {
             ("fast-path", self.check_fast_path()),
             ("exact-routing", on_all(check_events)),
             ("failover", self.check_token_path()),
+            ("fast-resume", self.check_fast_resume()),
             ("offloading", on_all(check_offloading)),
             ("kv-transfer", on_all(check_connector)),
             ("disaggregation", on_all(check_disaggregation)),
@@ -112,6 +113,12 @@ impl Pool<'_> {
         ))
     }
 
+    fn check_fast_resume(&self) -> Obstacle {
+        let reason = "an engine runs without Starling's vLLM plugin, so chats that fail over to it stream in bursts; install starling-mesh in vLLM's environment, and list starling in VLLM_PLUGINS if that is set";
+        self.check_token_path()
+            .or_else(|| self.codec.defers_resumed_parsing.then(|| reason.to_owned()))
+    }
+
     fn check_token_path(&self) -> Obstacle {
         let passes_through = !self.codec.can_render()
             && self.codec.difference(true) == Some(CodecDifference::Prompt);
@@ -143,13 +150,15 @@ fn check_events(worker: &WorkerStatus) -> Obstacle {
 
 fn check_connector(worker: &WorkerStatus) -> Obstacle {
     let reason = match worker.kv_connector.as_deref() {
-        // Only a connector that is not in use gives a reason.
-        Some(status) => status.split_once(": ")?.1,
+        Some(status) => match status.split_once(": ")? {
+            ("write-back" | "plain-saves", _) => return None,
+            (_, reason) => reason,
+        },
         None if worker.native_group.is_some() => {
             "only the connectors in the engine's command run; omit them to use Starling's"
         }
         None => {
-            "an engine runs without Starling's KV connector; docs/reference/engines/managed.md lists what it needs, and --dry-run warns of obstacles"
+            "an engine runs without Starling's KV connector; install the starling-mesh wheel in its Python environment and start it with `starling up -- COMMAND`, where --dry-run names any obstacle"
         }
     };
     Some(reason.to_owned())
@@ -159,7 +168,7 @@ fn check_offloading(worker: &WorkerStatus) -> Obstacle {
     let has_own_tier = worker
         .kv_connector
         .iter()
-        .any(|it| it.starts_with("fallback"));
+        .any(|it| it.starts_with("engine-tier"));
     check_prefix_cache(worker).or_else(|| check_connector(worker).filter(|_| !has_own_tier))
 }
 
@@ -202,16 +211,16 @@ mod tests {
 
     #[test]
     fn prompts_in_code_cost_only_the_fast_path_if_the_engine_has_token_routes() {
-        let workers = [worker(WorkerRole::Both, Some("qualified"), None)];
+        let workers = [worker(WorkerRole::Both, Some("write-back"), None)];
 
         assert_eq!(list_off(&pool(&workers, true)), ["fast-path"]);
-        assert_eq!(list_off(&pool(&workers, false)).len(), 7);
+        assert_eq!(list_off(&pool(&workers, false)).len(), 8);
     }
 
     #[test]
     fn one_worker_on_the_engines_tier_keeps_offloading_but_not_transfers() {
-        let workers =
-            ["qualified", "fallback: why"].map(|it| worker(WorkerRole::Both, Some(it), None));
+        let workers = ["plain-saves: why", "engine-tier: why"]
+            .map(|it| worker(WorkerRole::Both, Some(it), None));
         assert_eq!(
             list_off(&pool(&workers, true)),
             ["fast-path", "kv-transfer", "disaggregation"]
@@ -222,7 +231,7 @@ mod tests {
     fn engine_without_a_prefix_cache_has_no_cache_to_route_to_or_offload() {
         let workers = [WorkerStatus {
             prefix_cache_disabled: true,
-            ..worker(WorkerRole::Both, Some("qualified"), None)
+            ..worker(WorkerRole::Both, Some("write-back"), None)
         }];
         assert_eq!(
             list_off(&pool(&workers, true)),
@@ -246,7 +255,7 @@ mod tests {
     #[test]
     fn prefill_worker_needs_a_decode_worker_with_the_same_transfer() {
         let [own, nixl, neither] = [
-            (Some("qualified"), None),
+            (Some("write-back"), None),
             (None, Some("nixl")),
             (None, None),
         ];

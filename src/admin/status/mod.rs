@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use starling_cluster::discovery::{InstanceKind, Snapshot};
 use starling_ids::{ModelId, NodeId};
 use starling_protocol::health::{ConfinedTenant, QuarantinedRequest};
+use starling_protocol::status::NodeStatus;
 use starling_protocol::weights::UpdateStage;
 use starling_router::catalog::Catalog;
 
@@ -21,10 +22,18 @@ use super::responses::{AdapterRow, NodeFailure, WorkerRow, node_rows};
 /// Why a gateway without API keys does not serve in a cluster that has keys.
 pub(crate) const MISSING_KEY_FILE: &str =
     "the cluster uses API keys, but this gateway has none; restart it with --api-keys-file";
+/// Why a gateway without API keys does not serve in a cluster whose engines have keys.
+pub(crate) const UNGUARDED_ENGINE: &str = "an engine of the cluster has an API key, which does not protect the gateway; restart the gateway with --api-keys-file, or with --allow-unauthenticated";
 
 const ACTOR_ENDPOINT_PREFIX: &str = "starling/actors/";
 /// Marks the actor kinds that nodes host for their own use.
 const BUILT_IN_KIND_PREFIX: &str = "starling.";
+
+/// Whether the user has given any member's engine an API key.
+pub(crate) fn has_keyed_engine(snapshot: &Snapshot) -> bool {
+    let mut nodes = snapshot.nodes.iter();
+    nodes.any(|node| NodeStatus::decode(&node.record.status).is_ok_and(|it| it.has_keyed_engine))
+}
 
 /// The health of a cluster, from best to worst.
 #[derive(
@@ -163,6 +172,8 @@ impl StatusInputs<'_> {
         problems.extend(problems::check_updates(self.catalog));
         problems.extend(problems::check_adapters(self.catalog));
         problems.extend(problems::check_writer(self.catalog, self.snapshot));
+        problems.extend(problems::check_stores(self.snapshot));
+        problems.extend(problems::check_evictions(self.snapshot));
         problems.extend(problems::check_nodes(self.snapshot, &nodes));
         problems.extend(self.missing_routers.iter().map(problems::missing_router));
         problems.extend(problems::check_workers(self));

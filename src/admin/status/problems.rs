@@ -12,6 +12,7 @@ use starling_router::catalog::Catalog;
 
 use super::{
     ClusterHealth, MISSING_KEY_FILE, ModelState, ModelStatus, StatusInputs, StatusProblem,
+    UNGUARDED_ENGINE, has_keyed_engine,
 };
 use crate::admin::responses::{
     NodeFailure, NodeRow, WorkerRow, instance_rows, is_waiting_for_engine,
@@ -101,8 +102,7 @@ pub(super) fn check_adapters(catalog: &Catalog) -> impl Iterator<Item = StatusPr
         let startup_weights = workers.map(|worker| worker.status().startup_weights.as_deref());
         let fits = startup_weights.map(|weights| is_same_base(adapter.base.as_deref(), weights));
 
-        let reason =
-            "its model's engines started from another checkpoint; add it again, or remove it";
+        let reason = "its model's engines started with other weights; add it again, or remove it";
         (!fits.max()?).then(|| degraded("adapter", name, "outdated", reason))
     })
 }
@@ -111,6 +111,28 @@ pub(super) fn check_writer(catalog: &Catalog, snapshot: &Snapshot) -> Option<Sta
     let node = catalog.desired.writer.as_ref()?;
     let reason = writer::find_problem(&catalog.desired, snapshot)?;
     Some(degraded("writer", node.as_str(), "down", &reason))
+}
+
+pub(super) fn check_stores(snapshot: &Snapshot) -> impl Iterator<Item = StatusProblem> {
+    snapshot.nodes.iter().flat_map(|view| {
+        view.record.write_errors.iter().map(|(store, error)| {
+            let name = format!("{}/{store}", view.record.node);
+            degraded("store", &name, "cannot-write", error)
+        })
+    })
+}
+
+/// A busy gateway's store is often full, and keeps the latest responses, so the cluster stays healthy.
+pub(super) fn check_evictions(snapshot: &Snapshot) -> impl Iterator<Item = StatusProblem> {
+    snapshot.nodes.iter().filter_map(|view| {
+        let status = NodeStatus::decode(&view.record.status).ok()?;
+        let name = format!("{}/response-store", view.record.node);
+        let reason = "responses are evicted before they expire; raise --response-store-size";
+        status.is_evicting_responses.then(|| StatusProblem {
+            impact: ClusterHealth::Healthy,
+            ..degraded("store", &name, "evicting", reason)
+        })
+    })
 }
 
 /// `rows` describes the nodes of `snapshot`, in the same order.
@@ -150,6 +172,12 @@ fn check_node(snapshot: &Snapshot, record: &NodeRecord, state: &str) -> Option<S
     // Every node repeats in its own record that the cluster uses API keys.
     if status.has_keyless_gateway && record.uses_api_keys {
         return report("unready", MISSING_KEY_FILE);
+    }
+    if status.has_keyless_gateway && !status.allows_unauthenticated && has_keyed_engine(snapshot) {
+        return report("unready", UNGUARDED_ENGINE);
+    }
+    if let Some(error) = &status.api_keys_error {
+        return report("invalid-keys", &format!("the API keys file: {error}"));
     }
     if is_waiting_for_engine(record) {
         return report(
@@ -192,6 +220,10 @@ fn check_worker(row: &WorkerRow, exclusion: Option<&String>) -> Option<StatusPro
     if let Some(phase) = row.phase.as_deref().filter(|phase| *phase != "serving") {
         return report(phase, row.phase_reason.as_deref().unwrap_or_default());
     }
+    // A serving worker has a reason only in a stall.
+    if let Some(reason) = &row.phase_reason {
+        return report("stalled", reason);
+    }
     if let Some(reason) = exclusion {
         return report("excluded", reason);
     }
@@ -220,7 +252,8 @@ fn check_kv_paths(row: &WorkerRow) -> Option<StatusProblem> {
 
 /// The worker serves normally, and there may be no remedy, so the cluster stays healthy.
 fn check_fallback(row: &WorkerRow) -> Option<StatusProblem> {
-    let reason = row.kv_connector.as_ref()?.strip_prefix("fallback: ")?;
+    // Only a connector that has stepped down gives a reason after its level.
+    let reason = row.kv_connector.as_ref().filter(|it| it.contains(": "))?;
     Some(StatusProblem {
         impact: ClusterHealth::Healthy,
         ..degraded("worker", &row.stats.worker, "kv-fallback", reason)

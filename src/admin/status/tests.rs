@@ -77,6 +77,53 @@ fn gateway_without_keys_is_a_problem_only_in_a_cluster_that_has_them() {
 }
 
 #[test]
+fn keyed_engine_is_a_problem_for_a_gateway_without_keys_unless_it_opts_out() {
+    for allows_unauthenticated in [false, true] {
+        let mut nodes = frontend();
+        Arc::make_mut(&mut nodes[0].record).status = NodeStatus {
+            has_keyless_gateway: true,
+            has_keyed_engine: true,
+            allows_unauthenticated,
+            ..NodeStatus::default()
+        }
+        .encode();
+
+        let problems = summarize(nodes, Some("m")).problems;
+        let names_remedy = |problem: &StatusProblem| problem.reason.contains("--api-keys-file");
+        assert_eq!(problems.iter().any(names_remedy), !allows_unauthenticated);
+    }
+}
+
+#[test]
+fn error_in_the_api_keys_file_degrades_the_cluster() {
+    let mut nodes = frontend();
+    Arc::make_mut(&mut nodes[0].record).status = NodeStatus {
+        api_keys_error: Some("line 2: weight must be an integer".to_owned()),
+        ..NodeStatus::default()
+    }
+    .encode();
+
+    let status = summarize(nodes, Some("m"));
+    assert_eq!(status.health, ClusterHealth::Degraded);
+    assert_eq!(status.problems[0].state, "invalid-keys");
+    assert!(status.problems[0].reason.contains("line 2"));
+}
+
+#[test]
+fn early_eviction_of_responses_is_listed_in_a_healthy_cluster() {
+    let mut nodes = frontend();
+    Arc::make_mut(&mut nodes[0].record).status = NodeStatus {
+        is_evicting_responses: true,
+        ..NodeStatus::default()
+    }
+    .encode();
+
+    let status = summarize(nodes, Some("m"));
+    assert_eq!(status.health, ClusterHealth::Healthy);
+    assert_eq!(status.problems[0].state, "evicting");
+}
+
+#[test]
 fn cluster_that_only_hosts_actors_is_healthy() {
     let host = node("a", "starling/actors/counter", InstanceKind::Service);
     let status = summarize(vec![host], None);

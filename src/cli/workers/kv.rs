@@ -12,7 +12,7 @@ Examples:
   starling workers kv
   starling workers kv --json | jq '.caches[] | select(.tier == \"disk\") | .errors'
 
-Blocks evicted from the device pool are offloaded to the host and disk tiers
+Blocks evicted from the device tier are offloaded to the host and disk tiers
 (--kv-host-size, --kv-disk-dir) and loaded back when that beats recomputing them.
 
 Columns:

@@ -30,8 +30,8 @@ pub(super) async fn list_workers(admin: &AdminArgs) -> Result<(), CliError> {
         if let Some(reason) = &row.phase_reason {
             table::print_line(&format!("{worker}: {reason}"));
         }
-        if let Some((_, Some(reason))) = split_connector_status(row) {
-            table::print_line(&format!("{worker}: the KV connector is off: {reason}"));
+        if let Some((level, Some(reason))) = split_connector_status(row) {
+            table::print_line(&format!("{worker}: {level}: {reason}"));
         }
     }
     Ok(())
