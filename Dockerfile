@@ -1,4 +1,4 @@
-# docker build -t starling:0.2.0 .                      the image
+# docker build -t starling:0.3.0 .                      the image
 # docker build --target dist --output dist .            the binary and the wheel
 
 # Debian 12 keeps the required glibc low enough for the binary to run in the engines' images.
@@ -29,7 +29,7 @@ RUN apt-get update \
     && install -d -o starling -g starling /var/lib/starling /var/cache/starling
 # The Helm chart copies these directories into engine containers.
 COPY --from=build /src/dist/starling /opt/starling/bin/
-COPY python/src/starling /opt/starling/python/starling
+COPY python/src /opt/starling/python
 # The binary finds UCX at ../ucx.
 COPY --from=ucx /opt/starling/ucx /opt/starling/ucx
 COPY LICENSE /opt/starling/
@@ -37,4 +37,5 @@ ENV PATH=/opt/starling/bin:$PATH STARLING_DATA_DIR=/var/lib/starling
 USER 10001:10001
 EXPOSE 8000 7400 7400/udp 7401
 ENTRYPOINT ["starling"]
+# Starts only with STARLING_API_KEYS_FILE or STARLING_ALLOW_UNAUTHENTICATED=on.
 CMD ["up", "--http", "0.0.0.0:8000"]

@@ -17,6 +17,7 @@ clusterKey:
   existingSecret: ""
 
 apiKeys:
+  # If false, the gateways serve anyone who can reach them.
   enabled: true
   # A Secret with the entry api-keys, which only gateways mount; see docs/guides/operate/tenants.md. If empty, the chart generates one with a single key.
   existingSecret: ""
@@ -93,7 +94,7 @@ router:
     limits: {memory: 4Gi}
 
 # A volume source that keeps registered adapters and weight updates, such as {persistentVolumeClaim: {claimName: starling}}.
-# One additional router uses it as its data directory, and is their writer. Set it before the first such change.
+# One additional router uses it as its data directory, and is their writer. Without it, such changes are refused.
 stateVolume: {}
 
 # Worker pools by name. Each accepts every key of workerDefaults and podDefaults.
@@ -148,5 +149,7 @@ serviceMonitor:
   enabled: false
   labels: {}
   interval: 15s
+  # A Secret whose entry `key` is an API key with the `view` scope. Without it, the gateways' metrics name no tenants.
+  apiKeySecret: ""
   # Verifies the gateways' certificate if gateway.tlsSecret is set, for example {serverName: llm.example.com}.
   tlsConfig: {}

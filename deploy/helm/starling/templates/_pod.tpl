@@ -13,6 +13,9 @@
 {{- if and $chart.apiKeys.enabled (eq .role "gateway") }}
 {{- $_ := set $flags "api-keys-file" "/etc/starling/api/api-keys" }}
 {{- end }}
+{{- if not $chart.apiKeys.enabled }}
+{{- $_ := set $flags "allow-unauthenticated" true }}
+{{- end }}
 {{- if .values.tlsSecret }}
 {{- $_ := set $flags "tls-cert-file" "/etc/starling/tls/tls.crt" }}
 {{- $_ := set $flags "tls-key-file" "/etc/starling/tls/tls.key" }}
@@ -36,11 +39,18 @@
 {{- $_ := set $flags "engine-group-rank" "$(GROUP_RANK)" }}
 {{- end }}
 {{- $settings := mergeOverwrite (deepCopy $chart.settings) .values.settings }}
-{{- if $chart.stateVolume }}
-{{- /* Pods that start before the one with the volume must not select another writer. */}}
-{{- $writer := ternary "writer=yes" "writer=no" (hasKey .values "dataVolume") }}
-{{- $_ := set $settings "label" (compact (list ($settings.label | default list | join ",") $writer)) }}
+{{- $labels := $settings.label | default list | join "," }}
+{{- /* The flag overrides the variable, so it must repeat it. */}}
+{{- range .values.env }}
+{{- if and (eq .name "STARLING_LABEL") (not $labels) }}
+{{- $labels = "$(STARLING_LABEL)" }}
 {{- end }}
+{{- end }}
+{{- /* A pod without the state volume would lose the changes that it acknowledges as the writer. */}}
+{{- $writer := ternary "writer=yes" "writer=no" (hasKey .values "dataVolume") }}
+{{- /* After all pods are replaced, only the state pod knows which weights to serve. */}}
+{{- $wait := ternary "wait-for-writer=yes" "" (and (eq .role "worker") (not (empty $chart.stateVolume))) }}
+{{- $_ := set $settings "label" (compact (list $labels $writer $wait)) }}
 {{- range $name, $_ := $flags }}
 {{- if hasKey $settings $name }}
 {{- fail (printf "the chart sets --%s; remove it from settings and see values.yaml" $name) }}

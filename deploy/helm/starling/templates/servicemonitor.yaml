@@ -26,18 +26,32 @@ metadata:
   name: {{ $name }}
   labels: {{- merge (include "starling.labels" . | fromYaml) .Values.serviceMonitor.labels | toYaml | nindent 4 }}
 spec:
-  jobLabel: app.kubernetes.io/name
   selector:
     matchLabels:
       {{- include "starling.selectorLabels" . | nindent 6 }}
       app.kubernetes.io/component: metrics
   podTargetLabels: [app.kubernetes.io/component, starling/pool]
+  {{- /* The alerts group by job, so each release needs its own. */}}
+  {{- $job := dict "targetLabel" "job" "replacement" (printf "%s/%s" .Release.Namespace (include "starling.fullname" .)) | toJson }}
+  {{- $scheme := empty .Values.gateway.tlsSecret | ternary "http" "https" }}
+  # Gateways have their own endpoint, so that no other pod is sent the API key.
   endpoints:
-    - {port: http, interval: {{ .Values.serviceMonitor.interval }}}
-    {{- if .Values.gateway.tlsSecret }}
-    - port: https
-      scheme: https
+    - port: http
       interval: {{ .Values.serviceMonitor.interval }}
+      relabelings:
+        - {action: drop, sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component], regex: gateway}
+        - {{ $job }}
+    - port: {{ $scheme }}
+      scheme: {{ $scheme }}
+      interval: {{ .Values.serviceMonitor.interval }}
+      relabelings:
+        - {action: keep, sourceLabels: [__meta_kubernetes_pod_label_app_kubernetes_io_component], regex: gateway}
+        - {{ $job }}
+      {{- if .Values.gateway.tlsSecret }}
       tlsConfig: {{- toYaml .Values.serviceMonitor.tlsConfig | nindent 8 }}
-    {{- end }}
+      {{- end }}
+      {{- with .Values.serviceMonitor.apiKeySecret }}
+      authorization:
+        credentials: {name: {{ quote . }}, key: key}
+      {{- end }}
 {{- end }}
