@@ -8,7 +8,7 @@ help:
 ##@ Start here
 .PHONY: up test test-all fmt lint docs
 
-up:             ## build and start a node; ARGS="--http 0.0.0.0:8000" is passed to `starling up`
+up:             ## build and start a node; ARGS="--http 127.0.0.1:9000" is passed to `starling up`
 	@scripts/up.sh $(ARGS)
 
 test:           ## run the unit, simulation and smoke tests, which need no further tool; ARGS selects tests by name
@@ -126,7 +126,7 @@ release:        ## build, test and package a release in dist/ without publishing
 test-deploy:    ## test deploy/ on a temporary Kubernetes cluster, which needs root, or on the cluster CONTEXT=kind-kind
 	@$(if $(filter command line,$(origin CONTEXT)),STARLING_TEST_CONTEXT="$(CONTEXT)") exec scripts/test_deploy.sh $(ARGS)
 
-test-upgrade:   ## upgrade and roll back a cluster under load; ARGS="OLD NEW" uses two existing binaries
+test-upgrade:   ## open the data of release 0.2.0, and upgrade a cluster under load; ARGS="OLD [NEW]" uses existing binaries
 	@scripts/test_upgrade.sh $(ARGS)
 
 test-aarch64:   ## cross-build for aarch64, and test a mixed cluster under qemu-user; ARGS is passed to pytest
@@ -149,7 +149,7 @@ docs-reference: ## regenerate the command-line, settings and metrics references,
 	UPDATE_REFERENCE_DOCS=1 cargo test --locked --workspace --lib support_matrix
 	UPDATE_REFERENCE_DOCS=1 "$$(scripts/venv.sh)" -m pytest -q tests/engines/test_feature_matrix.py tests/engines/test_supported_models.py -m "not vllm"
 
-golden-fixtures: ## rewrite this version's wire and disk fixtures
+golden-fixtures: ## rewrite this version's wire fixtures; the samples of stored formats are frozen
 	UPDATE_GOLDEN=1 cargo test --locked --workspace --lib golden
 
 model:          ## download the default model from the Hugging Face hub and print its folder

@@ -5,7 +5,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-tag=${1:?"name the tag, as in: publish_release.sh v0.2.0"}
+tag=${1:?"name the tag, as in: publish_release.sh v0.3.0"}
 version=$(scripts/check_version.sh "$tag")
 repository=$(echo "${IMAGE:?"name the image repository"}" | tr '[:upper:]' '[:lower:]')
 image=$repository:$version

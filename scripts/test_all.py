@@ -275,6 +275,7 @@ def pytest_sessions(missing):
 
     deselect = ["-k", "not real_model"] if "model" in missing else []
     sessions["package"] = ["python/tests", *deselect]
+    sessions["backups"] = ["tests/upgrade/test_backup.py"]
     sessions["templates and tokenizers"] = ["tests/models"]
     sessions["SDKs"] = [*SDK_TESTS, *deselect]
     return sessions
@@ -287,6 +288,7 @@ def python_test_commands(python, missing):
     }
     if "vLLM's scheduler" not in missing:
         commands["differential"] = ["env", "VERSION=newest", "scripts/test_differential.sh", "--jobs", "2"]
+        commands["scheduler at scale"] = [*commands["differential"], "--scale"]
     return commands
 
 

@@ -24,7 +24,7 @@ version = "0.1.0"
 edition = "2024"
 
 [dependencies]
-starling-sdk = "0.2"
+starling-sdk = "0.3"
 tokio = { version = "1", features = ["macros", "rt-multi-thread"] }
 
 # As in the workspace, so that its build of a dependency can be reused.

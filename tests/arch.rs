@@ -2,6 +2,7 @@
 
 mod arch {
     pub(crate) mod cycles;
+    pub(crate) mod messages;
     pub(crate) mod modules;
     pub(crate) mod server_names;
 }
@@ -13,6 +14,7 @@ use std::process::Command;
 use std::sync::LazyLock;
 
 use arch::cycles::forbidden_cycles;
+use arch::messages::{find_repository_path, python_code, rust_strings};
 use arch::modules::{Module, ModuleTree};
 use arch::server_names::{SERVERS_FOLDER, find_foreign_names};
 use serde::Deserialize;
@@ -33,7 +35,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("hub", &[]),
     ("ucx-sys", &[]),
     ("cluster", &["ids", "codec", "metrics", "platform"]),
-    ("sdk", &["ids", "codec", "metrics", "balance", "cluster"]),
+    (
+        "sdk",
+        &["ids", "codec", "metrics", "balance", "platform", "cluster"],
+    ),
     ("kv", &["ids"]),
     ("kv-transport", &["kv", "ucx-sys"]),
     ("cuda", &["kv-transport"]),
@@ -90,7 +95,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "protocol",
         ],
     ),
-    ("replay", &["ids", "kv", "protocol", "router", "engine"]),
+    (
+        "replay",
+        &["ids", "platform", "kv", "protocol", "router", "engine"],
+    ),
     (
         "response-store",
         &["ids", "metrics", "platform", "cluster", "sdk", "gateway"],
@@ -154,9 +162,9 @@ const IO_FREE: &[&str] = &[
     "actors/engines/managed/src/run_history.rs",
     "actors/engines/remote/src/kv_connector/self_check/plan.rs",
     "actors/engines/remote/src/kv_connector/self_check/verdict.rs",
-    "actors/engines/remote/src/kv_connector/startup_gate.rs",
     "actors/engines/remote/src/kv_events",
     "actors/engines/remote/src/launch",
+    "actors/engines/remote/src/engine/capacity.rs",
     "actors/engines/remote/src/native_disagg/cache_epochs.rs",
     "actors/engines/remote/src/protocol",
     "actors/engines/remote/src/sequence.rs",
@@ -335,6 +343,10 @@ fn is_under(path: &Path, prefixes: &[&str]) -> bool {
 }
 
 fn rust_files(directory: &Path) -> Vec<PathBuf> {
+    source_files(directory, "rs")
+}
+
+fn source_files(directory: &Path, suffix: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for entry in fs::read_dir(directory)
         .expect("failed to list a source directory")
@@ -342,8 +354,11 @@ fn rust_files(directory: &Path) -> Vec<PathBuf> {
     {
         let path = entry.path();
         if path.is_dir() && !path.ends_with("target") {
-            files.extend(rust_files(&path));
-        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            files.extend(source_files(&path, suffix));
+        } else if path
+            .extension()
+            .is_some_and(|extension| extension == suffix)
+        {
             files.push(path);
         }
     }
@@ -490,6 +505,37 @@ fn only_a_servers_folder_depends_on_its_kind() {
     assert!(
         violations.is_empty(),
         "add a method to `ServerApi` or a field to `ServerCapabilities` instead: {violations:#?}"
+    );
+}
+
+#[test]
+fn no_message_cites_a_path_in_the_repository() {
+    let root = Path::new(ROOT);
+    let rust: BTreeSet<_> = all_modules().map(|module| module.file.clone()).collect();
+    let rust = rust
+        .into_iter()
+        .filter(|file| !is_under(file, &["bench", "tests"]))
+        .map(|file| (rust_strings(&file), file));
+    let python = source_files(&root.join("python/src"), "py")
+        .into_iter()
+        .map(|file| (python_code(&file), file));
+    // clap takes its help from doc comments, so the generated reference stands in for them.
+    let printed = ["docs/reference/cli.md", "gateway/src/routes/openapi.json"].map(|file| {
+        let text = fs::read_to_string(root.join(file)).expect("failed to read a reference");
+        let lines = text
+            .lines()
+            .filter(|line| !line.contains("](") && !line.starts_with("<!--"));
+        (lines.map(str::to_owned).collect(), root.join(file))
+    });
+
+    let mut violations = Vec::new();
+    for (texts, file) in rust.chain(python).chain(printed) {
+        let paths = texts.iter().filter_map(|text| find_repository_path(text));
+        violations.extend(paths.map(|path| format!("{} cites {path}", file.display())));
+    }
+    assert!(
+        violations.is_empty(),
+        "a user of the wheel has no checkout, so state the remedy instead: {violations:#?}"
     );
 }
 

@@ -104,6 +104,7 @@ nav:
           - Probes and draining: guides/operate/draining.md
           - Model rollouts: guides/operate/rollouts.md
           - Upgrades: guides/operate/upgrades.md
+          - Backup and restore: guides/operate/backup.md
           - Autoscaling: guides/operate/autoscaling.md
           - Worker profiles: guides/operate/worker-profiles.md
           - Large clusters: guides/operate/scaling.md
@@ -115,6 +116,7 @@ nav:
           - Python workers: guides/build/python-workers.md
           - Rust SDK: guides/build/actor-sdk.md
           - Keyed actors: guides/build/keyed-actors.md
+          - Typed actors in Python: guides/build/typed-actors.md
           - Model client: guides/build/model-client.md
   - Concepts:
       - KV-aware routing: concepts/kv-aware-routing.md

@@ -249,7 +249,7 @@ fn child(parent: &[String], name: &impl ToString) -> Segments {
     [parent, &[name.to_string()]].concat()
 }
 
-fn is_test_only(attributes: &[Attribute]) -> bool {
+pub(super) fn is_test_only(attributes: &[Attribute]) -> bool {
     attributes
         .iter()
         .filter_map(|attribute| attribute.meta.require_list().ok())

@@ -111,15 +111,16 @@ def test_tool_loop(agent: Agent, engine: ScriptedEngine, node: Node, tmp_path: P
     assert all(text in second for text in (REASONING, COMMAND, RESULT))
 
 
+@pytest.mark.parametrize("slip", ["\\d", '"hi" > other'], ids=["repaired", "ambiguous"])
 def test_malformed_call_does_not_end_the_session(
-    agent: Agent, engine: ScriptedEngine, node: Node, tmp_path: Path
+    agent: Agent, engine: ScriptedEngine, node: Node, tmp_path: Path, slip: str
 ) -> None:
-    call = agent.shell_call(COMMAND)
-    # The backslash makes the arguments invalid JSON.
-    model = Model(agent, [agent.shell_call("echo ?").replace("?", "\\d"), call])
+    malformed = agent.shell_call("touch ran ?").replace("?", slip)
+    model = Model(agent, [malformed, agent.shell_call(COMMAND)])
     converse(model, engine, node, tmp_path)
 
     assert RESULT in model.prompts[-1]
+    assert (tmp_path / "project" / "ran").exists() == ('"' not in slip)
 
 
 def test_full_context_is_compacted(

@@ -1,5 +1,6 @@
 """LangChain over Chat Completions and Responses."""
 
+import openai
 import pytest
 from langchain.agents import create_agent
 from langchain.agents.structured_output import ProviderStrategy
@@ -17,8 +18,9 @@ from scenarios import (
     TYPED_TOOL_LOOP,
     Forecast,
     get_weather,
+    tool_call,
 )
-from scripted_engine import MODEL, ScriptedEngine
+from scripted_engine import MODEL, ScriptedEngine, Turn
 
 
 @pytest.fixture(params=[{}, {"use_responses_api": True}], ids=["chat", "responses"])
@@ -34,6 +36,12 @@ def test_chat(engine: ScriptedEngine, model: ChatOpenAI) -> None:
 def test_streaming(engine: ScriptedEngine, model: ChatOpenAI) -> None:
     with engine.script(CHAT):
         assert "".join(chunk.text for chunk in model.stream(QUESTION)) == ANSWER
+
+
+def test_streamed_call_is_not_shortened(engine: ScriptedEngine, model: ChatOpenAI) -> None:
+    malformed = tool_call("get_weather", city="New ?").replace("?", '"York"')
+    with engine.script(Turn(malformed)), pytest.raises(openai.APIError, match="tool call"):
+        list(model.bind_tools([get_weather]).stream(QUESTION))
 
 
 def test_typed_output(engine: ScriptedEngine, model: ChatOpenAI) -> None:

@@ -309,6 +309,24 @@ def test_sign_in_needs_a_valid_key_and_survives_a_reload(cluster: Cluster, page:
     assert "solo" not in page.content()
 
 
+@pytest.mark.network_errors
+def test_chat_does_not_outlive_a_revoked_key(cluster: Cluster, page: Page) -> None:
+    node = cluster.up(*SIMULATED)
+    open_signed_in(page, node, "chat")
+    page.get_by_label("System prompt").fill("private instructions")
+    page.get_by_label("Message", exact=True).fill("private question")
+    page.get_by_role("button", name="Send").click()
+    expect(page.get_by_role("log")).to_contain_text("output token")
+
+    (cluster.dir / "api.keys").write_text("another-key tenant=other scopes=view\n")
+    expect_status(page, "Signed out")
+    page.get_by_label("API key").fill("another-key")
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("log")).to_contain_text("Send a message")
+    expect(page.get_by_label("System prompt")).to_be_empty()
+    assert "private" not in page.content()
+
+
 def test_actors_view_counts_the_requests_of_each_kind(page: Page, cluster: Cluster) -> None:
     node = cluster.up(*SIMULATED)
     open_signed_in(page, node, "actors")

@@ -46,7 +46,7 @@ def base_files(binary: Path) -> Files:
 def starling_files(binary: Path) -> Files:
     return {
         "/opt/starling/bin/starling": binary,
-        "/opt/starling/python/starling": ROOT / "python/src/starling",
+        "/opt/starling/python": ROOT / "python/src",
         "/opt/starling/ucx/omitted": b"",
     }
 

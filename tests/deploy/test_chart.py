@@ -118,14 +118,24 @@ def test_only_gateways_get_the_api_keys(example: str) -> None:
         assert ("api-keys" in node) == ("--role=gateway" in node)
 
 
-def test_service_monitor_scrapes_each_pod_once() -> None:
+@pytest.mark.parametrize("has_keys", [True, False])
+def test_nodes_opt_out_of_api_keys_only_if_the_values_do(has_keys: bool) -> None:
+    flags = [f"--values={CHART}/examples/simulated.yaml", f"--set=apiKeys.enabled={has_keys}"]
+    manifests = run(TOOLS / "helm", "template", CHART, *flags).split("\n---")
+    nodes = [manifest for manifest in manifests if "--role=" in manifest]
+
+    assert {"--allow-unauthenticated=on" in node for node in nodes} == {not has_keys}
+
+
+@pytest.mark.parametrize("certificate", ["", "certificate"])
+def test_service_monitor_scrapes_each_pod_once(certificate: str) -> None:
     values = {
-        "serviceMonitor": {"enabled": True},
+        "serviceMonitor": {"enabled": True, "apiKeySecret": "scraper"},
         "networkPolicy": {"monitoring": [PROMETHEUS]},
-        "gateway": {"tlsSecret": "certificate"},
+        "gateway": {"tlsSecret": certificate},
     }
-    files = [f"--values={CHART}/examples/simulated.yaml", "--values=-"]
-    manifests = run(TOOLS / "helm", "template", CHART, *files, stdin=json.dumps(values))
+    files = [f"--values={CHART}/examples/simulated.yaml", "--values=-", "--namespace=team"]
+    manifests = run(TOOLS / "helm", "template", "blue", CHART, *files, stdin=json.dumps(values))
     objects = defaultdict(list)
     for manifest in filter(None, yaml.safe_load_all(manifests)):
         objects[manifest["kind"]].append(manifest)
@@ -138,7 +148,17 @@ def test_service_monitor_scrapes_each_pod_once() -> None:
     for pod in pods:
         [container] = pod["spec"]["containers"]
         ports = {port["name"] for port in container["ports"]}
-        [endpoint] = [item for item in monitor["endpoints"] if targets[item["port"]] in ports]
+        component = pod["metadata"]["labels"]["app.kubernetes.io/component"]
+        [endpoint] = [
+            item
+            for item in monitor["endpoints"]
+            for rule in item["relabelings"][:1]
+            if targets[item["port"]] in ports
+            and (rule["regex"] == component) == (rule["action"] == "keep")
+        ]
+        assert ("authorization" in endpoint) == (component == "gateway")
+        job = {"targetLabel": "job", "replacement": "team/blue-starling"}
+        assert job in endpoint["relabelings"]
         scheme = container["livenessProbe"]["httpGet"]["scheme"]
         assert endpoint.get("scheme", "http") == scheme.lower()
 
@@ -170,3 +190,24 @@ def test_pod_spec_adds_any_field_and_keeps_the_charts_own() -> None:
     pods = [it["spec"]["template"]["spec"] for it in objects if it["kind"] == "Deployment"]
     assert pods
     assert all(pod["resourceClaims"] == claims and pod["containers"] for pod in pods)
+
+
+@pytest.mark.parametrize("has_volume", [False, True])
+def test_only_the_state_pod_may_write_and_workers_wait_for_it(has_volume: bool) -> None:
+    volume = {"persistentVolumeClaim": {"claimName": "state"}} if has_volume else {}
+    values = f"--set-json=stateVolume={json.dumps(volume)}"
+    example = f"--values={CHART}/examples/simulated.yaml"
+    objects = yaml.safe_load_all(run(TOOLS / "helm", "template", CHART, example, values))
+
+    labels = {
+        it["spec"]["selector"]["matchLabels"]["app.kubernetes.io/component"]: argument
+        for it in objects
+        if it["kind"] == "Deployment"
+        for argument in it["spec"]["template"]["spec"]["containers"][0]["args"]
+        if argument.startswith("--label=")
+    }
+    expected = dict.fromkeys(["gateway", "router", "worker"], "--label=writer=no")
+    if has_volume:
+        expected["state"] = "--label=writer=yes"
+        expected["worker"] += ",wait-for-writer=yes"
+    assert labels == expected

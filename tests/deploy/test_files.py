@@ -13,8 +13,10 @@ def test_compose_file_is_valid_and_starling_accepts_its_flags() -> None:
     run(starling_binary(), "config", *services["starling"]["command"][1:])
     events = json.loads(services["vllm"]["command"][-1])
     for endpoint in (events["endpoint"], events["replay_endpoint"]):
-        address = endpoint.replace("*", "vllm")
-        assert any(flag.endswith(address) for flag in services["starling"]["command"])
+        assert any(flag.endswith(endpoint) for flag in services["starling"]["command"])
+        for service in services.values():
+            targets = [volume["target"] for volume in service["volumes"]]
+            assert any(endpoint.startswith(f"ipc://{target}/") for target in targets)
 
 
 def test_systemd_unit_is_valid(tmp_path: Path) -> None:

@@ -6,7 +6,7 @@ from urllib.request import Request, urlopen
 
 import pytest
 
-from commands import run
+from commands import CommandError, run
 from harness import HttpError, wait_until
 from images import PYTHON_IMAGE
 from namespace import GATEWAYS, ROUTERS, SMALL, WORKERS, Namespace, is_ready, poll
@@ -149,6 +149,20 @@ def test_world_readable_secret_is_refused_with_the_remedy(namespace: Namespace) 
     poll(lambda: "defaultMode 0440" in str(namespace.pods(ROUTERS)), "the termination message")
 
 
+def add_adapter(namespace: Namespace) -> None:
+    write = "cd /tmp; echo {} >adapter_config.json; echo weights >adapter_model.safetensors"
+    add = "/opt/starling/bin/starling adapters add law /tmp --model m"
+    namespace.exec("deployment/starling-gateway", "sh", "-c", f"{write}; {add}")
+
+
+def test_change_without_a_state_volume_is_refused_with_the_remedy(namespace: Namespace) -> None:
+    namespace.install(SMALL, {"workers": {"pool": SIMULATED}})
+    namespace.wait_for_rollout()
+
+    with pytest.raises(CommandError, match="set stateVolume"):
+        add_adapter(namespace)
+
+
 def test_state_volume_keeps_adapters_when_all_pods_are_replaced(namespace: Namespace) -> None:
     volume = namespace.create_volume("state")
     namespace.install(SMALL, {"workers": {"pool": SIMULATED}, "stateVolume": volume})
@@ -158,12 +172,12 @@ def test_state_volume_keeps_adapters_when_all_pods_are_replaced(namespace: Names
         command = ["/opt/starling/bin/starling", "adapters", *arguments]
         return namespace.exec(f"deployment/starling-{workload}", *command)
 
-    write = "cd /tmp; echo {} >adapter_config.json; echo weights >adapter_model.safetensors"
-    namespace.exec("deployment/starling-gateway", "sh", "-c", write)
-    adapters("gateway", "add", "law", "/tmp", "--model", "m")
+    add_adapter(namespace)
     poll(lambda: "law" in adapters("state"), "the registration to spread")
 
     for replicas in (0, 1):
         namespace.kubectl("scale", "deployment", "--all", f"--replicas={replicas}")
         namespace.wait_for_rollout()
     poll(lambda: "law" in adapters("gateway"), "the registration to return")
+    files = "cat /var/lib/starling/adapters/*/adapter_model.safetensors"
+    assert namespace.exec("deployment/starling-state", "sh", "-c", files).strip() == "weights"

@@ -68,12 +68,14 @@ def boot(etc: Path, cgroup: Path) -> list[object]:
     return wait_until(enter, "systemd")
 
 
-def test_unit_serves_with_keys_that_only_root_can_read(tmp_path: Path, cgroup: Path) -> None:
+def test_unit_serves_with_private_keys_until_they_are_removed(tmp_path: Path, cgroup: Path) -> None:
     etc = tmp_path / "etc"
     config = etc / "starling"
     config.mkdir(parents=True)
     run(starling_binary(), "keys", "new", config / "cluster.key")
-    (config / "api-keys").touch(mode=0o600)
+    (etc / "group").write_text("starling-keys:x:990:\n")
+    (config / "api-keys").touch(mode=0o640)
+    os.chown(config / "api-keys", 0, 990)
     (config / "api-keys").write_text(API_KEY)
     (config / "starling.toml").write_text('engine = "simulated"')
     sandbox = boot(etc, cgroup)
@@ -88,6 +90,11 @@ def test_unit_serves_with_keys_that_only_root_can_read(tmp_path: Path, cgroup: P
     assert run(*sandbox, *chat, "--max-tokens=4", f"--api-key={API_KEY}")
     with pytest.raises(CommandError, match="API key"):
         run(*sandbox, *chat)
+
+    (config / "api-keys").write_text("another-key")
+    wait_until(lambda: "reloaded API keys" in (etc / "starling.log").read_text(), "a reload")
+    with pytest.raises(CommandError, match="API key"):
+        run(*sandbox, *chat, f"--api-key={API_KEY}")
 
     run(*sandbox, "systemctl", "stop", "starling")
     assert show("Result") == "success"

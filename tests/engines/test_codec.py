@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import count, islice
-from typing import Any
+from typing import Any, ClassVar
 
 import pytest
 
@@ -38,6 +38,7 @@ pytestmark = pytest.mark.vllm
 NUM_CONVERSATIONS = 80
 CHAT = "/v1/chat/completions"
 HELLO = [{"role": "user", "content": "Hi"}]
+MALFORMED = "malformed_tool_call"
 # These do not affect the tokens. A request without a seed gets one if a failover may need it.
 IGNORED_PARAMS = {"output_kind", "skip_clone", "skip_special_tokens", "seed"}
 # Only vLLM returns these tokens of a truncated header; see docs/concepts/codecs.md.
@@ -62,13 +63,15 @@ class Deployment:
 
 
 def chat(client: Client, request: dict[str, Any]) -> dict[str, Any]:
-    """Returns the parsed message, whether it is streamed or not."""
+    """Returns the parsed message, whether it is streamed or not. An engine's gets the checks that
+    the gateway adds."""
     try:
         response = client.request(CHAT, request)
         is_streamed = request.get("stream")
         chunks = Stream(response).finish().chunks if is_streamed else [json.load(response)]
     except HttpError as error:
-        return {"error": error.body}
+        is_malformed = error.status == 200 and f'"code": "{MALFORMED}"' in error.body
+        return {"error": MALFORMED if is_malformed else error.body}
 
     choices = [choice for chunk in chunks for choice in chunk["choices"]]
     parts = [choice.get("message") or choice["delta"] for choice in choices]
@@ -79,7 +82,7 @@ def chat(client: Client, request: dict[str, Any]) -> dict[str, Any]:
             texts[0] += call["function"].get("name") or ""
             texts[1] += call["function"].get("arguments") or ""
 
-    return {
+    message = {
         "reasoning": "".join(part.get("reasoning") or "" for part in parts),
         "content": HARMONY_HEADER.sub("", "".join(part.get("content") or "" for part in parts)),
         "calls": list(calls.values()),
@@ -87,6 +90,28 @@ def chat(client: Client, request: dict[str, Any]) -> dict[str, Any]:
         "prompt_tokens": chunks[-1]["usage"]["prompt_tokens"],
         "completion_tokens": chunks[-1]["usage"]["completion_tokens"],
     }
+    if calls and isinstance(client, Engine):
+        has_stop_string = isinstance(choices[-1].get("stop_reason"), str)
+        is_cut = has_stop_string or message["finish_reason"] == "length"
+        return check_calls(message, is_cut, bool(is_streamed))
+    return message
+
+
+def check_calls(message: dict[str, Any], is_cut: bool, is_streamed: bool) -> dict[str, Any]:
+    """vLLM finishes with `tool_calls` whatever the arguments are, and the gateway does not."""
+    is_malformed = False
+    for call in message["calls"][: -1 if is_cut else None]:
+        call[1] += "" if call[1].strip() else "{}"
+        try:
+            is_malformed |= not isinstance(json.loads(call[1]), dict)
+        except ValueError:
+            is_malformed = True
+
+    if is_malformed and is_streamed:
+        return message | {"error": MALFORMED}
+    if (is_malformed or is_cut) and message["finish_reason"] == "tool_calls":
+        return message | {"finish_reason": "stop"}
+    return message
 
 
 def build_case(family: Family, number: int) -> Case | None:
@@ -107,7 +132,7 @@ def build_case(family: Family, number: int) -> Case | None:
     write_script(family, number, output)
 
     expected = chat(engine, request)
-    return None if "error" in expected else Case(number, request, expected, is_malformed)
+    return Case(number, request, expected, is_malformed) if "calls" in expected else None
 
 
 def write_script(family: Family, number: int, output: str) -> dict[str, Any]:
@@ -136,6 +161,18 @@ def cut_at_stop(message: dict[str, Any]) -> dict[str, Any]:
     """Removes what may differ after a failover: a stop string's own tokens."""
     texts = {name: json.dumps(message[name]) for name in message.keys() - {"completion_tokens"}}
     return {name: text.partition("H")[0].rstrip(' "\\]}') for name, text in texts.items()}
+
+
+def expect_late_stop(family: Family, case: Case, position: int) -> dict[str, Any]:
+    """Returns the message after a failover at `position`, for an engine that misses a stop string
+    which spans it. Unless another one follows, nothing cuts the call that held it."""
+    script = json.loads((family.scripts / f"{case.number}.json").read_text())
+    rest = family.engine.post("/detokenize", {"tokens": script[position:]})["prompt"]
+    if not case.expected["calls"] or any(stop in rest for stop in case.request["stop"]):
+        return case.expected
+
+    uncut = chat(family.engine, case.request | {"stop": []})
+    return case.expected | {name: uncut[name] for name in uncut.keys() & {"finish_reason", "error"}}
 
 
 def add_worker(
@@ -199,34 +236,109 @@ def test_thinking_switch_is_accepted_whether_or_not_the_engine_takes_template_va
     assert message["usage"]["output_tokens"] == 2
 
 
-def test_messages_are_equal_after_a_worker_is_killed_at_a_random_token(
-    deployment: Deployment,
-) -> None:
-    family, gateway, worker = deployment.family, deployment.gateway, deployment.worker
-    num_tokens = worker.metric(worker.generated_metric)
-    for case in deployment.cases:
-        position = Generator(case.number).randrange(case.expected["completion_tokens"])
-        (family.scripts / f"{case.number}.hang").write_text(str(position))
-        num_tokens += position
+def count_parse_calls(engine: Engine) -> float:
+    return engine.metric("http_requests_total", handler=f"{CHAT}/derender")
 
-    with ThreadPoolExecutor(NUM_CONVERSATIONS) as pool:
+
+def wait_for_tokens(worker: Node, count: float) -> None:
+    wait_until(lambda: worker.metric(worker.generated_metric) >= count, f"{count} tokens")
+
+
+def fail_over(deployment: Deployment, positions: list[int]) -> tuple[list[dict[str, Any]], float]:
+    """Kills the worker once each case has as many tokens as its position. Returns the messages, and
+    the number of calls in which the engine has parsed them since."""
+    family, gateway, worker = deployment.family, deployment.gateway, deployment.worker
+    num_tokens = worker.metric(worker.generated_metric) + sum(positions)
+    for case, position in zip(deployment.cases, positions, strict=True):
+        (family.scripts / f"{case.number}.hang").write_text(str(position))
+
+    with ThreadPoolExecutor(len(positions)) as pool:
         responses = pool.map(lambda case: chat(gateway, case.request), deployment.cases)
         wait_until(lambda: not list(family.scripts.glob("*.hang")), "all requests to start")
-        wait_until(lambda: worker.metric(worker.generated_metric) >= num_tokens, "their tokens")
-        successor = add_worker(deployment.cluster, gateway, family)
+        wait_for_tokens(worker, num_tokens)
+        deployment.worker = add_worker(deployment.cluster, gateway, family)
+        num_calls = count_parse_calls(family.engine)
         worker.kill()
 
+    assert deployment.worker.metric("starling_engine_resumes_total") > len(positions) * 0.8
+    return list(responses), count_parse_calls(family.engine) - num_calls
+
+
+def fail_over_at_random_tokens(deployment: Deployment, has_plugin: bool) -> float:
+    """Compares the messages with the engine's, and returns the number of calls that parsed them."""
+    cases = deployment.cases
+    positions = [Generator(it.number).randrange(it.expected["completion_tokens"]) for it in cases]
+    responses, num_calls = fail_over(deployment, positions)
+
     differences = []
-    for case, response in zip(deployment.cases, responses, strict=True):
-        expected = case.expected
-        if "stop" in case.request:
-            if family.garbles_streams_with_stop and "stream" in case.request:
-                continue
+    for case, position, response in zip(cases, positions, responses, strict=True):
+        expected, is_streamed = case.expected, "stream" in case.request
+        if "stop" in case.request and not (is_streamed and has_plugin):
+            expected = expect_late_stop(deployment.family, case, position)
             response, expected = cut_at_stop(response), cut_at_stop(expected)
         differences += find_differences(case, response, expected)
 
     assert not differences, "\n".join(differences)
-    assert successor.metric("starling_engine_resumes_total") > NUM_CONVERSATIONS * 0.8
+    return num_calls
+
+
+def test_messages_are_equal_after_a_worker_is_killed_at_a_random_token(
+    deployment: Deployment,
+) -> None:
+    num_calls = fail_over_at_random_tokens(deployment, has_plugin=True)
+
+    # A whole message takes one call, and a stream none.
+    assert 0 < num_calls <= sum("stream" not in case.request for case in deployment.cases)
+
+
+def test_stream_resumes_twice_inside_any_character_or_stop_string(cluster: Cluster) -> None:
+    family = Reasoning(cluster)
+    gateway = cluster.up("--role", "router,gateway")
+    output = family.write_output("", "Hm 🙂.", "日本", [("read", {"text": "🙂 HALT here"})])
+    options = {"stream": True, "stream_options": {"include_usage": True}, "stop": ["HALT here"]}
+    tools = [{"type": "function", "function": {"name": "read"}}]
+
+    def build(number: int) -> Case:
+        request = write_script(family, number, output) | {"messages": HELLO, "tools": tools}
+        return Case(number, request | options, chat(family.engine, request | options), False)
+
+    def count_reasoning(client: Client) -> int:
+        usage = Stream(client.request(CHAT, cases[0].request)).finish().usage
+        return int(usage["completion_tokens_details"]["reasoning_tokens"])
+
+    first = build(1)
+    positions = list(range(1, first.expected["completion_tokens"]))
+    cases = [first, *map(build, positions[1:])]
+    deployment = Deployment(cluster, family, gateway, add_worker(cluster, gateway, family), cases)
+
+    assert fail_over(deployment, positions) == ([first.expected] * len(cases), 0)
+    assert re.search("fast-resume +on", gateway.cli("status", "--all"))
+
+    worker, hang = deployment.worker, family.scripts / "1.hang"
+    with ThreadPoolExecutor(1) as pool:
+        hang.write_text("3")
+        num_tokens = worker.metric(worker.generated_metric)
+        response = pool.submit(count_reasoning, gateway)
+        for has_next_hang in (True, False):
+            wait_for_tokens(worker, num_tokens + 3)
+            successor, num_tokens = add_worker(cluster, gateway, family), 0
+            if has_next_hang:
+                hang.write_text("3")
+            worker.kill()
+            worker = successor
+    assert response.result() == count_reasoning(family.engine) > 3
+
+
+class WithoutPlugin(Reasoning):
+    env: ClassVar = {"VLLM_PLUGINS": ""}
+
+
+def test_engine_without_the_plugin_parses_resumed_streams_in_rounds() -> None:
+    with deploy(WithoutPlugin) as deployment:
+        num_calls = fail_over_at_random_tokens(deployment, has_plugin=False)
+
+        assert num_calls > NUM_CONVERSATIONS
+        assert re.search("fast-resume +off", deployment.gateway.cli("status", "--all"))
 
 
 def test_completions_get_the_engines_penalties_and_its_meaning_of_no_seed(cluster: Cluster) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 
 from harness import wait_until
-from harness.cuda_driver import INTERPROCESS_EVENT, CudaError, Driver
+from harness.cuda_driver import GRANULARITY, INTERPROCESS_EVENT, CudaError, Driver
 from harness.cuda_emulator import (
     ILLEGAL_ADDRESS,
     INVALID_CONTEXT,
@@ -46,6 +46,17 @@ class HostAccess(Driver):
 
     def dereference(self, address: int, size: int) -> bytes:
         return ctypes.string_at(address, size)
+
+    def export_chunk(self, handle: int) -> int:
+        return self.get("cuMemExportToShareableHandle", handle, 1, 0)
+
+    def import_chunk(self, pid: int, fd: int) -> int:
+        """A memfd can be opened by its path, which spares these tests a socket."""
+        with open(f"/proc/{pid}/fd/{fd}", "r+b") as file:
+            return self.get("cuMemImportFromShareableHandle", file.fileno(), 1)
+
+    def close_descriptor(self, fd: int) -> None:
+        os.close(fd)
 
 
 class DriverProcess:
@@ -363,3 +374,50 @@ def test_injected_copy_faults(gpu: DriverProcess, emulator: CudaEmulator) -> Non
     with fails_with(UNKNOWN):
         gpu.call("cuCtxSynchronize")
     gpu.call("cuCtxSynchronize")
+
+
+def test_chunk_needs_access_and_lives_until_its_last_mapping_is_gone(spawn: Spawn) -> None:
+    exporter, importer = spawn(), spawn()
+    free = exporter.free_bytes()
+    handle = exporter.create_chunk(GRANULARITY, 0)
+    fd = exporter.export_chunk(handle)
+    source, target = exporter.reserve(GRANULARITY), importer.reserve(GRANULARITY)
+    exporter.map_chunk(source, GRANULARITY, handle)
+    importer.map_chunk(target, GRANULARITY, importer.import_chunk(exporter.pid, fd))
+    exporter.close_descriptor(fd)
+
+    exporter.grant_access(source, GRANULARITY, 0)
+    exporter.write(source, DATA)
+    with fails_with(INVALID_VALUE):
+        importer.read(target, SIZE)
+    importer.grant_access(target, GRANULARITY, 0)
+    assert importer.read(target, SIZE) == DATA
+
+    exporter.call("cuMemUnmap", source, GRANULARITY)
+    assert exporter.free_bytes() == free - GRANULARITY
+    importer.call("cuMemUnmap", target, GRANULARITY)
+    assert exporter.free_bytes() == free
+
+
+def test_chunk_is_exportable_only_on_request_and_not_through_ipc(gpu: DriverProcess) -> None:
+    handle = gpu.create_chunk(GRANULARITY, 0, handle_types=0)
+    with fails_with(INVALID_VALUE):
+        gpu.export_chunk(handle)
+
+    pointer = gpu.reserve(GRANULARITY)
+    gpu.map_chunk(pointer, GRANULARITY, handle)
+    with fails_with(INVALID_VALUE):
+        gpu.export_memory(pointer)
+
+
+def test_contexts_and_page_tables_take_gpu_memory_until_their_process_dies(spawn: Spawn) -> None:
+    observer = spawn()
+    free = observer.free_bytes()
+    other = spawn()
+    other.use_gpu(1)
+    other.call("cuMemHostRegister_v2", other.map_host_memory(1 << 20), 1 << 20, 1)
+
+    assert free - observer.free_bytes() == (512 << 20) + 256 * 8
+    other.child.kill()
+    other.child.join()
+    assert observer.free_bytes() == free

@@ -177,9 +177,8 @@ def test_groups_disaggregate_through_nixl(network: Network, cluster: Cluster) ->
         for rank, host in enumerate(hosts):
             flags = f"--seeds={seed} --worker-role={role}"
             flags += f" --engine-group={role} --engine-group-rank={rank}"
-            start_member(
-                cluster, network, host, flags, f"-tp=2 --host=0.0.0.0 --port={8000 + rank}"
-            )
+            address = f"--host={network.subnet}.{host} --port={8000 + rank}"
+            start_member(cluster, network, host, flags, f"-tp=2 {address}")
     cluster.wait_ready()
 
     def transferred_tokens() -> float:

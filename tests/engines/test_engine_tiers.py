@@ -85,7 +85,7 @@ def test_managed_engine_that_the_connector_refuses_gets_vllms_host_tier(
     [problem] = status["problems"]
     assert (status["health"], problem["state"]) == ("healthy", "kv-fallback")
     assert "host tier of 10 MiB: the KV cache must be on a CPU or an NVIDIA" in problem["reason"]
-    assert problem["reason"] in node.log()
+    assert problem["reason"].removeprefix("engine-tier: ") in node.log()
 
 
 def test_priority_scheduling_gets_no_host_tier(cluster: Cluster, release: str) -> None:

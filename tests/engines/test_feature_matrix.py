@@ -168,8 +168,6 @@ def test_image_with_schema_penalties_and_lora(
 @pytest.mark.vllm
 @pytest.mark.parametrize(("kind", "capability"), CELLS, ids=slug)
 def test_cell(shared: SharedDeployment, release: str, kind: Kind, capability: Capability) -> None:
-    if kind.name == "Engine codec" and release < "0.36":
-        pytest.skip("needs token routes")
     chat = kind.chat(shared.configure(kind.processing, capability.roles), capability.max_tokens)
     capability.check(chat.with_params(stream=capability.name not in kind.before_output))
 

@@ -3,6 +3,7 @@
 import pytest
 
 from harness import Cluster, Vllm, wait_until
+from harness.engines import ForkedVllm
 from harness.kv_connector import (
     FORCED_OUTPUT,
     Deployment,
@@ -38,10 +39,10 @@ def check_turn(deployment: Deployment, worker: Worker, prompt: list[int], num_lo
     "kind",
     [
         SimulatedVllm,
-        full_only(Vllm),
-        full_only(TinyGptOss),
+        full_only(ForkedVllm.on_release(NEWEST_VLLM)),
+        full_only(TinyGptOss.on_release(NEWEST_VLLM)),
         pytest.param(TinyNemotronH.on_release(NEWEST_VLLM), marks=pytest.mark.vllm),
-        full_only(TinyQwen35),
+        full_only(TinyQwen35.on_release(NEWEST_VLLM)),
     ],
 )
 def test_sessions_continue_from_the_blocks_of_a_stopped_worker(
@@ -70,7 +71,7 @@ def test_sessions_continue_from_the_blocks_of_a_stopped_worker(
     [
         SimulatedVllm,
         pytest.param(WideLlama.on_release(NEWEST_VLLM), marks=pytest.mark.vllm),
-        full_only(Vllm),
+        full_only(ForkedVllm.on_release(NEWEST_VLLM)),
     ],
 )
 def test_new_worker_loads_the_shared_prefix_of_a_peer(cluster: Cluster, kind: type[Vllm]) -> None:
@@ -83,6 +84,11 @@ def test_new_worker_loads_the_shared_prefix_of_a_peer(cluster: Cluster, kind: ty
 
     new.node.restart()
     deployment.wait_ready(new)
+    # The worker already serves while it loads them.
+    prefetches = {"reason": "warmup", "outcome": "complete"}
+    wait_until(
+        lambda: new.node.metric("starling_worker_prefetches_total", **prefetches), "the warm-up"
+    )
     assert new.node.metric("starling_worker_prefetched_blocks_total", reason="warmup") > 0
 
     # A killed worker hands nothing over, and cannot be pulled from.

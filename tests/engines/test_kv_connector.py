@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from harness import Cluster, Completion, Vllm, wait_until
+from harness import Cluster, Completion, wait_until
+from harness.engines import ForkedVllm
 from harness.kv_connector import (
     BLOCK_SIZE,
     FORCED_OUTPUT,
@@ -25,6 +26,7 @@ from harness.kv_connector import (
     prompt_tokens,
     random_prompt,
 )
+from harness.paths import NEWEST_VLLM
 from harness.selection import full_only
 from harness.tiny_models import WideLlama
 
@@ -34,11 +36,13 @@ PREFIX_TOKENS = 256
 TRAILER_BYTES = 64
 # Rounding depends on how a prompt is split into steps.
 LOGPROB_TOLERANCE = 2e-3
+REAL_MODEL = ForkedVllm.on_release(NEWEST_VLLM)
+WIDE_MODEL = WideLlama.on_release(NEWEST_VLLM)
 
 
 @pytest.fixture(
     scope="module",
-    params=[SimulatedVllm, pytest.param(WideLlama, marks=pytest.mark.vllm), full_only(Vllm)],
+    params=[SimulatedVllm, pytest.param(WIDE_MODEL, marks=pytest.mark.vllm), full_only(REAL_MODEL)],
 )
 def deployment(request: pytest.FixtureRequest) -> Iterator[Deployment]:
     with Cluster() as cluster:
@@ -46,7 +50,7 @@ def deployment(request: pytest.FixtureRequest) -> Iterator[Deployment]:
 
 
 def has_real_model(deployment: Deployment) -> bool:
-    return type(deployment.workers[0].engine) is Vllm
+    return type(deployment.workers[0].engine) is REAL_MODEL
 
 
 @pytest.fixture
@@ -262,7 +266,7 @@ def test_drain_migrates_streams_and_recomputes_at_most_one_block_each(
 
     # The streams must outlast the drain, so a faster engine generates more.
     kind = type(deployment.workers[0].engine)
-    max_tokens = {Vllm: 96, WideLlama: 200, SimulatedVllm: 600}[kind]
+    max_tokens = {REAL_MODEL: 96, WIDE_MODEL: 200, SimulatedVllm: 600}[kind]
     with ThreadPoolExecutor(8) as pool:
         expected = list(
             pool.map(lambda n: reference(deployment, n, max_tokens=max_tokens), range(8))

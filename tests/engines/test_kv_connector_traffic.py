@@ -109,7 +109,7 @@ def load_all(gateway: Node, worker: Worker, trials: list[Trial], source: str) ->
             id="vllm",
             marks=pytest.mark.vllm,
         ),
-        full_only(WideLlama, ["--max-model-len", 512], 20),
+        full_only(WideLlama.on_release(NEWEST_VLLM), ["--max-model-len", 512], 20),
     ],
 )
 def test_loaded_blocks_give_the_logprobs_of_a_cold_run(

@@ -20,6 +20,7 @@ from harness import (
     wait_until,
 )
 from harness.kv_connector import random_prompt
+from harness.managed import ManagedClient
 from harness.paths import MODEL, NEWEST_VLLM
 from harness.process import START_TIMEOUT_S, free_port
 from harness.tiny_models import TinyLlama, TinyVllm
@@ -59,9 +60,10 @@ def session_members(node: Node) -> list[str]:
 def test_one_command_serves_and_drains_on_ctrl_c(cluster: Cluster, engine: type[Engine]) -> None:
     node = start(cluster, engine)
     assert node.model == SERVED_NAME
-    if engine is not LlamaCpp:
-        wait_until(lambda: node.metric("starling_kv_connector_up"), "the KV connector")
+    if engine is Vllm:
+        assert "too old for the connector" in node.cli("status")
     if engine is Sglang:
+        wait_until(lambda: node.metric("starling_kv_connector_up"), "the KV connector")
         assert "--incremental-streaming-output" in node.log()
         assert "repeats the whole output" not in node.log()
     assert node.complete(PROMPT, max_tokens=2).text
@@ -133,7 +135,7 @@ def test_frozen_engine_core_is_replaced_while_its_streams_finish_elsewhere(
 ) -> None:
     # Rebalancing could move the streams away before the stall timeout, and leave none to fail over.
     gateway = cluster.up("--role", "router,gateway", "--mechanisms", "rebalancing=off")
-    flags = ("--role", "worker", "--engine-stall-timeout-secs", 20, "--", *Vllm.base_command())
+    flags = ("--role", "worker", "--engine-stall-timeout-secs", 5, "--", *Vllm.base_command())
     nodes = [cluster.join(gateway, *flags, env=Vllm.base_env(), wait=False) for _ in range(2)]
     cluster.wait_ready()
 
@@ -171,3 +173,19 @@ def test_gateway_takes_the_port_in_the_engines_command(cluster: Cluster) -> None
 
     assert node.complete(PROMPT).usage["completion_tokens"] == 8
     assert "the engine's --host and --port are omitted" in node.log()
+
+
+@pytest.mark.vllm
+def test_vllms_port_generates_nothing_without_its_key(cluster: Cluster) -> None:
+    vllm = TinyLlama.on_release(NEWEST_VLLM)
+    port = free_port()
+    command = [*vllm.script_command(cluster.dir), "--port", port]
+    node = cluster.up("--", *command, env=vllm.base_env())
+    assert node.complete(PROMPT).usage["completion_tokens"] == 8
+
+    engine = ManagedClient(node)
+    engine.port = port
+    body = {"prompt": PROMPT, "max_tokens": 1}
+    assert engine.send("/invocations", body).getresponse().status == 200
+    assert engine.send("/invocations", body, headers={}).getresponse().status == 401
+    assert engine.send("/metrics", headers={}).getresponse().status == 200

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from harness import Cluster, Completion, HttpError, Node, Sglang, Stream, wait_until
+from harness import Cluster, Completion, Node, Sglang, Stream, wait_until
 from harness.hit_prediction import predicted_blocks
 from harness.vision import TinyQwen2Vl, image_part, random_png
 
@@ -83,9 +83,9 @@ def test_output_equals_that_of_the_chat_api(deployment: Deployment) -> None:
     deployment.verify(body, deployment.gateway.chat("", **body))
 
 
-def test_placeholder_in_the_text_is_rejected(deployment: Deployment) -> None:
-    with pytest.raises(HttpError, match="media placeholder"):
-        deployment.gateway.chat("", **chat_body("<|image_pad|>", 1))
+def test_placeholder_in_the_text_is_not_taken_for_an_image(deployment: Deployment) -> None:
+    response = deployment.gateway.chat("", **chat_body("<|image_pad|>", 1))
+    deployment.verify(chat_body("<\u2060|image_pad|>", 1), response)
 
 
 def test_next_turn_is_routed_to_the_cached_images(deployment: Deployment) -> None:

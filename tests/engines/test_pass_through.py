@@ -295,8 +295,11 @@ def test_pooling_model_rejects_chat_and_recovers_from_a_stall(cluster: Cluster) 
         server.default = Reply({"results": []})
         server.script.append(Reply([], hold=True))
         body = {"model": "ours", "query": "a", "documents": ["b"]}
+        # No other worker could take the request, so it stays on the server.
+        with closing(node.send("/v1/rerank", body)):
+            wait_until(lambda: "the server has recovered" in node.log(), "the probe")
+            assert not server.disconnected.is_set()
         assert node.post("/v1/rerank", body) == {"results": []}
-        assert "the server has recovered" in node.log()
 
 
 def test_queued_request_is_refused_when_its_adapter_is_unloaded(cluster: Cluster) -> None:

@@ -63,10 +63,10 @@ def generate(engine: Engine, prompt: list[int], earlier: list[int], **params: An
     return earlier + tokens
 
 
-@pytest.fixture(scope="class", params=["runner-v1", "runner-v2"])
-def engine(request: pytest.FixtureRequest, release: str) -> Iterator[Engine]:
+@pytest.fixture(scope="class")
+def engine(release: str) -> Iterator[Engine]:
     """Its connector has no session with a node, which resuming must not need."""
-    kind = TinyLlama if request.param == "runner-v1" else TinyLlama.on_release(release)
+    kind = TinyLlama.on_release(release)
     with Cluster() as cluster:
         flags = ["--tokenizer", reasoning_model(cluster), "--reasoning-parser", "qwen3"]
         yield cluster.start(kind, *connector_flags(cluster.dir / "kv.sock"), *ENGINE_FLAGS, *flags)

@@ -1,6 +1,7 @@
 """The KV connector's start-up self-check. `-s` prints its durations and margins."""
 
 import re
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -69,12 +70,16 @@ def engine(release: str) -> Iterator[Engine]:
 
 
 @pytest.mark.vllm
-def test_unqualified_release_that_passes_is_used(cluster: Cluster, engine: Engine) -> None:
+def test_unqualified_release_that_passes_gets_plain_saves(cluster: Cluster, engine: Engine) -> None:
     Path(engine.env["FAULT_FILE"]).write_text("")
     node = start_node(cluster, engine)
 
     assert "passed" in wait_for_verdict(node)
-    wait_until(lambda: "self-checked" in connector_status(node), "the status")
+    wait_until(lambda: connector_status(node).startswith("plain-saves: "), "the status")
+    assert "is not qualified" in connector_status(node)
+    # The hook for resumption would refuse this request.
+    params = {"starling_resume": {"num_tokens": 1000}}
+    assert engine.complete([1000] * 5, kv_transfer_params=params, **FORCED_OUTPUT).text
     assert count_restored_tokens(Worker(engine, node)) == PREFIX_TOKENS
 
 
@@ -115,12 +120,25 @@ def test_late_connector_is_checked_and_the_check_leaves_no_trace(cluster: Cluste
         wait_until(lambda m=metric, t=tier: node.metric(m, tier=t) == PREFIX_TOKENS / 32, metric)
 
 
+def test_managed_script_may_add_the_connector_itself(cluster: Cluster) -> None:
+    socket = cluster.dir / "kv.sock"
+    command = shlex.join(map(str, [*SimulatedVllm.base_command(), *connector_flags(socket)]))
+    script = cluster.dir / "serve.sh"
+    script.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+    script.chmod(0o700)
+
+    flags = ["--engine", "vllm", "--model", MODEL, "--kv-connector-socket", socket]
+    node = cluster.up(*flags, "--", script, env=SimulatedVllm.base_env())
+
+    assert "passed" in wait_for_verdict(node)
+
+
 # The hang takes too long for the suite that runs without vLLM.
 @pytest.mark.parametrize("signal", ["SIGKILL", pytest.param("SIGSTOP", marks=pytest.mark.vllm)])
 def test_managed_engine_that_crashes_or_hangs_in_the_check_serves_without_the_connector(
     cluster: Cluster, signal: str
 ) -> None:
-    flags = ["--engine", "vllm", "--model", MODEL, "--engine-stall-timeout-secs", "5"]
+    flags = ["--engine", "vllm", "--model", MODEL, "--engine-stall-timeout-secs", "1"]
     flags += ["--", *SimulatedVllm.base_command()]
     flags += connector_flags(cluster.dir / "kv.sock")
     node = cluster.up(*flags, env={**SimulatedVllm.base_env(), "SIGNAL_ON_LOAD": signal})

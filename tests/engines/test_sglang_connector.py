@@ -28,7 +28,7 @@ def deployment(module_cluster: Cluster) -> Deployment:
     flags += ["--lora-target-modules", "q_proj", "v_proj"]
     deployment = Deployment(module_cluster, flags, flags)
 
-    assert [deployment.connector_status(each) for each in deployment.workers] == ["qualified"] * 2
+    assert [deployment.connector_status(each) for each in deployment.workers] == ["plain-saves"] * 2
     return deployment
 
 

@@ -33,7 +33,7 @@ class TinyGemma3(TinyVllm):
 def test_two_ranks_restore_concurrent_turns(cluster: Cluster, model: type[TinyVllm]) -> None:
     deployment = Deployment(cluster, ["--model-path", model.checkpoint(), "--tp-size", 2])
     [worker] = deployment.workers
-    assert deployment.connector_status(worker) == "qualified"
+    assert deployment.connector_status(worker) == "plain-saves"
 
     def converse(seed: int) -> list[int]:
         prompt = random_prompt(seed, 90)

@@ -22,7 +22,8 @@ LINKER = [
 
 def install_entry_point(site: Path) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    [(group, entries)] = project["entry-points"].items()
+    group = "sglang.srt.plugins"
+    entries = project["entry-points"][group]
 
     metadata = site / "starling_mesh-0.dist-info"
     metadata.mkdir()

@@ -18,6 +18,8 @@ class Row:
     chat_format: type[model_families.Family] | None = None
     # SGLang's connector takes only full attention and MLA.
     has_sglang_connector: bool = False
+    # False if vLLM or the model's attention backend refuses the connector.
+    has_vllm_connector: bool = True
 
 
 CACHES = {
@@ -29,6 +31,7 @@ CACHES = {
     tiny_models.TinyQwen35: "Qwen3.5",
     tiny_models.TinyNemotronH: "Nemotron-H",
     tiny_models.TinyCompressed: "Llama with compressed states",
+    tiny_models.TinyIndexed: "Llama with sparse attention",
 }
 CHAT_FORMATS = {
     model_families.Family: "Hermes",
@@ -52,9 +55,9 @@ ROWS = [
         chat_format=model_families.DeepSeekV31,
         has_sglang_connector=True,
     ),
-    Row("DeepSeek V3.2, GLM-5", None),
+    Row("DeepSeek V3.2, GLM-5", tiny_models.TinyIndexed),
     Row("DeepSeek V4", tiny_models.TinyCompressed, chat_format=model_families.DeepSeekV4),
-    Row("DeepSeek V4.1, GLM-5.3-Flash, Kimi K3.1, Qwen4, Step 5", tiny_models.TinyCompressed),
+    Row("DeepSeek V4.1, GLM-5.3-Flash, Kimi K3.1", tiny_models.TinyCompressed),
     Row("Gemma 4", tiny_models.TinyGemma4, is_same_architecture=True),
     full_attention("GLM-4.5 to 4.7, MiniMax M2"),
     Row(
@@ -72,6 +75,7 @@ ROWS = [
     full_attention("Qwen2.5", model_families.Family),
     full_attention("Qwen3", model_families.Reasoning),
     Row("Qwen3.5, Qwen3.6, Qwen3.8-27B", tiny_models.TinyQwen35, is_same_architecture=True),
+    Row("Qwen4, Step 5", None, has_vllm_connector=False),
 ]
 
 
@@ -82,7 +86,7 @@ def render_row(row: Row) -> list[str]:
     return [
         row.models,
         "Yes" if row.chat_format else "Expected",
-        offloading,
+        offloading if row.has_vllm_connector else "No",
         offloading if row.has_sglang_connector else "No",
         "; ".join(tested) or "Nothing",
     ]

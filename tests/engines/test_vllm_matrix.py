@@ -4,14 +4,10 @@ The oracle is a cold run of the same prompt, sent straight to an engine. vLLM's 
 that the prefill was skipped. `-s` prints the largest errors.
 """
 
-import os
-import re
-import subprocess
 import uuid
 from collections import Counter
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -33,6 +29,7 @@ from harness.tiny_models import (
     TinyDeepSeekV3,
     TinyGemma4,
     TinyGptOss,
+    TinyIndexed,
     TinyLlama,
     TinyLlama4,
     TinyNemotronH,
@@ -46,7 +43,7 @@ pytestmark = pytest.mark.vllm
 
 # By default, one model each for sliding windows, recurrent state, MLA and opaque pages.
 MODELS = [TinyGptOss, TinyNemotronH, TinyDeepSeekV3, TinyCompressed]
-MODELS += map(full_only, [TinyLlama, TinyGemma4, TinyQwen35])
+MODELS += map(full_only, [TinyLlama, TinyGemma4, TinyQwen35, TinyIndexed])
 # A block boundary in every model. It is five windows long, and takes two steps to prefill.
 PREFIX_TOKENS = 640
 NODE_ENV = {"STARLING_KV_HOST_SIZE": "128MiB"}
@@ -141,9 +138,6 @@ def check_disaggregation(deployment: Deployment, prefill: Worker, label: str) ->
 
 @pytest.fixture(scope="class")
 def deployment(release: str, model: type[TinyVllm]) -> Iterator[Deployment]:
-    if model is TinyCompressed and int(release.split(".")[1]) < 36:
-        pytest.skip("the model uses the interfaces of 0.36")
-
     with Cluster() as cluster:
         # The tests count computed tokens, which would include those of the router's probes.
         env = NODE_ENV | {"STARLING_MECHANISMS": "ejection=off,exploration=off"}
@@ -364,32 +358,3 @@ def test_unsupported_engine_serves_without_the_connector_until_the_remedy_is_app
         actual = complete_all(worker.node, prompts)
     assert counts["loaded_tokens"] == PREFIX_TOKENS
     assert_same_logprobs("host restore after the remedy", worker, actual, expected)
-
-
-# Prints whether vLLM would map a CUDA cache with the virtual memory API, which legacy IPC cannot
-# export: by default, and with the given --kv-transfer-config.
-IS_CACHE_EXTENSIBLE = """
-import json, sys, types
-from unittest import mock
-from vllm.config import CacheConfig, KVTransferConfig, ParallelConfig, VllmConfig
-from vllm.platforms import current_platform
-
-for transfer in [None, KVTransferConfig(**json.loads(sys.argv[1]))]:
-    config = types.SimpleNamespace(
-        cache_config=CacheConfig(), parallel_config=ParallelConfig(), kv_transfer_config=transfer
-    )
-    with mock.patch.object(current_platform, "is_cuda_alike", return_value=True):
-        VllmConfig._resolve_extensible_kv_cache(config)
-    print("extensible:", config.cache_config.enable_extensible_kv_cache)
-"""
-
-
-def test_default_cuda_cache_is_one_that_legacy_ipc_can_export(release: str) -> None:
-    if int(release.split(".")[1]) < 34:
-        pytest.skip("this release has only one allocator")
-
-    engine = TinyLlama.on_release(release)
-    _, transfer_config = connector_flags(Path("unused"))
-    command = [engine.python(), "-c", IS_CACHE_EXTENSIBLE, transfer_config]
-    output = subprocess.check_output(command, env=os.environ | engine.base_env(), text=True)
-    assert re.findall(r"extensible: (\w+)", output) == ["True", "False"]

@@ -20,6 +20,7 @@ from harness.kv_connector import Worker, random_prompt
 PAIR = [WorkerSpec("prefill"), WorkerSpec("decode")]
 # 8 KiB per token.
 SMALL_MODEL = ["--kv-shape", "llama-70b", "--num-layers", 2]
+PROBE_BYTES = 8 << 20
 H100_PREFILL_SECONDS_PER_TOKEN = 0.55 / 8192
 
 # The number of ranks, and the bytes of a token on all of them.
@@ -73,7 +74,9 @@ def test_large_model_needs_few_driver_calls_and_no_host_memory(
         assert 0 < used["h2d_bytes"] + used["d2h_bytes"] < payload / 500
         assert used["d2d_bytes_without_peer_access"] == 0
 
-    assert received["d2d_bytes"] == payload
+    assert received["d2d_bytes_into_imports"] == payload
+    # Only the periodic probe of the path copies into the node's own buffer.
+    assert (received["d2d_bytes"] - payload) % PROBE_BYTES == 0
     # No other thread loads blocks from the host either.
     assert deployment.counters(deployment.decode[0])["h2d_bytes"] - h2d_before < payload / 500
 
@@ -189,10 +192,10 @@ def test_router_disaggregates_at_h100_speed_only_over_a_fast_link(
 @pytest.mark.parametrize(
     ("fault", "remedy"),
     [
-        (Fault("cuIpcOpenMemHandle_v2", INVALID_HANDLE, after=2), "docs/guides/serve/gpu.md"),
+        (Fault("cuIpcOpenMemHandle_v2", INVALID_HANDLE, after=2), "IPC and PID namespaces"),
         (Fault("corrupt_d2d"), "Xid"),
         (Fault("drop_d2d"), "Xid"),
-        (Fault("cuMemAlloc_v2", OUT_OF_MEMORY), "docs/guides/serve/gpu.md"),
+        (Fault("cuMemAlloc_v2", OUT_OF_MEMORY), "--gpu-memory-utilization"),
     ],
     ids=lambda value: getattr(value, "target", ""),
 )

@@ -21,3 +21,4 @@ def test_driver_that_drops_copies_turns_the_connector_off(
     assert node.metric("starling_kv_connector_up") == 0
     assert node.complete(random_prompt(0, 100), **FORCED_OUTPUT).choices
     assert engine.metric("simulated:wrong_tokens_total") == 0
+    assert emulator.counters(node.child.pid)["cuMemHostRegister_v2"] == 0

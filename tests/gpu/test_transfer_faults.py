@@ -37,6 +37,8 @@ def start(cluster: Cluster, emulator: CudaEmulator, **options: float) -> GpuDepl
     flags += ["--late-write-seconds", 0.01]
     deployment = GpuDeployment(cluster, emulator, specs, *flags, **options)
     deployment.wait_for_paths()
+    for worker in deployment.workers:
+        wait_until(lambda w=worker: deployment.counters(w)["live_host_registrations"], "the lock")
     return deployment
 
 

@@ -89,6 +89,19 @@ def test_large_model_is_read_once_from_device_memory(
 
 
 @pytest.mark.ucx
+def test_extensible_cache_is_read_through_the_nodes_buffers(
+    cluster: Cluster, emulator: CudaEmulator
+) -> None:
+    specs = [
+        WorkerSpec(role, node_flags=FORCE_UCX, node_env=ucx_env(), is_extensible=True)
+        for role in ("prefill", "decode")
+    ]
+    deployment = GpuDeployment(cluster, emulator, specs, *SMALL_MODEL)
+
+    check_transfer(deployment, 1024, 1024 * 8192, "cuda_ipc")
+
+
+@pytest.mark.ucx
 def test_ucx_without_cuda_is_reported_and_blocks_are_staged(
     cluster: Cluster, emulator: CudaEmulator
 ) -> None:

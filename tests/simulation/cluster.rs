@@ -123,6 +123,17 @@ impl Member {
         sleep(downtime).await;
     }
 
+    /// Like [`Self::crash`], and tears what the disk had not synced.
+    pub(crate) async fn lose_power(&self, downtime: Duration) {
+        let tear = async {
+            while self.process().is_some() {
+                sleep(Duration::from_millis(5)).await;
+            }
+            self.machine.disk.lose_power();
+        };
+        tokio::join!(biased; self.crash(downtime), tear);
+    }
+
     async fn wait_until(&self, state: &str, is_reached: impl Fn() -> bool) {
         let error = format!("{} is not {state}", self.machine.name);
         eventually(Invariant::ServiceReturns, async || {
@@ -147,8 +158,6 @@ pub(crate) struct Cluster {
     pub(crate) weights: Cell<u32>,
     /// Set from the first fault until the cluster has recovered from the last.
     pub(crate) is_faulty: Cell<bool>,
-    /// Whether a gateway exited while the cluster was faulty, which may lose stored responses.
-    pub(crate) has_lost_gateway: Cell<bool>,
     pub(crate) oracle: Oracle,
     pub(crate) directory: PathBuf,
     pub(crate) key_file: PathBuf,
@@ -193,7 +202,6 @@ impl Cluster {
             application: Application::default(),
             weights: Cell::new(0),
             is_faulty: Cell::new(false),
-            has_lost_gateway: Cell::new(false),
             oracle: Oracle::new(),
             directory: directory.to_owned(),
             key_file,
@@ -281,11 +289,7 @@ impl Cluster {
     async fn supervise_node(&self, member: &Member) {
         loop {
             if member.process().is_none() {
-                let has_exited = member.process.take().is_some();
-                if has_exited && member.has_role("gateway") && self.is_faulty.get() {
-                    self.has_lost_gateway.set(true);
-                }
-
+                member.process.take();
                 member.is_ready.set(false);
                 if member.is_wanted() && Instant::now() >= member.down_until.get() {
                     self.spawn(member);
@@ -390,6 +394,7 @@ pub(crate) fn common_flags(
         (Key::bind, format!("0.0.0.0:{CLUSTER_PORT}")),
         (Key::advertise, cluster_address(machine)),
         (Key::http, format!("0.0.0.0:{HTTP_PORT}")),
+        (Key::allow_unauthenticated, "on".to_owned()),
         (Key::kv_port, KV_PORT.to_string()),
         // All machines are one process, so `auto` would bypass the network with shared memory.
         (Key::kv_transport, "tcp".to_owned()),

@@ -80,7 +80,7 @@ async fn apply(cluster: &Cluster, change: Change) {
 
     match change {
         Change::Restart => {
-            // The only gateway has nobody to leave its clients and stored responses to.
+            // The only gateway has nobody to leave its clients to.
             let has_one_gateway = cluster.with_role("gateway").len() == 1;
             let mut members = cluster.wanted();
             members.retain(|member| !(has_one_gateway && member.has_role("gateway")));
@@ -92,6 +92,22 @@ async fn apply(cluster: &Cluster, change: Change) {
                 stop_server(member).await;
             }
             member.start().await;
+        }
+        Change::GatewayRollout => {
+            let gateways = cluster.with_role("gateway");
+            let keeps_disks = gateways.len() == 1 || rand::random_bool(0.3);
+            for member in gateways {
+                record(member);
+                stop_node(cluster, member).await;
+                // A fault may have left the gateway without a successor.
+                if !keeps_disks && !cluster.is_faulty.get() {
+                    let name = &member.machine.name;
+                    history::record("gateway replaced without its disk", name);
+                    std::fs::remove_dir_all(cluster.directory.join(name).join("responses"))
+                        .unwrap();
+                }
+                member.start().await;
+            }
         }
         Change::Rollout => {
             draw_weights(cluster);
@@ -128,6 +144,10 @@ async fn apply(cluster: &Cluster, change: Change) {
             if spare.is_wanted() {
                 stop_node(cluster, spare).await;
                 stop_server(spare).await;
+                // A gateway whose handover a fault may have prevented must return with its disk.
+                if spare.has_role("gateway") && cluster.is_faulty.get() {
+                    spare.start().await;
+                }
             } else {
                 spare.start().await;
             }
@@ -256,10 +276,15 @@ async fn inject(cluster: &Cluster, fault: Fault) {
         Fault::EngineHang | Fault::SickEngine | Fault::ServerCrash | Fault::HotReload => {
             cluster.with_role("worker")
         }
+        Fault::GatewayOutage | Fault::FullDisk if cluster.scenario.harms_one_worker => return,
+        Fault::GatewayOutage | Fault::FullDisk => cluster.with_role("gateway"),
         _ => cluster.wanted(),
     };
     if cluster.scenario.harms_one_worker {
         members.retain(|member| member.spec.roles == "worker");
+    }
+    if members.is_empty() {
+        return;
     }
     let member = pick(&members);
     let Some(process) = member.process() else {
@@ -287,11 +312,23 @@ async fn inject(cluster: &Cluster, fault: Fault) {
         Fault::PowerLoss => {
             join3(
                 network.cut(both_ways(&[ip], &peers), duration),
-                member.crash(duration),
+                member.lose_power(duration),
                 OptionFuture::from(member.server.as_ref().map(|server| server.crash(duration))),
             )
             .await;
         }
+        Fault::GatewayOutage => {
+            let outages = members.iter().map(async |gateway| {
+                let downtime = duration + random_ms(0..8_000);
+                if rand::random_bool(0.4) {
+                    gateway.lose_power(downtime).await;
+                } else {
+                    gateway.crash(downtime).await;
+                }
+            });
+            join_all(outages).await;
+        }
+        Fault::FullDisk => member.machine.disk.fill_for(duration).await,
         Fault::Freeze => {
             member.was_frozen.set(true);
             process.freeze(duration).await;

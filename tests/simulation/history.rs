@@ -31,6 +31,7 @@ pub(crate) enum Invariant {
     OrdinaryChangesFailNothing,
     OneWorkerFaultFailsNoChat,
     OtherTenantsAreServed,
+    StoredResponsesHold,
     DeletionsHold,
     FinalStatusesHold,
     SavesHold,

@@ -44,6 +44,7 @@ const BUGS: &[(&str, Invariant)] = &[
     ("REPLICA_SKIPS_SAVE", Invariant::VersionsNeverGoBack),
     ("REPLICA_IGNORES_REPLACEMENT", Invariant::AnswersMatch),
     ("STORE_DELETES_WITHOUT_QUORUM", Invariant::DeletionsHold),
+    ("STORE_LOSES_WRITE", Invariant::StoredResponsesHold),
     ("SDK_IGNORES_FAILED_SAVE", Invariant::SavesHold),
     ("SDK_FORGETS_REMINDERS", Invariant::RemindersFire),
 ];

@@ -43,6 +43,8 @@ pub(crate) fn random_ms(range: Range<u64>) -> Duration {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 pub(crate) enum Change {
     Restart,
+    /// Restarts each gateway in turn, with or without its stored responses.
+    GatewayRollout,
     /// Restarts each worker with other weights.
     Rollout,
     /// Gives each running engine other weights.
@@ -62,8 +64,12 @@ pub(crate) enum Change {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, VariantArray)]
 pub(crate) enum Fault {
     Crash,
-    /// A crash that closes no connection to another node.
+    /// A crash that closes no connection to another node, and tears a write.
     PowerLoss,
+    /// Kills all gateways, some by a power loss. They return in any order.
+    GatewayOutage,
+    /// A gateway cannot write its stored responses.
+    FullDisk,
     Freeze,
     Partition,
     OneWayPartition,
@@ -207,6 +213,10 @@ impl Scenario {
             .map(|(key, value)| (key, value.to_owned()));
 
         let has_actors = faults.contains(&Fault::StoreOutage) || random_bool(0.35);
+        let has_responses = changes.contains(&Change::GatewayRollout)
+            || faults.contains(&Fault::GatewayOutage)
+            || faults.contains(&Fault::FullDisk)
+            || random_bool(0.4);
         let has_waiting_streams = random_bool(0.7);
         let has_adapters = !changes.is_empty() && random_bool(0.35);
         let needs_connector = is_disaggregated
@@ -235,7 +245,7 @@ impl Scenario {
             // TLS would reject flipped bytes before the checksums could.
             encrypts_kv: transfer_fault != Some(TransferFault::FlipBytes) && random_bool(0.7),
             max_chat_gap_ms,
-            has_responses: random_bool(0.5),
+            has_responses,
             has_actors,
             is_multimodal: server.is_none(),
             sheds,

@@ -155,7 +155,7 @@ async fn first_start_creates_private_key_and_commands_find_node_by_data_dir() {
         .permissions()
         .mode();
     assert_eq!(mode & 0o777, 0o600);
-    assert!(banner.contains("curl -N http://127.0.0.1:"), "{banner}");
+    assert!(banner.contains("curl http://127.0.0.1:"), "{banner}");
 
     for subcommand in ["nodes", "instances", "actors"] {
         let table = cluster.run(&[subcommand]).await;

@@ -152,3 +152,86 @@ async fn real_model_outputs_match_between_one_and_three_processes() {
         single_process_outputs
     );
 }
+
+/// Writes a key that the cluster does not know, and returns its path.
+async fn other_key(cluster: &Cluster) -> String {
+    let path = cluster.path().join("other.key").display().to_string();
+    assert!(cluster.run(&["keys", "new", &path]).await.status.success());
+    path
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_whose_key_its_seed_rejects_exits() {
+    let cluster = Cluster::new().await;
+    let seed = cluster.up("seed", &["--role", "router"]).await;
+    let key = other_key(&cluster).await;
+
+    let args = [
+        "--key-file",
+        &key,
+        "--role",
+        "all",
+        "--bind",
+        "127.0.0.1:0",
+        "--http",
+        "127.0.0.1:0",
+    ];
+    for verb in ["join", "up"] {
+        let node = cluster.launch(verb, &[verb, "--seeds", &seed.address], &args);
+        let (code, log) = node.try_ready().await.unwrap_err();
+        assert_eq!(code, Some(1), "{log}");
+        assert!(log.contains("pass --key-file"), "{log}");
+    }
+    seed.wait_for_status("/ready", 200).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn joiner_serves_nothing_until_it_has_joined() {
+    let cluster = Cluster::new().await;
+    let [seed, http] = free_addresses().map(|address| address.to_string());
+    let joiner = cluster.launch(
+        "joiner",
+        &["join", &seed],
+        &["--role", "all", "--http", &http],
+    );
+
+    wait_until("the joiner has tried its seed", WAIT_TIMEOUT, async || {
+        joiner.log_tail().contains("no seed responds")
+    })
+    .await;
+    let get = async |path: &str| {
+        client()
+            .get(format!("http://{http}{path}"))
+            .send()
+            .await
+            .unwrap()
+    };
+    assert_eq!(get("/live").await.status(), 200);
+    assert_eq!(get("/v1/models").await.status(), 503);
+    let response = get("/ready").await;
+    assert_eq!(response.status(), 503);
+    assert!(response.text().await.unwrap().contains("has not joined"));
+
+    let _seed = cluster.launch("seed", &["up", "--bind", &seed], &["--http", "127.0.0.1:0"]);
+    let joiner = joiner.ready().await;
+    assert!(sees_all_alive(&cluster, &joiner, &["seed"]).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_node_starts_alone_and_outlasts_a_stranger_at_its_seed() {
+    let cluster = Cluster::new().await;
+    let [own, absent] = free_addresses().map(|address| address.to_string());
+    let args = ["--role", "all", "--bind", &own, "--http", "127.0.0.1:0"];
+    let first = cluster.join("first", &[&own, &absent], &args).await;
+
+    let key = other_key(&cluster).await;
+    let args = ["--key-file", &key, "--http", "127.0.0.1:0"];
+    let _stranger = cluster.launch("stranger", &["up", "--bind", &absent], &args);
+    first.wait_for_log("accepts none of this node's keys").await;
+
+    first.wait_for_status("/ready", 200).await;
+    assert_eq!(
+        first.chat(&chat_request(&first.model, "hello", 4)).await.0,
+        200
+    );
+}

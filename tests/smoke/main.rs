@@ -5,6 +5,7 @@
 //! binary and the examples is marked `#[ignore]`, which leaves it to `make test-all`.
 #![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
+mod banner;
 mod cli;
 mod cluster_join;
 mod examples;

@@ -124,7 +124,7 @@ async fn settings_files_and_limits_are_checked() {
         ("--key-file public.key", "error key-file", "chmod"),
         ("--key-file missing.key", "error key-file", "keys new"),
         ("--api-keys-file empty", "error api-keys", "one per line"),
-        ("--http 0.0.0.0:0", "warning api-keys", "--api-keys-file"),
+        ("--http 0.0.0.0:0", "error config", "--api-keys-file"),
         ("--data-dir empty/data", "error data-dir", "--data-dir"),
         ("--data-dir empty", "error data-dir", "move the file"),
         ("--data-dir corrupt", "error data-dir", "write a number"),
@@ -273,7 +273,7 @@ async fn running_engine_is_checked() {
         (
             format!("{vllm} {events} --worker-role prefill"),
             "error kv-connector",
-            "vllm-connector.md",
+            "install the starling-mesh wheel",
         ),
         (
             format!("{vllm} {events} --kv-connector-socket missing/socket"),
@@ -367,7 +367,6 @@ async fn connector_is_skipped_with_the_reason_if_flags_rule_it_out() {
         ("-n 2", "several machines"),
         ("--distributed-executor-backend=ray", "Ray may place"),
         ("-dpb ray", "Ray may place"),
-        ("--enable-extensible-kv-cache", "CUDA IPC cannot share"),
     ] {
         let line = format!("--kv-events off -- ./vllm serve org/name {flags}");
         assert_finds(&cluster, &line, "warning engine-flags", reason).await;

@@ -1,12 +1,15 @@
 //! A node takes its engine kind, model and data-parallel ranks from the remote engine.
 
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
+use starling_fake_server::files;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
@@ -15,6 +18,8 @@ use crate::support::harness::{Cluster, Node, WAIT_TIMEOUT, client, model_path, p
 /// A vLLM server with two data-parallel ranks.
 struct ServerState {
     status: StatusCode,
+    /// The model's path or repository, unless it is the test model.
+    root: Option<&'static str>,
     context_length: u32,
     block_size: u32,
     requested_ranks: BTreeSet<String>,
@@ -31,7 +36,7 @@ async fn respond(
     let body = match head.uri.path() {
         "/health" => String::new(),
         "/v1/models" => json!({"data": [{
-            "id": "theirs", "owned_by": "vllm", "root": model_path(),
+            "id": "theirs", "owned_by": "vllm", "root": state.root.map_or_else(model_path, Into::into),
             "max_model_len": state.context_length,
         }]})
         .to_string(),
@@ -66,6 +71,7 @@ impl Server {
         let url = format!("http://{}", listener.local_addr().unwrap());
         let state = Arc::new(Mutex::new(ServerState {
             status,
+            root: None,
             context_length: 512,
             block_size: 32,
             requested_ranks: BTreeSet::new(),
@@ -137,10 +143,10 @@ async fn node_waits_for_the_engine_and_serves_its_model_on_every_rank() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn workers_follow_a_new_context_length_but_not_a_new_block_size() {
+async fn node_follows_a_new_context_length_and_exits_on_a_new_block_size() {
     let cluster = Cluster::new().await;
     let server = Server::start(StatusCode::OK).await;
-    let node = cluster.up("a", &["--engine-url", &server.url]).await;
+    let mut node = cluster.up("a", &["--engine-url", &server.url]).await;
 
     // RoPE scaling lets a server exceed the length in the model's configuration.
     server
@@ -151,9 +157,78 @@ async fn workers_follow_a_new_context_length_but_not_a_new_block_size() {
     server
         .restart(&cluster, &node, |state| state.block_size = 64)
         .await;
-    wait_until("the node names the remedy", WAIT_TIMEOUT, async || {
-        node.log_tail().contains("from 32 to 64; restart this node")
-    })
-    .await;
-    assert_eq!(cluster.serving_workers("a", &node).await, 0);
+    assert_fails_with(&mut node, "from 32 to 64; restart this node").await;
+}
+
+async fn assert_fails_with(node: &mut Node, reason: &str) {
+    let exit = tokio::time::timeout(WAIT_TIMEOUT, node.child.wait()).await;
+    assert_eq!(exit.expect("the node should exit").unwrap().code(), Some(1));
+    assert!(node.log_tail().contains(reason), "{}", node.log_tail());
+}
+
+/// A hub with one model.
+struct HubState {
+    directory: PathBuf,
+    /// The commit of `main` repeats this digit.
+    commit: char,
+    /// How many more requests get 429.
+    refusals: u32,
+}
+
+async fn serve_file(State(hub): State<Arc<Mutex<HubState>>>, request: Request) -> Response {
+    let mut hub = hub.lock().unwrap();
+    if hub.refusals > 0 {
+        hub.refusals -= 1;
+        return (StatusCode::TOO_MANY_REQUESTS, [("retry-after", "0")]).into_response();
+    }
+
+    let name = request.uri().path().rsplit('/').next().unwrap();
+    let headers = [
+        ("x-repo-commit", hub.commit.to_string().repeat(40)),
+        ("etag", name.replace(['.', '_'], "")),
+    ];
+    match std::fs::read(hub.directory.join(name)) {
+        Ok(content) => (headers, content).into_response(),
+        Err(_) => (StatusCode::NOT_FOUND, headers).into_response(),
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hub_model_is_neither_degraded_by_errors_nor_served_after_its_branch_moves() {
+    let cluster = Cluster::new().await;
+    let server = Server::start(StatusCode::OK).await;
+    server.state.lock().unwrap().root = Some("org/name");
+
+    let directory = cluster.path().join("repository");
+    files::write_model(&directory, 1, false);
+    let hub = Arc::new(Mutex::new(HubState {
+        directory,
+        commit: 'a',
+        refusals: u32::MAX,
+    }));
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let hub_url = format!("http://{}", listener.local_addr().unwrap());
+    let app = Router::new().fallback(serve_file).with_state(hub.clone());
+    let mut tasks = JoinSet::new();
+    tasks.spawn(axum::serve(listener, app).into_future());
+    let args = ["--engine-url", &server.url, "--hub-endpoint", &hub_url];
+
+    let up = ["up", "--bind", "127.0.0.1:0", "--http", "127.0.0.1:0"];
+    let (_, log) = cluster
+        .launch("a", &up, &args)
+        .try_ready()
+        .await
+        .unwrap_err();
+    assert!(log.contains("429"), "{log}");
+
+    hub.lock().unwrap().refusals = 1;
+    let mut node = cluster.up("a", &args).await;
+    node.wait_for_log("org/name@aaaa").await;
+
+    hub.lock().unwrap().commit = 'b';
+    server.restart(&cluster, &node, |_| {}).await;
+    assert_fails_with(&mut node, "a new commit on the hub").await;
+
+    let node = cluster.up("a", &args).await;
+    node.wait_for_log("org/name@bbbb").await;
 }

@@ -9,7 +9,7 @@ use itertools::Itertools;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
-use crate::managed_engine::FAKE_VLLM;
+use crate::managed_engine::{FAKE_VLLM, install_connector};
 use crate::support::harness::{
     Cluster, Node, SseStream, StartingNode, WAIT_TIMEOUT, client, fixed_length_request, model_path,
     wait_until,
@@ -42,11 +42,11 @@ impl Groups {
     fn launch(&self, name: &str, http: &str, engine_flags: &str) -> StartingNode {
         let args = format!(
             "--engine-group {} --engine-group-size 2 --http {http} --served-model-name {MODEL} \
-             {} -- env NODE={name} {}/vllm serve {} {engine_flags}",
+             {} -- env NODE={name} PYTHONPATH={dir} {dir}/vllm serve {} {engine_flags}",
             &name[..1],
             self.node_flags,
-            self.cluster.path().display(),
             model_path().display(),
+            dir = self.cluster.path().display(),
         );
         let join = ["join", &self.gateway.address];
         self.cluster
@@ -325,4 +325,20 @@ async fn stopping_a_follower_drains_the_leader_until_a_replacement_joins() {
         .await;
     assert!(drain.status.success(), "{drain:?}");
     groups.wait_for_workers(2, &[]).await;
+}
+
+#[tokio::test]
+async fn all_ranks_start_without_the_connector_if_a_follower_refuses_it() {
+    let groups = Groups::new().await;
+    install_connector(&groups.cluster, "0.36.0");
+    fs::write(groups.cluster.path().join("starling/__init__.py"), "").unwrap();
+
+    let launch = |name| groups.launch(name, "127.0.0.1:0", "--refuse-connector 1");
+    for node in join_all(["a1", "a2"].map(|name| launch(name).ready())).await {
+        let record = fs::read(groups.cluster.path().join(format!("{}.json", node.name))).unwrap();
+        let record: Value = serde_json::from_slice(&record).unwrap();
+        assert!(record["kv_transfer_config"].is_null());
+    }
+    let log = fs::read_to_string(groups.cluster.path().join("a2.log")).unwrap();
+    assert!(log.contains("again without the KV connector"), "{log}");
 }

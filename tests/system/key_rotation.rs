@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
-use std::time::Duration;
 
 use serde_json::Value;
 
@@ -148,49 +147,12 @@ impl BackgroundLoad {
     }
 }
 
-/// Asserts that a node with the old key stays isolated, logs its rejection and learns no member
-/// names.
-async fn assert_excluded(
-    stale_node: StartingNode,
-    cluster: &Cluster,
-    old_key: &Path,
-    names: &[&str],
-) -> Node {
-    let stale_node = stale_node.ready().await;
-    let rejected = async || {
-        stale_node
-            .log_tail()
-            .contains("accepts none of this node's keys")
-    };
-    wait_until("the rejection is logged", WAIT_TIMEOUT, rejected).await;
-
-    let out = cluster
-        .run(&[
-            "keys",
-            "list",
-            "--json",
-            "--node",
-            &stale_node.address,
-            "--key-file",
-            path_str(old_key),
-        ])
-        .await;
-    let report: Value = serde_json::from_slice(&out.stdout).unwrap_or_default();
-    let members: Vec<_> = report["nodes"]
-        .as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(|row| row["node"].as_str())
-        .collect();
-    assert_eq!(members, [stale_node.name.as_str()]);
-
-    let log = stale_node.log_tail();
-    assert!(
-        !names.iter().any(|name| log.contains(name)),
-        "a member name leaked to the excluded node:\n{log}"
-    );
-
-    stale_node
+/// Asserts that a node with the old key exits, names the reason and learns no member names.
+async fn assert_excluded(stale_node: StartingNode, names: &[&str]) {
+    let (code, log) = stale_node.try_ready().await.unwrap_err();
+    assert_eq!(code, Some(1), "{log}");
+    assert!(log.contains("accepts none of this node's keys"), "{log}");
+    assert!(!names.iter().any(|name| log.contains(name)), "{log}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -297,11 +259,11 @@ async fn key_rotation_under_load_fails_no_request_and_revokes_old_key() {
     let seeds = [gateway.address.as_str(), &w1.address];
     let args = ["--key-file", path_str(&old_key)];
     let stale_node = cluster.launch("late", &[&["join"], &seeds[..]].concat(), &args);
-    let stale_node = assert_excluded(stale_node, &cluster, &old_key, &names).await;
+    assert_excluded(stale_node, &names).await;
     for node in nodes {
         assert_eq!(alive_node_names(&cluster, node).await, names);
     }
-    drop(stale_node);
+
     // A restarted node rejoins with its persisted key ring.
     let mut w2 = w2;
     w2.signal("TERM").await;
@@ -416,31 +378,8 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
         .await;
     assert_eq!(status, 200, "{body}");
 
-    let stale_node = net
-        .launch(
-            2,
-            "bittern-late",
-            &[0, 1],
-            &["--key-file", path_str(&old_key)],
-        )
-        .ready()
-        .await;
-    let rejected = async || {
-        stale_node
-            .log_tail()
-            .contains("accepts none of this node's keys")
-    };
-    wait_until("the rejection is logged", WAIT_TIMEOUT, rejected).await;
-
-    // Let the stale node retry for a while.
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    assert!(
-        !names
-            .iter()
-            .any(|name| stale_node.log_tail().contains(name)),
-        "{}",
-        stale_node.log_tail()
-    );
+    let args = ["--key-file", path_str(&old_key)];
+    assert_excluded(net.launch(2, "bittern-late", &[0, 1], &args), &names).await;
 
     assert_eq!(watch.finish().await, [], "all members should stay alive");
     wait_until_ok("membership is unchanged", WAIT_TIMEOUT, || {

@@ -48,6 +48,7 @@ mod observability;
 mod partial_failures;
 mod remote_engine;
 mod resource_leaks;
+mod response_store;
 mod rollout;
 mod secure_defaults;
 mod service_manager;

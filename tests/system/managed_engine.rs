@@ -46,7 +46,7 @@ fn launch_with_env(
     )
 }
 
-fn install_connector(cluster: &Cluster, vllm_version: &str) {
+pub(crate) fn install_connector(cluster: &Cluster, vllm_version: &str) {
     let write = |dir: &str, name: &str, text: &str| {
         let dir = cluster.path().join(dir);
         fs::create_dir_all(&dir).unwrap();
@@ -246,7 +246,13 @@ async fn killed_node_leaves_no_processes_or_files() {
 #[tokio::test]
 async fn api_key_is_used_and_kept_private() {
     let cluster = Cluster::new().await;
-    let node = launch(&cluster, &[], &["--api-key=hunter2"]).ready().await;
+    let node = launch(
+        &cluster,
+        &["--allow-unauthenticated"],
+        &["--api-key=hunter2"],
+    )
+    .ready()
+    .await;
     let (status, body) = node.chat(&fixed_length_request(&node.model, "Hi", 2)).await;
     assert_eq!(status, 200, "{body}");
     let log = read_log(&cluster);
@@ -355,15 +361,17 @@ async fn engine_with_an_api_key_is_not_exposed_through_a_gateway_without_keys() 
     let keys = cluster.path().join("keys");
     fs::write(&keys, "client-key").unwrap();
     let with_keys = format!("--http 0.0.0.0:8000 --api-keys-file {}", keys.display());
-    let with_engine_key = with_keys.replace("--api-keys-file", "--engine-api-key-file");
+    let with_engine_key = format!("--engine-api-key-file {}", keys.display());
 
     for (flags, engine_flag, exit_code, is_reported) in [
         ("--http 0.0.0.0:8000", "--api-key=secret", 2, true),
-        ("--http 127.0.0.1:8000", "--api-key=secret", 0, true),
+        ("--http 127.0.0.1:8000", "--api-key=secret", 2, true),
+        ("--allow-unauthenticated", "--api-key=secret", 0, false),
         (&with_keys, "--api-key=secret", 0, false),
         (&with_engine_key, "--port=8001", 2, true),
-        ("--http 0.0.0.0:8000", "--port=8001", 0, false),
-        ("--http 0.0.0.0:8000", "--api-key=", 0, false),
+        ("--http 0.0.0.0:8000", "--port=8001", 2, true),
+        ("--http 127.0.0.1:8000", "--port=8001", 0, false),
+        ("--http 127.0.0.1:8000", "--api-key=", 0, false),
     ] {
         let line = format!("up --dry-run {flags} -- vllm serve org/name {engine_flag}");
         let mut command = cluster.command(&Vec::from_iter(line.split(' ')));
@@ -426,30 +434,82 @@ async fn connector_is_added_if_installed_and_not_disabled() {
     ] {
         let cluster = Cluster::new().await;
         if installed {
-            install_connector(&cluster, "0.32.0");
+            install_connector(&cluster, "0.36.0");
         }
         let node = launch(&cluster, &["--kv-connector", mode], &["--fail"]);
         node.try_ready().await.unwrap_err();
-        assert_eq!(
-            EngineRun::read(&cluster).kv_transfer_config.is_object(),
-            added
-        );
+        assert_eq!(read_log(&cluster).contains("StarlingConnector"), added);
         assert_eq!(read_log(&cluster).contains("pip install"), !installed);
+    }
+}
+
+#[tokio::test]
+async fn engine_that_refuses_the_connector_serves_without_it_and_the_status_says_why() {
+    let cluster = Cluster::new().await;
+    install_connector(&cluster, "0.36.0");
+    let node = launch(&cluster, &[], &["--refuse-connector", "0"]);
+    let node = node.ready().await;
+
+    let request = fixed_length_request(&node.model, "Hi", 2);
+    let response = node.stream(&request).await.read_to_end().await;
+    assert_eq!(response.finish_reason.unwrap(), "length");
+    assert!(EngineRun::read(&cluster).kv_transfer_config.is_null());
+    assert!(!read_log(&cluster).contains("no KV connector has registered"));
+
+    wait_until("the status has the reason", WAIT_TIMEOUT, async || {
+        let status = cluster.inspect("status", &node).await;
+        let reason = status["problems"][0]["reason"].as_str().unwrap_or_default();
+        reason.starts_with("no-connector: the engine failed to start with the connector")
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn only_automatic_mode_repeats_a_start_and_the_last_error_is_reported() {
+    for (mode, error) in [
+        ("auto", "CUDA out of memory"),
+        ("on", "support KV transfer"),
+    ] {
+        let cluster = Cluster::new().await;
+        install_connector(&cluster, "0.36.0");
+        let flags = ["--kv-connector", mode, "--log-level", "error"];
+        let node = launch(&cluster, &flags, &["--refuse-connector", "0", "--fail"]);
+
+        let (code, log) = node.try_ready().await.unwrap_err();
+        assert_eq!(code, Some(1));
+        assert!(log.trim_end().ends_with(error), "{log}");
+    }
+}
+
+#[tokio::test]
+async fn amd_gets_the_connector_only_on_request() {
+    for (mode, added) in [("auto", false), ("on", true)] {
+        let cluster = Cluster::new().await;
+        install_connector(&cluster, "0.36.0");
+        let torch = cluster.path().join("torch");
+        fs::create_dir(&torch).unwrap();
+        fs::write(torch.join("__init__.py"), "").unwrap();
+        fs::write(torch.join("version.py"), "hip = '7.0'").unwrap();
+
+        let node = launch(&cluster, &["--kv-connector", mode], &["--fail"]);
+        node.try_ready().await.unwrap_err();
+        assert_eq!(read_log(&cluster).contains("StarlingConnector"), added);
+        assert_eq!(read_log(&cluster).contains("on AMD GPUs"), !added);
     }
 }
 
 #[tokio::test]
 async fn connector_is_skipped_if_the_engine_cannot_use_it() {
     for (version, allocator, flags, warning) in [
-        ("0.1.0", "", "--fail", "this vLLM version"),
+        ("0.35.0", "", "--fail", "this vLLM version"),
         (
-            "0.32.0",
+            "0.36.0",
             "expandable_segments:True",
             "--fail",
             "do not work with expandable_segments",
         ),
         (
-            "0.32.0",
+            "0.36.0",
             "",
             "--fail --disable-log-stats",
             "hides vLLM's block size",

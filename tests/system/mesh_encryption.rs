@@ -1,8 +1,6 @@
 //! Wire encryption and isolation of nodes with a different cluster key.
 
-use std::time::Duration;
-
-use crate::support::harness::{Node, WAIT_TIMEOUT, chat_request};
+use crate::support::harness::{WAIT_TIMEOUT, chat_request};
 use crate::support::network::cluster::NetworkCluster;
 use crate::support::network::observer::wait_until_ok;
 
@@ -62,40 +60,11 @@ async fn traffic_is_encrypted_and_node_with_wrong_key_is_isolated() {
 
     let watch = net.observer.watch(&all, &names);
     let args = ["--key-file", other_key.to_str().unwrap()];
-    let outsider: Node = net
-        .launch(3, "bittern-stranger", &[0, 1, 2], &args)
-        .ready()
-        .await;
+    let outsider = net.launch(3, "bittern-stranger", &[0, 1, 2], &args);
+    let (code, log) = outsider.try_ready().await.unwrap_err();
+    assert_eq!(code, Some(1), "{log}");
+    assert!(!names.iter().any(|name| log.contains(name)), "{log}");
 
-    let key = other_key.to_str().unwrap();
-    let check_isolated = async || {
-        let out = net
-            .run(
-                3,
-                &[
-                    "nodes",
-                    "--json",
-                    "--node",
-                    &outsider.address,
-                    "--key-file",
-                    key,
-                ],
-            )
-            .await;
-        let text = String::from_utf8_lossy(&out.stdout).into_owned();
-        let alone =
-            text.contains("bittern-stranger") && !names.iter().any(|name| text.contains(name));
-        if alone { Ok(()) } else { Err(text) }
-    };
-    wait_until_ok(
-        "the outsider sees only itself",
-        WAIT_TIMEOUT,
-        check_isolated,
-    )
-    .await;
-
-    tokio::time::sleep(Duration::from_secs(3)).await;
-    wait_until_ok("the outsider stays isolated", WAIT_TIMEOUT, check_isolated).await;
     assert_eq!(watch.finish().await, [], "all members should stay alive");
     wait_until_ok("no member lists the outsider", WAIT_TIMEOUT, || {
         net.observer.check_membership(&all, &names)

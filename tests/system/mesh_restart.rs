@@ -113,11 +113,11 @@ async fn node_marked_down_rejoins() {
 #[tokio::test(flavor = "multi_thread")]
 async fn node_started_before_its_seed_joins_once_the_seed_is_up() {
     let net = NetworkCluster::new(2).await;
-    let early = net.start(1, "early", &[0], &[]).await;
+    let early = net.launch(1, "early", &[0], &[]);
     // Let the join backoff reach its maximum.
     tokio::time::sleep(crate::support::network::measurements::fault_duration(6, 60)).await;
     let seed = net.start(0, "seed", &[], GATEWAY_ARGS).await;
-    let all = [&early, &seed];
+    let all = [&seed];
     let join_time = wait_until_stable(
         "the node joins its seed",
         WAIT_TIMEOUT,
@@ -126,6 +126,13 @@ async fn node_started_before_its_seed_joins_once_the_seed_is_up() {
     )
     .await;
     record_duration("join after a late seed is ready", join_time, 3.0);
+
+    let early = early.ready().await;
+    let joined = net
+        .observer
+        .check_membership(&[&early], &["early", "seed"])
+        .await;
+    assert_eq!(joined, Ok(()));
     let is_serving = async || seed.chat(&chat_request(&early.model, "hello", 4)).await.0 == 200;
     wait_until("the worker is serving", WAIT_TIMEOUT, is_serving).await;
     net.finish();

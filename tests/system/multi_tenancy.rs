@@ -1,4 +1,4 @@
-//! Prefix cache isolation and API key reloading.
+//! Prefix cache isolation, what tenants see of each other, and API key reloading.
 
 use std::fs;
 use std::os::unix::fs::symlink;
@@ -123,7 +123,7 @@ async fn engine_without_cache_control_serves_only_keys_that_opt_out_of_isolation
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_reload_on_symlink_swap_and_survive_an_unusable_file() {
+async fn keys_reload_on_symlink_swap_and_no_mistake_keeps_a_removed_key() {
     let cluster = Cluster::new().await;
     let root = cluster.path();
 
@@ -151,27 +151,83 @@ async fn keys_reload_on_symlink_swap_and_survive_an_unusable_file() {
     })
     .await;
 
-    publish("v2", Some("secret-new"));
-    wait_until("the new key works", WAIT_TIMEOUT, async || {
-        accepts(&node, "secret-new").await
-    })
-    .await;
-
-    for (content, reason) in [
-        (Some("secret-old secret-typo"), "line 1"),
-        (Some("secret-old weight=0"), "key number 1"),
+    let published = async || cluster.inspect("nodes", &node).await.to_string();
+    for (index, (content, reason)) in [
+        (Some("secret-kept\nsecret-old secret-typo"), "line 2: after"),
+        (Some("secret-old weight=0\nsecret-kept"), "line 1: weight"),
         (Some(""), "holds no key"),
         (None, "cannot be read"),
-    ] {
-        publish(reason, content);
-        node.signal("HUP").await;
-        wait_until(reason, WAIT_TIMEOUT, async || {
-            node.log_tail().contains(reason)
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        publish(&format!("valid-{index}"), Some("secret-new"));
+        wait_until("the new key works", WAIT_TIMEOUT, async || {
+            accepts(&node, "secret-new").await && !published().await.contains("api-keys-error")
         })
         .await;
-        assert!(accepts(&node, "secret-new").await && !accepts(&node, "secret-old").await);
+
+        publish(&format!("invalid-{index}"), content);
+        wait_until(reason, WAIT_TIMEOUT, async || {
+            node.log_tail().contains(reason) && published().await.contains(reason)
+        })
+        .await;
+        for key in ["secret-new", "secret-old", ""] {
+            assert!(!accepts(&node, key).await, "{key} after {reason}");
+        }
+        let is_kept = content.is_some_and(|text| text.contains("secret-kept"));
+        assert_eq!(accepts(&node, "secret-kept").await, is_kept, "{reason}");
         assert!(!node.log_tail().contains("secret-"));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tenants_are_visible_only_to_themselves_and_to_operators() {
+    let cluster = Cluster::new().await;
+    let keys = [
+        "key-of-acme tenant=acme scopes=view",
+        "key-without-view tenant=acme",
+        "key-of-rival tenant=rival scopes=view",
+        "key-of-operator scopes=view",
+    ];
+    let keys = key_file(&cluster, &keys);
+    let node = cluster.up("a", &["--api-keys-file", &keys]).await;
+    let get = async |path: &str, key: &str| {
+        let response = client().get(node.url(path)).bearer_auth(key).send().await;
+        response.unwrap().text().await.unwrap()
+    };
+
+    assert!(complete(&node, "key-of-acme").await["error"].is_null());
+    let recent = get("/ui/data/requests", "key-of-acme").await;
+    let recent: Value = serde_json::from_str(&recent).unwrap();
+    let request = recent["requests"][0]["request"].as_str().unwrap();
+
+    for path in [
+        "/metrics",
+        "/ui/data/requests",
+        &format!("/ui/data/why/{request}"),
+    ] {
+        for (key, is_visible) in [
+            ("key-of-acme", true),
+            ("key-of-operator", true),
+            ("key-of-rival", false),
+            ("key-without-view", false),
+            ("", false),
+        ] {
+            let text = get(path, key).await;
+            assert_eq!(text.contains("acme"), is_visible, "{path} with {key:?}");
+        }
+    }
+    wait_until(
+        "the total includes hidden tenants",
+        WAIT_TIMEOUT,
+        async || {
+            node.metric("starling_gateway_prompt_tokens_total", "")
+                .await
+                > 0.0
+        },
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -213,21 +213,11 @@ async fn cluster_key_mismatch_is_rejected_and_logged_on_both_nodes() {
     let keygen = cluster.run(&["keys", "new", other.to_str().unwrap()]).await;
     assert!(keygen.status.success());
     let args = ["--key-file", other.to_str().unwrap()];
-    let outsider = cluster
-        .launch("stranger", &["join", &node.address], &args)
-        .ready()
-        .await;
+    let outsider = cluster.launch("stranger", &["join", &node.address], &args);
+    let (_, log) = outsider.try_ready().await.unwrap_err();
 
-    let mismatch_logged = async || {
-        outsider.log_tail().contains("no seed responds")
-            && node.log_tail().contains("another cluster key")
-    };
-    wait_until(
-        "both nodes log the failed join",
-        WAIT_TIMEOUT,
-        mismatch_logged,
-    )
-    .await;
+    assert!(log.contains("accepts none of this node's keys"), "{log}");
+    node.wait_for_log("another cluster key").await;
     assert_eq!(node.metric("starling_gossip_members", "").await, 1.0);
 }
 

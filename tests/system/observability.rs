@@ -51,7 +51,7 @@ async fn up_with_tenants(cluster: &Cluster, args: &[&str]) -> Node {
     let [red, blue] = KEYS;
     std::fs::write(
         &path,
-        format!("{red} tenant=red scopes=view\n{blue} tenant=blue\n"),
+        format!("{red} tenant=red scopes=view\n{blue} tenant=blue scopes=view\n"),
     )
     .unwrap();
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
@@ -317,7 +317,7 @@ async fn why_explains_cache_misses_within_a_tenant() {
 
         let json = client().get(node.url(&format!("/ui/data/why/{id}")));
         let json: Value = json
-            .bearer_auth(KEYS[0])
+            .bearer_auth(key)
             .send()
             .await
             .unwrap()

@@ -356,30 +356,76 @@ async fn remote_engine_with_an_api_key_is_not_exposed_through_a_gateway_without_
         cluster.launch(name, &["up"], &Vec::from_iter(flags.split(' ')))
     };
 
-    let exposed = launch("exposed", &format!("--http 0.0.0.0:0 {engine_key}"));
-    let (exit_code, log) = exposed.try_ready().await.unwrap_err();
-    assert_eq!(exit_code, Some(2), "{log}");
-    assert!(log.contains(REPORT), "{log}");
+    for (name, http) in [("exposed", "0.0.0.0:0"), ("loopback", "127.0.0.1:0")] {
+        let node = launch(name, &format!("--http {http} {engine_key}"));
+        let (exit_code, log) = node.try_ready().await.unwrap_err();
+        assert_eq!(exit_code, Some(2), "{log}");
+        assert!(log.contains(REPORT), "{log}");
+    }
 
-    for (name, flags, is_reported) in [
-        ("loopback", format!("--http 127.0.0.1:0 {engine_key}"), true),
-        (
-            "keyed",
-            format!("--http 0.0.0.0:0 {engine_key} {client_keys}"),
-            false,
-        ),
-        (
-            "worker",
-            format!("--http 0.0.0.0:0 {engine_key} --role worker"),
-            false,
-        ),
-        ("keyless", "--http 0.0.0.0:0".to_owned(), false),
+    for (name, flag) in [
+        ("keyed", client_keys.as_str()),
+        ("worker", "--role worker"),
+        ("open", "--allow-unauthenticated"),
     ] {
-        let node = launch(name, &flags);
+        let node = launch(name, &format!("--http 127.0.0.1:0 {engine_key} {flag}"));
         wait_until("the node waits for its engine", WAIT_TIMEOUT, async || {
             node.log_tail().contains(&engine.to_string())
         })
         .await;
-        assert_eq!(node.log_tail().contains(REPORT), is_reported, "{name}");
+        assert!(!node.log_tail().contains(REPORT), "{name}");
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn gateway_without_keys_is_closed_while_another_nodes_engine_has_a_key() {
+    let cluster = Cluster::new().await;
+    let closed = cluster.up("closed", &[]).await;
+    let opt_out = ["--role", "gateway", "--allow-unauthenticated"];
+    let open = cluster.join("open", &[&closed.address], &opt_out).await;
+    let wait_for = async |node: &Node, status: u16| {
+        let what = format!("{} responds with {status}", node.name);
+        wait_until(&what, WAIT_TIMEOUT, async || {
+            view_statuses(node, &closed.model, "any-key").await == [status; 2]
+        })
+        .await;
+    };
+    wait_for(&closed, 200).await;
+
+    let key = cluster.path().join("key");
+    fs::write(&key, "a-secret-key").unwrap();
+    let [engine] = free_addresses();
+    let flags = format!(
+        "--engine-url http://{engine} --engine-api-key-file {}",
+        key.display()
+    );
+    let flags = Vec::from_iter(flags.split(' '));
+    let worker = cluster.launch("worker", &["join", &closed.address], &flags);
+    wait_for(&closed, 403).await;
+
+    let ready = client().get(closed.url("/ready")).send().await.unwrap();
+    assert_eq!(ready.status(), 503);
+    assert!(
+        ready
+            .text()
+            .await
+            .unwrap()
+            .contains("--allow-unauthenticated")
+    );
+    wait_until(
+        "the open gateway knows the worker",
+        WAIT_TIMEOUT,
+        async || {
+            let nodes = cluster.inspect("nodes", &open).await;
+            nodes.to_string().contains("keyed-engine")
+        },
+    )
+    .await;
+    assert_eq!(
+        view_statuses(&open, &closed.model, "any-key").await,
+        [200; 2]
+    );
+
+    drop(worker);
+    wait_for(&closed, 200).await;
 }

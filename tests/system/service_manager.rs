@@ -44,7 +44,11 @@ async fn worker_is_not_ready_until_it_has_joined() {
     let [seed, http] = free_addresses();
     let seed = seed.to_string();
     let flags = ["--http", &http.to_string()];
-    let _worker = cluster.join("worker", &[&seed], &flags).await;
+    let _worker = cluster.launch("worker", &["join", &seed], &flags);
+    wait_until("/live answers", WAIT_TIMEOUT, async || {
+        status(http, "/live").await == Some(200)
+    })
+    .await;
     assert_eq!(status(http, "/health").await, Some(503));
 
     let up = ["up", "--bind", &seed, "--http", "127.0.0.1:0"];

@@ -154,3 +154,58 @@ async fn worker_that_cannot_pull_is_reported_until_its_peer_is_gone() {
     peer.child.kill().await.unwrap();
     wait_for_status(&cluster, HEALTHY, |_| true).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stores_that_cannot_write_are_reported_until_they_recover() {
+    let cluster = Cluster::new().await;
+    let gateway = cluster.up("g", &["--role", "gateway,router"]).await;
+
+    // A directory in the place of a staging file fails every write, also for root.
+    let tier = cluster.path().join("tier");
+    let obstacles = [
+        tier.join("w/worker-0/index.new"),
+        cluster.data_dir("w").join("desired-state.new"),
+    ];
+    for obstacle in &obstacles {
+        std::fs::create_dir_all(obstacle).unwrap();
+    }
+    let args = ["--workers", "1", "--kv-disk-dir", tier.to_str().unwrap()];
+    let _worker = cluster.join("w", &[&gateway.address], &args).await;
+    wait_for_status(
+        &cluster,
+        DEGRADED,
+        has_problem("w/kv-disk-0", "cannot-write"),
+    )
+    .await;
+
+    let promoted = run_on(&cluster, "g", "writer promote g").await;
+    assert!(promoted.status.success(), "{promoted:?}");
+    wait_for_status(
+        &cluster,
+        DEGRADED,
+        has_problem("w/desired-state", "cannot-write"),
+    )
+    .await;
+
+    for obstacle in &obstacles {
+        std::fs::remove_dir(obstacle).unwrap();
+    }
+    wait_for_status(&cluster, HEALTHY, |_| true).await;
+    assert!(tier.join("w/worker-0/index").exists());
+    assert!(cluster.data_dir("w").join("desired-state.json").exists());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_cannot_write_its_node_file_shuts_down_in_order() {
+    let cluster = Cluster::new().await;
+    let gateway = cluster.up("g", &["--role", "gateway,router"]).await;
+    std::fs::create_dir_all(cluster.data_dir("w").join("node.new")).unwrap();
+
+    let worker = cluster.launch("w", &["join", &gateway.address], &[]);
+    let (code, log) = worker.try_ready().await.unwrap_err();
+    assert_eq!(code, Some(1), "{log}");
+    assert!(
+        log.contains("node.json") && log.contains("node stopped"),
+        "{log}"
+    );
+}

@@ -196,7 +196,7 @@ async fn hung_external_server_is_out_of_service_until_a_probe_completes() {
     let hung_server = Server::start(&cluster);
     // The stream outlasts every wait of this test.
     hung_server.set_token_delay(Duration::from_millis(300));
-    let hung = join("hung", &hung_server, &[SHORT_STALL_TIMEOUT]).await;
+    let hung = join("hung", &hung_server, &["--engine-stall-timeout-secs=1"]).await;
     wait_for_readiness(&cluster, &frontend, &hung, true).await;
     let mut stream = frontend
         .stream(&fixed_length_request(&hung.model, "a story", 500))

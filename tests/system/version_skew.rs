@@ -62,7 +62,7 @@ async fn nodes_and_doctor_fail_and_name_both_releases() {
         for expected in [
             THIS_RELEASE,
             FUTURE_RELEASE,
-            "docs/guides/operate/upgrades.md",
+            "start them with the same release",
         ] {
             assert!(message.contains(expected), "no {expected} in {message}");
         }

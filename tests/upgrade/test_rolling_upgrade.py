@@ -100,10 +100,13 @@ def start_nodes(cluster: Cluster) -> dict[str, list[Node]]:
         "router": ["--role", "router"],
         "gateway": ["--role", "gateway"],
     }
-    nodes = {
-        kind: [cluster.start(Node, "join", f"file:{seeds}", *args) for _ in range(2)]
-        for kind, args in flags.items()
-    }
+    # The other nodes are ready only once they have joined.
+    first = cluster.up("--seeds", f"file:{seeds}", *flags["router"])
+    seeds.write_text(f"{first.address}\n")
+    nodes = {kind: [first] if kind == "router" else [] for kind in flags}
+    for kind, args in flags.items():
+        while len(nodes[kind]) < 2:
+            nodes[kind].append(cluster.start(Node, "join", f"file:{seeds}", *args))
     seeds.write_text("".join(f"{node.address}\n" for node in itertools.chain(*nodes.values())))
     return nodes
 

@@ -13,6 +13,7 @@ from .settings import deployment_number
 platform.activate()
 
 from .runner import Failure, run_seeds  # noqa: E402
+from .scale import check_scale  # noqa: E402
 
 SHORT_RUN = 50
 LONG_RUN = 1000
@@ -83,8 +84,11 @@ def main() -> bool:
     parser.add_argument("--seed", type=int, help="run one, after those that share its nodes")
     parser.add_argument("--jobs", type=int, default=len(os.sched_getaffinity(0)) + 1)
     parser.add_argument("--plant-faults", action="store_true", help="check the test itself")
+    parser.add_argument("--scale", action="store_true", help="compare costs and hits at real sizes")
     arguments = parser.parse_args()
 
+    if arguments.scale:
+        return check_scale(arguments.jobs)
     if arguments.plant_faults:
         return check_planted_faults(arguments.jobs)
     if (last := arguments.seed) is None:

@@ -10,7 +10,6 @@ from dataclasses import dataclass
 from harness import Cluster, Node
 
 from .engine import EngineFactory, write_checkpoint
-from .pages import PAGE_ELEMENTS
 from .server import EngineServer
 from .settings import DeploymentSettings
 
@@ -71,7 +70,7 @@ class Deployment:
         flags = ["--engine", "vllm", "--engine-url", engine.url, "--model", directory / "model"]
         flags += ["--label", "revision=1", "--worker-role", role]
         flags += ["--kv-connector-socket", directory / f"{name}.sock"]
-        flags += ["--kv-host-size", num_blocks * num_layers * PAGE_ELEMENTS * 4]
+        flags += ["--kv-host-size", num_blocks * num_layers * settings.model.page_elements * 4]
         # Routers index a worker's host cache only if it has an event source, even a silent one.
         flags += ["--kv-events-endpoint", "tcp://127.0.0.1:1"]
         if settings.has_disk:

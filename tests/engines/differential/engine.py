@@ -16,7 +16,6 @@ from vllm.model_executor.layers.attention_layer_base import AttentionLayerBase
 from vllm.model_executor.models.interfaces import SupportsPP
 from vllm.v1.engine.core import EngineCore
 
-from . import releases
 from .executor import LateExecutor
 from .model import StandInModel
 from .settings import MAX_TENSOR_PARALLEL_SIZE, EngineSettings, Model
@@ -43,6 +42,9 @@ class StandInAttention(AttentionLayerBase):
 
     def get_name(self) -> str:
         return "STAND_IN"
+
+    def supports_kv_connector(self) -> bool:
+        return True
 
     full_cls_name = get_kv_cache_spec = get_kv_cache_config = get_name
 
@@ -98,16 +100,18 @@ class EngineFactory:
     def start(
         self,
         settings: EngineSettings,
-        socket: Path,
+        socket: Path | None,
         runner: StandInModel,
         before_step: Callable[[], None],
     ) -> EngineCore:
+        """Without `socket`, the engine has no connector."""
+
         def create_executor(vllm_config: config.VllmConfig) -> LateExecutor:
             return LateExecutor(vllm_config, self.model, settings, runner, before_step)
 
         return EngineCore(self._configure(settings, socket), create_executor, False)
 
-    def _configure(self, settings: EngineSettings, socket: Path) -> config.VllmConfig:
+    def _configure(self, settings: EngineSettings, socket: Path | None) -> config.VllmConfig:
         model_config = copy.copy(self._model_config)
         model_config.max_model_len = settings.max_model_len
         parallel_config = config.ParallelConfig(
@@ -121,8 +125,7 @@ class EngineFactory:
             max_num_seqs=settings.max_num_seqs,
             max_num_batched_tokens=settings.max_num_batched_tokens,
             long_prefill_token_threshold=settings.long_prefill_token_threshold,
-            async_scheduling=settings.async_scheduling
-            and releases.can_overlap_steps(settings.pipeline_parallel_size),
+            async_scheduling=settings.async_scheduling,
         )
         transfer_config = config.KVTransferConfig(
             kv_connector="StarlingConnector",
@@ -143,23 +146,21 @@ class EngineFactory:
             load_config=config.LoadConfig(load_format="dummy"),
             compilation_config=config.CompilationConfig(mode=0),
             speculative_config=self._configure_drafts(model_config, parallel_config),
-            kv_transfer_config=transfer_config,
+            kv_transfer_config=transfer_config if socket else None,
         )
         vllm_config.compilation_config.static_forward_context["attention"] = StandInAttention()
         return vllm_config
 
     def _configure_cache(self, settings: EngineSettings) -> config.CacheConfig:
         sizes = self.model.block_sizes
-        has_checkpoints = self.model.has_prefill_checkpoints
-        recurrent = releases.recurrent_cache_options(has_checkpoints, settings.prefix_match_unit)
+        interval = settings.prefix_cache_retention_interval
         return config.CacheConfig(
             block_size=sizes.get("full") or sizes["mla"],
             mamba_block_size=sizes.get("recurrent"),
             enable_prefix_caching=True,
-            prefix_cache_retention_interval=releases.retention_interval(
-                settings.prefix_cache_retention_interval, "recurrent" in sizes
-            ),
-            **(recurrent if "recurrent" in sizes else {}),
+            # vLLM cannot retain recurrent states periodically.
+            prefix_cache_retention_interval=None if interval and "recurrent" in sizes else interval,
+            prefix_match_unit=settings.prefix_match_unit,
         )
 
     def _configure_drafts(self, model_config: Any, parallel_config: Any) -> Any:

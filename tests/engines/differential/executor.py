@@ -39,10 +39,8 @@ class Rank:
                 kind = PAGES_BY_KIND.get(layer.kind, AttentionPages)
                 self._pages[layer.name] = kind(model, layer, shard, num_shards)
 
-    def get_kv_cache_spec(self) -> dict[str, Any]:
+    def get_kv_cache_layer_configs(self) -> dict[str, Any]:
         return {name: pages.describe() for name, pages in self._pages.items()}
-
-    get_kv_cache_layer_configs = get_kv_cache_spec
 
     def get_supported_kv_cache_layouts(self) -> list[str]:
         return ["BLHNC"] if self._model.is_packed else ["LBNHC", "LBHNC"]
@@ -66,8 +64,9 @@ class Rank:
         layout = self._config.cache_config.get_resolved_kv_cache_layout()
         views = allocate_kv_cache(cache, torch.device("cpu"), layout, kernel_block_sizes)
         role = KVConnectorRole.WORKER
-        self.connector = KVConnectorFactory.create_connector(self._config, role, cache)
-        self.connector.register_kv_caches(views)
+        if self._config.kv_transfer_config is not None:
+            self.connector = KVConnectorFactory.create_connector(self._config, role, cache)
+            self.connector.register_kv_caches(views)
 
         for name, pages in self._pages.items():
             pages.bind(views[name], cache.num_blocks)
@@ -120,16 +119,17 @@ class LateExecutor(Executor):
         self._before_step = before_step
         self._drafting: list[str] = []
         self._num_draft_tokens = model.num_draft_tokens
-        config.cache_config.num_gpu_blocks_override = self._count_blocks(model, settings)
+        num_blocks = settings.num_blocks or self._count_blocks(model, settings)
+        config.cache_config.num_gpu_blocks_override = num_blocks
 
     def _count_blocks(self, model: Model, settings: EngineSettings) -> int:
         layers = {}
         for rank in self._ranks[:: settings.tensor_parallel_size]:
-            layers.update(rank.get_kv_cache_spec())
+            layers.update(rank.get_kv_cache_layer_configs())
 
         config = self.vllm_config
         pages = (
-            each.max_memory_usage_bytes(config) / releases.page_bytes(each)
+            each.max_memory_usage_bytes(config) / each.spec.page_size_bytes
             for each in layers.values()
         )
         kinds = [layer.kind for layer in model.layers]
@@ -165,6 +165,9 @@ class LateExecutor(Executor):
 
     def _execute(self, step: Any) -> Any:
         self._before_step()
+        if self.vllm_config.kv_transfer_config is None:
+            return releases.runner_output(self._runner.execute(step))
+
         self.collective_rpc("pre_forward", args=(step,))
         sampled = self._runner.execute(step)
         self._drafting = [name for name, tokens in sampled.items() if tokens]

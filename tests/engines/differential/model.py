@@ -11,7 +11,6 @@ from typing import Any
 
 import numpy as np
 
-from . import releases
 from .history import History
 from .pages import TOKENS_PER_STATE, AttentionPages, StatePages
 from .settings import GROUP_KINDS, Layer, Model
@@ -134,11 +133,7 @@ class StandInModel:
 
         cached = step.scheduled_cached_reqs
         for index, name in enumerate(cached.req_ids):
-            blocks = cached.new_block_ids[index]
-            if name in releases.resumed_requests(cached):
-                num_known = len(self.sequences[name].prompt) + cached.num_output_tokens[index]
-                self._admit(name, blocks, cached.num_computed_tokens[index], num_known)
-            elif blocks:
+            if blocks := cached.new_block_ids[index]:
                 for table, new_blocks in zip(self._rows[name].tables, blocks, strict=True):
                     table += new_blocks
 
@@ -266,16 +261,9 @@ class StandInModel:
         if not self._model.has_prefill_checkpoints or chunk.num_drafts:
             return None
 
-        if releases.HAS_DETACHED_CHECKPOINTS:
-            planned = (step.mamba_prefill_checkpoints or {}).get(group.table, {})
-            offset, block = planned.get(chunk.row.sequence.name, (0, 0))
-            return (chunk.positions.start + offset, block) if block else None
-
-        table = chunk.row.tables[group.table]
-        match releases.prefill_checkpoint(self._cache, group.layer.block_size, chunk.positions):
-            case (num_tokens, index) if table[index]:
-                return num_tokens, table[index]
-        return None
+        planned = (step.mamba_prefill_checkpoints or {}).get(group.table, {})
+        offset, block = planned.get(chunk.row.sequence.name, (0, 0))
+        return (chunk.positions.start + offset, block) if block else None
 
     def _sample(self, chunk: _Chunk) -> list[int]:
         row = chunk.row

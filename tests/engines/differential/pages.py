@@ -13,8 +13,6 @@ from vllm.v1.attention.backends.registry import MambaAttentionBackendEnum
 from . import releases
 from .settings import MAX_TENSOR_PARALLEL_SIZE, Layer, Model
 
-# All uncompressed layers have pages of this many elements, summed over the heads.
-PAGE_ELEMENTS = 1024
 TOKENS_PER_STATE = 4
 
 
@@ -35,7 +33,7 @@ class AttentionPages:
         self.layer = layer
         self._window = model.window
         self._is_mla = "mla" in model.block_sizes
-        content = PAGE_ELEMENTS // layer.block_size // model.num_kv_heads
+        content = model.page_elements // layer.block_size // model.num_kv_heads
         self._keys = _shard(_keys(layer, 0, model.num_kv_heads, content), rank, num_ranks)
 
     def describe(self) -> Any:

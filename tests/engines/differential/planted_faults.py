@@ -18,19 +18,15 @@ FAULTS = {
         ("scheduler.py", " - request.num_in_flight_tokens", ""),
     ],
     "a save holds no reference to its blocks": [
-        (
-            "scheduler.py",
-            "pages = list_pages(blocks)",
-            "pages = list_pages(blocks) * (len(message) == 1)",
-        ),
+        ("scheduler.py", "self._pool.touch(pages)", "pages = []"),
     ],
     "sparse blocks are not referenced until they are saved": [
-        ("scheduler.py", "pool.touch(list_pages(blocks))", "pass"),
-        ("scheduler.py", "self._release(list_pages(state.pending_blocks))", "pass"),
+        ("scheduler.py", "self._pool.touch(list_pages(runs))", "pass"),
+        ("scheduler.py", "self._release(list_pages(runs))", "pass"),
         ("scheduler.py", "self._release(list_pages(filled))", "pass"),
     ],
     "a state is saved from a block in which no step ended": [
-        ("groups.py", "is_needed and end == step_end", "is_needed"),
+        ("checkpoints.py", "step_end in boundaries and step_end % size == 0", "boundaries"),
     ],
     "a load starts one block late": [
         ("scheduler.py", "_blocks(state.num_local_tokens,", "_blocks(state.num_local_tokens + 32,"),
@@ -57,7 +53,7 @@ FAULTS = {
         ("groups.py", "math.lcm(*(each.block_size for each in managers))", "1"),
     ],
     "a write-back saves pages that vLLM has reused": [
-        ("write_back.py", "page.block_hash is not self.hashes[page.block_id]", "False"),
+        ("idle.py", "all(map(operator.is_, current, self.hashes))", "True"),
     ],
 }
 

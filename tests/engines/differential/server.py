@@ -95,15 +95,32 @@ class EngineServer:
 
         outputs, is_executed = self._core.step_fn()
         self._core.post_step(is_executed)
+        self._check_free_queue()
         for output in (each for batch in (outputs or {}).values() for each in batch.outputs):
             self._send_output(self.calls[output.request_id], output)
         return is_executed or self.relay.is_holding
 
+    def _check_free_queue(self) -> None:
+        """Compares the connector's running count of clean pages with a walk of the queue."""
+        scheduler = self._core.scheduler.connector._ladder.scheduler
+        if (write_back := getattr(scheduler, "_write_back", None)) is None:
+            return
+
+        cursor, queue = write_back._idle.cursor, write_back._pool.free_block_queue
+        pages = queue.get_all_free_blocks()
+        expected = [at >= cursor.num_ahead for at in range(queue.num_free_blocks)]
+        assert [bool(cursor._is_behind[page.block_id]) for page in pages] == expected
+        assert cursor._next is [*pages, queue.fake_free_list_tail][cursor.num_ahead]
+        assert queue._cached_head is None or any(page is queue._cached_head for page in pages)
+
     def _check_save(self, job: Any) -> None:
         """Most saved blocks are never loaded, so a wrong one would otherwise go unnoticed."""
         sequence = self._sequences_by_node_id[job["sequence"]]
-        for group, index, block_ids in () if sequence.is_self_check else job["blocks"]:
-            self._runner.check_block(sequence, job["num_tokens"], group, index, block_ids)
+        for group, start, ids, count in () if sequence.is_self_check else job["blocks"]:
+            for at in range(count):
+                self._runner.check_block(
+                    sequence, job["num_tokens"], group, start + at, ids[at::count]
+                )
 
     def _accept(self) -> None:
         connection, _ = self._listener.accept()

@@ -60,6 +60,8 @@ class Model:
     num_draft_tokens: int
     # Set if each rank has its own opaque pages, which only engines of one size can exchange.
     tensor_parallel_size: int | None
+    # All uncompressed layers have pages of this many elements, summed over the heads.
+    page_elements: int = 1024
 
     @property
     def block_sizes(self) -> dict[Kind, int]:
@@ -105,6 +107,8 @@ class EngineSettings:
     # The node starts a job up to this many engine steps after the connector has sent it.
     max_job_delay: int
     timeout_seconds: float = 600
+    # Overrides `pool_size`.
+    num_blocks: int | None = None
 
 
 def deployment_number(seed: int) -> int:

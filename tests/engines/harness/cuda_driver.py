@@ -10,6 +10,8 @@ from ctypes import byref, c_uint64
 INTERPROCESS_EVENT = 0x2 | 0x4
 LAZY_ENABLE_PEER_ACCESS = 1
 STREAM_ACCESS_ORDER = 1
+POSIX_FILE_DESCRIPTOR = 1
+GRANULARITY = 2 << 20
 
 _NON_BLOCKING_STREAM = 1
 _NOT_READY = 600
@@ -59,6 +61,25 @@ class Driver:
 
     def allocate(self, size: int) -> int:
         return self.get("cuMemAlloc_v2", size)
+
+    def free_bytes(self) -> int:
+        return self.get("cuMemGetInfo_v2", byref(c_uint64()))
+
+    def reserve(self, size: int) -> int:
+        return self.get("cuMemAddressReserve", size, 0, 0, 0)
+
+    def create_chunk(self, size: int, gpu: int, handle_types: int = POSIX_FILE_DESCRIPTOR) -> int:
+        """Returns the handle of new physical memory."""
+        properties = (ctypes.c_int * 8)(1, handle_types, 1, gpu)
+        return self.get("cuMemCreate", size, properties, 0)
+
+    def map_chunk(self, pointer: int, size: int, handle: int) -> None:
+        """Maps physical memory, and releases its handle."""
+        self.call("cuMemMap", pointer, size, 0, handle, 0)
+        self.call("cuMemRelease", handle)
+
+    def grant_access(self, pointer: int, size: int, gpu: int) -> None:
+        self.call("cuMemSetAccess", pointer, size, (ctypes.c_int * 3)(1, gpu, 3), 1)
 
     def create_stream(self) -> int:
         return self.get("cuStreamCreate", _NON_BLOCKING_STREAM)

@@ -33,6 +33,8 @@ class WorkerSpec:
     # Overrides the emulator's variables for both processes, or only for the node.
     env: Mapping[str, str] = field(default_factory=dict)
     node_env: Mapping[str, str] = field(default_factory=dict)
+    # Whether the cache is exported as file descriptors, or else through CUDA IPC.
+    is_extensible: bool = False
 
 
 class GpuDeployment:
@@ -56,6 +58,8 @@ class GpuDeployment:
         for index, spec in enumerate(specs):
             socket = cluster.dir / f"{index}.sock"
             env = {**emulator.env(gpus=NUM_GPUS), **spec.env}
+            if spec.is_extensible:
+                env["EXTENSIBLE_CACHE"] = str(socket)
             flags = ["--device", "cuda", "--first-gpu", first_gpu]
             flags += connector_flags(socket, connector_timeout_s)
             if spec.role == "decode":

@@ -26,8 +26,6 @@ class Family:
     tags: ClassVar = ["<tool_call>", "</tool_call>"]
     env: ClassVar[dict[str, str]] = {}
     node_flags: ClassVar[list[str]] = []
-    # With a stop string, vLLM's text lags behind its token IDs, so some parsers lose output.
-    garbles_streams_with_stop = False
     max_model_len = 131_072
     eos = "<|im_end|>"
     template: str | None = (ROOT / "tests/engines/harness/chat_template.jinja").read_text()
@@ -170,7 +168,6 @@ class RustFrontend(DeepSeekV4):
 class DeepSeekV31(Family):
     """Its parsers depend on how a stream is split into deltas."""
 
-    garbles_streams_with_stop = True
     flags: ClassVar = ["--tool-call-parser", "deepseek_v31", "--reasoning-parser", "deepseek_r1"]
     tags: ClassVar = [
         f"<\uff5ctool {name}\uff5c>".replace(" ", "\u2581")
@@ -186,7 +183,6 @@ class DeepSeekV31(Family):
 class Mistral(Family):
     """Its workers load no model files, as if they could not read the tokenizer."""
 
-    garbles_streams_with_stop = True
     flags: ClassVar = ["--tokenizer-mode", "mistral", "--tool-call-parser", "mistral"]
     node_flags: ClassVar = ["--processing=engine"]
     config: ClassVar = {"vocab_size": 131_072}

@@ -1,6 +1,7 @@
 """A Starling node and its command-line interface."""
 
 import json
+import re
 import subprocess
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -9,6 +10,12 @@ from typing import Any
 from .client import Client
 from .paths import starling_binary
 from .process import WAIT_TIMEOUT_S, Process, free_port
+
+# A worker serves before its KV connector has a verdict, but most tests are about the connector.
+CONNECTOR_HELLO = "serving while the KV connector"
+CONNECTOR_VERDICT = re.compile(
+    "KV connector (registered|is not used|self-check failed)|KV transfer [a-z ]*disabled"
+)
 
 
 class Node(Process, Client):
@@ -38,7 +45,10 @@ class Node(Process, Client):
             # A CPU engine on a busy machine is slow enough to look hung.
             "STARLING_ENGINE_STALL_TIMEOUT_SECS": str(WAIT_TIMEOUT_S),
         }
-        Process.__init__(self, [*self.base_command(), *arguments], {**defaults, **env}, log_file)
+        # An empty value removes a default.
+        merged = {**defaults, **env}
+        env = {name: text for name, text in merged.items() if text or name not in defaults}
+        Process.__init__(self, [*self.base_command(), *arguments], env, log_file)
 
     @classmethod
     def base_command(cls) -> list[str]:
@@ -51,7 +61,10 @@ class Node(Process, Client):
 
     def is_ready(self) -> bool:
         # A library's buffered output can end in the middle of a line.
-        return "ready name=" in self.log()
+        log = self.log()
+        return "ready name=" in log and len(CONNECTOR_VERDICT.findall(log)) >= log.count(
+            CONNECTOR_HELLO
+        )
 
     def cli(self, *arguments: str) -> str:
         """Runs a subcommand such as `drain` against this node and returns its output."""

@@ -10,6 +10,7 @@ import functools
 import hashlib
 import mmap
 import os
+import signal
 import threading
 import time
 from array import array
@@ -17,9 +18,11 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from cuda_driver import Driver
+from cuda_driver import GRANULARITY, Driver
 
 from starling.connector import cuda_ipc
+from starling.connector.gpu_reservation import GpuReservation
+from starling.connector.shared_cache import SharedCache
 from starling.vllm.layout import Layer, PageFormat
 
 # Like a PyTorch tensor, a cache starts inside its allocation.
@@ -210,11 +213,48 @@ class _Gpu:
     step_events: cuda_ipc.StepEvents
 
 
+class ExtensibleMemory:
+    """A rank's memory in the manner of vLLM's extensible cache: chunks at fixed addresses."""
+
+    def __init__(self, driver: Driver, gpu: int, layout: Layout, socket: str) -> None:
+        self._driver = driver
+        self._gpu = gpu
+        self._size = layout.rank_bytes + -layout.rank_bytes % GRANULARITY
+        layer_bytes = layout.num_blocks * layout.page_bytes
+        has_one_chunk = layout.is_block_major or layer_bytes % GRANULARITY
+        self._chunk_bytes = self._size if has_one_chunk else layer_bytes
+
+        reservation = GpuReservation()
+        self.pointer = driver.reserve(self._size)
+        self._chunks = range(self.pointer, self.pointer + self._size, self._chunk_bytes)
+        self.commit()
+        if "TAKE_ALL_BUT_BYTES" in os.environ:
+            driver.allocate(driver.free_bytes() - int(os.environ["TAKE_ALL_BUT_BYTES"]))
+        reservation.release()
+        self.shared = SharedCache(socket, [(start, self._chunk_bytes) for start in self._chunks])
+
+    def commit(self) -> None:
+        for start in self._chunks:
+            handle = self._driver.create_chunk(self._chunk_bytes, self._gpu)
+            self._driver.map_chunk(start, self._chunk_bytes, handle)
+        self._driver.grant_access(self.pointer, self._size, self._gpu)
+
+    def replace(self) -> None:
+        """Frees the memory and commits new, as a sleep and a wake-up do."""
+        self.shared.withdraw()
+        self._driver.call("cuMemUnmap", self.pointer, self._size)
+        self.commit()
+        self.shared.restore()
+
+
 class CudaCache:
     """One allocation per rank, each on its own emulated GPU.
 
     Only sampling makes an engine wait for its GPUs. The writes of a step that samples no token
     land `write_delay` seconds after the step has returned.
+
+    With EXTENSIBLE_CACHE=PATH in the environment, the memory is `ExtensibleMemory`, whose sockets
+    start with PATH. SIGUSR1 then replaces it.
     """
 
     def __init__(self, layout: Layout, first_gpu: int, write_delay: float) -> None:
@@ -226,13 +266,21 @@ class CudaCache:
         self._gpus: list[_Gpu] = []
         self._layout = layout
         self._prefaulted: set[int] = set()
+        self._extensible: list[ExtensibleMemory] = []
 
         size = layout.rank_bytes
         for rank in range(layout.num_ranks):
             context = driver.use_gpu(first_gpu + rank)
-            pointer = driver.allocate(ALLOCATION_OFFSET + size) + ALLOCATION_OFFSET
+            if path := os.environ.get("EXTENSIBLE_CACHE"):
+                chunks = ExtensibleMemory(driver, first_gpu + rank, layout, f"{path}.{rank}")
+                self._extensible.append(chunks)
+                pointer = chunks.pointer
+                memory = {"cuda": chunks.shared.describe()}
+            else:
+                pointer = driver.allocate(ALLOCATION_OFFSET + size) + ALLOCATION_OFFSET
+                memory = {"cuda": cuda_ipc.export_allocation(pointer, size)}
+
             events = cuda_ipc.StepEvents(pointer, max_steps_in_flight=2)
-            memory = {"cuda": cuda_ipc.export_allocation(pointer, size)}
             if "EXPORT_EACH_LAYER" in os.environ:
                 step = size // layout.shape.num_layers
                 memory = cuda_ipc.export_rank((pointer + at, step) for at in range(0, size, step))
@@ -240,6 +288,14 @@ class CudaCache:
             self._gpus.append(_Gpu(pointer, context, driver.create_stream(), events))
             self.handles.append({**memory, "step_events": events.handles})
             self.ranks.append(Rank(layout, rank, driver.shadow(pointer, size)))
+
+        if self._extensible:
+            signal.signal(signal.SIGUSR1, lambda *_: self._replace_memory())
+
+    def _replace_memory(self) -> None:
+        for chunks in self._extensible:
+            chunks.replace()
+        print("replaced the KV cache's memory", flush=True)
 
     def run_step(self, step: int, spans: Sequence[Span], seconds: float, samples: bool) -> None:
         """Takes `seconds`, or as long as the writes take if they are slower and awaited."""

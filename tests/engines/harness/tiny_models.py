@@ -210,7 +210,17 @@ class TinyDeepSeekV3(TinyVllm):
 
 
 class TinyCompressed(TinyVllm):
-    """Llama with the caches of `compressed_model.py`, which needs vLLM 0.36."""
+    """Llama with the caches of `compressed_model.py`."""
 
     config: ClassVar = {"model_type": "llama", "num_hidden_layers": 3}
     model_flags: ClassVar = ["--hf-overrides", json.dumps({"architectures": ["CompressedLlama"]})]
+
+
+class TinyIndexed(TinyVllm):
+    """Llama with the sparse attention of `indexed_model.py`."""
+
+    config: ClassVar = {"model_type": "llama"}
+    model_flags: ClassVar = [
+        "--hf-overrides",
+        json.dumps({"architectures": ["IndexedLlama"], "index_topk": 128}),
+    ]

@@ -17,7 +17,7 @@ use crate::options::{BLOCK_SIZE, Dialect};
 use crate::rank::Session;
 use crate::state::Shared;
 
-const PROTOCOL_VERSION: u8 = 8;
+const PROTOCOL_VERSION: u8 = 9;
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) async fn run(shared: &Shared, rank: usize) {
@@ -87,7 +87,6 @@ fn greet(shared: &Shared, rank: usize, process_id: &str, session: Session) -> io
         "format": shared.options.dialect.name(),
         "ranks": [{"cuda": null}],
         "groups": [{"sparse": null, "block_size": BLOCK_SIZE, "segments": [segment]}],
-        "is_qualified": true,
         "writes_back": shared.options.dialect == Dialect::Vllm,
     });
     let hello = json!({

@@ -57,7 +57,7 @@ pub fn json_literals(paths: &[&str]) -> Vec<Value> {
 /// Returns every message of the golden fixtures.
 pub fn golden_messages() -> Vec<Vec<u8>> {
     let parse = |line: &str| hex::decode(line.split_once(' ')?.1).ok();
-    let text = read_text("tests/golden/releases");
+    let text = read_text("tests/golden/wire");
     text.lines().filter_map(parse).collect()
 }
 

@@ -1,6 +1,7 @@
-//! Compares wire and disk formats with the fixtures of every supported release.
+//! Compares wire formats with the fixtures of every release that can share a cluster with this one.
+//! Formats that outlive a process have [frozen samples](stored_sample) instead.
 //!
-//! A test lists samples in a [`Fixtures`] group. `releases/VERSION/GROUP.txt` holds what that
+//! A test lists samples in a [`Fixtures`] group. `wire/VERSION/GROUP.txt` holds what that
 //! release wrote for each sample, as `NAME HEX` lines. With `UPDATE_GOLDEN=1`, the test rewrites
 //! the file of the current version and still checks the others.
 //!
@@ -8,6 +9,8 @@
 //! fields of a sample distinct values, so that reordering them changes the encoding. Never edit a
 //! released sample: cover a new field or variant with a new one.
 #![forbid(unsafe_code)]
+
+mod stored;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,8 +20,9 @@ use rmpv::Value;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 pub use serde_json::{Value as Json, json};
+pub use stored::stored_sample;
 
-const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/releases");
+const RELEASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/wire");
 
 /// Encoded samples by name.
 type Samples = BTreeMap<String, Vec<u8>>;

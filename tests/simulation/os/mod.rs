@@ -4,6 +4,7 @@
 //! it. As on a real machine, a frozen process therefore keeps its connections open, and a killed
 //! one says nothing more while its kernel closes them.
 
+mod disk;
 mod kv_faults;
 mod libc_overrides;
 mod network;

@@ -18,6 +18,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use turmoil::net::{TcpListener, TcpStream, UdpSocket};
 
+use super::disk::Disk;
 use super::kv_faults::KvFaults;
 use crate::history;
 
@@ -58,6 +59,7 @@ impl Network {
             network: self.clone(),
             kernel,
             clock_skew_secs: Cell::new(0),
+            disk: Disk::default(),
             has_input: Cell::new(false),
             reset: Notify::new(),
             is_congested: Cell::new(false),
@@ -104,6 +106,7 @@ pub(crate) struct Machine {
     pub(crate) ip: IpAddr,
     /// How far the wall clock is ahead.
     pub(crate) clock_skew_secs: Cell<i64>,
+    pub(crate) disk: Disk,
     network: Network,
     kernel: mpsc::UnboundedSender<LocalBoxFuture<'static, ()>>,
     /// Set when a socket receives something.

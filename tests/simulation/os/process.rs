@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
@@ -192,6 +192,18 @@ impl Simulator for SystemCalls {
 
     fn bind_udp(&self, address: SocketAddr) -> io::Result<Box<dyn DatagramSocket>> {
         Ok(Box::new(current().sockets.bind_udp(address)))
+    }
+
+    fn boot_id(&self) -> String {
+        current().sockets.machine.disk.boot_id()
+    }
+
+    fn check_write(&self, _: &Path) -> io::Result<()> {
+        current().sockets.machine.disk.check_write()
+    }
+
+    fn on_sync(&self, database: &Path) {
+        current().sockets.machine.disk.on_sync(database);
     }
 
     fn spawn_thread(&self, name: String, body: ThreadBody) {

@@ -2,11 +2,13 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
 use serde_json::{Value, json};
 use starling::admin::op;
 use starling_protocol::disagg::WorkerRole;
+use tokio::time::sleep;
 
 use super::fleet::{Fleet, OWNER_KEY, USER_KEY, complete, read_completion, under_load};
 use super::harness::{MODEL, WAIT_TIMEOUT, simulate, wait_until};
@@ -153,5 +155,37 @@ fn private_adapter_does_not_exist_for_other_tenants() {
                 );
             }
         }
+    });
+}
+
+#[test]
+fn urgent_request_takes_a_slot_from_batch_work_which_then_resumes() {
+    simulate(async |cluster| {
+        let (fleet, _workers) = Fleet::start(cluster, &["a"]).await;
+        for name in ["art", "law", "tax"] {
+            register(&fleet, name, name).await;
+        }
+
+        let fields = json!({"max_tokens": 600, "priority": 10});
+        let num_finished = Cell::new(0);
+        let run_batch = async |name| {
+            let completion = complete(fleet.request(name, &fields)).await;
+            num_finished.set(num_finished.get() + 1);
+            completion
+        };
+        let expected = join_all(["art", "law"].map(run_batch)).await;
+        num_finished.set(0);
+
+        let urgent = async {
+            sleep(Duration::from_secs(3)).await;
+            fleet.complete("tax").await;
+            num_finished.get()
+        };
+        let (batch, num_before) = join(join_all(["art", "law"].map(run_batch)), urgent).await;
+        assert_eq!(
+            num_before, 0,
+            "the urgent request waited for a batch request"
+        );
+        assert_eq!(batch, expected);
     });
 }

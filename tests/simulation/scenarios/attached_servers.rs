@@ -5,8 +5,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use serde_json::json;
 use starling::admin::{WorkersResponse, op};
+use starling::config::Key;
 use starling_fake_server::{Dialect, MODEL_NAME, files};
 use starling_protocol::disagg::WorkerRole;
+use tokio::time::{sleep, timeout};
 
 use super::harness::{WAIT_TIMEOUT, in_child, wait_until};
 use crate::cluster::{Cluster, Member, eventually};
@@ -17,7 +19,7 @@ use crate::run::{check_workers, simulate_with};
 use crate::scenario::{Change, NodeSpec, Scenario, ServerSpec};
 use crate::server::model_path;
 
-fn gateway_and_worker(dialect: Dialect) -> Scenario {
+pub(super) fn gateway_and_worker(dialect: Dialect) -> Scenario {
     let node = |roles| NodeSpec {
         roles,
         num_workers: 1,
@@ -38,7 +40,7 @@ fn gateway_and_worker(dialect: Dialect) -> Scenario {
     }
 }
 
-async fn wait_for_workers(cluster: &Cluster) {
+pub(super) async fn wait_for_workers(cluster: &Cluster) {
     eventually(Invariant::ServiceReturns, async || {
         check_workers(cluster).await
     })
@@ -128,6 +130,62 @@ fn update_is_refused_on_weights_that_a_trainer_has_loaded() {
         );
     };
     in_child(|seed| simulate_with(seed, || gateway_and_worker(Dialect::Vllm), check));
+}
+
+/// The trainer changes the first worker's weights. Then the last worker starts with a new engine.
+fn check_start_during_training(num_workers: usize) {
+    let check = async move |cluster: &Cluster| {
+        let trained = &cluster.members[1];
+        join_all(cluster.members[..2].iter().map(Member::start)).await;
+        wait_until("the worker serves", WAIT_TIMEOUT, async || {
+            served_version(cluster, MODEL_NAME).await.is_ok()
+        })
+        .await;
+        trained.server.as_ref().unwrap().reload(1).await;
+        sleep(Duration::from_secs(5)).await;
+
+        let late = &cluster.members[num_workers];
+        let server = late.server.as_ref().unwrap();
+        if num_workers == 1 {
+            late.stop().await;
+            server.crash(Duration::from_secs(1)).await;
+        }
+        // A trainer may wait for the node before it sends the weights.
+        let start = timeout(Duration::from_secs(20), late.start()).await;
+        assert!(start.is_ok(), "not ready for its trainer");
+
+        sleep(Duration::from_secs(5)).await;
+        let reply = cluster.admin(&cluster.members[0], op::WORKERS, ()).await;
+        let rows: WorkersResponse = starling_codec::decode(&reply.unwrap()).unwrap();
+        let rows = serde_json::to_string(&rows).unwrap();
+        let num_held = rows.matches("lacks the model's current weights").count();
+        assert_eq!(num_held, 1, "{rows}");
+        let served = served_version(cluster, MODEL_NAME).await;
+        assert_eq!(served.is_ok(), num_workers > 1, "{served:?}");
+
+        server.reload(1).await;
+        wait_for_workers(cluster).await;
+    };
+    let scenario = move || {
+        let mut scenario = gateway_and_worker(Dialect::Vllm);
+        scenario
+            .nodes
+            .resize(num_workers + 1, scenario.nodes[1].clone());
+        let labels = "weight-changes=continue,revision=run".to_owned();
+        scenario.features.push((Key::labels, labels));
+        scenario
+    };
+    in_child(|seed| simulate_with(seed, scenario, check));
+}
+
+#[test]
+fn node_that_restarts_during_training_waits_for_the_trainer() {
+    check_start_during_training(1);
+}
+
+#[test]
+fn node_that_joins_during_training_waits_for_the_trainer() {
+    check_start_during_training(2);
 }
 
 #[test]

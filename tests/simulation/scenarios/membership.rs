@@ -354,7 +354,7 @@ fn node_joins_within_three_seconds_of_a_late_seed() {
     simulate(async |cluster| {
         let absent = cluster.up("seed", GATEWAY_ARGS).await;
         absent.kill().await;
-        let early = cluster.join("early", &[&absent.address], &[]).await;
+        let early = cluster.launch("early", &[&absent.address], &[]).await;
         sleep(FAULT_DURATION).await;
 
         let seed = cluster.up("seed", GATEWAY_ARGS).await;

@@ -71,7 +71,7 @@ fn join_fails_and_names_both_releases() {
         for expected in [
             THIS_RELEASE,
             FUTURE_RELEASE,
-            "docs/guides/operate/upgrades.md",
+            "start them with the same release",
         ] {
             assert!(message.contains(expected), "no {expected} in {message}");
         }

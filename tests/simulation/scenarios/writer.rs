@@ -64,7 +64,7 @@ fn aborted_update_stays_aborted_when_its_only_witness_restarts_first() {
         workers[1].kill().await;
         fleet.gateway.kill().await;
         let alone = fleet.launch_worker("a", &[]).await;
-        // A node that is alone is never ready, but its worker would conclude within this time.
+        // A worker that started without its cluster would conclude within this time.
         tokio::time::sleep(std::time::Duration::from_secs(10)).await;
         fleet.gateway = join_gateway(&fleet.cluster, "gateway", &[&alone.address]).await;
 
@@ -216,5 +216,127 @@ fn first_change_waits_for_the_node_that_may_be_the_writer() {
         update(&fleet, "one", "first").await;
         let refusal = promote(&fleet, "a").await.unwrap_err();
         assert!(refusal.contains("b is the writer"), "{refusal}");
+    });
+}
+
+#[test]
+fn node_without_a_lasting_directory_cannot_be_promoted() {
+    simulate(async |cluster| {
+        let gateway = cluster.up("gateway", &["--label", "writer=no"]).await;
+        let fleet = Fleet { gateway, cluster };
+
+        let refusal = promote(&fleet, "gateway").await.unwrap_err();
+        assert!(refusal.contains("set stateVolume"), "{refusal}");
+    });
+}
+
+#[test]
+fn labeled_workers_of_a_new_cluster_wait_for_the_writers_state() {
+    const WRITER: &[&str] = &["--role", "router", "--label", "writer=yes"];
+    const WAITING: &[&str] = &["--label", "wait-for-writer=yes"];
+
+    simulate(async |cluster| {
+        let (mut fleet, _) = Fleet::start(cluster, &[]).await;
+        let seeds = [fleet.gateway.address.as_str()];
+        let writer = fleet.cluster.join("state", &seeds, WRITER).await;
+        let worker = fleet.add_worker("a", WAITING).await;
+        wait_until("the gateway knows the writer", WAIT_TIMEOUT, async || {
+            let nodes = fleet.gateway.inspect("nodes").await;
+            nodes.as_array().unwrap().len() == 3
+        })
+        .await;
+        update(&fleet, "one", "first").await;
+        let expected = fleet.complete(MODEL).await;
+
+        worker.kill().await;
+        writer.kill().await;
+        fleet.gateway.kill().await;
+        fleet.gateway = join_gateway(&fleet.cluster, "new-gateway", &[]).await;
+        let _new = fleet.launch_worker("new", WAITING).await;
+        // A worker that did not wait would serve within this time.
+        tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+        assert_eq!(fleet.gateway.serving_workers("new").await, 0);
+
+        let seeds = [fleet.gateway.address.as_str()];
+        let _writer = fleet.cluster.join("state", &seeds, WRITER).await;
+        assert_eq!(fleet.complete_on("new").await, expected);
+    });
+}
+
+/// Replaces a cluster that has had an update with new nodes of other names. Returns the new worker.
+async fn start_over(fleet: &mut Fleet, workers: &[Node]) -> Node {
+    update(fleet, "one", "first").await;
+    workers[0].kill().await;
+    fleet.gateway.kill().await;
+
+    fleet.gateway = join_gateway(&fleet.cluster, "new-gateway", &[]).await;
+    fleet.add_worker("new", &[]).await
+}
+
+#[test]
+fn worker_from_an_earlier_cluster_changes_no_weights() {
+    simulate(async |cluster| {
+        let (mut fleet, workers) = Fleet::start(cluster, &["a"]).await;
+        let _new = start_over(&mut fleet, &workers).await;
+        let expected = fleet.complete(MODEL).await;
+
+        let _old = fleet.add_worker("a", &[]).await;
+        for node in ["a", "new"] {
+            assert_eq!(fleet.complete_on(node).await, expected);
+        }
+        update(&fleet, "two", "second").await;
+    });
+}
+
+#[test]
+fn writer_from_an_earlier_cluster_cannot_stop_a_model() {
+    simulate(async |cluster| {
+        let (mut fleet, workers) = Fleet::start(cluster, &["a"]).await;
+        let _new = start_over(&mut fleet, &workers).await;
+        let expected = fleet.complete(MODEL).await;
+        fs::remove_dir_all(fleet.cluster.path().join("files/one")).unwrap();
+
+        let _old = join_gateway(&fleet.cluster, "gateway", &[&fleet.gateway.address]).await;
+        tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+        assert_eq!(fleet.complete(MODEL).await, expected);
+    });
+}
+
+#[test]
+fn writer_that_returns_to_new_nodes_restores_its_update() {
+    simulate(async |cluster| {
+        let (mut fleet, workers) = Fleet::start(cluster, &["a"]).await;
+        let _new = start_over(&mut fleet, &workers).await;
+
+        let _old = join_gateway(&fleet.cluster, "gateway", &[&fleet.gateway.address]).await;
+        wait_until("the update is served", WAIT_TIMEOUT, async || {
+            fleet.complete(MODEL).await.version == 1
+        })
+        .await;
+    });
+}
+
+/// The old writer has no seeds, so it starts alone. The new worker finds it through its own seeds.
+#[test]
+fn writer_that_starts_alone_and_merges_later_cannot_stop_a_model() {
+    simulate(async |cluster| {
+        let (mut fleet, workers) = Fleet::start(cluster, &["a"]).await;
+        update(&fleet, "one", "first").await;
+        workers[0].kill().await;
+        fleet.gateway.kill().await;
+        fs::remove_dir_all(fleet.cluster.path().join("files/one")).unwrap();
+
+        let old_address = fleet.gateway.address.clone();
+        fleet.gateway = join_gateway(&fleet.cluster, "new-gateway", &[]).await;
+        let seeds = [fleet.gateway.address.as_str(), &old_address];
+        let _new = fleet.cluster.join("new", &seeds, &[]).await;
+        let expected = fleet.complete_on("new").await;
+
+        let old = join_gateway(&fleet.cluster, "gateway", &[]).await;
+        old.wait_for_workers("new", 1).await;
+        tokio::time::sleep(std::time::Duration::from_secs(10)).await;
+        assert_eq!(fleet.complete(MODEL).await, expected);
+
+        update(&fleet, "two", "second").await;
     });
 }

@@ -185,8 +185,9 @@ impl WriterTrial {
     }
 
     async fn launch(&self, name: &str) -> Node {
-        let peers = self.hosts.iter().filter(|host| host.node.name != name);
-        let seeds = peers.map(|host| host.node.address.as_str()).collect_vec();
+        // A restarted node is its own seed, so it also starts alone.
+        let hosts = self.hosts.iter();
+        let seeds = hosts.map(|host| host.node.address.as_str()).collect_vec();
         let keys = format!("{ADMIN_KEY} scopes=admin\n");
         let keys = self.cluster.write_file("api-keys", &keys);
         let args = [

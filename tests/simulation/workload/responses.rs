@@ -1,7 +1,9 @@
 //! Stored responses that are created, read, cancelled and deleted through any gateway.
 
 use std::cell::{Cell, OnceCell, RefCell};
+use std::ops::Range;
 use std::rc::Rc;
+use std::time::Duration;
 
 use futures::future::join_all;
 use hyper::header::AUTHORIZATION;
@@ -12,6 +14,7 @@ use super::prompt::Prompt;
 use crate::cluster::{Cluster, Member, eventually};
 use crate::history::{self, Invariant};
 use crate::http::{self, HttpError};
+use crate::os;
 use crate::scenario::pick;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -26,6 +29,8 @@ struct Response {
     id: String,
     prompt: Prompt,
     is_background: bool,
+    /// The simulated time that the request took.
+    created: Range<Duration>,
     final_status: OnceCell<String>,
     may_be_deleted: Cell<bool>,
     is_deleted: Cell<bool>,
@@ -53,6 +58,11 @@ impl Response {
 
         self.final_status.get_or_init(|| status.to_owned());
         self.check_status(status);
+    }
+
+    fn may_be_gone(&self, cluster: &Cluster) -> bool {
+        let mut disks = cluster.members.iter().map(|member| &member.machine.disk);
+        self.may_be_deleted.get() || disks.any(|disk| disk.may_have_lost(&self.created))
     }
 
     fn check_status(&self, status: &str) {
@@ -124,7 +134,7 @@ impl Response {
         let document: Value = match gateway.http.send(request).await {
             Ok(response) => serde_json::from_str(response.body()).unwrap(),
             Err(HttpError::Status(404, _)) => {
-                if !self.may_be_deleted.get() {
+                if !self.may_be_gone(cluster) {
                     cluster.record_failure("response lookup", target);
                 }
                 return Ok(false);
@@ -171,6 +181,7 @@ impl Responses {
         let gateway = cluster.pick_gateway().await;
         let name = &gateway.machine.name;
         let request = http::request("POST", "/v1/responses", Some(body));
+        let started = os::elapsed();
         let document: Value = match gateway.http.send(request).await {
             Ok(response) => serde_json::from_str(response.body()).unwrap(),
             Err(error) => {
@@ -178,10 +189,15 @@ impl Responses {
             }
         };
 
+        if document["store"] != true {
+            return cluster.record_failure("response Store", name);
+        }
+
         let response = Response {
             id: document["id"].as_str().unwrap().to_owned(),
             prompt,
             is_background,
+            created: started..os::elapsed(),
             final_status: OnceCell::new(),
             may_be_deleted: Cell::new(false),
             is_deleted: Cell::new(false),
@@ -233,24 +249,24 @@ impl Responses {
         }
     }
 
-    /// Waits until every gateway reports every response as ended or gone.
+    /// Waits until every gateway reports every response as ended, or as missing where the
+    /// history allows that.
     pub(crate) async fn check_recovery(&self, cluster: &Cluster) {
         let responses = self.0.take();
         let pairs = itertools::iproduct!(&responses, cluster.with_role("gateway"));
         let checks = pairs.map(|(response, gateway)| {
-            eventually(Invariant::ServiceReturns, async move || {
-                match response.apply(cluster, gateway, Operation::Get).await {
-                    Ok(true) if response.final_status.get().is_none() => {
-                        Err(format!("{} does not end", response.id))
-                    }
-                    Ok(false)
-                        if !response.may_be_deleted.get() && !cluster.has_lost_gateway.get() =>
-                    {
-                        Err(format!("{} is lost, though no gateway was", response.id))
-                    }
-                    Ok(_) => Ok(()),
-                    Err(error) => Err(format!("{}: {error}", response.id)),
+            eventually(Invariant::StoredResponsesHold, async move || match response
+                .apply(cluster, gateway, Operation::Get)
+                .await
+            {
+                Ok(true) if response.final_status.get().is_none() => {
+                    Err(format!("{} does not end", response.id))
                 }
+                Ok(false) if !response.may_be_gone(cluster) => {
+                    Err(format!("{} is lost", response.id))
+                }
+                Ok(_) => Ok(()),
+                Err(error) => Err(format!("{}: {error}", response.id)),
             })
         });
         join_all(checks).await;

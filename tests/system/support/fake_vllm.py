@@ -3,7 +3,8 @@
 
 Each start writes its process IDs and arguments to `$NODE.json`, by default `engine.json`. While
 `hold` or `hold-$PID` exists, responses pause after their first token. The server does not listen
-while `loading` exists, and a start fails while `$NODE.broken` exists.
+while `loading` exists, and a start fails while `$NODE.broken` exists. With
+`--refuse-connector RANK`, that rank does not start with a KV connector.
 
 With `--nnodes 2`, rank 1 connects to rank 0, which then appends both nodes' names to `groups`.
 Like a collective operation, neither rank exits when the other does, and responses hang.
@@ -32,6 +33,7 @@ parser.add_argument("--api-key", default=os.environ.get("VLLM_API_KEY"))
 parser.add_argument("--kv-events-config", type=json.loads)
 parser.add_argument("--kv-transfer-config", type=json.loads)
 parser.add_argument("--fail", action="store_true")
+parser.add_argument("--refuse-connector", type=int)
 parser.add_argument("--subprocess-ignores-sigterm", action="store_true")
 parser.add_argument("--nnodes", type=int, default=1)
 parser.add_argument("--node-rank", type=int, default=0)
@@ -109,6 +111,8 @@ signal.signal(signal.SIGTERM, exit_on_sigterm)
 record = Path.home() / f"{node}.tmp"
 record.write_text(json.dumps({"pids": [os.getpid(), core.pid], "env": [*os.environ], **vars(args)}))
 record.rename(record.with_suffix(".json"))
+if args.kv_transfer_config and args.refuse_connector == args.node_rank:
+    sys.exit("ValueError: this model does not support KV transfer")
 if args.fail or record.with_suffix(".broken").exists():
     sys.exit("CUDA out of memory")
 while (Path.home() / "loading").exists():

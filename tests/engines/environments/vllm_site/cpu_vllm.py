@@ -50,8 +50,6 @@ def adapt_prefill_checkpoints() -> None:
         import cpu_checkpoints
 
         cpu_checkpoints.install()
-    elif vllm.__version_tuple__ >= (0, 35):
-        del MambaMixer2.get_cache_checkpoint_alignment
     else:
         del MambaMixer2.get_kv_cache_spec
 
@@ -81,13 +79,16 @@ def keep_gpu_defaults() -> None:
 
 
 if __name__ == "__main__":
-    if NEEDS_TRITON:
-        use_standalone_model_runner()
-    elif vllm.__version_tuple__ < (0, 33):
+    if not NEEDS_TRITON:
         repair_slot_mapping()
+    # Triton's interpreter can run the GPU model runner, slowly. Only that has speculative decoding.
+    elif "TRITON_INTERPRET" not in os.environ:
+        use_standalone_model_runner()
     keep_gpu_defaults()
     adapt_prefill_checkpoints()
     registry.ModelRegistry.register_model("CompressedLlama", "compressed_model:CompressedLlama")
+    registry.ModelRegistry.register_model("IndexedLlama", "indexed_model:IndexedLlama")
+    registry.ModelRegistry.register_model("RefusingLlama", "refusing_model:RefusingLlama")
 
     if "EMULATE_OFFLOADING" in os.environ:
         import cpu_offloading

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import Any
 
 from starling.vllm import StarlingConnector
-from starling.vllm.groups import GroupBlock
+from starling.vllm.groups import BlockRun
 from starling.vllm.scheduler import ConnectorScheduler
 
 __all__ = ["StarlingConnector"]
@@ -16,20 +16,25 @@ __all__ = ["StarlingConnector"]
 FIRST_SELF_CHECK_SEQUENCE = 1 << 62
 
 _submit_save = ConnectorScheduler._submit_save
-_first_blocks: dict[int, GroupBlock] = {}
+_first_blocks: dict[int, BlockRun] = {}
 
 
-def _submit_wrong_save(self: Any, state: Any, blocks: list[GroupBlock], end: int) -> None:
-    def misplace(block: GroupBlock) -> GroupBlock:
-        group = self._groups[block.group]
+def _submit_wrong_save(self: Any, state: Any, runs: list[BlockRun], end: int) -> None:
+    def misplace(run: BlockRun) -> list[BlockRun]:
+        group = self._groups[run.group]
         boundary = state.request.num_prompt_tokens // group.block_size * group.block_size
-        if block.group == 0 or block.index != group.needed_blocks(boundary).start:
-            return block
-        return replace(block, pages=_first_blocks.setdefault(block.group, block).pages)
+        oldest = group.needed_blocks(boundary).start
+        if run.group == 0 or not run.start <= oldest < run.start + len(run):
+            return [run]
 
-    if state.sequence < FIRST_SELF_CHECK_SEQUENCE:
-        blocks = [misplace(block) for block in blocks]
-    _submit_save(self, state, blocks, end)
+        before, rest = run.split(oldest)
+        block, after = rest.split(oldest + 1)
+        wrong = replace(block, tables=_first_blocks.setdefault(run.group, block).tables)
+        return [before, wrong, after]
+
+    if state.sequence.id < FIRST_SELF_CHECK_SEQUENCE:
+        runs = [part for run in runs for part in misplace(run)]
+    _submit_save(self, state, runs, end)
 
 
 ConnectorScheduler._submit_save = _submit_wrong_save

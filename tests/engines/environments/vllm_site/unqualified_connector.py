@@ -4,17 +4,15 @@ The file $FAULT_FILE names the fault. The node's own copies stay right, so only 
 """
 
 import os
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import starling.vllm
+from starling.connector.client import Session
 from starling.vllm import releases
-from starling.vllm.groups import GroupBlock
-from starling.vllm.scheduler import ConnectorScheduler
 
-releases.QUALIFIED = range(1)
-_submit = ConnectorScheduler._submit
+releases.QUALIFIED = [(0, 1)]
+_send = Session.send
 
 
 def _fault() -> str:
@@ -36,19 +34,15 @@ class StarlingConnector(starling.vllm.StarlingConnector):
         return results
 
 
-def _submit_wrong_load(
-    self: Any, state: Any, message: Any, blocks: list[GroupBlock], *rest: Any
-) -> Any:
-    fault = _fault() if message["type"] == "load" else ""
-    targets = [block.pages for block in blocks]
-    unread = [self._manager.block_pool.null_block]
-    if fault == "offset of one block":
-        targets = [*targets[1:], unread]
-    elif fault == "dropped copy":
-        targets[-1] = unread
-
-    blocks = [replace(block, pages=pages) for block, pages in zip(blocks, targets, strict=True)]
-    return _submit(self, state, message, blocks, *rest)
+def _send_wrong_load(self: Session, message: Any) -> None:
+    if message["type"] == "load":
+        [(_, _, ids, _)] = message["blocks"]
+        # No request reads block 0.
+        if _fault() == "offset of one block":
+            ids[:] = [*ids[1:], 0]
+        elif _fault() == "dropped copy":
+            ids[-1] = 0
+    _send(self, message)
 
 
-ConnectorScheduler._submit = _submit_wrong_load
+Session.send = _send_wrong_load

@@ -175,7 +175,7 @@ impl NetworkCluster {
             subcommand.extend(["--bind", &mesh_address]);
         }
         if !args.contains(&"--http") {
-            subcommand.extend(["--http", &http]);
+            subcommand.extend(["--http", &http, "--allow-unauthenticated"]);
         }
         // Shared memory works across network namespaces, and would bypass the virtual network.
         if !args.contains(&"--kv-transport") {
