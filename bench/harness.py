@@ -14,6 +14,7 @@ import tempfile
 import time
 import urllib.request
 from pathlib import Path
+from typing import NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent
 TARGET = Path(os.environ.get("CARGO_TARGET_DIR", ROOT / "target"))
@@ -23,8 +24,11 @@ PEERS_TARGET = TARGET / "peers"
 DOWNLOADS = TARGET / "bench"
 DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 ANY_PORT = "127.0.0.1:0"
+ENGINE_START_SECONDS = 300
 # Outside the ephemeral range, where another socket could take a port while its server is still starting.
 CANDIDATE_PORTS = iter(random.sample(range(15_000, 20_000), 5_000))
+# Above this utilization, processes often wait for a core, which slows both the router and the engines.
+CPU_SHORTAGE_PERCENT = 80
 
 SINGLE_TOKEN_WORDS = (
     "river stone cloud amber field north quiet light copper valley summer branch harbour silver meadow night wind "
@@ -110,16 +114,38 @@ def terminate(process, timeout=60):
         process.wait()
 
 
-def read_process_tree(pid, file):
-    """Yields /proc/PID/FILE of a process and its descendants."""
-    yield Path(f"/proc/{pid}/{file}").read_text()
-    for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
-        yield from read_process_tree(child, file)
+def process_tree(pid):
+    """Returns the IDs of a process and its descendants."""
+    children = []
+    for path in Path(f"/proc/{pid}/task").glob("*/children"):
+        # A thread may end meanwhile.
+        with contextlib.suppress(OSError):
+            children += path.read_text().split()
+    return [pid, *(descendant for child in children for descendant in process_tree(int(child)))]
+
+
+def own_cpu_seconds(pid):
+    stat = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
+    return (int(stat[11]) + int(stat[12])) / os.sysconf("SC_CLK_TCK")
 
 
 def cpu_seconds(pids):
-    stats = [text.rsplit(")", 1)[1].split() for pid in pids for text in read_process_tree(pid, "stat")]
-    return sum(int(stat[11]) + int(stat[12]) for stat in stats) / os.sysconf("SC_CLK_TCK")
+    """Includes their descendants."""
+    return sum(own_cpu_seconds(member) for pid in pids for member in process_tree(pid))
+
+
+class MachineTicks(NamedTuple):
+    total: int
+    idle: int
+
+    @classmethod
+    def read(cls):
+        # The fields from `user` to `steal`. The fourth and fifth are `idle` and `iowait`.
+        ticks = [int(field) for field in Path("/proc/stat").read_text().split()[1:9]]
+        return cls(sum(ticks), ticks[3] + ticks[4])
+
+    def busy_percent_since(self, earlier):
+        return 100 * (1 - (self.idle - earlier.idle) / (self.total - earlier.total))
 
 
 def free_port():
@@ -150,19 +176,24 @@ def post(url, body, headers=None):
     return urllib.request.urlopen(urllib.request.Request(url, json.dumps(body).encode(), headers), timeout=600)
 
 
-def scrape(url, prefix):
+def parse_metrics(text, prefix):
     """Returns the value of each Prometheus series that starts with the prefix (or one of a tuple of prefixes)."""
-    samples = (line.rsplit(" ", 1) for line in get(f"{url}/metrics").splitlines() if line.startswith(prefix))
+    samples = (line.rsplit(" ", 1) for line in text.splitlines() if line.startswith(prefix))
     return {series: float(value) for series, value in samples}
+
+
+def scrape(url, prefix):
+    return parse_metrics(get(f"{url}/metrics"), prefix)
 
 
 class Node:
     """A Starling process."""
 
-    def __init__(self, command, data_dir):
+    def __init__(self, command, data_dir, engine_command=(), log=None):
         self.binary = command[0]
         self.data_dir = data_dir
-        self.process = subprocess.Popen([*map(str, command), "--data-dir", data_dir], stdout=subprocess.DEVNULL)
+        command = [*command, "--data-dir", data_dir, *(["--", *engine_command] if engine_command else [])]
+        self.process = subprocess.Popen(list(map(str, command)), stdout=subprocess.DEVNULL, stderr=log)
 
     def poll_started(self):
         """Reads the node's addresses and returns whether this process, not a predecessor, wrote them."""
@@ -186,10 +217,14 @@ class Node:
 
 
 class Cluster:
-    """Context manager for nodes in a temporary directory. The first node is the seed and receives all requests."""
+    """Context manager for nodes in a temporary directory. The first node is the seed and receives all requests.
 
-    def __init__(self, binary, *worker_flags):
+    Nodes print their warnings, or write their whole log to the open file `log`.
+    """
+
+    def __init__(self, binary, *worker_flags, log=None):
         self.binary = binary
+        self.log = log
         self.worker_flags = worker_flags
         self.nodes = {}
         self.headers = {}
@@ -209,15 +244,15 @@ class Cluster:
     def gateway(self):
         return next(iter(self.nodes.values()))
 
-    def add_node(self, name, *flags):
+    def add_node(self, name, *flags, engine_command=()):
         if self.nodes:
             command = [self.binary, "join", self.gateway.address, "--key-file", self.gateway.data_dir / "cluster.key"]
         else:
             command = [self.binary, "up", "--bind", ANY_PORT]
-        command += ["--name", name, "--http", ANY_PORT, "--log-level", "warn", *flags]
-        node = Node(command, self.directory / name)
+        command += ["--name", name, "--http", ANY_PORT, *([] if self.log else ["--log-level", "warn"]), *flags]
+        node = Node(command, self.directory / name, engine_command, self.log)
         self.nodes[name] = node
-        wait_for(f"node {name} to start", node.poll_started)
+        wait_for(f"node {name} to start", node.poll_started, timeout=ENGINE_START_SECONDS if engine_command else 60)
         return node
 
     def add_gateway(self, *flags):
@@ -236,11 +271,19 @@ class Cluster:
         self.headers = {"authorization": f"Bearer {entries[0].split()[0]}"}
         return ["--api-keys-file", path]
 
-    def wait_ready(self, num_workers, name="worker"):
+    def wait_ready(self, num_workers, name="worker", timeout=60):
         """Waits until `num_workers` instances that match `name` are routable."""
         pattern = re.compile(rf"{name}.*alive +yes")
-        wait_for("workers", lambda: len(pattern.findall(self.gateway.cli("instances"))) >= num_workers, interval=0.1)
+        wait_for("workers", lambda: len(pattern.findall(self.gateway.cli("instances"))) >= num_workers, timeout, 0.1)
         self.model = json.loads(get(f"{self.gateway.url}/v1/models", self.headers))["data"][0]["id"]
+
+    def connector_states(self):
+        workers = json.loads(self.gateway.cli("workers", "--json"))["workers"]
+        return [worker.get("kv_connector") or "none" for worker in workers]
+
+    def wait_for_connectors(self):
+        """Waits for every worker's self-check, which may end after the worker has begun to serve."""
+        wait_for("the KV connectors", lambda: not {"none", "checking"} & {*self.connector_states()}, 180, interval=0.5)
 
     def complete(self, prompt, max_tokens):
         """Returns the usage of a greedy completion."""

@@ -43,6 +43,8 @@ def native(description, binary, *arguments):
 GROUPS = {
     "Serving": {
         "next-turn": serving("gateway CPU time for a turn of one of many long chats", "next_turn"),
+        "durable-calls": serving("calls per second to durable actors", "durable_calls"),
+        "response-store": serving("latency of storing a response, and the handover of a full store", "response_store"),
         "noisy-neighbor": serving("tenant isolation under abusive workloads", "noisy_neighbor"),
         "queued-prefetch": serving("agents on a disk tier, with and without prefetching", "queued_prefetch"),
         "network-faults": serving("recovery from partitions, freezes and packet loss (root)", "network_faults"),
@@ -59,6 +61,7 @@ GROUPS = {
     },
     "Comparisons": {
         "agents": script_with_packages("coding agents beside Dynamo and sglang-router", "routers.agents", "starling"),
+        "overhead": script_with_packages("an engine alone and behind Starling", "overhead.compare", "starling"),
         "compare-index": script("prefix index against Dynamo", "peers.compare_index", "prefix-index", "dynamo-index"),
     },
     "Tools": {

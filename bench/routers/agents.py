@@ -21,15 +21,23 @@ from typing import NamedTuple
 import uvloop
 
 import records
-from harness import cpu_seconds, integers, percentile, print_header, print_machine, print_row, serving_parser
+from harness import (
+    CPU_SHORTAGE_PERCENT,
+    MachineTicks,
+    cpu_seconds,
+    integers,
+    percentile,
+    print_header,
+    print_machine,
+    print_row,
+    serving_parser,
+)
 from routers import client, deployment, network, sessions
 from routers.sizes import SIZES
 from routers.timed_vllm import servers, spec
 
 ENGINES = 4
 ROUTERS = "starling,sglang,sglang/lazy,sglang*1.5,dynamo-agents,dynamo"
-# Above this utilization, processes often wait for a core, which slows both the router and the engines.
-CPU_SHORTAGE_PERCENT = 80
 
 
 class Result(NamedTuple):
@@ -59,18 +67,15 @@ class Turn(NamedTuple):
 class Snapshot(NamedTuple):
     seconds: float
     router_cpu_seconds: float
-    machine_ticks: int
-    machine_idle_ticks: int
+    machine: MachineTicks
     engines: spec.Counters
 
 
 def take_snapshot(target):
     counters = (engine.read_counters() for engine in target.engines)
     router_cpu_seconds = cpu_seconds(process.pid for process in target.processes)
-    # The fields from `user` to `steal`. The fourth and fifth are `idle` and `iowait`.
-    ticks = [int(field) for field in Path("/proc/stat").read_text().split()[1:9]]
     engines = spec.Counters(*map(sum, zip(*counters)))
-    return Snapshot(time.perf_counter(), router_cpu_seconds, sum(ticks), ticks[3] + ticks[4], engines)
+    return Snapshot(time.perf_counter(), router_cpu_seconds, MachineTicks.read(), engines)
 
 
 class SessionText:
@@ -143,7 +148,6 @@ class Agents:
     def summarize(self, at_start, before, after):
         seconds = after.seconds - before.seconds
         engines = spec.Counters(*(end - start for start, end in zip(before.engines, after.engines)))
-        idle_ticks = after.machine_idle_ticks - before.machine_idle_ticks
         served = [turn for turn in self.turns if not turn.outcome.error]
         if errors := [turn.outcome.error for turn in self.turns if turn.outcome.error]:
             print(f"{self.router.label}: first failure: {errors[0]}", file=sys.stderr)
@@ -167,7 +171,7 @@ class Agents:
             checked_hits=int(after.engines.checked_hits - at_start.checked_hits),
             wrong_hits=int(after.engines.wrong_hits - at_start.wrong_hits),
             router_cores=(after.router_cpu_seconds - before.router_cpu_seconds) / seconds,
-            machine_cpu_percent=100 * (1 - idle_ticks / (after.machine_ticks - before.machine_ticks)),
+            machine_cpu_percent=after.machine.busy_percent_since(before.machine),
         )
 
 
@@ -175,7 +179,6 @@ async def measure(args, router, target, num_clients, pending_sessions):
     # The end of the run cancels the remaining requests.
     async with client.connect(timeout_seconds=None) as http, asyncio.TaskGroup() as group:
         agents = Agents(http, router, pending_sessions, args)
-        # The self-check of Starling's connector has loaded wrong blocks on purpose.
         at_start = take_snapshot(target).engines
         stagger = args.warm_up / 2 / num_clients
         urls = itertools.cycle(target.urls)

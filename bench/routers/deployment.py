@@ -6,7 +6,6 @@ import functools
 import json
 import os
 import re
-import shutil
 import subprocess
 import tempfile
 from collections.abc import Callable
@@ -39,7 +38,7 @@ class Deployment:
         self.cleanup = cleanup
         self.max_num_batched_tokens = args.sizes.max_num_batched_tokens * args.sizes.stride
         self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="starling-bench-")))
-        self.model = self.copy_model()
+        self.model = servers.write_model(self.directory, args.model_dir, args.sizes.max_model_len)
         self.engines = []
         self.urls = []
         self.nodes = {}
@@ -56,19 +55,6 @@ class Deployment:
         port = free_port()
         self.urls.append(f"http://127.0.0.1:{port}")
         return port
-
-    def copy_model(self):
-        """Returns a directory with the model's tokenizer and the engines' context length."""
-        model = self.directory / spec.MODEL
-        model.mkdir()
-        for path in self.args.model_dir.glob("*.json"):
-            shutil.copyfile(path, model / path.name)
-
-        config = json.loads((model / "config.json").read_text())
-        config["max_position_embeddings"] = self.args.sizes.max_model_len
-        (model / "config.json").write_text(json.dumps(config))
-        servers.shrink_model(model)
-        return model
 
     def save_metrics(self, directory):
         directory.mkdir(parents=True, exist_ok=True)
@@ -140,6 +126,8 @@ def start_starling(deployment, flags):
         cluster.add_worker(f"worker{index}", *worker_flags)
 
     cluster.wait_ready(args.engines)
+    if deployment.engines[0].tier == "starling":
+        cluster.wait_for_connectors()
     deployment.nodes = cluster.nodes
     deployment.processes += [node.process for node in cluster.nodes.values()]
 
@@ -263,6 +251,11 @@ def single_token_words(model_dir):
     return {word: words[word] for word in list(words)[:8_000] if re.fullmatch("[a-z]{3,6}", word)}
 
 
+def fetch_tokenizer(binary, model):
+    """Returns the directory of a model's tokenizer and configuration."""
+    return Path(model if Path(model).is_dir() else run(binary, "fetch", model, "--engine", "vllm").strip())
+
+
 def prepare(args):
     """Installs the peers, downloads the tokenizer, and adds `model_dir` and `token_ids` to the arguments."""
     DOWNLOADS.mkdir(parents=True, exist_ok=True)
@@ -271,9 +264,7 @@ def prepare(args):
         if router.peer:
             peer_python(args, router.peer)
 
-    args.model_dir = Path(args.model)
-    if not args.model_dir.is_dir():
-        args.model_dir = Path(run(args.binary, "fetch", args.model, "--engine", "vllm").strip())
+    args.model_dir = fetch_tokenizer(args.binary, args.model)
     args.token_ids = single_token_words(args.model_dir)
 
 

@@ -16,6 +16,7 @@ PRELOADED = [
     "cpu_vllm",
     "routers.timed_vllm.tiers",
     "routers.timed_vllm.worker",
+    "starling.vllm.connector",
     "vllm.entrypoints.cli.benchmark.main",
     "vllm.entrypoints.cli.openai",
     "vllm.entrypoints.cli.run_batch",

@@ -1,16 +1,16 @@
 """Installs and starts the timed vLLM servers."""
 
-import array
 import contextlib
 import json
 import os
+import shutil
 import signal
 import struct
 import subprocess
 from pathlib import Path
 
 from harness import DOWNLOADS, ROOT, free_port
-from routers.timed_vllm.spec import BLOCK_SIZE, HIDDEN_SIZE, PAGE_BYTES, Counters, EngineSpec
+from routers.timed_vllm.spec import BLOCK_SIZE, HIDDEN_SIZE, MODEL, PAGE_BYTES, Counters, EngineSpec
 
 RELEASE = "vllm-0.36.0"
 INSTALLED = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "starling/engines")
@@ -22,24 +22,33 @@ STARLING_BLOCK_BYTES = PAGE_BYTES + 64
 DISK_BLOCK_BYTES = PAGE_BYTES + 4_096
 
 
+def install_engine(name):
+    subprocess.check_call([ROOT / "scripts/install_engine.sh", name])
+
+
 def install():
     for name in ("vllm", RELEASE):
-        subprocess.check_call([ROOT / "scripts/install_engine.sh", name])
+        install_engine(name)
     LOG.write_text("")
 
 
-def shrink_model(model):
-    """Reduces the Llama model in this directory to one small layer, and writes weights of zeros."""
+def write_model(parent, source, max_model_len, num_layers=1, **settings):
+    """Returns a new directory with the tokenizer of the Llama model in `source`, small layers and weights of zeros."""
+    model = parent / MODEL
+    model.mkdir()
+    for path in source.glob("*.json"):
+        shutil.copyfile(path, model / path.name)
+
     config = json.loads((model / "config.json").read_text())
-    config |= {"hidden_size": HIDDEN_SIZE, "intermediate_size": HIDDEN_SIZE}
-    config |= {"num_hidden_layers": 1, "num_attention_heads": 1, "num_key_value_heads": 1}
+    config |= {"hidden_size": HIDDEN_SIZE, "intermediate_size": HIDDEN_SIZE, "max_position_embeddings": max_model_len}
+    config |= {"num_hidden_layers": num_layers, "num_attention_heads": 1, "num_key_value_heads": 1, **settings}
     (model / "config.json").write_text(json.dumps(config))
 
     projections = [f"self_attn.{name}" for name in "qkvo"] + [f"mlp.{name}" for name in ("gate", "up", "down")]
-    norms = ["norm", "layers.0.input_layernorm", "layers.0.post_attention_layernorm"]
-    shapes = {"embed_tokens": [config["vocab_size"], HIDDEN_SIZE]}
-    shapes |= {f"layers.0.{name}_proj": [HIDDEN_SIZE, HIDDEN_SIZE] for name in projections}
-    shapes |= {name: [HIDDEN_SIZE] for name in norms}
+    shapes = {"embed_tokens": [config["vocab_size"], HIDDEN_SIZE], "norm": [HIDDEN_SIZE]}
+    for layer in range(num_layers):
+        shapes |= {f"layers.{layer}.{name}_proj": [HIDDEN_SIZE, HIDDEN_SIZE] for name in projections}
+        shapes |= {f"layers.{layer}.{name}_layernorm": [HIDDEN_SIZE] for name in ("input", "post_attention")}
 
     tensors = {}
     end = 0
@@ -49,25 +58,44 @@ def shrink_model(model):
     header = json.dumps(tensors).encode()
     header += b" " * (-len(header) % 8)
     (model / "model.safetensors").write_bytes(struct.pack("<Q", len(header)) + header + bytes(end))
+    return model
+
+
+def python_environment(*paths):
+    """Returns the variables that any engine needs. A `starling` package on the caller's PYTHONPATH takes precedence."""
+    inherited = map(os.path.abspath, filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep)))
+    return {
+        "PYTHONPATH": os.pathsep.join(map(str, [ROOT / "bench", *inherited, ROOT / "python/src", *paths])),
+        "PYTHONDONTWRITEBYTECODE": "",
+        "PYTHONPYCACHEPREFIX": str(INSTALLED / "bytecode"),
+        "OMP_NUM_THREADS": "1",
+        "TORCHDYNAMO_DISABLE": "1",
+        "HF_HUB_OFFLINE": "1",
+    }
+
+
+def vllm_environment():
+    return python_environment(ROOT / "tests/engines/environments/vllm_site", INSTALLED / RELEASE) | {
+        "LD_PRELOAD": str(INSTALLED / "vllm/lib/libiomp5.so"),
+        "VLLM_TARGET_DEVICE": "cpu",
+        "VLLM_CPU_OMP_THREADS_BIND": "nobind",
+        "VLLM_NO_USAGE_STATS": "1",
+    }
+
+
+def timed_flags(model, num_blocks, block_size=BLOCK_SIZE):
+    """Returns the arguments of `vllm serve` that replace the GPU."""
+    flags = [model, "--served-model-name", model.name]
+    flags += ["--worker-cls", "routers.timed_vllm.worker.TimedWorker", "--enforce-eager"]
+    # vLLM keeps one block for itself.
+    num_bytes = (num_blocks + 1) * PAGE_BYTES * block_size // BLOCK_SIZE
+    return [*flags, "--block-size", block_size, "--kv-cache-memory-bytes", num_bytes, "--gpu-memory-utilization", 0.05]
 
 
 class ForkServer(contextlib.AbstractContextManager):
     def __init__(self):
-        paths = [ROOT / "bench", ROOT / "python/src", ROOT / "tests/engines/environments/vllm_site", INSTALLED / RELEASE]
-        environment = os.environ | {
-            "PYTHONPATH": os.pathsep.join(map(str, paths)),
-            "PYTHONDONTWRITEBYTECODE": "",
-            "PYTHONPYCACHEPREFIX": str(INSTALLED / "bytecode"),
-            "LD_PRELOAD": str(INSTALLED / "vllm/lib/libiomp5.so"),
-            "OMP_NUM_THREADS": "1",
-            "TORCHDYNAMO_DISABLE": "1",
-            "HF_HUB_OFFLINE": "1",
-            "VLLM_TARGET_DEVICE": "cpu",
-            "VLLM_CPU_OMP_THREADS_BIND": "nobind",
-            "VLLM_NO_USAGE_STATS": "1",
-            # Python's API servers would need more CPU time than the rest of the benchmark.
-            "VLLM_USE_RUST_FRONTEND": "1",
-        }
+        # Python's API servers would need more CPU time than the rest of the benchmark.
+        environment = os.environ | vllm_environment() | {"VLLM_USE_RUST_FRONTEND": "1"}
         command = [INSTALLED / "vllm/bin/python", "-m", "routers.timed_vllm.fork_server"]
         with LOG.open("a") as log:
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": log}
@@ -114,11 +142,8 @@ class TimedEngine:
         return flags
 
     def start(self, fork_server, model, timing, output_token, max_num_batched_tokens, publishes_events):
-        flags = [model, "--served-model-name", model.name, "--host", "127.0.0.1", "--port", self.port]
-        flags += ["--worker-cls", "routers.timed_vllm.worker.TimedWorker", "--enforce-eager"]
-        # vLLM keeps one block for itself.
-        flags += ["--block-size", BLOCK_SIZE, "--kv-cache-memory-bytes", (self.num_blocks + 1) * PAGE_BYTES]
-        flags += ["--gpu-memory-utilization", 0.05, "--enable-prompt-tokens-details"]
+        flags = timed_flags(model, self.num_blocks)
+        flags += ["--host", "127.0.0.1", "--port", self.port, "--enable-prompt-tokens-details"]
         flags += ["--max-num-batched-tokens", max_num_batched_tokens, "--max-num-seqs", 256]
 
         if publishes_events:
@@ -137,18 +162,19 @@ class TimedEngine:
             return {"kv_connector": "OffloadingConnector", "kv_connector_extra_config": options}
 
         if self.tier == "lazy":
-            name, options = "LazyConnector", {"lazy_offload": True, "num_cpu_blocks": self.num_host_blocks}
+            name, module = "LazyConnector", TIERS_MODULE
+            options = {"lazy_offload": True, "num_cpu_blocks": self.num_host_blocks}
         else:
-            name, options = "TimedStarlingConnector", {"socket": str(self.socket)}
+            name, module, options = "StarlingConnector", "starling.vllm", {"socket": str(self.socket)}
         return {
             "kv_connector": name,
-            "kv_connector_module_path": TIERS_MODULE,
+            "kv_connector_module_path": module,
             "kv_connector_extra_config": options,
             "kv_load_failure_policy": "recompute",
         }
 
     def read_counters(self):
-        return Counters(*array.array("d", (self.directory / "counters").read_bytes()))
+        return Counters.read(self.directory / "counters")
 
     def check_running(self):
         if not Path(f"/proc/{self.pid}").exists():

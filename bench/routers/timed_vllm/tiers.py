@@ -1,45 +1,14 @@
-"""The host tiers, with copies that take as long as they would over PCIe. Their policies are unchanged."""
+"""vLLM's host tiers, with copies that take as long as they would over PCIe. Their policies are unchanged."""
 
 import ctypes
-import heapq
-import itertools
-import threading
-import time
 
 import numpy as np
 import torch
-from starling.connector import client
-from starling.vllm import StarlingConnector
 from vllm.distributed.kv_transfer.kv_connector.v1.simple_cpu_offload_connector import SimpleCPUOffloadConnector
 from vllm.v1.kv_offload.base import OffloadingWorker, TransferResult
 from vllm.v1.kv_offload.cpu.spec import CPUOffloadingSpec
 
-from routers.timed_vllm.spec import EngineSpec
-
-
-class Copy:
-    """Has the methods of a CUDA event."""
-
-    def __init__(self, ends_at):
-        self.ends_at = ends_at
-
-    def query(self):
-        return time.monotonic() >= self.ends_at
-
-    def synchronize(self):
-        time.sleep(max(self.ends_at - time.monotonic(), 0))
-
-
-class Pcie:
-    """Each direction carries one copy at a time."""
-
-    def __init__(self):
-        self.block_seconds = EngineSpec.from_environment().timing.copy_block_ms / 1e3
-        self.free_at = {True: 0, False: 0}
-
-    def start_copy(self, num_blocks, is_store):
-        self.free_at[is_store] = max(self.free_at[is_store], time.monotonic()) + num_blocks * self.block_seconds
-        return Copy(self.free_at[is_store])
+from routers.timed_vllm.device import Pcie
 
 
 class EagerWorker(OffloadingWorker):
@@ -114,51 +83,3 @@ class LazyConnector(SimpleCPUOffloadConnector):
             worker._backend.launch_copy(
                 step.store_gpu_blocks, step.store_cpu_blocks, True, step.store_event, worker._store_events
             )
-
-
-class DelayedJobs:
-    """Holds each job back for the time of its copy, because the node's own copy takes almost none.
-
-    A save is charged in full, also for the blocks that the node already has and skips.
-    """
-
-    def __init__(self, send):
-        self.send = send
-        self.pcie = Pcie()
-        self.queue = []
-        self.numbers = itertools.count()
-        # A sequence's messages stay in order.
-        self.last_due = {}
-        self.changed = threading.Condition()
-        threading.Thread(target=self.run, daemon=True).start()
-
-    def submit(self, session, message):
-        with self.changed:
-            due = self.last_due.pop(message.get("sequence"), 0)
-            if "blocks" in message:
-                due = max(due, self.pcie.start_copy(len(message["blocks"]), message["type"] != "load").ends_at)
-                self.last_due[message["sequence"]] = due
-
-            heapq.heappush(self.queue, (due, next(self.numbers), session, message))
-            self.changed.notify()
-
-    def run(self):
-        with self.changed:
-            while True:
-                while self.queue and self.queue[0][0] <= time.monotonic():
-                    self.send(*heapq.heappop(self.queue)[2:])
-                self.changed.wait(self.queue[0][0] - time.monotonic() if self.queue else None)
-
-
-class TimedStarlingConnector(StarlingConnector):
-    def _start_client(self, *arguments):
-        jobs = DelayedJobs(client.Session.send)
-        flush = client.Session.flush
-
-        def flush_exclusively(session):
-            with jobs.changed:
-                flush(session)
-
-        client.Session.send = lambda session, message: jobs.submit(session, message)
-        client.Session.flush = flush_exclusively
-        return super()._start_client(*arguments)

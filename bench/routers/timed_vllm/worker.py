@@ -5,7 +5,6 @@ peer delivers to the wrong place differs from what the prompt predicts.
 """
 
 import threading
-import time
 
 import numpy as np
 import torch
@@ -14,7 +13,8 @@ from vllm.v1.outputs import AsyncModelRunnerOutput, KVConnectorOutput, LogprobsL
 from vllm.v1.worker.cpu_worker import CPUWorker
 from vllm.v1.worker.gpu.kv_connector import _merge_transfer_results
 
-from routers.timed_vllm.spec import BLOCK_SIZE, Counters, EngineSpec
+from routers.timed_vllm.device import Device, compute_checksums, delay_starling_jobs
+from routers.timed_vllm.spec import EMBEDDING_SIZE, Counters
 
 NUM_LOGPROBS = 20
 # vLLM schedules ahead of the output, and so a little beyond `max_tokens`.
@@ -23,31 +23,74 @@ EXTRA_TOKENS = 2
 CONNECTOR_LOCK = threading.Lock()
 
 
-class Sequence:
-    def __init__(self, request, output_token):
-        num_output_tokens = request.sampling_params.max_tokens + EXTRA_TOKENS
-        tokens = np.array(request.prefill_token_ids + [output_token] * num_output_tokens)
-        self.checksums = np.cumsum((tokens + 1) * np.arange(1, len(tokens) + 1) ** 2)
-        self.block_ids = list(request.block_ids[0])
-        self.num_prompt_tokens = len(request.prefill_token_ids)
-        self.num_computed_tokens = request.num_computed_tokens
-        self.wants_logprobs = request.sampling_params.logprobs is not None
+class CacheGroup:
+    """The slots of one KV cache group, which has one layer."""
 
-    def read(self, slots):
-        return slots[self.block_ids].ravel()[: self.num_computed_tokens]
+    def __init__(self, index, layer, block_size):
+        cache = layer.kv_cache
+        self.block_size = block_size
+        self.slots = cache.view(len(cache), -1).view(torch.int64).numpy()[:, : self.block_size]
+        self.window = layer.sliding_window
+        # Groups share their pages, so each writes other values.
+        self.salt = index
 
-    def is_intact(self, slots):
-        return np.array_equal(self.read(slots), self.checksums[: self.num_computed_tokens])
+    def first_needed(self, end):
+        """Returns the first position to which the token at `end` attends."""
+        return max(end - self.window + 1, 0) if self.window else 0
 
-    def compute(self, slots, num_tokens):
-        start = self.num_computed_tokens
-        self.num_computed_tokens += num_tokens
-        if num_tokens == 1:
-            slots[self.block_ids[start // BLOCK_SIZE], start % BLOCK_SIZE] = self.checksums[start]
+    def read(self, block_ids, end):
+        first_block, offset = divmod(self.first_needed(end), self.block_size)
+        return self.slots[block_ids[first_block:]].ravel()[offset : end - first_block * self.block_size] - self.salt
+
+    def write(self, block_ids, checksums, start, end):
+        if end - start == 1:
+            self.slots[block_ids[start // self.block_size], start % self.block_size] = checksums[start] + self.salt
             return
 
-        blocks, offsets = np.divmod(np.arange(start, self.num_computed_tokens), BLOCK_SIZE)
-        slots[np.array(self.block_ids)[blocks], offsets] = self.checksums[start : self.num_computed_tokens]
+        blocks, offsets = np.divmod(np.arange(start, end), self.block_size)
+        self.slots[np.array(block_ids)[blocks], offsets] = checksums[start:end] + self.salt
+
+
+def plan_output(request, spec):
+    """Returns the tokens that a request will generate. A resumed request continues the script."""
+    if request.sampling_params is None:
+        return []
+
+    prompt, script, max_tokens = request.prefill_token_ids, spec.script, request.sampling_params.max_tokens
+    if not script or max_tokens < len(script):
+        return [spec.output_token] * (max_tokens + EXTRA_TOKENS)
+
+    tail = prompt[-len(script) :]
+    num_generated = len(tail) - tail.index(script[0]) if script[0] in tail else 0
+    return script[num_generated:] + [spec.output_token] * EXTRA_TOKENS
+
+
+class Sequence:
+    def __init__(self, request, spec, groups):
+        self.tokens = request.prefill_token_ids + plan_output(request, spec)
+        self.checksums = compute_checksums(self.tokens)
+        self.tables = [(group, list(block_ids)) for group, block_ids in zip(groups, request.block_ids)]
+        self.num_prompt_tokens = len(request.prefill_token_ids)
+        self.num_computed_tokens = request.num_computed_tokens
+        self.wants_logprobs = request.sampling_params is not None and request.sampling_params.logprobs is not None
+
+    def read(self):
+        return np.concatenate([group.read(block_ids, self.num_computed_tokens) for group, block_ids in self.tables])
+
+    def is_intact(self):
+        end = self.num_computed_tokens
+        expected = [self.checksums[group.first_needed(end) : end] for group, _ in self.tables]
+        return np.array_equal(self.read(), np.concatenate(expected))
+
+    def compute(self, num_tokens):
+        start = self.num_computed_tokens
+        self.num_computed_tokens += num_tokens
+        for group, block_ids in self.tables:
+            group.write(block_ids, self.checksums, start, self.num_computed_tokens)
+
+    def sample(self):
+        position = self.num_computed_tokens
+        return self.tokens[position : position + 1] if position >= self.num_prompt_tokens else []
 
 
 def poll_transfers(output):
@@ -63,12 +106,12 @@ def poll_transfers(output):
 class RunningStep(AsyncModelRunnerOutput):
     """Lets the scheduler prepare the next step meanwhile, as a GPU does."""
 
-    def __init__(self, output, ends_at):
+    def __init__(self, output, end):
         self.output = output
-        self.ends_at = ends_at
+        self.end = end
 
     def get_output(self):
-        time.sleep(max(self.ends_at - time.monotonic(), 0))
+        self.end.synchronize()
         with CONNECTOR_LOCK:
             poll_transfers(self.output.kv_connector_output)
         return self.output
@@ -79,12 +122,19 @@ class RunningStep(AsyncModelRunnerOutput):
 
 class TimedWorker(CPUWorker):
     def compile_or_warm_up_model(self):
-        self.spec = EngineSpec.from_environment()
-        self.counters = np.asarray(np.memmap(self.spec.counters_path, float, "w+", shape=len(Counters._fields)))
-        (cache,) = self.model_runner.kv_caches
-        self.slots = cache.view(len(cache), -1).view(torch.int64).numpy()[:, :BLOCK_SIZE]
+        self.gpu = Device()
         self.sequences = {}
-        self.step = RunningStep(None, 0)
+        self.step = None
+        self.embedding = torch.randn(EMBEDDING_SIZE) / EMBEDDING_SIZE**0.5
+
+        # An encoder's group has no cache.
+        layers = self.vllm_config.compilation_config.static_forward_context
+        groups = self.model_runner.kv_cache_config.kv_cache_groups if self.model_runner.kv_caches else []
+        self.groups = [CacheGroup(index, layers[each.layer_names[0]], each.block_size) for index, each in enumerate(groups)]
+
+        transfer = self.vllm_config.kv_transfer_config
+        if transfer and transfer.kv_connector == "StarlingConnector":
+            delay_starling_jobs()
 
         self.vllm_config.kernel_config.enable_jit_warmup = False
         return super().compile_or_warm_up_model()
@@ -100,21 +150,24 @@ class TimedWorker(CPUWorker):
             return connector.no_forward(scheduled)
 
         connector.pre_forward(scheduled)
-        seconds = self.run_forward(scheduled)
+        sequences_ms = self.run_forward(scheduled)
         connector.finish_forward()
 
         batch = [self.sequences[name] for name in scheduled.num_scheduled_tokens]
-        token = self.spec.output_token
         output = ModelRunnerOutput(
             list(scheduled.num_scheduled_tokens),
-            [[token] if each.num_computed_tokens >= each.num_prompt_tokens else [] for each in batch],
+            [each.sample() for each in batch],
             self.compute_logprobs(batch) if any(each.wants_logprobs for each in batch) else None,
             kv_connector_output=connector.post_forward(scheduled.finished_req_ids),
         )
 
-        starts_at = max(time.monotonic(), self.step.ends_at)
-        self.step = RunningStep(output, starts_at + seconds)
-        return None
+        self.step = RunningStep(output, self.gpu.start_step(sequences_ms))
+        if not self.model_runner.is_pooling_model:
+            return None
+
+        # vLLM samples nothing from a pooling model, whose prompts are not split.
+        output.pooler_output = [self.embedding] * len(batch)
+        return self.step
 
     def sample_tokens(self, _grammar_output):
         return self.step
@@ -124,44 +177,45 @@ class TimedWorker(CPUWorker):
         for name in scheduled.finished_req_ids | preempted:
             self.sequences.pop(name, None)
         if preempted:
-            self.counters += Counters(preemptions=len(preempted))
+            self.gpu.counters += Counters(preemptions=len(preempted))
 
         for request in scheduled.scheduled_new_reqs:
-            self.sequences[request.req_id] = Sequence(request, self.spec.output_token)
+            self.sequences[request.req_id] = Sequence(request, self.gpu.spec, self.groups)
 
         cached = scheduled.scheduled_cached_reqs
         for name, block_ids, num_tokens in zip(cached.req_ids, cached.new_block_ids, cached.num_computed_tokens):
-            self.sequences[name].block_ids += block_ids[0] if block_ids else []
-            self.sequences[name].num_computed_tokens = num_tokens
+            sequence = self.sequences[name]
+            sequence.num_computed_tokens = num_tokens
+            if block_ids:
+                for (_, table), added in zip(sequence.tables, block_ids):
+                    table += added
 
     def run_forward(self, scheduled):
-        """Writes the step's slots, and returns how long the step takes in seconds."""
-        timing = self.spec.timing
+        """Writes the step's slots, and returns the milliseconds that its sequences add to it."""
+        timing = self.gpu.spec.timing
         admitted = {request.req_id for request in scheduled.scheduled_new_reqs}
-        milliseconds = timing.step_ms
+        milliseconds = 0
 
         # In this order, because a hit may be on blocks that an earlier request writes in the same step.
         for name, num_tokens in scheduled.num_scheduled_tokens.items():
             sequence = self.sequences[name]
             start = sequence.num_computed_tokens
-            if name in admitted and start:
-                self.counters += Counters(checked_hits=1, wrong_hits=not sequence.is_intact(self.slots))
-            sequence.compute(self.slots, num_tokens)
+            # The self-check of Starling's connector, which asks for log probabilities, loads wrong blocks on purpose.
+            if name in admitted and start and not sequence.wants_logprobs:
+                self.gpu.counters += Counters(checked_hits=1, wrong_hits=not sequence.is_intact())
+            sequence.compute(num_tokens)
 
-            if num_tokens == 1:
-                milliseconds += timing.decode_sequence_ms + timing.context_token_ms * start
-            else:
-                million_pairs = num_tokens * (start + num_tokens / 2) / 1e6
-                milliseconds += timing.prefill_token_ms * num_tokens + timing.attention_million_ms * million_pairs
-                self.counters += Counters(prefill_tokens=num_tokens)
-        return milliseconds / 1e3
+            milliseconds += timing.sequence_ms(start, num_tokens)
+            if num_tokens > 1:
+                self.gpu.counters += Counters(prefill_tokens=num_tokens)
+        return milliseconds
 
     def compute_logprobs(self, batch):
         """They depend on the contents of the cache, which the self-check of Starling's connector requires."""
-        generators = (np.random.default_rng(int(each.read(self.slots).sum()) % 2**63) for each in batch)
+        generators = (np.random.default_rng(int(each.read().sum()) % 2**63) for each in batch)
         values = np.array([-generator.random(NUM_LOGPROBS, np.float32).cumsum() for generator in generators])
 
         # The sampled token comes first, and is also the most likely one.
-        token = self.spec.output_token
+        token = self.gpu.spec.output_token
         token_ids = np.tile(np.int32([token, *range(token, token + NUM_LOGPROBS)]), (len(batch), 1))
         return LogprobsLists(token_ids, np.hstack([values[:, :1], values]), np.ones(len(batch), np.int32))

@@ -1,0 +1,1 @@
+"""Compares an engine alone with the same engine behind Starling. See bench/README.md."""
