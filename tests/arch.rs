@@ -342,6 +342,12 @@ fn is_under(path: &Path, prefixes: &[&str]) -> bool {
         .any(|prefix| path.starts_with(Path::new(ROOT).join(prefix)))
 }
 
+/// Whether `path` is part of a benchmark. Trace replay is in `bench/` too, but the binary includes
+/// it as `starling bench replay`, so the product's rules apply to it.
+fn is_benchmark(path: &Path) -> bool {
+    is_under(path, &["bench"]) && !is_under(path, &["bench/replay"])
+}
+
 fn rust_files(directory: &Path) -> Vec<PathBuf> {
     source_files(directory, "rs")
 }
@@ -369,7 +375,10 @@ fn source_files(directory: &Path, suffix: &str) -> Vec<PathBuf> {
 fn crates_depend_only_on_allowed_crates() {
     for package in workspace_packages() {
         let name = short_name(&package.name);
-        if name == "starling" || is_under(&package.manifest_path, &["bench", "tests/fuzz"]) {
+        if name == "starling"
+            || is_benchmark(&package.manifest_path)
+            || is_under(&package.manifest_path, &["tests/fuzz"])
+        {
             continue;
         }
         let Some((_, allowed)) = ALLOWED_DEPENDENCIES
@@ -435,7 +444,7 @@ fn kubernetes_feature_rebuilds_only_the_planner_crate_and_its_dependents() {
 fn only_benchmarks_depend_on_benchmarks() {
     for package in workspace_packages()
         .iter()
-        .filter(|package| !is_under(&package.manifest_path, &["bench"]))
+        .filter(|package| !is_benchmark(&package.manifest_path))
     {
         for path in package
             .dependencies
@@ -443,7 +452,7 @@ fn only_benchmarks_depend_on_benchmarks() {
             .filter_map(|dependency| dependency.path.as_ref())
         {
             assert!(
-                !is_under(path, &["bench"]),
+                !is_benchmark(path),
                 "{} must not depend on {}",
                 package.name,
                 path.display()
@@ -492,14 +501,13 @@ fn only_a_servers_folder_depends_on_its_kind() {
         &format!("{SERVERS_FOLDER}/mod.rs"),
         // Gateways must know which parameters any server takes.
         "actors/protocol/src/extra_params.rs",
-        "bench",
         "tests",
     ];
     let files: BTreeSet<_> = all_modules().map(|module| &module.file).collect();
 
     let violations: Vec<_> = files
         .iter()
-        .filter(|file| !is_under(file, &exempt))
+        .filter(|file| !is_benchmark(file) && !is_under(file, &exempt))
         .flat_map(|file| find_foreign_names(file))
         .collect();
     assert!(
@@ -514,7 +522,7 @@ fn no_message_cites_a_path_in_the_repository() {
     let rust: BTreeSet<_> = all_modules().map(|module| module.file.clone()).collect();
     let rust = rust
         .into_iter()
-        .filter(|file| !is_under(file, &["bench", "tests"]))
+        .filter(|file| !is_benchmark(file) && !is_under(file, &["tests"]))
         .map(|file| (rust_strings(&file), file));
     let python = source_files(&root.join("python/src"), "py")
         .into_iter()
