@@ -3,12 +3,12 @@
 use starling_actors::planner::policy::{PlannerMode, ScalingAction};
 use starling_actors::planner::status::ModelScalingStatus;
 use starling_actors::rate_limit::quota::{LeaseRequest, QuotaLease};
+use starling_actors::router::stats::traffic::TrafficSnapshot;
 use starling_cluster::membership::boot_counter;
 use starling_engine::identity::KvIdentity;
 use starling_golden::{Fixtures, json};
 use starling_ids::{Incarnation, ModelId};
 use starling_kv::hash::block_hashes;
-use starling_router::stats::traffic::TrafficSnapshot;
 
 use crate::admin::{ActorsResponse, CachesResponse, ClusterStatus, InstanceRow, NodeRow};
 use crate::node::data_dir::NodeFile;

@@ -4,15 +4,15 @@
 //! preset. It receives a [`ScoringContext`] with the request, the [`WorkerTable`] and each worker's
 //! prefix cache hits. See `examples/custom_scorer.rs`.
 
+pub use starling_actors::router::policy::{
+    DynamoWeights, PolicyConfig, PolicyError, PolicyName, Scorer, ScoringContext,
+};
+pub use starling_actors::router::request::SchedulingRequest;
+pub use starling_actors::router::workers::table::{
+    ReportedLoad, WorkerHealth, WorkerLimits, WorkerSlot, WorkerTable,
+};
 pub use starling_protocol::constraints::{
     LabelSelector, Labels, RoutingConstraints, WorkerAttributes,
 };
 pub use starling_protocol::load::StepRates;
 pub use starling_protocol::status::WorkerStatus;
-pub use starling_router::policy::{
-    DynamoWeights, PolicyConfig, PolicyError, PolicyName, Scorer, ScoringContext,
-};
-pub use starling_router::request::SchedulingRequest;
-pub use starling_router::workers::table::{
-    ReportedLoad, WorkerHealth, WorkerLimits, WorkerSlot, WorkerTable,
-};

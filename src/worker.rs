@@ -12,7 +12,7 @@ pub use starling_engine::backend::{
 };
 pub use starling_engine::core::CoreEngine;
 use starling_engine::simulated::{SimulatedModel, byte_to_token, token_to_byte};
-pub use starling_engine::stall::report_progress;
+pub use starling_engine::interface::stall::report_progress;
 pub use starling_engine::{
     Engine, EngineError, IdentityOptions, KvIdentity, LoadError, LoadedModel, ModelOptions,
 };

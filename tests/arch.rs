@@ -1,4 +1,5 @@
-//! Architecture tests: the crate graph, I/O-free modules, module headers and import cycles.
+//! Architecture tests: the crate graph, I/O-free modules, folder sizes, module headers and import
+//! cycles.
 
 mod arch {
     pub(crate) mod cycles;
@@ -7,7 +8,7 @@ mod arch {
     pub(crate) mod server_names;
 }
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -20,6 +21,9 @@ use arch::server_names::{SERVERS_FOLDER, find_foreign_names};
 use serde::Deserialize;
 
 const ROOT: &str = env!("CARGO_MANIFEST_DIR");
+
+/// The most modules that a folder of the product may list, so that a reader can scan it.
+const MAX_MODULES_PER_FOLDER: usize = 14;
 
 /// The workspace crates that each crate may depend on outside tests, without the `starling-`
 /// prefix. The root package, the benchmarks and the fuzz targets may depend on any of them.
@@ -43,6 +47,18 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("kv-transport", &["kv", "ucx-sys"]),
     ("cuda", &["kv-transport"]),
     ("kv-direct", &["platform", "kv-transport", "ucx-sys"]),
+    (
+        "kv-connector",
+        &[
+            "ids",
+            "metrics",
+            "platform",
+            "kv",
+            "kv-transport",
+            "kv-direct",
+            "cuda",
+        ],
+    ),
     ("protocol", &["ids", "codec", "kv"]),
     ("router", &["ids", "metrics", "balance", "kv", "protocol"]),
     ("engine", &["ids", "kv", "kv-transport", "protocol"]),
@@ -59,7 +75,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "kv",
             "kv-transport",
             "kv-direct",
-            "cuda",
+            "kv-connector",
             "protocol",
             "engine",
         ],
@@ -93,6 +109,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "platform",
             "telemetry",
             "protocol",
+            "response-store",
         ],
     ),
     (
@@ -101,7 +118,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     (
         "response-store",
-        &["ids", "metrics", "platform", "cluster", "sdk", "gateway"],
+        &["ids", "codec", "metrics", "platform", "cluster", "sdk"],
     ),
     (
         "planner",
@@ -160,29 +177,29 @@ const RUNTIME_CRATES: &[&str] = &[
 const IO_FREE: &[&str] = &[
     "actors/engines/managed/src/group/formation",
     "actors/engines/managed/src/run_history.rs",
-    "actors/engines/remote/src/kv_connector/self_check/plan.rs",
-    "actors/engines/remote/src/kv_connector/self_check/verdict.rs",
-    "actors/engines/remote/src/kv_events",
-    "actors/engines/remote/src/launch",
-    "actors/engines/remote/src/engine/capacity.rs",
-    "actors/engines/remote/src/native_disagg/cache_epochs.rs",
-    "actors/engines/remote/src/protocol",
-    "actors/engines/remote/src/sequence.rs",
-    "actors/engines/remote/src/server_command.rs",
-    "actors/engines/remote/src/server_metrics.rs",
-    "actors/engines/remote/src/server_state",
-    "actors/engines/remote/src/servers/llama_cpp/completions.rs",
-    "actors/engines/remote/src/servers/openai/completions.rs",
-    "actors/engines/remote/src/servers/sglang/completions.rs",
-    "actors/engines/remote/src/servers/trtllm/completions.rs",
-    "actors/engines/remote/src/servers/vllm/completions.rs",
-    "actors/engines/remote/src/sse.rs",
-    "actors/engines/remote/src/tokenizer.rs",
-    "actors/engines/engine/src/sampling",
-    "actors/engines/engine/src/scheduler",
+    "actors/engines/servers/src/engine/kv_connector/self_check/plan.rs",
+    "actors/engines/servers/src/engine/kv_connector/self_check/verdict.rs",
+    "actors/engines/servers/src/engine/kv_events",
+    "actors/engines/servers/src/shared/launch",
+    "actors/engines/servers/src/engine/capacity.rs",
+    "actors/engines/servers/src/engine/native_disagg/cache_epochs.rs",
+    "actors/engines/servers/src/shared/protocol",
+    "actors/engines/servers/src/engine/sequence.rs",
+    "actors/engines/servers/src/registry/command.rs",
+    "actors/engines/servers/src/shared/state/metrics.rs",
+    "actors/engines/servers/src/shared/state",
+    "actors/engines/servers/src/llama_cpp/completions.rs",
+    "actors/engines/servers/src/generic/completions.rs",
+    "actors/engines/servers/src/sglang/completions.rs",
+    "actors/engines/servers/src/trtllm/completions.rs",
+    "actors/engines/servers/src/vllm/completions.rs",
+    "actors/engines/servers/src/shared/http/sse.rs",
+    "actors/engines/servers/src/shared/protocol/tokenizer.rs",
+    "actors/engines/common/src/sampling",
+    "actors/engines/common/src/scheduler",
     "actors/protocol",
-    "actors/router",
-    "actors/src/client/weights_pin.rs",
+    "actors/src/router",
+    "actors/src/client/recovery/weights_pin.rs",
     "actors/src/planner/policy",
     "actors/src/rate_limit/quota",
     "actors/src/reconciler/plan.rs",
@@ -206,14 +223,17 @@ const IO_FREE: &[&str] = &[
     "cluster/src/security/keys/ring.rs",
     "cluster/src/transport/stream/window.rs",
     "cluster/src/transport/wire",
-    "gateway/src/codec",
-    "gateway/src/openai",
-    "gateway/src/output_constraint",
-    "gateway/src/postprocess",
-    "gateway/src/preprocess",
-    "gateway/src/responses/store/consensus.rs",
-    "gateway/src/responses/store/log.rs",
-    "gateway/src/translate",
+    "gateway/src/chat/codec",
+    "gateway/src/chat/encode",
+    "gateway/src/chat/request",
+    "gateway/src/chat/validate",
+    "gateway/src/chat/constrain",
+    "gateway/src/chat/parse",
+    "gateway/src/chat/render",
+    "gateway/store/src/consensus.rs",
+    "gateway/store/src/log/mod.rs",
+    "gateway/src/api/translate",
+    "kv/connector/src/session/state_report.rs",
     "kv/direct/src/plan",
     "kv/src",
     "kv/transport/src/error.rs",
@@ -231,7 +251,7 @@ const IO_FREE: &[&str] = &[
 /// Files under [`IO_FREE`] that are exempt.
 const IO_FREE_EXCEPTIONS: &[&str] = &[
     // Owns the ZeroMQ sockets.
-    "actors/engines/remote/src/kv_events/subscriber.rs",
+    "actors/engines/servers/src/engine/kv_events/subscriber.rs",
     // These two do the file I/O and run the threads for KV cache offloading.
     "kv/src/offload/disk.rs",
     "kv/src/offload/store.rs",
@@ -498,9 +518,9 @@ fn io_free_modules_use_no_io_clock_or_unseeded_randomness() {
 #[test]
 fn only_a_servers_folder_depends_on_its_kind() {
     let exempt = [
-        &format!("{SERVERS_FOLDER}/mod.rs"),
+        &format!("{SERVERS_FOLDER}/registry/mod.rs"),
         // Gateways must know which parameters any server takes.
-        "actors/protocol/src/extra_params.rs",
+        "actors/protocol/src/decoding/extra_params.rs",
         "tests",
     ];
     let files: BTreeSet<_> = all_modules().map(|module| &module.file).collect();
@@ -528,7 +548,7 @@ fn no_message_cites_a_path_in_the_repository() {
         .into_iter()
         .map(|file| (python_code(&file), file));
     // clap takes its help from doc comments, so the generated reference stands in for them.
-    let printed = ["docs/reference/cli.md", "gateway/src/routes/openapi.json"].map(|file| {
+    let printed = ["docs/reference/cli.md", "gateway/src/api/openapi.json"].map(|file| {
         let text = fs::read_to_string(root.join(file)).expect("failed to read a reference");
         let lines = text
             .lines()
@@ -565,6 +585,34 @@ fn every_source_file_has_a_module_header() {
     assert!(
         missing.is_empty(),
         "files must start with a `//!` summary of at least 20 characters: {missing:#?}"
+    );
+}
+
+#[test]
+fn every_source_folder_reads_as_a_table_of_contents() {
+    // Test-only modules are not in the trees, so they do not count.
+    let mut folders: BTreeMap<&Path, BTreeSet<&Path>> = BTreeMap::new();
+    for module in all_modules() {
+        let file = module.file.as_path();
+        if is_benchmark(file) || is_under(file, &["tests"]) || file.ends_with("lib.rs") {
+            continue;
+        }
+        let entry = match file.parent() {
+            Some(folder) if file.ends_with("mod.rs") => folder,
+            _ => file,
+        };
+        let folder = entry.parent().expect("a source file is in a folder");
+        folders.entry(folder).or_default().insert(entry);
+    }
+
+    let crowded: BTreeMap<_, _> = folders
+        .iter()
+        .map(|(folder, entries)| (folder, entries.len()))
+        .filter(|(_, count)| *count > MAX_MODULES_PER_FOLDER)
+        .collect();
+    assert!(
+        crowded.is_empty(),
+        "group the modules of these folders, at most {MAX_MODULES_PER_FOLDER} in each: {crowded:#?}"
     );
 }
 

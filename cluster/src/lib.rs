@@ -12,7 +12,6 @@
 
 pub mod blobs;
 pub mod config;
-mod connector;
 pub mod control;
 pub mod discovery;
 mod error;

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use serde_json::{Value, json};
-use starling_actors::adapter_files::AdapterCache;
 use starling_actors::catalog::cache::CatalogCache;
 use starling_actors::reconciler::operator::{self, UpdateOptions, WeightUpdater};
 use starling_actors::reconciler::writer;
 use starling_actors::supervision_tree::Node;
+use starling_actors::worker::adapters::files::AdapterCache;
 use starling_cluster::mesh::Mesh;
 use starling_protocol::endpoints;
 use starling_sdk::{Endpoint, RpcError};

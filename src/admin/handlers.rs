@@ -12,15 +12,15 @@ use futures::{FutureExt, StreamExt};
 use itertools::{Either, Itertools};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use starling_actors::kv_cache_stats::{CacheTierStats, estimate_duplicate_share};
+use starling_actors::planner::launcher::command::LauncherCommand;
 use starling_actors::planner::status::ModelScalingStatus;
 use starling_actors::worker::admin_endpoints;
 use starling_actors::worker::admin_endpoints::WorkerCommand;
+use starling_actors::worker::kv_cache_stats::{CacheTierStats, estimate_duplicate_share};
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_ids::{ModelId, NodeId, WorkerId};
-use starling_planner::launcher::command::LauncherCommand;
 use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints::{
     OP_CACHE_SAMPLE, OP_CACHES, OP_CLEAR_QUARANTINE, OP_EXPLAIN, OP_PLAN, OP_QUARANTINE,

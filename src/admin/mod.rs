@@ -1,4 +1,6 @@
 //! The admin RPC API that every node serves for the CLI and the dashboard, and its client.
+//!
+//! The flags and the output of each admin command are in `cli::admin`.
 
 mod catalog_views;
 mod client;

@@ -8,8 +8,9 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use starling_actors::catalog::builder::worker_id;
-use starling_actors::kv_cache_stats::CacheTierStats;
+use starling_actors::catalog::snapshot::Catalog;
 use starling_actors::planner::status::ModelScalingStatus;
+use starling_actors::worker::kv_cache_stats::CacheTierStats;
 use starling_cluster::discovery::{
     Instance, InstanceKind, Lifecycle, NodeRecord, NodeState, NodeView, Routability, Snapshot,
 };
@@ -24,7 +25,6 @@ use starling_protocol::health::{ConfinedTenant, QuarantinedRequest, WorkerStats}
 use starling_protocol::phase::WorkerPhase;
 use starling_protocol::session::SessionRecord;
 use starling_protocol::status::{NodeStatus, WorkerStatus};
-use starling_router::catalog::Catalog;
 
 use super::status_fields::{node_fields, worker_fields};
 use starling_managed_engine::group;

@@ -1,5 +1,8 @@
 //! The command-line interface, with one module per subcommand.
 //!
+//! The commands that inspect or operate a running cluster are in `admin`, those that start or check
+//! a node in `node`, and those that use a model in `client`.
+//!
 //! Results (the `ready` line, tables, JSON, model output) go to standard output. Diagnostics go to
 //! standard error.
 #![expect(
@@ -7,46 +10,25 @@
     reason = "the CLI prints results to standard output"
 )]
 
-mod actors;
-mod adapters;
-mod admin_args;
-mod bench_replay;
-mod chat;
-mod check_gpus;
-mod client_config;
+mod admin;
+mod bench;
+mod client;
 mod completions;
-mod config;
-mod debug_panic;
-#[cfg(feature = "kubernetes")]
-mod disown_replicas;
-mod doctor;
-mod dry_run;
 mod error;
-mod explain;
-mod fault;
-mod fetch;
-mod gateway_client;
-mod gateway_tls;
 mod help;
-mod instances;
-mod join;
-mod keys;
-mod node_flags;
-mod nodes;
-mod plan;
-mod quarantine;
-mod requests;
-mod status;
+mod node;
 mod table;
-mod up;
-mod weights;
-mod workers;
-mod writer;
 
 use std::process::ExitCode;
 
+use admin::inspect::{actors, instances, nodes, plan, requests, status};
+use admin::operate::{adapters, debug, fault, keys, quarantine, weights, workers, writer};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
+use client::{chat, client_config, fetch};
 use error::CliError;
+#[cfg(feature = "kubernetes")]
+use node::disown_replicas;
+use node::{check_gpus, config, doctor, join, up};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -106,7 +88,7 @@ enum CliCommand {
     Chat(chat::ChatArgs),
     ClientConfig(client_config::ClientConfigArgs),
     Fetch(fetch::FetchArgs),
-    Bench(bench_replay::BenchArgs),
+    Bench(bench::BenchArgs),
     Completions(completions::CompletionsArgs),
     Config(config::ConfigArgs),
     Doctor(doctor::DoctorArgs),
@@ -114,7 +96,7 @@ enum CliCommand {
     Keys(keys::KeysArgs),
     Plan(plan::PlanArgs),
     #[command(hide = true)]
-    Debug(debug_panic::DebugArgs),
+    Debug(debug::DebugArgs),
     #[cfg(feature = "kubernetes")]
     #[command(hide = true)]
     DisownReplicas(disown_replicas::DisownReplicasArgs),
@@ -144,7 +126,7 @@ fn execute(cli: Cli) -> Result<(), CliError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         // Spares each rendering of a chat template the switch to a temporary stack.
-        .thread_stack_size(starling_gateway::preprocess::chat_template::STACK_BYTES + (1 << 20))
+        .thread_stack_size(starling_gateway::chat::render::chat_template::STACK_BYTES + (1 << 20))
         .build()
         .map_err(|error| CliError::Failed(format!("failed to start the async runtime: {error}")))?;
     let result = runtime.block_on(dispatch(cli.subcommand));

@@ -3,12 +3,12 @@
 use std::io;
 use std::path::PathBuf;
 
+use starling_actors::router::policy::PolicyError;
 use starling_backend_remote::{ServerKind, UnsupportedOption};
 use starling_engine::LoadError;
 use starling_engine::simulated::TimingError;
 use starling_hub::HubModel;
 use starling_kv_transport::{TransportKind, UcxStartError};
-use starling_router::policy::PolicyError;
 use thiserror::Error;
 
 use super::layers::SettingSource;

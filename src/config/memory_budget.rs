@@ -1,6 +1,6 @@
 //! Divides the memory of the machine or container among the tables that grow with the traffic.
 
-use starling_backend_remote::memory_limit;
+use starling_kv_connector::host_memory::memory_limit;
 use starling_gateway::Limits;
 
 /// The machine's memory for each request that a gateway admits. An eighth of it is request memory.

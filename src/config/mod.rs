@@ -5,7 +5,7 @@
 //! them. This is the only module that reads environment variables. Loading a configuration opens no
 //! sockets and creates no files.
 
-mod engine_command;
+pub(crate) mod engine;
 mod environment;
 mod error;
 mod hub;
@@ -14,9 +14,7 @@ mod memory_budget;
 mod options;
 mod parsers;
 mod planner;
-mod remote_engine;
 pub mod settings;
-pub(crate) mod simulated_timing;
 mod telemetry;
 mod values;
 mod worker_profiles;
@@ -25,13 +23,16 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-pub(crate) use engine_command::launch_options;
+pub(crate) use engine::command::launch_options;
 pub(crate) use environment::warn_of_unknown_variables;
 use error::require;
 pub use error::{ConfigError, ConfigFileError, TimingFileError};
 pub use layers::{MergedSettings, SettingSource, SettingValue};
 pub(crate) use memory_budget::MemoryBudget;
 pub use settings::{Key, Settings};
+pub use starling_actors::planner::kubernetes::{DeploymentTarget, WorkloadKind};
+pub use starling_actors::planner::launcher::{WorkerProfile, WorkerProfiles};
+use starling_actors::router::policy::PolicyConfig;
 use starling_actors::worker::config::EngineOptions;
 use starling_backend_remote::ServerOptions;
 use starling_engine::simulated::SimulatedModel;
@@ -41,9 +42,6 @@ use starling_gateway::TlsFiles;
 use starling_hub::HubOptions;
 pub use starling_hub::ModelSource;
 use starling_kv_transport::UcxConfig;
-pub use starling_planner::kubernetes::{DeploymentTarget, WorkloadKind};
-pub use starling_planner::launcher::{WorkerProfile, WorkerProfiles};
-use starling_router::policy::PolicyConfig;
 pub use telemetry::TraceEndpoint;
 pub use values::{EngineKind, HttpListener, LogFormat, NodeRoles, ServedNames};
 
@@ -133,7 +131,7 @@ impl Config {
             Some(_) => EngineKind::Auto,
             None => EngineKind::Embedded,
         });
-        let remote_engine = remote_engine::options(engine, &settings, merged)?;
+        let remote_engine = engine::remote::options(engine, &settings, merged)?;
         let workers = match remote_engine {
             _ if !roles.worker => 0,
             // Discovery replaces this with the number of data-parallel ranks.
@@ -184,7 +182,7 @@ impl Config {
         mut merged: MergedSettings,
         launch: &EngineLaunch,
     ) -> Result<Self, ConfigError> {
-        engine_command::add_launch_settings(&mut merged, &launch.plan().settings);
+        engine::command::add_launch_settings(&mut merged, &launch.plan().settings);
         let mut config = Self::from_layers(join, &merged)?;
         require(
             config.roles.worker,

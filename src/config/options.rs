@@ -1,13 +1,13 @@
 //! Converts settings to the options of the gateway, the router and the workers.
 
+use starling_actors::router::policy::{DynamoWeights, PolicyConfig, PolicyName};
+use starling_actors::router::scheduling::queue::QueueConfig;
+use starling_actors::router::sharding::partitioning::PartitionConfig;
+use starling_actors::router::workers::saturation_thresholds::AdmissionThresholds;
 use starling_actors::worker::config::EngineOptions;
-use starling_engine::stall::StallConfig;
+use starling_engine::interface::stall::StallConfig;
 use starling_gateway::{Limits, RequestLimits, TlsFiles};
 use starling_protocol::constraints::continues_across_weights;
-use starling_router::policy::{DynamoWeights, PolicyConfig, PolicyName};
-use starling_router::queue::QueueConfig;
-use starling_router::sharding::partitioning::PartitionConfig;
-use starling_router::workers::saturation_thresholds::AdmissionThresholds;
 
 use super::{ConfigError, MemoryBudget, SettingSource, Settings};
 
@@ -93,7 +93,7 @@ impl Settings {
             kv_events_disabled: !self.kv_events,
             prefix_cache_disabled: false,
             fault: self.fault.clone(),
-            timing: super::simulated_timing::load_timing(&self.timing)?,
+            timing: super::engine::simulated_timing::load_timing(&self.timing)?,
             allow_fault_injection: self.enable_debug_commands,
             adapters: self.adapters.clone(),
             aliases: (self.served_model_name.as_ref())

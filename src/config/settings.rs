@@ -16,28 +16,28 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use starling_actors::planner::kubernetes::DeploymentTarget;
 use starling_actors::planner::policy::PlannerMode;
 use starling_actors::planner::policy::load_predictor::PredictorKind;
-use starling_actors::shared_devices::SharedDevices;
+use starling_actors::router::policy::PolicyName;
+use starling_actors::router::scheduling::mechanisms::MechanismModes;
+use starling_actors::router::scheduling::queue::QueueOrder;
+use starling_actors::worker::shared_devices::SharedDevices;
 use starling_backend_cpu::KernelChoice;
 use starling_backend_remote::{
     BootstrapAddress, MAX_NATIVE_LEASE_SECS, MAX_NUM_SEQS, ServerUrl, ZmqEndpoint,
 };
 use starling_cluster::membership::Seeds;
 use starling_engine::simulated::faults::InjectedFault;
-use starling_gateway::postprocess::reasoning_parser::ReasoningFormat;
-use starling_gateway::postprocess::tool_parsers::ToolFormat;
+use starling_gateway::chat::parse::reasoning_parser::ReasoningFormat;
+use starling_gateway::chat::parse::tool_parsers::ToolFormat;
 use starling_gateway::{AllowedHost, AllowedOrigin, ParserChoice};
 use starling_hub::ModelSource;
 use starling_ids::suggest::similar;
 use starling_ids::{ModelId, NodeId};
 use starling_kv_transport::TransportKind;
-use starling_planner::kubernetes::DeploymentTarget;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::pass_through::ProcessingMode;
-use starling_router::mechanisms::MechanismModes;
-use starling_router::policy::PolicyName;
-use starling_router::queue::QueueOrder;
 
 use self::DefaultValue::{Fixed, Unset};
 use super::layers::{MergedSettings, parse_setting};

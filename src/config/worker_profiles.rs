@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use itertools::Itertools;
 use serde::Deserialize;
-use starling_actors::shared_devices::DEFAULT_MIN_STAY;
+use starling_actors::planner::launcher::{WorkerProfile, WorkerProfiles};
+use starling_actors::worker::shared_devices::DEFAULT_MIN_STAY;
 use starling_ids::NodeId;
-use starling_planner::launcher::{WorkerProfile, WorkerProfiles};
 
 use super::{ConfigError, ConfigFileError, Key, Settings, layers};
 

@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::finding::Finding;
 use crate::config::{Config, EngineKind, env_var};
-use crate::node::engine_discovery;
+use crate::node::model::engine_discovery;
 use starling_managed_engine::EngineLaunch;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -10,7 +10,8 @@ use starling_cluster::security::KeyRing;
 
 use super::finding::{Finding, format_size};
 use crate::config::Config;
-use crate::node::{api_keys_file, data_dir};
+use crate::node::data_dir;
+use crate::node::gateway::api_keys_file;
 
 /// Returns the cluster key if it exists and is usable.
 pub(super) fn check_data_dir_and_key(

@@ -1,10 +1,10 @@
 //! Checks the limits on open files, memory and shared memory.
 
-use starling_backend_remote::memory_limit;
+use starling_kv_connector::host_memory::memory_limit;
 
 use super::finding::{Finding, format_size};
 use crate::config::{Config, EngineKind, MemoryBudget};
-use crate::node::open_file_limit;
+use crate::node::process::open_file_limit;
 
 /// Engines pass tensors between their processes through `/dev/shm`. Containers default to 64 MiB.
 const MIN_SHARED_MEMORY: u64 = 1 << 30;

@@ -7,26 +7,14 @@
 //! the cluster can list a node whose engine is starting, and engine groups can form by gossip.
 //! Nothing serves until the node has [joined](join).
 
-pub(crate) mod api_keys_file;
-mod cluster_auth;
 pub mod data_dir;
-pub(crate) mod engine_discovery;
-pub(crate) mod gateway_backend;
-pub(crate) mod http_server;
+pub(crate) mod gateway;
 mod join;
-pub mod load_progress;
-pub mod logging;
-mod model_calls;
-pub(crate) mod model_loader;
-pub(crate) mod open_file_limit;
-pub mod prometheus;
-mod readiness;
-mod response_table;
-pub mod shutdown_signals;
+pub(crate) mod model;
+pub(crate) mod process;
 mod startup_server;
 pub mod startup_summary;
-pub(crate) mod systemd;
-pub(crate) mod trace_export;
+pub(crate) mod telemetry;
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
@@ -34,26 +22,34 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use api_keys_file::ApiKeysError;
 use data_dir::{DataDir, DataDirError, NodeFile};
-pub use engine_discovery::EngineSetupError;
 use futures::future::{OptionFuture, try_join};
-use gateway_backend::ClusterBackend;
-use http_server::{HttpServer, HttpSettings};
+use gateway::api_keys_file::ApiKeysError;
+use gateway::backend::ClusterBackend;
+use gateway::http_server::{HttpServer, HttpSettings};
+use gateway::readiness::ReadinessProbe;
+use gateway::response_table::OpenTable;
+use gateway::{api_keys_file, cluster_auth, response_table};
 use join::Join;
 pub use join::KeyRejected;
 use metrics_exporter_prometheus::PrometheusHandle;
-use readiness::ReadinessProbe;
-use response_table::OpenTable;
-use shutdown_signals::{ShutdownSignal, ShutdownSignals};
-use starling_actors::adapter_files::AdapterCache;
+pub use model::engine_discovery::EngineSetupError;
+pub use model::load_progress;
+pub use process::shutdown_signals;
+use process::shutdown_signals::{ShutdownSignal, ShutdownSignals};
+use process::{open_file_limit, systemd};
 use starling_actors::node_status::update_node_status;
 use starling_actors::planner::PlannerOptions;
-use starling_actors::shared_devices::DeviceLock;
+pub use starling_actors::planner::kubernetes::KubernetesError;
+#[cfg(feature = "kubernetes")]
+pub use starling_actors::planner::kubernetes::{DisownError, disown_replicas};
+use starling_actors::planner::launcher::{Launcher, ParentNode, ProfileScaler};
 use starling_actors::supervision_tree;
 use starling_actors::supervision_tree::NodeOptions;
+use starling_actors::worker::adapters::files::AdapterCache;
 use starling_actors::worker::config::WorkerConfig;
 use starling_actors::worker::context::WorkerContext;
+use starling_actors::worker::shared_devices::DeviceLock;
 use starling_backend_python::PythonOptions;
 use starling_cluster::config::{ClusterConfig, LinkTimeouts};
 use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
@@ -63,20 +59,17 @@ use starling_cluster::mesh::{ClusterError, FatalError};
 use starling_cluster::security::{KeyFileError, KeyRing};
 use starling_cluster::supervision::{RestartPolicy, SupervisorError, supervised_task};
 use starling_engine::{LoadError, LoadedModel};
-use starling_gateway::preprocess::chat_template::ChatTemplate;
-use starling_gateway::responses::store::ResponseTable;
+use starling_gateway::chat::render::chat_template::ChatTemplate;
 use starling_gateway::{GatewayConfig, GatewayError, Limits};
 use starling_hub::{Hub, HubError};
 use starling_kv::offload::{DiskOptions, OffloadOptions, create_private_dir};
 use starling_kv_transport::TransportPreference;
-pub use starling_planner::kubernetes::KubernetesError;
-#[cfg(feature = "kubernetes")]
-pub use starling_planner::kubernetes::{DisownError, disown_replicas};
-use starling_planner::launcher::{Launcher, ParentNode, ProfileScaler};
 use starling_response_store::ResponseStore;
+use starling_response_store::ResponseTable;
 use starling_sdk::{Mesh, ModelCall, SpawnError, StateStore, StoreError};
 use startup_server::StartupServer;
 use startup_summary::{ExampleRequest, StartupSummary, display_absolute, worker_flags};
+pub use telemetry::{logging, prometheus};
 use thiserror::Error;
 use tokio::sync::watch;
 
@@ -109,7 +102,7 @@ pub enum StartError {
     #[error(
         "model: {0}; pass --chat-template FILE with a working template, or --processing engine to let a remote engine render it"
     )]
-    ChatTemplate(starling_gateway::preprocess::PromptError),
+    ChatTemplate(starling_gateway::chat::render::PromptError),
     /// The model download failed.
     #[error("model: {0}")]
     Hub(#[from] HubError),
@@ -585,7 +578,8 @@ async fn planner_options(config: &Config, mesh: &Mesh) -> Result<PlannerOptions,
 
     #[cfg(feature = "kubernetes")]
     if config.roles.router && !config.planner_deployments.is_empty() {
-        let scaler = starling_planner::kubernetes::create_scaler(mesh, &config.planner_deployments);
+        let scaler =
+            starling_actors::planner::kubernetes::create_scaler(mesh, &config.planner_deployments);
         options.scaler = Some(scaler.await?);
     }
 
@@ -645,7 +639,7 @@ async fn load_model(
     if let Some(bootstrap) = server.and_then(|it| it.native_disagg.as_mut()?.bootstrap.as_mut()) {
         bootstrap.resolve(mesh.address().ip());
     }
-    Box::pin(model_loader::load(config, &data_dir.dir)).await
+    Box::pin(model::loader::load(config, &data_dir.dir)).await
 }
 
 async fn wait_for_change(engine_change: watch::Sender<Option<String>>) -> String {
@@ -882,7 +876,7 @@ async fn start_http(
         keys_file: config.api_keys_file.clone(),
         backend,
         render_metrics: Arc::new(move || metrics.render()),
-        response_storage: responses.as_ref().map(|store| store.storage.clone()),
+        response_storage: responses.as_ref().map(|store| starling_gateway::ResponseStorage::new(store.logs.clone(), store.table())),
         mesh: mesh.clone(),
     };
     let server = timed_step("http", HttpServer::start(&supervisor, settings)).await?;

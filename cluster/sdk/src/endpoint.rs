@@ -17,17 +17,17 @@ use starling_cluster::supervision::{ActorUnavailable, Handle};
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_ids::{EndpointName, NameError};
 
+use crate::call::typed_stream::{Receiver, Sender};
 use crate::client::Client;
 use crate::client::balancer::LoadBalancer;
+use crate::client::middleware::Service;
 use crate::discovery::instances::{self, InstanceView};
 use crate::discovery::watch::InstanceWatch;
-use crate::middleware::Service;
 use crate::server::concurrency_limit::ConcurrencyLimiter;
 use crate::server::drain::DrainState;
 use crate::server::duplex::IncomingDuplex;
 use crate::server::handlers::{self, HandlerFn};
 use crate::server::registration::{ServeError, ServedEndpoint};
-use crate::typed_stream::{Receiver, Sender};
 
 pub(crate) const DEFAULT_MAX_IN_FLIGHT: usize = 4_096;
 

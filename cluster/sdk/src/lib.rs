@@ -25,9 +25,8 @@
 #![forbid(unsafe_code)]
 
 mod actor;
-mod call_context;
+mod call;
 mod client;
-mod codec;
 mod config;
 mod discovery;
 #[cfg(feature = "durable")]
@@ -37,11 +36,9 @@ mod error;
 mod keyed;
 mod launcher;
 mod mesh;
-mod middleware;
 mod model;
 mod process_group;
 mod server;
-mod typed_stream;
 
 #[cfg(test)]
 mod tests;
@@ -54,8 +51,10 @@ pub use actor::outbox::SendError;
 pub use actor::reminders::Timer;
 pub use actor::remote::{Lifetime, RemoteActor, SpawnOptions};
 pub use actor::spawn_protocol::SpawnError;
-pub use call_context::{CallInfo, current_call};
+pub use call::context::{CallInfo, current_call};
+pub use call::typed_stream::{Receiver, Sender};
 pub use client::Client;
+pub use client::middleware::{InnerService, Operator, Pipeline, Service, ServiceFn, service_fn};
 pub use client::picker::{Candidate, Picker};
 pub use client::response_stream::{Duplex, ResponseStream};
 pub use config::JoinConfig;
@@ -72,7 +71,6 @@ pub use launcher::{
     LaunchedWorker, LauncherRequest, LauncherStatus, ProfileStatus, WorkerLauncher, WorkerState,
 };
 pub use mesh::Mesh;
-pub use middleware::{InnerService, Operator, Pipeline, Service, ServiceFn, service_fn};
 pub use model::protocol::{ModelApi, ModelCall};
 pub use model::types::{Choice, Completion, FunctionCall, Message, TokenLogprob, ToolCall, Usage};
 pub use model::{ModelClient, ModelRequest};
@@ -98,5 +96,4 @@ pub use starling_ids::{
     AttemptId, EndpointName, Incarnation, LabelSelector, ModelId, NameError, NodeId, RequestId,
     SelectorError, WorkerId,
 };
-pub use typed_stream::{Receiver, Sender};
 pub use {bytes, futures, ractor};

@@ -22,7 +22,7 @@ use crate::actor::registry::SdkRegistry;
 use crate::actor::remote::{Lifetime, RemoteActor, SpawnOptions};
 use crate::actor::spawn::{SpawnParams, install, spawn_named};
 use crate::actor::spawn_protocol::{OP_SPAWN, SpawnError, SpawnRequest, actor_endpoint};
-use crate::codec::{decode_request, encode_reply};
+use crate::call::codec::{decode_request, encode_reply};
 use crate::discovery::initial_sync::InitialSync;
 use crate::discovery::instances::{self, InstanceView, RESERVED_NAMESPACE};
 use crate::discovery::watch::InstanceWatch;

@@ -26,8 +26,8 @@ use thiserror::Error;
 use tokio::sync::{OnceCell, Semaphore};
 
 use self::store::BlobStore;
-use crate::connector::Connector;
 pub use crate::record::BlobDigest;
+use crate::transport::connector::Connector;
 
 /// Maximum size of one blob.
 pub const MAX_BLOB_BYTES: usize = 64 << 20;

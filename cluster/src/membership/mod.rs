@@ -17,18 +17,12 @@
 //! incarnation* counts refuted suspicions.
 
 mod actor;
-mod advertise;
-pub mod boot_counter;
-mod broadcast_queue;
 mod driver;
-mod foca_runtime;
 mod gossip_thread;
 mod identity;
+mod join;
 mod member_index;
 mod message;
-mod name_claim;
-mod record_broadcast;
-mod seeds;
 mod socket;
 mod tcp_probe;
 mod tcp_tasks;
@@ -38,15 +32,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use actor::{MembershipArgs, MembershipHandle, MembershipListener, membership_child};
-pub use advertise::{AdvertiseError, choose as advertise};
 pub use driver::{
     MAX_PUSH_PULL_BYTES, MemberView, NameConflict, Peer, SwimDriver, SwimEffect, TCP_PROBE_TIMEOUT,
     TcpProbeKind, TcpProbeResult,
 };
 pub use identity::{Identity, address_hash};
+pub use join::advertise::{AdvertiseError, choose as advertise};
+pub use join::boot_counter;
+pub use join::name_claim::{NameClaim, NameClaimError, claim};
+pub use join::seeds::{DnsResolver, Seed, SeedError, Seeds};
 pub use message::RecordBroadcast;
-pub use name_claim::{NameClaim, NameClaimError, claim};
-pub use seeds::{DnsResolver, Seed, SeedError, Seeds};
 pub use socket::bind_pair;
 use starling_ids::NodeId;
 pub use tcp_probe::{ConnectionPinger, TcpProber, new_tcp_prober, session_pinger};

@@ -33,16 +33,17 @@ use self::extension::Extensions;
 pub use self::extension::{Extension, WeakMesh};
 use crate::blobs::Blobs;
 use crate::config::{ClusterConfig, ConfigError};
-use crate::connector::Connector;
 use crate::control::{OpHandler, SessionsHandle};
 use crate::discovery::{DirectoryHandle, NodeRecord, PublishError, Snapshot};
 use crate::key_rotation::{IncompatibleSeed, KeyRotator, catch_up};
+use crate::membership::join::advertise;
 use crate::membership::{
-    AdvertiseError, MembershipHandle, MembershipView, NameClaim, NameClaimError, Seeds, advertise,
-    bind_pair, claim,
+    AdvertiseError, MembershipHandle, MembershipView, NameClaim, NameClaimError, Seeds, bind_pair,
+    claim,
 };
 use crate::security::{ClusterTls, KeyFileError, LiveKeyRing, TlsError};
 use crate::supervision::{ActorRegistry, RestartPolicy, SupervisorError, SupervisorHandle};
+use crate::transport::connector::Connector;
 use crate::transport::stream::{Context, Endpoints, OpenedStream, RpcError, StreamError};
 
 /// Cluster name used in gossip authentication. It is constant because the key already separates

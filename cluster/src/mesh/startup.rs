@@ -11,7 +11,6 @@ use super::extension::Extensions;
 use super::{CLUSTER_NAME, ClusterError, Inner, Mesh};
 use crate::blobs::{BLOB_ENDPOINT, BlobCache, BlobHandler, Blobs};
 use crate::config::ClusterConfig;
-use crate::connector::Connector;
 use crate::control::{
     ControlCaller, OpRegistry, SessionDialer, SessionStream, SessionsHandle, control_child,
     sessions_child,
@@ -27,6 +26,7 @@ use crate::security::{Alpn, ClusterTls};
 use crate::supervision::{
     ChildSpec, Handle, PassiveActor, SupervisorHandle, TaskOwner, TaskSpawner, permanent_child,
 };
+use crate::transport::connector::Connector;
 use crate::transport::link::{CONTROL_ENDPOINT, ControlEndpoint, LinkLayer, LinkLayerArgs};
 use crate::transport::stream::Endpoints;
 use crate::transport::stream::upload::{UPLOAD_ENDPOINT, UploadHandler};

@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use itertools::Itertools;
 use serde::{Deserialize, Serialize};
+use starling_actors::catalog::snapshot::Catalog;
 use starling_cluster::discovery::{InstanceKind, Snapshot};
 use starling_ids::{ModelId, NodeId};
 use starling_protocol::health::{ConfinedTenant, QuarantinedRequest};
 use starling_protocol::status::NodeStatus;
 use starling_protocol::weights::UpdateStage;
-use starling_router::catalog::Catalog;
 
 use self::capabilities::{Capability, Pool};
 use super::responses::{AdapterRow, NodeFailure, WorkerRow, node_rows};

@@ -3,12 +3,12 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use starling_actors::catalog::snapshot::Catalog;
 use starling_actors::reconciler::writer;
 use starling_cluster::discovery::{InstanceKind, Lifecycle, NodeRecord, Snapshot};
 use starling_protocol::health::{ConfinedTenant, QuarantinedRequest};
 use starling_protocol::status::NodeStatus;
 use starling_protocol::weights::is_same_base;
-use starling_router::catalog::Catalog;
 
 use super::{
     ClusterHealth, MISSING_KEY_FILE, ModelState, ModelStatus, StatusInputs, StatusProblem,

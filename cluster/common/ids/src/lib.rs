@@ -20,3 +20,8 @@ pub use model::ModelId;
 pub use name::NameError;
 pub use node::{Incarnation, NodeId, WorkerId};
 pub use request::{AttemptId, RequestId};
+
+/// Identifies a sequence within one engine. The caller assigns IDs and must not reuse them.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct SequenceId(pub u64);
+

@@ -7,7 +7,7 @@ use tokio::sync::Notify;
 
 use super::persistence::Persistence;
 use super::reminders::{Reminder, Reminders};
-use crate::call_context::CallInfo;
+use crate::call::context::CallInfo;
 
 /// What a checkpoint must know of the running method.
 #[derive(Default)]

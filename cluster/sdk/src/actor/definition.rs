@@ -18,8 +18,8 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::checkpoint::Checkpoints;
 use super::reminders::{Reminder, Reminders, Timer};
-use crate::call_context::current_call;
-use crate::codec::encode_reply;
+use crate::call::codec::encode_reply;
+use crate::call::context::current_call;
 use crate::model::ModelClient;
 
 pub(crate) const MAX_TIMERS: usize = 1_024;

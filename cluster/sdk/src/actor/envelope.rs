@@ -10,7 +10,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::definition::{Actor, ActorContext, Replies};
-use crate::call_context::{CallInfo, current_call};
+use crate::call::context::{CallInfo, current_call};
 
 pub(crate) const MAILBOX_CAPACITY: usize = 1_024;
 /// Emitted replies that may wait for the caller.

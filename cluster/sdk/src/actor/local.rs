@@ -19,7 +19,7 @@ use super::lifecycle::{ActorStatus, StopReason};
 use super::link_owners::{ActorIdentity, with_actor_identity};
 use crate::actor::monitor::Monitor;
 use crate::actor::registry::SdkRegistry;
-use crate::call_context::{CallInfo, current_call};
+use crate::call::context::{CallInfo, current_call};
 
 /// Timeout of [`ActorHandle::call`] outside a handler.
 const CALL_TIMEOUT: Duration = Duration::from_secs(60);

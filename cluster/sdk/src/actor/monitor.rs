@@ -24,7 +24,7 @@ use tokio::sync::watch;
 
 use super::lifecycle::{ActorStatus, StopReason};
 use crate::actor::registry::SdkRegistry;
-use crate::codec::{decode, decode_request, encode_reply};
+use crate::call::codec::{decode, decode_request, encode_reply};
 use crate::discovery::instances::node_incarnation;
 
 const MONITOR_ENDPOINT: &str = "starling/sdk/monitor";

@@ -15,10 +15,10 @@ use super::spawn_protocol::{OP_STOP, STREAM_MARKER, actor_endpoint};
 use crate::actor::definition::Actor;
 use crate::actor::monitor::Monitor;
 use crate::actor::outbox::{Outbox, SendError};
+use crate::call::codec::{decode_request, encode, encode_reply};
 use crate::client::Client;
 use crate::client::balancer::LoadBalancer;
 use crate::client::response_stream::ResponseStream;
-use crate::codec::{decode_request, encode, encode_reply};
 use crate::discovery::instances::{InstanceId, node_incarnation};
 use crate::error::CallError;
 

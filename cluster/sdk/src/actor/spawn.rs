@@ -23,7 +23,7 @@ use crate::actor::definition::Actor;
 use crate::actor::local::{ActorConstructor, ActorHandle, ActorHost, HostArgs, Mailbox};
 use crate::actor::registry::{ActorEntry, SdkRegistry};
 use crate::actor::{monitor, outbox};
-use crate::codec::{decode_request, encode_reply};
+use crate::call::codec::{decode_request, encode_reply};
 use crate::server::concurrency_limit::ConcurrencyLimiter;
 use crate::server::drain::DrainState;
 use crate::server::handlers::{self, AdmittedRequest, HandlerFn};

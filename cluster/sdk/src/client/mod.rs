@@ -5,6 +5,7 @@
 //! never retried. Requests that may have executed are retried only if marked idempotent.
 
 pub(crate) mod balancer;
+pub(crate) mod middleware;
 pub(crate) mod picker;
 pub(crate) mod response_stream;
 
@@ -22,14 +23,14 @@ use starling_ids::{AttemptId, EndpointName, NodeId};
 use starling_metrics::Metric;
 use tokio::time::Instant;
 
-use crate::call_context::outgoing_context;
+use crate::call::codec::{decode, encode};
+use crate::call::context::outgoing_context;
+use crate::call::typed_stream::{Receiver, Sender};
 use crate::client::balancer::{InFlight, LoadBalancer};
 use crate::client::picker::{Candidate, Picker, filter_callable};
 use crate::client::response_stream::{Duplex, ResponseStream, from_frames};
-use crate::codec::{decode, encode};
 use crate::discovery::instances::{self, InstanceId, InstanceView};
 use crate::error::{CallError, DirectoryError, RequestError};
-use crate::typed_stream::{Receiver, Sender};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
 const DEFAULT_MAX_ATTEMPTS: u32 = 3;

@@ -10,11 +10,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_cluster::transport::stream::StreamRx;
 
+use crate::call::codec::decode;
+use crate::call::typed_stream::{Receiver, Sender};
 use crate::client::balancer::InFlight;
-use crate::codec::decode;
 use crate::discovery::instances::InstanceId;
 use crate::error::{CallError, RequestError};
-use crate::typed_stream::{Receiver, Sender};
 
 /// A [`Stream`] of responses that ends after the first error. Dropping it cancels the call.
 #[derive(derive_more::Debug)]

@@ -15,7 +15,7 @@ use super::record::{EntryStatus, IndexEntry, Record};
 use super::store::{StateStore, state_path};
 use super::versioned::{StoreError, Version};
 use crate::actor::definition::unix_time;
-use crate::codec::{decode, encode_reply};
+use crate::call::codec::{decode, encode_reply};
 use crate::keyed::persistence::{KeyFilter, REMINDER_HORIZON};
 use crate::keyed::protocol::ActorInfo;
 

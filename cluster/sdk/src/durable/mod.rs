@@ -29,7 +29,7 @@ pub use versioned::StoreError;
 
 use crate::actor::definition::Actor;
 use crate::actor::persistence::Persistence;
-use crate::codec::decode;
+use crate::call::codec::decode;
 use crate::keyed::host::HostBuilder;
 use crate::keyed::persistence::{KeyFilter, KindStorage};
 use crate::keyed::protocol::ActorInfo;

@@ -149,7 +149,7 @@ mod tests {
 
     use super::*;
     use crate::actor::reminders::{Reminder, Timer};
-    use crate::codec::encode;
+    use crate::call::codec::encode;
 
     const NOW: Duration = Duration::from_secs(1_000);
 

@@ -14,7 +14,7 @@ use super::{Durable, OlderState, decode_state};
 use crate::actor::definition::unix_time;
 use crate::actor::persistence::{Operation, Persistence};
 use crate::actor::reminders::Reminders;
-use crate::codec::encode_reply;
+use crate::call::codec::encode_reply;
 
 enum LastWrite {
     Finished,

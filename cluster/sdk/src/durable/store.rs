@@ -23,7 +23,7 @@ use super::directory::Directory;
 use super::index::{BucketIndex, ReminderIndex, SortedIndex};
 use super::record::IndexEntry;
 use super::versioned::{StoreError, StoreStream, Version, VersionedStore};
-use crate::codec::decode;
+use crate::call::codec::decode;
 
 const FORMAT: u8 = 2;
 /// Keeps out the releases that would not find a directory's reminders.

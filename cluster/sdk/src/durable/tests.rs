@@ -15,7 +15,7 @@ use super::store::state_path;
 use super::*;
 use crate::actor::definition::{ActorContext, unix_time};
 use crate::actor::reminders::{Reminder, Reminders, Timer};
-use crate::codec::encode_reply;
+use crate::call::codec::encode_reply;
 
 const KIND: &str = "account";
 const KEY: &str = "k";

@@ -20,8 +20,8 @@ use crate::actor::checkpoint::{Checkpoints, Delivery, Phase};
 use crate::actor::definition::{Actor, ActorContext, Durability, MAX_TIMERS, unix_time};
 use crate::actor::envelope::Envelope;
 use crate::actor::reminders::Reminder;
-use crate::call_context::{CallInfo, outgoing_context};
-use crate::codec::decode_request;
+use crate::call::codec::decode_request;
+use crate::call::context::{CallInfo, outgoing_context};
 
 /// Why an activation ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

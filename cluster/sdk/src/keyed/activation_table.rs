@@ -28,7 +28,7 @@ use super::read_only;
 use super::status::KeyStatus;
 use crate::actor::definition::{Actor, ActorContext, ActorSender, Replies};
 use crate::actor::envelope::{Envelope, MAILBOX_CAPACITY, mailbox_full};
-use crate::call_context::current_call;
+use crate::call::context::current_call;
 use crate::server::concurrency_limit::{ConcurrencyLimiter, RequestPermit};
 use crate::server::drain::DrainState;
 

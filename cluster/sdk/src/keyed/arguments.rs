@@ -8,7 +8,7 @@ use std::fmt;
 use bytes::Bytes;
 use serde::ser::{Impossible, Serialize, Serializer};
 
-use crate::codec::encode;
+use crate::call::codec::encode;
 use crate::error::RequestError;
 
 pub(super) fn encode_call<T: Serialize>(request: &T) -> Result<Bytes, RequestError> {
@@ -110,7 +110,7 @@ impl Serializer for VariantProbe<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec::decode;
+    use crate::call::codec::decode;
 
     #[test]
     fn fields_of_a_variant_differ_from_one_collection() {

@@ -17,10 +17,10 @@ use super::placement::PlacementCache;
 use super::protocol::{CallMode, KeyedRequest, KindEndpoints, check_key, is_not_owner};
 use super::status::caller_name;
 use crate::actor::definition::Actor;
+use crate::call::codec::encode;
 use crate::client::Client;
 use crate::client::balancer::LoadBalancer;
 use crate::client::response_stream::ResponseStream;
-use crate::codec::encode;
 use crate::error::{CallError, DirectoryError, RequestError};
 
 /// Long enough for a handler that calls a model.

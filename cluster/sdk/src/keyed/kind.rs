@@ -16,7 +16,7 @@ use tracing::Span;
 use super::persistence::KindStorage;
 use crate::actor::definition::Actor;
 use crate::actor::envelope::{Responder, Turn, TurnResult};
-use crate::call_context::{CallInfo, outgoing_context};
+use crate::call::context::{CallInfo, outgoing_context};
 
 pub(crate) type Constructor<A> = dyn Fn(&str) -> A + Send + Sync;
 

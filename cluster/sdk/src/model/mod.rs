@@ -16,11 +16,11 @@ use starling_cluster::mesh::{Extension, Mesh};
 use starling_cluster::transport::stream::Context;
 use types::{Completion, Message};
 
+use crate::call::codec::encode;
 use crate::client::Client;
 use crate::client::balancer::LoadBalancer;
 use crate::client::picker::Picker;
 use crate::client::response_stream::ResponseStream;
-use crate::codec::encode;
 use crate::error::{CallError, DirectoryError, RequestError};
 
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(600);

@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use starling_cluster::transport::stream::{Acceptor, RpcError, StreamTx};
 use tokio::sync::oneshot;
 
-use crate::typed_stream::{Receiver, Sender};
+use crate::call::typed_stream::{Receiver, Sender};
 
 /// A bidirectional call that has not been accepted yet. The handler rejects it by returning an
 /// error.

@@ -22,8 +22,8 @@ use starling_metrics::Metric;
 use tokio::time::{Instant, timeout_at};
 
 use super::concurrency_limit::{ConcurrencyLimiter, RequestPermit};
-use crate::call_context::CallInfo;
-use crate::codec::{decode_request, encode_reply};
+use crate::call::codec::{decode_request, encode_reply};
+use crate::call::context::CallInfo;
 use crate::server::duplex::IncomingDuplex;
 
 const INLINE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -13,14 +13,17 @@
 //! - Pause detection, so that a node that was frozen does not suspect healthy peers.
 
 mod announce;
+mod broadcast_queue;
 mod confirm_down;
 mod effects;
 mod failure_detector;
+mod foca_runtime;
 mod local_health;
 mod member_updates;
 mod name_conflicts;
 mod probe;
 mod push_pull;
+mod record_broadcast;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
@@ -42,14 +45,14 @@ use starling_ids::{Incarnation, NodeId};
 
 use self::announce::Announcer;
 use self::probe::Probe;
-use super::foca_runtime::Outbox;
 use super::identity::{NameKey, address_hash};
 use super::member_index::MemberIndex;
 use super::message::{ControlMessage, GossipPayload, RecordBroadcast};
-use super::record_broadcast::RecordBroadcastHandler;
 use super::{Identity, message, tuning};
 use crate::record::RecordDelta;
 use crate::security::DropReason;
+use foca_runtime::Outbox;
+use record_broadcast::RecordBroadcastHandler;
 
 const MAX_TICK_INTERVAL: Duration = Duration::from_millis(100);
 /// A gap between ticks this long means that the process was paused. Acks may have been lost

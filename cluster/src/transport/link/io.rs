@@ -15,10 +15,10 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 
 use super::keepalive::{Keepalive, KeepaliveAction};
+use super::mux::write_queue::WriteBatch;
 use super::mux::{LinkExit, Mux};
 use super::timeouts::LinkTimeouts;
 use super::write_batching::WriteBatcher;
-use super::write_queue::WriteBatch;
 use crate::security::Connection;
 use crate::transport::wire::{CloseReason, Decoder, Frame};
 

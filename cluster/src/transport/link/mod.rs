@@ -13,11 +13,8 @@ mod layer;
 mod listener;
 mod mux;
 mod pool;
-mod stream_adapter;
-mod stream_table;
 pub(crate) mod timeouts;
 mod write_batching;
-mod write_queue;
 
 #[cfg(test)]
 mod tests;

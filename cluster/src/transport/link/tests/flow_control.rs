@@ -13,9 +13,9 @@ use crate::error::{RpcError, RpcErrorKind, StreamError};
 use crate::limits;
 use crate::limits::STREAM_WINDOW_BYTES;
 use crate::supervision::TaskSpawner;
+use crate::transport::link::mux::write_queue::WriteBatch;
 use crate::transport::link::mux::{LinkExit, Mux};
 use crate::transport::link::timeouts::LinkTimeouts;
-use crate::transport::link::write_queue::WriteBatch;
 use crate::transport::stream::{Context, Endpoints};
 use crate::transport::wire::{CloseReason, Decoder, Frame, Hello, PeerKind, StreamId, encode};
 

@@ -18,8 +18,8 @@ use crate::error::{RpcError, StreamError};
 use crate::limits;
 use crate::limits::STREAM_WINDOW_FRAMES;
 use crate::supervision::{TaskOwner, TaskSpawner};
+use crate::transport::link::mux::write_queue::WriteBatch;
 use crate::transport::link::mux::{LinkExit, Mux, OpenError};
-use crate::transport::link::write_queue::WriteBatch;
 use crate::transport::stream::{
     Context, Endpoints, IncomingStream, OpenedStream, StreamHandler, StreamRx, StreamTx,
     TrySendError,

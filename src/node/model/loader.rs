@@ -1,0 +1,250 @@
+//! Downloads the configured model if necessary and loads it for the selected engine.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use starling_backend_cpu::{CpuOptions, EmbeddedModel};
+use starling_backend_remote::{RemoteModel, ServerMetadata, ServerOptions};
+use starling_engine::model_files::ModelOverrides;
+use starling_engine::simulated::SimulatedModel;
+use starling_engine::{IdentityOptions, LoadError, LoadedModel, ModelOptions, ProgressUpdate};
+use starling_gateway::chat::render::chat_template::ChatTemplate;
+use starling_hub::{DownloadScope, Hub};
+use starling_platform::thread::spawn_blocking;
+use starling_protocol::constraints::REVISION_LABEL;
+use starling_protocol::pass_through::ProcessingMode;
+
+use super::engine_discovery::{self, EngineSetupError};
+use super::load_progress::LoadProgress;
+use crate::config::{Config, EngineKind, ModelSource};
+use crate::node::StartError;
+
+/// Returns the model's local path, downloading it if necessary. Only the embedded engine downloads
+/// weights.
+pub(crate) async fn resolve_path(
+    config: &Config,
+    progress: &mut LoadProgress,
+) -> Result<Option<PathBuf>, StartError> {
+    let (model, options) = match (&config.model, &config.hub) {
+        (Some(ModelSource::Path(path)), _) => return Ok(Some(path.clone())),
+        (Some(ModelSource::Hub(model)), Some(options)) => (model, options),
+        _ => return Ok(None),
+    };
+
+    let hub = Hub::new(options.clone());
+    let mut on_progress = |fraction| {
+        progress.report(&ProgressUpdate {
+            stage: "fetching",
+            fraction,
+        })
+    };
+    let metadata_dir = hub
+        .snapshot_download(model, DownloadScope::Metadata, &mut on_progress)
+        .await?;
+    if config.engine != EngineKind::Embedded {
+        return Ok(Some(metadata_dir));
+    }
+
+    // Reject an unsupported model before downloading its weights.
+    starling_backend_cpu::check_supported(&metadata_dir)?;
+
+    // Resolving the branch again could give another commit, or a second timeout.
+    let pinned = model.at_snapshot(&metadata_dir);
+    let download = hub.snapshot_download(&pinned, DownloadScope::Full, &mut on_progress);
+    Ok(Some(download.await?))
+}
+
+/// Collects the settings that replace parts of the model, downloading `--tokenizer` if necessary.
+async fn resolve_overrides(
+    config: &Config,
+    reported: Option<&ServerMetadata>,
+) -> Result<ModelOverrides, StartError> {
+    let tokenizer = match (&config.tokenizer, &config.hub) {
+        (Some(ModelSource::Path(path)), _) => Some(path.clone()),
+        (Some(ModelSource::Hub(repo)), Some(options)) => {
+            let hub = Hub::new(options.clone());
+            Some(
+                hub.snapshot_download(repo, DownloadScope::Metadata, &mut |_| {})
+                    .await?,
+            )
+        }
+        _ => None,
+    };
+
+    let [tool_parser, reasoning_parser] = find_engine_parsers(config, reported).unwrap_or_default();
+    Ok(ModelOverrides {
+        tokenizer,
+        chat_template: config.chat_template.clone(),
+        max_model_len: config.max_model_len,
+        tool_parser: config
+            .tool_call_parser
+            .or_named(tool_parser)
+            .explicit_name(),
+        reasoning_parser: config
+            .reasoning_parser
+            .or_named(reasoning_parser)
+            .explicit_name(),
+    })
+}
+
+/// Names the tool call and reasoning parsers of an engine whose output only the gateway can parse.
+fn find_engine_parsers(
+    config: &Config,
+    reported: Option<&ServerMetadata>,
+) -> Option<[Option<String>; 2]> {
+    let renderer = reported?.renderer.clone()?;
+    let command = &config.remote_engine.as_ref()?.launch_settings;
+    let given = |name: &str| command[name].as_str().map(str::to_owned);
+    Some([
+        given("tool_call_parser").or(renderer.tool_parser),
+        given("reasoning_parser").or(renderer.reasoning_parser),
+    ])
+}
+
+pub(crate) fn display_name(config: &Config) -> String {
+    let name = match &config.model {
+        Some(ModelSource::Hub(model)) => Some(model.to_string()),
+        Some(ModelSource::Path(path)) => path.file_name().map(|name| name.display().to_string()),
+        None => None,
+    };
+    name.unwrap_or_else(|| config.engine.name().to_owned())
+}
+
+/// Loads the model, after waiting for a remote engine and completing `config` from its metadata.
+/// Returns `None` if this node runs no workers.
+pub(crate) async fn load(
+    config: &mut Config,
+    data_dir: &Path,
+) -> Result<Option<Arc<dyn LoadedModel>>, StartError> {
+    if !config.roles.worker {
+        if config.tokenizer.is_some()
+            || config.chat_template.is_some()
+            || config.max_model_len.is_some()
+        {
+            tracing::warn!(
+                "--tokenizer, --chat-template and --max-model-len have no effect on a node without workers; set them on the model's workers"
+            );
+        }
+        return Ok(None);
+    }
+
+    let is_model_detected = config.remote_engine.is_some() && config.model.is_none();
+    let reported = engine_discovery::discover(config).await?;
+
+    let mut result = load_files(config, reported.clone(), data_dir).await;
+    if let Err(error) = &result
+        && may_do_without_files(config, error)
+        && engine_discovery::fall_back_to_engine(config, error)
+    {
+        config.model = None;
+        result = load_files(config, reported, data_dir).await;
+    }
+
+    let ask_for_model = |error| StartError::Discovery(EngineSetupError::Tokenizer(error));
+
+    match result {
+        Err(error @ StartError::Model(LoadError::Options(_) | LoadError::Connection(_))) => {
+            Err(error)
+        }
+        Err(StartError::Model(error)) if is_model_detected => Err(ask_for_model(error.into())),
+        Err(StartError::Hub(error)) if is_model_detected => Err(ask_for_model(error.into())),
+        result => result.map(Some),
+    }
+}
+
+/// A failure that may pass must not cost the worker its tokenizer until the next restart.
+fn may_do_without_files(config: &Config, error: &StartError) -> bool {
+    let mut servers = config.remote_engine.iter();
+    match error {
+        StartError::Hub(error) => {
+            error.is_permanent() || servers.any(|server| !server.processing.has_tokenizer())
+        }
+        StartError::Model(error) => !matches!(error, LoadError::Connection(_)),
+        _ => false,
+    }
+}
+
+/// Lets the health checks of `server` ask the hub whether `--model` still resolves to `snapshot`.
+fn set_revision_check(server: &mut ServerOptions, config: &Config, snapshot: &Path) {
+    let (Some(ModelSource::Hub(model)), Some(options)) = (&config.model, &config.hub) else {
+        return;
+    };
+
+    let source = Arc::new((
+        Hub::new(options.clone()),
+        model.clone(),
+        snapshot.to_owned(),
+    ));
+    server.has_revision_moved = Some(Arc::new(move || {
+        let source = source.clone();
+        Box::pin(async move {
+            let (hub, model, snapshot) = &*source;
+            hub.has_moved(model, snapshot).await
+        })
+    }));
+}
+
+/// Downloads the model's files if necessary and loads them on a blocking thread.
+async fn load_files(
+    config: &Config,
+    reported: Option<ServerMetadata>,
+    data_dir: &Path,
+) -> Result<Arc<dyn LoadedModel>, StartError> {
+    let mut progress = LoadProgress::start(&display_name(config));
+    let path = resolve_path(config, &mut progress).await?;
+
+    let (max_num_seqs, max_num_batched_tokens) = config.batch_limits();
+    let options = ModelOptions {
+        path,
+        overrides: resolve_overrides(config, reported.as_ref()).await?,
+        served_name: (config.served_model_name.as_ref()).map(|names| names.name.clone()),
+        kv_bytes: config.kv_cache_bytes(),
+        max_num_seqs,
+        max_waiting: config.max_num_waiting_seqs,
+        max_num_batched_tokens,
+        identity: IdentityOptions {
+            revision: config.labels.get(REVISION_LABEL).cloned(),
+            digest_cache: Some(data_dir.join("weight-digests")),
+        },
+    };
+    let cpu = CpuOptions {
+        threads: config.threads,
+        kernel: config.kernel,
+    };
+
+    // Such an engine renders the chats if the gateway cannot.
+    let has_codec = reported.iter().any(|server| server.token_routes.is_some())
+        && config.processing != ProcessingMode::Gateway;
+    let mut server = config.remote_engine.clone().zip(reported);
+    if let Some((server, _)) = &mut server
+        && config.engine_options.no_connector_reason.get().is_some()
+    {
+        server.connector_socket = None;
+    }
+    if let (Some((server, _)), Some(snapshot)) = (&mut server, &options.path) {
+        set_revision_check(server, config, snapshot);
+    }
+    let timing = config.engine_options.timing;
+    let wrap = config.wrap_simulated_model;
+    let is_simulated = config.engine == EngineKind::Simulated;
+    let load = move || -> Result<Arc<dyn LoadedModel>, LoadError> {
+        let mut on_progress = |update| progress.report(&update);
+        Ok(match &server {
+            Some((server, reported)) => Arc::new(RemoteModel::load(
+                &options,
+                server,
+                reported,
+                &mut on_progress,
+            )?),
+            None if is_simulated => wrap(SimulatedModel::with_timing(&options, timing)?),
+            None => Arc::new(EmbeddedModel::load(&options, cpu, &mut on_progress)?),
+        })
+    };
+
+    let loaded = spawn_blocking(load).await;
+    let model = loaded.map_err(StartError::LoaderPanicked)??;
+    if !has_codec {
+        ChatTemplate::validate(model.bundle()).map_err(StartError::ChatTemplate)?;
+    }
+    Ok(model)
+}

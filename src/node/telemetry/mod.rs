@@ -1,0 +1,5 @@
+//! Sets up a node's logs, Prometheus metrics and trace export.
+
+pub mod logging;
+pub mod prometheus;
+pub(crate) mod trace_export;
