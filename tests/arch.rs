@@ -60,7 +60,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     ("protocol", &["ids", "codec", "kv"]),
-    ("router", &["ids", "metrics", "balance", "kv", "protocol"]),
     ("engine", &["ids", "kv", "kv-transport", "protocol"]),
     (
         "backend-cpu",
@@ -95,7 +94,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "kv-transport",
             "kv-direct",
             "protocol",
-            "router",
             "engine",
             "hub",
         ],
@@ -114,15 +112,11 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ),
     (
         "replay",
-        &["ids", "platform", "kv", "protocol", "router", "engine"],
+        &["ids", "platform", "kv", "protocol", "engine", "actors"],
     ),
     (
         "response-store",
         &["ids", "codec", "metrics", "platform", "cluster", "sdk"],
-    ),
-    (
-        "planner",
-        &["ids", "platform", "cluster", "sdk", "protocol", "actors"],
     ),
     (
         "backend-python",
@@ -139,7 +133,6 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "backend-remote",
             "hub",
             "actors",
-            "planner",
         ],
     ),
     (
@@ -159,10 +152,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("membership-scale", &["ids", "cluster"]),
 ];
 
-/// Crates that must not depend on `RUNTIME_CRATES`: the router and its workspace dependencies.
-const RUNTIME_FREE_CRATES: &[&str] = &[
-    "router", "protocol", "kv", "balance", "metrics", "ids", "codec",
-];
+/// Crates that must not depend on `RUNTIME_CRATES`: those on which the router's core builds.
+const RUNTIME_FREE_CRATES: &[&str] = &["protocol", "kv", "balance", "metrics", "ids", "codec"];
 const RUNTIME_CRATES: &[&str] = &[
     "tokio",
     "ractor",
@@ -198,12 +189,14 @@ const IO_FREE: &[&str] = &[
     "actors/engines/common/src/sampling",
     "actors/engines/common/src/scheduler",
     "actors/protocol",
-    "actors/src/router",
+    "actors/src/catalog/recent_models.rs",
+    "actors/src/catalog/snapshot.rs",
     "actors/src/client/recovery/weights_pin.rs",
     "actors/src/planner/policy",
     "actors/src/rate_limit/quota",
     "actors/src/reconciler/plan.rs",
     "actors/src/reconciler/sleep_plan.rs",
+    "actors/src/router",
     "actors/src/worker/adapters/table.rs",
     "actors/src/worker/engine_driver/watchdog.rs",
     "actors/src/worker/state.rs",
@@ -250,6 +243,8 @@ const IO_FREE: &[&str] = &[
 
 /// Files under [`IO_FREE`] that are exempt.
 const IO_FREE_EXCEPTIONS: &[&str] = &[
+    // The actor around the router's core.
+    "actors/src/router/shard",
     // Owns the ZeroMQ sockets.
     "actors/engines/servers/src/engine/kv_events/subscriber.rs",
     // These two do the file I/O and run the threads for KV cache offloading.
@@ -445,12 +440,18 @@ fn tests_build_the_binarys_packages_with_the_same_features() {
 
 #[test]
 #[ignore = "needs the sources of the Kubernetes client"]
-fn kubernetes_feature_rebuilds_only_the_planner_crate_and_its_dependents() {
+fn kubernetes_feature_rebuilds_only_the_actors_crate_and_its_dependents() {
     let mut rebuilt = rebuilt_packages("--workspace --features starling/kubernetes");
     rebuilt.retain(|package| {
         !matches!(
             package.split(' ').next(),
-            Some("starling" | "starling-planner" | "starling-backend-python")
+            Some(
+                "starling"
+                    | "starling-actors"
+                    | "starling-backend-python"
+                    | "starling-managed-engine"
+                    | "starling-replay"
+            )
         )
     });
 

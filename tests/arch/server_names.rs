@@ -1,6 +1,6 @@
 //! Finds code that singles out a kind of server.
 //!
-//! The servers' modules are private, so other code could tell them apart only by name.
+//! Other code could tell the servers apart only by the name of a module or of a kind.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +8,7 @@ use std::path::Path;
 use proc_macro2::{TokenStream, TokenTree};
 use starling_backend_remote::{GENERIC_SERVER, SERVERS};
 
-pub(crate) const SERVERS_FOLDER: &str = "actors/engines/remote/src/servers";
+pub(crate) const SERVERS_FOLDER: &str = "actors/engines/servers/src";
 
 /// Describes each identifier in `file` that contains the name of a server, and each string that
 /// equals one. A server's own folder may name it, and so may comments, messages and tests.
@@ -23,7 +23,8 @@ pub(crate) fn find_foreign_names(file: &Path) -> Vec<String> {
     let mut found = Vec::new();
     // The generic server is named after the API that the gateway serves too.
     for kind in SERVERS.iter().filter(|kind| **kind != GENERIC_SERVER) {
-        let folder = format!("{SERVERS_FOLDER}/{}/", kind.name().replace('.', "_"));
+        let module = kind.name().replace('.', "_");
+        let folder = format!("{SERVERS_FOLDER}/{module}/");
         if file.to_string_lossy().contains(&folder) {
             continue;
         }
@@ -34,6 +35,8 @@ pub(crate) fn find_foreign_names(file: &Path) -> Vec<String> {
             continue;
         }
 
+        // The crate's root has to declare the folder.
+        let product = product.replace(&format!("\nmod {module};"), "");
         let mut words = Vec::new();
         collect_words(product.parse().expect("invalid Rust"), &mut words);
         let is_named = |word: &&String| match word.strip_prefix('"') {

@@ -204,3 +204,13 @@ impl Hasher for FoldHasher {
 
 #[cfg(test)]
 mod tests;
+
+/// XXH3-128 over length-prefixed fields.
+pub fn hash_fields(fields: impl IntoIterator<Item = impl AsRef<[u8]>>) -> u128 {
+    let mut bytes = Vec::with_capacity(256);
+    for field in fields {
+        bytes.extend_from_slice(&(field.as_ref().len() as u64).to_le_bytes());
+        bytes.extend_from_slice(field.as_ref());
+    }
+    twox_hash::XxHash3_128::oneshot(&bytes)
+}

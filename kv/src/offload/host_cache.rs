@@ -4,6 +4,8 @@
 //! [commits](HostCache::commit) a sequence's blocks as they fill, and pins them for copies and
 //! transfers. An in-process engine [offloads](HostCache::offload) the blocks that it evicts.
 //!
+//! Which block leaves host memory next is decided by its [`BlockPool`], in `pool/eviction.rs`.
+//!
 //! Sparse blocks are detached from their prefix, which may be on the device only. A lookup of a sparse
 //! block therefore verifies the prefix's hash, but not its tokens.
 

@@ -1,5 +1,5 @@
 //! Eviction and invariant checks for the block pool. Only unpinned *leaves*, blocks with no cached
-//! child, are evicted.
+//! child, are evicted. The host cache and an in-process engine's device cache both evict this way.
 
 use std::collections::HashSet;
 

@@ -4,6 +4,7 @@
 //! the CPU, with the [`Memory`] that it can address. An [`EngineCache`] locates blocks in either,
 //! and is one end of a transfer. `starling-kv-direct` moves the bytes.
 
+mod block_memory;
 mod checksum;
 mod copy;
 mod device;
@@ -17,12 +18,14 @@ mod region;
 mod tests;
 mod ucx;
 
+pub use block_memory::KvMemory;
 pub use checksum::page_checksum;
 pub use device::{
     Access, CopyList, CopyQueue, CudaAllocation, Device, DeviceError, DeviceEvent, Extent,
     HostDevice, MAX_BATCH_COPIES, Memory, MemoryHandle, RawCopy, Resource, Stream,
     VirtualAllocation,
 };
+pub use engine_cache::block_sink::BlockSink;
 pub use engine_cache::{
     BlockPosition, CacheLayout, EngineBlock, EngineCache, HeldBlocks, JobPriority, JobQueue,
     MAX_BLOCK_BYTES, Pool, Rank, Segment, SlicedJob, TRAILER_BYTES, TRAILER_CHECKSUM,

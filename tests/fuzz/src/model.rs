@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 use starling_engine::simulated::byte_level_metadata;
-use starling_gateway::postprocess::token_table::byte_to_char;
+use starling_gateway::chat::parse::detokenize::token_table::byte_to_char;
 use starling_ids::{ModelId, TokenId};
 use starling_kv::hash::HashSeed;
 use starling_protocol::model::ModelCard;

@@ -11,7 +11,7 @@ use std::thread;
 use std::thread::JoinHandle;
 
 use parking_lot::{Condvar, Mutex};
-use starling_engine::stall::{CHECK_INTERVAL, report_progress};
+use starling_engine::interface::stall::{CHECK_INTERVAL, report_progress};
 use thiserror::Error;
 
 /// Spins of an idle thread before it parks: about 50 µs, longer than any pause between the jobs of
@@ -257,7 +257,7 @@ impl PoolState {
 
 #[cfg(test)]
 mod tests {
-    use starling_engine::stall::Heartbeat;
+    use starling_engine::interface::stall::Heartbeat;
 
     use super::*;
 

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use starling_actors::shared_devices::{DeviceLock, SharedDevices};
+use starling_actors::worker::shared_devices::{DeviceLock, SharedDevices};
 use starling_cluster::supervision::FailureSignal;
 use tokio::task::JoinSet;
 

@@ -34,8 +34,8 @@ use process::{ACTOR_KIND, ProcessSpec, restart_policy};
 use resources::{PortReservation, RuntimeDir};
 pub use run_history::Hang;
 use run_history::{EngineTimeouts, RunHistory};
-use starling_actors::shared_devices::SharedDevices;
 use starling_actors::worker::context::WorkerContext;
+use starling_actors::worker::shared_devices::SharedDevices;
 use starling_backend_remote::{
     GroupPlan, LaunchPlan, LaunchResources, LaunchSetting, ServerCommand,
 };

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use starling_actors::shared_devices::SharedDevices;
+use starling_actors::worker::shared_devices::SharedDevices;
 use starling_backend_remote::{GroupOptions, LaunchSettings};
 
 /// What is needed to plan an engine's launch.

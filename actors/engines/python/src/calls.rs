@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use parking_lot::Mutex;
+use starling_actors::planner::launcher::command::{LauncherCommand, parse_selector};
 use starling_cluster::transport::stream::{Context, RpcError, RpcErrorKind};
-use starling_planner::launcher::command::{LauncherCommand, parse_selector};
 use starling_sdk::{CallError, Client, KeyedActors, Mesh, ResponseStream};
 
 use super::actors::PythonActor;

@@ -2,6 +2,7 @@
 //!
 //! "KV blocks" in `ARCHITECTURE.md` defines groups and segments.
 
+pub(crate) mod block_sink;
 mod job_queue;
 mod pool;
 

@@ -1,6 +1,6 @@
 """Unix socket client for the local node. Messages are JSON objects, one per line.
 
-The protocol is specified in `actors/engines/remote/src/kv_connector/messages.rs`.
+The protocol is specified in `kv/connector/src/session/messages.rs`.
 """
 
 import contextlib

@@ -24,8 +24,16 @@ use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 const VOCAB_SIZE: u32 = 49_152;
 const STOP_TOKEN: TokenId = 2;
 
-static EXAMPLES: LazyLock<Vec<Value>> =
-    LazyLock::new(|| seeds::json_literals(&["actors/engines/remote/src/servers"]));
+static EXAMPLES: LazyLock<Vec<Value>> = LazyLock::new(|| {
+    seeds::json_literals(&[
+        "actors/engines/servers/src/generic",
+        "actors/engines/servers/src/llama_cpp",
+        "actors/engines/servers/src/registry",
+        "actors/engines/servers/src/sglang",
+        "actors/engines/servers/src/trtllm",
+        "actors/engines/servers/src/vllm",
+    ])
+});
 static MUTATOR: LazyLock<JsonMutator> = LazyLock::new(|| JsonMutator::new(&EXAMPLES));
 static CODEC: LazyLock<Arc<TextCodec>> = LazyLock::new(|| {
     let codec = TextCodec::new(&model::bundle(&[]), &[EOS], VOCAB_SIZE);

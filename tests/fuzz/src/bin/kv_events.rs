@@ -6,7 +6,7 @@
 #![no_main]
 
 #[expect(dead_code, reason = "the target does not subscribe")]
-#[path = "../../../../actors/engines/remote/src/kv_events/zmtp.rs"]
+#[path = "../../../../actors/engines/servers/src/engine/kv_events/zmtp.rs"]
 mod zmtp;
 
 use std::collections::BTreeSet;

@@ -16,12 +16,10 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use starling_fuzz::json::JsonMutator;
 use starling_fuzz::{model, seeds, select, split_input};
-use starling_gateway::postprocess::reasoning_parser::ReasoningFormat;
-use starling_gateway::postprocess::tool_parsers::ToolFormat;
-use starling_gateway::preprocess::render_tool_calls::render_tool_call;
-use starling_gateway::{
-    Backend, Gateway, GatewayConfig, GenerationStream, ParserChoice, Readiness,
-};
+use starling_gateway::chat::parse::reasoning_parser::ReasoningFormat;
+use starling_gateway::chat::parse::tool_parsers::ToolFormat;
+use starling_gateway::chat::render::chat_template::render_tool_calls::render_tool_call;
+use starling_gateway::{Backend, Gateway, GatewayConfig, GenerationStream, ParserChoice, Readiness};
 use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec};
 use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::model::{ModelCard, ModelVersion, ServedModel};
@@ -60,8 +58,9 @@ const RESPONSES_ROUTE: u8 = 2;
 static EXAMPLES: LazyLock<Vec<Value>> = LazyLock::new(|| {
     seeds::json_literals(&[
         "gateway/src/tests",
-        "gateway/src/openai",
-        "gateway/src/pass_through",
+        "gateway/src/chat/request",
+        "gateway/src/chat/validate",
+        "gateway/src/api/pass_through",
     ])
 });
 static MUTATOR: LazyLock<JsonMutator> = LazyLock::new(|| JsonMutator::new(&EXAMPLES));

@@ -24,7 +24,7 @@ const MAX_OUTPUT_TOKENS: usize = 64;
 
 static EXAMPLES: LazyLock<Vec<Value>> = LazyLock::new(|| {
     let mut examples = seeds::json_literals(&[
-        "actors/engines/engine/src/structured_output",
+        "actors/engines/common/src/structured_output",
         "actors/protocol/src/structured_output",
         "gateway/src/tests/output_constraints.rs",
     ]);

@@ -13,13 +13,10 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 use starling_fuzz::model::{self, EOS};
 use starling_fuzz::{Header, flags, seeds, select, split_input};
-use starling_gateway::postprocess::reasoning_parser::{ReasoningConfig, ReasoningFormat};
-use starling_gateway::postprocess::tool_parsers::{Tool, ToolFormat, ToolParserConfig};
-use starling_gateway::postprocess::{
-    AggregatedOutput, ChoiceDecoder, ChoiceDelta, ChoiceFinishReason, ChoiceOutput,
-    MessageParserConfig, PostprocessConfig, TokenDecoder,
-};
-use starling_gateway::preprocess::render_tool_calls::render_tool_call;
+use starling_gateway::chat::parse::reasoning_parser::{ReasoningConfig, ReasoningFormat};
+use starling_gateway::chat::parse::tool_parsers::{Tool, ToolFormat, ToolParserConfig};
+use starling_gateway::chat::parse::{AggregatedOutput, ChoiceDecoder, ChoiceDelta, ChoiceFinishReason, ChoiceOutput, MessageParserConfig, PostprocessConfig, TokenDecoder};
+use starling_gateway::chat::render::chat_template::render_tool_calls::render_tool_call;
 use starling_ids::TokenId;
 use starling_protocol::sampling::{FinishReason, SampledToken};
 use strum::VariantArray;

@@ -1,6 +1,0 @@
-//! The request and response types, and the JSON fields, that all kinds of server share.
-
-pub(crate) mod json_fields;
-pub(crate) mod media;
-pub(crate) mod routed_experts;
-pub(crate) mod types;
