@@ -7,30 +7,26 @@
 //! - [`client`] routes a request, streams its output and handles failover and migration.
 //! - [`desired_state`] holds adapters and weight updates, and [`reconciler`] applies them.
 //! - [`catalog`] lists the models and workers in the cluster.
+//! - [`supervision_tree`] starts the actors of one node.
+//!
+//! Each actor has one folder, which holds both its I/O-free decisions and the shell that acts on
+//! them. Its contract stands at the top of its module.
 #![forbid(unsafe_code)]
 
-pub mod adapter_files;
 pub mod catalog;
 pub mod client;
 pub mod desired_state;
-mod encoding;
-mod engine_handle;
 mod handle_slot;
 pub mod indexer;
-pub mod kv_cache_stats;
 pub mod node_status;
 pub mod planner;
 pub mod rate_limit;
 pub mod reconciler;
 pub mod router;
-pub mod shared_devices;
 pub mod supervision_tree;
-#[cfg(test)]
-mod test_harness;
 #[cfg(test)]
 mod tests;
 mod transfer;
-mod versioned_file;
 pub mod worker;
 
 pub use transfer::check as path_check;

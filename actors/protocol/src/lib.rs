@@ -16,39 +16,23 @@
 //! `CONTRIBUTING.md`. This crate does no I/O.
 #![forbid(unsafe_code)]
 
-pub mod adapters;
-pub mod aliases;
-pub mod cache_miss;
-pub mod codec;
-pub mod constraints;
-pub mod control_tokens;
-pub mod decision;
-pub mod decision_trace;
-pub mod desired_state;
-pub mod disagg;
+mod decoding;
 pub mod endpoints;
-pub mod extra_params;
-pub mod generate;
 pub mod generate_call;
+mod generation;
 #[cfg(test)]
 mod golden_tests;
 pub mod health;
-pub mod load;
-pub mod media;
-pub mod model;
-pub mod multipart;
-pub mod origin;
-pub mod pass_through;
-pub mod phase;
-pub mod rate_limit;
-pub mod request_kind;
-pub mod routed_experts;
-pub mod routing;
-pub mod sampling;
-pub mod session;
-pub mod status;
+mod models;
+mod prompt;
+mod scheduling;
 pub mod structured_output;
-pub mod tokenizer;
-pub mod version_selection;
-pub mod weights;
-pub mod worker_events;
+mod workers;
+
+// The folders only group the files. Other crates name each module directly.
+pub use decoding::{extra_params, routed_experts, sampling};
+pub use generation::{generate, origin, rate_limit, request_kind, session};
+pub use models::{adapters, aliases, desired_state, model, version_selection, weights};
+pub use prompt::{codec, control_tokens, media, multipart, pass_through, tokenizer};
+pub use scheduling::{cache_miss, constraints, decision, decision_trace, routing};
+pub use workers::{disagg, load, phase, status, worker_events};

@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use starling_ids::ModelId;
 use starling_protocol::aliases::pattern_prefix;
-use starling_router::catalog::Catalog;
+
+use crate::catalog::snapshot::Catalog;
 
 /// How soon a model can serve a request, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

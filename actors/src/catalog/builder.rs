@@ -17,8 +17,10 @@ use starling_protocol::endpoints;
 use starling_protocol::model::{Capabilities, ModelCard, ModelVersion, VersionedModel};
 use starling_protocol::phase::WorkerPhase;
 use starling_protocol::status::{NodeStatus, WorkerStatus};
-use starling_router::catalog::{Catalog, CatalogEngine, CatalogModel, CatalogWorker};
-use starling_router::sharding::partitioning::MAX_PARTITIONS;
+
+use crate::catalog::snapshot::{
+    Catalog, CatalogEngine, CatalogModel, CatalogWorker, MAX_PARTITIONS,
+};
 
 /// The local state of a worker's model card.
 #[derive(Debug, Clone)]

@@ -14,14 +14,14 @@ use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::TaskOwner;
 use starling_ids::ModelId;
 use starling_protocol::desired_state::DesiredState;
-use starling_router::catalog::Catalog;
-use starling_router::recent_models::RecentModels;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
 use super::alias_table::AliasTable;
 use super::builder::build_catalog;
 use super::model_cards::ModelCardCache;
+use crate::catalog::recent_models::RecentModels;
+use crate::catalog::snapshot::Catalog;
 use crate::desired_state::DesiredStore;
 use crate::node_status::find_newly_unreadable;
 

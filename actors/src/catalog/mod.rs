@@ -9,3 +9,5 @@ pub mod builder;
 pub mod cache;
 pub(crate) mod instance_registration;
 pub(crate) mod model_cards;
+pub mod recent_models;
+pub mod snapshot;

@@ -13,11 +13,11 @@ use parking_lot::Mutex;
 use starling_ids::ModelId;
 use starling_protocol::endpoints;
 use starling_protocol::routing::RouteRequest;
-use starling_router::sharding::rendezvous;
 use starling_sdk::Endpoint;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::cache::CatalogCache;
+use crate::router::sharding::rendezvous;
 use crate::worker::admin_endpoints::set_asleep;
 
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);

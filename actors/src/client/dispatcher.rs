@@ -37,15 +37,15 @@ use starling_protocol::session::SharedTurnEnding;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::attempt::{Attempt, OutputProgress};
-use super::error_classification::{
+use super::recovery::error_classification::{
     AttemptHistory, failure_kind, is_interruption, is_media_refused, is_prefill_failure,
     is_rejected, is_worker_failure, to_generate_error,
 };
-use super::route_request::{RouteRequestBuilder, selection_key};
+use super::recovery::weights_pin::{PinStatus, WeightsPin};
+use super::routing::request::{RouteRequestBuilder, selection_key};
 use super::routing::{ReservationGuard, WorkerAssignment, assign_locally, route};
 use super::stall::find_avoidable_stall;
 use super::state::ClientState;
-use super::weights_pin::{PinStatus, WeightsPin};
 use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
 
 /// Maximum number of workers tried per dispatch.

@@ -11,14 +11,16 @@ use starling_protocol::generate::{GenerateError, NO_DEADLINE};
 use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::model::{ModelCard, ModelVersion, ServedModel, VersionedModel};
 use starling_protocol::version_selection;
-use starling_router::catalog::Catalog;
 use tokio::time::{Instant, timeout_at};
 
 use super::dispatcher::RequestDispatcher;
 use super::response_stream::GenerateStream;
-use super::route_request::{RouteRequestBuilder, refine_kind, require_token_media, selection_key};
+use super::routing::request::{
+    RouteRequestBuilder, refine_kind, require_token_media, selection_key,
+};
 use super::state::ClientState;
 use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
+use crate::catalog::snapshot::Catalog;
 use crate::rate_limit::limiter::{ChargeRequest, RateLimiter};
 
 pub(super) async fn generate(

@@ -8,21 +8,16 @@ mod attempt;
 mod cached_tokens;
 mod cold_start;
 mod dispatcher;
-mod error_classification;
-mod failure_tracker;
-mod fingerprint;
 mod generate;
 mod migration;
+mod recovery;
 mod response_stream;
-mod retry_budgets;
-mod route_request;
 mod routing;
 mod stall;
 mod state;
 #[cfg(test)]
 mod test_harness;
 mod tokenizer;
-mod weights_pin;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,11 +30,11 @@ pub use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
-use starling_router::catalog::Catalog;
 use state::ClientState;
 use tokio::time::Instant;
 
 use crate::catalog::cache::{CatalogCache, MODEL_WAIT_TIMEOUT};
+use crate::catalog::snapshot::Catalog;
 use crate::indexer::handle::IndexHandle;
 use crate::rate_limit::limiter::RateLimiter;
 

@@ -8,9 +8,9 @@ use starling_ids::WorkerId;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::routing::PREFILL_WORKER_PARAM;
-use starling_router::catalog::{CatalogModel, CatalogWorker};
 
 use super::attempt::Attempt;
+use crate::catalog::snapshot::{CatalogModel, CatalogWorker};
 
 /// Returns the error with which to fail over, if `attempt` waits for a stalled engine whose work
 /// another worker of `model` can do.

@@ -6,7 +6,7 @@ use starling_balance::InFlightCounts;
 use starling_ids::{Incarnation, WorkerId};
 
 use super::cold_start::ModelActivator;
-use super::failure_tracker::FailureTracker;
+use super::recovery::failure_tracker::FailureTracker;
 use crate::catalog::cache::CatalogCache;
 use crate::indexer::handle::IndexHandle;
 

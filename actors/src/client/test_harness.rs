@@ -6,7 +6,8 @@ use starling_ids::{Incarnation, NodeId, WorkerId};
 use starling_protocol::constraints::WorkerAttributes;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::model::EngineLimits;
-use starling_router::catalog::CatalogWorker;
+
+use crate::catalog::snapshot::CatalogWorker;
 
 /// Returns a healthy worker.
 pub(super) fn catalog_worker(

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use starling_cluster::mesh::WeakMesh;
 use starling_protocol::desired_state::DesiredState;
 
-use crate::versioned_file;
+use crate::desired_state::versioned_file;
 
 /// Version 0 lacks only the version field, which the next save adds.
 const VERSION: u32 = 1;

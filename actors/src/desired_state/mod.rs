@@ -5,6 +5,7 @@
 //! may be that of an earlier cluster, so the member that pulls it may have it discarded instead.
 
 mod file;
+pub(crate) mod versioned_file;
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};

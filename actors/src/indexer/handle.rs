@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use starling_ids::{BlockHash, Incarnation, WorkerId};
 use starling_kv::index::{CacheOwner, Overlap, Precision, PrefixIndex};
 use starling_protocol::load::LoadReport;
-use starling_router::request::SchedulingRequest;
 use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::{broadcast, watch};
 
@@ -173,12 +172,12 @@ impl IndexHandle {
         &self,
         worker: &WorkerId,
         incarnation: Incarnation,
-        request: &SchedulingRequest<'_>,
+        hashes: &[BlockHash],
+        is_pass_through: bool,
         max_blocks: u32,
     ) {
-        let is_approximate =
-            |status: &PublishedStatus| status.approximate || request.is_pass_through();
-        if !request.hashes.is_empty()
+        let is_approximate = |status: &PublishedStatus| status.approximate || is_pass_through;
+        if !hashes.is_empty()
             && self
                 .statuses
                 .borrow()
@@ -188,7 +187,7 @@ impl IndexHandle {
             self.send(IndexerMsg::PromptRouted {
                 worker: worker.clone(),
                 incarnation,
-                hashes: request.hashes.to_vec(),
+                hashes: hashes.to_vec(),
                 capacity_blocks: max_blocks,
             });
         }

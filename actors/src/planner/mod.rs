@@ -8,6 +8,8 @@
 //! After a restart or failover, the planner starts with a cooldown and no history. A worker drained
 //! for scale-down says so in its status, so the next leader completes its removal.
 
+pub mod kubernetes;
+pub mod launcher;
 pub mod policy;
 mod rpc;
 pub mod scaler;
@@ -32,15 +34,15 @@ use starling_cluster::supervision::TaskOwner;
 use starling_ids::{ModelId, WorkerId};
 use starling_metrics::Metric;
 use starling_protocol::disagg::WorkerRole;
-use starling_router::catalog::Catalog;
-use starling_router::sharding::rendezvous;
 use status::{ModelScalingStatus, PlannerStatus};
 use tokio::sync::watch;
 use tokio::time::MissedTickBehavior;
 
 use crate::catalog::cache::CatalogCache;
+use crate::catalog::snapshot::Catalog;
 use crate::node_status::update_node_status;
-use crate::router::ShardHandle;
+use crate::router::shard::ShardHandle;
+use crate::router::sharding::rendezvous;
 use crate::worker::admin_endpoints::set_asleep;
 
 /// Maximum models led by one node, selected in name order.

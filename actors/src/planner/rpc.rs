@@ -15,14 +15,14 @@ use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
 use starling_protocol::status::NodeStatus;
 use starling_protocol::status::WorkerStatus;
-use starling_router::catalog::{Catalog, CatalogWorker};
-use starling_router::stats::traffic::TrafficSnapshot;
 use starling_sdk::Endpoint;
 
 use super::PlannerShared;
 use super::policy::{CounterSnapshot, DrainState, DrainingWorker, WorkerObservation};
 use crate::catalog::builder::worker_id;
+use crate::catalog::snapshot::{Catalog, CatalogWorker};
 use crate::indexer::handle::IndexedWorker;
+use crate::router::stats::traffic::TrafficSnapshot;
 use crate::worker::admin_endpoints;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);

@@ -7,7 +7,7 @@ use starling_protocol::generate::GenerateError;
 
 use crate::client::GenerateCall;
 use crate::rate_limit::quota::{BURST_SECS, rank_owners};
-use crate::test_harness::{
+use crate::tests::harness::{
     HANG_TIMEOUT, TestModel, TestNode, collect_frames, eventually, prompt, spec,
 };
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use starling_engine::control::EngineAction;
+use starling_engine::interface::control::EngineAction;
 use starling_metrics::Metric;
 use starling_protocol::adapters::{is_on_demand, split_versioned};
 use starling_protocol::phase::WorkerPhase;

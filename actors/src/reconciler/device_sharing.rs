@@ -1,15 +1,15 @@
-//! Has an engine take turns on its [shared devices](crate::shared_devices).
+//! Has an engine take turns on its [shared devices](crate::worker::shared_devices).
 
 use std::io;
 
-use starling_engine::control::EngineAction;
+use starling_engine::interface::control::EngineAction;
 use starling_metrics::Metric;
 use starling_protocol::phase::WorkerPhase;
 use tokio::time::Instant;
 
 use super::engine::ControlledEngine;
 use super::sleep_plan::{DeviceUse, SleepStep};
-use crate::shared_devices::DeviceLock;
+use crate::worker::shared_devices::DeviceLock;
 
 pub(super) fn next_step(engine: &ControlledEngine, lock: &DeviceLock, updating: bool) -> SleepStep {
     let phase = engine.phase();

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use itertools::Itertools;
 use starling_cluster::mesh::Mesh;
-use starling_engine::control::{ControlError, EngineAction, EngineControl};
+use starling_engine::interface::control::{ControlError, EngineAction, EngineControl};
 use starling_engine::simulated::server::SimulatedServer;
 use starling_ids::ModelId;
 use starling_protocol::desired_state::DesiredState;

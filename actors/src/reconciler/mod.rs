@@ -13,6 +13,7 @@ mod plan;
 mod probe;
 mod rpc;
 mod sleep_plan;
+pub(crate) mod training_run;
 mod weights;
 pub mod writer;
 pub(crate) mod writer_wait;

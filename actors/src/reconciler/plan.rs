@@ -285,7 +285,7 @@ mod tests {
     use starling_protocol::weights::UpdateStage::{Complete, Failed, Loading};
 
     use super::*;
-    use crate::test_harness::{NEW_WEIGHTS as NEW, rolling_update};
+    use crate::tests::harness::{NEW_WEIGHTS as NEW, rolling_update};
 
     const OLD: WeightsTag = WeightsTag { version: 0, id: 0 };
     const UNKNOWN: WeightsTag = WeightsTag::UNKNOWN;

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use starling_cluster::transport::stream::{Context, RpcError};
-use starling_engine::control::ControlError::{self, Rejected, Unavailable};
+use starling_engine::interface::control::ControlError::{self, Rejected, Unavailable};
 use starling_ids::RequestId;
 use starling_protocol::adapters::split_versioned;
 use starling_protocol::generate::GenerateSpec;
@@ -12,8 +12,8 @@ use starling_protocol::sampling::{SampledToken, SamplingParams};
 use starling_protocol::weights::ProbeOutput;
 use tokio::time::timeout;
 
-use crate::engine_handle::request::RequestOutput;
 use crate::worker::context::WorkerContext;
+use crate::worker::engine_handle::request::RequestOutput;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
 const PROMPT_TOKENS: u32 = 8;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::RpcError;
-use starling_engine::control::{ControlError, EngineAction};
+use starling_engine::interface::control::{ControlError, EngineAction};
 use starling_ids::NodeId;
 use starling_protocol::adapters::{RegisteredAdapter, versioned_name};
 use starling_protocol::endpoints;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use starling_cluster::discovery::InstanceKind;
-use starling_engine::control::{ControlError, EngineAction};
+use starling_engine::interface::control::{ControlError, EngineAction};
 use starling_metrics::Metric;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::phase::WorkerPhase;

@@ -1,36 +1,23 @@
-//! The router shard: an actor that owns a [`RouterCore`](starling_router::core::RouterCore) and
-//! serves route streams.
+//! KV-aware request routing: the router shard actor, and the I/O-free core that decides for it.
 //!
-//! A client opens one route stream per routing attempt. While the stream is open, the request keeps
-//! its position in the queue or, once routed, its reserved capacity on a worker. Ending, canceling
-//! or losing the stream releases either. The `message` module lists the actor's operations.
-//!
-//! A restart breaks all route streams. Running requests continue and queued requests are
-//! resubmitted by their clients. The new actor learns about the existing load from the workers'
-//! load reports.
+//! [`shard`] is the actor. All else does no I/O and reads no clock. Start at [`core::RouterCore`],
+//! the state machine of one shard. It tracks a model's [`workers`], selects one for a [`request`]
+//! with a [`policy`], and plans remote prefill in [`disagg`]. While all workers are saturated,
+//! [`scheduling`] decides who waits. [`poison`] keeps requests that crash engines from spreading.
+//! [`explain`] records each decision, [`stats`] summarizes the traffic, and [`sharding`] assigns
+//! requests to shards.
 
-mod actor;
-mod admin_ops;
-mod handle;
-mod message;
-mod probes;
-mod rejection;
-mod route_spans;
-mod route_stream;
-mod shard_ownership;
+pub mod core;
+pub mod disagg;
+pub mod explain;
+mod integer_hash;
+pub mod poison;
+pub mod policy;
+pub mod request;
 #[cfg(test)]
-mod tests;
-
-pub(crate) use actor::RouterShard;
-pub(crate) use admin_ops::register_admin_ops;
-pub(crate) use handle::{ShardConfig, ShardHandle};
-
-/// Frame sent on a route stream to make the client migrate its request.
-pub(crate) const MIGRATE_FRAME: &[u8] = b"migrate";
-/// Frame sent on a route stream to make the client cancel its request and queue it again.
-pub(crate) const PREEMPT_FRAME: &[u8] = b"preempt";
-/// The keepalive of a request that waits for KV memory.
-pub(crate) const HELD_FRAME: &[u8] = b"held";
-/// Starts a frame that is sent to a queued request, and precedes a
-/// [`PrefetchPlan`](starling_protocol::routing::PrefetchPlan).
-pub(crate) const PREFETCH_TAG: &[u8] = b"prefetch";
+mod scenarios;
+pub mod scheduling;
+pub(crate) mod shard;
+pub mod sharding;
+pub mod stats;
+pub mod workers;

@@ -15,9 +15,9 @@ use starling_kv_transport::TransportPreference;
 
 use crate::catalog::model_cards;
 use crate::transfer::TransferAgentHandle;
-use crate::worker::admin::register_admin_ops;
 use crate::worker::config::{EngineOptions, WorkerConfig};
 use crate::worker::context::WorkerContext;
+use crate::worker::handlers::admin::register_admin_ops;
 use crate::worker::state::StateEvent;
 use crate::worker::{self, wait_drained};
 

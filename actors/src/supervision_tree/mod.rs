@@ -41,9 +41,6 @@ use starling_kv::offload::OffloadOptions;
 use starling_kv_transport::TransportPreference;
 use starling_protocol::endpoints;
 use starling_protocol::phase::WorkerPhase;
-use starling_router::policy::PolicyConfig;
-use starling_router::queue::QueueConfig;
-use starling_router::sharding::partitioning::PartitionConfig;
 use thiserror::Error;
 
 use crate::catalog::cache::CatalogCache;
@@ -55,14 +52,17 @@ use crate::indexer::{Indexer, IndexerArgs};
 use crate::planner::{Planner, PlannerOptions, PlannerShared};
 use crate::rate_limit;
 use crate::rate_limit::actor::QuotaActor;
+use crate::reconciler::training_run::TrainingRun;
 use crate::reconciler::{self, ControlledEngine};
-use crate::router::{RouterShard, ShardConfig, ShardHandle};
+use crate::router::policy::PolicyConfig;
+use crate::router::scheduling::queue::QueueConfig;
+use crate::router::shard::{RouterShard, ShardConfig, ShardHandle};
+use crate::router::sharding::partitioning::PartitionConfig;
 use crate::transfer::{TransferAgent, TransferAgentHandle};
 use crate::worker::adapters::AdapterFiles;
-use crate::worker::admin::register_admin_ops;
 use crate::worker::config::{EngineOptions, WorkerConfig};
 use crate::worker::context::WorkerContext;
-use crate::worker::training_run::TrainingRun;
+use crate::worker::handlers::admin::register_admin_ops;
 use crate::worker::{self, wait_drained};
 
 /// Selects and configures the actors that a node runs.
@@ -368,7 +368,7 @@ impl Node {
         supervisor.add(spec).await?;
 
         let shared = ShardHandle::new(catalog_cache, index, config);
-        crate::router::register_admin_ops(&self.mesh, &shared);
+        crate::router::shard::register_admin_ops(&self.mesh, &shared);
         self.shard = Some(shared.clone());
         let shard = shared.clone();
         let factory = move || (RouterShard, shard.clone());

@@ -26,10 +26,10 @@ use tokio::task::JoinHandle;
 use super::scripted_engine::{Script, ScriptedModel};
 use crate::catalog::instance_registration::replace_instance;
 use crate::client::{GenerateCall, GenerateStream};
-use crate::engine_handle::request::RequestOutput;
-use crate::test_harness::{
+use crate::tests::harness::{
     HANG_TIMEOUT, TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
 };
+use crate::worker::engine_handle::request::RequestOutput;
 use crate::worker::state::VersionedCapabilities;
 
 const ADAPTER: &str = "law";

@@ -16,7 +16,7 @@ use starling_protocol::model::{Capabilities, ModelCard};
 use starling_protocol::sampling::FinishReason;
 use starling_protocol::tokenizer::TokenizerBundle;
 
-use crate::test_harness::TestModel;
+use crate::tests::harness::TestModel;
 
 /// What an engine adopts in its next step, and what it has seen.
 #[derive(Default)]

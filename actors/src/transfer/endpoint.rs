@@ -6,7 +6,7 @@ use starling_cluster::supervision::{TaskOwner, TaskSpawner};
 use starling_kv_transport::EngineCache;
 
 use super::device_actor::{DeviceActors, DeviceAssignment};
-use super::path_table::PathTable;
+use super::path::table::PathTable;
 use super::sender::Sender;
 use super::wire::TransferPeer;
 

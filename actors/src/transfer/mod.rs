@@ -3,9 +3,9 @@
 //! One protocol serves remote prefills, peer pulls, handover and migration. The [`receiver`]
 //! allocates blocks and asks the [`sender`] for their contents. The sender announces each slice
 //! when its blocks are ready, and holds them until the receiver has fetched it over a [`path`].
-//! [`wire`] has the messages, and [`path_table`] keeps the best path to each peer.
+//! [`wire`] has the messages, and [`path::table`] keeps the best path to each peer.
 //!
-//! Each cache is an [`endpoint`], with one [`device_actor`] per rank. Every worker has a [`pool`] in
+//! Each cache is an [`endpoint`], with one [`device_actor`] per rank. Every worker has a pool in
 //! host memory, and a worker with a KV connector also has the engine's own cache. Transfers connect
 //! two caches of the same kind:
 //!
@@ -17,31 +17,25 @@
 //! destination only once nothing writes to it any more.
 
 mod admission;
-mod agent;
+pub(crate) mod agent;
 pub mod check;
 mod device_actor;
 mod devices;
-mod endpoint;
-mod host_check;
-mod outcome;
+pub(crate) mod encoding;
+pub(crate) mod endpoint;
+pub(crate) mod outcome;
 mod path;
-mod path_table;
-pub(crate) mod pool;
-pub(crate) mod prefill;
 mod receiver;
-mod route;
-mod sender;
+pub(crate) mod route;
+pub(crate) mod sender;
 #[cfg(test)]
 mod tests;
-mod wire;
+pub(crate) mod wire;
 
 pub(crate) use agent::{TransferAgent, TransferAgentHandle};
 pub(crate) use device_actor::DeviceActors;
 pub(crate) use endpoint::{CacheEndpoint, EndpointGuard};
 pub(crate) use outcome::TransferOutcome;
-pub(crate) use pool::handle::KvPoolHandle;
-pub(crate) use pool::onboard::onboard_blocks;
-pub(crate) use pool::pull::{PullRequest, pull_blocks};
 pub(crate) use route::{Route, TransferSpan};
 pub(crate) use sender::{BlockSource, OutboundTransfer};
 pub(crate) use wire::{

@@ -14,7 +14,7 @@ use tokio::time::{Instant, MissedTickBehavior};
 use super::devices::RunningDevices;
 use super::outcome::TransferOutcome;
 use super::wire::{HEARTBEAT_INTERVAL, PEER_TIMEOUT, ReceiverMsg, SenderMsg, SequenceEvent};
-use crate::encoding::encode;
+use crate::transfer::encoding::encode;
 
 /// Exceeds the timeout of a UCX read.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(5);

@@ -32,12 +32,12 @@ const BANDWIDTH_SMOOTHING: f64 = 0.25;
 pub(crate) struct Received {
     pub(crate) outcome: TransferOutcome,
     /// The leading blocks that were verified. Only a pool may keep those of a failed transfer.
-    pub(super) num_blocks: usize,
+    pub(crate) num_blocks: usize,
     num_bytes: u64,
 }
 
 impl Received {
-    pub(super) fn nothing(outcome: TransferOutcome) -> Self {
+    pub(crate) fn nothing(outcome: TransferOutcome) -> Self {
         Self {
             outcome,
             num_blocks: 0,
@@ -215,7 +215,7 @@ impl Route {
     }
 
     /// Returns the estimate in bytes per second, once there is one.
-    pub(super) fn bandwidth(&self) -> Option<f64> {
+    pub(crate) fn bandwidth(&self) -> Option<f64> {
         self.health.borrow().bandwidth
     }
 

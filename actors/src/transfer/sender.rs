@@ -31,7 +31,7 @@ use super::wire::{
     BlocksRequest, HEARTBEAT_INTERVAL, Offer, PEER_TIMEOUT, PathChoice, ProbePurpose, ProbeRequest,
     ReceiverMsg, SenderMsg, SequenceEvent,
 };
-use crate::encoding::encode;
+use crate::transfer::encoding::encode;
 
 /// Exceeds a device's wait for the engine's step.
 const STUCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,7 +43,7 @@ const MAX_WINDOW: usize = 32;
 const MAX_PROBE_PAIRS: usize = 4_096;
 
 /// What a [`BlockSource`] produces.
-pub(super) enum SourceItem {
+pub(crate) enum SourceItem {
     Blocks(Arc<dyn HeldBlocks>),
     Event(SequenceEvent),
     /// The blocks so far are those that were full when a migration began.
@@ -60,7 +60,7 @@ pub(crate) struct BlockSource {
 }
 
 impl BlockSource {
-    pub(super) fn new(
+    pub(crate) fn new(
         items: impl Stream<Item = Result<SourceItem, TransferOutcome>> + Send + 'static,
     ) -> Self {
         Self {

@@ -3,13 +3,13 @@
 use std::sync::{Arc, OnceLock};
 
 use starling_engine::LoadedModel;
+use starling_engine::interface::stall::StallConfig;
 use starling_engine::simulated::TimingModel;
 use starling_engine::simulated::faults::InjectedFault;
-use starling_engine::stall::StallConfig;
 use starling_protocol::aliases::ModelAliases;
 use starling_protocol::disagg::WorkerRole;
 
-use crate::shared_devices::SharedDevices;
+use crate::worker::shared_devices::SharedDevices;
 
 /// Configuration of a node's workers.
 #[derive(Clone)]

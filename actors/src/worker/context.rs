@@ -10,9 +10,9 @@ use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Handle;
 use starling_engine::LoadedModel;
+use starling_engine::interface::stall::StallConfig;
 use starling_engine::simulated::TimingModel;
 use starling_engine::simulated::faults::{FaultSwitch, InjectedFault};
-use starling_engine::stall::StallConfig;
 use starling_ids::{Incarnation, WorkerId};
 use starling_kv::offload::OffloadOptions;
 use starling_protocol::adapters::split_versioned;
@@ -31,13 +31,14 @@ use super::state::{DrainStage, Hold, StateEvent, VersionedCapabilities, WorkerSt
 use crate::catalog::instance_registration::{deregister_instance, replace_instance};
 use crate::catalog::model_cards;
 use crate::desired_state::DesiredStore;
-use crate::engine_handle::handle::EngineHandle;
-use crate::engine_handle::mailbox::WorkerMsg;
 use crate::handle_slot::HandleSlot;
-use crate::kv_cache_stats;
-use crate::kv_cache_stats::CacheTierStats;
-use crate::shared_devices::SharedDevices;
-use crate::transfer::{CacheEndpoint, DeviceActors, KvPoolHandle, TransferAgentHandle};
+use crate::transfer::{CacheEndpoint, DeviceActors, TransferAgentHandle};
+use crate::worker::engine_handle::handle::EngineHandle;
+use crate::worker::engine_handle::kv_cache_stats;
+use crate::worker::engine_handle::kv_cache_stats::CacheTierStats;
+use crate::worker::engine_handle::mailbox::WorkerMsg;
+use crate::worker::kv_pool::KvPoolHandle;
+use crate::worker::shared_devices::SharedDevices;
 
 /// Maximum engines per worker: the current one plus hung ones that restarts have abandoned. Each
 /// holds a KV pool until its thread exits.

@@ -2,13 +2,13 @@
 
 use starling_cluster::transport::stream::RpcError;
 use starling_engine::SubmitError;
-use starling_engine::control::ControlError;
+use starling_engine::interface::control::ControlError;
 use starling_protocol::generate::STRUCTURED_OUTPUT_PARAM;
 use starling_protocol::routing::{ENGINE_PARAM, INTERRUPTED_PARAM};
 
 use super::adapters::AdapterError;
 use super::context::WorkerContext;
-use crate::engine_handle::mailbox::MailboxError;
+use crate::worker::engine_handle::mailbox::MailboxError;
 
 /// Retry delay suggested to clients on overload.
 const RETRY_AFTER_MS: u64 = 1_000;

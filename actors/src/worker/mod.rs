@@ -8,33 +8,29 @@
 //! resubscribe and receive a new snapshot.
 
 pub mod adapters;
-pub(crate) mod admin;
 pub mod admin_endpoints;
-mod calibration;
 pub mod config;
 pub mod context;
 mod disagg;
 mod engine_driver;
+pub(crate) mod engine_handle;
 mod errors;
-mod handlers;
-mod kv_event_publisher;
-mod migration;
+pub(crate) mod handlers;
+pub(crate) mod kv_pool;
 pub(crate) mod prefetch;
-mod request_spans;
-mod request_table;
+pub mod shared_devices;
 pub(crate) mod state;
-mod structured_output;
 #[cfg(test)]
 mod tests;
-pub(crate) mod training_run;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use context::WorkerContext;
-use engine_driver::EngineDriver;
 use engine_driver::serving::{EngineChange, Published, Serving};
+use engine_driver::{EngineDriver, calibration};
+pub use engine_handle::kv_cache_stats;
 use prefetch::{handover, warmup};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::supervision::{ChildSpec, Restart, TaskOwner, child};
@@ -43,12 +39,13 @@ use starling_protocol::load::{EngineLoad, LoadReport};
 use state::{DrainStage, EngineReport, StateEvent};
 use tokio::sync::watch;
 
-use crate::engine_handle::block_guards::KvPoolInfo;
-use crate::engine_handle::handle::EngineHandle;
-use crate::engine_handle::mailbox::{Mailbox, WorkerMsg};
-use crate::engine_handle::response_streams::ResponseStreams;
 use crate::handle_slot::SlotGuard;
-use crate::transfer::{CacheEndpoint, EndpointGuard, KvPoolHandle, TransferPeer};
+use crate::transfer::{CacheEndpoint, EndpointGuard, TransferPeer};
+use crate::worker::engine_handle::block_guards::KvPoolInfo;
+use crate::worker::engine_handle::handle::EngineHandle;
+use crate::worker::engine_handle::mailbox::{Mailbox, WorkerMsg};
+use crate::worker::engine_handle::response_streams::ResponseStreams;
+use crate::worker::kv_pool::KvPoolHandle;
 
 /// Limit on a worker's tasks, such as KV event subscriptions and KV transfers.
 const MAX_TASKS: usize = 16_384;

@@ -501,7 +501,7 @@ mod tests {
     use starling_engine::LoadedModel;
 
     use super::*;
-    use crate::test_harness::TestModel;
+    use crate::tests::harness::TestModel;
 
     fn report(availability: Result<(), UnavailableError>) -> StateEvent {
         let capabilities = TestModel::new().create_engine().capabilities().clone();

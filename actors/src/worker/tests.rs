@@ -10,16 +10,16 @@ use starling_ids::{Incarnation, RequestId};
 use starling_protocol::endpoints;
 use starling_protocol::generate::{GenerateError, WorkerRequest};
 use starling_protocol::sampling::FinishReason;
-use starling_router::queue::QueueConfig;
 
 use super::*;
-use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::migration::InboundMigration;
-use crate::engine_handle::request::RequestOutput;
-use crate::test_harness::{
+use crate::router::scheduling::queue::QueueConfig;
+use crate::tests::harness::{
     ENDLESS, ERROR_TOKEN, HANG_TIMEOUT, PANIC_TOKEN, TestModel, TestNode, collect_frames,
     eventually, prompt, spec, with_timeout,
 };
+use crate::worker::engine_handle::command::EngineCommand;
+use crate::worker::engine_handle::migration::InboundMigration;
+use crate::worker::engine_handle::request::RequestOutput;
 
 fn restarted(harness: &TestNode, path: &str) -> impl FnMut() -> bool {
     let registry = harness.mesh.actor_registry().clone();

@@ -8,7 +8,7 @@ use starling_protocol::model::{EngineLimits, ModelCard};
 use starling_protocol::weights::{UpdateStage, WeightsTag};
 
 use super::*;
-use crate::test_harness::{NEW_WEIGHTS, rolling_update};
+use crate::tests::harness::{NEW_WEIGHTS, rolling_update};
 
 fn capabilities(model: &str, block_size: u32) -> Capabilities {
     Capabilities {

@@ -21,4 +21,5 @@ pub use decision::{Evaluation, LoadMetrics, ScalingAction, ScalingDecision};
 pub use observation::{
     CounterSnapshot, DeltaTracker, DrainState, DrainingWorker, Observation, WorkerObservation,
 };
-pub use starling_router::stats::traffic::{TrafficCounters, TrafficSnapshot};
+
+pub use crate::router::stats::traffic::{TrafficCounters, TrafficSnapshot};

@@ -6,7 +6,8 @@ use std::time::Duration;
 use starling_ids::{Incarnation, NodeId, WorkerId};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::load::StepRates;
-use starling_router::stats::traffic::TrafficCounters;
+
+use crate::router::stats::traffic::TrafficCounters;
 
 /// A worker's state, from its latest load report and service discovery.
 #[derive(Debug, Clone, PartialEq)]

@@ -6,11 +6,11 @@
 //! so load is visible before any request completes.
 
 use starling_protocol::load::StepRates;
-use starling_router::stats::latency_histogram::LatencyHistogram;
 
 use super::capacity::{PhaseReplicas, ReplicaCounts};
 use super::config::AutoscalerConfig;
 use super::observation::{Observation, WorkerObservation};
+use crate::router::stats::latency_histogram::LatencyHistogram;
 
 /// Target worker utilization. The remainder is headroom for bursts.
 const TARGET_UTILIZATION: f64 = 0.8;

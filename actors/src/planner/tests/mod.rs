@@ -10,7 +10,7 @@ use starling_protocol::endpoints;
 use super::status::ModelScalingStatus;
 use super::*;
 use crate::supervision_tree::NodeOptions;
-use crate::test_harness::{
+use crate::tests::harness::{
     HANG_TIMEOUT, TestModel, TestNode, eventually, prompt, spec, with_timeout,
 };
 use crate::worker::config::WorkerConfig;
@@ -144,12 +144,9 @@ async fn leadership_fails_over_to_next_router() {
     let node_id = first.mesh.node().clone();
     let other = second.mesh.node().clone();
     let model = ModelId::new("test").expect("name");
-    let leader = starling_router::sharding::rendezvous::rank_routers(
-        &model,
-        0,
-        vec![node_id.clone(), other],
-    )
-    .remove(0);
+    let leader =
+        crate::router::sharding::rendezvous::rank_routers(&model, 0, vec![node_id.clone(), other])
+            .remove(0);
     let (leader, next) = if leader == node_id {
         (first, second)
     } else {

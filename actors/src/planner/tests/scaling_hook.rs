@@ -10,7 +10,7 @@ use starling_protocol::disagg::WorkerRole;
 use crate::planner::policy::{ReplicaCounts, WorkerObservation};
 use crate::planner::scaler::{ScaleRequest, Scaler};
 use crate::planner::scaling_hook::{ScalingHook, hook_input};
-use crate::test_harness::HANG_TIMEOUT;
+use crate::tests::harness::HANG_TIMEOUT;
 
 fn run_shell(command: &str, args: &[&str]) {
     let status = Command::new("sh").args(["-c", command]).args(args).status();

@@ -13,7 +13,7 @@ use starling_ids::ModelId;
 use starling_kv::hash::block_hashes;
 use starling_protocol::generate::GenerateSpec;
 
-use crate::test_harness::{
+use crate::tests::harness::{
     ENDLESS, TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
 };
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 use futures::future::join_all;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::generate::GenerateError;
-use starling_router::policy::{PolicyConfig, Scorer, ScoringContext};
-use starling_router::workers::table::WorkerSlot;
 
+use crate::router::policy::{PolicyConfig, Scorer, ScoringContext};
+use crate::router::workers::table::WorkerSlot;
 use crate::supervision_tree::NodeOptions;
-use crate::test_harness::{
+use crate::tests::harness::{
     ENDLESS, LONG_STEP_TOKEN, TestModel, TestNode, collect_frames, eventually, prompt, spec,
     with_timeout,
 };

@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep};
 use super::relay::{Fault, Message, Relay};
 use super::{kv_pool, simulated_model};
 use crate::supervision_tree::NodeOptions;
-use crate::test_harness::{TestNode, eventually, spec, with_timeout};
+use crate::tests::harness::{TestNode, eventually, spec, with_timeout};
 use crate::transfer::route::Received;
 use crate::transfer::sender::SourceItem;
 use crate::transfer::{

@@ -13,7 +13,7 @@ use super::caches::{
     CacheOptions, CachePair, TestCache, TransferNodes, block_device, wait_for_route,
 };
 use super::{kv_pool, simulated_model};
-use crate::test_harness::{TestNode, eventually, with_timeout};
+use crate::tests::harness::{TestNode, eventually, with_timeout};
 use crate::transfer::CacheEndpoint;
 
 /// The memfd of a pool.

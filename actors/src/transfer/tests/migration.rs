@@ -8,7 +8,7 @@ use starling_protocol::load::EngineLoad;
 use super::paced_model::gated_model;
 use super::*;
 use crate::client::GenerateStream;
-use crate::test_harness::TokenGate;
+use crate::tests::harness::TokenGate;
 use crate::worker::context::WorkerContext;
 
 const OUTPUT_TOKENS: u32 = 250;

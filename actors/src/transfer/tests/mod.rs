@@ -12,8 +12,10 @@ use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use starling_protocol::sampling::StopParams;
 
 use self::paced_model::slow_prefill_model;
-use super::KvPoolHandle;
-use crate::test_harness::{HANG_TIMEOUT, TestNode, collect_frames, eventually, spec, with_timeout};
+use crate::tests::harness::{
+    HANG_TIMEOUT, TestNode, collect_frames, eventually, spec, with_timeout,
+};
+use crate::worker::kv_pool::KvPoolHandle;
 
 mod admission;
 mod caches;

@@ -17,9 +17,9 @@ use starling_protocol::generate::WorkerRequest;
 use starling_protocol::load::EngineLoad;
 
 use super::*;
-use crate::engine_handle::handle::EngineHandle;
 use crate::supervision_tree::NodeOptions;
 use crate::worker::config::WorkerConfig;
+use crate::worker::engine_handle::handle::EngineHandle;
 
 /// Full blocks in a prompt of [`TOKENS`] tokens.
 const BLOCKS: u32 = 31;

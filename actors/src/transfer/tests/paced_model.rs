@@ -14,7 +14,7 @@ use starling_protocol::load::EngineLoad;
 use starling_protocol::model::{Capabilities, ModelCard};
 use starling_protocol::tokenizer::TokenizerBundle;
 
-use crate::test_harness::TokenGate;
+use crate::tests::harness::TokenGate;
 
 /// The real duration of a step, whatever duration the engine reports.
 const STEP_TIME: Duration = Duration::from_millis(2);

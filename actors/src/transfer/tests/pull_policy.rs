@@ -22,14 +22,13 @@ use super::relay::{Fault, Message, Relay};
 use super::{
     kv_pool, long_spec, num_outbound_transfers, pulling_model, simulated_model, wait_until_released,
 };
-use crate::engine_handle::block_guards::BlockGuard;
 use crate::supervision_tree::NodeOptions;
-use crate::test_harness::{HANG_TIMEOUT, TestNode, eventually, with_timeout};
+use crate::tests::harness::{HANG_TIMEOUT, TestNode, eventually, with_timeout};
 use crate::transfer::wire::{ReceiverMsg, SenderMsg};
-use crate::transfer::{
-    KvPoolHandle, PullRequest, Purpose, TransferOutcome, TransferPeer, pull_blocks,
-};
+use crate::transfer::{Purpose, TransferOutcome, TransferPeer};
 use crate::worker::config::WorkerConfig;
+use crate::worker::engine_handle::block_guards::BlockGuard;
+use crate::worker::kv_pool::{KvPoolHandle, PullRequest, pull_blocks};
 
 /// Full blocks in a 700-token prompt.
 const BLOCKS: u32 = 43;

@@ -14,7 +14,7 @@ use starling_cluster::transport::stream::{
 use starling_ids::EndpointName;
 use starling_protocol::endpoints;
 
-use crate::encoding::encode;
+use crate::transfer::encoding::encode;
 use crate::transfer::wire::{ReceiverMsg, SenderMsg, TransferRequest};
 
 pub(super) enum Message {

@@ -17,8 +17,8 @@ use super::{
     assign_roles, generate_with_record, kv_pool, long_spec, num_outbound_transfers,
     simulated_model, wait_until_released,
 };
-use crate::encoding::encode;
-use crate::test_harness::{HANG_TIMEOUT, TestNode, eventually, with_timeout};
+use crate::tests::harness::{HANG_TIMEOUT, TestNode, eventually, with_timeout};
+use crate::transfer::encoding::encode;
 use crate::transfer::wire::{
     BlockQuery, BlocksRequest, Offer, PEER_TIMEOUT, PathChoice, Purpose, ReceiverMsg, SenderMsg,
     TransferRequest,

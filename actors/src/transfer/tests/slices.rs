@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 
 use super::caches::{CachePair, block_device, new_context};
 use super::relay::{Fault, Message};
-use crate::test_harness::{TestNode, eventually};
+use crate::tests::harness::{TestNode, eventually};
 use crate::transfer::TransferOutcome;
 use crate::transfer::wire::{HEARTBEAT_INTERVAL, PEER_TIMEOUT, ReceiverMsg};
 

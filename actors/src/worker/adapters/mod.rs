@@ -1,6 +1,7 @@
 //! Lets requests wait for an on-demand adapter, and keeps it loaded while they run.
 
-mod table;
+pub mod files;
+pub(crate) mod table;
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
-use starling_engine::control::{ControlError, EngineAction};
+use starling_engine::interface::control::{ControlError, EngineAction};
 use starling_protocol::adapters::{RegisteredAdapter, split_versioned};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::timeout;

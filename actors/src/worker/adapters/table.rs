@@ -23,16 +23,16 @@ pub(crate) struct LoadedAdapters {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum SlotChange {
+pub(crate) enum SlotChange {
     Load,
     Unload(String),
 }
 
 /// A request that waits for an adapter. Orders by the turn that it gets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Demand {
-    pub(super) priority: i32,
-    pub(super) since: Instant,
+pub(crate) struct Demand {
+    pub(crate) priority: i32,
+    pub(crate) since: Instant,
 }
 
 #[derive(Debug)]
@@ -58,14 +58,14 @@ struct Victim {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct SlotTable {
+pub(crate) struct SlotTable {
     usage: BTreeMap<String, Usage>,
     victim: Option<Victim>,
 }
 
 impl SlotTable {
     /// Counts a request for a loaded adapter, unless the adapter is about to be unloaded.
-    pub(super) fn try_acquire(&mut self, name: &str, priority: i32, now: Instant) -> bool {
+    pub(crate) fn try_acquire(&mut self, name: &str, priority: i32, now: Instant) -> bool {
         let is_open = self
             .victim_priority(name)
             .is_none_or(|limit| priority < limit);
@@ -75,7 +75,7 @@ impl SlotTable {
         is_open
     }
 
-    pub(super) fn release(&mut self, name: &str, priority: i32, now: Instant) {
+    pub(crate) fn release(&mut self, name: &str, priority: i32, now: Instant) {
         let usage = self.usage(name, now);
         usage.last_used_at = now;
         match usage.requests.get_mut(&priority) {
@@ -85,7 +85,7 @@ impl SlotTable {
     }
 
     /// Returns whether a request that is more urgent than all of the adapter's waits for its slot.
-    pub(super) fn should_preempt(&self, name: &str) -> bool {
+    pub(crate) fn should_preempt(&self, name: &str) -> bool {
         self.victim_priority(name).is_some_and(|waiting| {
             let running = self.usage.get(name).and_then(Usage::priority);
             running.is_some_and(|running| waiting < running)
@@ -94,7 +94,7 @@ impl SlotTable {
 
     /// Returns what to do next. `wanted` is the first in turn of the requests for adapters that are
     /// not loaded.
-    pub(super) fn plan(
+    pub(crate) fn plan(
         &mut self,
         loaded: &LoadedAdapters,
         wanted: Option<Demand>,

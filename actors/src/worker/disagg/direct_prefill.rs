@@ -11,10 +11,10 @@ use starling_protocol::disagg::KvSource;
 use tokio::sync::mpsc;
 
 use super::outcome::record_outcome;
-use crate::engine_handle::handle::EngineHandle;
-use crate::engine_handle::request::{EngineRequest, RequestOutput};
 use crate::transfer::{BlockQuery, Purpose, Route, SequenceEvent, TransferOutcome, TransferSpan};
 use crate::worker::context::WorkerContext;
+use crate::worker::engine_handle::handle::EngineHandle;
+use crate::worker::engine_handle::request::{EngineRequest, RequestOutput};
 
 /// Returns the direct path from `source`, if it is to prefill and there is one.
 pub(super) async fn find_route(worker: &WorkerContext, source: &KvSource) -> Option<Arc<Route>> {

@@ -11,7 +11,7 @@ use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use starling_cluster::transport::stream::{OpenedStream, RpcError, RpcErrorKind, StreamError};
 use starling_engine::DisaggPhase;
-use starling_engine::native_disagg::{NativeDisaggSupport, NativePhase, PrefillTicket};
+use starling_engine::interface::native_disagg::{NativeDisaggSupport, NativePhase, PrefillTicket};
 use starling_ids::RequestId;
 use starling_metrics::Metric;
 use starling_protocol::disagg::KvSource;
@@ -20,10 +20,10 @@ use starling_protocol::generate::WorkerRequest;
 use starling_protocol::routing::{INTERRUPTED_PARAM, PREFILL_WORKER_PARAM};
 use tokio::time::timeout;
 
-use crate::encoding::encode;
-use crate::engine_handle::handle::EngineHandle;
-use crate::engine_handle::request::EngineRequest;
+use crate::transfer::encoding::encode;
 use crate::worker::context::WorkerContext;
+use crate::worker::engine_handle::handle::EngineHandle;
+use crate::worker::engine_handle::request::EngineRequest;
 
 /// The opening message of a native prefill stream.
 #[derive(Serialize, Deserialize)]

@@ -17,20 +17,19 @@ use starling_protocol::disagg::KvSource;
 use starling_protocol::generate::{GenerateFrame, GenerateSpec};
 use starling_protocol::media::toggle_marks;
 use starling_protocol::sampling::FinishReason;
-use starling_router::disagg::MIN_TRANSFER_TOKENS;
-use starling_router::workers::pull_cost_model::PullCostModel;
 
 use super::direct_prefill;
 use super::outcome::record_outcome;
-use crate::engine_handle::block_guards::BlockGuard;
-use crate::engine_handle::command::{BlockImport, BlockReservation, EngineCommand};
-use crate::engine_handle::handle::EngineHandle;
-use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
-use crate::engine_handle::request::{ChoiceInput, EngineRequest, RequestOutput};
-use crate::transfer::{
-    KvPoolHandle, PullRequest, Purpose, SequenceEvent, TransferOutcome, pull_blocks,
-};
+use crate::router::disagg::MIN_TRANSFER_TOKENS;
+use crate::router::workers::pull_cost_model::PullCostModel;
+use crate::transfer::{Purpose, SequenceEvent, TransferOutcome};
 use crate::worker::context::WorkerContext;
+use crate::worker::engine_handle::block_guards::BlockGuard;
+use crate::worker::engine_handle::command::{BlockImport, BlockReservation, EngineCommand};
+use crate::worker::engine_handle::handle::EngineHandle;
+use crate::worker::engine_handle::migration::{InboundMigration, MigratedBlocks};
+use crate::worker::engine_handle::request::{ChoiceInput, EngineRequest, RequestOutput};
+use crate::worker::kv_pool::{KvPoolHandle, PullRequest, pull_blocks};
 
 /// What a request has obtained from the local cache and from its source so far.
 #[derive(Default)]

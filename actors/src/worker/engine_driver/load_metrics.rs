@@ -8,8 +8,9 @@ use starling_kv::groups::CacheGroups;
 use starling_kv::offload::{OffloadStats, TierUsage};
 use starling_metrics::Metric;
 use starling_protocol::load::{EngineLoad, LoadReport, TierRates};
-use starling_router::workers::step_time_model::StepTimeModel;
 use tokio::sync::watch;
+
+use crate::router::workers::speed::step_time_model::StepTimeModel;
 
 /// Engines do not report the speed of their own offload tiers. Loading a block from host memory is
 /// assumed to take this share of the time to compute it.

@@ -4,7 +4,11 @@
 //! computes is lent to a thread for each step. Commands then wait for its return. In both cases
 //! the [`watchdog`] decides whether the engine hangs.
 
+pub(crate) mod calibration;
+pub(crate) mod kv_event_publisher;
 mod load_metrics;
+pub(crate) mod outbound_migration;
+pub(crate) mod request_table;
 pub(super) mod serving;
 mod thread;
 mod transfer_blocks;
@@ -24,7 +28,7 @@ use watchdog::{Hang, Watchdog};
 
 use super::context::{MAX_ENGINES, WorkerContext};
 use super::state::StateEvent;
-use crate::engine_handle::mailbox::{Mailbox, QueuedCommand, WorkerMsg};
+use crate::worker::engine_handle::mailbox::{Mailbox, QueuedCommand, WorkerMsg};
 
 /// How often an idle engine runs a step, in which it checks its own deadlines.
 const IDLE_INTERVAL: Duration = Duration::from_millis(500);

@@ -23,17 +23,19 @@ use tokio::sync::{oneshot, watch};
 
 use super::load_metrics::LoadMetrics;
 use super::transfer_blocks;
-use crate::engine_handle::block_guards::{BlockGuard, KvPoolInfo};
-use crate::engine_handle::command::EngineCommand;
-use crate::engine_handle::mailbox::Mailbox;
-use crate::engine_handle::migration::{InboundMigration, MigratedBlocks};
-use crate::engine_handle::request::{ChoiceInput, EngineRequest, EngineRequestId, RequestOutput};
-use crate::kv_cache_stats::InventorySummary;
 use crate::worker::context::WorkerContext;
+use crate::worker::engine_driver::kv_event_publisher::KvEventPublisher;
+use crate::worker::engine_driver::outbound_migration::OutboundMigrations;
+use crate::worker::engine_driver::request_table::{ActiveRequest, DeltaOutcome, RequestTable};
+use crate::worker::engine_handle::block_guards::{BlockGuard, KvPoolInfo};
+use crate::worker::engine_handle::command::EngineCommand;
+use crate::worker::engine_handle::kv_cache_stats::InventorySummary;
+use crate::worker::engine_handle::mailbox::Mailbox;
+use crate::worker::engine_handle::migration::{InboundMigration, MigratedBlocks};
+use crate::worker::engine_handle::request::{
+    ChoiceInput, EngineRequest, EngineRequestId, RequestOutput,
+};
 use crate::worker::errors::{WEIGHTS_CHANGED, admission_error};
-use crate::worker::kv_event_publisher::KvEventPublisher;
-use crate::worker::migration::outbound::OutboundMigrations;
-use crate::worker::request_table::{ActiveRequest, DeltaOutcome, RequestTable};
 use crate::worker::state::{EngineReport, VersionedCapabilities, has_adapter};
 
 /// Poll interval while the engine reports idle but still has requests.

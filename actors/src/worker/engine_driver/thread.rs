@@ -4,12 +4,12 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use starling_engine::stall::Heartbeat;
+use starling_engine::interface::stall::Heartbeat;
 use starling_engine::{Engine, EngineError, StepOutput};
 use starling_platform::thread::Thread;
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 
-use crate::engine_handle::mailbox::{Mailbox, WorkerMsg};
+use crate::worker::engine_handle::mailbox::{Mailbox, WorkerMsg};
 
 /// How long a stopping thread may take to finish its step.
 const STOP_TIMEOUT: Duration = Duration::from_secs(15);

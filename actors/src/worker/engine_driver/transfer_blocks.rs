@@ -5,9 +5,11 @@ use std::time::Instant;
 
 use starling_engine::{KvCache, SequenceId};
 
-use crate::engine_handle::block_guards::BlockGuard;
-use crate::engine_handle::command::{BlockImport, BlockReservation, PinRequest, ReserveRequest};
-use crate::engine_handle::mailbox::Mailbox;
+use crate::worker::engine_handle::block_guards::BlockGuard;
+use crate::worker::engine_handle::command::{
+    BlockImport, BlockReservation, PinRequest, ReserveRequest,
+};
+use crate::worker::engine_handle::mailbox::Mailbox;
 
 /// Requests for prefixes that are on their way from the engine's own cache. The limit on concurrent
 /// transfers bounds them.

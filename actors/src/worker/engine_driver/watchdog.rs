@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use starling_engine::SequenceId;
-use starling_engine::stall::{CHECK_INTERVAL, Progress, Stall, StallConfig};
+use starling_engine::interface::stall::{CHECK_INTERVAL, Progress, Stall, StallConfig};
 use starling_kv_direct::DirectError;
 
 /// A server hangs after this many stall timeouts. By default that is 300 s, which vLLM and SGLang
@@ -312,7 +312,7 @@ impl StallTimer {
 
 #[cfg(test)]
 mod tests {
-    use starling_engine::stall::RequestProgress;
+    use starling_engine::interface::stall::RequestProgress;
 
     use super::*;
 

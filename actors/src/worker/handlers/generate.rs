@@ -10,7 +10,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use starling_cluster::transport::stream::{Context, IncomingStream, RpcError, RpcErrorKind};
 use starling_engine::CacheIsolation;
-use starling_engine::native_disagg::NativeDisaggSupport;
+use starling_engine::interface::native_disagg::NativeDisaggSupport;
 use starling_metrics::Metric;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::generate::{AdmissionAck, MigrationSource, WorkerRequest};
@@ -19,21 +19,21 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
 use super::response_stream::{MigrationTrigger, RequestStream, StreamTxGuard, forward_outputs};
-use crate::encoding::encode;
-use crate::engine_handle::handle::{EngineHandle, RequestOutputs};
-use crate::engine_handle::request::{EngineRequest, RequestOutput};
-use crate::transfer::KvPoolHandle;
+use crate::transfer::encoding::encode;
 use crate::worker::adapters::AdapterError;
 use crate::worker::context::{InFlightGuard, WorkerContext};
 use crate::worker::disagg::native::NativeDecode;
 use crate::worker::disagg::remote_prefill;
+use crate::worker::engine_handle::handle::{EngineHandle, RequestOutputs};
+use crate::worker::engine_handle::request::{EngineRequest, RequestOutput};
 use crate::worker::errors::{
     WEIGHTS_CHANGED, adapter_error, check_admitting, interrupted, invalid, overloaded, restarting,
 };
-use crate::worker::migration::inbound;
-use crate::worker::request_spans::RequestSpans;
+use crate::worker::handlers::inbound_migration;
+use crate::worker::handlers::request_spans::RequestSpans;
+use crate::worker::handlers::structured_output::compile_grammar;
+use crate::worker::kv_pool::KvPoolHandle;
 use crate::worker::state::VersionedCapabilities;
-use crate::worker::structured_output::compile_grammar;
 
 const MAX_CHOICES: u32 = 16;
 
@@ -134,7 +134,7 @@ impl AdmissionPlan {
         is_continuation: bool,
     ) -> Submission {
         match self {
-            Self::Migrate(source, kv) => inbound::run(kv, request, source).boxed(),
+            Self::Migrate(source, kv) => inbound_migration::run(kv, request, source).boxed(),
             Self::NativeDecode(source, support) => {
                 let decode = NativeDecode {
                     worker,

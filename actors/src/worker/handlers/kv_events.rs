@@ -11,10 +11,10 @@ use starling_protocol::worker_events::{CacheUpdates, MAX_FRAME_UPDATES, WorkerEv
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval_at, timeout};
 
-use crate::encoding::encode;
-use crate::engine_handle::command::{EngineCommand, Subscription};
-use crate::engine_handle::handle::EngineHandle;
+use crate::transfer::encoding::encode;
 use crate::worker::context::WorkerContext;
+use crate::worker::engine_handle::command::{EngineCommand, Subscription};
+use crate::worker::engine_handle::handle::EngineHandle;
 use crate::worker::errors::{overloaded, restarting};
 
 /// The worker handles subscriptions only between steps.

@@ -5,18 +5,19 @@ use std::time::Duration;
 
 use starling_cluster::transport::stream::{Acceptor, Context, IncomingStream, RpcError};
 use starling_engine::DisaggPhase;
-use starling_engine::stall::CHECK_INTERVAL;
+use starling_engine::interface::stall::CHECK_INTERVAL;
 use starling_kv::hash::HashSeed;
 use starling_metrics::Metric;
 
-use crate::transfer::prefill::{self, Prefill};
 use crate::transfer::{
-    BlockQuery, BlockSource, BlocksRequest, CacheEndpoint, KvPoolHandle, OutboundTransfer, Purpose,
-    TransferRequest, pool,
+    BlockQuery, BlockSource, BlocksRequest, CacheEndpoint, OutboundTransfer, Purpose,
+    TransferRequest,
 };
 use crate::worker::context::{InFlightGuard, WorkerContext};
 use crate::worker::errors::{adapter_error, check_admitting, overloaded};
-use crate::worker::structured_output::compile_grammar;
+use crate::worker::handlers::structured_output::compile_grammar;
+use crate::worker::kv_pool::prefill::{self, Prefill};
+use crate::worker::kv_pool::{self, KvPoolHandle};
 
 /// After this long without progress, a peer is better off computing the blocks that it waits for.
 const ENGINE_STALL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -162,12 +163,12 @@ impl ServedCache {
         };
 
         let source = match query.purpose {
-            Purpose::Pull | Purpose::Move => pool::cached_blocks(kv.clone(), query, seed),
+            Purpose::Pull | Purpose::Move => kv_pool::cached_blocks(kv.clone(), query, seed),
             Purpose::Prefill if self.is_pool() => submit(DisaggPhase::Prefill)
-                .and_then(|prefill| pool::prefilled_blocks(kv, query, prefill)),
+                .and_then(|prefill| kv_pool::prefilled_blocks(kv, query, prefill)),
             Purpose::Prefill => prefill::engine_blocks(submit),
             Purpose::Migration(attempt) => {
-                pool::migrating_blocks(kv, query, context.request, attempt)
+                kv_pool::migrating_blocks(kv, query, context.request, attempt)
             }
         };
         source.ok_or_else(|| overloaded("engine command queue is full"))

@@ -1,10 +1,14 @@
 //! Handlers for a worker's stream endpoints.
 
+pub(crate) mod admin;
 mod generate;
+pub(crate) mod inbound_migration;
 mod kv_events;
 mod kv_transfer;
 mod native_prefill;
+pub(crate) mod request_spans;
 mod response_stream;
+pub(crate) mod structured_output;
 
 use std::sync::Arc;
 

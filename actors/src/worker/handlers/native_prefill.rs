@@ -6,15 +6,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use starling_cluster::transport::stream::{Context, IncomingStream, RpcError, StreamTx};
 use starling_engine::DisaggPhase;
-use starling_engine::native_disagg::NativePhase;
+use starling_engine::interface::native_disagg::NativePhase;
 use starling_telemetry::request_span;
 use tokio::sync::oneshot;
 
 use super::generate::validate_request;
-use crate::encoding::encode;
-use crate::engine_handle::request::RequestOutput;
+use crate::transfer::encoding::encode;
 use crate::worker::context::{InFlightGuard, WorkerContext};
 use crate::worker::disagg::native::{PrefillRequest, TicketFrame};
+use crate::worker::engine_handle::request::RequestOutput;
 use crate::worker::errors::{adapter_error, restarting};
 
 pub(super) async fn open(worker: Arc<WorkerContext>, incoming: IncomingStream) {

@@ -13,11 +13,11 @@ use starling_protocol::generate::{GenerateFrame, MigrationEvent, NO_DEADLINE};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
-use crate::encoding::encode;
-use crate::engine_handle::handle::RequestOutputs;
-use crate::engine_handle::request::RequestOutput;
+use crate::transfer::encoding::encode;
 use crate::worker::context::{InFlightGuard, WorkerContext};
-use crate::worker::request_spans::RequestSpans;
+use crate::worker::engine_handle::handle::RequestOutputs;
+use crate::worker::engine_handle::request::RequestOutput;
+use crate::worker::handlers::request_spans::RequestSpans;
 use crate::worker::state::WorkerState;
 
 /// Must be well below the client's inactivity timeout.

@@ -10,10 +10,10 @@ use tokio::sync::oneshot;
 use super::commands::{PoolUsage, PrefetchRequest};
 use super::load::{self, pool_usage};
 use super::recent_prompts::shared_prefixes;
-use crate::engine_handle::command::EngineCommand;
-use crate::transfer::KvPoolHandle;
 use crate::worker::context::WorkerContext;
+use crate::worker::engine_handle::command::EngineCommand;
 use crate::worker::errors::{check_admitting, restarting};
+use crate::worker::kv_pool::KvPoolHandle;
 
 pub(crate) async fn prefetch(
     worker: Arc<WorkerContext>,

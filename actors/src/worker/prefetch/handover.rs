@@ -10,7 +10,6 @@ use futures::stream::FuturesUnordered;
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_protocol::generate::GenerateSpec;
-use starling_router::disagg::MIN_TRANSFER_TOKENS;
 use tokio::time::timeout_at;
 
 use super::commands::{self, PrefetchReason, PrefetchRequest};
@@ -18,8 +17,10 @@ use super::load::PrefixBlocks;
 use super::peers::{query_peers, sample_peers};
 use super::placement::Placement;
 use super::recent_prompts::IdlePrompt;
-use crate::transfer::{KvPoolHandle, TransferPeer};
+use crate::router::disagg::MIN_TRANSFER_TOKENS;
+use crate::transfer::TransferPeer;
 use crate::worker::context::WorkerContext;
+use crate::worker::kv_pool::KvPoolHandle;
 
 const MAX_PEERS: usize = 16;
 /// As many as one peer loads at once.

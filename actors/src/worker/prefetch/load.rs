@@ -11,13 +11,12 @@ use starling_protocol::generate::GenerateSpec;
 use tokio::time::timeout;
 
 use super::commands::{LOAD_TIMEOUT, PoolUsage, PrefetchReason, PrefetchRequest};
-use crate::engine_handle::block_guards::BlockGuard;
-use crate::engine_handle::command::{BlockImport, EngineCommand};
-use crate::transfer::{
-    KvPoolHandle, PullRequest, Purpose, TransferOutcome, TransferPeer, onboard_blocks, pull_blocks,
-};
+use crate::transfer::{Purpose, TransferOutcome, TransferPeer};
 use crate::worker::context::WorkerContext;
+use crate::worker::engine_handle::block_guards::BlockGuard;
+use crate::worker::engine_handle::command::{BlockImport, EngineCommand};
 use crate::worker::errors::{overloaded, restarting};
+use crate::worker::kv_pool::{KvPoolHandle, PullRequest, onboard_blocks, pull_blocks};
 
 /// The blocks that hold a prompt, except for its last token, which an engine always computes.
 pub(super) struct PrefixBlocks {

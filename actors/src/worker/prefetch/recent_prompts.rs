@@ -8,7 +8,8 @@ use std::time::{Duration, Instant};
 use itertools::Itertools;
 use starling_ids::TokenId;
 use starling_protocol::generate::GenerateSpec;
-use starling_router::disagg::MIN_TRANSFER_TOKENS;
+
+use crate::router::disagg::MIN_TRANSFER_TOKENS;
 
 const MAX_PROMPTS: usize = 512;
 /// 64 MiB, and about what a worker with a large host tier can cache.
@@ -223,7 +224,7 @@ mod tests {
     use std::ops::Range;
 
     use super::*;
-    use crate::test_harness::spec;
+    use crate::tests::harness::spec;
 
     fn prompt(parts: &[Range<TokenId>]) -> GenerateSpec {
         spec(parts.iter().cloned().flatten().collect(), 1)

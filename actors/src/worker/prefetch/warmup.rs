@@ -11,8 +11,8 @@ use tokio::time::timeout;
 use super::commands::{self, PrefetchReason, PrefetchRequest};
 use super::load::prefetch;
 use super::peers::{query_peers, sample_peers};
-use crate::transfer::KvPoolHandle;
 use crate::worker::context::WorkerContext;
+use crate::worker::kv_pool::KvPoolHandle;
 
 const MAX_PEERS: usize = 8;
 

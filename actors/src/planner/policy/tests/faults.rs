@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use starling_ids::NodeId;
 use starling_protocol::disagg::WorkerRole;
-use starling_router::stats::traffic::TrafficCounters;
 
 use super::simulated_cluster::{FluidCluster, Workload, idle_worker};
 use crate::planner::policy::{
     Autoscaler, AutoscalerConfig, CounterSnapshot, DeltaTracker, DrainState, PlannerMode,
     ReplicaCounts, ScalingAction,
 };
+use crate::router::stats::traffic::TrafficCounters;
 
 const BUSY: Workload = Workload {
     rate: 30.0,

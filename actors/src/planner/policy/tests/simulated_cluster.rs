@@ -5,12 +5,12 @@ use std::time::Duration;
 use starling_ids::{Incarnation, NodeId, WorkerId};
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::load::StepRates;
-use starling_router::stats::traffic::TrafficCounters;
 
 use crate::planner::policy::{
     Autoscaler, AutoscalerConfig, DrainState, DrainingWorker, Evaluation, Observation, PlannerMode,
     ReplicaCounts, ScalingAction, WorkerObservation,
 };
+use crate::router::stats::traffic::TrafficCounters;
 
 const STEPS_PER_INTERVAL: u32 = 20;
 

@@ -1,6 +1,0 @@
-//! Per-model traffic statistics that the planner uses for autoscaling.
-
-pub mod latency_histogram;
-pub(crate) mod moving_average;
-pub mod service_time;
-pub mod traffic;
