@@ -11,8 +11,8 @@ pub use starling_engine::backend::{
     Backend, Batch, BatchItem, BlockId, ForwardOutput, KvMemory, LogitsRow,
 };
 pub use starling_engine::core::CoreEngine;
-use starling_engine::simulated::{SimulatedModel, byte_to_token, token_to_byte};
 pub use starling_engine::interface::stall::report_progress;
+use starling_engine::simulated::{SimulatedModel, byte_to_token, token_to_byte};
 pub use starling_engine::{
     Engine, EngineError, IdentityOptions, KvIdentity, LoadError, LoadedModel, ModelOptions,
 };

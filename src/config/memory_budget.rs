@@ -1,7 +1,7 @@
 //! Divides the memory of the machine or container among the tables that grow with the traffic.
 
-use starling_kv_connector::host_memory::memory_limit;
 use starling_gateway::Limits;
+use starling_kv_connector::host_memory::memory_limit;
 
 /// The machine's memory for each request that a gateway admits. An eighth of it is request memory.
 const BYTES_PER_REQUEST: usize = 2 << 20;

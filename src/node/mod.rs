@@ -876,7 +876,9 @@ async fn start_http(
         keys_file: config.api_keys_file.clone(),
         backend,
         render_metrics: Arc::new(move || metrics.render()),
-        response_storage: responses.as_ref().map(|store| starling_gateway::ResponseStorage::new(store.logs.clone(), store.table())),
+        response_storage: responses
+            .as_ref()
+            .map(|store| starling_gateway::ResponseStorage::new(store.logs.clone(), store.table())),
         mesh: mesh.clone(),
     };
     let server = timed_step("http", HttpServer::start(&supervisor, settings)).await?;

@@ -20,7 +20,7 @@ mod actor;
 mod driver;
 mod gossip_thread;
 mod identity;
-mod join;
+pub(crate) mod join;
 mod member_index;
 mod message;
 mod socket;

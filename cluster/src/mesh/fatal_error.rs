@@ -24,7 +24,7 @@ pub enum FatalError {
     },
     /// The cluster remembers a dead process with this node's name and a higher incarnation (boot
     /// count), which means that the local boot counter was lost. The node can rejoin after
-    /// [`crate::membership::join::boot_counter::raise_above`].
+    /// [`crate::membership::boot_counter::raise_above`].
     #[error(
         "boot counter of {node} was lost: the cluster has already seen incarnation {last_incarnation}"
     )]

@@ -36,10 +36,9 @@ use crate::config::{ClusterConfig, ConfigError};
 use crate::control::{OpHandler, SessionsHandle};
 use crate::discovery::{DirectoryHandle, NodeRecord, PublishError, Snapshot};
 use crate::key_rotation::{IncompatibleSeed, KeyRotator, catch_up};
-use crate::membership::join::advertise;
 use crate::membership::{
-    AdvertiseError, MembershipHandle, MembershipView, NameClaim, NameClaimError, Seeds, bind_pair,
-    claim,
+    AdvertiseError, MembershipHandle, MembershipView, NameClaim, NameClaimError, Seeds, advertise,
+    bind_pair, claim,
 };
 use crate::security::{ClusterTls, KeyFileError, LiveKeyRing, TlsError};
 use crate::supervision::{ActorRegistry, RestartPolicy, SupervisorError, SupervisorHandle};

@@ -48,8 +48,8 @@ impl FetchArgs {
         ];
         let config = Config::load(false, None, &flags)?;
         let _log = crate::node::telemetry::logging::init(&config).map_err(CliError::failed)?;
-        let mut progress = LoadProgress::start(&model_loader::display_name(&config));
-        let path = model_loader::resolve_path(&config, &mut progress)
+        let mut progress = LoadProgress::start(&loader::display_name(&config));
+        let path = loader::resolve_path(&config, &mut progress)
             .await
             .map_err(CliError::failed)?;
         drop(progress);

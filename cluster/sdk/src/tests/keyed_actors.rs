@@ -392,7 +392,10 @@ fn argument_lists_from_python_decode_as_variants() {
         b"\x82\xa1x\x01\xa1y\x02",
     ] {
         let request = [b"\x81\xc4\x01F", arguments].concat();
-        assert_eq!(codec::decode(&request), Ok(Call::F { x: 1, y: 2 }));
+        assert_eq!(
+            crate::call::codec::decode(&request),
+            Ok(Call::F { x: 1, y: 2 })
+        );
     }
 }
 

@@ -243,7 +243,7 @@ impl Mux {
         drop((table, credits));
     }
 
-    pub(super) fn remove(&self, stream: StreamId) -> Option<StreamEntry> {
+    fn remove(&self, stream: StreamId) -> Option<StreamEntry> {
         let mut table = self.table();
         let entry = table.streams.remove(&stream);
         table.on_stream_removed(&self.write_queue);
