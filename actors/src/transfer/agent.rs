@@ -118,7 +118,7 @@ impl TransferAgentHandle {
         self.actor.cast(AgentMsg::Measured(bandwidth)).ok();
     }
 
-    pub(super) fn bandwidth(&self) -> f64 {
+    pub(crate) fn bandwidth(&self) -> f64 {
         self.bandwidth.borrow().estimate(Instant::now())
     }
 

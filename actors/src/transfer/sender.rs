@@ -52,11 +52,11 @@ pub(crate) enum SourceItem {
 
 /// The blocks of one transfer, as they become ready. Dropping it cancels the work behind them.
 pub(crate) struct BlockSource {
-    pub(super) items: BoxStream<'static, Result<SourceItem, TransferOutcome>>,
+    pub(crate) items: BoxStream<'static, Result<SourceItem, TransferOutcome>>,
     /// Stops a migrating sequence.
-    pub(super) on_cutover: Option<Box<dyn FnOnce() + Send>>,
+    pub(crate) on_cutover: Option<Box<dyn FnOnce() + Send>>,
     /// Called if the receiver has fetched all blocks.
-    pub(super) on_complete: Option<Box<dyn FnOnce() + Send>>,
+    pub(crate) on_complete: Option<Box<dyn FnOnce() + Send>>,
 }
 
 impl BlockSource {

@@ -70,7 +70,7 @@ pub(crate) struct PathTable {
 }
 
 impl PathTable {
-    pub(crate) fn new(
+    pub(in crate::transfer) fn new(
         mesh: &Mesh,
         local: TransferPeer,
         devices: &Arc<EngineDevices>,
