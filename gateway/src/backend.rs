@@ -13,8 +13,8 @@ use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
 
-use crate::auth::identity::RequestIdentity;
-use crate::auth::visibility::VisibleTenants;
+use crate::admit::auth::identity::RequestIdentity;
+use crate::admit::auth::visibility::VisibleTenants;
 use crate::error::{ApiError, RequestError};
 
 /// The output of one request, as frames that each carry new tokens of one choice. It is an error

@@ -5,11 +5,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::Limits;
-use crate::auth::allowlist::{AllowedHost, AllowedOrigin};
-use crate::auth::api_keys::ApiKeys;
-use crate::parser_choice::ParserChoice;
-use crate::postprocess::reasoning_parser::ReasoningFormat;
-use crate::postprocess::tool_parsers::ToolFormat;
+use crate::admit::auth::allowlist::{AllowedHost, AllowedOrigin};
+use crate::admit::auth::api_keys::ApiKeys;
+use crate::chat::parse::parser_choice::ParserChoice;
+use crate::chat::parse::reasoning_parser::ReasoningFormat;
+use crate::chat::parse::tool_parsers::ToolFormat;
 
 /// Settings of one gateway. The node's settings table checks their bounds.
 #[derive(derive_more::Debug, Clone)]

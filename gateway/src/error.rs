@@ -12,11 +12,11 @@ use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
 use starling_protocol::generate::GenerateError;
 use thiserror::Error;
 
-use crate::openai::json_writer;
-use crate::openai::validate::ValidationError;
-use crate::postprocess::FrameError;
-use crate::preprocess::PromptError;
-use crate::tenant_capacity::QuotaError;
+use crate::chat::encode::json_writer;
+use crate::chat::parse::FrameError;
+use crate::chat::render::PromptError;
+use crate::chat::validate::ValidationError;
+use crate::limits::tenant_capacity::QuotaError;
 
 /// An HTTP, authentication or admission error.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]

@@ -1,63 +1,49 @@
-//! The OpenAI-compatible HTTP gateway.
+//! The HTTP gateway, which serves OpenAI's, Anthropic's and the engines' APIs.
 //!
-//! A request passes through these modules in order: `http` accepts the connection, `routes`
-//! authenticates and admits the request, [`openai`] validates it, [`preprocess`] tokenizes it,
-//! `generation` runs it on the [`Backend`], and [`postprocess`] turns the output tokens into text.
-//! [`responses`] and `anthropic` translate other APIs to and from Chat Completions.
-//! The gateway accesses the cluster only through [`Backend`] and [`responses::ResponseStorage`].
+//! `http` accepts a connection, and `server` passes each request to its handler in `api`, which
+//! takes it through these stages:
+//!
+//! 1. Admit: `admit` authenticates the caller and grants a permit.
+//! 2. Render: [`chat::request`] validates the body, and [`chat::render`] turns it into tokens.
+//! 3. Route: `api::dispatch` selects a model version, and the [`Backend`] finds a worker.
+//! 4. Generate: `generate` reads the worker's stream.
+//! 5. Parse: [`chat::parse`] turns the output tokens into text, reasoning and tool calls.
+//! 6. Encode: [`chat::encode`], or the encoder of a translated API, writes the response.
+//!
+//! The gateway accesses the cluster only through [`Backend`] and [`ResponseStorage`].
 #![forbid(unsafe_code)]
 
-mod anthropic;
-mod auth;
+mod admit;
+mod api;
 pub mod backend;
-mod codec;
+pub mod chat;
 pub mod config;
-mod generation;
-mod http;
-mod in_process;
-mod media;
-pub mod openai;
-mod output_constraint;
-mod parser_choice;
-mod pass_through;
-pub mod postprocess;
-pub mod preprocess;
-mod preprocessed;
-pub mod responses;
-mod routes;
-mod token_routes;
-mod translate;
-
-mod admission;
 mod error;
-mod fallback;
 #[cfg(test)]
 mod fixtures;
+mod generate;
+mod http;
 mod limits;
 mod metrics;
-mod request_record;
 mod server;
-mod session;
-mod startup;
 mod state;
-mod tenant_capacity;
 #[cfg(test)]
 mod tests;
-mod timeout_estimator;
 mod ui;
 
-pub use auth::allowlist::{AllowedHost, AllowedOrigin};
-pub use auth::api_keys::ApiKeys;
-pub use auth::error::ConfigError;
-pub use auth::identity::{ApiKey, Caller, RequestIdentity, Scope};
-pub use auth::visibility::VisibleTenants;
+pub use admit::auth::allowlist::{AllowedHost, AllowedOrigin};
+pub use admit::auth::api_keys::ApiKeys;
+pub use admit::auth::error::ConfigError;
+pub use admit::auth::identity::{ApiKey, Caller, RequestIdentity, Scope};
+pub use admit::auth::visibility::VisibleTenants;
+pub use api::responses::ResponseStorage;
 pub use backend::{Backend, GenerationStream, InspectionQuery, Readiness};
-pub use codec::probes::build_probes;
+pub use chat::codec::probes::build_probes;
+pub use chat::parse::parser_choice::ParserChoice;
 pub use config::{GatewayConfig, TlsFiles};
 pub use error::ApiError;
 pub use http::tls::TlsError;
-pub use in_process::{InProcessClient, InProcessRequest, InProcessResponse};
 pub use limits::{Limits, MAX_PRIORITY, MIN_PRIORITY, RequestLimits};
 pub use metrics::MetricsRenderer;
-pub use parser_choice::ParserChoice;
+pub use server::in_process::{InProcessClient, InProcessRequest, InProcessResponse};
 pub use server::{DrainReport, Gateway, GatewayError};

@@ -10,10 +10,10 @@ use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 
 use super::rate_limit_headers;
-use crate::admission::AdmissionPermit;
+use crate::admit::admission::AdmissionPermit;
 use crate::error::{JSON_CONTENT_TYPE, RequestError};
+use crate::limits::tenant_capacity::Reservation;
 use crate::metrics::StatusClass;
-use crate::tenant_capacity::Reservation;
 
 /// Holds the admission permit until the body is dropped.
 struct PermitBody {

@@ -12,7 +12,7 @@ use hyper::header::{HOST, ORIGIN};
 use tower_http::cors::{AllowHeaders, AllowMethods, AllowOrigin, Any, CorsLayer};
 
 use crate::GatewayConfig;
-use crate::auth::allowlist::{parse_authority, parse_origin};
+use crate::admit::auth::allowlist::{parse_authority, parse_origin};
 use crate::error::HttpError;
 
 const PREFLIGHT_MAX_AGE: Duration = Duration::from_secs(600);

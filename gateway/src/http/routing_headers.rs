@@ -10,9 +10,9 @@ use starling_protocol::constraints::{LabelSelector, RoutingConstraints};
 use starling_protocol::session::{SharedTurnEnding, TurnEnding};
 
 use super::timeout_headers::TimeoutHeaders;
-use crate::auth::identity::{Caller, Scope};
+use crate::admit::auth::identity::{Caller, Scope};
+use crate::chat::request::session;
 use crate::error::{ADAPTER_HEADER, HttpError};
-use crate::session;
 
 /// Pins the request to the worker `NODE/INDEX`.
 pub(crate) const WORKER_HEADER: &str = "x-starling-worker";

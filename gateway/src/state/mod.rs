@@ -24,19 +24,19 @@ use tokenizer_pool::TokenizerPool;
 use tokio::sync::Semaphore;
 use version_affinity::VersionAffinity;
 
-use crate::admission::{AdmissionController, AdmissionPermit};
-use crate::auth::identity::{Caller, Scope, is_visible_ascii};
-use crate::auth::visibility::VisibleTenants;
+use crate::admit::admission::{AdmissionController, AdmissionPermit};
+use crate::admit::auth::identity::{Caller, Scope, is_visible_ascii};
+use crate::admit::auth::visibility::VisibleTenants;
+use crate::chat::media::cache::MediaCache;
+use crate::chat::validate::invalid_value;
 use crate::error::{ADAPTER_HEADER, HttpError, RequestError};
 use crate::http::connection::OpenRequest;
 use crate::http::keep_alive::WaitingEvents;
+use crate::http::media_client::MediaClient;
+use crate::http::request_record::RequestRecord;
 use crate::http::routing_headers::{DECISION_RECORD_HEADER, RoutingHeaders};
-use crate::media::cache::MediaCache;
-use crate::media::hosts::MediaClient;
-use crate::openai::validate::invalid_value;
-use crate::request_record::RequestRecord;
+use crate::limits::tenant_capacity::{Quota, Tenant};
 use crate::state::tokenizer_registry::TokenizerRegistry;
-use crate::tenant_capacity::{Quota, Tenant};
 use crate::{Backend, GatewayConfig};
 
 pub(crate) const REQUEST_ID_HEADER: &str = "x-request-id";

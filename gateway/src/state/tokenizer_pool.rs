@@ -20,10 +20,10 @@ use starling_protocol::model::ModelCard;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 
-use crate::admission::AdmissionPermit;
+use crate::admit::admission::AdmissionPermit;
+use crate::chat::render::{PromptError, WorkBudget};
 use crate::error::{HttpError, RequestError};
-use crate::preprocess::{PromptError, WorkBudget};
-use crate::tenant_capacity::Tenant;
+use crate::limits::tenant_capacity::Tenant;
 
 /// Jobs up to this size run on the calling task, because a thread handoff would cost more than the
 /// job.
@@ -164,7 +164,7 @@ mod tests {
 
     use super::*;
     use crate::Limits;
-    use crate::admission::AdmissionController;
+    use crate::admit::admission::AdmissionController;
     use crate::fixtures::HANG_TIMEOUT;
     use crate::fixtures::cluster::card;
     use crate::metrics::Route;

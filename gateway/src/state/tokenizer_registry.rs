@@ -16,11 +16,11 @@ use tokio::sync::OnceCell;
 
 use super::tokenizer_pool::TokenizerPool;
 use crate::backend::Backend;
+use crate::chat::render::chat_template::TemplateLimits;
+use crate::chat::render::neutralizer::Neutralizer;
+use crate::chat::render::tokenizer::tokenization_cache::TokenizationCache;
+use crate::chat::render::{ModelTokenizer, PromptError, WorkBudget};
 use crate::error::RequestError;
-use crate::preprocess::chat_template::TemplateLimits;
-use crate::preprocess::neutralizer::Neutralizer;
-use crate::preprocess::tokenization_cache::TokenizationCache;
-use crate::preprocess::{ModelTokenizer, PromptError, WorkBudget};
 
 type LoadResult = Result<Arc<ModelTokenizer>, RequestError>;
 type TokenizerCell = Arc<OnceCell<Shared<BoxFuture<'static, LoadResult>>>>;

@@ -7,9 +7,10 @@ use serde_json::{Value, json};
 use starling_protocol::sampling::FinishReason;
 
 use super::harness::{TestGateway, TestResponse, chat_body};
+use crate::api::anthropic;
 use crate::fixtures::cluster::{MockCluster, MockResponse, card};
 use crate::fixtures::{byte_token, frame};
-use crate::{GatewayConfig, RequestLimits, anthropic};
+use crate::{GatewayConfig, RequestLimits};
 
 fn gateway(output: &'static str) -> TestGateway {
     TestGateway::new(&MockCluster::new(move |_| {

@@ -15,11 +15,11 @@ use tokio::sync::mpsc;
 use tower::ServiceExt;
 
 use super::harness::{TestGateway, with_fields};
+use crate::api::responses::background::takeover;
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse};
 use crate::fixtures::{byte_token, frame};
-use crate::responses::background::takeover;
-use crate::responses::store::tests::values;
-use crate::responses::store::{LogHandle, ResponseId, Section, Selection};
+use starling_response_store::single_copy::values;
+use starling_response_store::{LogHandle, ResponseId, Section, Selection};
 
 const OUTPUT: &str =
     r#"<think>hm</think>größer<tool_call>{"name": "f", "arguments": {"a": 1}}</tool_call>"#;

@@ -16,9 +16,9 @@ use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tower::ServiceExt as _;
 
+use crate::api::responses::ResponseStorage;
 use crate::fixtures::HANG_TIMEOUT;
 use crate::fixtures::cluster::MockCluster;
-use crate::responses::ResponseStorage;
 use crate::state::AppState;
 use crate::{DrainReport, Gateway, GatewayConfig, server};
 

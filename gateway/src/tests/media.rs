@@ -15,7 +15,7 @@ use starling_protocol::sampling::FinishReason;
 use super::harness::TestGateway;
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockResponse};
 use crate::fixtures::{frame, tokenizer};
-use crate::generation::recording::Recorder;
+use crate::generate::recording::Recorder;
 
 const PLACEHOLDER: &str = "<|endoftext|>";
 const TEMPLATE: &str = "{% for message in messages %}\

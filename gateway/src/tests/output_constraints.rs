@@ -12,10 +12,10 @@ use strum::VariantArray;
 
 use super::harness::TestGateway;
 use crate::GatewayConfig;
+use crate::chat::parse::tool_parsers::ToolFormat;
+use crate::chat::render::chat_template::render_tool_calls::render_tool_call;
 use crate::fixtures::cluster::{MockCluster, MockResponse, card};
 use crate::fixtures::{IM_END, bundle, byte_token};
-use crate::postprocess::tool_parsers::ToolFormat;
-use crate::preprocess::render_tool_calls::render_tool_call;
 
 static GRAMMARS: LazyLock<GrammarCache> =
     LazyLock::new(|| GrammarCache::new(&bundle(), &card("m", 1)));

@@ -14,7 +14,7 @@ use super::background::{paced_cluster, send_paced};
 use super::harness::{TestGateway, TestResponse, with_fields};
 use crate::fixtures::cluster::{MockCluster, MockResponse, card};
 use crate::fixtures::{IM_END, frame};
-use crate::responses::store::tests::SingleCopy;
+use starling_response_store::single_copy::SingleCopy;
 
 fn random_text(len: usize) -> String {
     Alphanumeric.sample_string(&mut StdRng::seed_from_u64(1), len)

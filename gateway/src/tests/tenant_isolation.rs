@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use super::harness::{FrozenClock, TestGateway, TestServer, chat_body, read_to_end, read_until};
 use crate::fixtures::cluster::{MockCluster, MockResponse, card};
 use crate::fixtures::{byte_token, frame};
-use crate::tenant_capacity::Tenant;
+use crate::limits::tenant_capacity::Tenant;
 use crate::{ApiKey, Caller, GatewayConfig, Limits, RequestLimits};
 
 const SHORT_TIMEOUT: Duration = Duration::from_millis(100);

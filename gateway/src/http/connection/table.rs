@@ -18,7 +18,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-use crate::tenant_capacity::{Quota, QuotaError, Reservation, Resource, Tenant};
+use crate::limits::tenant_capacity::{Quota, QuotaError, Reservation, Resource, Tenant};
 
 /// Maximum pending HTTP/2 responses, over all connections, to requests that were not admitted (such
 /// as rejections and health checks). A connection's only open request is exempt.

@@ -19,7 +19,9 @@ use starling_fuzz::{model, seeds, select, split_input};
 use starling_gateway::chat::parse::reasoning_parser::ReasoningFormat;
 use starling_gateway::chat::parse::tool_parsers::ToolFormat;
 use starling_gateway::chat::render::chat_template::render_tool_calls::render_tool_call;
-use starling_gateway::{Backend, Gateway, GatewayConfig, GenerationStream, ParserChoice, Readiness};
+use starling_gateway::{
+    Backend, Gateway, GatewayConfig, GenerationStream, ParserChoice, Readiness,
+};
 use starling_protocol::generate::{GenerateError, GenerateFrame, GenerateSpec};
 use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::model::{ModelCard, ModelVersion, ServedModel};

@@ -15,7 +15,10 @@ use starling_fuzz::model::{self, EOS};
 use starling_fuzz::{Header, flags, seeds, select, split_input};
 use starling_gateway::chat::parse::reasoning_parser::{ReasoningConfig, ReasoningFormat};
 use starling_gateway::chat::parse::tool_parsers::{Tool, ToolFormat, ToolParserConfig};
-use starling_gateway::chat::parse::{AggregatedOutput, ChoiceDecoder, ChoiceDelta, ChoiceFinishReason, ChoiceOutput, MessageParserConfig, PostprocessConfig, TokenDecoder};
+use starling_gateway::chat::parse::{
+    AggregatedOutput, ChoiceDecoder, ChoiceDelta, ChoiceFinishReason, ChoiceOutput,
+    MessageParserConfig, PostprocessConfig, TokenDecoder,
+};
 use starling_gateway::chat::render::chat_template::render_tool_calls::render_tool_call;
 use starling_ids::TokenId;
 use starling_protocol::sampling::{FinishReason, SampledToken};

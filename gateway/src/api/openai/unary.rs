@@ -1,0 +1,200 @@
+//! `POST /v1/embeddings`, `POST /v1/rerank`, and other calls that return an engine's JSON document.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use futures::TryStreamExt;
+use serde_json::value::{RawValue, to_raw_value};
+use starling_ids::ModelId;
+use starling_protocol::constraints::RoutingConstraints;
+use starling_protocol::generate::GenerateError;
+use starling_protocol::generate_call::GenerateCall;
+use starling_protocol::model::{ModelCard, ServedModel};
+use starling_protocol::pass_through::{EngineApi, ProcessingMode};
+use starling_protocol::version_selection;
+
+use crate::GenerationStream;
+use crate::admit::admission::AdmissionPermit;
+use crate::api::dispatch::{ReceivedRequest, media_urls, resolve_model};
+use crate::api::pass_through::request::{UnaryRequest, body_bytes};
+use crate::chat::render::neutralizer::Neutralizer;
+use crate::chat::validate::invalid_value;
+use crate::error::RequestError;
+use crate::generate::call::build_call;
+use crate::generate::respond::SERIALIZE_SPEEDUP;
+use crate::http::routing_headers::RoutingHeaders;
+use crate::state::{AppState, RequestContext};
+
+/// Routes a request to an engine and returns the response. For `model`, see
+/// [`UnaryRequest::parse`].
+pub(crate) async fn call_engine(
+    app: &AppState,
+    context: &RequestContext,
+    permit: &mut AdmissionPermit,
+    received: ReceivedRequest,
+    api: EngineApi,
+    model: Option<String>,
+) -> Result<Bytes, RequestError> {
+    let ReceivedRequest {
+        caller,
+        mut routing,
+        body,
+        priority,
+        origin,
+        ..
+    } = received;
+
+    let limits = app.config.limits;
+    let mut cost = body.len();
+    let job = move || UnaryRequest::parse(api, &body, model, &limits);
+    let arrived_at = permit.arrived_at();
+    let parsing = app.pool.run(permit.tenant(), cost, job);
+    let mut request = app.with_timeout(arrived_at, parsing).await??;
+    permit.release_body();
+    permit.set_memory(request.heap_bytes())?;
+
+    request.cache_salt = caller.cache_salt(request.cache_salt.as_deref());
+    let identity = caller.request_identity(priority, request.priority)?;
+
+    let name = std::mem::take(&mut request.model);
+    let model = resolve_model(app, permit, &name, &mut routing).await?;
+    let card = select_version(app, &model, &routing, api)?;
+    permit.set_model(&model);
+    context.record.update(|summary| summary.model = Some(model));
+
+    let deadline = routing.timeouts.deadline;
+    if let Some(messages) = request.messages_mut()
+        && let Some(list) = messages.as_array()
+        && media_urls::has_urls(list)
+    {
+        let fetching = Box::pin(media_urls::inline_messages(app, permit, messages, cost));
+        cost = app.with_deadline(arrived_at, deadline, fetching).await?;
+    }
+
+    let neutralizer = match request.messages_mut() {
+        Some(_) => {
+            let loading = app.tokenizers.get_neutralizer(&*app.backend, &card);
+            app.with_deadline(arrived_at, deadline, loading).await?
+        }
+        None => Neutralizer::default(),
+    };
+    let tokenizer = app.tokenizers.get_loaded(&card);
+    let job = move || request.into_spec(&card, tokenizer.as_deref(), neutralizer);
+    let converting = app.pool.run(permit.tenant(), cost, job);
+    let spec = app
+        .with_deadline(arrived_at, deadline, converting)
+        .await??;
+    permit.set_memory(body_bytes(&spec))?;
+
+    let mut call = build_call(app, context, permit, &identity, &routing, spec, false);
+    call.origin = origin;
+    let fetching = async {
+        let document = fetch_document(app, permit, call, &name).await?;
+        let cost = document.len() / SERIALIZE_SPEEDUP;
+        let job = move || rename_model(document, &name);
+        let renamed = app.pool.run(permit.tenant(), cost, job).await?;
+        renamed.map_err(|_| malformed_response())
+    };
+    app.with_deadline(arrived_at, deadline, fetching).await
+}
+
+/// Routes `call`. An engine's rejection is attributed to the model `name`.
+pub(crate) async fn start_call(
+    app: &AppState,
+    mut call: GenerateCall,
+    name: &str,
+) -> Result<GenerationStream, RequestError> {
+    // Nothing was tokenized, so the call need not fail if an update replaces the selected version.
+    let versions = app.backend.versions(&call.spec.model, &call.constraints);
+    let passes_through = |served: &ServedModel| served.card.processing != ProcessingMode::Gateway;
+    if versions.iter().all(passes_through) {
+        call.spec.version = None;
+    }
+
+    app.backend.generate(call).await.map_err(|mut error| {
+        if let GenerateError::Invalid { message, .. } = &mut error {
+            *message = format!("model `{name}`: {message}");
+        }
+        error.into()
+    })
+}
+
+/// Runs `call` and returns the engine's response.
+pub(crate) async fn fetch_document(
+    app: &AppState,
+    permit: &mut AdmissionPermit,
+    call: GenerateCall,
+    name: &str,
+) -> Result<Vec<u8>, RequestError> {
+    let mut frames = start_call(app, call, name).await?;
+    let mut document = Vec::new();
+    while let Some(frame) = frames.try_next().await? {
+        if frame.discarded_tokens.is_some() {
+            permit.set_memory(permit.memory_bytes() - 2 * document.len())?;
+            document = Vec::new();
+        }
+
+        let bytes = frame.parsed.unwrap_or_default().document;
+        // Renaming the model makes a second copy.
+        permit.add_memory(2 * bytes.len())?;
+        document.extend_from_slice(&bytes);
+    }
+    Ok(document)
+}
+
+pub(crate) fn malformed_response() -> RequestError {
+    GenerateError::Internal("the engine's response is malformed".to_owned()).into()
+}
+
+/// Picks a version whose engine accepts pass-through requests, in proportion to capacity.
+pub(crate) fn select_version(
+    app: &AppState,
+    model: &ModelId,
+    routing: &RoutingHeaders,
+    api: EngineApi,
+) -> Result<ModelCard, RequestError> {
+    let constraints = RoutingConstraints {
+        adapter: routing.adapter.clone(),
+        ..routing.constraints.clone()
+    };
+    let mut versions = app.backend.versions(model, &constraints);
+    if versions.is_empty() {
+        return Err(app.unserved_model_error(model.as_str()));
+    }
+    version_selection::rank(&mut versions, rand::random());
+
+    let accepts = |served: &ServedModel| {
+        served.card.processing != ProcessingMode::Gateway
+            || (api == EngineApi::Tokenize && served.codec.renders_prompts)
+    };
+    let card = versions.into_iter().find(accepts).map(|served| served.card);
+    card.ok_or_else(|| {
+        let path = api.path();
+        let kind = if api.is_audio() {
+            "speech-to-text"
+        } else {
+            "pooling"
+        };
+        let rule = format!(
+            "is `{model}`, which does not support {path}; serve a {kind} model with --engine-url"
+        );
+        invalid_value("model", rule).into()
+    })
+}
+
+/// Replaces the engine's name for the model. All other values keep their exact bytes.
+pub(crate) fn rename_model(document: Vec<u8>, name: &str) -> serde_json::Result<Bytes> {
+    let name = to_raw_value(name)?;
+    // SGLang's reranking response is an array.
+    if document.starts_with(b"[") {
+        serde_json::from_slice::<&RawValue>(&document)?;
+        return Ok(document.into());
+    }
+    let mut members: BTreeMap<String, &RawValue> = serde_json::from_slice(&document)?;
+    if let Some(model) = members.get_mut("model") {
+        *model = &name;
+    }
+    let mut renamed = Vec::with_capacity(document.len() + name.get().len());
+    serde_json::to_writer(&mut renamed, &members)?;
+    Ok(renamed.into())
+}

@@ -1,0 +1,124 @@
+//! Decides when the engine processes a generation request, and prepares the request for it.
+
+use starling_protocol::generate::GenerateError;
+use starling_protocol::model::ServedModel;
+use starling_protocol::pass_through::ProcessingMode;
+use starling_protocol::structured_output::schema::names_unsupported_keyword;
+
+use super::constraints::check_for_xgrammar;
+use super::fields::ForwardedRequest;
+use super::request::{body_bytes, build_generation_specs};
+use crate::admit::admission::AdmissionPermit;
+use crate::chat::encode::completion_writer::CompletionKind;
+use crate::chat::parse::MessageParserConfig;
+use crate::chat::preprocessed::PreprocessedRequest;
+use crate::chat::render::PromptError;
+use crate::chat::render::neutralizer::Neutralizer;
+use crate::chat::validate::{ValidationError, invalid_value};
+use crate::error::RequestError;
+use crate::state::AppState;
+
+/// Returns whether the engine should process a request on which the gateway failed with `error`.
+pub(crate) fn should_fall_back(mode: ProcessingMode, error: &RequestError) -> bool {
+    use PromptError::{
+        Media, Model, NoTemplate, NoTokenizer, UnsupportedReasoningFormat, UnsupportedToolFormat,
+    };
+    match error {
+        RequestError::Prompt(NoTokenizer) => true,
+        _ if mode == ProcessingMode::Gateway => false,
+        RequestError::Prompt(error) => {
+            matches!(
+                error,
+                Media
+                    | Model { .. }
+                    | NoTemplate
+                    | UnsupportedReasoningFormat
+                    | UnsupportedToolFormat
+            )
+        }
+        // The engine's chat endpoint would ignore the keyword.
+        RequestError::Generate(GenerateError::Invalid { message, .. })
+            if names_unsupported_keyword(message) =>
+        {
+            false
+        }
+        // The worker rejected a constraint that the engine's chat endpoint may support. Every
+        // engine accepts `response_format` and tools, and vLLM can apply a Lark grammar after
+        // reasoning.
+        RequestError::Generate(GenerateError::Invalid {
+            param: Some(param), ..
+        }) => {
+            param.starts_with("response_format")
+                || param.starts_with("tool")
+                || param.ends_with("grammar")
+        }
+        _ => false,
+    }
+}
+
+/// Prepares a validated request for the engine.
+pub(crate) async fn preprocess(
+    app: &AppState,
+    permit: &mut AdmissionPermit,
+    model: &ServedModel,
+    kind: CompletionKind,
+    request: impl TryInto<ForwardedRequest, Error = ValidationError> + Send + 'static,
+) -> Result<PreprocessedRequest, RequestError> {
+    let card = model.card.clone();
+    if card.processing == ProcessingMode::Pooling {
+        let rule = format!(
+            "is `{}`, which does not generate text; use /v1/embeddings, /v1/rerank, /v1/score or /v1/classify",
+            card.id
+        );
+        return Err(invalid_value("model", rule).into());
+    }
+
+    let prompt_field = match kind {
+        CompletionKind::Chat => "messages",
+        CompletionKind::Text => "prompt",
+    };
+    let mut neutralizer = match kind {
+        CompletionKind::Chat => app.tokenizers.get_neutralizer(&*app.backend, &card).await?,
+        CompletionKind::Text => Neutralizer::default(),
+    };
+    let tokenizer = app.tokenizers.get_with_engine_template(model);
+
+    let codec = model.codec;
+    let limits = app.config.limits;
+    let cost = permit.body_bytes();
+    let job = move || {
+        let mut request: ForwardedRequest = request.try_into()?;
+        request.fields.check_text_size(cost)?;
+        request.check_vocabulary(&card)?;
+        // Nothing shows whether the engine's parsers put the schema into a structural tag.
+        if let Some(param) = &request.params.structured_output {
+            check_for_xgrammar(param)?;
+        }
+        if let Some(tokenizer) = tokenizer {
+            request.fields.fit_template_kwargs(&tokenizer);
+        }
+        if codec.refuses_template_kwargs {
+            request.fields.remove_derived_kwargs();
+        }
+        request.fields.neutralize(&mut neutralizer);
+        build_generation_specs(&mut request, &card, &limits, rand::random())
+            .map(|specs| (specs, request.params))
+    };
+    let (specs, params) = app.pool.run(permit.tenant(), cost, job).await??;
+
+    let sizes = specs
+        .iter()
+        .map(|spec| params.generation_bytes(spec.prompt.len()) + body_bytes(spec));
+    permit.set_memory(sizes.sum())?;
+
+    Ok(PreprocessedRequest {
+        tokenizer: None,
+        params,
+        specs,
+        prompt_field,
+        kind,
+        parser_config: MessageParserConfig::default(),
+        prompt_outputs: Vec::new(),
+        ends_calls_with_stop: false,
+    })
+}

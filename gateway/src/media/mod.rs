@@ -1,6 +1,0 @@
-//! Images, audio and video in requests.
-
-pub(crate) mod cache;
-pub(crate) mod expansion;
-pub(crate) mod hosts;
-pub(crate) mod parts;
