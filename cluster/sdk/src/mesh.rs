@@ -16,12 +16,13 @@ use starling_ids::{EndpointName, LabelSelector, NameError, NodeId};
 use tokio::time::Instant;
 
 use crate::actor::definition::Actor;
-use crate::actor::link_owners::Owner;
-use crate::actor::local::ActorHandle;
-use crate::actor::registry::SdkRegistry;
-use crate::actor::remote::{Lifetime, RemoteActor, SpawnOptions};
-use crate::actor::spawn::{SpawnParams, install, spawn_named};
-use crate::actor::spawn_protocol::{OP_SPAWN, SpawnError, SpawnRequest, actor_endpoint};
+use crate::actor::spawned::link_owners::Owner;
+use crate::actor::spawned::local::ActorHandle;
+use crate::actor::spawned::protocol::{SpawnError, SpawnRequest, SpawnerMessage, actor_endpoint};
+use crate::actor::spawned::registry::SdkRegistry;
+use crate::actor::spawned::remote::{Lifetime, RemoteActor, SpawnOptions};
+use crate::actor::spawned::spawn::{SpawnParams, spawn_named};
+use crate::actor::spawned::spawner::{install, start_spawner};
 use crate::call::codec::{decode_request, encode_reply};
 use crate::discovery::initial_sync::InitialSync;
 use crate::discovery::instances::{self, InstanceView, RESERVED_NAMESPACE};
@@ -75,6 +76,7 @@ impl Mesh {
         if has_seeds {
             InitialSync::expect_peers(&core);
         }
+        start_spawner(&core).await;
         Ok(Self::attach(&core))
     }
 
@@ -120,7 +122,8 @@ impl Mesh {
         kind: &str,
         constructor: impl Fn(&str) -> A + Send + Sync + 'static,
     ) -> HostBuilder<A> {
-        HostBuilder::new(self, kind, Box::new(constructor))
+        let construct = move |key: &str| Ok::<A, RpcError>(constructor(key));
+        HostBuilder::<A>::new(self, kind, Arc::new(construct))
     }
 
     /// Returns a client for the keyed actors of `kind`, wherever they are hosted. Kinds have 1 to
@@ -170,7 +173,8 @@ impl Mesh {
             id: rand::random(),
             owner: None,
         };
-        spawn_named(self, name, params, Arc::new(move || Ok(constructor()))).await
+        let construct = move |_: &str| Ok::<A, RpcError>(constructor());
+        spawn_named::<A>(self, name, params, Arc::new(construct)).await
     }
 
     /// Registers a factory for [`Mesh::spawn_on`], replacing any factory of the same name.
@@ -191,14 +195,14 @@ impl Mesh {
             async move {
                 // Reject malformed arguments before spawning. Each start decodes its own copy.
                 decode_request::<Args>(&request.args)?;
-                let construct = move || constructor(decode_request(&request.args)?);
+                let construct = move |_: &str| constructor(decode_request(&request.args)?);
 
                 let params = SpawnParams {
                     restart: request.restart,
                     id: request.id,
                     owner: request.owner,
                 };
-                spawn_named(&mesh, &request.name, params, Arc::new(construct)).await?;
+                spawn_named::<A>(&mesh, &request.name, params, Arc::new(construct)).await?;
                 Ok(())
             }
             .boxed()
@@ -239,22 +243,21 @@ impl Mesh {
         // node.
         let linked =
             options.lifetime == Lifetime::Linked && (owner.actor.is_some() || node != self.node());
-        let request = encode_reply(&SpawnRequest {
+        let request = SpawnRequest {
             factory: factory.to_owned(),
             name: name.clone(),
             id,
             restart: options.restart,
             args: ByteBuf::from(Vec::from(encode_reply(args)?)),
             owner: linked.then_some(owner),
-        })?;
+        };
 
         let deadline = Instant::now() + options.timeout;
         loop {
             let remaining = deadline.saturating_duration_since(Instant::now());
-            match self.call(node, OP_SPAWN, request.clone(), remaining).await {
-                Ok(reply) => {
-                    return Ok(RemoteActor::new(self, node, decode_request(&reply)?, name)?);
-                }
+            let spawn = |reply| SpawnerMessage::Spawn(request.clone(), reply);
+            match self.call(node, spawn, remaining).await {
+                Ok(incarnation) => return Ok(RemoteActor::new(self, node, incarnation, name)?),
                 // Safe to retry: the target deduplicates by `id`.
                 Err(error)
                     if error.kind == RpcErrorKind::Unavailable && Instant::now() < deadline =>

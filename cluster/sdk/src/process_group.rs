@@ -14,9 +14,9 @@ use starling_cluster::mesh::Mesh;
 use starling_ids::EndpointName;
 
 use crate::actor::definition::Actor;
-use crate::actor::local::ActorHandle;
-use crate::actor::registry::{SdkRegistry, unpublish_actor};
-use crate::actor::spawn_protocol::{ACTOR_ENDPOINT_PREFIX, actor_endpoint};
+use crate::actor::spawned::local::ActorHandle;
+use crate::actor::spawned::protocol::{ACTOR_ENDPOINT_PREFIX, actor_endpoint};
+use crate::actor::spawned::registry::{SdkRegistry, unpublish_actor};
 use crate::client::Client;
 use crate::client::balancer::LoadBalancer;
 use crate::discovery::instances::{self, InstanceId, InstanceView};

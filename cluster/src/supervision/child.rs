@@ -136,25 +136,6 @@ impl<S: ractor::State, F: Fn(&ActorCell) -> S + Send + Sync + 'static> Actor for
     }
 }
 
-impl ChildSpec {
-    /// Runs `callback` after each start, once the child's handle points at the new instance.
-    pub fn on_started(mut self, callback: impl Fn() + Send + Sync + 'static) -> Self {
-        let start = self.start;
-        let callback = Arc::new(callback);
-        self.start = Arc::new(move |supervisor| {
-            let starting = start(supervisor);
-            let callback = callback.clone();
-            async move {
-                let cell = starting.await?;
-                callback();
-                Ok(cell)
-            }
-            .boxed()
-        });
-        self
-    }
-}
-
 pub(crate) struct Supervised<A> {
     pub(crate) inner: A,
     pub(crate) stats: Arc<ActorStats>,

@@ -39,11 +39,13 @@ impl ActorState {
 }
 
 /// Per-actor statistics that persist across restarts.
-#[derive(Debug, Default)]
+#[derive(derive_more::Debug, Default)]
 pub struct ActorStats {
     path: OnceLock<Arc<str>>,
     owner: OnceLock<Arc<str>>,
     depth: AtomicI64,
+    #[debug(skip)]
+    external_mailbox: OnceLock<Box<dyn Fn() -> usize + Send + Sync>>,
     restarts: AtomicU64,
     state: AtomicU8,
     started: Mutex<Option<Instant>>,
@@ -57,9 +59,19 @@ impl ActorStats {
         self.path.get().cloned().unwrap_or_else(|| Arc::from(""))
     }
 
-    /// Returns the number of queued messages that were sent through the actor's handle.
+    /// Returns the number of queued messages that were sent through the actor's handle, or that
+    /// are in its [external mailbox](Self::set_external_mailbox).
     pub fn mailbox_depth(&self) -> u64 {
-        u64::try_from(self.depth.load(Ordering::Relaxed)).unwrap_or(0)
+        match self.external_mailbox.get() {
+            Some(num_queued) => num_queued() as u64,
+            None => u64::try_from(self.depth.load(Ordering::Relaxed)).unwrap_or(0),
+        }
+    }
+
+    /// Takes the mailbox depth from `num_queued`, for an actor whose requests do not pass through
+    /// ractor's mailbox.
+    pub fn set_external_mailbox(&self, num_queued: impl Fn() -> usize + Send + Sync + 'static) {
+        self.external_mailbox.set(Box::new(num_queued)).ok();
     }
 
     /// Returns the restart count.

@@ -103,8 +103,8 @@ impl<A: Actor> ActorSender<A> {
     /// Adds a message to the mailbox.
     ///
     /// # Errors
-    /// `Overloaded` if the mailbox is full, and `Unavailable` if the actor has stopped or a spawned
-    /// actor is still starting.
+    /// `Overloaded` if the mailbox is full, and `Unavailable` if the actor has stopped or
+    /// restarted since.
     pub fn send(&self, request: A::Request) -> Result<(), RpcError> {
         (self.0)(request)
     }
@@ -181,8 +181,8 @@ impl<A: Actor> ActorContext<A> {
         &self.selector
     }
 
-    /// Returns a handle to this actor's mailbox. A keyed actor's messages follow it to another host,
-    /// but are dropped if it stops or crashes.
+    /// Returns a handle to this actor's mailbox. Its messages follow a keyed actor to another host,
+    /// but are dropped if the actor stops or crashes.
     pub fn myself(&self) -> &ActorSender<A> {
         &self.myself
     }

@@ -5,21 +5,25 @@ use std::time::Duration;
 
 use futures::future::OptionFuture;
 use futures::{FutureExt, StreamExt, TryFutureExt, TryStreamExt, stream};
-use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 
 use super::definition::{Actor, ActorContext, Replies};
 use crate::call::context::{CallInfo, current_call};
 
-pub(crate) const MAILBOX_CAPACITY: usize = 1_024;
 /// Emitted replies that may wait for the caller.
 const EMIT_BUFFER: usize = 16;
 /// The time that a one-way message has for the calls that it makes.
 const ONE_WAY_DEADLINE: Duration = Duration::from_secs(600);
 
-pub(crate) fn mailbox_full() -> RpcError {
-    RpcError::overloaded("actor mailbox is full").retry_after_ms(100)
+/// Converts an error of the actor's own code. `StaleIncarnation` tells a caller that its request has
+/// not run, so the caller would send it again.
+pub(crate) fn from_handler(mut error: RpcError) -> RpcError {
+    if error.kind == RpcErrorKind::StaleIncarnation {
+        error.kind = RpcErrorKind::Unavailable;
+    }
+    error
 }
 
 /// What a successful handler leaves for its caller.
@@ -125,7 +129,7 @@ impl<A: Actor> Envelope<A> {
         self.responder.0.is_none()
     }
 
-    /// Returns the keyed actors that wait for the reply.
+    /// Returns the actors that wait for the reply.
     pub(crate) fn callers(&self) -> &[(String, u64)] {
         match &self.turn.call {
             Some(call) if !self.is_one_way() => &call.context.callers,

@@ -7,6 +7,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use starling_cluster::transport::stream::Context;
 
+/// An actor is kept active this long before a reminder, which spans several scans of
+/// the store.
+pub(crate) const REMINDER_HORIZON: Duration = Duration::from_secs(15);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(300);
 /// Starts a generated name, here and in the Python package.
 const UNNAMED_PREFIX: &str = "starling/unnamed/";

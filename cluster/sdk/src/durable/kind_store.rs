@@ -15,8 +15,9 @@ use super::record::{EntryStatus, IndexEntry, Record};
 use super::store::{StateStore, state_path};
 use super::versioned::{StoreError, Version};
 use crate::actor::definition::unix_time;
+use crate::actor::reminders::REMINDER_HORIZON;
 use crate::call::codec::{decode, encode_reply};
-use crate::keyed::persistence::{KeyFilter, REMINDER_HORIZON};
+use crate::keyed::persistence::KeyFilter;
 use crate::keyed::protocol::ActorInfo;
 
 const MAX_CONCURRENT_READS: usize = 16;

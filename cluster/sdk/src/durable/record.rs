@@ -12,8 +12,7 @@ use bytes::Bytes;
 use rmpv::Value;
 use serde::{Deserialize, Serialize};
 
-use crate::actor::reminders::Reminders;
-use crate::keyed::persistence::REMINDER_HORIZON;
+use crate::actor::reminders::{REMINDER_HORIZON, Reminders};
 
 /// How overdue an entry must be for the write of its record to count as abandoned.
 const ABANDONED_AFTER: Duration = Duration::from_secs(600);

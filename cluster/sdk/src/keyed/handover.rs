@@ -13,7 +13,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::placement::{HANDOVER_LABEL, Placement};
 use super::protocol::KindEndpoints;
-use crate::actor::envelope::MAILBOX_CAPACITY;
+use crate::actor::mailbox::MAILBOX_CAPACITY;
 use crate::client::Client;
 use crate::client::balancer::LoadBalancer;
 use crate::server::registration::update_instance;

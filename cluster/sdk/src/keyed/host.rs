@@ -1,7 +1,7 @@
 //! Offers a kind of keyed actor on this node.
 
 use std::collections::BTreeMap;
-use std::future::{pending, ready};
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,14 +16,15 @@ use tokio::sync::oneshot;
 use tracing::Span;
 
 use super::activation_table::ActivationTable;
-use super::kind::{Constructor, KindSpec};
+use super::options::HostOptions;
 use super::persistence::KindStorage;
 use super::placement::STORE_LABEL;
 use super::protocol::{CallMode, KeyedRequest, KindEndpoints, check_key};
 use crate::actor::definition::{Actor, Replies};
 use crate::actor::envelope::Envelope;
-use crate::actor::registry::SdkRegistry;
-use crate::actor::spawn_protocol::SpawnError;
+use crate::actor::spawned::protocol::SpawnError;
+use crate::actor::spawned::registry::SdkRegistry;
+use crate::actor::spec::{ActorSpec, Constructor};
 use crate::call::codec::decode_request;
 use crate::call::context::current_call;
 use crate::discovery::initial_sync::InitialSync;
@@ -38,28 +39,24 @@ const STORE_RECHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Configures how this node hosts a kind. Created by [`crate::Mesh::host`].
 #[derive(derive_more::Debug)]
-#[debug("HostBuilder({})", spec.name)]
+#[debug("HostBuilder({})", spec.kind)]
 #[must_use = "call `start` to host the actors"]
 pub struct HostBuilder<A> {
-    mesh: Mesh,
-    spec: KindSpec<A>,
+    spec: ActorSpec<A>,
+    options: HostOptions<A>,
 }
 
 impl<A: Actor> HostBuilder<A> {
-    pub(crate) fn new(mesh: &Mesh, kind: &str, constructor: Box<Constructor<A>>) -> Self {
+    pub(crate) fn new(mesh: &Mesh, kind: &str, constructor: Arc<Constructor<A>>) -> Self {
+        let mut spec = ActorSpec::new(mesh, kind, constructor);
+        spec.idle_timeout = Duration::from_secs(600);
+        spec.handler_timeout = Duration::from_secs(600);
         Self {
-            mesh: mesh.clone(),
-            spec: KindSpec {
-                name: kind.to_owned(),
-                constructor,
-                node: mesh.node().clone(),
+            spec,
+            options: HostOptions {
                 storage: None,
-                turn_span: |kind, method, _| tracing::debug_span!("actor.turn", kind, method),
                 store_id: None,
                 read_only: None,
-                stop_signal: Box::new(|_| pending().boxed()),
-                idle_timeout: Duration::from_secs(600),
-                handler_timeout: Duration::from_secs(600),
                 max_activations: 1 << 18,
             },
         }
@@ -82,7 +79,7 @@ impl<A: Actor> HostBuilder<A> {
     /// Sets the number of active actors beyond which requests for other keys are rejected as
     /// `Overloaded`. Defaults to 262,144.
     pub fn max_activations(mut self, max: usize) -> Self {
-        self.spec.max_activations = max;
+        self.options.max_activations = max;
         self
     }
 
@@ -109,7 +106,7 @@ impl<A: Actor> HostBuilder<A> {
         mut self,
         filter: impl Fn(&A::Request) -> bool + Send + Sync + 'static,
     ) -> Self {
-        self.spec.read_only = Some(Box::new(filter));
+        self.options.read_only = Some(Box::new(filter));
         self
     }
 
@@ -120,8 +117,8 @@ impl<A: Actor> HostBuilder<A> {
         store_id: String,
         create: impl FnOnce(Mesh, String) -> Box<dyn KindStorage<A>>,
     ) -> Self {
-        self.spec.store_id = Some(store_id);
-        self.spec.storage = Some(create(self.mesh.clone(), self.spec.name.clone()));
+        self.options.store_id = Some(store_id);
+        self.options.storage = Some(create(self.spec.mesh.clone(), self.spec.kind.clone()));
         self
     }
 
@@ -132,19 +129,20 @@ impl<A: Actor> HostBuilder<A> {
     /// Fails if the kind is not a valid name or is already hosted here, if another host uses another
     /// store, if read-only requests lack a store, or if the node is leaving.
     pub async fn start(self) -> Result<KeyedHost, SpawnError> {
-        let Self { mesh, spec } = self;
-        let endpoints = KindEndpoints::new(&spec.name)?;
-        if spec.read_only.is_some() && spec.storage.is_none() {
+        let Self { spec, options } = self;
+        let mesh = spec.mesh.clone();
+        let endpoints = KindEndpoints::new(&spec.kind)?;
+        if options.read_only.is_some() && options.storage.is_none() {
             let message = "read-only requests are answered from the store; also call `durable`";
             return Err(RpcError::invalid(message).into());
         }
-        let child_name = format!("keyed:{}", spec.name);
+        let child_name = format!("keyed:{}", spec.kind);
         let supervisor = SdkRegistry::from_mesh(&mesh)
             .supervisor(&mesh)
             .await?
             .clone();
 
-        let table = ActivationTable::new(&mesh, spec, endpoints.clone());
+        let table = ActivationTable::new(spec, options, endpoints.clone());
         table.check_store()?;
         let registration = Arc::new(Registration::new(&mesh, &table, &endpoints)?);
 

@@ -12,8 +12,6 @@ use crate::actor::persistence::Persistence;
 
 /// How often a host looks in the store for reminders.
 pub(super) const REMINDER_SCAN_INTERVAL: Duration = Duration::from_secs(5);
-/// An actor is kept active this long before a reminder, which spans several scans.
-pub(crate) const REMINDER_HORIZON: Duration = Duration::from_secs(15);
 
 pub(crate) type KeyFilter<'a> = dyn Fn(&str, &LabelSelector) -> bool + Send + Sync + 'a;
 
@@ -21,7 +19,8 @@ pub(crate) type KeyFilter<'a> = dyn Fn(&str, &LabelSelector) -> bool + Send + Sy
 pub(crate) trait KindStorage<A>: Send + Sync {
     fn open(&self, key: &str, selector: &LabelSelector) -> Box<dyn Persistence<A>>;
 
-    /// Finds the owned keys that have a reminder within [`REMINDER_HORIZON`].
+    /// Finds the owned keys that have a reminder within the
+    /// [horizon](crate::actor::reminders::REMINDER_HORIZON).
     fn due_keys<'a>(
         &'a self,
         owns: &'a KeyFilter<'a>,

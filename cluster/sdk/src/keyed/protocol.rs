@@ -106,11 +106,3 @@ pub(super) fn not_owner() -> RpcError {
 pub(super) fn is_not_owner(error: &RpcError) -> bool {
     error.kind == RpcErrorKind::StaleIncarnation
 }
-
-/// Keeps a handler's error from being taken for [`not_owner`], which would run the request again.
-pub(super) fn from_handler(mut error: RpcError) -> RpcError {
-    if is_not_owner(&error) {
-        error.kind = RpcErrorKind::Unavailable;
-    }
-    error
-}

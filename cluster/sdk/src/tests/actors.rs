@@ -1,7 +1,7 @@
 //! Tests for spawning, restarting, monitoring and stopping actors.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use super::*;
 
@@ -193,6 +193,92 @@ async fn monitor_reports_stop_reason() {
         .unwrap_err();
     assert_eq!(RpcError::from(error).kind, RpcErrorKind::Draining);
 
+    cluster.leave().await;
+}
+
+#[tokio::test]
+async fn queued_requests_are_listed_and_outlive_a_crash() {
+    let cluster = TestCluster::new(1).await;
+    let spawning = cluster
+        .a()
+        .spawn("counter", Restart::Permanent, || Counter { sum: 0 });
+    let counter = spawning.await.unwrap();
+
+    // The runtime has one thread, so the actor takes none of these before the next `await`.
+    for number in [5, -1, 2] {
+        counter.send(number).unwrap();
+    }
+    let rows = cluster.a().actor_registry().snapshot();
+    let row = rows.iter().find(|row| row.path == "sdk/counter").unwrap();
+    assert_eq!(row.mailbox_depth, 3);
+
+    assert_eq!(counter.call(1).await, Ok(3));
+    cluster.leave().await;
+}
+
+/// Passes each request on to the actor in its slot.
+struct Relay(Arc<OnceLock<ActorHandle<Relay>>>);
+
+impl Actor for Relay {
+    type Request = ();
+    type Reply = ();
+
+    async fn handle(&mut self, (): (), _: &mut ActorContext<Self>) -> Result<(), RpcError> {
+        self.0.get().unwrap().call(()).await
+    }
+}
+
+#[tokio::test]
+async fn call_to_itself_fails_as_a_cycle() {
+    let cluster = TestCluster::new(1).await;
+    let slot = Arc::new(OnceLock::new());
+    let actor_slot = slot.clone();
+    let spawning = cluster.a().spawn("relay", Restart::Permanent, move || {
+        Relay(actor_slot.clone())
+    });
+    let relay = spawning.await.unwrap();
+    slot.set(relay.clone()).unwrap();
+
+    let error = relay.call(()).await.unwrap_err();
+    assert!(
+        error
+            .message
+            .starts_with("call cycle sdk/relay -> sdk/relay"),
+        "{error}"
+    );
+    cluster.leave().await;
+}
+
+/// Calls a sibling from `started`.
+struct CallsOnStart(ActorHandle<Counter>);
+
+impl Actor for CallsOnStart {
+    type Request = ();
+    type Reply = ();
+
+    async fn started(&mut self, _: &mut ActorContext<Self>) -> Result<(), RpcError> {
+        self.0.call(1).await.map(drop)
+    }
+
+    async fn handle(&mut self, (): (), _: &mut ActorContext<Self>) -> Result<(), RpcError> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn starting_actor_can_wait_for_a_restarting_sibling() {
+    let cluster = TestCluster::new(1).await;
+    let spawning = cluster
+        .a()
+        .spawn("counter", Restart::Permanent, || Counter { sum: 0 });
+    let counter = spawning.await.unwrap();
+    counter.call(-1).await.unwrap_err();
+
+    let sibling = counter.clone();
+    let constructor = move || CallsOnStart(sibling.clone());
+    let spawning = cluster.a().spawn("caller", Restart::Permanent, constructor);
+    spawning.await.unwrap();
+    assert_eq!(counter.call(0).await, Ok(1));
     cluster.leave().await;
 }
 

@@ -45,6 +45,7 @@ async fn context_and_deadline_propagate_across_three_hops() {
         .spawn_on::<LastHop>(cluster.c().node(), "last", &())
         .await
         .unwrap();
+    let last_path = format!("sdk/{}", last.name());
 
     let handler_calls = calls.clone();
     let middle = endpoint::<(), u32>(cluster.b(), "middle").serve_stream(move |()| {
@@ -91,11 +92,19 @@ async fn context_and_deadline_propagate_across_three_hops() {
         ["c", "a", "b"]
     );
 
+    // Only an actor's turn is a caller that a cycle could wait for.
+    let callers = calls.iter().map(|(_, context, _)| {
+        let names = context.callers.iter().map(|(name, _)| name.clone());
+        names.collect::<Vec<_>>()
+    });
+    assert_eq!(Vec::from_iter(callers), [vec![], vec![], vec![last_path]]);
+
     let mut previous_time_left = Duration::from_secs(20);
     for (peer, context, remaining) in &calls {
         assert_eq!(
             Context {
                 time_left: Duration::ZERO,
+                callers: Vec::new(),
                 ..context.clone()
             },
             expected_context(&calls[0].1),

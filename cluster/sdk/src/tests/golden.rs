@@ -2,30 +2,34 @@
 
 use starling_golden::{Fixtures, json};
 
-use crate::actor::lifecycle::{ActorStatus, StopReason};
-use crate::actor::outbox::WireMessage;
-use crate::actor::spawn_protocol::SpawnRequest;
+use crate::actor::spawned::lifecycle::{ActorStatus, StopReason};
+use crate::actor::spawned::outbox::WireMessage;
+use crate::actor::spawned::protocol::SpawnerMessage;
 use crate::keyed::protocol::KeyedRequest;
 use crate::{LauncherRequest, LauncherStatus};
 
 #[test]
 fn actor_messages() {
     let spawn = |restart: &str| {
-        json!({
+        json!({"Spawn": [{
             "factory": "a", "name": "b", "id": 1, "restart": restart, "args": [2],
             "owner": {"node": "c", "incarnation": 3, "actor": ["d", 4]},
-        })
+        }, null]})
     };
-    let status = json!({
-        "starts": 1, "running": true, "terminated": false, "epoch": 2, "last_exited_epoch": 3,
-        "failed": true, "stop_reason": "Requested",
-    });
+    let status = |state| json!({"starts": 1, "epoch": 2, "last_exited_epoch": 3, "state": state});
+    let states = [
+        json!("Running"),
+        json!({"Exited": "Failed"}),
+        json!({"Stopping": "Requested"}),
+        json!({"Terminated": "Requested"}),
+    ];
     let context = json!({"request": 1, "time_left": {"secs": 2, "nanos": 3}});
 
     Fixtures::check("sdk", |fixtures| {
-        let requests = json!(["Permanent", "Transient", "Temporary"].map(spawn));
-        fixtures.named::<Vec<SpawnRequest>>("spawn_requests", requests);
-        fixtures.named::<ActorStatus>("actor_status", status);
+        let mut messages = Vec::from(["Permanent", "Transient", "Temporary"].map(spawn));
+        messages.push(json!({"Stop": ["e", null]}));
+        fixtures.named::<Vec<SpawnerMessage>>("spawner_messages", json!(messages));
+        fixtures.named::<Vec<ActorStatus>>("actor_statuses", json!(states.map(status)));
 
         let reasons = json!([
             "OwnerExited",

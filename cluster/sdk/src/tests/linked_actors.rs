@@ -342,7 +342,7 @@ async fn rejects_forged_stale_and_unknown_owners() {
     let cluster = TestCluster::new(2).await;
     register(cluster.b());
 
-    let owner = crate::actor::link_owners::Owner {
+    let owner = crate::actor::spawned::link_owners::Owner {
         node: cluster.b().node().clone(),
         incarnation: cluster.b().incarnation(),
         actor: None,
@@ -350,7 +350,7 @@ async fn rejects_forged_stale_and_unknown_owners() {
     let error = owner.validate(cluster.b(), cluster.a().node()).unwrap_err();
     assert_eq!(error.kind, RpcErrorKind::Invalid);
 
-    let stale = crate::actor::link_owners::Owner {
+    let stale = crate::actor::spawned::link_owners::Owner {
         incarnation: starling_ids::Incarnation(0),
         ..owner.clone()
     };
@@ -362,7 +362,7 @@ async fn rejects_forged_stale_and_unknown_owners() {
         RpcErrorKind::StaleIncarnation
     );
 
-    let unknown = crate::actor::link_owners::Owner {
+    let unknown = crate::actor::spawned::link_owners::Owner {
         node: starling_ids::NodeId::new("z").unwrap(),
         ..owner
     };

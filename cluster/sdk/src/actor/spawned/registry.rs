@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use parking_lot::{Mutex, MutexGuard, RwLock};
+use parking_lot::{Mutex, RwLock};
 use starling_cluster::mesh::{Extension, Mesh, WeakMesh};
 use starling_cluster::supervision::{RestartPolicy, SupervisorError, SupervisorHandle};
 use starling_cluster::transport::stream::{Endpoints, RpcError};
@@ -17,18 +17,18 @@ use tokio::sync::{Notify, OnceCell, watch};
 
 use super::lifecycle::{ActorStatus, StopReason};
 use super::link_owners::Owner;
-use super::spawn_protocol::{SpawnError, SpawnRequest};
+use super::protocol::{MAX_ACTORS, SpawnError, SpawnRequest};
 use crate::server::drain::DrainState;
 use crate::server::registration::remove_instance;
 
 pub(crate) type ActorFactory =
     dyn Fn(Mesh, SpawnRequest) -> BoxFuture<'static, Result<(), RpcError>> + Send + Sync;
 
-pub(crate) struct ActorEntry {
+struct ActorEntry {
     /// Idempotency key of the spawn request.
-    pub(crate) spawn_id: u64,
-    pub(crate) status: Arc<watch::Sender<ActorStatus>>,
-    pub(crate) owner: Option<Owner>,
+    spawn_id: u64,
+    status: Arc<watch::Sender<ActorStatus>>,
+    owner: Option<Owner>,
 }
 
 type ActorTable = Arc<Mutex<BTreeMap<String, ActorEntry>>>;
@@ -37,6 +37,7 @@ type ActorTable = Arc<Mutex<BTreeMap<String, ActorEntry>>>;
 #[derive(Default)]
 pub(crate) struct SdkRegistry {
     supervisor: OnceCell<SupervisorHandle>,
+    pub(super) spawner: OnceCell<()>,
     pub(super) owner_watcher: OnceCell<()>,
     factories: RwLock<BTreeMap<String, Arc<ActorFactory>>>,
     actors: ActorTable,
@@ -65,24 +66,31 @@ impl SdkRegistry {
             .await
     }
 
-    pub(crate) fn actors(&self) -> MutexGuard<'_, BTreeMap<String, ActorEntry>> {
-        self.actors.lock()
+    pub(super) fn spawn_id(&self, name: &str) -> Option<u64> {
+        Some(self.actors.lock().get(name)?.spawn_id)
+    }
+
+    pub(super) fn link(&self, name: &str, owner: Owner) {
+        if let Some(entry) = self.actors.lock().get_mut(name) {
+            entry.owner = Some(owner);
+        }
     }
 
     pub(crate) fn status(&self, name: &str) -> Option<watch::Receiver<ActorStatus>> {
-        Some(self.actors().get(name)?.status.subscribe())
+        Some(self.actors.lock().get(name)?.status.subscribe())
     }
 
     /// Returns every actor or node whose exit must stop an actor on this node.
     pub(crate) fn owners(&self) -> BTreeSet<Owner> {
-        self.actors()
+        self.actors
+            .lock()
             .values()
             .filter_map(|entry| entry.owner.clone())
             .collect()
     }
 
     pub(crate) fn owned_by(&self, owner: &Owner) -> Vec<String> {
-        let actors = self.actors();
+        let actors = self.actors.lock();
         let owned = actors
             .iter()
             .filter(|(_, entry)| entry.owner.as_ref() == Some(owner));
@@ -110,9 +118,13 @@ impl SdkRegistry {
         reason: StopReason,
     ) -> Result<bool, RpcError> {
         let supervisor = self.supervisor(mesh).await.map_err(SpawnError::from)?;
-        let status = self.actors().get(name).map(|entry| entry.status.clone());
+        let status = self
+            .actors
+            .lock()
+            .get(name)
+            .map(|entry| entry.status.clone());
         if let Some(status) = &status {
-            status.send_modify(|status| status.stop_reason = status.stop_reason.or(Some(reason)));
+            status.send_modify(|status| status.request_stop(reason));
         }
 
         match supervisor.remove(name).await {
@@ -125,20 +137,37 @@ impl SdkRegistry {
             // The actor's name is freed when the supervisor drops the child spec, just after it
             // replies. Wait for that, so that the caller can reuse the name.
             let mut status = status.subscribe();
-            let terminated = status.wait_for(|status| status.terminated);
+            let terminated = status.wait_for(|status| status.termination().is_some());
             drop(tokio::time::timeout(Duration::from_secs(1), terminated).await);
         }
         Ok(true)
     }
 
-    pub(crate) fn registration_guard(
+    /// Takes a name until the guard is dropped, unless it is in use or the node is at its limit.
+    pub(super) fn register(
         &self,
         mesh: &Mesh,
         name: &str,
         endpoint: &EndpointName,
+        spawn_id: u64,
         status: Arc<watch::Sender<ActorStatus>>,
-    ) -> RegistrationGuard {
-        RegistrationGuard {
+    ) -> Result<RegistrationGuard, SpawnError> {
+        let mut actors = self.actors.lock();
+        if actors.contains_key(name) {
+            return Err(SupervisorError::Duplicate(format!("sdk/{name}")).into());
+        }
+        if actors.len() >= MAX_ACTORS {
+            return Err(SpawnError::Full);
+        }
+        let entry = ActorEntry {
+            spawn_id,
+            status: status.clone(),
+            owner: None,
+        };
+        actors.insert(name.to_owned(), entry);
+        drop(actors);
+
+        Ok(RegistrationGuard {
             name: name.to_owned(),
             endpoint: endpoint.clone(),
             mesh: mesh.downgrade(),
@@ -147,7 +176,7 @@ impl SdkRegistry {
             drain: DrainState::from_mesh(mesh),
             owners_changed: self.owners_changed.clone(),
             status,
-        }
+        })
     }
 }
 
@@ -172,16 +201,10 @@ impl Drop for RegistrationGuard {
         self.actors.lock().remove(&self.name);
         let leaving = self.drain.ensure_not_draining().is_err();
         self.status.send_modify(|status| {
-            let reason = if leaving {
-                StopReason::NodeLeaving
-            } else if status.failed {
-                StopReason::Failed
-            } else {
-                StopReason::Finished
-            };
-            status.stop_reason.get_or_insert(reason);
-            status.running = false;
-            status.terminated = true;
+            if leaving {
+                status.request_stop(StopReason::NodeLeaving);
+            }
+            status.terminate();
         });
         self.owners_changed.notify_one();
     }

@@ -22,12 +22,11 @@ use starling_cluster::transport::stream::{
 use starling_ids::{NodeId, RequestId};
 use starling_metrics::Metric;
 use thiserror::Error;
-use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::lifecycle::ActorStatus;
 use crate::actor::definition::Actor;
-use crate::actor::local::Mailbox;
+use crate::actor::envelope::Envelope;
+use crate::actor::mailbox::MailboxSender;
 use crate::call::codec::{decode_request, encode};
 use crate::call::context::{CallInfo, current_call};
 use crate::discovery::instances::InstanceId;
@@ -320,13 +319,9 @@ impl FlushTask {
 }
 
 /// Returns the handler that forwards a stream of one-way messages to the actor's mailbox.
-pub(crate) fn receive_handler<A: Actor>(
-    mailbox: Mailbox<A>,
-    status: Arc<watch::Sender<ActorStatus>>,
-) -> Arc<HandlerFn> {
+pub(crate) fn receive_handler<A: Actor>(mailbox: MailboxSender<A>) -> Arc<HandlerFn> {
     Arc::new(move |request: AdmittedRequest| {
         let mailbox = mailbox.clone();
-        let status = status.subscribe();
         async move {
             let Some((tx, mut rx)) = request.acceptor.accept(Bytes::new()) else {
                 return;
@@ -335,7 +330,7 @@ pub(crate) fn receive_handler<A: Actor>(
             let peer = request.peer;
             while let Some(frame) = rx.recv().await {
                 let Ok(frame) = frame else { return };
-                match deliver(&mailbox, status.clone(), &peer, &frame).await {
+                match deliver(&mailbox, &peer, &frame).await {
                     Ok(()) => {}
                     Err(error) if error.kind == RpcErrorKind::NotFound => return tx.fail(error),
                     Err(error) => tracing::warn!(%peer, %error, "dropped incoming actor message"),
@@ -348,19 +343,13 @@ pub(crate) fn receive_handler<A: Actor>(
 }
 
 async fn deliver<A: Actor>(
-    mailbox: &Mailbox<A>,
-    mut status: watch::Receiver<ActorStatus>,
+    mailbox: &MailboxSender<A>,
     peer: &NodeId,
     frame: &[u8],
 ) -> Result<(), RpcError> {
     let WireMessage { context, body } = decode_request(frame)?;
     let request: A::Request = decode_request(&body)?;
     let call = context.map(|context| CallInfo::new(peer.clone(), context));
-    // If the actor is restarting, wait for it. This cannot exhaust memory, because the sender's
-    // queues are bounded.
-    let settled = status.wait_for(|status| status.running || status.terminated);
-    if !settled.await.is_ok_and(|status| status.running) {
-        return Err(RpcError::not_found("actor has terminated"));
-    }
-    mailbox.enqueue(request, call).await
+    let sent = mailbox.send(Envelope::one_way(request, call)).await;
+    sent.map_err(|_| RpcError::not_found("actor has terminated"))
 }

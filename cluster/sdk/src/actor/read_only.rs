@@ -6,13 +6,14 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::kind::KindSpec;
-use super::protocol::from_handler;
-use crate::actor::definition::{Actor, ActorContext, Durability, read_only_violation};
-use crate::actor::envelope::Envelope;
+use super::definition::{Actor, ActorContext, Durability, read_only_violation};
+use super::envelope::{Envelope, from_handler};
+use super::persistence::Persistence;
+use super::spec::ActorSpec;
 
-pub(super) async fn answer<A: Actor>(
-    spec: &KindSpec<A>,
+pub(crate) async fn answer<A: Actor>(
+    spec: &ActorSpec<A>,
+    mut saved: Box<dyn Persistence<A>>,
     mut context: ActorContext<A>,
     envelope: Envelope<A>,
 ) {
@@ -21,10 +22,7 @@ pub(super) async fn answer<A: Actor>(
     let span = spec.begin_turn(&mut turn, |_, _| {});
 
     let reading = async {
-        let storage = spec.storage.as_ref();
-        let storage = storage.expect("a host with read-only requests starts only with a store");
-        let mut actor = (spec.constructor)(context.key());
-        let mut saved = storage.open(context.key(), context.selector());
+        let mut actor = (spec.constructor)(context.key())?;
         saved.load(&mut actor).await?;
         context.reminders = Some(saved.reminders().clone());
         context.durability = Durability::ReadOnly;

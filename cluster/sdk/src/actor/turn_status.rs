@@ -1,4 +1,4 @@
-//! What a key is running, for listings and for the detection of call cycles.
+//! What an actor is running, for listings and for the detection of call cycles.
 
 use itertools::Itertools;
 use parking_lot::Mutex;
@@ -8,7 +8,7 @@ use starling_cluster::transport::stream::{Context, RpcError};
 const MAX_CALLERS: usize = 64;
 
 /// Returns an actor's name in [`Context::callers`].
-pub(super) fn caller_name(kind: &str, key: &str) -> String {
+pub(crate) fn caller_name(kind: &str, key: &str) -> String {
     format!("{kind}/{key:.48}")
 }
 
@@ -17,13 +17,13 @@ struct RunningTurn {
     method: String,
 }
 
-pub(super) struct KeyStatus {
+pub(crate) struct TurnStatus {
     name: String,
     running: Mutex<Option<RunningTurn>>,
 }
 
-impl KeyStatus {
-    pub(super) fn new(kind: &str, key: &str) -> Self {
+impl TurnStatus {
+    pub(crate) fn new(kind: &str, key: &str) -> Self {
         Self {
             name: caller_name(kind, key),
             running: Mutex::default(),
@@ -31,7 +31,7 @@ impl KeyStatus {
     }
 
     /// Adds the turn to the callers in `context`, which its calls inherit.
-    pub(super) fn begin_turn(&self, method: &str, context: &mut Context) {
+    pub(crate) fn begin_turn(&self, method: &str, context: &mut Context) {
         let id = rand::random();
         let method = format!("{method:.64}");
         *self.running.lock() = Some(RunningTurn { id, method });
@@ -42,23 +42,23 @@ impl KeyStatus {
         context.callers.push((self.name.clone(), id));
     }
 
-    pub(super) fn end_turn(&self) {
+    pub(crate) fn end_turn(&self) {
         *self.running.lock() = None;
     }
 
-    pub(super) fn running_method(&self) -> Option<String> {
+    pub(crate) fn running_method(&self) -> Option<String> {
         self.running.lock().as_ref().map(|turn| turn.method.clone())
     }
 
     /// Returns whether the running turn is the innermost of `callers`.
-    pub(super) fn is_sender(&self, callers: &[(String, u64)]) -> bool {
+    pub(crate) fn is_sender(&self, callers: &[(String, u64)]) -> bool {
         let running = self.running.lock().as_ref().map(|turn| turn.id);
         callers.last().is_some_and(|(_, id)| Some(*id) == running)
     }
 
     /// Refuses a request that the running turn waits for. Turns are compared rather than names,
     /// because a task that outlives its turn may call the actor.
-    pub(super) fn check_cycle(&self, callers: &[(String, u64)]) -> Result<(), RpcError> {
+    pub(crate) fn check_cycle(&self, callers: &[(String, u64)]) -> Result<(), RpcError> {
         let running = self.running.lock().as_ref().map(|turn| turn.id);
         let Some(start) = callers.iter().position(|(_, id)| Some(*id) == running) else {
             return Ok(());

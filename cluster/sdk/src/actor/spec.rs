@@ -1,57 +1,55 @@
-//! The settings of a hosted kind, and the timeout, span and metrics of each of its turns.
+//! How an actor is constructed and limited, and the timeout, span and metrics of its turns.
 
+use std::future::pending;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
+use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{Context, RpcError};
-use starling_ids::NodeId;
 use starling_metrics::Metric;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 use tracing::Span;
 
-use super::persistence::KindStorage;
-use crate::actor::definition::Actor;
-use crate::actor::envelope::{Responder, Turn, TurnResult};
+use super::definition::Actor;
+use super::envelope::{Responder, Turn, TurnResult};
 use crate::call::context::{CallInfo, outgoing_context};
 
-pub(crate) type Constructor<A> = dyn Fn(&str) -> A + Send + Sync;
+/// Takes the key of a keyed actor, or the name of a spawned one.
+pub(crate) type Constructor<A> = dyn Fn(&str) -> Result<A, RpcError> + Send + Sync;
 
-pub(super) type StopSignal<A> = dyn Fn(&A) -> BoxFuture<'static, ()> + Send + Sync;
-
-/// Selects requests. Implemented for closures, so that [`KindSpec`] needs no bound on its actor.
-pub(super) trait RequestFilter<A>: Send + Sync {
-    fn matches(&self, request: &A::Request) -> bool
-    where
-        A: Actor;
-}
-
-impl<A: Actor, F: Fn(&A::Request) -> bool + Send + Sync> RequestFilter<A> for F {
-    fn matches(&self, request: &A::Request) -> bool {
-        self(request)
-    }
-}
+/// Returns a future that ends an activation between two requests.
+pub(crate) type StopSignal<A> = dyn Fn(&A) -> BoxFuture<'static, ()> + Send + Sync;
 
 /// How the activations of a kind are created and limited.
-pub(super) struct KindSpec<A> {
-    pub(super) name: String,
-    pub(super) node: NodeId,
-    pub(super) constructor: Box<Constructor<A>>,
-    pub(super) storage: Option<Box<dyn KindStorage<A>>>,
-    /// Identifies the store of a durable kind.
-    pub(super) store_id: Option<String>,
-    pub(super) read_only: Option<Box<dyn RequestFilter<A>>>,
-    pub(super) stop_signal: Box<StopSignal<A>>,
-    pub(super) turn_span: fn(&str, &str, &mut Context) -> Span,
-    pub(super) idle_timeout: Duration,
-    pub(super) handler_timeout: Duration,
-    pub(super) max_activations: usize,
+pub(crate) struct ActorSpec<A> {
+    pub(crate) mesh: Mesh,
+    pub(crate) kind: String,
+    pub(super) constructor: Arc<Constructor<A>>,
+    pub(crate) stop_signal: Box<StopSignal<A>>,
+    pub(crate) turn_span: fn(&str, &str, &mut Context) -> Span,
+    pub(crate) idle_timeout: Duration,
+    pub(crate) handler_timeout: Duration,
 }
 
-impl<A: Actor> KindSpec<A> {
+impl<A: Actor> ActorSpec<A> {
+    /// Returns a spec without timeouts or a stop signal.
+    pub(crate) fn new(mesh: &Mesh, kind: &str, constructor: Arc<Constructor<A>>) -> Self {
+        Self {
+            mesh: mesh.clone(),
+            kind: kind.to_owned(),
+            constructor,
+            stop_signal: Box::new(|_| pending().boxed()),
+            turn_span: |kind, method, _| tracing::debug_span!("actor.turn", kind, method),
+            idle_timeout: Duration::MAX,
+            handler_timeout: Duration::MAX,
+        }
+    }
+
     /// Gives `turn` the call that its handler's calls inherit, after `edit` has seen it together
     /// with the method's name.
     pub(super) fn begin_turn(
@@ -61,10 +59,10 @@ impl<A: Actor> KindSpec<A> {
     ) -> Span {
         let (peer, mut call) = match &turn.call {
             Some(call) => (call.peer.clone(), call.child()),
-            None => (self.node.clone(), outgoing_context(Duration::MAX)),
+            None => (self.mesh.node().clone(), outgoing_context(Duration::MAX)),
         };
         let method = A::method_name(&turn.request).unwrap_or("handle");
-        let span = (self.turn_span)(&self.name, method, &mut call);
+        let span = (self.turn_span)(&self.kind, method, &mut call);
         edit(method, &mut call);
         turn.call = Some(CallInfo::new(peer, call));
         span
@@ -77,7 +75,7 @@ impl<A: Actor> KindSpec<A> {
         finished: &Result<TurnResult<A::Reply>, RpcError>,
         responder: &Responder<A::Reply>,
     ) {
-        metrics::histogram!(Metric::SdkActorTurnSeconds.name(), "kind" => self.name.clone())
+        metrics::histogram!(Metric::SdkActorTurnSeconds.name(), "kind" => self.kind.clone())
             .record(began.elapsed());
         self.count_call(match finished {
             Ok(Ok(_)) => "ok",
@@ -88,7 +86,7 @@ impl<A: Actor> KindSpec<A> {
     }
 
     pub(super) fn count_call(&self, outcome: &'static str) {
-        let kind = self.name.clone();
+        let kind = self.kind.clone();
         metrics::counter!(Metric::SdkActorCalls.name(), "kind" => kind, "outcome" => outcome)
             .increment(1);
     }

@@ -1,4 +1,4 @@
-//! One instance of a keyed actor, from its constructor until it stops.
+//! One instance of an actor, from its constructor until it stops.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -7,25 +7,26 @@ use std::time::Duration;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use starling_cluster::transport::stream::RpcError;
+use starling_ids::LabelSelector;
 use starling_metrics::Metric;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 use tracing::Instrument;
 
-use super::kind::KindSpec;
-use super::persistence::REMINDER_HORIZON;
-use super::protocol::from_handler;
-use super::status::KeyStatus;
-use crate::actor::checkpoint::{Checkpoints, Delivery, Phase};
-use crate::actor::definition::{Actor, ActorContext, Durability, MAX_TIMERS, unix_time};
-use crate::actor::envelope::Envelope;
-use crate::actor::reminders::Reminder;
+use super::checkpoint::{Checkpoints, Delivery, Phase};
+use super::definition::{Actor, ActorContext, Durability, MAX_TIMERS, unix_time};
+use super::envelope::{Envelope, from_handler};
+use super::mailbox::Mailbox;
+use super::persistence::Persistence;
+use super::reminders::{REMINDER_HORIZON, Reminder};
+use super::spec::ActorSpec;
+use super::turn_status::TurnStatus;
 use crate::call::codec::decode_request;
 use crate::call::context::{CallInfo, outgoing_context};
 
 /// Why an activation ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Deactivation {
+pub(crate) enum Deactivation {
     Idle,
     /// The actor called [`ActorContext::stop`], or its stop signal resolved.
     Stopped,
@@ -38,7 +39,7 @@ pub(super) enum Deactivation {
 }
 
 impl Deactivation {
-    pub(super) fn label(self) -> &'static str {
+    fn label(self) -> &'static str {
         match self {
             Self::Idle => "idle",
             Self::Stopped => "stopped",
@@ -49,34 +50,48 @@ impl Deactivation {
     }
 }
 
-pub(super) struct Activation<A: Actor> {
+pub(crate) struct Activation<A: Actor> {
     actor: A,
     context: ActorContext<A>,
     pub(super) stop_signal: Shared<BoxFuture<'static, ()>>,
     /// Notified by each checkpoint.
     progress: Arc<Notify>,
-    spec: Arc<KindSpec<A>>,
-    status: Arc<KeyStatus>,
+    pub(super) spec: Arc<ActorSpec<A>>,
+    status: Arc<TurnStatus>,
+    /// The actor's messages to itself are dropped along with this.
+    message_lifetime: Option<Arc<()>>,
+    /// The same for the messages of its timers.
+    timer_lifetime: Option<Arc<()>>,
 }
 
 impl<A: Actor> Activation<A> {
     /// Constructs the actor, loads its state and runs [`Actor::started`].
     ///
-    /// `callers` is the call chain of the first request, or `None` if a reminder scan woke the
-    /// actor. In that case, returns `None` if no reminder remains: the actor may have been deleted
-    /// since the scan, and `started` could save it again.
-    pub(super) async fn start(
-        spec: &Arc<KindSpec<A>>,
-        status: &Arc<KeyStatus>,
-        mut context: ActorContext<A>,
-        callers: Option<Vec<(String, u64)>>,
+    /// A durable actor that has no request to handle was woken by a reminder scan. In that case,
+    /// returns `None` if no reminder remains: the actor may have been deleted since the scan, and
+    /// `started` could save it again.
+    pub(crate) async fn start(
+        spec: &Arc<ActorSpec<A>>,
+        key: Arc<str>,
+        selector: LabelSelector,
+        persistence: Option<Box<dyn Persistence<A>>>,
+        mailbox: &Mailbox<A>,
     ) -> Result<Option<Self>, RpcError> {
+        let message_lifetime = Arc::new(());
+        let timer_lifetime = Arc::new(());
+        let myself = mailbox.sender_for(&message_lifetime);
+        let mut context = ActorContext::new(spec.mesh.clone(), key, myself);
+        context.timer_sender = mailbox.sender_for(&timer_lifetime);
+        context.selector = selector;
+
+        let status = &mailbox.sender.turn;
+        let first = mailbox.unhandled.as_ref();
+        let callers = first.map(|first| first.callers().to_vec());
         let has_request = callers.is_some();
         let progress = Arc::new(Notify::new());
         let starting = async {
-            let mut actor = (spec.constructor)(context.key());
-            if let Some(storage) = &spec.storage {
-                let mut persistence = storage.open(context.key(), context.selector());
+            let mut actor = (spec.constructor)(context.key())?;
+            if let Some(mut persistence) = persistence {
                 persistence.load(&mut actor).await?;
                 if !has_request && persistence.reminders().first().is_none() {
                     return Ok(None);
@@ -108,13 +123,15 @@ impl<A: Actor> Activation<A> {
                 progress: progress.clone(),
                 spec: spec.clone(),
                 status: status.clone(),
+                message_lifetime: Some(message_lifetime),
+                timer_lifetime: Some(timer_lifetime),
             }))
         };
 
         let mut call = outgoing_context(Duration::MAX);
         call.callers = callers.unwrap_or_default();
         status.begin_turn("started", &mut call);
-        let starting = CallInfo::new(spec.node.clone(), call).scope(starting);
+        let starting = CallInfo::new(spec.mesh.node().clone(), call).scope(starting);
         let started = spec.isolate(&progress, starting).await;
         status.end_turn();
         started?.map_err(from_handler)
@@ -145,7 +162,7 @@ impl<A: Actor> Activation<A> {
         let spec = self.spec.clone();
         let progress = self.progress.clone();
         let began = Instant::now();
-        metrics::histogram!(Metric::SdkActorQueueSeconds.name(), "kind" => spec.name.clone())
+        metrics::histogram!(Metric::SdkActorQueueSeconds.name(), "kind" => spec.kind.clone())
             .record(began - envelope.queued_at);
 
         let is_one_way = envelope.is_one_way();
@@ -180,7 +197,7 @@ impl<A: Actor> Activation<A> {
         match finished {
             Ok(result) => responder.respond(result),
             Err(error) => {
-                tracing::warn!(%error, "deactivating a keyed actor");
+                tracing::warn!(%error, "deactivating an actor");
                 responder.respond(Err(error));
                 return Err(Deactivation::Failed);
             }
@@ -204,7 +221,7 @@ impl<A: Actor> Activation<A> {
         self.context.remove_timer(&reminder.timer);
 
         let origin = reminder.origin.clone();
-        let call = origin.map(|origin| CallInfo::new(self.spec.node.clone(), origin));
+        let call = origin.map(|origin| CallInfo::new(self.spec.mesh.node().clone(), origin));
         let request = decode_request(&reminder.request);
 
         let stop_signal = self.stop_signal.clone();
@@ -257,9 +274,9 @@ impl<A: Actor> Activation<A> {
         Ok(())
     }
 
-    /// Turns a durable actor's one-way `messages` into reminders, which [`Self::stop`] saves. Leaves
-    /// those for which there is no room.
-    pub(super) async fn keep_as_reminders(&mut self, messages: &mut Vec<Envelope<A>>) {
+    /// Turns a durable actor's one-way `messages` into reminders, which the next commit saves.
+    /// Leaves those for which there is no room.
+    async fn keep_as_reminders(&mut self, messages: &mut Vec<Envelope<A>>) {
         let reminders = self.context.reminders.as_ref();
         let room = reminders.map_or(0, |pending| MAX_TIMERS.saturating_sub(pending.len()));
 
@@ -294,11 +311,29 @@ impl<A: Actor> Activation<A> {
         persistence.roll_back(&mut self.actor)
     }
 
-    pub(super) async fn stop(mut self, reason: Deactivation) {
-        if reason == Deactivation::Failed {
-            return;
+    /// Ends the activation. `deferred` holds the one-way messages that follow a moved actor, and
+    /// keeps those that must still be sent to its next host.
+    pub(crate) async fn stop(mut self, reason: Deactivation, deferred: &mut Vec<Envelope<A>>) {
+        // The actor's messages to itself outlive a move, but its timers do not.
+        drop(self.timer_lifetime.take());
+        deferred.retain(|message| !message.is_abandoned());
+        drop(self.message_lifetime.take());
+
+        // In the store, the messages can wait for a host that has yet to start.
+        if reason == Deactivation::Moved {
+            self.keep_as_reminders(deferred).await;
+        }
+        // The fields of a failed actor may be inconsistent, so none of its code runs again.
+        if reason != Deactivation::Failed {
+            self.run_stop_hook(reason).await;
         }
 
+        let kind = self.spec.kind.clone();
+        metrics::counter!(Metric::SdkDeactivations.name(), "kind" => kind, "reason" => reason.label())
+            .increment(1);
+    }
+
+    async fn run_stop_hook(&mut self, reason: Deactivation) {
         let spec = self.spec.clone();
         let stopping = async {
             self.actor.stopped().await;
@@ -308,7 +343,7 @@ impl<A: Actor> Activation<A> {
             self.commit().await
         };
         if let Err(error) | Ok(Err(error)) = spec.isolate(&Notify::new(), stopping).await {
-            tracing::warn!(%error, "keyed actor failed to stop cleanly");
+            tracing::warn!(%error, "actor failed to stop cleanly");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Handles and spawn options for remote actors.
 //!
-//! Spawning and stopping are control-plane RPCs. Messages use streams to the actor's endpoint and
-//! are rejected once its node has restarted.
+//! Spawning and stopping are messages to the node's spawner. Requests use streams to the actor's
+//! endpoint and are rejected once its node has restarted.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,11 +11,11 @@ use starling_cluster::supervision::Restart;
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::{Incarnation, NodeId};
 
-use super::spawn_protocol::{OP_STOP, STREAM_MARKER, actor_endpoint};
+use super::monitor::Monitor;
+use super::outbox::{Outbox, SendError};
+use super::protocol::{STREAM_MARKER, SpawnerMessage, actor_endpoint};
 use crate::actor::definition::Actor;
-use crate::actor::monitor::Monitor;
-use crate::actor::outbox::{Outbox, SendError};
-use crate::call::codec::{decode_request, encode, encode_reply};
+use crate::call::codec::encode;
 use crate::client::Client;
 use crate::client::balancer::LoadBalancer;
 use crate::client::response_stream::ResponseStream;
@@ -171,8 +171,7 @@ impl<A: Actor> RemoteActor<A> {
         if known_incarnation.is_some_and(|current| current > self.id.incarnation) {
             return Ok(false);
         }
-        let body = encode_reply(&self.name)?;
-        let reply = self.mesh.call(node, OP_STOP, body, STOP_TIMEOUT).await?;
-        decode_request(&reply)
+        let stop = |reply| SpawnerMessage::Stop(self.name.clone(), reply);
+        self.mesh.call(node, stop, STOP_TIMEOUT).await
     }
 }

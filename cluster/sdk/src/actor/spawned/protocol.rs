@@ -1,17 +1,14 @@
-//! Wire types, operation names and errors for spawning and stopping remote actors.
+//! Wire types and errors for spawning and stopping remote actors.
 
 use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
+use starling_cluster::control::{RemoteMessage, Reply};
 use starling_cluster::supervision::{Restart, SupervisorError};
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
-use starling_ids::{EndpointName, NameError, NodeId};
+use starling_ids::{EndpointName, Incarnation, NameError, NodeId};
 use thiserror::Error;
 
 use super::link_owners::Owner;
-
-pub(crate) const OP_SPAWN: &str = "sdk/spawn";
-
-pub(crate) const OP_STOP: &str = "sdk/stop";
 
 /// An actor's endpoint is this prefix followed by its name.
 pub(crate) const ACTOR_ENDPOINT_PREFIX: &str = "starling/program/";
@@ -28,15 +25,28 @@ pub enum SpawnError {
     /// The actor name is invalid.
     #[error(transparent)]
     Name(#[from] NameError),
-    /// The name is already in use, or the actor failed to start.
+    /// The name is already in use, or the supervisor is not running.
     #[error(transparent)]
     Supervise(#[from] SupervisorError),
     /// The node has reached its actor limit.
     #[error("node has reached its limit of {MAX_ACTORS} SDK actors")]
     Full,
-    /// The target node or factory rejected the request, or the node was unreachable.
+    /// The actor failed to start, or the target node rejected the request or was unreachable.
     #[error(transparent)]
     Rejected(#[from] RpcError),
+}
+
+/// A message to a node's [spawner](super::spawner).
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) enum SpawnerMessage {
+    /// Answers with the node's incarnation, in which the actor can be reached.
+    Spawn(SpawnRequest, Reply<Incarnation>),
+    /// Stops the actor of this name, and answers whether there was one.
+    Stop(String, Reply<bool>),
+}
+
+impl RemoteMessage for SpawnerMessage {
+    const ACTOR: &'static str = "spawner";
 }
 
 /// A remote spawn request. `id` is an idempotency key.

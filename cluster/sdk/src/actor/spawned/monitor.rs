@@ -23,7 +23,7 @@ use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
 use tokio::sync::watch;
 
 use super::lifecycle::{ActorStatus, StopReason};
-use crate::actor::registry::SdkRegistry;
+use super::registry::SdkRegistry;
 use crate::call::codec::{decode, decode_request, encode_reply};
 use crate::discovery::instances::node_incarnation;
 
@@ -58,8 +58,9 @@ fn transition_events(previous: Option<ActorStatus>, current: ActorStatus) -> Vec
             },
         });
     }
-    if current.terminated && !previous.is_some_and(|status| status.terminated) {
-        let reason = current.stop_reason.unwrap_or(StopReason::Unknown);
+    if let Some(reason) = current.termination()
+        && previous.is_none_or(|status| status.termination().is_none())
+    {
         events.push(ActorEvent::Stopped(reason));
     }
     events
@@ -212,7 +213,7 @@ impl MonitorState {
                 Ok(status) => {
                     self.pending
                         .extend(transition_events(self.last_status, status));
-                    self.done |= status.terminated;
+                    self.done |= status.termination().is_some();
                     self.last_status = Some(status);
                 }
                 Err(error) => {
@@ -268,7 +269,7 @@ async fn stream_status(incoming: IncomingStream, mut status: watch::Receiver<Act
         return;
     };
 
-    while !current.terminated {
+    while current.termination().is_none() {
         tokio::select! {
             _reason = tx.cancelled() => return,
             changed = status.changed() => {
@@ -295,66 +296,36 @@ mod tests {
 
     #[test]
     fn transitions_count_all_restarts_and_emit_stopped_once() {
-        let status = |starts, running, terminated| ActorStatus {
-            starts,
-            running,
-            terminated,
-            ..ActorStatus::default()
+        let running = |starts| {
+            let mut status = ActorStatus::default();
+            status.starts = starts;
+            status
         };
+        let mut crashed = running(1);
+        crashed.end_epoch(1, StopReason::Failed);
+        let mut stopped = running(3);
+        stopped.request_stop(StopReason::Requested);
+        stopped.terminate();
 
-        assert_eq!(
-            transition_events(None, status(1, true, false)),
-            [ActorEvent::Started]
-        );
-        assert_eq!(
-            transition_events(None, status(4, true, false)),
-            [ActorEvent::Started]
-        );
-        assert_eq!(transition_events(None, status(0, false, false)), []);
-        assert_eq!(
-            transition_events(Some(status(0, false, false)), status(1, true, false)),
-            [ActorEvent::Started]
-        );
-        assert_eq!(
-            transition_events(Some(status(1, true, false)), status(1, false, false)),
-            []
-        );
-        assert_eq!(
-            transition_events(Some(status(1, true, false)), status(3, true, false)),
-            [ActorEvent::Restarted { restarts: 2 }]
-        );
-
-        let stopped = ActorStatus {
-            stop_reason: Some(StopReason::Requested),
-            ..status(3, false, true)
-        };
-        assert_eq!(
-            transition_events(Some(status(3, true, false)), stopped),
-            [ActorEvent::Stopped(StopReason::Requested)]
-        );
-        assert_eq!(
-            transition_events(Some(status(3, false, true)), status(3, false, true)),
-            []
-        );
-    }
-
-    #[test]
-    fn termination_ends_every_epoch() {
-        let status = ActorStatus {
-            epoch: 3,
-            last_exited_epoch: 2,
-            ..ActorStatus::default()
-        };
-        assert_eq!(
-            [1, 2, 3].map(|epoch| status.has_exited(epoch)),
-            [true, true, false]
-        );
-        assert!(
-            ActorStatus {
-                terminated: true,
-                ..status
-            }
-            .has_exited(3)
-        );
+        for (previous, current, expected) in [
+            (None, running(1), Some(ActorEvent::Started)),
+            (None, running(4), Some(ActorEvent::Started)),
+            (None, running(0), None),
+            (Some(running(0)), running(1), Some(ActorEvent::Started)),
+            (Some(running(1)), crashed, None),
+            (
+                Some(running(1)),
+                running(3),
+                Some(ActorEvent::Restarted { restarts: 2 }),
+            ),
+            (
+                Some(running(3)),
+                stopped,
+                Some(ActorEvent::Stopped(StopReason::Requested)),
+            ),
+            (Some(stopped), stopped, None),
+        ] {
+            assert_eq!(transition_events(previous, current), expected.as_slice());
+        }
     }
 }
