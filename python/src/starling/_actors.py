@@ -58,12 +58,13 @@ class ActorContext:
         self._check_running("send_after")
         if (call.target["kind"], call.target["key"]) != (self.kind, self.key):
             raise ValueError("a timer can only call its own actor; use `context.myself`")
+        request = msgspec.Raw(encode(call.request))
         # A reminder that its actor refuses would be delivered forever.
         if self._class:
-            self._class.check_request(call.request)
+            self._class.check_request(request)
 
         name = name or _UNNAMED_PREFIX + secrets.token_hex(8)
-        self.timers[name] = (max(int(seconds * 1000), 0), msgspec.Raw(encode(call.request)))
+        self.timers[name] = (max(int(seconds * 1000), 0), request)
         return name
 
     def cancel_timer(self, name: str) -> None:

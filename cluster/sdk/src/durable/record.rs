@@ -85,7 +85,10 @@ fn is_near(due_secs: u64, now: Duration) -> bool {
 }
 
 impl Record {
-    /// Returns the record to write next. Frequent reminders share one index entry.
+    /// Returns the record to write next.
+    ///
+    /// A new index entry costs two syncs, while an early one only wakes the actor early. So frequent
+    /// reminders share an entry, and so does a distant one that each call puts off a little.
     pub(super) fn successor(
         &self,
         state: Option<State>,
@@ -97,7 +100,8 @@ impl Record {
         let entry = reminders.first().map(|reminder| {
             let due_secs = reminder.due.as_secs().min(MAX_DUE_SECS);
             let is_reusable = |entry: &IndexEntry| match entry.due_secs.cmp(&due_secs) {
-                Ordering::Less => is_near(due_secs, now),
+                Ordering::Less if is_near(entry.due_secs, now) => is_near(due_secs, now),
+                Ordering::Less => due_secs - entry.due_secs <= REMINDER_HORIZON.as_secs(),
                 Ordering::Equal => true,
                 Ordering::Greater => false,
             };
@@ -185,7 +189,15 @@ mod tests {
 
     #[test]
     fn index_entry_is_kept_unless_it_is_late_or_far_too_early() {
-        for (old, new, is_kept) in [(5, 4, false), (5, 15, true), (5, 16, false), (99, 99, true)] {
+        for (old, new, is_kept) in [
+            (5, 4, false),
+            (5, 15, true),
+            (5, 16, false),
+            (99, 98, false),
+            (99, 99, true),
+            (99, 114, true),
+            (99, 115, false),
+        ] {
             let record = with_reminder(&Record::default(), old);
             assert_eq!(with_reminder(&record, new).entry == record.entry, is_kept);
         }
