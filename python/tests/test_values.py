@@ -207,6 +207,12 @@ def test_union_that_would_change_a_class_is_refused(annotation: Any) -> None:
         ValueType(annotation)
 
 
+@pytest.mark.parametrize("annotation", [date | str, str | Path | None, list[UUID | str]])
+def test_union_that_would_leave_a_value_as_text_is_refused(annotation: Any) -> None:
+    with pytest.raises(TypeError, match="is sent as text, so it would arrive as `str`"):
+        ValueType(annotation)
+
+
 def test_unknown_class_is_not_encoded() -> None:
     class Opaque:
         pass

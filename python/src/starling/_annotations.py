@@ -3,11 +3,17 @@
 import dataclasses
 from collections.abc import Iterator
 from contextlib import suppress
+from datetime import date, time, timedelta
+from decimal import Decimal
 from itertools import combinations
+from pathlib import PurePath
 from types import UnionType
 from typing import Annotated, Any, Literal, NamedTuple, Union, get_args, get_origin, get_type_hints
+from uuid import UUID
 
 from starling import _pydantic
+
+_SENT_AS_TEXT = (date, time, timedelta, UUID, Decimal, PurePath)
 
 
 class _Field(NamedTuple):
@@ -73,6 +79,8 @@ def check_unions(parts: list[Any]) -> None:
     """Raises `TypeError` for a union in which one class would be rebuilt as another member."""
     for union in parts:
         members = get_args(union) if get_origin(union) in (Union, UnionType) else ()
+        if str in members:
+            _check_beside_text(members)
         for first, second in combinations(members, 2):
             if _is_ambiguous(first, second):
                 names = [getattr(each, "__name__", each) for each in (first, second)]
@@ -80,6 +88,18 @@ def check_unions(parts: list[Any]) -> None:
                     f"the data of `{names[0]}` and `{names[1]}` can be alike; "
                     "use classes that differ in a `Literal` field"
                 )
+
+
+def _check_beside_text(members: tuple[Any, ...]) -> None:
+    """Pydantic gives any text to `str`, so no other member that is sent as text would arrive."""
+    for member in members:
+        # Before Python 3.11, `list[int]` passes for a class, and `issubclass` fails on it.
+        is_class = isinstance(member, type) and get_origin(member) is None
+        if is_class and issubclass(member, _SENT_AS_TEXT):
+            raise TypeError(
+                f"`{member.__name__}` is sent as text, so it would arrive as `str`; "
+                "annotate only one of them, or put one in a dataclass"
+            )
 
 
 def _is_ambiguous(first: Any, second: Any) -> bool:
