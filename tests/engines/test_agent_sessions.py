@@ -1,7 +1,7 @@
 """The router follows an agent's session through every kind of request and deployment.
 
 Which sessions it then holds, and the resulting hit rates, are tested on a virtual clock in
-`actors/router/src/scenarios/sessions.rs` and `bench/replay/src/tests/agent_sessions.rs`.
+`actors/src/router/scenarios/sessions.rs` and `bench/replay/src/tests/agent_sessions.rs`.
 """
 
 import threading

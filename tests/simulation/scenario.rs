@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use rand::{random_bool, random_range};
 use starling::config::Key;
+use starling_actors::router::scheduling::mechanisms::Mechanism;
 use starling_engine::simulated::TimingModel;
 use starling_fake_server::Dialect;
 use starling_protocol::disagg::WorkerRole;
-use starling_router::mechanisms::Mechanism;
 use strum::VariantArray;
 
 /// Rollouts and reloads move among this many sets of weights, so some are rollbacks.

@@ -3,9 +3,9 @@
 use std::ops::Range;
 use std::time::Duration;
 
+use starling_actors::router::policy::{DynamoWeights, PolicyConfig, PolicyName};
+use starling_actors::router::scheduling::queue::QueueConfig;
 use starling_engine::simulated::TimingModel;
-use starling_router::policy::{DynamoWeights, PolicyConfig, PolicyName};
-use starling_router::queue::QueueConfig;
 
 use crate::sticky::StickyScorer;
 

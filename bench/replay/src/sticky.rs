@@ -1,7 +1,7 @@
 //! Sticky routing, the baseline for a cache that cannot move.
 
-use starling_router::policy::{Scorer, ScoringContext};
-use starling_router::workers::table::WorkerSlot;
+use starling_actors::router::policy::{Scorer, ScoringContext};
+use starling_actors::router::workers::table::WorkerSlot;
 
 /// Exceeds any policy's difference between two workers.
 const COST_PER_BLOCK: f64 = 1e9;

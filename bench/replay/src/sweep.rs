@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use serde::Serialize;
-use starling_router::policy::PolicyName;
+use starling_actors::router::policy::PolicyName;
 
 use super::cluster::{ReplayCluster, ReplayError};
 use super::report::{ReplaySummary, Slo, summarize};

@@ -1,7 +1,7 @@
 use std::io::Write;
 use std::time::Duration;
 
-use starling_router::policy::PolicyName;
+use starling_actors::router::policy::PolicyName;
 
 use super::cluster::{ReplayCluster, ReplayResult};
 use super::plot::render_svg;

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_actors::router::workers::pull_cost_model::PullCostModel;
+use starling_actors::router::workers::speed::step_time_model::StepTimeModel;
 use starling_engine::scheduler::{
     FetchRequest, SampleOutcome, Scheduler, SchedulerOutput, SequenceUpdate,
 };
@@ -18,8 +20,6 @@ use starling_kv::pool::BlockId;
 use starling_protocol::disagg::KvTransferRate;
 use starling_protocol::load::{EngineLoad, LoadReport, StepMeasurement};
 use starling_protocol::model::Capabilities;
-use starling_router::workers::pull_cost_model::PullCostModel;
-use starling_router::workers::step_time_model::StepTimeModel;
 
 use crate::config::{ReplayConfig, VOCAB_SIZE};
 use crate::offload::{FetchPlanner, Prefix, WorkerTiers};

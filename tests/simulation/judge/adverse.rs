@@ -1,7 +1,7 @@
 //! The fault or overload scenario that justifies each mechanism.
 
+use starling_actors::router::scheduling::mechanisms::Mechanism;
 use starling_engine::simulated::faults::InjectedFault;
-use starling_router::mechanisms::Mechanism;
 
 use super::clients::ClientGroup;
 use super::healthy;

@@ -1,6 +1,6 @@
 //! The values of `--mechanisms` that are compared, and which of them need no trial of their own.
 
-use starling_router::mechanisms::{Mechanism, MechanismModes, Mode};
+use starling_actors::router::scheduling::mechanisms::{Mechanism, MechanismModes, Mode};
 use strum::VariantArray;
 
 /// Displays as the value of `--mechanisms`.

@@ -20,7 +20,7 @@ use configuration::Configuration;
 use futures::{StreamExt, stream};
 use itertools::Itertools;
 use starling::config::Key;
-use starling_router::mechanisms::Mechanism;
+use starling_actors::router::scheduling::mechanisms::Mechanism;
 use strum::VariantArray;
 use trial::Workload;
 use verdict::{Failure, Trials};

@@ -2,7 +2,7 @@
 
 use comfy_table::Table;
 use itertools::Itertools;
-use starling_router::mechanisms::Mechanism;
+use starling_actors::router::scheduling::mechanisms::Mechanism;
 use strum::VariantArray;
 
 use super::configuration::Configuration;

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use itertools::Itertools;
-use starling_router::mechanisms::Mechanism;
+use starling_actors::router::scheduling::mechanisms::Mechanism;
 
 use crate::history::{Outcome, Report, RequestRecord};
 

@@ -15,6 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use events::{Command, Event};
+use starling_actors::catalog::snapshot::{Catalog, CatalogModel, CatalogWorker};
+use starling_actors::router::core::RouterCore;
+use starling_actors::router::sharding::rendezvous::rank_routers;
 use starling_engine::simulated::{LAYOUT_DIGEST, SimulatedModel};
 use starling_engine::{LoadError, LoadedModel, ModelOptions};
 use starling_ids::{BlockHash, ModelId, NameError, NodeId, TokenId, WorkerId};
@@ -23,9 +26,6 @@ use starling_kv::index::LocalIndex;
 use starling_protocol::disagg::{KvSource, WorkerRole};
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard, VersionedModel};
 use starling_protocol::routing::RequestProgress;
-use starling_router::catalog::{Catalog, CatalogModel, CatalogWorker};
-use starling_router::core::RouterCore;
-use starling_router::sharding::rendezvous::rank_routers;
 use thiserror::Error;
 use transfers::Transfers;
 

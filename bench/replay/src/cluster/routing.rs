@@ -2,9 +2,9 @@
 
 use std::sync::Arc;
 
+use starling_actors::router::core::decision::RoutingDecision;
 use starling_ids::{TokenId, WorkerId};
 use starling_kv::hash::block_hashes;
-use starling_router::core::decision::RoutingDecision;
 
 use super::{Event, ReplayCluster, RequestStats};
 use crate::config::VOCAB_SIZE;

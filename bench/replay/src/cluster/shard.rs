@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_actors::router::core::CacheIndex;
+use starling_actors::router::core::decision::RoutingDecision;
+use starling_actors::router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouteInput};
+use starling_actors::router::request::SchedulingRequest;
 use starling_ids::{BlockHash, RequestId, WorkerId};
 use starling_kv::index::{CacheOwner, Overlap, PrefixIndex};
 use starling_protocol::routing::{RequestProgress, RouteRequest};
-use starling_router::core::CacheIndex;
-use starling_router::core::decision::RoutingDecision;
-use starling_router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouteInput};
-use starling_router::request::SchedulingRequest;
 
 use super::{Event, ReplayCluster};
 

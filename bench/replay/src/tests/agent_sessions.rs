@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use starling_actors::router::scheduling::mechanisms::{Mechanism, Mode};
 use starling_engine::simulated::{LatencyCurve, LinearCoefficients, TimingModel};
 use starling_protocol::session::TurnEnding;
-use starling_router::mechanisms::{Mechanism, Mode};
 
 use super::run_and_summarize;
 use crate::agent_sessions::{

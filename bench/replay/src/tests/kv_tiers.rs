@@ -1,6 +1,6 @@
 //! Tests of offload tiers, peer pulls and disaggregated prefill.
 
-use starling_router::policy::PolicyConfig;
+use starling_actors::router::policy::PolicyConfig;
 
 use super::*;
 use crate::cluster::RequestStats;
