@@ -2,10 +2,12 @@
 //!
 //! Startup installs the metrics recorder, locks the data directory, loads the cluster key, joins the
 //! cluster, loads the model, starts the actors and the HTTP server, and writes `node.json` so that
-//! the CLI can find the node. A failed step releases what earlier steps acquired. Shutdown runs in
-//! reverse and drains for at most `--drain-timeout-secs`. Joining comes before loading so that
-//! the cluster can list a node whose engine is starting, and engine groups can form by gossip.
-//! Nothing serves until the node has [joined](join).
+//! the CLI can find the node. Shutdown runs in reverse and drains for at most `--drain-timeout-secs`.
+//! Joining comes before loading so that the cluster can list a node whose engine is starting, and
+//! engine groups can form by gossip. Nothing serves until the node has [joined](join).
+//!
+//! A failed step releases what earlier steps acquired. Peers send requests as soon as the actors
+//! run, so from then on a failure or a signal drains the node like any shutdown.
 
 pub mod data_dir;
 pub(crate) mod gateway;
@@ -65,7 +67,6 @@ use starling_hub::{Hub, HubError};
 use starling_kv::offload::{DiskOptions, OffloadOptions, create_private_dir};
 use starling_kv_transport::TransportPreference;
 use starling_response_store::ResponseStore;
-use starling_response_store::ResponseTable;
 use starling_sdk::{Mesh, ModelCall, SpawnError, StateStore, StoreError};
 use startup_server::StartupServer;
 use startup_summary::{ExampleRequest, StartupSummary, display_absolute, worker_flags};
@@ -192,7 +193,7 @@ pub struct Node {
     drain_delay: Duration,
 }
 
-/// What runs on a node once it has joined the cluster.
+/// What runs on a node once it has joined the cluster. During startup, what runs so far.
 #[derive(Debug)]
 struct Services {
     actors: supervision_tree::Node,
@@ -207,7 +208,15 @@ struct Services {
 struct HttpStartup {
     server: StartupServer,
     gateway: Option<GatewayConfig>,
-    response_table: Option<OpenTable>,
+}
+
+/// How a node stops its [`Services`].
+struct Drain<'a> {
+    is_gateway: bool,
+    /// How long the HTTP server stays open after `/ready` fails, for load balancers to notice.
+    delay: Duration,
+    timeout: Duration,
+    group: Option<&'a EngineGroup>,
 }
 
 impl Node {
@@ -225,7 +234,7 @@ impl Node {
 
     /// Like [`Self::start`], for a node that may run one rank of an engine. Calls `on_workers`
     /// once the workers have started, which is before they are ready. If `cancel` completes
-    /// first, the node leaves the cluster and fails with [`StartError::Cancelled`].
+    /// first, the node drains, leaves the cluster and fails with [`StartError::Cancelled`].
     pub(crate) async fn start_with_group(
         mut config: Config,
         group: Option<EngineGroup>,
@@ -274,6 +283,8 @@ impl Node {
         let mut model_name = None;
         let mut example = ExampleRequest::default();
         let mut device_lock = None;
+        // Outlives `starting`, so that what has started is drained however startup ends.
+        let mut services = None;
         let starting = async {
             // A managed engine has a lock for each of its runs.
             if let (Some(devices), None) = (&config.shared_devices, &config.remote_engine) {
@@ -299,20 +310,18 @@ impl Node {
                 .map(ExampleRequest::for_model)
                 .unwrap_or_default();
 
-            Box::pin(Self::start_services(
-                &config,
-                &data_dir,
-                &mesh,
-                model,
-                &metrics,
-                HttpStartup {
-                    server: startup_server,
-                    gateway,
-                    response_table,
-                },
-                on_workers,
-            ))
-            .await
+            let hub = config.hub.clone().map(Hub::new);
+            let adapters = AdapterCache::new(&mesh, data_dir.dir.join("adapters"), hub);
+            let actors = start_actors(&config, &data_dir, &mesh, model, adapters.clone());
+            let actors = Box::pin(actors).await?;
+            on_workers(actors.workers());
+            let services = services.insert(Services::new(&config, &mesh, actors, response_table));
+
+            let http = HttpStartup {
+                server: startup_server,
+                gateway,
+            };
+            Box::pin(services.start(&config, &data_dir, &mesh, &metrics, adapters, http)).await
         };
         let started = tokio::select! {
             started = Box::pin(starting) => started,
@@ -321,7 +330,8 @@ impl Node {
         };
 
         match started {
-            Ok(services) => {
+            Ok(()) => {
+                let services = services.expect("a successful startup has started the actors");
                 if let Some(group) = &group {
                     group.attach_workers(services.actors.workers());
                 }
@@ -357,7 +367,20 @@ impl Node {
                 Ok(node)
             }
             Err(error) => {
+                if let Some(services) = services {
+                    tracing::info!(reason = %error, "startup ended; draining the node");
+                    // The node has never been ready, so no load balancer knows it, and its workers
+                    // are not attached to the group.
+                    let drain = Drain {
+                        is_gateway: config.roles.gateway,
+                        delay: Duration::ZERO,
+                        timeout: config.drain_timeout,
+                        group: None,
+                    };
+                    Box::pin(services.stop(&mesh, drain)).await;
+                }
                 mesh.leave().await;
+                tracing::info!(name = %data_dir.name, "node stopped");
                 if let StartError::StaleIncarnation(fatal_error) = &error {
                     recover_stale_incarnation(&data_dir, fatal_error);
                 }
@@ -425,46 +448,13 @@ impl Node {
 
     /// Drains in-flight requests, stops the actors and leaves the cluster.
     pub async fn shutdown(self) {
-        let deadline = Instant::now() + self.drain_timeout;
-        let Services {
-            actors,
-            http,
-            responses,
-            response_table,
-            launcher,
-            readiness,
-        } = self.services;
-        readiness.mark_stopping();
-        publish_gateway(&self.mesh, http.as_ref(), Lifecycle::Draining);
-
-        // A node without a gateway serves its probes and metrics until it leaves the cluster.
-        if let Some(http) = http.filter(|_| self.summary.roles.gateway) {
-            // The gateway may use the whole timeout, so only workers without a replacement wait for it.
-            actors.drain_replaceable_workers();
-            http.drain(self.drain_delay).await;
-        }
-        if let Some(responses) = responses {
-            responses.hand_over(deadline).await;
-        }
-        // The node may next start on another machine, which trusts only what is synced.
-        if let Some(OpenTable(table)) = &response_table
-            && table.sync().await.is_err()
-        {
-            tracing::warn!("failed to write the latest changes to stored responses");
-        }
-        if let Some(launcher) = launcher {
-            systemd::notify_stopping(self.drain_timeout.max(launcher.drain_timeout()));
-            launcher.shut_down().await;
-        }
-
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        if !actors.drain(remaining).await {
-            tracing::warn!("drain timed out with sequences still running");
-        }
-        if let Some(group) = &self.group {
-            group.leave(deadline).await;
-        }
-        actors.stop().await;
+        let drain = Drain {
+            is_gateway: self.summary.roles.gateway,
+            delay: self.drain_delay,
+            timeout: self.drain_timeout,
+            group: self.group.as_ref(),
+        };
+        Box::pin(self.services.stop(&self.mesh, drain)).await;
         self.mesh.leave().await;
         tracing::info!(name = %self.data_dir.name, "node stopped");
     }
@@ -478,51 +468,39 @@ impl Node {
             ExitReason::Fatal
         }
     }
+}
 
-    async fn start_services(
+impl Services {
+    fn new(
+        config: &Config,
+        mesh: &Mesh,
+        actors: supervision_tree::Node,
+        response_table: Option<OpenTable>,
+    ) -> Self {
+        Self {
+            readiness: Arc::new(ReadinessProbe::new(config, mesh, &actors)),
+            actors,
+            http: None,
+            responses: None,
+            response_table,
+            launcher: None,
+        }
+    }
+
+    /// Starts what depends on the actors, and waits until the node is ready. Each service is stored
+    /// as soon as it runs, so that [`Self::stop`] finds it if a later step fails.
+    async fn start(
+        &mut self,
         config: &Config,
         data_dir: &DataDir,
         mesh: &Mesh,
-        model: Option<Arc<dyn LoadedModel>>,
         metrics: &PrometheusHandle,
+        adapter_cache: Arc<AdapterCache>,
         http: HttpStartup,
-        on_workers: impl FnOnce(&[Arc<WorkerContext>]),
-    ) -> Result<Services, StartError> {
-        let worker = model.map(|model| WorkerConfig {
-            model,
-            engine: config.engine.name().to_owned(),
-            count: config.workers,
-            role: config.worker_role,
-        });
-
-        let hub = config.hub.clone().map(Hub::new);
-        let adapter_cache = AdapterCache::new(mesh, data_dir.dir.join("adapters"), hub);
-        let options = NodeOptions {
-            worker,
-            router: config.roles.router,
-            policy: config.policy.clone(),
-            tiers: tier_options(config, mesh)?,
-            engine: config.engine_options.clone(),
-            transport: TransportPreference {
-                forced: config.kv_transport,
-                allow_unencrypted: config.allow_unencrypted_kv,
-                port: config.kv_port,
-                ucx: config.ucx(),
-            },
-            index_bytes: Some(MemoryBudget::detect().index_bytes()),
-            queue: config.queue_config(),
-            partitioning: config.partition_config(),
-            planner: planner_options(config, mesh).await?,
-            expects_peers: !config.seeds.is_empty(),
-            desired_state_file: Some(data_dir.dir.join("desired-state.json")),
-            training_file: Some(data_dir.dir.join("training-run.json")),
-            adapter_files: Some(adapter_cache.clone()),
-        };
-
-        let actors = timed_step("actors", supervision_tree::Node::start(mesh, options)).await?;
-        on_workers(actors.workers());
+    ) -> Result<(), StartError> {
+        let actors = &self.actors;
         admin::serve_catalog_views(mesh, actors.client().clone());
-        let commands = admin::CommandDispatcher::serve(mesh, &actors, adapter_cache);
+        let commands = admin::CommandDispatcher::serve(mesh, actors, adapter_cache);
         admin::serve_debug_commands(mesh, config.enable_debug_commands);
         let actor_store = OptionFuture::from(config.actor_store.as_deref().map(StateStore::open));
         let actor_store = Box::pin(actor_store).await.transpose()?;
@@ -536,40 +514,162 @@ impl Node {
         .await
         .map_err(StartError::PythonSocket)?;
 
-        let readiness = Arc::new(ReadinessProbe::new(config, mesh, &actors));
         http.server.stop().await;
-        let response_table = http.response_table;
-        let table = response_table.as_ref().map(|open| open.0.clone());
-        let (http, responses) = start_http(
-            config,
-            http.gateway.map(|gateway| (gateway, table)),
-            mesh,
-            &actors,
-            metrics,
-            readiness.clone(),
-            commands,
-        )
-        .await?;
+        if let Some(gateway) = http.gateway {
+            self.start_http(config, gateway, mesh, metrics, commands)
+                .await?;
+        }
 
         tokio::select! {
-            () = timed_step("workers", actors.ready()) => {}
+            () = timed_step("workers", self.actors.ready()) => {}
             fatal_error = mesh.failed() => return Err(aborted(fatal_error)),
         }
+        self.launcher = start_launcher(config, data_dir, mesh).await?;
 
-        if let Some(responses) = &responses {
-            readiness.wait_for_responses(responses.has_caught_up());
+        if let Some(responses) = &self.responses {
+            self.readiness.wait_for_responses(responses.has_caught_up());
         }
-        readiness.mark_started();
-        publish_gateway(mesh, http.as_ref(), Lifecycle::Serving);
-        Ok(Services {
+        self.readiness.mark_started();
+        publish_gateway(mesh, self.http.as_ref(), Lifecycle::Serving);
+        Ok(())
+    }
+
+    /// Starts the HTTP server. Only gateways serve the OpenAI API.
+    async fn start_http(
+        &mut self,
+        config: &Config,
+        gateway: GatewayConfig,
+        mesh: &Mesh,
+        metrics: &PrometheusHandle,
+        commands: Arc<admin::CommandDispatcher>,
+    ) -> Result<(), StartError> {
+        let serve_api = config.roles.gateway;
+        let client = self.actors.client().clone();
+        let backend = Arc::new(ClusterBackend {
+            activator: client.model_activator(),
+            client,
+            mesh: starling_cluster::mesh::Mesh::clone(mesh),
+            readiness: self.readiness.clone(),
+            join_barrier: cluster_auth::JoinBarrier::new(
+                config.api_keys_file.is_some() || config.seeds.is_empty(),
+            ),
+            key_policy: cluster_auth::KeyPolicy::new(config),
+            commands,
+            serve_api,
+        });
+
+        let metrics = metrics.clone();
+        let supervisor = mesh
+            .supervisor()
+            .child_supervisor("gateway", RestartPolicy::default())
+            .await?;
+        let table = self.response_table.as_ref().map(|open| open.0.clone());
+        if let Some(table) = table.clone() {
+            let mesh = starling_cluster::mesh::Mesh::clone(mesh);
+            let report = move || response_table::report(mesh.clone(), table.clone());
+            let task = supervised_task("response-status", "response-status", report);
+            supervisor.add(task).await?;
+        }
+        let responses = serve_api.then(|| ResponseStore::start(mesh, &supervisor, table));
+        self.responses = OptionFuture::from(responses).await.transpose()?;
+
+        let settings = HttpSettings {
+            config: gateway,
+            keys_file: config.api_keys_file.clone(),
+            backend,
+            render_metrics: Arc::new(move || metrics.render()),
+            response_storage: self.responses.as_ref().map(|store| {
+                starling_gateway::ResponseStorage::new(store.logs.clone(), store.table())
+            }),
+            mesh: mesh.clone(),
+        };
+        let server = timed_step("http", HttpServer::start(&supervisor, settings)).await?;
+        self.http = Some(server);
+        Ok(())
+    }
+
+    /// Drains in-flight requests and stops the services.
+    async fn stop(self, mesh: &Mesh, drain: Drain<'_>) {
+        let deadline = Instant::now() + drain.timeout;
+        let Self {
             actors,
             http,
             responses,
             response_table,
-            launcher: start_launcher(config, data_dir, mesh).await?,
+            launcher,
             readiness,
-        })
+        } = self;
+        readiness.mark_stopping();
+        publish_gateway(mesh, http.as_ref(), Lifecycle::Draining);
+
+        // A node without a gateway serves its probes and metrics until it leaves the cluster.
+        if let Some(http) = http.filter(|_| drain.is_gateway) {
+            // The gateway may use the whole timeout, so only workers without a replacement wait for it.
+            actors.drain_replaceable_workers();
+            http.drain(drain.delay).await;
+        }
+        if let Some(responses) = responses {
+            responses.hand_over(deadline).await;
+        }
+        // The node may next start on another machine, which trusts only what is synced.
+        if let Some(OpenTable(table)) = &response_table
+            && table.sync().await.is_err()
+        {
+            tracing::warn!("failed to write the latest changes to stored responses");
+        }
+        if let Some(launcher) = launcher {
+            systemd::notify_stopping(drain.timeout.max(launcher.drain_timeout()));
+            launcher.shut_down().await;
+        }
+
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        if !actors.drain(remaining).await {
+            tracing::warn!("drain timed out with sequences still running");
+        }
+        if let Some(group) = drain.group {
+            group.leave(deadline).await;
+        }
+        actors.stop().await;
     }
+}
+
+async fn start_actors(
+    config: &Config,
+    data_dir: &DataDir,
+    mesh: &Mesh,
+    model: Option<Arc<dyn LoadedModel>>,
+    adapter_cache: Arc<AdapterCache>,
+) -> Result<supervision_tree::Node, StartError> {
+    let worker = model.map(|model| WorkerConfig {
+        model,
+        engine: config.engine.name().to_owned(),
+        count: config.workers,
+        role: config.worker_role,
+    });
+
+    let options = NodeOptions {
+        worker,
+        router: config.roles.router,
+        policy: config.policy.clone(),
+        tiers: tier_options(config, mesh)?,
+        engine: config.engine_options.clone(),
+        transport: TransportPreference {
+            forced: config.kv_transport,
+            allow_unencrypted: config.allow_unencrypted_kv,
+            port: config.kv_port,
+            ucx: config.ucx(),
+        },
+        index_bytes: Some(MemoryBudget::detect().index_bytes()),
+        queue: config.queue_config(),
+        partitioning: config.partition_config(),
+        planner: planner_options(config, mesh).await?,
+        expects_peers: !config.seeds.is_empty(),
+        desired_state_file: Some(data_dir.dir.join("desired-state.json")),
+        training_file: Some(data_dir.dir.join("training-run.json")),
+        adapter_files: Some(adapter_cache),
+    };
+
+    Ok(timed_step("actors", supervision_tree::Node::start(mesh, options)).await?)
 }
 
 /// Without a hook or Deployments, the planner scales through the launchers.
@@ -826,63 +926,6 @@ fn gateway_config(config: &Config, http: SocketAddr) -> Result<GatewayConfig, St
         tokenization_cache_bytes: memory.tokenization_cache_bytes(),
         max_stream_buffer_bytes: config.stream_buffer_size as usize,
     })
-}
-
-/// Starts the HTTP server if an address is configured. Only gateways serve the OpenAI API.
-async fn start_http(
-    config: &Config,
-    gateway: Option<(GatewayConfig, Option<Arc<ResponseTable>>)>,
-    mesh: &Mesh,
-    actors: &supervision_tree::Node,
-    metrics: &PrometheusHandle,
-    readiness: Arc<ReadinessProbe>,
-    commands: Arc<admin::CommandDispatcher>,
-) -> Result<(Option<HttpServer>, Option<ResponseStore>), StartError> {
-    let Some((gateway, table)) = gateway else {
-        return Ok((None, None));
-    };
-
-    let serve_api = config.roles.gateway;
-    let client = actors.client().clone();
-    let backend = Arc::new(ClusterBackend {
-        activator: client.model_activator(),
-        client,
-        mesh: starling_cluster::mesh::Mesh::clone(mesh),
-        readiness,
-        join_barrier: cluster_auth::JoinBarrier::new(
-            config.api_keys_file.is_some() || config.seeds.is_empty(),
-        ),
-        key_policy: cluster_auth::KeyPolicy::new(config),
-        commands,
-        serve_api,
-    });
-
-    let metrics = metrics.clone();
-    let supervisor = mesh
-        .supervisor()
-        .child_supervisor("gateway", RestartPolicy::default())
-        .await?;
-    if let Some(table) = table.clone() {
-        let mesh = starling_cluster::mesh::Mesh::clone(mesh);
-        let report = move || response_table::report(mesh.clone(), table.clone());
-        let task = supervised_task("response-status", "response-status", report);
-        supervisor.add(task).await?;
-    }
-    let responses = serve_api.then(|| ResponseStore::start(mesh, &supervisor, table));
-    let responses = OptionFuture::from(responses).await.transpose()?;
-
-    let settings = HttpSettings {
-        config: gateway,
-        keys_file: config.api_keys_file.clone(),
-        backend,
-        render_metrics: Arc::new(move || metrics.render()),
-        response_storage: responses
-            .as_ref()
-            .map(|store| starling_gateway::ResponseStorage::new(store.logs.clone(), store.table())),
-        mesh: mesh.clone(),
-    };
-    let server = timed_step("http", HttpServer::start(&supervisor, settings)).await?;
-    Ok((Some(server), responses))
 }
 
 /// Publishes the node's HTTP address to service discovery. A gateway node also registers its

@@ -196,6 +196,47 @@ async fn stores_that_cannot_write_are_reported_until_they_recover() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn node_whose_startup_fails_after_its_workers_started_drains_and_leaves() {
+    let cluster = Cluster::new().await;
+    let gateway = cluster.up("g", &["--role", "gateway,router"]).await;
+
+    // The socket is opened after the workers have started, and never replaces a directory.
+    let socket = cluster.path().join("taken");
+    std::fs::create_dir(&socket).unwrap();
+    let args = ["--python-socket", socket.to_str().unwrap()];
+    let worker = cluster.launch("w", &["join", &gateway.address], &args);
+
+    let (code, log) = worker.try_ready().await.unwrap_err();
+    assert_eq!(code, Some(1), "{log}");
+    for expected in ["python-socket", "draining the node", "node stopped"] {
+        assert!(log.contains(expected), "{log}");
+    }
+    assert!(!log.contains("drain timed out"), "{log}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_whose_output_is_closed_still_shuts_down_in_order() {
+    let cluster = Cluster::new().await;
+    let gateway = cluster.up("g", &["--role", "gateway,router"]).await;
+    let (reader, writer) = std::io::pipe().unwrap();
+    drop(reader);
+
+    let dir = cluster.data_dir("w");
+    let key = cluster.key_path();
+    let mut command = cluster.command(&["join", &gateway.address, "--engine", "simulated"]);
+    command.arg("--data-dir").arg(&dir);
+    command.arg("--key-file").arg(&key);
+    let mut worker = command.stdout(writer).spawn().unwrap();
+
+    // The node prints its `ready` line right after it writes this file, before it reads a signal.
+    let has_started = async || dir.join("node.json").exists();
+    wait_until("the node has started", WAIT_TIMEOUT, has_started).await;
+    let pid = rustix::process::Pid::from_raw(worker.id().unwrap() as i32).unwrap();
+    rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
+    assert_eq!(worker.wait().await.unwrap().code(), Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn node_that_cannot_write_its_node_file_shuts_down_in_order() {
     let cluster = Cluster::new().await;
     let gateway = cluster.up("g", &["--role", "gateway,router"]).await;

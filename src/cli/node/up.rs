@@ -6,6 +6,7 @@ use futures::FutureExt;
 use starling_backend_remote::PlanError;
 use starling_cluster::discovery::InstanceKind;
 use starling_sdk::Mesh;
+use tokio::sync::oneshot;
 
 use super::dry_run;
 use super::node_flags::NodeFlags;
@@ -218,31 +219,49 @@ async fn run_once(
     };
 
     let group = engine.as_ref().and_then(|engine| engine.group());
-    let mut cancelled = Ok(ExitReason::Graceful);
-    let cancel = async {
+    let mut cancelled = None;
+    let (request_cancel, cancel_requested) = oneshot::channel();
+    let cancel = cancel_requested.map(drop);
+    let interrupt = async {
         tokio::select! {
             Some(error) = async { engine.as_mut()?.next_escalation().await } => {
-                cancelled = Err(CliError::failed(error));
+                cancelled = Some(Err(CliError::failed(error)));
             }
-            _ = signals.recv() => tracing::info!("startup interrupted by a signal"),
+            _ = signals.recv() => {
+                tracing::info!("startup interrupted by a signal");
+                cancelled = Some(Ok(ExitReason::Graceful));
+            }
         }
+        request_cancel.send(()).ok();
+
+        // A node that already serves now drains, which another signal cuts short.
+        signals.recv().await;
     };
     let node = tokio::select! {
         node = Box::pin(Node::start_with_group(config.clone(), group, set_workers, cancel)) => node,
+        () = interrupt => return Ok(ExitReason::Forced),
         never = systemd::extend_start_timeout() => match never {},
     };
 
-    let node = match node {
-        Err(StartError::Cancelled) => return cancelled,
-        Err(StartError::StaleIncarnation(_)) => return Ok(ExitReason::StaleIncarnation),
-        node => node.map_err(CliError::failed)?,
+    let node = match (node, cancelled) {
+        (Err(StartError::Cancelled | StartError::StaleIncarnation(_)), Some(result)) => {
+            return result;
+        }
+        // Startup finished before it noticed the request.
+        (Ok(node), Some(result)) => {
+            Box::pin(node.shutdown()).await;
+            return result;
+        }
+        (Err(StartError::StaleIncarnation(_)), None) => return Ok(ExitReason::StaleIncarnation),
+        (node, _) => node.map_err(CliError::failed)?,
     };
 
     let summary = node.summary();
+    // `println!` panics if standard output is closed or full, and that would skip the drain.
     if show_banner {
-        println!("{}", summary.banner());
+        table::print_line(&summary.banner());
     }
-    println!("{}", summary.ready_line());
+    table::print_line(&summary.ready_line());
     systemd::notify_ready(&summary.ready_line());
 
     let (mesh, replaced) = (node.mesh().clone(), node.engine_replaced());
