@@ -79,7 +79,7 @@ pub struct SchedulingRequest<'a> {
     /// The only workers that may compute any part of the request, if its tenant crashes engines.
     pub confinement: Option<&'a [WorkerId]>,
     /// The sorted slots of workers to skip if `placement` leaves another with capacity. Keeps a request
-    /// that has lost two engines apart from other tenants with crashes.
+    /// that has lost an engine apart from other tenants with strikes.
     pub avoided: &'a [usize],
     /// Overrides of the admission thresholds.
     pub placement: Placement<'a>,

@@ -70,7 +70,7 @@ pub enum RouteRejection {
     },
     /// Every worker is excluded, or all are saturated and the request cannot be queued.
     NoWorkerAvailable,
-    /// The request, or one with the same constraint, has crashed engines.
+    /// The request has crashed engines.
     Quarantined {
         /// Identifies the request in the quarantine.
         fingerprint: Fingerprint,

@@ -30,7 +30,7 @@ use starling_protocol::model::VersionedModel;
 use starling_protocol::routing::RequestProgress;
 
 use crate::catalog::snapshot::Catalog;
-use crate::router::poison::Verdict;
+use crate::router::poison::RequestVerdict;
 use crate::router::policy::PolicyConfig;
 pub use crate::router::request::RouteId;
 use crate::router::scheduling::mechanisms::{Mechanism, Mode};
@@ -158,8 +158,8 @@ impl RouterCore {
         let is_served = self.catalog.models.contains_key(&model);
         let Some(scheduler) = self.models.schedulers.get_mut(&model).filter(|_| is_served) else {
             // The request may be the reason why no worker is left.
-            let rejection = match self.shared.poison.verdict(&input.key(), now) {
-                Verdict::Quarantined {
+            let rejection = match self.shared.poison.request_verdict(&input.key(), now) {
+                RequestVerdict::Quarantined {
                     fingerprint,
                     time_left,
                 } if self.is_quarantine_enforced => RouteRejection::Quarantined {

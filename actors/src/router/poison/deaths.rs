@@ -12,7 +12,7 @@ pub const QUARANTINE_DURATION: Duration = Duration::from_secs(600);
 /// How long service discovery may take to show that an engine has died, on an overloaded machine.
 pub(super) const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long after its engine a node may stop for both to count as one lost machine.
-pub(super) const MACHINE_LOSS_WINDOW: Duration = Duration::from_secs(5);
+const MACHINE_LOSS_WINDOW: Duration = Duration::from_secs(5);
 
 /// A worker's engine, in one run of its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,13 +30,17 @@ pub(super) struct Loss {
     pub(super) at: Duration,
     /// When the loss is dropped unless it is confirmed.
     pub(super) confirm_by: Duration,
-    pub(super) confirmed_at: Option<Duration>,
+    confirmed_at: Option<Duration>,
 }
 
 impl Loss {
     /// Returns the time from dispatch to failure.
     pub(super) fn survived(&self) -> Duration {
         self.at.saturating_sub(self.dispatched_at)
+    }
+
+    pub(super) fn is_confirmed(&self) -> bool {
+        self.confirmed_at.is_some()
     }
 
     /// Confirms the loss if the engine has died, and returns whether the loss still counts.

@@ -1,48 +1,43 @@
-//! The request shapes that have worked for one tenant.
+//! How often each [shape](RequestShape) of request has worked for one tenant.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use starling_protocol::health::RequestShape;
 
 const CAPACITY: usize = 1_024;
-/// While a tenant adds this many shapes per [`WINDOW`], none counts as new. A tenant with a schema for
-/// each request would otherwise never have more than a few requests in prefill.
+/// While this many new shapes per [`WINDOW`] work for a tenant, none counts as untested. A tenant with
+/// a schema for each request would otherwise never prefill on more than half of the workers.
 const MAX_NEW_SHAPES: usize = 16;
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// A set that evicts its oldest shape when it is full.
+/// Evicts its oldest shape when it is full.
 #[derive(Debug, Default)]
 pub(super) struct TestedShapes {
-    shapes: BTreeSet<RequestShape>,
+    successes: BTreeMap<RequestShape, usize>,
     insertions: VecDeque<(RequestShape, Duration)>,
-    now: Duration,
 }
 
 impl TestedShapes {
-    pub(super) fn contains(&self, shape: RequestShape) -> bool {
-        self.shapes.contains(&shape)
-    }
-
-    /// Returns whether `shape` is untested, and that is unusual for the tenant.
-    pub(super) fn is_new(&self, shape: RequestShape) -> bool {
+    /// Returns whether `shape` has worked fewer than `required` times, and that is unusual.
+    pub(super) fn is_untested(&self, shape: RequestShape, required: usize, now: Duration) -> bool {
+        let successes = self.successes.get(&shape).copied().unwrap_or(0);
         let earlier = self.insertions.iter().nth_back(MAX_NEW_SHAPES - 1);
-        !self.contains(shape) && earlier.is_none_or(|(_, at)| self.now >= *at + WINDOW)
+        successes < required && earlier.is_none_or(|(_, at)| now >= *at + WINDOW)
     }
 
-    pub(super) fn insert(&mut self, shape: RequestShape) {
-        if self.shapes.insert(shape) {
-            self.insertions.push_back((shape, self.now));
+    pub(super) fn record_success(&mut self, shape: RequestShape, now: Duration) {
+        let successes = self.successes.entry(shape).or_default();
+        *successes = successes.saturating_add(1);
+        if *successes == 1 {
+            self.insertions.push_back((shape, now));
         }
+
         if self.insertions.len() > CAPACITY
             && let Some((oldest, _)) = self.insertions.pop_front()
         {
-            self.shapes.remove(&oldest);
+            self.successes.remove(&oldest);
         }
-    }
-
-    pub(super) fn advance_to(&mut self, now: Duration) {
-        self.now = now;
     }
 }
 
@@ -58,13 +53,13 @@ mod tests {
     }
 
     #[test]
-    fn untested_shape_is_new_again_once_the_tenant_stops_adding_shapes() {
+    fn shape_is_untested_again_once_the_tenant_stops_adding_shapes() {
         let mut tested = TestedShapes::default();
-        (0..=CAPACITY).for_each(|index| tested.insert(shape(index)));
-        assert!(!tested.contains(shape(0)) && !tested.is_new(shape(0)));
+        (0..=CAPACITY).for_each(|index| tested.record_success(shape(index), Duration::ZERO));
 
-        tested.advance_to(WINDOW);
-
-        assert!(tested.is_new(shape(0)) && !tested.is_new(shape(1)));
+        assert!(!tested.is_untested(shape(0), 1, Duration::ZERO));
+        assert!(tested.is_untested(shape(0), 1, WINDOW));
+        assert!(!tested.is_untested(shape(1), 1, WINDOW));
+        assert!(tested.is_untested(shape(1), 2, WINDOW));
     }
 }

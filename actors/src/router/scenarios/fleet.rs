@@ -350,6 +350,18 @@ impl Fleet {
         }
     }
 
+    /// Ends a request as a stop string or a disconnect after some output does.
+    pub(super) fn stop_early(&mut self, client: usize) {
+        if self.clients[client].route.is_some() {
+            let outcome = RequestOutcome {
+                is_stopped_early: true,
+                ..RequestOutcome::default()
+            };
+            self.report(client, RequestProgress::Completed(outcome));
+            self.finish(client, Outcome::Abandoned);
+        }
+    }
+
     /// Starts a router that knows no session. The queued requests are resubmitted to it.
     pub(super) fn replace_router(&mut self) {
         for (id, index) in &self.routes {

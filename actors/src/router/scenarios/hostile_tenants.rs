@@ -44,7 +44,7 @@ fn with_constraint(constraint: Option<u64>) -> RequestShape {
     }
 }
 
-/// Runs enough requests at once for the tenant's plain requests to need no canaries afterwards.
+/// Runs enough requests at once for the tenant's plain requests to count as tested.
 fn earn_trust(fleet: &mut Fleet, tenant: &'static str) {
     for _ in 0..fleet.engines.len() * 2 {
         fleet.submit(request(tenant, 10));
@@ -96,7 +96,9 @@ fn assert_contained(sizes: &[usize], prepare: fn(&mut Fleet), attack: fn(&mut Fl
         {
             assert!(client.has_completed(), "{case}: {client:?}");
         }
-        assert_eq!(confined_tenants(&fleet), [HOSTILE], "{case}");
+        // With two engines the bound is one crash, which convicts nobody.
+        let convicted = Vec::from_iter((num_engines > 2).then_some(HOSTILE));
+        assert_eq!(confined_tenants(&fleet), convicted, "{case}");
     }
 }
 
@@ -158,27 +160,7 @@ fn tenant_that_cancels_its_poison_requests_is_still_confined() {
 }
 
 #[test]
-fn tenant_whose_requests_crash_one_engine_each_late_is_still_confined() {
-    for is_canceled in [false, true] {
-        let mut fleet = Fleet::new(4, 256, 1);
-        for _ in 0..6 {
-            let client = fleet.submit(Request {
-                patience: Duration::from_millis(if is_canceled { 300 } else { 2_000 }),
-                ..request(HOSTILE, 30)
-            });
-            fleet.run(Duration::from_millis(400));
-            if let Some(&engine) = fleet.clients[client].engines.last() {
-                fleet.crash(engine);
-            }
-            fleet.run(secs(2));
-        }
-
-        assert_eq!(fleet.num_dead(), bound(4));
-    }
-}
-
-#[test]
-fn slow_canaries_share_half_of_the_workers_and_hold_up_no_request_for_long() {
+fn slow_untested_requests_share_half_of_the_workers_and_hold_up_no_request_for_long() {
     let mut fleet = Fleet::new(4, 256, 1);
     for constraint in 0..12 {
         fleet.submit(Request {
@@ -295,7 +277,7 @@ fn false_alarms_do_not_let_a_tenant_crash_more_workers() {
 }
 
 #[test]
-fn engines_that_die_together_confine_a_tenant_only_until_its_requests_have_resumed() {
+fn engines_that_die_together_confine_no_tenant() {
     let mut fleet = Fleet::new(4, 256, 1);
     run_innocent_load(&mut fleet, secs(2));
 
@@ -370,7 +352,7 @@ fn confined_tenant_is_served_by_its_workers_until_cleared_or_expired() {
 }
 
 #[test]
-fn confined_tenants_that_outnumber_the_intact_workers_take_turns() {
+fn suspect_tenants_that_outnumber_the_intact_workers_take_turns() {
     // Tenants get their workers in the order of their names.
     for others in [
         ["a", "b", "c"],
@@ -422,40 +404,6 @@ fn failovers_avoid_the_workers_of_a_confined_tenant() {
         .filter_map(|it| fleet.clients[*it].engines.get(1));
     let failovers: Vec<_> = failovers.collect();
     assert!(failovers.len() > 5 && !failovers.iter().any(|engine| shared.contains(engine)));
-}
-
-#[test]
-fn failovers_prefer_intact_workers_when_confinements_cover_all() {
-    let mut fleet = Fleet::new(4, 256, 1);
-    for tenant in ["first", "second", INNOCENT] {
-        earn_trust(&mut fleet, tenant);
-    }
-    for tenant in [["first"; 8], ["second"; 8]].concat() {
-        fleet.submit(slow_request(tenant));
-    }
-    fleet.run(Duration::from_millis(100));
-    fleet.crash(0);
-    fleet.crash(1);
-    fleet.run(Duration::from_millis(500));
-    fleet.restart_engines();
-
-    let clients: Vec<_> = (0..60)
-        .map(|_| fleet.submit(request(INNOCENT, 50)))
-        .collect();
-    fleet.run(Duration::from_millis(300));
-    assert_eq!(confined_tenants(&fleet), ["first", "second"]);
-
-    // One of these is in no confinement, but cannot continue a stream.
-    for _ in 0..3 {
-        fleet.add_prefill_engine();
-    }
-    fleet.crash(0);
-    fleet.run(secs(2));
-
-    let failovers = clients
-        .iter()
-        .filter_map(|it| fleet.clients[*it].engines.get(1));
-    assert_eq!(Vec::from_iter(BTreeSet::from_iter(failovers)), [&2, &3]);
 }
 
 fn current_engine(fleet: &Fleet, client: usize) -> usize {
@@ -563,34 +511,7 @@ fn suspect_does_not_queue_at_a_saturated_worker_to_avoid_a_tenant_with_crashes()
 }
 
 #[test]
-fn constraint_of_a_quarantined_request_is_refused_unless_it_has_worked() {
-    for has_worked in [false, true] {
-        let mut fleet = Fleet::new(6, 256, 1);
-        let healthy = || Request {
-            shape: with_constraint(Some(1)),
-            ..Request::new(1)
-        };
-        if has_worked {
-            fleet.submit(healthy());
-        }
-        fleet.submit(Request {
-            defect: Some(Defect::Poison(2)),
-            output_tokens: 100,
-            max_tokens: 100,
-            ..healthy()
-        });
-        fleet.run(secs(10));
-
-        let [same, plain] = [healthy(), Request::new(1)].map(|request| fleet.submit(request));
-        fleet.run(secs(1));
-
-        assert_eq!(fleet.clients[same].has_completed(), has_worked);
-        assert!(fleet.clients[plain].has_completed());
-    }
-}
-
-#[test]
-fn first_burst_waits_for_one_canary_and_is_spread_evenly() {
+fn first_burst_waits_for_its_first_wave_and_is_spread_evenly() {
     let mut fleet = Fleet::new(6, 256, 1);
     let mut slowest_of_burst = || {
         let started_at = fleet.now;
@@ -649,4 +570,66 @@ fn cancellations_before_later_crashes_confine_no_tenant() {
     run_innocent_load(&mut fleet, secs(5));
 
     assert_eq!(confined_tenants(&fleet), [""; 0]);
+}
+
+#[test]
+fn tenant_keeps_its_strikes_if_its_clients_leave_their_retries_before_they_decode() {
+    let mut fleet = Fleet::new(4, 256, 1);
+    earn_trust(&mut fleet, HOSTILE);
+    for _ in 0..6 {
+        let client = fleet.submit(Request {
+            defect: Some(Defect::Late(secs(1))),
+            ..request(HOSTILE, 100)
+        });
+        fleet.run(Duration::from_millis(100));
+        if let Some(&engine) = fleet.clients[client].engines.last() {
+            fleet.crash(engine);
+        }
+        fleet.run(Duration::from_millis(960));
+        fleet.stop_early(client);
+    }
+
+    assert_eq!(fleet.num_dead(), bound(4));
+}
+
+#[test]
+fn kills_under_streams_that_cannot_resume_blame_nobody() {
+    for num_engines in [2, 3, 4] {
+        let mut fleet = Fleet::new(num_engines, 256, 1);
+        let mut kill_under_stream = |is_resumable| {
+            let client = fleet.submit(Request {
+                is_resumable,
+                fingerprint: Some(7),
+                ..request(INNOCENT, 400)
+            });
+            fleet.run(secs(4));
+            crash_engine_of(&mut fleet, client);
+            fleet.run(secs(10));
+            fleet.restart_engines();
+
+            assert_eq!(fleet.core.quarantined(fleet.now).count(), 0);
+            fleet.clients[client].has_completed()
+        };
+
+        let completed = [false, false, false, true].map(&mut kill_under_stream);
+        assert_eq!(completed, [false, false, false, true]);
+    }
+}
+
+#[test]
+fn three_of_four_engines_that_are_killed_at_once_blame_nobody() {
+    let mut fleet = Fleet::new(4, 256, 1);
+    earn_trust(&mut fleet, INNOCENT);
+    for _ in 0..40 {
+        fleet.submit(request(INNOCENT, 50));
+    }
+    fleet.run(Duration::from_millis(60));
+
+    (0..3).for_each(|engine| fleet.crash(engine));
+    for _ in 0..6 {
+        fleet.run(Duration::from_millis(500));
+        assert_eq!(fleet.core.quarantined(fleet.now).count(), 0);
+    }
+
+    assert!(fleet.clients.iter().all(|client| client.has_completed()));
 }

@@ -53,24 +53,6 @@ fn poison_request_crashes_three_engines_and_its_batch_finishes() {
 }
 
 #[test]
-fn poison_request_that_limps_to_its_end_keeps_its_strikes() {
-    let mut fleet = Fleet::new(6, 8, 1);
-    let limping = || Request {
-        output_tokens: 100,
-        ..poison(40)
-    };
-    let first = fleet.submit(limping());
-    fleet.run(secs(10));
-    assert!(fleet.clients[first].has_completed());
-
-    let retry = fleet.submit(limping());
-    fleet.run(secs(10));
-
-    assert!(is_quarantined(&fleet, retry));
-    assert_eq!(fleet.num_dead(), 3);
-}
-
-#[test]
 fn identical_suspects_share_their_isolation() {
     let mut fleet = Fleet::new(3, 8, 1);
     for _ in 0..6 {
@@ -186,4 +168,37 @@ fn streams_that_made_progress_resume_at_once_after_a_second_crash() {
     for client in &fleet.clients {
         assert_eq!(client.engines.last(), Some(&2));
     }
+}
+
+#[test]
+fn request_that_completes_after_each_kill_is_never_quarantined() {
+    let mut fleet = Fleet::new(4, 8, 1);
+    for _ in 0..5 {
+        let client = fleet.submit(Request {
+            fingerprint: Some(7),
+            ..Request::new(100)
+        });
+        for _ in 0..2 {
+            fleet.run(Duration::from_millis(700));
+            fleet.crash(*fleet.clients[client].engines.last().unwrap());
+        }
+        fleet.run(secs(2));
+        fleet.restart_engines();
+
+        assert!(fleet.clients[client].has_completed());
+    }
+}
+
+#[test]
+fn request_that_crashes_every_engine_after_long_output_stops_at_six() {
+    let mut fleet = Fleet::new(10, 8, 1);
+    let client = fleet.submit(Request {
+        defect: Some(Defect::Poison(200)),
+        ..Request::new(3_000)
+    });
+
+    fleet.run(secs(60));
+
+    assert!(is_quarantined(&fleet, client));
+    assert_eq!(fleet.num_dead(), 6);
 }

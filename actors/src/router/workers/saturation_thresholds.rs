@@ -51,10 +51,10 @@ pub enum QueueReason {
     WorkingSetFull,
     /// The request's tenant has reached its cap on sequence slots.
     TenantCap,
-    /// The request may crash engines, and no worker is free of other such requests.
+    /// The request or its tenant may crash engines, and no worker is free of other such suspects.
     Isolation,
     /// The tenant's untested requests run on half of the workers, and none is decoding yet.
-    Canaries,
+    Untested,
 }
 
 impl QueueReason {
@@ -69,7 +69,7 @@ impl QueueReason {
             Self::WorkingSetFull => "KV memory for its session",
             Self::TenantCap => "its tenant's other requests",
             Self::Isolation => "a worker of its own",
-            Self::Canaries => "its tenant's first requests of this kind",
+            Self::Untested => "its tenant's first requests of this kind",
         }
     }
 }

@@ -138,33 +138,26 @@ impl Allocator {
         let interventions = &mut self.router.interventions;
         let verdict = verdict.filter(|_| route.propose(Mechanism::Quarantine, interventions));
         let isolation = verdict.transpose()?;
+        let is_suspect = isolation.is_some();
 
         route.confinement = None;
-        let verdict = gates::confinement(route, &cx.shared.poison, &mut self.router, cx.now);
+        let verdict = gates::confinement(route, is_suspect, &cx.shared.poison, cx.now);
         let interventions = &mut self.router.interventions;
         let verdict = verdict.filter(|_| route.propose(Mechanism::Quarantine, interventions));
         route.confinement = verdict.transpose()?;
-        if let Some(preferred) =
-            gates::failover_workers(route, &cx.shared.poison, self.router.workers())
-            && route.propose(Mechanism::Quarantine, &mut self.router.interventions)
-        {
-            route.preferred_workers = preferred;
-        }
 
         let running = self.running.values().map(|other| &other.attempt);
         let poison = &cx.shared.poison;
         let workers = self.router.workers();
-        route.avoided_workers = match isolation {
-            Some(_) => gates::workers_likely_to_crash(route, running, poison, workers),
-            None => gates::workers_of_other_tenants_suspects(route, poison, workers, cx.now),
-        };
+        route.avoided_workers =
+            gates::workers_to_avoid(route, is_suspect, running, poison, workers);
         if !route.avoided_workers.is_empty()
             && !route.propose(Mechanism::Quarantine, &mut self.router.interventions)
         {
             route.avoided_workers.clear();
         }
 
-        if isolation.is_none()
+        if !is_suspect
             && self.is_exempt_rendering(route)
             && let Some(decision) = self.select_renderer(route, lookup, cx)
         {
@@ -438,8 +431,8 @@ impl Allocator {
             }
         }
 
-        let attempt = new_attempt(&route, &decision, cx.now);
-        cx.shared.poison.record_dispatch(&attempt);
+        let mut attempt = new_attempt(&route, &decision, cx.now);
+        cx.shared.poison.record_dispatch(&mut attempt);
         let reservation = decision.reservation;
         self.report_dispatch(&mut route, decision, cx);
 
@@ -564,12 +557,14 @@ impl Allocator {
             }
             RequestProgress::Decoding | RequestProgress::Sustained if route.kind.is_rendering => {}
             RequestProgress::Decoding => {
-                route.attempt.stage = Stage::Decoding;
-                shared.poison.record_output(&route.attempt);
+                shared
+                    .poison
+                    .record_output(&mut route.attempt, Stage::Decoding, now);
             }
             RequestProgress::Sustained => {
-                route.attempt.stage = Stage::Sustained;
-                shared.poison.record_output(&route.attempt);
+                shared
+                    .poison
+                    .record_output(&mut route.attempt, Stage::Sustained, now);
             }
             RequestProgress::Failed(failure) => {
                 if failure.kind.is_loss()
@@ -582,15 +577,13 @@ impl Allocator {
             }
             // Its empty output would distort the estimates of the tenant's requests.
             RequestProgress::Completed(_) if route.kind.is_rendering => {
-                shared.poison.record_rendering(&route.attempt);
-                route.attempt.stage = Stage::Ended;
+                shared.poison.record_completion(&mut route.attempt, now);
             }
             RequestProgress::Completed(outcome) => {
                 if outcome.is_stopped_early {
                     shared.poison.record_early_stop(&route.attempt, now);
                 } else {
-                    shared.poison.record_completion(&route.attempt);
-                    route.attempt.stage = Stage::Ended;
+                    shared.poison.record_completion(&mut route.attempt, now);
                 }
                 self.router.record_outcome(route.reservation, outcome, now);
                 self.settle(id, &outcome);
@@ -719,6 +712,8 @@ fn new_attempt(route: &PendingRoute, decision: &RoutingDecision, now: Duration) 
         source: source.map(|source| engine_run(&source.worker, source.incarnation)),
         is_resumed: request.is_resumed || request.is_preempted,
         has_other_tenants: request.constraints.has_other_tenants,
+        trust: Default::default(),
+        is_rendering: request.kind.is_rendering,
         dispatched_at: now,
         first_token_at: None,
         stage: Stage::Dispatched,

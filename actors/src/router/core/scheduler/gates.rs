@@ -1,24 +1,24 @@
 //! The gates that a request passes before it gets a worker. Each is a pure function.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
 use std::time::Duration;
 
 use starling_ids::WorkerId;
 
 use super::route::PendingRoute;
 use crate::router::core::effect::RouteRejection;
-use crate::router::core::model_router::ModelRouter;
-use crate::router::poison::{Attempt, PoisonTracker, Stage, TenantVerdict, Verdict};
-use crate::router::request::SchedulingRequest;
+use crate::router::poison::{
+    Attempt, ISOLATION_TIMEOUT, PoisonTracker, RequestVerdict, Stage, SuspectPlacement,
+    TenantVerdict,
+};
 use crate::router::scheduling::ledger::{Ledger, Resources};
 use crate::router::scheduling::sessions::{Sessions, Turn};
 use crate::router::workers::saturation_thresholds::QueueReason;
 use crate::router::workers::table::{WorkerSlot, WorkerTable};
 
-/// How long a request waits for a canary to succeed, which lets it have the best worker, before it
-/// joins the canaries on theirs.
-const CANARY_WAIT: Duration = Duration::from_secs(1);
+/// How long an untested request waits for another to succeed, which lets it have the best worker,
+/// before it joins them on theirs.
+const UNTESTED_WAIT: Duration = Duration::from_secs(1);
 
 /// Why a request gets no worker now.
 #[derive(Debug)]
@@ -45,31 +45,35 @@ pub(super) enum Standing {
     Due,
 }
 
-/// Returns `None` for a request that is under no suspicion.
+/// Applies the crash rule for requests. Returns `None` for a request that is no suspect.
 pub(super) fn quarantine(
     route: &PendingRoute,
     poison: &PoisonTracker,
     workers: &WorkerTable,
     now: Duration,
 ) -> Option<Result<Isolation, Blocked>> {
-    Some(match poison.verdict(&route.input.key(), now) {
-        Verdict::Allow => return None,
-        Verdict::Isolate {
-            occupied,
+    let key = route.input.key();
+    Some(match poison.request_verdict(&key, now) {
+        RequestVerdict::Allow => return None,
+        RequestVerdict::Suspect(SuspectPlacement::Apart {
+            mut occupied,
             may_share,
-        } => Ok(Isolation {
-            occupied,
-            may_share,
-        }),
-        Verdict::Join(worker) => {
+        }) => {
+            occupied.extend(poison.workers_of_other_tenants(&key.tenant).cloned());
+            Ok(Isolation {
+                occupied,
+                may_share,
+            })
+        }
+        RequestVerdict::Suspect(SuspectPlacement::With(worker)) => {
             let all = workers.iter_slots().map(|(id, _)| id);
             Ok(Isolation {
                 occupied: all.filter(|id| **id != worker).cloned().collect(),
                 may_share: false,
             })
         }
-        Verdict::Wait => Err(Blocked::Hold(QueueReason::Isolation)),
-        Verdict::Quarantined {
+        RequestVerdict::Wait => Err(Blocked::Hold(QueueReason::Isolation)),
+        RequestVerdict::Quarantined {
             fingerprint,
             time_left,
         } => Err(Blocked::Refuse(RouteRejection::Quarantined {
@@ -79,100 +83,65 @@ pub(super) fn quarantine(
     })
 }
 
-/// Returns the only workers that the request's tenant may use, or `None` if it may use any.
+/// Applies the crash rule for tenants. Returns the only workers that the request may use, or `None`
+/// if it may use any.
 pub(super) fn confinement(
     route: &PendingRoute,
+    is_suspect: bool,
     poison: &PoisonTracker,
-    router: &mut ModelRouter,
     now: Duration,
-) -> Option<Result<Arc<[WorkerId]>, Blocked>> {
+) -> Option<Result<Vec<WorkerId>, Blocked>> {
     if !route.input.request.constraints.has_other_tenants {
         return None;
     }
 
+    // Workers that run untested requests are the likeliest to give a suspect its last strike.
+    let wait = if is_suspect {
+        ISOLATION_TIMEOUT
+    } else {
+        UNTESTED_WAIT
+    };
     Some(match poison.tenant_verdict(&route.input.key(), now) {
         TenantVerdict::Anywhere => return None,
         // A migrating request is running already.
-        TenantVerdict::Canary(_) if route.input.request.migrate_from.is_some() => return None,
-        TenantVerdict::Canary(workers) => {
-            let request = SchedulingRequest {
-                confinement: Some(&workers),
-                ..route.scheduling_request(now)
-            };
-            if now >= route.arrived_at + CANARY_WAIT && router.has_eligible_worker(&request) {
-                Ok(workers)
-            } else {
-                Err(Blocked::Hold(QueueReason::Canaries))
-            }
+        TenantVerdict::Untested(_) if route.input.request.migrate_from.is_some() => return None,
+        TenantVerdict::Untested(_) if now < route.arrived_at + wait => {
+            Err(Blocked::Hold(QueueReason::Untested))
         }
+        TenantVerdict::Untested(workers) | TenantVerdict::Only(workers) => Ok(workers),
         TenantVerdict::Wait => Err(Blocked::Hold(QueueReason::Isolation)),
-        TenantVerdict::Confined(workers) => Ok(workers),
         TenantVerdict::Refused(entry) => Err(Blocked::Refuse(RouteRejection::Confined(entry))),
     })
 }
 
-/// Returns the workers that a failover should prefer to those of a confined tenant, in ascending order.
-/// If every candidate is in a confinement, excludes only the workers that such tenants have crashed.
-pub(super) fn failover_workers(
+/// Returns the workers that the request should avoid while others have room, in ascending order. This
+/// keeps one tenant's next crash from becoming the next strike of another's request.
+pub(super) fn workers_to_avoid<'a>(
     route: &PendingRoute,
-    poison: &PoisonTracker,
-    workers: &WorkerTable,
-) -> Option<Vec<WorkerSlot>> {
-    let blamed = &route.input.request.blamed;
-    if blamed.is_empty() {
-        return None;
-    }
-
-    let key = route.input.key();
-    let to_slot = |worker| workers.slot(worker);
-    let mut risky: Vec<_> = poison.risky_workers(&key).filter_map(to_slot).collect();
-
-    // The confinements of an attacker and a bystander can cover all workers between them.
-    let mut candidates = workers.iter_slots().filter(|(id, slot)| {
-        workers.limits[*slot].role.can_decode() && blamed.iter().all(|it| it.worker != **id)
-    });
-    if candidates.all(|(_, slot)| risky.contains(&slot)) {
-        risky = poison.crashed_workers(&key).filter_map(to_slot).collect();
-    }
-
-    let others = workers
-        .occupied_slots()
-        .filter(|slot| !risky.contains(slot));
-    (!risky.is_empty()).then(|| others.collect())
-}
-
-/// Returns the workers that a suspect should avoid, in ascending order: those where another tenant
-/// with crashes has a request that is not yet decoding.
-pub(super) fn workers_likely_to_crash<'a>(
-    suspect: &PendingRoute,
+    is_suspect: bool,
     running: impl Iterator<Item = &'a Attempt>,
     poison: &PoisonTracker,
     workers: &WorkerTable,
 ) -> Vec<WorkerSlot> {
-    let tenant = suspect.input.key().tenant;
-    let slots = running
-        .filter(|other| other.stage == Stage::Dispatched)
-        .filter(|other| other.key.tenant != tenant && poison.has_crashes(&other.key.tenant))
-        .filter_map(|other| workers.slot(&other.engine.worker));
-    Vec::from_iter(BTreeSet::from_iter(slots))
-}
-
-/// Returns the workers that a tenant with crashes should leave to other tenants' suspects, in
-/// ascending order.
-pub(super) fn workers_of_other_tenants_suspects(
-    route: &PendingRoute,
-    poison: &PoisonTracker,
-    workers: &WorkerTable,
-    now: Duration,
-) -> Vec<WorkerSlot> {
     let tenant = route.input.key().tenant;
-    if !poison.has_crashes(&tenant) {
-        return Vec::new();
-    }
+    let to_slot = |worker: &WorkerId| workers.slot(worker);
+    let mut avoided = BTreeSet::new();
 
-    let isolating = poison.workers_of_other_tenants_suspects(&tenant, now);
-    let slots = isolating.filter_map(|worker| workers.slot(worker));
-    Vec::from_iter(BTreeSet::from_iter(slots))
+    if is_suspect {
+        let risky = running
+            .filter(|other| other.stage == Stage::Dispatched && other.key.tenant != tenant)
+            .filter(|other| poison.has_strikes(&other.key.tenant));
+        avoided.extend(risky.filter_map(|other| to_slot(&other.engine.worker)));
+    } else {
+        if poison.has_strikes(&tenant) {
+            let of_suspects = poison.workers_of_other_tenants_requests(&tenant);
+            avoided.extend(of_suspects.filter_map(to_slot));
+        }
+        if !route.input.request.blamed.is_empty() {
+            avoided.extend(poison.workers_of_other_tenants(&tenant).filter_map(to_slot));
+        }
+    }
+    Vec::from_iter(avoided)
 }
 
 /// Returns whether the request would take its tenant over its cap on sequence slots. Migration and

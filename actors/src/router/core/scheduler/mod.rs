@@ -240,9 +240,6 @@ impl Scheduler {
         cx: &mut Context<'_>,
     ) {
         route.waits.begin(reason, cx.now);
-        if reason == QueueReason::Canaries {
-            cx.shared.poison.record_wait(&route.input.key().tenant);
-        }
 
         let id = route.id;
         let request = &route.input.request;

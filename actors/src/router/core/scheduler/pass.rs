@@ -32,7 +32,7 @@ pub(super) const RESCORE_WINDOW: usize = 12;
 pub(super) fn lane_for(reason: QueueReason, current: Lane) -> Lane {
     match reason {
         QueueReason::WorkingSetFull => Lane::Session,
-        QueueReason::Isolation | QueueReason::Canaries => Lane::Isolation,
+        QueueReason::Isolation | QueueReason::Untested => Lane::Isolation,
         _ if current == Lane::Session => Lane::Session,
         _ => Lane::Capacity,
     }
@@ -238,7 +238,7 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
         let blocks_flow = match reason {
             // The request leaves this flow.
             _ if lane != flow.lane => false,
-            QueueReason::Isolation | QueueReason::Canaries => false,
+            QueueReason::Isolation | QueueReason::Untested => false,
             QueueReason::TenantCap => true,
             _ if lane == Lane::Session => {
                 self.held_groups.insert(flow.group);

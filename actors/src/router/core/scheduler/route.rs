@@ -67,7 +67,7 @@ pub(super) struct PendingRoute {
     /// See [`SchedulingRequest::avoided`].
     pub(super) avoided_workers: Vec<WorkerSlot>,
     /// The only workers that the tenant may use, as of the last pass through the gates.
-    pub(super) confinement: Option<Arc<[WorkerId]>>,
+    pub(super) confinement: Option<Vec<WorkerId>>,
     pub(super) waits: Waits,
     /// The mechanisms that have wanted to act on the request.
     pub(super) proposals: Vec<Mechanism>,
@@ -139,11 +139,12 @@ impl PendingRoute {
             max_output_tokens: request.max_output_tokens,
             session: request.session.as_deref(),
             is_next_turn: self.turn.as_ref().is_some_and(Turn::replaces_previous),
-            // A worker that was full may have capacity by the time that the request leaves the queue.
-            exclude: if self.is_queued() {
-                &request.failed
-            } else {
-                &request.exclude
+            exclude: match (self.is_queued(), &self.confinement) {
+                (false, _) => request.exclude.as_slice(),
+                // A worker that was full may have capacity by the time that the request leaves the queue.
+                (true, None) => request.failed.as_slice(),
+                // The worker that failed may be the only one that the request may use.
+                (true, Some(_)) => &[],
             },
             failed: &request.failed,
             migration_source: request.migrate_from.as_ref(),
