@@ -29,7 +29,6 @@ mod vllm;
 
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 pub use registry::command::ServerCommand;
 pub use registry::discovery::{discover_server, query_server};
@@ -163,14 +162,10 @@ impl RemoteModel {
             expected: expected.clone(),
             checkpoint: source.clone(),
             health_check_trigger: watch::Sender::default(),
-            confirmed_at: watch::Sender::default(),
+            phase_request: watch::Sender::default(),
+            traffic: watch::Sender::default(),
+            weights_check: watch::Sender::default(),
             adapter_digests: watch::Sender::default(),
-            has_new_tokens: AtomicBool::new(false),
-            has_requests: AtomicBool::new(false),
-            is_put_to_sleep: AtomicBool::new(false),
-            has_unconfirmed_weights: AtomicBool::new(false),
-            has_salted_prompts: AtomicBool::new(false),
-            resumes_parsers: AtomicBool::new(false),
             parse_queue: Arc::clone(&parse_queue),
         };
         let ranks = Vec::from_iter(connections.iter().map(create_context).map(Arc::new));

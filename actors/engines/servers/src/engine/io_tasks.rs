@@ -10,8 +10,9 @@ use starling_kv_connector::StateReport;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
+use crate::engine::messages::{EventSender, IoEvent, IoRequest};
 use crate::engine::native_disagg::call::NativeCall;
-use crate::engine::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
+use crate::engine::task_context::TaskContext;
 use crate::engine::{completion, health, kv_events};
 use crate::shared::http;
 use crate::shared::protocol::types::ResponseChunk;
@@ -42,7 +43,9 @@ impl IoTasks {
         let (report, reports) = watch::channel(None);
 
         // What the tasks of the worker's previous run found may be out of date.
-        context.confirmed_at.send_replace(None);
+        context
+            .weights_check
+            .send_modify(|check| check.confirmed_at = None);
         context
             .adapter_digests
             .send_modify(|digests| digests.clear());

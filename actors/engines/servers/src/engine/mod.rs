@@ -3,6 +3,9 @@
 //! Steps never block: the I/O tasks wake the engine when events arrive. Requests beyond
 //! `--max-num-seqs` wait in a bounded local queue, lowest priority value first. Priorities are
 //! applied here and in routers, because each kind of server interprets them differently.
+//!
+//! The engine owns the requests and what is known about the server. Its tasks report to it in
+//! [`messages`].
 
 mod capacity;
 mod completion;
@@ -11,6 +14,7 @@ pub(crate) mod health;
 mod io_tasks;
 pub(crate) mod kv_connector;
 mod kv_events;
+mod messages;
 mod native_disagg;
 mod parse_queue;
 mod sent_prefixes;
@@ -18,7 +22,6 @@ pub(crate) mod sequence;
 pub(crate) mod task_context;
 
 use std::collections::BTreeMap;
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
@@ -47,10 +50,11 @@ use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
 use self::capacity::{Capacity, SentRequests};
 use crate::engine::io_tasks::{CancelGuard, IoTasks};
 use crate::engine::kv_events::cached_blocks::{BlockInventory, PrefixHit};
+use crate::engine::messages::{IoEvent, IoRequest, Traffic};
 use crate::engine::native_disagg::call::{NativeCall, NativeDisagg};
 use crate::engine::sent_prefixes::SentPrefixes;
 use crate::engine::sequence::{PROBE_ID, RemoteSequence, is_self_check};
-use crate::engine::task_context::{IoEvent, IoRequest, TaskContext};
+use crate::engine::task_context::TaskContext;
 use crate::shared::api::pass_through;
 use crate::shared::api::resume::{self, ResumeMethod};
 use crate::shared::api::{ServerKind, constraint, requests};
@@ -125,6 +129,8 @@ pub(crate) struct RemoteEngine {
     arrival_counter: u64,
     native: Option<Arc<NativeDisagg>>,
     running: BTreeMap<SequenceId, InflightRequest>,
+    /// Sent to the health check at the end of each step.
+    traffic: Traffic,
     /// Only the cumulative token counters are kept here. `load` computes the other fields on
     /// demand.
     totals: EngineLoad,
@@ -152,6 +158,11 @@ impl RemoteEngine {
 
         let options = &context.options;
         let card = &capabilities.card;
+        let traffic = Traffic {
+            num_running: 0,
+            ..*context.traffic.borrow()
+        };
+        context.traffic.send_replace(traffic);
 
         Self {
             kind: options.kind,
@@ -175,6 +186,7 @@ impl RemoteEngine {
             arrival_counter: 0,
             native: NativeDisagg::new(options).map(Arc::new),
             running: BTreeMap::new(),
+            traffic,
             totals: EngineLoad::default(),
             last_prefill_end: None,
             progress: Progress::default(),
@@ -539,6 +551,10 @@ impl RemoteEngine {
         }
 
         self.progress.has_output = true;
+        // A stream can open without the model, but a response that is one document cannot.
+        let has_document = (chunk.parsed.iter()).any(|output| !output.document.is_empty());
+        self.traffic.num_outputs += u64::from(chunk.has_new_tokens() || has_document);
+
         let has_recovered = match self.liveness {
             Liveness::Working => false,
             // A server that cannot decode may still return the first token of each new request.
@@ -613,7 +629,7 @@ impl RemoteEngine {
             model: self.served_name.as_deref(),
             codec: &self.context.codec,
             seed: self.unsalted_seed,
-            has_salted_prompts: self.context.has_salted_prompts.load(Ordering::Relaxed),
+            has_salted_prompts: self.traffic.has_salted_prompts,
         };
 
         let is_resumed = request.resumed_tokens > 0;
@@ -678,6 +694,7 @@ impl RemoteEngine {
         call.adapter_files = adapter.and_then(|name| state.adapters.get(name)?.files.clone());
         let is_polled = state.are_weights_polled || (adapter.is_some() && state.report.is_none());
         call.needs_confirmation = is_resumed && is_polled;
+        call.resumes_parsers = state.codec.has_token_routes && !state.codec.defers_resumed_parsing;
         Ok(self.io.submit(call, native))
     }
 
@@ -916,11 +933,13 @@ impl RemoteEngine {
         let remaining_context = u32::try_from(remaining_context).unwrap_or(u32::MAX);
         request.stop.max_tokens = request.stop.max_tokens.min(remaining_context).max(1);
 
-        let is_first_salted = request.hash_seed != self.unsalted_seed
-            && !self
-                .context
-                .has_salted_prompts
-                .swap(true, Ordering::Relaxed);
+        let is_first_salted =
+            request.hash_seed != self.unsalted_seed && !self.traffic.has_salted_prompts;
+        if is_first_salted {
+            // Sent before the request, in case the worker restarts before this step ends.
+            self.traffic.has_salted_prompts = true;
+            self.context.traffic.send_replace(self.traffic);
+        }
         let isolation = self.kind.capabilities.cache_isolation;
         if is_first_salted && isolation == CacheIsolation::DisablesCache {
             tracing::warn!(
@@ -1072,10 +1091,12 @@ impl Engine for RemoteEngine {
 
         self.dispatch_waiting(now, &mut output);
 
-        let has_requests = !self.running.is_empty();
-        self.context
-            .has_requests
-            .store(has_requests, Ordering::Relaxed);
+        // The health check reads the value when it runs, so this wakes no task.
+        self.traffic.num_running = self.running.len();
+        self.context.traffic.send_if_modified(|sent| {
+            *sent = self.traffic;
+            false
+        });
         Ok(output)
     }
 

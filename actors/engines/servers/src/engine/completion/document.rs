@@ -12,7 +12,7 @@ use starling_protocol::pass_through::{
     DOCUMENT_CHUNK_BYTES, EngineApi, MAX_DOCUMENT_BYTES, MAX_TRANSCRIPT_CHUNKS, ParsedOutput,
 };
 
-use crate::engine::task_context::{EventSender, IoEvent};
+use crate::engine::messages::{EventSender, IoEvent};
 use crate::shared::http::{HttpError, read_body_up_to};
 use crate::shared::protocol::json_fields::parse_count;
 use crate::shared::protocol::types::{ResponseChunk, StreamEnd};

@@ -5,7 +5,6 @@
 mod document;
 mod structural_tag;
 
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use reqwest::Response;
@@ -16,7 +15,8 @@ use starling_protocol::structured_output::StructuredOutput;
 use tokio::time::timeout;
 
 use crate::engine::health::confirm_weights;
-use crate::engine::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
+use crate::engine::messages::{EventSender, IoEvent, IoRequest, NextToken};
+use crate::engine::task_context::TaskContext;
 use crate::shared::api::ServerKind;
 use crate::shared::api::capabilities::Parsing;
 use crate::shared::api::pass_through::classify_response;
@@ -104,8 +104,7 @@ async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSend
     if let Some(support) = &context.kind.capabilities.codec {
         let unconverted = converted.as_ref().unwrap_or(&request.http_request);
         if let Some(chat) = request.codec.rendered() {
-            let resumes_parsers = context.resumes_parsers.load(Ordering::Relaxed);
-            let parsing = Parsing::select(chat, request.resumed_tokens, resumes_parsers);
+            let parsing = Parsing::select(chat, request.resumed_tokens, request.resumes_parsers);
             if parsing != Parsing::Deferred {
                 request.parser.parse_inline();
             }
@@ -216,10 +215,6 @@ async fn stream_response(
             });
         }
         if !pass_through.api.is_generation() {
-            let runs_model = !pass_through.api.is_tokenization();
-            context
-                .has_new_tokens
-                .fetch_or(runs_model, Ordering::Relaxed);
             if pass_through.api.is_audio() && document::is_event_stream(response) {
                 return document::relay_stream(response, request.id, sender).await;
             }
@@ -237,6 +232,8 @@ async fn stream_response(
     let mut events = Vec::new();
     // Batching starts after the first token, so that it does not add to TTFT.
     let mut is_decoding = false;
+    let mut checks = context.weights_check.subscribe();
+    let mut next_token = checks.borrow_and_update().next_token;
 
     'stream: while let Some(bytes) = response.chunk().await? {
         decoder
@@ -257,9 +254,12 @@ async fn stream_response(
                 return Ok(ResponseChunk::error(error));
             }
 
-            // A server that resumes from a pause may send tokens before a poll finds its new weights.
+            // Borrowing takes a lock that all streams share, so a token only checks the version.
+            if checks.has_changed().unwrap_or(false) {
+                next_token = checks.borrow_and_update().next_token;
+            }
             if chunk.has_new_tokens()
-                && context.has_unconfirmed_weights.load(Ordering::Acquire)
+                && next_token == NextToken::FromAnyWeights
                 && let Err(error) = Box::pin(confirm_weights(context, true, None)).await
             {
                 return Ok(ResponseChunk::error(error));
@@ -271,9 +271,6 @@ async fn stream_response(
             }
 
             *has_output |= !chunk.tokens.is_empty();
-            if chunk.has_new_tokens() {
-                context.has_new_tokens.store(true, Ordering::Relaxed);
-            }
             if is_decoding {
                 sender.send_batched(IoEvent::Chunk(request.id, chunk)).await;
             } else {

@@ -19,7 +19,8 @@ use starling_protocol::structured_output::{
 };
 
 use super::{Attempt, parse_error_response, send};
-use crate::engine::task_context::{EventSender, IoRequest, TaskContext};
+use crate::engine::messages::{EventSender, IoRequest};
+use crate::engine::task_context::TaskContext;
 use crate::shared::api::constraint;
 use crate::shared::api::resume;
 use crate::shared::http::read_body;

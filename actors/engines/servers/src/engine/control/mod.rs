@@ -4,7 +4,6 @@ mod validation;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, try_join_all};
@@ -17,6 +16,7 @@ use starling_protocol::weights::WeightsTag;
 
 use self::validation::{check_adapter, check_checkpoint, check_finite, rejected};
 use crate::engine::health::confirm_weights;
+use crate::engine::messages::PhaseRequest;
 use crate::engine::task_context::TaskContext;
 use crate::registry::discovery::fetch_metadata;
 use crate::shared::api::control::{ControlApi, Precondition};
@@ -81,7 +81,7 @@ impl ServerControl {
             EngineAction::Sleep => self.sleep().await,
             EngineAction::Wake => {
                 // The pause timeout applies again if the server fails to wake.
-                self.set_asleep(false);
+                self.announce(PhaseRequest::Wake);
                 self.call(self.api.wake).await
             }
         }
@@ -137,12 +137,13 @@ impl ServerControl {
     async fn sleep(&self) -> Outcome {
         self.require(&self.api.sleep_precondition).await?;
         let result = self.call(self.api.sleep).await;
-        result.inspect(|_| self.set_asleep(true))
+        result.inspect(|_| self.announce(PhaseRequest::Sleep))
     }
 
-    fn set_asleep(&self, is_asleep: bool) {
+    /// Tells the health check of each rank which phase to expect.
+    fn announce(&self, request: PhaseRequest) {
         for rank in &self.ranks {
-            rank.is_put_to_sleep.store(is_asleep, Ordering::Relaxed);
+            rank.phase_request.send_replace(request);
         }
     }
 

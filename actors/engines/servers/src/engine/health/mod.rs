@@ -13,7 +13,6 @@ pub(crate) mod codec_qualification;
 mod observer;
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use starling_engine::SequenceError;
@@ -25,7 +24,8 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use self::observer::{ObserveError, Observer};
-use crate::engine::task_context::{EventSender, IoEvent, TaskContext};
+use crate::engine::messages::{EventSender, IoEvent};
+use crate::engine::task_context::TaskContext;
 use crate::registry::discovery;
 use crate::shared::api::capabilities::HealthRoutes;
 use crate::shared::api::metadata::ServerMetadata;
@@ -71,6 +71,7 @@ pub(crate) async fn monitor(
     let mut trigger = context.health_check_trigger.subscribe();
     let mut is_up = false;
     let mut failures = 0;
+    let mut num_outputs = context.traffic.borrow().num_outputs;
     let mut checks_while_down = 0u32;
     let mut last_reason = String::new();
     let mut observer = Observer::new(&context, &sender, reports.clone());
@@ -89,7 +90,9 @@ pub(crate) async fn monitor(
             Err(error) => Err(error),
         };
 
-        let is_generating = context.has_new_tokens.swap(false, Ordering::Relaxed);
+        let earlier_outputs =
+            std::mem::replace(&mut num_outputs, context.traffic.borrow().num_outputs);
+        let is_generating = num_outputs != earlier_outputs;
         match result {
             Ok(metadata) => {
                 failures = 0;
@@ -168,9 +171,9 @@ pub(crate) async fn confirm_weights(
         context.trigger_health_check();
         // The sender lives in `context`, so waiting cannot fail.
         context
-            .confirmed_at
+            .weights_check
             .subscribe()
-            .wait_for(|at| *at >= now)
+            .wait_for(|check| check.confirmed_at >= now)
             .await
             .ok();
     };

@@ -1,7 +1,6 @@
 //! Reads the load, phase, weights and adapters of a server that has passed its health check.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use starling_engine::LoadError;
@@ -14,7 +13,8 @@ use tokio::task::JoinError;
 
 use super::adapters::{AdapterPaths, AdapterTracker, parse_listing};
 use crate::engine::health::codec_qualification::qualify;
-use crate::engine::task_context::{EventSender, IoEvent, TaskContext};
+use crate::engine::messages::{EventSender, IoEvent, NextToken, PhaseRequest};
+use crate::engine::task_context::TaskContext;
 use crate::shared::api::metadata::ServerMetadata;
 use crate::shared::api::monitor::{MonitorContext, PolledWeights, ServerMonitor};
 use crate::shared::api::query::{DiscoveryError, poll_json};
@@ -55,6 +55,9 @@ pub(super) struct Observer {
     context: Arc<TaskContext>,
     sender: EventSender,
     reports: watch::Receiver<Option<Arc<StateReport>>>,
+    phase_requests: watch::Receiver<PhaseRequest>,
+    /// The last of `phase_requests` since the server came up.
+    requested_phase: PhaseRequest,
     state: ServerState,
     monitor: Box<dyn ServerMonitor>,
     model_path: Option<String>,
@@ -78,6 +81,8 @@ impl Observer {
             context: context.clone(),
             sender: sender.clone(),
             reports,
+            phase_requests: context.phase_request.subscribe(),
+            requested_phase: PhaseRequest::Wake,
             state: ServerState::default(),
             monitor: context.kind.api.monitor(),
             model_path: None,
@@ -97,18 +102,16 @@ impl Observer {
     /// Reads what only a restart changes. Call whenever the server comes up.
     pub(super) async fn connect(&mut self, metadata: &ServerMetadata) -> Result<(), ObserveError> {
         self.model_path.clone_from(&metadata.model_path);
-        self.context.is_put_to_sleep.store(false, Ordering::Relaxed);
+        // The server may be a new process, to which earlier requests do not apply.
+        self.phase_requests.mark_unchanged();
+        self.requested_phase = PhaseRequest::Wake;
         self.provenance
             .take_if(|provenance| matches!(provenance, Provenance::Startup(_)));
 
-        let has_report = self.reports.borrow().is_some();
-        let context = monitor_context(&self.context, has_report, true);
+        let rank = self.context.clone();
+        let context = self.monitor_context(&rank, true);
         self.state.traits = self.monitor.connect(&context).await?;
         self.state.codec = qualify(&self.context, metadata).await?;
-
-        let codec = self.state.codec;
-        let resumes_parsers = codec.has_token_routes && !codec.defers_resumed_parsing;
-        (self.context.resumes_parsers).store(resumes_parsers, Ordering::Relaxed);
         Ok(())
     }
 
@@ -116,8 +119,8 @@ impl Observer {
     /// route.
     pub(super) async fn poll(&mut self, is_ready: bool) -> Result<(), ObserveError> {
         let started_at = Instant::now();
-        let has_report = self.reports.borrow().is_some();
-        let context = monitor_context(&self.context, has_report, is_ready);
+        let rank = self.context.clone();
+        let context = self.monitor_context(&rank, is_ready);
         let observed = self.monitor.poll(&context).await;
         let observed = observed.ok_or(ObserveError::NotReady)?;
         let mut phase = if context.is_put_to_sleep {
@@ -168,13 +171,14 @@ impl Observer {
 
         self.state.confirmed_at = Some(started_at);
         self.publish(phase).await?;
-        self.context.confirmed_at.send_replace(Some(started_at));
+        let checks = &self.context.weights_check;
+        checks.send_modify(|check| check.confirmed_at = Some(started_at));
         Ok(())
     }
 
     async fn publish(&mut self, phase: ServerPhase) -> Result<(), ObserveError> {
         let limit = self.context.options.pause_timeout;
-        if phase == ServerPhase::Serving || self.context.is_put_to_sleep.load(Ordering::Relaxed) {
+        if phase == ServerPhase::Serving || self.is_put_to_sleep() {
             self.not_serving_since = None;
         } else if self
             .not_serving_since
@@ -193,8 +197,13 @@ impl Observer {
             .send(IoEvent::State(Box::new(self.state.clone())))
             .await;
 
-        let is_unconfirmed = phase != ServerPhase::Serving && self.state.are_weights_polled;
-        (self.context.has_unconfirmed_weights).store(is_unconfirmed, Ordering::Release);
+        let next_token = if phase != ServerPhase::Serving && self.state.are_weights_polled {
+            NextToken::FromAnyWeights
+        } else {
+            NextToken::FromKnownWeights
+        };
+        let checks = &self.context.weights_check;
+        checks.send_modify(|check| check.next_token = next_token);
         Ok(())
     }
 
@@ -330,19 +339,32 @@ impl Observer {
         }
         parse_listing(&poll_json(&self.context.client, "/v1/models").await?)
     }
-}
 
-fn monitor_context(context: &TaskContext, has_report: bool, is_ready: bool) -> MonitorContext<'_> {
-    let options = &context.options;
-    MonitorContext {
-        client: &context.client,
-        rank: options.rank,
-        pause_timeout: options.pause_timeout,
-        launch_settings: &options.launch_settings,
-        expects_connector: options.connector_socket.is_some(),
-        has_report,
-        is_ready,
-        has_requests: context.has_requests.load(Ordering::Relaxed),
-        is_put_to_sleep: context.is_put_to_sleep.load(Ordering::Relaxed),
+    /// Receives the latest phase request, and returns whether it was for a sleep.
+    fn is_put_to_sleep(&mut self) -> bool {
+        if self.phase_requests.has_changed().unwrap_or(false) {
+            self.requested_phase = *self.phase_requests.borrow_and_update();
+        }
+        self.requested_phase == PhaseRequest::Sleep
+    }
+
+    /// `rank` is `self.context`, which the result must not borrow while `self.monitor` runs.
+    fn monitor_context<'a>(&mut self, rank: &'a TaskContext, is_ready: bool) -> MonitorContext<'a> {
+        let options = &rank.options;
+        let is_put_to_sleep = self.is_put_to_sleep();
+        let has_report = self.reports.borrow().is_some();
+        let has_requests = rank.traffic.borrow().num_running > 0;
+
+        MonitorContext {
+            client: &rank.client,
+            rank: options.rank,
+            pause_timeout: options.pause_timeout,
+            launch_settings: &options.launch_settings,
+            expects_connector: options.connector_socket.is_some(),
+            has_report,
+            is_ready,
+            has_requests,
+            is_put_to_sleep,
+        }
     }
 }

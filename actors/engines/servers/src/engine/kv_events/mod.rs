@@ -9,7 +9,8 @@ use std::sync::Arc;
 use starling_kv::engine_events::EventTranslator;
 
 use self::subscriber::max_tracked_blocks;
-use crate::engine::task_context::{EventSender, IoEvent, TaskContext};
+use crate::engine::messages::{EventSender, IoEvent};
+use crate::engine::task_context::TaskContext;
 use crate::shared::api::capabilities::KvEventSource;
 
 /// Sends the server's KV events to the engine until the engine is dropped.

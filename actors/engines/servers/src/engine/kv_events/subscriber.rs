@@ -26,7 +26,8 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::zmtp;
 use super::zmtp::{Decoder, SocketType, ZmtpItem};
-use crate::engine::task_context::{EventSender, IoEvent, TaskContext};
+use crate::engine::messages::{EventSender, IoEvent};
+use crate::engine::task_context::TaskContext;
 use crate::shared::http::addresses::ZmqEndpoint;
 use crate::shared::http::is_loopback_host;
 use crate::shared::http::listener_verifier::ListenerVerifier;
@@ -67,9 +68,9 @@ pub(crate) async fn run(context: Arc<TaskContext>, sender: EventSender) {
                 sleep(SUBSCRIBE_DELAY).await;
 
                 // Replayed blocks need the adapters' digests, which the first health check finds.
-                let mut confirmed_at = context.confirmed_at.subscribe();
-                let confirmed = timeout(CONNECT_TIMEOUT, confirmed_at.wait_for(Option::is_some));
-                if confirmed.await.is_err() {
+                let mut checks = context.weights_check.subscribe();
+                let confirmed = checks.wait_for(|check| check.confirmed_at.is_some());
+                if timeout(CONNECT_TIMEOUT, confirmed).await.is_err() {
                     tracing::debug!(%endpoint, "reading KV events before the adapters are known");
                 }
 

@@ -19,8 +19,9 @@ use tokio::time::timeout_at;
 
 use super::cache_epochs::CacheEpochs;
 use crate::engine::completion;
+use crate::engine::messages::{EventSender, IoEvent, IoRequest};
 use crate::engine::sequence::PROBE_ID;
-use crate::engine::task_context::{EventSender, IoEvent, IoRequest, TaskContext};
+use crate::engine::task_context::TaskContext;
 use crate::shared::api::disagg::{BootstrapProtocol, DisaggProtocol, PullProtocol, PushProtocol};
 use crate::shared::api::query::get_json;
 use crate::shared::api::requests::convert_media;
@@ -270,6 +271,7 @@ impl NativeCall {
             let defers_grammar = template.defers_grammar.clone();
             let request = IoRequest {
                 is_single_use: deadline.is_some(),
+                resumes_parsers: template.resumes_parsers,
                 ..IoRequest::new(&self.sequence, http_request, parser, defers_grammar)
             };
             let (events, chunks) = mpsc::channel(1);
