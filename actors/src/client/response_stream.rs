@@ -67,22 +67,7 @@ impl GenerateStream {
         let worker = attempt.worker.clone();
         let incarnation = attempt.incarnation;
         let hit_blocks = attempt.hit_blocks;
-        let num_unfinished = dispatcher.spec.choices;
-        let outcome = RequestOutcome {
-            // Zero for a pass-through request, until the engine reports its usage.
-            prompt_tokens: u32::try_from(dispatcher.spec.prompt.len()).unwrap_or(u32::MAX),
-            ..RequestOutcome::default()
-        };
-        let reader = ResponseReader {
-            attempt,
-            migration: MigrationState::Idle,
-            pause: MigrationPause::default(),
-            dispatcher,
-            num_unfinished,
-            choices: vec![ChoiceProgress::default(); num_unfinished as usize],
-            outcome,
-            failed: false,
-        };
+        let reader = ResponseReader::new(attempt, dispatcher);
 
         // Box the reader, because `unfold` moves its state on every frame.
         let frames = stream::unfold(Box::new(reader), |mut reader| async move {
@@ -132,6 +117,9 @@ struct ChoiceProgress {
 struct ResponseReader {
     attempt: Attempt,
     migration: MigrationState,
+    /// A command that arrived during a migration, to carry out if that fails. Routers and workers
+    /// send a preemption only once.
+    deferred_command: Option<ShardCommand>,
     pause: MigrationPause,
     dispatcher: RequestDispatcher,
     num_unfinished: u32,
@@ -141,6 +129,26 @@ struct ResponseReader {
 }
 
 impl ResponseReader {
+    fn new(attempt: Attempt, dispatcher: RequestDispatcher) -> Self {
+        let num_unfinished = dispatcher.spec.choices;
+        let outcome = RequestOutcome {
+            // Zero for a pass-through request, until the engine reports its usage.
+            prompt_tokens: u32::try_from(dispatcher.spec.prompt.len()).unwrap_or(u32::MAX),
+            ..RequestOutcome::default()
+        };
+        Self {
+            attempt,
+            migration: MigrationState::Idle,
+            deferred_command: None,
+            pause: MigrationPause::default(),
+            dispatcher,
+            num_unfinished,
+            choices: vec![ChoiceProgress::default(); num_unfinished as usize],
+            outcome,
+            failed: false,
+        }
+    }
+
     async fn next(&mut self) -> Option<Result<GenerateFrame, GenerateError>> {
         // Reported only now, because the caller may have found a tool call in the last frame.
         if self.num_unfinished == 0 {
@@ -148,6 +156,14 @@ impl ResponseReader {
         }
 
         while !self.failed {
+            if matches!(self.migration, MigrationState::Idle)
+                && let Some(command) = self.deferred_command.take()
+                && let Err(error) = Box::pin(self.handle_command(command)).await
+            {
+                self.failed = true;
+                return Some(Err(error));
+            }
+
             let received = tokio::select! {
                 biased;
                 received = recv(&mut self.attempt.rx) => received,
@@ -234,8 +250,11 @@ impl ResponseReader {
             }
             // The shard sent the command before it learned of the first token.
             ShardCommand::Preempt if !self.dispatcher.route_request.is_preemptible => {}
-            // A migration makes room too.
-            ShardCommand::Preempt if matches!(self.migration, MigrationState::Idle) => {
+            // A migration makes room too, but only if it succeeds.
+            ShardCommand::Preempt if !matches!(self.migration, MigrationState::Idle) => {
+                self.deferred_command = Some(ShardCommand::Preempt);
+            }
+            ShardCommand::Preempt => {
                 self.attempt.rx = None;
                 if let Some(reservation) = self.attempt.reservation.take() {
                     reservation.release().await;
@@ -244,7 +263,7 @@ impl ResponseReader {
                 let attempt = self.dispatcher.requeue().await?;
                 self.switch_to(attempt);
             }
-            ShardCommand::Migrate | ShardCommand::Preempt => {}
+            ShardCommand::Migrate => {}
         }
         Ok(())
     }
@@ -331,6 +350,7 @@ impl ResponseReader {
             }
         }
         self.attempt = attempt;
+        self.deferred_command = None;
     }
 
     fn handle_frame(&mut self, mut frame: GenerateFrame) -> GenerateFrame {
@@ -407,6 +427,7 @@ impl ResponseReader {
     /// Reports the outcome and releases the reservation.
     fn finish(&mut self) {
         self.migration = MigrationState::Idle;
+        self.deferred_command = None;
         if let Some(reservation) = self.attempt.reservation.take() {
             let outcome = RequestOutcome {
                 total_ms: elapsed_ms(self.dispatcher.started_at),
@@ -442,4 +463,60 @@ async fn next_command(reservation: &mut Option<ReservationGuard>) -> ShardComman
 
 fn elapsed_ms(since: Instant) -> f64 {
     since.elapsed().as_secs_f64() * 1e3
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_cluster::transport::stream::Context;
+
+    use super::*;
+    use crate::client::routing::request::RouteRequestBuilder;
+    use crate::tests::harness::{HANG_TIMEOUT, TestModel, TestNode, prompt, spec};
+
+    const NUM_TOKENS: u32 = 8;
+
+    async fn start_reader(node: &TestNode) -> Box<ResponseReader> {
+        let client = node.node.client();
+        let card = client.models().remove(0).card;
+        let call = node.call(spec(prompt(1, 20), NUM_TOKENS), HANG_TIMEOUT);
+        let builder = RouteRequestBuilder::new(&call.spec, &card);
+
+        let mut dispatcher = RequestDispatcher::new(
+            client.inner.clone(),
+            builder.build(&call),
+            builder,
+            card,
+            call.spec,
+            Context::new(call.request, HANG_TIMEOUT),
+            Instant::now() + HANG_TIMEOUT,
+        );
+        let attempt = Box::pin(dispatcher.dispatch()).await.unwrap();
+        Box::new(ResponseReader::new(attempt, dispatcher))
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn preemption_during_a_migration_takes_effect_when_that_fails() {
+        let model = TestModel::new();
+        model.gate.hold_after(1);
+        let node = TestNode::start_ready("a", model.clone(), 1).await;
+        let mut reader = Box::pin(start_reader(&node)).await;
+        let mut num_tokens = reader.next().await.unwrap().unwrap().tokens.len();
+        let first_attempt = reader.attempt.id;
+
+        reader.migration = MigrationState::Searching(Box::pin(async { None }));
+        let preempted = Box::pin(reader.handle_command(ShardCommand::Preempt));
+        preempted.await.unwrap();
+        assert_eq!(reader.attempt.id, first_attempt);
+
+        reader.migration.advance().await;
+        model.gate.open();
+        while let Some(frame) = reader.next().await {
+            num_tokens += frame.unwrap().tokens.len();
+        }
+
+        assert_ne!(reader.attempt.id, first_attempt);
+        assert_eq!(num_tokens, NUM_TOKENS as usize);
+        drop(reader);
+        node.shutdown().await;
+    }
 }
