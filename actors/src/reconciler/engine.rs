@@ -7,6 +7,7 @@ use futures::future::join_all;
 use itertools::Itertools;
 use starling_cluster::mesh::Mesh;
 use starling_engine::interface::control::{ControlError, EngineAction, EngineControl};
+use starling_engine::simulated::TimingModel;
 use starling_engine::simulated::server::SimulatedServer;
 use starling_ids::ModelId;
 use starling_protocol::desired_state::DesiredState;
@@ -18,7 +19,9 @@ use tokio::time::timeout;
 use super::plan::WorkerProgress;
 use crate::desired_state::DesiredStore;
 use crate::worker::adapters::{AdapterFiles, AdapterSlots};
+use crate::worker::config::EngineOptions;
 use crate::worker::context::WorkerContext;
+use crate::worker::shared_devices::SharedDevices;
 use crate::worker::state::WorkerState;
 
 /// Limits an action that reads all weights.
@@ -36,6 +39,10 @@ pub struct ControlledEngine {
     pub(super) workers: Vec<Arc<WorkerContext>>,
     pub(super) adapters: Arc<AdapterSlots>,
     pub(super) control: Arc<dyn EngineControl>,
+    /// Whether the node started the engine, and restarts it on request.
+    pub(super) is_managed: bool,
+    /// The devices on which the engine takes turns with others.
+    pub(super) shared_devices: Option<SharedDevices>,
     /// Locked during every change to the engine, so that no two overlap.
     pub(super) change_lock: Mutex<()>,
     /// What a gateway or the planner last asked of an engine that shares its devices.
@@ -47,9 +54,13 @@ impl ControlledEngine {
     pub(crate) fn new(
         workers: &[Arc<WorkerContext>],
         files: Arc<dyn AdapterFiles>,
+        options: &EngineOptions,
     ) -> Option<Arc<Self>> {
         let first = workers.first()?;
-        let control = first.model.control().or_else(|| simulate(workers))?;
+        let control = first
+            .model
+            .control()
+            .or_else(|| simulate(workers, options.timing))?;
         let adapters = AdapterSlots::new(files);
         for worker in workers {
             worker.adapter_slots.get_or_init(|| adapters.clone());
@@ -62,6 +73,8 @@ impl ControlledEngine {
             workers: workers.to_vec(),
             adapters,
             control,
+            is_managed: options.is_managed,
+            shared_devices: options.shared_devices.clone(),
             change_lock: Mutex::default(),
             should_sleep: parking_lot::Mutex::default(),
         }))
@@ -140,10 +153,10 @@ impl ControlledEngine {
 }
 
 /// Gives simulated engines a server. Their model cannot own it, because nodes may share a model.
-fn simulate(workers: &[Arc<WorkerContext>]) -> Option<Arc<dyn EngineControl>> {
+fn simulate(workers: &[Arc<WorkerContext>], timing: TimingModel) -> Option<Arc<dyn EngineControl>> {
     let first = workers.first()?;
     let adapters = first.state().adapters().clone();
-    let server = Arc::new(SimulatedServer::new(first.simulated_timing, adapters));
+    let server = Arc::new(SimulatedServer::new(timing, adapters));
     for worker in workers {
         let switch = worker.faults.as_ref()?;
         switch.attach(server.clone(), worker.id.index);

@@ -59,7 +59,7 @@ pub(super) fn serve(engine: &Arc<ControlledEngine>) {
     let shared = engine.clone();
     admin_endpoints::sleep(&engine.mesh).serve_unlisted(move |(_, is_asleep): (u16, bool)| {
         *shared.should_sleep.lock() = Some(is_asleep);
-        std::future::ready(Ok(shared.workers[0].shared_devices.is_some()))
+        std::future::ready(Ok(shared.shared_devices.is_some()))
     });
 
     let engine = engine.clone();

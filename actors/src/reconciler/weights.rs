@@ -102,7 +102,7 @@ pub(super) async fn run(engine: &ControlledEngine) {
         }
 
         let is_active = reconciler.attempt.is_draining
-            || engine.workers[0].shared_devices.is_some()
+            || engine.shared_devices.is_some()
             || update.as_ref().is_some_and(WeightUpdate::is_running);
         // The senders live in `engine`, so waiting cannot fail.
         tokio::select! {
@@ -185,7 +185,7 @@ impl WeightsReconciler<'_> {
     /// takes the devices from the others. Returns whether requests should wait for it.
     fn defer_restart(&mut self) -> bool {
         let engine = self.engine;
-        if let Some(devices) = &engine.workers[0].shared_devices {
+        if let Some(devices) = &engine.shared_devices {
             let is_requested = *engine.should_sleep.lock() == Some(false);
             devices.set_stopped(self.is_stopped && !is_requested);
         }
@@ -195,7 +195,7 @@ impl WeightsReconciler<'_> {
     /// Returns whether an engine with shared devices is asleep, or on its way there or back.
     async fn follow_sleep(&mut self, update: Option<&WeightUpdate>) -> bool {
         let engine = self.engine;
-        let Some(devices) = &engine.workers[0].shared_devices else {
+        let Some(devices) = &engine.shared_devices else {
             return false;
         };
         let Some(lock) = devices.current() else {
@@ -271,7 +271,7 @@ impl WeightsReconciler<'_> {
 
         match self.next_step(update) {
             Step::Serve => self.serve().await?,
-            Step::Load if engine.tag() == WeightsTag::UNKNOWN && engine.workers[0].is_managed => {
+            Step::Load if engine.tag() == WeightsTag::UNKNOWN && engine.is_managed => {
                 self.hold_or_restart();
             }
             Step::Load => self.load(update).await?,
@@ -325,7 +325,7 @@ impl WeightsReconciler<'_> {
         tokio::select! {
             biased;
             result = self.replace_weights(update) => result,
-            () = abandoned, if engine.workers[0].is_managed => {
+            () = abandoned, if engine.is_managed => {
                 Err(ControlError::Unavailable("the load outlasted its update, or the update's timeout".to_owned()))
             }
         }
@@ -368,7 +368,7 @@ impl WeightsReconciler<'_> {
     /// whatever has left them so, such as a load that hangs.
     fn hold_or_restart(&mut self) {
         let should_restart = self.engine.tag() == WeightsTag::UNKNOWN
-            && self.engine.workers[0].is_managed
+            && self.engine.is_managed
             && self.attempt.num_loads < MAX_LOADS;
         self.publish(Some(if should_restart {
             Hold::Restart

@@ -91,13 +91,19 @@ impl DynamicWorkers {
         config: &WorkerConfig,
         options: EngineOptions,
     ) -> Result<DynamicWorker, RpcError> {
-        let context = self.insert(config, options)?;
+        let context = self.insert(config, &options)?;
         let worker = DynamicWorker {
             context: context.clone(),
             supervisor: supervisor.clone(),
             workers: self.clone(),
         };
-        let started = supervisor.add(worker::serve(context)).await;
+
+        let mesh = &self.mesh;
+        // No actor runs behind this handle: an engine without KV memory never uses the agent.
+        let agent =
+            TransferAgentHandle::new(mesh, mesh.supervisor(), TransportPreference::default());
+        let spec = worker::serve(context, &agent, OffloadOptions::default(), &options);
+        let started = supervisor.add(spec).await;
         started.map_err(|error| RpcError::unavailable(error.to_string()))?;
         Ok(worker)
     }
@@ -105,19 +111,15 @@ impl DynamicWorkers {
     fn insert(
         &self,
         config: &WorkerConfig,
-        options: EngineOptions,
+        options: &EngineOptions,
     ) -> Result<Arc<WorkerContext>, RpcError> {
         let mesh = &self.mesh;
         let bundle = model_cards::publish_blob(mesh, config.model.bundle()).ok_or_else(|| {
             RpcError::internal("failed to publish the tokenizer; see the node's log")
         })?;
-        // No actor runs behind this handle: an engine without KV memory never uses the agent.
-        let agent =
-            TransferAgentHandle::new(mesh, mesh.supervisor(), TransportPreference::default());
-        let tiers = OffloadOptions::default();
         let mut table = self.table.lock();
         let (index, epoch) = table.allocate(&config.model.card().id)?;
-        let context = WorkerContext::new(mesh, index, config, bundle, &agent, tiers, options);
+        let context = WorkerContext::new(mesh, index, config, bundle, options);
         context.apply(StateEvent::InheritEpoch(epoch));
         table.running.push(context.clone());
         register_admin_ops(mesh, &table.running);

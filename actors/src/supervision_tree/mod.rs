@@ -126,6 +126,8 @@ pub struct Node {
     dynamic_workers: DynamicWorkers,
     shard: Option<Arc<ShardHandle>>,
     supervisors: Vec<SupervisorHandle>,
+    #[cfg(test)]
+    pub(crate) transfer_agent: Option<Arc<TransferAgentHandle>>,
 }
 
 impl std::fmt::Debug for Node {
@@ -153,6 +155,8 @@ impl Node {
             dynamic_workers: DynamicWorkers::new(mesh),
             shard: None,
             supervisors: Vec::new(),
+            #[cfg(test)]
+            transfer_agent: None,
         };
 
         let supervisor = node
@@ -301,6 +305,8 @@ impl Node {
             .ok_or(NodeError::Bundle)?;
 
         let agent = TransferAgentHandle::new(&self.mesh, &supervisor, options.transport.clone());
+        #[cfg(test)]
+        self.transfer_agent.replace(agent.clone());
         let shared = agent.clone();
         let factory = move || (TransferAgent, shared.clone());
         let spec = child(
@@ -312,24 +318,19 @@ impl Node {
         );
         supervisor.add(spec).await?;
 
+        let engine_options = EngineOptions {
+            expects_peers: options.expects_peers,
+            ..options.engine.clone()
+        };
         for index in 0..worker_config.count {
-            let shared = WorkerContext::new(
-                &self.mesh,
-                index,
-                worker_config,
-                bundle,
-                &agent,
-                options.tiers.clone(),
-                EngineOptions {
-                    expects_peers: options.expects_peers,
-                    ..options.engine.clone()
-                },
-            );
-            self.workers.push(shared);
+            let context =
+                WorkerContext::new(&self.mesh, index, worker_config, bundle, &engine_options);
+            self.workers.push(context);
         }
 
         let files = options.adapter_files.clone();
-        if let Some(engine) = files.and_then(|files| ControlledEngine::new(&self.workers, files)) {
+        let control = |files| ControlledEngine::new(&self.workers, files, &engine_options);
+        if let Some(engine) = files.and_then(control) {
             supervisor.add(reconciler::child(engine)).await?;
         }
 
@@ -341,7 +342,9 @@ impl Node {
         }
 
         for context in &self.workers {
-            supervisor.add(worker::serve(context.clone())).await?;
+            let tiers = options.tiers.clone();
+            let spec = worker::serve(context.clone(), &agent, tiers, &engine_options);
+            supervisor.add(spec).await?;
         }
 
         register_admin_ops(&self.mesh, &self.workers);

@@ -27,20 +27,26 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
+use config::EngineOptions;
 use context::WorkerContext;
+use engine_driver::builder::EngineBuilder;
 use engine_driver::serving::{EngineChange, Published, Serving};
 use engine_driver::{EngineDriver, calibration};
 pub use engine_handle::kv_cache_stats;
 use prefetch::{handover, warmup};
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use starling_cluster::supervision::{ChildSpec, Restart, TaskOwner, child};
+use starling_cluster::supervision::{ChildSpec, Handle, Restart, TaskOwner, child};
+use starling_engine::interface::stall::StallConfig;
+use starling_kv::offload::OffloadOptions;
 use starling_kv_transport::{EngineCache, Pool};
 use starling_protocol::load::{EngineLoad, LoadReport};
 use state::{DrainStage, EngineReport, StateEvent};
 use tokio::sync::watch;
 
 use crate::handle_slot::SlotGuard;
-use crate::transfer::{CacheEndpoint, EndpointGuard, TransferPeer};
+use crate::transfer::{
+    CacheEndpoint, DeviceActors, EndpointGuard, TransferAgentHandle, TransferPeer,
+};
 use crate::worker::engine_handle::block_guards::KvPoolInfo;
 use crate::worker::engine_handle::handle::EngineHandle;
 use crate::worker::engine_handle::mailbox::{Mailbox, WorkerMsg};
@@ -53,41 +59,77 @@ const MAX_RESPONSE_STREAMS: usize = 16_384;
 const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Serves the endpoints of `worker`, and returns its actor.
-pub(crate) fn serve(worker: Arc<WorkerContext>) -> ChildSpec {
+pub(crate) fn serve(
+    worker: Arc<WorkerContext>,
+    agent: &Arc<TransferAgentHandle>,
+    tiers: OffloadOptions,
+    options: &EngineOptions,
+) -> ChildSpec {
     handlers::register_endpoints(&worker);
 
-    let name = worker.id.index.to_string();
-    let actor = worker.actor.clone();
-    let factory = move || (Worker, worker.clone());
-    child(name, "worker", Restart::Permanent, &actor, factory)
+    let index = worker.id.index;
+    let actor = Handle::new();
+    let args = Arc::new(WorkerArgs {
+        actor: actor.clone(),
+        builder: Arc::new(EngineBuilder::new(&worker, tiers)),
+        stall: options.stall,
+        agent: agent.clone(),
+        device_actors: DeviceActors::new(agent, format!("transfer-{index}-")),
+        pool_actors: DeviceActors::new(agent, format!("transfer-{index}-pool-")),
+        expects_peers: options.expects_peers,
+        worker,
+    });
+    let factory = move || (Worker, args.clone());
+    child(
+        index.to_string(),
+        "worker",
+        Restart::Permanent,
+        &actor,
+        factory,
+    )
 }
 
 /// Waits until a draining worker has finished its requests and handed its cache to its peers, then
 /// publishes the `Drained` state.
 pub(crate) async fn wait_drained(worker: &WorkerContext) {
-    worker.wait_idle().await;
+    worker.in_flight.wait_idle().await;
     while handover::is_pending(worker) {
         tokio::time::sleep(HANDOVER_POLL_INTERVAL).await;
     }
 
-    worker.wait_idle().await;
+    worker.in_flight.wait_idle().await;
     while let Some(window) = worker.continuation_window() {
         tokio::time::sleep(window).await;
-        worker.wait_idle().await;
+        worker.in_flight.wait_idle().await;
     }
 
     worker.apply(StateEvent::Drain(DrainStage::Drained));
     // A continuation may have been admitted just before that.
-    worker.wait_idle().await;
+    worker.in_flight.wait_idle().await;
 }
 
 pub(crate) struct Worker;
+
+/// What each run of the actor starts from. Only `worker` is shared with others.
+pub(crate) struct WorkerArgs {
+    worker: Arc<WorkerContext>,
+    actor: Handle<WorkerMsg>,
+    builder: Arc<EngineBuilder>,
+    stall: StallConfig,
+    agent: Arc<TransferAgentHandle>,
+    /// Copy the blocks of an external engine's own cache.
+    device_actors: Arc<DeviceActors>,
+    /// Copy the blocks of the worker's pool.
+    pool_actors: Arc<DeviceActors>,
+    /// Whether the node has seeds, and so may not know its peers yet.
+    expects_peers: bool,
+}
 
 /// What one actor run owns. Field order sets the drop order: the worker leaves routing and its
 /// shared handles are withdrawn first, then stopping the engine closes the requests' output
 /// channels, and finally the remaining tasks and response streams are aborted.
 pub(crate) struct WorkerResources {
-    routing_guard: RoutingGuard,
+    _routing_guard: RoutingGuard,
     _handle_guard: SlotGuard<EngineHandle>,
     _kv_pool: Option<(SlotGuard<KvPoolHandle>, EndpointGuard)>,
     direct: Option<(SlotGuard<CacheEndpoint>, EndpointGuard)>,
@@ -96,6 +138,7 @@ pub(crate) struct WorkerResources {
     engine: Arc<EngineHandle>,
     driver: EngineDriver,
     _tasks: TaskOwner,
+    args: Arc<WorkerArgs>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -110,7 +153,7 @@ enum Calibration {
 
 impl WorkerResources {
     fn peer_id(&self) -> TransferPeer {
-        let worker = &self.routing_guard.0;
+        let worker = &self.args.worker;
         TransferPeer {
             worker: worker.id.clone(),
             incarnation: worker.incarnation,
@@ -145,9 +188,9 @@ impl WorkerResources {
             );
         };
 
-        let worker = &self.routing_guard.0;
+        let worker = &self.args.worker;
         let (endpoint, guard) =
-            CacheEndpoint::start(self.peer_id(), &worker.pool_actors, Arc::new(cache));
+            CacheEndpoint::start(self.peer_id(), &self.args.pool_actors, Arc::new(cache));
         let corruption = endpoint.sender.corruption.clone();
         let mailbox = self.engine.mailbox.clone();
         self.engine.tasks.spawn(async move {
@@ -155,7 +198,8 @@ impl WorkerResources {
             mailbox.notify(WorkerMsg::HostCacheCorrupt);
         });
 
-        let handle = KvPoolHandle::new(info, self.engine.clone(), endpoint, worker.agent.clone());
+        let handle =
+            KvPoolHandle::new(info, self.engine.clone(), endpoint, self.args.agent.clone());
         self._kv_pool = Some((worker.kv_pool.install(Arc::new(handle)), guard));
 
         // A server gets its pool from its KV connector, which is checked while the worker serves.
@@ -165,8 +209,8 @@ impl WorkerResources {
     }
 
     fn set_engine_cache(&mut self, cache: Option<Arc<EngineCache>>) {
-        let worker = &self.routing_guard.0;
-        let actors = &worker.device_actors;
+        let worker = &self.args.worker;
+        let actors = &self.args.device_actors;
 
         // The previous cache's transfers end first.
         self.direct = None;
@@ -177,7 +221,7 @@ impl WorkerResources {
     }
 
     fn calibrate_if_ready(&mut self) {
-        let worker = self.routing_guard.0.clone();
+        let worker = self.args.worker.clone();
         if self.calibration != Calibration::Pending || !worker.state().is_engine_available() {
             return;
         }
@@ -194,13 +238,15 @@ impl WorkerResources {
     }
 
     fn apply_report(&mut self, report: EngineReport) {
-        let worker = &self.routing_guard.0;
+        let worker = &self.args.worker;
         let was_warming_up = worker.state().is_warming_up();
         worker.apply(StateEvent::Engine(report.into()));
 
         let state = worker.state();
         let is_served = |spec: &_| state.capabilities_for(spec).is_some();
-        worker.recent_prompts.lock().retain(is_served);
+        if let Some(kv) = worker.kv_pool.get() {
+            kv.recent_prompts.lock().retain(is_served);
+        }
 
         if state.is_warming_up() && !was_warming_up && !self.is_warming_cache {
             self.warm_cache();
@@ -210,7 +256,7 @@ impl WorkerResources {
     }
 
     fn warm_cache(&mut self) {
-        if let Some(warmup) = warmup::prepare(&self.routing_guard.0) {
+        if let Some(warmup) = warmup::prepare(&self.args.worker, self.args.expects_peers) {
             let mailbox = self.engine.mailbox.clone();
             self.is_warming_cache = self.engine.tasks.spawn(async move {
                 warmup.await;
@@ -222,7 +268,7 @@ impl WorkerResources {
     /// Lists the worker as serving once its engine is ready and calibrated, and its cache is warm.
     fn finish_warmup_if_idle(&self) {
         if self.calibration != Calibration::Running && !self.is_warming_cache {
-            self.routing_guard.0.apply(StateEvent::WarmedUp);
+            self.args.worker.apply(StateEvent::WarmedUp);
         }
     }
 }
@@ -239,17 +285,18 @@ impl Drop for RoutingGuard {
 impl Actor for Worker {
     type Msg = WorkerMsg;
     type State = WorkerResources;
-    type Arguments = Arc<WorkerContext>;
+    type Arguments = Arc<WorkerArgs>;
 
     async fn pre_start(
         &self,
         myself: ActorRef<WorkerMsg>,
-        worker: Arc<WorkerContext>,
+        args: Arc<WorkerArgs>,
     ) -> Result<WorkerResources, ActorProcessingErr> {
+        let worker = args.worker.clone();
         worker.apply(StateEvent::ActorStarted);
 
         let tasks = TaskOwner::new(MAX_TASKS, &myself);
-        let mailbox = Mailbox::new(worker.actor.pinned_to(myself));
+        let mailbox = Mailbox::new(args.actor.pinned_to(myself));
         let published = Published {
             load: watch::Sender::new(initial_load_report(&worker)),
             tier_stats: watch::Sender::new(None),
@@ -277,9 +324,16 @@ impl Actor for Worker {
             calibration: Calibration::NotNeeded,
             is_warming_cache: false,
             engine,
-            driver: EngineDriver::new(worker.clone(), mailbox, serving),
+            driver: EngineDriver::new(
+                worker.clone(),
+                args.builder.clone(),
+                args.stall,
+                mailbox,
+                serving,
+            ),
             _tasks: tasks,
-            routing_guard: RoutingGuard(worker),
+            _routing_guard: RoutingGuard(worker),
+            args,
         })
     }
 

@@ -132,7 +132,8 @@ fn kv_pool(harness: &TestNode, index: usize) -> Arc<KvPoolHandle> {
 }
 
 fn num_outbound_transfers(harness: &TestNode) -> usize {
-    *harness.node.workers()[0].agent.num_open_transfers.borrow()
+    let agent = harness.node.transfer_agent.as_ref().expect("a worker node");
+    *agent.num_open_transfers.borrow()
 }
 
 /// Waits until no transfer is open and no block is pinned or reserved.

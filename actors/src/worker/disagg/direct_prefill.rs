@@ -11,14 +11,18 @@ use starling_protocol::disagg::KvSource;
 use tokio::sync::mpsc;
 
 use super::outcome::record_outcome;
-use crate::transfer::{BlockQuery, Purpose, Route, SequenceEvent, TransferOutcome, TransferSpan};
-use crate::worker::context::WorkerContext;
+use crate::transfer::{
+    BlockQuery, CacheEndpoint, Purpose, Route, SequenceEvent, TransferOutcome, TransferSpan,
+};
 use crate::worker::engine_handle::handle::EngineHandle;
 use crate::worker::engine_handle::request::{EngineRequest, RequestOutput};
 
 /// Returns the direct path from `source`, if it is to prefill and there is one.
-pub(super) async fn find_route(worker: &WorkerContext, source: &KvSource) -> Option<Arc<Route>> {
-    let direct = worker.direct.get().filter(|_| source.compute)?;
+pub(super) async fn find_route(
+    direct: Option<Arc<CacheEndpoint>>,
+    source: &KvSource,
+) -> Option<Arc<Route>> {
+    let direct = direct.filter(|_| source.compute)?;
     direct.paths.route_from(source.into()).await
 }
 

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
+use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{OpenedStream, RpcError, RpcErrorKind, StreamError};
 use starling_engine::DisaggPhase;
 use starling_engine::interface::native_disagg::{NativeDisaggSupport, NativePhase, PrefillTicket};
@@ -21,7 +22,6 @@ use starling_protocol::routing::{INTERRUPTED_PARAM, PREFILL_WORKER_PARAM};
 use tokio::time::timeout;
 
 use crate::transfer::encoding::encode;
-use crate::worker::context::WorkerContext;
 use crate::worker::engine_handle::handle::EngineHandle;
 use crate::worker::engine_handle::request::EngineRequest;
 
@@ -42,7 +42,7 @@ pub(crate) struct TicketFrame {
 
 /// A request whose prompt is computed by the engine of `source`.
 pub(crate) struct NativeDecode {
-    pub(crate) worker: Arc<WorkerContext>,
+    pub(crate) mesh: Mesh,
     pub(crate) engine: Arc<EngineHandle>,
     pub(crate) support: NativeDisaggSupport,
     pub(crate) source: KvSource,
@@ -120,7 +120,6 @@ impl NativeDecode {
         let endpoint = endpoints::worker_native_prefill(worker.index);
         let context = request.context.clone();
         let opening = self
-            .worker
             .mesh
             .open(&worker.node, *incarnation, &endpoint, context, body);
         let mut stream = opening.await.map_err(to_rpc_error)?;

@@ -101,7 +101,7 @@ pub(crate) async fn run(
     request: EngineRequest,
     source: KvSource,
 ) -> Result<(), RpcError> {
-    if let Some(route) = direct_prefill::find_route(&worker, &source).await {
+    if let Some(route) = direct_prefill::find_route(worker.direct.get(), &source).await {
         return direct_prefill::run(&kv.engine, request, &source, &route).await;
     }
 

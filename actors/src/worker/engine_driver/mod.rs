@@ -4,6 +4,7 @@
 //! computes is lent to a thread for each step. Commands then wait for its return. In both cases
 //! the [`watchdog`] decides whether the engine hangs.
 
+pub(super) mod builder;
 pub(crate) mod calibration;
 pub(crate) mod kv_event_publisher;
 mod load_metrics;
@@ -17,8 +18,9 @@ mod watchdog;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use builder::EngineBuilder;
 use serving::Serving;
-use starling_engine::simulated::faults::FaultyEngine;
+use starling_engine::interface::stall::StallConfig;
 use starling_engine::{Engine, EngineError, StepOutput};
 use starling_metrics::Metric;
 use thread::{EngineThread, Outcome};
@@ -26,7 +28,7 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::task::JoinSet;
 use watchdog::{Hang, Watchdog};
 
-use super::context::{MAX_ENGINES, WorkerContext};
+use super::context::WorkerContext;
 use super::state::StateEvent;
 use crate::worker::engine_handle::mailbox::{Mailbox, QueuedCommand, WorkerMsg};
 
@@ -61,6 +63,7 @@ enum Place {
 
 pub(super) struct EngineDriver {
     worker: Arc<WorkerContext>,
+    builder: Arc<EngineBuilder>,
     mailbox: Mailbox,
     pub(super) serving: Serving,
     place: Place,
@@ -84,16 +87,21 @@ pub(super) struct EngineDriver {
 }
 
 impl EngineDriver {
-    pub(super) fn new(worker: Arc<WorkerContext>, mailbox: Mailbox, serving: Serving) -> Self {
-        if worker.engine_permits.available_permits() == 0 {
-            tracing::error!(worker = %worker.id, "{MAX_ENGINES} engine threads are hung; restart the process");
-        }
+    pub(super) fn new(
+        worker: Arc<WorkerContext>,
+        builder: Arc<EngineBuilder>,
+        stall: StallConfig,
+        mailbox: Mailbox,
+        serving: Serving,
+    ) -> Self {
+        builder.report_hung_threads();
 
         mailbox.wake();
         Self {
             is_built: false,
-            watchdog: Watchdog::new(worker.stall, Instant::now()),
+            watchdog: Watchdog::new(stall, Instant::now()),
             worker,
+            builder,
             mailbox,
             serving,
             place: Place::Nowhere,
@@ -150,13 +158,13 @@ impl EngineDriver {
     }
 
     fn build(&mut self) -> Result<(), EngineFailure> {
-        let (worker, mailbox) = (self.worker.clone(), self.mailbox.clone());
-        let build = move || Ok((build_engine(&worker, &mailbox), None));
+        let (builder, mailbox) = (self.builder.clone(), self.mailbox.clone());
+        let build = move || Ok((builder.build(&mailbox), None));
         if !self.worker.model.computes() {
             return self.take_back(build());
         }
 
-        let Ok(permit) = self.worker.engine_permits.clone().try_acquire_owned() else {
+        let Some(permit) = self.builder.try_reserve_thread() else {
             self.wake_at(Instant::now() + IDLE_INTERVAL);
             return Ok(());
         };
@@ -336,19 +344,6 @@ impl Drop for EngineDriver {
             kv.close_tiers(CLOSE_TIMEOUT);
         }
     }
-}
-
-fn build_engine(worker: &WorkerContext, mailbox: &Mailbox) -> Box<dyn Engine> {
-    let mut engine = worker.model.create_worker_engine(worker.id.index);
-    if let Some(switch) = &worker.faults {
-        engine = Box::new(FaultyEngine::new(engine, switch.clone()));
-    }
-    if let Some(Err(error)) = engine.kv().map(|kv| kv.open_tiers(&worker.tiers)) {
-        tracing::error!(worker = %worker.id, %error, "failed to open disk tier; continuing without it");
-    }
-
-    engine.set_waker(mailbox.waker());
-    engine
 }
 
 fn warn_of_abandoned_thread() {

@@ -86,7 +86,7 @@ impl Serving {
             published,
             is_restart: epoch > 1,
             requests: RequestTable::new(),
-            publisher: KvEventPublisher::new(worker.kv_events_disabled),
+            publisher: KvEventPublisher::new(worker.registration.kv_events_disabled),
             load_metrics: LoadMetrics::new(&worker.id),
             outbound: OutboundMigrations::new(mailbox.clone()),
             pending_pins: transfer_blocks::PendingPins::default(),

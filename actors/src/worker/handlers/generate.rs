@@ -67,7 +67,7 @@ pub(super) async fn serve(worker: Arc<WorkerContext>, incoming: IncomingStream) 
         deadline: Instant::now().checked_add(context.time_left),
         trigger: admitted
             .allow_migration
-            .then(|| MigrationTrigger::new(&worker)),
+            .then(|| MigrationTrigger::new(worker.watch_state())),
         spans,
         weight_versions: admitted.weight_versions,
     });
@@ -137,7 +137,7 @@ impl AdmissionPlan {
             Self::Migrate(source, kv) => inbound_migration::run(kv, request, source).boxed(),
             Self::NativeDecode(source, support) => {
                 let decode = NativeDecode {
-                    worker,
+                    mesh: worker.mesh.clone(),
                     engine,
                     support,
                     source,
@@ -168,11 +168,11 @@ async fn admit(
     disable_transfer_for_prompt_logprobs(worker, &mut request)?;
     if request.spec.cache_salt.is_some() {
         let isolation = worker.model.cache_isolation();
-        check_cache_isolation(&worker.engine_name, isolation, &context.tenant)?;
+        check_cache_isolation(&worker.registration.engine_name, isolation, &context.tenant)?;
         let api = request.spec.codec.pass_through().map(|call| call.api);
-        check_audio_isolation(api, !worker.prefix_cache_disabled)?;
+        check_audio_isolation(api, !worker.registration.prefix_cache_disabled)?;
     }
-    compile_grammar(worker, request.spec.structured_output.as_ref()).await?;
+    compile_grammar(&worker.model, request.spec.structured_output.as_ref()).await?;
 
     let mut in_flight = InFlightGuard::new(worker);
     // Check again now that the request counts as in flight, so that a concurrent drain either waits

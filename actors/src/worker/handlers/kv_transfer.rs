@@ -106,7 +106,7 @@ impl ServedCache {
             Some(in_flight) if query.purpose == Purpose::Prefill => {
                 in_flight.record_prompt(&query.spec, false)
             }
-            _ => self.worker.recent_prompts.lock().forget(&query.spec),
+            _ => self.kv.recent_prompts.lock().forget(&query.spec),
         }
         transfer.serve(acceptor, source).await;
     }
@@ -137,7 +137,7 @@ impl ServedCache {
             {
                 loading.await.map_err(adapter_error)?;
             }
-            compile_grammar(&self.worker, spec.structured_output.as_ref()).await?;
+            compile_grammar(&self.worker.model, spec.structured_output.as_ref()).await?;
         }
 
         let transfer = self.endpoint.sender.admit(request, context).await?;

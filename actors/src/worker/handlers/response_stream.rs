@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep_until};
 
 use crate::transfer::encoding::encode;
-use crate::worker::context::{InFlightGuard, WorkerContext};
+use crate::worker::context::InFlightGuard;
 use crate::worker::engine_handle::handle::RequestOutputs;
 use crate::worker::engine_handle::request::RequestOutput;
 use crate::worker::handlers::request_spans::RequestSpans;
@@ -65,9 +65,9 @@ pub(crate) struct MigrationTrigger {
 }
 
 impl MigrationTrigger {
-    pub(crate) fn new(worker: &WorkerContext) -> Self {
+    pub(crate) fn new(state: watch::Receiver<Arc<WorkerState>>) -> Self {
         Self {
-            state: worker.watch_state(),
+            state,
             backoff: INITIAL_MIGRATION_BACKOFF,
             next_at: Instant::now(),
         }

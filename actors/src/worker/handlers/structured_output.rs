@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_cluster::transport::stream::RpcError;
+use starling_engine::LoadedModel;
 use starling_platform::thread::spawn_blocking;
 use starling_protocol::structured_output::StructuredOutput;
 use tokio::time::timeout;
 
-use crate::worker::context::WorkerContext;
 use crate::worker::errors::{admission_error, overloaded};
 
 /// Must be well below the time a client waits for the worker to accept its request.
@@ -16,13 +16,13 @@ const COMPILE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Compiles the grammar unless it is cached. An invalid or unsupported grammar is a client error.
 pub(crate) async fn compile_grammar(
-    worker: &WorkerContext,
+    model: &Arc<dyn LoadedModel>,
     structured_output: Option<&StructuredOutput>,
 ) -> Result<(), RpcError> {
     let Some(structured_output) = structured_output.cloned() else {
         return Ok(());
     };
-    let model = Arc::clone(&worker.model);
+    let model = Arc::clone(model);
     let compilation = spawn_blocking(move || model.compile_grammar(&structured_output));
     match timeout(COMPILE_TIMEOUT, compilation).await {
         Ok(Ok(compiled)) => compiled.map_err(|error| admission_error(&error)),

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use starling_protocol::disagg::KvTransferRate;
 use tokio::sync::Semaphore;
 
 use super::inflight_pulls::InflightPulls;
+use super::recent_prompts::RecentPrompts;
 use crate::transfer::agent::TransferAgentHandle;
 use crate::transfer::endpoint::CacheEndpoint;
 use crate::transfer::wire::TransferPeer;
@@ -14,6 +16,8 @@ use crate::worker::engine_handle::handle::EngineHandle;
 
 /// Concurrent reads of offloaded prefixes per KV pool.
 const MAX_CONCURRENT_ONBOARDS: usize = 8;
+/// Each prefetch holds blocks that running requests could use.
+const MAX_CONCURRENT_PREFETCHES: usize = 2;
 
 /// One engine's KV pool. A restarted worker creates a new handle.
 pub(crate) struct KvPoolHandle {
@@ -21,7 +25,10 @@ pub(crate) struct KvPoolHandle {
     pub(crate) pool: KvPoolInfo,
     /// Limits concurrent reads of offloaded prefixes.
     pub(crate) onboard_permits: Semaphore,
+    pub(crate) prefetch_permits: Semaphore,
     pub(crate) inflight_pulls: InflightPulls,
+    /// The prompts whose blocks this pool is likely to hold.
+    pub(crate) recent_prompts: Mutex<RecentPrompts>,
     pub(crate) engine: Arc<EngineHandle>,
     pub(crate) endpoint: Arc<CacheEndpoint>,
     pub(crate) agent: Arc<TransferAgentHandle>,
@@ -39,6 +46,8 @@ impl KvPoolHandle {
             pool,
             inflight_pulls: InflightPulls::default(),
             onboard_permits: Semaphore::new(MAX_CONCURRENT_ONBOARDS),
+            prefetch_permits: Semaphore::new(MAX_CONCURRENT_PREFETCHES),
+            recent_prompts: Mutex::default(),
             engine,
             endpoint,
             agent,

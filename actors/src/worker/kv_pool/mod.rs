@@ -11,6 +11,7 @@ pub(crate) mod onboard;
 pub(crate) mod prefill;
 mod prefix;
 pub(crate) mod pull;
+pub(crate) mod recent_prompts;
 
 pub(crate) use handle::KvPoolHandle;
 pub(crate) use migration::{migrating_blocks, prefilled_blocks};

@@ -9,11 +9,11 @@ use tokio::sync::oneshot;
 
 use super::commands::{PoolUsage, PrefetchRequest};
 use super::load::{self, pool_usage};
-use super::recent_prompts::shared_prefixes;
 use crate::worker::context::WorkerContext;
 use crate::worker::engine_handle::command::EngineCommand;
 use crate::worker::errors::{check_admitting, restarting};
 use crate::worker::kv_pool::KvPoolHandle;
+use crate::worker::kv_pool::recent_prompts::shared_prefixes;
 
 pub(crate) async fn prefetch(
     worker: Arc<WorkerContext>,
@@ -47,7 +47,11 @@ pub(crate) async fn list_shared(
     worker: Arc<WorkerContext>,
     (): (),
 ) -> Result<Vec<GenerateSpec>, RpcError> {
-    let prompts = worker.recent_prompts.lock().prompts();
+    let Some(kv) = worker.kv_pool.get() else {
+        return Ok(Vec::new());
+    };
+
+    let prompts = kv.recent_prompts.lock().prompts();
     // Sorting compares millions of tokens.
     let shared = spawn_blocking(move || shared_prefixes(prompts)).await;
     shared.map_err(|error| RpcError::internal(error.to_string()))

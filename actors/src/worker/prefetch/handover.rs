@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use starling_cluster::discovery::Lifecycle;
+use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_protocol::generate::GenerateSpec;
 use tokio::time::timeout_at;
@@ -16,11 +17,11 @@ use super::commands::{self, PrefetchReason, PrefetchRequest};
 use super::load::PrefixBlocks;
 use super::peers::{query_peers, sample_peers};
 use super::placement::Placement;
-use super::recent_prompts::IdlePrompt;
 use crate::router::disagg::MIN_TRANSFER_TOKENS;
 use crate::transfer::TransferPeer;
 use crate::worker::context::WorkerContext;
 use crate::worker::kv_pool::KvPoolHandle;
+use crate::worker::kv_pool::recent_prompts::IdlePrompt;
 
 const MAX_PEERS: usize = 16;
 /// As many as one peer loads at once.
@@ -66,10 +67,10 @@ pub(crate) async fn run(worker: Arc<WorkerContext>) {
 
 /// Returns whether a draining worker still has prompts to hand over.
 pub(crate) fn is_pending(worker: &WorkerContext) -> bool {
-    let has_prompts = worker.recent_prompts.lock().has_idle();
+    let kv = worker.kv_pool.get();
+    let has_prompts = kv.is_some_and(|kv| kv.recent_prompts.lock().has_idle());
     has_prompts
         && worker.state().lifecycle() == Lifecycle::Draining
-        && worker.kv_pool.get().is_some()
         && !sample_peers(worker, 1).is_empty()
 }
 
@@ -92,7 +93,7 @@ async fn hand_over_idle_prompts(worker: &WorkerContext, budget: &mut Option<Hand
         }
     };
 
-    let prompts = worker.recent_prompts.lock().take_idle(started_at);
+    let prompts = kv.recent_prompts.lock().take_idle(started_at);
     let num_prompts = prompts.len();
     let mut pass = HandoverPass {
         worker,
@@ -147,9 +148,10 @@ impl HandoverPass<'_> {
                 && let Some(prompt) = self.pending.pop_front()
             {
                 let transfer = self.place(prompt).await;
-                running.extend(
-                    transfer.map(|transfer| send_prefix(worker, source, transfer, self.deadline)),
-                );
+                running
+                    .extend(transfer.map(|transfer| {
+                        send_prefix(&worker.mesh, source, transfer, self.deadline)
+                    }));
             } else if let Some((transfer, result)) = running.next().await {
                 self.finish(transfer, result);
             } else {
@@ -206,7 +208,7 @@ impl HandoverPass<'_> {
 }
 
 async fn send_prefix(
-    worker: &WorkerContext,
+    mesh: &Mesh,
     source: &TransferPeer,
     transfer: Transfer,
     deadline: Instant,
@@ -217,6 +219,6 @@ async fn send_prefix(
         reason: PrefetchReason::Handover,
         time_left: deadline.saturating_duration_since(Instant::now()),
     };
-    let result = request.send(&worker.mesh, &transfer.target.worker).await;
+    let result = request.send(mesh, &transfer.target.worker).await;
     (transfer, result)
 }

@@ -132,7 +132,7 @@ async fn load_and_import(
             "this worker cannot cache the prompts of that model version or adapter",
         ));
     };
-    let _permit = worker.prefetch_permits.acquire().await;
+    let _permit = kv.prefetch_permits.acquire().await;
 
     let loaded = if source.worker == worker.id {
         read_tiers(kv, &blocks, deadline).await?
@@ -145,8 +145,7 @@ async fn load_and_import(
     };
 
     if reason == PrefetchReason::Handover {
-        worker
-            .recent_prompts
+        kv.recent_prompts
             .lock()
             .record(&prefix, true, Instant::now());
     }

@@ -13,5 +13,4 @@ pub(crate) mod handover;
 mod load;
 mod peers;
 mod placement;
-pub(crate) mod recent_prompts;
 pub(super) mod warmup;

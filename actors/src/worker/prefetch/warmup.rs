@@ -25,25 +25,29 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 /// The warm-up fills at most this fraction of the pool. The rest is for sessions.
 const POOL_FRACTION: u64 = 4;
 
-/// Returns the warm-up, or `None` if the worker has no KV pool or no peers.
-pub(crate) fn prepare(worker: &Arc<WorkerContext>) -> Option<impl Future<Output = ()> + use<>> {
+/// Returns the warm-up, or `None` if the worker has no KV pool or no peers. A node that
+/// `expects_peers` has seeds, and so may not know its peers yet.
+pub(crate) fn prepare(
+    worker: &Arc<WorkerContext>,
+    expects_peers: bool,
+) -> Option<impl Future<Output = ()> + use<>> {
     let kv = worker.kv_pool.get()?;
     let may_have_peers =
-        !knows_peers(worker, &worker.mesh.snapshot()) || !sample_peers(worker, 1).is_empty();
-    may_have_peers.then(|| load_shared(worker.clone(), kv))
+        !knows_peers(&worker.mesh.snapshot(), expects_peers) || !sample_peers(worker, 1).is_empty();
+    may_have_peers.then(|| load_shared(worker.clone(), kv, expects_peers))
 }
 
-fn knows_peers(worker: &WorkerContext, snapshot: &Snapshot) -> bool {
-    let is_isolated = worker.expects_peers && snapshot.nodes.len() < 2;
+fn knows_peers(snapshot: &Snapshot, expects_peers: bool) -> bool {
+    let is_isolated = expects_peers && snapshot.nodes.len() < 2;
     !is_isolated && snapshot.nodes.iter().all(|node| node.record.version > 0)
 }
 
-async fn load_shared(worker: Arc<WorkerContext>, kv: Arc<KvPoolHandle>) {
+async fn load_shared(worker: Arc<WorkerContext>, kv: Arc<KvPoolHandle>, expects_peers: bool) {
     kv.endpoint.paths.wait_for_devices().await;
 
     let deadline = Instant::now() + TIMEOUT;
     let mut directory = worker.mesh.watch();
-    let discovery = directory.wait_for(|snapshot| knows_peers(&worker, snapshot));
+    let discovery = directory.wait_for(|snapshot| knows_peers(snapshot, expects_peers));
     drop(timeout(DISCOVERY_TIMEOUT, discovery).await);
 
     let peers = sample_peers(&worker, MAX_PEERS);

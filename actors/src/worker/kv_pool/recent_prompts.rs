@@ -32,9 +32,9 @@ pub(crate) struct RunningPrompt(Arc<()>);
 
 /// A prompt whose request has ended.
 #[derive(Debug)]
-pub(super) struct IdlePrompt {
-    pub(super) spec: Arc<GenerateSpec>,
-    pub(super) is_session: bool,
+pub(crate) struct IdlePrompt {
+    pub(crate) spec: Arc<GenerateSpec>,
+    pub(crate) is_session: bool,
     _taken: Arc<()>,
 }
 
@@ -106,7 +106,7 @@ impl RecentPrompts {
 
     /// Removes the prompts that have no running request. Returns the recent ones, sessions first
     /// and then the latest first.
-    pub(super) fn take_idle(&mut self, now: Instant) -> Vec<IdlePrompt> {
+    pub(crate) fn take_idle(&mut self, now: Instant) -> Vec<IdlePrompt> {
         let idle: Vec<_> = self
             .entries
             .extract_if(.., |entry| entry.is_idle())
@@ -129,11 +129,11 @@ impl RecentPrompts {
     }
 
     /// Returns whether a prompt is idle, or has been taken and not yet dropped.
-    pub(super) fn has_idle(&self) -> bool {
+    pub(crate) fn has_idle(&self) -> bool {
         Arc::strong_count(&self.taken) > 1 || self.entries.iter().any(Entry::is_idle)
     }
 
-    pub(super) fn prompts(&self) -> Vec<Arc<GenerateSpec>> {
+    pub(crate) fn prompts(&self) -> Vec<Arc<GenerateSpec>> {
         let entries = self.entries.iter();
         entries.map(|entry| entry.spec.clone()).collect()
     }
@@ -187,7 +187,7 @@ fn extends(later: &GenerateSpec, earlier: &GenerateSpec) -> bool {
 }
 
 /// Returns the prefixes that several of `prompts` start with, the most widely shared first.
-pub(super) fn shared_prefixes(mut prompts: Vec<Arc<GenerateSpec>>) -> Vec<GenerateSpec> {
+pub(crate) fn shared_prefixes(mut prompts: Vec<Arc<GenerateSpec>>) -> Vec<GenerateSpec> {
     // As in a suffix array, the prompts with a common prefix become neighbors.
     prompts.sort_by(|a, b| (cache_scope(a), &a.prompt).cmp(&(cache_scope(b), &b.prompt)));
     let shared_length = |(a, b): (&Arc<GenerateSpec>, &Arc<GenerateSpec>)| {
