@@ -31,7 +31,7 @@ mod workers;
 
 // The folders only group the files. Other crates name each module directly.
 pub use decoding::{extra_params, routed_experts, sampling};
-pub use generation::{generate, origin, rate_limit, request_kind, session};
+pub use generation::{generate, origin, probe, rate_limit, request_kind, session};
 pub use models::{adapters, aliases, desired_state, model, version_selection, weights};
 pub use prompt::{codec, control_tokens, media, multipart, pass_through, tokenizer};
 pub use scheduling::{cache_miss, constraints, decision, decision_trace, routing};

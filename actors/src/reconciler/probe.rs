@@ -7,8 +7,8 @@ use starling_cluster::transport::stream::{Context, RpcError};
 use starling_engine::interface::control::ControlError::{self, Rejected, Unavailable};
 use starling_ids::RequestId;
 use starling_protocol::adapters::split_versioned;
-use starling_protocol::generate::GenerateSpec;
-use starling_protocol::sampling::{SampledToken, SamplingParams};
+use starling_protocol::probe::ProbeKind;
+use starling_protocol::sampling::SampledToken;
 use starling_protocol::weights::ProbeOutput;
 use tokio::time::timeout;
 
@@ -16,8 +16,6 @@ use crate::worker::context::WorkerContext;
 use crate::worker::engine_handle::request::RequestOutput;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-const PROMPT_TOKENS: u32 = 8;
-const OUTPUT_TOKENS: u32 = 4;
 /// Prompts to try before an adapter is rejected as having no effect. One is not enough: in an MoE
 /// model, its tokens may be routed to none of the adapted experts.
 const ADAPTER_PROMPTS: u32 = 4;
@@ -93,19 +91,14 @@ async fn run_prompt(
     let (engine, capabilities) = running.ok_or("the engine is down")?;
     let card = &capabilities.card;
 
-    // Special tokens are at either end of a vocabulary.
-    let first_token = card.vocab_size / 4 + prompt_index * PROMPT_TOKENS;
-    let prompt = first_token..first_token + PROMPT_TOKENS;
-    let mut spec = GenerateSpec::new(card.id.clone(), prompt.collect());
-    spec.version = Some(capabilities.version);
+    let mut spec = ProbeKind::Weights {
+        index: prompt_index,
+    }
+    .build(card);
     spec.adapter = adapter.map(str::to_owned);
     spec.adapter_digest = adapter
         .and_then(split_versioned)
         .map(|(_, digest)| digest.to_owned());
-    spec.sampling = SamplingParams::greedy();
-    spec.logprobs = Some(1);
-    spec.stop.max_tokens = OUTPUT_TOKENS;
-    spec.stop.ignore_eos = true;
 
     let seed = spec.hash_seed(card.hash_seed);
     let context = Context::new(RequestId::default(), TIMEOUT);

@@ -2,6 +2,7 @@
 
 pub mod generate;
 pub mod origin;
+pub mod probe;
 pub mod rate_limit;
 pub mod request_kind;
 pub mod session;

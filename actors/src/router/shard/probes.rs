@@ -5,24 +5,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join;
 use starling_cluster::transport::stream::{Context, RpcErrorKind, StreamError};
-use starling_ids::{RequestId, TokenId, WorkerId};
+use starling_ids::{RequestId, WorkerId};
 use starling_metrics::Metric;
-use starling_protocol::codec::Codec;
 use starling_protocol::endpoints;
 use starling_protocol::generate::{GenerateSpec, WorkerMessage, WorkerRequest};
-use starling_protocol::model::{ModelCard, ModelVersion};
-use starling_protocol::pass_through::{EngineApi, PassThroughRequest, ProcessingMode};
-use starling_protocol::sampling::{SamplingParams, StopParams};
+use starling_protocol::probe::ProbeKind;
 use tokio::time::{Instant, timeout_at};
 
 use crate::catalog::cache::CatalogCache;
 use crate::catalog::snapshot::CatalogWorker;
 use crate::router::workers::outliers::{Probe, ProbeOutcome};
 
-const MAX_TOKENS: u32 = 16;
 /// Extra time allowed for the first token, so that a slow prefill does not count as a stall.
 const FIRST_TOKEN_GRACE: Duration = Duration::from_secs(8);
 /// A request that takes longer without stalling is inconclusive.
@@ -40,8 +35,16 @@ pub(super) async fn send_pair(cache: &Arc<CatalogCache>, probe: &Probe) -> [Prob
 
     let mut outcomes = [ProbeOutcome::Inconclusive; 2];
     if let Some(((card, suspect), (_, peer))) = pair {
-        for payload in build_payloads(card.processing) {
-            let spec = build_spec(card, suspect, probe.adapter.as_deref(), payload);
+        let adapter = suspect
+            .status()
+            .advertised_adapters()
+            .find(|(name, _)| Some(*name) == probe.adapter.as_deref());
+        let seed = rand::random();
+        let kind = ProbeKind::Comparison { seed };
+
+        for mut spec in kind.build_for_each_api(card) {
+            spec.adapter = adapter.map(|(name, _)| name.to_owned());
+            spec.adapter_digest = adapter.map(|(_, digest)| digest.to_owned());
             let on_suspect = send(cache, suspect, &spec, probe.stall_timeout);
             let on_peer = send(cache, peer, &spec, probe.stall_timeout);
             outcomes = Box::pin(join(on_suspect, on_peer)).await.into();
@@ -69,90 +72,6 @@ fn count_pairs(outcomes: [ProbeOutcome; 2], count: u64) {
         metrics::counter!(Metric::RouterProbes.name(), "target" => target, "outcome" => outcome)
             .increment(count);
     }
-}
-
-/// Returns a request for each API that the model may serve. `None` stands for a tokenized prompt.
-fn build_payloads(mode: ProcessingMode) -> Vec<Option<Arc<PassThroughRequest>>> {
-    let build = |api: EngineApi, fields: &str| {
-        let body = if api.is_generation() {
-            format!(r#"{{{fields},"temperature":0,"max_tokens":{MAX_TOKENS}}}"#)
-        } else {
-            format!("{{{fields}}}")
-        };
-        Some(Arc::new(PassThroughRequest {
-            api,
-            body: Bytes::from(body),
-            extensions: Vec::new(),
-            estimated_prompt_tokens: MAX_TOKENS,
-            has_media: false,
-            shape: Default::default(),
-        }))
-    };
-
-    let messages = r#""messages":[{"role":"user","content":"Repeat: Starling probe"}]"#;
-    match mode {
-        ProcessingMode::Gateway | ProcessingMode::Auto => vec![None],
-        ProcessingMode::Engine => vec![
-            build(EngineApi::Chat, messages),
-            build(EngineApi::Completions, r#""prompt":"Starling probe""#),
-        ],
-        ProcessingMode::Pooling => vec![
-            build(EngineApi::Embeddings, r#""input":"Starling probe""#),
-            build(
-                EngineApi::Rerank,
-                r#""query":"Starling probe","documents":["a"]"#,
-            ),
-            build(EngineApi::Classify, r#""input":"Starling probe""#),
-        ],
-    }
-}
-
-fn build_spec(
-    card: &ModelCard,
-    suspect: &CatalogWorker,
-    adapter: Option<&str>,
-    pass_through: Option<Arc<PassThroughRequest>>,
-) -> GenerateSpec {
-    let adapter = suspect
-        .status()
-        .advertised_adapters()
-        .find(|(name, _)| Some(*name) == adapter);
-    let prompt = match pass_through {
-        Some(_) => Vec::new(),
-        None => build_prompt(card.vocab_size),
-    };
-
-    GenerateSpec {
-        model: card.id.clone(),
-        prompt,
-        choices: 1,
-        sampling: SamplingParams {
-            is_seed_generated: true,
-            ..SamplingParams::greedy()
-        },
-        stop: StopParams {
-            max_tokens: MAX_TOKENS,
-            min_tokens: 0,
-            token_ids: Vec::new(),
-            ignore_eos: false,
-        },
-        logprobs: None,
-        cache_salt: None,
-        adapter: adapter.map(|(name, _)| name.to_owned()),
-        adapter_digest: adapter.map(|(_, digest)| digest.to_owned()),
-        partial_outputs: Vec::new(),
-        structured_output: None,
-        version: Some(ModelVersion::from_card(card)),
-        codec: pass_through.map_or(Codec::Gateway, Codec::PassThrough),
-        media: Vec::new(),
-    }
-}
-
-/// Routers have no tokenizer. A model continues a repeating pattern alike on any hardware, and a
-/// random one makes the pairs independent.
-fn build_prompt(vocab_size: u32) -> Vec<TokenId> {
-    let letter = |random: u8| TokenId::from(b'a' + random % 26) % vocab_size.max(1);
-    rand::random::<[u8; 4]>().map(letter).repeat(3)
 }
 
 async fn send(
@@ -245,15 +164,6 @@ mod tests {
             StreamError::Broken("reset".to_owned()),
         ] {
             assert_eq!(classify(&error), ProbeOutcome::Inconclusive, "{error}");
-        }
-    }
-
-    #[test]
-    fn pass_through_probes_are_json_objects() {
-        let payloads = [ProcessingMode::Engine, ProcessingMode::Pooling].map(build_payloads);
-        for payload in payloads.concat() {
-            let body: serde_json::Value = serde_json::from_slice(&payload.unwrap().body).unwrap();
-            assert!(body.is_object());
         }
     }
 }

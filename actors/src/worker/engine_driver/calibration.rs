@@ -10,7 +10,7 @@ use starling_cluster::transport::stream::Context;
 use starling_engine::StepMeasurement;
 use starling_ids::RequestId;
 use starling_protocol::disagg::WorkerRole;
-use starling_protocol::generate::GenerateSpec;
+use starling_protocol::probe::ProbeKind;
 use tokio::time::{Instant, timeout};
 
 use crate::worker::context::WorkerContext;
@@ -25,7 +25,6 @@ const MAX_PROMPT_TOKENS: u32 = 4_096;
 const SUFFICIENT_PREFILL_TIME: Duration = Duration::from_millis(100);
 /// Contention can only slow a prompt down, so the fastest of this many counts.
 const NUM_TRIALS: usize = 3;
-const OUTPUT_TOKENS: u32 = 4;
 /// An idle engine is measured again if it has computed little for this long.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -93,13 +92,8 @@ async fn run_prompt(
 ) -> Option<Vec<StepMeasurement>> {
     let capabilities = worker.state().capabilities()?.clone();
     let card = &capabilities.card;
-    // Special tokens are at either end of a vocabulary.
-    let token = |_| rand::random_range(card.vocab_size / 4..=card.vocab_size / 2);
-
-    let mut spec = GenerateSpec::new(card.id.clone(), (0..num_tokens).map(token).collect());
-    spec.version = Some(capabilities.version);
-    spec.stop.max_tokens = OUTPUT_TOKENS;
-    spec.stop.ignore_eos = true;
+    let seed = rand::random();
+    let spec = ProbeKind::Speed { num_tokens, seed }.build(card);
 
     let context = Context::new(RequestId::default(), TIMEOUT);
     let (request, mut outputs) = engine.new_request(spec, card.hash_seed, context);

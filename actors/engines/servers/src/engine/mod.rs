@@ -39,13 +39,14 @@ use starling_kv::hash::{HashSeed, block_hashes};
 use starling_kv::index::Tier;
 use starling_kv_connector::{Connection, LoadablePrefix, StateReport};
 use starling_metrics::Metric;
-use starling_protocol::codec::Codec;
 use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
+use starling_protocol::generate::GenerateSpec;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::media::toggle_marks;
 use starling_protocol::model::Capabilities;
 use starling_protocol::pass_through::EngineApi;
-use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams};
+use starling_protocol::probe::ProbeKind;
+use starling_protocol::sampling::{FinishReason, SamplingParams};
 
 use self::capacity::{Capacity, SentRequests};
 use crate::engine::io_tasks::{CancelGuard, IoTasks};
@@ -63,10 +64,6 @@ use crate::shared::protocol::stream_parser::StreamParser;
 use crate::shared::protocol::types::{RequestContext, RequestError, ResponseChunk, StreamEnd};
 use crate::shared::state::metrics::ServerLoad;
 use crate::shared::state::{Change, ServerPhase, ServerState, StateTracker};
-
-/// Output tokens of the probe request that checks whether a stalled server has recovered: enough to
-/// exercise both prefill and decode.
-const PROBE_TOKENS: u32 = 4;
 
 /// Whether a server that is up does its work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -574,48 +571,30 @@ impl RemoteEngine {
     /// Sends a short completion request to check whether a stalled server has recovered. The
     /// watchdog asks for another if it fails.
     fn send_probe(&mut self) {
-        let request = SequenceRequest {
-            id: PROBE_ID,
-            prompt: self
-                .context
-                .codec
-                .encode("1, 2, 3,")
-                .unwrap_or_default()
-                .into(),
-            resumed_tokens: 0,
-            adapter: None,
-            hash_seed: self.capabilities.card.hash_seed,
-            sampling: SamplingParams::greedy(),
-            stop: StopParams {
-                max_tokens: PROBE_TOKENS,
-                min_tokens: 0,
-                token_ids: Vec::new(),
-                ignore_eos: false,
-            },
-            logprobs: None,
-            priority: 0,
-            structured_output: None,
-            codec: Default::default(),
-            media: Vec::new(),
-            trace_parent: None,
-        };
+        let prompt = self.context.codec.encode("1, 2, 3,").unwrap_or_default();
+        let card = &self.capabilities.card;
+        let hash_seed = card.hash_seed;
+        let specs = ProbeKind::Recovery { prompt }.build_for_each_api(card);
 
-        let mode = self.capabilities.card.processing;
-        let payloads = if mode.has_tokenizer() {
-            vec![Codec::Gateway]
-        } else {
-            pass_through::build_probes(mode)
-                .map(Codec::PassThrough)
-                .collect()
-        };
-        let send = |codec| {
+        let send = |spec: GenerateSpec| {
             let probe = SequenceRequest {
-                codec,
-                ..request.clone()
+                id: PROBE_ID,
+                prompt: spec.prompt.into(),
+                resumed_tokens: 0,
+                adapter: None,
+                hash_seed,
+                sampling: spec.sampling,
+                stop: spec.stop,
+                logprobs: spec.logprobs,
+                priority: 0,
+                structured_output: None,
+                codec: spec.codec,
+                media: Vec::new(),
+                trace_parent: None,
             };
             self.send(&probe, None, None).ok()
         };
-        self.probes = payloads.into_iter().filter_map(send).collect();
+        self.probes = specs.into_iter().filter_map(send).collect();
     }
 
     /// Encodes a request and passes it to the I/O tasks.

@@ -1,12 +1,8 @@
 //! Completes a pass-through request for one server, and classifies the server's error responses.
 
-use std::sync::Arc;
-
-use bytes::Bytes;
 use serde_json::json;
 use starling_engine::{SequenceError, SequenceRequest};
-use starling_protocol::multipart::FormWriter;
-use starling_protocol::pass_through::{EngineApi, PassThroughRequest, ProcessingMode};
+use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
 
 use crate::shared::api::ServerKind;
 use crate::shared::protocol::json_fields::classify_error;
@@ -72,51 +68,4 @@ pub(crate) fn classify_response(
         }
         _ => classify_error(Some(status.into()), reason),
     }
-}
-
-/// Returns a minimal request for each API that a model without a tokenizer may serve. A stalled
-/// server has recovered once it completes any of them.
-pub(crate) fn build_probes(mode: ProcessingMode) -> impl Iterator<Item = Arc<PassThroughRequest>> {
-    const PROBES: [(EngineApi, &str); 5] = [
-        (
-            EngineApi::Chat,
-            r#"{"messages":[{"role":"user","content":"Hi"}],"max_tokens":4}"#,
-        ),
-        (
-            EngineApi::Completions,
-            r#"{"prompt":"1, 2, 3,","max_tokens":4}"#,
-        ),
-        (EngineApi::Embeddings, r#"{"input":"a"}"#),
-        (EngineApi::Rerank, r#"{"query":"a","documents":["b"]}"#),
-        (EngineApi::Classify, r#"{"input":"a"}"#),
-    ];
-
-    PROBES
-        .into_iter()
-        .map(|(api, body)| (api, Bytes::from(body)))
-        .chain([(EngineApi::Transcription, silent_audio_form())])
-        .filter(move |(api, _)| {
-            mode != ProcessingMode::Pooling || !(api.is_generation() || api.is_audio())
-        })
-        .map(|(api, body)| {
-            Arc::new(PassThroughRequest {
-                api,
-                body,
-                extensions: Vec::new(),
-                estimated_prompt_tokens: 0,
-                has_media: false,
-                shape: Default::default(),
-            })
-        })
-}
-
-/// Returns a form with a WAV file of 0.1 s of silence: mono, 16 bits, 16 kHz.
-fn silent_audio_form() -> Bytes {
-    const HEADER: &[u8; 44] = b"RIFF\xa4\x0c\0\0WAVEfmt \x10\0\0\0\x01\0\x01\0\
-        \x80\x3e\0\0\0\x7d\0\0\x02\0\x10\0data\x80\x0c\0\0";
-    let wav = [HEADER.as_slice(), &[0; 3_200]].concat();
-
-    let mut form = FormWriter::new("starling-probe");
-    form.add_text("max_completion_tokens", "4");
-    form.finish_with_file("probe.wav", &wav).into()
 }
