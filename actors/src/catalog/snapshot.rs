@@ -121,8 +121,8 @@ impl CatalogModel {
         version: ModelVersion,
         constraints: &RoutingConstraints,
     ) -> ServedModel {
-        let is_eligible =
-            |worker: &CatalogWorker| constraints.allows(&worker.id, &worker.attributes);
+        let allows = constraints.matcher();
+        let is_eligible = |worker: &CatalogWorker| allows(&worker.id, &worker.attributes);
         let mut summary = self.summarize(version, is_eligible);
 
         let parsers = |worker: &CatalogWorker| worker.status().codec.parsers;
@@ -173,8 +173,9 @@ impl CatalogModel {
 
     /// Returns whether a worker satisfies `constraints`.
     pub fn has_eligible_worker(&self, constraints: &RoutingConstraints) -> bool {
+        let allows = constraints.matcher();
         let mut workers = self.workers.iter();
-        workers.any(|worker| constraints.allows(&worker.id, &worker.attributes))
+        workers.any(|worker| allows(&worker.id, &worker.attributes))
     }
 
     /// Returns the LoRA adapters that at least one worker has loaded.
@@ -198,10 +199,11 @@ impl CatalogModel {
             return Some(digest);
         }
 
+        let allows = constraints.matcher();
         let mut workers: Vec<_> = self
             .workers
             .iter()
-            .filter(|worker| constraints.allows(&worker.id, &worker.attributes))
+            .filter(|worker| allows(&worker.id, &worker.attributes))
             .collect();
         let is_preferred = |worker: &&CatalogWorker| !worker.suspect && worker.role.can_decode();
         if workers.iter().any(is_preferred) {

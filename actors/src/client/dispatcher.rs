@@ -79,7 +79,7 @@ const MAX_INTERRUPTIONS: u32 = 50;
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How much later than the first worker the others report a resume: a health check, and gossip.
 const RESUME_SPREAD: Duration = Duration::from_secs(2);
-/// How often a waiting request checks the catalog for changes to its workers.
+/// The shortest time between two checks of the catalog by a waiting request.
 const CATALOG_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Approximate encoded size of a request, excluding the prompt.
@@ -429,19 +429,29 @@ impl RequestDispatcher {
 
     /// Completes when the request's eligible workers pause, drain, change weights or are gone.
     async fn workers_changed(&self) {
-        let mut last_eligible_at = Instant::now();
-        loop {
-            sleep(CATALOG_POLL_INTERVAL).await;
-            if self.must_reroute() || self.is_stranded() || self.needs_draining_worker() {
-                return;
+        // Most requests are routed sooner, and so never subscribe.
+        sleep(CATALOG_POLL_INTERVAL).await;
+        let mut changes = self.client.catalog_cache.watch();
+        let mut give_up_at = None;
+
+        while !(self.must_reroute() || self.is_stranded() || self.needs_draining_worker()) {
+            // An unloaded adapter looks the same as a worker that is about to restart.
+            give_up_at = (self.has_only_ineligible_workers())
+                .then(|| give_up_at.unwrap_or_else(|| Instant::now() + FAILOVER_TIMEOUT));
+
+            // The cache that sends the changes lives as long as the client.
+            if let Some(at) = give_up_at {
+                if Instant::now() >= at {
+                    return;
+                }
+                timeout_at(at, changes.changed()).await.ok();
+            } else {
+                changes.changed().await.ok();
             }
 
-            // An unloaded adapter looks the same as a worker that is about to restart.
-            if !self.has_only_ineligible_workers() {
-                last_eligible_at = Instant::now();
-            } else if last_eligible_at.elapsed() >= FAILOVER_TIMEOUT {
-                return;
-            }
+            // Each change wakes every queued request, so a burst of changes gets one check.
+            sleep(CATALOG_POLL_INTERVAL).await;
+            changes.mark_unchanged();
         }
     }
 
@@ -457,9 +467,8 @@ impl RequestDispatcher {
         let catalog = self.client.catalog_cache.catalog();
         let model = catalog.models.get(&request.model);
         let mut workers = model.into_iter().flat_map(|model| &model.workers);
-        workers.any(|worker| {
-            worker.role.can_decode() && request.constraints.allows(&worker.id, &worker.attributes)
-        })
+        let allows = request.constraints.matcher();
+        workers.any(|worker| worker.role.can_decode() && allows(&worker.id, &worker.attributes))
     }
 
     /// Records received tokens so that another worker can resume from them.

@@ -126,16 +126,26 @@ impl RoutingConstraints {
 
     /// Returns whether the worker satisfies every constraint.
     pub fn allows(&self, worker: &WorkerId, attributes: &WorkerAttributes) -> bool {
-        let WorkerAttributes { labels, status } = attributes;
-        self.worker.as_ref().is_none_or(|pinned| pinned == worker)
-            && self.tolerates(labels)
-            && self.matches_revision(labels)
-            && self.matches_adapter(status)
-            && self.matches_media(status)
-            && self.matches_parsers(status)
-            && (self.selector.is_empty()
-                || LabelSelector::parse(&self.selector)
-                    .is_ok_and(|selector| selector.matches(labels)))
+        self.matcher()(worker, attributes)
+    }
+
+    /// Returns [`Self::allows`] for many workers, with the selector parsed once. An invalid selector
+    /// matches no worker.
+    pub fn matcher(&self) -> impl Fn(&WorkerId, &WorkerAttributes) -> bool {
+        let selector = match self.selector.as_str() {
+            "" => Some(LabelSelector::default()),
+            text => LabelSelector::parse(text).ok(),
+        };
+        move |worker: &WorkerId, attributes: &WorkerAttributes| {
+            let WorkerAttributes { labels, status } = attributes;
+            self.worker.as_ref().is_none_or(|pinned| pinned == worker)
+                && self.tolerates(labels)
+                && self.matches_revision(labels)
+                && self.matches_adapter(status)
+                && self.matches_media(status)
+                && self.matches_parsers(status)
+                && selector.as_ref().is_some_and(|it| it.matches(labels))
+        }
     }
 
     /// Returns whether `labels` match the required revision, if any.

@@ -393,10 +393,11 @@ fn route_locally(
     model: &CatalogModel,
     request: &RouteRequest,
 ) -> Option<RouteReply> {
+    let allows = request.constraints.matcher();
     let is_eligible = |worker: &&CatalogWorker| {
         !request.exclude.contains(&worker.id)
             && model.can_finish_on(worker)
-            && request.constraints.allows(&worker.id, &worker.attributes)
+            && allows(&worker.id, &worker.attributes)
     };
     let eligible = || model.workers.iter().filter(is_eligible);
     let mut workers: Vec<&CatalogWorker> = eligible().filter(|worker| !worker.suspect).collect();
