@@ -1,7 +1,7 @@
 //! The transfer agent: one actor per node that admits its outbound transfers, serves the slices of
 //! its pools over TCP, and tracks their bandwidth.
 //!
-//! A restart ends the outbound transfers and changes the keys, so peers connect anew. The
+//! A restart ends the outbound transfers and changes the token, so peers connect anew. The
 //! [device actors](super::device_actor) do all other copies.
 
 use std::io;
@@ -15,7 +15,7 @@ use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::{Handle, SupervisorHandle, TaskOwner};
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::AttemptId;
-use starling_kv_direct::{SliceServer, SliceTable, TcpOffer, has_rdma_device};
+use starling_kv_direct::{Handshake, SliceServer, SliceTable, TcpOffer, has_rdma_device};
 use starling_kv_transport::{TransportKind, TransportPreference};
 use starling_platform::net::TcpListener;
 use tokio::sync::watch;
@@ -124,16 +124,19 @@ impl TransferAgentHandle {
 
     /// Listens on the mesh address, or on all interfaces if that address cannot be bound.
     fn listen(&self) -> io::Result<Option<SliceServer>> {
-        let is_encrypted = match self.transports.forced {
-            None | Some(TransportKind::Tcp) => true,
-            Some(TransportKind::TcpPlaintext) => false,
+        let tls = match self.transports.forced {
+            None | Some(TransportKind::Tcp) => {
+                let tls = self.mesh.tls().clone();
+                Some(Handshake::new(move |socket| tls.accept_bulk(socket)))
+            }
+            Some(TransportKind::TcpPlaintext) => None,
             Some(_) => return Ok(None),
         };
 
         let ip = self.mesh.address().ip();
         let bind = |ip| TcpListener::bind(SocketAddr::new(ip, self.transports.port));
         let listener = bind(ip).or_else(|_| bind(Ipv4Addr::UNSPECIFIED.into()))?;
-        SliceServer::new(listener, ip, is_encrypted).map(Some)
+        SliceServer::new(listener, ip, tls).map(Some)
     }
 
     fn log_transports(&self) {

@@ -109,6 +109,7 @@ struct Inner {
     view: watch::Receiver<Arc<MembershipView>>,
     extensions: Extensions,
     blobs: Blobs,
+    tls: ClusterTls,
     keys: KeyRotator,
 }
 
@@ -239,6 +240,11 @@ impl Mesh {
     /// was rejected.
     pub fn conflicting_address(&self) -> Option<SocketAddr> {
         Some(self.inner.view.borrow().duplicate.as_ref()?.address())
+    }
+
+    /// Returns the node's TLS identity, with which to secure connections for bulk data.
+    pub fn tls(&self) -> &ClusterTls {
+        &self.inner.tls
     }
 
     /// Returns a handle for sharing content-addressed blobs between nodes.

@@ -130,6 +130,7 @@ impl NodeStartup {
             incarnation: self.incarnation,
             address: self.address,
             blobs: Blobs::new(connector.clone(), blob_cache),
+            tls: self.tls,
             root,
             connector,
             sessions,

@@ -20,5 +20,6 @@ pub use keys::cluster_key::{ClusterKey, KeyId, KeyIdError};
 pub use keys::file::KeyFileError;
 pub use keys::live_ring::{KeyRingUpdate, LiveKeyRing};
 pub use keys::ring::{KeyRing, KeyRingError, MAX_KEYS, ParseKeyRingError};
+pub use tls::bulk::BulkHandshake;
 pub use tls::revocable_stream::RevocableStream;
 pub use tls::{Alpn, ClusterTls, Connection, TlsError};

@@ -42,7 +42,7 @@ pub use host_copy::{CopyKind, HostBlock, HostCopy, HostCopyThread, HostPath};
 pub use pinning::HostPinner;
 pub use plan::{Plan, RankPair, Slice};
 pub use slice::{Destination, ReadySlice, Sample};
-pub use tcp::{PublishedSlice, SliceClient, SliceServer, SliceTable, TcpOffer};
+pub use tcp::{Handshake, PublishedSlice, SliceClient, SliceServer, SliceTable, Socket, TcpOffer};
 pub use thread::DeviceThread;
 pub use topology::{has_rdma_device, read_boot_id};
 pub use worker::{ConnectionId, DeviceWorker, RankOffer};

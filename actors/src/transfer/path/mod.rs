@@ -11,7 +11,8 @@ use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{Context, OpenedStream};
 use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
 use starling_kv_direct::{
-    ConnectionId, DirectError, Plan, RankOffer, RankPair, SliceClient, TcpOffer, read_boot_id,
+    ConnectionId, DirectError, Handshake, Plan, RankOffer, RankPair, SliceClient, TcpOffer,
+    read_boot_id,
 };
 use starling_kv_transport::{HeldBlocks, TransportKind};
 use starling_protocol::disagg::DirectPath;
@@ -62,6 +63,13 @@ pub(super) struct SenderAddress {
 }
 
 impl SenderAddress {
+    /// Returns the TLS handshake of data connections, which accepts only the sender's node.
+    fn handshake(&self) -> Handshake {
+        let tls = self.mesh.tls().clone();
+        let node = self.node.clone();
+        Handshake::new(move |socket| tls.connect_bulk(socket, &node))
+    }
+
     async fn open(
         &self,
         context: Context,
@@ -178,7 +186,10 @@ impl Connection {
     ) -> Result<Path, ReceiveError> {
         let path_id = rand::random();
         let fetcher = match self.offer.tcp.clone().filter(|_| kind.is_tcp()) {
-            Some(offer) => Fetcher::Tcp(Arc::new(SliceClient::connect(offer).await?)),
+            Some(offer) => {
+                let client = SliceClient::connect(offer, self.sender.handshake()).await?;
+                Fetcher::Tcp(Arc::new(client))
+            }
             None => Fetcher::Devices(ConnectionId(path_id)),
         };
         let path = Path {

@@ -20,10 +20,9 @@ fn offer() -> Json {
     let private =
         json!({"device": "d", "cache": "Private", "buffer": "Private", "ucx": {"Err": "e"}});
 
-    let tls = json!({"server_public_key": [1], "client_private_key": [2]});
     json!({
         "id": 9, "boot_id": "f", "layout": cache_layout(),
-        "ranks": [shared, private], "tcp": {"address": "10.0.0.1:2", "token": TOKEN, "tls": tls},
+        "ranks": [shared, private], "tcp": {"address": "10.0.0.1:2", "token": TOKEN, "is_encrypted": true},
     })
 }
 

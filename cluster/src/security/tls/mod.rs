@@ -13,6 +13,7 @@
 //! Ring changes affect only new handshakes. Code that holds a connection must close it when
 //! [`ClusterTls::wait_for_revocation`] resolves. No process-wide crypto provider is installed.
 
+pub(crate) mod bulk;
 pub(crate) mod certificates;
 pub(crate) mod hedged_connect;
 pub(crate) mod revocable_stream;
@@ -24,6 +25,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
+use bulk::BulkConfigs;
 use certificates::{ANY_NODE, CertificateAuthority, local_name};
 use hedged_connect::connect_hedged;
 use parking_lot::Mutex;
@@ -122,6 +124,7 @@ struct TlsConfigs {
     verifier: Arc<RingVerifier>,
     clients: [Arc<ClientConfig>; 2],
     server: Arc<ServerConfig>,
+    bulk: BulkConfigs,
 }
 
 impl ClusterTls {
@@ -182,7 +185,11 @@ impl ClusterTls {
         &self,
         connection: &Connection,
     ) -> impl Future<Output = ()> + Send + 'static {
-        let key = self.peer_key_id(connection);
+        self.wait_for_removal(self.peer_key_id(connection))
+    }
+
+    /// `None` stands for a key that has been removed already.
+    fn wait_for_removal(&self, key: Option<KeyId>) -> impl Future<Output = ()> + Send + use<> {
         let keys = self.0.keys.clone();
         async move {
             if let Some(key) = key {
@@ -264,19 +271,17 @@ impl TlsConfigs {
         }
         let resolver = Arc::new(CertResolver(leaves));
 
-        let client = |alpn| client_config(&provider, &verifier, &resolver, alpn).map(Arc::new);
+        let client =
+            |alpn: Alpn| client_config(&provider, &verifier, &resolver, alpn.name()).map(Arc::new);
         let clients = [client(Alpn::Link)?, client(Alpn::Session)?];
 
-        let mut server = ServerConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&TLS13])
-            .map_err(TlsError::setup)?
-            .with_client_cert_verifier(verifier.clone())
-            .with_cert_resolver(resolver);
+        let mut server = server_config(&provider, &verifier, &resolver)?;
         server.alpn_protocols = Alpn::ALL.map(|alpn| alpn.name().to_vec()).to_vec();
         server.send_tls13_tickets = 2;
         server.session_storage = ServerSessionMemoryCache::new(SESSION_CACHE_SIZE);
 
         Ok(Self {
+            bulk: BulkConfigs::build(&verifier, &resolver)?,
             ring,
             verifier,
             clients,
@@ -302,7 +307,7 @@ fn client_config(
     provider: &Arc<CryptoProvider>,
     verifier: &Arc<RingVerifier>,
     resolver: &Arc<CertResolver>,
-    alpn: Alpn,
+    alpn: &[u8],
 ) -> Result<ClientConfig, TlsError> {
     let mut config = ClientConfig::builder_with_provider(provider.clone())
         .with_protocol_versions(&[&TLS13])
@@ -310,11 +315,23 @@ fn client_config(
         .dangerous()
         .with_custom_certificate_verifier(verifier.clone())
         .with_client_cert_resolver(resolver.clone());
-    config.alpn_protocols = vec![alpn.name().to_vec()];
+    config.alpn_protocols = vec![alpn.to_vec()];
     // SNI would expose the target node's name in plaintext.
     config.enable_sni = false;
     config.resumption = Resumption::in_memory_sessions(SESSION_CACHE_SIZE);
     Ok(config)
+}
+
+fn server_config(
+    provider: &Arc<CryptoProvider>,
+    verifier: &Arc<RingVerifier>,
+    resolver: &Arc<CertResolver>,
+) -> Result<ServerConfig, TlsError> {
+    Ok(ServerConfig::builder_with_provider(provider.clone())
+        .with_protocol_versions(&[&TLS13])
+        .map_err(TlsError::setup)?
+        .with_client_cert_verifier(verifier.clone())
+        .with_cert_resolver(resolver.clone()))
 }
 
 fn peer_leaf(connection: &Connection) -> Option<&CertificateDer<'static>> {

@@ -4,14 +4,14 @@ use std::hash::Hasher;
 use std::io;
 use std::time::{Duration, Instant};
 
+use futures::FutureExt;
 use starling_kv_transport::{DeviceError, Pool};
 use starling_platform::net::TcpStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::Mutex;
-use tokio_rustls::TlsConnector;
 use twox_hash::XxHash3_64;
 
-use super::socket::{CHUNK_BYTES, Socket, configure, with_timeout};
+use super::socket::{CHUNK_BYTES, Connection, Handshake, Socket, configure, with_timeout};
 use super::{ACCEPTED, TcpOffer, UNKNOWN_TOKEN};
 use crate::error::DirectError;
 use crate::plan::Plan;
@@ -26,17 +26,22 @@ const READ_BUFFER_BYTES: usize = 128 << 10;
 #[debug("SliceClient({})", offer.address)]
 pub struct SliceClient {
     offer: TcpOffer,
-    /// A fetch that fails or is dropped closes the socket, and the next one reconnects.
-    socket: Mutex<Option<Box<dyn Socket>>>,
+    /// `None` if the server accepts only plaintext.
+    tls: Option<Handshake>,
+    /// A fetch that fails or is dropped closes the connection, and the next one reconnects.
+    connection: Mutex<Option<Connection>>,
 }
 
 impl SliceClient {
-    /// Connects and authenticates.
-    pub async fn connect(offer: TcpOffer) -> Result<Self, DirectError> {
-        let socket = with_timeout(connect(&offer)).await.map_err(tcp_error)?;
+    /// Connects and authenticates. `tls` must accept only the node that made `offer`, and is used
+    /// if the offer requires encryption.
+    pub async fn connect(offer: TcpOffer, tls: Handshake) -> Result<Self, DirectError> {
+        let tls = offer.is_encrypted.then_some(tls);
+        let connection = with_timeout(connect(&offer, tls.as_ref())).await;
         Ok(Self {
             offer,
-            socket: Mutex::new(Some(socket)),
+            tls,
+            connection: Mutex::new(Some(connection.map_err(tcp_error)?)),
         })
     }
 
@@ -53,19 +58,19 @@ impl SliceClient {
             return Err(DirectError::InvalidSlice);
         };
 
-        let mut idle = self.socket.lock().await;
+        let mut idle = self.connection.lock().await;
         let started_at = Instant::now();
         let requested = with_timeout(self.request(idle.take(), token)).await;
-        let (mut socket, is_accepted) = requested.map_err(tcp_error)?;
+        let (mut connection, is_accepted) = requested.map_err(tcp_error)?;
         if is_accepted {
             read_blocks(
-                &mut socket,
+                &mut connection.socket,
                 LockedBlocks::lock(pool, plan, ready, destination)?,
             )
             .await?;
         }
 
-        *idle = Some(socket);
+        *idle = Some(connection);
         is_accepted
             .then(|| started_at.elapsed())
             .ok_or(DirectError::Withdrawn)
@@ -73,19 +78,20 @@ impl SliceClient {
 
     async fn request(
         &self,
-        idle: Option<Box<dyn Socket>>,
+        idle: Option<Connection>,
         token: Token,
-    ) -> io::Result<(Box<dyn Socket>, bool)> {
-        // An idle connection may have been reset.
-        if let Some(mut socket) = idle
-            && let Ok(is_accepted) = present(&mut socket, token).await
+    ) -> io::Result<(Connection, bool)> {
+        // An idle connection may have been reset, or its key revoked.
+        if let Some(mut connection) = idle
+            && connection.revoked.as_mut().now_or_never().is_none()
+            && let Ok(is_accepted) = present(&mut connection.socket, token).await
         {
-            return Ok((socket, is_accepted));
+            return Ok((connection, is_accepted));
         }
 
-        let mut socket = connect(&self.offer).await?;
-        let is_accepted = present(&mut socket, token).await?;
-        Ok((socket, is_accepted))
+        let mut connection = connect(&self.offer, self.tls.as_ref()).await?;
+        let is_accepted = present(&mut connection.socket, token).await?;
+        Ok((connection, is_accepted))
     }
 }
 
@@ -93,23 +99,16 @@ fn tcp_error(error: io::Error) -> DirectError {
     DirectError::Tcp(error.kind())
 }
 
-async fn connect(offer: &TcpOffer) -> io::Result<Box<dyn Socket>> {
+async fn connect(offer: &TcpOffer, tls: Option<&Handshake>) -> io::Result<Connection> {
     let stream = TcpStream::connect(offer.address).await?;
     configure(&stream)?;
     let stream = BufReader::with_capacity(READ_BUFFER_BYTES, stream);
 
-    let mut socket: Box<dyn Socket> = match &offer.tls {
-        Some(credentials) => {
-            let connector =
-                TlsConnector::from(credentials.client_config().map_err(io::Error::other)?);
-            Box::new(connector.connect(offer.address.ip().into(), stream).await?)
-        }
-        None => Box::new(stream),
-    };
-    if !present(&mut socket, offer.token).await? {
+    let mut connection = Connection::open(Box::new(stream), tls).await?;
+    if !present(&mut connection.socket, offer.token).await? {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
-    Ok(socket)
+    Ok(connection)
 }
 
 /// Returns whether the server accepts `token`.

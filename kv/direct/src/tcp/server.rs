@@ -15,10 +15,8 @@ use starling_platform::net::{TcpListener, TcpStream};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinSet};
-use tokio_rustls::TlsAcceptor;
 
-use super::socket::{CHUNK_BYTES, Socket, configure, with_timeout};
-use super::tls::TlsCredentials;
+use super::socket::{CHUNK_BYTES, Connection, Handshake, Socket, configure, with_timeout};
 use super::{ACCEPTED, TcpOffer, UNKNOWN_TOKEN};
 use crate::error::DirectError;
 use crate::plan::Plan;
@@ -95,24 +93,25 @@ impl Drop for PublishedSlice {
 #[debug("SliceServer({})", offer.address)]
 pub struct SliceServer {
     listener: TcpListener,
-    tls: Option<TlsAcceptor>,
+    tls: Option<Handshake>,
     offer: TcpOffer,
 }
 
 impl SliceServer {
-    /// Generates keys for `listener`, which peers reach at `advertised`.
-    pub fn new(listener: TcpListener, advertised: IpAddr, is_encrypted: bool) -> io::Result<Self> {
-        let keys = is_encrypted.then(TlsCredentials::generate).transpose();
-        let (credentials, config) = keys.map_err(io::Error::other)?.unzip();
-
+    /// Serves on `listener`, which peers reach at `advertised`. Without `tls`, in plaintext.
+    pub fn new(
+        listener: TcpListener,
+        advertised: IpAddr,
+        tls: Option<Handshake>,
+    ) -> io::Result<Self> {
         let offer = TcpOffer {
             address: SocketAddr::new(advertised, listener.local_addr()?.port()),
             token: Token(rand::random()),
-            tls: credentials,
+            is_encrypted: tls.is_some(),
         };
         Ok(Self {
             listener,
-            tls: config.map(TlsAcceptor::from),
+            tls,
             offer,
         })
     }
@@ -133,10 +132,10 @@ impl SliceServer {
                 biased;
                 Some(_) = connections.join_next() => {}
                 Some(handshake) = handshakes.join_next() => {
-                    if let Ok(Ok(socket)) = handshake
+                    if let Ok(Ok(connection)) = handshake
                         && connections.len() < MAX_CONNECTIONS
                     {
-                        connections.spawn(serve_connection(socket, slices.clone()));
+                        connections.spawn(serve_connection(connection, slices.clone()));
                     }
                 }
                 stream = self.accept() => {
@@ -167,18 +166,15 @@ impl SliceServer {
 
 async fn authenticate(
     stream: TcpStream,
-    tls: Option<TlsAcceptor>,
+    tls: Option<Handshake>,
     expected: Token,
-) -> io::Result<Box<dyn Socket>> {
+) -> io::Result<Connection> {
     configure(&stream)?;
-    let mut socket: Box<dyn Socket> = match tls {
-        Some(tls) => Box::new(tls.accept(stream).await?),
-        None => Box::new(stream),
-    };
+    let mut connection = Connection::open(Box::new(stream), tls.as_ref()).await?;
 
-    let token = read_token(&mut socket).await?;
+    let token = read_token(&mut connection.socket).await?;
     verify_slices_are_equal(&token.0, &expected.0).map_err(|_| io::ErrorKind::PermissionDenied)?;
-    Ok(socket)
+    Ok(connection)
 }
 
 async fn read_token(socket: &mut impl Socket) -> io::Result<Token> {
@@ -188,14 +184,23 @@ async fn read_token(socket: &mut impl Socket) -> io::Result<Token> {
 }
 
 async fn serve_connection(
-    mut socket: Box<dyn Socket>,
+    connection: Connection,
     slices: Arc<SliceTable>,
 ) -> io::Result<Infallible> {
+    let Connection {
+        mut socket,
+        mut revoked,
+    } = connection;
     send(&mut socket, &mut [IoSlice::new(&ACCEPTED)]).await?;
 
     loop {
         // TCP keepalive ends the wait for a peer that has vanished.
-        let Some(mut entry) = slices.take(read_token(&mut socket).await?) else {
+        let token = tokio::select! {
+            biased;
+            () = &mut revoked => return Err(io::ErrorKind::PermissionDenied.into()),
+            token = read_token(&mut socket) => token?,
+        };
+        let Some(mut entry) = slices.take(token) else {
             send(&mut socket, &mut [IoSlice::new(&UNKNOWN_TOKEN)]).await?;
             continue;
         };

@@ -4,6 +4,7 @@ use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_cluster::security::{ClusterKey, KeyRing, LiveKeyRing};
 use starling_kv_transport::TransportKind::{self, Tcp, TcpPlaintext};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -13,11 +14,10 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use super::server::MAX_HANDSHAKES;
-use super::tls::TlsCredentials;
 use super::{SliceClient, TcpOffer};
 use crate::error::DirectError;
 use crate::slice::{Location, ReadySlice, Token};
-use crate::tests::{Pools, TIMEOUT, TestServer, test_clock};
+use crate::tests::{Pools, SENDER, TIMEOUT, TestServer, client_tls, test_clock};
 
 const SMALL_BLOCK_BYTES: u64 = 64 << 10;
 /// Exceeds the buffers of a connection.
@@ -174,32 +174,73 @@ async fn tampering_or_a_lost_sender_fails_one_fetch() {
 
 #[tokio::test]
 async fn wrong_keys_wrong_tokens_and_downgrades_are_refused() {
-    fn other_keys() -> TlsCredentials {
-        TlsCredentials::generate().unwrap().0
-    }
     async fn assert_refused(kind: TransportKind, edit: fn(&mut TcpOffer)) {
         let server = start_server(kind, SMALL_BLOCK_BYTES);
         let mut offer = server.offer.clone();
         edit(&mut offer);
 
-        SliceClient::connect(offer).await.unwrap_err();
+        let tls = client_tls(&server.keys, SENDER);
+        SliceClient::connect(offer, tls).await.unwrap_err();
         assert_fetch_succeeds(&server, &server.connect().await).await;
     }
 
-    assert_refused(Tcp, |offer| {
-        offer.tls.as_mut().unwrap().server_public_key = other_keys().server_public_key;
-    })
-    .await;
-    assert_refused(Tcp, |offer| {
-        offer.tls.as_mut().unwrap().client_private_key = other_keys().client_private_key;
-    })
-    .await;
+    let server = start_server(Tcp, SMALL_BLOCK_BYTES);
+    let other_cluster = LiveKeyRing::from(&ClusterKey::generate());
+    for tls in [
+        client_tls(&other_cluster, SENDER),
+        client_tls(&server.keys, "another-node"),
+    ] {
+        let connected = SliceClient::connect(server.offer.clone(), tls).await;
+        connected.unwrap_err();
+        assert_fetch_succeeds(&server, &server.connect().await).await;
+    }
 
     assert_refused(Tcp, |offer| offer.token = Token([0; 16])).await;
     assert_refused(TcpPlaintext, |offer| offer.token = Token([0; 16])).await;
 
-    assert_refused(Tcp, |offer| offer.tls = None).await;
-    assert_refused(TcpPlaintext, |offer| offer.tls = Some(other_keys())).await;
+    assert_refused(Tcp, |offer| offer.is_encrypted = false).await;
+    assert_refused(TcpPlaintext, |offer| offer.is_encrypted = true).await;
+}
+
+/// Returns `ring` with `new` in place of its only key.
+fn rotate(ring: &KeyRing, new: &ClusterKey) -> KeyRing {
+    let both = ring.add(new.clone()).unwrap().promote(new.id()).unwrap();
+    both.remove(ring.primary().id()).unwrap()
+}
+
+#[tokio::test]
+async fn key_rotation_fails_no_fetch_and_locks_out_the_old_key() {
+    let server = start_server(Tcp, SMALL_BLOCK_BYTES);
+    let old_ring = server.keys.ring();
+    let member = server.connect().await;
+    let stale_tls = client_tls(&LiveKeyRing::from(&*old_ring), SENDER);
+    let stale = SliceClient::connect(server.offer.clone(), stale_tls).await;
+    let stale = stale.unwrap();
+    assert_fetch_succeeds(&server, &stale).await;
+
+    let new_ring = rotate(&old_ring, &ClusterKey::generate());
+    assert!(server.keys.adopt(new_ring).unwrap());
+
+    // The stale client has a valid offer, an open connection and the slice's token.
+    let fetched = server.fetch(&stale, server.pools.slice(0)).await;
+    assert!(matches!(fetched, Err(DirectError::Tcp(_))), "{fetched:?}");
+    assert!(server.pools.is_untouched(0));
+
+    server.fetch(&member, server.pools.slice(0)).await.unwrap();
+    assert!(server.pools.has_arrived(0));
+}
+
+#[tokio::test]
+async fn client_leaves_a_server_whose_key_it_has_removed() {
+    let server = start_server(Tcp, SMALL_BLOCK_BYTES);
+    let keys = LiveKeyRing::from(&*server.keys.ring());
+    let client = SliceClient::connect(server.offer.clone(), client_tls(&keys, SENDER)).await;
+    let client = client.unwrap();
+
+    let new_ring = rotate(&keys.ring(), &ClusterKey::generate());
+    assert!(keys.adopt(new_ring).unwrap());
+    let fetched = server.fetch(&client, server.pools.slice(0)).await;
+    assert!(matches!(fetched, Err(DirectError::Tcp(_))), "{fetched:?}");
 }
 
 #[tokio::test]

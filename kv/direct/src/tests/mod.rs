@@ -9,6 +9,7 @@ use std::net::Ipv4Addr;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
+use starling_cluster::security::{ClusterKey, ClusterTls, LiveKeyRing};
 use starling_kv_transport::{
     BlockPosition, EngineBlock, EngineCache, Pool, Region, Resource, TRAILER_BYTES,
     TRAILER_CHECKSUM, TRAILER_IS_PENDING, TransportKind, UcxConfig, page_checksum,
@@ -17,8 +18,8 @@ use starling_platform::net::TcpListener;
 use tokio::task::JoinSet;
 
 use crate::{
-    ConnectionId, Destination, DeviceThread, DeviceWorker, DirectError, Plan, PublishedSlice,
-    RankOffer, ReadySlice, SliceClient, SliceServer, SliceTable, TcpOffer,
+    ConnectionId, Destination, DeviceThread, DeviceWorker, DirectError, Handshake, Plan,
+    PublishedSlice, RankOffer, ReadySlice, SliceClient, SliceServer, SliceTable, TcpOffer,
 };
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(20);
@@ -189,10 +190,21 @@ impl Drop for TestDevice {
     }
 }
 
+/// The name of every [`TestServer`]'s node.
+pub(crate) const SENDER: &str = "sender";
+
+/// The handshake of a node that has `keys`, and expects to reach the node `peer`.
+pub(crate) fn client_tls(keys: &LiveKeyRing, peer: &str) -> Handshake {
+    let tls = ClusterTls::new(keys, &"receiver".parse().unwrap()).unwrap();
+    let peer = peer.parse().unwrap();
+    Handshake::new(move |socket| tls.connect_bulk(socket, &peer))
+}
+
 /// Serves the source pool over TCP until it is dropped.
 pub(crate) struct TestServer {
     pub(crate) pools: Arc<Pools>,
     pub(crate) offer: TcpOffer,
+    pub(crate) keys: LiveKeyRing,
     pub(crate) task: JoinSet<()>,
     table: Arc<SliceTable>,
 }
@@ -201,24 +213,30 @@ impl TestServer {
     pub(crate) fn start(pools: Arc<Pools>, kind: TransportKind) -> Self {
         test_clock::install();
 
+        let keys = LiveKeyRing::from(&ClusterKey::generate());
+        let tls = ClusterTls::new(&keys, &SENDER.parse().unwrap()).unwrap();
+        let tls = Handshake::new(move |socket| tls.accept_bulk(socket));
+
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0).into()).unwrap();
         let server = SliceServer::new(
             listener,
             Ipv4Addr::LOCALHOST.into(),
-            kind == TransportKind::Tcp,
+            (kind == TransportKind::Tcp).then_some(tls),
         )
         .unwrap();
         let table = Arc::<SliceTable>::default();
         Self {
             pools,
             offer: server.offer().clone(),
+            keys,
             task: JoinSet::from_iter([server.serve(table.clone())]),
             table,
         }
     }
 
     pub(crate) async fn connect(&self) -> SliceClient {
-        SliceClient::connect(self.offer.clone()).await.unwrap()
+        let tls = client_tls(&self.keys, SENDER);
+        SliceClient::connect(self.offer.clone(), tls).await.unwrap()
     }
 
     pub(crate) fn publish(&self, ready: &mut ReadySlice, pins: Resource) -> PublishedSlice {
