@@ -72,6 +72,7 @@ impl StrictEngine {
                 "/v1/models",
                 get(Json(json!({"data": [{"id": "theirs", "owned_by": owner}]}))),
             )
+            .route("/server_info", get(Json(json!({}))))
             .route("/v1/completions", post(complete))
             .route("/generate", post(generate_sglang))
             .route("/tokenize", post(render_chat))

@@ -196,7 +196,7 @@ mod tests {
     #[tokio::test]
     async fn sglang_reports_page_size_and_ranks_in_its_server_info() {
         let app = models("sglang")
-            .route("/get_model_info", get(r#"{"model_path": "org/name"}"#))
+            .route("/model_info", get(r#"{"model_path": "org/name"}"#))
             .route("/server_info", get(r#"{"page_size": 64, "dp_size": 2}"#));
         let expected = ServerMetadata {
             block_size: 64,
@@ -204,6 +204,13 @@ mod tests {
             ..metadata(SGLANG)
         };
         assert_eq!(fetch(app, None).await, Ok(expected));
+    }
+
+    #[tokio::test]
+    async fn sglang_without_server_info_is_told_to_upgrade() {
+        let error = fetch(models("sglang"), None).await.unwrap_err();
+        assert!(matches!(error, DiscoveryError::Misconfigured(_)));
+        assert!(error.to_string().contains("upgrade SGLang"), "{error}");
     }
 
     #[tokio::test]

@@ -26,11 +26,6 @@ use crate::shared::protocol::types::{
     StreamEnd,
 };
 
-/// Number of prompt tokens with which some old releases start `output_ids`.
-const DETOKENIZER_CONTEXT_TOKENS: usize = 5;
-const OLD_RELEASE: ResponseError =
-    ResponseError::OldRelease("output_ids is missing or includes prompt tokens; upgrade SGLang");
-
 pub(super) fn build_request(
     request: &SequenceRequest,
     context: &RequestContext<'_>,
@@ -92,7 +87,6 @@ pub(super) fn select_cache(
 struct SglangParser {
     num_received: usize,
     last_token: Option<TokenId>,
-    prompt_suffix: Vec<TokenId>,
     cached_reported: bool,
     logprobs: Option<u8>,
     scores_prompt: bool,
@@ -103,14 +97,9 @@ pub(super) fn create_parser(
     request: &SequenceRequest,
     _: &Arc<TextCodec>,
 ) -> Box<dyn ResponseParser> {
-    let suffix_start = request
-        .prompt
-        .len()
-        .saturating_sub(DETOKENIZER_CONTEXT_TOKENS);
     Box::new(SglangParser {
         num_received: 0,
         last_token: None,
-        prompt_suffix: request.prompt[suffix_start..].to_vec(),
         cached_reported: false,
         logprobs: request.logprobs,
         scores_prompt: request.sampling.prompt_logprobs.is_some(),
@@ -151,26 +140,20 @@ impl SglangParser {
 
     /// Checks that an event continues the output received so far.
     fn check_alignment(&self, data: &Value, total: usize) -> Result<(), ResponseError> {
-        let meta = &data["meta_info"];
-        let ids = data["output_ids"].as_array().ok_or(OLD_RELEASE)?;
+        let ids = data["output_ids"]
+            .as_array()
+            .ok_or(ResponseError::Missing("output_ids"))?;
         if total < self.num_received {
             return Err(ResponseError::TokenCount {
                 reported: total,
                 received: self.num_received,
             });
         }
-        let Some(num_uncounted) = ids.len().checked_sub(total) else {
+        if ids.len() < total {
             // The list is incremental.
             return Ok(());
-        };
-
-        // The releases that prepend prompt tokens predate `reasoning_tokens`.
-        if self.num_received == 0
-            && meta["reasoning_tokens"].is_null()
-            && ids[..num_uncounted] == self.prompt_suffix[..]
-        {
-            return Err(OLD_RELEASE);
         }
+
         if self
             .last_token
             .is_some_and(|last| ids[self.num_received - 1] != last)

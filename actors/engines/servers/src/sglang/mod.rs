@@ -20,7 +20,6 @@ use starling_protocol::pass_through::{
 };
 use strum::VariantArray;
 
-use self::monitor::get_info;
 use crate::PREFIX_CACHE_OFF;
 use crate::shared::api::capabilities::{
     ConnectorSupport, DataParallelSupport, HealthRoutes, KvEventSource, Param, ServerCapabilities,
@@ -29,7 +28,7 @@ use crate::shared::api::constraint::{Constraint, Field};
 use crate::shared::api::disagg::{DisaggProtocol, PushProtocol};
 use crate::shared::api::metadata::{MAX_RANKS, ServerMetadata};
 use crate::shared::api::monitor::ServerMonitor;
-use crate::shared::api::query::DiscoveryError;
+use crate::shared::api::query::{DiscoveryError, get_json};
 use crate::shared::api::{ServerApi, ServerKind};
 use crate::shared::http::HttpClient;
 use crate::shared::http::addresses::{BootstrapAddress, DataParallelRank};
@@ -93,8 +92,14 @@ impl ServerApi for Sglang {
         _: &[&Value],
         metadata: &mut ServerMetadata,
     ) -> Result<(), DiscoveryError> {
-        let model = get_info(client, "model_info").await?;
-        let server = get_info(client, "server_info").await?;
+        let model = get_json(client, "/model_info").await?;
+        let server = get_json(client, "/server_info").await?;
+        // A release without this route would serve with a guessed page size, and may put prompt
+        // tokens in its output.
+        if server.is_null() {
+            let reason = "the server has no /server_info; upgrade SGLang to 1.0 or later";
+            return Err(DiscoveryError::Misconfigured(reason.to_owned()));
+        }
 
         // A weight update changes the path and the name everywhere but in `/server_info`.
         metadata.model_path =

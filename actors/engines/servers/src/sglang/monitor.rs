@@ -9,7 +9,6 @@ use serde_json::Value;
 use super::phase::SglangPhase;
 use crate::shared::api::monitor::{MonitorContext, Observation, PolledWeights, ServerMonitor};
 use crate::shared::api::query::{DiscoveryError, get_json, poll_json, poll_metrics};
-use crate::shared::http::HttpClient;
 use crate::shared::state::metrics::{Samples, ServerLoad, StatedLimits};
 use crate::shared::state::provenance::WeightLoad;
 use crate::shared::state::{ServerPhase, ServerTraits};
@@ -26,7 +25,7 @@ impl ServerMonitor for SglangMonitor {
         &mut self,
         context: &MonitorContext<'_>,
     ) -> Result<ServerTraits, DiscoveryError> {
-        self.settings = get_info(context.client, "server_info").await?.into();
+        self.settings = get_json(context.client, "/server_info").await?.into();
         Ok(ServerTraits {
             settings: self.settings.clone(),
             limits: stated_limits(&self.settings),
@@ -70,22 +69,11 @@ impl SglangMonitor {
     }
 }
 
-/// Fetches `/NAME`, which older releases call `/get_NAME`.
-pub(super) async fn get_info(client: &HttpClient, name: &str) -> Result<Value, DiscoveryError> {
-    match get_json(client, &format!("/{name}")).await? {
-        Value::Null => get_json(client, &format!("/get_{name}")).await,
-        info => Ok(info),
-    }
-}
-
 async fn poll_model_info(context: &MonitorContext<'_>) -> Option<Value> {
     if context.has_report {
         return None;
     }
-    match poll_json(context.client, "/model_info").await? {
-        Value::Null => poll_json(context.client, "/get_model_info").await,
-        answer => Some(answer),
-    }
+    poll_json(context.client, "/model_info").await
 }
 
 /// Reads `/server_info`. Only a scheduler's state has the batch size that SGLang derives from its

@@ -321,7 +321,13 @@ async fn serve_added_route(
     uri: axum::http::Uri,
 ) -> (StatusCode, String) {
     let route = lock(&shared.routes).get(uri.path()).cloned();
-    route.unwrap_or((StatusCode::NOT_FOUND, String::new()))
+    // SGLang always has this route. vLLM's is asked with a query, and is absent by default.
+    let default = if uri.path() == "/server_info" && uri.query().is_none() {
+        (StatusCode::OK, "{}".to_owned())
+    } else {
+        (StatusCode::NOT_FOUND, String::new())
+    };
+    route.unwrap_or(default)
 }
 
 async fn list_models(State(shared): State<Arc<FakeEngineState>>) -> Json<Value> {

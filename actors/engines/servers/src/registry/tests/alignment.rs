@@ -71,13 +71,8 @@ fn inconsistent_sglang_event_fails_the_stream() {
 }
 
 #[test]
-fn sglang_release_that_prepends_prompt_tokens_is_refused() {
-    let mut event = json!({"output_ids": [3, 4, 7], "meta_info": {"completion_tokens": 1}});
-    let result = parser(SGLANG).parse_event(&event);
-    assert!(result.unwrap_err().to_string().contains("upgrade SGLang"));
-
-    // In a current release, the same list means that the model repeats the prompt.
-    event["meta_info"]["reasoning_tokens"] = json!(0);
+fn sglang_output_may_repeat_the_prompt() {
+    let event = json!({"output_ids": [3, 4, 7], "meta_info": {"completion_tokens": 1}});
     let result = parser(SGLANG).parse_event(&event);
     assert_eq!(ids(&result.unwrap()), [3]);
 }
