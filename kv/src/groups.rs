@@ -2,7 +2,42 @@
 //!
 //! Full-attention layers need every block of a prefix. The other layers form *sparse* groups, which
 //! need only the end of it. The sparse blocks needed at one position form its *checkpoint*. The rules
-//! are those of vLLM's hybrid KV cache manager; see "KV blocks" in `ARCHITECTURE.md`.
+//! are those of vLLM's hybrid KV cache manager.
+//!
+//! One description of a block serves the host cache, the disk tier, transfers and routing. It does not
+//! depend on how an engine is parallelized. To resume a sequence at token `N`:
+//!
+//! | Group | Needs | Stored as |
+//! |---|---|---|
+//! | Full attention, MLA | Every block before `N` | A chain of blocks, each named by the hash of its prefix |
+//! | Sliding window of `W` tokens | The blocks that overlap the last `W - 1` tokens | Sparse blocks |
+//! | Recurrent state (Mamba, gated DeltaNet) | The state at exactly `N` | Sparse blocks |
+//!
+//! # Sparse blocks
+//!
+//! A sparse block belongs to the full-attention block in which it ends, on any tier, and its hash
+//! derives from that block's. Sparse blocks are therefore shared and evicted one by one. Host memory
+//! and disk evict them independently of their prefix.
+//!
+//! A cache hit is the longest cached prefix that ends at a complete checkpoint, and a transfer moves a
+//! prefix followed by one checkpoint. A dense model is the case in which every checkpoint is empty.
+//!
+//! A sparse group has its own block size, which divides the full-attention block size or is a multiple
+//! of it. Pools, transports and the disk tier know only one size in bytes, that of a full-attention
+//! block, so a larger sparse block is stored in several *parts*.
+//!
+//! # Routing
+//!
+//! A sparse block's hash carries a [`HashTag`], as does that of a block in a store that engines share.
+//! Tagged hashes travel in the same events and snapshots as others. A lookup in the
+//! [index](crate::index) first matches the full-attention blocks, and then ends each match at a
+//! checkpoint. Workers publish their cache groups in load reports.
+//!
+//! # Partial blocks
+//!
+//! A prefill worker computes all but the last token of a prompt, because a recurrent state cannot be
+//! rewound and the decode worker needs logits. The last block is padded to give it a hash, and has a
+//! checkpoint like any other.
 
 use std::num::NonZeroU32;
 use std::ops::Range;

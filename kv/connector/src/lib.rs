@@ -5,7 +5,13 @@
 //! When a request has a prefix in that cache or on disk, the node *loads* it into blocks that the
 //! engine allocated.
 //!
-//! If the connector writes back, the host cache is exclusive of the device: see [`blocks::write_back`].
+//! The host cache is thus the worker's block pool, and is filled in the background. If the connector
+//! writes back what the engine is about to evict, as vLLM's does in `write_back.py`, the cache's
+//! full-attention blocks are exclusive of the device: see [`blocks::write_back`].
+//!
+//! The worker owns the bookkeeping, a [`BlockManager`], and the device transfer actors copy the bytes.
+//! The socket, the checksums and the disk reads have threads of their own. A worker offers its cache
+//! only after a self-check has restored a prompt through the segments.
 //!
 //! In a *direct transfer*, the blocks of a prefill worker's saves and of a decode worker's load are
 //! handed to the transfer instead, which moves them from engine to engine.
@@ -14,7 +20,8 @@
 //! without a direct path, disaggregation read it in the same way as an
 //! in-process engine's pool. It outlives the engine.
 //!
-//! "KV blocks" in `ARCHITECTURE.md` defines segments, sparse blocks and checkpoints.
+//! [`starling_kv::groups`] defines sparse blocks and checkpoints, and a
+//! [`Segment`](starling_kv_transport::Segment) locates a block's bytes.
 
 #![forbid(unsafe_code)]
 

@@ -1,6 +1,18 @@
 //! The paged KV cache of an engine on this machine.
 //!
-//! "KV blocks" in `ARCHITECTURE.md` defines groups and segments.
+//! A block of a [cache group](starling_kv::groups) is a concatenation of *segments*, ordered by layer
+//! and then by KV head. A [`Segment`] is a byte range in the page of one rank, or the same range in
+//! several ranks that hold equal data: MLA, or more ranks than KV heads. A save reads one of those
+//! ranks, and a load writes all.
+//!
+//! Engines with different tensor-parallel or pipeline-parallel sizes thus produce the same bytes, and
+//! a byte of one engine's block can be located in another's from the two segment lists alone. The
+//! connector derives the segments, in its `layout.py`. The node only checks and copies them.
+//!
+//! If a page cannot be split by head, the number of shards becomes part of the *layout digest*, and
+//! only equal digests exchange blocks. A page of unknown format is one opaque segment. Groups that
+//! vLLM leaves out of its prefix cache are not stored, and such a model resumes only at block
+//! boundaries.
 
 pub(crate) mod block_sink;
 mod job_queue;

@@ -1,4 +1,4 @@
-"""Describes SGLang's KV pool as segments. See "KV blocks" in ARCHITECTURE.md.
+"""Describes SGLang's KV pool as segments. See `kv/transport/src/engine_cache/mod.rs`.
 
 A rank has one buffer for each layer's keys and values, or for its MLA latents. Their allocations
 form one offset space.

@@ -1,6 +1,6 @@
 """Cache groups: which blocks a sequence needs in order to resume.
 
-See "KV blocks" in ARCHITECTURE.md. `kv/src/groups.rs` has the node's side of these rules.
+`kv/src/groups.rs` defines the terms, and has the node's side of these rules.
 """
 
 from __future__ import annotations

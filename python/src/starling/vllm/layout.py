@@ -2,7 +2,7 @@
 
 Each worker describes its layers. The scheduler then orders their bytes by layer and KV head, and
 names replicated bytes once. A page of unknown format is opaque: it is copied whole, and only
-between engines that shard it alike. See "KV blocks" in ARCHITECTURE.md.
+between engines that shard it alike. See `kv/transport/src/engine_cache/mod.rs`.
 """
 
 from __future__ import annotations

@@ -3,6 +3,18 @@
 //! The nodes find each other through their statuses in service discovery. The leader runs rank 0 and the
 //! group's worker, and the followers run no worker, so routers and planners see one replica. If each
 //! member has whole data-parallel ranks, it runs their workers instead.
+//!
+//! - **The [`actor`] owns** this node's rank, and the I/O-free [`formation`] that decides when the rank
+//!   runs. Members exchange no messages: each publishes its state in its node's status, and random,
+//!   single-use tickets keep stale views from mixing generations, though they can delay a group.
+//! - **A silent member** keeps its last announcement until its port refuses connections, another node
+//!   claims its rank, or a timeout passes.
+//! - **Restarts** follow the worker's verdict. One [history](crate::run_history) holds the deadlines for
+//!   a start and a recovery, and finds futile restarts, for a group's rank as for an engine on one machine.
+//! - **Draining** a group suspends the leader's worker. Unlike the drain of a node, a suspension ends
+//!   with the next generation.
+//! - **Messages:** `Tick`, one at a time, and `Exited`, once per process.
+//! - **A restart loses** the rank, which restarts the group.
 
 mod actor;
 mod directory;
