@@ -208,6 +208,7 @@ const IO_FREE: &[&str] = &[
     "cluster/sdk/src/discovery/instances.rs",
     "cluster/sdk/src/error.rs",
     "cluster/sdk/src/keyed/placement.rs",
+    "cluster/src/anti_entropy.rs",
     "cluster/src/error.rs",
     "cluster/src/key_rotation/preconditions.rs",
     "cluster/src/key_rotation/status.rs",

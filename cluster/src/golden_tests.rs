@@ -116,11 +116,11 @@ fn discovery_messages() {
 
     let query = json!({"node": "a", "incarnation": 1, "base_version": 2});
     let requests = json!([
-        {"r": 1}, {"l": [[2], "a"]}, {"h": [entry]},
+        {"r": 1}, {"e": {"digests": [{"bucket": 2, "hash": 3, "len": 4}], "pushed": [entry]}},
         {"p": {"summary_only": true, "queries": [query]}},
     ]);
     let responses = json!([
-        "s", {"b": [1]}, {"e": [[entry], true]}, "n",
+        "s", "o", {"e": {"included": [1], "deferred": [2], "entries": [entry]}},
         {"p": {"num_processed": 1, "patches": [patch]}},
     ]);
 

@@ -2,6 +2,7 @@
 //!
 //! - [`membership`] tracks live nodes through gossip.
 //! - [`discovery`] replicates the services that each node offers.
+//! - [`anti_entropy`] repairs what gossip lost in either of them.
 //! - [`transport`] multiplexes request streams over TLS connections between nodes, called links.
 //! - [`control`] carries control-plane RPCs over `ractor_cluster` sessions.
 //! - [`security`] authenticates nodes, and [`key_rotation`] rotates the cluster key.
@@ -10,6 +11,7 @@
 //! contains no inference-specific code.
 #![forbid(unsafe_code)]
 
+pub mod anti_entropy;
 pub mod blobs;
 pub mod config;
 pub mod control;

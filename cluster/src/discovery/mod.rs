@@ -26,15 +26,16 @@ pub use actor::{DirectoryArgs, DirectoryHandle, OP_DIRECTORY, directory_child};
 pub use local_record::{LocalRecord, PublishError};
 pub use patch::{MAX_RECORD_BYTES, PatchError, RecordPatch};
 pub use protocol::{
-    DirectoryRequest, DirectoryResponse, MAX_DIGEST_ENTRIES, MAX_PULL_RESPONSE_BYTES,
-    MAX_RECORDS_PER_PULL, RecordQuery,
+    DirectoryRequest, DirectoryResponse, MAX_PULL_RESPONSE_BYTES, MAX_RECORDS_PER_PULL, RecordQuery,
 };
 pub use pull_scheduler::MAX_CONCURRENT_PULLS;
 pub use state_machine::{
     COALESCE_INTERVAL, COALESCE_THRESHOLD, DirectoryEffect, DirectoryStateMachine, sync_interval,
 };
 pub use store::{BroadcastOutcome, MembershipDiff, PatchRejectReason, RecordStore};
-pub use version_digest::{DigestEntry, NUM_BUCKETS, VersionDigest, VersionStamp};
+pub use version_digest::{
+    DigestEntry, MAX_DIGEST_ENTRIES, NUM_BUCKETS, VersionDigest, VersionStamp,
+};
 
 pub use crate::limits::MAX_LABEL_BYTES;
 pub use crate::record::{

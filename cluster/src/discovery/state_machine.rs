@@ -12,12 +12,13 @@ use rand::{RngExt, SeedableRng};
 use starling_ids::{Incarnation, NodeId};
 use starling_metrics::Metric;
 
-use super::protocol::{DirectoryRequest, DirectoryResponse, MAX_DIGEST_ENTRIES};
+use super::protocol::{DirectoryRequest, DirectoryResponse};
 use super::pull_scheduler::PullScheduler;
 use super::{
-    BroadcastOutcome, DigestEntry, NodeRecord, PatchRejectReason, RecordDelta, RecordStore,
-    Snapshot, protocol,
+    BroadcastOutcome, DigestEntry, MAX_DIGEST_ENTRIES, NodeRecord, PatchRejectReason, RecordDelta,
+    RecordStore, Snapshot, protocol,
 };
+use crate::anti_entropy;
 use crate::membership::{MemberView, RecordBroadcast};
 
 /// Clusters with more nodes than this publish at most one snapshot per [`COALESCE_INTERVAL`].
@@ -57,8 +58,6 @@ struct SyncRound {
     request_id: u64,
     peer: NodeId,
     sent_at: Duration,
-    buckets: Vec<u8>,
-    after: Option<NodeId>,
     pages: u32,
 }
 
@@ -207,8 +206,8 @@ impl DirectoryStateMachine {
         request: &DirectoryRequest,
         now: Duration,
     ) -> DirectoryResponse {
-        if let DirectoryRequest::Hint(entries) = request {
-            for entry in entries.iter().take(MAX_DIGEST_ENTRIES) {
+        if let DirectoryRequest::Repair(repair) = request {
+            for entry in repair.pushed.iter().take(MAX_DIGEST_ENTRIES) {
                 self.on_remote_entry(entry, from, now);
             }
             self.flush(now);
@@ -282,8 +281,6 @@ impl DirectoryStateMachine {
             request_id,
             peer,
             sent_at: now,
-            buckets: Vec::new(),
-            after: None,
             pages: 0,
         });
     }
@@ -293,36 +290,25 @@ impl DirectoryStateMachine {
             return;
         };
 
-        let should_continue = match response {
-            DirectoryResponse::BucketSums(sums) if sync.pages == 0 => {
-                sync.buckets = self.store.digest().differing_buckets(&sums);
-                !sync.buckets.is_empty()
+        let next = match response {
+            DirectoryResponse::OutOfSync if sync.pages == 0 => {
+                Some(anti_entropy::start(self.store.digest()))
             }
-            DirectoryResponse::Entries(entries, has_more) if sync.pages > 0 => {
-                let (newer_on_peer, stale_on_peer) = protocol::diff_page(
-                    self.store.digest(),
-                    &sync.buckets,
-                    sync.after.as_ref(),
-                    entries.as_slice(),
-                    has_more,
-                );
-
-                newer_on_peer
-                    .iter()
-                    .for_each(|entry| self.on_remote_entry(entry, &sync.peer, now));
-                for hint in stale_on_peer.chunks(MAX_DIGEST_ENTRIES) {
-                    self.send_request(sync.peer.clone(), DirectoryRequest::Hint(hint.to_vec()));
+            DirectoryResponse::Repair(response) if sync.pages > 0 => {
+                for entry in &response.entries {
+                    let known = self.store.digest().stamp(&entry.node);
+                    if known.is_none_or(|known| known < entry.stamp) {
+                        self.on_remote_entry(entry, &sync.peer, now);
+                    }
                 }
-
-                sync.after = entries.last().map(|entry| entry.node.clone());
-                has_more && sync.after.is_some()
+                anti_entropy::follow_up(self.store.digest(), &response)
             }
-            _ => false,
+            _ => None,
         };
 
         sync.pages += 1;
-        if should_continue && sync.pages <= MAX_SYNC_PAGES {
-            let request = DirectoryRequest::ListVersions(sync.buckets.clone(), sync.after.clone());
+        if let Some(request) = next.filter(|_| sync.pages <= MAX_SYNC_PAGES) {
+            let request = DirectoryRequest::Repair(request);
             sync.request_id = self.send_request(sync.peer.clone(), request);
             sync.sent_at = now;
             self.sync = Some(sync);

@@ -1,18 +1,21 @@
-//! Two-level hash tree over the versions of service discovery records. Two nodes compare their
-//! trees to find the records that differ (anti-entropy).
+//! The versions of the service discovery records that a node stores, as a table that two nodes
+//! compare with [`crate::anti_entropy`].
 //!
-//! Node IDs hash into [`NUM_BUCKETS`] buckets. A bucket's checksum is the wrapping sum of its entry
-//! hashes, so updates are incremental and order-independent.
+//! The table holds no records, because one record can be as large as hundreds of versions. A node
+//! that learns of a newer version pulls the record afterwards.
 
 use std::collections::BTreeMap;
-use std::ops::Bound;
 
 use serde::{Deserialize, Serialize};
 use starling_ids::{Incarnation, NodeId};
 use twox_hash::XxHash3_64;
 
+use crate::anti_entropy::{BucketSum, RepairLimits, Replica};
+
 /// Number of hash buckets in a digest.
 pub const NUM_BUCKETS: usize = 256;
+/// Maximum number of digest entries per message.
+pub const MAX_DIGEST_ENTRIES: usize = 512;
 
 /// Orders replicas of a record by freshness. The address hash only breaks ties deterministically
 /// between processes that share a name and incarnation; gossip decides which process is valid.
@@ -41,14 +44,14 @@ pub struct DigestEntry {
 #[derive(Debug, Clone)]
 pub struct VersionDigest {
     entries: Vec<BTreeMap<NodeId, VersionStamp>>,
-    sums: Vec<u64>,
+    sums: Vec<BucketSum>,
 }
 
 impl Default for VersionDigest {
     fn default() -> Self {
         Self {
             entries: vec![BTreeMap::new(); NUM_BUCKETS],
-            sums: vec![0; NUM_BUCKETS],
+            sums: vec![BucketSum::default(); NUM_BUCKETS],
         }
     }
 }
@@ -66,65 +69,19 @@ impl VersionDigest {
             Some(stamp) => self.entries[bucket].insert(node.clone(), stamp),
             None => self.entries[bucket].remove(node),
         };
-        let hash = |stamp: Option<VersionStamp>| stamp.map_or(0, |stamp| entry_hash(node, stamp));
-        self.sums[bucket] = self.sums[bucket]
-            .wrapping_sub(hash(before))
-            .wrapping_add(hash(stamp));
+        if let Some(before) = before {
+            self.sums[bucket].remove(entry_hash(node, before));
+        }
+        if let Some(stamp) = stamp {
+            self.sums[bucket].insert(entry_hash(node, stamp));
+        }
     }
 
     /// Returns the root hash, which is equal on nodes that store the same versions.
     pub fn root(&self) -> u64 {
         self.sums
             .iter()
-            .fold(0, |root, sum| root.wrapping_add(*sum))
-    }
-
-    /// Returns the checksum of each bucket.
-    pub fn sums(&self) -> &[u64] {
-        &self.sums
-    }
-
-    /// Returns the buckets whose checksums differ from `remote_sums`.
-    pub fn differing_buckets(&self, remote_sums: &[u64]) -> Vec<u8> {
-        (0..=u8::MAX)
-            .filter(|index| {
-                remote_sums.get(usize::from(*index)) != self.sums.get(usize::from(*index))
-            })
-            .collect()
-    }
-
-    /// Returns up to `max` entries following the cursor `after`, and whether more remain. Entries
-    /// are ordered by position in `buckets`, then by node ID.
-    pub fn entries(
-        &self,
-        buckets: &[u8],
-        after: Option<&NodeId>,
-        max: usize,
-    ) -> (Vec<DigestEntry>, bool) {
-        let cursor = after.map(|node| (Self::bucket(node), node));
-        let start = cursor
-            .and_then(|(bucket, _)| buckets.iter().position(|index| *index == bucket))
-            .unwrap_or(0);
-
-        let mut page = Vec::new();
-        for bucket in &buckets[start..] {
-            let from = match cursor {
-                Some((index, node)) if index == *bucket => Bound::Excluded(node.clone()),
-                _ => Bound::Unbounded,
-            };
-            for (node, stamp) in self.entries[usize::from(*bucket)].range((from, Bound::Unbounded))
-            {
-                if page.len() == max {
-                    return (page, true);
-                }
-                page.push(DigestEntry {
-                    node: node.clone(),
-                    stamp: *stamp,
-                });
-            }
-        }
-
-        (page, false)
+            .fold(0, |root, sum| root.wrapping_add(sum.hash))
     }
 
     /// Returns the number of entries.
@@ -145,6 +102,39 @@ impl VersionDigest {
     }
 }
 
+impl Replica for VersionDigest {
+    type Entry = DigestEntry;
+    type Key = NodeId;
+
+    const LIMITS: RepairLimits = RepairLimits {
+        num_buckets: NUM_BUCKETS,
+        max_entries: MAX_DIGEST_ENTRIES,
+    };
+
+    fn key(entry: &DigestEntry) -> NodeId {
+        entry.node.clone()
+    }
+
+    fn bucket_sum(&self, bucket: u8) -> BucketSum {
+        self.sums[usize::from(bucket)]
+    }
+
+    fn list_entries(&self, buckets: &[u8]) -> Vec<DigestEntry> {
+        buckets
+            .iter()
+            .flat_map(|bucket| &self.entries[usize::from(*bucket)])
+            .map(|(node, stamp)| DigestEntry {
+                node: node.clone(),
+                stamp: *stamp,
+            })
+            .collect()
+    }
+
+    fn should_push(&self, local: &DigestEntry, remote: Option<&DigestEntry>) -> bool {
+        remote.is_none_or(|remote| remote.stamp < local.stamp)
+    }
+}
+
 fn entry_hash(node: &NodeId, stamp: VersionStamp) -> u64 {
     let mut bytes = Vec::with_capacity(NodeId::MAX_LEN + 21);
     bytes.extend_from_slice(&stamp.incarnation.0.to_le_bytes());
@@ -160,6 +150,12 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::anti_entropy;
+
+    fn differing_buckets(local: &VersionDigest, remote: &VersionDigest) -> Vec<u8> {
+        let response = anti_entropy::respond(remote, &anti_entropy::start(local).digests);
+        [response.included, response.deferred].concat()
+    }
 
     fn name(index: usize) -> NodeId {
         NodeId::new(&format!("n{index}")).expect("name")
@@ -189,32 +185,30 @@ mod tests {
             for (index, version) in expected.iter().rev().filter(|(_, version)| version.is_some()) {
                 direct.set(&name(*index), version.map(stamp));
             }
-            prop_assert_eq!(incremental.sums(), direct.sums());
+            prop_assert_eq!(&incremental.sums, &direct.sums);
             prop_assert_eq!(incremental.root(), direct.root());
-            prop_assert!(incremental.differing_buckets(direct.sums()).is_empty());
+            prop_assert!(differing_buckets(&incremental, &direct).is_empty());
             prop_assert_eq!(incremental.len(), expected.values().flatten().count());
         }
+    }
 
-        #[test]
-        fn pages_list_every_entry_once(count in 0..300usize, max in 1..50usize) {
-            let mut digest = VersionDigest::default();
-            (0..count).for_each(|index| digest.set(&name(index), Some(stamp(index as u64))));
-            let buckets: Vec<u8> = (0..=u8::MAX).collect();
-            let mut seen = std::collections::BTreeSet::new();
-            let mut after = None;
-            loop {
-                let (page, has_more) = digest.entries(&buckets, after.as_ref(), max);
-                prop_assert!(page.len() <= max && (!has_more || page.len() == max));
-                after = page.last().map(|entry| entry.node.clone());
-                for entry in page {
-                    prop_assert!(seen.insert(entry.node));
-                }
-                if !has_more {
-                    break;
-                }
+    #[test]
+    fn pages_list_every_entry_once() {
+        let empty = VersionDigest::default();
+        let mut full = VersionDigest::default();
+        (0..2_000).for_each(|index| full.set(&name(index), Some(stamp(index as u64))));
+
+        let mut seen = std::collections::BTreeSet::new();
+        let mut next = Some(anti_entropy::start(&empty));
+        while let Some(request) = next {
+            let response = anti_entropy::respond(&full, &request.digests);
+            assert!(response.entries.len() <= MAX_DIGEST_ENTRIES);
+            for entry in &response.entries {
+                assert!(seen.insert(entry.node.clone()));
             }
-            prop_assert_eq!(seen.len(), count);
+            next = anti_entropy::follow_up(&empty, &response);
         }
+        assert_eq!(seen.len(), 2_000);
     }
 
     #[test]
@@ -224,14 +218,9 @@ mod tests {
         let before = digest.clone();
         digest.set(&name(7), Some(stamp(3)));
         assert_eq!(
-            digest.differing_buckets(before.sums()),
+            differing_buckets(&digest, &before),
             [VersionDigest::bucket(&name(7))]
         );
         assert_ne!(digest.root(), before.root());
-        assert_eq!(
-            digest.differing_buckets(&[]).len(),
-            NUM_BUCKETS,
-            "missing checksums count as different"
-        );
     }
 }

@@ -11,6 +11,7 @@ use foca::{Member, State};
 use starling_ids::Incarnation;
 
 use super::{Identity, identity};
+use crate::anti_entropy::BucketSum;
 
 /// Number of push/pull digest buckets. The digests take a few hundred bytes, and one differing
 /// bucket in a 10,000-node cluster transfers about 160 members.
@@ -103,8 +104,7 @@ pub(super) enum UpdateStatus {
 pub(super) struct MemberIndex {
     entries: HashMap<u64, MemberEntry, BuildHasherDefault<PassthroughHasher>>,
     num_active: usize,
-    buckets: [u64; NUM_BUCKETS],
-    sizes: [u32; NUM_BUCKETS],
+    buckets: [BucketSum; NUM_BUCKETS],
     fingerprint: u64,
 }
 
@@ -113,8 +113,7 @@ impl Default for MemberIndex {
         Self {
             entries: HashMap::default(),
             num_active: 0,
-            buckets: [0; NUM_BUCKETS],
-            sizes: [0; NUM_BUCKETS],
+            buckets: [BucketSum::default(); NUM_BUCKETS],
             fingerprint: 0,
         }
     }
@@ -182,29 +181,24 @@ impl MemberIndex {
         let bucket = bucket_index(key);
         if let Some(old) = old.filter(MemberEntry::is_active) {
             self.num_active -= 1;
-            self.sizes[bucket] -= 1;
-            self.buckets[bucket] = self.buckets[bucket].wrapping_sub(old.digest(key));
+            self.buckets[bucket].remove(old.digest(key));
             self.fingerprint = self.fingerprint.wrapping_sub(old.fingerprint(key));
         }
         if let Some(new) = new.filter(MemberEntry::is_active) {
             self.num_active += 1;
-            self.sizes[bucket] += 1;
-            self.buckets[bucket] = self.buckets[bucket].wrapping_add(new.digest(key));
+            self.buckets[bucket].insert(new.digest(key));
             self.fingerprint = self.fingerprint.wrapping_add(new.fingerprint(key));
         }
     }
 
-    /// Returns the digest and size of a bucket, counting `local` as a member.
-    pub(super) fn bucket_digest(&self, index: usize, local: &Member<Identity>) -> (u32, usize) {
+    /// Returns the checksum of a bucket, counting `local` as a member.
+    pub(super) fn bucket_sum(&self, index: usize, local: &Member<Identity>) -> BucketSum {
         let key = local.id().key();
-        let mut digest = self.buckets[index];
-        let mut size = self.sizes[index] as usize;
+        let mut sum = self.buckets[index];
         if bucket_index(key) == index {
-            digest = digest.wrapping_add(MemberEntry::new(local).digest(key));
-            size += 1;
+            sum.insert(MemberEntry::new(local).digest(key));
         }
-        // After truncation to 32 bits, differing buckets look equal with probability 2^-32.
-        ((digest >> 32) as u32, size)
+        sum
     }
 
     /// Order-independent hash of the names and incarnations of `local` and all active members.
@@ -294,16 +288,13 @@ mod tests {
         index_a.set(&b);
         index_b.set(&a);
         for index in 0..NUM_BUCKETS {
-            assert_eq!(
-                index_a.bucket_digest(index, &a),
-                index_b.bucket_digest(index, &b)
-            );
+            assert_eq!(index_a.bucket_sum(index, &a), index_b.bucket_sum(index, &b));
         }
         assert_eq!(index_a.fingerprint(a.id()), index_b.fingerprint(b.id()));
         index_b.set(&Member::new(a.id().clone(), 1, State::Alive));
         assert!(
             (0..NUM_BUCKETS)
-                .any(|index| index_a.bucket_digest(index, &a) != index_b.bucket_digest(index, &b)),
+                .any(|index| index_a.bucket_sum(index, &a) != index_b.bucket_sum(index, &b)),
             "a refutation should change the digest"
         );
     }

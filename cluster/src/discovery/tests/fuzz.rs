@@ -9,6 +9,7 @@ use rand::{RngExt, SeedableRng};
 use starling_ids::{Incarnation, NodeId};
 
 use super::state_machine::{endpoint, members, name, record, worker};
+use crate::anti_entropy::{self, RepairRequest, RepairResponse};
 use crate::discovery::*;
 use crate::membership::{RecordBroadcast, address_hash};
 
@@ -135,20 +136,22 @@ fn corpus() -> Vec<Vec<u8>> {
             summary_only: false,
             queries: vec![query; 3],
         })),
-        bytes(rmp_serde::to_vec(&DirectoryRequest::ListVersions(
-            (0..=255).collect(),
-            Some(name(4)),
+        bytes(rmp_serde::to_vec(&DirectoryRequest::Repair(
+            anti_entropy::start(&VersionDigest::default()),
         ))),
-        bytes(rmp_serde::to_vec(&DirectoryRequest::Hint(vec![
-            entry(2, 7),
-            entry(99, 1),
-        ]))),
-        bytes(rmp_serde::to_vec(&DirectoryResponse::BucketSums(
-            vec![1; NUM_BUCKETS],
+        bytes(rmp_serde::to_vec(&DirectoryRequest::Repair(
+            RepairRequest {
+                digests: Vec::new(),
+                pushed: vec![entry(2, 7), entry(99, 1)],
+            },
         ))),
-        bytes(rmp_serde::to_vec(&DirectoryResponse::Entries(
-            vec![entry(1, 2), entry(6, u64::MAX)],
-            true,
+        bytes(rmp_serde::to_vec(&DirectoryResponse::OutOfSync)),
+        bytes(rmp_serde::to_vec(&DirectoryResponse::Repair(
+            RepairResponse {
+                included: vec![1, 2],
+                deferred: vec![3],
+                entries: vec![entry(1, 2), entry(6, u64::MAX)],
+            },
         ))),
         bytes(rmp_serde::to_vec(&DirectoryResponse::Patches {
             num_processed: 2,
@@ -224,7 +227,10 @@ fn oversized_and_malformed_messages_are_rejected() {
         }
         .is_within_limits()
     );
-    assert!(!DirectoryRequest::ListVersions(vec![0; NUM_BUCKETS + 1], None).is_within_limits());
+
+    let mut request = anti_entropy::start(&VersionDigest::default());
+    request.digests.push(request.digests[0]);
+    assert!(!DirectoryRequest::Repair(request).is_within_limits());
 
     let stamp = VersionStamp {
         incarnation: Incarnation(1),
@@ -239,12 +245,23 @@ fn oversized_and_malformed_messages_are_rejected() {
         };
         MAX_DIGEST_ENTRIES + 1
     ];
-    assert!(
-        !DirectoryRequest::Hint(entries.clone()).is_within_limits()
-            && !DirectoryResponse::Entries(entries, false).is_within_limits()
-    );
+    let request = RepairRequest {
+        digests: Vec::new(),
+        pushed: entries.clone(),
+    };
+    assert!(!DirectoryRequest::Repair(request).is_within_limits());
 
-    assert!(!DirectoryResponse::BucketSums(vec![0; 3]).is_within_limits());
+    for (deferred, entries) in [
+        (Vec::new(), entries),
+        (vec![0; NUM_BUCKETS + 1], Vec::new()),
+    ] {
+        let response = RepairResponse {
+            included: Vec::new(),
+            deferred,
+            entries,
+        };
+        assert!(!DirectoryResponse::Repair(response).is_within_limits());
+    }
 
     // A duplicate endpoint makes the instance count inconsistent.
     let mut duplicated = record(name(1), 1, 3, 1);

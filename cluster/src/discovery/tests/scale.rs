@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use starling_ids::Incarnation;
 
 use super::state_machine::{SimNetwork, members, name, record};
+use crate::anti_entropy;
 use crate::discovery::*;
 use crate::membership::{RecordBroadcast, address_hash};
 
@@ -196,13 +197,13 @@ fn update_cost_at_10_000_nodes() {
     let root_bytes = rmp_serde::to_vec(&DirectoryRequest::CompareRoot(store.digest().root()))
         .expect("encodes")
         .len();
-    let sums = rmp_serde::to_vec(&DirectoryResponse::BucketSums(
-        store.digest().sums().to_vec(),
-    ))
-    .expect("encodes")
-    .len();
-    let (page, _) = store.digest().entries(&[7], None, MAX_DIGEST_ENTRIES);
-    let page = rmp_serde::to_vec(&DirectoryResponse::Entries(page, false))
+    let mut request = anti_entropy::start(store.digest());
+    request.digests[7].hash ^= 1;
+    let page = anti_entropy::respond(store.digest(), &request.digests);
+    let page = rmp_serde::to_vec(&DirectoryResponse::Repair(page))
+        .expect("encodes")
+        .len();
+    let sums = rmp_serde::to_vec(&DirectoryRequest::Repair(request))
         .expect("encodes")
         .len();
     println!(

@@ -10,6 +10,7 @@ use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use starling_ids::{EndpointName, Incarnation, ModelId, NodeId};
 
+use crate::anti_entropy::RepairRequest;
 use crate::discovery::*;
 use crate::membership::{MemberView, RecordBroadcast, address_hash};
 
@@ -693,10 +694,13 @@ impl SimNetwork {
             return;
         }
 
-        // A hint triggers a pull, which is served synchronously.
+        // A pushed version triggers a pull, which is served synchronously.
         self.machines[index].handle_request(
             &name(other),
-            &DirectoryRequest::Hint(vec![entry]),
+            &DirectoryRequest::Repair(RepairRequest {
+                digests: Vec::new(),
+                pushed: vec![entry],
+            }),
             now,
         );
         for effect in self.machines[index].take_effects() {

@@ -1,23 +1,23 @@
 //! Push/pull sync: two nodes reconcile their member lists over TCP to repair updates that gossip
 //! missed.
 //!
-//! Members are hashed by name into buckets. A request carries bucket digests, the response carries
-//! the members of the buckets that differ, and the next request pushes what the responder lacks.
-//! Nodes in sync exchange about 500 bytes. The responder keeps no session state.
+//! The exchange is that of [`anti_entropy`]. This module schedules it, and merges the members that
+//! arrive. Nodes in sync exchange about 500 bytes.
 //!
 //! Down members are excluded from digests and sent only within differing buckets, so tombstones
 //! expire instead of circulating forever.
 
-use std::collections::HashMap;
 use std::time::Duration;
 
-use bytes::{Buf, BufMut};
-use foca::{Codec, Member, PostcardCodec};
+use foca::Member;
 use rand::RngExt;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 
 use super::effects::to_peer;
 use super::member_updates::Rebroadcast;
 use super::{SwimDriver, SwimEffect};
+use crate::anti_entropy::{self, BucketSum, RepairLimits, RepairRequest, RepairResponse, Replica};
 use crate::membership::member_index::{NUM_BUCKETS, bucket_index};
 use crate::membership::message::{is_active, is_valid_member};
 use crate::membership::{Identity, tuning};
@@ -25,9 +25,11 @@ use crate::security::DropReason;
 
 /// Maximum size of a push/pull message, chosen to fit in one RPC message.
 pub const MAX_PUSH_PULL_BYTES: usize = 240 << 10;
-/// Maximum members per message, at up to about 100 bytes each. Buckets are never split, so one
-/// oversized bucket may exceed the limit.
-const MAX_MEMBERS_PER_MESSAGE: usize = 2000;
+/// A member takes up to about 100 bytes, so a full message stays below [`MAX_PUSH_PULL_BYTES`].
+const LIMITS: RepairLimits = RepairLimits {
+    num_buckets: NUM_BUCKETS,
+    max_entries: 2000,
+};
 /// Times after joining at which extra syncs run, to discover nodes that joined at about the same
 /// time. The regular interval applies afterward.
 const JOIN_SYNC_OFFSETS: [Duration; 4] = [
@@ -73,41 +75,18 @@ impl PushPullSchedule {
     }
 }
 
-struct PushPullRequest {
+/// A message with its sender, which a node's member list does not contain.
+#[derive(Serialize, Deserialize)]
+struct Envelope<M> {
     from: Member<Identity>,
-    /// `(bucket index, digest, member count)` for each bucket to compare.
-    digests: Vec<(u8, u32, u16)>,
-    pushed: Vec<Member<Identity>>,
-}
-
-struct PushPullResponse {
-    from: Member<Identity>,
-    /// Differing buckets whose members are in this response.
-    included: Vec<u8>,
-    /// Differing buckets left for the next request.
-    deferred: Vec<u8>,
-    members: Vec<Member<Identity>>,
+    message: M,
 }
 
 impl SwimDriver {
     /// Encodes the first request of a sync. Pass each response to [`Self::on_push_pull_response`].
     pub fn start_push_pull(&mut self) -> Vec<u8> {
-        let all: Vec<u8> = (0..=u8::MAX).take(NUM_BUCKETS).collect();
-        self.encode_push_pull_request(&all, Vec::new())
-    }
-
-    fn encode_push_pull_request(&self, buckets: &[u8], pushed: Vec<Member<Identity>>) -> Vec<u8> {
-        let from = self.local_member();
-        let digests = buckets.iter().map(|index| {
-            let (digest, size) = self.index.bucket_digest(usize::from(*index), &from);
-            (*index, digest, u16::try_from(size).unwrap_or(u16::MAX))
-        });
-        PushPullRequest {
-            digests: digests.collect(),
-            pushed,
-            from,
-        }
-        .encode()
+        let request = anti_entropy::start(&MemberList::new(self, None));
+        encode(self.local_member(), request)
     }
 
     /// Merges the members pushed by a request and returns the encoded response.
@@ -117,40 +96,22 @@ impl SwimDriver {
         now: Duration,
     ) -> Result<Vec<u8>, DropReason> {
         self.advance_clock(now);
-        let request = PushPullRequest::decode(request).ok_or(DropReason::Malformed)?;
+        let Envelope {
+            from,
+            message: request,
+        } = decode_request(request).ok_or(DropReason::Malformed)?;
 
-        let sender = request.from.id().key();
-        self.apply_updates(vec![request.from], Rebroadcast::Yes);
+        let sender = from.id().key();
+        self.apply_updates(vec![from], Rebroadcast::Yes);
         self.reconcile_local_down(&request.pushed);
         let pushed = self.defer_down_reports(sender, request.pushed);
         self.apply_updates(pushed, Rebroadcast::IfFew);
 
-        let local = self.local_member();
-        let mut included = Vec::new();
-        let mut deferred = Vec::new();
-        let mut num_members = 0;
-        for (index, digest, remote_size) in request.digests {
-            let (local_digest, size) = self.index.bucket_digest(usize::from(index), &local);
-            if local_digest == digest {
-                continue;
-            }
-            num_members += size.max(usize::from(remote_size));
-            if included.is_empty() || num_members <= MAX_MEMBERS_PER_MESSAGE {
-                included.push(index)
-            } else {
-                deferred.push(index)
-            }
-        }
-
-        let members = self.members_in_buckets(&included);
+        let members = MemberList::new(self, Some(sender));
+        let response = anti_entropy::respond(&members, &request.digests);
+        let response = encode(members.local, response);
         self.flush_outbox();
-        Ok(PushPullResponse {
-            from: local,
-            included,
-            deferred,
-            members,
-        }
-        .encode())
+        Ok(response)
     }
 
     /// Merges a response and returns the next request, or `None` if the sync is complete.
@@ -160,15 +121,11 @@ impl SwimDriver {
         now: Duration,
     ) -> Result<Option<Vec<u8>>, DropReason> {
         self.advance_clock(now);
-        let PushPullResponse {
+        let Envelope {
             from,
-            included,
-            deferred,
-            members,
-        } = PushPullResponse::decode(response).ok_or(DropReason::Malformed)?;
+            message: response,
+        } = decode_response(response).ok_or(DropReason::Malformed)?;
 
-        let remote_members: HashMap<u64, Member<Identity>> =
-            members.iter().map(|m| (m.id().key(), m.clone())).collect();
         self.local_health.record_ack(from.id().key(), self.now);
         let from_key = from.id().key();
         self.apply_updates(vec![from], Rebroadcast::IfFew);
@@ -183,21 +140,14 @@ impl SwimDriver {
             Rebroadcast::IfFew
         };
 
-        self.reconcile_local_down(&members);
-        let members = self.defer_down_reports(from_key, members);
+        self.reconcile_local_down(&response.entries);
+        let members = self.defer_down_reports(from_key, response.entries.clone());
         let num_applied = self.apply_updates(members, rebroadcast);
         self.resync_if_behind(num_applied);
 
-        let mut pushed = self.members_in_buckets(&included);
-        pushed.retain(|local| match remote_members.get(&local.id().key()) {
-            _ if local.id().key() == from_key => false,
-            Some(remote) => local != remote,
-            None => is_active(local.state()),
-        });
-
+        let next = anti_entropy::follow_up(&MemberList::new(self, Some(from_key)), &response);
         self.flush_outbox();
-        let more = !pushed.is_empty() || !deferred.is_empty();
-        Ok(more.then(|| self.encode_push_pull_request(&deferred, pushed)))
+        Ok(next.map(|request| encode(self.local_member(), request)))
     }
 
     /// Schedules an early retry after a failed sync.
@@ -246,135 +196,106 @@ impl SwimDriver {
             self.effects.extend(to_peer(&id).map(SwimEffect::PushPull));
         }
     }
+}
 
-    /// Returns all active peers in `buckets`, followed by as many down members as fit.
-    fn members_in_buckets(&self, buckets: &[u8]) -> Vec<Member<Identity>> {
+/// The driver's member list, as one side of a sync.
+struct MemberList<'a> {
+    driver: &'a SwimDriver,
+    local: Member<Identity>,
+    /// The other side's key, once it has sent a message.
+    peer: Option<u64>,
+}
+
+impl<'a> MemberList<'a> {
+    fn new(driver: &'a SwimDriver, peer: Option<u64>) -> Self {
+        Self {
+            driver,
+            local: driver.local_member(),
+            peer,
+        }
+    }
+}
+
+impl Replica for MemberList<'_> {
+    type Entry = Member<Identity>;
+    type Key = u64;
+
+    const LIMITS: RepairLimits = LIMITS;
+
+    fn key(member: &Member<Identity>) -> u64 {
+        member.id().key()
+    }
+
+    fn bucket_sum(&self, bucket: u8) -> BucketSum {
+        let index = &self.driver.index;
+        index.bucket_sum(usize::from(bucket), &self.local)
+    }
+
+    /// Lists the active peers, followed by as many down members as fit in a message.
+    fn list_entries(&self, buckets: &[u8]) -> Vec<Member<Identity>> {
         if buckets.is_empty() {
             return Vec::new();
         }
         let mut selected = [false; NUM_BUCKETS];
-        buckets
-            .iter()
-            .for_each(|index| selected[usize::from(*index) % NUM_BUCKETS] = true);
-        let candidates = self
+        for bucket in buckets {
+            selected[usize::from(*bucket)] = true;
+        }
+
+        let driver = self.driver;
+        let candidates = driver
             .foca
             .iter_membership_state()
             .filter(|member| selected[bucket_index(member.id().key())]);
         // Omit members that this node marked down while it was isolated: they may well be alive.
         let candidates =
-            candidates.filter(|member| !self.locally_down.contains(&member.id().key()));
+            candidates.filter(|member| !driver.locally_down.contains(&member.id().key()));
         let (mut members, down): (Vec<_>, Vec<_>) = candidates
             .cloned()
             .partition(|member| is_active(member.state()));
-        let remaining = MAX_MEMBERS_PER_MESSAGE.saturating_sub(members.len());
+        let remaining = LIMITS.max_entries.saturating_sub(members.len());
         members.extend(down.into_iter().take(remaining));
         members
     }
-}
 
-impl PushPullRequest {
-    fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(512);
-        put_members(&mut out, std::slice::from_ref(&self.from));
-        out.put_u8(u8::try_from(self.digests.len()).unwrap_or(u8::MAX));
-        for (index, digest, size) in self.digests.iter().take(usize::from(u8::MAX)) {
-            out.put_u8(*index);
-            out.put_u32(*digest);
-            out.put_u16(*size);
+    fn should_push(&self, local: &Member<Identity>, remote: Option<&Member<Identity>>) -> bool {
+        match remote {
+            // No node lists itself, so the peer's own entry only seems to be missing.
+            _ if Some(local.id().key()) == self.peer => false,
+            // The peer's entries are merged by now, so a local one that still differs is newer.
+            Some(remote) => local != remote,
+            None => is_active(local.state()),
         }
-        put_members(&mut out, &self.pushed);
-        out
-    }
-
-    fn decode(mut bytes: &[u8]) -> Option<Self> {
-        if bytes.len() > MAX_PUSH_PULL_BYTES {
-            return None;
-        }
-        let from = get_members(&mut bytes)?.pop()?;
-        let mut digests = Vec::new();
-        for _ in 0..bytes.try_get_u8().ok()? {
-            let index = bytes.try_get_u8().ok()?;
-            digests.push((index, bytes.try_get_u32().ok()?, bytes.try_get_u16().ok()?));
-        }
-        let pushed = get_members(&mut bytes)?;
-        let valid = bytes.is_empty()
-            && digests
-                .iter()
-                .all(|(index, ..)| usize::from(*index) < NUM_BUCKETS);
-        valid.then_some(Self {
-            from,
-            digests,
-            pushed,
-        })
     }
 }
 
-impl PushPullResponse {
-    fn encode(&self) -> Vec<u8> {
-        let mut out = Vec::with_capacity(128);
-        put_members(&mut out, std::slice::from_ref(&self.from));
-        for list in [&self.included, &self.deferred] {
-            out.put_u8(u8::try_from(list.len()).unwrap_or(u8::MAX));
-            out.extend(list.iter().take(usize::from(u8::MAX)));
-        }
-        put_members(&mut out, &self.members);
-        out
-    }
-
-    fn decode(mut bytes: &[u8]) -> Option<Self> {
-        if bytes.len() > MAX_PUSH_PULL_BYTES {
-            return None;
-        }
-        let from = get_members(&mut bytes)?.pop()?;
-        let included = get_buckets(&mut bytes)?;
-        let deferred = get_buckets(&mut bytes)?;
-        let members = get_members(&mut bytes)?;
-        bytes.is_empty().then_some(Self {
-            from,
-            included,
-            deferred,
-            members,
-        })
-    }
+/// Uses postcard, which is how gossip packets encode members too.
+fn encode(from: Member<Identity>, message: impl Serialize) -> Vec<u8> {
+    postcard::to_extend(&Envelope { from, message }, Vec::new())
+        .expect("members and digests always serialize")
 }
 
-fn get_buckets(bytes: &mut &[u8]) -> Option<Vec<u8>> {
-    let count = usize::from(bytes.try_get_u8().ok()?);
-    let list = bytes.get(..count)?.to_vec();
-    bytes.advance(count);
-    list.iter()
-        .all(|index| usize::from(*index) < NUM_BUCKETS)
-        .then_some(list)
+fn decode<M: DeserializeOwned>(bytes: &[u8]) -> Option<Envelope<M>> {
+    if bytes.len() > MAX_PUSH_PULL_BYTES {
+        return None;
+    }
+    let (envelope, rest) = postcard::take_from_bytes::<Envelope<M>>(bytes).ok()?;
+    (rest.is_empty() && is_valid_member(envelope.from.id())).then_some(envelope)
 }
 
-/// Writes members until the message is full.
-fn put_members(out: &mut Vec<u8>, members: &[Member<Identity>]) {
-    let count_offset = out.len();
-    out.put_u16(0);
-    let mut count: u16 = 0;
-    for member in members {
-        let before = out.len();
-        let encoded = PostcardCodec.encode_member(member, &mut *out).is_ok();
-        if !encoded || out.len() > MAX_PUSH_PULL_BYTES || count == u16::MAX {
-            out.truncate(before);
-            break;
-        }
-        count += 1;
-    }
-    out[count_offset..count_offset + 2].copy_from_slice(&count.to_be_bytes());
+fn decode_request(bytes: &[u8]) -> Option<Envelope<RepairRequest<Member<Identity>>>> {
+    let envelope = decode::<RepairRequest<Member<Identity>>>(bytes)?;
+    let request = &envelope.message;
+    (LIMITS.allow_request(request) && are_valid(&request.pushed)).then_some(envelope)
 }
 
-fn get_members(bytes: &mut &[u8]) -> Option<Vec<Member<Identity>>> {
-    let count = bytes.try_get_u16().ok()?;
-    let mut members = Vec::with_capacity(usize::from(count).min(bytes.len() / 16));
-    for _ in 0..count {
-        let member: Member<Identity> = PostcardCodec.decode_member(&mut *bytes).ok()?;
-        if !is_valid_member(member.id()) {
-            return None;
-        }
-        members.push(member);
-    }
-    Some(members)
+fn decode_response(bytes: &[u8]) -> Option<Envelope<RepairResponse<Member<Identity>>>> {
+    let envelope = decode::<RepairResponse<Member<Identity>>>(bytes)?;
+    let response = &envelope.message;
+    (LIMITS.allow_response(response) && are_valid(&response.entries)).then_some(envelope)
+}
+
+fn are_valid(members: &[Member<Identity>]) -> bool {
+    members.iter().all(|member| is_valid_member(member.id()))
 }
 
 #[cfg(test)]
@@ -382,12 +303,13 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::anti_entropy::BucketDigest;
 
     proptest! {
         #[test]
         fn decoding_random_bytes_never_panics(noise in proptest::collection::vec(any::<u8>(), 0..300)) {
-            let _request = PushPullRequest::decode(&noise);
-            let _response = PushPullResponse::decode(&noise);
+            let _request = decode_request(&noise);
+            let _response = decode_response(&noise);
         }
     }
 
@@ -398,20 +320,22 @@ mod tests {
             let incarnation = starling_ids::Incarnation(1);
             Member::alive(Identity::new(name.parse().unwrap(), address, incarnation))
         };
-        let request = PushPullRequest {
-            from: member("a"),
-            digests: vec![(1, 2, 3)],
+        let request = RepairRequest {
+            digests: vec![BucketDigest {
+                bucket: 1,
+                hash: 2,
+                len: 3,
+            }],
             pushed: vec![member("b")],
         };
-        let response = PushPullResponse {
-            from: member("a"),
+        let response = RepairResponse {
             included: vec![1],
             deferred: vec![2],
-            members: vec![member("b")],
+            entries: vec![member("b")],
         };
         starling_golden::Fixtures::check("push_pull", |fixtures| {
-            fixtures.exact("request", request.encode());
-            fixtures.exact("response", response.encode());
+            fixtures.exact("request", encode(member("a"), &request));
+            fixtures.exact("response", encode(member("a"), &response));
         });
     }
 }
