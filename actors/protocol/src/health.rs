@@ -114,8 +114,8 @@ pub enum QuarantineEntry {
     Tenant(ConfinedTenant),
 }
 
-/// A tenant whose requests were running when half of a model's engines crashed. Field names are part
-/// of the public JSON output.
+/// A tenant that keeps crashing a model's engines. Field names are part of the
+/// public JSON output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConfinedTenant {
     /// Identifies the confinement in `starling quarantine --clear`, in hexadecimal.

@@ -16,9 +16,9 @@ Examples:
   starling quarantine --clear-all
 
 A request is quarantined for ten minutes after it has crashed three engines, and
-its tenant gets status 422 for it. The fingerprint is in that error. A tenant whose
-requests were running when half of a model's engines crashed is confined to some
-of the workers, and has a fingerprint of its own.
+its tenant gets status 422 for it. The fingerprint is in that error. A tenant that keeps
+crashing a model's engines is confined to three quarters of the workers, and has a
+fingerprint of its own.
 
 Exit codes: 0 success, 1 fingerprint not found, 2 usage error, 3 no node reachable.";
 
