@@ -1,69 +1,131 @@
 //! Fetches a blob with hedged requests and exponential backoff.
 //!
-//! Nodes that advertise the digest are tried first, in random order, then a few that may have
-//! cached the blob. Hedging pays off because a packet lost during connection setup costs seconds
-//! and all replicas are equivalent. [`Blobs::get`] applies the overall timeout.
+//! Hedging pays off because a packet lost during connection setup costs seconds, and all replicas
+//! are equivalent. Each tier is a [`Destination`], and applies its own overall timeout.
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::StreamExt;
+use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
-use rand::seq::SliceRandom;
 use starling_ids::{EndpointName, Incarnation, NodeId, RequestId};
 use starling_metrics::Metric;
 use tokio::time::Instant;
 
-use super::{BLOB_ENDPOINT, BlobDigest, BlobError, Blobs, MAX_BLOB_BYTES};
-use crate::error::{RpcErrorKind, StreamError};
-use crate::record::{NodeState, NodeView};
-use crate::transport::stream::{Context, OpenedStream};
+use crate::error::StreamError;
+use crate::record::NodeView;
+use crate::transport::connector::Connector;
+use crate::transport::stream::{Context, OpenedStream, StreamRx};
 
-const PEER_FETCH_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum number of peers per round to try even though they do not advertise the blob.
-const MAX_FALLBACK_PEERS: usize = 8;
-/// Number of rounds in which every peer reports `NotFound` before the fetch fails. One round is not
-/// conclusive, because this node may not have discovered the blob's publisher yet.
-const MAX_NOT_FOUND_ROUNDS: u32 = 3;
+/// Takes the address of a blob. Replies with the length of each of its parts as a little-endian
+/// `u64`, and then streams the parts in chunks, none of which spans two parts.
+pub(crate) const BLOB_ENDPOINT: &str = "starling/blobs/get";
+
 /// Time without progress before hedging. Well above connection setup time on a local network.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
 const MAX_HEDGED_REQUESTS: usize = 3;
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 
-/// Retries until the blob arrives or all peers repeatedly report `NotFound`.
-pub(super) async fn fetch(
-    blobs: &Blobs,
-    digest: BlobDigest,
+/// One blob to fetch, and the tier that takes it.
+pub(super) trait Destination: Sync {
+    type Blob: Send;
+
+    /// The limit for the transfer from one peer.
+    const STREAM_TIMEOUT: Duration;
+    /// The fetch fails after this many rounds in which every peer refuses.
+    const MAX_REFUSED_ROUNDS: u32;
+
+    fn address(&self) -> &[u8];
+
+    /// Selects the peers to ask in one round, best first.
+    fn rank_peers<'a>(&self, peers: Vec<&'a NodeView>) -> Vec<&'a NodeView>;
+
+    /// Returns whether asking the same peer again is unlikely to help.
+    fn is_refusal(error: &StreamError) -> bool;
+
+    /// Reads and verifies the blob. Several calls may run at once, and all but one are dropped.
+    fn receive<'a>(
+        &'a self,
+        download: Download<'a>,
+    ) -> BoxFuture<'a, Result<Self::Blob, StreamError>>;
+}
+
+/// The stream of one blob from one peer.
+pub(super) struct Download<'a> {
+    /// The declared length of each part.
+    pub(super) lengths: Vec<u64>,
+    rx: StreamRx,
+    timer: &'a HedgeTimer,
+}
+
+impl Download<'_> {
+    /// Returns the next chunk of a part that has `remaining` bytes left, and subtracts its length.
+    pub(super) async fn next_chunk(
+        &mut self,
+        remaining: &mut u64,
+    ) -> Result<Option<Bytes>, StreamError> {
+        if *remaining == 0 {
+            return Ok(None);
+        }
+        let chunk = self.rx.recv().await;
+        let chunk = chunk.ok_or_else(|| broken("blob is shorter than its declared length"))??;
+        self.timer.reset();
+
+        *remaining = remaining
+            .checked_sub(chunk.len() as u64)
+            .ok_or_else(|| broken("blob exceeds its declared length"))?;
+        Ok(Some(chunk))
+    }
+
+    /// Waits for the end of the stream, and fails unless the content had the wanted digest.
+    pub(super) async fn finish(mut self, has_digest: bool) -> Result<(), StreamError> {
+        if self.rx.recv().await.transpose()?.is_some() {
+            return Err(broken("blob exceeds its declared length"));
+        }
+        if !has_digest {
+            metrics::counter!(Metric::BlobsFetched.name(), "outcome" => "corrupt").increment(1);
+            return Err(broken("blob digest mismatch"));
+        }
+        Ok(())
+    }
+}
+
+pub(super) fn broken(reason: impl ToString) -> StreamError {
+    StreamError::Broken(reason.to_string())
+}
+
+/// Retries until the blob arrives, or returns `None` once all peers have repeatedly refused.
+pub(super) async fn fetch<D: Destination>(
+    connector: &Connector,
+    destination: &D,
     last_error: &Mutex<String>,
-) -> Result<Bytes, BlobError> {
-    let _permit = blobs.cache.fetch_permits.acquire().await;
-    let mut not_found_rounds = 0;
+) -> Option<D::Blob> {
+    let digest = &hex::encode(destination.address());
+    let mut refused_rounds = 0;
     for round in 0_u32.. {
         let timer = HedgeTimer::new(HEDGE_DELAY);
         let request = |(node, incarnation): Candidate, timer| async move {
-            let outcome = fetch_from_peer(blobs, &node, incarnation, digest, timer).await;
+            let outcome = fetch_from_peer(connector, &node, incarnation, destination, timer).await;
             outcome.map_err(|error| {
                 tracing::debug!(%node, %digest, %error, "blob fetch failed");
                 *last_error.lock() = format!("{node}: {error}");
-                matches!(&error, StreamError::Rejected(rejection) if rejection.kind == RpcErrorKind::NotFound)
+                D::is_refusal(&error)
             })
         };
 
-        match first_success(select_candidates(blobs, digest), request, &timer).await {
-            Ok(bytes) => {
+        let candidates = select_candidates(connector, destination);
+        match first_success(candidates, request, &timer).await {
+            Ok(blob) => {
                 metrics::counter!(Metric::BlobsFetched.name(), "outcome" => "fetched").increment(1);
-                // The caller gets the blob even if the cache is full.
-                if let Err(error) = blobs.cache.insert(digest, bytes.clone(), false) {
-                    tracing::warn!(%digest, %error, "failed to cache fetched blob");
-                }
-                return Ok(bytes);
+                return Some(blob);
             }
-            Err(all_not_found) => not_found_rounds += u32::from(all_not_found),
+            Err(have_all_refused) => refused_rounds += u32::from(have_all_refused),
         }
 
-        if not_found_rounds >= MAX_NOT_FOUND_ROUNDS {
+        if refused_rounds >= D::MAX_REFUSED_ROUNDS {
             break;
         }
         let backoff = INITIAL_BACKOFF.saturating_mul(1 << round.min(8));
@@ -71,7 +133,7 @@ pub(super) async fn fetch(
     }
 
     metrics::counter!(Metric::BlobsFetched.name(), "outcome" => "not_found").increment(1);
-    Err(BlobError::NotFound(digest))
+    None
 }
 
 /// A node that may store the blob.
@@ -102,7 +164,7 @@ impl HedgeTimer {
 }
 
 /// Returns the first successful response, trying the next candidate whenever a request fails or the
-/// timer expires. `Err(true)` means that every candidate reported `NotFound`.
+/// timer expires. `Err(true)` means that every candidate refused.
 async fn first_success<'a, T, F>(
     candidates: Vec<Candidate>,
     request: impl Fn(Candidate, &'a HedgeTimer) -> F,
@@ -113,7 +175,7 @@ where
 {
     let mut remaining = candidates.into_iter();
     let mut inflight = FuturesUnordered::new();
-    let mut all_not_found = true;
+    let mut have_all_refused = true;
     let mut start_next = true;
 
     loop {
@@ -129,82 +191,49 @@ where
         tokio::select! {
             result = inflight.next() => match result {
                 Some(Ok(blob)) => return Ok(blob),
-                Some(Err(not_found)) => {
-                    all_not_found &= not_found;
+                Some(Err(has_refused)) => {
+                    have_all_refused &= has_refused;
                     start_next = true;
                 }
-                None => return Err(all_not_found),
+                None => return Err(have_all_refused),
             },
             () = tokio::time::sleep_until(timer.deadline()), if inflight.len() < MAX_HEDGED_REQUESTS && remaining.len() > 0 => {}
         }
     }
 }
 
-fn select_candidates(blobs: &Blobs, digest: BlobDigest) -> Vec<Candidate> {
-    let snapshot = blobs.connector.directory.snapshot();
-    let local_node = &blobs.connector.node;
-    let is_reachable_peer =
-        |view: &&NodeView| view.record.node != *local_node && view.state != NodeState::Unreachable;
-    let peers = snapshot.nodes.iter().filter(is_reachable_peer);
-    let advertises_blob = |view: &&NodeView| {
-        let mut instances = view.record.instances.iter();
-        instances.any(|instance| instance.card == Some(digest) || instance.bundle == Some(digest))
-    };
-    let (mut advertisers, mut fallbacks): (Vec<&NodeView>, Vec<&NodeView>) =
-        peers.partition(advertises_blob);
-    advertisers.shuffle(&mut rand::rng());
-    fallbacks.shuffle(&mut rand::rng());
-    // Try nodes that the failure detector suspects last, because they may not respond.
-    advertisers.sort_by_key(|view| view.state);
-    fallbacks.truncate(MAX_FALLBACK_PEERS);
-    advertisers
+fn select_candidates(connector: &Connector, destination: &impl Destination) -> Vec<Candidate> {
+    let snapshot = connector.directory.snapshot();
+    let nodes = snapshot.nodes.iter();
+    let peers = nodes.filter(|view| view.record.node != connector.node);
+    destination
+        .rank_peers(peers.collect())
         .into_iter()
-        .chain(fallbacks)
         .map(|view| (view.record.node.clone(), view.record.incarnation))
         .collect()
 }
 
-async fn fetch_from_peer(
-    blobs: &Blobs,
+async fn fetch_from_peer<D: Destination>(
+    connector: &Connector,
     node: &NodeId,
     incarnation: Incarnation,
-    digest: BlobDigest,
+    destination: &D,
     timer: &HedgeTimer,
-) -> Result<Bytes, StreamError> {
-    let broken = |reason: &str| StreamError::Broken(reason.to_owned());
-    let endpoint = EndpointName::new(BLOB_ENDPOINT).map_err(|error| broken(&error.to_string()))?;
-    let context = Context::new(RequestId::default(), PEER_FETCH_TIMEOUT);
-    let body = Bytes::copy_from_slice(&digest.0);
-    let OpenedStream { reply, tx, mut rx } = blobs
-        .connector
+) -> Result<D::Blob, StreamError> {
+    let endpoint = EndpointName::new(BLOB_ENDPOINT).map_err(broken)?;
+    let context = Context::new(RequestId::default(), D::STREAM_TIMEOUT);
+    let body = Bytes::copy_from_slice(destination.address());
+    let OpenedStream { reply, tx, rx } = connector
         .open(node, incarnation, &endpoint, context, body)
         .await?;
     tx.end();
     timer.reset();
 
-    let length = <[u8; 8]>::try_from(reply.as_ref())
-        .map(u64::from_le_bytes)
-        .map_err(|_| broken("invalid blob length header"))?;
-    let length = usize::try_from(length)
-        .ok()
-        .filter(|length| *length <= MAX_BLOB_BYTES);
-    let length = length.ok_or_else(|| broken("blob exceeds the size limit"))?;
-
-    let mut bytes = Vec::new();
-    while let Some(chunk) = rx.recv().await {
-        let chunk = chunk?;
-        timer.reset();
-        if bytes.len() + chunk.len() > length {
-            return Err(broken("blob exceeds its declared length"));
-        }
-        bytes.extend_from_slice(&chunk);
-    }
-
-    if BlobDigest::compute(&bytes) != digest {
-        metrics::counter!(Metric::BlobsFetched.name(), "outcome" => "corrupt").increment(1);
-        return Err(broken("blob digest mismatch"));
-    }
-    Ok(bytes.into())
+    let (lengths, []) = reply.as_chunks::<8>() else {
+        return Err(broken("invalid blob length header"));
+    };
+    let lengths = lengths.iter().copied().map(u64::from_le_bytes).collect();
+    destination.receive(Download { lengths, rx, timer }).await
 }
 
 #[cfg(test)]

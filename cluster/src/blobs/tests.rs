@@ -13,7 +13,7 @@ use crate::security::ClusterKey;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn start(key: &ClusterKey, name: &str, dir: &Path, seeds: &[SocketAddr]) -> Mesh {
+pub(super) async fn start(key: &ClusterKey, name: &str, dir: &Path, seeds: &[SocketAddr]) -> Mesh {
     let mut config = ClusterConfig::application(name, key.clone()).unwrap();
     config = config
         .bind("127.0.0.1:0".parse().unwrap())
@@ -22,7 +22,7 @@ async fn start(key: &ClusterKey, name: &str, dir: &Path, seeds: &[SocketAddr]) -
     Mesh::start(config).await.unwrap()
 }
 
-async fn wait_for(
+pub(super) async fn wait_for(
     mesh: &Mesh,
     description: &str,
     condition: impl Fn(&crate::record::Snapshot) -> bool,

@@ -1,82 +1,55 @@
-//! A node's copies of registered LoRA adapters, each in a directory named by its content digest.
+//! Where a node gets the files of registered LoRA adapters, and which of them it keeps.
+//!
+//! The files are [blobs on disk](DiskBlobs), which stores, verifies and transfers them.
 
-mod folder;
 #[cfg(test)]
 mod tests;
-mod transfer;
 
-use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
-use std::{fs, io};
+use std::time::Instant;
 
 use futures::FutureExt;
-use futures::future::{BoxFuture, Shared};
+use futures::future::BoxFuture;
 use itertools::Itertools;
-use parking_lot::Mutex;
-use starling_cluster::supervision::TaskOwner;
-use starling_engine::interface::control::ControlError;
+use starling_cluster::blobs::{DISK_DIGEST_LEN, DiskBlobs};
+use starling_engine::control::ControlError;
 use starling_hub::{Hub, HubModel};
-use starling_kv::offload::create_private_dir;
 use starling_metrics::Metric;
 use starling_platform::thread::spawn_blocking;
-use starling_protocol::adapters::RegisteredAdapter;
+use starling_protocol::adapters::{DIGEST_LEN, RegisteredAdapter};
 use starling_protocol::desired_state::DesiredState;
 use starling_protocol::status::WorkerStatus;
 use starling_sdk::{CoreMesh, InstanceKind, ModelId, NodeId, RpcError};
-use tempfile::TempDir;
 
 use crate::desired_state::DesiredStore;
 use crate::worker::adapters::AdapterFiles;
 
-/// How long an unused copy stays. Longer than a request may wait between the fetch and the load.
-const RETENTION: Duration = Duration::from_secs(900);
-const MAX_DETACHED_DOWNLOADS: usize = 64;
+const CONFIG_FILE: &str = "adapter_config.json";
+/// No other file reaches an engine, because loading a pickle runs code.
+const FILES: [&str; 2] = [CONFIG_FILE, "adapter_model.safetensors"];
 
-type Download = Shared<BoxFuture<'static, Result<PathBuf, ControlError>>>;
-
-/// What this process knows of one directory.
-struct LocalCopy {
-    used_at: Instant,
-    /// A finished download stays, so that each copy is verified once per process.
-    download: Option<Download>,
-}
-
-impl LocalCopy {
-    fn new(used_at: Instant) -> Self {
-        Self {
-            used_at,
-            download: None,
-        }
-    }
-}
+// An adapter's versioned name ends in the digest of its blob.
+const _: () = assert!(DIGEST_LEN == DISK_DIGEST_LEN);
 
 /// Fetches adapters from their source or a peer, and deletes the unused ones. Cheap to clone.
 #[derive(Clone, derive_more::Debug)]
 #[debug("AdapterCache")]
 pub struct AdapterCache {
     mesh: CoreMesh,
-    root: PathBuf,
+    blobs: DiskBlobs,
     hub: Option<Hub>,
-    /// Async tasks take this lock, so it is never held during I/O.
-    copies: Arc<Mutex<BTreeMap<String, LocalCopy>>>,
-    /// Held from the choice of a copy to delete until it is gone. Only blocking threads take it.
-    deletion: Arc<Mutex<()>>,
-    tasks: Arc<TaskOwner>,
 }
 
 impl AdapterCache {
     /// Keeps the copies under `root`, and serves them to other nodes.
     pub fn new(mesh: &CoreMesh, root: PathBuf, hub: Option<Hub>) -> Arc<Self> {
-        transfer::serve(mesh, root.clone());
         Arc::new(Self {
             mesh: mesh.clone(),
-            root,
+            blobs: DiskBlobs::new(&mesh.blobs(), root, &FILES),
             hub,
-            copies: Arc::default(),
-            deletion: Arc::default(),
-            tasks: Arc::new(TaskOwner::isolated(MAX_DETACHED_DOWNLOADS)),
         })
     }
 
@@ -104,7 +77,7 @@ impl AdapterCache {
     async fn copy_source(&self, source: &mut String) -> io::Result<String> {
         let mut dir = PathBuf::from(source.as_str());
         if let (Ok(repo), Some(hub)) = (source.parse::<HubModel>(), &self.hub) {
-            let download = Box::pin(hub.download_files(&repo, &folder::FILES));
+            let download = Box::pin(hub.download_files(&repo, &FILES));
             dir = download.await.map_err(io::Error::other)?;
             let commit = dir.file_name().unwrap_or_default();
             *source = format!("{}@{}", repo.repo(), commit.display());
@@ -114,78 +87,37 @@ impl AdapterCache {
             ));
         }
 
-        let cache = self.clone();
-        spawn_blocking(move || cache.insert(&folder::copy(&dir, cache.stage()?)?)).await?
+        self.free_disk_space().await?;
+        self.blobs.put(move |to| copy_files(&dir, to)).await
     }
 
-    async fn copy_peer(&self, node: &NodeId, digest: &str) -> io::Result<String> {
-        let cache = self.clone();
-        let staged = spawn_blocking(move || cache.stage()).await??;
-        transfer::pull(&self.mesh, node, digest, staged.path()).await?;
-
-        let cache = self.clone();
-        spawn_blocking(move || cache.insert(&staged)).await?
-    }
-
-    /// Frees disk space, and creates a directory for incoming files.
-    fn stage(&self) -> io::Result<TempDir> {
-        let desired = self.mesh.extension::<DesiredStore>().get();
-        self.evict(&desired, Instant::now(), |dir| fs::remove_dir_all(dir));
-        create_private_dir(&self.root)?;
-        TempDir::new_in(&self.root)
-    }
-
-    /// Stores the files under their own digest, in place of any damaged copy.
-    fn insert(&self, staged: &TempDir) -> io::Result<String> {
-        let digest = folder::digest(staged.path())?;
-        folder::publish(staged.path(), &self.reserve(&digest))?;
-        Ok(digest)
-    }
-
-    /// Returns the directory of a copy, once no deletion is running or due.
-    fn reserve(&self, digest: &str) -> PathBuf {
-        let _deletion = self.deletion.lock();
-        touch(&mut self.copies.lock(), digest);
-        self.root.join(digest)
-    }
-
-    async fn download(
-        self,
-        digest: String,
-        registered: Option<RegisteredAdapter>,
-    ) -> Result<PathBuf, ControlError> {
-        let dir = self.root.join(&digest);
-        let cache = self.clone();
-        let wanted = digest.clone();
-        let verified = spawn_blocking(move || folder::digest(&cache.reserve(&wanted))).await;
-        if matches!(verified, Ok(Ok(found)) if found == digest) {
-            return Ok(dir);
-        }
-
-        let mut nodes = self.list_holders(&digest);
+    async fn copy_peer(&self, digest: &str, origin: Option<NodeId>) -> io::Result<()> {
+        let mut nodes = self.list_holders(digest);
         nodes.extend(self.mesh.extension::<DesiredStore>().get().writer.clone());
-        nodes.extend(registered.as_ref().map(|adapter| adapter.origin.clone()));
-        for node in nodes
-            .into_iter()
-            .filter(|node| node != self.mesh.node())
-            .unique()
-        {
-            match self.copy_peer(&node, &digest).await {
-                Ok(found) if found == digest => return Ok(dir),
-                found => tracing::warn!(%digest, %node, ?found, "failed to fetch a LoRA adapter"),
-            }
+        nodes.extend(origin);
+        let nodes: Vec<_> = nodes.into_iter().unique().collect();
+
+        self.free_disk_space().await?;
+        self.blobs.fetch(digest, &nodes).await
+    }
+
+    /// Replaces a missing or damaged copy, and returns whether that succeeded.
+    async fn restore(self, digest: String, registered: Option<RegisteredAdapter>) -> bool {
+        let origin = registered.as_ref().map(|adapter| adapter.origin.clone());
+        match self.copy_peer(&digest, origin).await {
+            Ok(()) => return true,
+            Err(error) => tracing::warn!(%digest, %error, "failed to fetch a LoRA adapter"),
         }
 
         if let Some(mut adapter) = registered.filter(|adapter| adapter.digest == digest) {
             match self.copy_source(&mut adapter.source).await {
-                Ok(found) if found == digest => return Ok(dir),
+                Ok(found) if found == digest => return true,
                 found => tracing::warn!(?adapter, ?found, "a LoRA adapter's source is unusable"),
             }
         }
 
         metrics::counter!(Metric::ReconcileFailures.name(), "kind" => "adapter").increment(1);
-        let reason = "neither a reachable node nor the source has them; register the adapter again";
-        Err(ControlError::Unavailable(reason.to_owned()))
+        false
     }
 
     /// Returns the nodes whose workers have loaded the adapter.
@@ -200,49 +132,22 @@ impl AdapterCache {
             .collect()
     }
 
-    /// Deletes the unused copies and staging directories. The writer keeps every registered adapter,
-    /// and an origin its own.
-    fn evict(
-        &self,
-        desired: &DesiredState,
-        now: Instant,
-        delete: impl Fn(&Path) -> io::Result<()>,
-    ) {
-        let node = self.mesh.node();
-        let is_writer = self.mesh.extension::<DesiredStore>().is_writer();
-        for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
-            let digest = entry.file_name().display().to_string();
-            let is_kept = || {
-                let mut adapters = desired.adapters.values();
-                adapters.any(|each| each.digest == digest && (is_writer || each.origin == *node))
-                    || self.list_holders(&digest).contains(node)
-            };
-
-            let _deletion = self.deletion.lock();
-            if self.forget_if_unused(&digest, now, is_kept)
-                && let Err(error) = delete(&entry.path())
-            {
-                tracing::warn!(%digest, %error, "failed to delete an unused LoRA adapter");
-            }
-        }
+    async fn free_disk_space(&self) -> io::Result<()> {
+        let cache = self.clone();
+        let desired = self.mesh.extension::<DesiredStore>().get();
+        spawn_blocking(move || cache.evict(&desired, Instant::now())).await?;
+        Ok(())
     }
 
-    /// Returns whether the copy is to be deleted. A later fetch then starts a new download.
-    fn forget_if_unused(&self, digest: &str, now: Instant, is_kept: impl Fn() -> bool) -> bool {
-        let mut copies = self.copies.lock();
-        let copy = copies
-            .entry(digest.to_owned())
-            .or_insert(LocalCopy::new(now));
-        if now < copy.used_at + RETENTION {
-            return false;
-        }
-        if is_kept() {
-            copy.used_at = now;
-            return false;
-        }
-
-        copies.remove(digest);
-        true
+    /// Deletes the unused copies. The writer keeps every registered adapter, and an origin its own.
+    fn evict(&self, desired: &DesiredState, now: Instant) {
+        let node = self.mesh.node();
+        let is_writer = self.mesh.extension::<DesiredStore>().is_writer();
+        self.blobs.evict(now, |digest| {
+            let mut adapters = desired.adapters.values();
+            adapters.any(|each| each.digest == digest && (is_writer || each.origin == *node))
+                || self.list_holders(digest).contains(node)
+        });
     }
 }
 
@@ -252,25 +157,28 @@ impl AdapterFiles for AdapterCache {
         digest: String,
         registered: Option<RegisteredAdapter>,
     ) -> BoxFuture<'_, Result<PathBuf, ControlError>> {
-        let mut copies = self.copies.lock();
-        let download = &mut touch(&mut copies, &digest).download;
-        download.take_if(|download| download.peek().is_some_and(Result::is_err));
-
-        let download = download.get_or_insert_with(|| {
-            let download = self.clone().download(digest, registered).boxed().shared();
-            self.tasks.spawner().spawn(download.clone().map(drop));
-            download
-        });
-        download.clone().boxed()
+        let restore = || self.clone().restore(digest.clone(), registered);
+        let reason = "neither a reachable node nor the source has them; register the adapter again";
+        self.blobs
+            .get(&digest, restore)
+            .map(move |dir| dir.ok_or_else(|| ControlError::Unavailable(reason.to_owned())))
+            .boxed()
     }
 }
 
-/// Marks a copy as used now.
-fn touch<'a>(copies: &'a mut BTreeMap<String, LocalCopy>, digest: &str) -> &'a mut LocalCopy {
-    let now = Instant::now();
-    let copy = copies
-        .entry(digest.to_owned())
-        .or_insert(LocalCopy::new(now));
-    copy.used_at = now;
-    copy
+/// Copies the files of an adapter, and checks its configuration. Blocks.
+fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
+    for name in FILES {
+        if !from.join(name).is_file() {
+            return Err(io::Error::other(format!(
+                "found no {name}; save the adapter with PEFT's save_pretrained(safe_serialization=True)"
+            )));
+        }
+        fs::copy(from.join(name), to.join(name))?;
+    }
+
+    let config = io::BufReader::new(File::open(to.join(CONFIG_FILE))?);
+    serde_json::from_reader::<_, serde_json::Map<String, serde_json::Value>>(config)
+        .map(drop)
+        .map_err(|_| io::Error::other(format!("{CONFIG_FILE} must hold a JSON object")))
 }

@@ -1,11 +1,13 @@
 //! Importing, fetching and evicting adapters, on real nodes.
 
 use std::os::unix::fs::PermissionsExt;
+use std::time::Duration;
 
+use starling_cluster::blobs::DISK_RETENTION;
 use starling_protocol::adapters::{is_on_demand, versioned_name};
 use starling_sdk::{ClusterConfig, ClusterKey, Mesh};
+use tempfile::TempDir;
 
-use super::folder::FILES;
 use super::*;
 
 struct TestNode {
@@ -55,8 +57,12 @@ impl TestNode {
         Ok(fs::read(dir.join(FILES[1])).unwrap())
     }
 
+    fn root(&self) -> PathBuf {
+        self.dir.path().join("adapters")
+    }
+
     fn copy_of(&self, adapter: &RegisteredAdapter) -> PathBuf {
-        self.cache.root.join(&adapter.digest)
+        self.root().join(&adapter.digest)
     }
 }
 
@@ -71,7 +77,7 @@ async fn import_keeps_a_private_copy_of_only_the_two_files() {
 
     assert_eq!(node.fetch(&first).await.unwrap(), b"first");
     assert_eq!(fs::read_dir(node.copy_of(&first)).unwrap().count(), 2);
-    let permissions = fs::metadata(&node.cache.root).unwrap().permissions();
+    let permissions = fs::metadata(node.root()).unwrap().permissions();
     assert_eq!(permissions.mode() & 0o777, 0o700);
 }
 
@@ -86,7 +92,7 @@ async fn invalid_source_is_explained_and_leaves_no_files() {
         let error = node.try_import(node.dir.path()).await.unwrap_err();
         assert!(error.message.contains(remedy), "{error}");
     }
-    assert_eq!(fs::read_dir(&node.cache.root).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(node.root()).unwrap().count(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -98,7 +104,8 @@ async fn origin_streams_an_adapter_whose_source_was_overwritten() {
     origin.import(b"other").await;
 
     assert!(worker.fetch(&adapter).await.unwrap() == weights);
-    assert!(worker.cache.copy_peer(&adapter.origin, "..").await.is_err());
+    let escape = worker.cache.copy_peer("..", Some(adapter.origin)).await;
+    assert!(escape.is_err());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -127,38 +134,13 @@ async fn eviction_spares_recent_copies_and_those_registered_here() {
     let mut desired = DesiredState::default();
     desired.adapters.insert("a".to_owned(), registered.clone());
 
-    let delete = |dir: &Path| fs::remove_dir_all(dir);
-    node.cache.evict(&desired, Instant::now(), delete);
+    node.cache.evict(&desired, Instant::now());
     assert!(node.copy_of(&unused).exists());
 
-    node.cache
-        .evict(&desired, Instant::now() + RETENTION, delete);
+    node.cache.evict(&desired, Instant::now() + DISK_RETENTION);
     assert!(node.copy_of(&registered).exists());
     assert!(!node.copy_of(&unused).exists());
     assert_eq!(node.fetch(&unused).await.unwrap(), b"other");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn slow_deletion_blocks_no_request_and_takes_no_files_from_one() {
-    let node = TestNode::start(None).await;
-    let adapter = node.import(b"first").await;
-    let fetched = Mutex::new(None);
-
-    let delete = |dir: &Path| {
-        assert!(!node.cache.copies.is_locked());
-        let fetch = node
-            .cache
-            .fetch(adapter.digest.clone(), Some(adapter.clone()));
-        *fetched.lock() = Some(fetch);
-        // Gives a fetch that ignored the deletion the time to verify the files.
-        std::thread::park_timeout(Duration::from_millis(100));
-        fs::remove_dir_all(dir)
-    };
-    let later = Instant::now() + RETENTION;
-    node.cache.evict(&DesiredState::default(), later, delete);
-
-    let dir = fetched.into_inner().unwrap().await.unwrap();
-    assert_eq!(fs::read(dir.join(FILES[1])).unwrap(), b"first");
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Size-bounded in-memory blob store.
+//! The memory tier: a size-bounded LRU cache of blobs.
 
 use std::collections::BTreeMap;
 
