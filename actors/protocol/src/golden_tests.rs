@@ -2,6 +2,7 @@
 
 use starling_golden::{Fixtures, Json, json};
 
+use crate::codec::CodecReport;
 use crate::disagg::WorkerRole;
 use crate::generate::{AdmissionAck, GenerateFrame, MigrationEvent, WorkerRequest};
 use crate::model::{Capabilities, ModelVersion};
@@ -11,6 +12,7 @@ use crate::sampling::FinishReason;
 use crate::status::{NodeStatus, WorkerStatus};
 use crate::structured_output::StructuredOutput;
 use crate::tokenizer::TokenizerBundle;
+use crate::weights::WeightsTag;
 use crate::worker_events::WorkerEvent;
 
 fn worker(index: u16) -> Json {
@@ -20,7 +22,7 @@ fn worker(index: u16) -> Json {
 fn source() -> Json {
     json!({
         "worker": worker(9), "incarnation": 1, "compute": true, "blocks": 2, "host": 3, "disk": 4,
-        "read_ms": 5,
+        "read_ms": 5, "is_move": true,
     })
 }
 
@@ -29,11 +31,24 @@ fn duration(secs: u64) -> Json {
 }
 
 fn outcome() -> Json {
-    json!({"cached_tokens": 1, "output_tokens": 2, "ttft_ms": 3.5, "total_ms": 4.5, "resumed": 5, "is_stopped_early": true})
+    json!({
+        "cached_tokens": 1, "output_tokens": 2, "ttft_ms": 3.5, "total_ms": 4.5, "resumed": 5,
+        "is_stopped_early": true, "ending": "tool_call", "prompt_tokens": 6,
+    })
+}
+
+fn kind() -> Json {
+    json!({
+        "is_pass_through": true, "is_python": false, "has_sampler_state": true,
+        "is_buffered": false, "has_unshared_adapter": false, "is_rendering": true,
+    })
 }
 
 fn tier_rates() -> Json {
-    json!({"host_ms": 1.5, "disk_ms": 2.5, "disk_wait_ms": 3.5, "serves_peers": true})
+    json!({
+        "host_ms": 1.5, "disk_ms": 2.5, "disk_wait_ms": 3.5, "serves_peers": true, "max_blocks": 4,
+        "exclusive_blocks": 5,
+    })
 }
 
 #[test]
@@ -42,13 +57,14 @@ fn generate_messages() {
         "temperature": 0.5, "top_p": 0.75, "top_k": 3, "min_p": 0.25, "seed": 4,
         "repetition_penalty": 1.5, "presence_penalty": 0.125, "frequency_penalty": 0.375,
         "logit_bias": [[5, 2.5]], "prompt_logprobs": 6, "extra": {"key": "7"},
+        "is_seed_generated": true, "omitted": 8,
     });
     let spec = json!({
         "model": "m", "prompt": [1, 70_000], "choices": 2, "sampling": sampling,
         "stop": {"max_tokens": 8, "min_tokens": 9, "token_ids": [10], "ignore_eos": true},
         "logprobs": 11, "cache_salt": "salt", "adapter": "lora", "adapter_digest": "digest",
         "partial_outputs": [{"tokens": [12], "finished": true}], "structured_output": "Object",
-        "version": 13,
+        "version": 13, "media": [],
         "codec": {"PassThrough": {
             "api": "Chat", "body": "{}", "extensions": ["x"], "estimated_prompt_tokens": 14,
             "has_media": true, "shape": {"features": 15, "constraint": 16},
@@ -120,7 +136,7 @@ fn route_messages() {
     let constraints = json!({
         "worker": worker(3), "selector": "zone=a", "tolerations": ["batch"], "explain": true,
         "revision": "r", "adapter": "lora", "adapter_digest": "digest", "tenant_slots_percent": 9,
-        "pass_through": false,
+        "pass_through": false, "has_other_tenants": true,
     });
     let request = json!({
         "request": 1, "model": {"name": "m", "version": 2}, "prompt_tokens": 4,
@@ -133,11 +149,9 @@ fn route_messages() {
             "first_token": duration(1), "total": duration(2), "elapsed": duration(3),
             "learned": {"min": duration(4), "max": duration(5)},
         },
-        "is_preemptible": true, "is_preempted": false,
+        "is_preemptible": true, "is_preempted": false, "kind": kind(),
+        "shape": {"features": 9, "constraint": 10}, "was_held": true,
     });
-    let mut shaped = request.clone();
-    shaped["shape"] = json!({"features": 9, "constraint": 10});
-    shaped["constraints"]["has_other_tenants"] = true.into();
 
     let candidate = json!({
         "worker": worker(1), "incarnation": 2, "hit_blocks": 3, "in_flight": 4, "queued_tokens": 5,
@@ -150,7 +164,8 @@ fn route_messages() {
         "outcome": outcome(), "tenant": "t", "status": "preempted",
         "ejections": [[worker(2), {"reason": "errors", "is_recovering": true}]], "waited_ms": 7.5,
         "source": [worker(3), source()], "migration": [worker(4), 9.5, 10.5],
-        "queue_reason": "busy",
+        "queue_reason": "busy", "cache_misses": [], "gateway_ms": 11.5, "waits": [],
+        "observed": ["a"], "kind": kind(),
     });
 
     let reply = json!({
@@ -160,7 +175,6 @@ fn route_messages() {
 
     Fixtures::check("route", |fixtures| {
         fixtures.positional::<RouteRequest>("request", request);
-        fixtures.positional::<RouteRequest>("shaped_request", shaped);
         fixtures.positional::<RouteReply>("reply", reply);
         let failed = json!({"Failed": {"kind": "EngineLost", "is_retryable": true}});
         let progress = json!([{"Admitted": 1}, "Prefilled", {"Completed": outcome()}, failed]);
@@ -185,6 +199,7 @@ fn worker_events() {
             "rates": {"prefill_ms_per_token": 3.5, "decode_ms_per_sequence": 4.5, "step_ms": 5.5},
             "heartbeat_age_ms": 6, "admitted": 7,
             "transfer_rate": {"block_bytes": 8, "bytes_per_ms": 9.5}, "tiers": tier_rates(),
+            "direct_rates": [], "unreachable_sources": [worker(10)],
         }},
         "hybrid_load": {"Load": {
             "worker": worker(1), "incarnation": 2, "draining": false, "load": load, "rates": null,
@@ -193,11 +208,13 @@ fn worker_events() {
                 {"kind": {"sliding_window": 6}, "block_size": 7, "num_parts": 8},
                 {"kind": "recurrent", "block_size": 9, "num_parts": 10},
             ]},
+            "direct_rates": [], "unreachable_sources": [],
         }},
         "direct_load": {"Load": {
             "worker": worker(1), "incarnation": 2, "draining": false, "load": load, "rates": null,
             "heartbeat_age_ms": 3, "admitted": 4, "transfer_rate": null, "tiers": null,
             "direct_rates": [{"source": worker(5), "path": "direct-ipc", "bytes_per_ms": 6.5}],
+            "unreachable_sources": [],
         }},
     });
 
@@ -224,7 +241,8 @@ fn model_identity() {
             "card": {
                 "id": "m", "architecture": "llama", "checkpoint": "a", "context_length": 1,
                 "vocab_size": 2, "block_size": 3, "bundle_digest": "b", "eos_ids": [4],
-                "hash_seed": 5, "processing": processing,
+                "hash_seed": 5, "processing": processing, "weights": WeightsTag::default(),
+                "retokenizes_media_prompts": false,
             },
             "layout_digest": 6,
             "limits": {
@@ -255,12 +273,16 @@ fn published_statuses() {
         "model-config": "f", "weights-epoch": "g", "adapter": {"h": "i"}, "adapter-slots": 3,
         "weights-tag": {"version": 4, "id": 5}, "finishing": false,
         "reconcile-error": "j", "startup-weights": "k", "failed-update": [7, "loading"],
+        "codec": CodecReport::default(), "prefix-cache-disabled": true, "probe": [[8, -9]],
+        "is-stalled": false,
     });
     let node = json!({
         "desired-state": {"term": 1, "counter": 4, "writer_id": 5},
         "partitions": {"a": 2}, "on-demand": ["b"], "keyless": true,
-        "engine-group": {"name": "c", "summary": "d", "announcement": [3]},
+        "engine-group": {"name": "c", "summary": "d", "announcement": [3], "local-ranks": true},
         "profile": {"e": ["f", "prefill"]}, "launched": ["g"], "check-gpus": "done",
+        "writer": true, "keyed-engine": false, "allow-unauthenticated": true,
+        "evicting-responses": false, "awaits-writer": true,
     });
 
     Fixtures::check("published_status", |fixtures| {

@@ -70,7 +70,6 @@ pub struct WorkerStats {
     /// Set while the worker is ejected or recovering.
     pub ejection: Option<Ejection>,
     /// The workers from which this one has failed to pull KV blocks, and has no working path yet.
-    #[serde(default)]
     pub unreachable_sources: Vec<String>,
 }
 

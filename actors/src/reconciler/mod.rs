@@ -16,7 +16,7 @@ mod sleep_plan;
 pub(crate) mod training_run;
 mod weights;
 pub mod writer;
-pub(crate) mod writer_wait;
+pub mod writer_wait;
 
 use std::sync::Arc;
 

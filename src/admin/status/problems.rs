@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use starling_actors::catalog::snapshot::Catalog;
-use starling_actors::reconciler::writer;
+use starling_actors::reconciler::{writer, writer_wait};
 use starling_cluster::discovery::{InstanceKind, Lifecycle, NodeRecord, Snapshot};
 use starling_protocol::health::{ConfinedTenant, QuarantinedRequest};
 use starling_protocol::status::NodeStatus;
@@ -178,6 +178,9 @@ fn check_node(snapshot: &Snapshot, record: &NodeRecord, state: &str) -> Option<S
     }
     if let Some(error) = &status.api_keys_error {
         return report("invalid-keys", &format!("the API keys file: {error}"));
+    }
+    if status.awaits_writer {
+        return report("awaiting-writer", writer_wait::REASON);
     }
     if is_waiting_for_engine(record) {
         return report(

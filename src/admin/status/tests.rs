@@ -95,6 +95,21 @@ fn keyed_engine_is_a_problem_for_a_gateway_without_keys_unless_it_opts_out() {
 }
 
 #[test]
+fn node_that_awaits_the_writer_names_the_remedy() {
+    let mut nodes = frontend();
+    Arc::make_mut(&mut nodes[0].record).status = NodeStatus {
+        awaits_writer: true,
+        ..NodeStatus::default()
+    }
+    .encode();
+
+    let status = summarize(nodes, Some("m"));
+    assert_eq!(status.health, ClusterHealth::Degraded);
+    assert_eq!(status.problems[0].state, "awaiting-writer");
+    assert!(status.problems[0].reason.contains("writer=yes"));
+}
+
+#[test]
 fn error_in_the_api_keys_file_degrades_the_cluster() {
     let mut nodes = frontend();
     Arc::make_mut(&mut nodes[0].record).status = NodeStatus {

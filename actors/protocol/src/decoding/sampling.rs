@@ -41,13 +41,10 @@ pub struct SamplingParams {
     pub extra: ExtraParams,
     /// Whether `seed` was generated because the client gave none. Seeded requests take a slower
     /// sampling path, so remote engines receive such a seed only if a failover may need it.
-    #[serde(default)]
     pub is_seed_generated: bool,
     /// Reports the routed experts when the sequence ends.
-    #[serde(default)]
     pub routed_experts: Option<RoutedExpertsParams>,
     /// The parameters that only hold the model's defaults, which an engine's flags may replace.
-    #[serde(default)]
     pub omitted: OmittedParams,
 }
 

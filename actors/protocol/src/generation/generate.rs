@@ -51,10 +51,8 @@ pub struct GenerateSpec {
     /// request. With `None`, the client selects a version.
     pub version: Option<ModelVersion>,
     /// Renders the request and parses its output.
-    #[serde(default)]
     pub codec: Codec,
     /// The [media](crate::media) in `prompt`, in order.
-    #[serde(default)]
     pub media: Vec<MediaItem>,
 }
 
@@ -155,7 +153,6 @@ pub struct WorkerRequest {
     /// Whether the client handles [`MigrationEvent::Requested`].
     pub supports_migration: bool,
     /// Whether the response has already begun on these weights, so that a draining worker admits it.
-    #[serde(default)]
     pub is_continuation: bool,
 }
 
@@ -220,6 +217,8 @@ pub struct AdmissionAck {
 }
 
 /// The output of one engine step for one choice.
+///
+/// Stored responses contain it, so a field that earlier ones lack needs a serde default.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct GenerateFrame {
     /// Zero-based choice index.

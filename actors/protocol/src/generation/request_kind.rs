@@ -16,10 +16,8 @@ pub struct RequestKind {
     /// See [`crate::generate::BatchPart::is_buffered`].
     pub is_buffered: bool,
     /// Whether the KV connector keeps the blocks of the request's LoRA adapter in the engine.
-    #[serde(default)]
     pub has_unshared_adapter: bool,
     /// See [`crate::pass_through::PassThroughRequest::is_rendering`].
-    #[serde(default)]
     pub is_rendering: bool,
 }
 

@@ -41,10 +41,8 @@ pub struct ModelCard {
     /// Which component renders prompts and parses output.
     pub processing: ProcessingMode,
     /// The weight update that the engine has applied.
-    #[serde(default)]
     pub weights: WeightsTag,
     /// Whether the engine decodes a prompt with media and tokenizes it again.
-    #[serde(default)]
     pub retokenizes_media_prompts: bool,
 }
 

@@ -108,7 +108,7 @@ pub enum CodecDifference {
 /// The result of comparing the gateway's codec with an engine's. The default is that of an engine
 /// without a codec.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
-#[serde(default, rename_all = "kebab-case")]
+#[serde(rename_all = "kebab-case")]
 pub struct CodecReport {
     /// Whether the engine supports [`Codec::Engine`].
     #[serde(rename = "token-routes")]

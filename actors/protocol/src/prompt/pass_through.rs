@@ -128,7 +128,6 @@ pub struct PassThroughRequest {
     /// Whether the engine has to decode images, audio or video.
     pub has_media: bool,
     /// Describes `body` to the quarantine.
-    #[serde(default)]
     pub shape: RequestShape,
 }
 
@@ -140,6 +139,8 @@ pub const DOCUMENT_CHUNK_BYTES: usize = 256 << 10;
 pub const MAX_TRANSCRIPT_CHUNKS: usize = 1 << 17;
 
 /// The next part of an engine's response.
+///
+/// Stored responses contain it, so a field that earlier ones lack needs a serde default.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ParsedOutput {
     /// New content.

@@ -47,6 +47,8 @@ impl From<WorkerStatus> for WorkerAttributes {
 }
 
 /// Restricts which workers may serve a request. The default allows any untainted worker.
+///
+/// Stored responses contain it, so a field that earlier ones lack needs a serde default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoutingConstraints {
     /// Pins the request to this worker.

@@ -69,10 +69,8 @@ pub struct RequestOutcome {
     /// string matched.
     pub is_stopped_early: bool,
     /// How the response ended, as a turn of a session.
-    #[serde(default)]
     pub ending: TurnEnding,
     /// Prompt tokens as the engine counted them; 0 if unknown.
-    #[serde(default)]
     pub prompt_tokens: u32,
 }
 
@@ -150,26 +148,20 @@ pub struct DecisionRecord {
     /// The reason of the longest of `waits`; empty if there is none.
     pub queue_reason: String,
     /// The parts of the prompt that were not reused from a cache, in prompt order.
-    #[serde(default)]
     pub cache_misses: Vec<CacheMiss>,
     /// The request's tenant; empty if anonymous.
     pub tenant: String,
     /// What became of the request on the selected worker.
     pub status: AttemptStatus,
     /// The request's session; `None` if the prompt is too short to be tracked.
-    #[serde(default)]
     pub session: Option<SessionRecord>,
     /// The wait budget spent before the router: on a cold start, tokenization and earlier attempts.
-    #[serde(default)]
     pub gateway_ms: f64,
     /// The parts of `waited_ms`, in the order in which they began.
-    #[serde(default)]
     pub waits: Vec<Wait>,
     /// The mechanisms that would have acted on the request, but only observe.
-    #[serde(default)]
     pub observed: Vec<String>,
     /// What limits the capabilities of the request.
-    #[serde(default)]
     pub kind: RequestKind,
 }
 

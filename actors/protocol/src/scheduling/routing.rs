@@ -64,13 +64,10 @@ pub struct RouteRequest {
     /// Whether the request is returning to the queue after preemption.
     pub is_preempted: bool,
     /// What limits the capabilities of the request.
-    #[serde(default)]
     pub kind: RequestKind,
     /// Identifies the requests that differ only in their prompts, should they crash engines.
-    #[serde(default)]
     pub shape: RequestShape,
     /// Whether a shard that has since failed or given up the model held the request for KV memory.
-    #[serde(default)]
     pub was_held: bool,
 }
 
@@ -128,7 +125,6 @@ pub struct ClientTimeouts {
     /// The time since the request arrived.
     pub elapsed: Duration,
     /// The gateway's own limit on the time without output.
-    #[serde(default)]
     pub idle: Option<Duration>,
 }
 

@@ -120,9 +120,7 @@ pub struct KvSource {
     pub read_ms: u32,
     /// The direct path that the two workers had when the request was routed. Without one, an
     /// external engine's blocks are staged in host memory.
-    #[serde(default)]
     pub path: Option<DirectPath>,
     /// Whether the request's session leaves the producer, which then evicts the blocks first.
-    #[serde(default)]
     pub is_move: bool,
 }

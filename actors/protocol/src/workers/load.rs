@@ -35,7 +35,6 @@ pub struct EngineLoad {
     /// Prompt and output tokens recomputed for resumed requests since start.
     pub tokens_recomputed: u64,
     /// What a server can take now; `None` for an engine whose advertised limits always apply.
-    #[serde(default)]
     pub capacity: Option<ServerCapacity>,
 }
 
@@ -60,10 +59,8 @@ pub struct TierRates {
     /// Whether the worker also serves offloaded blocks to other workers.
     pub serves_peers: bool,
     /// How many different blocks the tiers hold together; 0 if unknown.
-    #[serde(default)]
     pub max_blocks: u32,
     /// How many of those are exclusive of the device.
-    #[serde(default)]
     pub exclusive_blocks: u32,
 }
 
@@ -165,13 +162,10 @@ pub struct LoadReport {
     /// Offload tier read times; `None` without offloading.
     pub tiers: Option<TierRates>,
     /// The cache groups of a hybrid model; `None` for a dense one, or until the engine shows them.
-    #[serde(default)]
     pub cache_groups: Option<CacheGroups>,
     /// The direct paths from prefill workers to this one.
-    #[serde(default)]
     pub direct_rates: Vec<DirectRate>,
     /// The workers from which this one has failed to pull, and has no working path yet.
-    #[serde(default)]
     pub unreachable_sources: Vec<WorkerId>,
 }
 

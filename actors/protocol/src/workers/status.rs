@@ -82,22 +82,16 @@ pub struct WorkerStatus {
     pub reconcile_error: Option<String>,
 
     /// How the engine's codec compares with the gateway's.
-    #[serde(default)]
     pub codec: CodecReport,
     /// Whether the engine reuses no KV blocks between requests.
-    #[serde(default)]
     pub prefix_cache_disabled: bool,
     /// The `weights_epoch` with which the engine started, if known.
-    #[serde(default)]
     pub startup_weights: Option<String>,
     /// The ID and stage of the update that `reconcile_error` is about.
-    #[serde(default)]
     pub failed_update: Option<(u64, UpdateStage)>,
     /// The result of the test after the last load of weights.
-    #[serde(default)]
     pub probe: ProbeOutput,
     /// Whether the engine has gone silent. It keeps its requests, but other workers are preferred.
-    #[serde(default)]
     pub is_stalled: bool,
 }
 
@@ -152,23 +146,23 @@ pub struct NodeStatus {
     /// Set if the node is a process of `starling check-gpus`.
     pub check_gpus: Option<GpuCheckStage>,
     /// Set if the router's KV index has lost precision: the share of a cached prefix that it may miss.
-    #[serde(default)]
     pub index_error_percent: Option<u8>,
     /// Whether the node is the writer of its desired state.
-    #[serde(default, rename = "writer")]
+    #[serde(rename = "writer")]
     pub is_writer: bool,
     /// Whether the user has given the node's engine an API key.
-    #[serde(default, rename = "keyed-engine")]
+    #[serde(rename = "keyed-engine")]
     pub has_keyed_engine: bool,
     /// Whether the node runs a gateway with `--allow-unauthenticated`.
-    #[serde(default, rename = "allow-unauthenticated")]
+    #[serde(rename = "allow-unauthenticated")]
     pub allows_unauthenticated: bool,
     /// The first error in the node's API keys file since the file last changed.
-    #[serde(default)]
     pub api_keys_error: Option<String>,
     /// Whether the node's gateway has lately evicted stored responses before they expired.
-    #[serde(default, rename = "evicting-responses")]
+    #[serde(rename = "evicting-responses")]
     pub is_evicting_responses: bool,
+    /// Whether the node holds its workers back until it learns the desired state from its writer.
+    pub awaits_writer: bool,
 }
 
 impl NodeStatus {
@@ -199,7 +193,7 @@ pub struct EngineGroupStatus {
     /// The member's state in the group's formation, which only members decode.
     pub announcement: Bytes,
     /// Whether every member runs workers, which stop along with any other member.
-    #[serde(default, rename = "local-ranks")]
+    #[serde(rename = "local-ranks")]
     pub has_local_ranks: bool,
 }
 

@@ -30,11 +30,12 @@ fn requests() -> Json {
     let sampling = json!({
         "temperature": 0.5, "top_p": 1.0, "top_k": 0, "min_p": 0.0, "seed": 1,
         "repetition_penalty": 1.0, "presence_penalty": 0.0, "frequency_penalty": 0.0,
-        "logit_bias": [], "extra": {},
+        "logit_bias": [], "extra": {}, "is_seed_generated": false, "omitted": 0,
     });
     let spec = json!({
         "model": "m", "prompt": [1], "choices": 1, "sampling": sampling, "partial_outputs": [],
         "stop": {"max_tokens": 1, "min_tokens": 0, "token_ids": [], "ignore_eos": false},
+        "codec": "Gateway", "media": [],
     });
 
     let choice = |transport: &str| json!({"offer_id": 1, "transport": transport, "path_id": 2});

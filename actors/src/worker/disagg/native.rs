@@ -177,13 +177,15 @@ mod tests {
         let sampling = json!({
             "temperature": 0.5, "top_p": 0.75, "top_k": 11, "min_p": 0.25, "seed": 12,
             "repetition_penalty": 1.5, "presence_penalty": 0.125, "frequency_penalty": 0.375,
-            "logit_bias": [], "prompt_logprobs": null, "extra": {},
+            "logit_bias": [], "prompt_logprobs": null, "extra": {}, "is_seed_generated": false,
+            "omitted": 0,
         });
         let spec = json!({
             "model": "m", "prompt": [1], "choices": 2, "sampling": sampling,
             "stop": {"max_tokens": 3, "min_tokens": 4, "token_ids": [5], "ignore_eos": true},
             "logprobs": 6, "cache_salt": "salt", "adapter": "lora", "adapter_digest": "digest",
             "partial_outputs": [], "structured_output": null, "version": 7, "codec": "Gateway",
+            "media": [],
         });
         let request = json!({
             "spec": spec, "worker": {"node": "a", "index": 8}, "incarnation": 9, "source": null,
