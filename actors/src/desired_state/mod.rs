@@ -3,6 +3,15 @@
 //! The writer pushes each change to all members. Each node also publishes its [`Revision`], and
 //! pulls the state of a member with a greater one. A state that only a data directory vouches for
 //! may be that of an earlier cluster, so the member that pulls it may have it discarded instead.
+//!
+//! The replica:
+//!
+//! - **Owns** the node's copy of the state: the registered adapters, and each model's latest weight
+//!   update. A label makes a node's workers [wait for it](crate::reconciler::writer_wait).
+//! - **Messages:** only the pushes and pulls of other nodes.
+//! - **Bound:** one pull at a time. The state holds 4,096 adapters.
+//! - **A restart loses** nothing. The copy on disk is given up only if it is from an earlier
+//!   cluster.
 
 mod file;
 pub(crate) mod versioned_file;

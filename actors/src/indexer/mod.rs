@@ -1,12 +1,25 @@
 //! The KV indexer actor: subscribes to every worker's events and maintains the prefix index for
 //! KV-aware routing.
 //!
-//! The actor owns the subscriptions and is the only writer of the index; `IndexerMsg` lists its
-//! inputs. Readers use [`handle::IndexHandle`] and never wait for the mailbox.
+//! - **Owns** the subscriptions, and is the only writer of the index. Readers use
+//!   [`handle::IndexHandle`] and never wait for the mailbox.
+//! - **[Messages](message):** `CatalogChanged`, `Connected`, `Event`, `Disconnected`,
+//!   `PromptRouted` and `ExpireApproximate`.
+//! - **Bound:** eight messages per subscription, which then stops reading its stream. The router
+//!   may have 1,024 updates to the approximate index pending; further ones are dropped. Load
+//!   reports share the mailbox with snapshots, so a backlog of more than 2 s makes workers look
+//!   unhealthy until it clears.
+//! - **A restart loses** the index, which is rebuilt from worker snapshots. A panic in the actor or
+//!   one of its tasks causes one. Tasks send only to the actor instance that spawned them, so a
+//!   restarted actor never receives stale events.
 //!
-//! A panic in the actor or one of its tasks restarts the actor, which clears the index and rebuilds
-//! it from worker snapshots. Tasks send only to the actor instance that spawned them, so a
-//! restarted actor never receives stale events.
+//! Every subscription begins with a snapshot, and a worker's earlier blocks stay in the index until
+//! that is complete. Workers audit what they have published against their cache.
+//!
+//! Lookups are concurrent. A route stream's task looks up its prefix before it sends `Route`, so
+//! lookups run in parallel and do not queue behind KV events. The index has a read-write lock,
+//! which the indexer takes for a bounded batch at a time. A stale result can cost a cache miss, but
+//! cannot change the output.
 
 mod approx_index;
 pub mod handle;

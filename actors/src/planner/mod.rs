@@ -5,8 +5,13 @@
 //! [`scaler`], and always drains a worker before removing it. The actor has its own supervisor so
 //! that a crash loop cannot stop the router.
 //!
-//! After a restart or failover, the planner starts with a cooldown and no history. A worker drained
-//! for scale-down says so in its status, so the next leader completes its removal.
+//! - **Owns** one autoscaler per model that this router leads, and the requests that wait for the
+//!   scaler: [launchers](launcher), [Kubernetes](kubernetes) or a [hook](scaling_hook).
+//! - **Messages:** `Tick` and `ScaleFinished`.
+//! - **Bound:** one pending tick, one running scale request in total, and one waiting request per
+//!   model.
+//! - **A restart loses** the load history and begins a cooldown, as does a failover. Workers
+//!   drained for removal publish `scale-down` in their status, so the next leader removes them.
 
 pub mod kubernetes;
 pub mod launcher;

@@ -1,9 +1,12 @@
 //! Actor that keeps tenants' token buckets and leases batches of tokens to gateways.
 //!
-//! Gateways find the node that owns a tenant's token bucket by rendezvous hashing; the actor does
-//! not check that it is the owner. A restart refills all buckets, so each tenant may spend one
-//! extra burst (see [`super::quota`]). While the actor is down, the gateways split each tenant's
-//! rate evenly among themselves.
+//! - **Owns** the token buckets of the tenants that hash to this router. Gateways find the owner by
+//!   rendezvous hashing; the actor does not check that it is the owner.
+//! - **Message:** `Lease`, which grants quota for a gateway to spend locally.
+//! - **Bound:** 4,096 queued requests. A gateway has one renewal in flight per tenant.
+//! - **A restart loses** the balances, so each tenant may spend one extra burst (see
+//!   [`super::quota`]). While the actor is down, the gateways split each tenant's rate evenly among
+//!   themselves.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -3,6 +3,14 @@
 //! Every node runs the actor, but only the writer's accepts changes. A cluster's first change
 //! selects the writer. It then keeps that role, also while it is down, until an operator promotes
 //! another node.
+//!
+//! - **Owns** every change to that state, on the one node whose data directory has the writer's ID.
+//!   It checks a change, saves it, and only then pushes it. It ends each update, from the workers'
+//!   statuses and one timer. A promotion begins a new term, whose revisions outrank all of the
+//!   previous writer's, and fails the running updates.
+//! - **Messages:** operators' changes and promotions.
+//! - **Bound:** 64 requests.
+//! - **A restart loses** the timer, which starts again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

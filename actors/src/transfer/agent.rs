@@ -1,8 +1,12 @@
 //! The transfer agent: one actor per node that admits its outbound transfers, serves the slices of
 //! its pools over TCP, and tracks their bandwidth.
 //!
-//! A restart ends the outbound transfers and changes the token, so peers connect anew. The
-//! [device actors](super::device_actor) do all other copies.
+//! - **Owns** the node's [open outbound transfers](super::admission) and its TCP server for slices.
+//!   The [device actors](super::device_actor) do all other copies.
+//! - **Messages:** `Admit`, `Close` and `Measured`. Slices stay on streams.
+//! - **Bound:** 1,024 outbound transfers per cache, 128 per peer; 128 handshakes and 4,096
+//!   connections.
+//! - **A restart loses** the connections and the outbound transfers. Peers connect again.
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};

@@ -1,9 +1,12 @@
-//! The device transfer actor: owns the threads, buffer and UCX worker of one GPU or pool.
+//! The device transfer actor: makes the copies of one GPU or pool.
 //!
-//! One thread serves transfers, and one saves and loads.
-//! Copies are submitted to the threads directly; the mailbox carries only lifecycle events.
-//! The actor outlives its engine, and starts a new thread for each connection to it. A restart ends
-//! the paths through this device, which are then tested and opened again.
+//! - **Owns** the device's transfer thread and UCX worker. A GPU also has a buffer, and a thread
+//!   for saves and loads. The worker's host cache is page-locked by another thread. The actor
+//!   outlives its engine, and starts a new thread for each connection to it.
+//! - **Messages:** `EngineChanged` and `ThreadPanicked`. Copies go directly to the threads.
+//! - **Bound:** two slices in flight per rank and transfer.
+//! - **A restart loses** the paths through this device, which are then tested and opened again.
+//!   Their transfers are recomputed.
 
 use std::sync::Arc;
 

@@ -15,6 +15,20 @@
 //!
 //! Each side ends a transfer when the other falls silent. Guards release the blocks, and a
 //! destination only once nothing writes to it any more.
+//!
+//! ```text
+//! receiver                          sender
+//!    Connect (once per peer)    ->
+//!                               <-  Offer (layout, handles, keys)
+//!    Blocks (those to fill)     ->
+//!                               <-  Ready (location, checksums)   for each slice
+//!    fetches and verifies it
+//!    Fetched                    ->
+//!                               <-  Done
+//! ```
+//!
+//! Messages travel on links, and bytes over the first path that works. Either side gives up after 3
+//! s without a heartbeat.
 
 mod admission;
 pub(crate) mod agent;

@@ -1,11 +1,40 @@
 //! The worker actor: owns one engine, admits requests, streams their output and publishes KV events
 //! and load.
 //!
-//! Requests, cancellations and the engine's events arrive as [`WorkerMsg`]s. Tokens leave on each
-//! request's own stream.
+//! - **Owns** the engine, its requests and its KV event publisher, its pool and the transfers'
+//!   endpoints, one task that polls all response streams, and the KV transfer and subscription
+//!   tasks. Others see only its [`context`].
+//! - **[Messages](WorkerMsg):** commands such as `Submit`, `Cancel` and `ReleaseBlocks`, which are
+//!   applied between steps; `EngineEvent`, `ThreadFinished` and `Timer`, which lead to the next
+//!   step; `Calibrated`, `CacheWarmed` and `HostCacheCorrupt`, which background tasks report.
+//!   Tokens leave on each request's own stream.
+//! - **Bound:** 16,384 commands, then `--max-num-waiting-seqs`. A guard's cancellation or release
+//!   is never refused. A request's outbox can hold its entire output, so the engine never waits for
+//!   a client. It also reports the admission.
+//! - **A restart loses** the in-memory KV cache and the list of recent prompts. Open streams fail
+//!   with a typed error, and their clients fail over. Indexers resubscribe and receive a new
+//!   snapshot.
 //!
-//! A restart loses the KV cache and fails open streams with a typed error. Indexers then
-//! resubscribe and receive a new snapshot.
+//! One I/O-free [state machine](state) turns the engine's reports, drains and role changes into the
+//! worker's phase, weights and capabilities. Every change is published. A request takes its hash
+//! seed from the snapshot that validated it, and the actor checks its version and adapter digest
+//! again. Clients wait for a paused worker, or follow its new weights.
+//!
+//! The [`engine_driver`] steps an [`Engine`](starling_engine::Engine). Only one that computes has a
+//! thread, to which it is lent for each step. The KV connector has threads for its socket,
+//! checksums and disk reads. Transfers, migration and offloading use only the engine's `KvCache`,
+//! which engines without access to their blocks do not have.
+//!
+//! Every engine's host tier is a `HostCache`. An in-process engine offloads the blocks that it
+//! evicts. With the vLLM connector, the host cache is the worker's [`kv_pool`], and is filled in
+//! the background. Its full-attention blocks are exclusive of the device: the connector writes back
+//! what vLLM is about to evict. The worker owns its bookkeeping, and the device transfer actors
+//! copy the bytes.
+//!
+//! One I/O-free watchdog decides that an engine hangs, from its thread's heartbeats or a server's
+//! progress. A hung step or copy restarts the worker. A server that stalls is a last resort, and
+//! clients move their requests if they can. One that stays stalled is down until it completes a
+//! probe.
 
 pub mod adapters;
 pub mod admin_endpoints;

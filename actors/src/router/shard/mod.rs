@@ -3,11 +3,22 @@
 //!
 //! A client opens one route stream per routing attempt. While the stream is open, the request keeps
 //! its position in the queue or, once routed, its reserved capacity on a worker. Ending, canceling
-//! or losing the stream releases either. The `message` module lists the actor's operations.
+//! or losing the stream releases either.
 //!
-//! A restart breaks all route streams. Running requests continue and queued requests are
-//! resubmitted by their clients. The new actor learns about the existing load from the workers'
-//! load reports.
+//! - **Owns** a `RouterCore`: the [quarantine](super::poison), and a scheduler per model version.
+//!   That decides when a request runs, with one queue, the tenant ledger and the sessions. Its
+//!   `ModelRouter` decides where, with the worker table, reservations, decision records and the
+//!   outlier detector.
+//! - **Every 500 ms** it probes outliers, confirms engine deaths, and selects requests to preempt
+//!   or migrate. It sends those two commands on the request's route stream, and the client carries
+//!   them out.
+//! - **[Messages](message):** `Route`, `Progress`, `Release`, `Probed`, queries and three timers.
+//! - **Bound:** 262,144 route streams, each holding a permit from `Route` to `Release` with at most
+//!   three `Progress` messages, plus 16 queries. Excess requests try another shard. A timer is
+//!   rearmed only after its tick is handled.
+//! - **A restart loses** all of that state, and breaks all route streams. Running requests
+//!   continue, clients resubmit queued ones, and the workers' load reports restore the view of
+//!   their load.
 
 mod actor;
 mod admin_ops;
