@@ -4,7 +4,7 @@
 //! - [`discovery`] replicates the services that each node offers.
 //! - [`anti_entropy`] repairs what gossip lost in either of them.
 //! - [`transport`] multiplexes request streams over TLS connections between nodes, called links.
-//! - [`control`] carries control-plane RPCs over `ractor_cluster` sessions.
+//! - [`control`] carries typed messages to the actors of other nodes, over `ractor_cluster` sessions.
 //! - [`security`] authenticates nodes, and [`key_rotation`] rotates the cluster key.
 //!
 //! [`mesh::Mesh`] is the entry point, and `starling-sdk` adds a typed API on top. This crate

@@ -1,6 +1,8 @@
-//! MessagePack encoding of control-plane requests and responses.
+//! How a message, its sender and its outcome appear in a `ractor_cluster` call.
 //!
-//! Malformed input produces an error response, never a panic.
+//! Malformed input is answered with an error, never with a panic or with silence.
+
+use std::time::Duration;
 
 use ractor::message::{BoxedDowncastErr, SerializedMessage};
 use ractor::{Message, RpcReplyPort};
@@ -8,59 +10,52 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use starling_ids::{Incarnation, NodeId};
 
+use super::message::{RemoteMessage, decode_answer};
 use crate::error::{RpcError, RpcErrorKind};
 
-/// Maximum size of a request or response body.
-pub const MAX_BODY_BYTES: usize = 256 << 10;
-
-/// A control-plane request.
+/// Accompanies a message as the call's metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Envelope {
-    /// Target node and its incarnation (boot count). The node rejects the request if it has
-    /// restarted since.
-    pub(super) to: (NodeId, Incarnation),
-    pub(super) from: (NodeId, Incarnation),
-    pub(super) op: String,
-    /// Time remaining until the deadline.
-    pub(super) deadline_ms: u64,
-    pub(super) body: ByteBuf,
+    pub(super) from: NodeId,
+    /// `None` if the message did not cross a session.
+    pub(super) incarnations: Option<Incarnations>,
+    pub(super) time_left: Duration,
 }
 
+/// The incarnations (boot counts) of both ends, as the sender knows them.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum ControlResponse {
-    Success(ByteBuf),
-    Error(RpcError),
-    /// The request reached the wrong node. Possible only when several nodes share a process.
-    Misrouted,
+pub(super) struct Incarnations {
+    pub(super) from: Incarnation,
+    /// The receiver rejects the message if it has restarted since.
+    pub(super) to: Incarnation,
 }
 
-/// The only actor message that crosses nodes: an encoded [`Envelope`] and its reply port.
-#[derive(Debug)]
-pub(super) struct ControlMsg {
-    pub(super) envelope: Vec<u8>,
-    pub(super) reply: RpcReplyPort<Vec<u8>>,
+/// An encoded answer, or why there is none.
+pub(super) type Outcome = Result<Vec<u8>, RpcError>;
+
+/// The mailbox type of the inbox for `M`.
+pub(super) struct Delivery<M> {
+    /// A decoding error is kept, because ractor would drop the message without telling its sender.
+    pub(super) contents: Result<(Envelope, M), RpcError>,
+    pub(super) port: RpcReplyPort<Vec<u8>>,
 }
 
-impl Message for ControlMsg {
+impl<M: RemoteMessage> Message for Delivery<M> {
+    /// Makes `ractor_cluster` announce the actor to peers.
     fn serializable() -> bool {
         true
     }
 
-    fn serialize(self) -> Result<SerializedMessage, BoxedDowncastErr> {
-        let Self { envelope, reply } = self;
-        Ok(SerializedMessage::Call {
-            variant: String::new(),
-            args: envelope,
-            reply,
-            metadata: None,
-        })
-    }
-
     fn deserialize(message: SerializedMessage) -> Result<Self, BoxedDowncastErr> {
         match message {
-            SerializedMessage::Call { args, reply, .. } => Ok(Self {
-                envelope: args,
+            SerializedMessage::Call {
+                args,
                 reply,
+                metadata,
+                ..
+            } => Ok(Self {
+                contents: decode_contents(&metadata.unwrap_or_default(), &args),
+                port: reply,
             }),
             SerializedMessage::Cast { .. } | SerializedMessage::CallReply(..) => {
                 Err(BoxedDowncastErr)
@@ -69,41 +64,50 @@ impl Message for ControlMsg {
     }
 }
 
-pub(super) fn encode_request(envelope: &Envelope) -> Result<Vec<u8>, RpcError> {
-    check_body_size(envelope.body.len(), RpcErrorKind::Invalid)?;
-    rmp_serde::to_vec(envelope).map_err(|error| RpcError::internal(error.to_string()))
-}
-
-pub(super) fn decode_request(bytes: &[u8]) -> Result<Envelope, RpcError> {
-    let envelope: Envelope = starling_codec::decode(bytes)
-        .map_err(|error| RpcError::invalid(format!("failed to decode control request: {error}")))?;
-    check_body_size(envelope.body.len(), RpcErrorKind::Invalid)?;
-    Ok(envelope)
-}
-
-/// Encodes a response, replacing an oversized body with an error.
-pub(super) fn encode_response(mut response: ControlResponse) -> Vec<u8> {
-    if let ControlResponse::Success(body) = &response
-        && let Err(error) = check_body_size(body.len(), RpcErrorKind::Internal)
-    {
-        response = ControlResponse::Error(error);
+fn decode_contents<M: RemoteMessage>(
+    envelope: &[u8],
+    message: &[u8],
+) -> Result<(Envelope, M), RpcError> {
+    let unknown = |error: starling_codec::DecodeError| {
+        RpcError::invalid(format!(
+            "the `{}` actor does not know this message; its node may run another release: {error}",
+            M::ACTOR
+        ))
+    };
+    let envelope: Envelope = starling_codec::decode(envelope).map_err(unknown)?;
+    if envelope.incarnations.is_some() {
+        check_size::<M>(message, RpcErrorKind::Invalid)?;
     }
-    // If encoding fails, send an empty reply. The caller then gets a decode error instead of
-    // waiting for a timeout.
-    rmp_serde::to_vec(&response).unwrap_or_default()
+    Ok((envelope, starling_codec::decode(message).map_err(unknown)?))
 }
 
-pub(super) fn decode_response(bytes: &[u8]) -> Result<ControlResponse, RpcError> {
-    starling_codec::decode(bytes)
-        .map_err(|error| RpcError::internal(format!("failed to decode control response: {error}")))
+pub(super) fn encode_outcome(outcome: Outcome) -> Vec<u8> {
+    // If encoding fails, the sender cannot decode the empty reply, which is quicker than a timeout.
+    rmp_serde::to_vec(&outcome.map(ByteBuf::from)).unwrap_or_default()
 }
 
-pub(super) fn check_body_size(length: usize, kind: RpcErrorKind) -> Result<(), RpcError> {
-    if length <= MAX_BODY_BYTES {
+pub(super) fn decode_outcome(bytes: &[u8]) -> Outcome {
+    let outcome: Result<ByteBuf, RpcError> = decode_answer(bytes)?;
+    outcome.map(ByteBuf::into_vec)
+}
+
+/// Checks a message or an answer that crosses a session.
+pub(super) fn check_size<M: RemoteMessage>(
+    bytes: &[u8],
+    kind: RpcErrorKind,
+) -> Result<(), RpcError> {
+    let (length, limit, actor) = (bytes.len(), M::MAX_BYTES, M::ACTOR);
+    if length <= limit {
         return Ok(());
     }
-    let message = format!("body of {length} bytes exceeds the limit of {MAX_BODY_BYTES}");
+    let message = format!("{length} bytes exceed the `{actor}` actor's limit of {limit}");
     Err(RpcError::new(kind, message))
+}
+
+/// Returns how the name under which `ractor_cluster` announces an inbox starts. A session announces
+/// every inbox of its process, and tests run several nodes in one, so the name includes the node.
+pub(super) fn inbox_name(actor: &str, node: &NodeId, incarnation: Incarnation) -> String {
+    format!("{actor}@{node}.{incarnation}#")
 }
 
 /// Returns the name and host that identify this node to `ractor_cluster`, as
@@ -126,6 +130,8 @@ pub(super) fn parse_session_name(name: &str) -> Option<(NodeId, Incarnation)> {
 mod tests {
     use proptest::prelude::*;
 
+    use super::super::message::{MAX_MESSAGE_BYTES, encode_message};
+    use super::super::test_actor::TestMessage;
     use super::*;
 
     fn peer_id(name: &str, incarnation: u64) -> (NodeId, Incarnation) {
@@ -135,40 +141,33 @@ mod tests {
         )
     }
 
-    fn envelope(length: usize) -> Envelope {
-        let to = peer_id("a", 1);
-        let from = peer_id("b", 2);
-        let op = "x/y".to_owned();
-        Envelope {
-            to,
-            from,
-            op,
-            deadline_ms: 5,
-            body: ByteBuf::from(vec![1; length]),
-        }
-    }
-
     #[test]
-    fn envelope_round_trips_and_enforces_body_limit() {
-        let request = envelope(MAX_BODY_BYTES);
+    fn receiver_enforces_the_size_limit_of_sessions() {
+        let decode = |incarnations: Option<Incarnations>, length: usize| {
+            let envelope = Envelope {
+                from: peer_id("a", 1).0,
+                incarnations,
+                time_left: Duration::from_millis(5),
+            };
+            let payload = ByteBuf::from(vec![1; length]);
+            let message = encode_message(|reply| TestMessage::Measure(payload, reply)).unwrap();
+            let decoded =
+                decode_contents::<TestMessage>(&rmp_serde::to_vec(&envelope).unwrap(), &message);
+            decoded
+                .map(|(decoded, _)| assert_eq!(decoded, envelope))
+                .map_err(|error| error.kind)
+        };
+        let session = Some(Incarnations {
+            from: Incarnation(1),
+            to: Incarnation(2),
+        });
+
+        assert_eq!(decode(session.clone(), 1), Ok(()));
         assert_eq!(
-            decode_request(&encode_request(&request).expect("request should encode")),
-            Ok(request)
+            decode(session, MAX_MESSAGE_BYTES),
+            Err(RpcErrorKind::Invalid)
         );
-        assert_eq!(
-            encode_request(&envelope(MAX_BODY_BYTES + 1))
-                .expect_err("oversized body should be rejected")
-                .kind,
-            RpcErrorKind::Invalid
-        );
-        let oversized_response = encode_response(ControlResponse::Success(ByteBuf::from(vec![
-            0;
-            MAX_BODY_BYTES
-                + 1
-        ])));
-        assert!(
-            matches!(decode_response(&oversized_response), Ok(ControlResponse::Error(error)) if error.kind == RpcErrorKind::Internal)
-        );
+        assert_eq!(decode(None, MAX_MESSAGE_BYTES), Ok(()));
     }
 
     #[test]
@@ -189,8 +188,9 @@ mod tests {
     proptest! {
         #[test]
         fn decoding_arbitrary_bytes_never_panics(noise in proptest::collection::vec(any::<u8>(), 0..200)) {
-            decode_request(&noise).ok();
-            decode_response(&noise).ok();
+            decode_contents::<TestMessage>(&noise, &noise).ok();
+            decode_answer::<TestMessage>(&noise).ok();
+            decode_outcome(&noise).ok();
         }
     }
 
@@ -199,13 +199,18 @@ mod tests {
         use starling_golden::{Fixtures, json};
 
         Fixtures::check("control", |fixtures| {
-            let request =
-                json!({"to": ["a", 1], "from": ["b", 2], "op": "c", "deadline_ms": 3, "body": "d"});
-            fixtures.positional::<Envelope>("request", request);
+            let envelope = json!({
+                "from": "a", "incarnations": {"from": 1, "to": 2},
+                "time_left": {"secs": 3, "nanos": 4},
+            });
+            fixtures.positional::<Envelope>("envelope", envelope);
             let error =
                 json!({"kind": "Invalid", "message": "a", "param": "b", "retry_after_ms": 1});
-            let responses = json!([{"Success": "a"}, {"Error": error}, "Misrouted"]);
-            fixtures.positional::<Vec<ControlResponse>>("responses", responses);
+            let outcomes = json!([{"Ok": "a"}, {"Err": error}]);
+            fixtures.positional::<Vec<Result<ByteBuf, RpcError>>>("outcomes", outcomes);
+
+            let (node, incarnation) = peer_id("a", 1);
+            fixtures.exact("inbox_name", inbox_name("b", &node, incarnation));
         });
     }
 }

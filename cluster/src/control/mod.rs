@@ -1,35 +1,37 @@
-//! Control plane: unary RPCs with deadlines between nodes, carried over `ractor_cluster` sessions.
+//! The control plane: typed messages to the actor that owns the state, on any node.
 //!
-//! [`crate::mesh`] wires the parts together as follows:
+//! An owner declares its messages as a [`RemoteMessage`] enum, and receives them through its
+//! [`Inbox`], an actor that `ractor_cluster` announces to connected peers:
 //!
 //! ```text
-//! let ops = OpRegistry::default();  // shared with the control endpoint on links
-//! let sessions = SessionsHandle::new(node, incarnation, ops, directory.watch());
-//! supervisor.add(sessions_child(&sessions, cookie, dial)).await?;
-//! supervisor.add(control_child(&sessions)).await?;
-//! sessions.accept(Box::new(tls_stream), from);  // ALPN `starling-session/1`
-//! sessions.call(&node, "subject/verb", body, timeout).await?;
+//! enum ShardQuery { Explain(RequestId, Reply<Vec<DecisionRecord>>), .. }
+//!
+//! mesh.expose(shard_inbox).await?;  // starts the actor `control/router`
+//! let records = mesh.call(&node, |reply| ShardQuery::Explain(id, reply), timeout).await?;
 //! ```
 //!
-//! No `ractor_cluster` type is visible outside this module.
+//! A message for a peer travels over a *session*, a `ractor_cluster` connection that opens on first
+//! use and closes when idle. A message from this node, or from the CLI over a link, goes straight
+//! to the same inbox. No `ractor_cluster` type is visible outside this module.
 
 mod envelope;
 mod handle;
-mod handler_registry;
+mod inbox;
+mod message;
 mod peer_sessions;
 mod ractor_adapter;
-mod rpc;
-mod server;
+mod send;
 mod session_table;
 
+#[cfg(test)]
+pub(crate) mod test_actor;
 #[cfg(test)]
 mod tests;
 #[cfg(test)]
 mod tls_tests;
 
-pub use envelope::MAX_BODY_BYTES;
-pub use handle::{ControlCaller, SessionsHandle};
-pub use handler_registry::{OpHandler, OpRegistry};
+pub use handle::ControlPlane;
+pub use message::{Answer, Inbox, LARGE_MESSAGE_BYTES, MAX_MESSAGE_BYTES, RemoteMessage, Reply};
+pub(crate) use message::{decode_answer, encode_message};
 pub use peer_sessions::{SessionDialer, sessions_child};
 pub use ractor_adapter::{Duplex, SessionStream};
-pub use server::control_child;

@@ -1,5 +1,5 @@
-//! The Sessions actor manages sessions, the `ractor_cluster` connections that carry control-plane
-//! RPCs. It opens them on demand, sends requests over them and closes unused ones.
+//! The Sessions actor manages sessions, the `ractor_cluster` connections that carry control
+//! messages. It opens them on demand, sends messages over them and closes unused ones.
 //!
 //! It owns the `ractor_cluster` node server and one task per dial or request, up to [`MAX_TASKS`].
 //! A restart closes all sessions and fails in-flight requests as unavailable. Later requests
@@ -18,18 +18,18 @@ use ractor_cluster::{NodeEventSubscription, NodeServer, NodeServerMessage, NodeS
 use starling_ids::NodeId;
 use starling_metrics::Metric;
 
-use super::SessionsHandle;
 use super::envelope::{parse_session_name, session_name};
 use super::ractor_adapter::{SessionStream, SessionTransport, reject_all_connections};
-use super::rpc::{PendingCall, execute_call, reject};
+use super::send::{PendingCall, execute_call, reject};
 use super::session_table::{PeerId, SessionAction, SessionTable};
+use super::{ControlPlane, LARGE_MESSAGE_BYTES};
 use crate::error::RpcError;
 use crate::supervision::{ChildSpec, TaskOwner, permanent_child};
 
 /// Limit on concurrent dials and requests.
 const MAX_TASKS: usize = 8192;
 /// Maximum inbound frame size, including the envelope.
-const MAX_FRAME_BYTES: u64 = 1 << 20;
+const MAX_FRAME_BYTES: u64 = LARGE_MESSAGE_BYTES as u64 + (64 << 10);
 /// Time allowed for an opened session to become ready.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,9 +41,9 @@ pub type SessionDialer =
 /// Returns the child specification of the Sessions actor. `cookie` is `ractor_cluster`'s shared
 /// secret. It only detects misconfiguration: the streams must already be authenticated.
 #[must_use]
-pub fn sessions_child(handle: &SessionsHandle, cookie: String, dial: SessionDialer) -> ChildSpec {
+pub fn sessions_child(handle: &ControlPlane, cookie: String, dial: SessionDialer) -> ChildSpec {
     let args = SessionsArgs {
-        sessions: handle.clone(),
+        control: handle.clone(),
         cookie,
         dial,
     };
@@ -67,7 +67,7 @@ struct Sessions;
 
 #[derive(Clone)]
 struct SessionsArgs {
-    sessions: SessionsHandle,
+    control: ControlPlane,
     cookie: String,
     dial: SessionDialer,
 }
@@ -82,7 +82,7 @@ struct State {
 
 impl Drop for State {
     fn drop(&mut self) {
-        self.args.sessions.set_open_peers(BTreeSet::new());
+        self.args.control.set_open_peers(BTreeSet::new());
         metrics::gauge!(Metric::SessionsOpen.name()).set(0.0);
     }
 }
@@ -97,7 +97,7 @@ impl Actor for Sessions {
         myself: ActorRef<SessionsMsg>,
         args: SessionsArgs,
     ) -> Result<State, ActorProcessingErr> {
-        let (node, incarnation) = args.sessions.local_id();
+        let (node, incarnation) = args.control.local_id();
         let (name, host) = session_name(node, incarnation);
         let mode = Some(NodeConnectionMode::Isolated);
         // `NodeServer` always opens a listener, but all connections are passed in from outside, so
@@ -263,7 +263,7 @@ impl State {
             !timed_out
         });
 
-        let snapshot = self.args.sessions.snapshot();
+        let snapshot = self.args.control.snapshot();
         let is_member = |(node, incarnation): &PeerId| {
             snapshot
                 .node(node)
@@ -286,7 +286,7 @@ impl State {
     fn publish_open_peers(&self) {
         let peers: BTreeSet<PeerId> = self.table.open_peers().cloned().collect();
         let open = u32::try_from(peers.len()).unwrap_or(u32::MAX);
-        self.args.sessions.set_open_peers(peers);
+        self.args.control.set_open_peers(peers);
         metrics::gauge!(Metric::SessionsOpen.name()).set(f64::from(open));
     }
 }

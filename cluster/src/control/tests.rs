@@ -5,14 +5,21 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
+use futures::future::{join_all, select_all};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use starling_ids::{Incarnation, NodeId};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::envelope::Incarnations;
+use super::send::Outgoing;
+use super::test_actor::{
+    ForNobody, TestInbox, TestMessage, echo, largest_lengths, measure, produce,
+};
 use super::*;
-use crate::error::{RpcError, RpcErrorKind};
+use crate::error::{RetryAdvice, RpcError, RpcErrorKind};
 use crate::record::{NodeRecord, NodeState, NodeView, Snapshot};
 use crate::supervision::{ActorRegistry, RestartPolicy, SupervisorHandle};
 
@@ -20,8 +27,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 
 struct TestNode {
     name: NodeId,
-    sessions: SessionsHandle,
-    ops: OpRegistry,
+    control: ControlPlane,
     registry: ActorRegistry,
     root: SupervisorHandle,
     dials: Arc<Mutex<usize>>,
@@ -68,13 +74,13 @@ async fn start_node(
     listener: TcpListener,
     snapshots: watch::Receiver<Arc<Snapshot>>,
 ) -> TestNode {
-    let ops = OpRegistry::default();
     let registry = ActorRegistry::default();
     let root = SupervisorHandle::root(registry.clone(), RestartPolicy::default())
         .await
         .unwrap();
-    let sessions =
-        SessionsHandle::new(name(text), Incarnation(incarnation), ops.clone(), snapshots);
+    let control = ControlPlane::start(&root, name(text), Incarnation(incarnation), snapshots);
+    let control = control.await.unwrap();
+    control.expose(TestInbox).await.unwrap();
 
     let dials = Arc::new(Mutex::new(0));
     let dial_count = dials.clone();
@@ -83,13 +89,12 @@ async fn start_node(
         Box::pin(async move { Ok(Box::new(TcpStream::connect(address).await?) as SessionStream) })
     });
 
-    root.add(sessions_child(&sessions, "cookie".to_owned(), dial))
+    root.add(sessions_child(&control, "cookie".to_owned(), dial))
         .await
         .unwrap();
-    root.add(control_child(&sessions)).await.unwrap();
 
     let mut accepting = JoinSet::new();
-    let acceptor = sessions.clone();
+    let acceptor = control.clone();
     accepting.spawn(async move {
         while let Ok((stream, from)) = listener.accept().await {
             acceptor.accept(Box::new(stream), from);
@@ -98,8 +103,7 @@ async fn start_node(
 
     TestNode {
         name: name(text),
-        sessions,
-        ops,
+        control,
         registry,
         root,
         dials,
@@ -107,36 +111,29 @@ async fn start_node(
     }
 }
 
-fn serve_echo(ops: &OpRegistry) {
-    ops.serve(
-        "test/echo",
-        Arc::new(|from, body| {
-            let response = [from.as_str().as_bytes(), b": ", &body].concat();
-            Box::pin(std::future::ready(Ok(Bytes::from(response))))
-        }),
-    );
-}
-
-async fn call(
+async fn call<M: RemoteMessage, T: DeserializeOwned>(
     from: &TestNode,
     to: &TestNode,
-    op: &str,
-    body: &'static [u8],
-    timeout: Duration,
-) -> Result<Bytes, RpcError> {
-    from.sessions
-        .call(&to.name, op, Bytes::from_static(body), timeout)
-        .await
+    message: impl FnOnce(Reply<T>) -> M,
+) -> Result<T, RpcError> {
+    from.control.call(&to.name, message, TIMEOUT).await
+}
+
+fn kind<T: std::fmt::Debug>(result: Result<T, RpcError>) -> RpcErrorKind {
+    result.expect_err("call should fail").kind
 }
 
 /// Retries while the session or the actor is starting.
-async fn call_with_retry(from: &TestNode, to: &TestNode, op: &str) -> Bytes {
+async fn echo_with_retry(from: &TestNode, to: &TestNode) -> String {
     let attempts = async {
         loop {
-            match call(from, to, op, b"hi", Duration::from_secs(2)).await {
-                Ok(response) => return response,
+            let attempt = from
+                .control
+                .call(&to.name, echo("hi"), Duration::from_secs(2));
+            match attempt.await {
+                Ok(answer) => return answer,
                 Err(error) => assert!(
-                    error.kind.is_retryable_elsewhere()
+                    error.retry_advice() != RetryAdvice::DoNotRetry
                         || error.kind == RpcErrorKind::DeadlineExceeded,
                     "{error}"
                 ),
@@ -152,96 +149,48 @@ async fn call_with_retry(from: &TestNode, to: &TestNode, op: &str) -> Bytes {
 #[tokio::test]
 async fn calls_in_both_directions_share_one_session() {
     let (nodes, _snapshot_tx) = start_nodes(&[("sa", 1), ("sb", 4)]).await;
-    nodes.iter().for_each(|node| serve_echo(&node.ops));
+    let (a, b) = (&nodes[0], &nodes[1]);
 
-    let responses = futures::future::join_all(
-        (0..20).map(|_| call(&nodes[0], &nodes[1], "test/echo", b"hi", TIMEOUT)),
-    )
-    .await;
-    assert!(
-        responses
-            .iter()
-            .all(|response| *response == Ok(Bytes::from_static(b"sa: hi"))),
-        "{responses:?}"
-    );
+    let answers = join_all((0..20).map(|_| call(a, b, echo("hi")))).await;
+    assert_eq!(answers, vec![Ok("sa: hi".to_owned()); 20]);
     assert_eq!(
-        *nodes[0].dials.lock().unwrap(),
+        *a.dials.lock().unwrap(),
         1,
         "concurrent calls must share one dial"
     );
 
+    assert_eq!(call(b, a, echo("yo")).await.unwrap(), "sb: yo");
     assert_eq!(
-        call(&nodes[1], &nodes[0], "test/echo", b"yo", TIMEOUT).await,
-        Ok(Bytes::from_static(b"sb: yo"))
-    );
-    assert_eq!(
-        *nodes[1].dials.lock().unwrap(),
+        *b.dials.lock().unwrap(),
         0,
         "the reverse direction must reuse the session"
     );
 
-    assert_eq!(
-        call(&nodes[0], &nodes[0], "test/echo", b"me", TIMEOUT).await,
-        Ok(Bytes::from_static(b"sa: me"))
-    );
+    assert_eq!(call(a, a, echo("me")).await.unwrap(), "sa: me");
 }
 
 #[tokio::test]
 async fn failures_map_to_error_kinds() {
     let (nodes, snapshot_tx) = start_nodes(&[("fa", 1), ("fb", 1)]).await;
-    serve_echo(&nodes[1].ops);
-    nodes[1].ops.serve(
-        "test/never",
-        Arc::new(|_, _| Box::pin(std::future::pending())),
-    );
-    nodes[1].ops.serve(
-        "test/huge",
-        Arc::new(|_, _| Box::pin(std::future::ready(Ok(vec![0; MAX_BODY_BYTES + 1].into())))),
-    );
+    let (a, b) = (&nodes[0], &nodes[1]);
 
-    let kind = |result: Result<Bytes, RpcError>| result.expect_err("call should fail").kind;
-    assert_eq!(
-        kind(call(&nodes[0], &nodes[1], "test/none", b"", TIMEOUT).await),
-        RpcErrorKind::NotFound
-    );
-    assert_eq!(
-        kind(call(&nodes[0], &nodes[1], "test/huge", b"", TIMEOUT).await),
-        RpcErrorKind::Internal
-    );
+    let (message_length, answer_length) = largest_lengths();
+    let oversized = call(a, b, produce(answer_length + 1)).await;
+    assert_eq!(kind(oversized), RpcErrorKind::Internal);
+    let oversized = call(a, b, measure(message_length + 1)).await;
+    assert_eq!(kind(oversized), RpcErrorKind::Invalid);
+    let largest = call(a, b, measure(message_length)).await;
+    assert_eq!(largest, Ok(message_length));
+    let largest = call(a, b, produce(answer_length)).await;
+    assert_eq!(largest.unwrap().len(), answer_length);
 
     let short_timeout = Duration::from_millis(50);
-    assert_eq!(
-        kind(call(&nodes[0], &nodes[1], "test/never", b"", short_timeout).await),
-        RpcErrorKind::DeadlineExceeded
-    );
+    let unanswered = a.control.call(&b.name, TestMessage::Hang, short_timeout);
+    assert_eq!(kind(unanswered.await), RpcErrorKind::DeadlineExceeded);
 
-    let oversized_body = Bytes::from(vec![0; MAX_BODY_BYTES + 1]);
-    let result = nodes[0]
-        .sessions
-        .call(&nodes[1].name, "test/echo", oversized_body, TIMEOUT)
-        .await;
-    assert_eq!(kind(result), RpcErrorKind::Invalid);
-
-    let max_size_body = Bytes::from(vec![7; MAX_BODY_BYTES - 4]);
-    let result = nodes[0]
-        .sessions
-        .call(&nodes[1].name, "test/echo", max_size_body, TIMEOUT)
-        .await;
-    assert_eq!(
-        result.map(|response| response.len()),
-        Ok(MAX_BODY_BYTES),
-        "a body at the limit must be accepted"
-    );
-
-    assert_eq!(
-        kind(
-            nodes[0]
-                .sessions
-                .call(&name("unknown"), "x", Bytes::new(), short_timeout)
-                .await
-        ),
-        RpcErrorKind::NotFound
-    );
+    let stranger = name("unknown");
+    let misdirected = a.control.call(&stranger, echo("hi"), short_timeout);
+    assert_eq!(kind(misdirected.await), RpcErrorKind::NotFound);
 
     // Publish an incarnation that the peer is not running.
     let snapshot = snapshot_tx.borrow().clone();
@@ -249,81 +198,132 @@ async fn failures_map_to_error_kinds() {
     snapshot_tx.send_replace(Arc::new(Snapshot {
         nodes: vec![snapshot.nodes[0].clone(), stale],
     }));
-    let result = call(
-        &nodes[0],
-        &nodes[1],
-        "test/echo",
-        b"",
-        Duration::from_millis(500),
-    )
-    .await;
+    let timeout = Duration::from_millis(500);
+    let result = a.control.call(&b.name, echo("hi"), timeout).await;
     assert!(
         result.is_err(),
-        "a request for another incarnation must fail: {result:?}"
+        "a message for another incarnation must fail: {result:?}"
     );
+}
+
+#[tokio::test]
+async fn unknown_actor_and_unknown_message_are_named() {
+    #[derive(Serialize, Deserialize)]
+    enum NextRelease {
+        Added(Reply<()>),
+    }
+
+    impl RemoteMessage for NextRelease {
+        const ACTOR: &'static str = TestMessage::ACTOR;
+    }
+
+    let (nodes, _snapshot_tx) = start_nodes(&[("ua", 1), ("ub", 1)]).await;
+    for to in &nodes {
+        let error = call(&nodes[0], to, ForNobody).await.unwrap_err();
+        assert_eq!(error.kind, RpcErrorKind::NotFound);
+        assert_eq!(
+            error.message,
+            format!("node {} runs no `nobody` actor", to.name)
+        );
+
+        let error = call(&nodes[0], to, NextRelease::Added).await.unwrap_err();
+        assert_eq!(error.kind, RpcErrorKind::Invalid);
+        let expected = "the `test` actor does not know this message";
+        assert!(error.message.starts_with(expected), "{error}");
+        assert!(error.message.contains("Added"), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn message_reaches_only_its_node_among_those_of_one_process() {
+    struct Named(&'static str);
+
+    #[derive(Serialize, Deserialize)]
+    struct Identify(Reply<String>);
+
+    impl RemoteMessage for Identify {
+        const ACTOR: &'static str = "named";
+    }
+
+    impl Inbox for Named {
+        type Message = Identify;
+
+        async fn receive(&self, _from: NodeId, message: Identify) -> Result<Answer, RpcError> {
+            message.0.with(&self.0.to_owned())
+        }
+    }
+
+    let (nodes, _snapshot_tx) = start_nodes(&[("pa", 1), ("pb", 1), ("pb.1", 1)]).await;
+    nodes[1].control.expose(Named("pb")).await.unwrap();
+    nodes[2].control.expose(Named("pb.1")).await.unwrap();
+
+    assert_eq!(call(&nodes[0], &nodes[1], Identify).await.unwrap(), "pb");
+    assert_eq!(call(&nodes[0], &nodes[2], Identify).await.unwrap(), "pb.1");
+    let without_actor = call(&nodes[1], &nodes[0], Identify).await;
+    assert_eq!(kind(without_actor), RpcErrorKind::NotFound);
+}
+
+#[tokio::test]
+async fn inbox_rejects_a_message_for_an_older_incarnation() {
+    let (nodes, _snapshot_tx) = start_nodes(&[("ia", 2)]).await;
+    let outgoing = Outgoing {
+        actor: TestMessage::ACTOR.to_owned(),
+        from: name("ib"),
+        incarnations: Some(Incarnations {
+            from: Incarnation(1),
+            to: Incarnation(1),
+        }),
+        message: encode_message(echo("hi")).unwrap(),
+        deadline: tokio::time::Instant::now() + TIMEOUT,
+    };
+    let find = || Ok(nodes[0].root.find_child("control/test"));
+    let outcome = outgoing.send(&nodes[0].name, find).await;
+    assert_eq!(kind(outcome), RpcErrorKind::StaleIncarnation);
+}
+
+#[tokio::test]
+async fn full_inbox_rejects_messages() {
+    let (nodes, _snapshot_tx) = start_nodes(&[("oa", 1), ("ob", 1)]).await;
+    let hang = |_| Box::pin(call(&nodes[0], &nodes[1], TestMessage::Hang));
+    let (first_to_end, ..) = select_all((0..=TestInbox::MAX_IN_FLIGHT).map(hang)).await;
+    assert_eq!(kind(first_to_end), RpcErrorKind::Overloaded);
 }
 
 #[tokio::test]
 async fn calls_recover_after_actor_restart() {
     let (nodes, _snapshot_tx) = start_nodes(&[("ra", 1), ("rb", 1)]).await;
-    nodes.iter().for_each(|node| serve_echo(&node.ops));
-    assert_eq!(
-        call_with_retry(&nodes[0], &nodes[1], "test/echo").await,
-        Bytes::from_static(b"ra: hi")
-    );
+    let (a, b) = (&nodes[0], &nodes[1]);
+    assert_eq!(echo_with_retry(a, b).await, "ra: hi");
 
-    for path in ["control", "sessions"] {
-        assert!(nodes[1].registry.inject_panic(path).await, "{path}");
-        let restarted = |node: &TestNode| {
-            node.registry
-                .snapshot()
-                .iter()
-                .any(|row| row.path == path && row.restarts > 0)
+    for path in ["control/test", "control", "sessions"] {
+        assert!(b.registry.inject_panic(path).await, "{path}");
+        let has_restarted = || {
+            let rows = b.registry.snapshot();
+            rows.iter().any(|row| row.path == path && row.restarts > 0)
         };
 
         let attempts = async {
-            while !restarted(&nodes[1]) {
+            while !has_restarted() {
                 // The injected panic fires on the next message.
-                let _result = call(
-                    &nodes[0],
-                    &nodes[1],
-                    "test/echo",
-                    b"hi",
-                    Duration::from_millis(200),
-                )
-                .await;
+                let timeout = Duration::from_millis(200);
+                let _result = a.control.call(&b.name, echo("hi"), timeout).await;
             }
         };
         tokio::time::timeout(TIMEOUT, attempts)
             .await
             .expect("actor should restart");
 
-        assert_eq!(
-            call_with_retry(&nodes[0], &nodes[1], "test/echo").await,
-            Bytes::from_static(b"ra: hi"),
-            "{path}"
-        );
+        assert_eq!(echo_with_retry(a, b).await, "ra: hi", "{path}");
     }
 }
 
 #[tokio::test]
 async fn calls_to_stopped_peer_fail_fast() {
     let (mut nodes, _snapshot_tx) = start_nodes(&[("ga", 1), ("gb", 1)]).await;
-    nodes.iter().for_each(|node| serve_echo(&node.ops));
-    assert_eq!(
-        call_with_retry(&nodes[0], &nodes[1], "test/echo").await,
-        Bytes::from_static(b"ga: hi")
-    );
-
-    nodes[1].ops.serve(
-        "test/never",
-        Arc::new(|_, _| Box::pin(std::future::pending())),
-    );
+    assert_eq!(echo_with_retry(&nodes[0], &nodes[1]).await, "ga: hi");
 
     let stopped_node = nodes.pop().unwrap();
-    let pending = nodes[0]
-        .sessions
-        .call(&stopped_node.name, "test/never", Bytes::new(), TIMEOUT);
+    let pending = call(&nodes[0], &stopped_node, TestMessage::Hang);
     let root = stopped_node.root.clone();
     let started = tokio::time::Instant::now();
     let stop = async {
@@ -338,19 +338,11 @@ async fn calls_to_stopped_peer_fail_fast() {
     );
 
     drop(stopped_node);
-    let mut kinds = Vec::new();
     for _ in 0..3 {
-        kinds.push(
-            nodes[0]
-                .sessions
-                .call(&name("gb"), "test/echo", Bytes::new(), TIMEOUT)
-                .await
-                .expect_err("call to a stopped node should fail")
-                .kind,
-        );
+        let result = nodes[0]
+            .control
+            .call(&name("gb"), echo("hi"), TIMEOUT)
+            .await;
+        assert_eq!(kind(result), RpcErrorKind::Unavailable);
     }
-    assert!(
-        kinds.iter().all(|kind| *kind == RpcErrorKind::Unavailable),
-        "{kinds:?}"
-    );
 }

@@ -3,17 +3,15 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::MAX_BODY_BYTES;
+use super::test_actor::{TestInbox, echo, largest_lengths, measure, produce};
 use crate::config::ClusterConfig;
 use crate::error::{RpcError, RpcErrorKind};
 use crate::membership::bind_pair;
@@ -109,16 +107,7 @@ async fn start(
         ..ClusterConfig::application(name, key.clone()).unwrap()
     });
     let mesh = mesh.await.unwrap();
-
-    mesh.serve_op(
-        "test/echo",
-        Arc::new(|_, body| Box::pin(std::future::ready(Ok(body)))),
-    );
-    mesh.serve_op(
-        "test/huge",
-        Arc::new(|_, _| Box::pin(std::future::ready(Ok(vec![0; MAX_BODY_BYTES + 1].into())))),
-    );
-
+    mesh.expose(TestInbox).await.unwrap();
     mesh
 }
 
@@ -180,15 +169,8 @@ impl NodePair {
         }
     }
 
-    async fn echo(&self, text: &'static str, timeout: Duration) -> Result<Bytes, RpcError> {
-        self.a
-            .call(
-                self.b.node(),
-                "test/echo",
-                Bytes::from_static(text.as_bytes()),
-                timeout,
-            )
-            .await
+    async fn echo(&self, text: &str, timeout: Duration) -> Result<String, RpcError> {
+        self.a.call(self.b.node(), echo(text), timeout).await
     }
 
     async fn stop(self) {
@@ -202,7 +184,7 @@ impl NodePair {
 #[tokio::test]
 async fn call_to_frozen_peer_times_out_and_session_recovers() {
     let pair = NodePair::start().await;
-    assert_eq!(pair.echo("one", TIMEOUT).await.unwrap(), "one");
+    assert_eq!(pair.echo("one", TIMEOUT).await.unwrap(), "ta: one");
 
     pair.frozen.send_replace(true);
     let started = Instant::now();
@@ -216,25 +198,26 @@ async fn call_to_frozen_peer_times_out_and_session_recovers() {
     assert!(elapsed >= Duration::from_millis(700), "{elapsed:?}");
 
     pair.frozen.send_replace(false);
-    assert_eq!(pair.echo("three", TIMEOUT).await.unwrap(), "three");
+    assert_eq!(pair.echo("three", TIMEOUT).await.unwrap(), "ta: three");
     pair.stop().await;
 }
 
 #[tokio::test]
 async fn oversized_body_is_rejected_and_session_survives() {
     let pair = NodePair::start().await;
-    let call = async |op: &str, num_bytes: usize| {
-        let body = vec![7; num_bytes].into();
-        let result = pair.a.call(pair.b.node(), op, body, TIMEOUT).await;
-        result.map(|body| body.len()).map_err(|error| error.kind)
-    };
-    assert_eq!(pair.echo("one", TIMEOUT).await.unwrap(), "one");
+    let (a, b) = (&pair.a, pair.b.node());
+    let (message_length, answer_length) = largest_lengths();
+    assert_eq!(pair.echo("one", TIMEOUT).await.unwrap(), "ta: one");
 
-    let oversized = call("test/echo", MAX_BODY_BYTES + 1).await;
-    assert_eq!(oversized, Err(RpcErrorKind::Invalid));
-    assert_eq!(call("test/huge", 0).await, Err(RpcErrorKind::Internal));
-    assert_eq!(call("test/echo", MAX_BODY_BYTES).await, Ok(MAX_BODY_BYTES));
-    assert_eq!(pair.echo("two", TIMEOUT).await.unwrap(), "two");
+    let oversized = a.call(b, measure(message_length + 1), TIMEOUT).await;
+    assert_eq!(oversized.unwrap_err().kind, RpcErrorKind::Invalid);
+    let oversized = a.call(b, produce(answer_length + 1), TIMEOUT).await;
+    assert_eq!(oversized.unwrap_err().kind, RpcErrorKind::Internal);
+    let largest = a.call(b, measure(message_length), TIMEOUT).await;
+    assert_eq!(largest, Ok(message_length));
+    let largest = a.call(b, produce(answer_length), TIMEOUT).await;
+    assert_eq!(largest.unwrap().len(), answer_length);
+    assert_eq!(pair.echo("two", TIMEOUT).await.unwrap(), "ta: two");
 
     // An oversized frame from an authenticated peer closes only that peer's connection.
     let tls = ClusterTls::new(&pair.key, &"tc".parse().unwrap()).unwrap();
@@ -249,6 +232,6 @@ async fn oversized_body_is_rejected_and_session_survives() {
         .await
         .expect("connection should close");
 
-    assert_eq!(pair.echo("three", TIMEOUT).await.unwrap(), "three");
+    assert_eq!(pair.echo("three", TIMEOUT).await.unwrap(), "ta: three");
     pair.stop().await;
 }

@@ -2,7 +2,7 @@
 //! record. It drives the discovery state machine and publishes snapshots.
 //!
 //! The mailbox stays bounded because the gossip thread rate-limits membership messages and the
-//! `rpc` module limits concurrent requests. After a restart the actor pulls all remote records
+//! inbox limits peers' requests. After a restart the actor pulls all remote records
 //! again. The local record and the last snapshot survive in [`DirectoryHandle`].
 
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_ids::{Incarnation, NodeId};
-use tokio::sync::{Semaphore, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use super::protocol::{DirectoryRequest, DirectoryResponse};
@@ -19,12 +19,9 @@ use super::{
     COALESCE_INTERVAL, COALESCE_THRESHOLD, DirectoryEffect, DirectoryStateMachine, LocalRecord,
     MAX_CONCURRENT_PULLS, NodeRecord, PublishError, Snapshot, rpc,
 };
-use crate::control::{ControlCaller, OpRegistry};
+use crate::control::ControlPlane;
 use crate::membership::{MembershipHandle, MembershipListener, MembershipView, RecordBroadcast};
 use crate::supervision::{ChildSpec, Handle, TaskOwner, permanent_child};
-
-/// Name of the RPC that nodes use to exchange discovery records.
-pub const OP_DIRECTORY: &str = "directory/sync";
 
 /// Arguments of the directory actor, reused on every restart.
 #[derive(Clone)]
@@ -33,17 +30,15 @@ pub struct DirectoryArgs {
     pub view: watch::Receiver<Arc<MembershipView>>,
     /// Broadcasts new record versions.
     pub membership: MembershipHandle,
-    /// Sends RPCs to other nodes.
-    pub caller: ControlCaller,
-    /// Registry in which [`OP_DIRECTORY`] is served.
-    pub ops: OpRegistry,
+    /// Sends requests to the directories of other nodes.
+    pub control: ControlPlane,
 }
 
 /// Handle to the directory actor. Owns the state that survives actor restarts.
 #[derive(Clone, derive_more::Debug)]
 #[debug("DirectoryHandle({})", self.local_record.get().node)]
 pub struct DirectoryHandle {
-    handle: Handle<DirectoryMsg>,
+    pub(super) handle: Handle<DirectoryMsg>,
     local_record: LocalRecord,
     snapshots: Arc<watch::Sender<Arc<Snapshot>>>,
     tombstones: Arc<Tombstones>,
@@ -118,14 +113,9 @@ impl DirectoryHandle {
     }
 }
 
-/// Registers the RPC handler and returns the supervisor spec of the directory actor.
+/// Returns the supervisor spec of the directory actor.
 #[must_use]
 pub fn directory_child(handle: &DirectoryHandle, args: DirectoryArgs) -> ChildSpec {
-    let actor = handle.handle.clone();
-    let permits = Arc::new(Semaphore::new(rpc::MAX_CONCURRENT_REQUESTS));
-    args.ops.serve_fn(OP_DIRECTORY, move |from, body| {
-        rpc::handle_request(actor.clone(), permits.clone(), from, body)
-    });
     let directory = handle.clone();
     let factory = move || (DirectoryActor, (directory.clone(), args.clone()));
     permanent_child("directory", &handle.handle, factory)
@@ -261,8 +251,8 @@ impl DirectoryState {
                     to,
                     request,
                 } => {
-                    let caller = self.args.caller.clone();
-                    let call = rpc::send_request(caller, request_id, to, request, myself.clone());
+                    let control = self.args.control.clone();
+                    let call = rpc::send_request(control, request_id, to, request, myself.clone());
                     let failure = DirectoryMsg::Response(request_id, None);
                     if !self.tasks.spawner().spawn(call) && myself.cast(failure).is_err() {
                         tracing::debug!("directory actor is stopping");

@@ -22,13 +22,14 @@ mod version_digest;
 #[cfg(test)]
 mod tests;
 
-pub use actor::{DirectoryArgs, DirectoryHandle, OP_DIRECTORY, directory_child};
+pub use actor::{DirectoryArgs, DirectoryHandle, directory_child};
 pub use local_record::{LocalRecord, PublishError};
 pub use patch::{MAX_RECORD_BYTES, PatchError, RecordPatch};
 pub use protocol::{
     DirectoryRequest, DirectoryResponse, MAX_PULL_RESPONSE_BYTES, MAX_RECORDS_PER_PULL, RecordQuery,
 };
 pub use pull_scheduler::MAX_CONCURRENT_PULLS;
+pub use rpc::DirectoryMessage;
 pub use state_machine::{
     COALESCE_INTERVAL, COALESCE_THRESHOLD, DirectoryEffect, DirectoryStateMachine, sync_interval,
 };

@@ -1,24 +1,29 @@
-//! RPC client, RPC handler and timer of the service discovery (directory) actor.
+//! The directory actor's inbox, its requests to peers and its timer.
 
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use ractor::ActorRef;
+use serde::{Deserialize, Serialize};
 use starling_ids::NodeId;
 use starling_metrics::Metric;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::actor::{DirectoryMsg, OP_DIRECTORY};
+use super::actor::{DirectoryHandle, DirectoryMsg};
 use super::protocol::{DirectoryRequest, DirectoryResponse};
-use crate::control::ControlCaller;
+use crate::control::{Answer, ControlPlane, Inbox, RemoteMessage, Reply};
 use crate::error::RpcError;
-use crate::supervision::Handle;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
-/// Incoming requests beyond this limit are rejected as overloaded.
-pub(super) const MAX_CONCURRENT_REQUESTS: usize = 16;
+
+/// A request from one node's directory to another's.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct DirectoryMessage(DirectoryRequest, Reply<DirectoryResponse>);
+
+impl RemoteMessage for DirectoryMessage {
+    const ACTOR: &'static str = "directory";
+    const COMPACT: bool = true;
+}
 
 /// Sends a tick whenever the deadline set by the actor expires.
 pub(super) async fn run_timer(
@@ -40,55 +45,43 @@ pub(super) async fn run_timer(
 
 /// Sends a request and forwards the result to the actor.
 pub(super) async fn send_request(
-    caller: ControlCaller,
+    control: ControlPlane,
     request_id: u64,
     to: NodeId,
     request: DirectoryRequest,
     reply_to: ActorRef<DirectoryMsg>,
 ) {
-    let response = async {
-        let body = caller(to.clone(), OP_DIRECTORY, encode(&request)?, RPC_TIMEOUT).await?;
-        decode::<DirectoryResponse>(&body)
-    };
-    let response = response.await.inspect_err(
-        |error| tracing::debug!(%to, %error, kind = request.label(), "directory request failed"),
-    );
+    let kind = request.label();
+    let message = |reply| DirectoryMessage(request, reply);
+    let response = control.call(&to, message, RPC_TIMEOUT).await;
+    let response = response
+        .inspect_err(|error| tracing::debug!(%to, %error, kind, "directory request failed"));
     let message = DirectoryMsg::Response(request_id, response.ok());
     if reply_to.cast(message).is_err() {
         tracing::debug!("directory actor stopped; dropping response");
     }
 }
 
-/// Serves [`OP_DIRECTORY`].
-pub(super) async fn handle_request(
-    directory: Handle<DirectoryMsg>,
-    permits: Arc<Semaphore>,
-    from: NodeId,
-    body: Bytes,
-) -> Result<Bytes, RpcError> {
-    let request: DirectoryRequest = decode(&body)?;
-    if !request.is_within_limits() {
-        return Err(RpcError::invalid(
-            "directory request exceeds the size limit",
-        ));
-    }
-    metrics::counter!(Metric::DiscoveryRequests.name(), "kind" => request.label()).increment(1);
-    let _permit = permits
-        .try_acquire()
-        .map_err(|_| RpcError::overloaded("the directory is busy"))?;
-    let (reply, response_rx) = tokio::sync::oneshot::channel();
-    directory.cast(DirectoryMsg::Request(from, request, reply))?;
-    match timeout(RPC_TIMEOUT, response_rx).await {
-        Ok(Ok(response)) => encode(&response),
-        _ => Err(RpcError::unavailable("directory actor did not respond")),
-    }
-}
+impl Inbox for DirectoryHandle {
+    type Message = DirectoryMessage;
 
-fn encode<T: serde::Serialize>(value: &T) -> Result<Bytes, RpcError> {
-    let bytes = rmp_serde::to_vec(value).map_err(|error| RpcError::internal(error.to_string()))?;
-    Ok(bytes.into())
-}
+    const MAX_IN_FLIGHT: usize = 16;
 
-fn decode<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcError> {
-    starling_codec::decode(bytes).map_err(|error| RpcError::invalid(error.to_string()))
+    async fn receive(&self, from: NodeId, message: DirectoryMessage) -> Result<Answer, RpcError> {
+        let DirectoryMessage(request, reply) = message;
+        if !request.is_within_limits() {
+            return Err(RpcError::invalid(
+                "directory request exceeds the size limit",
+            ));
+        }
+        metrics::counter!(Metric::DiscoveryRequests.name(), "kind" => request.label()).increment(1);
+
+        let (response_tx, response_rx) = tokio::sync::oneshot::channel();
+        self.handle
+            .cast(DirectoryMsg::Request(from, request, response_tx))?;
+        match timeout(RPC_TIMEOUT, response_rx).await {
+            Ok(Ok(response)) => reply.with_compact(&response),
+            _ => Err(RpcError::unavailable("directory actor did not respond")),
+        }
+    }
 }

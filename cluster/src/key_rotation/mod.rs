@@ -22,6 +22,7 @@ mod sync;
 mod tests;
 
 pub use preconditions::RotationError;
+pub(crate) use protocol::KeyInbox;
 pub use rotator::{KeyRotator, RotationReport};
 pub use status::{KeyRingSummary, NodeKeyStatus};
 pub use sync::IncompatibleSeed;

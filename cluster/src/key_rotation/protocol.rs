@@ -6,19 +6,25 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use starling_ids::NodeId;
 use starling_platform::thread::spawn_blocking;
 
 use super::status::KeyRingSummary;
-use crate::control::{ControlCaller, OpRegistry};
+use crate::control::{Answer, ControlPlane, Inbox, RemoteMessage, Reply};
 use crate::error::RpcError;
 use crate::security::{KeyRing, LiveKeyRing, SecretText, TlsError};
 use crate::transport::link::{ClientError, ControlClient};
 
-pub(super) const OP_EXCHANGE: &str = "keys/exchange";
 pub(super) const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Compares two nodes' rings.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct KeyExchange(ExchangeRequest, Reply<ExchangeResponse>);
+
+impl RemoteMessage for KeyExchange {
+    const ACTOR: &'static str = "keys";
+}
 
 #[derive(Serialize, Deserialize)]
 struct ExchangeRequest {
@@ -45,18 +51,24 @@ pub(super) struct ExchangeOutcome {
     pub(super) persist_error: Option<String>,
 }
 
-/// Registers the RPC handler.
-pub(super) fn serve(ops: &OpRegistry, keys: &LiveKeyRing) {
-    let keys = keys.clone();
-    ops.serve_fn(OP_EXCHANGE, move |from, body| {
-        let keys = keys.clone();
-        async move { handle_request(&keys, &from, &body).await }
-    });
+/// Answers key exchanges with the node's ring, and adopts newer ones.
+pub(crate) struct KeyInbox(pub(crate) LiveKeyRing);
+
+impl Inbox for KeyInbox {
+    type Message = KeyExchange;
+
+    async fn receive(&self, from: NodeId, message: KeyExchange) -> Result<Answer, RpcError> {
+        let KeyExchange(request, reply) = message;
+        reply.with(&handle_request(&self.0, &from, request).await?)
+    }
 }
 
-async fn handle_request(keys: &LiveKeyRing, from: &NodeId, body: &[u8]) -> Result<Bytes, RpcError> {
+async fn handle_request(
+    keys: &LiveKeyRing,
+    from: &NodeId,
+    request: ExchangeRequest,
+) -> Result<ExchangeResponse, RpcError> {
     let malformed = || RpcError::invalid("malformed key exchange request");
-    let request: ExchangeRequest = starling_codec::decode(body).map_err(|_| malformed())?;
     let before = KeyRingSummary::from(&*keys.ring());
     let mut persist_error = None;
     if let Some(text) = &request.ring {
@@ -69,7 +81,7 @@ async fn handle_request(keys: &LiveKeyRing, from: &NodeId, body: &[u8]) -> Resul
     let newer = after
         .supersedes(&request.current)
         .then(|| ring.to_secret_text());
-    encode(&ExchangeResponse {
+    Ok(ExchangeResponse {
         before,
         after,
         ring: newer,
@@ -85,25 +97,21 @@ async fn adopt(keys: &LiveKeyRing, incoming: KeyRing) -> Result<Option<String>, 
     Ok(adopted.err().map(|error| error.to_string()))
 }
 
-fn encode<T: Serialize>(value: &T) -> Result<Bytes, RpcError> {
-    let encoded =
-        rmp_serde::to_vec_named(value).map_err(|error| RpcError::internal(error.to_string()))?;
-    Ok(encoded.into())
-}
-
-/// Encodes an exchange request, which includes the secret keys only if `push` is set.
-fn encode_request(keys: &LiveKeyRing, push: bool) -> Result<Bytes, RpcError> {
+/// Builds an exchange request, which includes the secret keys only if `push` is set.
+fn build_request(keys: &LiveKeyRing, push: bool) -> ExchangeRequest {
     let ring = keys.ring();
-    encode(&ExchangeRequest {
+    ExchangeRequest {
         current: KeyRingSummary::from(&*ring),
         ring: push.then(|| ring.to_secret_text()),
-    })
+    }
 }
 
-/// Decodes a response and adopts its ring if newer.
-async fn handle_response(keys: &LiveKeyRing, response: &[u8]) -> Result<ExchangeOutcome, RpcError> {
+/// Adopts the response's ring if it is newer.
+async fn handle_response(
+    keys: &LiveKeyRing,
+    response: ExchangeResponse,
+) -> Result<ExchangeOutcome, RpcError> {
     let malformed = || RpcError::invalid("malformed key exchange response");
-    let response: ExchangeResponse = starling_codec::decode(response).map_err(|_| malformed())?;
     if let Some(text) = response.ring {
         let incoming = KeyRing::parse(text.as_str()).map_err(|_| malformed())?;
         // Persistence errors are already logged.
@@ -116,17 +124,17 @@ async fn handle_response(keys: &LiveKeyRing, response: &[u8]) -> Result<Exchange
     })
 }
 
-/// Exchanges rings with a member through a control-plane RPC. The local secret keys are sent only
+/// Exchanges rings with a member over the control plane. The local secret keys are sent only
 /// if `push` is set.
 pub(super) async fn exchange_with_member(
     keys: &LiveKeyRing,
-    caller: &ControlCaller,
+    control: &ControlPlane,
     node: &NodeId,
     push: bool,
 ) -> Result<ExchangeOutcome, RpcError> {
-    let request = encode_request(keys, push)?;
-    let response = caller(node.clone(), OP_EXCHANGE, request, EXCHANGE_TIMEOUT).await?;
-    handle_response(keys, &response).await
+    let message = |reply| KeyExchange(build_request(keys, push), reply);
+    let response = control.call(node, message, EXCHANGE_TIMEOUT).await?;
+    handle_response(keys, response).await
 }
 
 /// Exchanges rings over a direct connection, which works before joining and when gossip cannot be
@@ -137,10 +145,9 @@ pub(super) async fn exchange_with_address(
 ) -> Result<ExchangeOutcome, ExchangeError> {
     let client = ControlClient::connect(address, keys).await?;
     let exchange = async |push| {
-        let response = client
-            .call(OP_EXCHANGE, encode_request(keys, push)?, EXCHANGE_TIMEOUT)
-            .await?;
-        handle_response(keys, &response).await
+        let message = |reply| KeyExchange(build_request(keys, push), reply);
+        let response = client.call(message, EXCHANGE_TIMEOUT).await?;
+        handle_response(keys, response).await
     };
     let outcome = exchange(false).await?;
     if KeyRingSummary::from(&*keys.ring()).supersedes(&outcome.after) {
@@ -179,7 +186,7 @@ mod tests {
         let summary = |version: u64| json!({"version": version, "keys": [7]});
         Fixtures::check("key_exchange", |fixtures| {
             let request = json!({"current": summary(1), "ring": "a"});
-            fixtures.named::<ExchangeRequest>("request", request);
+            fixtures.named::<KeyExchange>("request", json!([request, null]));
             let response = json!({"before": summary(1), "after": summary(2), "ring": "a", "persist_error": "b"});
             fixtures.named::<ExchangeResponse>("response", response);
         });

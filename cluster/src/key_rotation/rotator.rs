@@ -10,10 +10,9 @@ use starling_platform::thread::spawn_blocking;
 use tokio::sync::{Mutex, watch};
 
 use super::preconditions::{RotationError, RotationStep, node_status};
-use super::protocol;
 use super::protocol::{ExchangeOutcome, exchange_with_member};
 use super::status::{KeyRingSummary, NodeKeyStatus};
-use crate::control::{ControlCaller, OpRegistry};
+use crate::control::ControlPlane;
 use crate::error::RpcError;
 use crate::record::Snapshot;
 use crate::security::{ClusterKey, KeyId, KeyRing, KeyRingUpdate, LiveKeyRing};
@@ -30,7 +29,7 @@ pub struct KeyRotator(Arc<Inner>);
 struct Inner {
     node: NodeId,
     keys: LiveKeyRing,
-    caller: ControlCaller,
+    control: ControlPlane,
     snapshots: watch::Receiver<Arc<Snapshot>>,
     step_lock: Mutex<()>,
 }
@@ -55,19 +54,16 @@ impl RotationReport {
 }
 
 impl KeyRotator {
-    /// Creates the rotator and starts serving key exchanges.
     pub(crate) fn new(
         node: NodeId,
         keys: LiveKeyRing,
-        caller: ControlCaller,
-        ops: &OpRegistry,
+        control: ControlPlane,
         snapshots: watch::Receiver<Arc<Snapshot>>,
     ) -> Self {
-        protocol::serve(ops, &keys);
         Self(Arc::new(Inner {
             node,
             keys,
-            caller,
+            control,
             snapshots,
             step_lock: Mutex::new(()),
         }))
@@ -217,7 +213,7 @@ impl KeyRotator {
         let mut attempts = 0;
         loop {
             attempts += 1;
-            match exchange_with_member(&self.0.keys, &self.0.caller, node, push).await {
+            match exchange_with_member(&self.0.keys, &self.0.control, node, push).await {
                 Err(error) if attempts < MAX_ATTEMPTS => {
                     tracing::debug!(%node, %error, "key exchange failed; retrying");
                     tokio::time::sleep(RETRY_DELAY).await;

@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use super::protocol::{
     ExchangeError, ExchangeOutcome, exchange_with_address, exchange_with_member,
 };
-use crate::control::ControlCaller;
+use crate::control::ControlPlane;
 use crate::membership::Seeds;
 use crate::record::Snapshot;
 use crate::security::LiveKeyRing;
@@ -41,7 +41,7 @@ pub(crate) struct KeySyncArgs {
     pub(crate) address: SocketAddr,
     pub(crate) keys: LiveKeyRing,
     pub(crate) seeds: Seeds,
-    pub(crate) caller: ControlCaller,
+    pub(crate) control: ControlPlane,
     pub(crate) snapshots: watch::Receiver<Arc<Snapshot>>,
 }
 
@@ -188,7 +188,7 @@ impl KeySyncLoop {
                 self.next_member_sync =
                     now + MEMBER_SYNC_INTERVAL.mul_f64(rand::rng().random_range(0.5..1.5));
                 if let Err(error) =
-                    exchange_with_member(&self.args.keys, &self.args.caller, peer, false).await
+                    exchange_with_member(&self.args.keys, &self.args.control, peer, false).await
                 {
                     tracing::debug!(%peer, %error, "key exchange failed");
                 }

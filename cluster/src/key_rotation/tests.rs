@@ -10,9 +10,11 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use starling_ids::{EndpointName, NodeId, RequestId};
 
+use super::protocol::KeyExchange;
 use super::*;
 use crate::config::ClusterConfig;
-use crate::error::StreamError;
+use crate::control::{Answer, Inbox};
+use crate::error::{RpcError, StreamError};
 use crate::mesh::Mesh;
 use crate::security::{ClusterKey, KeyId, KeyRing, KeyRingError};
 use crate::test_clock::{self, fast_forward};
@@ -253,6 +255,17 @@ async fn stale_joiner_or_seed_catches_up() {
     }
 }
 
+/// Never answers a key exchange.
+struct SilentInbox;
+
+impl Inbox for SilentInbox {
+    type Message = KeyExchange;
+
+    async fn receive(&self, _from: NodeId, _message: KeyExchange) -> Result<Answer, RpcError> {
+        std::future::pending().await
+    }
+}
+
 #[tokio::test]
 async fn unresponsive_member_blocks_promotion() {
     test_clock::install();
@@ -263,10 +276,7 @@ async fn unresponsive_member_blocks_promotion() {
     wait_for_members(&a, &["w-a", "w-b"]).await;
 
     // Make key exchanges with `b` hang.
-    b.serve_op(
-        "keys/exchange",
-        Arc::new(|_, _| Box::pin(std::future::pending())),
-    );
+    b.control().replace(SilentInbox).await;
     let added = fast_forward(a.keys().add(None)).await.unwrap();
     let failed: Vec<_> = added
         .failed()
@@ -306,10 +316,7 @@ async fn removing_key_disconnects_peers_that_still_use_it() {
     wait_until("one link each", || (links(&a), links(&b)) == (1, 1)).await;
 
     // Make key exchanges with `b` hang, then force the rotation on `a`.
-    b.serve_op(
-        "keys/exchange",
-        Arc::new(|_, _| Box::pin(std::future::pending())),
-    );
+    b.control().replace(SilentInbox).await;
     let ring = KeyRing::from(&key).add(ClusterKey::generate()).unwrap();
     let ring = ring
         .promote(ring.ids()[1])

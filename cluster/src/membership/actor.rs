@@ -18,10 +18,10 @@ use tokio::time::timeout;
 
 use super::driver::{Peer, TcpProbeKind};
 use super::gossip_thread::{GossipCommand, GossipThread};
-use super::tcp_probe::{TcpProber, register_ping_handler};
-use super::tcp_tasks::OP_PUSH_PULL;
+use super::inbox::MembershipInbox;
+use super::tcp_probe::TcpProber;
 use super::{MembershipView, RecordBroadcast, Seeds, tcp_tasks};
-use crate::control::{ControlCaller, OpRegistry};
+use crate::control::ControlPlane;
 use crate::error::RpcError;
 use crate::record::RecordDelta;
 use crate::security::LiveKeyRing;
@@ -61,12 +61,10 @@ pub struct MembershipArgs {
     pub view: Arc<watch::Sender<Arc<MembershipView>>>,
     /// Receives member changes and record broadcasts.
     pub listener: Arc<dyn MembershipListener>,
-    /// RPC client for push/pull.
-    pub caller: ControlCaller,
+    /// Carries push/pull syncs.
+    pub control: ControlPlane,
     /// Fallback probe for members that do not ack over UDP.
     pub tcp_prober: TcpProber,
-    /// Registry for the membership RPC handlers.
-    pub ops: OpRegistry,
 }
 
 /// Handle to the membership actor.
@@ -79,6 +77,12 @@ pub struct MembershipHandle {
 }
 
 impl MembershipHandle {
+    /// Returns the actor's inbox on a node that advertises `address`.
+    pub(crate) fn inbox(&self, address: SocketAddr) -> MembershipInbox {
+        let actor = self.handle.clone();
+        MembershipInbox { actor, address }
+    }
+
     /// Broadcasts a new version of this node's service discovery record, with the changes (`delta`)
     /// if they fit in a gossip message.
     pub fn announce_version(
@@ -113,14 +117,9 @@ impl MembershipHandle {
     }
 }
 
-/// Registers the membership RPC handlers and returns the actor's child spec.
+/// Returns the actor's child spec.
 #[must_use]
 pub fn membership_child(handle: &MembershipHandle, args: MembershipArgs) -> ChildSpec {
-    let rpc_handle = handle.handle.clone();
-    register_ping_handler(&args.ops, args.address);
-    args.ops.serve_fn(OP_PUSH_PULL, move |_from, body| {
-        forward_push_pull(rpc_handle.clone(), body)
-    });
     let membership = handle.clone();
     let factory = move || (Membership(membership.clone()), args.clone());
     permanent_child("membership", &handle.handle, factory)
@@ -207,7 +206,7 @@ impl State {
 
     fn spawn_push_pull(&self, peer: Peer) {
         let commands = self.thread.commands();
-        let task = tcp_tasks::run_push_pull(self.args.caller.clone(), peer, commands);
+        let task = tcp_tasks::run_push_pull(self.args.control.clone(), peer, commands);
         if !self.tasks.spawner().spawn(task) {
             self.send_command(GossipCommand::PushPullFailed);
         }
@@ -225,9 +224,8 @@ impl State {
     /// which fails the request.
     fn serve_push_pull(&self, request: Bytes, reply: oneshot::Sender<Result<Bytes, RpcError>>) {
         let commands = self.thread.commands();
-        let local_address = self.args.address;
         let spawned = self.tasks.spawner().spawn(async move {
-            let response = tcp_tasks::serve_push_pull(commands, local_address, request).await;
+            let response = tcp_tasks::serve_push_pull(commands, request).await;
             if reply.send(response).is_err() {
                 tracing::debug!("push/pull request was canceled");
             }
@@ -261,16 +259,4 @@ impl State {
             Err("the gossip thread ended".into())
         }
     }
-}
-
-/// Serves a push/pull request through the actor, so that the task is canceled when the actor stops.
-async fn forward_push_pull(
-    handle: Handle<MembershipMsg>,
-    request: Bytes,
-) -> Result<Bytes, RpcError> {
-    let (reply, response) = oneshot::channel();
-    handle.cast(MembershipMsg::ServePushPull(request, reply))?;
-    response
-        .await
-        .map_err(|_| RpcError::unavailable("membership is busy or was restarted"))?
 }

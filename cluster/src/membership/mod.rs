@@ -20,6 +20,7 @@ mod actor;
 mod driver;
 mod gossip_thread;
 mod identity;
+mod inbox;
 pub(crate) mod join;
 mod member_index;
 mod message;
@@ -45,7 +46,6 @@ pub use message::RecordBroadcast;
 pub use socket::bind_pair;
 use starling_ids::NodeId;
 pub use tcp_probe::{ConnectionPinger, TcpProber, new_tcp_prober, session_pinger};
-pub use tcp_tasks::OP_PUSH_PULL;
 
 /// Snapshot of the member list, published through a watch channel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

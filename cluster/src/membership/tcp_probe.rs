@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use starling_platform::net::TcpStream;
@@ -17,13 +16,11 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::driver::{Peer, TCP_PROBE_TIMEOUT, TcpProbeKind, TcpProbeResult};
-use super::tcp_tasks::{misrouted, strip_destination, with_destination};
-use crate::control::{ControlCaller, OpRegistry};
+use super::inbox::MembershipMessage;
+use crate::control::ControlPlane;
 use crate::error::RpcErrorKind;
 use crate::security::{Alpn, ClusterTls, TlsError};
 
-/// RPC operation for liveness pings.
-pub(super) const OP_PING: &str = "membership/ping";
 /// Slightly below the SWIM driver's probe timeout, so that the result arrives in time.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(TCP_PROBE_TIMEOUT.as_millis() as u64 - 100);
 const MAX_CONNECT_PROBES: usize = 16;
@@ -105,35 +102,28 @@ async fn probe_handshake(tls: &ClusterTls, peer: &Peer) -> TcpProbeResult {
     }
 }
 
-/// Creates a pinger that uses the session (the connection for actor messages and control RPCs) to
-/// the peer, if one is open.
-pub fn session_pinger(
-    caller: ControlCaller,
-    is_open: Arc<dyn Fn(&Peer) -> bool + Send + Sync>,
-) -> ConnectionPinger {
-    Arc::new(move |peer, limit| {
-        if !is_open(&peer) {
-            return Box::pin(std::future::ready(None));
-        }
-        let request = with_destination(peer.address, &[]);
-        let response = caller(peer.node, OP_PING, request, limit);
+/// Creates a pinger that uses the session (the connection for control messages) to the peer, if one
+/// is open.
+pub fn session_pinger(control: ControlPlane) -> ConnectionPinger {
+    Arc::new(move |peer: Peer, limit| {
+        let control = control.clone();
         Box::pin(async move {
-            match response.await {
-                Ok(_) => Some(true),
-                // A broken session is not evidence that the peer failed.
-                Err(error) if error.kind == RpcErrorKind::Unavailable => None,
+            if !control.is_open(&peer.node, peer.incarnation) {
+                return None;
+            }
+            let ping = |reply| MembershipMessage::Ping(peer.address, reply);
+            let answer = control.call(&peer.node, ping, limit).await;
+            match answer.map_err(|error| error.kind) {
+                Ok(()) => Some(true),
+                // A broken session, or an inbox that is restarting or busy, is not evidence that
+                // the peer failed.
+                Err(
+                    RpcErrorKind::Unavailable | RpcErrorKind::NotFound | RpcErrorKind::Overloaded,
+                ) => None,
                 Err(_) => Some(false),
             }
         })
     })
-}
-
-/// Registers the [`OP_PING`] handler.
-pub(super) fn register_ping_handler(ops: &OpRegistry, local_address: SocketAddr) {
-    ops.serve_fn(OP_PING, move |_from, body| async move {
-        strip_destination(local_address, &body).ok_or_else(|| misrouted(local_address))?;
-        Ok(Bytes::new())
-    });
 }
 
 /// Concurrency limit and backoff for handshake probes.

@@ -1,9 +1,9 @@
-//! [`Mesh`], the handle to a running node: endpoints, streams, discovery and control operations.
+//! [`Mesh`], the handle to a running node: endpoints, streams, discovery and control messages.
 //!
 //! The root supervisor starts its children in this order:
 //!
 //! ```text
-//! handlers, links, connection-pool, sessions, control, directory, membership, keys, listener, roles...
+//! control, handlers, links, connection-pool, sessions, directory, membership, keys, listener, roles...
 //! ```
 //!
 //! Children stop in reverse order, so gossip stops while links (multiplexed connections to peers)
@@ -24,6 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 pub use fatal_error::FatalError;
+use serde::de::DeserializeOwned;
 use starling_ids::{EndpointName, Incarnation, NameError, NodeId};
 use startup::NodeStartup;
 use thiserror::Error;
@@ -33,7 +34,7 @@ use self::extension::Extensions;
 pub use self::extension::{Extension, WeakMesh};
 use crate::blobs::Blobs;
 use crate::config::{ClusterConfig, ConfigError};
-use crate::control::{OpHandler, SessionsHandle};
+use crate::control::{ControlPlane, Inbox, RemoteMessage, Reply};
 use crate::discovery::{DirectoryHandle, NodeRecord, PublishError, Snapshot};
 use crate::key_rotation::{IncompatibleSeed, KeyRotator, catch_up};
 use crate::membership::{
@@ -103,7 +104,7 @@ struct Inner {
     address: SocketAddr,
     root: SupervisorHandle,
     connector: Arc<Connector>,
-    sessions: SessionsHandle,
+    control: ControlPlane,
     directory: DirectoryHandle,
     membership: MembershipHandle,
     view: watch::Receiver<Arc<MembershipView>>,
@@ -252,20 +253,25 @@ impl Mesh {
         self.inner.blobs.clone()
     }
 
-    /// Calls a control operation on `node`, which may be the local node.
-    pub async fn call(
+    /// Sends a message to its actor on `node`, which may be this node, and returns the answer. See
+    /// [`ControlPlane::call`] for the errors.
+    pub async fn call<M: RemoteMessage, T: DeserializeOwned>(
         &self,
         node: &NodeId,
-        op: &str,
-        body: Bytes,
+        message: impl FnOnce(Reply<T>) -> M,
         timeout: Duration,
-    ) -> Result<Bytes, RpcError> {
-        self.inner.sessions.call(node, op, body, timeout).await
+    ) -> Result<T, RpcError> {
+        self.inner.control.call(node, message, timeout).await
     }
 
-    /// Registers a control operation, named `subject/verb`, for both peers and CLI clients.
-    pub fn serve_op(&self, op: &'static str, handler: OpHandler) {
-        self.inner.sessions.ops().serve(op, handler);
+    /// Lets peers, this node and the CLI send messages to `inbox`. See [`ControlPlane::expose`].
+    pub async fn expose(&self, inbox: impl Inbox) -> Result<(), SupervisorError> {
+        self.inner.control.expose(inbox).await
+    }
+
+    #[cfg(test)]
+    pub(crate) fn control(&self) -> &ControlPlane {
+        &self.inner.control
     }
 
     /// Shuts the node down gracefully.

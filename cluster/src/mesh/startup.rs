@@ -11,15 +11,12 @@ use super::extension::Extensions;
 use super::{CLUSTER_NAME, ClusterError, Inner, Mesh};
 use crate::blobs::{BLOB_ENDPOINT, BlobCache, BlobHandler, Blobs};
 use crate::config::ClusterConfig;
-use crate::control::{
-    ControlCaller, OpRegistry, SessionDialer, SessionStream, SessionsHandle, control_child,
-    sessions_child,
-};
+use crate::control::{ControlPlane, SessionDialer, SessionStream, sessions_child};
 use crate::discovery::{DirectoryArgs, DirectoryHandle, NodeRecord, directory_child};
-use crate::key_rotation::{KeyRotator, KeySyncArgs, key_sync_child};
+use crate::key_rotation::{KeyInbox, KeyRotator, KeySyncArgs, key_sync_child};
 use crate::limits;
 use crate::membership::{
-    ConnectionPinger, MembershipArgs, MembershipHandle, Peer, Seeds, TcpProber, membership_child,
+    ConnectionPinger, MembershipArgs, MembershipHandle, Seeds, TcpProber, membership_child,
     new_tcp_prober, session_pinger, view_watch,
 };
 use crate::security::{Alpn, ClusterTls};
@@ -47,12 +44,9 @@ impl NodeStartup {
         listener: TcpListener,
         gossip: UdpSocket,
     ) -> Result<Mesh, ClusterError> {
-        let ops = OpRegistry::default();
         let endpoints = Endpoints::default();
         let root = self.root.clone();
 
-        let control_handler = Arc::new(ControlEndpoint(ops.clone()));
-        endpoints.serve(EndpointName::new(CONTROL_ENDPOINT)?, control_handler);
         let blob_cache = Arc::new(BlobCache::default());
         let blob_handler = Arc::new(BlobHandler(blob_cache.clone()));
         endpoints.serve(EndpointName::new(BLOB_ENDPOINT)?, blob_handler);
@@ -61,42 +55,39 @@ impl NodeStartup {
 
         let directory = DirectoryHandle::new(self.initial_record());
         let membership = MembershipHandle::default();
-        let sessions = SessionsHandle::new(
-            self.config.name.clone(),
-            self.incarnation,
-            ops.clone(),
-            directory.watch(),
-        );
+        let node = self.config.name.clone();
+        let control = ControlPlane::start(&root, node, self.incarnation, directory.watch()).await?;
+        control.expose(directory.clone()).await?;
+        control.expose(membership.inbox(self.address)).await?;
+        control.expose(KeyInbox(self.tls.keys().clone())).await?;
+        let control_handler = Arc::new(ControlEndpoint(control.clone()));
+        endpoints.serve(EndpointName::new(CONTROL_ENDPOINT)?, control_handler);
 
         let handlers = start_handlers(&root).await?;
-        let setup = self.link_setup(&endpoints, &handlers, &directory, &membership, &sessions);
+        let setup = self.link_setup(&endpoints, &handlers, &directory, &membership, &control);
         let links = LinkLayer::start(&root, setup).await?;
 
         // The cluster name serves as `ractor_cluster`'s cookie. It need not be secret, because TLS
         // has already authenticated both ends.
-        let spec = sessions_child(&sessions, CLUSTER_NAME.to_owned(), self.session_dialer());
+        let spec = sessions_child(&control, CLUSTER_NAME.to_owned(), self.session_dialer());
         root.add(spec).await?;
-        root.add(control_child(&sessions)).await?;
 
         let view = view_watch();
         let watch = view.subscribe();
-        let caller = sessions.caller();
         let args = DirectoryArgs {
             view: watch.clone(),
             membership: membership.clone(),
-            caller: caller.clone(),
-            ops: ops.clone(),
+            control: control.clone(),
         };
         root.add(directory_child(&directory, args)).await?;
 
         let rotator = KeyRotator::new(
             self.config.name.clone(),
             self.tls.keys().clone(),
-            caller.clone(),
-            &ops,
+            control.clone(),
             directory.watch(),
         );
-        let key_sync = self.key_sync_spec(&caller, &directory);
+        let key_sync = self.key_sync_spec(&control, &directory);
 
         let args = MembershipArgs {
             node: self.config.name.clone(),
@@ -108,9 +99,8 @@ impl NodeStartup {
             seeds: self.seeds.clone(),
             view,
             listener: Arc::new(directory.clone()),
-            caller,
-            tcp_prober: self.tcp_probe(&links, &sessions),
-            ops,
+            control: control.clone(),
+            tcp_prober: self.tcp_probe(&links, &control),
         };
         root.add(membership_child(&membership, args)).await?;
         root.add(key_sync).await?;
@@ -133,7 +123,7 @@ impl NodeStartup {
             tls: self.tls,
             root,
             connector,
-            sessions,
+            control,
             directory,
             membership,
             view: watch,
@@ -146,26 +136,23 @@ impl NodeStartup {
     }
 
     /// Builds the fallback probe for members that do not respond over UDP.
-    fn tcp_probe(&self, links: &LinkLayer, sessions: &SessionsHandle) -> TcpProber {
+    fn tcp_probe(&self, links: &LinkLayer, control: &ControlPlane) -> TcpProber {
         let links = links.clone();
-        let open_sessions = sessions.clone();
         let link_probe: ConnectionPinger = Arc::new(move |peer, timeout| {
             let links = links.clone();
             Box::pin(async move { links.probe(&peer.node, peer.incarnation, timeout).await })
         });
-        let is_open =
-            Arc::new(move |peer: &Peer| open_sessions.is_open(&peer.node, peer.incarnation));
-        let pingers = vec![link_probe, session_pinger(sessions.caller(), is_open)];
+        let pingers = vec![link_probe, session_pinger(control.clone())];
         new_tcp_prober(pingers, self.tls.clone())
     }
 
-    fn key_sync_spec(&self, caller: &ControlCaller, directory: &DirectoryHandle) -> ChildSpec {
+    fn key_sync_spec(&self, control: &ControlPlane, directory: &DirectoryHandle) -> ChildSpec {
         key_sync_child(KeySyncArgs {
             node: self.config.name.clone(),
             address: self.address,
             keys: self.tls.keys().clone(),
             seeds: self.seeds.clone(),
-            caller: caller.clone(),
+            control: control.clone(),
             snapshots: directory.watch(),
         })
     }
@@ -187,10 +174,10 @@ impl NodeStartup {
         handlers: &TaskSpawner,
         directory: &DirectoryHandle,
         membership: &MembershipHandle,
-        sessions: &SessionsHandle,
+        control: &ControlPlane,
     ) -> LinkLayerArgs {
         let reachability_sink = directory.clone();
-        let session_sink = sessions.clone();
+        let session_sink = control.clone();
         let membership = membership.clone();
         let tls = self.tls.clone();
 

@@ -7,6 +7,7 @@ use futures::future::BoxFuture;
 use starling_ids::RequestId;
 
 use super::*;
+use crate::control::test_actor::{TestInbox, TestMessage};
 use crate::discovery::{Instance, InstanceKind, Lifecycle};
 use crate::security::ClusterKey;
 use crate::transport::link::ControlClient;
@@ -56,18 +57,7 @@ async fn start(key: &ClusterKey, name: &str, data_dir: &Path, seeds: &[SocketAdd
     let mesh = mesh.await.unwrap();
 
     mesh.endpoints().serve(endpoint(), Arc::new(Echo));
-    mesh.serve_op(
-        "test/hello",
-        Arc::new(|from, body| {
-            Box::pin(async move {
-                let body = String::from_utf8_lossy(&body).into_owned();
-                if body.is_empty() {
-                    return Err(RpcError::invalid("empty"));
-                }
-                Ok(Bytes::from(format!("{from} sent {body}")))
-            })
-        }),
-    );
+    mesh.expose(TestInbox).await.unwrap();
 
     mesh
 }
@@ -116,12 +106,11 @@ async fn nodes_join_communicate_and_leave() {
         let response = from
             .call(
                 to.node(),
-                "test/hello",
-                Bytes::from_static(b"hi"),
+                |reply| TestMessage::Echo("hi".to_owned(), reply),
                 Duration::from_secs(20),
             )
             .await;
-        assert_eq!(response.unwrap(), format!("{} sent hi", from.node()));
+        assert_eq!(response.unwrap(), format!("{}: hi", from.node()));
     }
     b.publish(|record| {
         record.instances.push(Instance::new(
@@ -136,16 +125,15 @@ async fn nodes_join_communicate_and_leave() {
     })
     .await;
 
-    // A non-member client can call the same operations.
+    // A non-member client reaches the same actors.
     let client = ControlClient::connect(a.address(), &key).await.unwrap();
     let response = client
         .call(
-            "test/hello",
-            Bytes::from_static(b"yo"),
+            |reply| TestMessage::Echo("yo".to_owned(), reply),
             Duration::from_secs(20),
         )
         .await;
-    assert_eq!(response.unwrap(), "client sent yo");
+    assert_eq!(response.unwrap(), "client: yo");
 
     let context = || Context::new(RequestId(1), Duration::from_secs(9));
     let stale = a

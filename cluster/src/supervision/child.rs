@@ -5,6 +5,7 @@
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -52,12 +53,51 @@ pub fn child<A: Actor>(
     handle: &Handle<A::Msg>,
     factory: impl FnMut() -> (A, A::Arguments) + Send + 'static,
 ) -> ChildSpec {
+    build_spec(name.into(), kind, restart, handle, None, factory)
+}
+
+/// Creates the spec for a permanent child that `ractor_cluster` announces under a name that starts
+/// with `prefix`.
+pub(crate) fn announced_child<A: Actor>(
+    name: &str,
+    kind: &'static str,
+    prefix: String,
+    factory: impl FnMut() -> (A, A::Arguments) + Send + 'static,
+) -> ChildSpec {
+    let (name, handle) = (name.to_owned(), Handle::new());
+    build_spec(
+        name,
+        kind,
+        Restart::Permanent,
+        &handle,
+        Some(prefix),
+        factory,
+    )
+}
+
+/// Ractor's names are unique in a process, and a killed instance may still hold its own when its
+/// successor starts, so each instance gets a serial number.
+fn instance_name(prefix: &str) -> String {
+    static NEXT_SERIAL: AtomicU32 = AtomicU32::new(0);
+    let serial = NEXT_SERIAL.fetch_add(1, Ordering::Relaxed);
+    format!("{prefix}{serial:08x}")
+}
+
+fn build_spec<A: Actor>(
+    name: String,
+    kind: &'static str,
+    restart: Restart,
+    handle: &Handle<A::Msg>,
+    name_prefix: Option<String>,
+    factory: impl FnMut() -> (A, A::Arguments) + Send + 'static,
+) -> ChildSpec {
     let stats = handle.stats().clone();
     let handle = handle.clone();
     let factory = Mutex::new(factory);
 
     let start = move |supervisor: ActorCell| {
         let (inner, arguments) = (factory.lock())();
+        let ractor_name = name_prefix.as_deref().map(instance_name);
         let handle = handle.clone();
         async move {
             let actor = Supervised {
@@ -65,14 +105,14 @@ pub fn child<A: Actor>(
                 stats: handle.stats().clone(),
             };
             let (actor, _join_handle) =
-                Actor::spawn_linked(None, actor, arguments, supervisor).await?;
+                Actor::spawn_linked(ractor_name, actor, arguments, supervisor).await?;
             Ok(handle.set(actor))
         }
         .boxed()
     };
 
     ChildSpec {
-        name: name.into(),
+        name,
         kind,
         restart,
         stats,

@@ -18,7 +18,7 @@ mod task_set;
 mod tests;
 
 pub use child::{ChildSpec, Restart, child, supervised_task};
-pub(crate) use child::{PassiveActor, permanent_child, task_child};
+pub(crate) use child::{PassiveActor, announced_child, permanent_child, task_child};
 pub use handle::{ActorUnavailable, Handle};
 pub use panic_propagation::FailureSignal;
 pub use registry::{ActorInfo, ActorRegistry, ActorState, ActorStats};

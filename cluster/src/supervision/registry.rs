@@ -206,6 +206,10 @@ impl ActorRegistry {
             || !stats.panic_next.load(Ordering::Relaxed)
     }
 
+    pub(super) fn find(&self, path: &str) -> Option<ActorCell> {
+        Some(self.entries.lock().get(path)?.cell.clone())
+    }
+
     pub(crate) fn insert(
         &self,
         path: &str,

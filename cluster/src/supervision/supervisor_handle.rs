@@ -185,6 +185,11 @@ impl SupervisorHandle {
         }
     }
 
+    /// Returns the latest instance of a child, which has stopped if the child awaits its restart.
+    pub(crate) fn find_child(&self, name: &str) -> Option<ActorCell> {
+        self.shared.registry.find(&self.shared.child_path(name))
+    }
+
     /// Returns the node's actor registry.
     pub fn registry(&self) -> &ActorRegistry {
         &self.shared.registry

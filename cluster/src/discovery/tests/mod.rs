@@ -14,9 +14,7 @@ use starling_platform::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use super::*;
-use crate::control::{
-    OpRegistry, SessionDialer, SessionStream, SessionsHandle, control_child, sessions_child,
-};
+use crate::control::{ControlPlane, SessionDialer, SessionStream, sessions_child};
 use crate::membership::{
     MembershipArgs, MembershipHandle, MembershipView, NameClaim, NameClaimError, Seeds,
     TcpProbeResult, TcpProber, bind_pair, claim, membership_child, view_watch,
@@ -94,7 +92,6 @@ async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
     })
     .await?;
 
-    let ops = OpRegistry::default();
     let registry = ActorRegistry::default();
     let membership = MembershipHandle::default();
     let view = view_watch();
@@ -103,19 +100,20 @@ async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
         .unwrap();
 
     let directory = DirectoryHandle::new(initial_record(&node, incarnation, address));
-    let sessions = SessionsHandle::new(node.clone(), incarnation, ops.clone(), directory.watch());
-    root.add(sessions_child(&sessions, "cookie".to_owned(), dial()))
+    let control = ControlPlane::start(&root, node.clone(), incarnation, directory.watch())
         .await
         .unwrap();
-    root.add(control_child(&sessions)).await.unwrap();
+    root.add(sessions_child(&control, "cookie".to_owned(), dial()))
+        .await
+        .unwrap();
+    control.expose(directory.clone()).await.unwrap();
+    control.expose(membership.inbox(address)).await.unwrap();
 
-    let caller = sessions.caller();
     let directory_membership = membership.clone();
     let args = DirectoryArgs {
         view: view.subscribe(),
         membership: directory_membership,
-        caller,
-        ops: ops.clone(),
+        control: control.clone(),
     };
     root.add(directory_child(&directory, args)).await.unwrap();
 
@@ -129,13 +127,12 @@ async fn start(config: TestNodeConfig<'_>) -> Result<TestNode, NameClaimError> {
         seeds: sources,
         view: view.clone(),
         listener: Arc::new(directory.clone()),
-        caller: sessions.caller(),
+        control: control.clone(),
         tcp_prober: tcp_probe(),
-        ops,
     };
     root.add(membership_child(&membership, args)).await.unwrap();
 
-    accept(listener, sessions, &mut accept_tasks);
+    accept(listener, control, &mut accept_tasks);
 
     Ok(TestNode {
         node,
@@ -182,10 +179,10 @@ fn tcp_probe() -> TcpProber {
     })
 }
 
-fn accept(listener: TcpListener, sessions: SessionsHandle, tasks: &mut JoinSet<()>) {
+fn accept(listener: TcpListener, control: ControlPlane, tasks: &mut JoinSet<()>) {
     tasks.spawn(async move {
         while let Ok((stream, from)) = listener.accept().await {
-            sessions.accept(Box::new(stream), from);
+            control.accept(Box::new(stream), from);
         }
     });
 }

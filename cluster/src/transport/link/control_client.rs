@@ -1,7 +1,7 @@
 //! Control-plane access for non-member clients such as the CLI.
 //!
 //! [`ControlClient`] opens a link (a multiplexed TLS connection) to any node. There,
-//! [`ControlEndpoint`] serves the same control-plane RPCs that members call over `ractor_cluster`
+//! [`ControlEndpoint`] hands its messages to the inboxes that members reach over `ractor_cluster`
 //! sessions.
 
 use std::net::SocketAddr;
@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use serde::de::DeserializeOwned;
 use starling_ids::{EndpointName, Incarnation, NameError, NodeId, RequestId};
 use thiserror::Error;
 use tokio::task::JoinSet;
@@ -18,7 +19,7 @@ use super::handshake::{HandshakeError, client_handshake};
 use super::io;
 use super::mux::{Mux, OpenError};
 use super::timeouts::LinkTimeouts;
-use crate::control::OpRegistry;
+use crate::control::{ControlPlane, RemoteMessage, Reply, decode_answer, encode_message};
 use crate::error::{RpcError, StreamError};
 use crate::limits;
 use crate::security::{Alpn, ClusterTls, LiveKeyRing, TlsError};
@@ -26,7 +27,7 @@ use crate::supervision::TaskSpawner;
 use crate::transport::stream::{Context, Endpoints, IncomingStream, OpenedStream, StreamHandler};
 use crate::transport::wire::{CloseReason, Hello, OpenHeader, PeerKind};
 
-/// Endpoint that serves control operations on every node.
+/// Endpoint that receives the messages of clients on every node.
 pub const CONTROL_ENDPOINT: &str = "starling/node/control";
 
 /// Error from connecting to a node.
@@ -116,15 +117,21 @@ impl ControlClient {
         self.mux.incarnation
     }
 
-    /// Calls a control operation and waits up to `timeout` for the response.
-    pub async fn call(&self, op: &str, body: Bytes, timeout: Duration) -> Result<Bytes, RpcError> {
+    /// Sends a message to its actor on the node, and waits up to `timeout` for the answer. Links
+    /// limit that wait to [`limits::STREAM_INACTIVITY_TIMEOUT`].
+    pub async fn call<M: RemoteMessage, T: DeserializeOwned>(
+        &self,
+        message: impl FnOnce(Reply<T>) -> M,
+        timeout: Duration,
+    ) -> Result<T, RpcError> {
         let context = Context::new(RequestId(rand::random()), timeout);
-        let request = encode_request(op, &body)?;
+        let request = encode_request(M::ACTOR, &encode_message(message)?)?;
         match self.open(&self.control, context, request).await {
-            Ok(opened) => Ok(opened.reply),
+            Ok(opened) => decode_answer(&opened.reply),
             Err(StreamError::Rejected(error)) => Err(error),
             Err(StreamError::Deadline) => Err(RpcError::deadline_exceeded(format!(
-                "{op} request timed out"
+                "message to the `{}` actor timed out",
+                M::ACTOR
             ))),
             Err(error) => Err(RpcError::unavailable(error.to_string())),
         }
@@ -146,38 +153,40 @@ impl ControlClient {
     }
 }
 
-/// Encodes a request as `operation name length (1 B) | operation name | body`.
-fn encode_request(op: &str, body: &[u8]) -> Result<Bytes, RpcError> {
-    let Ok(length) = u8::try_from(op.len()) else {
-        return Err(RpcError::invalid("operation name exceeds 255 bytes"));
+/// Encodes a request as `actor name length (1 B) | actor name | message`.
+fn encode_request(actor: &str, body: &[u8]) -> Result<Bytes, RpcError> {
+    let Ok(length) = u8::try_from(actor.len()) else {
+        return Err(RpcError::invalid("actor name exceeds 255 bytes"));
     };
-    Ok([&[length], op.as_bytes(), body].concat().into())
+    Ok([&[length], actor.as_bytes(), body].concat().into())
 }
 
 fn decode_request(encoded: &Bytes) -> Option<(&str, Bytes)> {
     let name_end = 1 + usize::from(*encoded.first()?);
-    let op = std::str::from_utf8(encoded.get(1..name_end)?).ok()?;
-    Some((op, encoded.slice(name_end..)))
+    let actor = std::str::from_utf8(encoded.get(1..name_end)?).ok()?;
+    Some((actor, encoded.slice(name_end..)))
 }
 
-/// Serves control operations over streams. The accept frame carries the response, and the reject
+/// Passes a client's message to its inbox. The accept frame carries the answer, and the reject
 /// frame carries an error.
 #[derive(Debug)]
-pub struct ControlEndpoint(pub OpRegistry);
+pub struct ControlEndpoint(pub ControlPlane);
 
 impl StreamHandler for ControlEndpoint {
     fn open(&self, incoming: IncomingStream) -> BoxFuture<'static, ()> {
-        let ops = self.0.clone();
+        let control = self.0.clone();
         Box::pin(async move {
-            let Some((op, body)) = decode_request(&incoming.body) else {
+            let Some((actor, body)) = decode_request(&incoming.body) else {
                 incoming
                     .acceptor
-                    .reject(RpcError::invalid("not a control operation"));
+                    .reject(RpcError::invalid("not a control message"));
                 return;
             };
-            match ops.dispatch(incoming.peer, op, body).await {
+            let timeout = incoming.context.open_timeout();
+            let sending = control.send_local(actor, incoming.peer, body.to_vec(), timeout);
+            match sending.await {
                 Ok(reply) => {
-                    if let Some((tx, _rx)) = incoming.acceptor.accept(reply) {
+                    if let Some((tx, _rx)) = incoming.acceptor.accept(reply.into()) {
                         tx.end();
                     }
                 }

@@ -14,7 +14,8 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
 use super::super::*;
-use crate::control::OpRegistry;
+use crate::control::ControlPlane;
+use crate::control::test_actor::TestInbox;
 use crate::error::{RpcError, StreamError};
 use crate::record::{NodeRecord, NodeState, NodeView, Snapshot};
 use crate::security::{ClusterKey, ClusterTls};
@@ -111,7 +112,6 @@ pub(super) async fn start_node(key: &ClusterKey, name: &str, timeouts: LinkTimeo
     let (snapshots, snapshot_rx) = watch::channel(Arc::default());
     let endpoints = Endpoints::default();
     let handlers = TaskSpawner::closed(1000);
-    let ops = OpRegistry::default();
     let owner = TaskOwner::open(&handlers);
 
     let (halves, accepted) = mpsc::unbounded_channel();
@@ -121,19 +121,13 @@ pub(super) async fn start_node(key: &ClusterKey, name: &str, timeouts: LinkTimeo
     endpoints.serve(endpoint("t/t/panic"), Arc::new(PanicOnOpen));
     endpoints.serve(endpoint("t/t/defer"), Arc::new(DeferHandler(acceptors)));
 
-    ops.serve(
-        "test/echo",
-        Arc::new(|from, body| {
-            Box::pin(async move {
-                if body.is_empty() {
-                    Err(RpcError::invalid(format!("empty body from {from}")))
-                } else {
-                    Ok(body)
-                }
-            })
-        }),
+    let control = ControlPlane::start(&root, name.clone(), incarnation, snapshots.subscribe());
+    let control = control.await.unwrap();
+    control.expose(TestInbox).await.unwrap();
+    endpoints.serve(
+        endpoint(CONTROL_ENDPOINT),
+        Arc::new(ControlEndpoint(control)),
     );
-    endpoints.serve(endpoint(CONTROL_ENDPOINT), Arc::new(ControlEndpoint(ops)));
 
     let reachability = ReachabilityLog::default();
     let log = reachability.clone();

@@ -15,6 +15,7 @@ use tokio::net::TcpListener;
 
 use super::timeouts::LinkTimeouts;
 use super::*;
+use crate::control::test_actor;
 use crate::error::{RpcError, RpcErrorKind, StreamError};
 use crate::limits;
 use crate::limits::STREAM_WINDOW_FRAMES;
@@ -666,7 +667,7 @@ async fn unreachable_node_fails_fast_and_is_redialed() {
 }
 
 #[tokio::test]
-async fn non_member_client_calls_operations_and_opens_streams() {
+async fn non_member_client_sends_messages_and_opens_streams() {
     let key = ClusterKey::generate();
     let mut b = start_node(&key, "b", LinkTimeouts::default()).await;
     let client = ControlClient::connect(b.address, &key).await.unwrap();
@@ -677,23 +678,21 @@ async fn non_member_client_calls_operations_and_opens_streams() {
 
     let timeout = Duration::from_secs(10);
     assert_eq!(
-        client
-            .call("test/echo", Bytes::from_static(b"x"), timeout)
-            .await,
-        Ok(Bytes::from_static(b"x"))
+        client.call(test_actor::echo("x"), timeout).await,
+        Ok("client: x".to_owned())
     );
 
-    let empty_body_error = client
-        .call("test/echo", Bytes::new(), timeout)
+    let empty_text_error = client
+        .call(test_actor::echo(""), timeout)
         .await
         .unwrap_err();
     assert_eq!(
-        (empty_body_error.kind, empty_body_error.message.as_str()),
-        (RpcErrorKind::Invalid, "empty body from client")
+        (empty_text_error.kind, empty_text_error.message.as_str()),
+        (RpcErrorKind::Invalid, "empty text from client")
     );
     assert_eq!(
         client
-            .call("no/op", Bytes::new(), timeout)
+            .call(test_actor::ForNobody, timeout)
             .await
             .unwrap_err()
             .kind,
