@@ -25,6 +25,15 @@ impl LogWrite {
         }
     }
 
+    /// Returns whether the write holds a log from its first entry to its end.
+    pub(crate) fn is_whole_log(&self) -> bool {
+        matches!(
+            &self.operation,
+            WriteOperation::Append { after, entries, .. }
+                if *after == Position::default() && entries.last() == Some(&Entry::End)
+        )
+    }
+
     /// Removes a trailing `End` entry, which the voters must decide, and returns whether there was
     /// one. A write that creates the whole log keeps its `End`, because it has no competing writer.
     pub fn take_end(&mut self) -> bool {

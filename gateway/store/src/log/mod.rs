@@ -138,7 +138,9 @@ pub(crate) fn take_batch(entries: impl Iterator<Item = Entry>) -> Vec<Entry> {
 }
 
 /// Identifies a prefix of a log. The default is the empty one.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 pub struct Position {
     len: usize,
     hash: u64,
@@ -342,11 +344,26 @@ impl Log {
 
     /// Returns the sum of the entries' sizes.
     pub(super) fn full_size(&self) -> usize {
-        self.own_size + self.item_bytes + self.input.as_ref().map_or(0, |link| link.full_size)
+        self.own_size + self.item_bytes + self.input_size()
     }
 
     pub(super) fn input(&self) -> Option<&Arc<Link>> {
         self.input.as_ref()
+    }
+
+    /// Returns the sum of the input entries' sizes.
+    pub(super) fn input_size(&self) -> usize {
+        self.input.as_ref().map_or(0, |link| link.full_size)
+    }
+
+    /// Returns the end of the input, and the positions 1, 2, 4, 8... entries before it. So the best
+    /// of these prefixes falls short by less than twice as many entries as the best of all.
+    pub(super) fn input_prefixes(&self) -> Vec<Position> {
+        let slots = self.input_from_last().enumerate();
+        slots
+            .filter(|(distance, _)| *distance == 0 || distance.is_power_of_two())
+            .map(|(_, slot)| slot.position)
+            .collect()
     }
 
     /// Returns whether the log has nothing but input so far.

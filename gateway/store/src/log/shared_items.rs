@@ -11,9 +11,9 @@ use bytes::Bytes;
 use foldhash::quality::RandomState;
 use serde::{Deserialize, Serialize};
 
-use super::{Entry, Link, Log, Section};
+use super::{Entry, Link, Log, Position, Section};
 
-/// The memory of a link and its index entry.
+/// The memory of a link and its index entries.
 const LINK_BYTES: usize = 192;
 /// The memory of an item's index entry and allocation, without its content.
 const ITEM_OVERHEAD_BYTES: usize = 96;
@@ -82,6 +82,8 @@ struct SharedLink {
 pub(crate) struct SharedItems {
     items: HashMap<Bytes, SharedItem, RandomState>,
     links: HashMap<Edge, SharedLink, RandomState>,
+    /// Finds a prefix by the name under which other gateways know it.
+    links_by_position: HashMap<Position, Arc<Link>, RandomState>,
     content_bytes: usize,
 }
 
@@ -121,6 +123,20 @@ impl SharedItems {
         self.push_with(log, entry, |part| journal.add(part));
     }
 
+    /// Starts an empty `log` with the first of `prefixes` that is here. Returns whether one is.
+    pub(crate) fn adopt_input(&mut self, log: &mut Log, prefixes: &[Position]) -> bool {
+        debug_assert!(log.is_empty());
+        let known = prefixes
+            .iter()
+            .find_map(|it| self.links_by_position.get(it));
+        let Some(link) = known.cloned() else {
+            return false;
+        };
+        self.link_mut(&link).num_refs += 1;
+        log.set_input(link);
+        true
+    }
+
     /// Frees the links and items that only `log` refers to.
     pub(crate) fn release(&mut self, log: Log, journal: &mut Journal) {
         for content in log.own_entries(0).filter_map(Entry::item) {
@@ -136,6 +152,7 @@ impl SharedItems {
             }
 
             self.links.remove(&Edge::of(link));
+            self.links_by_position.remove(&link.slot.position);
             journal.changes.insert(link.key, None);
             if let Some(content) = link.entry().item() {
                 self.release_item(content, journal);
@@ -235,6 +252,8 @@ impl SharedItems {
             entry,
         ));
         log.set_input(link.clone());
+        self.links_by_position
+            .insert(link.slot.position, link.clone());
         self.links.insert(edge, SharedLink { link, num_refs: 1 });
     }
 

@@ -1,4 +1,13 @@
 //! The keyed actor of one response, which orders its writes.
+//!
+//! It owns the right to append to the log, which itself is in the node's table. It writes to the host
+//! that would take over from it first, and has the voters decide the log's end and its deletion.
+//!
+//! - Messages: [`Request::Write`] and [`Request::Read`]. A read that follows the log waits outside
+//!   the mailbox.
+//! - Bounds: a keyed actor's mailbox, and 15 s per request. It stops once the log is closed, or
+//!   after 30 s without a request.
+//! - A restart loses nothing, since a reply waits until the table's file has the change.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -67,6 +76,9 @@ impl ResponseActor {
         let outcome = self.replicas.voting.decide(id, goal).await?;
         let calls = self.replicas.calls(Purpose::Request);
         self.replicas.place_copies(id, &calls).await;
+        if *goal == Goal::Delete {
+            self.replicas.confirm_erasure(id, &calls).await?;
+        }
         Ok(outcome)
     }
 

@@ -46,7 +46,9 @@ fn response_messages() {
 
         let requests = json!([
             [id, "Head"], [id, {"Export": head("Ended")}], [id, {"Apply": batch}],
-            [id, {"AddCopy": batch}], [id, {"MoveLastCopy": batch}],
+            [id, {"AddCopy": batch}], [id, {"MoveLastCopy": batch}], [id, "CheckErasure"],
+            [id, {"EnlistWithCopy": [{"tenant": "f", "expires_in": {"secs": 21, "nanos": 22}}, batch]}],
+            [id, {"AdoptInput": {"prefixes": [position], "min_free_bytes": 23}}],
         ]);
         let message = |purpose| json!({"purpose": purpose, "requests": requests});
         let messages = json!([message("Request"), message("Repair")]);

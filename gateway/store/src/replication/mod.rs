@@ -184,8 +184,11 @@ impl ResponseLogs for ActorLogs {
     fn write(&self, id: ResponseId, write: LogWrite) -> BoxFuture<'_, Result<Position, LogError>> {
         Box::pin(async move {
             // Not left to the actor, because a repeated call may reach two of them.
-            if let (Some(replicas), Some(tenant)) = (&self.replicas, write.creates_for()) {
-                replicas.create(id, tenant).await?;
+            if let Some(replicas) = &self.replicas
+                && write.creates_for().is_some()
+                && let Some(end) = replicas.create(id, &write).await?
+            {
+                return Ok(end);
             }
 
             let actor = self.actors.get(id.to_string());

@@ -16,7 +16,7 @@ use starling_sdk::{
     CallError, Client, Endpoint, EndpointName, InstanceKind, Lifecycle, Mesh, NodeId, NodeState,
     NodeView, RequestError, RpcErrorKind,
 };
-use tokio::sync::{Notify, OnceCell};
+use tokio::sync::{Notify, OnceCell, Semaphore, SemaphorePermit};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::responder::{Message, Purpose, Reply, Request, Responder};
@@ -33,6 +33,8 @@ pub(super) const CALLS_PER_ROUND: usize = 256;
 pub(super) const CONCURRENT_ROUNDS: usize = 4;
 /// A message ends once its logs have this size.
 const MESSAGE_BYTES: usize = 512 << 10;
+/// The input of the logs that one operation copies at a time.
+const MAX_INPUT_IN_FLIGHT_BYTES: usize = 8 << 20;
 
 /// Why a gateway gave no reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,6 +85,7 @@ impl Peers {
             exits: Mutex::default(),
             queue: Mutex::default(),
             has_queued: Notify::new(),
+            input_in_flight: Semaphore::new(MAX_INPUT_IN_FLIGHT_BYTES),
         }
     }
 }
@@ -104,6 +107,7 @@ pub(super) struct Calls<'a> {
     /// Bounded by the number of responses that a repair works on at once.
     queue: Mutex<Vec<QueuedCall>>,
     has_queued: Notify,
+    input_in_flight: Semaphore,
 }
 
 impl Calls<'_> {
@@ -134,6 +138,13 @@ impl Calls<'_> {
             return Err(NoReply::Unreachable);
         }
         Ok(reply)
+    }
+
+    /// Waits for room to copy a log with this much input. Turns of a conversation that travel at the
+    /// same time each carry the whole of it, whereas later ones find it at the receiver.
+    pub(super) async fn reserve_input(&self, num_bytes: usize) -> Option<SemaphorePermit<'_>> {
+        let num_permits = num_bytes.min(MAX_INPUT_IN_FLIGHT_BYTES) as u32;
+        self.input_in_flight.acquire_many(num_permits).await.ok()
     }
 
     /// Returns whether a voter that is no member has certainly exited. A node that was declared down

@@ -1,4 +1,8 @@
 //! Restores the voters and the two copies of every response after a gateway joins, restarts or leaves.
+//!
+//! One supervised task per gateway. It makes a pass over the table when the hosts change or a write
+//! asks for one, and sweeps for what is left. A pass works on at most 1,024 responses at a time. The
+//! task owns only the list of unfinished responses, which a restart rebuilds with a full pass.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -163,7 +167,7 @@ async fn repair(
 ) {
     // Voters come first, so that a copy is ended or erased as decided before it spreads.
     let placed = match replicas.voting.try_decide(id, &Goal::Read, calls).await {
-        Ok(_) => replicas.place_voters(id, calls).await,
+        Ok(_) => replicas.place_voters(id, None, calls).await,
         Err(error) => {
             report.lock().misses_voters |= error == LogError::Unreachable;
             replicas.handle_failed_vote(id, error, calls);

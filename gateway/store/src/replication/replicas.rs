@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use crate::consensus::{Goal, MAX_VOTERS};
-use crate::{Batch, Head, LogError, ResponseId, ResponseTable};
+use crate::{Batch, Head, LogError, LogWrite, Position, ResponseId, ResponseTable};
 use futures::future::join_all;
 use starling_ids::NodeId;
 use starling_metrics::Metric;
@@ -14,9 +14,20 @@ use tokio::sync::Notify;
 use super::peers::{Calls, Peers, other_gateways, retry};
 use super::repair::Progress;
 use super::responder::{Purpose, Request};
-use super::voting::Voting;
+use super::voting::{FirstCopy, Voting};
 
 const NUM_COPIES: usize = 2;
+/// A shorter input is sent even if the receiver may have it, since asking takes a round trip.
+const MIN_ADOPTED_BYTES: usize = 8 << 10;
+
+/// What a pushed copy is to the response, which decides how much room the receiver must make.
+#[derive(Clone, Copy)]
+enum CopyKind {
+    /// Another gateway keeps a copy too.
+    Additional,
+    /// The response would otherwise be lost.
+    Last,
+}
 
 type RankHosts = dyn Fn(&str) -> Vec<NodeView> + Send + Sync;
 
@@ -67,15 +78,26 @@ impl Replicas {
         (self.rank_hosts)(key)
     }
 
-    /// Gives a new response its voters.
-    pub(super) async fn create(&self, id: ResponseId, tenant: &str) -> Result<(), LogError> {
+    /// Gives a new response its voters, given its first write. Returns the end of the log if that
+    /// has also performed the write.
+    ///
+    /// Creation takes two round trips: one enlists the voters, and one tells them the decision that
+    /// names them. A whole log has no competing writer and so needs no actor. It travels with the
+    /// first round trip, and this node writes it in the same transaction as the decision.
+    pub(super) async fn create(
+        &self,
+        id: ResponseId,
+        write: &LogWrite,
+    ) -> Result<Option<Position>, LogError> {
         // A repeated write finds voters, whose further votes would have to be flushed.
         let purpose = match self.table.acceptor(id, Instant::now()) {
             Some(_) => Purpose::Request,
             None => Purpose::Creation,
         };
+        let mut copy = None;
         if purpose == Purpose::Creation {
-            self.voting.create(id, tenant)?;
+            self.voting.create(id, &write.tenant)?;
+            copy = self.prepare_first_copy(id, write);
         }
 
         // A client is waiting, so suspects and failures are left to the repair.
@@ -85,19 +107,43 @@ impl Replicas {
                 calls.mark_failed(&host.record.node);
             }
         }
-        if self.place_voters(id, &calls).await.is_err() {
+        if self.place_voters(id, copy.as_ref(), &calls).await.is_err() {
             self.needs_repair.notify_one();
         }
-        Ok(())
+
+        // If either copy failed, the actor repeats the write and tries the other hosts.
+        match copy.map(|copy| copy.batch.end()) {
+            Some(end) if self.table.has_prefix(id, end) => {
+                self.table.flush(id).await?;
+                Ok(Some(end))
+            }
+            _ => Ok(None),
+        }
     }
 
-    /// Makes the first hosts that respond the response's voters.
+    /// Returns `None` unless `write` is a whole log that belongs on this node and a live other one.
+    fn prepare_first_copy(&self, id: ResponseId, write: &LogWrite) -> Option<FirstCopy> {
+        if !write.is_whole_log() || !self.is_holder(id) {
+            return None;
+        }
+        let peers = self.peers(id);
+        let backup = peers
+            .first()
+            .filter(|peer| peer.state == NodeState::Alive)?;
+        Some(FirstCopy {
+            backup: backup.record.node.clone(),
+            batch: self.table.prepare(id, write, Instant::now()).ok()?,
+        })
+    }
+
+    /// Makes the first hosts that respond the response's voters, and tries to store `copy` on the way.
     ///
     /// # Errors
     /// `NotFound` if the response is lost. After any other, this node may still be a voter.
     pub(super) async fn place_voters(
         &self,
         id: ResponseId,
+        copy: Option<&FirstCopy>,
         calls: &Calls<'_>,
     ) -> Result<(), LogError> {
         let hosts = self.hosts(&id.to_string());
@@ -111,7 +157,15 @@ impl Replicas {
             .filter(|host| host.state == NodeState::Suspect);
         candidates.truncate(MAX_VOTERS + suspects.take(MAX_VOTERS).count());
 
-        let result = self.voting.reconfigure(id, &candidates, calls).await;
+        let placed = async {
+            let enlistment = self.voting.enlist(id, &candidates, copy, calls).await?;
+            // Readers use this node's copy, so it is written after the backup's.
+            if let Some(copy) = copy.filter(|_| enlistment.is_backed_up) {
+                self.table.apply(copy.batch.clone(), Instant::now()).ok();
+            }
+            self.voting.reconfigure(id, enlistment, calls).await
+        };
+        let result = placed.await;
         let voters = result.inspect_err(|error| self.handle_failed_vote(id, *error, calls))?;
 
         let wanted = hosts.iter().take(MAX_VOTERS).map(|host| &host.record.node);
@@ -234,7 +288,7 @@ impl Replicas {
             let others: Vec<_> = holders.filter(|node| *node != self.mesh.node()).collect();
 
             let pushes = others.iter();
-            let pushes = pushes.map(|node| self.push(id, node, Request::AddCopy, calls));
+            let pushes = pushes.map(|node| self.push(id, node, CopyKind::Additional, calls));
             let results = join_all(pushes).await;
             if results == [Ok(()); NUM_COPIES] {
                 self.table.release(id);
@@ -246,7 +300,7 @@ impl Replicas {
             return match others.first() {
                 _ if results.contains(&Ok(())) => true,
                 Some(node) if self.is_leaving() => {
-                    let moved = self.push(id, node, Request::MoveLastCopy, calls).await;
+                    let moved = self.push(id, node, CopyKind::Last, calls).await;
                     moved.is_ok()
                 }
                 _ => false,
@@ -260,17 +314,41 @@ impl Replicas {
         &self,
         id: ResponseId,
         node: &NodeId,
-        to_request: fn(Batch) -> Request,
+        kind: CopyKind,
         calls: &Calls<'_>,
     ) -> Result<(), LogError> {
         // The log may be growing, and its writer backs up the rest.
         let wanted = self.table.head(id);
         let pushed = async {
             let mut head = calls.call(node, id, Request::Head).await?.head;
+
+            // Each turn of a conversation holds all earlier ones, so sending every log whole would
+            // take quadratic time.
+            let mut _permit = None;
+            if head.is_none()
+                && let Some(input) = self.table.outline_input(id)
+                && input.num_bytes >= MIN_ADOPTED_BYTES
+            {
+                _permit = calls.reserve_input(input.num_bytes).await;
+                let min_free_bytes = match kind {
+                    CopyKind::Additional => input.final_size,
+                    CopyKind::Last => 0,
+                };
+                let request = Request::AdoptInput {
+                    prefixes: input.prefixes,
+                    min_free_bytes,
+                };
+                head = calls.call(node, id, request).await?.head;
+            }
+
             while head < wanted
                 && let Some(batch) = self.table.export(id, head, Instant::now())
             {
-                let reply = calls.call(node, id, to_request(batch)).await?;
+                let request = match kind {
+                    CopyKind::Additional => Request::AddCopy(batch),
+                    CopyKind::Last => Request::MoveLastCopy(batch),
+                };
+                let reply = calls.call(node, id, request).await?;
                 // Another error means that the copy has changed meanwhile, or awaits a decision.
                 match reply.error {
                     Some(LogError::Full) => return Err(LogError::Full),
@@ -289,6 +367,35 @@ impl Replicas {
             self.needs_repair.notify_one();
         }
         result
+    }
+
+    /// Waits until this node and the holders that respond have overwritten a deleted response.
+    ///
+    /// # Errors
+    /// `Unreachable` if a reader of one of their files, such as a backup, postpones that.
+    pub(super) async fn confirm_erasure(
+        &self,
+        id: ResponseId,
+        calls: &Calls<'_>,
+    ) -> Result<(), LogError> {
+        let hosts = self.hosts(&id.to_string());
+        let mut nodes: Vec<NodeId> = hosts.iter().map(|host| host.record.node.clone()).collect();
+        nodes.retain(|node| !calls.has_failed(node));
+        nodes.truncate(NUM_COPIES);
+        if !nodes.contains(self.mesh.node()) {
+            nodes.push(self.mesh.node().clone());
+        }
+
+        let check = || async {
+            let checks = nodes.iter();
+            let checks = checks.map(|node| calls.call(node, id, Request::CheckErasure));
+            let replies = join_all(checks).await;
+            if replies.iter().flatten().any(|reply| reply.error.is_some()) {
+                return Err(LogError::Unreachable);
+            }
+            Ok(())
+        };
+        retry(check).await
     }
 
     /// Returns whether this node is one of the two that should have a copy.

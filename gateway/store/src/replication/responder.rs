@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use crate::consensus::{Acceptor, VoteRequest};
-use crate::{Batch, Head, LogError, ResponseId, ResponseTable, Retention};
+use crate::{Batch, Head, LogError, Position, ResponseId, ResponseTable, Retention};
 use serde::{Deserialize, Serialize};
 
 /// Why requests are sent, which decides how they reach the disk and what they may evict.
@@ -30,8 +30,18 @@ pub(super) enum Request {
     Inspect,
     /// Asks for an acceptor that a decision can name as a voter.
     Enlist(Retention),
+    /// `Enlist` and `Apply` for a new response, in one round trip and one transaction.
+    EnlistWithCopy(Retention, Batch),
     Vote(VoteRequest),
     Head,
+    /// Begins a copy with the longest of these inputs that the node holds for other responses.
+    AdoptInput {
+        prefixes: Vec<Position>,
+        /// Nothing is adopted with less free room than this.
+        min_free_bytes: usize,
+    },
+    /// Fails with `Conflict` while the node's files still hold a deleted response.
+    CheckErasure,
     /// Asks for the next batch for a copy at this head.
     Export(Option<Head>),
     Apply(Batch),
@@ -111,7 +121,9 @@ impl Responder {
 
         match request {
             Request::Inspect => describe_acceptor(None),
-            Request::Enlist(_) if self.is_leaving() => Reply::default(),
+            Request::Enlist(_) | Request::EnlistWithCopy(..) if self.is_leaving() => {
+                Reply::default()
+            }
             Request::Enlist(retention) if purpose == Purpose::Repair => describe_acceptor(
                 table
                     .enlist_moved(id, &retention, rand::random(), now)
@@ -120,8 +132,28 @@ impl Responder {
             Request::Enlist(retention) => {
                 describe_acceptor(table.enlist(id, &retention, rand::random(), now).err())
             }
+            Request::EnlistWithCopy(retention, batch) => {
+                let enlisted = table.enlist(id, &retention, rand::random(), now);
+                let error = enlisted.and_then(|_| table.apply(batch, now)).err();
+                Reply {
+                    head: table.head(id),
+                    ..describe_acceptor(error)
+                }
+            }
             Request::Vote(request) => describe_acceptor(table.vote(id, &request).err()),
             Request::Head => describe_copy(None),
+            Request::AdoptInput {
+                prefixes,
+                min_free_bytes,
+            } => {
+                if table.free_bytes() >= min_free_bytes {
+                    table.adopt_input(id, &prefixes);
+                }
+                describe_copy(None)
+            }
+            Request::CheckErasure => {
+                describe_copy(table.is_erasure_postponed().then_some(LogError::Conflict))
+            }
             Request::Export(other) => Reply {
                 exported: table.export(id, other, now),
                 ..describe_copy(None)
@@ -137,5 +169,88 @@ impl Responder {
                 describe_copy(table.apply_moved(batch, now).err())
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::log::{Entry, Section};
+    use crate::request::{LogWrite, WriteOperation};
+
+    fn new_responder() -> Responder {
+        let table = ResponseTable::new(1 << 30, Duration::from_secs(600));
+        Responder::new(Arc::new(table))
+    }
+
+    /// Returns a finished response whose input is the first `num_items` of one conversation.
+    fn turn(table: &ResponseTable, id: ResponseId, tenant: &str, num_items: usize) -> Batch {
+        let item = |n| Entry::Value(Section::InputItem, Bytes::from(format!("{n:1000}")));
+        let end = [Entry::Value(Section::Document, "{}".into()), Entry::End];
+        let write = LogWrite {
+            tenant: tenant.to_owned(),
+            operation: WriteOperation::Append {
+                after: Position::default(),
+                entries: (0..num_items).map(item).chain(end).collect(),
+                final_size: 0,
+            },
+        };
+        table.prepare(id, &write, Instant::now()).unwrap()
+    }
+
+    /// Copies a turn as a repair does, and returns the bytes of the entries that were sent.
+    fn copy_turn(to: &Responder, tenant: &str, num_items: usize, min_free_bytes: usize) -> usize {
+        let (from, id, now) = (new_responder().table, ResponseId::random(), Instant::now());
+        from.apply(turn(&from, id, tenant, num_items), now).unwrap();
+        to.handle(id, Request::Enlist(from.retention(tenant)), Purpose::Repair);
+
+        let adopt = Request::AdoptInput {
+            prefixes: from.outline_input(id).unwrap().prefixes,
+            min_free_bytes,
+        };
+        let head = to.handle(id, adopt, Purpose::Repair).head;
+        let batch = from.export(id, head, now).unwrap();
+        let num_sent = batch.size();
+        let reply = to.handle(id, Request::AddCopy(batch), Purpose::Repair);
+
+        assert_eq!((reply.error, reply.head), (None, from.head(id)));
+        let whole = |table: &ResponseTable| table.export(id, None, now).unwrap().end();
+        assert_eq!(whole(&to.table), whole(&from));
+        num_sent
+    }
+
+    #[test]
+    fn one_request_enlists_a_backup_and_stores_its_copy_unless_it_is_leaving() {
+        let backup = new_responder();
+        let create = || {
+            let id = ResponseId::random();
+            let batch = turn(&backup.table, id, "a", 1);
+            let request = Request::EnlistWithCopy(backup.table.retention("a"), batch);
+            let reply = backup.handle(id, request, Purpose::Creation);
+            assert_eq!(reply.head.is_some(), backup.table.is_readable(id));
+            (reply.acceptor.is_some(), reply.head.is_some())
+        };
+
+        assert_eq!(create(), (true, true));
+        backup.begin_leaving();
+        assert_eq!(create(), (false, false));
+    }
+
+    #[test]
+    fn a_copy_is_sent_without_the_input_that_its_tenant_has_at_the_receiver() {
+        let receiver = new_responder();
+        assert!(copy_turn(&receiver, "a", 100, 0) > 100_000);
+
+        assert!(copy_turn(&receiver, "a", 60, 0) < 1_000);
+        assert!(copy_turn(&receiver, "a", 110, 0) < 25_000);
+        assert!(copy_turn(&receiver, "a", 60, usize::MAX) > 60_000);
+        assert!(copy_turn(&receiver, "b", 60, 0) > 60_000);
+
+        let expiry = Instant::now() + Duration::from_secs(3_600);
+        assert_eq!(receiver.table.remove_expired(expiry), 0);
     }
 }

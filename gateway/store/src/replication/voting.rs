@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use crate::consensus::{
     Acceptor, Decision, Goal, MAX_VOTERS, Outcome, Proposer, Step, VoteRequest, Voter,
 };
-use crate::{LogError, ResponseId, ResponseTable};
+use crate::{Batch, LogError, ResponseId, ResponseTable};
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -33,6 +33,21 @@ enum Answer {
     /// Its process has exited, and its disk may return.
     Exited,
     Silent,
+}
+
+/// The whole log of a new response, and the host that is to keep its second copy.
+pub(super) struct FirstCopy {
+    pub(super) backup: NodeId,
+    pub(super) batch: Batch,
+}
+
+/// The hosts that are willing to vote on a response.
+pub(super) struct Enlistment {
+    /// The latest decision before they enlisted.
+    known: Decision,
+    voters: Vec<Voter>,
+    /// Whether the backup has written the [`FirstCopy`].
+    pub(super) is_backed_up: bool,
 }
 
 /// This node's access to the voters of every response.
@@ -120,25 +135,37 @@ impl Voting {
         Ok(outcome)
     }
 
-    /// Replaces the voters with the first of `hosts` that respond and are willing, and returns them.
+    /// Asks `hosts` to vote on the response, and keeps the first that respond and are willing. The
+    /// request to the backup carries `copy`.
     ///
     /// # Errors
-    /// `Conflict` if another decision came first. `Unreachable` without a quorum or a willing host.
-    pub(super) async fn reconfigure(
+    /// `Unreachable` without a willing host.
+    pub(super) async fn enlist(
         &self,
         id: ResponseId,
         hosts: &[NodeView],
+        copy: Option<&FirstCopy>,
         calls: &Calls<'_>,
-    ) -> Result<Vec<Voter>, LogError> {
+    ) -> Result<Enlistment, LogError> {
         let local = self.table.acceptor(id, Instant::now());
         let (acceptor, retention) = local.ok_or(LogError::NotFound)?;
         let known = acceptor.decided.ok_or(LogError::NotFound)?;
 
         let enlist = |host: &NodeView| {
-            let (node, request) = (host.record.node.clone(), Request::Enlist(retention.clone()));
+            let node = host.record.node.clone();
+            let request = match copy.filter(|copy| copy.backup == node) {
+                Some(copy) => Request::EnlistWithCopy(retention.clone(), copy.batch.clone()),
+                None => Request::Enlist(retention.clone()),
+            };
             async move { calls.call(&node, id, request).await }
         };
         let replies = join_all(hosts.iter().map(enlist)).await;
+
+        // Only the reply to `EnlistWithCopy` has a head.
+        let is_backed_up = replies
+            .iter()
+            .flatten()
+            .any(|reply| reply.error.is_none() && reply.head.is_some());
         let mut voters = Vec::new();
         for (host, reply) in hosts.iter().zip(replies) {
             if let Some(acceptor) = reply.ok().and_then(into_acceptor) {
@@ -154,6 +181,24 @@ impl Voting {
         if voters.is_empty() {
             return Err(LogError::Unreachable);
         }
+        Ok(Enlistment {
+            known,
+            voters,
+            is_backed_up,
+        })
+    }
+
+    /// Replaces the voters with those that have enlisted, and returns them.
+    ///
+    /// # Errors
+    /// `Conflict` if another decision came first. `Unreachable` without a quorum.
+    pub(super) async fn reconfigure(
+        &self,
+        id: ResponseId,
+        enlistment: Enlistment,
+        calls: &Calls<'_>,
+    ) -> Result<Vec<Voter>, LogError> {
+        let Enlistment { known, voters, .. } = enlistment;
 
         // A leaving node needs a new version even if it is no voter, since a peer may have enlisted it.
         let goal = if known.has_voters(&voters) && !self.peers.local.is_leaving() {

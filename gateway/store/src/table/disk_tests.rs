@@ -305,7 +305,7 @@ async fn a_backup_of_a_live_table_is_whole_and_becomes_private() {
 }
 
 #[tokio::test]
-async fn a_smaller_table_evicts_the_oldest_as_it_loads() {
+async fn a_smaller_table_loads_everything_and_evicts_the_oldest_only_for_new_responses() {
     let dir = tempdir().unwrap();
     let table = open(&dir);
     for number in 0..20 {
@@ -315,8 +315,80 @@ async fn a_smaller_table_evicts_the_oldest_as_it_loads() {
     drop(table);
 
     let table = ResponseTable::open(dir.path(), 40_000, TTL).unwrap();
-    assert_eq!(table.ids().len(), 4);
-    assert!(table.is_readable(id(19)) && table.evicted_at().is_some());
+    assert_eq!((table.ids().len(), table.evicted_at()), (20, None));
+
+    for number in 20..40 {
+        append(&table, number, finished(&[], &format!("{number:5000}"))).unwrap();
+    }
+    assert!(table.records.lock().size() <= 40_000);
+    assert!(!table.is_readable(id(0)));
+    assert!(table.is_readable(id(39)) && table.evicted_at().is_some());
+}
+
+#[tokio::test]
+async fn a_table_opens_on_a_failing_disk_and_serves_what_it_has() {
+    let dir = tempdir().unwrap();
+    let table = open(&dir);
+    append(&table, 0, finished(&["old"], "x")).unwrap();
+    flush_all(&table).await;
+    drop(table);
+
+    let other = connect(&dir);
+    other.execute_batch("BEGIN IMMEDIATE").unwrap();
+    let table = open(&dir);
+    assert!(matches!(table.check_disk(), Err(WriteError::Failed(_))));
+    assert!(table.is_readable(id(0)));
+    assert_eq!(table.flush(id(0)).await, Ok(()));
+    assert_eq!(append(&table, 1, started("x")), Err(LogError::Unreachable));
+
+    other.execute_batch("COMMIT").unwrap();
+    until(|| table.is_writable()).await;
+    append(&table, 1, started("x")).unwrap();
+    flush_all(&table).await;
+    let before = contents(&table);
+    drop(table);
+    assert_eq!(contents(&open(&dir)), before);
+}
+
+#[tokio::test]
+async fn a_backup_postpones_an_erasure_but_no_write() {
+    let dir = tempdir().unwrap();
+    let table = open(&dir);
+    append(&table, 0, finished(&["secret"], "x")).unwrap();
+    table.sync().await.unwrap();
+
+    let backup = connect(&dir);
+    backup.execute_batch("BEGIN").unwrap();
+    let count = backup.query_row("SELECT count(*) FROM responses", [], |row| {
+        row.get::<_, i64>(0)
+    });
+    assert_eq!(count.unwrap(), 1);
+    decide(&table, 0, Goal::Delete);
+    append(&table, 1, finished(&["new"], "x")).unwrap();
+    flush_all(&table).await;
+    assert!(table.is_erasure_postponed());
+
+    backup.execute_batch("COMMIT").unwrap();
+    until(|| !table.is_erasure_postponed()).await;
+    assert!(!files_hold(&dir, "secret"));
+}
+
+#[tokio::test]
+async fn an_adopted_input_outlasts_its_source_and_a_crash() {
+    let dir = tempdir().unwrap();
+    let table = open(&dir);
+    append(&table, 0, finished(&["one", "two"], "x")).unwrap();
+    let prefixes = table.outline_input(id(0)).unwrap().prefixes;
+    (table.enlist(id(1), &table.retention("a"), 7, Instant::now())).unwrap();
+
+    table.adopt_input(id(1), &prefixes);
+    append(&table, 1, finished(&["three"], "y")).unwrap();
+    table.release(id(0));
+    flush_all(&table).await;
+    drop(table);
+
+    let (records, _) = contents(&open(&dir));
+    assert_eq!(records[1].2, finished(&["one", "two", "three"], "y"));
 }
 
 #[test]

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 use starling_metrics::Metric;
 use tokio::sync::{Notify, watch};
 pub use writer::WriteError;
-use writer::WriterHandle;
+use writer::{BootRecord, WriterHandle};
 
 use super::consensus::{Acceptor, Outcome, VoteRequest};
 use super::id::ResponseId;
@@ -55,6 +55,15 @@ pub struct Orphan {
     pub position: Position,
     /// How many writers have begun to generate it.
     pub num_writers: usize,
+}
+
+/// Describes a log's input to a gateway that may hold a part of it.
+pub(crate) struct InputOutline {
+    /// Some prefixes of the input, longest first.
+    pub(crate) prefixes: Vec<Position>,
+    pub(crate) num_bytes: usize,
+    /// The bytes of the whole copy, if it shares nothing.
+    pub(crate) final_size: usize,
 }
 
 /// One gateway's copies of responses.
@@ -89,8 +98,11 @@ impl ResponseTable {
 
     /// Loads the table that is kept in `dir`, or creates it. Blocks. No other table may be using `dir`.
     ///
+    /// Loading evicts nothing, even beyond `capacity`. If the disk is full, the table serves what it
+    /// has, and [`Self::check_disk`] fails until there is room.
+    ///
     /// # Errors
-    /// Fails if the file cannot be read and written, is damaged, or has a later format.
+    /// Fails if the file cannot be created or read, is damaged, or has a later format.
     pub fn open(dir: &Path, capacity: usize, ttl: Duration) -> Result<Self, DatabaseError> {
         let mut table = Self::new(capacity, ttl);
         let mut database = Database::open(dir)?;
@@ -99,21 +111,25 @@ impl ResponseTable {
         let mut records = table.records.lock();
         records.backlog.wake = Some(wake.clone());
         records.load(&database, table.session)?;
-        while records.size() > table.move_limit()
-            && let Some(victim) = records.victim(None, 0)
-        {
-            table.evict(&mut records, victim, Instant::now());
+        if records.size() > table.move_limit() {
+            tracing::warn!(
+                stored_bytes = records.size(),
+                "the stored responses exceed --response-store-size; new ones will evict the oldest"
+            );
         }
 
-        // This boot must be on record before the first vote.
-        let committed = records.backlog.settle();
-        if let Some((_, changes)) = records.take_changes() {
-            database.write(&changes)?;
-        }
+        // This boot must be on record before the first vote, so it is the first transaction.
+        records.backlog.settle();
+        let (number, changes) = records.take_changes().expect("settling needs a write");
         drop(records);
+        let boot = match database.write(&changes) {
+            Ok(()) => BootRecord::Written,
+            Err(error @ DatabaseError::Io(_)) => BootRecord::Refused(changes, error),
+            Err(error) => return Err(error),
+        };
 
         let records = table.records.clone();
-        table.writer = Some(WriterHandle::spawn(database, records, wake, committed)?);
+        table.writer = Some(WriterHandle::spawn(database, records, wake, number, boot)?);
         Ok(table)
     }
 
@@ -161,6 +177,11 @@ impl ResponseTable {
     /// Returns whether the table takes writes. Reads work regardless.
     pub fn is_writable(&self) -> bool {
         self.check_disk().is_ok()
+    }
+
+    /// Returns whether a deleted response is still in the files, because a backup is reading them.
+    pub(crate) fn is_erasure_postponed(&self) -> bool {
+        (self.writer.as_ref()).is_some_and(WriterHandle::is_erasure_postponed)
     }
 
     /// Returns the time of the latest eviction, to within a minute.
@@ -343,6 +364,25 @@ impl ResponseTable {
         })
     }
 
+    /// Describes the input of this copy, if there is one.
+    pub(crate) fn outline_input(&self, id: ResponseId) -> Option<InputOutline> {
+        let records = self.records.lock();
+        let record = records.copy(id)?;
+        Some(InputOutline {
+            prefixes: record.log.input_prefixes(),
+            num_bytes: record.log.input_size(),
+            final_size: record.overhead() + record.log.full_size(),
+        })
+    }
+
+    /// Begins a copy with the first of `prefixes` that the tenant's other responses hold, which takes
+    /// no room. Has no effect unless this gateway votes on the response and has no copy.
+    pub(crate) fn adopt_input(&self, id: ResponseId, prefixes: &[Position]) {
+        if self.is_writable() {
+            self.records.lock().adopt_input(id, prefixes);
+        }
+    }
+
     /// Returns the next page of a read. If the read follows the log and has reached its end, also
     /// returns a receiver that changes when there is more.
     pub fn read(
@@ -482,7 +522,7 @@ impl ResponseTable {
         let target = limit.max(records.size().saturating_sub(added));
 
         while records.size() + added > target {
-            let Some(victim) = records.victim(Some(batch), added) else {
+            let Some(victim) = records.victim(batch, added) else {
                 return false;
             };
             let is_own = records.by_id[&victim].tenant == batch.tenant;

@@ -112,13 +112,9 @@ impl TenantUsage {
     }
 
     /// Chooses one of the tenant's records to evict.
-    fn victim(&self, spared: Option<ResponseId>) -> Option<ResponseId> {
-        let [copy, vote] = [&self.copies, &self.votes].map(|index| {
-            index
-                .iter()
-                .map(|(_, id)| *id)
-                .find(|id| Some(*id) != spared)
-        });
+    fn victim(&self, spared: ResponseId) -> Option<ResponseId> {
+        let [copy, vote] = [&self.copies, &self.votes]
+            .map(|index| index.iter().map(|(_, id)| *id).find(|id| *id != spared));
 
         // Evicting a vote frees little, and leaves a response on other gateways one crash from loss.
         let vote_bytes = self.votes.len() * (RECORD_OVERHEAD_BYTES + ACCEPTOR_BYTES);
@@ -265,13 +261,12 @@ impl Records {
 
     /// Chooses a record of the largest tenant that has one to evict, for a batch that adds `added`
     /// bytes. Only a running response takes from tenants that are smaller than its own.
-    pub(super) fn victim(&self, batch: Option<&Batch>, added: usize) -> Option<ResponseId> {
-        let spared = batch.map(|batch| batch.id);
-        let takes_from_smaller = batch.is_none_or(|batch| self.is_for_pinned(batch));
+    pub(super) fn victim(&self, batch: &Batch, added: usize) -> Option<ResponseId> {
+        let takes_from_smaller = self.is_for_pinned(batch);
 
         let candidates = self.tenants.iter().filter_map(|(name, usage)| {
-            let is_own = batch.is_some_and(|batch| batch.tenant == *name);
-            let victim = usage.victim(spared);
+            let is_own = batch.tenant == *name;
+            let victim = usage.victim(batch.id);
             let bytes = usage.bytes() + if is_own { added } else { 0 };
             (victim.is_some() || (is_own && !takes_from_smaller)).then_some((bytes, victim))
         });
@@ -327,6 +322,15 @@ impl Records {
             }
         });
         self.compact(batch.id);
+    }
+
+    /// Starts the log of a record that has none with the first of `prefixes` that its tenant holds.
+    pub(super) fn adopt_input(&mut self, id: ResponseId, prefixes: &[Position]) {
+        self.update(id, |record, items, backlog| {
+            if record.log.is_empty() && items.adopt_input(&mut record.log, prefixes) {
+                note_log_change(id, record, backlog);
+            }
+        });
     }
 
     /// Replaces the log with one that is empty or closed.

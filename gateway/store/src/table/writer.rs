@@ -2,6 +2,10 @@
 //!
 //! Each transaction takes all changes made during the previous one (group commit). One that fails
 //! is repeated until it succeeds, and the table takes no new writes meanwhile.
+//!
+//! The thread owns the database connection. Its only message is a wake-up, and its queue is the
+//! table's backlog, which the table's capacity bounds. A crash loses the changes that no
+//! [`WriterHandle::wait_for`] has returned for.
 
 use std::io;
 use std::sync::Arc;
@@ -37,12 +41,21 @@ pub enum WriteError {
     Closed,
 }
 
+/// What became of a table's first transaction, which records this boot of the machine.
+pub(super) enum BootRecord {
+    Written,
+    /// The thread repeats it before any other.
+    Refused(Changes, DatabaseError),
+}
+
 #[derive(Default)]
 struct Progress {
     /// The number of the latest transaction that is done.
     committed: u64,
     writing_since: Option<Instant>,
     error: Option<WriteError>,
+    /// Whether a reader of the file has kept a checkpoint from erasing a deleted response.
+    is_erasure_postponed: bool,
 }
 
 /// Dropping the handle stops the thread without a further write, as a crash would.
@@ -57,12 +70,21 @@ impl WriterHandle {
         database: Database,
         records: Arc<Mutex<Records>>,
         wake: Arc<Notify>,
-        committed: u64,
+        boot_number: u64,
+        boot: BootRecord,
     ) -> io::Result<Self> {
-        let (progress, progress_receiver) = watch::channel(Progress {
-            committed,
-            ..Progress::default()
-        });
+        let mut initial = Progress::default();
+        let unwritten = match boot {
+            BootRecord::Written => {
+                initial.committed = boot_number;
+                None
+            }
+            BootRecord::Refused(changes, error) => {
+                initial.error = Some(WriteError::Failed(Arc::new(error)));
+                Some(changes)
+            }
+        };
+        let (progress, progress_receiver) = watch::channel(initial);
         let (is_stopped, mut stop) = watch::channel(false);
         let mut writer = Writer {
             database,
@@ -71,10 +93,16 @@ impl WriterHandle {
             progress,
         };
         let thread = Thread::spawn_with_runtime("response-writer".to_owned(), async move || {
+            let running = async {
+                if let Some(changes) = &unwritten {
+                    writer.write(boot_number, changes, false).await;
+                }
+                writer.run().await;
+            };
             tokio::select! {
                 biased;
                 _ = stop.wait_for(|is_stopped| *is_stopped) => {}
-                () = writer.run() => {}
+                () = running => {}
             }
         })?;
         Ok(Self {
@@ -93,6 +121,10 @@ impl WriterHandle {
             return Err(WriteError::Stalled);
         }
         progress.error.clone().map_or(Ok(()), Err)
+    }
+
+    pub(super) fn is_erasure_postponed(&self) -> bool {
+        self.progress.borrow().is_erasure_postponed
     }
 
     /// Waits for the transaction with this number.
@@ -164,12 +196,23 @@ impl Writer {
         // Only a deletion waits for the checkpoint.
         let is_erasing = changes.durability == Durability::Erased;
         if is_erasing {
-            self.retry(Database::checkpoint).await;
+            self.checkpoint(true).await;
         }
         self.progress.send_modify(|it| it.committed = number);
         if is_due && !is_erasing {
-            self.retry(Database::checkpoint).await;
+            self.checkpoint(false).await;
         }
+    }
+
+    /// A backup may read for minutes, so other writes do not wait for a postponed checkpoint.
+    async fn checkpoint(&mut self, follows_deletion: bool) {
+        self.retry(Database::checkpoint).await;
+
+        let has_remnants = self.database.has_remnants();
+        self.progress.send_modify(|progress| {
+            progress.is_erasure_postponed =
+                has_remnants && (follows_deletion || progress.is_erasure_postponed);
+        });
     }
 
     async fn retry(&mut self, operation: impl Fn(&mut Database) -> Result<(), DatabaseError>) {
