@@ -10,6 +10,8 @@ const BYTES_PER_REQUEST: usize = 2 << 20;
 const MAX_REQUESTS: usize = 12_288;
 /// Enough for 40,000 sessions of 100,000 tokens.
 const MAX_TOKENIZATION_CACHE_BYTES: usize = 16 << 30;
+/// Stored responses also take twice this much disk, and a gateway loads them all before it starts.
+const MAX_RESPONSE_STORE_BYTES: usize = 2 << 30;
 
 /// The memory of a node's machine or container.
 #[derive(Debug, Clone, Copy)]
@@ -49,7 +51,8 @@ impl MemoryBudget {
             max_requests: (self.total_bytes / BYTES_PER_REQUEST)
                 .clamp(least.max_requests, MAX_REQUESTS),
             request_memory: least.request_memory.max(self.total_bytes / 8),
-            response_store_size: least.response_store_size.max(self.total_bytes / 32),
+            response_store_size: (self.total_bytes / 32)
+                .clamp(least.response_store_size, MAX_RESPONSE_STORE_BYTES),
             ..least
         }
     }
@@ -70,6 +73,7 @@ mod tests {
         assert_eq!(limits(16).max_requests, 8_192);
         assert_eq!(limits(16).request_memory, 2 << 30);
         assert_eq!(limits(16).response_store_size, 512 << 20);
+        assert_eq!(limits(2_048).response_store_size, 2 << 30);
         assert_eq!(limits(1_024).max_requests, MAX_REQUESTS);
     }
 }

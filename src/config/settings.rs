@@ -549,9 +549,9 @@ settings! {
             Unset("an eighth of the machine's memory, and at least 1GiB");
         /// Total memory for output buffered for slow clients
         stream_buffer_size: u64 = "stream-buffer-size" "BYTES", Bytes(0..=TIB), Fixed("64MiB");
-        /// Memory for this gateway's copies of stored responses, which are also kept in the data directory; 0 disables storage and removes them
+        /// Memory for this gateway's copies of stored responses, which are also kept in the data directory; 0 disables storage and leaves the files
         response_store_size: Option<u64> = "response-store-size" "BYTES", Optional(Bytes(0..=TIB)),
-            Unset("1/32 of the machine's memory, and at least 256MiB");
+            Unset("1/32 of the machine's memory, from 256MiB to 2GiB");
         /// Time for which /v1/responses stores a response
         response_store_ttl: Duration = "response-store-ttl-secs" "SECS", Seconds(1..=2_592_000), Fixed("86400");
         /// Share of requests, connections, memory and tokenizer threads that one of several tenants

@@ -1,6 +1,5 @@
 //! Opens a gateway's stored responses, and reports on them to `starling status`.
 
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,32 +36,29 @@ impl Drop for OpenTable {
     }
 }
 
-/// Loads the responses. If storage is disabled, removes them, because they would never expire.
+/// Loads the responses. If storage is disabled, leaves them for a later start that enables it.
 pub(crate) async fn open(data_dir: &Path, limits: &Limits) -> Result<Option<OpenTable>, OpenError> {
     let dir = data_dir.join(RESPONSES_DIR);
     let capacity = limits.response_store_size;
     let ttl = limits.response_store_ttl;
 
+    if capacity == 0 {
+        if dir.exists() {
+            tracing::warn!(
+                dir = %dir.display(),
+                "--response-store-size is 0, so the responses stored earlier are neither served nor expired; remove the directory to erase them"
+            );
+        }
+        return Ok(None);
+    }
+
     let opening = spawn_blocking(move || {
-        let opened = match capacity {
-            0 => remove(&dir).map(|()| None),
-            _ => ResponseTable::open(&dir, capacity, ttl).map(Some),
-        };
-        opened.map_err(|cause| OpenError { dir, cause })
+        ResponseTable::open(&dir, capacity, ttl).map_err(|cause| OpenError { dir, cause })
     });
     let table = opening
         .await
         .expect("loading the responses does not panic")?;
-    Ok(table.map(|table| OpenTable(Arc::new(table))))
-}
-
-fn remove(dir: &Path) -> Result<(), DatabaseError> {
-    match std::fs::remove_dir_all(dir) {
-        Ok(()) => tracing::warn!("removed the stored responses, as --response-store-size is 0"),
-        Err(error) if error.kind() == ErrorKind::NotFound => {}
-        Err(error) => return Err(error.into()),
-    }
-    Ok(())
+    Ok(Some(OpenTable(Arc::new(table))))
 }
 
 /// Runs until the node stops.
@@ -73,5 +69,34 @@ pub(crate) async fn report(mesh: Mesh, table: Arc<ResponseTable>) {
         let is_evicting = evicted_at.is_some_and(|at| at.elapsed() < EVICTION_REPORT_DURATION);
         update_node_status(&mesh, |status| status.is_evicting_responses = is_evicting);
         sleep(REPORT_INTERVAL).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_response_store::ResponseId;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn turning_storage_off_keeps_what_was_stored() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let on = Limits::default();
+        let off = Limits {
+            response_store_size: 0,
+            ..Limits::default()
+        };
+        let id = ResponseId::random();
+
+        let opened = open(data_dir.path(), &on).await.unwrap().unwrap();
+        let (table, now) = (&opened.0, std::time::Instant::now());
+        table.enlist(id, &table.retention("a"), 1, now).unwrap();
+        table.sync().await.unwrap();
+        drop(opened);
+
+        assert!(open(data_dir.path(), &off).await.unwrap().is_none());
+
+        let opened = open(data_dir.path(), &on).await.unwrap().unwrap();
+        assert_eq!(opened.0.ids(), [id]);
     }
 }
