@@ -141,12 +141,22 @@ impl DataDir {
         default_data_dir().is_some_and(|data_dir| data_dir.join(KEY_FILE) == self.key_file)
     }
 
-    /// Writes `node.json` atomically.
+    /// Writes `node.json` atomically. Only local commands need the file, so a node on a full disk
+    /// serves without it.
     pub fn write_node_file(&self, file: &NodeFile) -> Result<(), DataDirError> {
         let path = self.dir.join(NODE_FILE);
         let text = serde_json::to_string_pretty(file).map_err(io::Error::from);
         let text = text.map_err(io_error(&path))?;
-        write_atomic(&path, format!("{text}\n")).map_err(io_error(&path))
+        match write_atomic(&path, format!("{text}\n")) {
+            Err(error) if error.kind() == io::ErrorKind::StorageFull => {
+                tracing::warn!(
+                    path = %path.display(),
+                    "the disk is full, so commands cannot find this node by its data directory; free some space and restart it"
+                );
+                Ok(())
+            }
+            written => written.map_err(io_error(&path)),
+        }
     }
 }
 

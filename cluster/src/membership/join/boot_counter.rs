@@ -51,8 +51,24 @@ pub fn raise_above(data_dir: &Path, floor: Incarnation) -> Result<Incarnation, B
     fs::create_dir_all(data_dir).map_err(io_error(data_dir))?;
     let stored = read(&path)?;
     let raised = Incarnation(stored.0.max(floor.0) + 1);
-    write_atomic(&path, format!("{raised}\n")).map_err(io_error(&path))?;
+    let text = format!("{raised}\n");
+    match write_atomic(&path, &text) {
+        Err(error) if error.kind() == io::ErrorKind::StorageFull && stored.0 > 0 => {
+            overwrite(&path, &text)
+        }
+        written => written,
+    }
+    .map_err(io_error(&path))?;
     Ok(raised)
+}
+
+/// A full disk has no block for a new file, but the old file has one. The text fits in a sector,
+/// which a disk writes whole or not at all.
+fn overwrite(path: &Path, text: &str) -> io::Result<()> {
+    let mut file = fs::File::options().write(true).open(path)?;
+    io::Write::write_all(&mut file, text.as_bytes())?;
+    file.set_len(text.len() as u64)?;
+    file.sync_all()
 }
 
 fn io_error(path: &Path) -> impl FnOnce(io::Error) -> BootCounterError {
@@ -102,6 +118,20 @@ mod tests {
             increment(&data).expect("counter should increment"),
             Incarnation(3)
         );
+    }
+
+    #[test]
+    fn increments_on_a_full_disk() {
+        let dir = tempfile::tempdir().expect("dir");
+        raise_above(dir.path(), Incarnation(8)).expect("counter should be created");
+        // Every write to this device fails with `ENOSPC`.
+        let staged = dir.path().join(FILE).with_extension("new");
+        std::os::unix::fs::symlink("/dev/full", staged).expect("symlink");
+
+        for expected in [10, 11] {
+            let raised = increment(dir.path()).expect("counter should increment");
+            assert_eq!(raised, Incarnation(expected));
+        }
     }
 
     #[test]
