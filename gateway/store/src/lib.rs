@@ -3,6 +3,10 @@
 //! A response is an append-only `log`, which a gateway reads and writes through a [`LogHandle`].
 //! Each gateway keeps its copies in a [`ResponseTable`], in memory and on disk. `replication` keeps
 //! every response in the tables of two gateways, and [`consensus`] decides its final state.
+//!
+//! No log refers to another, but in each table a tenant's logs share their input in a prefix tree.
+//! A background response also logs its worker's frames, so that the gateway with the other copy can
+//! replay them and continue. Once it has ended, its log keeps only a compressed transcript.
 #![forbid(unsafe_code)]
 
 pub mod consensus;
