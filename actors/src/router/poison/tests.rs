@@ -1,6 +1,6 @@
 //! The crash rule, event by event. The router's scenarios cover it on whole fleets.
 
-use starling_ids::{Incarnation, ModelId, NodeId};
+use starling_ids::{Incarnation, ModelId, NodeId, RequestId};
 use starling_protocol::health::RequestShape;
 
 use super::*;

@@ -596,7 +596,7 @@ fn tenant_keeps_its_strikes_if_its_clients_leave_their_retries_before_they_decod
 fn kills_under_streams_that_cannot_resume_blame_nobody() {
     for num_engines in [2, 3, 4] {
         let mut fleet = Fleet::new(num_engines, 256, 1);
-        let mut kill_under_stream = |is_resumable| {
+        let kill_under_stream = |is_resumable| {
             let client = fleet.submit(Request {
                 is_resumable,
                 fingerprint: Some(7),
@@ -611,7 +611,7 @@ fn kills_under_streams_that_cannot_resume_blame_nobody() {
             fleet.clients[client].has_completed()
         };
 
-        let completed = [false, false, false, true].map(&mut kill_under_stream);
+        let completed = [false, false, false, true].map(kill_under_stream);
         assert_eq!(completed, [false, false, false, true]);
     }
 }
