@@ -27,12 +27,9 @@ pub(crate) struct Recording {
     seed: u64,
     #[debug(skip)]
     frames: Vec<GenerateFrame>,
-    #[serde(default)]
     adapter_digest: Option<String>,
     /// A digest of the prompt's media, which the next gateway fetches again.
-    #[serde(default)]
     media_digest: Option<u128>,
-    #[serde(default)]
     tag: Option<WeightsTag>,
 }
 

@@ -43,7 +43,6 @@ pub(crate) struct RoutingHeaders {
     #[serde(skip)]
     pub(crate) timeouts: TimeoutHeaders,
     /// The caller's tenant, which decides what adapters a name can select.
-    #[serde(default)]
     pub(crate) tenant: String,
 }
 
