@@ -1,4 +1,4 @@
-//! Names of the stream endpoints and control operations that the actors serve.
+//! Names of the stream endpoints that the actors serve.
 
 use starling_ids::EndpointName;
 
@@ -32,7 +32,7 @@ pub fn worker_native_prefill(index: u16) -> EndpointName {
     endpoint_name(&format!("starling/worker-{index}/native-prefill"))
 }
 
-/// Receives a control command for the workers of a node. Panics unless `command` is a valid name
+/// Receives a prefetch command for the workers of a node. Panics unless `command` is a valid name
 /// segment.
 pub fn worker_command(command: &'static str) -> EndpointName {
     endpoint_name(&format!("starling/workers/{command}"))
@@ -46,16 +46,6 @@ pub fn router_route() -> EndpointName {
 /// Leases portions of a tenant's token rate limit to gateways, which spend them locally.
 pub fn router_quota() -> EndpointName {
     endpoint_name("starling/router/quota")
-}
-
-/// Reports a router's traffic counters to planners.
-pub fn router_traffic() -> EndpointName {
-    endpoint_name("starling/router/traffic")
-}
-
-/// Tells a planner that requests are waiting for a model that is scaled to zero.
-pub fn planner_activate() -> EndpointName {
-    endpoint_name("starling/planner/activate")
 }
 
 /// Parses the worker index from a generate endpoint. Returns `None` for other endpoints.
@@ -73,41 +63,10 @@ fn endpoint_name(name: &str) -> EndpointName {
         .unwrap_or_else(|error| unreachable!("invalid built-in endpoint name: {error}"))
 }
 
-/// Router operation: takes a request ID as text and returns its `Vec<DecisionRecord>`.
-pub const OP_EXPLAIN: &str = "router/explain";
-
-/// Router operation: takes a `u32` count and returns recent decisions with their age as
-/// `Vec<(ModelId, Duration, DecisionRecord)>`, newest first.
-pub const OP_RECENT_DECISIONS: &str = "router/recent";
-
-/// Router operation: returns its view of each worker as `Vec<WorkerStats>`.
-pub const OP_WORKER_STATS: &str = "router/workers";
-
-/// Router operation: returns `Vec<QuarantineEntry>`.
-pub const OP_QUARANTINE: &str = "router/quarantine";
-
-/// Router operation: takes an `Option<Fingerprint>`, ends its quarantine or that of all entries,
-/// and returns them as `Vec<QuarantineEntry>`.
-pub const OP_CLEAR_QUARANTINE: &str = "router/clear-quarantine";
-
-/// Router operation: returns the latest scaling plan of each model for which this node is the lead
-/// planner.
-pub const OP_PLAN: &str = "planner/plan";
-
 /// Runs the CLI's commands for adapters and weights.
 pub fn admin_command() -> EndpointName {
     endpoint_name("starling/node/command")
 }
-
-/// Replicates the desired state.
-pub fn desired_state(operation: &str) -> EndpointName {
-    endpoint_name(&format!("starling/desired-state/{operation}"))
-}
-
-/// Worker operation: returns KV cache statistics for each worker and tier.
-pub const OP_CACHES: &str = "worker/caches";
-/// Returns a sample of the block hashes that a node's workers hold in memory.
-pub const OP_CACHE_SAMPLE: &str = "worker/cache-sample";
 
 #[cfg(test)]
 mod tests {

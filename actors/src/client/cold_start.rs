@@ -11,14 +11,13 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use starling_ids::ModelId;
-use starling_protocol::endpoints;
 use starling_protocol::routing::RouteRequest;
-use starling_sdk::Endpoint;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::catalog::cache::CatalogCache;
+use crate::planner::PlannerMessage;
+use crate::reconciler::set_asleep;
 use crate::router::sharding::rendezvous;
-use crate::worker::admin_endpoints::set_asleep;
 
 const NOTIFY_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -111,9 +110,8 @@ impl ModelActivator {
             return;
         };
         let mesh = self.catalog_cache.mesh();
-        let endpoint = Endpoint::<ModelId, ()>::new(mesh, endpoints::planner_activate());
-        let client = endpoint.client().on_node(leader).deadline(NOTIFY_INTERVAL);
-        if let Err(error) = client.unary(model).await {
+        let message = |reply| PlannerMessage::Activate(model.clone(), reply);
+        if let Err(error) = mesh.call(leader, message, NOTIFY_INTERVAL).await {
             tracing::debug!(%model, %leader, %error, "failed to request a cold start");
         }
     }

@@ -14,6 +14,7 @@
 //!   cluster.
 
 mod file;
+mod inbox;
 pub(crate) mod versioned_file;
 
 use std::path::{Path, PathBuf};
@@ -27,24 +28,21 @@ use futures::{StreamExt, stream};
 use itertools::Itertools;
 use parking_lot::Mutex;
 use rand::seq::IndexedRandom;
-use serde::{Deserialize, Serialize};
 use starling_cluster::discovery::{NodeState, Snapshot};
 use starling_cluster::mesh::{Extension, Mesh};
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::NodeId;
 use starling_platform::thread::spawn_blocking;
 use starling_protocol::desired_state::{Change, DesiredState, Revision};
-use starling_protocol::endpoints;
 use starling_protocol::status::NodeStatus;
-use starling_sdk::Endpoint;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval, sleep};
 
 use self::file::{STORE_NAME, SavedState, StateFile};
+use self::inbox::{Offer, ReplicaInbox, ReplicaMessage, send};
 use crate::node_status::update_node_status;
 
 const MAX_CONCURRENT_PUSHES: usize = 64;
-const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 const SAVE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -64,14 +62,6 @@ enum Restoration {
     Discarded,
 }
 
-/// The answer to a pull.
-#[derive(Debug, Serialize, Deserialize)]
-struct Offer {
-    state: DesiredState,
-    /// See [`Restoration::Unconfirmed`].
-    is_unconfirmed: bool,
-}
-
 /// This node's copy of the desired state. [`Mesh::extension`] returns it.
 #[derive(Debug, Default)]
 pub struct DesiredStore {
@@ -89,7 +79,7 @@ impl Extension for DesiredStore {}
 
 impl DesiredStore {
     /// Loads the file at `path`, if it exists, and serves the state to other nodes.
-    pub(crate) fn open(
+    pub(crate) async fn open(
         mesh: &Mesh,
         path: Option<PathBuf>,
         is_foreign: ForeignCheck,
@@ -106,35 +96,8 @@ impl DesiredStore {
             *store.file.lock() = Some(StateFile { path, mesh });
         }
 
-        let reader = store.clone();
-        pull_endpoint(mesh).serve_unlisted(move |()| {
-            std::future::ready(Ok(Offer {
-                state: DesiredState::clone(&reader.get()),
-                is_unconfirmed: reader.is_unconfirmed(),
-            }))
-        });
-        let holder = store.clone();
-        discard_endpoint(mesh).serve_unlisted(move |writer_id| {
-            let store = holder.clone();
-            async move {
-                let discarded = spawn_blocking(move || store.discard(writer_id)).await;
-                let discarded = discarded.unwrap_or_else(|error| Err(error.into()));
-                discarded.map_err(|error| RpcError::unavailable(error.to_string()))
-            }
-        });
-        let replica = store.clone();
-        push_endpoint(mesh).serve_unlisted(move |(revision, change)| {
-            let store = replica.clone();
-            async move { Ok(store.receive(revision, change).await) }
-        });
-        let replica = store.clone();
-        replace_endpoint(mesh).serve_unlisted(move |state| {
-            let store = replica.clone();
-            async move {
-                store.follow(state).await;
-                Ok(())
-            }
-        });
+        let inbox = ReplicaInbox(store.clone());
+        mesh.expose(inbox).await.map_err(io::Error::other)?;
         Ok(store)
     }
 
@@ -256,8 +219,7 @@ impl DesiredStore {
             return Ok(());
         };
 
-        let client = pull_endpoint(mesh).client().on_node(&node);
-        let result = match client.deadline(CALL_TIMEOUT).unary(&()).await {
+        let result = match send(mesh, &node, ReplicaMessage::Pull).await {
             Ok(offer) if offer.state.revision > self.get().revision => {
                 self.consider(mesh, &node, offer).await
             }
@@ -266,7 +228,7 @@ impl DesiredStore {
                 sleep(RETRY_DELAY).await;
                 Ok(())
             }
-            Err(error) => Err(error.into()),
+            Err(error) => Err(error),
         };
 
         self.has_pulled.store(true, Ordering::Relaxed);
@@ -291,11 +253,11 @@ impl DesiredStore {
             && let Some(is_foreign) = self.is_foreign.get()
             && is_foreign(mesh, node, &state).await
         {
-            let client = discard_endpoint(mesh).client().on_node(node);
-            client
-                .deadline(CALL_TIMEOUT)
-                .unary(&state.revision.writer_id)
-                .await?;
+            let writer_id = state.revision.writer_id;
+            send(mesh, node, |reply| {
+                ReplicaMessage::Discard(writer_id, reply)
+            })
+            .await?;
         } else {
             self.follow(state).await;
         }
@@ -359,15 +321,17 @@ impl DesiredStore {
         node: &NodeId,
         message: &(Revision, Change),
     ) -> Result<(), RpcError> {
-        let client = push_endpoint(mesh).client().on_node(node);
-        let is_applied = client.deadline(CALL_TIMEOUT).unary(message).await?;
+        let (revision, change) = message;
+        let apply = |reply| ReplicaMessage::Apply(*revision, Box::new(change.clone()), reply);
+        let is_applied = send(mesh, node, apply).await?;
         // Only a pull checks where a state is from.
         if is_applied || self.is_unconfirmed() {
             return Ok(());
         }
 
-        let client = replace_endpoint(mesh).client().on_node(node);
-        Ok(client.deadline(CALL_TIMEOUT).unary(&self.get()).await?)
+        let replace =
+            |reply| ReplicaMessage::Replace(Box::new(DesiredState::clone(&self.get())), reply);
+        send(mesh, node, replace).await
     }
 
     /// Applies a change to the state of `revision`. Returns false if this node lacks that state.
@@ -441,25 +405,8 @@ impl DesiredStore {
 
 /// Returns whether the member `node` has read its file, and knows of no change.
 pub(crate) async fn is_empty_on(mesh: &Mesh, node: &NodeId) -> bool {
-    let client = pull_endpoint(mesh).client().on_node(node);
-    let offer = client.deadline(CALL_TIMEOUT).unary(&()).await;
+    let offer = send(mesh, node, ReplicaMessage::Pull).await;
     offer.is_ok_and(|offer| offer.state.writer.is_none())
-}
-
-fn pull_endpoint(mesh: &Mesh) -> Endpoint<(), Offer> {
-    Endpoint::new(mesh, endpoints::desired_state("pull"))
-}
-
-fn discard_endpoint(mesh: &Mesh) -> Endpoint<u64, ()> {
-    Endpoint::new(mesh, endpoints::desired_state("discard"))
-}
-
-fn push_endpoint(mesh: &Mesh) -> Endpoint<(Revision, Change), bool> {
-    Endpoint::new(mesh, endpoints::desired_state("change"))
-}
-
-fn replace_endpoint(mesh: &Mesh) -> Endpoint<DesiredState, ()> {
-    Endpoint::new(mesh, endpoints::desired_state("replace"))
 }
 
 #[cfg(test)]

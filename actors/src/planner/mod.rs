@@ -33,6 +33,8 @@ use policy::{
     ReplicaCounts, ScalingAction,
 };
 use ractor::{Actor, ActorProcessingErr, ActorRef};
+pub(crate) use rpc::PlannerInbox;
+pub use rpc::PlannerMessage;
 use scaler::{ScaleRequest, Scaler, ScalerError};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::TaskOwner;
@@ -46,9 +48,9 @@ use tokio::time::MissedTickBehavior;
 use crate::catalog::cache::CatalogCache;
 use crate::catalog::snapshot::Catalog;
 use crate::node_status::update_node_status;
+use crate::reconciler::set_asleep;
 use crate::router::shard::ShardHandle;
 use crate::router::sharding::rendezvous;
-use crate::worker::admin_endpoints::set_asleep;
 
 /// Maximum models led by one node, selected in name order.
 const MAX_MODELS: usize = 256;
@@ -103,7 +105,6 @@ pub(crate) struct PlannerShared {
 }
 
 impl PlannerShared {
-    /// Creates the shared state and registers the planner's RPC handlers.
     pub(crate) fn new(
         catalog_cache: &Arc<CatalogCache>,
         shard: &Arc<ShardHandle>,
@@ -111,16 +112,14 @@ impl PlannerShared {
     ) -> Arc<Self> {
         let no_request = |model: &ModelId| (model.clone(), AtomicBool::new(false));
         let held_requests = options.models.iter().map(no_request).collect();
-        let shared = Arc::new(Self {
+        Arc::new(Self {
             catalog_cache: catalog_cache.clone(),
             shard: shard.clone(),
             options,
             started_at: Instant::now(),
             status: watch::Sender::default(),
             held_requests,
-        });
-        rpc::serve(&shared);
-        shared
+        })
     }
 
     fn can_remove(&self, model: &ModelId, worker: &WorkerId) -> bool {

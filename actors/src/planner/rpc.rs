@@ -1,29 +1,29 @@
-//! Planner RPCs: metrics collection, worker commands and the status endpoint.
+//! The planner's inbox, and the messages with which it collects metrics and controls workers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::StreamExt;
-use futures::future::BoxFuture;
+use serde::{Deserialize, Serialize};
+use starling_cluster::control::{Answer, Inbox, RemoteMessage, Reply};
 use starling_cluster::discovery::{InstanceKind, Lifecycle, Snapshot};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_protocol::disagg::WorkerRole;
-use starling_protocol::endpoints;
 use starling_protocol::status::NodeStatus;
 use starling_protocol::status::WorkerStatus;
-use starling_sdk::Endpoint;
 
 use super::PlannerShared;
 use super::policy::{CounterSnapshot, DrainState, DrainingWorker, WorkerObservation};
+use super::status::ModelScalingStatus;
 use crate::catalog::builder::worker_id;
 use crate::catalog::snapshot::{Catalog, CatalogWorker};
 use crate::indexer::handle::IndexedWorker;
+use crate::router::shard::ShardQuery;
 use crate::router::stats::traffic::TrafficSnapshot;
-use crate::worker::admin_endpoints;
+use crate::worker::messages::WorkersMessage;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -32,44 +32,39 @@ const MAX_CONCURRENT_RPCS: usize = 16;
 /// Counters by router; `None` if the router did not respond.
 pub(super) type TrafficByRouter = BTreeMap<NodeId, Option<TrafficSnapshot>>;
 
-/// Registers the router traffic, activation and planner status handlers.
-pub(super) fn serve(shared: &Arc<PlannerShared>) {
-    let mesh = shared.catalog_cache.mesh().clone();
-    let planner = shared.clone();
-    traffic_endpoint(&mesh).serve_unlisted(move |()| {
-        let shard = planner.shard.clone();
-        async move {
-            let traffic = shard.traffic().await;
-            traffic.ok_or_else(|| RpcError::unavailable("the router shard is starting"))
-        }
-    });
-
-    let planner = shared.clone();
-    Endpoint::<ModelId, ()>::new(&mesh, endpoints::planner_activate()).serve_unlisted(
-        move |model| {
-            planner.record_held_request(model);
-            std::future::ready(Ok(()))
-        },
-    );
-
-    let planner = shared.clone();
-    let status_handler =
-        move |_from: NodeId, _body: Bytes| -> BoxFuture<'static, Result<Bytes, RpcError>> {
-            let response = rmp_serde::to_vec_named(&planner.model_statuses())
-                .map_err(|error| RpcError::internal(error.to_string()));
-            Box::pin(std::future::ready(response.map(Bytes::from)))
-        };
-    mesh.serve_op(endpoints::OP_PLAN, Arc::new(status_handler));
+/// A message for the planner of a router node.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum PlannerMessage {
+    /// Returns the latest scaling plan of each model for which the node is the lead planner.
+    Statuses(Reply<Vec<ModelScalingStatus>>),
+    /// Reports that requests are waiting for a model that is scaled to zero.
+    Activate(ModelId, Reply<()>),
 }
 
-fn traffic_endpoint(mesh: &Mesh) -> Endpoint<(), TrafficSnapshot> {
-    Endpoint::new(mesh, endpoints::router_traffic())
+impl RemoteMessage for PlannerMessage {
+    const ACTOR: &'static str = "planner";
+}
+
+/// Answers from the shared state, because the actor's mailbox does not move during an evaluation.
+pub(crate) struct PlannerInbox(pub(crate) Arc<PlannerShared>);
+
+impl Inbox for PlannerInbox {
+    type Message = PlannerMessage;
+
+    async fn receive(&self, _from: NodeId, message: PlannerMessage) -> Result<Answer, RpcError> {
+        match message {
+            PlannerMessage::Statuses(reply) => reply.with(&self.0.model_statuses()),
+            PlannerMessage::Activate(model, reply) => {
+                self.0.record_held_request(model);
+                reply.with(&())
+            }
+        }
+    }
 }
 
 pub(super) async fn fetch_traffic(mesh: &Mesh, routers: &[NodeId]) -> TrafficByRouter {
     let fetch = |router: NodeId| async move {
-        let client = traffic_endpoint(mesh).client().on_node(&router);
-        let response = client.deadline(RPC_TIMEOUT).unary(&()).await;
+        let response = mesh.call(&router, ShardQuery::Traffic, RPC_TIMEOUT).await;
         let response = response.inspect_err(
             |error| tracing::debug!(%router, %error, "failed to fetch router traffic counters"),
         );
@@ -226,11 +221,12 @@ pub(super) async fn set_role(
     worker: &WorkerId,
     role: WorkerRole,
 ) -> Result<WorkerRole, RpcError> {
-    admin_endpoints::send(admin_endpoints::set_role(mesh), worker, role, RPC_TIMEOUT).await
+    let message = |reply| WorkersMessage::SetRole(worker.index, role, reply);
+    mesh.call(&worker.node, message, RPC_TIMEOUT).await
 }
 
 /// Drains a worker for removal and returns its remaining request count. Idempotent.
 pub(super) async fn drain(mesh: &Mesh, worker: &WorkerId) -> Result<u64, RpcError> {
-    let command = admin_endpoints::drain_for_removal(mesh);
-    admin_endpoints::send(command, worker, (), RPC_TIMEOUT).await
+    let message = |reply| WorkersMessage::DrainForRemoval(worker.index, reply);
+    mesh.call(&worker.node, message, RPC_TIMEOUT).await
 }

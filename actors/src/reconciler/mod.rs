@@ -39,19 +39,26 @@ pub mod writer_wait;
 
 use std::sync::Arc;
 
-use starling_cluster::supervision::{ChildSpec, supervised_task};
+use starling_cluster::supervision::{SupervisorError, SupervisorHandle, supervised_task};
 
 pub use self::engine::ControlledEngine;
 pub use self::operator::UpdateStatus;
 pub use self::plan::WorkerProgress;
+pub use self::rpc::set_asleep;
 
-/// Serves the RPCs of `engine`, and returns its reconciler.
-pub(crate) fn child(engine: Arc<ControlledEngine>) -> ChildSpec {
-    rpc::serve(&engine);
-    supervised_task("reconciler", "reconciler", move || {
+/// Starts the reconciler of `engine` and its inbox.
+pub(crate) async fn start(
+    supervisor: &SupervisorHandle,
+    engine: Arc<ControlledEngine>,
+) -> Result<(), SupervisorError> {
+    let inbox = rpc::ReconcilerInbox(engine.clone());
+    engine.mesh.expose(inbox).await?;
+
+    let spec = supervised_task("reconciler", "reconciler", move || {
         let engine = engine.clone();
         async move {
             tokio::join!(adapters::run(&engine), weights::run(&engine));
         }
-    })
+    });
+    supervisor.add(spec).await
 }

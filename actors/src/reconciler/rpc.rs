@@ -1,21 +1,41 @@
-//! RPCs through which admin commands, gateways and the planner reach a node's engine.
+//! Messages through which admin commands, gateways and the planner reach a node's engine.
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use starling_cluster::control::{Answer, Inbox, LARGE_MESSAGE_BYTES, RemoteMessage, Reply};
 use starling_cluster::mesh::Mesh;
-use starling_cluster::transport::stream::RpcError;
+use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_engine::interface::control::{ControlError, EngineAction};
-use starling_ids::NodeId;
+use starling_ids::{NodeId, WorkerId};
 use starling_protocol::adapters::{RegisteredAdapter, versioned_name};
-use starling_protocol::endpoints;
-use starling_sdk::Endpoint;
 
 use super::engine::{ControlledEngine, WEIGHTS_TIMEOUT};
 use super::probe;
 use crate::worker::adapters::AdapterError;
-use crate::worker::admin_endpoints;
+
+const SLEEP_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) enum ReconcilerMessage {
+    /// See [`set_asleep`].
+    SetAsleep(bool, Reply<bool>),
+    Call(EngineCall, Reply<String>),
+}
+
+impl RemoteMessage for ReconcilerMessage {
+    const ACTOR: &'static str = "reconciler";
+    // An adapter lists its tenants.
+    const MAX_BYTES: usize = LARGE_MESSAGE_BYTES;
+}
+
+/// Asks an engine to sleep or to wake. Returns whether it will, which needs shared devices.
+pub async fn set_asleep(mesh: &Mesh, worker: &WorkerId, is_asleep: bool) -> Result<bool, RpcError> {
+    let message = |reply| ReconcilerMessage::SetAsleep(is_asleep, reply);
+    mesh.call(&worker.node, message, SLEEP_TIMEOUT).await
+}
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) enum EngineCall {
@@ -27,13 +47,15 @@ pub(super) enum EngineCall {
 
 impl EngineCall {
     pub(super) async fn send(self, mesh: &Mesh, node: &NodeId) -> Result<String, RpcError> {
-        let client = endpoint(mesh)
-            .client()
-            .on_node(node)
-            .deadline(WEIGHTS_TIMEOUT);
-        client.unary(&self).await.map_err(|error| {
-            let error = RpcError::from(error);
-            RpcError::new(error.kind, format!("{node}: {}", error.message))
+        let message = |reply| ReconcilerMessage::Call(self, reply);
+        let answer = mesh.call(node, message, WEIGHTS_TIMEOUT).await;
+        answer.map_err(|error| {
+            // What is missing is a node that has just left, not something that the operator named.
+            let kind = match error.kind {
+                RpcErrorKind::NotFound => RpcErrorKind::Unavailable,
+                kind => kind,
+            };
+            RpcError::new(kind, format!("{node}: {}", error.message))
         })
     }
 
@@ -55,27 +77,25 @@ impl EngineCall {
     }
 }
 
-pub(super) fn serve(engine: &Arc<ControlledEngine>) {
-    let shared = engine.clone();
-    admin_endpoints::sleep(&engine.mesh).serve_unlisted(move |(_, is_asleep): (u16, bool)| {
-        *shared.should_sleep.lock() = Some(is_asleep);
-        std::future::ready(Ok(shared.shared_devices.is_some()))
-    });
+pub(super) struct ReconcilerInbox(pub(super) Arc<ControlledEngine>);
 
-    let engine = engine.clone();
-    endpoint(&engine.mesh).serve_unlisted(move |call: EngineCall| {
-        let engine = engine.clone();
-        async move {
-            call.execute(&engine).await.map_err(|error| match error {
-                ControlError::Rejected(reason) => RpcError::invalid(reason),
-                ControlError::Unavailable(reason) => RpcError::unavailable(reason),
-            })
+impl Inbox for ReconcilerInbox {
+    type Message = ReconcilerMessage;
+
+    async fn receive(&self, _from: NodeId, message: ReconcilerMessage) -> Result<Answer, RpcError> {
+        let engine = &self.0;
+        match message {
+            ReconcilerMessage::SetAsleep(is_asleep, reply) => {
+                *engine.should_sleep.lock() = Some(is_asleep);
+                reply.with(&engine.workers[0].shared_devices.is_some())
+            }
+            ReconcilerMessage::Call(call, reply) => match call.execute(engine).await {
+                Ok(output) => reply.with(&output),
+                Err(ControlError::Rejected(reason)) => Err(RpcError::invalid(reason)),
+                Err(ControlError::Unavailable(reason)) => Err(RpcError::unavailable(reason)),
+            },
         }
-    });
-}
-
-fn endpoint(mesh: &Mesh) -> Endpoint<EngineCall, String> {
-    Endpoint::new(mesh, endpoints::worker_command("engine"))
+    }
 }
 
 #[cfg(test)]
@@ -94,6 +114,9 @@ mod tests {
         ]);
         Fixtures::check("reconciler", |fixtures| {
             fixtures.named::<Vec<EngineCall>>("calls", calls);
+            let messages =
+                json!([{"SetAsleep": [true, null]}, {"Call": [{"CheckWeights": null}, null]}]);
+            fixtures.named::<Vec<ReconcilerMessage>>("messages", messages);
         });
     }
 }

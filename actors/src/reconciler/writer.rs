@@ -18,16 +18,15 @@ use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use serde::{Deserialize, Serialize};
+use starling_cluster::control::{Answer, Inbox, LARGE_MESSAGE_BYTES, RemoteMessage, Reply};
 use starling_cluster::discovery::{NodeRecord, NodeState, NodeView, Snapshot};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Restart::Permanent;
-use starling_cluster::supervision::{ChildSpec, Handle};
+use starling_cluster::supervision::{Handle, SupervisorError, SupervisorHandle, child};
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::{ModelId, NodeId};
 use starling_protocol::desired_state::{Change, Conflict, DesiredState};
-use starling_protocol::endpoints;
 use starling_protocol::status::NodeStatus;
-use starling_sdk::Endpoint;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep};
 
@@ -52,6 +51,16 @@ enum Request {
     /// Also makes the node the writer of a cluster that has had none.
     Commit(Change),
     Promote,
+}
+
+/// A request from any node, on its way to the writer's inbox.
+#[derive(Debug, Serialize, Deserialize)]
+struct WriterMessage(Request, Reply<()>);
+
+impl RemoteMessage for WriterMessage {
+    const ACTOR: &'static str = "writer";
+    // An adapter lists its tenants.
+    const MAX_BYTES: usize = LARGE_MESSAGE_BYTES;
 }
 
 enum WriterMsg {
@@ -159,20 +168,17 @@ pub(super) fn has_label(record: &NodeRecord, value: &str) -> bool {
 }
 
 async fn send(mesh: &Mesh, node: &NodeId, request: Request) -> Result<(), RpcError> {
-    let client = endpoint(mesh).client().on_node(node);
-    Ok(client.deadline(REQUEST_TIMEOUT).unary(&request).await?)
+    let message = |reply| WriterMessage(request, reply);
+    mesh.call(node, message, REQUEST_TIMEOUT).await
 }
 
-fn endpoint(mesh: &Mesh) -> Endpoint<Request, ()> {
-    Endpoint::new(mesh, endpoints::desired_state("writer"))
-}
-
-/// Serves the writer's RPC, and returns its actor. The writer keeps a copy of each adapter in `files`.
-pub(crate) fn child(
+/// Starts the writer's actor and its inbox. The writer keeps a copy of each adapter in `files`.
+pub(crate) async fn start(
     mesh: &Mesh,
+    supervisor: &SupervisorHandle,
     files: Option<Arc<dyn AdapterFiles>>,
     expects_peers: bool,
-) -> ChildSpec {
+) -> Result<(), SupervisorError> {
     let writer = Writer {
         mesh: mesh.clone(),
         store: mesh.extension(),
@@ -180,28 +186,32 @@ pub(crate) fn child(
         started_at: Instant::now(),
     };
     let handle = Handle::new();
-    let service = Arc::new(WriterService {
+    let inbox = WriterInbox {
         store: writer.store.clone(),
         handle: handle.clone(),
         files,
         permits: Arc::new(Semaphore::new(MAX_QUEUED_REQUESTS)),
-    });
-    endpoint(mesh).serve_unlisted(move |request| service.clone().serve(request));
+    };
 
     let factory = move || (writer.clone(), ());
-    starling_cluster::supervision::child("writer", "writer", Permanent, &handle, factory)
+    let spec = child("writer", "writer", Permanent, &handle, factory);
+    supervisor.add(spec).await?;
+    mesh.expose(inbox).await
 }
 
 /// Downloads adapters outside the actor, so that other changes do not wait for them.
-struct WriterService {
+struct WriterInbox {
     store: Arc<DesiredStore>,
     handle: Handle<WriterMsg>,
     files: Option<Arc<dyn AdapterFiles>>,
     permits: Arc<Semaphore>,
 }
 
-impl WriterService {
-    async fn serve(self: Arc<Self>, request: Request) -> Result<(), RpcError> {
+impl Inbox for WriterInbox {
+    type Message = WriterMessage;
+
+    async fn receive(&self, _from: NodeId, message: WriterMessage) -> Result<Answer, RpcError> {
+        let WriterMessage(request, reply) = message;
         let permit = self.permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| RpcError::overloaded("too many changes wait; retry"))?;
 
@@ -215,9 +225,8 @@ impl WriterService {
         }
 
         let is_promotion = matches!(request, Request::Promote);
-        let message = |reply| WriterMsg::Request(request, reply, permit);
-        let reply = self.handle.call(message, REQUEST_TIMEOUT).await;
-        reply.map_err(|error| RpcError::unavailable(error.to_string()))??;
+        let message = |port| WriterMsg::Request(request, port, permit);
+        self.handle.call(message, REQUEST_TIMEOUT).await??;
 
         if let Some(files) = self.files.as_ref().filter(|_| is_promotion) {
             for (name, adapter) in &self.store.get().adapters {
@@ -227,7 +236,7 @@ impl WriterService {
                 }
             }
         }
-        Ok(())
+        reply.with(&())
     }
 }
 
@@ -419,6 +428,7 @@ mod tests {
         ]);
         Fixtures::check("writer", |fixtures| {
             fixtures.named::<Vec<Request>>("requests", requests);
+            fixtures.named::<WriterMessage>("message", json!(["Promote", null]));
         });
     }
 }

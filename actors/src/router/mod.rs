@@ -17,7 +17,7 @@ pub mod request;
 #[cfg(test)]
 mod scenarios;
 pub mod scheduling;
-pub(crate) mod shard;
+pub mod shard;
 pub mod sharding;
 pub mod stats;
 pub mod workers;

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use starling_cluster::control::{Answer, Inbox};
 use starling_cluster::discovery::Lifecycle;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::SupervisorHandle;
 use starling_cluster::transport::stream::RpcError;
-use starling_ids::ModelId;
+use starling_ids::{ModelId, NodeId};
 use starling_kv::offload::OffloadOptions;
 use starling_kv_transport::TransportPreference;
 
@@ -17,7 +18,9 @@ use crate::catalog::model_cards;
 use crate::transfer::TransferAgentHandle;
 use crate::worker::config::{EngineOptions, WorkerConfig};
 use crate::worker::context::WorkerContext;
-use crate::worker::handlers::admin::register_admin_ops;
+use crate::worker::handlers::admin;
+use crate::worker::messages::WorkersMessage;
+use crate::worker::prefetch::endpoints::serve_prefetch;
 use crate::worker::state::StateEvent;
 use crate::worker::{self, wait_drained};
 
@@ -122,7 +125,7 @@ impl DynamicWorkers {
         let context = WorkerContext::new(mesh, index, config, bundle, options);
         context.apply(StateEvent::InheritEpoch(epoch));
         table.running.push(context.clone());
-        register_admin_ops(mesh, &table.running);
+        serve_prefetch(mesh, &table.running);
         Ok(context)
     }
 
@@ -132,7 +135,17 @@ impl DynamicWorkers {
         let mut table = self.table.lock();
         table.running.retain(|other| other.id != context.id);
         table.stopped.insert(context.id.index, (model, epoch));
-        register_admin_ops(&self.mesh, &table.running);
+        serve_prefetch(&self.mesh, &table.running);
+    }
+}
+
+/// The table is the one place that knows all of a node's workers.
+impl Inbox for DynamicWorkers {
+    type Message = WorkersMessage;
+
+    async fn receive(&self, _from: NodeId, message: WorkersMessage) -> Result<Answer, RpcError> {
+        let workers = self.table.lock().running.clone();
+        admin::answer(&workers, message).await
     }
 }
 

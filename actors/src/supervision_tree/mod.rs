@@ -19,7 +19,8 @@
 //! └─ planner/leader       autoscaling for the models that this node leads
 //! ```
 //!
-//! The gateway adds its own supervisor alongside these.
+//! The gateway adds its own supervisor alongside these. The inboxes through which other nodes
+//! reach these actors run under the mesh's `control` supervisor.
 
 mod dynamic_workers;
 #[cfg(test)]
@@ -49,20 +50,20 @@ use crate::client::ClusterClient;
 use crate::desired_state::DesiredStore;
 use crate::indexer::handle::IndexHandle;
 use crate::indexer::{Indexer, IndexerArgs};
-use crate::planner::{Planner, PlannerOptions, PlannerShared};
+use crate::planner::{Planner, PlannerInbox, PlannerOptions, PlannerShared};
 use crate::rate_limit;
 use crate::rate_limit::actor::QuotaActor;
 use crate::reconciler::training_run::TrainingRun;
 use crate::reconciler::{self, ControlledEngine};
 use crate::router::policy::PolicyConfig;
 use crate::router::scheduling::queue::QueueConfig;
-use crate::router::shard::{RouterShard, ShardConfig, ShardHandle};
+use crate::router::shard::{RouterShard, ShardConfig, ShardHandle, ShardInbox};
 use crate::router::sharding::partitioning::PartitionConfig;
 use crate::transfer::{TransferAgent, TransferAgentHandle};
 use crate::worker::adapters::AdapterFiles;
 use crate::worker::config::{EngineOptions, WorkerConfig};
 use crate::worker::context::WorkerContext;
-use crate::worker::handlers::admin::register_admin_ops;
+use crate::worker::prefetch::endpoints::serve_prefetch;
 use crate::worker::{self, wait_drained};
 
 /// Selects and configures the actors that a node runs.
@@ -167,14 +168,14 @@ impl Node {
         let spec = supervised_task("replica", "replica", replicate);
         supervisor.add(spec).await?;
         let files = options.adapter_files.clone();
-        let spec = reconciler::writer::child(mesh, files, options.expects_peers);
-        supervisor.add(spec).await?;
+        reconciler::writer::start(mesh, &supervisor, files, options.expects_peers).await?;
 
         if let Some(worker_config) = &options.worker {
             Box::pin(reconciler::writer_wait::wait_for_state(mesh)).await;
             node.start_workers(worker_config, &options).await?;
         }
         node.dynamic_workers.set_configured(&node.workers);
+        mesh.expose(node.dynamic_workers.clone()).await?;
 
         if let Some(index) = index {
             let config = ShardConfig {
@@ -331,7 +332,7 @@ impl Node {
         let files = options.adapter_files.clone();
         let control = |files| ControlledEngine::new(&self.workers, files, &engine_options);
         if let Some(engine) = files.and_then(control) {
-            supervisor.add(reconciler::child(engine)).await?;
+            reconciler::start(&supervisor, engine).await?;
         }
 
         let run = TrainingRun::new(&self.workers, options.training_file.clone());
@@ -347,7 +348,7 @@ impl Node {
             supervisor.add(spec).await?;
         }
 
-        register_admin_ops(&self.mesh, &self.workers);
+        serve_prefetch(&self.mesh, &self.workers);
         Ok(())
     }
 
@@ -371,7 +372,7 @@ impl Node {
         supervisor.add(spec).await?;
 
         let shared = ShardHandle::new(catalog_cache, index, config);
-        crate::router::shard::register_admin_ops(&self.mesh, &shared);
+        self.mesh.expose(ShardInbox(shared.clone())).await?;
         self.shard = Some(shared.clone());
         let shard = shared.clone();
         let factory = move || (RouterShard, shard.clone());
@@ -392,9 +393,9 @@ impl Node {
         shard: &Arc<ShardHandle>,
         options: PlannerOptions,
     ) -> Result<(), NodeError> {
-        // Created even if planning is disabled, because it serves this router's traffic counters to
-        // other planners.
+        // Answers even if planning is disabled, because `starling plan` asks every router.
         let shared = PlannerShared::new(catalog_cache, shard, options);
+        self.mesh.expose(PlannerInbox(shared.clone())).await?;
         if !shared.is_enabled() {
             return Ok(());
         }
@@ -417,7 +418,7 @@ async fn open_desired_state(
     }
 
     let is_foreign = reconciler::foreign_state::is_foreign_offer;
-    let store = DesiredStore::open(mesh, path.map(Path::to_owned), is_foreign)?;
+    let store = DesiredStore::open(mesh, path.map(Path::to_owned), is_foreign).await?;
     if let Err(error) = store.pull(mesh).await {
         tracing::debug!(%error, "failed to pull the desired state; the replica will retry");
     }

@@ -13,7 +13,6 @@ use starling_cluster::discovery::Instance;
 use starling_cluster::transport::stream::Context;
 use starling_engine::{ConnectorLevel, ConnectorStatus, SequenceError, UnavailableError};
 use starling_ids::{RequestId, TokenId};
-use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::health::WorkerStats;
@@ -26,6 +25,7 @@ use tokio::task::JoinHandle;
 use super::scripted_engine::{Script, ScriptedModel};
 use crate::catalog::instance_registration::replace_instance;
 use crate::client::{GenerateCall, GenerateStream};
+use crate::router::shard::ShardQuery;
 use crate::tests::harness::{
     HANG_TIMEOUT, TestModel, TestNode, collect_frames, eventually, prompt, spec, with_timeout,
 };
@@ -171,26 +171,16 @@ impl Fixture {
 
     async fn count_attempts(&self, request: RequestId) -> usize {
         let mesh = &self.gateway.mesh;
-        let reply = mesh.call(
-            mesh.node(),
-            endpoints::OP_EXPLAIN,
-            request.to_string().into_bytes().into(),
-            HANG_TIMEOUT,
-        );
-        let records: Vec<DecisionRecord> = starling_codec::decode(&reply.await.unwrap()).unwrap();
-        records.len()
+        let query = |reply| ShardQuery::Explain(request, reply);
+        let records = mesh.call(mesh.node(), query, HANG_TIMEOUT).await;
+        records.unwrap().len()
     }
 
     async fn assert_no_errors_counted(&self) {
         self.gateway.wait_until_idle().await;
         let mesh = &self.gateway.mesh;
-        let reply = mesh.call(
-            mesh.node(),
-            endpoints::OP_WORKER_STATS,
-            Default::default(),
-            HANG_TIMEOUT,
-        );
-        let stats: Vec<WorkerStats> = starling_codec::decode(&reply.await.unwrap()).unwrap();
+        let reply = mesh.call(mesh.node(), ShardQuery::WorkerStats, HANG_TIMEOUT);
+        let stats: Vec<WorkerStats> = reply.await.unwrap();
 
         assert!(!stats.is_empty());
         assert!(

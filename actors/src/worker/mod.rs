@@ -37,7 +37,6 @@
 //! probe.
 
 pub mod adapters;
-pub mod admin_endpoints;
 pub mod config;
 pub mod context;
 mod disagg;
@@ -46,6 +45,7 @@ pub(crate) mod engine_handle;
 mod errors;
 pub(crate) mod handlers;
 pub(crate) mod kv_pool;
+pub mod messages;
 pub(crate) mod prefetch;
 pub mod shared_devices;
 pub(crate) mod state;

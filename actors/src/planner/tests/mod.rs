@@ -4,9 +4,6 @@ mod scaling_hook;
 
 use std::time::Duration;
 
-use bytes::Bytes;
-use starling_protocol::endpoints;
-
 use super::status::ModelScalingStatus;
 use super::*;
 use crate::supervision_tree::NodeOptions;
@@ -19,9 +16,9 @@ async fn fetch_statuses(fixture: &TestNode) -> Vec<ModelScalingStatus> {
     let node_id = fixture.mesh.node().clone();
     let response = fixture
         .mesh
-        .call(&node_id, endpoints::OP_PLAN, Bytes::new(), HANG_TIMEOUT)
+        .call(&node_id, PlannerMessage::Statuses, HANG_TIMEOUT)
         .await;
-    starling_codec::decode(&response.expect("status request succeeds")).expect("statuses decode")
+    response.expect("status request succeeds")
 }
 
 fn options(workers: u16, router: bool) -> NodeOptions {

@@ -6,7 +6,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
+use starling_cluster::control::Answer;
 use starling_cluster::supervision::{Handle, TaskOwner};
+use starling_cluster::transport::stream::RpcError;
 use starling_ids::{BlockHash, WorkerId};
 use starling_kv::index::{CacheOwner, Overlap, Precision};
 use starling_metrics::Metric;
@@ -27,6 +29,8 @@ use crate::router::core::decision::RoutingDecision;
 use crate::router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouterCore, TICK_INTERVAL};
 use crate::router::request::SchedulingRequest;
 use crate::router::sharding::partitioning::WINDOW;
+
+const MAX_RECENT_DECISIONS: u32 = 200;
 
 /// Minimum time between scans of worker health.
 const HEALTH_SCAN_INTERVAL: Duration = Duration::from_millis(100);
@@ -128,7 +132,10 @@ impl Actor for RouterShard {
             ShardMsg::TickQueues => state.tick_queues(now),
             ShardMsg::Tick => state.tick(now),
             ShardMsg::UpdateOwnership => state.update_ownership(now),
-            ShardMsg::Query(query, _permit) => state.handle_query(query, now),
+            ShardMsg::Query(query, port, _permit) => {
+                // Sending fails only if the caller has stopped waiting.
+                port.send(state.answer(query, now)).ok();
+            }
             #[cfg(test)]
             ShardMsg::MigrateAll => state.streams.broadcast(&Bytes::from_static(MIGRATE_FRAME)),
         }
@@ -242,20 +249,23 @@ impl ShardState {
         self.schedule(WINDOW, ShardMsg::UpdateOwnership);
     }
 
-    fn handle_query(&mut self, query: ShardQuery, now: Duration) {
-        // Sending fails only if the caller has stopped waiting.
+    fn answer(&mut self, query: ShardQuery, now: Duration) -> Result<Answer, RpcError> {
+        // With field names, the lists of a large cluster would exceed the size limit.
         match query {
-            ShardQuery::Explain(request, reply) => reply.send(self.core.explain(request)).ok(),
+            ShardQuery::Explain(request, reply) => reply.with_compact(&self.core.explain(request)),
             ShardQuery::RecentDecisions(count, reply) => {
-                reply.send(self.core.recent_decisions(count, now)).ok()
+                let count = count.min(MAX_RECENT_DECISIONS) as usize;
+                reply.with_compact(&self.core.recent_decisions(count, now))
             }
-            ShardQuery::Traffic(reply) => reply.send(self.core.traffic()).ok(),
-            ShardQuery::WorkerStats(reply) => reply.send(self.core.worker_stats(now)).ok(),
-            ShardQuery::Quarantine(reply) => reply.send(self.core.quarantined(now).collect()).ok(),
-            ShardQuery::ClearQuarantine(fingerprint, reply) => reply
-                .send(self.core.clear_quarantine(fingerprint, now))
-                .ok(),
-        };
+            ShardQuery::Traffic(reply) => reply.with(&self.core.traffic()),
+            ShardQuery::WorkerStats(reply) => reply.with_compact(&self.core.worker_stats(now)),
+            ShardQuery::Quarantine(reply) => {
+                reply.with_compact(&Vec::from_iter(self.core.quarantined(now)))
+            }
+            ShardQuery::ClearQuarantine(fingerprint, reply) => {
+                reply.with_compact(&self.core.clear_quarantine(fingerprint, now))
+            }
+        }
     }
 
     fn apply_effect(&mut self, effect: Effect, now: Duration) -> Result<(), ActorProcessingErr> {

@@ -1,4 +1,4 @@
-//! The router shard's interface to the rest of the node: the route endpoint, queries and its
+//! The router shard's interface to the rest of the node: the route endpoint, its inbox and its
 //! service discovery entry.
 
 use std::sync::Arc;
@@ -7,13 +7,12 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use ractor::RpcReplyPort;
+use starling_cluster::control::{Answer, Inbox};
 use starling_cluster::discovery::{Instance, InstanceKind};
 use starling_cluster::supervision::Handle;
 use starling_cluster::transport::stream::{IncomingStream, RpcError, StreamHandler};
-use starling_ids::{ModelId, RequestId};
+use starling_ids::NodeId;
 use starling_metrics::Metric;
-use starling_protocol::decision::DecisionRecord;
 use starling_protocol::endpoints;
 use starling_protocol::routing::RouteRequest;
 use tokio::sync::Semaphore;
@@ -30,12 +29,10 @@ use crate::router::core::RouteInput;
 use crate::router::policy::PolicyConfig;
 use crate::router::scheduling::queue::QueueConfig;
 use crate::router::sharding::partitioning::PartitionConfig;
-use crate::router::stats::traffic::TrafficSnapshot;
 
 /// Four times the largest default queue, so that a full queue sheds requests before this limit does.
 const MAX_ROUTE_STREAMS: usize = 1 << 18;
 const MAX_PENDING_QUERIES: usize = 16;
-const MAX_RECENT_DECISIONS: usize = 200;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Default)]
@@ -139,41 +136,6 @@ impl ShardHandle {
             .ok();
     }
 
-    /// Returns the decision records that this shard retains for a request.
-    pub(crate) async fn explain(&self, request: RequestId) -> Vec<DecisionRecord> {
-        self.query(|reply| ShardQuery::Explain(request, reply))
-            .await
-            .unwrap_or_default()
-    }
-
-    /// Returns up to `count` decision records with their model and age, newest first.
-    pub(crate) async fn recent_decisions(
-        &self,
-        count: usize,
-    ) -> Vec<(ModelId, Duration, DecisionRecord)> {
-        self.query(|reply| ShardQuery::RecentDecisions(count.min(MAX_RECENT_DECISIONS), reply))
-            .await
-            .unwrap_or_default()
-    }
-
-    /// Returns the traffic counters since the actor last started, or `None` if the actor is
-    /// unavailable.
-    pub(crate) async fn traffic(&self) -> Option<TrafficSnapshot> {
-        self.query(ShardQuery::Traffic).await
-    }
-
-    pub(super) async fn query<T: Send + 'static>(
-        &self,
-        build: impl FnOnce(RpcReplyPort<T>) -> ShardQuery,
-    ) -> Option<T> {
-        let acquire = self.query_permits.clone().acquire_owned();
-        let permit = timeout(QUERY_TIMEOUT, acquire).await.ok()?.ok()?;
-        self.handle
-            .call(|reply| ShardMsg::Query(build(reply), permit), QUERY_TIMEOUT)
-            .await
-            .ok()
-    }
-
     pub(super) fn set_gauges(
         &self,
         num_reservations: usize,
@@ -213,6 +175,25 @@ impl ShardHandle {
         let mesh = self.catalog_cache.mesh();
         mesh.endpoints().remove(&endpoints::router_route());
         deregister_instance(mesh, &endpoints::router_route());
+    }
+}
+
+/// Passes queries on to the actor.
+pub(crate) struct ShardInbox(pub(crate) Arc<ShardHandle>);
+
+impl Inbox for ShardInbox {
+    type Message = ShardQuery;
+
+    async fn receive(&self, _from: NodeId, query: ShardQuery) -> Result<Answer, RpcError> {
+        // A query outlives its sender's deadline in the mailbox, so it carries a permit there.
+        let acquire = self.0.query_permits.clone().acquire_owned();
+        let Ok(Ok(permit)) = timeout(QUERY_TIMEOUT, acquire).await else {
+            return Err(RpcError::overloaded(
+                "the router shard has too many queries",
+            ));
+        };
+        let message = |port| ShardMsg::Query(query, port, permit);
+        self.0.handle.call(message, QUERY_TIMEOUT).await?
     }
 }
 

@@ -9,7 +9,9 @@
 use std::time::Duration;
 
 use ractor::RpcReplyPort;
-use starling_cluster::transport::stream::Acceptor;
+use serde::{Deserialize, Serialize};
+use starling_cluster::control::{Answer, RemoteMessage, Reply};
+use starling_cluster::transport::stream::{Acceptor, RpcError};
 use starling_ids::{ModelId, RequestId};
 use starling_kv::index::Overlap;
 use starling_protocol::decision::{DecisionRecord, RequestOutcome};
@@ -50,7 +52,11 @@ pub(crate) enum ShardMsg {
     /// each model's traffic split.
     UpdateOwnership,
     /// Reads routing state, or clears the quarantine.
-    Query(ShardQuery, OwnedSemaphorePermit),
+    Query(
+        ShardQuery,
+        RpcReplyPort<Result<Answer, RpcError>>,
+        OwnedSemaphorePermit,
+    ),
     /// Requests migration of every running request.
     #[cfg(test)]
     MigrateAll,
@@ -58,22 +64,25 @@ pub(crate) enum ShardMsg {
 
 impl ractor::Message for ShardMsg {}
 
-pub(crate) enum ShardQuery {
+/// What the planner and the admin API ask a router shard, on any node.
+#[derive(Debug, Serialize, Deserialize)]
+pub enum ShardQuery {
     /// Returns the decision records of a request.
-    Explain(RequestId, RpcReplyPort<Vec<DecisionRecord>>),
+    Explain(RequestId, Reply<Vec<DecisionRecord>>),
     /// Returns up to this many recent decision records with their model and age.
-    RecentDecisions(
-        usize,
-        RpcReplyPort<Vec<(ModelId, Duration, DecisionRecord)>>,
-    ),
+    RecentDecisions(u32, Reply<Vec<(ModelId, Duration, DecisionRecord)>>),
     /// Returns the traffic counters used for autoscaling.
-    Traffic(RpcReplyPort<TrafficSnapshot>),
+    Traffic(Reply<TrafficSnapshot>),
     /// Returns the shard's view of each worker.
-    WorkerStats(RpcReplyPort<Vec<WorkerStats>>),
+    WorkerStats(Reply<Vec<WorkerStats>>),
     /// Returns the quarantined requests and the confined tenants.
-    Quarantine(RpcReplyPort<Vec<QuarantineEntry>>),
+    Quarantine(Reply<Vec<QuarantineEntry>>),
     /// Ends the quarantine of one fingerprint or of all, and returns the entries.
-    ClearQuarantine(Option<Fingerprint>, RpcReplyPort<Vec<QuarantineEntry>>),
+    ClearQuarantine(Option<Fingerprint>, Reply<Vec<QuarantineEntry>>),
+}
+
+impl RemoteMessage for ShardQuery {
+    const ACTOR: &'static str = "router";
 }
 
 /// A route stream that has not been accepted yet. Dropping it rejects the stream.

@@ -21,7 +21,6 @@
 //!   their load.
 
 mod actor;
-mod admin_ops;
 mod handle;
 mod message;
 mod ownership;
@@ -33,8 +32,8 @@ mod route_stream;
 mod tests;
 
 pub(crate) use actor::RouterShard;
-pub(crate) use admin_ops::register_admin_ops;
-pub(crate) use handle::{ShardConfig, ShardHandle};
+pub(crate) use handle::{ShardConfig, ShardHandle, ShardInbox};
+pub use message::ShardQuery;
 
 /// Frame sent on a route stream to make the client migrate its request.
 pub(crate) const MIGRATE_FRAME: &[u8] = b"migrate";

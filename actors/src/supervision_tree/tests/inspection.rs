@@ -3,15 +3,16 @@
 use starling_ids::{BlockHash, ModelId, RequestId, WorkerId};
 use starling_protocol::decision::DecisionRecord;
 
+use crate::router::shard::ShardQuery;
 use crate::supervision_tree::Node;
+use crate::tests::harness::HANG_TIMEOUT;
 
 impl Node {
     /// Returns the decision records that this node's shard retains for a request.
     pub(crate) async fn explain(&self, request: RequestId) -> Vec<DecisionRecord> {
-        match &self.shard {
-            Some(shard) => shard.explain(request).await,
-            None => Vec::new(),
-        }
+        let query = |reply| ShardQuery::Explain(request, reply);
+        let records = self.mesh.call(self.mesh.node(), query, HANG_TIMEOUT).await;
+        records.unwrap_or_default()
     }
 
     /// Requests migration of every running request routed by this node's shard and returns their

@@ -1,7 +1,9 @@
-//! The messages that workers and clients exchange in order to prefetch.
+//! The messages that workers and clients exchange in order to prefetch. They carry the tokens
+//! of whole prompts, so they travel on streams instead of the control plane.
 
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::RpcError;
@@ -11,7 +13,9 @@ use starling_protocol::generate::GenerateSpec;
 use starling_sdk::Endpoint;
 
 use crate::transfer::TransferPeer;
-use crate::worker::admin_endpoints::{WorkerCommand, send};
+
+/// An endpoint of a worker node. Its requests are `(worker index, argument)`.
+pub(crate) type WorkerCommand<Arg, Resp> = Endpoint<(u16, Arg), Resp>;
 
 /// The time that one prefix may take to load, including its wait for others. The blocks that have
 /// arrived by then are kept.
@@ -73,4 +77,19 @@ pub(crate) fn pool_usage(mesh: &Mesh) -> WorkerCommand<(), PoolUsage> {
 /// Lists the prefixes that a worker's recent prompts share, the most widely shared first.
 pub(crate) fn shared_prefixes(mesh: &Mesh) -> WorkerCommand<(), Vec<GenerateSpec>> {
     Endpoint::new(mesh, endpoints::worker_command("shared_prefixes"))
+}
+
+/// Sends `command` to `worker` once and waits up to `timeout` for the response.
+pub(super) async fn send<Arg, Resp>(
+    command: WorkerCommand<Arg, Resp>,
+    worker: &WorkerId,
+    argument: Arg,
+    timeout: Duration,
+) -> Result<Resp, RpcError>
+where
+    Arg: Serialize,
+    Resp: DeserializeOwned + Send + 'static,
+{
+    let client = command.client().on_node(&worker.node).deadline(timeout);
+    Ok(client.unary(&(worker.index, argument)).await?)
 }

@@ -8,6 +8,7 @@
 //! recomputation.
 
 pub(crate) mod commands;
+pub(crate) mod endpoints;
 pub(crate) mod handlers;
 pub(crate) mod handover;
 mod load;

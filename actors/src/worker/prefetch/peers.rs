@@ -10,9 +10,9 @@ use starling_cluster::mesh::Mesh;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::status::WorkerStatus;
 
+use super::commands::{WorkerCommand, send};
 use crate::catalog::builder::worker_id;
 use crate::transfer::TransferPeer;
-use crate::worker::admin_endpoints::{WorkerCommand, send};
 use crate::worker::context::WorkerContext;
 
 /// A peer that takes longer to answer is left out.
