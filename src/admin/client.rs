@@ -1,14 +1,20 @@
-//! Admin RPC client. Authenticates with the cluster key but does not join the cluster.
+//! The admin API's client. Authenticates with the cluster key but does not join the cluster.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use starling_cluster::control::Reply;
 use starling_cluster::security::{KeyFileError, KeyRing};
 use starling_cluster::transport::link::{ClientError, ControlClient};
 use starling_cluster::transport::stream::{Context, RpcError, RpcErrorKind, StreamError};
 use starling_ids::{EndpointName, RequestId};
+use starling_protocol::endpoints;
 use thiserror::Error;
+
+use super::message::AdminMessage;
 
 /// An error from an admin call.
 #[derive(Debug, Error)]
@@ -36,32 +42,58 @@ pub enum AdminError {
     Rejected(RpcError),
 }
 
-/// Calls `op` on the node at `address` (`host:port`). The timeout includes connecting.
-///
-/// `op` is a control operation, which must answer within 30 s, or a unary endpoint.
-pub async fn call(
+impl From<RpcError> for AdminError {
+    fn from(error: RpcError) -> Self {
+        match error.kind {
+            RpcErrorKind::DeadlineExceeded | RpcErrorKind::Unavailable => Self::Unavailable(error),
+            _ => Self::Rejected(error),
+        }
+    }
+}
+
+/// Sends a message to the node at `address` (`host:port`), which must answer within 30 s. The
+/// timeout includes connecting.
+pub async fn call<T: DeserializeOwned>(
     address: &str,
     key_file: &Path,
-    op: &str,
-    body: Vec<u8>,
+    message: impl FnOnce(Reply<T>) -> AdminMessage,
     timeout: Duration,
-) -> Result<Bytes, AdminError> {
+) -> Result<T, AdminError> {
+    let (client, time_left) = connect_within(address, key_file, timeout).await?;
+    Ok(client.call(message, time_left).await?)
+}
+
+/// Has the node at `address` run a command for adapters, weights or their writer. Such a command can
+/// take an hour, so it has a stream of its own, which cancels it when the client exits.
+pub async fn run_command<T: DeserializeOwned>(
+    address: &str,
+    key_file: &Path,
+    command: &impl Serialize,
+    timeout: Duration,
+) -> Result<T, AdminError> {
+    let body = rmp_serde::to_vec_named(command);
+    let body = body.map_err(|error| RpcError::invalid(error.to_string()))?;
+    let (client, time_left) = connect_within(address, key_file, timeout).await?;
+
+    let endpoint = endpoints::admin_command();
+    let response = call_endpoint(&client, &endpoint, body.into(), time_left).await?;
+    starling_codec::decode(&response).map_err(|error| {
+        let message = format!("cannot read the answer; the node may run another release: {error}");
+        RpcError::internal(message).into()
+    })
+}
+
+/// Returns the link, and what is left of `timeout`.
+async fn connect_within(
+    address: &str,
+    key_file: &Path,
+    timeout: Duration,
+) -> Result<(ControlClient, Duration), AdminError> {
     let keys = KeyRing::load(key_file)?;
     let started = Instant::now();
     let connecting = tokio::time::timeout(timeout, connect(address, &keys));
     let client = connecting.await.map_err(|_| AdminError::ConnectTimeout)??;
-
-    let remaining = timeout.saturating_sub(started.elapsed());
-    let response = match EndpointName::new(op) {
-        Ok(endpoint) => call_endpoint(&client, &endpoint, body.into(), remaining).await,
-        Err(_) => client.call(op, body.into(), remaining).await,
-    };
-    response.map_err(|error| match error.kind {
-        RpcErrorKind::DeadlineExceeded | RpcErrorKind::Unavailable => {
-            AdminError::Unavailable(error)
-        }
-        _ => AdminError::Rejected(error),
-    })
+    Ok((client, timeout.saturating_sub(started.elapsed())))
 }
 
 async fn call_endpoint(

@@ -61,9 +61,7 @@ impl KeysResponse {
 
 const OK: &str = "ok";
 
-pub(super) async fn handle(mesh: &Mesh, body: &[u8]) -> Result<KeysResponse, RpcError> {
-    let request: KeysRequest =
-        starling_codec::decode(body).map_err(|_| RpcError::invalid("malformed keys request"))?;
+pub(super) async fn handle(mesh: &Mesh, request: KeysRequest) -> Result<KeysResponse, RpcError> {
     let parse_id = |text: &str| {
         text.parse()
             .map_err(|error| RpcError::invalid(format!("{text:?}: {error}")))

@@ -7,10 +7,9 @@ use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::RpcError;
 use starling_gateway::{InspectionQuery, VisibleTenants};
 
-use super::catalog_views::collect_status;
-use super::handlers::{
-    collect_actors, collect_caches, collect_plans, collect_workers, explain_request, list_nodes,
-    recent_requests,
+use super::queries::{
+    collect_actors, collect_caches, collect_plans, collect_status, collect_workers,
+    explain_request, list_nodes, recent_requests,
 };
 use super::responses::instance_rows;
 use super::traffic::collect_traffic;
@@ -29,7 +28,7 @@ pub(crate) async fn dashboard_json(
 ) -> Result<Bytes, RpcError> {
     match query {
         InspectionQuery::Status => {
-            let mut status = Box::pin(collect_status(mesh, client)).await?;
+            let mut status = Box::pin(collect_status(mesh, client)).await;
             let problems = &mut status.problems;
             problems.retain(|problem| problem.kind != "tenant" || visible.contains(&problem.name));
             to_json(&status)
@@ -41,13 +40,13 @@ pub(crate) async fn dashboard_json(
         InspectionQuery::Caches => to_json(&collect_caches(mesh).await),
         InspectionQuery::Plan => to_json(&collect_plans(mesh).await),
         InspectionQuery::Requests => {
-            let mut recent = recent_requests(mesh, MAX_RECENT_REQUESTS).await?;
+            let mut recent = recent_requests(mesh, MAX_RECENT_REQUESTS).await;
             recent.requests.retain(|row| visible.contains(&row.tenant));
             to_json(&recent)
         }
-        InspectionQuery::Traffic(count) => to_json(&collect_traffic(mesh, count).await?),
+        InspectionQuery::Traffic(count) => to_json(&collect_traffic(mesh, count).await),
         InspectionQuery::Why(request) => {
-            let mut found = explain_request(mesh, request.to_string().into()).await;
+            let mut found = explain_request(mesh, request).await;
             found
                 .decisions
                 .retain(|(_, record)| visible.contains(&record.tenant));

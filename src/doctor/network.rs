@@ -4,7 +4,6 @@ use std::io::{self, ErrorKind};
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures::future::join_all;
 use starling_cluster::membership::{Seeds, advertise, bind_pair};
 use starling_cluster::security::{KeyRing, TlsError};
@@ -12,7 +11,7 @@ use starling_cluster::transport::link::{ClientError, ControlClient};
 use starling_kv_transport::TransportKind;
 
 use super::finding::{Finding, Status};
-use crate::admin::{NodeRow, op};
+use crate::admin::{AdminMessage, NodeRow};
 use crate::config::Config;
 use crate::node::default_bind_address;
 
@@ -134,12 +133,9 @@ async fn check_seed(
         Err(error) => return Err(error),
     };
 
-    let response = client.call(op::NODES, Bytes::new(), CALL_TIMEOUT).await;
+    let response = client.call(AdminMessage::Nodes, CALL_TIMEOUT).await;
     // Nodes that are built on the SDK do not serve the member list.
-    let members: Vec<NodeRow> = response
-        .ok()
-        .and_then(|bytes| starling_codec::decode(&bytes).ok())
-        .unwrap_or_default();
+    let members: Vec<NodeRow> = response.unwrap_or_default();
     let find = |name: &str| members.iter().find(|member| member.name == name);
 
     if let Some(owner) = config.name.as_ref().and_then(|name| find(name.as_str())) {

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
+use starling_cluster::control::Reply;
 
 use super::finding::Finding;
-use crate::admin::{self, ActorRow, ClusterStatus, StatusProblem, op};
+use crate::admin::{self, ActorRow, AdminMessage, ClusterStatus, StatusProblem};
 use crate::node::data_dir::NodeFile;
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
@@ -13,8 +14,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 /// Runs the checks of a running node.
 pub(super) async fn examine(node: &NodeFile) -> Vec<Finding> {
     let replies = tokio::try_join!(
-        Box::pin(query(node, op::ACTORS_LOCAL)),
-        Box::pin(query(node, op::STATUS))
+        Box::pin(query(node, AdminMessage::LocalActors)),
+        Box::pin(query(node, AdminMessage::Status))
     );
     let (actors, status) = match replies {
         Ok(replies) => replies,
@@ -28,14 +29,16 @@ pub(super) async fn examine(node: &NodeFile) -> Vec<Finding> {
     findings
 }
 
-async fn query<T: DeserializeOwned>(node: &NodeFile, op: &str) -> Result<T, Finding> {
-    let failed = |error: &dyn std::fmt::Display| {
-        let message = format!("{} did not answer {op}: {error}; see its log", node.name);
-        Finding::error("node", message)
-    };
+async fn query<T: DeserializeOwned>(
+    node: &NodeFile,
+    message: fn(Reply<T>) -> AdminMessage,
+) -> Result<T, Finding> {
     let address = node.address.to_string();
-    let reply = admin::call(&address, &node.key_file, op, Vec::new(), CALL_TIMEOUT).await;
-    starling_codec::decode(&reply.map_err(|error| failed(&error))?).map_err(|error| failed(&error))
+    let answer = admin::call(&address, &node.key_file, message, CALL_TIMEOUT).await;
+    answer.map_err(|error| {
+        let message = format!("{} did not answer: {error}; see its log", node.name);
+        Finding::error("node", message)
+    })
 }
 
 /// Returns a warning for each problem, or one finding that all is well.

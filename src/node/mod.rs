@@ -271,8 +271,8 @@ impl Node {
             () = &mut cancel => return Err(StartError::Cancelled),
         };
         let api_key_watch = cluster_auth::publish_api_key_use(&mesh, &config);
-        let traffic = admin::TrafficRecorder::serve(&mesh);
-        admin::serve(&mesh);
+        let traffic = admin::TrafficRecorder::serve(&mesh).await?;
+        admin::serve(&mesh, config.enable_debug_commands).await?;
 
         // A new channel, because an earlier start in this process may have used the configuration.
         let engine_change = watch::Sender::default();
@@ -501,7 +501,6 @@ impl Services {
         let actors = &self.actors;
         admin::serve_catalog_views(mesh, actors.client().clone());
         let commands = admin::CommandDispatcher::serve(mesh, actors, adapter_cache);
-        admin::serve_debug_commands(mesh, config.enable_debug_commands);
         let actor_store = OptionFuture::from(config.actor_store.as_deref().map(StateStore::open));
         let actor_store = Box::pin(actor_store).await.transpose()?;
         starling_backend_python::start(

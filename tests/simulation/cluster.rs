@@ -6,11 +6,12 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use serde::Serialize;
-use starling::admin::{self, AdminError};
+use serde::de::DeserializeOwned;
+use starling::admin::{self, AdminError, AdminMessage};
 use starling::config::{Config, Key};
 use starling::node::Node;
 use starling::{JoinConfig, KeyRing, Mesh};
+use starling_cluster::control::Reply;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -244,19 +245,17 @@ impl Cluster {
         }
     }
 
-    /// Calls an operation of the command line.
-    pub(crate) async fn admin(
+    /// Sends a message as the command line does.
+    pub(crate) async fn admin<T: DeserializeOwned>(
         &self,
         member: &Member,
-        op: &str,
-        argument: impl Serialize,
-    ) -> Result<bytes::Bytes, AdminError> {
-        let body = rmp_serde::to_vec(&argument).unwrap();
+        message: impl FnOnce(Reply<T>) -> AdminMessage,
+    ) -> Result<T, AdminError> {
+        let address = member.address();
         Box::pin(admin::call(
-            &member.address(),
+            &address,
             &self.key_file,
-            op,
-            body,
+            message,
             ADMIN_TIMEOUT,
         ))
         .await

@@ -4,9 +4,10 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use futures::future::{OptionFuture, join, join_all, join3, join4};
-use serde::Serialize;
+use serde::de::DeserializeOwned;
 use serde_json::json;
-use starling::admin::{ActorRow, op};
+use starling::admin::AdminMessage;
+use starling_cluster::control::Reply;
 use starling_engine::simulated::faults::InjectedFault;
 use starling_fake_server::Fault as ServerFault;
 use starling_protocol::disagg::WorkerRole;
@@ -134,9 +135,9 @@ async fn apply(cluster: &Cluster, change: Change) {
         }
         Change::RoleSwitch => {
             record(worker);
-            command(cluster, worker, op::ROLE, WorkerRole::Prefill).await;
+            command(cluster, worker, set_role(WorkerRole::Prefill)).await;
             sleep(duration).await;
-            command(cluster, worker, op::ROLE, worker.spec.worker_role).await;
+            command(cluster, worker, set_role(worker.spec.worker_role)).await;
         }
         Change::Scale => {
             let spare = cluster.members.last().unwrap();
@@ -154,9 +155,9 @@ async fn apply(cluster: &Cluster, change: Change) {
         }
         Change::Drain => {
             record(worker);
-            command(cluster, worker, op::DRAIN, ()).await;
+            command(cluster, worker, AdminMessage::Drain).await;
             sleep(duration).await;
-            command(cluster, worker, op::UNDRAIN, ()).await;
+            command(cluster, worker, AdminMessage::Undrain).await;
         }
         Change::Pause => {
             record(worker);
@@ -213,8 +214,9 @@ async fn pause_server(server: &Server, duration: Duration) {
 
 async fn drain(cluster: &Cluster, member: &Member, worker: &str) {
     eventually(Invariant::RequestsEnd, async || {
-        match cluster.admin(member, op::DRAIN, (worker, ())).await {
-            Ok(count) if starling_codec::decode::<u64>(&count).unwrap() > 0 => Err(worker),
+        let message = |reply| AdminMessage::Drain(worker.to_owned(), reply);
+        match cluster.admin(member, message).await {
+            Ok(count) if count > 0 => Err(worker),
             _ => Ok(()),
         }
     })
@@ -233,7 +235,7 @@ async fn reload_server(cluster: &Cluster, member: &Member, server: &Server, weig
     sleep(SERVER_POLL_DELAY).await;
 
     for worker in &workers {
-        command_to(cluster, member, worker, op::UNDRAIN, ()).await;
+        command_to(cluster, member, worker, AdminMessage::Undrain).await;
     }
     sleep(Duration::from_secs(1)).await;
 }
@@ -249,12 +251,11 @@ async fn reload(cluster: &Cluster, member: &Member, worker: &str, weights: u32) 
         cluster,
         member,
         worker,
-        op::FAULT,
-        InjectedFault::Weights(weights),
+        set_fault(InjectedFault::Weights(weights)),
     )
     .await;
     if must_drain {
-        command_to(cluster, member, worker, op::UNDRAIN, ()).await;
+        command_to(cluster, member, worker, AdminMessage::Undrain).await;
         sleep(Duration::from_secs(1)).await;
     }
 }
@@ -458,27 +459,43 @@ async fn set_engine_fault(
     duration: Duration,
 ) {
     history::record(&format!("engine {fault}"), &member.machine.name);
-    command(cluster, member, op::FAULT, fault).await;
+    command(cluster, member, set_fault(fault)).await;
     sleep(duration).await;
-    command(cluster, member, op::FAULT, InjectedFault::None).await;
+    command(cluster, member, set_fault(InjectedFault::None)).await;
+}
+
+fn set_role(role: WorkerRole) -> impl Fn(String, Reply<WorkerRole>) -> AdminMessage {
+    move |worker, reply| AdminMessage::SetRole(worker, role, reply)
+}
+
+pub(crate) fn set_fault(
+    fault: InjectedFault,
+) -> impl Fn(String, Reply<InjectedFault>) -> AdminMessage {
+    move |worker, reply| AdminMessage::InjectFault(worker, fault.clone(), reply)
 }
 
 /// Sends a command to the first worker of `member`.
-async fn command(cluster: &Cluster, member: &Member, op: &str, argument: impl Serialize) {
-    command_to(cluster, member, &member.workers()[0], op, argument).await;
+async fn command<T: DeserializeOwned>(
+    cluster: &Cluster,
+    member: &Member,
+    message: impl Fn(String, Reply<T>) -> AdminMessage,
+) {
+    command_to(cluster, member, &member.workers()[0], message).await;
 }
 
 /// Repeats a command until `worker` has taken it, or is gone.
-pub(crate) async fn command_to(
+pub(crate) async fn command_to<T: DeserializeOwned>(
     cluster: &Cluster,
     member: &Member,
     worker: &str,
-    op: &str,
-    argument: impl Serialize,
+    message: impl Fn(String, Reply<T>) -> AdminMessage,
 ) {
     eventually(Invariant::ServiceReturns, async || {
-        match cluster.admin(member, op, (worker, &argument)).await {
-            Err(error) if member.process().is_some() => Err(format!("{op}: {error}")),
+        let message = |reply| message(worker.to_owned(), reply);
+        match cluster.admin(member, message).await {
+            Err(error) if member.process().is_some() => {
+                Err(format!("command to {worker}: {error}"))
+            }
             _ => Ok(()),
         }
     })
@@ -492,11 +509,17 @@ async fn panic_an_actor(
     event: &str,
     is_target: fn(&str) -> bool,
 ) {
-    let Ok(actors) = cluster.admin(member, op::ACTORS_LOCAL, ()).await else {
+    let Ok(mut actors) = cluster.admin(member, AdminMessage::LocalActors).await else {
         return;
     };
-    let mut actors: Vec<ActorRow> = starling_codec::decode(&actors).unwrap();
     actors.retain(|actor| is_target(&actor.kind));
+    // A node has many inboxes, which all run the same actor. They count as one, so that they do not
+    // crowd out the others.
+    let (inboxes, mut actors): (Vec<_>, Vec<_>) =
+        actors.into_iter().partition(|actor| actor.kind == "inbox");
+    if !inboxes.is_empty() {
+        actors.push(pick(&inboxes));
+    }
     if actors.is_empty() {
         return;
     }
@@ -504,5 +527,6 @@ async fn panic_an_actor(
     let actor = pick(&actors);
     history::record(&format!("{event} of {}", actor.kind), &actor.path);
     // The panic may close the connection that asked for it.
-    cluster.admin(member, op::PANIC, &actor.path).await.ok();
+    let message = |reply| AdminMessage::Panic(actor.path.clone(), reply);
+    cluster.admin(member, message).await.ok();
 }

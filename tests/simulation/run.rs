@@ -6,7 +6,7 @@ use std::rc::Rc;
 
 use futures::future::{OptionFuture, join_all};
 use futures::{StreamExt, stream};
-use starling::admin::{WorkersResponse, op};
+use starling::admin::{AdminMessage, WorkersResponse};
 use starling::config::Key;
 use starling_metrics::Metric;
 use tokio::time::sleep;
@@ -297,9 +297,8 @@ pub(crate) async fn send_load(max_gap_ms: u64, is_done: &Cell<bool>, request: im
 /// Checks that every gateway sees every worker as serving and routed to.
 pub(crate) async fn check_workers(cluster: &Cluster) -> Result<(), String> {
     for gateway in cluster.with_role("gateway") {
-        let reply = cluster.admin(gateway, op::WORKERS, ()).await;
-        let reply = reply.map_err(|error| error.to_string())?;
-        let rows: WorkersResponse = starling_codec::decode(&reply).unwrap();
+        let reply = cluster.admin(gateway, AdminMessage::Workers).await;
+        let rows: WorkersResponse = reply.map_err(|error| error.to_string())?;
 
         for worker in cluster
             .with_role("worker")

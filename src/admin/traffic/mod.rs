@@ -13,18 +13,38 @@ use std::time::{Duration, SystemTime};
 use itertools::Itertools;
 use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
+use starling_cluster::control::{Answer, Inbox, RemoteMessage, Reply};
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::Mesh;
+use starling_cluster::supervision::SupervisorError;
 use starling_cluster::transport::stream::RpcError;
+use starling_ids::NodeId;
 
 use self::history::{ClusterTraffic, NodeTraffic, SAMPLE_INTERVAL_SECS, TrafficHistory};
 use self::snapshot::{MetricsSnapshot, ROUTER_QUEUED};
-use super::handlers::{encode, fan_out, nodes_hosting, register};
+use super::queries::{fan_out, nodes_hosting};
 use super::responses::NodeFailure;
 
-/// Takes a `u32` number of samples and returns the queried node's [`NodeTraffic`] as a single row.
-const OP_TRAFFIC_LOCAL: &str = "node/traffic-local";
+/// Asks a node for this many of its latest samples.
+#[derive(Serialize, Deserialize)]
+struct LatestSamples(u32, Reply<NodeTraffic>);
+
+impl RemoteMessage for LatestSamples {
+    const ACTOR: &'static str = "traffic";
+}
+
+struct TrafficInbox(Arc<Mutex<TrafficHistory>>);
+
+impl Inbox for TrafficInbox {
+    type Message = LatestSamples;
+
+    async fn receive(&self, _from: NodeId, message: LatestSamples) -> Result<Answer, RpcError> {
+        let LatestSamples(count, reply) = message;
+        let traffic = self.0.lock().latest(count as usize);
+        reply.with(&traffic)
+    }
+}
 
 /// Records this node's traffic history.
 #[derive(Debug)]
@@ -34,17 +54,10 @@ pub(crate) struct TrafficRecorder {
 
 impl TrafficRecorder {
     /// Serves an initially empty history to the other nodes.
-    pub(crate) fn serve(mesh: &Mesh) -> Self {
+    pub(crate) async fn serve(mesh: &Mesh) -> Result<Self, SupervisorError> {
         let history = Arc::new(Mutex::new(TrafficHistory::default()));
-        let served = history.clone();
-        register(mesh, OP_TRAFFIC_LOCAL, move |_, body| {
-            let response = starling_codec::decode::<usize>(&body)
-                .map_err(|_| RpcError::invalid("the body must be a number of samples"))
-                .map(|count| served.lock().latest(count))
-                .and_then(|traffic| encode(&[traffic]));
-            std::future::ready(response)
-        });
-        Self { history }
+        mesh.expose(TrafficInbox(history.clone())).await?;
+        Ok(Self { history })
     }
 
     /// Samples `metrics` until the future is dropped. Rendering also aggregates the histograms'
@@ -79,27 +92,27 @@ pub(super) struct TrafficResponse {
 }
 
 /// Adds up the routers' queue depths at their latest samples. `None` if no router responds.
-pub(super) async fn collect_router_queue(mesh: &Mesh) -> Result<Option<u64>, RpcError> {
+pub(super) async fn collect_router_queue(mesh: &Mesh) -> Option<u64> {
     let routers = nodes_hosting(mesh, InstanceKind::Router);
-    let (rows, _) = fan_out::<NodeTraffic>(mesh, routers, OP_TRAFFIC_LOCAL, encode(&1)?).await;
+    let (rows, _) = fan_out(mesh, routers, |reply| LatestSamples(1, reply)).await;
 
     let depths = rows
         .iter()
         .map(|(_, row)| row.latest_value(ROUTER_QUEUED) as u64);
-    Ok(depths.sum1())
+    depths.sum1()
 }
 
 /// Adds up the latest `count` samples of every node.
-pub(super) async fn collect_traffic(mesh: &Mesh, count: u32) -> Result<TrafficResponse, RpcError> {
+pub(super) async fn collect_traffic(mesh: &Mesh, count: u32) -> TrafficResponse {
     let now = unix_time();
     let snapshot = mesh.snapshot();
     let nodes = snapshot.nodes.iter().map(|view| view.record.node.clone());
-    let (rows, missing) =
-        fan_out::<NodeTraffic>(mesh, nodes.collect(), OP_TRAFFIC_LOCAL, encode(&count)?).await;
-    Ok(TrafficResponse {
+    let message = move |reply| LatestSamples(count, reply);
+    let (rows, missing) = fan_out(mesh, nodes.collect(), message).await;
+    TrafficResponse {
         now: now.as_secs_f64(),
         interval_secs: SAMPLE_INTERVAL_SECS,
         traffic: ClusterTraffic::merge(rows, now),
         missing,
-    })
+    }
 }

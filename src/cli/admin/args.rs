@@ -1,4 +1,4 @@
-//! Node lookup and RPC helpers shared by the admin subcommands.
+//! How the admin subcommands find a node and send it messages.
 
 use std::path::PathBuf;
 use std::sync::Once;
@@ -7,9 +7,9 @@ use std::time::Duration;
 use clap::Args;
 use itertools::Itertools;
 use serde::de::DeserializeOwned;
-use starling_protocol::endpoints;
+use starling_cluster::control::Reply;
 
-use crate::admin;
+use crate::admin::{self, AdminError, AdminMessage};
 use crate::cli::error::CliError;
 use crate::cli::table;
 use crate::config::env_path;
@@ -72,42 +72,40 @@ impl AdminArgs {
         Ok(())
     }
 
-    /// Calls an admin operation and decodes the response.
+    /// Sends a message to the node, and returns its answer.
     pub(crate) async fn call<T: DeserializeOwned>(
         &self,
-        op: &str,
-        body: Vec<u8>,
+        message: impl FnOnce(Reply<T>) -> AdminMessage,
     ) -> Result<T, CliError> {
-        self.call_with_timeout(op, body, ADMIN_TIMEOUT).await
+        self.call_with_timeout(message, ADMIN_TIMEOUT).await
+    }
+
+    pub(crate) async fn call_with_timeout<T: DeserializeOwned>(
+        &self,
+        message: impl FnOnce(Reply<T>) -> AdminMessage,
+        timeout: Duration,
+    ) -> Result<T, CliError> {
+        let (address, key) = self.resolve_target()?;
+        let answer = admin::call(&address, &key, message, timeout).await;
+        answer.map_err(|error| to_cli_error(&address, error))
     }
 
     pub(crate) async fn send<T: DeserializeOwned>(
         &self,
         command: admin::AdminCommand,
     ) -> Result<T, CliError> {
-        let body = rmp_serde::to_vec_named(&command).map_err(CliError::failed)?;
-        let endpoint = endpoints::admin_command();
-        Box::pin(self.call_with_timeout(endpoint.as_str(), body, admin::COMMAND_TIMEOUT)).await
-    }
-
-    pub(crate) async fn call_with_timeout<T: DeserializeOwned>(
-        &self,
-        op: &str,
-        body: Vec<u8>,
-        timeout: Duration,
-    ) -> Result<T, CliError> {
         let (address, key) = self.resolve_target()?;
-        let response = admin::call(&address, &key, op, body, timeout).await;
-        let bytes = response.map_err(|error| match error {
-            admin::AdminError::Rejected(error) => CliError::Failed(format!("{address}: {error}")),
-            admin::AdminError::Key(error) => CliError::usage(error),
-            error => CliError::Unreachable(format!("request to {address} failed: {error}")),
-        })?;
-        starling_codec::decode(&bytes).map_err(|e| {
-            CliError::Failed(format!(
-                "failed to decode response from {address} (possible version mismatch): {e}"
-            ))
-        })
+        let running = admin::run_command(&address, &key, &command, admin::COMMAND_TIMEOUT);
+        let answer = Box::pin(running).await;
+        answer.map_err(|error| to_cli_error(&address, error))
+    }
+}
+
+fn to_cli_error(address: &str, error: AdminError) -> CliError {
+    match error {
+        AdminError::Rejected(error) => CliError::Failed(format!("{address}: {error}")),
+        AdminError::Key(error) => CliError::usage(error),
+        error => CliError::Unreachable(format!("request to {address} failed: {error}")),
     }
 }
 

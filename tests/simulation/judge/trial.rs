@@ -5,7 +5,6 @@ use std::time::Duration;
 use futures::future::{join, join_all};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
-use starling::admin::op;
 use starling::config::Key;
 use starling_engine::simulated::faults::InjectedFault;
 use starling_engine::simulated::{LatencyCurve, LinearCoefficients, TimingModel};
@@ -150,7 +149,8 @@ async fn apply(cluster: &Cluster, event: &Event) {
     match event {
         Event::EngineFault(index, fault) => {
             let (member, worker) = &workers[*index];
-            disturbance::command_to(cluster, member, worker, op::FAULT, fault).await;
+            let message = disturbance::set_fault(fault.clone());
+            disturbance::command_to(cluster, member, worker, message).await;
         }
         Event::MachineLoss(index) => workers[*index].0.crash(MACHINE_DOWNTIME).await,
     }

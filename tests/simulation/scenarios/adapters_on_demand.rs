@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::{join, join_all};
 use serde_json::{Value, json};
-use starling::admin::op;
+use starling::admin::AdminMessage;
 use starling_protocol::disagg::WorkerRole;
 use tokio::time::sleep;
 
@@ -105,7 +105,7 @@ fn prefill_worker_loads_the_adapter_too() {
         let _prefill = fleet.add_worker("b", &["--worker-role", "prefill"]).await;
         let _previous: WorkerRole = fleet
             .gateway
-            .admin(op::ROLE, ("a/0", WorkerRole::Decode))
+            .admin(|reply| AdminMessage::SetRole("a/0".to_owned(), WorkerRole::Decode, reply))
             .await;
         for (name, expected) in names.into_iter().zip(&expected) {
             fleet

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use serde_json::json;
-use starling::admin::{WorkersResponse, op};
+use starling::admin::{AdminMessage, WorkersResponse};
 use starling::config::Key;
 use starling_fake_server::{Dialect, MODEL_NAME, files};
 use starling_protocol::disagg::WorkerRole;
@@ -49,8 +49,10 @@ pub(super) async fn wait_for_workers(cluster: &Cluster) {
 
 /// Returns what identifies the worker's weights, as the gateway sees it.
 async fn weights_epoch(cluster: &Cluster) -> Option<String> {
-    let reply = cluster.admin(&cluster.members[0], op::WORKERS, ()).await;
-    let rows: WorkersResponse = starling_codec::decode(&reply.unwrap()).unwrap();
+    let reply = cluster
+        .admin(&cluster.members[0], AdminMessage::Workers)
+        .await;
+    let rows: WorkersResponse = reply.unwrap();
     rows.workers.into_iter().next()?.weights_epoch
 }
 
@@ -155,8 +157,10 @@ fn check_start_during_training(num_workers: usize) {
         assert!(start.is_ok(), "not ready for its trainer");
 
         sleep(Duration::from_secs(5)).await;
-        let reply = cluster.admin(&cluster.members[0], op::WORKERS, ()).await;
-        let rows: WorkersResponse = starling_codec::decode(&reply.unwrap()).unwrap();
+        let reply = cluster
+            .admin(&cluster.members[0], AdminMessage::Workers)
+            .await;
+        let rows: WorkersResponse = reply.unwrap();
         let rows = serde_json::to_string(&rows).unwrap();
         let num_held = rows.matches("lacks the model's current weights").count();
         assert_eq!(num_held, 1, "{rows}");

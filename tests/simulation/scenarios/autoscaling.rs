@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use serde_json::Value;
-use starling::admin::op;
+use starling::admin::AdminMessage;
 use starling_actors::node_status::update_node_status;
 use starling_ids::{ModelId, NodeId};
 use starling_protocol::disagg::WorkerRole;
@@ -282,7 +282,9 @@ fn next_leader_removes_the_worker_that_a_dead_leader_drained() {
         let launcher = Launcher::start(&cluster, &gateway, &names).await;
         let _workers =
             join_all(names.map(|name| start_launched_worker(&cluster, name, &gateway))).await;
-        gateway.admin::<u64>(op::DRAIN, ("manual/0", ())).await;
+        gateway
+            .admin(|reply| AdminMessage::Drain("manual/0".to_owned(), reply))
+            .await;
 
         // The launcher stops nothing, so the leader dies with its change incomplete.
         let routers = start_planners(&cluster, &gateway, &SCALE_TO_ZERO_ARGS).await;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use serde_json::json;
-use starling::admin::{WorkersResponse, op};
+use starling::admin::{AdminMessage, WorkersResponse};
 use starling::config::Key;
 use starling_fake_server::{Dialect, FakeServer, Fault, MODEL_NAME};
 use tokio::time::{Instant, sleep};
@@ -63,8 +63,10 @@ async fn silence_busy_server(cluster: &Cluster) -> FakeServer {
 
 /// Returns the first worker's phase, and whether its status explains a problem.
 async fn phase(cluster: &Cluster) -> (String, bool) {
-    let reply = cluster.admin(&cluster.members[0], op::WORKERS, ()).await;
-    let rows: WorkersResponse = starling_codec::decode(&reply.unwrap()).unwrap();
+    let reply = cluster
+        .admin(&cluster.members[0], AdminMessage::Workers)
+        .await;
+    let rows: WorkersResponse = reply.unwrap();
     let row = rows.workers.into_iter().next().unwrap();
     (row.phase.unwrap(), row.phase_reason.is_some())
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use starling::admin::{ActorsResponse, ClusterHealth, ClusterStatus, op};
+use starling::admin::{ActorsResponse, AdminMessage, ClusterHealth, ClusterStatus};
 use tokio::time::Instant;
 
 use super::client::chat_request;
@@ -49,12 +49,12 @@ fn actor_listing_reports_a_frozen_member_as_missing() {
         let gateway = cluster.up("gw", &["--role", "router,gateway"]).await;
         let worker = cluster.join("w", &[&gateway.address], &[]).await;
         gateway.wait_for_workers("w", 1).await;
-        let listing: ActorsResponse = gateway.admin(op::ACTORS, ()).await;
+        let listing: ActorsResponse = gateway.admin(AdminMessage::Actors).await;
         assert_eq!(listing.missing, []);
 
         worker.freeze();
         let sent_at = Instant::now();
-        let listing: ActorsResponse = gateway.admin(op::ACTORS, ()).await;
+        let listing: ActorsResponse = gateway.admin(AdminMessage::Actors).await;
 
         assert!(sent_at.elapsed() <= MAX_LATENCY, "{:?}", sent_at.elapsed());
         let missing = listing.missing.iter().map(|failure| &failure.node);
@@ -69,7 +69,7 @@ fn status_with_a_frozen_router_is_degraded_and_leaves_the_load_unknown() {
         let router = cluster
             .join("r", &[&node.address], &["--role", "router"])
             .await;
-        let read_status = async || node.admin::<ClusterStatus>(op::STATUS, ()).await;
+        let read_status = async || node.admin::<ClusterStatus>(AdminMessage::Status).await;
         wait_until("the cluster is healthy", WAIT_TIMEOUT, async || {
             read_status().await.health == ClusterHealth::Healthy
         })

@@ -14,9 +14,11 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use starling::Mesh;
 use starling::admin::{
-    self, AdminError, InstanceRow, NodeRow, PlansResponse, QuarantineResponse, WorkersResponse, op,
+    self, AdminError, AdminMessage, InstanceRow, NodeRow, PlansResponse, QuarantineResponse,
+    WorkersResponse,
 };
 use starling::config::{Config, Key, settings};
+use starling_cluster::control::Reply;
 use starling_engine::simulated::faults::InjectedFault;
 use starling_metrics::Metric;
 use tokio::time::{Instant, sleep, timeout};
@@ -338,20 +340,20 @@ impl Node {
         response.into_stream().await
     }
 
-    /// Calls an operation of the command line, as documented in [`op`].
-    pub(crate) async fn try_admin<T: DeserializeOwned>(
+    /// Sends a message as the command line does.
+    pub(crate) async fn admin<T: DeserializeOwned>(
         &self,
-        op: &str,
-        argument: impl Serialize,
-    ) -> Result<T, AdminError> {
-        let body = rmp_serde::to_vec(&argument).unwrap();
-        let call = admin::call(&self.address, &self.key_file, op, body, ADMIN_TIMEOUT);
-        Ok(starling_codec::decode(&Box::pin(call).await?).unwrap())
+        message: impl FnOnce(Reply<T>) -> AdminMessage,
+    ) -> T {
+        let call = admin::call(&self.address, &self.key_file, message, ADMIN_TIMEOUT);
+        let result = Box::pin(call).await;
+        result.unwrap_or_else(|error| panic!("admin message to {}: {error}", self.name))
     }
 
-    pub(crate) async fn admin<T: DeserializeOwned>(&self, op: &str, argument: impl Serialize) -> T {
-        let result = self.try_admin(op, argument).await;
-        result.unwrap_or_else(|error| panic!("{op} on {}: {error}", self.name))
+    /// Runs a command for adapters, weights or their writer as the command line does.
+    pub(crate) async fn try_command(&self, command: &impl Serialize) -> Result<Value, AdminError> {
+        let running = admin::run_command(&self.address, &self.key_file, command, ADMIN_TIMEOUT);
+        Box::pin(running).await
     }
 
     /// Like `starling fault WORKER FAULT`. `hang` would block the whole simulation; use
@@ -359,28 +361,41 @@ impl Node {
     pub(crate) async fn inject_fault(&self, worker: &str, fault: &str) {
         let fault: InjectedFault = fault.parse().unwrap();
         assert_ne!(fault, InjectedFault::Hang);
-        let _previous: InjectedFault = self.admin(op::FAULT, (worker, fault)).await;
+        self.admin(|reply| AdminMessage::InjectFault(worker.to_owned(), fault, reply))
+            .await;
     }
 
     /// Returns what `starling SUBCOMMAND --json` prints when it asks this node.
     pub(crate) async fn inspect(&self, subcommand: &str) -> Value {
         match subcommand {
-            "nodes" => self.inspect_as::<Vec<NodeRow>>(op::NODES).await,
-            "instances" => self.inspect_as::<Vec<InstanceRow>>(op::INSTANCES).await,
-            "workers" => self.inspect_as::<WorkersResponse>(op::WORKERS).await,
-            "plan" => self.inspect_as::<PlansResponse>(op::PLAN).await,
-            "quarantine" => self.inspect_as::<QuarantineResponse>(op::QUARANTINE).await,
+            "nodes" => self.inspect_as::<Vec<NodeRow>>(AdminMessage::Nodes).await,
+            "instances" => {
+                self.inspect_as::<Vec<InstanceRow>>(AdminMessage::Instances)
+                    .await
+            }
+            "workers" => {
+                self.inspect_as::<WorkersResponse>(AdminMessage::Workers)
+                    .await
+            }
+            "plan" => self.inspect_as::<PlansResponse>(AdminMessage::Plans).await,
+            "quarantine" => {
+                self.inspect_as::<QuarantineResponse>(AdminMessage::Quarantine)
+                    .await
+            }
             _ => panic!("unknown subcommand {subcommand}"),
         }
     }
 
-    async fn inspect_as<T: Serialize + DeserializeOwned>(&self, op: &str) -> Value {
-        serde_json::to_value(self.admin::<T>(op, ()).await).unwrap()
+    async fn inspect_as<T: Serialize + DeserializeOwned>(
+        &self,
+        message: fn(Reply<T>) -> AdminMessage,
+    ) -> Value {
+        serde_json::to_value(self.admin(message).await).unwrap()
     }
 
     /// Counts the workers of the node `name` that this node can route to.
     pub(crate) async fn serving_workers(&self, name: &str) -> usize {
-        let rows: Vec<InstanceRow> = self.admin(op::INSTANCES, ()).await;
+        let rows: Vec<InstanceRow> = self.admin(AdminMessage::Instances).await;
         rows.iter()
             .filter(|row| row.node == name && row.kind == "worker" && row.routable == "yes")
             .count()

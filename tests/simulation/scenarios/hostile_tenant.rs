@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures::future::join_all;
 use rand::{random_bool, random_range};
 use serde_json::{Value, json};
-use starling::admin::{ClusterStatus, QuarantineResponse, op};
+use starling::admin::{AdminMessage, ClusterStatus, QuarantineResponse};
 use starling_protocol::health::Fingerprint;
 use tokio::time::{sleep, timeout};
 
@@ -128,7 +128,7 @@ pub(crate) async fn exercise(cluster: Cluster) {
 fn operator_sees_and_ends_a_confinement() {
     simulate(async |cluster| {
         let (gateway, _workers) = start(&cluster, 4).await;
-        let list = async || -> QuarantineResponse { gateway.admin(op::QUARANTINE, ()).await };
+        let list = async || -> QuarantineResponse { gateway.admin(AdminMessage::Quarantine).await };
         let poison = gateway.post(PATH, &completion(5, 1)).bearer_auth(HOSTILE);
         assert_ne!(poison.reply().await.0, 200);
         let is_quarantined = async || !list().await.requests.is_empty();
@@ -136,12 +136,14 @@ fn operator_sees_and_ends_a_confinement() {
 
         let [entry] = list().await.tenants.try_into().unwrap();
         assert_eq!((&*entry.tenant, entry.confined_to.len()), (HOSTILE, 3));
-        let status: ClusterStatus = gateway.admin(op::STATUS, ()).await;
+        let status: ClusterStatus = gateway.admin(AdminMessage::Status).await;
         let mut problems = status.problems.iter();
         assert!(problems.any(|it| it.name == HOSTILE && it.state == "confined"));
 
         let fingerprint: Fingerprint = entry.fingerprint.parse().unwrap();
-        let _cleared: QuarantineResponse = gateway.admin(op::CLEAR_QUARANTINE, fingerprint).await;
+        let _cleared: QuarantineResponse = gateway
+            .admin(|reply| AdminMessage::ClearQuarantine(Some(fingerprint), reply))
+            .await;
         sleep(Duration::from_secs(1)).await;
         let remaining = list().await;
         assert_eq!((remaining.requests.len(), remaining.tenants.len()), (1, 0));

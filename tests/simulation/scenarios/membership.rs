@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use starling::admin::{NodeRow, op};
+use starling::admin::{AdminMessage, NodeRow};
 use tokio::time::{Instant, sleep};
 
 use super::client::chat_request;
@@ -37,7 +37,7 @@ async fn start_nodes(cluster: &Cluster, count: usize, gateways: &[usize]) -> Vec
 }
 
 async fn members(node: &Node) -> Vec<NodeRow> {
-    node.admin(op::NODES, ()).await
+    node.admin(AdminMessage::Nodes).await
 }
 
 /// Returns whether each of `nodes` lists exactly these nodes, all alive.

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use starling::admin::op;
+use starling::admin::AdminMessage;
 use starling_protocol::disagg::WorkerRole;
 use tokio::time::sleep;
 
@@ -122,8 +122,8 @@ fn requests_migrate_when_worker_role_changes() {
         let fixture = Fixture::start(&cluster).await;
         let num_streams = num_running(&fixture.workers[0]);
 
-        let change = ("one/0", WorkerRole::Prefill);
-        let _previous: WorkerRole = fixture.frontend.admin(op::ROLE, change).await;
+        let change = |reply| AdminMessage::SetRole("one/0".to_owned(), WorkerRole::Prefill, reply);
+        let _previous: WorkerRole = fixture.frontend.admin(change).await;
         wait_until("all requests migrate", WAIT_TIMEOUT, async || {
             num_migrations(&fixture.frontend) == num_streams
                 && num_running(&fixture.workers[0]) == 0.0

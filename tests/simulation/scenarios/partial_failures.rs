@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use serde_json::{Value, json};
-use starling::admin::{ClusterStatus, QuarantineResponse, op};
+use starling::admin::{AdminMessage, ClusterStatus, QuarantineResponse};
 use tokio::time::{Instant, sleep};
 
 use super::client::RequestBuilder;
@@ -54,7 +54,7 @@ fn engine_that_fails_everything_is_ejected_unnoticed_and_returns_when_healed() {
             for (status, body) in join_all(batch).await {
                 assert_eq!(status, 200, "{body}");
             }
-            let status: ClusterStatus = gateway.admin(op::STATUS, ()).await;
+            let status: ClusterStatus = gateway.admin(AdminMessage::Status).await;
             status.problems
         };
 
@@ -123,14 +123,16 @@ fn poison_request_is_quarantined_on_all_gateways_and_its_batch_finishes() {
         }
         assert_eq!(count_crashes(), 3.0);
 
-        let listed: QuarantineResponse = other_gateway.admin(op::QUARANTINE, ()).await;
+        let listed: QuarantineResponse = other_gateway.admin(AdminMessage::Quarantine).await;
         assert_eq!(listed.requests.len(), 1, "{listed:?}");
 
         for worker in &workers {
             let name = format!("{}/0", worker.name);
             gateway.inject_fault(&name, "none").await;
         }
-        let _cleared: QuarantineResponse = gateway.admin(op::CLEAR_QUARANTINE, ()).await;
+        let _cleared: QuarantineResponse = gateway
+            .admin(|reply| AdminMessage::ClearQuarantine(None, reply))
+            .await;
         assert_eq!(post(&other_gateway, &poison).reply().await.0, 200);
     });
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use serde_json::{Value, json};
-use starling::admin::{InstanceRow, op};
+use starling::admin::{AdminMessage, InstanceRow};
 use tokio::time::sleep;
 
 use super::harness::{Cluster, MODEL, Node, WAIT_TIMEOUT, simulate, wait_until};
@@ -25,7 +25,7 @@ fn path(response: &Value) -> String {
 /// Waits until `observer` knows `count` gateways that store responses.
 async fn wait_for_hosts(observer: &Node, count: usize) {
     wait_until("the gateways have joined", WAIT_TIMEOUT, async || {
-        let rows: Vec<InstanceRow> = observer.admin(op::INSTANCES, ()).await;
+        let rows: Vec<InstanceRow> = observer.admin(AdminMessage::Instances).await;
         let is_host = |row: &&InstanceRow| row.endpoint == "starling/actors/starling.response";
         rows.iter().filter(is_host).count() == count
     })

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::{join, join_all};
 use serde_json::{Value, json};
-use starling::admin::op;
+use starling::admin::AdminMessage;
 use tokio::time::sleep;
 
 use super::fleet::{Completion, Fleet, complete, read_completion, under_load};
@@ -264,7 +264,10 @@ fn aborted_weights_are_not_served_if_their_rollback_fails() {
 fn drained_worker_loads_nothing_until_it_returns() {
     simulate(async |cluster| {
         let (fleet, _workers) = Fleet::start(cluster, &["a", "b"]).await;
-        fleet.gateway.admin::<u64>(op::DRAIN, ("a/0", ())).await;
+        fleet
+            .gateway
+            .admin(|reply| AdminMessage::Drain("a/0".to_owned(), reply))
+            .await;
         fleet.gateway.wait_for_workers("a", 0).await;
         update(&fleet, "one", "first").await;
         let new = fleet.complete(MODEL).await;
@@ -272,7 +275,10 @@ fn drained_worker_loads_nothing_until_it_returns() {
         let status = command(&fleet, "status", json!({})).await;
         assert_eq!(status["workers"][0]["tag"], json!({"version": 0, "id": 0}));
 
-        fleet.gateway.admin::<()>(op::UNDRAIN, ("a/0", ())).await;
+        fleet
+            .gateway
+            .admin(|reply| AdminMessage::Undrain("a/0".to_owned(), reply))
+            .await;
         assert_eq!(fleet.complete_on("a").await, new);
     });
 }

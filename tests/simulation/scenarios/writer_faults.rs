@@ -11,7 +11,6 @@ use rand::seq::SliceRandom;
 use rand::{random_bool, random_range};
 use serde_json::{Value, json};
 use starling_actors::reconciler::UpdateStatus;
-use starling_protocol::endpoints;
 use starling_protocol::weights::{UpdateStage, WeightUpdate, Weights};
 use tokio::time::sleep;
 
@@ -374,12 +373,9 @@ impl WriterTrial {
         })
         .await;
 
-        let endpoint = endpoints::admin_command();
         let command = json!({"writer": {"promote": {"node": successor.node.name}}});
         wait_until("the promotion succeeds", RECOVERY_TIMEOUT, async || {
-            let reply = successor
-                .node
-                .try_admin::<Value>(endpoint.as_str(), &command);
+            let reply = successor.node.try_command(&command);
             reply.await.is_ok()
         })
         .await;

@@ -5,7 +5,7 @@ use std::time::{Duration, UNIX_EPOCH};
 use clap::Args;
 use starling_sdk::ActorInfo;
 
-use crate::admin::{ActorRow, ActorsResponse, op};
+use crate::admin::{ActorRow, ActorsResponse, AdminMessage};
 use crate::cli::admin::args::{AdminArgs, print_failures, print_json};
 use crate::cli::error::CliError;
 use crate::cli::table::{self, Column, or_dash};
@@ -44,7 +44,7 @@ impl ActorsArgs {
             return self.list_keys(kind).await;
         }
 
-        let response: ActorsResponse = self.admin.call(op::ACTORS, Vec::new()).await?;
+        let response: ActorsResponse = self.admin.call(AdminMessage::Actors).await?;
         if self.admin.json {
             return print_json(&response);
         }
@@ -55,10 +55,8 @@ impl ActorsArgs {
     }
 
     async fn list_keys(&self, kind: &str) -> Result<(), CliError> {
-        let body = rmp_serde::to_vec(&(kind, &self.key)).expect("strings can be encoded");
-        let listing = self
-            .admin
-            .call_with_timeout(op::KEYED_ACTORS, body, LIST_TIMEOUT);
+        let message = |reply| AdminMessage::KeyedActors(kind.to_owned(), self.key.clone(), reply);
+        let listing = self.admin.call_with_timeout(message, LIST_TIMEOUT);
         let actors: Vec<ActorInfo> = listing.await?;
 
         let text = table::format(KEY_COLUMNS, &actors);

@@ -7,14 +7,15 @@ use starling_protocol::decision::{DecisionRecord, OffloadEstimate};
 use starling_protocol::disagg::{DirectPath, KvSource};
 use starling_protocol::session::SessionRecord;
 
-use crate::admin::{ExplainResponse, op};
+use crate::admin::{AdminMessage, ExplainResponse};
 use crate::cli::admin::args::{AdminArgs, print_failures, print_json};
 use crate::cli::error::CliError;
 use crate::cli::table;
 
 pub(crate) async fn explain_request(admin: &AdminArgs, request: RequestId) -> Result<(), CliError> {
-    let body = request.to_string().into_bytes();
-    let response: ExplainResponse = admin.call(op::WHY, body).await?;
+    let response: ExplainResponse = admin
+        .call(|reply| AdminMessage::Explain(request, reply))
+        .await?;
     print_failures("router ", &response.missing);
     if admin.json {
         return print_json(&response);

@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::admin::{InstanceRow, op};
+use crate::admin::{AdminMessage, InstanceRow};
 use crate::cli::admin::args::AdminArgs;
 use crate::cli::error::CliError;
 use crate::cli::table::{self, Column, or_dash};
@@ -33,7 +33,7 @@ pub(crate) struct InstancesArgs {
 
 impl InstancesArgs {
     pub(crate) async fn run(self) -> Result<(), CliError> {
-        let rows: Vec<InstanceRow> = self.admin.call(op::INSTANCES, Vec::new()).await?;
+        let rows: Vec<InstanceRow> = self.admin.call(AdminMessage::Instances).await?;
         self.admin
             .print_result(&rows, &table::format(COLUMNS, &rows))
     }

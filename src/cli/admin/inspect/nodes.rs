@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::admin::{NodeRow, op};
+use crate::admin::{AdminMessage, NodeRow};
 use crate::cli::admin::args::AdminArgs;
 use crate::cli::error::CliError;
 use crate::cli::table::{self, Column, or_dash};
@@ -35,7 +35,7 @@ pub(crate) struct NodesArgs {
 
 impl NodesArgs {
     pub(crate) async fn run(self) -> Result<(), CliError> {
-        let rows: Vec<NodeRow> = self.admin.call(op::NODES, Vec::new()).await?;
+        let rows: Vec<NodeRow> = self.admin.call(AdminMessage::Nodes).await?;
         self.admin
             .print_result(&rows, &table::format(COLUMNS, &rows))
     }

@@ -5,7 +5,7 @@ use starling_actors::planner::policy::Evaluation;
 use starling_actors::planner::status::ModelScalingStatus;
 use starling_protocol::disagg::WorkerRole;
 
-use crate::admin::{PlansResponse, op};
+use crate::admin::{AdminMessage, PlansResponse};
 use crate::cli::admin::args::{AdminArgs, print_failures, print_json};
 use crate::cli::error::CliError;
 use crate::cli::table;
@@ -40,7 +40,7 @@ pub(crate) struct PlanArgs {
 
 impl PlanArgs {
     pub(crate) async fn run(self) -> Result<(), CliError> {
-        let response: PlansResponse = self.admin.call(op::PLAN, Vec::new()).await?;
+        let response: PlansResponse = self.admin.call(AdminMessage::Plans).await?;
         print_failures("", &response.missing);
         if self.admin.json {
             return print_json(&response);

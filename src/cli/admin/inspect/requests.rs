@@ -4,7 +4,7 @@ use clap::Args;
 use starling_ids::RequestId;
 
 use super::explain::explain_request;
-use crate::admin::{RequestRow, op};
+use crate::admin::{AdminMessage, RequestRow};
 use crate::cli::admin::args::{AdminArgs, print_failures};
 use crate::cli::error::CliError;
 use crate::cli::table::{self, Column, or_dash};
@@ -48,8 +48,8 @@ impl RequestsArgs {
             return explain_request(&self.admin, request).await;
         }
 
-        let body = rmp_serde::to_vec(&self.last).map_err(CliError::failed)?;
-        let response: crate::admin::RequestsResponse = self.admin.call(op::REQUESTS, body).await?;
+        let message = |reply| AdminMessage::Requests(self.last, reply);
+        let response = self.admin.call(message).await?;
         print_failures("router ", &response.missing);
 
         let text = table::format(COLUMNS, &response.requests);

@@ -7,7 +7,9 @@ use clap::Args;
 use comfy_table::presets;
 use itertools::Itertools;
 
-use crate::admin::{Capability, ClusterHealth, ClusterStatus, ModelStatus, StatusProblem, op};
+use crate::admin::{
+    AdminMessage, Capability, ClusterHealth, ClusterStatus, ModelStatus, StatusProblem,
+};
 use crate::cli::admin::args::{AdminArgs, print_json};
 use crate::cli::error::CliError;
 use crate::cli::table;
@@ -49,7 +51,7 @@ pub(crate) struct StatusArgs {
 
 impl StatusArgs {
     pub(crate) async fn run(self) -> Result<(), CliError> {
-        let status: ClusterStatus = self.admin.call(op::STATUS, Vec::new()).await?;
+        let status: ClusterStatus = self.admin.call(AdminMessage::Status).await?;
         if self.admin.json {
             print_json(&status)?;
         } else if self.all {

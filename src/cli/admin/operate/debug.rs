@@ -2,7 +2,7 @@
 
 use clap::{Args, Subcommand};
 
-use crate::admin::op;
+use crate::admin::AdminMessage;
 use crate::cli::admin::args::AdminArgs;
 use crate::cli::error::CliError;
 
@@ -27,8 +27,8 @@ enum DebugCommand {
 impl DebugArgs {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         let DebugCommand::Panic { path, admin } = self.command;
-        let body = rmp_serde::to_vec_named(&path).map_err(CliError::failed)?;
-        let found: bool = admin.call(op::PANIC, body).await?;
+        let message = |reply| AdminMessage::Panic(path.clone(), reply);
+        let found: bool = admin.call(message).await?;
         if found {
             Ok(())
         } else {

@@ -3,7 +3,7 @@
 use clap::Args;
 use starling_engine::simulated::faults::InjectedFault;
 
-use crate::admin::op;
+use crate::admin::AdminMessage;
 use crate::cli::admin::args::AdminArgs;
 use crate::cli::error::CliError;
 
@@ -39,8 +39,9 @@ pub(crate) struct FaultArgs {
 
 impl FaultArgs {
     pub(crate) async fn run(self) -> Result<(), CliError> {
-        let body = rmp_serde::to_vec(&(&self.worker, &self.fault)).map_err(CliError::failed)?;
-        let previous: InjectedFault = self.admin.call(op::FAULT, body).await?;
+        let inject =
+            |reply| AdminMessage::InjectFault(self.worker.clone(), self.fault.clone(), reply);
+        let previous: InjectedFault = self.admin.call(inject).await?;
         let message = format!("{}: changed from {previous} to {}", self.worker, self.fault);
         self.admin.print_result(&previous, &message)
     }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use starling_cluster::security::{ClusterKey, KeyRing};
 
-use crate::admin::{KeysRequest, KeysResponse, op};
+use crate::admin::{AdminMessage, KeysRequest, KeysResponse};
 use crate::cli::admin::args::{AdminArgs, find_local_node, print_json};
 use crate::cli::error::CliError;
 use crate::cli::table;
@@ -137,15 +137,13 @@ fn validate_key_id(id: String) -> Result<String, CliError> {
     }
 }
 
-async fn call_keys(admin: &AdminArgs, request: &KeysRequest) -> Result<KeysResponse, CliError> {
-    let body = rmp_serde::to_vec_named(request).map_err(CliError::failed)?;
-    admin
-        .call_with_timeout(op::KEYS, body, ROTATION_TIMEOUT)
-        .await
+async fn call_keys(admin: &AdminArgs, request: KeysRequest) -> Result<KeysResponse, CliError> {
+    let message = |reply| AdminMessage::Keys(request, reply);
+    admin.call_with_timeout(message, ROTATION_TIMEOUT).await
 }
 
 async fn list_keys(admin: &AdminArgs) -> Result<(), CliError> {
-    let response = call_keys(admin, &KeysRequest::List).await?;
+    let response = call_keys(admin, KeysRequest::List).await?;
     if admin.json {
         print_json(&response)?;
         return ensure_all_succeeded(&response, "failed to report their keys");
@@ -169,7 +167,7 @@ async fn run_rotation_step(
     request: KeysRequest,
     action: &str,
 ) -> Result<(), CliError> {
-    let response = call_keys(admin, &request).await?;
+    let response = call_keys(admin, request).await?;
     if admin.json {
         print_json(&response)?;
         return ensure_all_succeeded(&response, "failed to apply the change");

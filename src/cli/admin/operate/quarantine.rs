@@ -4,7 +4,7 @@ use clap::Args;
 use itertools::Itertools;
 use starling_protocol::health::{ConfinedTenant, Fingerprint, QuarantinedRequest};
 
-use crate::admin::{QuarantineResponse, op};
+use crate::admin::{AdminMessage, QuarantineResponse};
 use crate::cli::admin::args::{AdminArgs, print_failures, print_json};
 use crate::cli::error::CliError;
 use crate::cli::table::{self, Column};
@@ -38,13 +38,15 @@ pub(crate) struct QuarantineArgs {
 
 impl QuarantineArgs {
     pub(crate) async fn run(self) -> Result<(), CliError> {
-        let op = if self.clear_all || self.clear.is_some() {
-            op::CLEAR_QUARANTINE
-        } else {
-            op::QUARANTINE
+        let is_clearing = self.clear_all || self.clear.is_some();
+        let message = |reply| {
+            if is_clearing {
+                AdminMessage::ClearQuarantine(self.clear, reply)
+            } else {
+                AdminMessage::Quarantine(reply)
+            }
         };
-        let body = rmp_serde::to_vec(&self.clear).map_err(CliError::failed)?;
-        let response: QuarantineResponse = self.admin.call(op, body).await?;
+        let response: QuarantineResponse = self.admin.call(message).await?;
         print_failures("router ", &response.missing);
 
         let requests = response.requests.iter().map(|entry| &entry.fingerprint);
@@ -59,7 +61,7 @@ impl QuarantineArgs {
             return print_json(&response);
         }
 
-        if op == op::CLEAR_QUARANTINE {
+        if is_clearing {
             for fingerprint in fingerprints {
                 println!("cleared {fingerprint}");
             }

@@ -7,9 +7,9 @@ use std::path::Path;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use serde::de::DeserializeOwned;
-use starling::admin::{InstanceRow, NodeRow, op};
+use starling::admin::{AdminMessage, InstanceRow, NodeRow};
+use starling_cluster::control::Reply;
 use starling_cluster::security::KeyRing;
 use starling_cluster::transport::link::ControlClient;
 use tokio::sync::Mutex as AsyncMutex;
@@ -45,15 +45,19 @@ impl ClusterObserver {
 
     /// Returns the node's member list, or `None` if the query fails.
     pub(crate) async fn nodes(&self, target: &Node) -> Option<Vec<NodeRow>> {
-        self.query(link_key(target), op::NODES).await
+        self.query(link_key(target), AdminMessage::Nodes).await
     }
 
     /// Returns the node's instance list, or `None` if the query fails.
     pub(crate) async fn instances(&self, target: &Node) -> Option<Vec<InstanceRow>> {
-        self.query(link_key(target), op::INSTANCES).await
+        self.query(link_key(target), AdminMessage::Instances).await
     }
 
-    async fn query<T: DeserializeOwned>(&self, target: LinkKey, op: &str) -> Option<T> {
+    async fn query<T: DeserializeOwned>(
+        &self,
+        target: LinkKey,
+        message: fn(Reply<T>) -> AdminMessage,
+    ) -> Option<T> {
         let request = async {
             let cached = self.links.lock().await.get(&target).cloned();
             let link = match cached {
@@ -65,138 +69,17 @@ impl ClusterObserver {
                     link
                 }
             };
-            link.call(op, Bytes::new(), QUERY_TIMEOUT).await.ok()
+            link.call(message, QUERY_TIMEOUT).await.ok()
         };
 
         let response = tokio::time::timeout(QUERY_TIMEOUT, request)
             .await
             .ok()
             .flatten();
-        match response {
-            Some(response) => starling_codec::decode(&response).ok(),
-            None => {
-                self.links.lock().await.remove(&target);
-                None
-            }
+        if response.is_none() {
+            self.links.lock().await.remove(&target);
         }
-    }
-
-    /// Checks that every node lists exactly `names`, all alive.
-    pub(crate) async fn check_membership(
-        &self,
-        nodes: &[&Node],
-        names: &[&str],
-    ) -> Result<(), String> {
-        let mut names = names.to_vec();
-        names.sort_unstable();
-
-        for node in nodes {
-            let Some(rows) = self.nodes(node).await else {
-                return Err(format!("{} does not respond", node.name));
-            };
-            let members: Vec<(&str, &str)> = rows
-                .iter()
-                .map(|row| (row.name.as_str(), row.state.as_str()))
-                .collect();
-            let converged = members.len() == names.len()
-                && members
-                    .iter()
-                    .zip(&names)
-                    .all(|((name, state), expected)| name == expected && *state == "alive");
-            if !converged {
-                return Err(format!("{} sees {members:?}, not {names:?}", node.name));
-            }
-        }
-
-        Ok(())
-    }
-
-    /// Checks that every node lists `count` distinct instances, all serving on live members.
-    pub(crate) async fn check_instances(
-        &self,
-        nodes: &[&Node],
-        count: usize,
-    ) -> Result<(), String> {
-        for node in nodes {
-            let Some(rows) = self.instances(node).await else {
-                return Err(format!("{} does not respond", node.name));
-            };
-
-            let mut instances: Vec<(&str, &str)> = rows
-                .iter()
-                .map(|row| (row.endpoint.as_str(), row.node.as_str()))
-                .collect();
-            let listed = instances.len();
-            instances.dedup();
-
-            let all_serving = rows
-                .iter()
-                .all(|row| row.node_state == "alive" && row.lifecycle == "serving");
-            if listed != count || instances.len() != count || !all_serving {
-                return Err(format!(
-                    "{} lists {rows:?}, expected {count} serving instances",
-                    node.name
-                ));
-            }
-        }
-
-        Ok(())
-    }
-
-    /// Polls `observers` in the background and records any of `subjects` that is not alive.
-    pub(crate) fn watch(&self, observers: &[&Node], subjects: &[&str]) -> MembershipWatch {
-        let observations: Arc<Mutex<BTreeMap<FailureObservation, Duration>>> = Arc::default();
-        let poll_counts = observers.iter().map(|node| (node.name.clone(), 0));
-        let poll_counts = Arc::new(Mutex::new(BTreeMap::from_iter(poll_counts)));
-        let mut tasks = JoinSet::new();
-        let started = Instant::now();
-
-        for observer in observers {
-            let client = self.clone();
-            let target = link_key(observer);
-            let name = observer.name.clone();
-            let subjects: Vec<String> = subjects
-                .iter()
-                .map(|subject| (*subject).to_owned())
-                .collect();
-            let observations = observations.clone();
-            let poll_counts = poll_counts.clone();
-
-            tasks.spawn(async move {
-                loop {
-                    if let Some(rows) = client.query::<Vec<NodeRow>>(target, op::NODES).await {
-                        *poll_counts
-                            .lock()
-                            .unwrap_or_else(PoisonError::into_inner)
-                            .entry(name.clone())
-                            .or_default() += 1;
-
-                        for subject in &subjects {
-                            let row = rows.iter().find(|row| row.name == *subject);
-                            let state = row.map_or("down", |row| row.state.as_str());
-                            if state != "alive" {
-                                let observation = FailureObservation {
-                                    observer: name.clone(),
-                                    subject: subject.clone(),
-                                    state: state.to_owned(),
-                                };
-                                let mut observations =
-                                    observations.lock().unwrap_or_else(PoisonError::into_inner);
-                                observations.entry(observation).or_insert(started.elapsed());
-                            }
-                        }
-                    }
-
-                    tokio::time::sleep(POLL_INTERVAL * 4).await;
-                }
-            });
-        }
-
-        MembershipWatch {
-            observations,
-            poll_counts,
-            tasks,
-        }
+        response
     }
 }
 

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use clap::Args;
 
-use crate::admin::op;
+use crate::admin::AdminMessage;
 use crate::cli::admin::args::AdminArgs;
 use crate::cli::error::CliError;
 
@@ -39,9 +39,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl DrainArgs {
     pub(super) async fn run(self, admin: &AdminArgs) -> Result<(), CliError> {
-        let body = rmp_serde::to_vec(&(&self.worker, ())).map_err(CliError::failed)?;
         if self.undo {
-            admin.call::<()>(op::UNDRAIN, body).await?;
+            let undrain = |reply| AdminMessage::Undrain(self.worker.clone(), reply);
+            admin.call(undrain).await?;
             return admin.print_result(
                 &self.worker,
                 &format!("{} admits requests again", self.worker),
@@ -50,7 +50,8 @@ impl DrainArgs {
 
         let deadline = Instant::now() + Duration::from_secs(self.wait.min(86_400));
         let in_flight = loop {
-            let in_flight: u64 = admin.call(op::DRAIN, body.clone()).await?;
+            let drain = |reply| AdminMessage::Drain(self.worker.clone(), reply);
+            let in_flight = admin.call(drain).await?;
             if in_flight == 0 || Instant::now() >= deadline {
                 break in_flight;
             }

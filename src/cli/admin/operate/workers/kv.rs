@@ -2,7 +2,7 @@
 
 use starling_actors::worker::kv_cache_stats::CacheTierStats;
 
-use crate::admin::{CachesResponse, op};
+use crate::admin::{AdminMessage, CachesResponse};
 use crate::cli::admin::args::{AdminArgs, print_failures};
 use crate::cli::error::CliError;
 use crate::cli::table::{self, Column, or_dash};
@@ -25,7 +25,7 @@ Columns:
 Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 
 pub(super) async fn list_caches(admin: &AdminArgs) -> Result<(), CliError> {
-    let response: CachesResponse = admin.call(op::CACHES, Vec::new()).await?;
+    let response: CachesResponse = admin.call(AdminMessage::Caches).await?;
     print_failures("", &response.missing);
     admin.print_result(&response, &table::format(COLUMNS, &response.caches))
 }

@@ -8,7 +8,7 @@ use starling_actors::planner::launcher::command::{LauncherCommand, LauncherRepor
 use starling_ids::NodeId;
 use starling_sdk::{LaunchedWorker, WorkerState};
 
-use crate::admin::op;
+use crate::admin::AdminMessage;
 use crate::cli::admin::args::{AdminArgs, print_json};
 use crate::cli::error::CliError;
 use crate::cli::table;
@@ -154,6 +154,7 @@ impl StopWorkerArgs {
 }
 
 async fn execute(admin: &AdminArgs, command: LauncherCommand) -> Result<LauncherReport, CliError> {
-    let body = rmp_serde::to_vec_named(&command).map_err(CliError::failed)?;
-    admin.call(op::LAUNCHER, body).await
+    admin
+        .call(|reply| AdminMessage::Launcher(command, reply))
+        .await
 }

@@ -1,6 +1,6 @@
 //! `starling workers`: lists the phase, latency, errors and ejection state of each worker.
 
-use crate::admin::{WorkerRow, WorkersResponse, op};
+use crate::admin::{AdminMessage, WorkerRow, WorkersResponse};
 use crate::cli::admin::args::{AdminArgs, print_failures, print_json};
 use crate::cli::error::CliError;
 use crate::cli::table::{self, Column, or_dash};
@@ -18,7 +18,7 @@ time in the router queue. KV is the share of the cache that running requests hol
 Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 
 pub(super) async fn list_workers(admin: &AdminArgs) -> Result<(), CliError> {
-    let response: WorkersResponse = admin.call(op::WORKERS, Vec::new()).await?;
+    let response: WorkersResponse = admin.call(AdminMessage::Workers).await?;
     print_failures("router ", &response.missing);
     if admin.json {
         return print_json(&response);

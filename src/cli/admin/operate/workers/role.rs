@@ -3,7 +3,7 @@
 use clap::Args;
 use starling_protocol::disagg::WorkerRole;
 
-use crate::admin::op;
+use crate::admin::AdminMessage;
 use crate::cli::admin::args::AdminArgs;
 use crate::cli::error::CliError;
 
@@ -31,8 +31,8 @@ pub(super) struct RoleArgs {
 
 impl RoleArgs {
     pub(super) async fn run(self, admin: &AdminArgs) -> Result<(), CliError> {
-        let body = rmp_serde::to_vec(&(&self.worker, self.role)).map_err(CliError::failed)?;
-        let previous: WorkerRole = admin.call(op::ROLE, body).await?;
+        let set_role = |reply| AdminMessage::SetRole(self.worker.clone(), self.role, reply);
+        let previous: WorkerRole = admin.call(set_role).await?;
         let message = format!("{}: changed from {previous} to {}", self.worker, self.role);
         admin.print_result(&previous, &message)
     }
