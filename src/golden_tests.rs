@@ -18,12 +18,12 @@ fn control_messages() {
     let node = json!({
         "name": "a", "state": "alive", "incarnation": 1, "address": "b", "http": "c",
         "roles": ["worker"], "instances": 2, "software": "d", "lifecycle": "serving",
-        "labels": {"zone": "e"}, "name_conflict": "f",
+        "labels": {"zone": "e"}, "name_conflict": "f", "status": {"g": "h"},
     });
     let instance = json!({
         "endpoint": "a", "node": "b", "incarnation": 1, "kind": "worker", "lifecycle": "serving",
         "node_state": "alive", "model": "m", "labels": {}, "capacity": 2, "routable": "yes",
-        "version": "c", "excluded": "d", "processing": "e",
+        "version": "c", "excluded": "d", "processing": "e", "worker": "b/0", "status": {"f": "g"},
     });
     let actor = json!({
         "node": "a", "path": "b", "kind": "c", "state": "running", "restarts": 1,
@@ -62,7 +62,8 @@ fn cluster_status() {
     let models = ["unavailable", "paused", "serving", "scaled_to_zero"].map(|state| {
         json!({
             "name": "m", "state": state, "workers": 1, "serving": 2, "versions": 3, "running": 4,
-            "waiting": 5, "requests": 6, "errors": 7,
+            "waiting": 5, "requests": 6, "errors": 7, "adapters": 8, "loaded_adapters": 9,
+            "weights_version": 10, "capabilities": [],
         })
     });
     let problems = ["unavailable", "degraded"].map(

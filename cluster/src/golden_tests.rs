@@ -103,12 +103,13 @@ fn discovery_messages() {
             "labels": {"engine": "b"}, "card": (vec![4; 32]), "bundle": (vec![5; 32]),
             "capacity": 6, "layout": 7, "status": [8],
         }],
-        "status": [9],
+        "status": [9], "write_errors": {"store": "full"},
     });
     let patch = json!({
         "node": "a", "incarnation": 1, "version": 2, "base_version": 3, "num_instances": 4,
         "address": "10.0.0.1:7400", "http": "[fd00::1]:8000", "roles": ["worker"],
         "software": "starling", "record_details": details, "protocol": [5, 6],
+        "uses_api_keys": true,
         "summaries": [{
             "endpoint": "a/b/c", "kind": 0, "lifecycle": 2, "model": "m", "modified_version": 7,
         }],

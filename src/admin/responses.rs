@@ -52,7 +52,6 @@ pub struct NodeRow {
     /// node's service discovery record arrives.
     pub lifecycle: String,
     /// The fields of the node's status that are set.
-    #[serde(default)]
     pub status: BTreeMap<String, String>,
     /// User-defined node labels.
     pub labels: BTreeMap<String, String>,
@@ -90,10 +89,8 @@ pub struct InstanceRow {
     /// The processing mode of a routable model version: `gateway`, `auto`, `engine` or `pooling`.
     pub processing: Option<String>,
     /// The name of a worker, as `NODE/INDEX`.
-    #[serde(default)]
     pub worker: Option<String>,
     /// The fields of a worker's status that are set, or a gateway's address.
-    #[serde(default)]
     pub status: BTreeMap<String, String>,
 }
 
@@ -104,7 +101,6 @@ pub struct WorkerRow {
     #[serde(flatten)]
     pub stats: WorkerStats,
     /// Whether a router lists the worker.
-    #[serde(default)]
     pub is_routed: bool,
     /// `serving`, `paused`, `asleep`, `updating`, `draining` or `down`.
     pub phase: Option<String>,
@@ -116,7 +112,6 @@ pub struct WorkerRow {
     /// `: REASON` if something has fallen short.
     pub kv_connector: Option<String>,
     /// Why the worker cannot reach its desired state.
-    #[serde(default)]
     pub reconcile_error: Option<String>,
 }
 
@@ -293,16 +288,12 @@ pub struct RequestRow {
     /// Measured outcome. `None` if the request is still running, was rejected or was lost.
     pub outcome: Option<RequestOutcome>,
     /// The KV transfer that the router planned for the request, if any.
-    #[serde(default)]
     pub kv_transfer: Option<KvTransferRow>,
     /// The request's tenant; empty if anonymous.
-    #[serde(default)]
     pub tenant: String,
     /// What became of the request on `worker`.
-    #[serde(default)]
     pub status: AttemptStatus,
     /// The request's session; `None` if the prompt is too short to be tracked.
-    #[serde(default)]
     pub session: Option<SessionRecord>,
 }
 
@@ -318,7 +309,6 @@ pub struct KvTransferRow {
     /// Whether the producer prefills the prompt, rather than sending a cached prefix.
     pub remote_prefill: bool,
     /// The path from engine to engine. `None` if the blocks are staged in host memory.
-    #[serde(default)]
     pub path: Option<DirectPath>,
 }
 
@@ -374,7 +364,6 @@ pub struct CachesResponse {
     /// Worker nodes that failed to respond.
     pub missing: Vec<NodeFailure>,
     /// The estimated share of the blocks in device and host memory that repeat another, on any worker.
-    #[serde(default)]
     pub duplicate_share: Option<f64>,
 }
 

@@ -38,9 +38,7 @@ pub struct RecordPatch {
     summaries: Vec<InstanceSummary>,
     /// `None` in a summary patch.
     record_details: Option<RecordDetails>,
-    #[serde(default)]
     protocol: Option<(u16, u16)>,
-    #[serde(default)]
     uses_api_keys: bool,
 }
 
@@ -59,9 +57,7 @@ struct RecordDetails {
     labels: BTreeMap<String, String>,
     removals: RemovalLog,
     instance_details: Vec<InstanceDetails>,
-    #[serde(default)]
     status: Bytes,
-    #[serde(default)]
     write_errors: BTreeMap<String, String>,
 }
 
@@ -72,7 +68,6 @@ struct InstanceDetails {
     bundle: Option<BlobDigest>,
     capacity: Option<u32>,
     layout: Option<u64>,
-    #[serde(default)]
     status: Bytes,
 }
 

@@ -43,7 +43,6 @@ pub struct RecordBroadcast {
     /// New version of the record.
     pub version: u64,
     /// The change, if small enough to inline.
-    #[serde(default)]
     pub delta: Option<RecordDelta>,
     /// Peer that relayed the broadcast. Not serialized.
     #[serde(skip)]

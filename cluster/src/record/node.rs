@@ -73,7 +73,6 @@ pub struct Instance {
     /// Hash of the KV cache layout. Block transfers require equal layouts.
     pub layout: Option<u64>,
     /// State of the service that is opaque to discovery, such as a worker's phase.
-    #[serde(default)]
     pub status: Bytes,
 }
 
@@ -153,13 +152,10 @@ pub struct NodeRecord {
     /// layouts are missing.
     pub partial: bool,
     /// Whether the node authenticates HTTP clients with API keys.
-    #[serde(default)]
     pub uses_api_keys: bool,
     /// State of the node that is opaque to discovery.
-    #[serde(default)]
     pub status: Bytes,
     /// The error of each store on the node whose last write has failed.
-    #[serde(default)]
     pub write_errors: BTreeMap<String, String>,
 }
 

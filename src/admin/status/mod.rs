@@ -112,19 +112,14 @@ pub struct ModelStatus {
     /// Requests that failed on a worker in the last minute.
     pub errors: Option<u32>,
     /// Number of registered LoRA adapters.
-    #[serde(default)]
     pub adapters: usize,
     /// Number of those that a worker has loaded.
-    #[serde(default)]
     pub loaded_adapters: usize,
     /// The version of the weights that the workers should have.
-    #[serde(default)]
     pub weights_version: u64,
     /// The stage of the latest weight update.
-    #[serde(default)]
     pub update_stage: Option<UpdateStage>,
     /// What chats get on every version. Empty unless a remote engine generates them.
-    #[serde(default)]
     pub capabilities: Vec<Capability>,
 }
 

@@ -168,7 +168,6 @@ pub struct Hello {
     /// Per-stream receive window in frames.
     pub window: u32,
     /// Per-stream receive window in bytes.
-    #[serde(default)]
     pub window_bytes: u32,
 }
 
@@ -249,6 +248,20 @@ mod tests {
         let minor: u16 = env!("CARGO_PKG_VERSION_MINOR").parse().unwrap();
         let newest = minor + 9;
         assert_eq!(PROTOCOL, ((newest - 1).max(12), newest));
+    }
+
+    #[test]
+    fn release_0_2_is_refused_by_name() {
+        let old = Hello {
+            software: "starling 0.2.0".to_owned(),
+            ..hello((11, 11))
+        };
+        let message = negotiate_version(&hello(PROTOCOL), &old)
+            .unwrap_err()
+            .to_string();
+        for expected in ["starling 0.2.0", "start them with the same release"] {
+            assert!(message.contains(expected), "{message}");
+        }
     }
 
     #[test]
