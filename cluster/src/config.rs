@@ -20,7 +20,7 @@ pub const MAX_LABELS: usize = 64;
 pub struct ClusterConfig {
     /// Node name, stable across restarts.
     pub name: NodeId,
-    /// Listen address. TCP (request streams and control RPCs) and UDP (gossip) share the port.
+    /// Listen address. TCP (request streams and control messages) and UDP (gossip) share the port.
     pub bind: SocketAddr,
     /// Address advertised to peers. If unset and `bind` is a wildcard, it is derived from the route
     /// to the seeds.

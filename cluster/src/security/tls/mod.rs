@@ -59,7 +59,7 @@ const SESSION_CACHE_SIZE: usize = 1024;
 pub enum Alpn {
     /// A connection that multiplexes request and data streams: `starling-link/1`.
     Link,
-    /// A connection for actor messages and control RPCs: `starling-session/1`.
+    /// A connection for control messages to actors: `starling-session/1`.
     Session,
 }
 
