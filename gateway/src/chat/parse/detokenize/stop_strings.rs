@@ -1,25 +1,61 @@
-//! Streaming stop string matching.
+//! Streaming stop string matching, in time linear in the output.
 //!
 //! The match that ends first wins, and the longer match breaks ties. This rule never retracts
-//! emitted text and is independent of chunk boundaries. Partial matches are buffered.
+//! emitted text and is independent of chunk boundaries. Partial matches are held back.
 
-use std::ops::Range;
 use std::sync::Arc;
 
-/// Matching state of one choice. Buffers at most the length of the longest stop string.
+/// Matching state of one choice.
 #[derive(Debug)]
 pub struct StopMatcher {
     stops: Arc<[String]>,
-    pending: String,
+    /// One for each of `stops`.
+    searches: Vec<Search>,
     matched: Option<String>,
+}
+
+/// A Knuth-Morris-Pratt search for one stop string.
+#[derive(Debug, Clone, Default)]
+struct Search {
+    /// The length of the longest prefix of the stop string with which the output ends.
+    len: usize,
+    /// `borders[i]` is the length of the longest proper suffix of `stop[..=i]` that is also a prefix.
+    /// It grows only as far as the output has matched, so a long stop string costs nothing up front.
+    borders: Vec<usize>,
+}
+
+impl Search {
+    /// Returns the offset in `chunk` at which `stop` first ends.
+    fn push(&mut self, stop: &[u8], chunk: &[u8]) -> Option<usize> {
+        for (offset, byte) in chunk.iter().enumerate() {
+            self.len = self.extend(stop, self.len, *byte);
+            if self.len == stop.len() {
+                return Some(offset + 1);
+            }
+            if self.len > self.borders.len() {
+                let previous = self.borders.last();
+                let border = previous.map_or(0, |len| self.extend(stop, *len, *byte));
+                self.borders.push(border);
+            }
+        }
+        None
+    }
+
+    /// Returns the length of the longest prefix of `stop` with which `stop[..len]` plus `byte` ends.
+    fn extend(&self, stop: &[u8], mut len: usize, byte: u8) -> usize {
+        while len > 0 && stop[len] != byte {
+            len = self.borders[len - 1];
+        }
+        len + usize::from(stop[len] == byte)
+    }
 }
 
 impl StopMatcher {
     /// Creates a matcher. Stop strings must not be empty.
     pub fn new(stops: Arc<[String]>) -> Self {
         Self {
+            searches: vec![Search::default(); stops.len()],
             stops,
-            pending: String::new(),
             matched: None,
         }
     }
@@ -30,53 +66,48 @@ impl StopMatcher {
             out.push_str(chunk);
             return false;
         }
-        self.pending.push_str(chunk);
-        if let Some(span) = self.find_match() {
-            out.push_str(&self.pending[..span.start]);
-            self.matched = Some(self.pending[span].to_owned());
-            self.pending.clear();
-            return true;
-        }
-        let safe_len = self.partial_match_start();
-        out.push_str(&self.pending[..safe_len]);
-        self.pending.drain(..safe_len);
-        false
+
+        let held = longest_partial_match(&self.stops, &self.searches);
+        let searches = self.stops.iter().zip(&mut self.searches);
+        let matches = searches.filter_map(|(stop, search)| {
+            let end = held.len() + search.push(stop.as_bytes(), chunk.as_bytes())?;
+            Some((end, end - stop.len(), stop))
+        });
+        let first = matches.min();
+
+        // An offset in `held` followed by `chunk`.
+        let safe_len = match first {
+            Some((_, start, stop)) => {
+                self.matched = Some(stop.clone());
+                self.searches.fill(Search::default());
+                start
+            }
+            None => {
+                held.len() + chunk.len() - longest_partial_match(&self.stops, &self.searches).len()
+            }
+        };
+        out.push_str(&held[..safe_len.min(held.len())]);
+        out.push_str(&chunk[..safe_len.saturating_sub(held.len())]);
+        first.is_some()
     }
 
-    /// Flushes buffered text at the end of the output.
+    /// Flushes the text that is held back at the end of the output.
     pub fn finish(&mut self, out: &mut String) {
-        out.push_str(&self.pending);
-        self.pending.clear();
+        out.push_str(longest_partial_match(&self.stops, &self.searches));
+        self.searches.fill(Search::default());
     }
 
     /// Takes the stop string that matched, if any.
     pub fn take_match(&mut self) -> Option<String> {
         self.matched.take()
     }
+}
 
-    /// Returns the match that ends first.
-    fn find_match(&self) -> Option<Range<usize>> {
-        let match_span = |stop: &String| {
-            let start = self.pending.find(stop.as_str())?;
-            Some((start + stop.len(), start))
-        };
-        let (end, start) = self.stops.iter().filter_map(match_span).min()?;
-        Some(start..end)
-    }
-
-    /// Returns the start of the longest suffix that is a prefix of a stop string.
-    fn partial_match_start(&self) -> usize {
-        let longest = self.stops.iter().map(String::len).max().unwrap_or(0);
-        let earliest = self.pending.len().saturating_sub(longest.saturating_sub(1));
-        let is_partial_match = |offset: usize| {
-            self.pending
-                .get(offset..)
-                .is_some_and(|tail| self.stops.iter().any(|stop| stop.starts_with(tail)))
-        };
-        (earliest..self.pending.len())
-            .find(|offset| is_partial_match(*offset))
-            .unwrap_or(self.pending.len())
-    }
+/// Returns the text that is held back. It is a prefix of a stop string, so it needs no buffer.
+fn longest_partial_match<'a>(stops: &'a [String], searches: &[Search]) -> &'a str {
+    let pairs = stops.iter().zip(searches);
+    let prefixes = pairs.map(|(stop, search)| &stop[..search.len]);
+    prefixes.max_by_key(|prefix| prefix.len()).unwrap_or("")
 }
 
 #[cfg(test)]
@@ -122,6 +153,20 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn result_equals_that_of_a_search_in_the_whole_text(
+            chunks in prop::collection::vec("[aéè]{0,4}", 0..8),
+            stops in prop::collection::vec("[aé]{2,7}", 1..4),
+        ) {
+            let text = chunks.concat();
+            let spans = stops.iter().filter_map(|stop| text.find(stop.as_str()).map(|start| (start + stop.len(), start)));
+            let start = spans.min().map(|(_, start)| start);
+            let stops: Vec<&str> = stops.iter().map(String::as_str).collect();
+            let chunks: Vec<&str> = chunks.iter().map(String::as_str).collect();
+            let expected = (text[..start.unwrap_or(text.len())].to_owned(), start.is_some());
+            prop_assert_eq!(run_matcher(&stops, &chunks), expected);
+        }
+
         #[test]
         fn result_is_independent_of_chunk_boundaries(
             text in "[ab]{0,24}",
