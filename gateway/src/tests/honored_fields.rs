@@ -9,7 +9,6 @@ use starling_protocol::structured_output::{StructuredOutput, xgrammar};
 
 use super::harness::{TestGateway, TestResponse, chat_body, with_fields};
 use crate::fixtures::cluster::{MockCluster, MockFrames, MockResponse};
-use crate::fixtures::tokenizer;
 
 /// Shows all that these tests look for in a prompt.
 const TEMPLATE: &str = "\
@@ -48,7 +47,7 @@ impl Api {
 
     fn last_prompt(&self) -> String {
         let ids = self.cluster.calls().pop().unwrap().spec.prompt;
-        tokenizer().decode(&ids, false).unwrap()
+        crate::fixtures::decode(&ids)
     }
 }
 

@@ -27,10 +27,7 @@ const PROBE: &str = "#What is this?|A test.|Go on.|";
 /// Tokenizes `text`, in which each `#` is an image of eight tokens.
 fn encode(text: &str) -> Vec<TokenId> {
     let expanded = text.replace('#', &PLACEHOLDER.repeat(8));
-    let encoding = tokenizer()
-        .encode(expanded, false)
-        .expect("any text encodes");
-    encoding.get_ids().to_vec()
+    crate::fixtures::encode(&tokenizer(), &expanded)
 }
 
 /// An engine that renders the probe conversation as `probe`.

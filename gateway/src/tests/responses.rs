@@ -10,7 +10,6 @@ use starling_protocol::sampling::FinishReason;
 use super::harness::{TestGateway, TestResponse, with_fields};
 use crate::GatewayConfig;
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockResponse};
-use crate::fixtures::tokenizer;
 
 fn start(output: &'static str, finish: FinishReason) -> (Arc<MockCluster>, TestGateway) {
     let cluster = MockCluster::new(move |_| MockResponse::text(output, finish));
@@ -217,7 +216,7 @@ async fn errors_name_the_fields_of_the_responses_api() {
 
 fn last_prompt(cluster: &MockCluster) -> String {
     let ids = cluster.calls().pop().unwrap().spec.prompt;
-    tokenizer().decode(&ids, false).unwrap()
+    crate::fixtures::decode(&ids)
 }
 
 fn function(name: &str, value: Value) -> Value {

@@ -70,7 +70,7 @@ impl Shared {
 
         let (commands, pending_commands) = mpsc::unbounded_channel();
         Self {
-            tokenizer: model.bundle().tokenizer_json.parse().unwrap(),
+            tokenizer: tokenizers::from_str(&model.bundle().tokenizer_json).unwrap(),
             state: Mutex::new(state),
             steps: RwLock::default(),
             wakeups: (0..options.num_ranks).map(|_| Notify::new()).collect(),

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use starling_ids::TokenId;
 use starling_protocol::media::MARKED_TOKENS;
 use starling_protocol::tokenizer::TokenizerBundle;
-use tokenizers::Tokenizer;
+use tokenizers::{DecodeOptions, EncodeOptions, Tokenizer};
 
 const PLACEHOLDER: &str = "<|image|>";
 /// Every image expands to the same tokens, which cover at least one full block.
@@ -70,7 +70,7 @@ impl Processor {
             ..text_bundle.clone()
         };
         Self {
-            tokenizer: bundle.tokenizer_json.parse().unwrap(),
+            tokenizer: tokenizers::from_str(&bundle.tokenizer_json).unwrap(),
             bundle,
         }
     }
@@ -98,11 +98,14 @@ impl Processor {
     }
 
     pub(crate) fn decode(&self, tokens: &[TokenId]) -> String {
-        self.tokenizer.decode(tokens, true).unwrap()
+        self.tokenizer
+            .decode(tokens, &DecodeOptions::default())
+            .unwrap()
     }
 
     fn append(&self, chat: &mut RenderedChat, text: &str) {
-        let encoding = self.tokenizer.encode_fast(text, false).unwrap();
-        chat.tokens.extend_from_slice(encoding.get_ids());
+        let encodings = self.tokenizer.encode(text, &EncodeOptions::no_specials());
+        chat.tokens
+            .extend_from_slice(encodings.wait().unwrap()[0].ids());
     }
 }

@@ -24,7 +24,7 @@ pub(super) fn is_placeholder(c: char) -> bool {
     PLACEHOLDER_RANGE.contains(&u32::from(c))
 }
 
-pub(super) fn is_control(token: &tokenizers::AddedToken) -> bool {
+fn is_control(token: &tokenizers::vocab::AddedToken) -> bool {
     is_control_token(&token.content, token.special)
 }
 
@@ -76,9 +76,9 @@ impl AddedTokenMatcher {
 
     fn build(
         tokenizer: &Tokenizer,
-        selects: fn(&tokenizers::AddedToken) -> bool,
+        selects: fn(&tokenizers::vocab::AddedToken) -> bool,
     ) -> Result<Self, PromptError> {
-        let added = tokenizer.get_added_tokens_decoder().into_iter();
+        let added = tokenizer.get_added_vocabulary().get_added_tokens_decoder();
         let selected = added.filter(|(_, token)| selects(token) && !token.content.is_empty());
         let tokens: Vec<AddedToken> = selected
             .map(|(id, token)| AddedToken {

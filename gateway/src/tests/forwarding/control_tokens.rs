@@ -43,8 +43,7 @@ fn model_prompt(spec: &GenerateSpec) -> Vec<TokenId> {
     };
     let mut prompt = "<|im_start|>".to_owned();
     write_texts(&serde_json::from_slice(&request.body).unwrap(), &mut prompt);
-    let encoding = tokenizer().encode(prompt, false).unwrap();
-    encoding.get_ids().to_vec()
+    crate::fixtures::encode(&tokenizer(), &prompt)
 }
 
 fn respond(call: &GenerateCall) -> MockResponse {

@@ -104,8 +104,10 @@ async fn list_models(State(shared): App) -> Json<Value> {
 async fn tokenize(State(shared): App, Json(body): Json<Value>) -> Json<Value> {
     // The fake renders no chats.
     let prompt = body["prompt"].as_str().unwrap_or_default();
-    let encoding = shared.tokenizer.encode_fast(prompt, false).unwrap();
-    Json(json!({"count": encoding.len(), "tokens": encoding.get_ids()}))
+    let options = tokenizers::EncodeOptions::no_specials();
+    let encodings = shared.tokenizer.encode(prompt, &options).wait().unwrap();
+    let encoding = &encodings[0];
+    Json(json!({"count": encoding.len(), "tokens": encoding.ids()}))
 }
 
 fn text(value: &Value) -> String {

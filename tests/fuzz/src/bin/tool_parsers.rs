@@ -37,7 +37,7 @@ static DECODER: LazyLock<Arc<TokenDecoder>> = LazyLock::new(|| {
     let pairs: Vec<_> = (0..=u16::MAX)
         .map(|pair| pair.to_be_bytes().to_vec())
         .collect();
-    let tokenizer = model::bundle(&pairs).tokenizer_json.parse();
+    let tokenizer = tokenizers::from_str(&model::bundle(&pairs).tokenizer_json);
     Arc::new(TokenDecoder::new(
         &tokenizer.expect("tokenizer should load"),
     ))

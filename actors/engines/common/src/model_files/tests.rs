@@ -30,8 +30,11 @@ fn read(files: Value) -> Result<ModelMetadata, LoadError> {
 }
 
 fn encode(bundle: &TokenizerBundle, text: &str) -> Vec<TokenId> {
-    let tokenizer: tokenizers::Tokenizer = bundle.tokenizer_json.parse().unwrap();
-    tokenizer.encode(text, false).unwrap().get_ids().to_vec()
+    let tokenizer = tokenizers::from_str(&bundle.tokenizer_json).unwrap();
+    let options = tokenizers::EncodeOptions::no_specials();
+    tokenizer.encode(text, &options).wait().unwrap()[0]
+        .ids()
+        .to_vec()
 }
 
 fn rank_file(tokens: &[&str]) -> String {

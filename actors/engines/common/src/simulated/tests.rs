@@ -1,12 +1,11 @@
 //! Tests the simulated engine through the `Engine` interface.
 
 use std::collections::HashMap;
-use std::str::FromStr;
 use std::time::Duration;
 
 use starling_ids::TokenId;
 use starling_protocol::sampling::{FinishReason, SamplingParams, StopParams, TokenLogprob};
-use tokenizers::Tokenizer;
+use tokenizers::{DecodeOptions, EncodeOptions};
 
 use super::*;
 use crate::interface::{SequenceId, SequenceRequest};
@@ -29,11 +28,12 @@ fn model() -> SimulatedModel {
 }
 
 fn encode(model: &SimulatedModel, text: &str) -> Vec<TokenId> {
-    let tokenizer = Tokenizer::from_str(&model.bundle().tokenizer_json).expect("tokenizer");
+    let tokenizer = tokenizers::from_str(&model.bundle().tokenizer_json).expect("tokenizer");
     tokenizer
-        .encode_fast(text, false)
-        .expect("encodes")
-        .get_ids()
+        .encode(text, &EncodeOptions::no_specials())
+        .wait()
+        .expect("encodes")[0]
+        .ids()
         .to_vec()
 }
 
@@ -118,7 +118,7 @@ fn run_single(model: &SimulatedModel, request: SequenceRequest) -> Completion {
 #[test]
 fn output_is_text_of_bounded_length() {
     let model = model();
-    let tokenizer = Tokenizer::from_str(&model.bundle().tokenizer_json).expect("tokenizer");
+    let tokenizer = tokenizers::from_str(&model.bundle().tokenizer_json).expect("tokenizer");
     let mut lengths = std::collections::HashSet::new();
 
     for index in 0..40 {
@@ -140,7 +140,9 @@ fn output_is_text_of_bounded_length() {
         );
         lengths.insert(completion.tokens.len());
 
-        let text = tokenizer.decode(&completion.tokens, true).expect("decodes");
+        let text = tokenizer
+            .decode(&completion.tokens, &DecodeOptions::default())
+            .expect("decodes");
         assert!(
             text.chars().all(|c| c.is_ascii_alphabetic() || c == ' '),
             "{text:?}"
@@ -157,7 +159,7 @@ fn output_is_text_of_bounded_length() {
 #[test]
 fn tokenizer_round_trips_any_text() {
     let model = model();
-    let tokenizer = Tokenizer::from_str(&model.bundle().tokenizer_json).expect("tokenizer");
+    let tokenizer = tokenizers::from_str(&model.bundle().tokenizer_json).expect("tokenizer");
     for text in [
         "plain",
         " spaces  and\ttabs\n",
@@ -167,7 +169,12 @@ fn tokenizer_round_trips_any_text() {
     ] {
         let ids = encode(&model, text);
         assert_eq!(ids.len(), text.len(), "a token is a byte");
-        assert_eq!(tokenizer.decode(&ids, false).expect("decodes"), text);
+        assert_eq!(
+            tokenizer
+                .decode(&ids, &DecodeOptions::keep_specials())
+                .expect("decodes"),
+            text
+        );
     }
     assert_eq!(model.bundle().digest(), self::model().bundle().digest());
     assert_eq!(model.card().id.as_str(), "simulated");
@@ -466,7 +473,7 @@ use text_generator::GeneratorState;
 #[test]
 fn structured_output_matches_schema() {
     let model = model();
-    let tokenizer = Tokenizer::from_str(&model.bundle().tokenizer_json).expect("tokenizer");
+    let tokenizer = tokenizers::from_str(&model.bundle().tokenizer_json).expect("tokenizer");
     let schema = r#"{"type": "object", "properties": {"title": {"type": "string"}, "pages": {"type": "integer"},
         "authors": {"type": "array", "items": {"type": "string"}}, "lent": {"type": "boolean"}},
         "required": ["title", "pages", "authors", "lent"], "additionalProperties": false}"#;
@@ -485,7 +492,9 @@ fn structured_output_matches_schema() {
                 },
             );
 
-            let text = tokenizer.decode(&completion.tokens, true).expect("decodes");
+            let text = tokenizer
+                .decode(&completion.tokens, &DecodeOptions::default())
+                .expect("decodes");
             assert_eq!(completion.finish, Some(FinishReason::Stop), "{text}");
             let value: serde_json::Value =
                 serde_json::from_str(&text).unwrap_or_else(|error| panic!("{text}: {error}"));

@@ -8,7 +8,7 @@
 
 use bytes::{Buf, BufMut};
 use starling_ids::TokenId;
-use tokenizers::Tokenizer;
+use tokenizers::EncodeOptions;
 
 /// Plain words, each at most 9 letters.
 const WORDS: [&str; 48] = [
@@ -63,7 +63,10 @@ pub(super) enum VocabularyError {
 impl TextGenerator {
     /// Tokenizes the word list. Fails if the tokenizer is invalid or has no EOS token.
     pub(super) fn new(tokenizer_json: &str, eos_ids: &[TokenId]) -> Result<Self, VocabularyError> {
-        let tokenizer: Tokenizer = tokenizer_json.parse().map_err(VocabularyError::Tokenizer)?;
+        let options = EncodeOptions::no_specials()
+            .without_truncation()
+            .without_padding();
+        let tokenizer = tokenizers::from_str(tokenizer_json).map_err(VocabularyError::Tokenizer)?;
         let eos = *eos_ids.first().ok_or(VocabularyError::NoEos)?;
 
         let capitalized = WORDS
@@ -72,12 +75,13 @@ impl TextGenerator {
         let mut words = Vec::with_capacity(2 * WORDS.len());
         for text in capitalized.chain(WORDS.iter().map(|word| format!(" {word}"))) {
             let encoded = tokenizer
-                .encode_fast(text.as_str(), false)
+                .encode(text.as_str(), &options)
+                .wait()
                 .map_err(VocabularyError::Tokenizer)?;
-            if encoded.get_ids().is_empty() {
+            if encoded[0].is_empty() {
                 return Err(VocabularyError::UnknownWord(text));
             }
-            words.push(encoded.get_ids().to_vec());
+            words.push(encoded[0].ids().to_vec());
         }
         Ok(Self { words, eos })
     }

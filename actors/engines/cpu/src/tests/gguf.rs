@@ -42,8 +42,9 @@ fn gguf_metadata_and_tokenizer_are_read() {
     assert_eq!(metadata.context_length, 1024);
     assert_eq!(default_model_name(&path).unwrap().as_str(), "tiny");
 
-    let tokenizer: tokenizers::Tokenizer = metadata.bundle.tokenizer_json.parse().unwrap();
-    assert_eq!(tokenizer.encode("the<s>", false).unwrap().get_ids(), [7, 1]);
+    let tokenizer = tokenizers::from_str(&metadata.bundle.tokenizer_json).unwrap();
+    let encodings = tokenizer.encode("the<s>", &tokenizers::EncodeOptions::no_specials());
+    assert_eq!(encodings.wait().unwrap()[0].ids(), [7, 1]);
 }
 
 #[test]

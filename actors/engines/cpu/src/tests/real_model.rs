@@ -10,7 +10,7 @@ use starling_engine::{Engine, LoadedModel, ModelOptions, SequenceId, SequenceReq
 use starling_hub::RepoCache;
 use starling_ids::TokenId;
 use starling_protocol::sampling::{FinishReason, SampledToken, SamplingParams, StopParams};
-use tokenizers::Tokenizer;
+use tokenizers::{DecodeOptions, EncodeOptions};
 
 use super::super::EmbeddedModel;
 use super::gguf::tokenizer_gguf;
@@ -111,10 +111,15 @@ fn prefix_cache_hit_does_not_change_output() {
     );
     assert_eq!(model.card().eos_ids, [2]);
 
-    let tokenizer: Tokenizer = model.bundle().tokenizer_json.parse().unwrap();
+    let tokenizer = tokenizers::from_str(&model.bundle().tokenizer_json).unwrap();
     let text = "<|im_start|>system\nYou are a helpful AI assistant named SmolLM, trained by Hugging Face<|im_end|>\n\
                 <|im_start|>user\nWhat is 2+2?<|im_end|>\n<|im_start|>assistant\n";
-    let prompt = tokenizer.encode(text, false).unwrap().get_ids().to_vec();
+    let prompt = tokenizer
+        .encode(text, &EncodeOptions::no_specials())
+        .wait()
+        .unwrap()[0]
+        .ids()
+        .to_vec();
 
     let mut engine = model.create_engine();
     for id in 0..2 {
@@ -124,7 +129,10 @@ fn prefix_cache_hit_does_not_change_output() {
 
         let ids: Vec<TokenId> = tokens.iter().map(|token| token.id).collect();
         let expected = "2 + 2 is a classic arithmetic operation that can be understood by people with a basic understanding of";
-        assert_eq!(tokenizer.decode(&ids, true).unwrap(), expected);
+        assert_eq!(
+            tokenizer.decode(&ids, &DecodeOptions::default()).unwrap(),
+            expected
+        );
         assert_eq!(finish, Some(FinishReason::Length));
         assert_eq!(
             cached,
@@ -149,7 +157,7 @@ fn hf_and_gguf_tokenizers_match_llama_cpp() {
     let cases: Vec<TokenizerCase> =
         serde_json::from_str(include_str!("../testdata/tokenizer.json")).unwrap();
     let model = model(1);
-    let tokenizer: Tokenizer = model.bundle().tokenizer_json.parse().unwrap();
+    let tokenizer = tokenizers::from_str(&model.bundle().tokenizer_json).unwrap();
 
     let file = tokenizer_gguf(&serde_json::from_str(&model.bundle().tokenizer_json).unwrap());
     let path = tempfile::NamedTempFile::new().unwrap().into_temp_path();
@@ -160,23 +168,25 @@ fn hf_and_gguf_tokenizers_match_llama_cpp() {
     };
     let from_gguf = read_metadata(&path, &overrides).unwrap();
     assert_eq!(from_gguf.vocab_size, 49_152);
-    let from_gguf: Tokenizer = from_gguf.bundle.tokenizer_json.parse().unwrap();
+    let from_gguf = tokenizers::from_str(&from_gguf.bundle.tokenizer_json).unwrap();
 
     for case in cases {
         assert_eq!(
             tokenizer
-                .encode(case.text.as_str(), false)
-                .unwrap()
-                .get_ids(),
+                .encode(case.text.as_str(), &EncodeOptions::no_specials())
+                .wait()
+                .unwrap()[0]
+                .ids(),
             case.ids,
             "{:?}",
             case.text
         );
         assert_eq!(
             from_gguf
-                .encode(case.text.as_str(), false)
-                .unwrap()
-                .get_ids(),
+                .encode(case.text.as_str(), &EncodeOptions::no_specials())
+                .wait()
+                .unwrap()[0]
+                .ids(),
             case.ids,
             "GGUF: {:?}",
             case.text
@@ -262,13 +272,14 @@ fn greedy_output_matches_reference_except_at_near_ties() {
     assert_eq!(cases.len(), 20);
 
     let model = model(0);
-    let tokenizer: Tokenizer = model.bundle().tokenizer_json.parse().unwrap();
+    let tokenizer = tokenizers::from_str(&model.bundle().tokenizer_json).unwrap();
     for case in &cases {
         assert_eq!(
             tokenizer
-                .encode(case.text.as_str(), false)
-                .unwrap()
-                .get_ids(),
+                .encode(case.text.as_str(), &EncodeOptions::no_specials())
+                .wait()
+                .unwrap()[0]
+                .ids(),
             case.prompt,
             "prompt {}",
             case.name

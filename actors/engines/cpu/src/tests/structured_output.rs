@@ -5,7 +5,7 @@ use starling_engine::{Engine, LoadedModel, SequenceRequest};
 use starling_ids::TokenId;
 use starling_protocol::sampling::{FinishReason, SamplingParams};
 use starling_protocol::structured_output::StructuredOutput;
-use tokenizers::Tokenizer;
+use tokenizers::{DecodeOptions, EncodeOptions, Tokenizer};
 
 use super::super::EmbeddedModel;
 use super::real_model::{model, request, run_until_idle};
@@ -29,7 +29,7 @@ fn person_schema() -> StructuredOutput {
 }
 
 fn tokenizer(model: &EmbeddedModel) -> Tokenizer {
-    model.bundle().tokenizer_json.parse().unwrap()
+    tokenizers::from_str(&model.bundle().tokenizer_json).unwrap()
 }
 
 /// Builds a request that samples at temperature 1 under `constraint`.
@@ -42,9 +42,10 @@ fn constrained_request(
 ) -> SequenceRequest {
     let text = "<|im_start|>user\nDescribe a person as JSON.<|im_end|>\n<|im_start|>assistant\n";
     let prompt = tokenizer(model)
-        .encode(text, false)
-        .unwrap()
-        .get_ids()
+        .encode(text, &EncodeOptions::no_specials())
+        .wait()
+        .unwrap()[0]
+        .ids()
         .to_vec();
     let sampling = SamplingParams {
         temperature: 1.0,
@@ -123,7 +124,7 @@ fn output_matches_schema_for_every_seed() {
     let mut texts = std::collections::HashSet::new();
     for (tokens, _, finish) in outputs.values() {
         let ids: Vec<TokenId> = tokens.iter().map(|token| token.id).collect();
-        let text = tokenizer.decode(&ids, true).unwrap();
+        let text = tokenizer.decode(&ids, &DecodeOptions::default()).unwrap();
         assert_eq!(*finish, Some(FinishReason::Stop), "{text}");
         assert!(
             model.card().eos_ids.contains(ids.last().unwrap()),
@@ -215,7 +216,9 @@ fn completed_grammar_overrides_min_tokens_and_ignore_eos() {
     let outputs = run_until_idle(&mut *engine);
     for (tokens, _, finish) in outputs.values() {
         let ids: Vec<TokenId> = tokens.iter().map(|token| token.id).collect();
-        let text = tokenizer(&model).decode(&ids, true).unwrap();
+        let text = tokenizer(&model)
+            .decode(&ids, &DecodeOptions::default())
+            .unwrap();
         assert!(
             (text == "yes" || text == "no") && *finish == Some(FinishReason::Stop),
             "{text:?} {finish:?}"

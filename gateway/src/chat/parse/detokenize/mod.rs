@@ -10,7 +10,7 @@ pub mod token_table;
 use std::sync::Arc;
 
 use starling_ids::TokenId;
-use tokenizers::Tokenizer;
+use tokenizers::{DecodeOptions, Tokenizer};
 
 use token_table::{TokenDecoder, TokenTable};
 
@@ -124,7 +124,8 @@ impl DecodeWindow {
     ) {
         // Decoding should not fail for IDs that the model sampled. If it does, emit no text rather
         // than fail the request.
-        let decode = |ids| tokenizer.decode(ids, skip_special_tokens);
+        let options = DecodeOptions::default().with_skip_special_tokens(skip_special_tokens);
+        let decode = |ids| tokenizer.decode(ids, &options);
         let prefix_text = decode(&self.ids[..self.read_offset]).unwrap_or_default();
         let full_text = decode(&self.ids).unwrap_or_default();
         let pending = self.ids.len() - self.read_offset;
@@ -227,9 +228,11 @@ mod tests {
             .iter()
             .map(|token| tokenizer.token_to_id(token).expect("in the vocabulary"))
             .collect();
-        let expected = tokenizer.decode(&ids, true).expect("decodes");
+        let expected = tokenizer
+            .decode(&ids, &DecodeOptions::default())
+            .expect("decodes");
         for decoder in [
-            TokenDecoder::Window(Box::new(tokenizer.clone())),
+            TokenDecoder::Window(tokenizer.clone()),
             TokenDecoder::new(&tokenizer),
         ] {
             let mut detokenizer = Detokenizer::new(Arc::new(decoder), true);

@@ -3,16 +3,21 @@
 //! Byte-level BPE and SentencePiece-style tokenizers decode each token independently.
 //! Context-dependent decoders fall back to [`TokenDecoder::Window`].
 
+use std::collections::HashMap;
+
 use starling_ids::TokenId;
-use tokenizers::Tokenizer;
+use tokenizers::decoders::Decoder;
+use tokenizers::normalizers::ReplacePattern;
+use tokenizers::piece_normalizers::PrependScheme;
+use tokenizers::{DecodeOptions, Tokenizer};
 
 /// Maps a model's tokens to bytes.
-#[derive(Debug)]
+#[derive(derive_more::Debug)]
 pub enum TokenDecoder {
     /// Each token maps to fixed bytes.
     Table(TokenTable),
     /// Runs the tokenizer's own decoder over a sliding window of tokens.
-    Window(Box<Tokenizer>),
+    Window(#[debug(skip)] Tokenizer),
 }
 
 impl TokenDecoder {
@@ -20,7 +25,7 @@ impl TokenDecoder {
     pub fn new(tokenizer: &Tokenizer) -> Self {
         match TokenTable::new(tokenizer) {
             Some(table) => Self::Table(table),
-            None => Self::Window(Box::new(tokenizer.clone())),
+            None => Self::Window(tokenizer.clone()),
         }
     }
 
@@ -29,7 +34,7 @@ impl TokenDecoder {
         match self {
             Self::Table(table) => table.bytes(id).to_vec(),
             Self::Window(tokenizer) => tokenizer
-                .decode(&[id], false)
+                .decode(&[id], &DecodeOptions::keep_specials())
                 .map(String::into_bytes)
                 .unwrap_or_default(),
         }
@@ -60,9 +65,10 @@ impl TokenTable {
     pub fn new(tokenizer: &Tokenizer) -> Option<Self> {
         let options = DecoderOptions::from_tokenizer(tokenizer)?;
 
-        let added = tokenizer.get_added_tokens_decoder();
+        let added = tokenizer.get_added_vocabulary().get_added_tokens_decoder();
+        let added: HashMap<_, _> = added.collect();
         let vocab = tokenizer.get_vocab(true);
-        let mut texts: Vec<_> = vocab.into_iter().map(|(text, id)| (id, text)).collect();
+        let mut texts: Vec<_> = vocab.map(|(text, id)| (id, text)).collect();
         texts.sort_unstable();
         let size = texts.last().map_or(0, |(id, _)| *id as usize + 1);
 
@@ -119,28 +125,28 @@ impl TokenTable {
 
 impl DecoderOptions {
     fn from_tokenizer(tokenizer: &Tokenizer) -> Option<Self> {
-        let decoder = serde_json::to_value(tokenizer.get_decoder()?).ok()?;
+        let steps = match tokenizer.get_decoder()? {
+            Decoder::Sequence(steps) => steps.as_slice(),
+            step => std::slice::from_ref(step),
+        };
+        let metaspace = ReplacePattern::from("\u{2581}");
+
         let mut options = Self::default();
         let mut uses_metaspace = false;
-        let steps = match decoder["decoders"].as_array() {
-            Some(list) => list.clone(),
-            None => vec![decoder],
-        };
-
-        for step in &steps {
-            match step.get("type")?.as_str()? {
-                "ByteLevel" => options.byte_level = true,
-                "ByteFallback" => options.byte_fallback = true,
-                "Fuse" => {}
-                "Replace" if step["pattern"]["String"] == "\u{2581}" && step["content"] == " " => {
-                    uses_metaspace = true
+        for step in steps {
+            match step {
+                Decoder::ByteLevel(_) => options.byte_level = true,
+                Decoder::ByteFallback(_) => options.byte_fallback = true,
+                Decoder::Fuse(_) => {}
+                Decoder::Replace(step) if *step.pattern() == metaspace && step.content() == " " => {
+                    uses_metaspace = true;
                 }
-                "Strip" if step["content"] == " " && step["start"] == 1 && step["stop"] == 0 => {
+                Decoder::Strip(step) if (step.content, step.start, step.stop) == (' ', 1, 0) => {
                     options.strips_first_space = true;
                 }
-                "Metaspace" if step["replacement"] == "\u{2581}" => {
+                Decoder::Metaspace(step) if step.get_replacement() == '\u{2581}' => {
                     uses_metaspace = true;
-                    options.strips_first_space = step["prepend_scheme"] != "never";
+                    options.strips_first_space = step.prepend_scheme != PrependScheme::Never;
                 }
                 _ => return None,
             }

@@ -6,7 +6,8 @@ use strum::{Display, EnumString, VariantArray};
 
 use super::argument_stream::ArgumentTags;
 use super::families::{
-    deepseek, dynamo, gemma, glm, harmony, hermes, json_list, llama, mistral, pythonic, xml,
+    deepseek, dynamo, gemma, glm, harmony, hermes, json_list, llama, minimax_m3, mistral, pythonic,
+    xml,
 };
 use super::parser::{Tool, ToolParser};
 use super::xml_arguments::XmlArgumentWriter;
@@ -82,15 +83,15 @@ impl ToolFormat {
             Self::Phi4MiniJson => json_list::PHI,
             Self::Qwen3Coder => xml::QWEN,
             Self::DeepseekV3 | Self::DeepseekV31 => deepseek::TAGS,
-            Self::DeepseekV32 => dynamo::DEEPSEEK_V32.tags,
-            Self::DeepseekV4 => dynamo::DEEPSEEK_V4.tags,
-            Self::DeepseekV41 => dynamo::DEEPSEEK_V41.tags,
+            Self::DeepseekV32 => xml::DEEPSEEK_V32,
+            Self::DeepseekV4 => xml::DEEPSEEK_V4,
+            Self::DeepseekV41 => xml::DEEPSEEK_V41,
             Self::Glm45 | Self::Glm47 => glm::TAGS,
             Self::Harmony => harmony::TAGS,
             Self::KimiK2 => dynamo::KIMI_K2.tags,
             Self::KimiK3 => dynamo::KIMI_K3.tags,
             Self::MinimaxM2 => xml::MINIMAX,
-            Self::MinimaxM3 => dynamo::MINIMAX_M3.tags,
+            Self::MinimaxM3 => minimax_m3::TAGS,
             Self::Gemma4 => gemma::TAGS,
             Self::Muse => xml::MUSE,
         }
@@ -106,16 +107,28 @@ impl ToolFormat {
             Self::NemotronJson => &["<TOOLCALL>[{"],
             Self::MinimaxM2 => &["<minimax:tool_call>\n<invoke"],
             Self::Glm45 | Self::Glm47 => &glm::CALL_PREFIXES,
+            Self::DeepseekV32 | Self::DeepseekV4 | Self::DeepseekV41 => {
+                &self.tags()[xml::BLOCK..=xml::BLOCK]
+            }
             _ => &self.tags()[..1],
         }
     }
 
-    /// The crate's parsers merge broken markup into a value, so their formats' tokens are reserved.
+    /// Returns the tag directly before JSON arguments, if a parser may pass it on as one of them.
+    pub(super) fn tag_before_json(self) -> Option<&'static str> {
+        match self {
+            Self::Harmony => Some("<|message|>"),
+            Self::KimiK2 => Some("<|tool_call_argument_begin|>"),
+            _ => None,
+        }
+    }
+
+    /// Some formats have tokens that no ordinary text contains, so one in a value is broken markup.
     pub(super) fn argument_tags(self) -> ArgumentTags {
         let reserved: Option<&'static [&'static str]> = match self {
             Self::DeepseekV32 | Self::DeepseekV4 | Self::DeepseekV41 => Some(&["｜DSML｜"]),
             Self::KimiK3 => Some(&["<|open|>", "<|close|>", "<|sep|>"]),
-            Self::MinimaxM3 => Some(&["]<]minimax[>["]),
+            Self::MinimaxM3 => Some(&[minimax_m3::NAMESPACE]),
             _ => None,
         };
         ArgumentTags {
@@ -130,8 +143,11 @@ impl ToolFormat {
     }
 
     pub(super) fn new_parser(self, tools: Arc<[Tool]>) -> Box<dyn ToolParser> {
-        let dynamo = |family| Box::new(dynamo::DynamoParser::new(family, Arc::default()));
+        let dynamo = |family| Box::new(dynamo::DynamoParser::new(family));
         let xml = |tags, arguments| Box::new(xml::XmlParser::new(tags, arguments));
+        let dsml = |tags, tools| {
+            Box::new(xml::XmlParser::new(tags, XmlArgumentWriter::new(tools)).with_json_bodies())
+        };
 
         match self {
             Self::Hermes => Box::new(hermes::HermesParser::default()),
@@ -146,15 +162,15 @@ impl ToolFormat {
                 XmlArgumentWriter::new(tools).with_newline_framing(),
             ),
             Self::DeepseekV3 | Self::DeepseekV31 => Box::new(deepseek::DeepSeekParser::default()),
-            Self::DeepseekV32 => dynamo(&dynamo::DEEPSEEK_V32),
-            Self::DeepseekV4 => dynamo(&dynamo::DEEPSEEK_V4),
-            Self::DeepseekV41 => dynamo(&dynamo::DEEPSEEK_V41),
+            Self::DeepseekV32 => dsml(xml::DEEPSEEK_V32, tools),
+            Self::DeepseekV4 => dsml(xml::DEEPSEEK_V4, tools),
+            Self::DeepseekV41 => dsml(xml::DEEPSEEK_V41, tools),
             Self::Glm45 | Self::Glm47 => Box::new(glm::GlmParser::new(tools)),
             Self::Harmony => Box::new(harmony::HarmonyParser::default()),
             Self::KimiK2 => dynamo(&dynamo::KIMI_K2),
             Self::KimiK3 => dynamo(&dynamo::KIMI_K3),
             Self::MinimaxM2 => xml(xml::MINIMAX, XmlArgumentWriter::new(tools)),
-            Self::MinimaxM3 => Box::new(dynamo::DynamoParser::new(&dynamo::MINIMAX_M3, tools)),
+            Self::MinimaxM3 => Box::new(minimax_m3::MinimaxM3Parser::new(tools)),
             Self::Gemma4 => Box::new(gemma::GemmaParser::new(tools)),
             Self::Muse => xml(xml::MUSE, XmlArgumentWriter::new(tools)),
         }

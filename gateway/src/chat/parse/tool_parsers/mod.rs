@@ -173,10 +173,13 @@ impl ToolCallExtractor {
 
         let arguments = self.calls.arguments.as_ref();
         let is_complete = arguments.is_some_and(|arguments| arguments.json.is_complete());
+        // The arguments are still to come, so ending the call here would run it without them.
+        let opens_arguments = arguments.is_some_and(|arguments| arguments.json.is_empty())
+            && (self.format.tag_before_json()).is_some_and(|tag| rest.starts_with(tag));
         let is_end = is_last && rest.is_empty() && !self.calls.truncated;
         let calls = &mut self.calls;
         let mut sink = ToolCallSink { calls, delta };
-        let remainder = if (is_complete && may_be_tag) || is_tag || is_end {
+        let remainder = if (is_complete && may_be_tag) || (is_tag && !opens_arguments) || is_end {
             sink.record(Fallback::ToolCallRepaired);
             sink.end_call();
             rest

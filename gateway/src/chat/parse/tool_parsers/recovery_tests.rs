@@ -176,6 +176,27 @@ fn value_without_its_opening_tag_is_not_dropped_from_a_finished_call() {
 }
 
 #[test]
+fn repeated_tag_never_drops_an_argument() {
+    let tag = Regex::new(r"(\]<\]minimax\[>\[)?<[^<>]*>").unwrap();
+    let mut failures = Vec::new();
+
+    for format in ToolFormat::VARIANTS {
+        let text = call(*format);
+        for tag in tag.find_iter(&text).map(Result::unwrap) {
+            let damaged = [&text[..tag.end()], &text[tag.start()..]].concat();
+            let parsed = parse(*format, &damaged);
+
+            let mut runnable = parsed.calls.iter().filter_map(|(_, call)| call.as_ref());
+            if runnable.any(|call| *call != arguments()) {
+                failures.push(format!("{format}: {damaged:?} gave {parsed:?}"));
+            }
+        }
+    }
+
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
+
+#[test]
 fn unambiguous_errors_are_repaired() {
     use ToolFormat::{DeepseekV31, Gemma4, Glm47, Harmony, Hermes, Mistral, Pythonic, Qwen3Coder};
     for (format, right, wrong) in [

@@ -274,8 +274,7 @@ fn missing_arguments_become_an_empty_object() {
 
 #[test]
 fn truncated_call_is_not_repaired() {
-    // The DSML parsers emit arguments only once the call is complete.
-    for format in all_formats().filter(|format| !format.tags()[0].contains("DSML")) {
+    for format in all_formats() {
         let text = render_tool_call(format, "f", &json!({"city": "Rome"}));
         let end = text.find("Rome").expect("an argument") + 2;
         let output = parse_with(format, &text[..end], true, false);
@@ -285,6 +284,51 @@ fn truncated_call_is_not_repaired() {
             "{\"city\":\"Ro",
             "{text}"
         );
+    }
+}
+
+#[test]
+fn long_string_is_streamed_before_its_end() {
+    let line = "let x = \"<b>\" + y;\n";
+    for format in all_formats() {
+        let text = render_tool_call(format, "f", &json!({"city": line.repeat(100) + "END"}));
+        let mut parser = ToolCallExtractor::new(&ToolParserConfig {
+            format,
+            tools: sample_tools(),
+            single_call: false,
+            first_call_number: 0,
+        });
+        let mut delta = ChoiceDelta::default();
+        parser.push(&text[..text.find("END").expect("an argument")], &mut delta);
+        let sent = &delta.tool_calls[0].arguments;
+        assert_eq!(sent.matches("let x").count(), 100, "{format}");
+    }
+}
+
+#[test]
+fn deepseek_values_get_the_type_that_their_tag_states() {
+    let arguments = json!({"city": 7, "days": "3", "other": "null"});
+    for format in [ToolFormat::DeepseekV32, ToolFormat::DeepseekV41] {
+        let (_, calls) = parse(format, &render_tool_call(format, "f", &arguments));
+        assert_eq!(calls[0].1.parse::<Json>().ok().as_ref(), Some(&arguments));
+    }
+}
+
+#[test]
+fn deepseek_call_may_hold_json() {
+    let format = ToolFormat::DeepseekV41;
+    let call = render_tool_call(format, "f", &json!({}));
+    let with_body = |body: &str| parse(format, &call.replace("\"f\">", &format!("\"f\">{body}")));
+
+    let (text, calls) = with_body("\n{\"city\": \"<b>\"}");
+    assert_eq!(text, "");
+    assert_eq!(
+        calls[0].1.parse::<Json>().ok(),
+        Some(json!({"city": "<b>"}))
+    );
+    for malformed in [r#"{"city": "Ro"#, r#"{"city": "print("}")"}"#] {
+        let (_, calls) = with_body(malformed);
+        assert!(calls[0].1.parse::<Json>().is_err(), "{calls:?}");
     }
 }
 
@@ -400,6 +444,19 @@ fn long_minimax_lists_are_within_the_nesting_limit() {
     let format = ToolFormat::MinimaxM3;
     let (_, calls) = parse(format, &call_with_literal(format, "list", &items));
     assert_eq!(calls[0].1, json!({"list": vec!["a"; 300]}).to_string());
+}
+
+#[test]
+fn nested_minimax_elements_become_json_between_strings() {
+    let format = ToolFormat::MinimaxM3;
+    let item = "<item><a>x</a></item>".replace('<', "]<]minimax[>[<");
+    let arguments = json!({"city": "Rome", "list": item, "days": 3, "zip": "1"});
+    let (text, calls) = parse(format, &render_tool_call(format, "f", &arguments).repeat(2));
+    let expected = r#"{"city":"Rome","list":[{"a":"x"}],"days":3,"zip":"1"}"#;
+    assert_eq!(
+        (text, calls),
+        (String::new(), self::calls(&[("f", expected); 2]))
+    );
 }
 
 #[test]

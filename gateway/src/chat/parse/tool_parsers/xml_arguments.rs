@@ -118,6 +118,15 @@ impl XmlArgumentWriter {
 
     pub(super) fn begin_value(&mut self, key: &str, out: &mut ToolCallSink<'_>) {
         let types = JsonTypes::of_argument(&self.tools, &self.name, key);
+        self.begin_typed_value(key, types, out);
+    }
+
+    pub(super) fn begin_typed_value(
+        &mut self,
+        key: &str,
+        types: JsonTypes,
+        out: &mut ToolCallSink<'_>,
+    ) {
         let separator = if self.keys.is_empty() { "{" } else { ", " };
         let quote = if types == JsonTypes::STRING { "\"" } else { "" };
         out.push_arguments(&format!("{separator}{}: {quote}", quoted(key)));

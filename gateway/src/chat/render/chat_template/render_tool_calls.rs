@@ -44,8 +44,8 @@ pub fn render_tool_call(format: ToolFormat, name: &str, arguments: &Json) -> Str
         ),
         ToolFormat::DeepseekV32 | ToolFormat::DeepseekV4 => format!(
             "{}\n<｜DSML｜invoke name=\"{name}\">\n{fields}</｜DSML｜invoke>\n{}",
-            format.tags()[0],
-            format.tags()[1]
+            format.tags()[1],
+            format.tags()[2]
         ),
         ToolFormat::DeepseekV41 => format!(
             "<｜DSML｜ calls>\n<｜DSML｜ invoke name=\"{name}\">\n{fields}\
@@ -182,6 +182,7 @@ pub fn detect_tool_format(
         ToolFormat::Llama3Json | ToolFormat::Pythonic => false,
         ToolFormat::Mistral => !text.contains("\"arguments\""),
         ToolFormat::DeepseekV3 => text.contains("```json"),
+        ToolFormat::DeepseekV32 => text.contains("<｜DSML｜function_calls>"),
         ToolFormat::Glm45 => text.contains("\n<arg_key>"),
         ToolFormat::Qwen3Coder => text.contains("<tool_call>"),
         ToolFormat::MinimaxM2 => text.contains("<minimax:tool_call>"),

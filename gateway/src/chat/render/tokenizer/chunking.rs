@@ -9,9 +9,12 @@
 
 use std::ops::Range;
 
-use serde_json::{Value as Json, json};
-use tokenizers::{AddedToken, ModelWrapper, Tokenizer};
+use tokenizers::normalizers::ReplacePattern;
+use tokenizers::pipeline::{Model, Normalizer};
+use tokenizers::vocab::AddedToken;
+use tokenizers::{EncodeOptions, Tokenizer};
 
+use super::text_encoder::encode_with;
 use crate::chat::parse::TokenDecoder;
 use crate::chat::render::PromptError;
 use crate::chat::render::special_tokens::AddedTokenMatcher;
@@ -51,7 +54,7 @@ impl WordBoundary {
     }
 
     fn passes_self_test(self, tokenizer: &Tokenizer) -> bool {
-        let encode = |text| Some(tokenizer.encode_fast(text, false).ok()?.get_ids().to_vec());
+        let encode = |text| encode_with(tokenizer, text, &EncodeOptions::no_specials()).ok();
         // The length reveals a pretokenizer that cuts text into windows.
         let text = &SELF_TEST_TEXT.repeat(WORD_CHUNK_BYTES / SELF_TEST_TEXT.len())[..];
         let whole = encode(text);
@@ -101,8 +104,7 @@ impl Chunker {
 
 /// Returns whether neither a token nor the normalizer can join a letter with the space after it.
 fn keeps_words_apart(tokenizer: &Tokenizer, decoder: &TokenDecoder) -> bool {
-    let (ModelWrapper::BPE(_), TokenDecoder::Table(table)) = (tokenizer.get_model(), decoder)
-    else {
+    let (Model::BPE(_), TokenDecoder::Table(table)) = (tokenizer.get_model(), decoder) else {
         return false;
     };
 
@@ -115,23 +117,24 @@ fn keeps_words_apart(tokenizer: &Tokenizer, decoder: &TokenDecoder) -> bool {
         let content = token.content.replace('\u{2581}', " ");
         token.normalized && (token.rstrip || token.single_word || spans_words(content.as_bytes()))
     };
-    is_local_normalizer(&json!(tokenizer.get_normalizer()))
+    let mut added = tokenizer.get_added_vocabulary().get_added_tokens_decoder();
+    tokenizer.get_normalizers().iter().all(is_local_normalizer)
         && !table.iter().any(spans_words)
-        && !tokenizer
-            .get_added_tokens_decoder()
-            .values()
-            .any(takes_spaces)
+        && !added.any(|(_, token)| takes_spaces(&token))
 }
 
-fn is_local_normalizer(step: &Json) -> bool {
-    match step["type"].as_str() {
-        None | Some("NFC" | "NFD" | "NFKC" | "NFKD" | "Lowercase" | "Prepend") => true,
-        Some("Replace") => {
-            (step["pattern"]["String"].as_str()).is_some_and(|pattern| pattern.chars().count() == 1)
+fn is_local_normalizer(step: &Normalizer) -> bool {
+    match step {
+        Normalizer::NFC(_)
+        | Normalizer::NFD(_)
+        | Normalizer::NFKC(_)
+        | Normalizer::NFKD(_)
+        | Normalizer::Lowercase(_)
+        | Normalizer::Prepend(_) => true,
+        Normalizer::Replace(step) => {
+            matches!(step.pattern(), ReplacePattern::String(text) if text.chars().count() == 1)
         }
-        Some("Sequence") => (step["normalizers"].as_array())
-            .is_some_and(|steps| steps.iter().all(is_local_normalizer)),
-        Some(_) => false,
+        _ => false,
     }
 }
 

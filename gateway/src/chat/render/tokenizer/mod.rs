@@ -1,33 +1,32 @@
 //! Converts conversations and text prompts to token IDs for one model.
 
 pub(crate) mod chunking;
-pub mod pretokenizer;
+mod text_encoder;
 pub(crate) mod tokenization_cache;
 pub(crate) mod tokenizer_limits;
 
 use std::collections::HashSet;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use starling_ids::TokenId;
 use starling_protocol::control_tokens::ControlTokens;
 use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::tokenizer::TokenizerBundle;
-use tokenizers::pre_tokenizers::metaspace::PrependScheme;
-use tokenizers::{PostProcessorWrapper, PreTokenizerWrapper, Tokenizer};
+use tokenizers::DecodeOptions;
 
 use super::chat_template::template_capabilities::TemplateCapabilities;
 use super::chat_template::{ChatTemplate, TemplateLimits};
 use super::media_parts::MediaParts;
 use super::parser_selection::ParserSelection;
 use super::reasoning_effort::EffortMapping;
-use super::special_tokens::{AddedTokenMatcher, Segment, TokenEscaper, is_control};
+use super::special_tokens::{AddedTokenMatcher, Segment, TokenEscaper};
 use super::{ChatPrompt, Conversation, PromptError, WorkBudget};
 use crate::chat::parse::TokenDecoder;
 use crate::chat::parse::tool_parsers::ToolFormat;
 use crate::limits::MAX_TEXT_BYTES;
 use crate::limits::tenant_capacity::Reservation;
 use chunking::Chunker;
-use pretokenizer::CachedBpeEncoder;
+use text_encoder::TextEncoder;
 use tokenization_cache::{CacheKey, TokenizationCache};
 
 /// Bytes tokenized at a time by `check_length`, which rejects oversize prompts early.
@@ -47,29 +46,19 @@ const MAX_BYTES_PER_TOKEN: usize = 16;
 /// Shorter chunks are not worth a cache entry.
 const MIN_CACHED_BYTES: usize = 256;
 
-/// Copies of a text that rendering or the fast path holds at once, counting token IDs as text.
+/// Copies of a text that rendering holds at once, counting token IDs as text.
 const TEXT_COPIES: usize = 4;
-/// What `tokenizers` allocates for each byte that it encodes, mostly for offsets.
-const ENCODING_BYTES_PER_BYTE: usize = 50;
-/// The expansion of text that `ENCODING_BYTES_PER_BYTE` includes.
-const USUAL_EXPANSION: usize = 3;
 
 /// A model's tokenizer, chat template and sampling defaults.
 #[derive(Debug)]
 pub struct ModelTokenizer {
-    tokenizer: Tokenizer,
-    /// A lazily created copy that encodes special tokens as ordinary text.
-    plain_tokenizer: OnceLock<Result<Tokenizer, PromptError>>,
-    /// `plain_tokenizer` without Metaspace's `first` prefix, for text after a special token.
-    unprefixed_tokenizer: OnceLock<Result<Tokenizer, PromptError>>,
+    encoder: TextEncoder,
     special_tokens: AddedTokenMatcher,
     control_tokens: ControlTokens,
-    /// Non-special added tokens. Text that contains one bypasses `fast_encoder`.
+    /// Non-special added tokens.
     added_tokens: AddedTokenMatcher,
-    /// Fast path for the text between special tokens, if supported.
-    fast_encoder: Option<CachedBpeEncoder>,
-    /// The memory that `tokenizers` needs for each byte of text.
-    encoding_bytes_per_byte: usize,
+    /// The IDs of all added tokens.
+    added_ids: HashSet<TokenId>,
     chunker: Chunker,
     cache: Option<Arc<TokenizationCache>>,
     /// Identifies this tokenizer in `cache`.
@@ -98,24 +87,15 @@ pub struct EncodeOptions {
 }
 
 impl ModelTokenizer {
-    /// Parses the tokenizer and compiles the chat template. Takes about 100 ms for a typical
-    /// vocabulary.
+    /// Parses the tokenizer and compiles the chat template. Takes about 150 ms for a vocabulary of
+    /// 50,000 tokens.
     pub fn load(
         bundle: &TokenizerBundle,
         limits: TemplateLimits,
         budget: &WorkBudget,
     ) -> Result<Self, PromptError> {
-        let expansion = tokenizer_limits::check(&bundle.tokenizer_json);
-        let expansion = expansion.map_err(PromptError::invalid_tokenizer)?;
-
-        let parsed = bundle.tokenizer_json.parse::<Tokenizer>();
-        let mut tokenizer = parsed.map_err(PromptError::invalid_tokenizer)?;
-        tokenizer
-            .with_truncation(None)
-            .map_err(PromptError::invalid_tokenizer)?;
-        tokenizer.with_padding(None);
-        // Without special tokens to add, a post-processor could only repeat the text.
-        tokenizer.with_post_processor(None::<PostProcessorWrapper>);
+        let encoder = TextEncoder::load(&bundle.tokenizer_json)?;
+        let tokenizer = encoder.tokenizer();
 
         let bos_token = bundle.bos_token.as_deref();
         let bos = bundle.add_bos.then(|| {
@@ -135,8 +115,8 @@ impl ModelTokenizer {
             .zip(source)
             .map(|(template, source)| TemplateCapabilities::probe(template, source));
 
-        let decoder = TokenDecoder::new(&tokenizer);
-        let added = tokenizer.get_added_tokens_decoder().into_values();
+        let decoder = TokenDecoder::new(tokenizer);
+        let added = || tokenizer.get_added_vocabulary().get_added_tokens_decoder();
         Ok(Self {
             capabilities,
             efforts: template
@@ -150,25 +130,20 @@ impl ModelTokenizer {
                 .map(str::to_owned)
                 .collect(),
             parsers: ParserSelection::new(bundle, capabilities.and_then(|probed| probed.format))?,
-            special_tokens: AddedTokenMatcher::special(&tokenizer)?,
-            control_tokens: ControlTokens::new(added.map(|token| (token.content, token.special))),
-            added_tokens: AddedTokenMatcher::non_special(&tokenizer)?,
-            fast_encoder: if can_split_at_special_tokens(&tokenizer) {
-                CachedBpeEncoder::new(&tokenizer)
-            } else {
-                None
-            },
-            chunker: Chunker::new(&tokenizer, &decoder)?,
+            special_tokens: AddedTokenMatcher::special(tokenizer)?,
+            control_tokens: ControlTokens::new(
+                added().map(|(_, token)| (token.content, token.special)),
+            ),
+            added_tokens: AddedTokenMatcher::non_special(tokenizer)?,
+            added_ids: added().map(|(id, _)| id).collect(),
+            chunker: Chunker::new(tokenizer, &decoder)?,
             decoder: Arc::new(decoder),
             template,
-            plain_tokenizer: OnceLock::new(),
-            unprefixed_tokenizer: OnceLock::new(),
-            encoding_bytes_per_byte: ENCODING_BYTES_PER_BYTE * expansion.div_ceil(USUAL_EXPANSION),
             cache: None,
             digest: String::new(),
             bos,
             sampling_defaults: bundle.sampling_defaults,
-            tokenizer,
+            encoder,
         })
     }
 
@@ -314,20 +289,20 @@ impl ModelTokenizer {
 
     /// Returns a token as the vocabulary spells it.
     pub fn vocabulary_entry(&self, id: TokenId) -> Option<String> {
-        self.tokenizer.id_to_token(id)
+        self.encoder.tokenizer().id_to_token(id)
     }
 
     /// Returns whether a token was added to the trained vocabulary, as special tokens are.
     pub fn is_added_token(&self, id: TokenId) -> bool {
-        let added = self.tokenizer.get_added_vocabulary();
-        added.get_added_tokens_decoder().contains_key(&id)
+        self.added_ids.contains(&id)
     }
 
     /// Decodes token IDs, including special tokens.
     pub fn decode(&self, ids: &[TokenId], budget: &WorkBudget) -> Result<String, PromptError> {
         let _memory = self.reserve_for_decoding(ids, budget)?;
-        self.tokenizer
-            .decode(ids, false)
+        self.encoder
+            .tokenizer()
+            .decode(ids, &DecodeOptions::keep_specials())
             .map_err(PromptError::invalid_tokenizer)
     }
 
@@ -447,8 +422,7 @@ impl ModelTokenizer {
             };
             while !rest.is_empty() {
                 let end = ceil_char_boundary(rest, SLICE_BYTES);
-                let slice = escaper.unescape(&rest[..end]);
-                let ids = self.encode_plain(&slice, true, &options.budget)?;
+                let ids = self.encode_chunk(&rest[..end], escaper, &options.budget)?;
                 rest = &rest[end..];
                 let slack = usize::from(!rest.is_empty()) * SLICE_SLACK_TOKENS;
                 add_tokens(ids.len().saturating_sub(slack))?;
@@ -464,93 +438,26 @@ impl ModelTokenizer {
         escaper: &TokenEscaper,
         budget: &WorkBudget,
     ) -> Result<Vec<TokenId>, PromptError> {
-        let is_escaped = escaper.occurs_in(chunk);
-        if self.fast_encoder.is_none() && !is_escaped {
-            return self.encode(&self.tokenizer, chunk, budget);
+        if !escaper.occurs_in(chunk) {
+            return self.encoder.encode(chunk, budget);
         }
 
         let mut ids = Vec::with_capacity(chunk.len() / 3);
         for segment in self.special_tokens.split(chunk) {
-            let is_start = ids.is_empty();
             match segment {
                 Segment::Special(id) => ids.push(id),
-                Segment::Text(text) if is_escaped => {
-                    ids.extend(self.encode_plain(&escaper.unescape(text), is_start, budget)?);
+                Segment::Text(text) => {
+                    let text = escaper.unescape(text);
+                    ids.extend(self.encoder.encode_plain(&text, ids.is_empty(), budget)?);
                 }
-                Segment::Text(text) => ids.extend(self.encode_plain(text, is_start, budget)?),
             }
         }
         Ok(ids)
-    }
-
-    /// Encodes `text`, treating special token strings in it as ordinary text. `is_start` is false if
-    /// it follows a special token.
-    fn encode_plain(
-        &self,
-        text: &str,
-        is_start: bool,
-        budget: &WorkBudget,
-    ) -> Result<Vec<TokenId>, PromptError> {
-        match &self.fast_encoder {
-            Some(encoder) if encoder.supports(text) && !self.added_tokens.occurs_in(text) => {
-                encoder.encode(&self.tokenizer, text, budget)
-            }
-            _ => self.encode(self.plain_tokenizer(is_start)?, text, budget),
-        }
-    }
-
-    fn encode(
-        &self,
-        tokenizer: &Tokenizer,
-        text: &str,
-        budget: &WorkBudget,
-    ) -> Result<Vec<TokenId>, PromptError> {
-        let _memory = budget.reserve(text.len() * self.encoding_bytes_per_byte)?;
-        let encoding = tokenizer.encode_fast(text, false);
-        let encoding = encoding.map_err(PromptError::untokenizable)?;
-        Ok(encoding.get_ids().to_vec())
-    }
-
-    fn plain_tokenizer(&self, is_start: bool) -> Result<&Tokenizer, PromptError> {
-        let plain_copy = || {
-            let mut tokenizer = self.tokenizer.clone();
-            let added = tokenizer.get_added_tokens_decoder().into_values();
-            let undeclared = added.filter(|token| !token.special && is_control(token));
-            tokenizer
-                .add_special_tokens(undeclared.map(|token| token.special(true)))
-                .map_err(PromptError::invalid_tokenizer)?;
-            tokenizer.set_encode_special_tokens(true);
-            Ok::<_, PromptError>(tokenizer)
-        };
-
-        let copy = match self.tokenizer.get_pre_tokenizer() {
-            Some(PreTokenizerWrapper::Metaspace(step))
-                if !is_start && step.get_prepend_scheme() == PrependScheme::First =>
-            {
-                self.unprefixed_tokenizer.get_or_init(|| {
-                    let mut step = step.clone();
-                    step.set_prepend_scheme(PrependScheme::Never);
-                    let mut tokenizer = plain_copy()?;
-                    tokenizer.with_pre_tokenizer(Some(step));
-                    Ok(tokenizer)
-                })
-            }
-            _ => self.plain_tokenizer.get_or_init(plain_copy),
-        };
-        copy.as_ref().map_err(Clone::clone)
     }
 }
 
 fn needs_length_check(text: &str, context: usize) -> bool {
     text.len() > (context * UNCHECKED_BYTES_PER_TOKEN).clamp(SLICE_BYTES, MAX_UNCHECKED_BYTES)
-}
-
-/// Whether all special tokens match literally, without normalization, word boundaries or stripping.
-fn can_split_at_special_tokens(tokenizer: &Tokenizer) -> bool {
-    let added_tokens = tokenizer.get_added_tokens_decoder();
-    added_tokens.values().all(|token| {
-        !token.special || !(token.normalized || token.single_word || token.lstrip || token.rstrip)
-    })
 }
 
 fn require_non_empty(ids: Vec<TokenId>) -> Result<Vec<TokenId>, PromptError> {
@@ -689,14 +596,14 @@ mod tests {
             .render_probe(&conversation_from(benign))
             .expect("renders");
 
-        let plain = model.plain_tokenizer(true).expect("has a tokenizer");
         let mut split = Vec::new();
         for segment in model.special_tokens.split(&rendered) {
             match segment {
                 Segment::Special(id) => split.push(id),
                 Segment::Text(text) => split.extend(
                     model
-                        .encode(plain, text, &WorkBudget::default())
+                        .encoder
+                        .encode_plain(text, split.is_empty(), &WorkBudget::default())
                         .expect("encodes"),
                 ),
             }
@@ -828,9 +735,7 @@ mod tests {
 
         for (prefix, unit) in [("b", "a"), ("<|im_end|>", " "), ("b", "#")] {
             let text = prefix.to_owned() + &unit.repeat(50_000);
-            let exact = model
-                .encode(&model.tokenizer, &text, &WorkBudget::default())
-                .unwrap();
+            let exact = model.encoder.encode(&text, &WorkBudget::default()).unwrap();
             assert!(exact.len() < 250);
             assert_eq!(
                 model.encode_completion(&text, &options(exact.len() + 1)),

@@ -151,8 +151,10 @@ fn steps(section: &Json) -> Result<Vec<&Json>, TokenizerLimitError> {
     }
 }
 
+/// Reads both spellings: the pattern alone, and an object that also names its syntax.
 fn regex(step: &Json) -> Option<&str> {
-    step["Regex"].as_str()
+    let regex = &step["Regex"];
+    regex.as_str().or_else(|| regex["pattern"].as_str())
 }
 
 /// Returns the product of the steps' expansions.
@@ -250,6 +252,9 @@ mod tests {
         let doubling = vec![replace("String", "a", "aa"); 30];
         let unigram = json!({"type": "Unigram", "vocab": [["a".repeat(500_000), 0.0]]});
         let large_regex = replace("Regex", &r"(?=\w{99})".repeat(999), "");
+        let mut regex_object = large_regex.clone();
+        regex_object["pattern"]["Regex"] =
+            json!({"pattern": large_regex["pattern"]["Regex"], "syntax": "oniguruma"});
         let suffix = json!("a".repeat(1_000));
         for (section, value, reason) in [
             ("/model/vocab/a", json!(u32::MAX - 1), "a token's ID"),
@@ -257,6 +262,7 @@ mod tests {
             ("/model/end_of_word_suffix", suffix, "affixes"),
             ("/normalizer", json!({"normalizers": doubling}), "expansion"),
             ("/normalizer", large_regex, "repetitions"),
+            ("/normalizer", regex_object, "repetitions"),
             ("/normalizer", json!([{"String": "a"}, "aaaa"]), "step"),
             ("/decoder", json!({"decoders": doubling}), "expansion"),
             ("/decoder", replace("Regex", r"(a*)*\1b", ""), "regexes"),

@@ -1,5 +1,7 @@
 //! The regexes with which byte-level BPE tokenizers split text into words. tiktoken and GGUF files
 //! do not contain them.
+//!
+//! `tokenizers` runs a well-known regex as SIMD code only if it is spelled as the model publishes it.
 
 pub(super) const DIGIT: &str = r"\p{N}";
 pub(super) const GPT2: &str =
@@ -47,8 +49,8 @@ pub(super) const TEKKEN: &str = concat!(
     r"|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+",
 );
 pub(super) const KIMI: &str = concat!(
-    r"\p{Han}+|",
-    cased_word!(r"&&\P{Han}", "(?i:'s|'t|'re|'ve|'m|'ll|'d)?"),
+    r"[\p{Han}]+|",
+    cased_word!(r"&&[^\p{Han}]", "(?i:'s|'t|'re|'ve|'m|'ll|'d)?"),
     r"|\p{N}{1,3}| ?[^\s\p{L}\p{N}]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+",
 );
 

@@ -1,11 +1,13 @@
 //! Local tokenizer for servers that send or expect text instead of token IDs.
 
+use std::collections::HashMap;
+
 use starling_ids::TokenId;
 use starling_protocol::control_tokens::{ControlTokens, is_control_token};
 use starling_protocol::sampling::SamplingDefaults;
 use starling_protocol::tokenizer::TokenizerBundle;
-use tokenizers::models::bpe::BPE;
-use tokenizers::{AddedToken, Tokenizer};
+use tokenizers::vocab::AddedToken;
+use tokenizers::{DecodeOptions, EncodeOptions, Tokenizer};
 
 /// Sample text for checking that the server uses the same tokenizer.
 pub(crate) const TOKENIZER_PROBE: &str =
@@ -18,7 +20,9 @@ pub struct CodecError(tokenizers::Error);
 
 /// Converts between text and token IDs.
 pub struct TextCodec {
-    tokenizer: Tokenizer,
+    /// `None` for a model that only the server tokenizes. All text then has no tokens.
+    tokenizer: Option<Tokenizer>,
+    added_tokens: HashMap<TokenId, AddedToken>,
     pub(crate) eos_ids: Vec<TokenId>,
     pub(crate) vocab_size: u32,
     /// Defaults from `generation_config.json`.
@@ -35,23 +39,19 @@ impl TextCodec {
         eos_ids: &[TokenId],
         vocab_size: u32,
     ) -> Result<Self, CodecError> {
-        let mut tokenizer = bundle
-            .tokenizer_json
-            .parse::<Tokenizer>()
-            .map_err(CodecError)?;
-        // A file's settings for training batches would cut a text, or pad it to any length.
-        tokenizer.with_truncation(None).map_err(CodecError)?;
-        tokenizer.with_padding(None);
-
+        let tokenizer = tokenizers::from_str(&bundle.tokenizer_json).map_err(CodecError)?;
         let bos = bundle
             .bos_token
             .as_deref()
             .filter(|_| bundle.add_bos)
             .and_then(|text| tokenizer.token_to_id(text));
-        let added = tokenizer.get_added_tokens_decoder().into_values();
+        let added = || tokenizer.get_added_vocabulary().get_added_tokens_decoder();
         Ok(Self {
-            control_tokens: ControlTokens::new(added.map(|token| (token.content, token.special))),
-            tokenizer,
+            control_tokens: ControlTokens::new(
+                added().map(|(_, token)| (token.content, token.special)),
+            ),
+            added_tokens: added().collect(),
+            tokenizer: Some(tokenizer),
             eos_ids: eos_ids.to_vec(),
             vocab_size,
             sampling_defaults: bundle.sampling_defaults,
@@ -62,7 +62,8 @@ impl TextCodec {
     /// Creates a codec with no vocabulary, for a model that only the server tokenizes.
     pub(crate) fn empty() -> Self {
         Self {
-            tokenizer: Tokenizer::new(BPE::default()),
+            tokenizer: None,
+            added_tokens: HashMap::new(),
             eos_ids: Vec::new(),
             vocab_size: 0,
             sampling_defaults: SamplingDefaults::default(),
@@ -73,17 +74,28 @@ impl TextCodec {
 
     /// Encodes `text` without adding special tokens.
     pub fn encode(&self, text: &str) -> Result<Vec<TokenId>, CodecError> {
-        let encoding = self
-            .tokenizer
-            .encode_fast(text, false)
-            .map_err(CodecError)?;
-        Ok(encoding.get_ids().to_vec())
+        let Some(tokenizer) = &self.tokenizer else {
+            return Ok(Vec::new());
+        };
+        // A file's settings for training batches would cut a text, or pad it to any length.
+        let options = EncodeOptions::no_specials()
+            .without_truncation()
+            .without_padding();
+        let encodings = tokenizer.encode(text, &options).wait();
+        Ok(encodings.map_err(CodecError)?[0].ids().to_vec())
     }
 
     /// Decodes `tokens`, keeping special tokens except a leading BOS, which the server adds again.
     pub fn decode(&self, tokens: &[TokenId]) -> Result<String, CodecError> {
-        let tokens = self.without_bos(tokens);
-        self.tokenizer.decode(tokens, false).map_err(CodecError)
+        self.decode_all(self.without_bos(tokens))
+    }
+
+    fn decode_all(&self, tokens: &[TokenId]) -> Result<String, CodecError> {
+        let Some(tokenizer) = &self.tokenizer else {
+            return Ok(String::new());
+        };
+        let text = tokenizer.decode(tokens, &DecodeOptions::keep_specials());
+        text.map_err(CodecError)
     }
 
     /// Like [`Self::decode`], but a server that tokenizes the text finds no further control tokens.
@@ -96,7 +108,7 @@ impl TextCodec {
         let mut prompt = String::new();
         let tokens = self.without_bos(tokens);
         for run in tokens.chunk_by(|left, right| is_control(left) == is_control(right)) {
-            let mut text = self.tokenizer.decode(run, false).map_err(CodecError)?;
+            let mut text = self.decode_all(run)?;
             if !is_control(&run[0]) {
                 self.control_tokens.neutralize(&mut text);
             }
@@ -112,10 +124,7 @@ impl TextCodec {
 
     /// Returns a token that was added to the trained vocabulary, as tags and special tokens are.
     pub(crate) fn added_token(&self, id: TokenId) -> Option<&AddedToken> {
-        self.tokenizer
-            .get_added_vocabulary()
-            .get_added_tokens_decoder()
-            .get(&id)
+        self.added_tokens.get(&id)
     }
 
     /// Whether separately encoded chunks decode back to their concatenation.
@@ -123,7 +132,7 @@ impl TextCodec {
         let pieces = ["Hello", " wor", "ld", ",\n", "  x", "yz", " ", "é"];
         let tokens: Result<Vec<_>, _> = pieces.iter().map(|piece| self.encode(piece)).collect();
         let Ok(tokens) = tokens else { return false };
-        let joined = self.tokenizer.decode(&tokens.concat(), false);
+        let joined = self.decode_all(&tokens.concat());
         joined.is_ok_and(|joined| joined == pieces.concat())
     }
 }

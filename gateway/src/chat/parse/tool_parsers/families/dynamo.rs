@@ -1,10 +1,29 @@
-//! Adapter for the parsers of the `dynamo-parsers-v2` crate.
+//! Adapter for the parsers of the `dynamo-parsers-v2` crate, which parses Kimi's tool calls.
 //!
 //! The crate's parser is created at the tag that opens the calls, so ordinary content never reaches
-//! it. `docs/guides/build/tool-calling.md` explains which families use the crate.
+//! it.
+//!
+//! The other formats have their own parsers, because version 0.11.10 lacks them or does worse. In
+//! the table, one tag or delimiter of a call with two arguments is removed or repeated, and the
+//! crate is set to reject malformed calls where it can be. A wrong call is reported as complete,
+//! with an argument lost or changed.
+//!
+//! | Format | Wrong calls | Streams a long string | Also |
+//! |---|---|---|---|
+//! | Hermes | 0 of 28 | yes | Completes `"print("}")"` as `"print("`, and takes no list of calls |
+//! | Qwen 3 Coder | 6 of 16 | yes | Ends a value at a `</parameter>` in its text |
+//! | GLM 4.7 | 7 of 20 | yes | |
+//! | Gemma 4 | 3 of 18 | no | |
+//! | Mistral | 0 of 17 | no | |
+//! | DeepSeek V4, V4.1 | 6 and 3 of 16 | no | |
+//! | MiniMax M2, M3 | 5 of 16 each | no | |
+//! | Muse | 5 of 16 | no | Ignores the schema's types |
+//!
+//! The crate's Harmony parser is left out, because it downloads a vocabulary at run time. Its
+//! reasoning parsers exist only as part of its tool call parsers, so they cannot be paired with
+//! these.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
 
 use dynamo_parsers_v2::{
     UnifiedParser, UnifiedParserEvent, UnifiedParserExt, UnifiedParserInit,
@@ -22,8 +41,6 @@ pub(crate) struct DynamoFamily {
     name: &'static str,
     /// The tags that open and close the calls, then any other special tokens.
     pub(crate) tags: &'static [&'static str],
-    /// The opening and closing tags that the crate expects in place of the model's.
-    crate_tags: &'static [&'static str],
     /// The start of the tag that opens one call.
     call_tag: &'static str,
     /// The crate may report a call only after the next one has started.
@@ -32,85 +49,34 @@ pub(crate) struct DynamoFamily {
     value_tags: &'static [&'static str],
 }
 
-impl DynamoFamily {
-    const fn new(
-        name: &'static str,
-        tags: &'static [&'static str],
-        call_tag: &'static str,
-    ) -> Self {
-        Self {
-            name,
-            tags,
-            crate_tags: tags,
-            call_tag,
-            reports_late: false,
-            value_tags: &[],
-        }
-    }
-
-    const fn with_value_tags(self, value_tags: &'static [&'static str; 3]) -> Self {
-        Self { value_tags, ..self }
-    }
-}
-
-pub(crate) const DEEPSEEK_V32: DynamoFamily = DynamoFamily {
-    tags: &["<｜DSML｜function_calls>", "</｜DSML｜function_calls>"],
-    ..DEEPSEEK_V4
-};
-pub(crate) const DEEPSEEK_V4: DynamoFamily = DynamoFamily::new(
-    "deepseek_v4",
-    &["<｜DSML｜tool_calls>", "</｜DSML｜tool_calls>"],
-    "<｜DSML｜invoke",
-)
-.with_value_tags(&[
-    "<｜DSML｜parameter ",
-    "</｜DSML｜parameter>",
-    "</｜DSML｜invoke>",
-]);
-pub(crate) const DEEPSEEK_V41: DynamoFamily = DynamoFamily::new(
-    "deepseek_v41",
-    &["<｜DSML｜ calls>", "</｜DSML｜ calls>"],
-    "<｜DSML｜ invoke",
-)
-.with_value_tags(&[
-    "<｜DSML｜ parameter ",
-    "</｜DSML｜ parameter>",
-    "</｜DSML｜ invoke>",
-]);
-pub(crate) const KIMI_K2: DynamoFamily = DynamoFamily::new(
-    "kimi_k2",
-    &[
+pub(crate) const KIMI_K2: DynamoFamily = DynamoFamily {
+    name: "kimi_k2",
+    tags: &[
         "<|tool_calls_section_begin|>",
         "<|tool_calls_section_end|>",
         "<|tool_call_begin|>",
         "<|tool_call_argument_begin|>",
         "<|tool_call_end|>",
     ],
-    "<|tool_call_begin|>",
-);
+    call_tag: "<|tool_call_begin|>",
+    reports_late: false,
+    value_tags: &[],
+};
 pub(crate) const KIMI_K3: DynamoFamily = DynamoFamily {
+    name: "kimi_k3",
+    tags: &["<|open|>tools<|sep|>", "<|close|>tools<|sep|>"],
+    call_tag: "<|open|>call",
     reports_late: true,
-    ..DynamoFamily::new(
-        "kimi_k3",
-        &["<|open|>tools<|sep|>", "<|close|>tools<|sep|>"],
-        "<|open|>call",
-    )
-    .with_value_tags(&[
+    value_tags: &[
         "<|open|>argument ",
         "<|close|>argument<|sep|>",
         "<|close|>call<|sep|>",
-    ])
+    ],
 };
-pub(crate) const MINIMAX_M3: DynamoFamily = DynamoFamily::new(
-    "minimax_m3",
-    &["]<]minimax[>[<tool_call>", "]<]minimax[>[</tool_call>"],
-    "]<]minimax[>[<invoke",
-);
 
 #[derive(derive_more::Debug)]
 pub(crate) struct DynamoParser {
     family: &'static DynamoFamily,
-    tools: Arc<[Tool]>,
     scanner: TagScanner,
     #[debug(skip)]
     parser: Option<Box<dyn UnifiedParser>>,
@@ -120,7 +86,6 @@ pub(crate) struct DynamoParser {
     /// The crate's index of the latest call.
     call_index: Option<usize>,
     values: ValueCloser,
-    nesting: NestingLimit,
 }
 
 impl ToolParser for DynamoParser {
@@ -133,18 +98,17 @@ impl ToolParser for DynamoParser {
             if found.is_none() {
                 return;
             }
-            self.parser = self.create_parser();
+            // Both formats state the type of each value, so the crate needs no schemas.
+            self.parser = create_parser(self.family.name, &[]);
             self.scanner.set_tags(&self.family.tags[..2]);
             self.unparsed.push_str(self.family.tags[0]);
         } else if !out.in_call() {
             self.unparsed.push(c);
         }
 
-        text.extend(found.map(|index| self.family.crate_tags[index]));
+        text.extend(found.map(|index| self.family.tags[index]));
         let text = self.values.push(&text, out);
-        if !self.nesting.push(c) {
-            out.calls.failed = true;
-        } else if let Some(value) = self.values.unopened_value.take() {
+        if let Some(value) = self.values.unopened_value.take() {
             // The crate would complete the call without this argument.
             if out.in_call() {
                 out.push_text(&value);
@@ -181,35 +145,15 @@ impl ToolParser for DynamoParser {
 }
 
 impl DynamoParser {
-    /// `tools` may be empty if the format states the type of each value.
-    pub(crate) fn new(family: &'static DynamoFamily, tools: Arc<[Tool]>) -> Self {
+    pub(crate) fn new(family: &'static DynamoFamily) -> Self {
         Self {
             family,
-            tools,
             scanner: TagScanner::new(&family.tags[..1]),
             parser: None,
             unparsed: String::new(),
             call_index: None,
             values: ValueCloser::new(family.value_tags),
-            nesting: NestingLimit::default(),
         }
-    }
-
-    fn create_parser(&self) -> Option<Box<dyn UnifiedParser>> {
-        let convert = |tool: &Tool| dynamo_parsers_v2::Tool {
-            name: tool.name.clone(),
-            description: None,
-            parameters: tool.parameters.clone(),
-            strict: None,
-        };
-        let tools: Vec<_> = self.tools.iter().map(convert).collect();
-        let init = UnifiedParserInit {
-            starting_state: UnifiedParserStartingState::Response,
-            ..UnifiedParserInit::default()
-        };
-        let mut parser = isolate(|| create_unified_parser_for_family(self.family.name, &tools))?;
-        isolate(|| parser.initialize_request(init))?;
-        Some(parser)
     }
 
     /// Returns the input that belongs to calls which the crate has not reported.
@@ -226,7 +170,7 @@ impl DynamoParser {
         let unparsed = self.unparsed_calls();
         if out.begin_call(name).is_none() {
             out.push_text(unparsed);
-            *self = Self::new(self.family, self.tools.clone());
+            *self = Self::new(self.family);
             return false;
         }
 
@@ -251,7 +195,7 @@ impl DynamoParser {
             out.record(Fallback::ToolCallMalformed);
             out.abandon_call();
             out.push_text(self.unparsed_calls());
-            *self = Self::new(self.family, self.tools.clone());
+            *self = Self::new(self.family);
             return;
         };
 
@@ -276,8 +220,12 @@ impl DynamoParser {
                     out.push_arguments(&call.arguments);
                     if call.complete {
                         out.end_call();
-                        self.nesting.open_elements.clear();
                     }
+                }
+                UnifiedParserEvent::ToolCallAbandoned { tool_index }
+                    if self.call_index == Some(tool_index) =>
+                {
+                    out.abandon_call();
                 }
                 _ => {}
             }
@@ -285,9 +233,27 @@ impl DynamoParser {
     }
 }
 
+/// Creates the crate's parser for the output that follows the reasoning.
+pub(super) fn create_parser(family: &str, tools: &[Tool]) -> Option<Box<dyn UnifiedParser>> {
+    let convert = |tool: &Tool| dynamo_parsers_v2::Tool {
+        name: tool.name.clone(),
+        description: None,
+        parameters: tool.parameters.clone(),
+        strict: None,
+    };
+    let tools: Vec<_> = tools.iter().map(convert).collect();
+    let init = UnifiedParserInit {
+        starting_state: UnifiedParserStartingState::Response,
+        ..UnifiedParserInit::default()
+    };
+    let mut parser = isolate(|| create_unified_parser_for_family(family, &tools))?;
+    isolate(|| parser.initialize_request(init))?;
+    Some(parser)
+}
+
 /// Runs code of the crate, returning `None` on an error or a panic. Its logs and error messages are
 /// discarded, because they quote model output.
-fn isolate<T, E>(run: impl FnOnce() -> Result<T, E>) -> Option<T> {
+pub(super) fn isolate<T, E>(run: impl FnOnce() -> Result<T, E>) -> Option<T> {
     with_default(&Dispatch::none(), || catch_unwind(AssertUnwindSafe(run)))
         .ok()?
         .ok()
@@ -354,49 +320,6 @@ impl ValueCloser {
     fn finish(&mut self) -> String {
         self.scanner.finish(&mut self.pending);
         std::mem::take(&mut self.pending)
-    }
-}
-
-/// Bounds the nesting of MiniMax M3 elements. The crate recurses over them without a limit, and a
-/// stack overflow aborts the process.
-#[derive(Debug)]
-struct NestingLimit {
-    scanner: TagScanner,
-    /// The text of each unclosed tag, such as `<item>`. The last one may be incomplete.
-    open_elements: Vec<String>,
-}
-
-impl Default for NestingLimit {
-    fn default() -> Self {
-        Self {
-            scanner: TagScanner::new(&["]<]minimax[>["]),
-            open_elements: Vec::new(),
-        }
-    }
-}
-
-impl NestingLimit {
-    const MAX_DEPTH: usize = 128;
-
-    /// Returns false if `c` exceeds the limit.
-    fn push(&mut self, c: char) -> bool {
-        if self.scanner.push(c, &mut String::new()).is_some() {
-            self.open_elements.push(String::new());
-        } else if let Some(tag) = self
-            .open_elements
-            .last_mut()
-            .filter(|tag| !tag.ends_with('>'))
-        {
-            tag.push(c);
-            if c == '>'
-                && let [outer @ .., open, close] = self.open_elements.as_slice()
-                && let Some(name) = close.strip_prefix("</")
-                && open.strip_prefix('<') == Some(name)
-            {
-                self.open_elements.truncate(outer.len());
-            }
-        }
-        self.open_elements.len() <= Self::MAX_DEPTH
     }
 }
 

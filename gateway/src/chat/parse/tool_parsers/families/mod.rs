@@ -9,6 +9,7 @@ pub(crate) mod harmony;
 pub(crate) mod hermes;
 pub(crate) mod json_list;
 pub(crate) mod llama;
+pub(crate) mod minimax_m3;
 pub(crate) mod mistral;
 pub(crate) mod pythonic;
 pub(crate) mod xml;

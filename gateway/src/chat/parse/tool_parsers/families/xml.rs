@@ -8,6 +8,7 @@ use crate::chat::parse::tag_scanner::TagScanner;
 use crate::chat::parse::tool_parsers::parser::{
     MAX_NAME_BYTES, ToolCallSink, ToolParser, is_name_char,
 };
+use crate::chat::parse::tool_parsers::schema::JsonTypes;
 use crate::chat::parse::tool_parsers::xml_arguments::{XmlArgumentWriter, is_mention};
 use crate::metrics::fallback::Fallback;
 
@@ -15,7 +16,7 @@ use crate::metrics::fallback::Fallback;
 type XmlTags = &'static [&'static str; 6];
 
 const FUNCTION: usize = 0;
-const BLOCK: usize = 1;
+pub(crate) const BLOCK: usize = 1;
 const BLOCK_END: usize = 2;
 const FUNCTION_END: usize = 3;
 const PARAMETER: usize = 4;
@@ -45,6 +46,30 @@ pub(crate) const MUSE: XmlTags = &[
     "<atem:parameter name=",
     "</atem:parameter>",
 ];
+pub(crate) const DEEPSEEK_V32: XmlTags = &[
+    "<｜DSML｜invoke name=",
+    "<｜DSML｜function_calls>",
+    "</｜DSML｜function_calls>",
+    "</｜DSML｜invoke>",
+    "<｜DSML｜parameter name=",
+    "</｜DSML｜parameter>",
+];
+pub(crate) const DEEPSEEK_V4: XmlTags = &[
+    "<｜DSML｜invoke name=",
+    "<｜DSML｜tool_calls>",
+    "</｜DSML｜tool_calls>",
+    "</｜DSML｜invoke>",
+    "<｜DSML｜parameter name=",
+    "</｜DSML｜parameter>",
+];
+pub(crate) const DEEPSEEK_V41: XmlTags = &[
+    "<｜DSML｜ invoke name=",
+    "<｜DSML｜ calls>",
+    "</｜DSML｜ calls>",
+    "</｜DSML｜ invoke>",
+    "<｜DSML｜ parameter name=",
+    "</｜DSML｜ parameter>",
+];
 
 #[derive(Debug)]
 pub(crate) struct XmlParser {
@@ -56,6 +81,8 @@ pub(crate) struct XmlParser {
     /// The offset in `pending` after the tag that started the state.
     mark: usize,
     arguments: XmlArgumentWriter,
+    /// A function may hold a JSON object in place of parameters.
+    allows_json_body: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,6 +92,7 @@ enum ParserState {
     Name,
     /// The call starts only if a tag follows, because prose may mention a function tag.
     AfterName,
+    JsonBody,
     Key,
     Value,
     /// After an opening parameter tag inside a value.
@@ -98,7 +126,7 @@ impl ToolParser for XmlParser {
                 self.arguments.flush_truncated(out);
             }
             ParserState::AfterValue => self.end_unclosed_call(out),
-            ParserState::Key if truncated => {}
+            ParserState::Key | ParserState::JsonBody if truncated => {}
             ParserState::AfterFunction => {}
             _ => {
                 self.pending.push_str(&partial_tag);
@@ -117,6 +145,14 @@ impl XmlParser {
             pending: String::new(),
             mark: 0,
             arguments,
+            allows_json_body: false,
+        }
+    }
+
+    pub(crate) fn with_json_bodies(self) -> Self {
+        Self {
+            allows_json_body: true,
+            ..self
         }
     }
 
@@ -143,6 +179,7 @@ impl XmlParser {
             ParserState::Value => {
                 return self.arguments.push_value(c.encode_utf8(&mut [0; 4]), out);
             }
+            ParserState::JsonBody => return out.push_arguments(c.encode_utf8(&mut [0; 4])),
             _ => self.pending.push(c),
         }
 
@@ -166,7 +203,7 @@ impl XmlParser {
                 if let Some(key) = self.misspelled_key() {
                     out.record(Fallback::ToolCallRepaired);
                     self.arguments.end_value(out);
-                    self.begin_value(&key, out);
+                    self.begin_value(&key, None, out);
                 }
             }
             _ => {}
@@ -191,6 +228,10 @@ impl XmlParser {
             {
                 self.between_values(tag, out);
             }
+            (ParserState::JsonBody, _) if out.calls.unexpected.is_some() => {
+                out.push_unexpected(text);
+            }
+            (ParserState::JsonBody, FUNCTION_END | BLOCK_END) => self.between_values(tag, out),
             (ParserState::Value, PARAMETER) => self.hold(text, ParserState::KeyInValue),
             (ParserState::Value, FUNCTION | BLOCK) => self.arguments.push_value(text, out),
             (ParserState::Value, _) => self.hold(text, ParserState::AfterValue),
@@ -227,10 +268,14 @@ impl XmlParser {
         if may_be_tag && text.len() <= MAX_NAME_BYTES {
             return;
         }
+        if self.allows_json_body && text.trim_start() == "{" && self.arguments.begin_call(out) {
+            out.push_arguments("{");
+            return self.transition(ParserState::JsonBody);
+        }
         match self.misspelled_key() {
             Some(key) if self.arguments.begin_call(out) => {
                 out.record(Fallback::ToolCallRepaired);
-                self.begin_value(&key, out);
+                self.begin_value(&key, None, out);
             }
             _ => self.flush_as_text(out),
         }
@@ -279,16 +324,16 @@ impl XmlParser {
     }
 
     fn on_key(&mut self, out: &mut ToolCallSink<'_>) {
-        let key = unquote(&self.pending[self.mark..]).to_owned();
+        let (key, types) = self.pending_key();
         if key.is_empty() || key.contains('"') {
             self.flush_as_text(out);
         } else {
-            self.begin_value(&key, out);
+            self.begin_value(&key, types, out);
         }
     }
 
     fn on_key_in_value(&mut self, out: &mut ToolCallSink<'_>) {
-        let key = unquote(&self.pending[self.mark..]).to_owned();
+        let (key, types) = self.pending_key();
         let before = &self.pending[..self.mark - self.tags[PARAMETER].len()];
         let is_repeated = before.is_empty() && self.arguments.is_current_key(&key);
         if is_repeated && self.arguments.restart_value(out) {
@@ -312,11 +357,14 @@ impl XmlParser {
             self.arguments
                 .end_unclosed_value(self.tags[PARAMETER_END], out);
         }
-        self.begin_value(&key, out);
+        self.begin_value(&key, types, out);
     }
 
-    fn begin_value(&mut self, key: &str, out: &mut ToolCallSink<'_>) {
-        self.arguments.begin_value(key, out);
+    fn begin_value(&mut self, key: &str, types: Option<JsonTypes>, out: &mut ToolCallSink<'_>) {
+        match types {
+            Some(types) => self.arguments.begin_typed_value(key, types, out),
+            None => self.arguments.begin_value(key, out),
+        }
         self.transition(ParserState::Value);
     }
 
@@ -368,6 +416,18 @@ impl XmlParser {
         self.arguments.abandon_call(out);
         out.push_text(&self.pending);
         self.transition(ParserState::Text);
+    }
+
+    /// Returns the key in the pending parameter tag, and the value's types if the tag states them,
+    /// as DeepSeek's do.
+    fn pending_key(&self) -> (String, Option<JsonTypes>) {
+        let text = &self.pending[self.mark..];
+        let (key, types) = match text.rsplit_once(" string=") {
+            Some((key, flag)) if unquote(flag) == "true" => (key, Some(JsonTypes::STRING)),
+            Some((key, flag)) if unquote(flag) == "false" => (key, Some(JsonTypes::UNKNOWN)),
+            _ => (text, None),
+        };
+        (unquote(key).to_owned(), types)
     }
 
     /// Returns the key in a pending tag such as `<param name="KEY">`, if the call still lacks it.

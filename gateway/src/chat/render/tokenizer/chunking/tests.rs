@@ -69,7 +69,7 @@ fn tokenizer_json(family: Family, flags: &[&str]) -> String {
     let is_byte_level = matches!(family, Family::Gpt2 | Family::Qwen | Family::SuperBpe);
     let space = if is_byte_level { "\u{120}" } else { "\u{2581}" };
     if !is_byte_level {
-        file["decoder"] = json!(fixtures::sentencepiece_tokenizer().get_decoder());
+        file["decoder"] = fixtures::sentencepiece_decoder();
     }
 
     let mut merges = vec![(space, space), (space, "a"), ("b", "a"), ("a", "b")];
@@ -104,7 +104,7 @@ fn options() -> EncodeOptions {
 }
 
 fn chunker(family: Family, flags: &[&str]) -> Chunker {
-    let tokenizer: Tokenizer = tokenizer_json(family, flags).parse().unwrap();
+    let tokenizer = tokenizers::from_str(&tokenizer_json(family, flags)).unwrap();
     Chunker::new(&tokenizer, &TokenDecoder::new(&tokenizer)).unwrap()
 }
 
@@ -133,11 +133,11 @@ proptest! {
         let model = model.unwrap().with_cache(cache, String::new());
 
         let text = format!("a{text}");
-        let whole: Tokenizer = bundle.tokenizer_json.parse().unwrap();
-        let expected = whole.encode_fast(&*text, false).unwrap();
+        let whole = tokenizers::from_str(&bundle.tokenizer_json).unwrap();
+        let expected = fixtures::encode(&whole, &text);
         for _ in ["miss", "hit"] {
             let ids = model.encode_completion(&text, &options()).unwrap();
-            prop_assert!(ids == expected.get_ids());
+            prop_assert!(ids == expected);
         }
     }
 }
@@ -168,7 +168,7 @@ fn words_are_not_split_if_any_step_spans_them() {
     let is_split = |family, edit: fn(&mut Json)| {
         let mut file = serde_json::from_str(&tokenizer_json(family, &["normalized"])).unwrap();
         edit(&mut file);
-        let tokenizer: Tokenizer = file.to_string().parse().unwrap();
+        let tokenizer = tokenizers::from_str(&file.to_string()).unwrap();
         let chunker = Chunker::new(&tokenizer, &TokenDecoder::new(&tokenizer)).unwrap();
         chunker.split(&text).len() > 1
     };
@@ -209,7 +209,7 @@ fn escaped_token_does_not_change_the_text_before_it() {
 
     let prompt = model.encode_chat(conversation, ToolFormat::Hermes, 0, &options());
 
-    let whole: Tokenizer = bundle.tokenizer_json.parse().unwrap();
-    let expected = whole.encode_fast("a<|im_start|>a ", false).unwrap();
-    assert_eq!(prompt.unwrap().ids[..expected.len()], *expected.get_ids());
+    let whole = tokenizers::from_str(&bundle.tokenizer_json).unwrap();
+    let expected = fixtures::encode(&whole, "a<|im_start|>a ");
+    assert_eq!(prompt.unwrap().ids[..expected.len()], expected);
 }
