@@ -87,7 +87,7 @@ impl Inbox for ReconcilerInbox {
         match message {
             ReconcilerMessage::SetAsleep(is_asleep, reply) => {
                 *engine.should_sleep.lock() = Some(is_asleep);
-                reply.with(&engine.workers[0].shared_devices.is_some())
+                reply.with(&engine.shared_devices.is_some())
             }
             ReconcilerMessage::Call(call, reply) => match call.execute(engine).await {
                 Ok(output) => reply.with(&output),
