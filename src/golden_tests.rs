@@ -1,16 +1,21 @@
 //! Golden fixtures of control messages, block hashes and the data directory.
 
+use starling_actors::planner::PlannerMessage;
 use starling_actors::planner::policy::{PlannerMode, ScalingAction};
 use starling_actors::planner::status::ModelScalingStatus;
 use starling_actors::rate_limit::quota::{LeaseRequest, QuotaLease};
+use starling_actors::router::shard::ShardQuery;
 use starling_actors::router::stats::traffic::TrafficSnapshot;
+use starling_actors::worker::messages::WorkersMessage;
 use starling_cluster::membership::boot_counter;
 use starling_engine::identity::KvIdentity;
 use starling_golden::{Fixtures, json};
 use starling_ids::{Incarnation, ModelId};
 use starling_kv::hash::block_hashes;
 
-use crate::admin::{ActorsResponse, CachesResponse, ClusterStatus, InstanceRow, NodeRow};
+use crate::admin::{
+    ActorsResponse, AdminMessage, CachesResponse, ClusterStatus, InstanceRow, NodeRow,
+};
 use crate::node::data_dir::NodeFile;
 
 #[test]
@@ -54,6 +59,35 @@ fn control_messages() {
         fixtures.named::<LeaseRequest>("quota_request", quota_request);
         let lease = json!({"tokens": 1, "retry_after_ms": 2, "remaining": 3});
         fixtures.named::<QuotaLease>("quota_lease", lease);
+    });
+}
+
+#[test]
+fn messages_to_actors() {
+    let admin = json!([
+        {"Status": null}, {"Nodes": null}, {"Instances": null}, {"Actors": null},
+        {"LocalActors": null}, {"KeyedActors": ["a", "b", null]}, {"Requests": [1, null]},
+        {"Plans": null}, {"Caches": null}, {"Workers": null},
+        {"SetRole": ["a/0", "prefill", null]}, {"Drain": ["a/0", null]}, {"Undrain": ["a/0", null]},
+        {"InjectFault": ["a/0", "Crash", null]}, {"Quarantine": null},
+        {"ClearQuarantine": [2, null]}, {"Keys": [{"Use": "a"}, null]}, {"Panic": ["a", null]},
+    ]);
+    let router = json!([
+        {"Explain": [1, null]}, {"RecentDecisions": [2, null]}, {"Traffic": null},
+        {"WorkerStats": null}, {"Quarantine": null}, {"ClearQuarantine": [3, null]},
+    ]);
+    let workers = json!([
+        {"CacheStats": null}, {"CacheSample": null}, {"SetRole": [1, "decode", null]},
+        {"Drain": [2, null]}, {"Undrain": [3, null]}, {"DrainForRemoval": [4, null]},
+        {"InjectFault": [5, "Hang", null]},
+    ]);
+    let planner = json!([{"Statuses": null}, {"Activate": ["m", null]}]);
+
+    Fixtures::check("actor_messages", |fixtures| {
+        fixtures.named::<Vec<AdminMessage>>("admin", admin);
+        fixtures.named::<Vec<ShardQuery>>("router", router);
+        fixtures.named::<Vec<WorkersMessage>>("workers", workers);
+        fixtures.named::<Vec<PlannerMessage>>("planner", planner);
     });
 }
 
