@@ -82,7 +82,8 @@ async fn harmony_recipient_may_precede_or_follow_the_channel() {
 
 #[tokio::test]
 async fn parser_failure_fails_the_request() {
-    let output = "]<]minimax[>[<tool_call>".to_owned() + &"]<]minimax[>[<a>".repeat(130);
+    let call = "]<]minimax[>[<tool_call>]<]minimax[>[<invoke name=\"weather\">";
+    let output = call.to_owned() + &"]<]minimax[>[<a>".repeat(130);
     let gateway = gateway("minimax_m3", "auto", &output);
     let response = gateway.chat(json!({"tools": weather_tools()})).await;
     assert!(response.status.is_server_error());
