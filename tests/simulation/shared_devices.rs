@@ -8,7 +8,7 @@ use std::sync::Arc;
 use futures::future::{BoxFuture, join_all};
 use serde_json::{Value, json};
 use starling::config::{Config, Key};
-use starling_engine::control::{ControlError, EngineAction, EngineControl};
+use starling_engine::interface::control::{ControlError, EngineAction, EngineControl};
 use starling_engine::simulated::SimulatedModel;
 use starling_engine::simulated::faults::{FaultSwitch, FaultyEngine};
 use starling_engine::simulated::server::SimulatedServer;
