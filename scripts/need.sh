@@ -23,9 +23,9 @@ need() {
 for prerequisite in "$@"; do
     case "$prerequisite" in
     cargo)
-        command -v cargo >/dev/null 2>&1 || { log "missing: Rust 1.89 or newer. Install it from https://rustup.rs"; exit 1; }
+        command -v cargo >/dev/null 2>&1 || { log "missing: Rust 1.100 or newer. Install it from https://rustup.rs"; exit 1; }
         version=$(rustc --version | sed 's/^rustc 1\.\([0-9]*\)\..*/\1/')
-        [ "$version" -ge 89 ] 2>/dev/null || { log "Rust 1.89 or newer is required, found $(rustc --version). Run: rustup update stable"; exit 1; }
+        [ "$version" -ge 100 ] 2>/dev/null || { log "Rust 1.100 or newer is required, found $(rustc --version). Run: rustup update stable"; exit 1; }
         ;;
     cc) need 'command -v cc' build-essential 'a C compiler' ;;
     c++) need 'command -v c++' build-essential 'a C++ compiler' ;;

@@ -347,6 +347,9 @@ pub mod node;
 pub mod routing;
 pub mod worker;
 
+// A dependency for the features that it enables.
+use starling_workspace_hack as _;
+
 pub use starling_sdk::*;
 
 /// Source listings of the `examples/` directory.

@@ -110,7 +110,7 @@ impl ActorStats {
     pub(crate) fn record_dequeue(&self) {
         let decrement = |depth: i64| (depth > 0).then_some(depth - 1);
         self.depth
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, decrement)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, decrement)
             .ok();
     }
 

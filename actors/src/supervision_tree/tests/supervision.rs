@@ -29,7 +29,7 @@ impl Scorer for PanickingScorer {
     fn cost(&self, _context: &ScoringContext<'_>, _slot: WorkerSlot) -> f64 {
         let remaining = self
             .0
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |count| {
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, |count| {
                 count.checked_sub(1)
             });
         assert!(remaining.is_err(), "injected scorer panic");

@@ -24,4 +24,3 @@ pub use request::{AttemptId, RequestId};
 /// Identifies a sequence within one engine. The caller assigns IDs and must not reuse them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SequenceId(pub u64);
-

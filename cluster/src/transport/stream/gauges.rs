@@ -68,9 +68,9 @@ impl CreditGauge {
         }
         let amount = i64::try_from(amount).unwrap_or(i64::MAX);
         let subtract = |outstanding: i64| Some((outstanding - amount).max(0));
-        let previous =
-            self.outstanding
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
+        let previous = self
+            .outstanding
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, subtract);
         self.release(previous.unwrap_or(0).min(amount));
     }
 

@@ -81,6 +81,124 @@ impl ClusterObserver {
         }
         response
     }
+
+    /// Checks that every node lists exactly `names`, all alive.
+    pub(crate) async fn check_membership(
+        &self,
+        nodes: &[&Node],
+        names: &[&str],
+    ) -> Result<(), String> {
+        let mut names = names.to_vec();
+        names.sort_unstable();
+
+        for node in nodes {
+            let Some(rows) = self.nodes(node).await else {
+                return Err(format!("{} does not respond", node.name));
+            };
+            let members: Vec<(&str, &str)> = rows
+                .iter()
+                .map(|row| (row.name.as_str(), row.state.as_str()))
+                .collect();
+            let converged = members.len() == names.len()
+                && members
+                    .iter()
+                    .zip(&names)
+                    .all(|((name, state), expected)| name == expected && *state == "alive");
+            if !converged {
+                return Err(format!("{} sees {members:?}, not {names:?}", node.name));
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Checks that every node lists `count` distinct instances, all serving on live members.
+    pub(crate) async fn check_instances(
+        &self,
+        nodes: &[&Node],
+        count: usize,
+    ) -> Result<(), String> {
+        for node in nodes {
+            let Some(rows) = self.instances(node).await else {
+                return Err(format!("{} does not respond", node.name));
+            };
+
+            let mut instances: Vec<(&str, &str)> = rows
+                .iter()
+                .map(|row| (row.endpoint.as_str(), row.node.as_str()))
+                .collect();
+            let listed = instances.len();
+            instances.dedup();
+
+            let all_serving = rows
+                .iter()
+                .all(|row| row.node_state == "alive" && row.lifecycle == "serving");
+            if listed != count || instances.len() != count || !all_serving {
+                return Err(format!(
+                    "{} lists {rows:?}, expected {count} serving instances",
+                    node.name
+                ));
+            }
+        }
+
+        Ok(())
+    }
+
+    /// Polls `observers` in the background and records any of `subjects` that is not alive.
+    pub(crate) fn watch(&self, observers: &[&Node], subjects: &[&str]) -> MembershipWatch {
+        let observations: Arc<Mutex<BTreeMap<FailureObservation, Duration>>> = Arc::default();
+        let poll_counts = observers.iter().map(|node| (node.name.clone(), 0));
+        let poll_counts = Arc::new(Mutex::new(BTreeMap::from_iter(poll_counts)));
+        let mut tasks = JoinSet::new();
+        let started = Instant::now();
+
+        for observer in observers {
+            let client = self.clone();
+            let target = link_key(observer);
+            let name = observer.name.clone();
+            let subjects: Vec<String> = subjects
+                .iter()
+                .map(|subject| (*subject).to_owned())
+                .collect();
+            let observations = observations.clone();
+            let poll_counts = poll_counts.clone();
+
+            tasks.spawn(async move {
+                loop {
+                    if let Some(rows) = client.query(target, AdminMessage::Nodes).await {
+                        *poll_counts
+                            .lock()
+                            .unwrap_or_else(PoisonError::into_inner)
+                            .entry(name.clone())
+                            .or_default() += 1;
+
+                        for subject in &subjects {
+                            let row = rows.iter().find(|row| row.name == *subject);
+                            let state = row.map_or("down", |row| row.state.as_str());
+                            if state != "alive" {
+                                let observation = FailureObservation {
+                                    observer: name.clone(),
+                                    subject: subject.clone(),
+                                    state: state.to_owned(),
+                                };
+                                let mut observations =
+                                    observations.lock().unwrap_or_else(PoisonError::into_inner);
+                                observations.entry(observation).or_insert(started.elapsed());
+                            }
+                        }
+                    }
+
+                    tokio::time::sleep(POLL_INTERVAL * 4).await;
+                }
+            });
+        }
+
+        MembershipWatch {
+            observations,
+            poll_counts,
+            tasks,
+        }
+    }
 }
 
 fn link_key(node: &Node) -> LinkKey {

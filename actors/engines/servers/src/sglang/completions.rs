@@ -162,7 +162,7 @@ impl SglangParser {
                 "output_ids that contradict an earlier event",
             ));
         }
-        if !meta["finish_reason"].is_null() {
+        if !data["meta_info"]["finish_reason"].is_null() {
             check_list_length(data, "output_ids", total)?;
         }
         Ok(())

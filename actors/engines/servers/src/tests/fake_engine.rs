@@ -235,7 +235,7 @@ impl FakeEngineState {
         replay_log.push(payload.clone());
         let lost = self
             .messages_to_drop
-            .fetch_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| {
+            .try_update(Ordering::SeqCst, Ordering::SeqCst, |remaining| {
                 remaining.checked_sub(1)
             })
             .is_ok();

@@ -15,7 +15,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use itertools::Itertools;
 use starling_cluster::blobs::{DISK_DIGEST_LEN, DiskBlobs};
-use starling_engine::control::ControlError;
+use starling_engine::interface::control::ControlError;
 use starling_hub::{Hub, HubModel};
 use starling_metrics::Metric;
 use starling_platform::thread::spawn_blocking;

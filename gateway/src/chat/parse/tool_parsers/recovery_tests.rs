@@ -1,7 +1,7 @@
 //! Tests for output that deviates from its tool call format.
 
-use fancy_regex::Regex;
 use proptest::prelude::*;
+use regex::Regex;
 use serde_json::{Value as Json, json};
 use strum::VariantArray;
 
@@ -88,7 +88,7 @@ fn missing_or_repeated_markup_never_changes_a_value() {
 
     for format in ToolFormat::VARIANTS {
         let text = call(*format).repeat(2);
-        for found in markup.find_iter(&text).map(Result::unwrap) {
+        for found in markup.find_iter(&text) {
             let is_tag = found.as_str().len() > 1;
             let repeated = format!("{0}\n{0}", found.as_str());
             for replacement in [""].into_iter().chain(is_tag.then_some(&*repeated)) {
@@ -139,7 +139,7 @@ fn missing_closing_tag_never_drops_an_argument() {
 
     for format in ToolFormat::VARIANTS {
         let text = call(*format).repeat(2);
-        for tag in closing_tag.find_iter(&text).map(Result::unwrap) {
+        for tag in closing_tag.find_iter(&text) {
             let damaged = [&text[..tag.start()], &text[tag.end()..]].concat();
             let parsed = parse(*format, &damaged);
 
@@ -158,7 +158,7 @@ fn value_without_its_opening_tag_is_not_dropped_from_a_finished_call() {
     let opening_tag = Regex::new("<｜DSML｜ ?parameter [^>]*>").unwrap();
     for format in [ToolFormat::DeepseekV32, ToolFormat::DeepseekV41] {
         let text = call(format);
-        let tags: Vec<_> = opening_tag.find_iter(&text).map(Result::unwrap).collect();
+        let tags: Vec<_> = opening_tag.find_iter(&text).collect();
         assert_eq!(tags.len(), 2);
 
         for tag in tags {
@@ -182,7 +182,7 @@ fn repeated_tag_never_drops_an_argument() {
 
     for format in ToolFormat::VARIANTS {
         let text = call(*format);
-        for tag in tag.find_iter(&text).map(Result::unwrap) {
+        for tag in tag.find_iter(&text) {
             let damaged = [&text[..tag.end()], &text[tag.start()..]].concat();
             let parsed = parse(*format, &damaged);
 

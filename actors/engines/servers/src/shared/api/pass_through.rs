@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use starling_engine::{SequenceError, SequenceRequest};
-use starling_protocol::pass_through::{EngineApi, PassThroughRequest};
+use starling_protocol::pass_through::PassThroughRequest;
 
 use crate::shared::api::ServerKind;
 use crate::shared::protocol::json_fields::classify_error;

@@ -60,7 +60,7 @@ impl ConfigFile {
             reason: error.info(),
         })?;
         events.retain(|(event, _)| {
-            event.is_node() || matches!(event, Event::SequenceEnd | Event::MappingEnd)
+            event.is_node() || matches!(event, Event::SequenceEnd { .. } | Event::MappingEnd { .. })
         });
 
         let mut loader = Loader {
@@ -134,18 +134,21 @@ impl Loader<'_> {
         };
 
         let value = match &event {
-            Event::Scalar(text, style, _, tag) => resolve_scalar(text, *style, tag.as_deref())
-                .ok_or_else(|| {
-                    YamlError::at(
-                        span,
-                        "unsupported tag, time or number; write the value in quotes",
-                    )
-                })?,
-            Event::Alias(anchor) => self.anchors.get(anchor).cloned().ok_or_else(|| {
-                YamlError::at(span, "an alias is part of the value that it names")
+            Event::Scalar {
+                value, style, tag, ..
+            } => resolve_scalar(value, *style, tag.as_deref()).ok_or_else(|| {
+                YamlError::at(
+                    span,
+                    "unsupported tag, time or number; write the value in quotes",
+                )
             })?,
-            Event::SequenceStart(..) => self.load_sequence()?,
-            Event::MappingStart(..) => self.load_mapping()?,
+            Event::Alias { anchor_id, .. } => {
+                self.anchors.get(anchor_id).cloned().ok_or_else(|| {
+                    YamlError::at(span, "an alias is part of the value that it names")
+                })?
+            }
+            Event::SequenceStart { .. } => self.load_sequence()?,
+            Event::MappingStart { .. } => self.load_mapping()?,
             _ => return Ok(None),
         };
         if let Some(anchor) = event.anchor_id() {
@@ -206,7 +209,7 @@ fn resolve_scalar(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Option<V
             _ => None,
         };
     }
-    if style != ScalarStyle::Plain {
+    if !matches!(style, ScalarStyle::Plain { .. }) {
         return Some(text.into());
     }
 
