@@ -155,6 +155,7 @@ nav:
   - Development:
       - Architecture: repository/ARCHITECTURE.md
       - Contributing: repository/CONTRIBUTING.md
+      - Concurrency and messaging: development/concurrency.md
       - Testing: development/testing.md
       - Releasing: development/releasing.md
       - Benchmark results: repository/bench/RESULTS.md
