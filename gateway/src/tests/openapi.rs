@@ -39,7 +39,7 @@ async fn document_lists_exactly_the_routed_operations() {
     assert_eq!(
         routed,
         documented.keys().cloned().collect(),
-        "update routes/openapi.json"
+        "update api/openapi.json"
     );
 
     for (path, operations) in documented {
