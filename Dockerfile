@@ -2,7 +2,7 @@
 # docker build --target dist --output dist .            the binary and the wheel
 
 # Debian 12 keeps the required glibc low enough for the binary to run in the engines' images.
-FROM rust:1-bookworm AS build
+FROM rust:1.100-bookworm AS build
 RUN apt-get update && apt-get install -y --no-install-recommends python3-venv
 WORKDIR /src
 COPY . .

@@ -45,7 +45,12 @@ for prerequisite in "$@"; do
     valgrind) need 'command -v valgrind' valgrind 'Valgrind' ;;
     cmake) need 'command -v cmake' cmake 'cmake' ;;
     python3) need 'python3 -c "import sys; sys.exit(sys.version_info < (3, 10))"' python3 'Python 3.10 or newer' ;;
-    npm) need 'command -v npm' npm 'Node.js and npm' ;;
+    node)
+        # Debian's package is too old.
+        node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)' 2>/dev/null ||
+            { log "missing: Node.js 26 or newer. Install it from https://nodejs.org"; exit 1; }
+        ;;
+    npm) need 'command -v npm' npm 'npm' ;;
     openssl) need 'command -v openssl' openssl 'OpenSSL' ;;
     systemd) need 'command -v systemd-analyze' systemd 'systemd' ;;
     pip) need 'python3 -m pip --version' python3-pip 'pip' ;;

@@ -1,10 +1,10 @@
 #!/bin/sh
 # Usage: test_clients.sh [PYTEST ARGUMENTS...]
-# Installs the pinned client libraries and runs tests/clients. Needs Python 3.11 and Node.js 20, or newer.
+# Installs the pinned client libraries and runs tests/clients. Needs Python 3.11 and Node.js 26, or newer.
 set -eu
 cd "$(dirname "$0")/.."
 
-scripts/need.sh python3 venv npm
+scripts/need.sh python3 venv node npm
 venv=${XDG_CACHE_HOME:-$HOME/.cache}/starling/clients
 if [ ! -x "$venv/bin/uv" ]; then
     python3 -m venv "$venv"

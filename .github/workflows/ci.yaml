@@ -20,13 +20,13 @@ jobs:
     timeout-minutes: 90
     # The pipeline installs Debian packages, and the tests create network namespaces.
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init --shm-size 4g
       volumes:
         - /usr/local/lib/android:/unused
     env:
       # Overrides rust-toolchain.toml, so that a new Clippy does not fail unrelated changes.
-      RUSTUP_TOOLCHAIN: 1.95.0
+      RUSTUP_TOOLCHAIN: 1.100.1
     steps:
       - name: Free disk space
         run: rm -rf /unused/*
@@ -36,6 +36,9 @@ jobs:
       - uses: mamba-org/setup-micromamba@v2
         with:
           init-shell: none
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: rustup component add clippy rustfmt
       - run: bash .ci/run
