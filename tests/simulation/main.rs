@@ -6,7 +6,6 @@
 //! the random numbers and ractor's registries are global. The [`judge`] runs fixed workloads on the
 //! same cluster, to compare the scheduler's mechanisms. The named [`scenarios`] each check one
 //! behavior on nodes of their own choice.
-#![allow(clippy::unwrap_used, clippy::print_stdout)]
 
 mod application;
 mod cluster;

@@ -3,7 +3,6 @@
 //!
 //! They use the harness of `tests/system`, and follow its rules. A test that needs more than the
 //! binary and the examples is marked `#[ignore]`, which leaves it to `make test-all`.
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod banner;
 mod cli;

@@ -13,7 +13,6 @@
 //! - `STARLING_TEST_KEEP`: keep the directory of a failed test.
 //! - `STARLING_TEST_LOG_LEVEL`: log level of the nodes.
 //! - `STARLING_LONG=1`: use full-length faults and random packet loss.
-#![expect(clippy::unwrap_used, reason = "tests fail by panicking")]
 
 mod adapters_on_demand;
 mod autoscaling;

@@ -62,7 +62,6 @@ impl Actor for Alarm {
     type Request = Option<Duration>;
     type Reply = ();
 
-    #[expect(clippy::print_stdout, reason = "the parent reads it")]
     async fn handle(
         &mut self,
         delay: Option<Duration>,
@@ -130,7 +129,6 @@ async fn peer_process() {
     );
 }
 
-#[expect(clippy::print_stdout, reason = "the parent reads it")]
 async fn set_reminders(mesh: &Mesh, store: &StateStore) {
     let host = mesh.host("alarm", |_| Alarm(())).durable(store);
     host.start().await.unwrap();
@@ -147,7 +145,6 @@ async fn set_reminders(mesh: &Mesh, store: &StateStore) {
 }
 
 /// Prints the number of hosts, after the time that the keys of a lost one took to answer again.
-#[expect(clippy::print_stdout, reason = "the parent reads it")]
 async fn report_hosts(mesh: &Mesh, counters: &KeyedActors<Counter>) {
     // For each key that has not answered since: when its first and its latest host were declared
     // down. They differ if a partition has also cut off the host that was to take over.

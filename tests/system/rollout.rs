@@ -47,9 +47,9 @@ fn negate_value_projections(directory: &Path) {
     {
         let [start, end] = [0, 1]
             .map(|index| data_start + tensor["data_offsets"][index].as_u64().unwrap() as usize);
-        bytes[start..end]
-            .chunks_exact_mut(2)
-            .for_each(|value| value[1] ^= 0x80);
+        for [_, high] in bytes[start..end].as_chunks_mut().0 {
+            *high ^= 0x80;
+        }
     }
     fs::write(path, bytes).unwrap();
 }

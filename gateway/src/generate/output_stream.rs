@@ -129,6 +129,7 @@ pub(crate) struct OutputStreamParams<'a> {
 impl OutputStream {
     /// Starts sending the prompts to the backend. The request may be split into several backend
     /// requests; resolves once a worker has admitted the first.
+    #[expect(clippy::result_large_err, reason = "the error returns the permit")]
     pub(crate) async fn start(
         mut permit: AdmissionPermit,
         params: OutputStreamParams<'_>,

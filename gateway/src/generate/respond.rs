@@ -30,6 +30,7 @@ pub(crate) const SERIALIZE_SPEEDUP: usize = 32;
 
 /// Sends the request to the workers and builds the response. On error, no event has been sent to
 /// the client.
+#[expect(clippy::result_large_err, reason = "the error returns the permit")]
 pub(crate) async fn respond(
     app: &AppState,
     meta: RequestMeta<'_>,
@@ -104,6 +105,7 @@ pub(crate) async fn respond(
     Ok(sse::respond(stream, encoder, keep_alive))
 }
 
+#[expect(clippy::result_large_err, reason = "the error returns the permit")]
 async fn respond_unary(
     app: &AppState,
     mut stream: OutputStream,

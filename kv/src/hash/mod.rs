@@ -97,8 +97,8 @@ fn hash_tokens(previous: u128, tokens: &[TokenId]) -> u128 {
 fn hash_into(bytes: &mut [u8], previous: u128, tokens: &[TokenId]) -> u128 {
     let (parent_bytes, token_bytes) = bytes.split_at_mut(16);
     parent_bytes.copy_from_slice(&previous.to_le_bytes());
-    for (chunk, token) in token_bytes.chunks_exact_mut(4).zip(tokens) {
-        chunk.copy_from_slice(&token.to_le_bytes());
+    for (chunk, token) in token_bytes.as_chunks_mut().0.iter_mut().zip(tokens) {
+        *chunk = token.to_le_bytes();
     }
     XxHash3_128::oneshot(bytes)
 }

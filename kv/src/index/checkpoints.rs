@@ -69,7 +69,7 @@ impl IndexView<'_> {
             self.walk_back(groups, chain, similar.collect());
         }
 
-        for ((owner, matched), searches) in matches.into_iter().zip(searches.chunks_exact(3)) {
+        for ((owner, matched), searches) in matches.into_iter().zip(searches.as_chunks::<3>().0) {
             let [device, host, total] = [0, 1, 2].map(|index| searches[index].blocks as u32);
             let on_device = Overlap {
                 owner,

@@ -97,10 +97,8 @@ pub(super) fn decode_block(
 
     let parent = (read_array(bytes, 12) == 1u32.to_le_bytes())
         .then(|| BlockHash(u128::from_le_bytes(read_array(bytes, 32))));
-    let tokens = bytes[BLOCK_HEADER_BYTES..tokens_end]
-        .chunks_exact(4)
-        .map(|token| TokenId::from_le_bytes(read_array(token, 0)))
-        .collect();
+    let (tokens, _) = bytes[BLOCK_HEADER_BYTES..tokens_end].as_chunks();
+    let tokens = tokens.iter().copied().map(TokenId::from_le_bytes).collect();
 
     buffer.narrow(tokens_end, end);
     Some(OffloadedBlock {

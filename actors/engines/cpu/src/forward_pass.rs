@@ -310,7 +310,7 @@ impl<'a> ForwardPass<'a> {
         let rows = RowWriter::new(x, matrix.rows);
         self.matmul(matrix, columns)
             .run(&mut self.pool, 1, &|panel, first_column, acc| {
-                for (column, acc) in acc.chunks_exact(PANEL_ROWS).enumerate() {
+                for (column, acc) in acc.as_chunks::<PANEL_ROWS>().0.iter().enumerate() {
                     // SAFETY: each (panel, column tile) pair is written by one task.
                     let out = unsafe {
                         rows.slice_mut(first_column + column, panel * PANEL_ROWS, PANEL_ROWS)
@@ -368,7 +368,7 @@ impl<'a> ForwardPass<'a> {
             .run(&mut self.pool, 1, &|panel, first_column, acc| {
                 // The last panel may be padded.
                 let len = PANEL_ROWS.min(matrix.rows - panel * PANEL_ROWS);
-                for (column, acc) in acc.chunks_exact(PANEL_ROWS).enumerate() {
+                for (column, acc) in acc.as_chunks::<PANEL_ROWS>().0.iter().enumerate() {
                     // SAFETY: each (panel, column tile) pair is written by one task.
                     unsafe { rows.slice_mut(first_column + column, panel * PANEL_ROWS, len) }
                         .copy_from_slice(&acc[..len]);

@@ -103,9 +103,9 @@ impl WeightArena {
     /// `out` must have one element per matrix column.
     pub(crate) fn dequantize_row(&self, matrix: &PackedMatrix, row: usize, out: &mut [f32]) {
         let panel = self.panel(matrix.panels[row / PANEL_ROWS]);
-        let blocks = panel.chunks_exact(PANEL_BLOCK_BYTES);
+        let (blocks, _) = panel.as_chunks::<PANEL_BLOCK_BYTES>();
         let lane = row % PANEL_ROWS;
-        for (block, out) in blocks.zip(out.chunks_exact_mut(QUANT_BLOCK)) {
+        for (block, out) in blocks.iter().zip(out.as_chunks_mut::<QUANT_BLOCK>().0) {
             let scale = read_scale(block, lane);
             for (i, value) in out.iter_mut().enumerate() {
                 *value = read_quant(block, lane, i) as f32 * scale;
@@ -211,7 +211,8 @@ fn fill_panel(panel: &mut [u8], source: &SourceTensor<'_>, first: usize) {
         };
 
         let inputs = row.chunks_exact(QUANT_BLOCK * source.dtype.size());
-        for (block, input) in panel.chunks_exact_mut(PANEL_BLOCK_BYTES).zip(inputs) {
+        let (blocks, _) = panel.as_chunks_mut::<PANEL_BLOCK_BYTES>();
+        for (block, input) in blocks.iter_mut().zip(inputs) {
             source.dtype.decode(input, &mut values);
             let weights = quantize_block(&values);
             for (column, quant) in weights.quants.into_iter().enumerate() {

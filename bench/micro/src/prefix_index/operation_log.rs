@@ -170,11 +170,9 @@ impl OperationLog {
 
         let mut bytes = vec![0; blocks * 4];
         reader.read_exact(&mut bytes)?;
-        log.blocks.extend(
-            bytes
-                .chunks_exact(4)
-                .map(|chunk| u32::from_le_bytes([chunk[0], chunk[1], chunk[2], chunk[3]])),
-        );
+        let (ids, _) = bytes.as_chunks();
+        log.blocks
+            .extend(ids.iter().copied().map(u32::from_le_bytes));
         Ok(log)
     }
 }

@@ -296,6 +296,7 @@ impl<R: ApiRequest> AdmittedRequest<R> {
     }
 
     /// Serves the request with one version, trying its codecs in turn.
+    #[expect(clippy::result_large_err, reason = "the error returns the permit")]
     async fn try_version(
         &mut self,
         app: &AppState,

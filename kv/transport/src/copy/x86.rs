@@ -87,7 +87,7 @@ fn finish(lanes: Accumulators, len: usize) -> u64 {
         _mm256_storeu_si256(values.as_mut_ptr().add(4).cast(), lanes.1);
     }
     let mut hash = (len as u64).wrapping_mul(PRIME_1);
-    for (pair, offset) in values.chunks_exact(2).zip((11..).step_by(16)) {
+    for (pair, offset) in values.as_chunks::<2>().0.iter().zip((11..).step_by(16)) {
         // SAFETY: 11 + 3 * 16 + 16 is below the length of the secret.
         let keys = unsafe {
             [

@@ -168,11 +168,10 @@ pub(super) fn silu_mul(gate: &mut [f32], up: &[f32]) {
 #[inline(always)]
 pub(super) fn apply_rope(heads: &mut [f32], angles: &[f32], dim: usize) {
     for head in heads.chunks_exact_mut(dim) {
-        for (pair, angle) in head.chunks_exact_mut(2).zip(angles.chunks_exact(2)) {
-            let a = pair[0];
-            let b = pair[1];
-            pair[0] = a * angle[0] - b * angle[1];
-            pair[1] = a * angle[1] + b * angle[0];
+        let (pairs, _) = head.as_chunks_mut::<2>();
+        for (pair, &[cosine, sine]) in pairs.iter_mut().zip(angles.as_chunks::<2>().0) {
+            let [a, b] = *pair;
+            *pair = [a * cosine - b * sine, a * sine + b * cosine];
         }
     }
 }
@@ -234,7 +233,8 @@ pub(super) trait Simd {
     unsafe fn score<const R: usize>(queries: &[f32], keys: &[f32], dim: usize, out: &mut [f32]) {
         for row in 0..R {
             let mut acc = [0.0f32; KEYS_PER_BLOCK];
-            for (d, keys) in keys.chunks_exact(KEYS_PER_BLOCK).enumerate().take(dim) {
+            let (keys, _) = keys.as_chunks::<KEYS_PER_BLOCK>();
+            for (d, keys) in keys.iter().enumerate().take(dim) {
                 for i in 0..KEYS_PER_BLOCK {
                     acc[i] = queries[row * dim + d].mul_add(keys[i], acc[i]);
                 }
@@ -281,7 +281,7 @@ fn online_softmax_step(
     scores[valid..padded].fill(f32::NEG_INFINITY);
 
     let mut lane_max = [f32::NEG_INFINITY; LANES];
-    for chunk in scores[..padded].chunks_exact(LANES) {
+    for chunk in scores[..padded].as_chunks::<LANES>().0 {
         for i in 0..LANES {
             lane_max[i] = fast_max(lane_max[i], chunk[i]);
         }
@@ -294,7 +294,7 @@ fn online_softmax_step(
         *sum *= rescale;
     }
 
-    for chunk in scores[..padded].chunks_exact_mut(LANES) {
+    for chunk in scores[..padded].as_chunks_mut::<LANES>().0 {
         for i in 0..LANES {
             chunk[i] = exp(chunk[i] - new_max);
             sums[i] += chunk[i];

@@ -32,8 +32,8 @@ fn activation_at(x: &QuantizedActivations, pos: usize, i: usize) -> i32 {
 
 fn matmul(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     acc.fill(0.0);
-    for (index, block) in panel.chunks_exact(PANEL_BLOCK_BYTES).enumerate() {
-        for (column, acc) in acc.chunks_exact_mut(PANEL_ROWS).enumerate() {
+    for (index, block) in panel.as_chunks::<PANEL_BLOCK_BYTES>().0.iter().enumerate() {
+        for (column, acc) in acc.as_chunks_mut::<PANEL_ROWS>().0.iter_mut().enumerate() {
             let pos = index * x.num_columns + first + column;
             for (row, acc) in acc.iter_mut().enumerate() {
                 let dot: i32 = (0..QUANT_BLOCK)

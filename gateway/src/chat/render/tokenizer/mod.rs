@@ -421,7 +421,7 @@ impl ModelTokenizer {
                 continue;
             };
             while !rest.is_empty() {
-                let end = ceil_char_boundary(rest, SLICE_BYTES);
+                let end = rest.ceil_char_boundary(SLICE_BYTES);
                 let ids = self.encode_chunk(&rest[..end], escaper, &options.budget)?;
                 rest = &rest[end..];
                 let slack = usize::from(!rest.is_empty()) * SLICE_SLACK_TOKENS;
@@ -468,11 +468,6 @@ fn require_non_empty(ids: Vec<TokenId>) -> Result<Vec<TokenId>, PromptError> {
     }
 }
 
-fn ceil_char_boundary(text: &str, offset: usize) -> usize {
-    let boundary = (offset..text.len()).find(|offset| text.is_char_boundary(*offset));
-    boundary.unwrap_or(text.len())
-}
-
 /// Bytes kept from the end of the rendered prompt: enough to detect a final `<think>` tag followed
 /// by whitespace.
 const SUFFIX_BYTES: usize = 64;
@@ -482,7 +477,7 @@ fn build_chat_prompt(
     rendered: &str,
     suffix_bytes: usize,
 ) -> Result<ChatPrompt, PromptError> {
-    let start = ceil_char_boundary(rendered, rendered.len().saturating_sub(suffix_bytes));
+    let start = rendered.ceil_char_boundary(rendered.len().saturating_sub(suffix_bytes));
     Ok(ChatPrompt {
         ids: require_non_empty(ids)?,
         suffix: rendered[start..].to_owned(),

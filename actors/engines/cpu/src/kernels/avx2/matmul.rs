@@ -132,7 +132,7 @@ pub(super) unsafe fn matmul(panel: &[u8], x: &QuantizedActivations, first: usize
 
     acc.fill(0.0);
     let mut w = UnpackedBlock::ZERO;
-    for (index, block) in panel.chunks_exact(PANEL_BLOCK_BYTES).enumerate() {
+    for (index, block) in panel.as_chunks::<PANEL_BLOCK_BYTES>().0.iter().enumerate() {
         prefetch(block);
         for step in 0..STEPS_PER_BLOCK {
             for half in 0..2 {
@@ -234,7 +234,7 @@ unsafe fn accumulate_tile<const C: usize>(
 unsafe fn matvec(panel: &[u8], x: &QuantizedActivations, first: usize, acc: &mut [f32]) {
     let mut sums = [_mm256_setzero_ps(); 2];
 
-    for (index, block) in panel.chunks_exact(PANEL_BLOCK_BYTES).enumerate() {
+    for (index, block) in panel.as_chunks::<PANEL_BLOCK_BYTES>().0.iter().enumerate() {
         prefetch(block);
         let pos = index * x.num_columns + first;
         let mut dots = [[_mm256_setzero_si256(); 2]; 2];
