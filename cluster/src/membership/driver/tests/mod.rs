@@ -186,8 +186,8 @@ fn leave_reaches_survivors_of_mass_failure() {
     for seed in 73..76 {
         let mut cluster = TestCluster::started(seed, 0.0, 30);
         cluster.run_until(10 * SECOND, "joined", TestCluster::is_converged);
-        for dead in 3..29 {
-            cluster.nodes[dead].running = false;
+        for dead in &mut cluster.nodes[3..29] {
+            dead.running = false;
         }
         let now = cluster.now;
         cluster.nodes[29].driver.leave(now);
