@@ -4,7 +4,7 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-mermaid_version=11.17.2
+mermaid_version=13.0.0
 cache=${XDG_CACHE_HOME:-$HOME/.cache}/starling/docs
 
 scripts/need.sh python3 venv

@@ -119,7 +119,7 @@ def on_page_markdown(markdown, **_):
 
 
 def on_page_content(html, page, **_):
-    """Hides diagrams from search, and loads Mermaid (3.6 MB) only on the pages that have one."""
+    """Hides diagrams from search, and loads Mermaid (2.7 MB) only on the pages that have one."""
     if 'class="mermaid"' not in html:
         return html
 
