@@ -1,6 +1,6 @@
 // Runs one scenario with the Vercel AI SDK and prints its result as JSON.
 import { openai } from "@ai-sdk/openai";
-import { Output, generateText, stepCountIs, streamText, tool } from "ai";
+import { Output, generateText, isStepCount, streamText, tool } from "ai";
 import { Forecast, Location, api, getWeather, messages, model, scenario } from "./common.js";
 
 const request = {
@@ -22,11 +22,11 @@ const scenarios = {
   },
   toolLoop() {
     const tools = { get_weather: tool({ inputSchema: Location, execute: getWeather }) };
-    return streamText({ ...request, tools, stopWhen: stepCountIs(2) }).text;
+    return streamText({ ...request, tools, stopWhen: isStepCount(2) }).text;
   },
   async typedOutput() {
-    const { output, response } = await generateText({ ...request, output: Output.object({ schema: Forecast }) });
-    await generateText({ ...request, messages: [...messages, ...response.messages, ...messages] });
+    const { output, responseMessages } = await generateText({ ...request, output: Output.object({ schema: Forecast }) });
+    await generateText({ ...request, messages: [...messages, ...responseMessages, ...messages] });
     return output;
   },
 };
