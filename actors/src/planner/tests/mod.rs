@@ -83,7 +83,7 @@ async fn advise_mode_observes_traffic_without_scaling() {
 
     // An evaluation shows only recent traffic.
     let send_requests = async {
-        for seed in 0.. {
+        for seed in 0..u32::MAX {
             fixture
                 .complete(spec(prompt(seed, 64), 20))
                 .await

@@ -31,12 +31,9 @@ impl Backend for DenseBackend {
             self.logits.extend((0..VOCAB).map(logit));
         }
         let keep = self.logits.len() / VOCAB - usize::from(self.rows_missing);
-        let rows = self
-            .logits
-            .chunks_exact(VOCAB)
-            .take(keep)
-            .map(LogitsRow::Dense)
-            .collect();
+        let (rows, _) = self.logits.as_chunks::<VOCAB>();
+        let rows = rows.iter().take(keep);
+        let rows = rows.map(|row| LogitsRow::Dense(row)).collect();
         Ok(ForwardOutput {
             rows,
             simulated_time: Duration::ZERO,

@@ -249,7 +249,7 @@ impl FakeEngineState {
         let mut cached_hashes = lock(&self.cached_hashes);
         let mut parent = None;
         let mut cached = 0;
-        for (index, block) in prompt.chunks_exact(BLOCK_SIZE).enumerate() {
+        for (index, block) in prompt.as_chunks::<BLOCK_SIZE>().0.iter().enumerate() {
             let hash = fnv(&prompt[..(index + 1) * BLOCK_SIZE]);
             if cached_hashes.contains(&hash) {
                 cached += BLOCK_SIZE;
@@ -259,7 +259,7 @@ impl FakeEngineState {
                     "BlockStored",
                     [hash],
                     parent,
-                    block,
+                    block.as_slice(),
                     BLOCK_SIZE,
                     null
                 ]]));
