@@ -5,8 +5,9 @@
 //! 1,000 characters or 100,000 tokens. Hand-written splitting with a word cache reached 20 to 145.
 //!
 //! The crate keeps a word cache and its buffers for each call that has run concurrently, so at most
-//! for each thread of the tokenizer pool. The buffers stay as large as the longest chunk needed,
-//! outside any [`WorkBudget`].
+//! for each thread of the tokenizer pool. The buffers never shrink, are outside any [`WorkBudget`],
+//! and are freed only with their tokenizer. A text that could grow them beyond
+//! [`MAX_RETAINED_BYTES`] is therefore encoded by a temporary tokenizer.
 
 use std::sync::OnceLock;
 
@@ -22,15 +23,23 @@ use crate::chat::render::{PromptError, WorkBudget};
 const ENCODING_BYTES_PER_BYTE: usize = 50;
 /// The expansion of text that `ENCODING_BYTES_PER_BYTE` includes.
 const USUAL_EXPANSION: usize = 3;
+/// The most that one thread's buffers keep between calls. A temporary tokenizer takes a tenth of a
+/// second or more to load, so this leaves room for 650 KB of text that has no chunk boundary.
+const MAX_RETAINED_BYTES: usize = 32 << 20;
+/// An estimate of what loading a tokenizer allocates for each byte of its file.
+const LOADING_BYTES_PER_BYTE: usize = 10;
 
 /// One model's `tokenizer.json`.
 #[derive(derive_more::Debug)]
 pub(super) struct TextEncoder {
     #[debug(skip)]
     tokenizer: Tokenizer,
+    /// The source of `tokenizer`, which shares the loaded value.
+    #[debug(skip)]
+    original: LazyTokenizer,
     /// The memory that encoding needs for each byte of text.
     bytes_per_byte: usize,
-    /// For [`Self::encode_plain`] at the start of a prompt, if `tokenizer` cannot do it.
+    /// An edited copy for [`Self::encode_plain`] at the start of a prompt, if `original` cannot do it.
     #[debug(skip)]
     plain_start: Option<LazyTokenizer>,
     /// The same after a special token, if `plain_start` cannot do it.
@@ -38,7 +47,7 @@ pub(super) struct TextEncoder {
     plain_rest: Option<LazyTokenizer>,
 }
 
-/// An edited copy of the tokenizer, since a loaded one is read-only. Few prompts need it.
+/// A tokenizer with its converted file, since a loaded one can be neither edited nor copied.
 struct LazyTokenizer {
     json: String,
     loaded: OnceLock<Result<Tokenizer, PromptError>>,
@@ -72,13 +81,14 @@ impl TextEncoder {
         }
         // `tokenizers::from_str` would indent the converted file, which multiplies a nested one.
         tokenizers::canonicalize_value(&mut file).map_err(PromptError::invalid_tokenizer)?;
-        let converted = file.to_string();
+        let original = LazyTokenizer::new(&file);
 
         let plain_start = declare_control_tokens(&mut file).then(|| LazyTokenizer::new(&file));
         let plain_rest = remove_first_prefix(&mut file).then(|| LazyTokenizer::new(&file));
         drop(file);
         Ok(Self {
-            tokenizer: parse(&converted)?,
+            tokenizer: original.get()?.clone(),
+            original,
             bytes_per_byte: ENCODING_BYTES_PER_BYTE * expansion.div_ceil(USUAL_EXPANSION),
             plain_start,
             plain_rest,
@@ -95,8 +105,7 @@ impl TextEncoder {
         text: &str,
         budget: &WorkBudget,
     ) -> Result<Vec<TokenId>, PromptError> {
-        let _memory = budget.reserve(text.len() * self.bytes_per_byte)?;
-        encode_with(&self.tokenizer, text, &EncodeOptions::no_specials())
+        self.encode_within(&self.original, text, &EncodeOptions::no_specials(), budget)
     }
 
     /// Encodes `text`, in which the text of a control token stays text. `is_start` is false if it
@@ -108,13 +117,27 @@ impl TextEncoder {
         budget: &WorkBudget,
     ) -> Result<Vec<TokenId>, PromptError> {
         let copy = self.plain_rest.as_ref().filter(|_| !is_start);
-        let tokenizer = match copy.or(self.plain_start.as_ref()) {
-            Some(copy) => copy.get()?,
-            None => &self.tokenizer,
-        };
-        let _memory = budget.reserve(text.len() * self.bytes_per_byte)?;
+        let source = copy.or(self.plain_start.as_ref()).unwrap_or(&self.original);
         let options = EncodeOptions::no_specials().with_encode_special_tokens(true);
-        encode_with(tokenizer, text, &options)
+        self.encode_within(source, text, &options, budget)
+    }
+
+    fn encode_within(
+        &self,
+        source: &LazyTokenizer,
+        text: &str,
+        options: &EncodeOptions,
+        budget: &WorkBudget,
+    ) -> Result<Vec<TokenId>, PromptError> {
+        let buffer_bytes = text.len() * self.bytes_per_byte;
+        if buffer_bytes <= MAX_RETAINED_BYTES {
+            let _memory = budget.reserve(buffer_bytes)?;
+            return encode_with(source.get()?, text, options);
+        }
+
+        let _memory = budget.reserve(buffer_bytes + source.json.len() * LOADING_BYTES_PER_BYTE)?;
+        let temporary = parse(&source.json)?;
+        encode_with(&temporary, text, options)
     }
 }
 
@@ -178,12 +201,27 @@ mod tests {
     }
 
     #[test]
+    fn huge_word_does_not_reach_the_tokenizer_that_is_kept() {
+        let mut encoder = TextEncoder::load(&fixtures::bundle().tokenizer_json).unwrap();
+        encoder.original.loaded.take();
+        let budget = WorkBudget::default();
+
+        let word = "z".repeat(MAX_RETAINED_BYTES / encoder.bytes_per_byte + 1);
+        let expected = vec![fixtures::byte_token(b'z'); word.len()];
+        assert!(encoder.encode(&word, &budget).unwrap() == expected);
+        assert!(encoder.original.loaded.get().is_none());
+
+        assert!(encoder.encode(&word[1..], &budget).unwrap() == expected[1..]);
+        assert!(encoder.original.loaded.get().is_some());
+    }
+
+    #[test]
     fn settings_for_training_batches_are_ignored() {
         let mut file: Json = fixtures::bundle().tokenizer_json.parse().unwrap();
         file["truncation"] =
             json!({"direction": "Right", "max_length": 1, "strategy": "LongestFirst", "stride": 0});
         let encoder = TextEncoder::load(&file.to_string()).unwrap();
         let ids = encoder.encode("ab", &WorkBudget::default()).unwrap();
-        assert_eq!(ids, [b'a', b'b'].map(fixtures::byte_token));
+        assert_eq!(ids, b"ab".map(fixtures::byte_token));
     }
 }
