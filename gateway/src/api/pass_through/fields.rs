@@ -5,12 +5,14 @@
 
 use std::sync::LazyLock;
 
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 use starling_protocol::extra_params::{ParamTable, all_params};
 use starling_protocol::model::ModelCard;
 use starling_protocol::pass_through::{EngineApi, NAMED_TOOL_CHOICE, UNCHECKED_TOKEN_IDS};
 
 use super::constraints::{write_constraint, write_tools};
+use super::pooling_input::{MAX_POOLING_INPUTS, PoolingInput};
 use crate::RequestLimits;
 use crate::chat::render::neutralizer::Neutralizer;
 use crate::chat::render::prompt_options::{PromptOptions, Truncation, TruncationSide};
@@ -33,9 +35,6 @@ use crate::limits::MAX_TEXT_BYTES;
 
 /// The extra parameters of all servers.
 static EXTRA_PARAMS: LazyLock<Vec<(&str, &str)>> = LazyLock::new(|| all_params().collect());
-
-/// Maximum inputs or documents in one request, as in OpenAI's embeddings API.
-const MAX_POOLING_INPUTS: usize = 2_048;
 
 const STANDARD_SCALARS: [&str; 6] = [
     "temperature",
@@ -137,10 +136,15 @@ impl TryFrom<CompletionRequest> for ForwardedRequest {
 }
 
 /// The part of a request body that is sent to the engine.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Serialize)]
 pub(crate) struct ForwardedFields {
+    #[serde(flatten)]
     pub(super) members: Map<String, Value>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) input: Option<PoolingInput>,
+    #[serde(skip)]
     pub(super) extensions: Vec<String>,
+    #[serde(skip)]
     pub(super) has_media: bool,
 }
 
@@ -209,6 +213,20 @@ impl ForwardedFields {
         self.members.insert(name.to_owned(), value.into());
     }
 
+    /// Returns the size that a body with these fields and `prompts` counts as. JSON spells a token ID
+    /// with more bytes than most tokens have, so an ID counts as the least text it can stand for.
+    pub(super) fn size_as_text(&self, prompts: &[PromptInput], body_bytes: usize) -> usize {
+        if prompts.iter().all(|it| matches!(it, PromptInput::Text(_))) {
+            return body_bytes;
+        }
+
+        let sizes = prompts.iter().map(|prompt| match prompt {
+            PromptInput::Text(text) => text.len(),
+            PromptInput::Tokens(ids) => ids.len(),
+        });
+        sizes.chain(self.members.values().map(heap_bytes)).sum()
+    }
+
     /// Rejects a body with too much text, which an engine would tokenize whole before refusing it.
     pub(super) fn check_text_size(&self, body_bytes: usize) -> Result<(), ValidationError> {
         let messages = self.get("messages").as_array().into_iter().flatten();
@@ -219,8 +237,11 @@ impl ForwardedFields {
             return Ok(());
         }
 
-        let mut names = ["messages", "input", "documents", "text_2"].into_iter();
-        let param = names.find(|name| self.members.contains_key(*name));
+        let mut names = ["messages", "documents", "text_2"].into_iter();
+        let param = match self.input {
+            Some(_) => Some("input"),
+            None => names.find(|name| self.members.contains_key(*name)),
+        };
         Err(ValidationError::TextTooLong {
             param: param.unwrap_or("prompt"),
             limit: MAX_TEXT_BYTES,
@@ -229,20 +250,19 @@ impl ForwardedFields {
 
     /// Checks the token IDs of a pooling or detokenization request against the model's vocabulary.
     pub(super) fn check_vocabulary(&mut self, card: &ModelCard) -> Result<(), ValidationError> {
-        for name in ["input", "tokens"] {
-            let Some(value) = self.members.get(name) else {
-                continue;
-            };
-            let batch = value.as_array().into_iter().flatten();
-            for ids in batch.chain([value]).filter(|list| list[0].is_number()) {
-                if !card.has_vocabulary() {
-                    self.extensions.push(UNCHECKED_TOKEN_IDS.to_owned());
-                    break;
-                }
-                check_token_list(name, ids, card.vocab_size)?;
+        let tokens = self.members.get("tokens").filter(|ids| ids[0].is_number());
+        let mut inputs = self.input.iter().flat_map(PoolingInput::token_lists);
+        if !card.has_vocabulary() {
+            if tokens.is_some() || inputs.next().is_some() {
+                self.extensions.push(UNCHECKED_TOKEN_IDS.to_owned());
             }
+            return Ok(());
         }
-        Ok(())
+
+        inputs.try_for_each(|ids| check_token_ids("input", ids, card.vocab_size))?;
+        tokens.map_or(Ok(()), |ids| {
+            check_token_list("tokens", ids, card.vocab_size)
+        })
     }
 
     /// Neutralizes the control tokens in all that a chat template may write into the prompt.
@@ -479,7 +499,7 @@ impl ForwardedFields {
             self.insert("encoding_format", format);
         }
 
-        let Some(input) = fields.take("input") else {
+        let Some(input) = fields.prompt_at("input") else {
             let missing = || ValidationError::Missing("input".to_owned());
             let messages = fields.take("messages").ok_or_else(missing)?;
             let texts = argument_texts(Some(&messages));
@@ -500,19 +520,7 @@ impl ForwardedFields {
             return Ok(());
         };
 
-        // Engines also accept objects here, which could name local files.
-        let is_prompt = |value: &Value| match value {
-            Value::Array(ids) => !ids.is_empty() && ids.iter().all(Value::is_u64),
-            other => other.is_string(),
-        };
-        if !is_prompt(&input) && !is_batch_of(&input, is_prompt) {
-            let rule = format!(
-                "must be a string, a list of token IDs, or a list of 1 to {MAX_POOLING_INPUTS} of those"
-            );
-            return Err(invalid_value("input", rule));
-        }
-
-        self.insert("input", input);
+        self.input = Some(PoolingInput::parse(input)?);
         Ok(())
     }
 

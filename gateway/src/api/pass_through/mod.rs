@@ -3,6 +3,7 @@
 pub(crate) mod audio;
 pub(crate) mod constraints;
 pub(crate) mod fields;
+mod pooling_input;
 mod preprocess;
 pub(crate) mod request;
 mod routing_key;

@@ -88,7 +88,8 @@ pub(crate) async fn preprocess(
     let cost = permit.body_bytes();
     let job = move || {
         let mut request: ForwardedRequest = request.try_into()?;
-        request.fields.check_text_size(cost)?;
+        let size = request.fields.size_as_text(&request.prompts, cost);
+        request.fields.check_text_size(size)?;
         request.check_vocabulary(&card)?;
         // Nothing shows whether the engine's parsers put the schema into a structural tag.
         if let Some(param) = &request.params.structured_output {

@@ -12,6 +12,7 @@ use starling_protocol::sampling::{SamplingParams, StopParams};
 use twox_hash::XxHash3_64;
 
 use super::fields::{ForwardedFields, ForwardedRequest};
+use super::pooling_input::PoolingInput;
 use super::routing_key::RoutingKey;
 use crate::chat::render::ModelTokenizer;
 use crate::chat::render::neutralizer::Neutralizer;
@@ -102,18 +103,9 @@ fn split_by_prompt(
 
     let build = |prompt: &PromptInput| {
         let mut key = build_key(fields, card);
+        key.push_prompt(prompt);
         // Token IDs are spliced in as text, because a JSON value for each is 18 times their size.
-        let json = match prompt {
-            PromptInput::Text(text) => {
-                key.push_text(text);
-                serde_json::to_vec(text)
-            }
-            PromptInput::Tokens(ids) => {
-                key.push_tokens(ids);
-                serde_json::to_vec(ids)
-            }
-        };
-        let json = json.expect("a prompt serializes");
+        let json = serde_json::to_vec(prompt).expect("a prompt serializes");
         let body = [b"{\"prompt\":", json.as_slice(), b",", &shared[1..]].concat();
         build_spec(EngineApi::Completions, fields, body, key, card)
     };
@@ -152,7 +144,10 @@ impl UnaryRequest {
         } else {
             Self::parse_pooling(api, body, limits)?
         };
-        request.fields.check_text_size(body.len())?;
+
+        let fields = &request.fields;
+        let prompts = fields.input.as_ref().map(PoolingInput::prompts);
+        fields.check_text_size(fields.size_as_text(prompts.unwrap_or_default(), body.len()))?;
         Ok(request)
     }
 
@@ -161,7 +156,7 @@ impl UnaryRequest {
         body: &[u8],
         limits: &RequestLimits,
     ) -> Result<Self, ValidationError> {
-        let budget = ValueBudget::new(limits.max_json_values);
+        let budget = ValueBudget::new(limits.max_json_values).with_prompt_field("input");
         let mut reader = FieldReader::parse(body, &budget)?;
         parse_nvext(&mut reader)?;
         let priority = reader.integer("priority", MIN_PRIORITY.into(), MAX_PRIORITY.into())?;
@@ -181,7 +176,9 @@ impl UnaryRequest {
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
-        self.fields.members.values().map(heap_bytes).sum()
+        let input = self.fields.input.iter().map(PoolingInput::heap_bytes);
+        let members = self.fields.members.values().map(heap_bytes);
+        input.chain(members).sum()
     }
 
     pub(crate) fn into_spec(
@@ -278,7 +275,7 @@ pub(crate) fn body_bytes(spec: &GenerateSpec) -> usize {
 }
 
 fn serialize(fields: &ForwardedFields) -> Vec<u8> {
-    serde_json::to_vec(&fields.members).expect("JSON values serialize")
+    serde_json::to_vec(fields).expect("JSON values serialize")
 }
 
 fn build_key(fields: &ForwardedFields, card: &ModelCard) -> RoutingKey {
@@ -297,11 +294,13 @@ fn build_key(fields: &ForwardedFields, card: &ModelCard) -> RoutingKey {
         "chat_template_kwargs",
         "tools",
         "messages",
-        "input",
         "documents",
         "text_2",
     ] {
         key.push_value(fields.get(name));
+    }
+    for prompt in fields.input.iter().flat_map(PoolingInput::prompts) {
+        key.push_prompt(prompt);
     }
     key
 }
@@ -314,9 +313,14 @@ fn build_spec(
     card: &ModelCard,
 ) -> GenerateSpec {
     // The engine rejects or truncates an input that exceeds the context.
-    let mut batches = ["input", "documents", "text_2"].into_iter();
-    let inputs = batches.find_map(|name| fields.get(name).as_array());
-    let max_tokens = inputs.map_or(1, Vec::len) * card.context_length as usize;
+    let mut batches = ["documents", "text_2"].into_iter();
+    let num_inputs = match &fields.input {
+        Some(input) => input.prompts().len(),
+        None => batches
+            .find_map(|name| fields.get(name).as_array())
+            .map_or(1, Vec::len),
+    };
+    let max_tokens = num_inputs * card.context_length as usize;
     let estimate = key.estimated_tokens.min(max_tokens);
 
     let request = PassThroughRequest {

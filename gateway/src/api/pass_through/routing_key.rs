@@ -7,6 +7,7 @@ use serde_json::Value;
 use starling_ids::TokenId;
 use twox_hash::XxHash3_64;
 
+use crate::chat::request::PromptInput;
 use crate::chat::request::messages::MEDIA_PART_TYPES;
 
 const BYTES_PER_TOKEN: usize = 4;
@@ -47,6 +48,13 @@ impl RoutingKey {
                 }
                 members.values().for_each(|member| self.push_value(member));
             }
+        }
+    }
+
+    pub(super) fn push_prompt(&mut self, prompt: &PromptInput) {
+        match prompt {
+            PromptInput::Text(text) => self.push_text(text),
+            PromptInput::Tokens(ids) => self.push_tokens(ids),
         }
     }
 

@@ -8,6 +8,7 @@ use super::request::UnaryRequest;
 use super::routing_key::RoutingKey;
 use crate::chat::request::{ChatRequest, ParsedRequest};
 use crate::chat::validate::ValidationError;
+use crate::limits::MAX_TEXT_BYTES;
 use crate::{Limits, RequestLimits};
 
 fn forward_chat(mut body: Value) -> Result<ForwardedFields, ValidationError> {
@@ -36,6 +37,35 @@ fn later_turns_extend_the_routing_key() {
     let longer = key(json!([first, second]));
     assert!(longer.starts_with(&key(json!([first]))));
     assert_eq!(longer.len(), 100);
+}
+
+#[test]
+fn malformed_pooling_inputs_are_refused() {
+    for input in [
+        json!([]),
+        json!([[]]),
+        json!(1),
+        json!([1, "a"]),
+        json!(["a", 1]),
+        json!([[1, -1]]),
+        json!([[[1]]]),
+        json!([1_u64 << 32]),
+        json!(vec![[1]; 2_049]),
+    ] {
+        let body = json!({"input": input});
+        assert!(!accepts(EngineApi::Embeddings, body), "{input}");
+    }
+}
+
+#[test]
+fn token_ids_count_as_one_byte_of_text_each() {
+    let accepts_ids = |id: &str, count: usize| {
+        let body = format!(r#"{{"model":"m","input":[[{}1]]}}"#, id.repeat(count - 1));
+        let limits = Limits::default();
+        UnaryRequest::parse(EngineApi::Embeddings, body.as_bytes(), None, &limits).is_ok()
+    };
+    assert!(accepts_ids("100000,", MAX_TEXT_BYTES / 4));
+    assert!(!accepts_ids("1,", MAX_TEXT_BYTES + 1));
 }
 
 #[test]

@@ -133,7 +133,8 @@ pub struct ChatRequest {
 }
 
 /// One prompt of a completions request.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, serde::Serialize)]
+#[serde(untagged)]
 pub enum PromptInput {
     /// Text that the gateway tokenizes.
     Text(String),

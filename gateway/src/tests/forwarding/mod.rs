@@ -317,6 +317,31 @@ async fn token_inputs_of_a_model_that_only_the_engine_processes_are_checked() {
 }
 
 #[tokio::test]
+async fn pooling_inputs_of_token_ids_reach_the_engine_as_sent() {
+    for (input, num_tokens) in [
+        (json!([1, 2]), 2),
+        (json!(["a", [1, 2]]), 3),
+        // More IDs than `--max-json-values`.
+        (json!(vec![vec![7; 256]; 1_000]), 256_000),
+    ] {
+        let card = ModelCard {
+            processing: ProcessingMode::Engine,
+            ..card("m", 4096)
+        };
+        let cluster = MockCluster::with_models(vec![card], |_| respond_with(&json!({})));
+        let body = json!({"model": "m", "input": input, "encoding_format": "float"});
+        let gateway = TestGateway::new(&cluster);
+        gateway.post("/v1/embeddings", body.to_string()).await;
+
+        let codec = cluster.calls().pop().expect("is forwarded").spec.codec;
+        let request = codec.pass_through().unwrap();
+        let forwarded: serde_json::Value = serde_json::from_slice(&request.body).unwrap();
+        assert!(forwarded == json!({"input": input, "encoding_format": "float"}));
+        assert_eq!(request.estimated_prompt_tokens, num_tokens);
+    }
+}
+
+#[tokio::test]
 async fn worker_learns_which_sampling_params_the_client_omitted() {
     let cluster = MockCluster::new(|_| MockResponse::text("a", FinishReason::Stop));
     let gateway = TestGateway::new(&cluster);
