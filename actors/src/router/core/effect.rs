@@ -70,7 +70,7 @@ pub enum RouteRejection {
     },
     /// Every worker is excluded, or all are saturated and the request cannot be queued.
     NoWorkerAvailable,
-    /// The request has crashed engines.
+    /// The request, or one with the same schema or grammar, has crashed engines.
     Quarantined {
         /// Identifies the request in the quarantine.
         fingerprint: Fingerprint,

@@ -43,6 +43,10 @@ impl Loss {
         self.confirmed_at.is_some()
     }
 
+    pub(super) fn confirmed_at(&self) -> Option<Duration> {
+        self.confirmed_at
+    }
+
     /// Confirms the loss if the engine has died, and returns whether the loss still counts.
     pub(super) fn review(&mut self, deaths: &EngineDeaths, now: Duration) -> bool {
         if (self.confirmed_at).is_some_and(|at| now >= at + MACHINE_LOSS_WINDOW) {
@@ -109,6 +113,14 @@ impl EngineDeaths {
             at: now,
             confirm_by: now + CONFIRMATION_TIMEOUT,
         })
+    }
+
+    /// Returns whether service discovery shows `engine`'s worker as running.
+    pub(super) fn is_up(&self, engine: &EngineRun) -> bool {
+        // A node that has restarted has another incarnation.
+        let runs = self.engines.iter();
+        runs.filter(|((worker, _), _)| *worker == engine.worker)
+            .any(|(_, run)| !run.is_down)
     }
 
     /// Returns whether `engine` has died after `since`, or `None` if it was lost with its node.

@@ -1,11 +1,13 @@
 //! The crash rule, which bounds how many engines a request or a tenant can take down.
 //!
 //! 1. When an engine dies while its machine stays up, the requests that it was running get a
-//!    *strike*, which is withdrawn once the request completes or streams for three seconds.
+//!    *strike*, which is withdrawn once the request completes or streams for three seconds, but stays
+//!    with the tenant while engines that died one after another are down.
 //! 2. A request with two strikes, or a tenant with strikes on half of a model's workers, is a
 //!    *suspect* and runs apart from other suspects: the request on a worker of its own, the tenant on
 //!    that half plus a quarter of its own.
-//! 3. A suspect request that crashes its engine again is *quarantined* for ten minutes.
+//! 3. A suspect request that crashes its engine again is *quarantined* for ten minutes, and so is its
+//!    schema if that has never worked.
 //! 4. A suspect tenant that crashes an engine again, or has a request in quarantine, is *confined* to
 //!    those three quarters for up to ten minutes.
 //! 5. Until a schema or feature has worked for a tenant, its *untested* requests start on at most half
@@ -18,6 +20,7 @@
 
 mod attempt;
 mod deaths;
+mod outages;
 mod requests;
 mod shapes;
 mod tenant;
@@ -136,7 +139,7 @@ impl PoisonTracker {
         self.record_success(attempt, now);
         attempt.stage = Stage::Ended;
 
-        self.requests.forget(&attempt.key);
+        self.requests.record_completion(attempt);
         self.withdraw_tenant_strikes(attempt);
     }
 
@@ -148,7 +151,7 @@ impl PoisonTracker {
             return;
         }
 
-        self.requests.forget(&attempt.key);
+        self.requests.record_completion(attempt);
         // A long prefill outlasts a crash too, and a tenant can choose one.
         if attempt.stage >= Stage::Decoding {
             self.withdraw_tenant_strikes(attempt);
@@ -158,6 +161,7 @@ impl PoisonTracker {
     /// Counts each attempt once, when it is past the steps at which most crashes happen.
     fn record_success(&mut self, attempt: &Attempt, now: Duration) {
         if attempt.stage == Stage::Dispatched {
+            self.requests.record_success(attempt, now);
             for pool in &mut self.pools {
                 pool.record_success(attempt, now);
             }

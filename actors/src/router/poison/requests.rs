@@ -12,6 +12,7 @@ use starling_protocol::health::{Fingerprint, QuarantinedRequest};
 use super::ISOLATION_TIMEOUT;
 use super::attempt::{Attempt, RequestKey, TenantKey};
 use super::deaths::{EngineDeaths, Loss, QUARANTINE_DURATION};
+use super::shapes::TestedShapes;
 
 const SUSPECT_STRIKES: usize = 2;
 /// How often output withdraws a request's strikes. Without a limit, a request that crashes every
@@ -53,6 +54,8 @@ struct Strike {
     loss: Loss,
     /// Whether the request was the only suspect on the engine.
     was_alone: bool,
+    /// Whether the request has since completed, so that the strike lasts only while the engine is down.
+    ends_with_outage: bool,
 }
 
 #[derive(Debug)]
@@ -112,13 +115,15 @@ pub(super) struct Requests {
     records: BTreeMap<RequestKey, Record>,
     quarantine: BTreeMap<RequestKey, Record>,
     turns: Vec<Turn>,
+    /// The shapes with a schema or grammar that have worked, also for a tenant that is alone.
+    constraints: BTreeMap<TenantKey, TestedShapes>,
 }
 
 impl Requests {
     pub(super) fn verdict(&self, key: &RequestKey, now: Duration) -> RequestVerdict {
-        if let Some(record) = self.quarantine.get(key) {
+        if let Some((convicted, record)) = self.find_in_quarantine(key) {
             return RequestVerdict::Quarantined {
-                fingerprint: key.fingerprint,
+                fingerprint: convicted.fingerprint,
                 time_left: record.time_left(now),
             };
         }
@@ -137,6 +142,22 @@ impl Requests {
                 may_share: now >= record.last_strike_at + ISOLATION_TIMEOUT,
             },
         })
+    }
+
+    /// A schema or grammar that has never worked is the likely cause of a quarantine, and an
+    /// application sends it with many prompts. Each would otherwise crash three more engines.
+    fn find_in_quarantine(&self, key: &RequestKey) -> Option<(&RequestKey, &Record)> {
+        let same = self.quarantine.get_key_value(key);
+        if same.is_some() || key.shape.constraint.is_none() {
+            return same;
+        }
+
+        let tested = self.constraints.get(&key.tenant);
+        if tested.is_some_and(|tested| tested.has_worked(key.shape)) {
+            return None;
+        }
+        let mut entries = self.quarantine.iter();
+        entries.find(|(other, _)| other.tenant == key.tenant && other.shape == key.shape)
     }
 
     #[cfg(test)]
@@ -214,7 +235,20 @@ impl Requests {
         let was_alone = loss.engine == attempt.engine && self.turns.iter().any(is_alone);
         record.request = attempt.request;
         record.last_strike_at = loss.at;
-        record.strikes.push(Strike { loss, was_alone });
+        record.strikes.push(Strike {
+            loss,
+            was_alone,
+            ends_with_outage: false,
+        });
+    }
+
+    /// Records that an attempt is decoding, or has ended without a failure.
+    pub(super) fn record_success(&mut self, attempt: &Attempt, now: Duration) {
+        let key = &attempt.key;
+        if key.shape.constraint.is_some() && !attempt.is_rendering {
+            let tested = self.constraints.entry(key.tenant.clone()).or_default();
+            tested.record_success(key.shape, now);
+        }
     }
 
     /// Withdraws the request's strikes unless it has used that up, and returns whether it has none.
@@ -241,8 +275,19 @@ impl Requests {
         strikes.all(|strike| lasted > strike.loss.survived())
     }
 
-    pub(super) fn forget(&mut self, key: &RequestKey) {
-        self.records.remove(key);
+    /// Withdraws the strikes of a request that has completed. A suspect that was resumed may only have
+    /// got past the part that crashes engines, so its retries keep the strikes of engines that are down.
+    pub(super) fn record_completion(&mut self, attempt: &Attempt) {
+        if let Some(record) = self.records.get_mut(&attempt.key)
+            && attempt.is_resumed
+            && record.strikes.len() >= SUSPECT_STRIKES
+        {
+            for strike in &mut record.strikes {
+                strike.ends_with_outage = true;
+            }
+        } else {
+            self.records.remove(&attempt.key);
+        }
     }
 
     pub(super) fn release(&mut self, attempt: &Attempt) {
@@ -257,9 +302,14 @@ impl Requests {
     ) -> Vec<QuarantinedRequest> {
         let is_current = |record: &Record| !record.time_left(now).is_zero();
         self.quarantine.retain(|_, record| is_current(record));
+        self.constraints.retain(|_, tested| !tested.is_idle(now));
+
+        let has_ended = |it: &Strike| {
+            it.ends_with_outage && it.loss.is_confirmed() && deaths.is_up(&it.loss.engine)
+        };
         for record in self.records.values_mut() {
             let strikes = &mut record.strikes;
-            strikes.retain_mut(|strike| strike.loss.review(deaths, now));
+            strikes.retain_mut(|strike| strike.loss.review(deaths, now) && !has_ended(strike));
         }
 
         let convicted = extract_if(&mut self.records, |_, record| {

@@ -10,12 +10,15 @@ const CAPACITY: usize = 1_024;
 /// a schema for each request would otherwise never prefill on more than half of the workers.
 const MAX_NEW_SHAPES: usize = 16;
 const WINDOW: Duration = Duration::from_secs(60);
+/// How long the shapes of an idle tenant are remembered.
+pub(super) const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// Evicts its oldest shape when it is full.
 #[derive(Debug, Default)]
 pub(super) struct TestedShapes {
     successes: BTreeMap<RequestShape, usize>,
     insertions: VecDeque<(RequestShape, Duration)>,
+    last_success_at: Duration,
 }
 
 impl TestedShapes {
@@ -26,7 +29,16 @@ impl TestedShapes {
         successes < required && earlier.is_none_or(|(_, at)| now >= *at + WINDOW)
     }
 
+    pub(super) fn has_worked(&self, shape: RequestShape) -> bool {
+        self.successes.contains_key(&shape)
+    }
+
+    pub(super) fn is_idle(&self, now: Duration) -> bool {
+        now >= self.last_success_at + IDLE_TIMEOUT
+    }
+
     pub(super) fn record_success(&mut self, shape: RequestShape, now: Duration) {
+        self.last_success_at = now;
         let successes = self.successes.entry(shape).or_default();
         *successes = successes.saturating_add(1);
         if *successes == 1 {

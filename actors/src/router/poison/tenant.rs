@@ -19,6 +19,7 @@ use starling_protocol::health::{ConfinedTenant, Fingerprint, RequestShape};
 use super::ISOLATION_TIMEOUT;
 use super::attempt::{Attempt, TenantKey, Trust};
 use super::deaths::QUARANTINE_DURATION;
+use super::outages::{Exit, Outages};
 use super::shapes::TestedShapes;
 use super::tenant_strikes::{Strike, TenantStrikes};
 
@@ -85,6 +86,7 @@ pub(super) struct Surroundings<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Tenant {
     pub(super) strikes: TenantStrikes,
+    pub(super) outages: Outages,
     pub(super) shapes: TestedShapes,
     pub(super) last_dispatch_at: Duration,
     /// The size of the pool. It does not shrink while the tenant may be the reason.
@@ -191,14 +193,48 @@ impl Tenant {
         }
     }
 
+    /// In a small pool two crashes are most of it, so an operator's kills would soon add up.
+    pub(super) fn record_outage(&mut self, exit: Exit, strike: Strike) {
+        if self.num_workers >= MIN_POOL_SIZE {
+            self.outages.record(exit, strike);
+        }
+    }
+
+    /// Returns the workers with strikes of the tenant's requests, if those alone make it a suspect.
+    pub(super) fn explained_workers(&self) -> BTreeSet<WorkerId> {
+        let mut workers = self.workers_with_request_strikes();
+        if workers.len() < self.half() {
+            workers.clear();
+        }
+        workers
+    }
+
+    fn workers_with_request_strikes(&self) -> BTreeSet<WorkerId> {
+        self.strikes.iter().map(|it| it.worker().clone()).collect()
+    }
+
+    fn all_strikes(&self) -> impl Iterator<Item = &Strike> {
+        self.strikes.iter().chain(self.outages.strikes())
+    }
+
     /// Counts the strikes, and makes the tenant a suspect or ends that.
     pub(super) fn count_strikes(&mut self, serving: &BTreeSet<WorkerId>, now: Duration) {
-        self.struck = self.strikes.iter().map(|it| it.worker().clone()).collect();
+        self.struck = self.workers_with_request_strikes();
 
-        let num_workers = serving.len() + self.struck.difference(serving).count();
+        let known = serving
+            .iter()
+            .chain(&self.struck)
+            .chain(self.outages.workers());
+        let num_workers = BTreeSet::from_iter(known).len();
         let is_at_rest = self.workers_at_risk().next().is_none();
         if is_at_rest || num_workers > self.num_workers {
             self.num_workers = num_workers;
+        }
+
+        // Every busy tenant has outages, so they have no effect until they make it a suspect.
+        let all: BTreeSet<_> = self.all_strikes().map(|it| it.worker().clone()).collect();
+        if all.len() >= self.half() {
+            self.struck = all;
         }
 
         if self.struck.len() < self.half() {
@@ -221,7 +257,7 @@ impl Tenant {
         };
 
         let is_repeat = |strike: &Strike| isolation.covers(strike) && strike.loss.is_confirmed();
-        let is_guilty = around.has_quarantined_request || self.strikes.iter().any(is_repeat);
+        let is_guilty = around.has_quarantined_request || self.all_strikes().any(is_repeat);
         isolation.status = if is_guilty {
             Status::Confined
         } else {
@@ -269,7 +305,7 @@ impl Tenant {
         isolation: &Isolation,
         is_up: impl Fn(&WorkerId) -> bool,
     ) -> Vec<WorkerId> {
-        let strikes = self.strikes.iter().chain(self.strikes.canceled());
+        let strikes = self.all_strikes().chain(self.strikes.canceled());
         let used = strikes.filter(|strike| isolation.covers(strike));
         let used: BTreeSet<_> = (used.map(Strike::worker))
             .chain(self.starting.keys())
@@ -290,7 +326,7 @@ impl Tenant {
             return None;
         }
 
-        let last_strike_at = self.strikes.iter().map(|strike| strike.loss.at).max()?;
+        let last_strike_at = self.all_strikes().map(|strike| strike.loss.at).max()?;
         let time_left = (last_strike_at + QUARANTINE_DURATION).saturating_sub(now);
         Some(ConfinedTenant {
             fingerprint: fingerprint_of(key).to_string(),
@@ -304,6 +340,7 @@ impl Tenant {
 
     pub(super) fn forget_strikes(&mut self) {
         self.strikes = TenantStrikes::default();
+        self.outages = Outages::default();
         self.struck.clear();
         self.isolation = None;
     }

@@ -2,7 +2,7 @@
 //!
 //! Every crash hits streams that were merely running, and some can never resume to show their
 //! innocence. A strike therefore counts against the tenant only if the request was still starting, or
-//! has a second one.
+//! has a second one. [Outages](super::outages) cover the crashes that this lets pass.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -8,13 +8,12 @@ use starling_protocol::health::{ConfinedTenant, Fingerprint};
 
 use super::attempt::{Attempt, Pool, RequestKey, Stage, TenantKey, Trust};
 use super::deaths::{EngineDeaths, Loss, QUARANTINE_DURATION};
+use super::outages::Exit;
 use super::requests::Requests;
+use super::shapes::IDLE_TIMEOUT;
 use super::tenant::{Surroundings, Tenant, TenantVerdict, fingerprint_of};
 use super::tenant_strikes::Strike;
 use crate::catalog::snapshot::Catalog;
-
-/// How long the shapes of an idle tenant are remembered.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 static NO_WORKERS: BTreeSet<WorkerId> = BTreeSet::new();
 
@@ -130,6 +129,8 @@ impl Tenants {
             let strike = Strike::new(attempt, trust, loss.clone());
             let counts = tenant.strikes.record_loss(attempt.key.fingerprint, strike);
             self.needs_review |= was_usable || (counts && is_news);
+
+            tenant.record_outage(Exit::Lost, Strike::new(attempt, trust, loss.clone()));
         }
     }
 
@@ -142,11 +143,15 @@ impl Tenants {
 
         let engine = attempt.engine_in(self.pool);
         tenant.end_start(&engine.worker, attempt);
-        if attempt.stage == Stage::Dispatched
+        if attempt.stage != Stage::Ended
             && let Some(loss) = deaths.describe_loss(engine, attempt.dispatched_at, now)
         {
             let strike = Strike::new(attempt, trust, loss);
-            tenant.strikes.record_cancellation(strike);
+            if attempt.stage == Stage::Dispatched {
+                tenant.strikes.record_cancellation(strike);
+            } else {
+                tenant.record_outage(Exit::Canceled, strike);
+            }
         }
     }
 
@@ -170,10 +175,18 @@ impl Tenants {
                 || (stopping.flat_map(|model| &model.workers)).any(|it| it.id == engine.worker)
         };
 
+        let mut explained = BTreeSet::new();
+        for tenant in self.tenants.values_mut() {
+            tenant.strikes.review(deaths, has_outlived, now);
+            explained.extend(tenant.explained_workers());
+        }
+
         let mut suspects = Vec::new();
         self.tenants.retain(|key, tenant| {
-            tenant.strikes.review(deaths, has_outlived, now);
-            tenant.count_strikes(self.serving.get(&key.model).unwrap_or(&NO_WORKERS), now);
+            let serving = self.serving.get(&key.model).unwrap_or(&NO_WORKERS);
+            tenant.outages.review(deaths, serving, has_outlived, now);
+            tenant.outages.set_explained(&explained);
+            tenant.count_strikes(serving, now);
             if tenant.is_isolated() {
                 suspects.push(key.clone());
             }

@@ -160,6 +160,86 @@ fn tenant_that_cancels_its_poison_requests_is_still_confined() {
 }
 
 #[test]
+fn tenant_whose_requests_crash_one_engine_each_late_is_still_confined() {
+    for is_canceled in [false, true] {
+        let mut fleet = Fleet::new(4, 256, 1);
+        for _ in 0..6 {
+            let client = fleet.submit(Request {
+                patience: Duration::from_millis(if is_canceled { 300 } else { 2_000 }),
+                ..request(HOSTILE, 30)
+            });
+            fleet.run(Duration::from_millis(400));
+            if let Some(&engine) = fleet.clients[client].engines.last() {
+                fleet.crash(engine);
+            }
+            fleet.run(secs(2));
+        }
+
+        assert_eq!(fleet.num_dead(), bound(4));
+    }
+}
+
+/// Crashes the engine of a request after some output, and lets the request complete if it can.
+fn crash_late(fleet: &mut Fleet, tenant: &'static str) -> usize {
+    let client = fleet.submit(request(tenant, 30));
+    fleet.run(Duration::from_millis(400));
+    if let Some(&engine) = fleet.clients[client].engines.last() {
+        fleet.crash(engine);
+    }
+    fleet.run(secs(2));
+    client
+}
+
+#[test]
+fn late_crashes_in_a_suspects_quarter_earn_it_no_other_workers() {
+    let mut fleet = Fleet::new(8, 256, 1);
+    for _ in 0..10 {
+        crash_late(&mut fleet, HOSTILE);
+    }
+
+    assert_eq!(fleet.num_dead(), bound(8));
+    assert_eq!(confined_tenants(&fleet), [HOSTILE]);
+}
+
+#[test]
+fn kills_of_half_of_the_engines_blame_nobody_and_are_forgotten_at_their_restart() {
+    let mut fleet = Fleet::new(4, 256, 1);
+    for _ in 0..4 {
+        for _ in 0..2 {
+            let client = crash_late(&mut fleet, INNOCENT);
+
+            assert!(fleet.clients[client].has_completed());
+            assert_eq!(fleet.core.quarantined(fleet.now).count(), 0);
+        }
+        fleet.restart_engines();
+        fleet.run(secs(1));
+    }
+}
+
+#[test]
+fn tenant_that_crashes_one_of_two_engines_again_is_confined_to_it() {
+    let mut fleet = Fleet::new(2, 256, 1);
+    let mut crash = |constraint| {
+        fleet.restart_engines();
+        let client = fleet.submit(poison(Some(constraint)));
+        fleet.run(secs(3));
+
+        assert_eq!(fleet.num_dead(), 1);
+        (
+            fleet.clients[client].engines.clone(),
+            confined_tenants(&fleet),
+        )
+    };
+
+    let (first_engines, first_confined) = crash(1);
+    let (second_engines, second_confined) = crash(2);
+
+    assert_eq!(first_engines, second_engines);
+    assert_eq!(first_confined, [""; 0]);
+    assert_eq!(second_confined, [HOSTILE]);
+}
+
+#[test]
 fn slow_untested_requests_share_half_of_the_workers_and_hold_up_no_request_for_long() {
     let mut fleet = Fleet::new(4, 256, 1);
     for constraint in 0..12 {
@@ -508,6 +588,33 @@ fn suspect_does_not_queue_at_a_saturated_worker_to_avoid_a_tenant_with_crashes()
     crash_engine_of(&mut fleet, suspect);
 
     assert_eq!(current_engine(&fleet, suspect), used[0]);
+}
+
+#[test]
+fn constraint_of_a_quarantined_request_is_refused_unless_it_has_worked() {
+    for has_worked in [false, true] {
+        let mut fleet = Fleet::new(6, 256, 1);
+        let healthy = || Request {
+            shape: with_constraint(Some(1)),
+            ..Request::new(1)
+        };
+        if has_worked {
+            fleet.submit(healthy());
+        }
+        fleet.submit(Request {
+            defect: Some(Defect::Poison(2)),
+            output_tokens: 100,
+            max_tokens: 100,
+            ..healthy()
+        });
+        fleet.run(secs(10));
+
+        let [same, plain] = [healthy(), Request::new(1)].map(|request| fleet.submit(request));
+        fleet.run(secs(1));
+
+        assert_eq!(fleet.clients[same].has_completed(), has_worked);
+        assert!(fleet.clients[plain].has_completed());
+    }
 }
 
 #[test]

@@ -53,6 +53,24 @@ fn poison_request_crashes_three_engines_and_its_batch_finishes() {
 }
 
 #[test]
+fn poison_request_that_limps_to_its_end_keeps_its_strikes() {
+    let mut fleet = Fleet::new(6, 8, 1);
+    let limping = || Request {
+        output_tokens: 100,
+        ..poison(40)
+    };
+    let first = fleet.submit(limping());
+    fleet.run(secs(10));
+    assert!(fleet.clients[first].has_completed());
+
+    let retry = fleet.submit(limping());
+    fleet.run(secs(10));
+
+    assert!(is_quarantined(&fleet, retry));
+    assert_eq!(fleet.num_dead(), 3);
+}
+
+#[test]
 fn identical_suspects_share_their_isolation() {
     let mut fleet = Fleet::new(3, 8, 1);
     for _ in 0..6 {

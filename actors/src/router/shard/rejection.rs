@@ -41,7 +41,7 @@ pub(super) fn to_rpc_error(rejection: RouteRejection) -> RpcError {
         } => {
             count_rejection("quarantined");
             let message = format!(
-                "this request was running each time that several engines crashed, and is refused for another {} s; change the request, or ask the operator to clear {fingerprint} from the quarantine",
+                "this request, or one with the same schema or grammar, was running each time that several engines crashed, and is refused for another {} s; change the request, or ask the operator to clear {fingerprint} from the quarantine",
                 time_left.as_secs()
             );
             RpcError {
