@@ -33,11 +33,21 @@ pub(super) struct Incarnations {
 /// An encoded answer, or why there is none.
 pub(super) type Outcome = Result<Vec<u8>, RpcError>;
 
+/// Random, so that senders need not agree on it. It travels as the `variant` of the call, and of
+/// the cast that cancels it.
+pub(super) type CallId = String;
+
 /// The mailbox type of the inbox for `M`.
-pub(super) struct Delivery<M> {
-    /// A decoding error is kept, because ractor would drop the message without telling its sender.
-    pub(super) contents: Result<(Envelope, M), RpcError>,
-    pub(super) port: RpcReplyPort<Vec<u8>>,
+pub(super) enum Delivery<M> {
+    Call {
+        id: CallId,
+        /// A decoding error is kept, because ractor would drop the message without telling its
+        /// sender.
+        contents: Result<(Envelope, M), RpcError>,
+        port: RpcReplyPort<Vec<u8>>,
+    },
+    /// The sender of this call has stopped waiting, which `ractor_cluster` does not report.
+    Cancel(CallId),
 }
 
 impl<M: RemoteMessage> Message for Delivery<M> {
@@ -49,17 +59,17 @@ impl<M: RemoteMessage> Message for Delivery<M> {
     fn deserialize(message: SerializedMessage) -> Result<Self, BoxedDowncastErr> {
         match message {
             SerializedMessage::Call {
+                variant,
                 args,
                 reply,
                 metadata,
-                ..
-            } => Ok(Self {
+            } => Ok(Self::Call {
+                id: variant,
                 contents: decode_contents(&metadata.unwrap_or_default(), &args),
                 port: reply,
             }),
-            SerializedMessage::Cast { .. } | SerializedMessage::CallReply(..) => {
-                Err(BoxedDowncastErr)
-            }
+            SerializedMessage::Cast { variant, .. } => Ok(Self::Cancel(variant)),
+            SerializedMessage::CallReply(..) => Err(BoxedDowncastErr),
         }
     }
 }

@@ -86,6 +86,7 @@ impl ControlPlane {
     }
 
     /// Sends a message to its actor on the current incarnation of `node`, and returns the answer.
+    /// Dropping the call cancels the message, which may already have had its effect.
     ///
     /// # Errors
     /// Besides the actor's own:

@@ -1,20 +1,24 @@
 //! The actor behind an [`Inbox`]. These are the only actors that `ractor_cluster` exposes to peers.
 //!
 //! - **Owns** one task for each unanswered message.
-//! - **Messages:** the inbox's [`RemoteMessage`] type.
+//! - **Messages:** the inbox's [`RemoteMessage`] type, and the cancellation of one.
 //! - **Bounds:** [`Inbox::MAX_IN_FLIGHT`], [`RemoteMessage::MAX_BYTES`] and the sender's deadline.
 //!   The actor never waits, so its own mailbox drains as fast as sessions fill it.
 //! - **A restart** fails the unanswered messages as unavailable. `ractor_cluster` announces the new
 //!   instance to all connected peers.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use futures::FutureExt;
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use starling_metrics::Metric;
+use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-use super::envelope::{Delivery, Envelope, Outcome, check_size, encode_outcome, inbox_name};
+use super::envelope::{
+    CallId, Delivery, Envelope, Outcome, check_size, encode_outcome, inbox_name,
+};
 use super::handle::ControlPlane;
 use super::message::{Inbox, RemoteMessage};
 use super::send::timed_out;
@@ -46,39 +50,64 @@ impl<I> Clone for InboxActor<I> {
     }
 }
 
+struct State {
+    tasks: TaskOwner,
+    /// Dropping a sender ends the task of its call.
+    cancellers: BTreeMap<CallId, oneshot::Sender<()>>,
+}
+
 impl<I: Inbox> Actor for InboxActor<I> {
     type Msg = Delivery<I::Message>;
-    type State = TaskOwner;
+    type State = State;
     type Arguments = ();
 
     async fn pre_start(
         &self,
         _myself: ActorRef<Self::Msg>,
         (): (),
-    ) -> Result<TaskOwner, ActorProcessingErr> {
-        Ok(TaskOwner::isolated(I::MAX_IN_FLIGHT))
+    ) -> Result<State, ActorProcessingErr> {
+        Ok(State {
+            tasks: TaskOwner::isolated(I::MAX_IN_FLIGHT),
+            cancellers: BTreeMap::new(),
+        })
     }
 
     async fn handle(
         &self,
         _myself: ActorRef<Self::Msg>,
         delivery: Self::Msg,
-        tasks: &mut TaskOwner,
+        state: &mut State,
     ) -> Result<(), ActorProcessingErr> {
-        let Delivery { contents, port } = delivery;
+        let State { tasks, cancellers } = state;
+        let (id, contents, responder) = match delivery {
+            Delivery::Call { id, contents, port } => (id, contents, Responder(Some(port))),
+            Delivery::Cancel(id) => {
+                cancellers.remove(&id);
+                return Ok(());
+            }
+        };
+
         let admitted = contents.and_then(|(envelope, message)| {
             self.admit(&envelope, tasks)?;
             Ok((envelope, message))
         });
         match admitted {
             Ok((envelope, message)) => {
+                let (canceller, cancelled) = oneshot::channel();
+                cancellers.retain(|_, canceller| !canceller.is_closed());
+                cancellers.insert(id, canceller);
+
                 let actor = self.clone();
                 // Only this actor adds tasks, so the room that `admit` found is still there.
                 tasks.spawner().spawn(async move {
-                    respond(port, actor.answer(envelope, message).await);
+                    tokio::select! {
+                        biased;
+                        _ = cancelled => {}
+                        outcome = actor.answer(envelope, message) => responder.respond(outcome),
+                    }
                 });
             }
-            Err(error) => respond(port, Err(error)),
+            Err(error) => responder.respond(Err(error)),
         }
         Ok(())
     }
@@ -128,8 +157,29 @@ impl<I: Inbox> InboxActor<I> {
     }
 }
 
-fn respond(port: RpcReplyPort<Vec<u8>>, outcome: Outcome) {
-    if port.send(encode_outcome(outcome)).is_err() {
-        tracing::debug!("answer dropped: the sender has stopped waiting");
+/// Answers a call even if its task panics. `ractor_cluster` does not tell a peer that a port was
+/// dropped, so the sender would wait for its deadline, which can be half an hour away.
+struct Responder(Option<RpcReplyPort<Vec<u8>>>);
+
+impl Responder {
+    fn respond(mut self, outcome: Outcome) {
+        self.send(outcome);
+    }
+
+    fn send(&mut self, outcome: Outcome) {
+        if let Some(port) = self.0.take()
+            && port.send(encode_outcome(outcome)).is_err()
+        {
+            tracing::debug!("answer dropped: the sender has stopped waiting");
+        }
+    }
+}
+
+impl Drop for Responder {
+    fn drop(&mut self) {
+        if self.0.is_some() {
+            let message = "the actor failed or stopped before it answered; see its node's log";
+            self.send(Err(RpcError::unavailable(message)));
+        }
     }
 }

@@ -36,7 +36,8 @@ pub trait Inbox: Send + Sync + 'static {
     /// unbounded, so this is what keeps peers from flooding the owner's.
     const MAX_IN_FLIGHT: usize = 256;
 
-    /// Answers a message from the node `from`. The future is dropped at the sender's deadline.
+    /// Answers a message from the node `from`. The future is dropped at the sender's deadline, or
+    /// once the sender drops its call.
     fn receive(
         &self,
         from: NodeId,

@@ -9,7 +9,7 @@ use starling_ids::NodeId;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::envelope::{Envelope, Incarnations, Outcome, decode_outcome, inbox_name};
+use super::envelope::{CallId, Envelope, Incarnations, Outcome, decode_outcome, inbox_name};
 use super::message::encode;
 use super::session_table::PeerId;
 use crate::error::RpcError;
@@ -59,13 +59,22 @@ pub(super) async fn execute_call(session: ActorRef<NodeSessionMessage>, call: Pe
         // A new instance may be announced before the old one is withdrawn.
         Ok(matching.max_by_key(|proxy| proxy.get_id().pid()))
     };
-    let outcome = call.outgoing.send(node, find).await;
-    call.outcome_tx.send(outcome).ok();
+
+    let mut outcome_tx = call.outcome_tx;
+    tokio::select! {
+        // A message whose sender gave up while the session opened is never sent.
+        biased;
+        () = outcome_tx.closed() => {}
+        outcome = call.outgoing.send(node, find) => {
+            outcome_tx.send(outcome).ok();
+        }
+    }
 }
 
 impl Outgoing {
     /// Sends the message to the inbox of `node` that `find` returns. It is sent at most once,
-    /// because an inbox that stops without answering may have acted on it.
+    /// because an inbox that stops without answering may have acted on it. Dropping the future
+    /// cancels the message.
     pub(super) async fn send(
         self,
         node: &NodeId,
@@ -92,8 +101,9 @@ impl Outgoing {
             time_left,
         };
         let (port, reply) = oneshot::channel::<Vec<u8>>();
+        let id = format!("{:016x}", rand::random::<u64>());
         let call = SerializedMessage::Call {
-            variant: String::new(),
+            variant: id.clone(),
             args: self.message,
             reply: (port, time_left.saturating_add(TIMEOUT_MARGIN)).into(),
             metadata: Some(encode(&envelope, true)?),
@@ -101,12 +111,40 @@ impl Outgoing {
         // A failed send drops the port, which ends the wait below.
         inbox.send_serialized(call).ok();
 
-        match timeout_at(self.deadline, reply).await {
+        let mut unanswered = CancelOnDrop {
+            inbox,
+            id: Some(id),
+        };
+        let answer = timeout_at(self.deadline, reply).await;
+        unanswered.id = None;
+
+        match answer {
             Ok(Ok(bytes)) => decode_outcome(&bytes),
             Ok(Err(_)) => Err(RpcError::unavailable(format!(
                 "lost the `{actor}` actor of {node} before it answered"
             ))),
             Err(_) => Err(timed_out(actor, node)),
+        }
+    }
+}
+
+/// Tells an inbox that the sender of a call has stopped waiting. Otherwise an abandoned change
+/// could take effect minutes later, and overwrite one that its sender has made since.
+struct CancelOnDrop {
+    inbox: ActorCell,
+    id: Option<CallId>,
+}
+
+impl Drop for CancelOnDrop {
+    fn drop(&mut self) {
+        if let Some(id) = self.id.take() {
+            let cancel = SerializedMessage::Cast {
+                variant: id,
+                args: Vec::new(),
+                metadata: None,
+            };
+            // Fails only if the inbox or the session has stopped.
+            self.inbox.send_serialized(cancel).ok();
         }
     }
 }

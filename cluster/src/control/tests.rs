@@ -5,12 +5,12 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::future::{join_all, select_all};
+use futures::future::{join, join_all, select_all};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use starling_ids::{Incarnation, NodeId};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 use super::envelope::Incarnations;
@@ -287,6 +287,74 @@ async fn full_inbox_rejects_messages() {
     let hang = |_| Box::pin(call(&nodes[0], &nodes[1], TestMessage::Hang));
     let (first_to_end, ..) = select_all((0..=TestInbox::MAX_IN_FLIGHT).map(hang)).await;
     assert_eq!(kind(first_to_end), RpcErrorKind::Overloaded);
+}
+
+/// Far beyond [`TIMEOUT`], so that a test fails if only the deadline ends a call.
+const DISTANT_DEADLINE: Duration = Duration::from_secs(3_600);
+
+#[derive(Serialize, Deserialize)]
+struct Wait(Reply<()>);
+
+impl RemoteMessage for Wait {
+    const ACTOR: &'static str = "waiting";
+}
+
+/// Hands the test a sender for each message, and panics once that is dropped.
+struct WaitingInbox(mpsc::Sender<oneshot::Sender<()>>);
+
+impl Inbox for WaitingInbox {
+    type Message = Wait;
+
+    async fn receive(&self, _from: NodeId, message: Wait) -> Result<Answer, RpcError> {
+        let (release, released) = oneshot::channel();
+        self.0.send(release).await.unwrap();
+        released.await.expect("injected panic");
+        message.0.with(&())
+    }
+}
+
+#[tokio::test]
+async fn dropping_a_call_cancels_only_that_message() {
+    let (nodes, _snapshot_tx) = start_nodes(&[("ca", 1), ("cb", 1)]).await;
+    let (received_tx, mut received) = mpsc::channel(1);
+    let to = &nodes[1];
+    to.control.expose(WaitingInbox(received_tx)).await.unwrap();
+
+    for from in &nodes {
+        let mut start_call = async || {
+            let mut call = Box::pin(from.control.call(&to.name, Wait, DISTANT_DEADLINE));
+            let release = tokio::select! {
+                result = &mut call => panic!("the call ended early: {result:?}"),
+                release = received.recv() => release.unwrap(),
+            };
+            (call, release)
+        };
+        let (abandoned, mut abandoned_handler) = start_call().await;
+        let (kept, kept_handler) = start_call().await;
+
+        drop(abandoned);
+        tokio::time::timeout(TIMEOUT, abandoned_handler.closed())
+            .await
+            .expect("the handler should be dropped");
+
+        kept_handler.send(()).unwrap();
+        assert_eq!(kept.await, Ok(()));
+    }
+}
+
+#[tokio::test]
+async fn panicking_handler_fails_its_call_before_the_deadline() {
+    let (nodes, _snapshot_tx) = start_nodes(&[("xa", 1), ("xb", 1)]).await;
+    let (received_tx, mut received) = mpsc::channel(1);
+    let to = &nodes[1];
+    to.control.expose(WaitingInbox(received_tx)).await.unwrap();
+
+    let call = nodes[0].control.call(&to.name, Wait, DISTANT_DEADLINE);
+    let cause_panic = async { drop(received.recv().await) };
+    let (result, ()) = tokio::time::timeout(TIMEOUT, join(call, cause_panic))
+        .await
+        .expect("the call should fail");
+    assert_eq!(kind(result), RpcErrorKind::Unavailable);
 }
 
 #[tokio::test]
