@@ -20,7 +20,7 @@ use super::protocol::{
 };
 use crate::control::ControlPlane;
 use crate::membership::Seeds;
-use crate::record::Snapshot;
+use crate::record::{NodeRecord, Snapshot};
 use crate::security::LiveKeyRing;
 use crate::supervision::{ChildSpec, task_child};
 use crate::transport::link::ClientError;
@@ -96,7 +96,7 @@ pub struct IncompatibleSeed {
     reason: String,
 }
 
-/// Rate-limits the error logged when peers reject this node's keys.
+/// Rate-limits the error logged when peers reject this node's keys or release.
 #[derive(Default)]
 struct RejectionLogger(Option<Instant>);
 
@@ -123,6 +123,11 @@ impl RejectionLogger {
                 keys = %keys.ring(),
                 "the cluster accepts none of this node's keys; copy a member's key file to this node and restart"
             );
+        } else if let ExchangeError::Client(ClientError::Incompatible(reason)) = error
+            && !logged_recently
+        {
+            self.0 = Some(Instant::now());
+            tracing::error!(peer = %from, %reason, "a peer runs an incompatible release");
         } else {
             tracing::debug!(%from, %error, "key exchange failed");
         }
@@ -180,18 +185,14 @@ impl KeySyncLoop {
         self.record_addresses(&snapshot);
 
         let now = Instant::now();
-        let nodes = snapshot.nodes.iter().map(|view| &view.record.node);
-        let peers = nodes.filter(|node| **node != self.args.node);
+        let records = snapshot.nodes.iter().map(|view| &view.record);
+        let peers = records.filter(|record| record.node != self.args.node);
         let peer = peers.choose(&mut rand::rng());
         match peer {
             Some(peer) if now >= self.next_member_sync => {
                 self.next_member_sync =
                     now + MEMBER_SYNC_INTERVAL.mul_f64(rand::rng().random_range(0.5..1.5));
-                if let Err(error) =
-                    exchange_with_member(&self.args.keys, &self.args.control, peer, false).await
-                {
-                    tracing::debug!(%peer, %error, "key exchange failed");
-                }
+                self.sync_with_member(peer).await;
             }
             Some(_) => self.seed_backoff = POLL_INTERVAL,
             None if now >= self.next_seed_sync && !self.args.seeds.is_empty() => {
@@ -200,6 +201,21 @@ impl KeySyncLoop {
                 self.sync_with_seeds().await;
             }
             None => {}
+        }
+    }
+
+    async fn sync_with_member(&mut self, peer: &NodeRecord) {
+        let KeySyncArgs { keys, control, .. } = &self.args;
+        let Err(error) = exchange_with_member(keys, control, &peer.node, false).await else {
+            return;
+        };
+        tracing::debug!(peer = %peer.node, %error, "key exchange failed");
+
+        // A member of an incompatible release may gossip, and yet be unable to deliver the record
+        // that states its protocol. The handshake of a link then names both releases.
+        if peer.protocol.is_none() {
+            let outcome = exchange_with_address(keys, peer.address).await;
+            self.rejections.record(keys, peer.address, &outcome);
         }
     }
 
