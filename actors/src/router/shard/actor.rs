@@ -250,7 +250,7 @@ impl ShardState {
     }
 
     fn answer(&mut self, query: ShardQuery, now: Duration) -> Result<Answer, RpcError> {
-        // With field names, the lists of a large cluster would exceed the size limit.
+        // The lists of a large cluster are long, and a long answer delays its whole session.
         match query {
             ShardQuery::Explain(request, reply) => reply.with_compact(&self.core.explain(request)),
             ShardQuery::RecentDecisions(count, reply) => {

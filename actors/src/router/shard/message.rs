@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ractor::RpcReplyPort;
 use serde::{Deserialize, Serialize};
-use starling_cluster::control::{Answer, RemoteMessage, Reply};
+use starling_cluster::control::{Answer, LARGE_MESSAGE_BYTES, RemoteMessage, Reply};
 use starling_cluster::transport::stream::{Acceptor, RpcError};
 use starling_ids::{ModelId, RequestId};
 use starling_kv::index::Overlap;
@@ -83,6 +83,8 @@ pub enum ShardQuery {
 
 impl RemoteMessage for ShardQuery {
     const ACTOR: &'static str = "router";
+    // The traffic counters hold three histograms for each of hundreds of models.
+    const MAX_BYTES: usize = LARGE_MESSAGE_BYTES;
 }
 
 /// A route stream that has not been accepted yet. Dropping it rejects the stream.
