@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
-use starling_cluster::transport::stream::RpcError;
-use starling_ids::LabelSelector;
+use starling_cluster::transport::stream::{Context, RpcError};
+use starling_ids::{LabelSelector, RequestId};
 use starling_metrics::Metric;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -22,7 +22,7 @@ use super::reminders::{REMINDER_HORIZON, Reminder};
 use super::spec::ActorSpec;
 use super::turn_status::TurnStatus;
 use crate::call::codec::decode_request;
-use crate::call::context::{CallInfo, outgoing_context};
+use crate::call::context::CallInfo;
 
 /// Why an activation ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -128,7 +128,8 @@ impl<A: Actor> Activation<A> {
             }))
         };
 
-        let mut call = outgoing_context(Duration::MAX);
+        // A spawned actor first starts in its spawner's task, whose deadline and tenant are not its own.
+        let mut call = Context::new(RequestId(rand::random()), Duration::MAX);
         call.callers = callers.unwrap_or_default();
         status.begin_turn("started", &mut call);
         let starting = CallInfo::new(spec.mesh.node().clone(), call).scope(starting);
@@ -169,8 +170,8 @@ impl<A: Actor> Activation<A> {
         let (mut turn, mut responder) = envelope.open();
         let span = spec.begin_turn(&mut turn, |method, call| {
             self.status.begin_turn(method, call);
-            if is_one_way {
-                call.time_left = call.time_left.max(spec.handler_timeout);
+            if is_one_way && let Some(timeout) = spec.handler_timeout {
+                call.time_left = call.time_left.max(timeout);
             }
         });
         if let Some(saved) = self.context.checkpoints() {

@@ -33,7 +33,7 @@ pub(crate) struct ActorSpec<A> {
     pub(crate) stop_signal: Box<StopSignal<A>>,
     pub(crate) turn_span: fn(&str, &str, &mut Context) -> Span,
     pub(crate) idle_timeout: Duration,
-    pub(crate) handler_timeout: Duration,
+    pub(crate) handler_timeout: Option<Duration>,
 }
 
 impl<A: Actor> ActorSpec<A> {
@@ -46,7 +46,7 @@ impl<A: Actor> ActorSpec<A> {
             stop_signal: Box::new(|_| pending().boxed()),
             turn_span: |kind, method, _| tracing::debug_span!("actor.turn", kind, method),
             idle_timeout: Duration::MAX,
-            handler_timeout: Duration::MAX,
+            handler_timeout: None,
         }
     }
 
@@ -98,7 +98,7 @@ impl<A: Actor> ActorSpec<A> {
         progress: &Notify,
         work: impl Future<Output = T>,
     ) -> Result<T, RpcError> {
-        let timeout = self.handler_timeout;
+        let timeout = self.handler_timeout.unwrap_or(Duration::MAX);
         let mut caught = pin!(AssertUnwindSafe(Box::pin(work)).catch_unwind());
         loop {
             tokio::select! {

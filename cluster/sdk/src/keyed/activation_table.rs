@@ -62,9 +62,10 @@ impl<A: Actor> ActivationTable<A> {
         options: HostOptions<A>,
         endpoints: KindEndpoints,
     ) -> Arc<Self> {
+        let handler_timeout = spec.handler_timeout.unwrap_or(Duration::MAX);
         Arc::new(Self {
             placement: PlacementCache::new(endpoints.requests.clone()),
-            handover: Handover::new(&spec.mesh, endpoints, spec.handler_timeout),
+            handover: Handover::new(&spec.mesh, endpoints, handler_timeout),
             slots: Mutex::default(),
             active: ConcurrencyLimiter::new(options.max_activations),
             reads: ConcurrencyLimiter::new(MAX_CONCURRENT_READS),

@@ -50,7 +50,7 @@ impl<A: Actor> HostBuilder<A> {
     pub(crate) fn new(mesh: &Mesh, kind: &str, constructor: Arc<Constructor<A>>) -> Self {
         let mut spec = ActorSpec::new(mesh, kind, constructor);
         spec.idle_timeout = Duration::from_secs(600);
-        spec.handler_timeout = Duration::from_secs(600);
+        spec.handler_timeout = Some(Duration::from_secs(600));
         Self {
             spec,
             options: HostOptions {
@@ -72,7 +72,7 @@ impl<A: Actor> HostBuilder<A> {
     /// again as after a panic. The time starts again with every
     /// [checkpoint](crate::ActorContext::checkpoint). Defaults to 10 minutes.
     pub fn handler_timeout(mut self, timeout: Duration) -> Self {
-        self.spec.handler_timeout = timeout;
+        self.spec.handler_timeout = Some(timeout);
         self
     }
 

@@ -282,6 +282,36 @@ async fn starting_actor_can_wait_for_a_restarting_sibling() {
     cluster.leave().await;
 }
 
+/// Asks for its own stop before it has started.
+struct StopsWhileStarting(Mesh);
+
+impl Actor for StopsWhileStarting {
+    type Request = ();
+    type Reply = ();
+
+    async fn started(&mut self, context: &mut ActorContext<Self>) -> Result<(), RpcError> {
+        let myself = self.0.actor_on::<Self>(self.0.node(), context.key());
+        myself.unwrap().stop().await.map(drop)
+    }
+
+    async fn handle(&mut self, (): (), _: &mut ActorContext<Self>) -> Result<(), RpcError> {
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn stop_during_the_first_start_takes_effect() {
+    let cluster = TestCluster::new(1).await;
+    let mesh = cluster.a().clone();
+    let constructor = move || StopsWhileStarting(mesh.clone());
+    let spawning = cluster.a().spawn("brief", Restart::Permanent, constructor);
+    let brief = spawning.await.unwrap();
+
+    assert!(brief.call(()).await.is_err());
+    assert_eq!(brief.stop().await, Ok(false));
+    cluster.leave().await;
+}
+
 /// Calls its parent from the stop hook, then hangs.
 struct HangsOnStop(Option<ActorHandle<Counter>>);
 

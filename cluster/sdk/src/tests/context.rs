@@ -141,3 +141,60 @@ impl Actor for LastHop {
         Ok(42)
     }
 }
+
+/// Replies with the tenant and the deadline of its start, and then of each request so far.
+#[derive(Default)]
+struct Observer(Vec<(String, Option<Duration>)>);
+
+impl Observer {
+    fn observe(&mut self) {
+        let call = current_call().unwrap();
+        let deadline = call.time_left().map(|_| call.context.time_left);
+        self.0.push((call.context.tenant.clone(), deadline));
+    }
+}
+
+impl Actor for Observer {
+    type Request = ();
+    type Reply = Vec<(String, Option<Duration>)>;
+
+    async fn started(&mut self, _: &mut ActorContext<Self>) -> Result<(), RpcError> {
+        self.observe();
+        Ok(())
+    }
+
+    async fn handle(
+        &mut self,
+        (): (),
+        _: &mut ActorContext<Self>,
+    ) -> Result<Self::Reply, RpcError> {
+        self.observe();
+        Ok(self.0.clone())
+    }
+}
+
+#[tokio::test]
+async fn spawned_actor_starts_outside_the_call_and_gives_a_message_a_new_deadline() {
+    let cluster = TestCluster::new(1).await;
+    let mut context = Context::new(starling_ids::RequestId(1), Duration::from_secs(20));
+    context.tenant = "acme".to_owned();
+
+    let spawn_and_send = async {
+        let spawning = cluster
+            .a()
+            .spawn("observer", Restart::Permanent, Observer::default);
+        let observer = spawning.await.unwrap();
+        observer.send(()).unwrap();
+        observer
+    };
+    let call = CallInfo::new(cluster.a().node().clone(), context);
+    let observer = call.scope(spawn_and_send).await;
+
+    let seen = observer.call(()).await.unwrap();
+    assert_eq!(seen[0], (String::new(), None));
+    let (tenant, deadline) = &seen[1];
+    assert_eq!(tenant, "acme");
+    let renewed = Duration::from_secs(21)..=Duration::from_secs(600);
+    assert!(deadline.is_some_and(|it| renewed.contains(&it)), "{seen:?}");
+    cluster.leave().await;
+}

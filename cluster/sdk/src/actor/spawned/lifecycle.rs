@@ -49,6 +49,14 @@ impl ActorStatus {
         }
     }
 
+    /// Returns the reason of a stop that was requested and has not completed.
+    pub(super) fn requested_stop(&self) -> Option<StopReason> {
+        match self.state {
+            RunState::Stopping(reason) => Some(reason),
+            RunState::Running | RunState::Exited(_) | RunState::Terminated(_) => None,
+        }
+    }
+
     pub(super) fn terminate(&mut self) {
         self.state = RunState::Terminated(match self.state {
             RunState::Running => StopReason::Finished,

@@ -67,7 +67,7 @@ pub(crate) async fn spawn_named<A: Actor>(
         name: name.into(),
         constructor,
         mailbox: Arc::new(Mutex::new(mailbox)),
-        status,
+        status: status.clone(),
     };
     let child = actor.start_child(restart, &shell, registration).await?;
 
@@ -80,6 +80,12 @@ pub(crate) async fn spawn_named<A: Actor>(
     supervisor.add(child).await?;
     if is_linked {
         watch_owners(mesh).await?;
+    }
+
+    // A stop that came during the first start found no child to remove.
+    let requested_stop = status.borrow().requested_stop();
+    if let Some(reason) = requested_stop {
+        registry.stop(mesh, name, reason).await?;
     }
 
     Ok(ActorHandle {
