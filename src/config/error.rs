@@ -117,7 +117,10 @@ pub enum TimingFileError {
     /// The name is neither a preset nor a readable file.
     #[error("expected analytical, dynamo or a readable file: {0}")]
     Read(#[from] io::Error),
-    /// The file is not a latency model in TOML.
+    /// The file is not TOML, or has a later version.
+    #[error(transparent)]
+    File(#[from] ConfigFileError),
+    /// The file is not a latency model.
     #[error(transparent)]
     Syntax(#[from] Box<toml::de::Error>),
     /// A coefficient is out of range.

@@ -95,11 +95,16 @@ pub(super) fn parse_setting<T>(
     })
 }
 
-/// Parses a TOML file into settings, rejecting unknown keys. A file without `version` has version 1.
+/// Parses a TOML file into settings, rejecting unknown keys.
 fn parse_file(text: &str) -> Result<Vec<(Key, String)>, ConfigFileError> {
+    parse_table(&parse_versioned(text)?)
+}
+
+/// Returns the keys of a TOML file other than `version`. A file without that key has version 1.
+pub(super) fn parse_versioned(text: &str) -> Result<toml::Table, ConfigFileError> {
     let mut table: toml::Table = text.parse().map_err(|error| syntax_error(text, &error))?;
     match table.remove("version") {
-        None | Some(toml::Value::Integer(1)) => parse_table(&table),
+        None | Some(toml::Value::Integer(1)) => Ok(table),
         Some(_) => Err(ConfigFileError::Version),
     }
 }

@@ -30,6 +30,8 @@ const DEFAULT_START_TIMEOUT: Duration = Duration::from_secs(1_800);
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case")]
 struct FileContents {
+    #[serde(rename = "version")]
+    _version: Option<u32>,
     #[serde(default)]
     gpus: Vec<toml::Value>,
     max_workers: Option<usize>,
@@ -61,8 +63,11 @@ pub(super) fn load(path: &Path) -> Result<WorkerProfiles, ConfigError> {
 
 fn parse_file(path: &Path, text: &str) -> Result<WorkerProfiles, ConfigError> {
     let invalid = |reason: String| ConfigError::WorkerProfiles(path.into(), reason);
-    let contents: FileContents = toml::from_str(text)
-        .map_err(|error| ConfigError::File(path.into(), layers::syntax_error(text, &error)))?;
+    let unusable = |error| ConfigError::File(path.into(), error);
+    // Only the text, and not the table, gives an error its line.
+    layers::parse_versioned(text).map_err(unusable)?;
+    let contents: FileContents =
+        toml::from_str(text).map_err(|error| unusable(layers::syntax_error(text, &error)))?;
 
     let name = |gpu: &toml::Value| gpu.as_str().map_or_else(|| gpu.to_string(), str::to_owned);
     let gpus = contents.gpus.iter().map(name).collect_vec();
@@ -169,6 +174,33 @@ mod tests {
             (&["0".into(), "GPU-a".into()][..], 2)
         );
         assert_eq!(file.profiles["a"].num_gpus, 1);
+    }
+
+    #[test]
+    fn frozen_sample_opens_with_every_value() {
+        let sample = starling_golden::stored_sample("worker-profiles", 1);
+        let text = std::fs::read_to_string(sample.path().join("profiles.toml")).unwrap();
+
+        for header in ["", "version = 1\n"] {
+            let file = parse(&format!("{header}{text}")).unwrap();
+            assert_eq!(file.gpus, ["0", "GPU-a"]);
+            assert_eq!((file.max_workers, file.profiles.len()), (3, 1));
+
+            let profile = &file.profiles["qwen"];
+            assert_eq!(profile.model.to_string(), "m");
+            assert_eq!(profile.num_gpus, 2);
+            assert_eq!(profile.min_stay, Some(Duration::from_secs(4)));
+            assert_eq!(profile.start_timeout, Duration::from_secs(5));
+            assert_eq!(profile.drain_timeout, Duration::from_secs(6));
+            assert_eq!(profile.command, ["vllm", "serve", "Qwen/Qwen3-8B"]);
+            assert_eq!(profile.env["HF_HOME"], "/data/huggingface");
+        }
+    }
+
+    #[test]
+    fn later_version_is_refused_before_its_unknown_keys() {
+        let error = parse("version = 2\nadded-later = 1").unwrap_err();
+        assert!(error.contains("upgrade this node"), "{error}");
     }
 
     #[test]
