@@ -55,6 +55,16 @@ def test_restore_returns_to_the_backup_of_a_live_cluster() -> None:
         deployment.update_weights("step-3")
 
 
+def test_restore_leaves_the_directories_of_other_nodes(tmp_path: Path) -> None:
+    data_dir, backup = tmp_path / "data", tmp_path / "backup"
+    other = data_dir / "nodes" / "other"
+    other.mkdir(parents=True)
+    run(BACK_UP_NODE, DATA_DIR=data_dir, BACKUP=backup)
+    run(RESTORE_NODE, DATA_DIR=data_dir, BACKUP=backup, REPLACED=tmp_path / "replaced")
+
+    assert other.exists()
+
+
 def test_commands_follow_a_linked_directory_and_keep_a_training_run(tmp_path: Path) -> None:
     real, link, backup = tmp_path / "real", tmp_path / "link", tmp_path / "backup"
     real.mkdir()
