@@ -312,9 +312,10 @@ impl Requests {
             strikes.retain_mut(|strike| strike.loss.review(deaths, now) && !has_ended(strike));
         }
 
-        let convicted = extract_if(&mut self.records, |_, record| {
+        let convicted = self.records.extract_if(.., |_, record| {
             record.has_final_strike() && record.strikes.iter().all(|it| it.loss.is_confirmed())
         });
+        let convicted: Vec<_> = convicted.collect();
 
         // The crashes that a poison request explains say nothing about the other requests.
         let explained = convicted.iter().flat_map(|(_, record)| &record.strikes);
@@ -344,23 +345,11 @@ impl Requests {
         fingerprint: Option<Fingerprint>,
         now: Duration,
     ) -> Vec<QuarantinedRequest> {
-        let cleared = extract_if(&mut self.quarantine, |key, _| {
+        let cleared = self.quarantine.extract_if(.., |key, _| {
             fingerprint.is_none_or(|wanted| wanted == key.fingerprint)
         });
-        let entries = cleared.iter();
-        entries
-            .map(|(key, record)| record.describe(key, now))
+        cleared
+            .map(|(key, record)| record.describe(&key, now))
             .collect()
     }
-}
-
-fn extract_if(
-    records: &mut BTreeMap<RequestKey, Record>,
-    matches: impl Fn(&RequestKey, &Record) -> bool,
-) -> Vec<(RequestKey, Record)> {
-    let found = records.iter().filter(|(key, record)| matches(key, record));
-    let keys: Vec<_> = found.map(|(key, _)| key.clone()).collect();
-    keys.iter()
-        .filter_map(|key| records.remove_entry(key))
-        .collect()
 }
