@@ -163,7 +163,7 @@ async fn remote_actor_panics_restarts_and_stops() {
     let expected = [
         "Some(Started)",
         "balance 105",
-        "rejected: internal: actor exited before replying",
+        "rejected: internal: the actor panicked; see its node's log",
         "Some(Restarted { restarts: 1 })",
         "balance 101",
         "Some(Stopped(Requested))",

@@ -8,5 +8,6 @@ pub(crate) mod origin_policy;
 pub(crate) mod rate_limit_headers;
 pub(crate) mod request_record;
 pub(crate) mod routing_headers;
+mod session_headers;
 pub(crate) mod timeout_headers;
 pub(crate) mod tls;

@@ -9,9 +9,9 @@ use starling_ids::{NodeId, WorkerId};
 use starling_protocol::constraints::{LabelSelector, RoutingConstraints};
 use starling_protocol::session::{SharedTurnEnding, TurnEnding};
 
+use super::session_headers;
 use super::timeout_headers::TimeoutHeaders;
 use crate::admit::auth::identity::{Caller, Scope};
-use crate::chat::request::session;
 use crate::error::{ADAPTER_HEADER, HttpError};
 
 /// Pins the request to the worker `NODE/INDEX`.
@@ -91,8 +91,8 @@ impl RoutingHeaders {
         };
 
         Ok(Self {
-            session: session::name_from_headers(headers, session_header),
-            is_final_turn: session::is_final_turn(headers),
+            session: session_headers::name_from_headers(headers, session_header),
+            is_final_turn: session_headers::is_final_turn(headers),
             constraints,
             adapter,
             timeouts: TimeoutHeaders::parse(headers)?,

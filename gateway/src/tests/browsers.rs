@@ -41,7 +41,7 @@ fn on_all_addresses(allowed_hosts: &[&str]) -> TestGateway {
 fn request(method: &str, uri: &str, headers: &[(&str, &str)]) -> Request<Body> {
     let mut request = Request::builder().method(method).uri(uri);
     for (name, value) in headers {
-        request = request.header(*name, *value);
+        request = request.header(*name, value.as_bytes());
     }
     request
         .body(chat_body(json!({})).into())

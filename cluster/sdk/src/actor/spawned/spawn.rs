@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Buf;
 use starling_cluster::mesh::Mesh;
-use starling_cluster::supervision::{Handle, Restart};
+use starling_cluster::supervision::{Handle, Restart, SupervisorError};
 use tokio::sync::{Mutex, watch};
 
 use super::lifecycle::ActorStatus;
@@ -77,10 +77,20 @@ pub(crate) async fn spawn_named<A: Actor>(
         shell.stats().set_owner(&owner.to_string());
         registry.link(name, owner);
     }
-    supervisor.add(child).await?;
-    if is_linked {
-        watch_owners(mesh).await?;
-    }
+
+    // In a task, so that a spawner that gives up between the two steps leaves no actor unwatched.
+    let (supervisor, watching_mesh) = (supervisor.clone(), mesh.clone());
+    let supervise = tokio::spawn(async move {
+        supervisor.add(child).await?;
+        if is_linked {
+            watch_owners(&watching_mesh).await?;
+        }
+        Ok::<(), SupervisorError>(())
+    });
+    supervise.await.map_err(|error| SupervisorError::Start {
+        path: name.to_owned(),
+        reason: error.to_string(),
+    })??;
 
     // A stop that came during the first start found no child to remove.
     let requested_stop = status.borrow().requested_stop();
