@@ -26,7 +26,7 @@ from typing import NamedTuple
 # Every Cargo command selects the same packages and features, so that nothing is compiled twice.
 CARGO_ARGUMENTS = ["--locked", "--workspace"]
 
-# This feature recompiles the planner crate and its dependents, so only their unit tests are built with it.
+# This feature recompiles the actors crate and its dependents, so only their unit tests are built with it.
 KUBERNETES_ARGUMENTS = [*CARGO_ARGUMENTS, "--lib", "--features", "starling/kubernetes"]
 
 NEXTEST = ["scripts/tool.sh", "cargo-nextest", "nextest"]

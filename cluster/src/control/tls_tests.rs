@@ -123,7 +123,8 @@ struct NodePair {
 }
 
 impl NodePair {
-    async fn start() -> Self {
+    /// Inboxes are announced by node name across the process, so each test needs its own names.
+    async fn start(name_a: &str, name_b: &str) -> Self {
         crate::test_clock::install();
         let key = ClusterKey::generate();
         let dir = tempfile::tempdir().unwrap();
@@ -140,11 +141,19 @@ impl NodePair {
         ];
 
         drop(reserved_b);
-        let b = start(&key, "tb", dir.path(), address_b, proxies[1].address, None).await;
+        let b = start(
+            &key,
+            name_b,
+            dir.path(),
+            address_b,
+            proxies[1].address,
+            None,
+        )
+        .await;
         drop(reserved_a);
         let a = start(
             &key,
-            "ta",
+            name_a,
             dir.path(),
             address_a,
             proxies[0].address,
@@ -183,7 +192,7 @@ impl NodePair {
 
 #[tokio::test]
 async fn call_to_frozen_peer_times_out_and_session_recovers() {
-    let pair = NodePair::start().await;
+    let pair = NodePair::start("ta", "tb").await;
     assert_eq!(pair.echo("one", TIMEOUT).await.unwrap(), "ta: one");
 
     pair.frozen.send_replace(true);
@@ -204,10 +213,10 @@ async fn call_to_frozen_peer_times_out_and_session_recovers() {
 
 #[tokio::test]
 async fn oversized_body_is_rejected_and_session_survives() {
-    let pair = NodePair::start().await;
+    let pair = NodePair::start("tc", "td").await;
     let (a, b) = (&pair.a, pair.b.node());
     let (message_length, answer_length) = largest_lengths();
-    assert_eq!(pair.echo("one", TIMEOUT).await.unwrap(), "ta: one");
+    assert_eq!(pair.echo("one", TIMEOUT).await.unwrap(), "tc: one");
 
     let oversized = a.call(b, measure(message_length + 1), TIMEOUT).await;
     assert_eq!(oversized.unwrap_err().kind, RpcErrorKind::Invalid);
@@ -217,10 +226,10 @@ async fn oversized_body_is_rejected_and_session_survives() {
     assert_eq!(largest, Ok(message_length));
     let largest = a.call(b, produce(answer_length), TIMEOUT).await;
     assert_eq!(largest.unwrap().len(), answer_length);
-    assert_eq!(pair.echo("two", TIMEOUT).await.unwrap(), "ta: two");
+    assert_eq!(pair.echo("two", TIMEOUT).await.unwrap(), "tc: two");
 
     // An oversized frame from an authenticated peer closes only that peer's connection.
-    let tls = ClusterTls::new(&pair.key, &"tc".parse().unwrap()).unwrap();
+    let tls = ClusterTls::new(&pair.key, &"te".parse().unwrap()).unwrap();
     let address = pair.proxies[1].address;
     let dialed = tls.connect(address, Some(pair.b.node()), Alpn::Session, TIMEOUT);
     let mut rogue = dialed.await.unwrap();
@@ -232,6 +241,6 @@ async fn oversized_body_is_rejected_and_session_survives() {
         .await
         .expect("connection should close");
 
-    assert_eq!(pair.echo("three", TIMEOUT).await.unwrap(), "ta: three");
+    assert_eq!(pair.echo("three", TIMEOUT).await.unwrap(), "tc: three");
     pair.stop().await;
 }

@@ -60,6 +60,7 @@ pub(super) fn quarantine(
             may_share,
         }) => {
             occupied.extend(poison.workers_of_other_tenants(&key.tenant).cloned());
+            occupied.extend(prefill_pool(workers).cloned());
             Ok(Isolation {
                 occupied,
                 may_share,
@@ -81,6 +82,16 @@ pub(super) fn quarantine(
             time_left,
         })),
     })
+}
+
+/// Iterates over the workers that only compute prompts for others. They are no place of isolation,
+/// because a suspect would generate its whole answer there, or take its crash to a decode worker.
+fn prefill_pool(workers: &WorkerTable) -> impl Iterator<Item = &WorkerId> {
+    let can_decode = |slot: WorkerSlot| workers.limits[slot].role.can_decode();
+    let has_decode_pool = workers.occupied_slots().any(can_decode);
+    (workers.iter_slots())
+        .filter(move |(_, slot)| has_decode_pool && !can_decode(*slot))
+        .map(|(id, _)| id)
 }
 
 /// Applies the crash rule for tenants. Returns the only workers that the request may use, or `None`
