@@ -224,15 +224,15 @@ def list_tests(cargo_arguments):
 
     target = Path(os.environ.get("CARGO_TARGET_DIR", "target"))
     tests = {}
-    suites = json.loads(listing.stdout)["rust-suites"]
-    for binary_id, suite in suites.items():
+    listed = json.loads(listing.stdout)
+    for binary_id, suite in listed["rust-suites"].items():
         # A rebuilt executable keeps its name, so an older log says nothing about it.
         binary = Path(suite["binary-path"])
         logs = [log for log in target.glob(f"test-logs/*/{binary.name}") if log.stat().st_mtime > binary.stat().st_mtime]
         text = "".join(log.read_text(errors="replace") for log in logs)
         passed = set(re.findall(r"^test (\S+)(?: - should panic)? \.\.\. ok$", text, re.MULTILINE))
         tests |= {RustTest(binary_id, name): name in passed for name in suite.get("testcases", {})}
-    return tests, Path(suites["starling"]["binary-path"]).parent.parent
+    return tests, Path(listed["rust-build-meta"]["target-directory"], "debug")
 
 
 def matching_tests(tests, pattern):
