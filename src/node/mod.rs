@@ -558,6 +558,12 @@ impl Services {
         });
 
         let metrics = metrics.clone();
+        let worker = self.actors.workers().first().cloned();
+        let render_metrics = move || {
+            let mut text = metrics.render();
+            text.extend(worker.as_deref().map(WorkerContext::engine_metrics));
+            text
+        };
         let supervisor = mesh
             .supervisor()
             .child_supervisor("gateway", RestartPolicy::default())
@@ -576,7 +582,7 @@ impl Services {
             config: gateway,
             keys_file: config.api_keys_file.clone(),
             backend,
-            render_metrics: Arc::new(move || metrics.render()),
+            render_metrics: Arc::new(render_metrics),
             response_storage: self.responses.as_ref().map(|store| {
                 starling_gateway::ResponseStorage::new(store.logs.clone(), store.table())
             }),

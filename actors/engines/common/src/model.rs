@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use starling_ids::ModelId;
+use starling_ids::{ModelId, NodeId};
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{EngineLimits, ModelCard};
 use starling_protocol::structured_output::StructuredOutput;
@@ -75,6 +75,11 @@ pub trait LoadedModel: Send + Sync {
     /// Returns `None` unless the engines' adapters and weights can be changed while they run.
     fn control(&self) -> Option<Arc<dyn EngineControl>> {
         None
+    }
+    /// Returns the engines' own metrics in Prometheus's text format, labeled with the workers of
+    /// `node`. Does not wait for the engines.
+    fn engine_metrics(&self, _node: &NodeId) -> String {
+        String::new()
     }
 
     /// Returns how the engines handle a cache salt.

@@ -29,6 +29,7 @@ mod vllm;
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Instant;
 
 pub use registry::command::ServerCommand;
 pub use registry::discovery::{discover_server, query_server};
@@ -61,7 +62,7 @@ use starling_engine::{
     CacheIsolation, Engine, LoadError, LoadedModel, ModelOptions, ProgressUpdate, TransferSupport,
     model_files,
 };
-use starling_ids::ModelId;
+use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_kv_connector::ConnectorSocket;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
@@ -166,6 +167,7 @@ impl RemoteModel {
             traffic: watch::Sender::default(),
             weights_check: watch::Sender::default(),
             adapter_digests: watch::Sender::default(),
+            metrics: watch::Sender::default(),
             parse_queue: Arc::clone(&parse_queue),
         };
         let ranks = Vec::from_iter(connections.iter().map(create_context).map(Arc::new));
@@ -376,6 +378,24 @@ impl LoadedModel for RemoteModel {
 
     fn control(&self) -> Option<Arc<dyn EngineControl>> {
         Some(self.control.clone()?)
+    }
+
+    /// The ranks share one API server, so the first rank's scrape has the series of all.
+    fn engine_metrics(&self, node: &NodeId) -> String {
+        let Some(scrape) = self.ranks[0].metrics.borrow().clone() else {
+            return String::new();
+        };
+        let support = self.options.kind.capabilities.data_parallel.as_ref();
+
+        scrape.relay(Instant::now(), |sample| {
+            let id = support.and_then(|support| sample.integer_label(support.rank_label));
+            let mut ranks = self.ranks.iter().filter_map(|context| context.options.rank);
+            let rank = ranks.find(|rank| Some(u64::from(rank.id)) == id);
+            WorkerId {
+                node: node.clone(),
+                index: rank.map_or(0, |rank| rank.index),
+            }
+        })
     }
 
     fn create_engine(&self) -> Box<dyn Engine> {

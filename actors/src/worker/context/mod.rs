@@ -117,6 +117,11 @@ impl WorkerContext {
         &self.id
     }
 
+    /// Returns the own metrics of the engines of all workers of this node's model.
+    pub fn engine_metrics(&self) -> String {
+        self.model.engine_metrics(&self.id.node)
+    }
+
     /// Returns a snapshot of the state.
     pub(crate) fn state(&self) -> Arc<WorkerState> {
         self.state.borrow().clone()

@@ -16,6 +16,7 @@ use crate::shared::checkpoint_identity::CheckpointSource;
 use crate::shared::http::HttpClient;
 use crate::shared::options::ServerOptions;
 use crate::shared::protocol::tokenizer::TextCodec;
+use crate::shared::state::relayed_metrics::Scrape;
 
 /// One data-parallel rank of a server. Outlives the restarts of its worker.
 pub(crate) struct TaskContext {
@@ -39,6 +40,8 @@ pub(crate) struct TaskContext {
     pub(crate) weights_check: watch::Sender<WeightsCheck>,
     /// The digests of the loaded LoRA adapters, by name. Sent by the health check.
     pub(crate) adapter_digests: watch::Sender<LoraAdapters>,
+    /// The server's latest `/metrics`, unless it is down. Sent by the health check.
+    pub(crate) metrics: watch::Sender<Option<Scrape>>,
     pub(crate) parse_queue: Arc<ParseQueue>,
 }
 

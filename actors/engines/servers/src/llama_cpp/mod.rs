@@ -146,7 +146,11 @@ impl ServerMonitor for LoadMonitor {
 
     async fn poll(&mut self, context: &MonitorContext<'_>) -> Option<Observation> {
         let metrics = poll_metrics(context.client).await;
-        Some(Observation::serving(metrics.as_deref().map(load)))
+        let observation = Observation::serving(metrics.as_deref().map(load));
+        Some(Observation {
+            metrics,
+            ..observation
+        })
     }
 }
 

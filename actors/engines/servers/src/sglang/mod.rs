@@ -65,6 +65,7 @@ pub(super) const SERVER: ServerKind = ServerKind {
         grammar_deferral: None,
         data_parallel: Some(DataParallelSupport {
             rank_fields: phase::RANK_FIELDS,
+            rank_label: monitor::RANK_LABEL,
             splits_ipc_path: |_| true,
         }),
         connector: Some(ConnectorSupport {

@@ -13,6 +13,8 @@ use crate::shared::state::metrics::{Samples, ServerLoad, StatedLimits};
 use crate::shared::state::provenance::WeightLoad;
 use crate::shared::state::{ServerPhase, ServerTraits};
 
+pub(super) const RANK_LABEL: &str = "dp_rank";
+
 #[derive(Default)]
 pub(super) struct SglangMonitor {
     settings: Arc<Value>,
@@ -52,7 +54,8 @@ impl ServerMonitor for SglangMonitor {
         let rank = context.rank.map(|rank| rank.id);
         Some(Observation {
             phase,
-            load: metrics.map(|text| load(&text, rank)),
+            load: metrics.as_deref().map(|text| load(text, rank)),
+            metrics,
             weights,
             // SGLang cannot load adapters into data-parallel ranks.
             adapter_capacity: self.adapter_capacity().filter(|_| rank.is_none()),
@@ -88,7 +91,7 @@ fn stated_limits(info: &Value) -> StatedLimits {
 /// Returns the load of one data-parallel `rank`, or else of all.
 fn load(metrics: &str, rank: Option<u32>) -> ServerLoad {
     let mut samples = Samples::parse(metrics);
-    samples.select_rank("dp_rank", rank);
+    samples.select_rank(RANK_LABEL, rank);
 
     ServerLoad {
         running: samples.count(&["sglang:num_running_reqs"]),

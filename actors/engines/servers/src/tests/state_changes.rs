@@ -163,3 +163,20 @@ fn very_next_request_notices_an_overwritten_adapter() {
     assert_interrupted(&fixture, 1);
     assert_ne!(fixture.adapters, before);
 }
+
+#[test]
+fn server_metrics_are_relayed_while_the_server_is_up() {
+    let server = start_server();
+    let mut fixture = Fixture::with_options(&server_options(VLLM, &server.url()));
+    let relayed = |fixture: &Fixture| fixture.model.engine_metrics(&"n".parse().unwrap());
+
+    wait_for(&mut fixture, &Ok(()));
+    let series = r#"vllm:kv_cache_usage_perc{worker="n/0",engine="0"} 0.5"#;
+    assert!(relayed(&fixture).lines().any(|line| line == series));
+
+    drop(server);
+    fixture.step_until("the server is down", |fixture| {
+        fixture.engine.check_available().is_err()
+    });
+    assert_eq!(relayed(&fixture), "");
+}

@@ -5,7 +5,7 @@ use itertools::Itertools;
 use crate::shared::state::metrics::{MetricLine, Samples, ServerLoad};
 
 const CACHE_CONFIG: &str = "vllm:cache_config_info";
-const RANK_LABEL: &str = "engine";
+pub(super) const RANK_LABEL: &str = "engine";
 
 /// Returns the load of one data-parallel `rank`, or else of all.
 pub(super) fn load(mut samples: Samples<'_>, rank: Option<u32>) -> ServerLoad {

@@ -67,6 +67,7 @@ pub(super) const SERVER: ServerKind = ServerKind {
         grammar_deferral: Some(completions::GRAMMAR_DEFERRAL),
         data_parallel: Some(DataParallelSupport {
             rank_fields: &[],
+            rank_label: metrics::RANK_LABEL,
             splits_ipc_path: |path| path.contains("inproc"),
         }),
         connector: Some(ConnectorSupport {

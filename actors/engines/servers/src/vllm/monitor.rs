@@ -97,6 +97,7 @@ impl ServerMonitor for VllmMonitor {
                 ..weights
             }),
             adapter_capacity: self.find_adapter_capacity(client, text.as_deref()).await,
+            metrics: text,
         })
     }
 }

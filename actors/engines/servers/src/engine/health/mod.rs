@@ -131,6 +131,7 @@ pub(crate) async fn monitor(
                 failures = 0;
                 checks_while_down = checks_while_down.wrapping_add(1);
 
+                context.metrics.send_replace(None);
                 let reason = context.describe_error(reason);
                 sender.send(IoEvent::Unavailable(reason)).await;
             }

@@ -19,6 +19,7 @@ use crate::shared::api::metadata::ServerMetadata;
 use crate::shared::api::monitor::{MonitorContext, PolledWeights, ServerMonitor};
 use crate::shared::api::query::{DiscoveryError, poll_json};
 use crate::shared::state::provenance::{Provenance, WeightInfo};
+use crate::shared::state::relayed_metrics::Scrape;
 use crate::shared::state::{ServerPhase, ServerState, configuration};
 
 /// How long an unloaded adapter stays advertised if the connector would report its return. Requests
@@ -137,6 +138,11 @@ impl Observer {
         }
         if let Some(load) = observed.load {
             self.sender.send(IoEvent::Load(load)).await;
+        }
+
+        if let Some(text) = observed.metrics {
+            let scrape = Scrape::new(text, Instant::now());
+            self.context.metrics.send_replace(Some(scrape));
         }
 
         let report = self.reports.borrow().clone();

@@ -187,6 +187,8 @@ pub(crate) struct GrammarDeferral {
 pub(crate) struct DataParallelSupport {
     /// The body fields that select a rank, in addition to the `x-data-parallel-rank` header.
     pub(crate) rank_fields: &'static [&'static str],
+    /// The label that names the rank in the server's metrics.
+    pub(crate) rank_label: &'static str,
     /// Returns whether the server derives an event socket for each rank from an `ipc://` path.
     pub(crate) splits_ipc_path: fn(&str) -> bool,
 }

@@ -62,6 +62,8 @@ pub(crate) struct MonitorContext<'a> {
 pub(crate) struct Observation {
     pub(crate) phase: ServerPhase,
     pub(crate) load: Option<ServerLoad>,
+    /// The server's `/metrics`, which the node exports again.
+    pub(crate) metrics: Option<String>,
     /// `None` if they were not polled, or a busy server did not answer.
     pub(crate) weights: Option<PolledWeights>,
     /// How many adapters the node can load without evicting one, or `None` if unknown.
@@ -74,6 +76,7 @@ impl Observation {
         Self {
             phase: ServerPhase::Serving,
             load,
+            metrics: None,
             weights: Some(PolledWeights::default()),
             adapter_capacity: None,
         }

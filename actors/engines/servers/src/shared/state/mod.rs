@@ -8,6 +8,7 @@
 pub(crate) mod configuration;
 pub(crate) mod metrics;
 pub(crate) mod provenance;
+pub(crate) mod relayed_metrics;
 #[cfg(test)]
 mod tests;
 
