@@ -280,6 +280,13 @@ def test_large_bodies_cross_the_link(gateway: Node, server: ScriptedServer) -> N
     assert reply == {"model": "ours", "data": data}
 
 
+def test_tokens_of_embeddings_are_counted(gateway: Node, server: ScriptedServer) -> None:
+    before = gateway.metric("starling_gateway_prompt_tokens_total")
+    server.script.append(Reply({"model": "theirs", "data": [], "usage": {"prompt_tokens": 7}}))
+    gateway.post("/v1/embeddings", {"model": "ours", "input": "a"})
+    assert gateway.metric("starling_gateway_prompt_tokens_total") == before + 7
+
+
 def test_embeddings_on_a_chat_model_name_the_model(gateway: Node, server: ScriptedServer) -> None:
     server.script += [Reply({"detail": "Not Found"}, 404)] * OPINIONS
     with pytest.raises(HttpError, match=r"HTTP 400.*`ours`.*/v1/embeddings"):

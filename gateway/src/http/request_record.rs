@@ -211,7 +211,7 @@ fn gen_ai_operation(route: &str) -> Option<&'static str> {
         "/v1/chat/completions" | "/v1/responses" | "/v1/messages" => Some("chat"),
         "/v1/completions" | "/inference/v1/generate" | "/generate" => Some("text_completion"),
         "/v1/embeddings" => Some("embeddings"),
-        "/v1/rerank" => Some("rerank"),
+        "/v1/rerank" | "/v2/rerank" | "/rerank" => Some("rerank"),
         "/invocations" => Some("generate_content"),
         _ => None,
     }

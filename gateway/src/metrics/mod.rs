@@ -32,6 +32,7 @@ pub(crate) enum Route {
     Rerank,
     Score,
     Classify,
+    Pooling,
     Transcriptions,
     Translations,
     Models,

@@ -297,11 +297,16 @@ pub(crate) fn router(app: Arc<AppState>, storage: ResponseStorage) -> Router {
             json_endpoint::post(Route::Embeddings, EngineApi::Embeddings),
         )
         .route("/v1/rerank", rerank.clone())
+        .route("/v2/rerank", rerank.clone())
         .route("/rerank", rerank)
         .route("/v1/score", score.clone())
         .route("/score", score)
         .route("/v1/classify", classify.clone())
         .route("/classify", classify)
+        .route(
+            "/pooling",
+            json_endpoint::post(Route::Pooling, EngineApi::Pooling),
+        )
         .route(
             "/v1/audio/transcriptions",
             audio::post(Route::Transcriptions, EngineApi::Transcription),

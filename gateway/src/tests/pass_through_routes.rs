@@ -185,6 +185,31 @@ async fn score_and_classify_pass_through_with_or_without_the_prefix() {
 }
 
 #[tokio::test]
+async fn pooling_and_the_second_rerank_path_pass_through() {
+    let cluster = engine(&[r#"{"model":"theirs"}"#]);
+    let gateway = TestGateway::new(&cluster);
+    let pooling = json!({"input": "a", "task": "token_embed"});
+    let rerank = json!({"query": "a", "documents": ["b"]});
+
+    for (path, api, fields) in [
+        ("/pooling", EngineApi::Pooling, pooling),
+        ("/v2/rerank", EngineApi::Rerank, rerank),
+    ] {
+        let mut body = fields.clone();
+        body["model"] = json!("m");
+        let response = gateway.post(path, body.to_string()).await;
+        assert_eq!(response.json(), json!({"model": "m"}));
+
+        let request = forwarded(&cluster);
+        assert_eq!(request.api, api);
+        assert_eq!(
+            serde_json::from_slice::<Value>(&request.body).unwrap(),
+            fields
+        );
+    }
+}
+
+#[tokio::test]
 async fn score_rejects_objects_that_could_name_media() {
     let body = json!({"model": "m", "text_1": "a", "items": [{"content": []}]});
     let gateway = TestGateway::new(&engine(&[]));

@@ -46,6 +46,7 @@ const INFERENCE_ROUTES: &[&str] = &[
     "embeddings",
     "invocations",
     "messages",
+    "pooling",
     "rerank",
     "responses",
 ];

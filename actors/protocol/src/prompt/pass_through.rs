@@ -55,6 +55,8 @@ pub enum EngineApi {
     Translation,
     /// A chat to its [`Rendering`](crate::codec::Rendering).
     Render,
+    /// The raw output of a pooling model, such as one vector per token.
+    Pooling,
 }
 
 impl EngineApi {
@@ -72,6 +74,7 @@ impl EngineApi {
             Self::Transcription => "/v1/audio/transcriptions",
             Self::Translation => "/v1/audio/translations",
             Self::Render => "/v1/chat/completions/render",
+            Self::Pooling => "/pooling",
         }
     }
 

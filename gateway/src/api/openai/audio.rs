@@ -148,7 +148,7 @@ async fn respond_unary(app: &AppState, mut permit: AdmissionPermit, audio: Audio
     let arrived_at = permit.arrived_at();
     let fetching = unary::fetch_document(app, &mut permit, audio.call, &audio.name);
     let transcript = match app.with_deadline(arrived_at, audio.limit, fetching).await {
-        Ok(transcript) => transcript,
+        Ok(transcript) => transcript.bytes,
         Err(error) => return json_response::reject(&error, permit),
     };
 

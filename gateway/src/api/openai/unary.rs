@@ -17,6 +17,7 @@ use crate::GenerationStream;
 use crate::admit::admission::AdmissionPermit;
 use crate::api::dispatch::{ReceivedRequest, media_urls, resolve_model};
 use crate::api::pass_through::request::{UnaryRequest, body_bytes};
+use crate::chat::parse::Usage;
 use crate::chat::render::neutralizer::Neutralizer;
 use crate::chat::validate::invalid_value;
 use crate::error::RequestError;
@@ -24,6 +25,14 @@ use crate::generate::call::build_call;
 use crate::generate::respond::SERIALIZE_SPEEDUP;
 use crate::http::routing_headers::RoutingHeaders;
 use crate::state::{AppState, RequestContext};
+
+/// An engine's whole response.
+#[derive(Default)]
+pub(crate) struct Document {
+    pub(crate) bytes: Vec<u8>,
+    /// `None` if the engine reports no usage.
+    prompt_tokens: Option<u32>,
+}
 
 /// Routes a request to an engine and returns the response. For `model`, see
 /// [`UnaryRequest::parse`].
@@ -90,12 +99,28 @@ pub(crate) async fn call_engine(
     call.origin = origin;
     let fetching = async {
         let document = fetch_document(app, permit, call, &name).await?;
-        let cost = document.len() / SERIALIZE_SPEEDUP;
-        let job = move || rename_model(document, &name);
+        if let Some(tokens) = document.prompt_tokens.filter(|_| !api.is_tokenization()) {
+            record_usage(context, permit, tokens.into());
+        }
+
+        let cost = document.bytes.len() / SERIALIZE_SPEEDUP;
+        let job = move || rename_model(document.bytes, &name);
         let renamed = app.pool.run(permit.tenant(), cost, job).await?;
         renamed.map_err(|_| malformed_response())
     };
     app.with_deadline(arrived_at, deadline, fetching).await
+}
+
+fn record_usage(context: &RequestContext, permit: &AdmissionPermit, prompt_tokens: u64) {
+    if let Some(metrics) = permit.model_metrics() {
+        metrics.prompt_tokens.increment(prompt_tokens);
+    }
+    context.record.update(|summary| {
+        summary.usage = Some(Usage {
+            prompt_tokens,
+            ..Usage::default()
+        });
+    });
 }
 
 /// Routes `call`. An engine's rejection is attributed to the model `name`.
@@ -125,19 +150,20 @@ pub(crate) async fn fetch_document(
     permit: &mut AdmissionPermit,
     call: GenerateCall,
     name: &str,
-) -> Result<Vec<u8>, RequestError> {
+) -> Result<Document, RequestError> {
     let mut frames = start_call(app, call, name).await?;
-    let mut document = Vec::new();
+    let mut document = Document::default();
     while let Some(frame) = frames.try_next().await? {
         if frame.discarded_tokens.is_some() {
-            permit.set_memory(permit.memory_bytes() - 2 * document.len())?;
-            document = Vec::new();
+            permit.set_memory(permit.memory_bytes() - 2 * document.bytes.len())?;
+            document = Document::default();
         }
 
-        let bytes = frame.parsed.unwrap_or_default().document;
+        let output = frame.parsed.unwrap_or_default();
         // Renaming the model makes a second copy.
-        permit.add_memory(2 * bytes.len())?;
-        document.extend_from_slice(&bytes);
+        permit.add_memory(2 * output.document.len())?;
+        document.bytes.extend_from_slice(&output.document);
+        document.prompt_tokens = output.prompt_tokens.or(document.prompt_tokens);
     }
     Ok(document)
 }

@@ -171,6 +171,12 @@ impl ForwardedFields {
             }
         }
 
+        if api == EngineApi::Pooling
+            && let Some(task) = fields.string("task")?
+        {
+            forwarded.add_extension("task", task, "null");
+        }
+
         match api {
             EngineApi::Score => forwarded.take_score(fields)?,
             EngineApi::Rerank => forwarded.take_rerank(fields)?,
