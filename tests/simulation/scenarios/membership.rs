@@ -45,6 +45,10 @@ async fn is_converged(nodes: &[&Node]) -> bool {
     let is_expected =
         |row: &NodeRow| row.state == "alive" && nodes.iter().any(|node| node.name == row.name);
     let views = join_all(nodes.iter().map(|node| members(node))).await;
+    for (node, rows) in nodes.iter().zip(&views) {
+        let states = Vec::from_iter(rows.iter().map(|row| (&row.name, &row.state)));
+        tracing::debug!(node = %node.name, ?states, "member list");
+    }
     views
         .iter()
         .all(|rows| rows.len() == nodes.len() && rows.iter().all(is_expected))

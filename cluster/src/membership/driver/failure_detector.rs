@@ -238,6 +238,18 @@ impl SwimDriver {
         self.detector.checks.insert(key, check);
     }
 
+    /// Takes over a suspicion that foca has raised itself, because it missed the ack of a probe.
+    /// Only a member that the index lists as suspect is asked to refute, so the index must follow.
+    pub(super) fn adopt_suspicion(&mut self, id: Identity) {
+        let member = self.find_member(id.key()).cloned();
+        self.begin_check(id, self.now);
+
+        if let Some(member) = member.filter(|member| member.state() == State::Suspect) {
+            self.index.set(&member);
+            self.outbox.members_changed = true;
+        }
+    }
+
     /// Restarts every check with a full timeout, after a pause or a rejoin.
     pub(super) fn restart_checks(&mut self) {
         self.detector.sweep_probes.clear();

@@ -394,7 +394,7 @@ impl SwimDriver {
         }
         self.track_new_probe();
         for suspect in std::mem::take(&mut self.outbox.suspects) {
-            self.begin_check(suspect, self.now);
+            self.adopt_suspicion(suspect);
         }
         if std::mem::take(&mut self.outbox.members_changed) {
             self.on_cluster_size_changed();
