@@ -1,8 +1,11 @@
 //! Python-compatible `json.dumps`, `str`, `repr` and `strftime` for chat templates.
 
+use std::sync::LazyLock;
+
 use itertools::Itertools;
 use minijinja::Value;
 use minijinja::value::ValueKind;
+use regex::Regex;
 
 use crate::chat::render::special_tokens::is_placeholder;
 
@@ -143,10 +146,11 @@ fn float_repr(value: &Value) -> String {
     }
 }
 
-/// Python's `str.isprintable`. `escape_debug` uses the same definition, except for the first
-/// character of a string.
+/// Python's `str.isprintable`: all but Unicode's categories Other and Separator, and the space.
 fn is_printable(c: char) -> bool {
-    matches!(c, ' '..='~') || c.is_alphanumeric() || format!(" {c}").escape_debug().count() == 2
+    static UNPRINTABLE: LazyLock<Regex> =
+        LazyLock::new(|| Regex::new(r"[\p{C}\p{Z}]").expect("the pattern is valid"));
+    matches!(c, ' '..='~') || !UNPRINTABLE.is_match(c.encode_utf8(&mut [0; 4]))
 }
 
 fn repr(value: &Value) -> String {
