@@ -189,4 +189,6 @@ def test_vllms_port_generates_nothing_without_its_key(cluster: Cluster) -> None:
     assert engine.send("/invocations", body).getresponse().status == 200
     assert engine.send("/invocations", body, headers={}).getresponse().status == 401
     assert engine.send("/metrics", headers={}).getresponse().status == 200
-    wait_until(lambda: node.metric("vllm:generation_tokens_total") >= 8, "the node relays vLLM's metrics")
+    wait_until(
+        lambda: node.metric("vllm:generation_tokens_total") >= 8, "the node relays vLLM's metrics"
+    )
