@@ -78,8 +78,11 @@ pub(crate) async fn spawn_named<A: Actor>(
         registry.link(name, owner);
     }
 
-    // In a task, so that a spawner that gives up between the two steps leaves no actor unwatched.
     let (supervisor, watching_mesh) = (supervisor.clone(), mesh.clone());
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a spawner that gives up between the two steps must leave no actor unwatched"
+    )]
     let supervise = tokio::spawn(async move {
         supervisor.add(child).await?;
         if is_linked {
