@@ -297,7 +297,10 @@ pub(crate) fn router(app: Arc<AppState>, storage: ResponseStorage) -> Router {
             json_endpoint::post(Route::Embeddings, EngineApi::Embeddings),
         )
         .route("/v1/rerank", rerank.clone())
-        .route("/v2/rerank", rerank.clone())
+        .route(
+            "/v2/rerank",
+            json_endpoint::post(Route::Rerank, EngineApi::RerankV2),
+        )
         .route("/rerank", rerank)
         .route("/v1/score", score.clone())
         .route("/score", score)

@@ -193,7 +193,7 @@ async fn pooling_and_the_second_rerank_path_pass_through() {
 
     for (path, api, fields) in [
         ("/pooling", EngineApi::Pooling, pooling),
-        ("/v2/rerank", EngineApi::Rerank, rerank),
+        ("/v2/rerank", EngineApi::RerankV2, rerank),
     ] {
         let mut body = fields.clone();
         body["model"] = json!("m");

@@ -21,6 +21,8 @@ pub enum ProcessingMode {
     Engine,
     /// The engine, whose model computes embeddings or scores and generates no text.
     Pooling,
+    /// [`Self::Rerank`] under the path of Cohere's second version, which not every server has.
+    RerankV2,
 }
 
 impl ProcessingMode {
@@ -75,6 +77,7 @@ impl EngineApi {
             Self::Translation => "/v1/audio/translations",
             Self::Render => "/v1/chat/completions/render",
             Self::Pooling => "/pooling",
+            Self::RerankV2 => "/v2/rerank",
         }
     }
 

@@ -179,7 +179,7 @@ impl ForwardedFields {
 
         match api {
             EngineApi::Score => forwarded.take_score(fields)?,
-            EngineApi::Rerank => forwarded.take_rerank(fields)?,
+            EngineApi::Rerank | EngineApi::RerankV2 => forwarded.take_rerank(fields)?,
             _ => forwarded.take_embeddings(fields, limits, budget)?,
         }
         Ok(forwarded)
