@@ -21,8 +21,6 @@ pub enum ProcessingMode {
     Engine,
     /// The engine, whose model computes embeddings or scores and generates no text.
     Pooling,
-    /// [`Self::Rerank`] under the path of Cohere's second version, which not every server has.
-    RerankV2,
 }
 
 impl ProcessingMode {
@@ -59,6 +57,8 @@ pub enum EngineApi {
     Render,
     /// The raw output of a pooling model, such as one vector per token.
     Pooling,
+    /// [`Self::Rerank`] under the path of Cohere's second version, which not every server has.
+    RerankV2,
 }
 
 impl EngineApi {
