@@ -227,7 +227,8 @@ def check_migration(chat: Chat) -> None:
         cleanup.callback(deployment.wait_ready, source)
         cleanup.callback(deployment.gateway.cli, "workers", "drain", "--undo", source.node.worker)
         counts = cleanup.enter_context(measure(target))
-        deployment.gateway.cli("workers", "drain", source.node.worker)
+        # The engine must resume, because it saves its latest output only when the node asks.
+        deployment.gateway.cli("workers", "drain", "--wait", "0", source.node.worker)
 
     assert migrations() == chat.num_choices
     assert counts["loaded_tokens"] >= chat.cacheable_tokens
