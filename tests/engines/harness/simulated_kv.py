@@ -214,7 +214,7 @@ class _Gpu:
 
 
 class ExtensibleMemory:
-    """A rank's memory in the manner of vLLM's extensible cache: chunks at fixed addresses."""
+    """A rank's memory laid out like vLLM's extensible cache: chunks at fixed addresses."""
 
     def __init__(self, driver: Driver, gpu: int, layout: Layout, socket: str) -> None:
         self._driver = driver

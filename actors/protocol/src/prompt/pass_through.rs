@@ -57,7 +57,7 @@ pub enum EngineApi {
     Render,
     /// The raw output of a pooling model, such as one vector per token.
     Pooling,
-    /// [`Self::Rerank`] under the path of Cohere's second version, which not every server has.
+    /// [`Self::Rerank`] at `/v2/rerank`, which Cohere's v2 clients call and only some servers have.
     RerankV2,
 }
 
