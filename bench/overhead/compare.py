@@ -208,7 +208,7 @@ def main() -> None:
     # Each client has a connection. The servers inherit the limit.
     _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
-    args.model_dir = deployment.fetch_tokenizer(args.binary, args.model)
+    args.model_dir = harness.fetch_tokenizer(args.binary, args.model)
     args.token_ids = deployment.single_token_words(args.model_dir)
     servers.install()
     for program in {row.engine.program for row in args.rows}:

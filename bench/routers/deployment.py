@@ -4,7 +4,6 @@ import argparse
 import contextlib
 import functools
 import json
-import os
 import re
 import subprocess
 import tempfile
@@ -15,7 +14,7 @@ from typing import NamedTuple
 import uvloop
 
 import environments
-from harness import DOWNLOADS, Cluster, free_port, get, run, terminate, wait_for
+from harness import DOWNLOADS, Cluster, fetch_tokenizer, free_port, get, terminate, wait_for
 from routers import client, network
 from routers.timed_vllm import servers, spec
 
@@ -142,17 +141,9 @@ def start_sglang(deployment, flags):
 
 
 def start_dynamo(deployment, flags, agent_scheduler=False):
-    # These backends need neither etcd nor NATS.
-    env = os.environ | {
-        "DYN_DISCOVERY_BACKEND": "file",
-        "DYN_FILE_KV": str(deployment.directory / "discovery"),
-        "DYN_REQUEST_PLANE": "tcp",
-        "DYN_EVENT_PLANE": "zmq",
-        # Saves the Python processes from decoding each prompt token by token.
-        "DYN_TOKEN_IDS_AS_BYTES": "1",
-        "DYN_LOG": "warn",
-        "HF_HUB_OFFLINE": "1",
-    }
+    env = environments.dynamo_variables(deployment.directory / "discovery")
+    # Saves the Python processes from decoding each prompt token by token.
+    env["DYN_TOKEN_IDS_AS_BYTES"] = "1"
     start = functools.partial(deployment.start_module, "dynamo", env=env)
     model = ["--endpoint", "dynamo.backend.generate", "--model-path", deployment.model]
 
@@ -249,11 +240,6 @@ def single_token_words(model_dir):
     vocabulary = json.loads((model_dir / "tokenizer.json").read_text())["model"]["vocab"]
     words = {token[1:]: token_id for token, token_id in vocabulary.items() if token.startswith("Ġ")}
     return {word: words[word] for word in list(words)[:8_000] if re.fullmatch("[a-z]{3,6}", word)}
-
-
-def fetch_tokenizer(binary, model):
-    """Returns the directory of a model's tokenizer and configuration."""
-    return Path(model if Path(model).is_dir() else run(binary, "fetch", model, "--engine", "vllm").strip())
 
 
 def prepare(args):
