@@ -42,7 +42,10 @@ def native(description, binary, *arguments):
 
 GROUPS = {
     "Serving": {
-        "next-turn": serving("gateway CPU time for a turn of one of many long chats", "next_turn"),
+        "interfaces": script(
+            "CPU time of every interface at two sizes", "gateways.interfaces", "starling", "http-load", "actor-calls"
+        ),
+        "next-turn": serving("CPU time for a turn of one of many long chats", "next_turn"),
         "durable-calls": serving("calls per second to durable actors", "durable_calls"),
         "response-store": serving("latency of storing a response, and the handover of a full store", "response_store"),
         "noisy-neighbor": serving("tenant isolation under abusive workloads", "noisy_neighbor"),
@@ -62,7 +65,9 @@ GROUPS = {
     "Comparisons": {
         "agents": script_with_packages("coding agents beside Dynamo and sglang-router", "routers.agents", "starling"),
         "overhead": script_with_packages("an engine alone and behind Starling", "overhead.compare", "starling"),
+        "gateways": script("CPU time beside other gateways", "gateways.compare", "starling", "http-load"),
         "compare-index": script("prefix index against Dynamo", "peers.compare_index", "prefix-index", "dynamo-index"),
+        "compare-transfer": script("KV transfer against NIXL", "peers.compare_transfer", "transfer"),
     },
     "Tools": {
         "to-gguf": script("convert a Hugging Face model to GGUF", "tools.to_gguf"),

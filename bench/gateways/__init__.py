@@ -1,0 +1,1 @@
+"""The CPU time of gateways and their interfaces, in front of engines that cost almost nothing."""
