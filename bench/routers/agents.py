@@ -52,6 +52,7 @@ class Result(NamedTuple):
     checked_hits: int
     wrong_hits: int
     router_cores: float
+    router_ms_per_turn: float
     machine_cpu_percent: float
 
 
@@ -147,6 +148,7 @@ class Agents:
 
     def summarize(self, at_start, before, after):
         seconds = after.seconds - before.seconds
+        router_seconds = after.router_cpu_seconds - before.router_cpu_seconds
         engines = spec.Counters(*(end - start for start, end in zip(before.engines, after.engines)))
         served = [turn for turn in self.turns if not turn.outcome.error]
         if errors := [turn.outcome.error for turn in self.turns if turn.outcome.error]:
@@ -170,7 +172,8 @@ class Agents:
             failed=len(errors),
             checked_hits=int(after.engines.checked_hits - at_start.checked_hits),
             wrong_hits=int(after.engines.wrong_hits - at_start.wrong_hits),
-            router_cores=(after.router_cpu_seconds - before.router_cpu_seconds) / seconds,
+            router_cores=router_seconds / seconds,
+            router_ms_per_turn=router_seconds * 1e3 / max(len(served), 1),
             machine_cpu_percent=after.machine.busy_percent_since(before.machine),
         )
 
@@ -210,6 +213,7 @@ def print_medians(args, num_clients, router, results):
         sum(result.failed for result in results),
         sum(result.wrong_hits for result in results),
         round(median.router_cores, 2),
+        round(median.router_ms_per_turn, 1),
         "yes" if was_short else "no",
     )
 
@@ -264,7 +268,7 @@ def compare(args, scaled, note):
     print_machine()
     print(note)
     latency = ["TTFT p50, s", "TTFT p99, s", "Longest turn, s"]
-    checks = ["Failed", "Wrong hits", "Router CPU, cores", "Short of CPU"]
+    checks = ["Failed", "Wrong hits", "Router CPU, cores", "Router CPU per turn, ms", "Short of CPU"]
     print_header("Agents", "Router", "Host tier", "Turns/s", "Hit rate", *latency, *checks)
 
     runs = {"columns": ["agents", "router", "tier", "seed", *Result._fields], "rows": []}
