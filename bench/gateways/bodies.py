@@ -92,7 +92,8 @@ def completions(content: Content) -> Body:
     return {"prompt": content.text, **common_fields(content)}
 
 
-def responses(content: Content) -> Body:
+def responses(content: Content, strict: bool = False) -> Body:
+    """Only this API enforces the tools' schemas by default, which is more work than Chat does."""
     items: list[Body] = [{"role": "user", "content": content.text}]
     for step in content.steps:
         call = {"call_id": step.call_id, "name": step.tool, "arguments": json.dumps(step.arguments)}
@@ -102,7 +103,9 @@ def responses(content: Content) -> Body:
             {"type": "function_call_output", "call_id": step.call_id, "output": step.result},
         ]
 
-    tools = [{"type": "function", **describe_function(tool)} for tool in content.tools]
+    tools = [
+        {"type": "function", "strict": strict, **describe_function(tool)} for tool in content.tools
+    ]
     return {"input": items, "store": False, **common_fields(content, "max_output_tokens", tools)}
 
 
@@ -153,6 +156,7 @@ APIS = {
     "completions": Api("/v1/completions", completions),
     "responses": Api("/v1/responses", responses),
     "responses-stored": Api("/v1/responses", lambda content: responses(content) | {"store": True}),
+    "responses-strict": Api("/v1/responses", lambda content: responses(content, strict=True)),
     "messages": Api("/v1/messages", messages),
     "embeddings": Api("/v1/embeddings", lambda content: {"input": content.batch(content.text)}),
     "embeddings-ids": Api(

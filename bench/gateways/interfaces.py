@@ -45,9 +45,10 @@ CLIENTS = 16
 CHAT_TEMPLATE = ROOT / "tests/clients/chat_template.jinja"
 ACTOR_LANGUAGES = {"actor-rust": "Rust", "actor-python": "Python"}
 CHAT_APIS = ["chat", "responses", "messages"]
+NAMES = [*APIS, *ACTOR_LANGUAGES]
 INTERFACES = {
-    "prompt": [*APIS, *ACTOR_LANGUAGES],
-    "agent": CHAT_APIS,
+    "prompt": [name for name in NAMES if name != "responses-strict"],
+    "agent": [*CHAT_APIS, "responses-strict"],
     "output": [*CHAT_APIS, "completions", "vllm-tokens", "sglang-tokens"],
     "batch": ["embeddings", "embeddings-ids"],
 }
@@ -125,10 +126,9 @@ def compare(args: argparse.Namespace, servers: Servers, content_name: str) -> No
 
 def main() -> None:
     parser = serving_parser(__doc__)
-    everything = INTERFACES["prompt"]
     add = parser.add_argument
     add("--contents", type=names(INTERFACES), default=list(INTERFACES))
-    add("--interfaces", type=names(everything), default=everything, help=", ".join(everything))
+    add("--interfaces", type=names(NAMES), default=NAMES, help=", ".join(NAMES))
     add("--actor-calls", default=RELEASE / "actor-calls", help="the Rust actor and its caller")
     add("--python", help="an interpreter that can import starling; by default that of the tests")
     load.add_flags(parser, seconds=0.6)
