@@ -105,6 +105,12 @@ pub trait Backend: Send + Sync + 'static {
         false
     }
 
+    /// Returns whether a worker announces this model, routable or not, or it is scaled to zero.
+    fn is_deployed(&self, model: &ModelId) -> bool {
+        self.models().iter().any(|served| served.card.id == *model)
+            || self.models_scaled_to_zero().contains(model)
+    }
+
     /// Returns whether no model is known at all, so that any name may belong to a starting worker.
     fn awaits_first_model(&self) -> bool {
         false

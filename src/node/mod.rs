@@ -34,7 +34,6 @@ use gateway::response_table::OpenTable;
 use gateway::{api_keys_file, cluster_auth, response_table};
 use join::Join;
 pub use join::KeyRejected;
-use metrics_exporter_prometheus::PrometheusHandle;
 pub use model::engine_discovery::EngineSetupError;
 pub use model::load_progress;
 pub use process::shutdown_signals;
@@ -70,6 +69,7 @@ use starling_response_store::ResponseStore;
 use starling_sdk::{Mesh, ModelCall, SpawnError, StateStore, StoreError};
 use startup_server::StartupServer;
 use startup_summary::{ExampleRequest, StartupSummary, display_absolute, worker_flags};
+use telemetry::prometheus::MetricsHandle;
 pub use telemetry::{logging, prometheus};
 use thiserror::Error;
 use tokio::sync::watch;
@@ -183,7 +183,7 @@ pub struct Node {
     mesh: Mesh,
     services: Services,
     group: Option<EngineGroup>,
-    metrics: PrometheusHandle,
+    metrics: MetricsHandle,
     traffic: admin::TrafficRecorder,
     /// Why the workers cannot serve the engine that now runs at their address.
     engine_change: watch::Sender<Option<String>>,
@@ -417,7 +417,7 @@ impl Node {
         signals: &mut ShutdownSignals,
         failure: impl Future<Output = ()>,
     ) -> ExitReason {
-        let mut record_metrics = Box::pin(self.traffic.run(&self.metrics));
+        let mut record_metrics = Box::pin(self.metrics.clone().maintain(self.traffic.clone()));
         let reason = tokio::select! {
             signal = signals.recv() => {
                 // A user at a terminal is not waiting for a load balancer.
@@ -494,7 +494,7 @@ impl Services {
         config: &Config,
         data_dir: &DataDir,
         mesh: &Mesh,
-        metrics: &PrometheusHandle,
+        metrics: &MetricsHandle,
         adapter_cache: Arc<AdapterCache>,
         http: HttpStartup,
     ) -> Result<(), StartError> {
@@ -539,7 +539,7 @@ impl Services {
         config: &Config,
         gateway: GatewayConfig,
         mesh: &Mesh,
-        metrics: &PrometheusHandle,
+        metrics: &MetricsHandle,
         commands: Arc<admin::CommandDispatcher>,
     ) -> Result<(), StartError> {
         let serve_api = config.roles.gateway;

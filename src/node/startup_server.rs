@@ -6,13 +6,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use metrics_exporter_prometheus::PrometheusHandle;
 use starling_gateway::{Gateway, GatewayConfig, GatewayError};
 use tokio::task::JoinSet;
 
 use starling_managed_engine::group::EngineGroup;
 
 use super::join::JOINING;
+use super::telemetry::prometheus::MetricsHandle;
 
 /// Stops serving when dropped. The default value serves nothing.
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub(super) struct StartupServer {
 impl StartupServer {
     pub(super) async fn start(
         config: Option<GatewayConfig>,
-        metrics: PrometheusHandle,
+        metrics: MetricsHandle,
         group: Option<EngineGroup>,
     ) -> Result<Self, GatewayError> {
         let Some(config) = config else {

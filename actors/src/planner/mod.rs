@@ -191,6 +191,8 @@ struct ModelState {
     tracker: DeltaTracker,
     /// The `can_scale` and `initial_replicas` that `autoscaler` was created with.
     abilities: (bool, ReplicaCounts),
+    /// Keeps the model's [scoped metrics](Metric::SCOPED) exported. Set by the first evaluation.
+    metrics: Option<metrics::Gauge>,
 }
 
 impl Actor for Planner {
@@ -283,6 +285,7 @@ impl PlannerState {
             let Some(ModelState {
                 autoscaler,
                 tracker,
+                metrics,
                 ..
             }) = self.models.get_mut(&model)
             else {
@@ -294,7 +297,8 @@ impl PlannerState {
 
             let evaluation = autoscaler.evaluate(&observation, now);
             let should_apply = autoscaler.should_apply(&evaluation.decision.action);
-            publish_metrics(&model, evaluation.desired, evaluation.load_ratio);
+            let gauge = publish_metrics(&model, evaluation.desired, evaluation.load_ratio);
+            *metrics = Some(gauge);
             self.record_decision(&model, &evaluation, should_apply);
             if should_apply {
                 self.apply(&model, &evaluation, &observation).await;
@@ -330,7 +334,7 @@ impl PlannerState {
             if !is_owned {
                 tracing::info!(%model, "released planner leadership");
                 self.status.remove_model(model);
-                publish_metrics(model, ReplicaCounts::default(), 0.0);
+                drop(publish_metrics(model, ReplicaCounts::default(), 0.0));
             }
             is_owned
         });
@@ -348,6 +352,7 @@ impl PlannerState {
                     autoscaler: Autoscaler::new(config, now),
                     tracker: DeltaTracker::default(),
                     abilities,
+                    metrics: None,
                 };
                 self.models.insert(model, state);
             }
@@ -452,11 +457,15 @@ impl PlannerState {
     }
 }
 
-fn publish_metrics(model: &ModelId, desired: ReplicaCounts, load_ratio: f64) {
+/// Returns a handle to one of the gauges.
+fn publish_metrics(model: &ModelId, desired: ReplicaCounts, load_ratio: f64) -> metrics::Gauge {
     for role in [WorkerRole::Both, WorkerRole::Prefill, WorkerRole::Decode] {
         let labels = [("model", model.to_string()), ("role", role.to_string())];
         metrics::gauge!(Metric::PlannerDesiredReplicas.name(), &labels)
             .set(f64::from(desired.count(role)));
     }
-    metrics::gauge!(Metric::PlannerLoadRatio.name(), "model" => model.to_string()).set(load_ratio);
+
+    let gauge = metrics::gauge!(Metric::PlannerLoadRatio.name(), "model" => model.to_string());
+    gauge.set(load_ratio);
+    gauge
 }

@@ -4,10 +4,11 @@
 //! cardinality.
 
 pub(crate) mod fallback;
+pub(crate) mod model_table;
 
 use std::array;
-use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use metrics::{Counter, Gauge, Histogram, counter, gauge, histogram};
 use parking_lot::Mutex;
@@ -15,10 +16,7 @@ use starling_ids::ModelId;
 use starling_metrics::Metric;
 use strum::{IntoStaticStr, VariantArray};
 
-/// Further models, and further pairs of a model and a tenant, share the label [`OVERFLOW_LABEL`].
-const MAX_MODELS: usize = 64;
-const MAX_TENANT_SERIES: usize = 1_024;
-const OVERFLOW_LABEL: &str = "_other";
+use self::model_table::ModelTable;
 
 /// The `route` label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, IntoStaticStr, VariantArray)]
@@ -111,19 +109,13 @@ impl ModelMetrics {
     }
 }
 
-#[derive(Debug, Default)]
-struct ModelSeries {
-    models: HashSet<ModelId>,
-    handles: HashMap<(ModelId, Arc<str>), Arc<ModelMetrics>>,
-}
-
 #[derive(Debug)]
 pub(crate) struct GatewayMetrics {
     requests: [[Counter; StatusClass::VARIANTS.len()]; Route::VARIANTS.len()],
     pub(crate) in_flight: Gauge,
     pub(crate) permits: Gauge,
     pub(crate) cancelled: Counter,
-    series: Mutex<ModelSeries>,
+    models: Mutex<ModelTable>,
 }
 
 impl GatewayMetrics {
@@ -139,31 +131,25 @@ impl GatewayMetrics {
             in_flight: gauge!(Metric::GatewayRequestsInFlight.name()),
             permits: gauge!(Metric::GatewayPermitsInUse.name()),
             cancelled: counter!(Metric::GatewayCancelled.name()),
-            series: Mutex::default(),
+            models: Mutex::default(),
         }
     }
 
     /// Returns the handles for a tenant's requests to a served model.
     pub(crate) fn for_model(&self, model: &ModelId, tenant: &Arc<str>) -> Arc<ModelMetrics> {
-        let key = (model.clone(), tenant.clone());
-        let mut series = self.series.lock();
-        if let Some(handles) = series.handles.get(&key) {
-            return handles.clone();
-        }
+        let now = Instant::now();
+        self.models.lock().get_or_insert(model, tenant, now)
+    }
 
-        if series.models.len() < MAX_MODELS {
-            series.models.insert(model.clone());
-        }
-        let model_label = if series.models.contains(model) {
-            model.as_str()
-        } else {
-            OVERFLOW_LABEL
-        };
-        if series.handles.len() >= MAX_TENANT_SERIES {
-            return Arc::new(ModelMetrics::new(model_label, OVERFLOW_LABEL));
-        }
-        let handles = Arc::new(ModelMetrics::new(model_label, tenant));
-        series.handles.entry(key).or_insert(handles).clone()
+    /// Releases the labels of the other models and tenants. `keeps_tenant` also gets the time since
+    /// the tenant's last request for a model.
+    pub(crate) fn retain(
+        &self,
+        now: Instant,
+        keeps_model: impl Fn(&ModelId) -> bool,
+        keeps_tenant: impl Fn(&str, Duration) -> bool,
+    ) {
+        self.models.lock().retain(now, keeps_model, keeps_tenant);
     }
 
     pub(crate) fn record_request(&self, route: Route, outcome: StatusClass) {

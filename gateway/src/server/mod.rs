@@ -4,6 +4,7 @@
 //! connections. Requests that outlast the drain timeout end with a retryable error.
 
 pub(crate) mod in_process;
+pub(crate) mod metric_labels;
 pub(crate) mod startup;
 
 use std::io;
@@ -185,6 +186,7 @@ impl Gateway {
             () = serve_and_drain(&app, &mut connections, listener, shutdown) => {}
             Some(()) = OptionFuture::from(self.tls.as_ref().map(ServerTls::reload_on_change)) => {}
             () = preload_tokenizers(&app) => {}
+            () = metric_labels::maintain(&app) => {}
             () = takeover::maintain(&app, &self.storage) => {}
         }
 

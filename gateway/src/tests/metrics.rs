@@ -2,12 +2,14 @@
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use metrics::{
     Counter, CounterFn, Gauge, GaugeFn, Histogram, Key, KeyName, Metadata, Recorder, SharedString,
     Unit,
 };
 use serde_json::json;
+use starling_ids::ModelId;
 use starling_metrics::Metric;
 use starling_protocol::sampling::FinishReason;
 use tokio::sync::mpsc;
@@ -15,6 +17,9 @@ use tokio::sync::mpsc;
 use super::harness::TestGateway;
 use crate::fixtures::cluster::{AcceptBehavior, MockCluster, MockFrames, MockResponse};
 use crate::fixtures::{IM_END, byte_token, frame};
+use crate::metrics::model_table::{MAX_MODELS, MAX_TENANT_SERIES};
+use crate::server::metric_labels::{KEYLESS_TENANT_TIMEOUT, release_departed};
+use crate::{ApiKey, GatewayConfig};
 
 /// Stores counters and gauges by name and labels.
 #[derive(Default)]
@@ -65,6 +70,19 @@ impl TestRecorder {
             .unwrap_or_else(|| panic!("metric {name} is not registered"))
             .lock()
             .expect("not poisoned")
+    }
+
+    /// The labels of the output token counters to which a handle exists.
+    fn held_labels(&self) -> Vec<String> {
+        let cells = self.0.lock().expect("not poisoned");
+        let held = cells.iter().filter(|(_, cell)| Arc::strong_count(cell) > 1);
+        held.filter_map(|(name, _)| name.strip_prefix(Metric::GatewayOutputTokens.name()))
+            .map(|labels| labels.trim_start().to_owned())
+            .collect()
+    }
+
+    fn holds(&self, labels: &str) -> bool {
+        self.held_labels().iter().any(|held| held == labels)
     }
 
     fn series_count(&self) -> usize {
@@ -174,4 +192,82 @@ async fn gauges_track_streams_and_disconnects_are_counted() {
         recorder.value(&format!("{name} route=chat_completions class=2xx")),
         1.0
     );
+}
+
+fn idle_cluster() -> Arc<MockCluster> {
+    MockCluster::new(|_| MockResponse::text("x", FinishReason::Stop))
+}
+
+fn attribute_request(gateway: &TestGateway, model: &str, tenant: &str) {
+    let metrics = &gateway.app.admission.metrics;
+    metrics.for_model(&ModelId::new(model).unwrap(), &tenant.into());
+}
+
+fn key_of(tenant: &str) -> ApiKey {
+    let mut key = ApiKey::from(format!("dummy-key-{tenant}").as_str());
+    key.caller.tenant = tenant.to_owned();
+    key
+}
+
+#[tokio::test]
+async fn departed_models_free_their_labels_but_idle_and_cold_ones_keep_them() {
+    let recorder = TestRecorder::default();
+    let _guard = metrics::set_default_local_recorder(&recorder);
+    let cluster = idle_cluster();
+    *cluster.cold_models.lock().unwrap() = vec![ModelId::new("cold").unwrap()];
+    let gateway = TestGateway::new(&cluster);
+
+    attribute_request(&gateway, "m", "");
+    attribute_request(&gateway, "cold", "");
+    for index in 2..MAX_MODELS {
+        attribute_request(&gateway, &format!("old-{index}"), "");
+    }
+    attribute_request(&gateway, "new", "");
+    assert!(!recorder.holds("model=new tenant="));
+
+    release_departed(&gateway.app, Instant::now() + 2 * KEYLESS_TENANT_TIMEOUT);
+    attribute_request(&gateway, "new", "");
+    let expected = ["_other", "cold", "m", "new"].map(|model| format!("model={model} tenant="));
+    assert_eq!(recorder.held_labels(), expected);
+}
+
+#[tokio::test]
+async fn tenants_without_a_key_free_their_labels() {
+    let recorder = TestRecorder::default();
+    let _guard = metrics::set_default_local_recorder(&recorder);
+    let tenants = Vec::from_iter((0..MAX_TENANT_SERIES).map(|index| format!("t{index}")));
+    let config = GatewayConfig {
+        api_keys: Vec::from_iter(tenants.iter().map(|tenant| key_of(tenant))).into(),
+        ..GatewayConfig::default()
+    };
+    let gateway = TestGateway::with_config(&idle_cluster(), config);
+
+    for tenant in &tenants {
+        attribute_request(&gateway, "m", tenant);
+    }
+    release_departed(&gateway.app, Instant::now() + 2 * KEYLESS_TENANT_TIMEOUT);
+    attribute_request(&gateway, "m", "new");
+    assert!(!recorder.holds("model=m tenant=new"));
+
+    let keys = &gateway.app.config.api_keys;
+    keys.replace(vec![key_of("t0"), key_of("new")]);
+    release_departed(&gateway.app, Instant::now());
+    attribute_request(&gateway, "m", "new");
+    let expected = ["_other", "new", "t0"].map(|tenant| format!("model=m tenant={tenant}"));
+    assert_eq!(recorder.held_labels(), expected);
+}
+
+#[tokio::test]
+async fn without_api_keys_a_silent_tenant_frees_its_label() {
+    let recorder = TestRecorder::default();
+    let _guard = metrics::set_default_local_recorder(&recorder);
+    let gateway = TestGateway::new(&idle_cluster());
+
+    let before = Instant::now();
+    attribute_request(&gateway, "m", "a");
+    release_departed(&gateway.app, before + KEYLESS_TENANT_TIMEOUT / 2);
+    assert!(recorder.holds("model=m tenant=a"));
+
+    release_departed(&gateway.app, Instant::now() + KEYLESS_TENANT_TIMEOUT);
+    assert!(!recorder.holds("model=m tenant=a"));
 }

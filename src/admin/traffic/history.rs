@@ -75,6 +75,13 @@ impl TrafficHistory {
         self.previous = Some((now, snapshot));
     }
 
+    /// Replaces the snapshot that the next one is compared with.
+    pub(super) fn rebase(&mut self, snapshot: MetricsSnapshot) {
+        if let Some((_, previous)) = &mut self.previous {
+            *previous = snapshot;
+        }
+    }
+
     pub(super) fn latest(&self, count: usize) -> NodeTraffic {
         let first = self.samples.len().saturating_sub(count);
         NodeTraffic {
@@ -195,6 +202,17 @@ mod tests {
             "workers": {"a/0": {"output_tokens": 1.0}, "b/0": {"output_tokens": 100.0}},
         });
         assert_eq!(json!(merged), expected);
+    }
+
+    #[test]
+    fn removed_series_do_not_lower_the_next_rate() {
+        let snapshot = |total: u64| {
+            MetricsSnapshot::parse(&format!("starling_worker_tokens_generated_total {total}"))
+        };
+        let mut history = history([(0, 1_000)]);
+        history.rebase(snapshot(10));
+        history.record(Duration::from_secs(2), snapshot(30));
+        assert_eq!(history.latest(1).latest_value("output_tokens"), 10.0);
     }
 
     #[test]

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use itertools::Itertools;
-use metrics_exporter_prometheus::PrometheusHandle;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use starling_cluster::control::{Answer, Inbox, RemoteMessage, Reply};
@@ -47,7 +46,7 @@ impl Inbox for TrafficInbox {
 }
 
 /// Records this node's traffic history.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct TrafficRecorder {
     history: Arc<Mutex<TrafficHistory>>,
 }
@@ -60,19 +59,19 @@ impl TrafficRecorder {
         Ok(Self { history })
     }
 
-    /// Samples `metrics` until the future is dropped. Rendering also aggregates the histograms'
-    /// samples, which would otherwise accumulate between scrapes.
-    pub(crate) fn run(&self, metrics: &PrometheusHandle) -> impl Future<Output = ()> + use<> {
-        let history = self.history.clone();
-        let metrics = metrics.clone();
-        async move {
-            loop {
-                let snapshot = MetricsSnapshot::parse(&metrics.render());
-                let now = unix_time();
-                history.lock().record(now, snapshot);
-                tokio::time::sleep(history::time_to_next_sample(now)).await;
-            }
-        }
+    /// Samples the node's metrics. Returns the time until the next sample is due.
+    pub(crate) fn sample(&self, exposition: &str) -> Duration {
+        let snapshot = MetricsSnapshot::parse(exposition);
+        let now = unix_time();
+        self.history.lock().record(now, snapshot);
+        history::time_to_next_sample(now)
+    }
+
+    /// Measures the next sample against `exposition`. Totals decrease when series are removed,
+    /// which would otherwise hide that sample's traffic.
+    pub(crate) fn rebase(&self, exposition: &str) {
+        let snapshot = MetricsSnapshot::parse(exposition);
+        self.history.lock().rebase(snapshot);
     }
 }
 

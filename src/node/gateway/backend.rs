@@ -94,6 +94,11 @@ impl Backend for ClusterBackend {
         self.client.is_known_model(model)
     }
 
+    fn is_deployed(&self, model: &ModelId) -> bool {
+        let catalog = self.client.catalog();
+        catalog.announced.contains(model) || catalog.on_demand.contains(model)
+    }
+
     fn awaits_first_model(&self) -> bool {
         !self.client.has_seen_models()
     }

@@ -2,4 +2,5 @@
 
 pub mod logging;
 pub mod prometheus;
+mod scoped_metrics;
 pub(crate) mod trace_export;

@@ -2,10 +2,20 @@
 //!
 //! Installation must precede the first recorded metric.
 
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
-use metrics_exporter_prometheus::{BuildError, Matcher, PrometheusBuilder, PrometheusHandle};
+use metrics::{
+    Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, SetRecorderError, SharedString,
+    Unit,
+};
+use metrics_exporter_prometheus::{
+    BuildError, Matcher, PrometheusBuilder, PrometheusHandle, PrometheusRecorder,
+};
 use starling_metrics::{Metric, MetricKind};
+
+use super::scoped_metrics::{ScopedMetrics, Value};
+use crate::admin::TrafficRecorder;
 
 /// TTFT buckets in seconds, from a cache hit to a long prefill on a slow machine.
 const TTFT_BUCKETS: &[f64] = &[
@@ -26,30 +36,124 @@ const STEP_BUCKETS: &[f64] = &[
 ];
 
 /// Installs the global recorder. Later calls return the same result.
-pub fn install() -> Result<PrometheusHandle, &'static BuildError> {
-    static INSTALLED: OnceLock<Result<PrometheusHandle, BuildError>> = OnceLock::new();
-    INSTALLED.get_or_init(build).as_ref().cloned()
+pub fn install() -> Result<MetricsHandle, &'static BuildError> {
+    static INSTALLED: OnceLock<Result<MetricsHandle, BuildError>> = OnceLock::new();
+    let install = || {
+        let recorder = NodeRecorder::new()?;
+        let handle = recorder.handle();
+        metrics::set_global_recorder(recorder)
+            .map_err(|SetRecorderError(recorder)| SetRecorderError(recorder.exporter))?;
+        describe();
+        Ok(handle)
+    };
+    INSTALLED.get_or_init(install).as_ref().cloned()
 }
 
-fn build() -> Result<PrometheusHandle, BuildError> {
-    let mut builder = PrometheusBuilder::new();
-    for metric in Metric::ALL
-        .iter()
-        .filter(|metric| metric.kind() == MetricKind::Histogram)
-    {
-        let buckets = match metric {
-            Metric::GatewayTtftSeconds | Metric::RouterQueueWaitSeconds => TTFT_BUCKETS,
-            Metric::RouterSessionWaitSeconds => SESSION_WAIT_BUCKETS,
-            Metric::GatewayMigrationPauseSeconds => MIGRATION_PAUSE_BUCKETS,
-            Metric::SdkActorQueueSeconds | Metric::SdkActorTurnSeconds => ACTOR_BUCKETS,
-            _ => STEP_BUCKETS,
-        };
-        builder =
-            builder.set_buckets_for_metric(Matcher::Full(metric.name().to_owned()), buckets)?;
+/// Reads the node's metrics.
+#[derive(Debug, Clone)]
+pub struct MetricsHandle {
+    exporter: PrometheusHandle,
+    scoped: Arc<ScopedMetrics>,
+}
+
+impl MetricsHandle {
+    /// Returns the metrics in the text exposition format.
+    pub fn render(&self) -> String {
+        let mut text = self.exporter.render();
+        self.scoped.render(&mut text);
+        text
     }
-    let handle = builder.install_recorder()?;
-    describe();
-    Ok(handle)
+
+    /// Samples the metrics for the dashboard and removes unused series, until the future is dropped.
+    /// Rendering also aggregates the exporter's histogram samples, which would otherwise accumulate
+    /// between scrapes.
+    pub(crate) async fn maintain(self, traffic: TrafficRecorder) {
+        loop {
+            let delay = traffic.sample(&self.render());
+            if self.scoped.remove_unused(Instant::now()) {
+                traffic.rebase(&self.render());
+            }
+            tokio::time::sleep(delay).await;
+        }
+    }
+}
+
+/// Keeps each metric in exactly one of two stores, so that their outputs can be concatenated.
+struct NodeRecorder {
+    exporter: PrometheusRecorder,
+    scoped: Arc<ScopedMetrics>,
+}
+
+impl NodeRecorder {
+    fn new() -> Result<Self, BuildError> {
+        let mut builder = PrometheusBuilder::new();
+        for &metric in Metric::ALL {
+            if metric.kind() == MetricKind::Histogram {
+                let matcher = Matcher::Full(metric.name().to_owned());
+                builder = builder.set_buckets_for_metric(matcher, buckets(metric))?;
+            }
+        }
+
+        Ok(Self {
+            exporter: builder.build_recorder(),
+            scoped: Arc::new(ScopedMetrics::new(buckets)),
+        })
+    }
+
+    fn handle(&self) -> MetricsHandle {
+        MetricsHandle {
+            exporter: self.exporter.handle(),
+            scoped: self.scoped.clone(),
+        }
+    }
+}
+
+impl Recorder for NodeRecorder {
+    fn describe_counter(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
+        self.exporter.describe_counter(name, unit, help);
+    }
+
+    fn describe_gauge(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
+        self.exporter.describe_gauge(name, unit, help);
+    }
+
+    fn describe_histogram(&self, name: KeyName, unit: Option<Unit>, help: SharedString) {
+        self.exporter.describe_histogram(name, unit, help);
+    }
+
+    fn register_counter(&self, key: &Key, metadata: &Metadata<'_>) -> Counter {
+        match self.scoped.register(key) {
+            Some(Value::Counter(count)) => Counter::from_arc(count),
+            Some(_) => Counter::noop(),
+            None => self.exporter.register_counter(key, metadata),
+        }
+    }
+
+    fn register_gauge(&self, key: &Key, metadata: &Metadata<'_>) -> Gauge {
+        match self.scoped.register(key) {
+            Some(Value::Gauge(bits)) => Gauge::from_arc(bits),
+            Some(_) => Gauge::noop(),
+            None => self.exporter.register_gauge(key, metadata),
+        }
+    }
+
+    fn register_histogram(&self, key: &Key, metadata: &Metadata<'_>) -> Histogram {
+        match self.scoped.register(key) {
+            Some(Value::Histogram(buckets)) => Histogram::from_arc(buckets),
+            Some(_) => Histogram::noop(),
+            None => self.exporter.register_histogram(key, metadata),
+        }
+    }
+}
+
+fn buckets(histogram: Metric) -> &'static [f64] {
+    match histogram {
+        Metric::GatewayTtftSeconds | Metric::RouterQueueWaitSeconds => TTFT_BUCKETS,
+        Metric::RouterSessionWaitSeconds => SESSION_WAIT_BUCKETS,
+        Metric::GatewayMigrationPauseSeconds => MIGRATION_PAUSE_BUCKETS,
+        Metric::SdkActorQueueSeconds | Metric::SdkActorTurnSeconds => ACTOR_BUCKETS,
+        _ => STEP_BUCKETS,
+    }
 }
 
 fn describe() {
@@ -67,5 +171,34 @@ fn describe() {
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use itertools::Itertools;
+
+    use super::*;
+
+    #[test]
+    fn each_metric_is_rendered_as_one_family() {
+        let recorder = NodeRecorder::new().unwrap();
+        metrics::with_local_recorder(&recorder, || {
+            describe();
+            for metric in Metric::ALL {
+                let labels = [("model", "m")];
+                match metric.kind() {
+                    MetricKind::Counter => metrics::counter!(metric.name(), &labels).increment(1),
+                    MetricKind::Gauge => metrics::gauge!(metric.name(), &labels).set(1),
+                    MetricKind::Histogram => metrics::histogram!(metric.name(), &labels).record(1),
+                }
+            }
+        });
+
+        let text = recorder.handle().render();
+        let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+        let families = types.filter_map(|line| line.split(' ').next());
+        let expected = Metric::ALL.iter().map(|metric| metric.name());
+        itertools::assert_equal(families.sorted(), expected.sorted());
     }
 }

@@ -16,6 +16,7 @@ use starling_cluster::mesh::Mesh;
 use starling_engine::LoadedModel;
 use starling_engine::simulated::faults::{FaultSwitch, InjectedFault};
 use starling_ids::{Incarnation, WorkerId};
+use starling_metrics::Metric;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
@@ -59,6 +60,8 @@ pub struct WorkerContext {
     /// Fault injection; `None` unless the engine is simulated.
     pub(crate) faults: Option<FaultSwitch>,
     pub(super) allow_fault_injection: bool,
+    /// Keeps the worker's [scoped metrics](Metric::SCOPED) exported while it idles or restarts.
+    _metrics: metrics::Gauge,
 }
 
 impl std::fmt::Debug for WorkerContext {
@@ -109,6 +112,7 @@ impl WorkerContext {
             adapter_slots: OnceLock::new(),
             faults,
             allow_fault_injection: options.allow_fault_injection,
+            _metrics: metrics::gauge!(Metric::WorkerSequencesRunning.name(), "worker" => index.to_string()),
         })
     }
 

@@ -2,6 +2,10 @@
 //! client input.
 #![forbid(unsafe_code)]
 
+/// The `tenant` of a series that keeps the final counts of a model's departed tenants, so that the
+/// sum over all tenants never decreases. No tenant has this name, because it contains a space.
+pub const DEPARTED_TENANTS: &str = "departed tenants";
+
 /// The Prometheus metric type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MetricKind {
@@ -173,9 +177,54 @@ metrics! {
     SdkMessagesDropped Counter "starling_sdk_messages_dropped_total" "Undelivered messages to remote actors, by `reason`."
 }
 
+impl Metric {
+    /// The metrics whose series belong to a model, to one tenant of a model, or to a worker.
+    ///
+    /// A node exports an owner's series while a handle to any of them exists, and briefly after. An
+    /// owner that may be idle must therefore keep one handle.
+    pub const SCOPED: &'static [Metric] = &[
+        Self::GatewayModelRequests,
+        Self::GatewayTtftSeconds,
+        Self::GatewayItlSeconds,
+        Self::GatewayPromptTokens,
+        Self::GatewayCachedTokens,
+        Self::GatewayOutputTokens,
+        Self::PlannerDesiredReplicas,
+        Self::PlannerLoadRatio,
+        Self::WorkerSequencesRunning,
+        Self::WorkerSequencesWaiting,
+        Self::WorkerKvBlocksPinned,
+        Self::WorkerKvBlocksCached,
+        Self::WorkerTokensGenerated,
+        Self::WorkerTokensPrefilled,
+        Self::WorkerTokensCached,
+        Self::WorkerTokensRecomputed,
+        Self::WorkerStepSeconds,
+        Self::KvConnectorUp,
+        Self::KvConnectorBlocksPinned,
+        Self::KvTierBlocks,
+        Self::KvTierLookupBlocks,
+        Self::KvTierFetchedBlocks,
+        Self::KvTierStoredBlocks,
+        Self::KvTierDroppedBlocks,
+        Self::KvTierErrors,
+        Self::KvTierTimeouts,
+        Self::KvTierSkippedBlocks,
+    ];
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn metrics_by_model_tenant_or_worker_are_scoped() {
+        for metric in Metric::ALL {
+            let labels = ["`model`", "`tenant`", "`worker`"];
+            let has_owner = labels.iter().any(|label| metric.help().contains(label));
+            assert_eq!(Metric::SCOPED.contains(metric), has_owner, "{metric:?}");
+        }
+    }
 
     #[test]
     fn names_are_unique_and_counters_end_in_total() {

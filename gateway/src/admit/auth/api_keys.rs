@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use sha2::{Digest, Sha256};
+use tokio::sync::watch;
 
 use super::identity::{Caller, is_visible_ascii};
 use crate::{ApiKey, ConfigError};
@@ -19,6 +20,7 @@ const DIGEST_PREFIX: &str = "sha256:";
 #[derive(Debug, Clone, Default)]
 pub struct ApiKeys {
     keys: Arc<ArcSwap<Vec<ApiKey>>>,
+    replacements: watch::Sender<()>,
     is_enabled: bool,
 }
 
@@ -32,6 +34,11 @@ impl ApiKeys {
     /// The current keys.
     pub fn load(&self) -> Arc<Vec<ApiKey>> {
         self.keys.load_full()
+    }
+
+    /// Subscribes to [`Self::replace`].
+    pub(crate) fn watch(&self) -> watch::Receiver<()> {
+        self.replacements.subscribe()
     }
 
     /// Whether requests need a key. Stays true after every key is revoked.
@@ -86,6 +93,7 @@ impl ApiKeys {
         let valid = keys.filter(|(index, _)| !violations.contains_key(index));
         self.keys
             .store(Arc::new(valid.map(|(_, key)| key).collect()));
+        self.replacements.send_replace(());
     }
 
     /// Returns the positions of the invalid keys, each with the rule that it violates.
@@ -126,6 +134,7 @@ impl From<Vec<ApiKey>> for ApiKeys {
         Self {
             is_enabled: !keys.is_empty(),
             keys: Arc::new(ArcSwap::from_pointee(keys)),
+            replacements: watch::Sender::default(),
         }
     }
 }

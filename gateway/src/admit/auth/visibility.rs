@@ -2,6 +2,8 @@
 
 use std::collections::HashMap;
 
+use starling_metrics::DEPARTED_TENANTS;
+
 use super::identity::{Caller, Scope};
 
 /// The last label of the series that are kept per tenant, all of which are counters.
@@ -41,7 +43,7 @@ impl VisibleTenants {
     /// Adds up the series of hidden tenants under the empty name, so that totals stay right.
     pub(crate) fn redact_metrics(&self, text: String) -> String {
         let own_label = match self {
-            Self::All => return text,
+            Self::All => return omit_departed_tenants(&text),
             Self::Own(own) => Some(own.replace('\\', r"\\").replace('"', "\\\"") + "\"}"),
             Self::None => None,
         };
@@ -67,6 +69,14 @@ impl VisibleTenants {
         }
         redacted
     }
+}
+
+/// A caller that sees every tenant has read these counts under the tenants' own names, and would
+/// count them twice.
+fn omit_departed_tenants(text: &str) -> String {
+    let label = format!("{TENANT_LABEL}{DEPARTED_TENANTS}\"");
+    let lines = text.split_inclusive('\n');
+    lines.filter(|line| !line.contains(&label)).collect()
 }
 
 /// Returns a sample's name with its other labels, and its value, if it is another tenant's.
@@ -101,6 +111,17 @@ mod tests {
                 "{caller:?}"
             );
         }
+    }
+
+    #[test]
+    fn departed_tenants_count_only_in_the_sum_of_hidden_tenants() {
+        let present = "t{model=\"m\",tenant=\"a\"} 1\n";
+        let text = format!("{present}t{{model=\"m\",tenant=\"{DEPARTED_TENANTS}\"}} 2\n");
+        assert_eq!(VisibleTenants::All.redact_metrics(text.clone()), present);
+        assert_eq!(
+            VisibleTenants::None.redact_metrics(text),
+            "t{model=\"m\",tenant=\"\"} 3\n"
+        );
     }
 
     #[test]
