@@ -124,8 +124,12 @@ impl Connections {
     /// Accepts connections until cancelled.
     pub(crate) async fn accept(&mut self, listener: &TcpListener) -> Infallible {
         loop {
-            let accepted = listener.accept().await;
-            while self.tasks.try_join_next().is_some() {}
+            let accepted = tokio::select! {
+                biased;
+                // A finished task keeps its memory until it is joined.
+                Some(_) = self.tasks.join_next() => continue,
+                accepted = listener.accept() => accepted,
+            };
             let evicted = match accepted {
                 Ok((stream, _)) => {
                     self.last_accepted = Some(Instant::now());
