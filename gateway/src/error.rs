@@ -128,6 +128,14 @@ pub(crate) enum RequestError {
         "the client fell behind and the stream buffer is full; read faster, or raise --stream-buffer-size"
     )]
     SlowReader,
+    /// An error about a field of the typed request, which the client's API calls `param`.
+    #[error("{}", describe_renamed(.error, .param))]
+    Renamed { error: Box<Self>, param: String },
+}
+
+fn describe_renamed(error: &RequestError, param: &str) -> String {
+    let field = format!("`{}`", error.param().unwrap_or(param));
+    error.to_string().replace(&field, &format!("`{param}`"))
 }
 
 /// An error as reported to the client.
@@ -149,8 +157,8 @@ pub struct ApiError {
 const DEFAULT_RETRY_AFTER: Duration = Duration::from_secs(1);
 
 impl RequestError {
-    pub(crate) fn to_api_error(&self) -> ApiError {
-        let (status, code) = match self {
+    fn status_and_code(&self) -> (StatusCode, &'static str) {
+        match self {
             Self::Http(error) => map_http_error(error),
             Self::Validation(error) => (StatusCode::BAD_REQUEST, error.code()),
             Self::Prompt(error) => map_prompt_error(error),
@@ -161,8 +169,12 @@ impl RequestError {
                 (StatusCode::INTERNAL_SERVER_ERROR, "malformed_tool_call")
             }
             Self::Frame(_) => (StatusCode::INTERNAL_SERVER_ERROR, "engine_error"),
-        };
+            Self::Renamed { error, .. } => error.status_and_code(),
+        }
+    }
 
+    pub(crate) fn to_api_error(&self) -> ApiError {
+        let (status, code) = self.status_and_code();
         let retryable =
             status == StatusCode::SERVICE_UNAVAILABLE || status == StatusCode::TOO_MANY_REQUESTS;
         let retry_after = match self {
@@ -183,10 +195,10 @@ impl RequestError {
     }
 
     /// Returns the offending request field or header.
-    fn param(&self) -> Option<&str> {
+    pub(crate) fn param(&self) -> Option<&str> {
         match self {
             Self::Validation(error) => error.param(),
-            Self::Http(HttpError::NotStored(param)) => Some(param),
+            Self::Http(HttpError::NotStored(param)) | Self::Renamed { param, .. } => Some(param),
             Self::Prompt(
                 PromptError::NoTemplate
                 | PromptError::Media
@@ -201,6 +213,11 @@ impl RequestError {
             Self::Generate(GenerateError::Invalid { param, .. }) => param.as_deref(),
             _ => None,
         }
+    }
+
+    /// Whether the gateway, a worker or an engine found the prompt too long.
+    pub(crate) fn is_context_overflow(&self) -> bool {
+        self.status_and_code().1 == "context_length_exceeded"
     }
 
     /// Whether a remote engine rejected the request for exceeding the context length.
@@ -343,7 +360,7 @@ impl ApiError {
         out.extend_from_slice(b"\n\n");
     }
 
-    /// Builds the response. The error is attached as an extension, so that other APIs can reword it.
+    /// Builds the response. The error is attached as an extension, so that other APIs can use their own envelope.
     pub(crate) fn to_response(&self) -> Response {
         let mut body = BytesMut::with_capacity(256);
         self.write_json(&mut body);

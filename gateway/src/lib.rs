@@ -1,14 +1,8 @@
 //! The HTTP gateway, which serves OpenAI's, Anthropic's and the engines' APIs.
 //!
-//! `http` accepts a connection, and `server` passes each request to its handler in `api`, which
-//! takes it through these stages:
-//!
-//! 1. Admit: `admit` authenticates the caller and grants a permit.
-//! 2. Render: [`chat::request`] validates the body, and [`chat::render`] turns it into tokens.
-//! 3. Route: `api::dispatch` selects a model version, and the [`Backend`] finds a worker.
-//! 4. Generate: `generate` reads the worker's stream.
-//! 5. Parse: [`chat::parse`] turns the output tokens into text, reasoning and tool calls.
-//! 6. Encode: [`chat::encode`], or the encoder of a translated API, writes the response.
+//! `http` accepts a connection, and `server` passes each request to its handler in `api`. Every
+//! generation API is parsed into one [typed request](chat::request), which `api::pipeline` takes
+//! through six stages: admit, render, route, generate, parse and encode. Start reading there.
 //!
 //! The gateway accesses the cluster only through [`Backend`] and [`ResponseStorage`].
 #![forbid(unsafe_code)]

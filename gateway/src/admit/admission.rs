@@ -47,9 +47,11 @@ pub(crate) struct AdmissionPermit {
     concurrency_reservation: Option<Reservation>,
     memory: Option<Reservation>,
     memory_bytes: usize,
-    /// Size of the retained request body, accounted in addition to `memory_bytes`.
+    /// Size of the retained request body as JSON.
     body_bytes: usize,
-    /// Memory accounted in addition to `memory_bytes` and `body_bytes` until the permit is dropped.
+    /// Memory of the retained request body, accounted in addition to `memory_bytes`.
+    body_memory_bytes: usize,
+    /// Memory accounted in addition to the other amounts until the permit is dropped.
     retained_bytes: usize,
     /// Set once the request names a served model.
     model_metrics: Option<Arc<ModelMetrics>>,
@@ -98,6 +100,7 @@ impl AdmissionController {
             memory: None,
             memory_bytes: 0,
             body_bytes: 0,
+            body_memory_bytes: 0,
             retained_bytes: 0,
             model_metrics: None,
             client: None,
@@ -185,7 +188,7 @@ impl AdmissionPermit {
         if let Some(memory) = &mut self.memory {
             // After rounding, most updates leave the reservation unchanged and skip the quota's
             // lock.
-            let total = bytes + self.body_bytes + self.retained_bytes;
+            let total = bytes + self.body_memory_bytes + self.retained_bytes;
             memory.resize(total - total % MEMORY_CHARGE_UNIT_BYTES)?;
         }
         self.memory_bytes = bytes;
@@ -195,7 +198,13 @@ impl AdmissionPermit {
     /// Keeps charging `bytes` for a request body that stays in memory, in addition to the amounts
     /// that later [`Self::set_memory`] calls set.
     pub(crate) fn retain_body(&mut self, bytes: usize) {
-        self.body_bytes = bytes;
+        self.replace_body(bytes, bytes);
+    }
+
+    /// Like [`Self::retain_body`], for a body that is kept parsed, in `memory_bytes`.
+    pub(crate) fn replace_body(&mut self, json_bytes: usize, memory_bytes: usize) {
+        self.body_bytes = json_bytes;
+        self.body_memory_bytes = memory_bytes;
     }
 
     /// Like [`Self::retain_body`], for memory that is held until the response ends.
@@ -203,14 +212,14 @@ impl AdmissionPermit {
         self.retained_bytes = bytes;
     }
 
-    /// Size of the retained request body.
+    /// Size of the retained request body as JSON.
     pub(crate) fn body_bytes(&self) -> usize {
         self.body_bytes
     }
 
     /// Stops charging the retained request body to the memory budget.
     pub(crate) fn release_body(&mut self) {
-        self.body_bytes = 0;
+        self.retain_body(0);
         // Shrinking a reservation cannot fail.
         self.set_memory(self.memory_bytes).ok();
     }

@@ -11,8 +11,10 @@ use hyper::Request;
 use starling_protocol::origin::ResponseOrigin;
 use starling_protocol::pass_through::EngineApi;
 
-use super::dispatch::{ReceivedRequest, announce_weights};
 use super::openai::unary;
+use super::pass_through::request::UnaryRequest;
+use super::pipeline::admit::ReceivedRequest;
+use super::pipeline::encode::announce_weights;
 use super::tokens::tokenize;
 use crate::http::{json_response, rate_limit_headers};
 use crate::metrics::Route;
@@ -43,7 +45,9 @@ async fn serve(
         }
         identity = Some(received.caller.request_identity(None, None)?);
         origin = received.origin.clone();
-        unary::call_engine(&app, &context, &mut permit, received, api, None).await
+        let limits = app.config.limits.request;
+        let parse = move |body: &[u8]| UnaryRequest::parse_pooling(api, body, &limits);
+        unary::call_engine(&app, &context, &mut permit, received, parse).await
     };
 
     let mut response = match work.await {

@@ -172,7 +172,7 @@ fn find_model_or_adapter(
     let mut scaled_to_zero = app.backend.models_scaled_to_zero().into_iter();
     let entry = match scaled_to_zero.find(|model| model.as_str() == base) {
         Some(model) => ModelEntry::scaled_to_zero(model),
-        None => ModelEntry::routable(&app.model_card(base)?),
+        None => ModelEntry::routable(&app.served_model(base)?.card),
     };
     Ok(entry.with_adapter(parent.map(|_| name)))
 }

@@ -25,6 +25,18 @@ pub(crate) struct PreprocessedRequest {
     pub(crate) ends_calls_with_stop: bool,
 }
 
+impl PreprocessedRequest {
+    /// Returns whether a prompt leaves less than its output limit, counted up to half of the context,
+    /// or than an eighth of the context if there is no limit. A pass-through prompt's length is unknown.
+    pub(crate) fn lacks_output_room(&self, context_length: u32) -> bool {
+        let limit = self.params.max_tokens.unwrap_or(context_length / 8);
+        let max_prompt = (context_length - limit.min(context_length / 2)) as usize;
+        let specs = self.specs.iter();
+        let mut tokenized = specs.filter(|spec| !spec.codec.is_pass_through());
+        tokenized.any(|spec| spec.prompt.len() > max_prompt)
+    }
+}
+
 pub(crate) fn configure_postprocessing(
     tokenizer: &ModelTokenizer,
     params: &CommonParams,

@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use bytes::BytesMut;
-use serde_json::Value;
 use starling_protocol::codec::{CodecReport, EngineDefaults};
 
 use super::recording::Recorder;
 use crate::chat::encode::completion_writer::{ResponseMetadata, ResponseWriter};
 use crate::chat::parse::{AggregatedOutput, ChoiceDelta, Usage};
 use crate::chat::request::CommonParams;
-use crate::error::{ApiError, RequestError};
+use crate::chat::request::revision::Revision;
+use crate::error::ApiError;
 use crate::http::keep_alive::{KEEP_ALIVE_COMMENT, WaitingChunks, WaitingEvents};
 
 /// Serializes one response, either as a JSON document or as server-sent events.
@@ -47,12 +47,9 @@ pub(crate) trait ResponseEncoder: Send {
     }
 }
 
-/// Changes a translated body for another attempt. Returns false if there is nothing to change.
-pub(crate) type BodyRevision = Box<dyn FnOnce(&mut Value) -> bool + Send>;
-
 /// The response side of an API whose requests are translated to chat or text completions.
 pub(crate) trait ApiAdapter: Send + Sync {
-    /// Sets the parameters for which the translated body has no field.
+    /// Sets the parameters that depend on the engine, or that only this API has.
     fn configure(&self, _: &mut CommonParams, _: &CodecReport) {}
 
     /// Returns the settings that the engine applies on its own route for this API.
@@ -60,20 +57,8 @@ pub(crate) trait ApiAdapter: Send + Sync {
         codec.defaults
     }
 
-    /// Returns what the API allows the server to give up of a request that failed with the error.
-    fn revise(&self, _: &RequestError) -> Option<BodyRevision> {
-        None
-    }
-
-    /// Returns whether [`Self::revise`] would drop a constraint that the engine rejects.
-    fn may_revise_constraint(&self) -> bool {
-        false
-    }
-
-    /// Returns the revision that shortens the prompt, if the client allows that.
-    fn truncate(&self) -> Option<BodyRevision> {
-        None
-    }
+    /// Notes that the request was revised, for a response that repeats its settings.
+    fn record_revision(&self, _: Revision) {}
 
     /// Creates the encoder for one attempt at the request.
     fn encoder(&self, metadata: ResponseMetadata) -> Box<dyn ResponseEncoder>;

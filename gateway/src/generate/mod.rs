@@ -1,4 +1,4 @@
-//! Generate: runs a preprocessed request on the cluster and turns its output into an HTTP response.
+//! The streams of a running request: its calls to the backend, their output, and its events.
 
 pub(crate) mod batch;
 pub(crate) mod call;
@@ -6,6 +6,5 @@ pub(crate) mod encoder;
 pub(crate) mod output_stream;
 pub(crate) mod read_ahead;
 pub(crate) mod recording;
-pub(crate) mod respond;
 pub(crate) mod sse;
 pub(crate) mod waiting_stream;

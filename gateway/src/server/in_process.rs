@@ -18,7 +18,7 @@ use starling_protocol::generate::GenerateError;
 use tower::ServiceExt as _;
 
 use crate::admit::auth::identity::PRIORITY_HEADER;
-use crate::api::dispatch::MODEL_VERSION_HEADER;
+use crate::api::pipeline::encode::MODEL_VERSION_HEADER;
 use crate::chat::request::session::normalize_name;
 use crate::chat::validate::invalid_value;
 use crate::error::{ApiError, JSON_CONTENT_TYPE, RequestError};

@@ -16,7 +16,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post};
+use axum::routing::get;
 use axum::{Router, middleware};
 use futures::future::OptionFuture;
 use hyper::header::{CONTENT_TYPE, ORIGIN};
@@ -29,15 +29,11 @@ use tower::{Layer as _, ServiceExt as _};
 
 use crate::admit::admission::AdmissionController;
 use crate::admit::auth::api_keys;
-use crate::api::anthropic::routes;
-use crate::api::openai::audio;
+use crate::api::openai::{audio, completions};
 use crate::api::responses::ResponseStorage;
 use crate::api::responses::background::takeover;
-use crate::api::{
-    admin, anthropic, dispatch, invocations, json_endpoint, models, openapi, responses,
-};
+use crate::api::{admin, anthropic, json_endpoint, models, openapi, pipeline, responses};
 use crate::chat::render::chat_template::TemplateLimits;
-use crate::chat::request::{ChatRequest, CompletionRequest};
 use crate::error::HttpError;
 use crate::generate::waiting_stream;
 use crate::http::connection::Connections;
@@ -287,12 +283,14 @@ pub(crate) fn router(app: Arc<AppState>, storage: ResponseStorage) -> Router {
     let api = responses::routes::routes(storage)
         .merge(admin::routes())
         .merge(crate::api::tokens::routes())
-        .route("/v1/messages", post(routes::create))
-        .route("/v1/messages/count_tokens", post(routes::count_tokens))
-        .route("/v1/chat/completions", post(dispatch::serve::<ChatRequest>))
+        .merge(anthropic::routes::routes())
+        .route(
+            "/v1/chat/completions",
+            pipeline::post(Route::Chat, completions::parse_chat),
+        )
         .route(
             "/v1/completions",
-            post(dispatch::serve::<CompletionRequest>),
+            pipeline::post(Route::Completions, completions::parse_text),
         )
         .route(
             "/v1/embeddings",
@@ -328,7 +326,10 @@ pub(crate) fn router(app: Arc<AppState>, storage: ResponseStorage) -> Router {
             "/detokenize",
             json_endpoint::post(Route::Detokenize, EngineApi::Detokenize),
         )
-        .route("/invocations", post(invocations::invoke))
+        .route(
+            "/invocations",
+            pipeline::post(Route::Invocations, completions::parse_invocation),
+        )
         .route("/ping", get(health).post(health))
         .route("/openapi.json", get(openapi::document))
         .route("/v1/models", get(models::list))

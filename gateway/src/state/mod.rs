@@ -19,7 +19,7 @@ use parking_lot::Mutex;
 use starling_ids::baggage::Baggage;
 use starling_ids::{ModelId, RequestId};
 use starling_protocol::generate::GenerateError;
-use starling_protocol::model::ModelCard;
+use starling_protocol::model::ServedModel;
 use tokenizer_pool::TokenizerPool;
 use tokio::sync::Semaphore;
 use version_affinity::VersionAffinity;
@@ -232,13 +232,12 @@ impl AppState {
         Ok(parents.pop())
     }
 
-    /// Returns the metadata of model `name`. If several versions are served, picks the one with the
-    /// longest context.
-    pub(crate) fn model_card(&self, name: &str) -> Result<ModelCard, RequestError> {
-        let cards = self.backend.models().into_iter().map(|served| served.card);
-        cards
-            .filter(|card| card.id.as_str() == name)
-            .max_by_key(|card| card.context_length)
+    /// Returns the version of model `name` with the longest context.
+    pub(crate) fn served_model(&self, name: &str) -> Result<ServedModel, RequestError> {
+        let models = self.backend.models().into_iter();
+        models
+            .filter(|served| served.card.id.as_str() == name)
+            .max_by_key(|served| served.card.context_length)
             .ok_or_else(|| self.unserved_model_error(name))
     }
 

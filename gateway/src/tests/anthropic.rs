@@ -24,8 +24,9 @@ async fn create(gateway: &TestGateway, fields: Value) -> TestResponse {
 
 fn translate(fields: Value) -> Value {
     let body = chat_body(fields);
-    let translation = anthropic::request::translate(body.as_bytes(), &RequestLimits::default());
-    serde_json::from_slice(&translation.unwrap().body).unwrap()
+    let request = anthropic::request::translate(body.as_bytes(), &RequestLimits::default());
+    let chat = request.unwrap().chat;
+    json!({"messages": chat.messages, "tools": chat.tools.definitions})
 }
 
 #[test]
@@ -54,7 +55,7 @@ fn an_agent_conversation_becomes_chat_messages() {
         {"role": "system", "content": "rules"},
         {"role": "user", "content": "a\nreminder"},
         {"role": "assistant", "content": "", "reasoning_content": "hm", "tool_calls": [
-            {"id": "1", "type": "function", "function": {"name": "f", "arguments": "{\"a\":null}"}},
+            {"id": "1", "type": "function", "function": {"name": "f", "arguments": {"a": null}}},
         ]},
         {"role": "tool", "content": "", "tool_call_id": "1"},
         {"role": "tool", "content": "Error:\nno", "tool_call_id": "2"},

@@ -264,6 +264,31 @@ async fn only_the_default_of_strict_yields_to_an_engine_without_constraints() {
 }
 
 #[tokio::test]
+async fn second_attempt_has_the_stored_conversation() {
+    let cluster = MockCluster::new(|call| {
+        let mut response = MockResponse::text("a", FinishReason::Stop);
+        if call.spec.structured_output.is_some() {
+            response.accept = AcceptBehavior::Reject(GenerateError::Invalid {
+                message: "not supported".into(),
+                param: Some("structured_output".into()),
+            });
+        }
+        response
+    });
+    let gateway = TestGateway::new(&cluster);
+    let first = create(&gateway, json!({"input": "earlier"})).await.json();
+
+    let tools = [function("f", json!({"type": "string"}))];
+    let fields = json!({"previous_response_id": first["id"], "tools": tools});
+    assert_eq!(create(&gateway, fields).await.status, 200);
+
+    let calls = cluster.calls();
+    assert_eq!(calls.len(), 3);
+    assert_eq!(calls[1].spec.prompt, calls[2].spec.prompt);
+    assert!(last_prompt(&cluster).contains("earlier"));
+}
+
+#[tokio::test]
 async fn automatic_truncation_drops_old_turns_until_the_output_has_room() {
     let (cluster, gateway) = start("a", FinishReason::Stop);
     let conversation = |num_turns: usize, truncation: &str| {

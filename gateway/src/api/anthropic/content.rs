@@ -3,9 +3,9 @@
 use serde_json::{Value, json};
 
 use super::tool_list::ToolList;
-use crate::api::translate::chat_builder::{ChatBuilder, Role, text_part};
+use crate::api::translate::chat_builder::{ChatBuilder, Role, ToolCall};
 use crate::api::translate::{Result, opaque_reasoning, reject_field, take_objects, take_parts};
-use crate::chat::request::messages::strip_billing_line;
+use crate::chat::request::messages::{strip_billing_line, text_part};
 use crate::chat::validate::field_reader::FieldReader;
 
 /// Also applies the conversation's changes of tools and of the effort.
@@ -90,12 +90,15 @@ fn translate_block(
             let id = block.required("id", FieldReader::bounded_string)?;
             let name = block.required("name", FieldReader::bounded_string)?;
             // A client may return the streamed text of a malformed call instead of an object.
-            let arguments = match block.take("input") {
-                Some(Value::String(text)) => text,
-                input => input.unwrap_or_default().to_string(),
-            };
-            let function = json!({"name": name, "arguments": arguments});
-            chat.add_tool_call(&id, function, source);
+            let arguments = block.take("input").unwrap_or_default();
+            chat.add_tool_call(
+                ToolCall {
+                    id,
+                    name,
+                    arguments,
+                },
+                source,
+            );
         }
         (Role::User, "tool_result") => {
             let id = block.required("tool_use_id", FieldReader::bounded_string)?;

@@ -12,13 +12,10 @@ use crate::api::translate::opaque_reasoning;
 use crate::chat::encode::completion_writer::ResponseMetadata;
 use crate::chat::parse::output::delta::are_arguments_whole;
 use crate::chat::parse::{AggregatedOutput, ChoiceDelta, ChoiceFinishReason, Usage};
-use crate::error::{ApiError, RequestError};
-use crate::generate::encoder::{ApiAdapter, BodyRevision, ResponseEncoder};
+use crate::error::ApiError;
+use crate::generate::encoder::{ApiAdapter, ResponseEncoder};
 use crate::http::keep_alive::WaitingEvents;
-use crate::metrics::fallback::Fallback;
 
-/// The Chat Completions field for `thinking.budget_tokens`, which only vLLM enforces.
-pub(super) const THINKING_BUDGET_FIELD: &str = "thinking_token_budget";
 /// Clients drop thinking blocks that have no signature. The gateway does not verify it.
 const SIGNATURE: &str = "unsigned";
 /// SGLang and llama.cpp stop up to this many tokens before the end of the context.
@@ -38,20 +35,6 @@ pub(super) struct MessagesAdapter {
 }
 
 impl ApiAdapter for MessagesAdapter {
-    /// The API defines the thinking budget as a target, not as a limit.
-    fn revise(&self, error: &RequestError) -> Option<BodyRevision> {
-        let drop_budget = |body: &mut Value| {
-            let budget = body[THINKING_BUDGET_FIELD].take().as_u64();
-            budget
-                .inspect(|_| Fallback::ThinkingBudgetDropped.record())
-                .is_some()
-        };
-        if !error.is_rejected_param(THINKING_BUDGET_FIELD) {
-            return None;
-        }
-        Some(Box::new(drop_budget))
-    }
-
     fn encoder(&self, metadata: ResponseMetadata) -> Box<dyn ResponseEncoder> {
         Box::new(MessageEncoder {
             metadata,

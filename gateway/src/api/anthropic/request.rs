@@ -1,20 +1,32 @@
-//! Translates a Messages request to Chat Completions.
+//! Parses a Messages request into a [`ChatRequest`].
 
 use serde_json::json;
 
 use super::content;
-use super::encoder::{MessagesAdapter, THINKING_BUDGET_FIELD, ThinkingDisplay};
+use super::encoder::{MessagesAdapter, ThinkingDisplay};
 use super::tool_list::ToolList;
 use crate::RequestLimits;
 use crate::api::translate::chat_builder::ChatBuilder;
-use crate::api::translate::{
-    Result, Translation, reject_field, require_direct_caller, take_objects,
-};
+use crate::api::translate::field_paths::FieldPaths;
+use crate::api::translate::{Result, reject_field, require_direct_caller, take_objects};
+use crate::chat::request::ChatRequest;
+use crate::chat::request::extensions::REASONING_BUDGET_FIELD;
 use crate::chat::request::template_params::set_reasoning_switch;
 use crate::chat::validate::field_reader::FieldReader;
 use crate::chat::validate::json_parser::ValueBudget;
+use crate::error::RequestError;
 
-pub(crate) fn translate(body: &[u8], limits: &RequestLimits) -> Result<Translation> {
+/// A parsed Messages request.
+pub(crate) struct MessagesRequest {
+    pub(crate) chat: ChatRequest,
+    pub(super) paths: FieldPaths,
+    pub(super) adapter: MessagesAdapter,
+}
+
+pub(crate) fn translate(
+    body: &[u8],
+    limits: &RequestLimits,
+) -> Result<MessagesRequest, RequestError> {
     let mut fields = FieldReader::parse(body, &ValueBudget::new(limits.max_json_values))?;
     for field in ["mcp_servers", "container"] {
         reject_field(&mut fields, field, "; run tools in the client")?;
@@ -55,15 +67,16 @@ pub(crate) fn translate(body: &[u8], limits: &RequestLimits) -> Result<Translati
 
     let display = translate_thinking(&mut fields, &mut chat)?;
 
-    let (body, paths) = chat.finish(fields)?;
-    Ok(Translation {
-        body,
+    let (mut chat, paths) = chat.finish(fields, limits)?;
+    // The API defines the thinking budget as a target, not as a limit.
+    chat.revision_policy.is_budget_optional = true;
+    Ok(MessagesRequest {
+        chat,
         paths,
-        adapter: Box::new(MessagesAdapter {
+        adapter: MessagesAdapter {
             max_tokens,
             display,
-        }),
-        adapter_bytes: 0,
+        },
     })
 }
 
@@ -153,7 +166,7 @@ fn translate_thinking(fields: &mut FieldReader, chat: &mut ChatBuilder) -> Resul
         && budget < max_tokens.saturating_sub(1)
     {
         let source = thinking.field_path("budget_tokens");
-        chat.set(THINKING_BUDGET_FIELD, budget, &source);
+        chat.set(REASONING_BUDGET_FIELD, budget, &source);
     }
 
     let display = match thinking.string("display")?.as_deref() {

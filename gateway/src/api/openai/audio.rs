@@ -20,9 +20,10 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::unary;
 use crate::admit::admission::AdmissionPermit;
-use crate::api::dispatch::{ReceivedRequest, announce_weights, resolve_model};
 use crate::api::pass_through::audio::AudioRequest;
 use crate::api::pass_through::request::body_bytes;
+use crate::api::pipeline::admit::{ReceivedRequest, resolve_model};
+use crate::api::pipeline::encode::announce_weights;
 use crate::error::{HttpError, RequestError};
 use crate::generate::call::build_call;
 use crate::generate::sse;

@@ -15,14 +15,15 @@ use starling_protocol::version_selection;
 
 use crate::GenerationStream;
 use crate::admit::admission::AdmissionPermit;
-use crate::api::dispatch::{ReceivedRequest, media_urls, resolve_model};
 use crate::api::pass_through::request::{UnaryRequest, body_bytes};
+use crate::api::pipeline::admit::{ReceivedRequest, resolve_model};
+use crate::api::pipeline::encode::SERIALIZE_SPEEDUP;
+use crate::api::pipeline::media_urls;
 use crate::chat::parse::Usage;
 use crate::chat::render::neutralizer::Neutralizer;
-use crate::chat::validate::invalid_value;
+use crate::chat::validate::{ValidationError, invalid_value};
 use crate::error::RequestError;
 use crate::generate::call::build_call;
-use crate::generate::respond::SERIALIZE_SPEEDUP;
 use crate::http::routing_headers::RoutingHeaders;
 use crate::state::{AppState, RequestContext};
 
@@ -34,15 +35,13 @@ pub(crate) struct Document {
     prompt_tokens: Option<u32>,
 }
 
-/// Routes a request to an engine and returns the response. For `model`, see
-/// [`UnaryRequest::parse`].
+/// Routes the request that `parse` makes of the body to an engine, and returns the response.
 pub(crate) async fn call_engine(
     app: &AppState,
     context: &RequestContext,
     permit: &mut AdmissionPermit,
     received: ReceivedRequest,
-    api: EngineApi,
-    model: Option<String>,
+    parse: impl FnOnce(&[u8]) -> Result<UnaryRequest, ValidationError> + Send + 'static,
 ) -> Result<Bytes, RequestError> {
     let ReceivedRequest {
         caller,
@@ -50,12 +49,10 @@ pub(crate) async fn call_engine(
         body,
         priority,
         origin,
-        ..
     } = received;
 
-    let limits = app.config.limits;
     let mut cost = body.len();
-    let job = move || UnaryRequest::parse(api, &body, model, &limits);
+    let job = move || parse(&body);
     let arrived_at = permit.arrived_at();
     let parsing = app.pool.run(permit.tenant(), cost, job);
     let mut request = app.with_timeout(arrived_at, parsing).await??;
@@ -65,6 +62,7 @@ pub(crate) async fn call_engine(
     request.cache_salt = caller.cache_salt(request.cache_salt.as_deref());
     let identity = caller.request_identity(priority, request.priority)?;
 
+    let api = request.api;
     let name = std::mem::take(&mut request.model);
     let model = resolve_model(app, permit, &name, &mut routing).await?;
     let card = select_version(app, &model, &routing, api)?;
@@ -73,8 +71,7 @@ pub(crate) async fn call_engine(
 
     let deadline = routing.timeouts.deadline;
     if let Some(messages) = request.messages_mut()
-        && let Some(list) = messages.as_array()
-        && media_urls::has_urls(list)
+        && media_urls::has_urls(messages)
     {
         let fetching = Box::pin(media_urls::inline_messages(app, permit, messages, cost));
         cost = app.with_deadline(arrived_at, deadline, fetching).await?;

@@ -3,11 +3,9 @@
 //! The fields are written from the validated request, never copied from its body. The tables are
 //! allowlists, because any engine release may add a field that bypasses routing or tenant isolation.
 
-use std::sync::LazyLock;
-
 use serde::Serialize;
 use serde_json::{Map, Value, json};
-use starling_protocol::extra_params::{ParamTable, all_params};
+use starling_protocol::extra_params::ParamTable;
 use starling_protocol::model::ModelCard;
 use starling_protocol::pass_through::{EngineApi, NAMED_TOOL_CHOICE, UNCHECKED_TOKEN_IDS};
 
@@ -17,7 +15,7 @@ use crate::RequestLimits;
 use crate::chat::render::neutralizer::Neutralizer;
 use crate::chat::render::prompt_options::{PromptOptions, Truncation, TruncationSide};
 use crate::chat::render::{ModelTokenizer, PromptEnd};
-use crate::chat::request::extensions::parse_prompt_options;
+use crate::chat::request::extensions::{EXTRA_PARAMS, parse_prompt_options};
 use crate::chat::request::generate_spec::{check_param_ids, check_token_ids, check_token_list};
 use crate::chat::request::media_parts::parse_processor_options;
 use crate::chat::request::messages::{argument_texts, has_media, parse_messages};
@@ -32,9 +30,6 @@ use crate::chat::validate::field_reader::FieldReader;
 use crate::chat::validate::json_parser::{ValueBudget, heap_bytes};
 use crate::chat::validate::{ValidationError, invalid_value};
 use crate::limits::MAX_TEXT_BYTES;
-
-/// The extra parameters of all servers.
-static EXTRA_PARAMS: LazyLock<Vec<(&str, &str)>> = LazyLock::new(|| all_params().collect());
 
 const STANDARD_SCALARS: [&str; 6] = [
     "temperature",
@@ -447,8 +442,12 @@ impl ForwardedFields {
         for (call, text) in lists.filter_map(Value::as_array_mut).flatten().zip(texts) {
             let arguments = &mut call["function"]["arguments"];
             // Validation has replaced any text that is not an object with an empty one.
-            let is_empty = arguments.as_object().is_none_or(Map::is_empty);
-            *arguments = if is_empty { "{}".into() } else { text.into() };
+            let is_empty = arguments.as_object().is_some_and(Map::is_empty);
+            *arguments = if is_empty || text.is_empty() {
+                arguments.to_string().into()
+            } else {
+                text.into()
+            };
         }
         self.has_media = has_media(&messages);
         self.insert("messages", messages);

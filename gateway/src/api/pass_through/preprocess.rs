@@ -1,5 +1,7 @@
 //! Decides when the engine processes a generation request, and prepares the request for it.
 
+use std::sync::Arc;
+
 use starling_protocol::generate::GenerateError;
 use starling_protocol::model::ServedModel;
 use starling_protocol::pass_through::ProcessingMode;
@@ -14,17 +16,17 @@ use crate::chat::parse::MessageParserConfig;
 use crate::chat::preprocessed::PreprocessedRequest;
 use crate::chat::render::PromptError;
 use crate::chat::render::neutralizer::Neutralizer;
-use crate::chat::validate::{ValidationError, invalid_value};
+use crate::chat::request::generation::GenerationRequest;
+use crate::chat::validate::invalid_value;
 use crate::error::RequestError;
 use crate::state::AppState;
 
 /// Returns whether the engine should process a request on which the gateway failed with `error`.
 pub(crate) fn should_fall_back(mode: ProcessingMode, error: &RequestError) -> bool {
     use PromptError::{
-        Media, Model, NoTemplate, NoTokenizer, UnsupportedReasoningFormat, UnsupportedToolFormat,
+        Media, Model, NoTemplate, UnsupportedReasoningFormat, UnsupportedToolFormat,
     };
     match error {
-        RequestError::Prompt(NoTokenizer) => true,
         _ if mode == ProcessingMode::Gateway => false,
         RequestError::Prompt(error) => {
             matches!(
@@ -60,11 +62,10 @@ pub(crate) fn should_fall_back(mode: ProcessingMode, error: &RequestError) -> bo
 pub(crate) async fn preprocess(
     app: &AppState,
     permit: &mut AdmissionPermit,
-    model: &ServedModel,
-    kind: CompletionKind,
-    request: impl TryInto<ForwardedRequest, Error = ValidationError> + Send + 'static,
+    model: &Arc<ServedModel>,
+    request: GenerationRequest,
 ) -> Result<PreprocessedRequest, RequestError> {
-    let card = model.card.clone();
+    let card = &model.card;
     if card.processing == ProcessingMode::Pooling {
         let rule = format!(
             "is `{}`, which does not generate text; use /v1/embeddings, /v1/rerank, /v1/score or /v1/classify",
@@ -73,24 +74,28 @@ pub(crate) async fn preprocess(
         return Err(invalid_value("model", rule).into());
     }
 
-    let prompt_field = match kind {
-        CompletionKind::Chat => "messages",
-        CompletionKind::Text => "prompt",
+    let (kind, prompt_field) = match request {
+        GenerationRequest::Chat(_) => (CompletionKind::Chat, "messages"),
+        GenerationRequest::Completion(_) => (CompletionKind::Text, "prompt"),
     };
     let mut neutralizer = match kind {
-        CompletionKind::Chat => app.tokenizers.get_neutralizer(&*app.backend, &card).await?,
+        CompletionKind::Chat => app.tokenizers.get_neutralizer(&*app.backend, card).await?,
         CompletionKind::Text => Neutralizer::default(),
     };
     let tokenizer = app.tokenizers.get_with_engine_template(model);
 
-    let codec = model.codec;
+    let model = Arc::clone(model);
     let limits = app.config.limits;
     let cost = permit.body_bytes();
     let job = move || {
-        let mut request: ForwardedRequest = request.try_into()?;
+        let ServedModel { card, codec, .. } = &*model;
+        let mut request = match request {
+            GenerationRequest::Chat(chat) => ForwardedRequest::try_from(*chat)?,
+            GenerationRequest::Completion(text) => ForwardedRequest::try_from(*text)?,
+        };
         let size = request.fields.size_as_text(&request.prompts, cost);
         request.fields.check_text_size(size)?;
-        request.check_vocabulary(&card)?;
+        request.check_vocabulary(card)?;
         // Nothing shows whether the engine's parsers put the schema into a structural tag.
         if let Some(param) = &request.params.structured_output {
             check_for_xgrammar(param)?;
@@ -102,7 +107,7 @@ pub(crate) async fn preprocess(
             request.fields.remove_derived_kwargs();
         }
         request.fields.neutralize(&mut neutralizer);
-        build_generation_specs(&mut request, &card, &limits, rand::random())
+        build_generation_specs(&mut request, card, &limits, rand::random())
             .map(|specs| (specs, request.params))
     };
     let (specs, params) = app.pool.run(permit.tenant(), cost, job).await??;

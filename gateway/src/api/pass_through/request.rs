@@ -124,34 +124,32 @@ pub(crate) struct UnaryRequest {
 }
 
 impl UnaryRequest {
-    /// Parses and validates a request body. A tokenizer's request is for `model`.
-    pub(crate) fn parse(
+    /// Converts a request that was parsed from `body_bytes` of JSON.
+    pub(crate) fn from_tokenizer_request(
         api: EngineApi,
-        body: &[u8],
-        model: Option<String>,
-        limits: &Limits,
+        mut request: TokenizerRequest,
+        body_bytes: usize,
+        limits: &RequestLimits,
     ) -> Result<Self, ValidationError> {
-        let limits = &limits.request;
-        let request = if api.is_tokenization() {
-            let request = TokenizerRequest::parse(api, body, limits)?;
-            Self {
-                api,
-                model: model.unwrap_or_default(),
-                priority: None,
-                cache_salt: None,
-                fields: ForwardedFields::from_tokenizer_request(request, limits)?,
-            }
-        } else {
-            Self::parse_pooling(api, body, limits)?
+        let request = Self {
+            api,
+            model: request.model.take().unwrap_or_default(),
+            priority: None,
+            cache_salt: None,
+            fields: ForwardedFields::from_tokenizer_request(request, limits)?,
         };
-
-        let fields = &request.fields;
-        let prompts = fields.input.as_ref().map(PoolingInput::prompts);
-        fields.check_text_size(fields.size_as_text(prompts.unwrap_or_default(), body.len()))?;
-        Ok(request)
+        request.check_text_size(body_bytes)
     }
 
-    fn parse_pooling(
+    fn check_text_size(self, body_bytes: usize) -> Result<Self, ValidationError> {
+        let fields = &self.fields;
+        let prompts = fields.input.as_ref().map(PoolingInput::prompts);
+        fields.check_text_size(fields.size_as_text(prompts.unwrap_or_default(), body_bytes))?;
+        Ok(self)
+    }
+
+    /// Parses and validates the body of a pooling request.
+    pub(crate) fn parse_pooling(
         api: EngineApi,
         body: &[u8],
         limits: &RequestLimits,
@@ -168,11 +166,11 @@ impl UnaryRequest {
             fields: ForwardedFields::parse_pooling(api, &mut reader, limits, &budget)?,
         };
         reader.finish_request()?;
-        Ok(request)
+        request.check_text_size(body.len())
     }
 
-    pub(crate) fn messages_mut(&mut self) -> Option<&mut Value> {
-        self.fields.members.get_mut("messages")
+    pub(crate) fn messages_mut(&mut self) -> Option<&mut Vec<Value>> {
+        self.fields.members.get_mut("messages")?.as_array_mut()
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {

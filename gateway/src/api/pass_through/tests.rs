@@ -6,10 +6,11 @@ use starling_protocol::pass_through::EngineApi;
 use super::fields::{ForwardedFields, ForwardedRequest};
 use super::request::UnaryRequest;
 use super::routing_key::RoutingKey;
-use crate::chat::request::{ChatRequest, ParsedRequest};
+use crate::RequestLimits;
+use crate::chat::request::ChatRequest;
+use crate::chat::request::tokenize::TokenizerRequest;
 use crate::chat::validate::ValidationError;
 use crate::limits::MAX_TEXT_BYTES;
-use crate::{Limits, RequestLimits};
 
 fn forward_chat(mut body: Value) -> Result<ForwardedFields, ValidationError> {
     body["model"] = "m".into();
@@ -22,7 +23,14 @@ fn accepts(api: EngineApi, mut body: Value) -> bool {
         return forward_chat(body).is_ok();
     }
     body["model"] = "m".into();
-    UnaryRequest::parse(api, body.to_string().as_bytes(), None, &Limits::default()).is_ok()
+    let body = body.to_string().into_bytes();
+    let limits = RequestLimits::default();
+    if !api.is_tokenization() {
+        return UnaryRequest::parse_pooling(api, &body, &limits).is_ok();
+    }
+    TokenizerRequest::parse(api, &body, &limits)
+        .and_then(|request| UnaryRequest::from_tokenizer_request(api, request, body.len(), &limits))
+        .is_ok()
 }
 
 #[test]
@@ -61,8 +69,8 @@ fn malformed_pooling_inputs_are_refused() {
 fn token_ids_count_as_one_byte_of_text_each() {
     let accepts_ids = |id: &str, count: usize| {
         let body = format!(r#"{{"model":"m","input":[[{}1]]}}"#, id.repeat(count - 1));
-        let limits = Limits::default();
-        UnaryRequest::parse(EngineApi::Embeddings, body.as_bytes(), None, &limits).is_ok()
+        let limits = RequestLimits::default();
+        UnaryRequest::parse_pooling(EngineApi::Embeddings, body.as_bytes(), &limits).is_ok()
     };
     assert!(accepts_ids("100000,", MAX_TEXT_BYTES / 4));
     assert!(!accepts_ids("1,", MAX_TEXT_BYTES + 1));

@@ -9,18 +9,17 @@ use async_openai::types::responses::{
 use bytes::{Bytes, BytesMut};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use starling_protocol::generate::GenerateError;
 use starling_protocol::sampling::SamplingDefaults;
 
 use super::output_item::{EventSequence, ItemKind, OutputItem};
 use super::tools::{EchoedTools, ToolKind, ToolTable};
-use super::truncation::drop_oldest;
 use crate::api::translate::blocks::{Block, BlockEvent, BlockSplitter, into_delta};
 use crate::api::translate::object_writer::ObjectWriter;
 use crate::chat::encode::completion_writer::ResponseMetadata;
 use crate::chat::parse::{AggregatedOutput, ChoiceDelta, ChoiceFinishReason, FrameError, Usage};
+use crate::chat::request::revision::Revision;
 use crate::error::{ApiError, RequestError};
-use crate::generate::encoder::{ApiAdapter, BodyRevision, ResponseEncoder};
+use crate::generate::encoder::{ApiAdapter, ResponseEncoder};
 use crate::generate::recording::{Recorder, Recording};
 use crate::http::keep_alive::{KEEP_ALIVE_COMMENT, WaitingEvents};
 use crate::metrics::fallback::Fallback;
@@ -63,8 +62,6 @@ pub(crate) struct ResponseContext {
     pub(super) model: String,
     pub(super) echoed_fields: Vec<(&'static str, BytesMut)>,
     pub(super) echoed_tools: EchoedTools,
-    /// Whether `truncation` is `auto`.
-    pub(super) truncates: bool,
     /// The request's parameters, and the model's defaults once a model version is chosen.
     pub(super) sampling: parking_lot::Mutex<SamplingDefaults>,
     /// Empty if the response is not stored.
@@ -195,54 +192,11 @@ pub(super) fn is_background(document: &[u8]) -> bool {
     serde_json::from_slice(document).is_ok_and(|document: Document| document.background)
 }
 
-/// Whether the gateway or an engine may have rejected a request for the constraint of its tools.
-fn may_concern_constraint(error: &RequestError) -> bool {
-    let param = match error {
-        RequestError::Validation(error) => error.param(),
-        RequestError::Generate(GenerateError::Invalid { param, .. }) => param.as_deref(),
-        _ => return false,
-    };
-    let fields = ["tool", "response_format", "structured_output"];
-    param.is_none_or(|param| fields.iter().any(|field| param.starts_with(field)))
-}
-
 impl ApiAdapter for Arc<ResponseContext> {
-    fn revise(&self, error: &RequestError) -> Option<BodyRevision> {
-        if error.to_api_error().code == "context_length_exceeded" {
-            return self.truncate();
+    fn record_revision(&self, revision: Revision) {
+        if revision == Revision::DropDefaultStrict {
+            self.echoed_tools.drop_default();
         }
-        if !may_concern_constraint(error) {
-            return None;
-        }
-
-        let context = self.clone();
-        Some(Box::new(move |body: &mut Value| {
-            if !context.echoed_tools.drop_default() {
-                return false;
-            }
-            for &index in context.tools.strict_by_default.values() {
-                body["tools"][index]["function"]["strict"] = Value::Null;
-            }
-            Fallback::StrictDefaultDropped.record();
-            true
-        }))
-    }
-
-    fn may_revise_constraint(&self) -> bool {
-        self.echoed_tools.has_default()
-    }
-
-    fn truncate(&self) -> Option<BodyRevision> {
-        if !self.truncates {
-            return None;
-        }
-        Some(Box::new(|body: &mut Value| {
-            let is_shorter = body["messages"].as_array_mut().is_some_and(drop_oldest);
-            if is_shorter {
-                Fallback::HistoryTruncated.record();
-            }
-            is_shorter
-        }))
     }
 
     fn encoder(&self, mut metadata: ResponseMetadata) -> Box<dyn ResponseEncoder> {

@@ -3,8 +3,9 @@
 use serde_json::{Value, json};
 
 use super::tools::{CUSTOM_INPUT, TOOL_SEARCH, ToolTable, take_function_name};
-use crate::api::translate::chat_builder::{ChatBuilder, Role, text_part};
+use crate::api::translate::chat_builder::{ChatBuilder, Role, ToolCall};
 use crate::api::translate::{Result, opaque_reasoning, reject_field, take_objects, take_parts};
+use crate::chat::request::messages::text_part;
 use crate::chat::validate::field_reader::FieldReader;
 
 pub(super) fn translate_item(
@@ -40,12 +41,19 @@ pub(super) fn translate_item(
         kind @ ("function_call" | "custom_tool_call") => {
             let id = item.required("call_id", FieldReader::bounded_string)?;
             let arguments = if kind == "function_call" {
-                item.required("arguments", FieldReader::string)?
+                item.required("arguments", FieldReader::string)?.into()
             } else {
-                json!({CUSTOM_INPUT: item.required("input", FieldReader::string)?}).to_string()
+                Value::from_iter([(CUSTOM_INPUT, item.required("input", FieldReader::string)?)])
             };
-            let function = json!({"name": take_function_name(&mut item)?, "arguments": arguments});
-            chat.add_tool_call(&id, function, item.path());
+            let name = take_function_name(&mut item)?;
+            chat.add_tool_call(
+                ToolCall {
+                    id,
+                    name,
+                    arguments,
+                },
+                item.path(),
+            );
         }
         "function_call_output" | "custom_tool_call_output" => {
             let id = item.bounded_string("call_id")?;
@@ -67,12 +75,16 @@ pub(super) fn translate_item(
         "additional_tools" => drop(tools.add_all(&mut item, chat)?),
         "tool_search_call" => {
             if let Some(id) = take_search_id(&mut item)? {
-                let arguments = match item.take("arguments") {
-                    Some(Value::String(text)) => text,
-                    arguments => arguments.unwrap_or(json!({})).to_string(),
-                };
-                let function = json!({"name": TOOL_SEARCH, "arguments": arguments});
-                chat.add_tool_call(&id, function, item.path());
+                let name = TOOL_SEARCH.to_owned();
+                let arguments = item.take("arguments").unwrap_or(json!({}));
+                chat.add_tool_call(
+                    ToolCall {
+                        id,
+                        name,
+                        arguments,
+                    },
+                    item.path(),
+                );
             }
         }
         "tool_search_output" => {

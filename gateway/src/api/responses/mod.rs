@@ -11,6 +11,5 @@ pub(crate) mod routes;
 mod save;
 mod storage;
 mod tools;
-mod truncation;
 
 pub use storage::ResponseStorage;

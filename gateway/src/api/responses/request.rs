@@ -1,24 +1,28 @@
-//! Translates a Responses request to Chat Completions.
+//! Parses a Responses request into a [`ChatRequest`](crate::chat::request::ChatRequest).
 //!
-//! Translation takes two steps, between which the caller fetches the stored items that the request
+//! That takes two steps, between which the caller fetches the stored items that the request
 //! refers to.
 
 use std::sync::Arc;
 
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use serde_json::{Value, json};
 use starling_protocol::sampling::SamplingDefaults;
+use starling_response_store::ResponseId;
 
 use super::encoder::{ResponseContext, ResponseTarget};
 use super::input::{translate_configuration, translate_item};
 use super::tools::{EchoedTools, ToolTable};
 use crate::RequestLimits;
-use crate::api::translate::chat_builder::{ChatBuilder, Role, text_part};
+use crate::api::pipeline::source::{ApiRequest, BodyParser};
+use crate::api::translate::chat_builder::{ChatBuilder, Role};
 use crate::api::translate::object_writer::to_json;
-use crate::api::translate::{Result, Translation, reject_field};
+use crate::api::translate::{Result, reject_field};
+use crate::chat::request::messages::text_part;
 use crate::chat::validate::field_reader::{FieldReader, type_error};
 use crate::chat::validate::json_parser::{ValueBudget, heap_bytes};
 use crate::chat::validate::{ValidationError, invalid_value};
+use crate::error::RequestError;
 use crate::generate::recording::Recorder;
 
 pub(crate) const PREVIOUS_RESPONSE_ID: &str = "previous_response_id";
@@ -49,7 +53,7 @@ pub(crate) struct Reference {
     pub(crate) param: String,
     pub(crate) id: String,
     /// The referenced items in JSON Lines format, once fetched.
-    pub(crate) items: Vec<u8>,
+    pub(crate) items: Bytes,
 }
 
 enum Input {
@@ -57,9 +61,10 @@ enum Input {
     Reference(Reference),
 }
 
-/// A request for Chat Completions, and what its response is encoded with.
+/// A typed request, and what its response is encoded with.
 pub(crate) struct TranslatedRequest {
-    pub(crate) translation: Translation,
+    pub(crate) request: ApiRequest,
+    pub(crate) parser: BodyParser,
     pub(crate) response: Arc<ResponseContext>,
 }
 
@@ -73,12 +78,16 @@ pub(crate) struct ResponsesRequest {
     inputs: Vec<Input>,
     /// Shared by the body and the stored items.
     budget: ValueBudget,
+    body: Bytes,
+    limits: RequestLimits,
+    /// Whether [`Self::with_input`] has replaced the input of `body`.
+    is_input_replaced: bool,
 }
 
 impl ResponsesRequest {
-    pub(crate) fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self> {
+    pub(crate) fn parse(body: Bytes, limits: RequestLimits) -> Result<Self> {
         let budget = ValueBudget::new(limits.max_json_values);
-        let root = Value::Object(FieldReader::parse(body, &budget)?.into_unread());
+        let root = Value::Object(FieldReader::parse(&body, &budget)?.into_unread());
         let heap_bytes = heap_bytes(&root);
         let mut fields = FieldReader::new("", root)?;
 
@@ -90,7 +99,7 @@ impl ResponsesRequest {
             Input::Reference(Reference {
                 param,
                 id: id.to_owned(),
-                items: Vec::new(),
+                items: Bytes::new(),
             })
         };
 
@@ -102,7 +111,12 @@ impl ResponsesRequest {
         let items = match fields.take("input") {
             None if inputs.is_empty() => return Err(ValidationError::Missing("input".into())),
             None => Vec::new(),
-            Some(Value::String(text)) => vec![json!({"role": "user", "content": text})],
+            Some(Value::String(text)) => {
+                vec![Value::from_iter([
+                    ("role", "user".to_owned()),
+                    ("content", text),
+                ])]
+            }
             Some(Value::Array(items)) => items,
             Some(other) => return Err(type_error("input", "a string or a list", &other)),
         };
@@ -130,6 +144,9 @@ impl ResponsesRequest {
             fields,
             inputs,
             budget,
+            body,
+            limits,
+            is_input_replaced: false,
         })
     }
 
@@ -141,8 +158,28 @@ impl ResponsesRequest {
         references.collect()
     }
 
-    /// Whether the translation may compile a custom tool's grammar, which takes long for its size.
-    pub(crate) fn may_declare_tools(&self) -> bool {
+    fn stored_items(&self) -> impl Iterator<Item = &Bytes> {
+        self.inputs.iter().filter_map(|input| match input {
+            Input::Reference(reference) => Some(&reference.items),
+            Input::Item { .. } => None,
+        })
+    }
+
+    fn input_bytes(&self) -> usize {
+        self.body.len() + self.stored_items().map(Bytes::len).sum::<usize>()
+    }
+
+    /// Returns the cost of [`Self::translate`] on the tokenizer pool.
+    pub(crate) fn cost(&self) -> usize {
+        // A custom tool's grammar takes long to compile for its size.
+        if self.may_declare_tools() {
+            usize::MAX
+        } else {
+            self.input_bytes()
+        }
+    }
+
+    fn may_declare_tools(&self) -> bool {
         let may_declare = |input: &Input| match input {
             Input::Item { item, .. } => !item["tools"].is_null(),
             Input::Reference(_) => true,
@@ -151,7 +188,8 @@ impl ResponsesRequest {
     }
 
     /// Replaces the input and its references by `items`, in JSON Lines format.
-    pub(crate) fn with_input(mut self, items: Vec<u8>) -> Self {
+    pub(crate) fn with_input(mut self, items: Bytes) -> Self {
+        self.is_input_replaced = true;
         self.inputs = vec![Input::Reference(Reference {
             param: "input".to_owned(),
             id: String::new(),
@@ -160,7 +198,39 @@ impl ResponsesRequest {
         self
     }
 
-    pub(crate) fn translate(self, mut target: ResponseTarget) -> Result<TranslatedRequest> {
+    /// Returns a parser that produces this request again, without reading the store.
+    fn parser(&self, id: ResponseId) -> BodyParser {
+        let body = self.body.clone();
+        let limits = self.limits;
+        let is_input_replaced = self.is_input_replaced;
+        let stored: Vec<Bytes> = self.stored_items().cloned().collect();
+
+        let parse = move || {
+            let mut request = Self::parse(body.clone(), limits)?;
+            if is_input_replaced {
+                request = request.with_input(Bytes::new());
+            }
+            for (reference, items) in request.references_mut().into_iter().zip(&stored) {
+                reference.items = items.clone();
+            }
+
+            // Only the typed request is used. The first translation's context encodes the response.
+            let target = ResponseTarget {
+                id,
+                is_stored: false,
+                created_s: 0,
+                earlier_output: None,
+            };
+            Ok(request.translate(target)?.request)
+        };
+        BodyParser::new(self.input_bytes(), parse).with_cost(self.cost())
+    }
+
+    pub(crate) fn translate(
+        self,
+        mut target: ResponseTarget,
+    ) -> Result<TranslatedRequest, RequestError> {
+        let parser = self.parser(target.id);
         let mut fields = self.fields;
         let model = fields.peek("model").as_str().unwrap_or_default().to_owned();
         let echoed_fields = echoed_fields(&fields);
@@ -168,7 +238,11 @@ impl ResponsesRequest {
         let truncates = match fields.string("truncation")?.as_deref() {
             None | Some("disabled") => false,
             Some("auto") => true,
-            Some(_) => return Err(fields.invalid("truncation", "must be auto or disabled")),
+            Some(_) => {
+                return Err(fields
+                    .invalid("truncation", "must be auto or disabled")
+                    .into());
+            }
         };
         let requested =
             json!({"temperature": fields.peek("temperature"), "top_p": fields.peek("top_p")});
@@ -223,7 +297,10 @@ impl ResponsesRequest {
             fields.boolean("stream")?;
             chat.set("stream", true, "background");
         }
-        let (body, paths) = chat.finish(fields)?;
+        let (mut chat, paths) = chat.finish(fields, &self.limits)?;
+        chat.revision_policy.truncates = truncates;
+        chat.revision_policy.strict_by_default =
+            tools.strict_by_default.values().copied().collect();
 
         let response = Arc::new(ResponseContext {
             recorder: target.earlier_output.take().map(Recorder::new),
@@ -231,7 +308,6 @@ impl ResponsesRequest {
             model,
             echoed_fields,
             echoed_tools: EchoedTools::new(declared_tools, &tools),
-            truncates,
             sampling: SamplingDefaults::from_generation_config(&requested).into(),
             input_items,
             tools,
@@ -240,14 +316,13 @@ impl ResponsesRequest {
             early_events: Default::default(),
             finished: Default::default(),
         });
-        let translation = Translation {
-            body,
-            paths,
+        let request = ApiRequest {
             adapter_bytes: response.memory_bytes(),
-            adapter: Box::new(response.clone()),
+            ..ApiRequest::translated(chat, paths, response.clone())
         };
         Ok(TranslatedRequest {
-            translation,
+            request,
+            parser,
             response,
         })
     }

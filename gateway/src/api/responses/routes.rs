@@ -22,8 +22,8 @@ use super::request::{PREVIOUS_RESPONSE_ID, Reference, ResponsesRequest, Translat
 use super::save::save_before_end;
 use super::storage::{ResponseStorage, read_all, to_http_error, to_lines};
 use crate::admit::admission::AdmissionPermit;
-use crate::api::dispatch::{ReceivedRequest, translated};
-use crate::chat::request::ChatRequest;
+use crate::api::pipeline;
+use crate::api::pipeline::admit::ReceivedRequest;
 use crate::chat::validate::invalid_value;
 use crate::error::{HttpError, RequestError};
 use crate::generate::recording::Recording;
@@ -74,17 +74,12 @@ async fn create(
         }
         log => {
             let TranslatedRequest {
-                translation,
+                request,
+                parser,
                 response: encoding,
             } = new.translated;
-            let response = translated::generate::<ChatRequest>(
-                &app,
-                &context,
-                permit,
-                new.received,
-                translation,
-            )
-            .await;
+            let response =
+                pipeline::run(&app, &context, permit, new.received, request, parser).await;
             match log {
                 Some(log) => save_before_end(response, encoding, log).await,
                 None => response,
@@ -106,7 +101,7 @@ async fn translate(
 
     let body = received.body.clone();
     let mut bytes = body.len();
-    let parse = move || ResponsesRequest::parse(&body, &limits.request);
+    let parse = move || ResponsesRequest::parse(body, limits.request);
     let mut request = app.pool.run(permit.tenant(), bytes, parse).await??;
     permit.set_memory(request.heap_bytes)?;
 
@@ -133,11 +128,7 @@ async fn translate(
     };
 
     let streams = request.streams;
-    let cost = if request.may_declare_tools() {
-        usize::MAX
-    } else {
-        bytes
-    };
+    let cost = request.cost();
     let translate = move || request.translate(target);
     let translated = app.pool.run(permit.tenant(), cost, translate).await??;
     let new = NewResponse {
@@ -154,7 +145,7 @@ async fn resolve(
     permit: &mut AdmissionPermit,
     tenant: &str,
     reference: &Reference,
-) -> Result<Vec<u8>, RequestError> {
+) -> Result<Bytes, RequestError> {
     let param = &reference.param;
     let target = if param == PREVIOUS_RESPONSE_ID {
         ResponseId::parse(&reference.id).map(|id| (id, Selection::Conversation))

@@ -105,11 +105,11 @@ pub(super) async fn read_all(
 }
 
 /// Joins items into JSON Lines.
-pub(super) fn to_lines<'a>(items: impl IntoIterator<Item = &'a Bytes>) -> Vec<u8> {
+pub(super) fn to_lines<'a>(items: impl IntoIterator<Item = &'a Bytes>) -> Bytes {
     let mut lines = Vec::new();
     for item in items {
         lines.extend_from_slice(item);
         lines.push(b'\n');
     }
-    lines
+    lines.into_boxed_slice().into()
 }

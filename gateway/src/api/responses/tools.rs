@@ -266,14 +266,9 @@ impl EchoedTools {
             .unwrap_or(&self.lenient)
     }
 
-    /// Whether any function is strict only by default.
-    pub(super) fn has_default(&self) -> bool {
-        self.strict.is_some() && !self.is_default_dropped.load(Ordering::Relaxed)
-    }
-
-    /// Makes no function strict by default. Returns false if none was.
-    pub(super) fn drop_default(&self) -> bool {
-        self.strict.is_some() && !self.is_default_dropped.swap(true, Ordering::Relaxed)
+    /// Shows no function as strict by default.
+    pub(super) fn drop_default(&self) {
+        self.is_default_dropped.store(true, Ordering::Relaxed);
     }
 
     pub(super) fn heap_bytes(&self) -> usize {

@@ -1,15 +1,16 @@
 //! Builds the text completion request for a token route.
 
-use bytes::BytesMut;
 use serde_json::{Value, json};
 
+use crate::RequestLimits;
+use crate::api::pipeline::source::ApiRequest;
 use crate::api::translate::field_paths::FieldPaths;
-use crate::api::translate::{Result, Translation, reject_field};
-use crate::chat::encode::json_writer::{write_member, write_value};
-use crate::chat::request::PromptInput;
+use crate::api::translate::{Result, reject_field};
+use crate::chat::request::{CompletionRequest, PromptInput, parse_model, parse_prompt};
 use crate::chat::validate::ValidationError;
 use crate::chat::validate::field_reader::FieldReader;
 use crate::chat::validate::json_parser::JsonNode;
+use crate::error::RequestError;
 use crate::generate::encoder::ApiAdapter;
 
 /// The sampling parameters that both engines name as text completions do.
@@ -74,39 +75,30 @@ impl CompletionBuilder {
     pub(super) fn finish(
         mut self,
         prompt_field: &str,
-        prompt: &PromptInput,
+        prompt: PromptInput,
         adapter: impl ApiAdapter + 'static,
-    ) -> Result<Translation> {
-        if self.body["model"].is_null() {
-            return Err(ValidationError::Missing("model".to_owned()));
-        }
-
+        limits: &RequestLimits,
+    ) -> Result<ApiRequest, RequestError> {
         self.paths.insert("prompt", prompt_field);
         // A pass-through engine rejects this field, which the client has not sent.
         self.paths.insert("return_weight_versions", prompt_field);
 
-        let mut body = BytesMut::from("{\"prompt\":");
-        match prompt {
-            PromptInput::Text(text) => write_value(&mut body, text),
-            PromptInput::Tokens(ids) => write_value(&mut body, ids),
+        let request = FieldReader::new("", self.body).and_then(|mut fields| {
+            let model = parse_model(&mut fields)?;
+            CompletionRequest::from_prompts(vec![prompt], fields, model, limits)
+        });
+        match request {
+            Ok(request) => Ok(ApiRequest::translated(request, self.paths, adapter)),
+            Err(error) => Err(self.paths.attribute(error.into())),
         }
-        for (name, value) in self.body.as_object().into_iter().flatten() {
-            write_member(&mut body, name, value);
-        }
-        body.extend_from_slice(b"}");
-
-        Ok(Translation {
-            body: body.freeze(),
-            paths: self.paths,
-            adapter: Box::new(adapter),
-            adapter_bytes: 0,
-        })
     }
 }
 
 pub(super) fn take_token_ids(fields: &mut FieldReader, field: &str) -> Result<PromptInput> {
     match fields.prompt_at(field) {
-        Some(JsonNode::List { ids, rest }) if rest.is_empty() => Ok(PromptInput::Tokens(ids)),
+        Some(JsonNode::List { ids, rest }) if rest.is_empty() => {
+            parse_prompt(field, JsonNode::List { ids, rest })
+        }
         Some(_) => Err(fields.invalid(field, "must be the list of token IDs of one prompt")),
         None => Err(ValidationError::Missing(field.to_owned())),
     }

@@ -7,7 +7,9 @@ use starling_protocol::routed_experts::{ROUTED_EXPERTS_PARAM, RoutedExperts, Rou
 use starling_protocol::sampling::{SampledToken, SamplingDefaults};
 
 use super::builder::{CompletionBuilder, reject_unread, take_token_ids};
-use crate::api::translate::{Result, Translation};
+use crate::RequestLimits;
+use crate::api::pipeline::source::ApiRequest;
+use crate::api::translate::Result;
 use crate::chat::encode::completion_writer::ResponseMetadata;
 use crate::chat::encode::json_writer::{write_base64, write_member, write_string};
 use crate::chat::parse::{AggregatedOutput, ChoiceDelta, ChoiceFinishReason, ChoiceOutput, Usage};
@@ -15,7 +17,7 @@ use crate::chat::request::{CommonParams, PromptInput};
 use crate::chat::validate::MAX_TOP_LOGPROBS;
 use crate::chat::validate::field_reader::FieldReader;
 use crate::chat::validate::json_parser::ValueBudget;
-use crate::error::ApiError;
+use crate::error::{ApiError, RequestError};
 use crate::generate::encoder::{ApiAdapter, ResponseEncoder};
 
 const DEFAULT_MAX_TOKENS: u32 = 128;
@@ -38,9 +40,10 @@ const SAMPLING_PARAMS: [(&str, &str); 7] = [
 
 pub(super) fn translate(
     body: &[u8],
-    budget: ValueBudget,
+    limits: &RequestLimits,
     default_model: Option<String>,
-) -> Result<Translation> {
+) -> Result<ApiRequest, RequestError> {
+    let budget = ValueBudget::new(limits.max_json_values);
     let mut fields = FieldReader::parse(body, &budget.with_prompt_field("input_ids"))?;
     let (prompt_field, prompt) = match fields.string("text")? {
         Some(text) if fields.peek("input_ids").is_null() => ("text", PromptInput::Text(text)),
@@ -49,7 +52,9 @@ pub(super) fn translate(
     let (mut builder, mut sampling) = CompletionBuilder::new(&mut fields, default_model)?;
 
     if sampling.take("n").is_some_and(|count| count != 1) {
-        return Err(sampling.invalid("n", "must be 1; send a request per sample"));
+        return Err(sampling
+            .invalid("n", "must be 1; send a request per sample")
+            .into());
     }
     let is_unlimited = sampling.is_null("max_new_tokens");
     for (from, to) in SAMPLING_PARAMS {
@@ -63,7 +68,9 @@ pub(super) fn translate(
     let start = start.and_then(|start| usize::try_from(start).ok());
     if fields.boolean("return_logprob")? == Some(true) {
         if start.is_some() && builder.body["stream"] == true {
-            return Err(fields.invalid("logprob_start_len", "needs `stream` to be false"));
+            return Err(fields
+                .invalid("logprob_start_len", "needs `stream` to be false")
+                .into());
         }
         builder.body["logprobs"] = num_top.unwrap_or(0).into();
         builder.body["prompt_logprobs"] = start.map(|_| num_top.unwrap_or(0)).into();
@@ -79,7 +86,7 @@ pub(super) fn translate(
     };
     reject_unread(fields)?;
     reject_unread(sampling)?;
-    builder.finish(prompt_field, &prompt, adapter)
+    builder.finish(prompt_field, prompt, adapter, limits)
 }
 
 fn take_routed_experts(fields: &mut FieldReader) -> Result<Option<RoutedExpertsParams>> {

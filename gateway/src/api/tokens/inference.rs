@@ -8,7 +8,9 @@ use starling_protocol::routed_experts::RoutedExpertsParams;
 use starling_protocol::sampling::{SampledToken, SamplingDefaults};
 
 use super::builder::{CompletionBuilder, reject_unread, take_token_ids};
-use crate::api::translate::{Result, Translation, reject_field};
+use crate::RequestLimits;
+use crate::api::pipeline::source::ApiRequest;
+use crate::api::translate::{Result, reject_field};
 use crate::chat::encode::completion_writer::{ResponseMetadata, write_rollout};
 use crate::chat::encode::json_writer::{
     write_comma_separated, write_integer, write_logprob, write_member, write_string,
@@ -18,7 +20,7 @@ use crate::chat::parse::{AggregatedOutput, ChoiceDelta, ChoiceFinishReason, Choi
 use crate::chat::request::CommonParams;
 use crate::chat::validate::field_reader::FieldReader;
 use crate::chat::validate::json_parser::ValueBudget;
-use crate::error::ApiError;
+use crate::error::{ApiError, RequestError};
 use crate::generate::encoder::{ApiAdapter, ResponseEncoder};
 
 const PROMPT_FIELD: &str = "token_ids";
@@ -44,9 +46,10 @@ const INERT_PARAMS: [&str; 4] = ["detokenize", "flat_logprobs", "output_kind", "
 
 pub(super) fn translate(
     body: &[u8],
-    budget: ValueBudget,
+    limits: &RequestLimits,
     default_model: Option<String>,
-) -> Result<Translation> {
+) -> Result<ApiRequest, RequestError> {
+    let budget = ValueBudget::new(limits.max_json_values);
     let mut fields = FieldReader::parse(body, &budget.with_prompt_field(PROMPT_FIELD))?;
     let prompt = take_token_ids(&mut fields, PROMPT_FIELD)?;
     let (mut builder, mut sampling) = CompletionBuilder::new(&mut fields, default_model)?;
@@ -55,10 +58,12 @@ pub(super) fn translate(
         .take("output_mode")
         .is_some_and(|mode| mode != "tokens")
     {
-        return Err(fields.invalid(
-            "output_mode",
-            "must be tokens; use /v1/completions for text",
-        ));
+        return Err(fields
+            .invalid(
+                "output_mode",
+                "must be tokens; use /v1/completions for text",
+            )
+            .into());
     }
     if builder.body["stream"] == true {
         reject_field(
@@ -82,7 +87,7 @@ pub(super) fn translate(
     };
     reject_unread(fields)?;
     reject_unread(sampling)?;
-    builder.finish(PROMPT_FIELD, &prompt, adapter)
+    builder.finish(PROMPT_FIELD, prompt, adapter, limits)
 }
 
 #[derive(Clone)]

@@ -1,6 +1,6 @@
 //! The engines' APIs for token IDs: `/tokenize` and `/detokenize`, and vLLM's
 //! `/inference/v1/generate` and SGLang's `/generate`, through which trainers send token IDs. The
-//! latter two are translated to text completions, so they work with any engine.
+//! latter two are parsed into text completions, so they work with any engine.
 
 mod builder;
 mod generate;
@@ -9,72 +9,49 @@ pub(crate) mod tokenize;
 
 use std::sync::Arc;
 
-use axum::body::Body;
-use axum::extract::State;
-use axum::response::Response;
+use axum::Router;
 use axum::routing::post;
-use axum::{Extension, Router};
-use hyper::Request;
+use bytes::Bytes;
 use starling_protocol::generate::GenerateError;
 
-use crate::api::dispatch::{ReceivedRequest, translated};
-use crate::api::models;
-use crate::api::translate::{Result, Translation};
-use crate::chat::request::CompletionRequest;
+use crate::RequestLimits;
+use crate::api::pipeline::source::{ApiRequest, BodyParser};
+use crate::api::{models, pipeline};
 use crate::chat::validate::ValidationError;
-use crate::chat::validate::json_parser::ValueBudget;
-use crate::http::json_response;
+use crate::error::RequestError;
 use crate::metrics::Route;
-use crate::state::{AppState, RequestContext};
+use crate::state::AppState;
 
-/// Takes the body, its limit, and the model for a request that names none.
-type Translate = fn(&[u8], ValueBudget, Option<String>) -> Result<Translation>;
+/// Takes the body, its limits, and the model for a request that names none.
+type Translate = fn(&[u8], &RequestLimits, Option<String>) -> Result<ApiRequest, RequestError>;
 
 pub(crate) fn routes() -> Router<Arc<AppState>> {
     let handler = |translate: Translate| {
-        post(move |app, context, request| serve(app, context, request, translate))
+        let parser = move |app: &AppState, body: Bytes| new_parser(app, body, translate);
+        post(move |app, context, request| {
+            pipeline::serve(app, context, request, Route::Generate, parser)
+        })
     };
     Router::new()
         .route("/inference/v1/generate", handler(inference::translate))
         .route("/generate", handler(generate::translate))
 }
 
-async fn serve(
-    State(app): State<Arc<AppState>>,
-    Extension(context): Extension<RequestContext>,
-    request: Request<Body>,
-    translate: Translate,
-) -> Response {
-    let mut permit = app.admission.begin_request(Route::Generate);
-    let arrived_at = permit.arrived_at();
+fn new_parser(app: &AppState, body: Bytes, translate: Translate) -> BodyParser {
+    let limits = app.config.limits.request;
+    let model = models::sole_model(app).ok();
+    let is_unserved = model.is_none() && app.backend.models().is_empty();
 
-    let receiving = async {
-        let received = ReceivedRequest::receive(&app, &mut permit, request).await?;
-        let body = received.body.clone();
-        let budget = ValueBudget::new(app.config.limits.request.max_json_values);
-        let model = models::sole_model(&app).ok();
-        let is_unserved = model.is_none() && app.backend.models().is_empty();
-
-        let job = move || translate(&body, budget, model);
-        let translating = app.pool.run(permit.tenant(), permit.body_bytes(), job);
-        match translating.await? {
-            Ok(translation) => Ok((received, translation)),
+    BodyParser::new(body.len(), move || {
+        match translate(&body, &limits, model.clone()) {
             // A client that never names its model must retry while the workers restart.
-            Err(ValidationError::Missing(field)) if field == "model" && is_unserved => {
-                Err(GenerateError::Unavailable(
-                    "no model has a worker; retry, or set `model`".to_owned(),
-                )
-                .into())
+            Err(RequestError::Validation(ValidationError::Missing(field)))
+                if field == "model" && is_unserved =>
+            {
+                let message = "no model has a worker; retry, or set `model`".to_owned();
+                Err(GenerateError::Unavailable(message).into())
             }
-            Err(error) => Err(error.into()),
+            result => result,
         }
-    };
-
-    match app.with_timeout(arrived_at, receiving).await {
-        Ok((received, translation)) => {
-            translated::generate::<CompletionRequest>(&app, &context, permit, received, translation)
-                .await
-        }
-        Err(error) => json_response::reject(&error, permit),
-    }
+    })
 }

@@ -9,11 +9,12 @@ use starling_protocol::model::ModelCard;
 use starling_protocol::pass_through::EngineApi;
 
 use crate::admit::admission::AdmissionPermit;
-use crate::api::dispatch::{ReceivedRequest, resolve_model};
 use crate::api::models::sole_model;
-use crate::api::openai::chat::tokenize_chat;
 use crate::api::openai::unary;
 use crate::api::pass_through;
+use crate::api::pass_through::request::UnaryRequest;
+use crate::api::pipeline::admit::{ReceivedRequest, resolve_model};
+use crate::api::pipeline::render::chat::{is_rendered_by_gateway, tokenize_chat};
 use crate::chat::render::prompt_options::max_tokenize_len;
 use crate::chat::render::{EncodeOptions, PromptError, WorkBudget};
 use crate::chat::request::generate_spec::check_token_ids;
@@ -48,21 +49,38 @@ pub(crate) async fn call_tokenizer(
     permit.set_memory(request.heap_bytes())?;
 
     let name = request.model.take().map_or_else(|| sole_model(app), Ok)?;
-    let model = resolve_model(app, permit, &name, &mut received.routing).await?;
-    let card = app.model_card(model.as_str())?;
-    let cache_salt = received.caller.cache_salt(None);
+    let id = resolve_model(app, permit, &name, &mut received.routing).await?;
+    let model = app.served_model(id.as_str())?;
 
-    let mode = card.processing;
-    let converting = convert(app, permit, request, card, cache_salt);
-    let document = match app.with_timeout(arrived_at, converting).await {
-        Err(error) if pass_through::should_fall_back(mode, &error) => {
-            return unary::call_engine(app, context, permit, received, api, Some(name)).await;
+    let mode = model.card.processing;
+    let is_local = match &request.input {
+        TokenizerInput::Chat(chat) => is_rendered_by_gateway(chat, &model),
+        TokenizerInput::Text(..) | TokenizerInput::Tokens(_) => mode.has_tokenizer(),
+    };
+    let unconsumed = if is_local {
+        let cache_salt = received.caller.cache_salt(None);
+        let converting = Box::pin(convert(app, permit, request, model.card, cache_salt));
+        match app.with_timeout(arrived_at, converting).await {
+            Ok(document) => {
+                permit.set_memory(document.len())?;
+                return Ok(Bytes::from(document));
+            }
+            Err(error) if pass_through::should_fall_back(mode, &error) => None,
+            Err(error) => return Err(error),
         }
-        document => document?,
+    } else {
+        Some(request)
     };
 
-    permit.set_memory(document.len())?;
-    Ok(Bytes::from(document))
+    let build = move |body: &[u8]| {
+        let mut request = match unconsumed {
+            Some(request) => request,
+            None => TokenizerRequest::parse(api, body, &limits)?,
+        };
+        request.model = Some(name);
+        UnaryRequest::from_tokenizer_request(api, request, body.len(), &limits)
+    };
+    Box::pin(unary::call_engine(app, context, permit, received, build)).await
 }
 
 /// Returns the response document.

@@ -1,4 +1,4 @@
-//! Assembles a Chat Completions request from the parts of another API's request.
+//! Assembles a [`ChatRequest`] from the parts of another API's request.
 //!
 //! Many chat templates require alternating roles and allow one system message, at the start.
 //! Consecutive messages of one role are therefore merged, and later system messages become user
@@ -7,13 +7,18 @@
 //! After a tool result, a system message or a client's reminder joins the result. A user message
 //! there would make many templates drop the reasoning of the whole tool loop.
 
-use bytes::Bytes;
 use itertools::Itertools;
 use serde_json::{Map, Value, json};
 
 use super::field_paths::FieldPaths;
 use super::{Result, reject_field};
+use crate::RequestLimits;
+use crate::chat::request::messages::{self, History};
+use crate::chat::request::{ChatRequest, parse_model};
 use crate::chat::validate::field_reader::FieldReader;
+use crate::chat::validate::json_parser::ValueBudget;
+use crate::chat::validate::{MAX_NAME_BYTES, invalid_value};
+use crate::error::RequestError;
 
 #[derive(Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "lowercase")]
@@ -28,11 +33,19 @@ struct Message {
     role: Role,
     parts: Vec<Value>,
     reasoning: Vec<String>,
-    tool_calls: Vec<Value>,
+    tool_calls: Vec<ToolCall>,
     tool_call_id: Option<String>,
 }
 
-/// A Chat Completions request under construction. Each `source` argument is the path of the data in
+/// A call that the model made in an earlier turn.
+pub(crate) struct ToolCall {
+    pub(crate) id: String,
+    pub(crate) name: String,
+    /// An object, or its JSON text.
+    pub(crate) arguments: Value,
+}
+
+/// A chat under construction. Each `source` argument is the path of the data in
 /// the client's request.
 #[derive(Default)]
 pub(crate) struct ChatBuilder {
@@ -43,10 +56,6 @@ pub(crate) struct ChatBuilder {
     /// Media parts of the latest tool results, with their sources. Tool messages hold only text, so
     /// these follow in a user message.
     tool_media: Vec<(Value, String)>,
-}
-
-pub(crate) fn text_part(text: String) -> Value {
-    Value::from_iter([("type", "text".to_owned()), ("text", text)])
 }
 
 fn is_text(part: &Value) -> bool {
@@ -154,9 +163,7 @@ impl ChatBuilder {
         }
     }
 
-    /// Adds a tool call. `function` holds its `name` and `arguments`.
-    pub(crate) fn add_tool_call(&mut self, id: &str, function: Value, source: &str) {
-        let call = json!({"id": id, "type": "function", "function": function});
+    pub(crate) fn add_tool_call(&mut self, call: ToolCall, source: &str) {
         self.message(Role::Assistant, source).tool_calls.push(call);
     }
 
@@ -176,9 +183,13 @@ impl ChatBuilder {
         })
     }
 
-    /// Serializes the request. The unread fields of `rest` keep their names, so that sampling
+    /// Validates the request. The unread fields of `rest` keep their names, so that sampling
     /// parameters and unknown fields are treated as in Chat Completions.
-    pub(crate) fn finish(mut self, mut rest: FieldReader) -> Result<(Bytes, FieldPaths)> {
+    pub(crate) fn finish(
+        mut self,
+        mut rest: FieldReader,
+        limits: &RequestLimits,
+    ) -> Result<(ChatRequest, FieldPaths), RequestError> {
         rest.integer("n", 1, 1)?;
         for field in ["echo", "logprobs", "prompt_logprobs"] {
             reject_field(
@@ -189,15 +200,38 @@ impl ChatBuilder {
         }
         rest.take("stream_options");
         self.flush_tool_media();
-        let mut body = rest.into_unread();
-        body.extend(self.fields);
-        let messages = self.messages.into_iter().map(Message::into_json);
-        body.insert("messages".into(), messages.collect());
-        if !self.tools.is_empty() {
-            body.insert("tools".into(), self.tools.into());
+
+        let paths = std::mem::take(&mut self.paths);
+        match self.into_request(rest.into_unread(), limits) {
+            Ok(request) => Ok((request, paths)),
+            Err(error) => Err(paths.attribute(error.into())),
         }
-        let json = Value::Object(body).to_string().into_bytes();
-        Ok((json.into_boxed_slice().into(), self.paths))
+    }
+
+    fn into_request(
+        self,
+        mut fields: Map<String, Value>,
+        limits: &RequestLimits,
+    ) -> Result<ChatRequest> {
+        fields.extend(self.fields);
+        if !self.tools.is_empty() {
+            fields.insert("tools".into(), self.tools.into());
+        }
+
+        // Translation can add values, so the result has the same limit as a chat that a client sent.
+        let budget = ValueBudget::new(limits.max_json_values);
+        for (name, value) in &fields {
+            budget.charge(name, value)?;
+        }
+        let mut fields = FieldReader::new("", fields.into())?;
+        let model = parse_model(&mut fields)?;
+
+        messages::check_count(self.messages.len(), limits.max_messages)?;
+        let mut history = History::default();
+        for message in self.messages {
+            message.append_to(&mut history, &budget)?;
+        }
+        ChatRequest::from_history(history, fields, model, limits)
     }
 
     /// Returns the message that content of `role` belongs to, starting one if necessary.
@@ -232,23 +266,64 @@ impl ChatBuilder {
 }
 
 impl Message {
-    fn into_json(self) -> Value {
-        let mut message = json!({"role": <&str>::from(self.role)});
-        message["content"] = if self.parts.iter().all(is_text) {
-            let mut texts = self.parts.iter().filter_map(|part| part["text"].as_str());
-            texts.join("\n").into()
+    fn append_to(self, history: &mut History, budget: &ValueBudget) -> Result {
+        let index = history.messages.len();
+        let role: &str = self.role.into();
+        let content = if self.parts.iter().all(is_text) {
+            let mut text = join_lines(self.parts.into_iter().filter_map(into_text));
+            if self.role == Role::System {
+                messages::strip_billing_line(&mut text);
+            }
+            text.into()
         } else {
-            self.parts.into()
+            let param = format!("messages[{index}].content");
+            messages::parse_parts(&param, self.parts, role, &mut None)?
         };
-        if !self.reasoning.is_empty() {
-            message["reasoning_content"] = self.reasoning.join("\n").into();
+        budget.charge("messages", &content)?;
+
+        let mut tool_calls = Vec::with_capacity(self.tool_calls.len());
+        for call in self.tool_calls {
+            let param = format!("messages[{index}]");
+            if call.name.len() > MAX_NAME_BYTES {
+                let rule = format!("must name a function of 1 to {MAX_NAME_BYTES} bytes");
+                return Err(invalid_value(param, rule));
+            }
+
+            budget.charge(&param, &call.arguments)?;
+            let (arguments, text) = match call.arguments {
+                Value::String(text) => (messages::parse_arguments(&param, &text, budget)?, text),
+                value => (messages::object_or_empty(value), String::new()),
+            };
+            budget.spend_many(&param, messages::VALUES_PER_CALL)?;
+            tool_calls.push(messages::tool_call(Some(call.id), call.name, arguments));
+            history.argument_texts.push(text);
         }
-        if !self.tool_calls.is_empty() {
-            message["tool_calls"] = self.tool_calls.into();
-        }
-        if let Some(id) = self.tool_call_id {
-            message["tool_call_id"] = id.into();
-        }
-        message
+
+        let message = messages::Message {
+            role: role.to_owned(),
+            content,
+            name: None,
+            tool_calls,
+            tool_call_id: self.tool_call_id,
+            reasoning: (!self.reasoning.is_empty()).then(|| join_lines(self.reasoning)),
+        };
+        budget.spend_many("messages", message.num_values())?;
+        history.messages.push(message.into());
+        Ok(())
+    }
+}
+
+fn into_text(mut part: Value) -> Option<String> {
+    match part["text"].take() {
+        Value::String(text) => Some(text),
+        _ => None,
+    }
+}
+
+/// Does not copy a single line, which can be most of a request.
+fn join_lines(lines: impl IntoIterator<Item = String>) -> String {
+    match lines.into_iter().exactly_one() {
+        Ok(line) => line,
+        Err(lines) => lines.collect::<Vec<_>>().join("\n"),
     }
 }

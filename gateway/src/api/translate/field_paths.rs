@@ -1,6 +1,6 @@
-//! Rewrites errors about a translated request so that they name the fields that the client sent.
+//! The client's names for the fields of a typed request that was parsed from another API.
 
-use crate::error::ApiError;
+use crate::error::RequestError;
 
 /// Pairs of a Chat Completions field path and the path that it was translated from.
 #[derive(Default)]
@@ -19,28 +19,30 @@ impl FieldPaths {
         size_of_val(self.0.as_slice()) + lengths.sum::<usize>()
     }
 
-    /// Renames the field of `error` by longest prefix match. The last of equal paths applies.
-    pub(crate) fn rename(&self, error: &mut ApiError) {
-        let Some(param) = &mut error.param else {
-            return;
-        };
+    /// Makes `error` name the field that the client sent.
+    pub(crate) fn attribute(&self, error: RequestError) -> RequestError {
+        match error.param().and_then(|param| self.client_path(param)) {
+            Some(param) => RequestError::Renamed {
+                error: Box::new(error),
+                param,
+            },
+            None => error,
+        }
+    }
+
+    /// Maps `param` by longest prefix match. The last of equal paths applies.
+    fn client_path(&self, param: &str) -> Option<String> {
         let matches = self.0.iter().rev().filter_map(|(chat, client)| {
             let rest = param.strip_prefix(chat.as_str())?;
             (rest.is_empty() || rest.starts_with(['.', '['])).then_some((client, rest))
         });
-        let Some((client, rest)) = matches.min_by_key(|(_, rest)| rest.len()) else {
-            return;
-        };
+        let (client, rest) = matches.min_by_key(|(_, rest)| rest.len())?;
         // Messages are restructured, so a path inside one has no counterpart.
         let rest = if param.starts_with("messages") {
             ""
         } else {
             rest
         };
-        let renamed = format!("{client}{rest}");
-        error.message = error
-            .message
-            .replace(&format!("`{param}`"), &format!("`{renamed}`"));
-        *param = renamed;
+        Some(format!("{client}{rest}"))
     }
 }

@@ -6,25 +6,13 @@ pub(crate) mod field_paths;
 pub(crate) mod object_writer;
 pub(crate) mod opaque_reasoning;
 
-use bytes::Bytes;
-use field_paths::FieldPaths;
 use serde_json::Value;
 
+use crate::chat::request::messages::text_part;
 use crate::chat::validate::ValidationError;
 use crate::chat::validate::field_reader::{FieldReader, type_error};
-use crate::generate::encoder::ApiAdapter;
 
-pub(crate) type Result<T = ()> = std::result::Result<T, ValidationError>;
-
-/// A request translated to Chat Completions.
-pub(crate) struct Translation {
-    /// The Chat Completions JSON.
-    pub(crate) body: Bytes,
-    pub(crate) paths: FieldPaths,
-    pub(crate) adapter: Box<dyn ApiAdapter>,
-    /// Memory that `adapter` and its encoder hold until the response ends, excluding the output.
-    pub(crate) adapter_bytes: usize,
-}
+pub(crate) type Result<T = (), E = ValidationError> = std::result::Result<T, E>;
 
 /// Takes a list of objects. An absent list is empty.
 pub(crate) fn take_objects(fields: &mut FieldReader, field: &str) -> Result<Vec<FieldReader>> {
@@ -42,7 +30,7 @@ pub(crate) fn take_parts(
         None => Ok(None),
         Some(Value::Array(items)) => read_objects(&path, items).map(Some),
         Some(Value::String(text)) => {
-            let part = chat_builder::text_part(text);
+            let part = text_part(text);
             Ok(Some(vec![FieldReader::new(&path, part)?]))
         }
         Some(other) => Err(type_error(&path, "a string or a list", &other)),

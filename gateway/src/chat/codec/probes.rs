@@ -17,7 +17,7 @@ use crate::chat::parse::{
 use crate::chat::preprocessed::configure_postprocessing;
 use crate::chat::render::chat_template::render_tool_calls::render_tool_call;
 use crate::chat::render::{Conversation, EncodeOptions, ModelTokenizer, WorkBudget};
-use crate::chat::request::{ChatRequest, ParsedRequest};
+use crate::chat::request::ChatRequest;
 use crate::metrics::fallback::MuteGuard;
 
 /// See [`starling_protocol::codec::BuildProbes`].

@@ -4,72 +4,133 @@
 use serde_json::Value;
 use starling_protocol::codec::{CodecDifference, CodecReport};
 use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
+use starling_protocol::pass_through::ProcessingMode;
 
 use crate::chat::render::PromptEnd;
 use crate::chat::request::ChatRequest;
+use crate::chat::request::generation::GenerationRequest;
 use crate::chat::request::messages::has_media;
 use crate::chat::request::template_params::REASONING_SWITCHES;
 use crate::chat::request::tools::{DeclaredFields, ToolChoice, ToolPolicy};
 
-/// The components that render a request and parse its output. Also the `codec` label.
+/// The sides that render a request and parse its output. Also the `codec` label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum CodecPath {
+    /// The gateway renders and parses.
     Gateway,
     /// The gateway renders the prompt, if it agrees with the engine on the chat's outline. The engine
     /// sets the sampling parameters and parses.
     EngineParser,
     /// The gateway parses. The engine renders the prompt, unless both agree on the chat's outline.
     EngineRenderer,
+    /// The engine renders and parses, and the request runs on token IDs.
     Engine,
+    /// The engine's own API serves the request.
     PassThrough,
 }
 
-/// Returns the paths to try, in order.
-pub(crate) fn select(chat: &ChatRequest, report: &CodecReport) -> Vec<CodecPath> {
-    use CodecPath::{Engine, EngineParser, EngineRenderer, Gateway, PassThrough};
+/// What the engine offers for one chat.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum EngineOffer {
+    /// It renders and parses on its token routes.
+    TokenRoutes,
+    /// It only parses, because to render it would decode every image again in each turn.
+    Parsing,
+    /// It renders, but has no route to parse.
+    Rendering,
+    /// Only its chat API serves the chat.
+    ChatApi,
+}
 
+/// How far the gateway's codec is known to agree with the engine on one chat.
+#[derive(Clone, Copy)]
+enum Agreement {
+    /// The gateway can do all of the work.
+    Full,
+    /// The prompts of the probes matched, but the outputs did not, or the chat is unlike the probes.
+    Partial,
+    /// The gateway would render another prompt.
+    None,
+}
+
+/// The paths to try, in order.
+#[rustfmt::skip]
+const fn paths(engine: EngineOffer, agreement: Agreement) -> &'static [CodecPath] {
+    use Agreement::{Full, None, Partial};
+    use CodecPath::{Engine, EngineParser, EngineRenderer, Gateway, PassThrough};
+    use EngineOffer::{ChatApi, Parsing, Rendering, TokenRoutes};
+
+    match (engine, agreement) {
+        (TokenRoutes,       Full)    => &[Gateway, Engine],
+        (TokenRoutes,       Partial) => &[EngineParser, Engine, Gateway],
+        (TokenRoutes,       None)    => &[Engine],
+        (_,                 Full)    => &[Gateway, PassThrough],
+        (Rendering,         Partial) => &[EngineRenderer, Gateway, PassThrough],
+        (Rendering,         None)    => &[EngineRenderer, PassThrough],
+        (Parsing,           Partial) => &[EngineParser, PassThrough],
+        (ChatApi,           Partial) => &[PassThrough, Gateway],
+        (Parsing | ChatApi, None)    => &[PassThrough],
+    }
+}
+
+impl CodecPath {
+    /// Returns whether a model in `mode` can take this path.
+    pub(crate) fn is_allowed_in(self, mode: ProcessingMode) -> bool {
+        match self {
+            Self::Gateway | Self::EngineParser | Self::EngineRenderer => mode.has_tokenizer(),
+            Self::Engine => true,
+            Self::PassThrough => mode != ProcessingMode::Gateway,
+        }
+    }
+}
+
+/// Returns the paths to try, in order.
+pub(crate) fn select(request: &GenerationRequest, report: &CodecReport) -> &'static [CodecPath] {
+    match request {
+        GenerationRequest::Chat(chat) => select_for_chat(chat, report),
+        // A text completion has neither a template nor parsers on which the sides could differ.
+        GenerationRequest::Completion(_) => paths(EngineOffer::ChatApi, Agreement::Full),
+    }
+}
+
+/// Like [`select`], for a chat.
+pub(crate) fn select_for_chat(chat: &ChatRequest, report: &CodecReport) -> &'static [CodecPath] {
     let difference = report.difference(has_tools(chat));
     let prompts_match = difference != Some(CodecDifference::Prompt);
     let has_media = has_media(&chat.messages);
     let is_refused = report.refuses_tools && !chat.tools.definitions.is_empty();
+    let starts_reply = chat.prompt_end == PromptEnd::GenerationPrompt;
 
-    // The gateway matches stop strings only in the content.
-    let is_qualified =
-        difference.is_none() && is_like_probes(chat) && chat.params.stop_strings.is_empty();
-    let fallback = if !report.has_token_routes || has_media || needs_chat_api(chat) {
-        PassThrough
-    } else {
-        Engine
-    };
-
-    if report.renders_prompts
-        && !has_media
-        && !(is_refused && prompts_match)
-        && chat.prompt_end == PromptEnd::GenerationPrompt
-    {
-        return match (prompts_match, is_like_probes(chat)) {
-            (true, true) => vec![Gateway, PassThrough],
-            (true, false) => vec![EngineRenderer, Gateway, PassThrough],
-            (false, _) => vec![EngineRenderer, PassThrough],
+    let engine =
+        if report.renders_prompts && starts_reply && !(has_media || is_refused && prompts_match) {
+            EngineOffer::Rendering
+        } else if !report.has_token_routes || needs_chat_api(chat) {
+            EngineOffer::ChatApi
+        } else if has_media {
+            EngineOffer::Parsing
+        } else {
+            EngineOffer::TokenRoutes
         };
-    }
 
     // An outline shows neither where the engine would truncate, nor whether a continued message
     // has ended its reasoning.
-    let needs_whole_prompt =
-        chat.params.prompt.truncation.is_some() || chat.prompt_end != PromptEnd::GenerationPrompt;
-    if !prompts_match || (fallback == Engine && needs_whole_prompt) {
-        vec![fallback]
-    } else if is_qualified || is_refused || !report.has_token_routes {
-        vec![Gateway, fallback]
-    } else if needs_chat_api(chat) {
-        vec![PassThrough, Gateway]
-    } else if has_media {
-        // The engine would decode every image of the conversation in each turn.
-        vec![EngineParser, PassThrough]
+    let needs_whole_prompt = chat.params.prompt.truncation.is_some() || !starts_reply;
+    if !prompts_match || (engine == EngineOffer::TokenRoutes && needs_whole_prompt) {
+        return paths(engine, Agreement::None);
+    }
+
+    let is_gateway_enough = match engine {
+        EngineOffer::Rendering => is_like_probes(chat),
+        // The engine could not parse the output better.
+        _ if is_refused || !report.has_token_routes => true,
+        // The gateway matches stop strings only in the content.
+        _ => difference.is_none() && chat.params.stop_strings.is_empty() && is_like_probes(chat),
+    };
+    if is_gateway_enough {
+        paths(engine, Agreement::Full)
     } else {
-        vec![EngineParser, Engine, Gateway]
+        paths(engine, Agreement::Partial)
     }
 }
 
@@ -138,7 +199,6 @@ mod tests {
     use super::CodecPath::*;
     use super::*;
     use crate::RequestLimits;
-    use crate::chat::request::ParsedRequest;
 
     fn first_path(mut body: Value, change: fn(&mut CodecReport)) -> CodecPath {
         body["model"] = "m".into();
@@ -152,7 +212,7 @@ mod tests {
             ..CodecReport::default()
         };
         change(&mut report);
-        select(&chat.unwrap(), &report)[0]
+        select_for_chat(&chat.unwrap(), &report)[0]
     }
 
     fn with_tool() -> Value {

@@ -1,6 +1,8 @@
 //! Parses vLLM's and Dynamo's extensions to chat and text completion requests.
 
-use serde_json::{Value, json};
+use std::sync::LazyLock;
+
+use serde_json::json;
 use starling_protocol::extra_params::{self, ExtraParams};
 
 use crate::chat::parse::OutputOptions;
@@ -9,7 +11,13 @@ use crate::chat::validate::field_policy::{ENGINE_INTERNAL_FIELDS, equals_json};
 use crate::chat::validate::field_reader::FieldReader;
 use crate::chat::validate::{MAX_TOP_LOGPROBS, ValidationError, invalid_value};
 use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
-use crate::metrics::fallback::Fallback;
+
+/// The reasoning budget, which only vLLM enforces.
+pub(crate) const REASONING_BUDGET_FIELD: &str = "thinking_token_budget";
+
+/// The extra parameters of all servers.
+pub(crate) static EXTRA_PARAMS: LazyLock<Vec<(&str, &str)>> =
+    LazyLock::new(|| extra_params::all_params().collect());
 
 /// Enough for `allowed_token_ids` to list most of a vocabulary.
 const MAX_EXTRA_PARAM_BYTES: usize = 1 << 20;
@@ -95,10 +103,9 @@ pub fn parse_output_options(
 /// Moves the members of a chat's `reasoning` object, which SGLang and OpenRouter take, and the budget
 /// in its `thinking` object, to the top-level fields that mean the same.
 pub fn adopt_reasoning_options(fields: &mut FieldReader) -> Result<(), ValidationError> {
-    const BUDGET: &str = "thinking_token_budget";
     if fields.peek("thinking").is_object() {
         let mut thinking = FieldReader::new("thinking", fields.peek("thinking").clone())?;
-        fields.adopt(BUDGET, &mut thinking, "budget_tokens")?;
+        fields.adopt(REASONING_BUDGET_FIELD, &mut thinking, "budget_tokens")?;
     }
 
     let Some(mut reasoning) = fields.object("reasoning")? else {
@@ -111,7 +118,7 @@ pub fn adopt_reasoning_options(fields: &mut FieldReader) -> Result<(), Validatio
     let has_switch =
         !fields.peek("thinking").is_null() || !fields.peek("reasoning_effort").is_null();
     let is_enabled = (!has_switch && !reasoning.peek("max_tokens").is_null()).then_some(true);
-    fields.adopt(BUDGET, &mut reasoning, "max_tokens")?;
+    fields.adopt(REASONING_BUDGET_FIELD, &mut reasoning, "max_tokens")?;
 
     let is_included = reasoning
         .boolean("exclude")?
@@ -123,32 +130,11 @@ pub fn adopt_reasoning_options(fields: &mut FieldReader) -> Result<(), Validatio
     reasoning.finish(&[])
 }
 
-/// Removes the budgets in a chat's `thinking` and `reasoning` objects, for an engine that cannot
-/// enforce one. The APIs that define them treat them as targets. Returns whether there was any.
-pub(crate) fn drop_reasoning_budgets(body: &mut Value) -> bool {
-    let [in_thinking, in_reasoning] =
-        ["/thinking/budget_tokens", "/reasoning/max_tokens"].map(|pointer| {
-            let budget = body.pointer_mut(pointer).map(Value::take);
-            budget.is_some_and(|budget| !budget.is_null())
-        });
-
-    // A budget alone has turned reasoning on.
-    let switches = [
-        "/thinking",
-        "/reasoning_effort",
-        "/reasoning/effort",
-        "/reasoning/enabled",
-    ];
-    let is_unset = |pointer: &&str| body.pointer(pointer).is_none_or(Value::is_null);
-    if in_reasoning && switches.iter().all(is_unset) {
-        body["reasoning"]["enabled"] = true.into();
-    }
-
-    let had_budget = in_thinking || in_reasoning;
-    if had_budget {
-        Fallback::ThinkingBudgetDropped.record();
-    }
-    had_budget
+/// Returns whether a chat sets its reasoning budget in a field that is defined as a limit. The
+/// budgets in `thinking` and `reasoning` are targets.
+pub(super) fn has_reasoning_limit(fields: &FieldReader) -> bool {
+    !fields.peek(REASONING_BUDGET_FIELD).is_null()
+        || !fields.peek("nvext")["max_thinking_tokens"].is_null()
 }
 
 /// Takes Dynamo's `nvext`, and moves its members to the top-level fields that mean the same.
@@ -162,7 +148,7 @@ pub fn parse_nvext(fields: &mut FieldReader) -> Result<Option<i32>, ValidationEr
     for name in NVEXT_SYNONYMS {
         fields.adopt(name, &mut nvext, name)?;
     }
-    fields.adopt("thinking_token_budget", &mut nvext, "max_thinking_tokens")?;
+    fields.adopt(REASONING_BUDGET_FIELD, &mut nvext, "max_thinking_tokens")?;
     for (name, _) in UNSUPPORTED_NVEXT_FIELDS {
         if *nvext.peek(name) == false {
             nvext.take(name);
@@ -210,4 +196,14 @@ pub fn parse_extra_params(fields: &mut FieldReader) -> Result<ExtraParams, Valid
     }
 
     Ok(extra)
+}
+
+pub(super) fn remove_extra_param(extra: &mut ExtraParams, name: &str) {
+    let all = std::mem::take(extra);
+    for (other, value) in all
+        .values(&EXTRA_PARAMS)
+        .filter(|(other, _)| *other != name)
+    {
+        extra.insert(other, &value);
+    }
 }

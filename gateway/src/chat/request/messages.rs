@@ -1,6 +1,6 @@
 //! Validates chat messages and normalizes them for chat templates.
 
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 
 use super::media_parts::parse_media_part;
 use crate::chat::validate::field_reader::{FieldReader, type_error};
@@ -16,6 +16,81 @@ const PART_TYPE_RULE: &str = "must be text, image_url, audio_url, video_url or i
 /// Claude Code starts its system prompt with this line. The line varies between requests, so it
 /// would defeat prefix caching.
 const BILLING_PREFIX: &str = "x-anthropic-billing-header:";
+
+/// The JSON values of a [`tool_call`] in its list, besides those within its arguments.
+pub(crate) const VALUES_PER_CALL: usize = 6;
+
+/// The validated messages of a chat.
+#[derive(Debug, Default)]
+pub(crate) struct History {
+    /// Each was converted from a [`Message`].
+    pub(crate) messages: Vec<Value>,
+    /// See [`ChatRequest::argument_texts`](super::ChatRequest::argument_texts).
+    pub(crate) argument_texts: Vec<String>,
+    /// The tools that messages declare, each with its path in the request.
+    pub(crate) tools: Vec<(String, Value)>,
+}
+
+impl History {
+    /// Validates the `messages` of a Chat Completions request.
+    pub(crate) fn parse(
+        mut messages: Option<Value>,
+        max: usize,
+        budget: &ValueBudget,
+    ) -> Result<Self, ValidationError> {
+        let tools = MessageTools::take(messages.as_mut())?;
+        let argument_texts = argument_texts(messages.as_ref());
+        let mut messages = parse_messages(messages, max, budget)?;
+        tools.remove_bare(&mut messages);
+        Ok(Self {
+            messages,
+            argument_texts,
+            tools: tools.definitions,
+        })
+    }
+}
+
+/// A validated message of any API. It converts to the JSON object that chat templates read.
+pub(crate) struct Message {
+    pub(crate) role: String,
+    /// A string, null, or a list from [`parse_parts`].
+    pub(crate) content: Value,
+    pub(crate) name: Option<String>,
+    /// Each comes from [`tool_call`].
+    pub(crate) tool_calls: Vec<Value>,
+    pub(crate) tool_call_id: Option<String>,
+    pub(crate) reasoning: Option<String>,
+}
+
+impl Message {
+    /// Counts the message and its members, without the values within those.
+    pub(crate) fn num_values(&self) -> usize {
+        let optional = [&self.name, &self.tool_call_id, &self.reasoning];
+        3 + usize::from(!self.tool_calls.is_empty()) + optional.into_iter().flatten().count()
+    }
+}
+
+impl From<Message> for Value {
+    fn from(message: Message) -> Self {
+        let tool_calls = Some(message.tool_calls).filter(|calls| !calls.is_empty());
+        object([
+            ("role", Some(message.role.into())),
+            ("content", Some(message.content)),
+            ("name", message.name.map(Self::from)),
+            ("tool_calls", tool_calls.map(Self::from)),
+            ("tool_call_id", message.tool_call_id.map(Self::from)),
+            ("reasoning_content", message.reasoning.map(Self::from)),
+        ])
+    }
+}
+
+/// Builds an object of the members that are present.
+fn object<const N: usize>(members: [(&str, Option<Value>); N]) -> Value {
+    let members = members.into_iter();
+    members
+        .filter_map(|(name, value)| Some((name, value?)))
+        .collect()
+}
 
 /// Removes Claude Code's billing line from the start of system text. Returns whether it was there.
 pub(crate) fn strip_billing_line(text: &mut String) -> bool {
@@ -67,16 +142,16 @@ pub(crate) fn argument_texts(messages: Option<&Value>) -> Vec<String> {
 
 /// The tools that system and developer messages declare.
 #[derive(Debug, Default)]
-pub(crate) struct MessageTools {
+struct MessageTools {
     /// Each definition with its path in the request.
-    pub(crate) definitions: Vec<(String, Value)>,
+    definitions: Vec<(String, Value)>,
     /// The indices of the messages that hold nothing else, in ascending order.
     bare_messages: Vec<usize>,
 }
 
 impl MessageTools {
     /// Takes the tools out of a request's `messages`.
-    pub(crate) fn take(messages: Option<&mut Value>) -> Result<Self, ValidationError> {
+    fn take(messages: Option<&mut Value>) -> Result<Self, ValidationError> {
         let mut taken = Self::default();
         let messages = messages.and_then(Value::as_array_mut).into_iter().flatten();
         for (index, message) in messages.enumerate() {
@@ -102,7 +177,7 @@ impl MessageTools {
     }
 
     /// Removes the messages that only declared tools, unless there are no others.
-    pub(crate) fn remove_bare(&self, messages: &mut Vec<Value>) {
+    fn remove_bare(&self, messages: &mut Vec<Value>) {
         if self.bare_messages.len() < messages.len() {
             let mut are_kept = (0..).map(|index| self.bare_messages.binary_search(&index).is_err());
             messages.retain(|_| are_kept.next() == Some(true));
@@ -123,16 +198,21 @@ pub fn parse_messages(
         Some(Value::Array(items)) => items,
         Some(other) => return Err(type_error("messages", "a list", &other)),
     };
-    let count = items.len();
-    if !(1..=max).contains(&count) {
-        let rule = format!("must contain 1 to {max} messages (--max-messages), not {count}");
-        return Err(invalid_value("messages", rule));
-    }
+    check_count(items.len(), max)?;
     items
         .into_iter()
         .enumerate()
         .map(|(index, item)| parse_message(&format!("messages[{index}]"), item, budget))
         .collect()
+}
+
+/// Fails unless a chat has 1 to `max` messages.
+pub(crate) fn check_count(count: usize, max: usize) -> Result<(), ValidationError> {
+    if !(1..=max).contains(&count) {
+        let rule = format!("must contain 1 to {max} messages (--max-messages), not {count}");
+        return Err(invalid_value("messages", rule));
+    }
+    Ok(())
 }
 
 fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value, ValidationError> {
@@ -143,7 +223,7 @@ fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value
     let mut thinking = None;
     let content = parse_content(&mut fields, &role, &mut thinking)?;
     let tool_calls = parse_tool_calls(&mut fields, budget)?;
-    if tool_calls.is_some() && role != "assistant" {
+    if !tool_calls.is_empty() && role != "assistant" {
         return Err(fields.invalid("tool_calls", "is only allowed in assistant messages"));
     }
 
@@ -157,53 +237,58 @@ fn parse_message(param: &str, item: Value, budget: &ValueBudget) -> Result<Value
             return Err(ValidationError::Missing(fields.field_path("content")));
         }
         // Templates expect null content only next to tool calls or reasoning.
-        None if tool_calls.is_none() && reasoning.is_none() => Some("".into()),
+        None if tool_calls.is_empty() && reasoning.is_none() => Some("".into()),
         content => content,
     };
 
-    let mut normalized = Map::new();
-    normalized.insert("role".into(), role.into());
-    normalized.insert("content".into(), content.unwrap_or_default());
-    if let Some(name) = fields.bounded_string("name")? {
-        normalized.insert("name".into(), name.into());
-    }
-    if let Some(calls) = tool_calls {
-        normalized.insert("tool_calls".into(), calls);
-    }
-    if let Some(id) = fields.bounded_string("tool_call_id")? {
-        normalized.insert("tool_call_id".into(), id.into());
-    }
-    if let Some(reasoning) = reasoning {
-        normalized.insert("reasoning_content".into(), reasoning.into());
-    }
-
+    let message = Message {
+        role,
+        content: content.unwrap_or_default(),
+        name: fields.bounded_string("name")?,
+        tool_calls,
+        tool_call_id: fields.bounded_string("tool_call_id")?,
+        reasoning,
+    };
     fields.finish(&[
         ("audio", ": send the transcript as `content`"),
         ("function_call", ": use `tool_calls`"),
         ("tools", " in this message: use the top-level `tools`"),
     ])?;
-    Ok(Value::Object(normalized))
+    Ok(message.into())
 }
 
-/// Accepts a string or a list of parts. Without media, an assistant's `thinking` parts are moved
-/// to `thinking`.
+/// Accepts a string or a list of parts.
 fn parse_content(
     fields: &mut FieldReader,
     role: &str,
     thinking: &mut Option<String>,
 ) -> Result<Option<Value>, ValidationError> {
-    let param = fields.field_path("content");
-    let parts = match fields.take("content") {
-        None => return Ok(None),
+    let param = |fields: &FieldReader| fields.field_path("content");
+    match fields.take("content") {
+        None => Ok(None),
         Some(Value::String(mut text)) => {
             if role == "system" {
                 strip_billing_line(&mut text);
             }
-            return Ok(Some(text.into()));
+            Ok(Some(text.into()))
         }
-        Some(Value::Array(parts)) => parts,
-        Some(other) => return Err(type_error(&param, "a string or a list of parts", &other)),
-    };
+        Some(Value::Array(parts)) => parse_parts(&param(fields), parts, role, thinking).map(Some),
+        Some(other) => Err(type_error(
+            &param(fields),
+            "a string or a list of parts",
+            &other,
+        )),
+    }
+}
+
+/// Validates the content parts in the field `param`. Without media, an assistant's `thinking` parts
+/// are moved to `thinking`.
+pub(crate) fn parse_parts(
+    param: &str,
+    parts: Vec<Value>,
+    role: &str,
+    thinking: &mut Option<String>,
+) -> Result<Value, ValidationError> {
     // A model may generate nothing, and a tool may return nothing.
     if parts.is_empty() && role != "assistant" && role != "tool" {
         return Err(invalid_value(param, "must not be an empty list"));
@@ -244,29 +329,24 @@ fn parse_content(
             .iter()
             .filter_map(|part| part["text"].as_str())
             .collect();
-        return Ok(Some(texts.join("\n").into()));
+        return Ok(texts.join("\n").into());
     }
-    Ok(Some(parsed.into()))
+    Ok(parsed.into())
 }
 
-fn text_part(text: String) -> Value {
-    let mut part = json!({"type": "text"});
-    part["text"] = text.into();
-    part
+pub(crate) fn text_part(text: String) -> Value {
+    Value::from_iter([("type", "text".to_owned()), ("text", text)])
 }
 
-/// Parses a message's `tool_calls`, decoding each `arguments` string into the object that chat
-/// templates expect. Any other string, such as that of a truncated call, becomes `{}`.
 fn parse_tool_calls(
     fields: &mut FieldReader,
     budget: &ValueBudget,
-) -> Result<Option<Value>, ValidationError> {
-    let param = fields.field_path("tool_calls");
-    let items = fields.list("tool_calls")?.unwrap_or_default();
-    if items.is_empty() {
-        return Ok(None);
-    }
+) -> Result<Vec<Value>, ValidationError> {
+    let Some(items) = fields.list("tool_calls")? else {
+        return Ok(Vec::new());
+    };
 
+    let param = fields.field_path("tool_calls");
     let mut calls = Vec::with_capacity(items.len());
     for (index, item) in items.into_iter().enumerate() {
         let mut call = FieldReader::new(&format!("{param}[{index}]"), item)?;
@@ -277,17 +357,8 @@ fn parse_tool_calls(
 
         let mut function = call.required("function", FieldReader::object)?;
         let name = function.required("name", FieldReader::bounded_string)?;
-        let arguments = match function.string("arguments")? {
-            None => Value::Object(Map::new()),
-            Some(text) if text.trim().is_empty() => Value::Object(Map::new()),
-            Some(text) => match budget.parse_nested(&function.field_path("arguments"), &text)? {
-                Some(object @ Value::Object(_)) => object,
-                _ => {
-                    Fallback::HistoryArgumentsReplaced.record();
-                    Value::Object(Map::new())
-                }
-            },
-        };
+        let text = function.string("arguments")?.unwrap_or_default();
+        let arguments = parse_arguments(&function.field_path("arguments"), &text, budget)?;
         function.finish(&[])?;
 
         // Ignore `index`, which clients copy from streaming deltas. The list order already gives
@@ -295,21 +366,48 @@ fn parse_tool_calls(
         call.integer("index", 0, i64::MAX)?;
         call.finish(&[])?;
 
-        let mut normalized = Map::new();
-        if let Some(id) = id {
-            normalized.insert("id".into(), id.into());
-        }
-        normalized.insert("type".into(), "function".into());
-        let function = json!({"name": name, "arguments": arguments});
-        normalized.insert("function".into(), function);
-        calls.push(Value::Object(normalized));
+        calls.push(tool_call(id, name, arguments));
     }
 
-    Ok(Some(Value::Array(calls)))
+    Ok(calls)
+}
+
+/// Builds an entry of a message's `tool_calls`.
+pub(crate) fn tool_call(id: Option<String>, name: String, arguments: Value) -> Value {
+    let function = Value::from_iter([("name", name.into()), ("arguments", arguments)]);
+    object([
+        ("id", id.map(Value::from)),
+        ("type", Some("function".into())),
+        ("function", Some(function)),
+    ])
+}
+
+/// Decodes a call's arguments into the object that chat templates expect.
+pub(crate) fn parse_arguments(
+    param: &str,
+    text: &str,
+    budget: &ValueBudget,
+) -> Result<Value, ValidationError> {
+    if text.trim().is_empty() {
+        return Ok(Map::new().into());
+    }
+    let arguments = budget.parse_nested(param, text)?;
+    Ok(object_or_empty(arguments.unwrap_or_default()))
+}
+
+/// Replaces arguments that are no object, such as those of a truncated call, with `{}`.
+pub(crate) fn object_or_empty(arguments: Value) -> Value {
+    if arguments.is_object() {
+        return arguments;
+    }
+    Fallback::HistoryArgumentsReplaced.record();
+    Map::new().into()
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::json;
+
     use super::*;
 
     fn parse_messages(value: Option<Value>) -> Result<Vec<Value>, ValidationError> {

@@ -1,15 +1,18 @@
-//! Parses chat and text completion requests, to which every API is translated.
+//! The typed chat and text completion requests, into which every API is parsed.
 
 pub mod extensions;
 pub mod generate_spec;
+pub(crate) mod generation;
 pub mod media_parts;
 pub mod messages;
+pub(crate) mod revision;
 pub mod sampling_fields;
 pub(crate) mod session;
 pub mod structured_output;
 pub mod template_params;
 pub mod tokenize;
 pub mod tools;
+mod truncation;
 
 use serde_json::{Map, Value};
 use starling_ids::TokenId;
@@ -28,10 +31,12 @@ use crate::chat::render::prompt_options::PromptOptions;
 use crate::chat::validate::{MAX_CHOICES, MAX_TOP_LOGPROBS, ValidationError, invalid_value};
 use crate::limits::{MAX_PRIORITY, MIN_PRIORITY};
 use extensions::{
-    adopt_reasoning_options, parse_extra_params, parse_nvext, parse_output_options,
-    parse_prompt_options,
+    adopt_reasoning_options, has_reasoning_limit, parse_extra_params, parse_nvext,
+    parse_output_options, parse_prompt_options,
 };
 use media_parts::parse_processor_options;
+use messages::History;
+use revision::RevisionPolicy;
 use sampling_fields::{parse_logit_bias, parse_stop_strings, parse_stop_token_ids, parse_token_id};
 use structured_output::StructuredOutputParam;
 use template_params::{list_effort_variables, parse_prompt_end, parse_template_kwargs};
@@ -111,12 +116,13 @@ pub struct CommonParams {
     pub scalars: Map<String, Value>,
 }
 
-/// `POST /v1/chat/completions`.
+/// A chat of any API, named as in `POST /v1/chat/completions`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct ChatRequest {
     /// Messages, normalized for chat templates.
     pub messages: Vec<Value>,
-    /// The text of each past tool call's arguments, which pass-through must keep.
+    /// The text of each past tool call's arguments, which pass-through must keep. Empty if the
+    /// client sent an object.
     pub argument_texts: Vec<String>,
     /// Tool definitions and tool choice.
     pub tools: ToolParams,
@@ -130,6 +136,8 @@ pub struct ChatRequest {
     pub media_options: Map<String, Value>,
     /// Sampling, stopping and streaming parameters.
     pub params: CommonParams,
+    /// What the server may give up if the chat fails with it.
+    pub(crate) revision_policy: RevisionPolicy,
 }
 
 /// One prompt of a completions request.
@@ -142,7 +150,7 @@ pub enum PromptInput {
     Tokens(Vec<TokenId>),
 }
 
-/// `POST /v1/completions`.
+/// A text completion of any API, named as in `POST /v1/completions`.
 #[derive(Debug, Clone, PartialEq)]
 pub struct CompletionRequest {
     /// At least one prompt. Choices are returned in prompt order.
@@ -201,39 +209,23 @@ impl CommonParams {
     }
 }
 
-/// A generation request parsed from a JSON body.
-pub trait ParsedRequest: Sized {
-    /// Parses and validates a request body.
-    fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidationError>;
-
+impl ChatRequest {
     /// Returns the approximate heap usage in bytes.
-    fn heap_bytes(&self) -> usize;
-
-    /// Returns the parameters common to all generation endpoints.
-    fn params_mut(&mut self) -> &mut CommonParams;
-}
-
-impl ParsedRequest for ChatRequest {
-    fn params_mut(&mut self) -> &mut CommonParams {
-        &mut self.params
-    }
-
-    fn heap_bytes(&self) -> usize {
+    pub fn heap_bytes(&self) -> usize {
         self.messages.iter().map(heap_bytes).sum::<usize>()
             + self.argument_texts.iter().map(String::len).sum::<usize>()
             + self.tools.heap_bytes()
             + heap_bytes(&self.template_kwargs)
     }
 
-    fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidationError> {
+    /// Parses and validates a request body.
+    pub fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidationError> {
         let value_budget = ValueBudget::new(limits.max_json_values);
         let mut fields = FieldReader::parse(body, &value_budget)?;
         let model = parse_model(&mut fields)?;
         Self::from_fields(fields, model, limits, &value_budget)
     }
-}
 
-impl ChatRequest {
     /// Parses the fields other than `model`.
     pub fn from_fields(
         mut fields: FieldReader,
@@ -241,12 +233,17 @@ impl ChatRequest {
         limits: &RequestLimits,
         value_budget: &ValueBudget,
     ) -> Result<Self, ValidationError> {
-        let mut messages = fields.take("messages");
-        let added_tools = messages::MessageTools::take(messages.as_mut())?;
-        let argument_texts = messages::argument_texts(messages.as_ref());
-        let mut messages = messages::parse_messages(messages, limits.max_messages, value_budget)?;
-        added_tools.remove_bare(&mut messages);
+        let history = History::parse(fields.take("messages"), limits.max_messages, value_budget)?;
+        Self::from_history(history, fields, model, limits)
+    }
 
+    /// Parses the fields other than `model` and `messages`.
+    pub(crate) fn from_history(
+        history: History,
+        mut fields: FieldReader,
+        model: String,
+        limits: &RequestLimits,
+    ) -> Result<Self, ValidationError> {
         let token_limit = parse_token_limit(&mut fields, "max_tokens", 1)?;
         // `max_completion_tokens` takes precedence.
         let token_limit =
@@ -259,7 +256,11 @@ impl ChatRequest {
         }
         let logprobs = logprobs_enabled.then_some(top_logprobs.unwrap_or(0) as u8);
 
-        let tools = tools::parse_tools(&mut fields, added_tools.definitions, limits.max_tools)?;
+        let tools = tools::parse_tools(&mut fields, history.tools, limits.max_tools)?;
+        let revision_policy = RevisionPolicy {
+            is_budget_optional: !has_reasoning_limit(&fields),
+            ..RevisionPolicy::default()
+        };
         adopt_reasoning_options(&mut fields)?;
         let effort_variables = list_effort_variables(&fields);
         let template_kwargs = parse_template_kwargs(&mut fields)?;
@@ -269,24 +270,22 @@ impl ChatRequest {
         fields.finish_request()?;
 
         Ok(Self {
-            messages,
-            argument_texts,
+            messages: history.messages,
+            argument_texts: history.argument_texts,
             tools,
             template_kwargs,
             effort_variables,
             prompt_end,
             media_options,
             params,
+            revision_policy,
         })
     }
 }
 
-impl ParsedRequest for CompletionRequest {
-    fn params_mut(&mut self) -> &mut CommonParams {
-        &mut self.params
-    }
-
-    fn heap_bytes(&self) -> usize {
+impl CompletionRequest {
+    /// Returns the approximate heap usage in bytes.
+    pub fn heap_bytes(&self) -> usize {
         let bytes = |prompt: &PromptInput| match prompt {
             PromptInput::Text(text) => text.len(),
             PromptInput::Tokens(ids) => size_of_val(ids.as_slice()),
@@ -294,12 +293,31 @@ impl ParsedRequest for CompletionRequest {
         self.prompts.iter().map(bytes).sum()
     }
 
-    fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidationError> {
+    /// Parses and validates a request body.
+    pub fn parse(body: &[u8], limits: &RequestLimits) -> Result<Self, ValidationError> {
         let value_budget = ValueBudget::new(limits.max_json_values);
         let mut fields = FieldReader::parse(body, &value_budget)?;
         let model = parse_model(&mut fields)?;
-        let prompts = parse_prompts(fields.prompt(), limits.max_prompts)?;
+        Self::from_fields(fields, model, limits)
+    }
 
+    /// Parses the fields other than `model`.
+    pub(crate) fn from_fields(
+        mut fields: FieldReader,
+        model: String,
+        limits: &RequestLimits,
+    ) -> Result<Self, ValidationError> {
+        let prompts = parse_prompts(fields.prompt(), limits.max_prompts)?;
+        Self::from_prompts(prompts, fields, model, limits)
+    }
+
+    /// Parses the fields other than `model` and `prompt`.
+    pub(crate) fn from_prompts(
+        prompts: Vec<PromptInput>,
+        mut fields: FieldReader,
+        model: String,
+        limits: &RequestLimits,
+    ) -> Result<Self, ValidationError> {
         let is_unlimited = fields.is_null("max_tokens");
         let token_limit = parse_token_limit(&mut fields, "max_tokens", 0)?;
         let logprobs = fields
@@ -474,7 +492,7 @@ fn parse_prompts(node: Option<JsonNode>, max: usize) -> Result<Vec<PromptInput>,
     }
 }
 
-fn parse_prompt(param: &str, node: JsonNode) -> Result<PromptInput, ValidationError> {
+pub(crate) fn parse_prompt(param: &str, node: JsonNode) -> Result<PromptInput, ValidationError> {
     match node {
         JsonNode::Value(Value::String(text)) => Ok(PromptInput::Text(text)),
         JsonNode::Value(other) => Err(type_error(param, "a string or a list of token ids", &other)),

@@ -3,7 +3,7 @@
 use starling_ids::TokenId;
 use starling_protocol::pass_through::EngineApi;
 
-use super::{ChatRequest, ParsedRequest};
+use super::ChatRequest;
 use crate::RequestLimits;
 use crate::chat::render::prompt_options::PromptOptions;
 use crate::chat::validate::field_reader::FieldReader;

@@ -88,6 +88,20 @@ pub enum ToolChoice {
 }
 
 impl ToolParams {
+    /// Makes the tool at `position` of the request's `tools` as if it had no field `strict`.
+    pub(super) fn remove_strict(&mut self, position: usize) {
+        let disabled = self.disabled.iter_mut().map(|(_, policy)| policy);
+        if let Some(policy) = self.policies.iter_mut().chain(disabled).nth(position) {
+            let mut names = policy
+                .declared
+                .names
+                .into_iter()
+                .filter(|it| *it != "strict");
+            policy.declared.names = std::array::from_fn(|_| names.next().unwrap_or_default());
+            policy.is_strict = false;
+        }
+    }
+
     /// Estimates the heap memory held.
     pub fn heap_bytes(&self) -> usize {
         let tool_bytes = |tool: &Tool| tool.name.len() + heap_bytes(&tool.parameters);

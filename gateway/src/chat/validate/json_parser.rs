@@ -82,6 +82,17 @@ impl ValueBudget {
         self.check(Some(param)).map(|()| value)
     }
 
+    /// Counts the elements and members within `value`, which this budget has not parsed.
+    pub fn charge(&self, param: &str, value: &Value) -> Result<(), ValidationError> {
+        self.spend_many(param, count_values(value))
+    }
+
+    /// Counts `count` values of the field `param`.
+    pub fn spend_many(&self, param: &str, count: usize) -> Result<(), ValidationError> {
+        self.used.set(self.used.get() + count);
+        self.check(Some(param))
+    }
+
     /// Fails, naming `param`, if the budget ran out.
     pub fn check(&self, param: Option<&str>) -> Result<(), ValidationError> {
         if self.used.get() <= self.limit {
@@ -128,6 +139,14 @@ impl JsonNode {
             return None;
         };
         value.as_u64()?.try_into().ok()
+    }
+}
+
+fn count_values(value: &Value) -> usize {
+    match value {
+        Value::Array(items) => items.len() + items.iter().map(count_values).sum::<usize>(),
+        Value::Object(members) => members.len() + members.values().map(count_values).sum::<usize>(),
+        _ => 0,
     }
 }
 

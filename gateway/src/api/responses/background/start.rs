@@ -15,11 +15,11 @@ use super::job::{Job, SavedRequest, encode};
 use super::progress::push_snapshot;
 use super::transcript::Transcript;
 use crate::admit::admission::AdmissionPermit;
-use crate::api::dispatch::{ReceivedRequest, translated};
+use crate::api::pipeline;
+use crate::api::pipeline::admit::ReceivedRequest;
 use crate::api::responses::encoder::ResponseContext;
 use crate::api::responses::request::TranslatedRequest;
 use crate::api::responses::storage::{ResponseStorage, to_http_error};
-use crate::chat::request::ChatRequest;
 use crate::error::{HttpError, RequestError};
 use crate::http::json_response;
 use crate::metrics::{Route, StatusClass};
@@ -66,15 +66,15 @@ pub(crate) async fn start(
         streams,
     } = request;
     let TranslatedRequest {
-        translation,
+        request,
+        parser,
         response,
     } = translated;
     let document = response.queued_document();
     let keep_alive = app.config.limits.sse_keep_alive;
     let (decision, decided) = oneshot::channel();
     storage.spawn(async move {
-        let generating =
-            translated::generate::<ChatRequest>(&app, &context, permit, received, translation);
+        let generating = pipeline::run(&app, &context, permit, received, request, parser);
         run(job, generating, &response, decision).await;
     });
 

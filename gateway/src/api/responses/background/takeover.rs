@@ -18,11 +18,11 @@ use tokio::time::{MissedTickBehavior, interval, sleep};
 use super::job::{Job, JobError, LEASE, RETRY_INTERVAL, SavedRequest, not_resumable};
 use super::progress::{ResponseState, read_frames};
 use super::transcript::Transcript;
-use crate::api::dispatch::{ReceivedRequest, translated};
+use crate::api::pipeline;
+use crate::api::pipeline::admit::ReceivedRequest;
 use crate::api::responses::encoder::{ResponseContext, ResponseTarget};
 use crate::api::responses::request::{ResponsesRequest, TranslatedRequest};
 use crate::api::responses::storage::{ResponseStorage, to_lines};
-use crate::chat::request::ChatRequest;
 use crate::error::{ApiError, RequestError};
 use crate::generate::recording::Recording;
 use crate::metrics::Route;
@@ -198,16 +198,17 @@ impl History {
         let items = to_lines(self.values(Section::InputItem));
         let limits = app.config.limits.request;
         let translate = move || {
-            ResponsesRequest::parse(&body, &limits)?
+            ResponsesRequest::parse(body, limits)?
                 .with_input(items)
                 .translate(target)
         };
         // A custom tool's grammar can take long to compile, whatever the request's size.
         let translated = app.pool.run(permit.tenant(), usize::MAX, translate).await?;
         let TranslatedRequest {
-            translation,
+            request,
+            parser,
             response: context,
-        } = translated.map_err(RequestError::from)?;
+        } = translated?;
 
         let request_context = RequestContext {
             trace_parent: saved.trace_parent,
@@ -216,14 +217,8 @@ impl History {
         };
         let received =
             ReceivedRequest::new(saved.caller, saved.routing, saved.priority, saved.body);
-        let response = translated::generate::<ChatRequest>(
-            app,
-            &request_context,
-            permit,
-            received,
-            translation,
-        )
-        .await;
+        let response =
+            pipeline::run(app, &request_context, permit, received, request, parser).await;
         match response.extensions().get::<ApiError>() {
             Some(error) => Err(JobError::Request(error.clone())),
             None => Ok((response, context)),

@@ -1,19 +1,17 @@
-//! `POST /v1/chat/completions`.
+//! Renders a chat on each codec path that has token IDs.
 
 use itertools::Itertools;
 use starling_ids::TokenId;
-use starling_protocol::codec::CodecReport;
 use starling_protocol::media::toggle_marks;
-use starling_protocol::model::ModelCard;
+use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::pass_through::ProcessingMode;
 use starling_protocol::sampling::OmittedParams;
 
 use super::engine_codec::{self, OwnRendering};
+use super::media::PromptResolver;
 use super::prompt_output::{self, PromptTexts};
 use crate::ParserChoice;
 use crate::admit::admission::AdmissionPermit;
-use crate::api::dispatch::ApiRequest;
-use crate::api::dispatch::media::PromptResolver;
 use crate::api::pass_through::request::body_bytes;
 use crate::chat::codec::rendering::{outline, without_generation};
 use crate::chat::codec::selection;
@@ -36,58 +34,31 @@ use crate::chat::request::messages::{content_texts, has_media};
 use crate::chat::request::tools::{ToolChoice, ToolParams};
 use crate::chat::request::{ChatRequest, CommonParams};
 use crate::error::RequestError;
-use crate::metrics::Route;
 use crate::metrics::fallback::Fallback;
-use crate::state::version_affinity::ConversationKey;
 use crate::state::{AppState, unix_time_secs};
 
-pub(crate) const PROMPT_FIELD: &str = "messages";
+pub(super) const PROMPT_FIELD: &str = "messages";
 
-impl ApiRequest for ChatRequest {
-    const ROUTE: Route = Route::Chat;
-    const KIND: CompletionKind = CompletionKind::Chat;
-
-    fn has_media_urls(&self) -> bool {
-        crate::api::dispatch::media_urls::has_urls(&self.messages)
-    }
-
-    fn conversation_key(&self, tenant: &str) -> ConversationKey {
-        ConversationKey::from_messages((tenant, &self.params.model), &self.messages)
-    }
-
-    fn select_codecs(&self, report: &CodecReport) -> Vec<CodecPath> {
-        selection::select(self, report)
-    }
-
-    async fn preprocess(
-        self,
-        path: CodecPath,
-        permit: &mut AdmissionPermit,
-        resolver: &mut PromptResolver<'_>,
-    ) -> Result<PreprocessedRequest, RequestError> {
-        let app = resolver.app;
-        let card = resolver.model.card.clone();
-        match path {
-            CodecPath::Engine => {
-                Box::pin(engine_codec::preprocess(self, None, permit, resolver)).await
-            }
-            CodecPath::EngineParser => {
-                Box::pin(preprocess_with_engine_parser(self, permit, resolver)).await
-            }
-            CodecPath::EngineRenderer => {
-                Box::pin(preprocess_with_engine_renderer(self, permit, resolver)).await
-            }
-            _ => {
-                preprocess_locally(
-                    self,
-                    GatewayPart::RenderAndParse,
-                    app,
-                    permit,
-                    card,
-                    Some(resolver),
-                )
-                .await
-            }
+pub(super) async fn render(
+    chat: Box<ChatRequest>,
+    path: CodecPath,
+    permit: &mut AdmissionPermit,
+    resolver: &mut PromptResolver<'_>,
+) -> Result<PreprocessedRequest, RequestError> {
+    match path {
+        CodecPath::Engine => {
+            Box::pin(engine_codec::preprocess(*chat, None, permit, resolver)).await
+        }
+        CodecPath::EngineParser => {
+            Box::pin(preprocess_with_engine_parser(*chat, permit, resolver)).await
+        }
+        CodecPath::EngineRenderer => {
+            Box::pin(preprocess_with_engine_renderer(*chat, permit, resolver)).await
+        }
+        _ => {
+            let PromptResolver { app, model, .. } = *resolver;
+            let part = GatewayPart::RenderAndParse;
+            preprocess_locally(*chat, part, app, permit, &model.card, Some(resolver)).await
         }
     }
 }
@@ -113,7 +84,7 @@ async fn preprocess_with_engine_parser(
         .run(permit.tenant(), permit.body_bytes(), job)
         .await?;
 
-    let card = model.card.clone();
+    let card = &model.card;
     let mut full =
         preprocess_locally(chat, GatewayPart::Render, app, permit, card, Some(resolver)).await?;
     let own = OwnRendering {
@@ -130,7 +101,7 @@ async fn preprocess_with_engine_renderer(
     resolver: &mut PromptResolver<'_>,
 ) -> Result<PreprocessedRequest, RequestError> {
     let PromptResolver { app, model, .. } = *resolver;
-    let card = model.card.clone();
+    let card = &model.card;
     permit.add_memory(permit.body_bytes())?;
     let job = move || {
         let mut copy = without_generation(chat.clone());
@@ -172,7 +143,7 @@ async fn render_outline(
     resolver: &PromptResolver<'_>,
 ) -> Result<Vec<TokenId>, RequestError> {
     let PromptResolver { app, model, .. } = *resolver;
-    let card = model.card.clone();
+    let card = &model.card;
     let mut request = preprocess_locally(
         outline.clone(),
         GatewayPart::Render,
@@ -191,10 +162,10 @@ async fn preprocess_locally(
     part: GatewayPart,
     app: &AppState,
     permit: &mut AdmissionPermit,
-    card: ModelCard,
+    card: &ModelCard,
     resolver: Option<&mut PromptResolver<'_>>,
 ) -> Result<PreprocessedRequest, RequestError> {
-    let tokenizer = app.tokenizers.get(&*app.backend, &card).await?;
+    let tokenizer = app.tokenizers.get(&*app.backend, card).await?;
     // Decoding the token IDs undoes the gateway's escaping.
     if card.retokenizes_media_prompts && has_media(&chat.messages) {
         let neutralizer = Neutralizer::new(Some(tokenizer.clone()));
@@ -265,7 +236,7 @@ async fn preprocess_locally(
         };
         job_tokenizer.encode_chat(conversation, prompt_tool_format, now, &options)
     };
-    let prompt = app.pool.run_for_model(Some(permit), &card, job).await??;
+    let prompt = app.pool.run_for_model(Some(permit), card, job).await??;
 
     let output = OutputFormats {
         tool_format: prompt_tool_format,
@@ -299,11 +270,11 @@ async fn preprocess_locally(
         let tokenizer = tokenizer.clone();
         let ids = tokens.ids.clone();
         let job = move |budget: &WorkBudget| tokenizer.decode(&ids, budget);
-        texts.rendered = app.pool.run_for_model(Some(permit), &card, job).await??;
+        texts.rendered = app.pool.run_for_model(Some(permit), card, job).await??;
     }
 
     let prompt_output = prompt_output::prepare(&params, permit, &tokens, texts)?;
-    let mut spec = build_spec(&params, &card, tokens.ids, PROMPT_FIELD, rand::random())?;
+    let mut spec = build_spec(&params, card, tokens.ids, PROMPT_FIELD, rand::random())?;
     spec.sampling.omitted = omitted;
     if !media.is_empty() {
         spec.prompt = toggle_marks(&spec.prompt, &media).into_owned();
@@ -347,19 +318,19 @@ async fn resolve_media(
     Box::pin(resolver.resolve(permit, messages, params)).await
 }
 
-/// Returns the prompt of a chat for counting, which must work beyond the context length.
+/// Returns whether the gateway's own codec gives the prompt that `model` would get for `chat`.
+pub(crate) fn is_rendered_by_gateway(chat: &ChatRequest, model: &ServedModel) -> bool {
+    let paths = selection::select_for_chat(chat, &model.codec);
+    model.card.processing.has_tokenizer() && paths.first() == Some(&CodecPath::Gateway)
+}
+
+/// Returns the gateway's prompt of a chat for counting, which must work beyond the context length.
 pub(crate) async fn tokenize_chat(
     app: &AppState,
     permit: &mut AdmissionPermit,
     request: ChatRequest,
     mut card: ModelCard,
 ) -> Result<Vec<TokenId>, RequestError> {
-    let served = app.backend.models().into_iter().find(|it| it.card == card);
-    let paths = selection::select(&request, &served.map(|it| it.codec).unwrap_or_default());
-    if paths.first() != Some(&CodecPath::Gateway) {
-        return Err(PromptError::NoTokenizer.into());
-    }
-
     let max_tokens = 2 * max_tokenize_len(card.context_length as usize);
     card.context_length = u32::try_from(max_tokens).unwrap_or(u32::MAX);
     // No output is parsed, so the reasoning format does not matter.
@@ -367,16 +338,10 @@ pub(crate) async fn tokenize_chat(
         card.processing = ProcessingMode::Gateway;
     }
 
-    let specs = preprocess_locally(
-        request,
-        GatewayPart::RenderAndParse,
-        app,
-        permit,
-        card,
-        None,
-    )
-    .await?
-    .specs;
+    let part = GatewayPart::RenderAndParse;
+    let specs = preprocess_locally(request, part, app, permit, &card, None)
+        .await?
+        .specs;
     Ok(specs.into_iter().flat_map(|spec| spec.prompt).collect())
 }
 

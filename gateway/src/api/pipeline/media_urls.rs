@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use base64::engine::general_purpose::STANDARD;
 use base64::write::EncoderStringWriter;
-use bytes::Bytes;
 use futures::future::try_join_all;
 use parking_lot::Mutex;
 use reqwest::Response;
@@ -20,7 +19,6 @@ use tokio::sync::Semaphore;
 
 use crate::admit::admission::AdmissionPermit;
 use crate::chat::validate::invalid_value;
-use crate::chat::validate::json_parser::ValueBudget;
 use crate::error::RequestError;
 use crate::http::media_client::MediaClient;
 use crate::state::AppState;
@@ -45,31 +43,11 @@ fn http_url(part: &Value) -> Option<(&'static str, &str)> {
     (url.starts_with("https://") || url.starts_with("http://")).then_some((kind, url))
 }
 
-/// Applies [`inline_messages`] to a validated chat request, and retains the new body in `permit`.
-pub(crate) async fn inline_body(
-    app: &AppState,
-    permit: &mut AdmissionPermit,
-    body: Bytes,
-) -> Result<Bytes, RequestError> {
-    let size = body.len();
-    let budget = ValueBudget::new(app.config.limits.request.max_json_values);
-    let job = move || budget.parse_body(&String::from_utf8_lossy(&body));
-    let parsed = app.pool.run(permit.tenant(), size, job).await?;
-    let mut root = parsed.map_err(internal_error)?.root;
-
-    let size = inline_messages(app, permit, &mut root["messages"], size).await?;
-
-    let job = move || Bytes::from(root.to_string().into_bytes().into_boxed_slice());
-    let body = app.pool.run(permit.tenant(), size, job).await?;
-    permit.retain_body(body.len());
-    Ok(body)
-}
-
 /// Fetches the media in the `messages` of a request of `size` bytes, and returns its new size.
 pub(crate) async fn inline_messages(
     app: &AppState,
     permit: &mut AdmissionPermit,
-    messages: &mut Value,
+    messages: &mut [Value],
     size: usize,
 ) -> Result<usize, RequestError> {
     let client = tenant_client(app, permit).await?;
@@ -84,7 +62,7 @@ pub(crate) async fn inline_messages(
     };
 
     let mut downloads = Vec::new();
-    for (index, message) in messages.as_array_mut().into_iter().flatten().enumerate() {
+    for (index, message) in messages.iter_mut().enumerate() {
         let parts = message.get_mut("content").and_then(Value::as_array_mut);
         for (position, part) in parts.into_iter().flatten().enumerate() {
             let Some((kind, _)) = http_url(part) else {
@@ -167,7 +145,11 @@ impl Fetcher<'_> {
             self.budget.lock().charge(param, encoded_bytes)?;
             encoder.write_all(&chunk).map_err(internal_error)?;
         }
-        Ok(encoder.into_inner())
+
+        // The request is charged for the capacity of its strings.
+        let mut data_url = encoder.into_inner();
+        data_url.shrink_to_fit();
+        Ok(data_url)
     }
 }
 

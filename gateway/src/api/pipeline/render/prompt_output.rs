@@ -18,13 +18,13 @@ const MAX_STREAMED_PROMPT_LOGPROBS: usize = 1 << 16;
 
 /// The text forms of a prompt; empty unless requested.
 #[derive(Default)]
-pub(crate) struct PromptTexts {
-    pub(crate) echo: String,
-    pub(crate) rendered: String,
+pub(super) struct PromptTexts {
+    pub(super) echo: String,
+    pub(super) rendered: String,
 }
 
 /// Returns `None` if the response does not repeat the prompt.
-pub(crate) fn prepare(
+pub(super) fn prepare(
     params: &CommonParams,
     permit: &mut AdmissionPermit,
     prompt: &PromptTokens,

@@ -1,4 +1,4 @@
-//! Drops the oldest messages of a translated conversation, for `truncation: auto`.
+//! Drops the oldest messages of a conversation, for `truncation: auto`.
 //!
 //! The system message and the last turn stay. A cut never separates a call from its results, and a
 //! turn that loses its first calls keeps its user message, without which templates fail.
@@ -7,16 +7,17 @@ use serde_json::Value;
 
 use crate::chat::validate::json_parser::heap_bytes;
 
-/// Drops at least an eighth of `messages`, or as much as it may. Returns false if that is nothing.
+/// Returns whether [`drop_oldest`] would drop anything.
+pub(super) fn can_drop(messages: &[Value]) -> bool {
+    (first_droppable(messages) + 1..messages.len()).any(|index| may_cut_before(messages, index))
+}
+
+/// Drops at least an eighth of `messages`, or as much as it may.
 ///
 /// The amount is a power of two, so that a growing conversation is cut at the same places for many
 /// turns, and its prefix stays cached.
-pub(super) fn drop_oldest(messages: &mut Vec<Value>) -> bool {
-    let start = usize::from(
-        messages
-            .first()
-            .is_some_and(|first| first["role"] == "system"),
-    );
+pub(super) fn drop_oldest(messages: &mut Vec<Value>) {
+    let start = first_droppable(messages);
     let total: usize = messages[start..].iter().map(heap_bytes).sum();
     let target = (total / 8).next_power_of_two();
 
@@ -26,11 +27,7 @@ pub(super) fn drop_oldest(messages: &mut Vec<Value>) -> bool {
     let mut bytes = 0;
     for (index, message) in messages.iter().enumerate().skip(start) {
         let is_user = message["role"] == "user";
-        let follows_results = index > start
-            && message["role"] == "assistant"
-            && messages[index - 1]["role"] == "tool";
-
-        if (is_user && index > start) || follows_results {
+        if index > start && may_cut_before(messages, index) {
             let kept = last_user.filter(|_| !is_user);
             cut = Some((index, kept));
             if bytes - kept.map_or(0, |user: usize| heap_bytes(&messages[user])) >= target {
@@ -43,12 +40,24 @@ pub(super) fn drop_oldest(messages: &mut Vec<Value>) -> bool {
         bytes += heap_bytes(message);
     }
 
-    let Some((end, kept)) = cut else {
-        return false;
-    };
-    let user = kept.map(|user| messages[user].take());
-    messages.splice(start..end, user);
-    true
+    if let Some((end, kept)) = cut {
+        let user = kept.map(|user| messages[user].take());
+        messages.splice(start..end, user);
+    }
+}
+
+fn first_droppable(messages: &[Value]) -> usize {
+    usize::from(
+        messages
+            .first()
+            .is_some_and(|first| first["role"] == "system"),
+    )
+}
+
+/// Returns whether the message at `index`, which is not the first, starts a turn or a step of one.
+fn may_cut_before(messages: &[Value], index: usize) -> bool {
+    let role = &messages[index]["role"];
+    role == "user" || (role == "assistant" && messages[index - 1]["role"] == "tool")
 }
 
 #[cfg(test)]
@@ -67,7 +76,8 @@ mod tests {
         let mut messages: Vec<_> = names.split(' ').map(message).collect();
 
         let mut stages = Vec::new();
-        while drop_oldest(&mut messages) {
+        while can_drop(&messages) {
+            drop_oldest(&mut messages);
             let names: Vec<_> = messages
                 .iter()
                 .filter_map(|it| it["name"].as_str())

@@ -1,12 +1,14 @@
 //! Has an engine render a chat, which then runs on token IDs like any other request.
 
+use std::sync::Arc;
+
 use starling_ids::TokenId;
 use starling_protocol::codec::Rendering;
 use starling_protocol::generate::{GenerateError, GenerateSpec};
 
 use super::chat::PROMPT_FIELD;
+use super::media::PromptResolver;
 use crate::admit::admission::AdmissionPermit;
-use crate::api::dispatch::media::PromptResolver;
 use crate::api::pass_through::constraints::check_for_xgrammar;
 use crate::api::pass_through::request::{body_bytes, build_render_spec};
 use crate::chat::codec::rendering;
@@ -20,13 +22,13 @@ use crate::chat::request::{ChatRequest, CommonParams};
 use crate::error::RequestError;
 
 /// What the gateway's codec has made of a chat and of its [outline](rendering::outline).
-pub(crate) struct OwnRendering {
-    pub(crate) spec: GenerateSpec,
-    pub(crate) outline_prompt: Vec<TokenId>,
+pub(super) struct OwnRendering {
+    pub(super) spec: GenerateSpec,
+    pub(super) outline_prompt: Vec<TokenId>,
 }
 
 /// Prepares `chat` for the engine's codec. With `own`, `chat` is the outline.
-pub(crate) async fn preprocess(
+pub(super) async fn preprocess(
     chat: ChatRequest,
     own: Option<OwnRendering>,
     permit: &mut AdmissionPermit,
@@ -35,7 +37,7 @@ pub(crate) async fn preprocess(
     let is_call_named = matches!(chat.tools.choice, ToolChoice::Named(_));
     let (mut rendering, params) = request_rendering(chat, permit, resolver).await?;
 
-    let card = resolver.model.card.clone();
+    let model = Arc::clone(resolver.model);
     let job = move || {
         let is_tag = !rendering.sampling_params()["structured_outputs"]["structural_tag"].is_null();
         if let Some(param) = params.structured_output.as_ref().filter(|_| is_tag) {
@@ -49,7 +51,7 @@ pub(crate) async fn preprocess(
                 let reason = "the engine renders them differently".to_owned();
                 return Err(PromptError::Rejected(reason).into());
             }
-            None => build_spec(&params, &card, prompt, PROMPT_FIELD, rand::random())?,
+            None => build_spec(&params, &model.card, prompt, PROMPT_FIELD, rand::random())?,
         };
         rendering::apply(rendering, &params, &mut spec);
         Ok::<_, RequestError>((spec, params))
@@ -73,7 +75,7 @@ pub(crate) async fn preprocess(
 }
 
 /// Returns an engine's rendering of `chat`, and the chat's parameters.
-pub(crate) async fn request_rendering(
+pub(super) async fn request_rendering(
     chat: ChatRequest,
     permit: &mut AdmissionPermit,
     resolver: &PromptResolver<'_>,
@@ -82,13 +84,21 @@ pub(crate) async fn request_rendering(
     // A rendering is refunded, so invalid parameters must fail before it.
     build_spec(&chat.params, &model.card, vec![0], PROMPT_FIELD, 0)?;
 
-    let card = model.card.clone();
-    let mut neutralizer = app.tokenizers.get_neutralizer(&*app.backend, &card).await?;
+    let mut neutralizer = app
+        .tokenizers
+        .get_neutralizer(&*app.backend, &model.card)
+        .await?;
     let tokenizer = app.tokenizers.get_with_engine_template(model);
-    let codec = model.codec;
+    let served = Arc::clone(model);
     let job = move || {
-        build_render_spec(chat, &card, &codec, tokenizer.as_deref(), &mut neutralizer)
-            .map(|built| (built, neutralizer))
+        build_render_spec(
+            chat,
+            &served.card,
+            &served.codec,
+            tokenizer.as_deref(),
+            &mut neutralizer,
+        )
+        .map(|built| (built, neutralizer))
     };
     let ((spec, params), neutralizer) = app
         .pool

@@ -12,7 +12,7 @@ use starling_protocol::extra_params::LOGPROB_TOKEN_IDS;
 use starling_protocol::generate::{BatchPart, GenerateError, GenerateSpec, NO_DEADLINE};
 use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::media::{MEDIA_PARAM, Media, MediaDigest};
-use starling_protocol::model::{ModelVersion, ServedModel};
+use starling_protocol::model::ServedModel;
 use starling_protocol::pass_through::{MAX_CONCURRENT_EXPANSIONS, ProcessingMode};
 use starling_protocol::routing::ClientTimeouts;
 
@@ -25,14 +25,13 @@ use crate::chat::render::{PromptError, WorkBudget};
 use crate::chat::request::CommonParams;
 use crate::error::RequestError;
 use crate::generate::output_stream::RequestMeta;
-use crate::metrics::fallback::Fallback;
 use crate::state::{AppState, unix_time_secs};
 
 /// Calls the engines of one model version to prepare one request: its media, or its whole prompt.
 pub(crate) struct PromptResolver<'a> {
     pub(crate) app: &'a AppState,
     pub(crate) meta: RequestMeta<'a>,
-    pub(crate) model: &'a ServedModel,
+    pub(crate) model: &'a Arc<ServedModel>,
     /// Set once the request is known to have media.
     pub(crate) resolved: Option<(FallbackScope, Vec<MediaDigest>)>,
 }
@@ -97,19 +96,21 @@ impl PromptResolver<'_> {
     ) -> Result<(Media, Expansion), RequestError> {
         let app = self.app;
         let card = &self.model.card;
-        let version = ModelVersion::from_card(card);
+        let version = self.model.version;
         if let Some(expansion) = app.media.get(version, media.digest) {
             return Ok((media, expansion));
         }
 
         let tokenizer = app.tokenizers.get(&*app.backend, card).await?;
-        let (modality, url, card) = (media.modality, Arc::clone(&media.url), card.clone());
+        let modality = media.modality;
+        let url = Arc::clone(&media.url);
+        let model = Arc::clone(self.model);
         let now = unix_time_secs().cast_signed();
         let job = move |budget: &WorkBudget| {
             let prompt = ProbePrompt::render(&tokenizer, modality, now, budget)?;
             let kind = format!("{modality}_url");
             let messages = probe_messages(vec![json!({"type": kind, &kind: {"url": url}})]);
-            Some((prompt, build_tokenize_spec(&messages, &card)))
+            Some((prompt, build_tokenize_spec(&messages, &model.card)))
         };
         let rendered = app
             .pool
@@ -186,7 +187,6 @@ impl PromptResolver<'_> {
             | RequestError::Prompt(PromptError::Media | PromptError::Rejected(_)) => {}
             _ => return false,
         }
-        Fallback::MediaPassThrough.record();
         true
     }
 }
