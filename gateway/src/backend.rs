@@ -80,6 +80,12 @@ pub trait Backend: Send + Sync + 'static {
         0
     }
 
+    /// Resolves once the models, their workers or their target weights may have changed since this
+    /// call. To miss no change, call it before reading them.
+    fn catalog_changed(&self) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::pending())
+    }
+
     /// Returns the routable LoRA adapters of `model` that `tenant` may use, sorted by name.
     fn adapters(&self, _model: &ModelId, _tenant: &str) -> Vec<String> {
         Vec::new()

@@ -272,7 +272,13 @@ async fn takeover_waits_for_a_model_whose_workers_are_not_back_yet() {
     let gateway = TestGateway::new(&cluster);
     let response = create(&gateway, json!({})).await;
 
-    let events = take_over(&cluster, gateway, &response).await;
+    let return_of_workers = async {
+        while cluster.calls().len() < 2 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        cluster.change_catalog();
+    };
+    let (events, ()) = tokio::join!(take_over(&cluster, gateway, &response), return_of_workers);
 
     assert_eq!(events.last().unwrap()["response"]["status"], "completed");
     assert_eq!(cluster.calls().len(), 3);

@@ -1,7 +1,6 @@
 //! Several versions of one model behind the same name.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use axum::body::Body;
 use hyper::Request;
@@ -147,17 +146,19 @@ async fn minimum_weights_version_is_met_or_refused() {
     assert_eq!(cluster.calls()[0].constraints.min_weights_version, 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn request_waits_for_its_weights_until_their_update_fails() {
     let cluster = updating_cluster();
     let gateway = TestGateway::new(&cluster);
-    cluster.target_weights_version.store(3, Ordering::Relaxed);
+    cluster.target_weights_version.send_replace(3);
 
     let mut waiting = Box::pin(demand(&gateway, "3"));
     assert!(futures::poll!(&mut waiting).is_pending());
 
-    cluster.target_weights_version.store(2, Ordering::Relaxed);
+    let failed_at = tokio::time::Instant::now();
+    cluster.target_weights_version.send_replace(2);
     assert!(waiting.await.text().contains("are version 2"));
+    assert!(failed_at.elapsed().is_zero());
 }
 
 #[tokio::test]

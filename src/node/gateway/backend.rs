@@ -62,6 +62,16 @@ impl Backend for ClusterBackend {
         }
     }
 
+    fn catalog_changed(&self) -> BoxFuture<'static, ()> {
+        let mut changes = self.client.catalog_cache().watch();
+        Box::pin(async move {
+            // The catalog of a node that has stopped never changes again.
+            if changes.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        })
+    }
+
     fn adapters(&self, model: &ModelId, tenant: &str) -> Vec<String> {
         let catalog = self.client.catalog();
         catalog

@@ -12,8 +12,6 @@ use crate::error::{HttpError, RequestError};
 use crate::http::routing_headers::{MIN_WEIGHTS_HEADER, RoutingHeaders};
 use crate::state::AppState;
 
-const WEIGHTS_POLL_INTERVAL: Duration = Duration::from_millis(50);
-
 /// Waits until `model` can serve, with recent enough weights. Must not run within
 /// [`AppState::with_timeout`], because a cold start may outlast the stream idle timeout.
 pub(crate) async fn wait_for_model(
@@ -32,10 +30,13 @@ pub(crate) async fn wait_for_model(
 
     let ready = async {
         OptionFuture::from(cold_start).await;
-        while awaits_weights(app, model, routing)? {
-            sleep(WEIGHTS_POLL_INTERVAL).await;
+        loop {
+            let changed = app.backend.catalog_changed();
+            if !awaits_weights(app, model, routing)? {
+                return Ok::<(), RequestError>(());
+            }
+            changed.await;
         }
-        Ok::<(), RequestError>(())
     };
 
     let _reservation = permit.reserve_cold_start()?;

@@ -13,7 +13,7 @@ use futures::{FutureExt, StreamExt};
 use hyper::Request;
 use starling_ids::baggage::Baggage;
 use starling_metrics::Metric;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use super::job::{Job, JobError, LEASE, RETRY_INTERVAL, SavedRequest, not_resumable};
 use super::progress::{ResponseState, read_frames};
@@ -36,7 +36,6 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_WRITERS: usize = 8;
 /// How long a response that was already accepted waits for its model, or for capacity.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(300);
-const MODEL_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Runs until dropped.
 pub(crate) async fn maintain(app: &Arc<AppState>, storage: &ResponseStorage) {
@@ -110,6 +109,7 @@ async fn resume(app: &AppState, job: &mut Job, history: History) -> Result<(), J
     let deadline = Instant::now() + ADMISSION_TIMEOUT;
     let id = job.writer.log.id;
     loop {
+        let catalog_changed = app.backend.catalog_changed();
         let error = match job.keep_alive(Box::pin(history.generate(app, id))).await? {
             Ok((response, context)) => {
                 drop(history);
@@ -118,19 +118,22 @@ async fn resume(app: &AppState, job: &mut Job, history: History) -> Result<(), J
             Err(error) => error,
         };
 
-        match retry_delay(&error) {
-            Some(delay) if Instant::now() < deadline => job.keep_alive(sleep(delay)).await?,
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        match &error {
+            _ if time_left.is_zero() => return Err(error),
+            // A gateway that has restarted knows only the models whose workers are back already.
+            JobError::Request(refusal) if refusal.code == "model_not_found" => {
+                let waited = job.keep_alive(timeout(time_left, catalog_changed)).await?;
+                waited.map_err(|_| error)?;
+            }
+            JobError::Request(ApiError {
+                retry_after: Some(delay),
+                ..
+            }) => {
+                job.keep_alive(sleep(*delay)).await?;
+            }
             _ => return Err(error),
         }
-    }
-}
-
-fn retry_delay(error: &JobError) -> Option<Duration> {
-    match error {
-        // A gateway that has restarted knows only the models whose workers are back already.
-        JobError::Request(error) if error.code == "model_not_found" => Some(MODEL_POLL_INTERVAL),
-        JobError::Request(error) => error.retry_after,
-        JobError::Log(_) => None,
     }
 }
 
