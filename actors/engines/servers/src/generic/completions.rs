@@ -30,10 +30,7 @@ pub(super) fn build_request(
         body["model"] = json!(model);
     }
     add_standard_sampling(&mut body, request, "seed");
-    Ok(HttpRequest {
-        path: "/v1/completions",
-        body,
-    })
+    Ok(HttpRequest::new("/v1/completions", body))
 }
 
 struct OpenAiParser {

@@ -27,7 +27,6 @@ pub(super) fn build_request(
     let sampling = &request.sampling;
     let stop = &request.stop;
     let mut body = json!({
-        "prompt": &*request.prompt,
         "n_predict": stop.max_tokens,
         "ignore_eos": stop.ignore_eos,
         "top_k": sampling.top_k,
@@ -59,10 +58,7 @@ pub(super) fn build_request(
         body["n_probs"] = json!(top.max(1));
     }
 
-    Ok(HttpRequest {
-        path: "/completion",
-        body,
-    })
+    Ok(HttpRequest::new("/completion", body).with_prompt("prompt", request.prompt.clone()))
 }
 
 struct LlamaCppParser {

@@ -48,9 +48,7 @@ fn body(kind: ServerKind, request: &SequenceRequest) -> Value {
         seed: SEED,
         has_salted_prompts: false,
     };
-    build_request(kind, request, &context)
-        .expect("request is encodable")
-        .body
+    json!(build_request(kind, request, &context).expect("request is encodable"))
 }
 
 fn ids(chunk: &ResponseChunk) -> Vec<TokenId> {

@@ -44,8 +44,7 @@ pub(super) fn build_request(
         params["top_k"] = json!(-1);
     }
 
-    let mut body =
-        json!({"input_ids": &*request.prompt, "sampling_params": params, "stream": true});
+    let mut body = json!({"sampling_params": params, "stream": true});
     if let Some(top) = num_top_logprobs(request) {
         body["return_logprob"] = json!(true);
         let scores_prompt = request.sampling.prompt_logprobs.is_some();
@@ -59,10 +58,7 @@ pub(super) fn build_request(
 
     select_cache(&mut body, request, context);
 
-    Ok(HttpRequest {
-        path: "/generate",
-        body,
-    })
+    Ok(HttpRequest::new("/generate", body).with_prompt("input_ids", request.prompt.clone()))
 }
 
 /// Sets the adapter and the cache salt.
@@ -205,6 +201,10 @@ fn parse_sampled_token(
 }
 
 impl ResponseParser for SglangParser {
+    fn unread_members(&self) -> &'static [&'static str] {
+        &["id", "text"]
+    }
+
     fn max_event_entries(&self) -> usize {
         self.max_event_entries
     }

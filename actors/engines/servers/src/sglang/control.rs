@@ -13,10 +13,7 @@ pub(super) const API: ControlApi = ControlApi {
     sleep: "/release_memory_occupation",
     wake: "/resume_memory_occupation",
     declare_version: "/update_weight_version",
-    load_weights: |path| HttpRequest {
-        path: "/update_weights_from_disk",
-        body: json!({"model_path": path}),
-    },
+    load_weights: |path| HttpRequest::new("/update_weights_from_disk", json!({"model_path": path})),
     update_precondition: None,
     sleep_precondition: Precondition {
         route: "/server_info",

@@ -22,17 +22,14 @@ fn convert(
     items: &[MediaItem],
 ) -> Result<(HttpRequest, ExpectedPrompt), SequenceError> {
     // SGLang would repeat the token IDs in every event, so only their number is compared.
-    let prompt = ExpectedPrompt::new(
-        &request.body["input_ids"],
-        items,
-        "/meta_info/prompt_tokens",
-    )?;
+    let prompt = ExpectedPrompt::new(&request.prompt(), items, "/meta_info/prompt_tokens");
     let labels = items
         .iter()
         .map(|item| label(item, &prompt.tokens).to_string());
 
-    let mut request = request.clone();
-    request.body["input_ids"] = prompt.collapse(items)?.into();
+    let mut request = request
+        .clone()
+        .with_prompt("input_ids", prompt.collapse(items)?);
     request.body["image_data"] = items.iter().map(|item| &*item.media.url).collect();
     request.body["mm_routing_labels"] = labels.collect();
     prompt.declare(&mut request.body, "/sampling_params/custom_params/starling");

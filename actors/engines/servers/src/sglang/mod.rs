@@ -168,7 +168,7 @@ impl ServerApi for Sglang {
         sequence: &SequenceRequest,
         context: &RequestContext<'_>,
     ) {
-        let HttpRequest { path, body } = http_request;
+        let HttpRequest { path, body, .. } = http_request;
         completions::select_cache(body, sequence, context);
         // A canceled request never receives the final usage, but must still be charged.
         if let Some(options) = body.get_mut("stream_options") {

@@ -25,7 +25,6 @@ pub(super) fn build_request(
     let stop = &request.stop;
     let mut body = json!({
         "model": context.model.unwrap_or_default(),
-        "prompt": &*request.prompt,
         "max_tokens": stop.max_tokens,
         "min_tokens": remaining_min_tokens(request),
         "stop_token_ids": &stop.token_ids,
@@ -37,10 +36,7 @@ pub(super) fn build_request(
         "add_special_tokens": false,
     });
     add_extended_sampling(&mut body, request, "seed");
-    Ok(HttpRequest {
-        path: "/v1/completions",
-        body,
-    })
+    Ok(HttpRequest::new("/v1/completions", body).with_prompt("prompt", request.prompt.clone()))
 }
 
 struct TrtllmParser {

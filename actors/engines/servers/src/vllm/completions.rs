@@ -34,7 +34,6 @@ pub(super) fn build_request(
 ) -> Result<HttpRequest, RequestError> {
     let stop = &request.stop;
     let mut body = json!({
-        "prompt": &*request.prompt,
         "max_tokens": stop.max_tokens,
         "min_tokens": remaining_min_tokens(request),
         "stop_token_ids": &stop.token_ids,
@@ -77,29 +76,28 @@ pub(super) fn build_request(
         body["routed_experts_prompt_start"] = json!(experts.start);
     }
 
-    Ok(HttpRequest { path: PATH, body })
+    Ok(HttpRequest::new(PATH, body).with_prompt("prompt", request.prompt.clone()))
 }
 
 /// With `--reasoning-parser`, vLLM defers a grammar until the reasoning has ended.
 pub(super) const GRAMMAR_DEFERRAL: GrammarDeferral = GrammarDeferral {
-    probe: |prompt| HttpRequest {
-        path: PATH,
-        body: json!({
-            "prompt": prompt,
+    probe: |prompt| {
+        let body = json!({
             "max_tokens": 1,
             "temperature": 0,
             "structured_outputs": {"choice": [PROBE_OUTPUT]},
-        }),
+        });
+        HttpRequest::new(PATH, body).with_prompt("prompt", prompt)
     },
     is_deferred: |response| {
         let output = response["choices"][0]["text"].as_str();
         output.is_some_and(|text| text.trim() != PROBE_OUTPUT)
     },
-    replace_prompt: |body, prompt, max_tokens| {
-        body["prompt"] = json!(prompt);
-        body["max_tokens"] = json!(max_tokens);
+    replace_prompt: |request, prompt, max_tokens| {
+        request.set_prompt("prompt", prompt);
+        request.body["max_tokens"] = json!(max_tokens);
         // These describe the old prompt.
-        body["kv_transfer_params"] = Value::Null;
+        request.body["kv_transfer_params"] = Value::Null;
     },
 };
 
@@ -168,6 +166,18 @@ impl VllmParser {
 }
 
 impl ResponseParser for VllmParser {
+    fn unread_members(&self) -> &'static [&'static str] {
+        &[
+            "id",
+            "object",
+            "created",
+            "model",
+            "index",
+            "stop_reason",
+            "prompt_token_ids",
+        ]
+    }
+
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError> {
         self.cached =
             parse_count(&data["usage"]["prompt_tokens_details"]["cached_tokens"]).or(self.cached);

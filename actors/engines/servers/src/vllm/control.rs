@@ -15,9 +15,11 @@ pub(super) const API: ControlApi = ControlApi {
     sleep: "/sleep?level=1",
     wake: "/wake_up",
     declare_version: "/update_weight_version",
-    load_weights: |path| HttpRequest {
-        path: "/collective_rpc",
-        body: json!({"method": "reload_weights", "kwargs": {"weights_path": path}}),
+    load_weights: |path| {
+        HttpRequest::new(
+            "/collective_rpc",
+            json!({"method": "reload_weights", "kwargs": {"weights_path": path}}),
+        )
     },
     update_precondition: Some(Precondition {
         route: "/is_paused",

@@ -70,7 +70,7 @@ impl OutputParser for Derenderer {
         } else {
             body["generate_response"] = output;
         }
-        HttpRequest { path: PATH, body }
+        HttpRequest::new(PATH, body)
     }
 
     fn parse_response(&mut self, response: &Value) -> Result<ParsedOutput, ResponseError> {

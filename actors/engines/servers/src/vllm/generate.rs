@@ -27,7 +27,7 @@ fn convert_fields(request: &HttpRequest) -> Value {
     let mut body = json!({});
     for (name, value) in request.body.as_object().into_iter().flatten() {
         match name.as_str() {
-            "prompt" | "add_special_tokens" | "return_tokens_as_token_ids" => {}
+            "add_special_tokens" | "return_tokens_as_token_ids" => {}
             "model" | "stream" | "stream_options" | "return_token_ids" | "cache_salt"
             | "kv_transfer_params" => body[name] = value.clone(),
             "vllm_xargs" => body["sampling_params"]["extra_args"] = value.clone(),
@@ -41,17 +41,17 @@ fn convert_media(
     request: &HttpRequest,
     items: &[MediaItem],
 ) -> Result<(HttpRequest, ExpectedPrompt), SequenceError> {
-    let prompt = ExpectedPrompt::new(&request.body["prompt"], items, "/prompt_token_ids")?;
+    let prompt = ExpectedPrompt::new(&request.prompt(), items, "/prompt_token_ids");
     let to_part = |MediaItem { media, .. }: &MediaItem| {
         let kind = format!("{}_url", media.modality);
         json!({"type": kind, "url": media.url, "uuid": media.digest.to_string()})
     };
 
     let mut body = convert_fields(request);
-    body["token_ids"] = prompt.collapse(items)?.into();
     body["content_parts"] = items.iter().map(to_part).collect();
     prompt.declare(&mut body, "/kv_transfer_params/starling");
-    Ok((HttpRequest { path: PATH, body }, prompt))
+    let request = HttpRequest::new(PATH, body).with_prompt("token_ids", prompt.collapse(items)?);
+    Ok((request, prompt))
 }
 
 /// Converts a completion request, unless that has been done for its media.
@@ -61,10 +61,9 @@ pub(super) fn convert_completion(request: &HttpRequest) -> HttpRequest {
     }
 
     let mut body = convert_fields(request);
-    body["token_ids"] = request.body["prompt"].clone();
     // This field only echoes the prompt.
     body["return_token_ids"] = false.into();
-    HttpRequest { path: PATH, body }
+    HttpRequest::new(PATH, body).with_prompt("token_ids", request.prompt())
 }
 
 /// Gives a completion request, or its conversion for media, the parameters that vLLM has rendered.
@@ -73,7 +72,8 @@ pub(super) fn convert_chat(
     chat: &RenderedChat,
     parsing: Parsing,
 ) -> HttpRequest {
-    let mut body = convert_completion(request).body;
+    let mut request = convert_completion(request);
+    let body = &mut request.body;
 
     let own_sampling = body["sampling_params"].take();
     for (name, value) in super::derender::parse_fields(chat) {
@@ -104,7 +104,7 @@ pub(super) fn convert_chat(
         Parsing::Inline { .. } => "derender".into(),
         Parsing::Deferred => "text".into(),
     };
-    HttpRequest { path: PATH, body }
+    request
 }
 
 /// The plugin refuses the count. Without it, vLLM refuses to return the features of no media.
@@ -114,7 +114,7 @@ pub(super) fn build_resume_probe() -> HttpRequest {
         "sampling_params": {"extra_args": {RESUME_ARG: 0}},
         "return_prompt_features": true,
     });
-    HttpRequest { path: PATH, body }
+    HttpRequest::new(PATH, body)
 }
 
 /// A failed validation of the whole body also names the argument, but not first.
@@ -135,10 +135,8 @@ mod tests {
             is_streamed: true,
             skips_special_tokens: false,
         };
-        let request = HttpRequest {
-            path: "/v1/completions",
-            body: json!({"prompt": [1, 2, 3]}),
-        };
+        let request =
+            HttpRequest::new("/v1/completions", json!({})).with_prompt("prompt", [1, 2, 3]);
 
         for (resumed_tokens, has_plugin, mode, args) in [
             (0, true, "derender", json!({"other": 1})),

@@ -25,7 +25,8 @@ use crate::shared::http::sse::{MAX_EVENT_BYTES, SseDecoder};
 use crate::shared::http::{HttpError, read_body};
 use crate::shared::protocol::json_fields::{classify_error, error_message, parse_event_or_error};
 use crate::shared::protocol::media::ExpectedPrompt;
-use crate::shared::protocol::types::{HttpRequest, ResponseChunk, ResponseError, StreamEnd};
+use crate::shared::protocol::sparse_json;
+use crate::shared::protocol::types::{ResponseChunk, ResponseError, StreamEnd};
 
 /// Timeout for reading the body of an error response.
 const ERROR_BODY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -114,18 +115,18 @@ async fn send(context: &TaskContext, request: &mut IoRequest, sender: &EventSend
         }
     }
 
-    let HttpRequest { path, body } = converted.as_ref().unwrap_or(&request.http_request);
+    let sent = converted.as_ref().unwrap_or(&request.http_request);
     let trace_parent = request.trace_parent.as_deref();
     let unpooled = request.is_single_use.then(|| context.client.without_pool());
     let client = unpooled.as_ref().unwrap_or(&context.client);
     let mut response = match request.codec.pass_through() {
         Some(audio) if audio.api.is_audio() => {
-            Box::pin(client.post_form(path, body, &audio.body, trace_parent)).await
+            Box::pin(client.post_form(sent.path, &sent.body, &audio.body, trace_parent)).await
         }
         other => {
             let client_fields = other.map(|request| &*request.body);
             client
-                .post_merged(path, body, client_fields, trace_parent)
+                .post_merged(sent.path, sent, client_fields, trace_parent)
                 .await
         }
     };
@@ -243,7 +244,12 @@ async fn stream_response(
             if event == b"[DONE]" {
                 break 'stream;
             }
-            let Ok(data) = serde_json::from_slice::<Value>(&event) else {
+            // The prompt's check reads members that the parser does not.
+            let unread = match expected_prompt {
+                Some(_) => &[],
+                None => request.parser.unread_members(),
+            };
+            let Some(data) = sparse_json::parse(&event, unread) else {
                 return Ok(unavailable("the server sent an event that is not JSON"));
             };
             let chunk =

@@ -25,7 +25,9 @@ use crate::shared::api::constraint;
 use crate::shared::api::resume;
 use crate::shared::http::read_body;
 use crate::shared::protocol::tokenizer::TextCodec;
-use crate::shared::protocol::types::{ResponseChunk, ResponseError, ResponseParser, StreamEnd};
+use crate::shared::protocol::types::{
+    HttpRequest, ResponseChunk, ResponseError, ResponseParser, StreamEnd,
+};
 
 const REASONING_SKIPPED: &str = "the model skipped its reasoning";
 /// Bounds the whitespace that may precede the opening marker.
@@ -47,7 +49,7 @@ pub(super) async fn run(
         if let Some(block) =
             deferred.take_if(|block| has_skipped_reasoning(&context.codec, sequence, block))
         {
-            append_empty_reasoning(context, &mut request.http_request.body, sequence, &block)?;
+            append_empty_reasoning(context, &mut request.http_request, sequence, &block)?;
         }
         prepare_request(context, request, sequence, &tag, deferred.as_ref())?;
     }
@@ -62,7 +64,7 @@ pub(super) async fn run(
         };
 
         if let Some(block) = deferred.take_if(|_| reason == REASONING_SKIPPED) {
-            append_empty_reasoning(context, &mut request.http_request.body, sequence, &block)?;
+            append_empty_reasoning(context, &mut request.http_request, sequence, &block)?;
         } else if !tag.relax() {
             return Err(SequenceError::Rejected(without_grammar(reason, &tag)));
         }
@@ -121,7 +123,7 @@ async fn defers_grammar(
     let unavailable = |error| SequenceError::Unavailable(context.describe_error(error));
     let mut response = context
         .client
-        .post(probe.path, &probe.body)
+        .post(probe.path, &probe)
         .await
         .map_err(unavailable)?;
     if response.status() != 200 {
@@ -147,7 +149,7 @@ fn has_skipped_reasoning(
 
 fn append_empty_reasoning(
     context: &TaskContext,
-    body: &mut Value,
+    request: &mut HttpRequest,
     sequence: &SequenceRequest,
     block: &ReasoningBlock,
 ) -> Result<(), SequenceError> {
@@ -162,10 +164,10 @@ fn append_empty_reasoning(
     let max_tokens = remaining_context.min(sequence.stop.max_tokens as usize);
 
     if let Some(deferral) = &context.kind.capabilities.grammar_deferral {
-        (deferral.replace_prompt)(body, prompt, max_tokens);
+        (deferral.replace_prompt)(request, prompt, max_tokens);
     }
     if !output.is_empty() {
-        resume::mark_output(context.kind, body, sequence);
+        resume::mark_output(context.kind, &mut request.body, sequence);
     }
     Ok(())
 }
@@ -224,6 +226,10 @@ impl ResponseParser for ReasoningGuard {
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError> {
         let chunk = self.inner.parse_event(data)?;
         Ok(self.check(chunk))
+    }
+
+    fn unread_members(&self) -> &'static [&'static str] {
+        self.inner.unread_members()
     }
 
     fn max_event_entries(&self) -> usize {

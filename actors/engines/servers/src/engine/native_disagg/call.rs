@@ -183,7 +183,7 @@ impl NativeCall {
         let mut response = context
             .client
             .without_pool()
-            .post(request.path, &request.body)
+            .post(request.path, &request)
             .await
             .map_err(transport_error)?;
         if response.status() != 200 {
@@ -452,10 +452,7 @@ mod tests {
                 queue_delay: Duration::from_secs(delay_secs),
             };
             let ticket = PrefillTicket::new("{}".to_owned(), Instant::now() + lease);
-            let mut request = HttpRequest {
-                path: "/",
-                body: serde_json::json!({}),
-            };
+            let mut request = HttpRequest::new("/", serde_json::json!({}));
             assert_eq!(call.attach_ticket(ticket, &mut request).is_some(), is_sent);
         }
     }

@@ -23,13 +23,13 @@ fn items() -> [MediaItem; 1] {
 fn request() -> (HttpRequest, ExpectedPrompt) {
     let items = items();
     let body = json!({
-        "prompt": toggle_marks(&PROMPT, &items),
         "max_tokens": 4,
         "cache_salt": "salt",
         "vllm_xargs": {"a": 1},
         "kv_transfer_params": {"starling": {}},
     });
-    requests::convert_media(VLLM, &HttpRequest { path: "", body }, &items)
+    let request = HttpRequest::new("", body).with_prompt("prompt", toggle_marks(&PROMPT, &items));
+    requests::convert_media(VLLM, &request, &items)
         .unwrap()
         .unwrap()
 }
@@ -44,14 +44,15 @@ fn server_receives_one_placeholder_per_item() {
         "kv_transfer_params": {"starling": {"num_prompt_tokens": 8}},
         "sampling_params": {"max_tokens": 4, "extra_args": {"a": 1}},
     });
-    assert_eq!(request().0.body, expected);
+    assert_eq!(json!(request().0), expected);
 }
 
 #[test]
 fn sglang_receives_labeled_images_and_must_report_the_expanded_length() {
-    let body = json!({"input_ids": toggle_marks(&PROMPT, &items()), "stream": true});
     let path = "/generate";
-    let (request, prompt) = requests::convert_media(SGLANG, &HttpRequest { path, body }, &items())
+    let marked = toggle_marks(&PROMPT, &items());
+    let request = HttpRequest::new(path, json!({"stream": true})).with_prompt("input_ids", marked);
+    let (request, prompt) = requests::convert_media(SGLANG, &request, &items())
         .unwrap()
         .unwrap();
 
@@ -61,7 +62,7 @@ fn sglang_receives_labeled_images_and_must_report_the_expanded_length() {
         "mm_routing_labels": [format!("9:3:starling-media-{}", "5".repeat(32))],
         "stream": true,
     });
-    assert_eq!(request, HttpRequest { path, body });
+    assert_eq!((request.path, json!(request)), (path, body));
 
     let check = |count: u32| prompt.check(&json!({"meta_info": {"prompt_tokens": count}}));
     assert_eq!(check(8), Ok(()));

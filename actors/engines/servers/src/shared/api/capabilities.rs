@@ -179,8 +179,8 @@ pub(crate) struct GrammarDeferral {
     pub(crate) probe: fn(Vec<TokenId>) -> HttpRequest,
     /// Returns whether the response to the probe broke the grammar.
     pub(crate) is_deferred: fn(&Value) -> bool,
-    /// Replaces the prompt and the token limit of a request body, and cancels its KV transfers.
-    pub(crate) replace_prompt: fn(&mut Value, Vec<TokenId>, usize),
+    /// Replaces the prompt and the token limit of a request, and cancels its KV transfers.
+    pub(crate) replace_prompt: fn(&mut HttpRequest, Vec<TokenId>, usize),
 }
 
 /// How to reach one of the data-parallel ranks behind a server's API.

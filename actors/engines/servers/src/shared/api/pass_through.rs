@@ -30,7 +30,7 @@ pub(crate) fn build_request(
     }
 
     let path = request.api.path();
-    let mut http_request = HttpRequest { path, body };
+    let mut http_request = HttpRequest::new(path, body);
     kind.api
         .complete_pass_through(&mut http_request, sequence, context);
     Ok(http_request)

@@ -20,6 +20,7 @@ use bytes::Bytes;
 use reqwest::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue};
 use reqwest::redirect::Policy;
 use reqwest::{Certificate, Client, ClientBuilder, RequestBuilder, Response, Url};
+use serde::Serialize;
 use serde_json::Value;
 use starling_platform::fs::{decode_text, read_text};
 use starling_protocol::multipart::FormWriter;
@@ -338,7 +339,11 @@ impl HttpClient {
     }
 
     /// Sends a POST request and returns once the response headers arrive.
-    pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Response, HttpError> {
+    pub(crate) async fn post(
+        &self,
+        path: &str,
+        body: &(impl Serialize + Sync),
+    ) -> Result<Response, HttpError> {
         self.post_merged(path, body, None, None).await
     }
 
@@ -347,7 +352,7 @@ impl HttpClient {
     pub(crate) async fn post_merged(
         &self,
         path: &str,
-        body: &Value,
+        body: &(impl Serialize + Sync),
         extra: Option<&[u8]>,
         trace_parent: Option<&str>,
     ) -> Result<Response, HttpError> {

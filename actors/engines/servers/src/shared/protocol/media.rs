@@ -20,17 +20,12 @@ pub(crate) struct ExpectedPrompt {
 }
 
 impl ExpectedPrompt {
-    /// Reads the list of token IDs `marked`, which is marked with `items`.
-    pub(crate) fn new(
-        marked: &Value,
-        items: &[MediaItem],
-        reported_at: &'static str,
-    ) -> Result<Self, SequenceError> {
-        let marked = parse_token_ids(marked).map_err(SequenceError::rejected)?;
-        Ok(Self {
-            tokens: toggle_marks(&marked, items).into_owned(),
+    /// Takes a prompt that is marked with `items`.
+    pub(crate) fn new(marked: &[TokenId], items: &[MediaItem], reported_at: &'static str) -> Self {
+        Self {
+            tokens: toggle_marks(marked, items).into_owned(),
             reported_at,
-        })
+        }
     }
 
     /// Returns the prompt with one placeholder for each item.

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::Value;
 use starling_engine::{SequenceError, SubmitError};
+use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::pass_through::ParsedOutput;
 use starling_protocol::routed_experts::RoutedExperts;
@@ -60,7 +62,57 @@ pub(crate) enum ResponseError {
 pub(crate) struct HttpRequest {
     /// Relative to the server's base URL.
     pub(crate) path: &'static str,
+    /// The members of the body other than `prompt`.
     pub(crate) body: Value,
+    /// The member that holds token IDs. As a [`Value`], each would take 72 bytes.
+    prompt: Option<(&'static str, Arc<[TokenId]>)>,
+}
+
+impl HttpRequest {
+    pub(crate) fn new(path: &'static str, body: Value) -> Self {
+        Self {
+            path,
+            body,
+            prompt: None,
+        }
+    }
+
+    /// Sends `ids` as the member `name`, in place of any earlier prompt.
+    pub(crate) fn set_prompt(&mut self, name: &'static str, ids: impl Into<Arc<[TokenId]>>) {
+        self.prompt = Some((name, ids.into()));
+    }
+
+    pub(crate) fn with_prompt(
+        mut self,
+        name: &'static str,
+        ids: impl Into<Arc<[TokenId]>>,
+    ) -> Self {
+        self.set_prompt(name, ids);
+        self
+    }
+
+    pub(crate) fn prompt(&self) -> Arc<[TokenId]> {
+        let ids = self.prompt.as_ref().map(|(_, ids)| ids.clone());
+        ids.unwrap_or_default()
+    }
+}
+
+/// Writes the whole body.
+impl Serialize for HttpRequest {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut object = serializer.serialize_map(None)?;
+        let prompt_name = self.prompt.as_ref().map(|(name, _)| *name);
+        if let Some((name, ids)) = &self.prompt {
+            object.serialize_entry(name, &**ids)?;
+        }
+
+        // A server would take the last of two members with one name.
+        let members = self.body.as_object().into_iter().flatten();
+        for (name, value) in members.filter(|(name, _)| Some(name.as_str()) != prompt_name) {
+            object.serialize_entry(name, value)?;
+        }
+        object.end()
+    }
 }
 
 /// The names that lead from a request body to one of its fields.
@@ -113,6 +165,10 @@ impl ResponseChunk {
 pub(crate) trait ResponseParser: Send {
     /// Parses the JSON payload of one server-sent event other than an error event.
     fn parse_event(&mut self, data: &Value) -> Result<ResponseChunk, ResponseError>;
+    /// Names the members of events that [`Self::parse_event`] never reads, at any depth.
+    fn unread_members(&self) -> &'static [&'static str] {
+        &[]
+    }
     /// Returns how many tokens and logprobs an event may hold, which raises its size limit.
     fn max_event_entries(&self) -> usize {
         0
@@ -148,4 +204,19 @@ pub(crate) struct RequestContext<'a> {
     pub(crate) seed: HashSeed,
     /// Whether this sequence or an earlier one has a cache salt.
     pub(crate) has_salted_prompts: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn prompt_replaces_a_member_of_the_same_name() {
+        let request = HttpRequest::new("/", json!({"ids": [9], "a": 1})).with_prompt("ids", [1, 2]);
+
+        let body = serde_json::to_string(&request).unwrap();
+        assert_eq!(body, r#"{"ids":[1,2],"a":1}"#);
+    }
 }
