@@ -32,6 +32,11 @@ thread_local! {
     static STARTED_TAGS: RefCell<Vec<u64>> = RefCell::default();
 }
 
+/// A sequence with this seed ends after [`SHORT_CHOICE_TOKENS`]. The simulated model does not sample,
+/// so the choices of a request would otherwise all end in the same step.
+pub(crate) const SHORT_CHOICE_SEED: u64 = 2;
+pub(crate) const SHORT_CHOICE_TOKENS: u32 = 4;
+
 /// Makes a chat with an image pass through, by a processor option whose value tags the chat.
 pub(crate) fn force_pass_through(body: &mut Value) {
     body["mm_processor_kwargs"] = json!({"max_pixels": rand::random::<u32>()});
@@ -76,8 +81,12 @@ impl MultimodalEngine {
     }
 
     /// Encodes the images of a sequence on the token path, and counts `event` for each of its kinds.
-    fn prepare(&self, request: &SequenceRequest, event: &str) {
+    fn prepare(&self, request: &mut SequenceRequest, event: &str) {
         self.encoder_cache.add_images(request);
+        if request.sampling.seed == SHORT_CHOICE_SEED {
+            let remaining = SHORT_CHOICE_TOKENS.saturating_sub(request.resumed_tokens);
+            request.stop.max_tokens = request.stop.max_tokens.min(remaining.max(1));
+        }
 
         let kinds = [
             ("adapter", request.adapter.is_some()),
@@ -164,7 +173,7 @@ impl Engine for MultimodalEngine {
                 0 => "started",
                 _ => "resumed from tokens",
             };
-            self.prepare(&request, event);
+            self.prepare(&mut request, event);
             return self.core.submit(request);
         };
 
@@ -181,10 +190,10 @@ impl Engine for MultimodalEngine {
 
     fn submit_phase(
         &mut self,
-        request: SequenceRequest,
+        mut request: SequenceRequest,
         phase: DisaggPhase,
     ) -> Result<(), SubmitError> {
-        self.prepare(&request, "prefilled remotely");
+        self.prepare(&mut request, "prefilled remotely");
         self.core.submit_phase(request, phase)
     }
 
@@ -233,10 +242,10 @@ impl Engine for MultimodalEngine {
 impl KvCache for MultimodalEngine {
     fn migrate_in(
         &mut self,
-        request: SequenceRequest,
+        mut request: SequenceRequest,
         incoming: IncomingBlocks,
     ) -> Result<(), SubmitError> {
-        self.prepare(&request, "resumed from blocks");
+        self.prepare(&mut request, "resumed from blocks");
         self.core.migrate_in(request, incoming)
     }
 

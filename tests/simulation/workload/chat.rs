@@ -20,7 +20,9 @@ use super::prompt::{Answer, Prompt};
 use crate::cluster::{Cluster, Member, eventually};
 use crate::history::{self, Invariant};
 use crate::http::{self, HttpError};
-use crate::multimodal::engine::{force_pass_through, num_starts, pass_through_tag};
+use crate::multimodal::engine::{
+    SHORT_CHOICE_SEED, SHORT_CHOICE_TOKENS, force_pass_through, num_starts, pass_through_tag,
+};
 use crate::oracle::ADAPTERS;
 use crate::scenario::{Scenario, pick, random_ms};
 
@@ -32,6 +34,9 @@ const CONSTRAINED_ANSWER: &str = r#"{"city":"Oslo"}"#;
 
 /// Few texts get images, so that one text often meets the cached blocks of its other image.
 const NUM_IMAGE_TEXTS: usize = 2;
+
+/// Long enough that faults often strike after one choice has ended and before the others.
+const LONG_ANSWER_TOKENS: u32 = 120;
 
 /// The first ones occur in answers. The others only begin to, so that text is held back.
 const STOP_STRINGS: [&str; 6] = ["in ", " s", "or", " !", "a!", "r!"];
@@ -49,6 +54,8 @@ pub(crate) enum ChatKind {
     Logprobs,
     Image,
     PassThrough,
+    /// The last of three choices ends long before the others.
+    UnevenChoices,
 }
 
 impl ChatKind {
@@ -61,6 +68,7 @@ impl ChatKind {
             5 | 6 if scenario.is_multimodal => Self::PassThrough,
             7 => Self::Stop,
             8 if scenario.server.is_some() => Self::Logprobs,
+            9 | 10 if scenario.is_multimodal && scenario.has_waiting_streams => Self::UnevenChoices,
             _ => Self::Text,
         }
     }
@@ -70,6 +78,7 @@ pub(crate) struct Chats<'a> {
     cluster: &'a Cluster,
     prompts: &'a [Prompt],
     image_prompts: Vec<Prompt>,
+    long_prompt: Prompt,
     /// The weights that have answered under each `x-starling-model-version`.
     versions: RefCell<HashMap<HeaderValue, Option<u32>>>,
 }
@@ -80,6 +89,7 @@ impl<'a> Chats<'a> {
             cluster,
             prompts,
             image_prompts: Prompt::draw_with_images(&prompts[..NUM_IMAGE_TEXTS]),
+            long_prompt: prompts[0].with_max_tokens(LONG_ANSWER_TOKENS),
             versions: RefCell::default(),
         }
     }
@@ -197,6 +207,7 @@ impl<'a> Chats<'a> {
         let kind = ChatKind::draw(&self.cluster.scenario);
         let prompt = match kind {
             ChatKind::Image | ChatKind::PassThrough => pick(&self.image_prompts),
+            ChatKind::UnevenChoices => self.long_prompt.clone(),
             _ => pick(self.prompts),
         };
 
@@ -234,6 +245,16 @@ impl<'a> Chats<'a> {
                 let detail = format!("expected {CONSTRAINED_ANSWER}, got {choices:?}");
                 history::violate(Invariant::AnswersMatch, detail);
             }
+            return Ok(());
+        }
+
+        if matches!(kind, ChatKind::UnevenChoices) {
+            let long_choices = &choices[..choices.len() - 1];
+            let answers =
+                prompt.check_answer(long_choices, &candidates, &expectation.adapters(), None);
+            answers
+                .iter()
+                .for_each(|answer| completion.check_short_choice(answer));
             return Ok(());
         }
 
@@ -348,6 +369,11 @@ fn add_parameters(kind: ChatKind, body: &mut Value) {
             // A stream can restart only for a moment.
             body["stream"] = json!(random_bool(0.5));
         }
+        // Each choice has the next seed.
+        ChatKind::UnevenChoices => {
+            body["n"] = json!(3);
+            body["seed"] = json!(SHORT_CHOICE_SEED - 2);
+        }
         ChatKind::Text | ChatKind::Image => {}
     }
 }
@@ -381,6 +407,18 @@ impl Completion {
             let reasons = &self.finish_reasons;
             let detail = format!("{num_choices} of {answers:?} ended with {reasons:?} and {usage}");
             history::violate(Invariant::UsageIsExact, detail);
+        }
+    }
+
+    /// A choice that has ended must not be continued with the others. Each byte is a token.
+    fn check_short_choice(&self, long: &Answer) {
+        let num_tokens = SHORT_CHOICE_TOKENS as usize;
+        let total = 2 * long.completion_tokens + num_tokens;
+        if self.choices[2] != self.choices[0][..num_tokens]
+            || self.usage["completion_tokens"] != total
+        {
+            let detail = format!("{:?} ended with {}", self.choices, self.usage);
+            history::violate(Invariant::AnswersMatch, detail);
         }
     }
 

@@ -100,6 +100,14 @@ impl Prompt {
         }
     }
 
+    pub(crate) fn with_max_tokens(&self, max_tokens: u32) -> Self {
+        Self {
+            max_tokens,
+            answers: Rc::default(),
+            ..self.clone()
+        }
+    }
+
     /// Checks that one of `weights` with one of `adapters` gives all `choices`, and returns such answers.
     /// Only a `stop` string can make them more than one.
     pub(crate) fn check_answer(
