@@ -25,7 +25,7 @@ export RUST_TEST_THREADS=${RUST_TEST_THREADS:-$((cores < 16 ? cores + 1 : 16))}
 ulimit -Sn hard
 
 # Left to test_all.py: the embedded engine, whose optimized tests compile slowly, and the benchmark and fuzz crates.
-excluded=(starling-{engine,backend-cpu,bench,membership-scale,fuzz})
+excluded=(starling-{engine,backend-cpu,bench,bench-http,bench-transfer,membership-scale,fuzz})
 
 summary=()
 verdict=PASSED
