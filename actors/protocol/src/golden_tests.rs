@@ -60,7 +60,7 @@ fn generate_messages() {
         "is_seed_generated": true, "omitted": 8,
     });
     let spec = json!({
-        "model": "m", "prompt": [1, 70_000], "choices": 2, "sampling": sampling,
+        "model": "m", "prompt": ([1_u32, 70_000].map(u32::to_le_bytes).as_flattened()), "choices": 2, "sampling": sampling,
         "stop": {"max_tokens": 8, "min_tokens": 9, "token_ids": [10], "ignore_eos": true},
         "logprobs": 11, "cache_salt": "salt", "adapter": "lora", "adapter_digest": "digest",
         "partial_outputs": [{"tokens": [12], "finished": true}], "structured_output": "Object",

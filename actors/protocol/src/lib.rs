@@ -24,6 +24,7 @@ mod generation;
 mod golden_tests;
 pub mod health;
 mod models;
+mod packed;
 mod prompt;
 mod scheduling;
 pub mod structured_output;

@@ -25,6 +25,7 @@ pub struct GenerateSpec {
     /// Served model name.
     pub model: ModelId,
     /// Token ids of the prompt.
+    #[serde(with = "crate::packed")]
     pub prompt: Vec<TokenId>,
     /// Number of independent outputs, 1 to 16. Choice `i` samples with `sampling.seed + i`.
     pub choices: u32,

@@ -24,7 +24,7 @@ pub struct RouteRequest {
     /// The model version whose workers are candidates.
     pub model: VersionedModel,
     /// Hashes of the prompt's full blocks, in order.
-    #[serde(with = "packed_hashes")]
+    #[serde(with = "crate::packed")]
     pub hashes: Vec<BlockHash>,
     /// Tokens in the prompt.
     pub prompt_tokens: u32,
@@ -243,32 +243,4 @@ pub struct RouteReply {
     pub source: Option<KvSource>,
     /// The decision record, if requested.
     pub record: Option<DecisionRecord>,
-}
-
-/// Encodes block hashes as one byte string of little-endian integers. Decoding a long prompt's hashes
-/// one by one would take a tenth of a router's time.
-mod packed_hashes {
-    use bytes::Bytes;
-    use serde::de::Error;
-    use serde::{Deserialize, Deserializer, Serializer};
-    use starling_ids::BlockHash;
-
-    pub(super) fn serialize<S: Serializer>(
-        hashes: &[BlockHash],
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        let packed = Vec::from_iter(hashes.iter().map(|hash| hash.0.to_le_bytes()));
-        serializer.serialize_bytes(packed.as_flattened())
-    }
-
-    pub(super) fn deserialize<'de, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<Vec<BlockHash>, D::Error> {
-        let bytes = Bytes::deserialize(deserializer)?;
-        let (packed, []) = bytes.as_chunks() else {
-            return Err(D::Error::invalid_length(bytes.len(), &"16 bytes per hash"));
-        };
-        let unpack = |bytes: &[u8; 16]| BlockHash(u128::from_le_bytes(*bytes));
-        Ok(packed.iter().map(unpack).collect())
-    }
 }

@@ -33,7 +33,7 @@ fn requests() -> Json {
         "logit_bias": [], "extra": {}, "is_seed_generated": false, "omitted": 0,
     });
     let spec = json!({
-        "model": "m", "prompt": [1], "choices": 1, "sampling": sampling, "partial_outputs": [],
+        "model": "m", "prompt": [1, 0, 0, 0], "choices": 1, "sampling": sampling, "partial_outputs": [],
         "stop": {"max_tokens": 1, "min_tokens": 0, "token_ids": [], "ignore_eos": false},
         "codec": "Gateway", "media": [],
     });

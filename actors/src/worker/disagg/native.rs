@@ -181,7 +181,7 @@ mod tests {
             "omitted": 0,
         });
         let spec = json!({
-            "model": "m", "prompt": [1], "choices": 2, "sampling": sampling,
+            "model": "m", "prompt": [1, 0, 0, 0], "choices": 2, "sampling": sampling,
             "stop": {"max_tokens": 3, "min_tokens": 4, "token_ids": [5], "ignore_eos": true},
             "logprobs": 6, "cache_salt": "salt", "adapter": "lora", "adapter_digest": "digest",
             "partial_outputs": [], "structured_output": null, "version": 7, "codec": "Gateway",
