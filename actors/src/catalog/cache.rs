@@ -25,10 +25,6 @@ use crate::catalog::snapshot::Catalog;
 use crate::desired_state::DesiredStore;
 use crate::node_status::find_newly_unreadable;
 
-/// How long a request waits for temporarily unreachable workers. Long enough to reconnect to their
-/// node or for gossip to declare it dead.
-pub(crate) const MODEL_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
-
 const MAX_CONCURRENT_FETCHES: usize = 32;
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const FETCH_RETRY_DELAY: Duration = Duration::from_millis(500);

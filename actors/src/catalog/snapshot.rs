@@ -6,6 +6,7 @@
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::time::Duration;
 
 use starling_ids::{Incarnation, ModelId, NodeId, WorkerId};
 use starling_protocol::adapters::{RegisteredAdapter, split_versioned, versioned_name};
@@ -21,6 +22,10 @@ use starling_protocol::weights::WeightUpdate;
 
 /// The maximum number of partitions per model.
 pub const MAX_PARTITIONS: u32 = 64;
+
+/// How long a request waits for temporarily unreachable workers. Long enough to reconnect to their
+/// node or for gossip to declare it dead.
+pub(crate) const MODEL_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The SHA-256 digest that addresses a blob in the cluster's blob store.
 pub type Sha256Digest = [u8; 32];

@@ -68,8 +68,8 @@ impl ModelActivator {
         }
     }
 
-    /// Wakes the sleeping worker that fits `request` best. Returns whether `model` has one.
-    pub(super) async fn wake(&self, model: &ModelId, request: Option<&RouteRequest>) -> bool {
+    /// Wakes the sleeping worker that fits `request` best.
+    pub(super) async fn wake(&self, model: &ModelId, request: Option<&RouteRequest>) {
         let catalog = self.catalog_cache.catalog();
         let best = catalog.sleepers(model).max_by_key(|(version, worker)| {
             let is_allowed = request?.constraints.allows(&worker.id, &worker.attributes);
@@ -83,7 +83,6 @@ impl ModelActivator {
                 tracing::debug!(worker = %worker.id, %error, "failed to wake a worker");
             }
         }
-        best.is_some()
     }
 
     /// Keeps waiting if the model is no longer advertised, because its router may be restarting.

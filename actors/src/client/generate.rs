@@ -14,13 +14,12 @@ use starling_protocol::version_selection;
 use tokio::time::{Instant, timeout_at};
 
 use super::dispatcher::RequestDispatcher;
+use super::recovery::search::{Purpose, Search};
+use super::request::ResumableRequest;
+use super::request::route::{RouteRequestBuilder, refine_kind, require_token_media, selection_key};
 use super::response_stream::GenerateStream;
-use super::routing::request::{
-    RouteRequestBuilder, refine_kind, require_token_media, selection_key,
-};
 use super::state::ClientState;
-use crate::catalog::cache::MODEL_WAIT_TIMEOUT;
-use crate::catalog::snapshot::Catalog;
+use crate::catalog::snapshot::{Catalog, MODEL_WAIT_TIMEOUT};
 use crate::rate_limit::limiter::{ChargeRequest, RateLimiter};
 
 pub(super) async fn generate(
@@ -29,8 +28,8 @@ pub(super) async fn generate(
     mut call: GenerateCall,
 ) -> Result<GenerateStream, GenerateError> {
     let now = Instant::now();
-    let arrived_at = now.checked_sub(call.timeouts.elapsed).unwrap_or(now);
-    let deadline = now + call.time_left.min(NO_DEADLINE);
+    let time_left = call.time_left.min(NO_DEADLINE);
+    let deadline = now + time_left;
     let wait_deadline = deadline.min(now + MODEL_WAIT_TIMEOUT);
     client
         .catalog_cache
@@ -53,8 +52,7 @@ pub(super) async fn generate(
         .await
         .map_err(|_| GenerateError::Deadline)??;
 
-    let route_builder = RouteRequestBuilder::new(&call.spec, &card);
-    let mut route_request = route_builder.build(&call);
+    let mut route_request = RouteRequestBuilder::new(&call.spec, &card).build(&call);
     refine_kind(&mut route_request, &client.catalog_cache.catalog());
 
     let has_media = !call.spec.media.is_empty();
@@ -72,33 +70,24 @@ pub(super) async fn generate(
     // The sub-requests of an API request (several prompts or `n > 1`) share a request ID. Make it
     // unique, because workers identify migrations and KV transfers by it.
     let id = RequestId(call.request.0 ^ (u128::from(call.part.index) << 96));
-    let mut context = Context::new(id, call.time_left);
+    let mut context = Context::new(id, time_left);
     context.trace_parent = call.trace_parent;
     context.baggage = call.baggage;
     context.tenant = call.tenant;
     context.priority = call.priority;
 
-    let mut dispatcher = RequestDispatcher::new(
-        client.clone(),
-        route_request,
-        route_builder,
-        card,
-        call.spec,
-        context,
-        deadline,
-    );
-    dispatcher.arrived_at = arrived_at;
-    dispatcher.trace = call.trace;
-    dispatcher.ending = call.ending;
-    dispatcher.origin = call.origin;
-
+    let now = now.into_std();
+    let request = ResumableRequest::new(call.spec, route_request, card, context, call.origin, now);
     // Until its headers name the weights, a stream can still follow an update.
-    let awaits_weights = !call.part.is_buffered && dispatcher.is_update_running();
+    let awaits_weights =
+        !call.part.is_buffered && request.is_update_running(&client.catalog_cache.catalog());
 
-    let attempt = dispatcher.dispatch().await?;
+    let mut dispatcher = RequestDispatcher::new(client.clone(), request, call.trace);
+    let mut search = Search::new(Purpose::Start, None, dispatcher.started_at.into_std());
+    let attempt = dispatcher.find_worker(&mut search).await?;
     // The other choices would prefill the prompt again while its blocks are on their way.
-    let awaits_blocks = call.part.precedes_choices && attempt.source.is_some();
-    let stream = GenerateStream::new(attempt, dispatcher, charge);
+    let awaits_blocks = call.part.precedes_choices && attempt.state.source.is_some();
+    let stream = GenerateStream::new(attempt, dispatcher, call.ending, charge);
     // Only the engine can validate these requests, and its rejection must precede HTTP 200.
     let awaits_validation = is_engine_parsed || has_media || may_load_adapter;
     if awaits_blocks || awaits_validation || awaits_weights {

@@ -10,11 +10,12 @@ use futures::future::BoxFuture;
 use starling_cluster::transport::stream::StreamError;
 use starling_ids::WorkerId;
 use starling_metrics::Metric;
-use starling_protocol::generate::{MigrationEvent, MigrationSource, WorkerMessage};
+use starling_protocol::generate::{GenerateError, MigrationEvent, MigrationSource, WorkerMessage};
 use tokio::time::timeout;
 
 use super::attempt::{Attempt, recv};
 use super::dispatcher::RequestDispatcher;
+use super::recovery::search::{MAX_SENDS_PER_ROUND, Purpose, Search};
 
 const TARGET_SEARCH_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -32,22 +33,25 @@ pub(super) enum MigrationState {
 }
 
 impl MigrationState {
-    /// Starts searching for a target unless a migration is already in progress. Pass-through
-    /// requests never migrate.
-    pub(super) fn start(&mut self, dispatcher: &mut RequestDispatcher, attempt: &Attempt) {
-        if !matches!(self, Self::Idle) || dispatcher.spec.codec.is_pass_through() {
-            return;
-        }
+    /// Starts to search for a target.
+    pub(super) fn start(dispatcher: &mut RequestDispatcher, attempt: &Attempt) -> Self {
         let source = MigrationSource {
-            worker: attempt.worker.clone(),
-            incarnation: attempt.incarnation,
+            worker: attempt.state.worker.clone(),
+            incarnation: attempt.state.incarnation,
             attempt: attempt.id,
         };
-        let fork = dispatcher.fork_for_migration(source);
-        *self = Self::Searching(Box::pin(async move {
-            let search = fork.open_migration_target();
-            timeout(TARGET_SEARCH_TIMEOUT, search).await.ok().flatten()
-        }));
+        let request = &mut dispatcher.request;
+        let request = request.fork_for_migration(source, MAX_SENDS_PER_ROUND);
+        let mut fork =
+            RequestDispatcher::new(dispatcher.client.clone(), request, dispatcher.trace.clone());
+
+        Self::Searching(Box::pin(async move {
+            let mut search = Search::new(Purpose::Migration, None, fork.started_at.into_std());
+            let found = timeout(TARGET_SEARCH_TIMEOUT, fork.find_worker(&mut search)).await;
+            let request = fork.request.route.request;
+            let log = |error: &GenerateError| tracing::debug!(%request, %error, "no migration target available");
+            found.ok()?.inspect_err(log).ok()
+        }))
     }
 
     /// Drives the migration by one step, or stays pending if there is nothing to do. Cancel safe.
@@ -79,7 +83,7 @@ impl MigrationState {
                     }
                 }
                 closed => {
-                    record_rejection(&attempt.worker, closed.and_then(Result::err).as_ref());
+                    record_rejection(&attempt.state.worker, closed.and_then(Result::err).as_ref());
                     *self = Self::Idle;
                 }
             },

@@ -10,10 +10,11 @@ mod cold_start;
 mod dispatcher;
 mod generate;
 mod migration;
+mod output_progress;
 mod recovery;
+mod request;
 mod response_stream;
 mod routing;
-mod stall;
 mod state;
 #[cfg(test)]
 mod test_harness;
@@ -33,8 +34,8 @@ use starling_protocol::tokenizer::TokenizerBundle;
 use state::ClientState;
 use tokio::time::Instant;
 
-use crate::catalog::cache::{CatalogCache, MODEL_WAIT_TIMEOUT};
-use crate::catalog::snapshot::Catalog;
+use crate::catalog::cache::CatalogCache;
+use crate::catalog::snapshot::{Catalog, MODEL_WAIT_TIMEOUT};
 use crate::indexer::handle::IndexHandle;
 use crate::rate_limit::limiter::RateLimiter;
 

@@ -15,13 +15,14 @@ use starling_metrics::Metric;
 use starling_protocol::decision::RequestOutcome;
 use starling_protocol::generate::{GenerateError, GenerateFrame, MigrationEvent, WorkerMessage};
 use starling_protocol::routing::RequestProgress;
-use starling_protocol::session::TurnEnding;
+use starling_protocol::session::{SharedTurnEnding, TurnEnding};
 use tokio::time::Instant;
 
 use super::attempt::{Attempt, recv};
 use super::cached_tokens::CachedTokens;
 use super::dispatcher::RequestDispatcher;
 use super::migration::{MigrationState, count_migration};
+use super::recovery::{Decision, Event, Recovery};
 use super::routing::{ReservationGuard, ShardCommand};
 use crate::rate_limit::limiter::QuotaCharge;
 
@@ -62,12 +63,13 @@ impl GenerateStream {
     pub(super) fn new(
         attempt: Attempt,
         dispatcher: RequestDispatcher,
+        ending: SharedTurnEnding,
         charge: Option<QuotaCharge>,
     ) -> Self {
-        let worker = attempt.worker.clone();
-        let incarnation = attempt.incarnation;
+        let worker = attempt.state.worker.clone();
+        let incarnation = attempt.state.incarnation;
         let hit_blocks = attempt.hit_blocks;
-        let reader = ResponseReader::new(attempt, dispatcher);
+        let reader = ResponseReader::new(attempt, dispatcher, ending);
 
         // Box the reader, because `unfold` moves its state on every frame.
         let frames = stream::unfold(Box::new(reader), |mut reader| async move {
@@ -117,9 +119,8 @@ struct ChoiceProgress {
 struct ResponseReader {
     attempt: Attempt,
     migration: MigrationState,
-    /// A command that arrived during a migration, to carry out if that fails. Routers and workers
-    /// send a preemption only once.
-    deferred_command: Option<ShardCommand>,
+    recovery: Recovery,
+    ending: SharedTurnEnding,
     pause: MigrationPause,
     dispatcher: RequestDispatcher,
     num_unfinished: u32,
@@ -129,17 +130,18 @@ struct ResponseReader {
 }
 
 impl ResponseReader {
-    fn new(attempt: Attempt, dispatcher: RequestDispatcher) -> Self {
-        let num_unfinished = dispatcher.spec.choices;
+    fn new(attempt: Attempt, dispatcher: RequestDispatcher, ending: SharedTurnEnding) -> Self {
+        let num_unfinished = dispatcher.request.spec.choices;
         let outcome = RequestOutcome {
             // Zero for a pass-through request, until the engine reports its usage.
-            prompt_tokens: u32::try_from(dispatcher.spec.prompt.len()).unwrap_or(u32::MAX),
+            prompt_tokens: u32::try_from(dispatcher.request.spec.prompt.len()).unwrap_or(u32::MAX),
             ..RequestOutcome::default()
         };
         Self {
             attempt,
             migration: MigrationState::Idle,
-            deferred_command: None,
+            recovery: Recovery::default(),
+            ending,
             pause: MigrationPause::default(),
             dispatcher,
             num_unfinished,
@@ -156,86 +158,91 @@ impl ResponseReader {
         }
 
         while !self.failed {
-            if matches!(self.migration, MigrationState::Idle)
-                && let Some(command) = self.deferred_command.take()
-                && let Err(error) = Box::pin(self.handle_command(command)).await
-            {
-                self.failed = true;
-                return Some(Err(error));
-            }
-
-            let received = tokio::select! {
+            let handled = tokio::select! {
                 biased;
-                received = recv(&mut self.attempt.rx) => received,
-                () = self.migration.advance() => continue,
+                received = recv(&mut self.attempt.rx) => match received {
+                    Some(Ok(bytes)) if bytes.is_empty() => Box::pin(self.handle_keepalive()).await,
+                    Some(Ok(bytes)) => match WorkerMessage::decode(&bytes) {
+                        Ok(WorkerMessage::Frame(frame)) => match self.commit_weights() {
+                            Ok(()) => return Some(Ok(self.handle_frame(frame))),
+                            Err(error) => Err(error),
+                        },
+                        // Rare paths are boxed to keep the per-frame future small.
+                        Ok(WorkerMessage::Migration(event)) => {
+                            Box::pin(self.handle_migration_event(event)).await
+                        }
+                        Err(error) => {
+                            Err(self.worker_lost(&format!("failed to decode frame: {error}")))
+                        }
+                    },
+                    // A worker may also fail after every choice has finished.
+                    Some(Err(_)) | None if self.num_unfinished == 0 => break,
+                    Some(Err(error)) => Box::pin(self.fail_over(error)).await,
+                    None => Err(self.worker_lost("the stream ended before all choices finished")),
+                },
+                () = self.migration.advance() => match self.migration {
+                    MigrationState::Idle => Box::pin(self.recover(Event::MigrationFailed)).await,
+                    _ => Ok(()),
+                },
                 command = next_command(&mut self.attempt.reservation) => {
-                    let Err(error) = Box::pin(self.handle_command(command)).await else {
-                        continue;
-                    };
-                    self.failed = true;
-                    return Some(Err(error));
+                    Box::pin(self.handle_command(command)).await
                 }
             };
 
-            let item = match received {
-                // Keepalive.
-                Some(Ok(bytes)) if bytes.is_empty() => {
-                    self.record_pause_if_any();
-                    match Box::pin(self.leave_stalled_engine()).await {
-                        Ok(()) => continue,
-                        Err(error) => Err(error),
-                    }
-                }
-                Some(Ok(bytes)) => match self.handle_message(&bytes).await {
-                    Some(item) => item,
-                    None => continue,
-                },
-                // The worker failed after every choice had finished.
-                Some(Err(_)) if self.num_unfinished == 0 => break,
-                // Rare paths are boxed to keep the per-frame future small.
-                Some(Err(error)) => match Box::pin(self.fail_over(error)).await {
-                    Ok(()) => continue,
-                    Err(error) => Err(error),
-                },
-                None if self.num_unfinished == 0 => break,
-                None => Err(self.worker_lost("the stream ended before all choices finished")),
-            };
-
-            if item.is_err() {
+            if let Err(error) = handled {
                 self.failed = true;
                 self.attempt.reservation = None;
+                return Some(Err(error));
             }
-            return Some(item);
         }
         None
     }
 
-    /// Fails over if the engine has stalled and another worker can take the request.
-    async fn leave_stalled_engine(&mut self) -> Result<(), GenerateError> {
-        match self.dispatcher.check_stall(&self.attempt) {
-            Some(error) if self.num_unfinished > 0 => {
-                self.attempt.rx = None;
-                self.fail_over(error).await
+    /// Carries out what [`Recovery`] decides about `event`.
+    async fn recover(&mut self, event: Event) -> Result<(), GenerateError> {
+        let RequestDispatcher {
+            client, request, ..
+        } = &mut self.dispatcher;
+        let attempt = &self.attempt.state;
+
+        match client.decide(|around| self.recovery.handle(event, attempt, request, around)) {
+            Decision::Continue => {}
+            Decision::Migrate => {
+                self.migration = MigrationState::start(&mut self.dispatcher, &self.attempt);
             }
-            _ => Ok(()),
+            Decision::Search(mut search) => {
+                self.attempt.close().await;
+                let attempt = self.dispatcher.find_worker(&mut search).await?;
+                self.switch_to(attempt);
+            }
+            Decision::Fail(error) => return Err(error),
         }
+        Ok(())
     }
 
-    /// Keeps the gateway's stream idle timeout from ending a stream whose engine is paused.
-    fn record_pause_if_any(&self) {
+    /// A keepalive means that the worker lives but has no output, so its engine may be paused or
+    /// stalled.
+    async fn handle_keepalive(&mut self) -> Result<(), GenerateError> {
         let catalog = self.dispatcher.client.catalog_cache.catalog();
+        let (attempt, request) = (&self.attempt.state, &self.dispatcher.request);
+        // Keeps the gateway's stream idle timeout from ending the stream.
         if catalog
             .paused_workers()
-            .any(|worker| worker.id == self.attempt.worker)
+            .any(|worker| worker.id == attempt.worker)
         {
-            self.dispatcher.origin.record_pause();
+            request.origin.record_pause();
+        }
+
+        match self.recovery.check_stall(attempt, request, &catalog) {
+            Some(error) if self.num_unfinished > 0 => self.fail_over(error).await,
+            _ => Ok(()),
         }
     }
 
     /// Fails if the response's headers, or another sub-request's output, are of other weights.
     fn commit_weights(&self) -> Result<(), GenerateError> {
-        let dispatcher = &self.dispatcher;
-        if self.attempt.has_first_token || dispatcher.origin.commit(dispatcher.weights()) {
+        let request = &self.dispatcher.request;
+        if self.attempt.state.output.has_begun() || request.origin.commit(request.weights()) {
             return Ok(());
         }
 
@@ -245,56 +252,20 @@ impl ResponseReader {
 
     async fn handle_command(&mut self, command: ShardCommand) -> Result<(), GenerateError> {
         match command {
-            ShardCommand::Migrate if self.attempt.has_first_token => {
-                self.migration.start(&mut self.dispatcher, &self.attempt);
-            }
-            // The shard sent the command before it learned of the first token.
-            ShardCommand::Preempt if !self.dispatcher.route_request.is_preemptible => {}
-            // A migration makes room too, but only if it succeeds.
-            ShardCommand::Preempt if !matches!(self.migration, MigrationState::Idle) => {
-                self.deferred_command = Some(ShardCommand::Preempt);
-            }
-            ShardCommand::Preempt => {
-                self.attempt.rx = None;
-                if let Some(reservation) = self.attempt.reservation.take() {
-                    reservation.release().await;
-                }
-                self.dispatcher.record_attempt_end(&self.attempt);
-                let attempt = self.dispatcher.requeue().await?;
-                self.switch_to(attempt);
-            }
-            ShardCommand::Migrate => {}
+            // A request without output has no blocks to move.
+            ShardCommand::Migrate if !self.attempt.state.output.has_begun() => Ok(()),
+            ShardCommand::Migrate => self.recover(Event::MigrationWanted).await,
+            ShardCommand::Preempt => self.recover(Event::Preempted).await,
         }
-        Ok(())
     }
 
-    /// Handles one worker message and returns the item to yield, if any.
-    async fn handle_message(
-        &mut self,
-        bytes: &[u8],
-    ) -> Option<Result<GenerateFrame, GenerateError>> {
-        let decode_error = |error| self.worker_lost(&format!("failed to decode frame: {error}"));
-        match WorkerMessage::decode(bytes).map_err(decode_error) {
-            Err(error) => Some(Err(error)),
-            Ok(WorkerMessage::Frame(frame)) => {
-                Some(self.commit_weights().map(|()| self.handle_frame(frame)))
-            }
-            Ok(WorkerMessage::Migration(MigrationEvent::Requested)) => {
-                if self.num_unfinished > 0 {
-                    self.migration.start(&mut self.dispatcher, &self.attempt);
-                }
-                None
-            }
-            Ok(WorkerMessage::Migration(MigrationEvent::Completed)) => {
-                Box::pin(self.complete_migration()).await.err().map(Err)
-            }
-            Ok(WorkerMessage::Migration(MigrationEvent::Preempted)) if self.num_unfinished > 0 => {
-                let preempted = Box::pin(self.handle_command(ShardCommand::Preempt));
-                preempted.await.err().map(Err)
-            }
-            Ok(WorkerMessage::Migration(
-                MigrationEvent::ResumedAt(_) | MigrationEvent::Preempted,
-            )) => None,
+    async fn handle_migration_event(&mut self, event: MigrationEvent) -> Result<(), GenerateError> {
+        match event {
+            MigrationEvent::Completed => self.complete_migration().await,
+            MigrationEvent::ResumedAt(_) => Ok(()),
+            _ if self.num_unfinished == 0 => Ok(()),
+            MigrationEvent::Requested => self.recover(Event::MigrationWanted).await,
+            MigrationEvent::Preempted => self.recover(Event::Preempted).await,
         }
     }
 
@@ -302,7 +273,7 @@ impl ResponseReader {
     /// different position.
     async fn complete_migration(&mut self) -> Result<(), GenerateError> {
         self.migration.wait_for_target().await;
-        let num_output_tokens = self.dispatcher.num_unfinished_output_tokens();
+        let num_output_tokens = self.dispatcher.request.num_unfinished_output_tokens();
         let Some(target) = self.migration.take_resumed_target(num_output_tokens) else {
             count_migration("lost");
             let reason = "the migration target failed to resume the request";
@@ -311,8 +282,8 @@ impl ResponseReader {
             return self.fail_over(StreamError::Failed(error)).await;
         };
         count_migration("migrated");
-        tracing::debug!(from = %self.attempt.worker, to = %target.worker, num_output_tokens, "request migrated");
-        self.dispatcher.record_attempt_end(&self.attempt);
+        tracing::debug!(from = %self.attempt.state.worker, to = %target.state.worker, num_output_tokens, "request migrated");
+        self.recovery.record_end(&self.attempt.state);
         self.switch_to(target);
         self.pause.migrated = true;
         Ok(())
@@ -320,20 +291,25 @@ impl ResponseReader {
 
     /// Resumes on another worker, or returns the error to report to the caller.
     async fn fail_over(&mut self, error: StreamError) -> Result<(), GenerateError> {
-        self.dispatcher
-            .record_failure(&mut self.attempt, &error)
-            .await;
+        let RequestDispatcher {
+            client, request, ..
+        } = &mut self.dispatcher;
+        let (recovery, attempt) = (&mut self.recovery, &self.attempt.state);
+        let failure =
+            client.decide(|around| recovery.record_failure(attempt, &error, request, around));
+        if let (Some(failure), Some(reservation)) = (failure, &self.attempt.reservation) {
+            reservation.report_progress(RequestProgress::Failed(failure));
+        }
+        self.attempt.close().await;
 
-        let num_output_tokens = self.dispatcher.num_unfinished_output_tokens();
+        let num_output_tokens = self.dispatcher.request.num_unfinished_output_tokens();
         if let Some(attempt) = self.migration.take_resumed_target(num_output_tokens) {
             count_migration("migrated");
             self.switch_to(attempt);
             return Ok(());
         }
 
-        let attempt = self.dispatcher.fail_over(&self.attempt, error).await?;
-        self.switch_to(attempt);
-        Ok(())
+        self.recover(Event::Failed(error)).await
     }
 
     /// Switches to a new worker's stream. For choices that already have output, that worker's
@@ -350,14 +326,13 @@ impl ResponseReader {
             }
         }
         self.attempt = attempt;
-        self.deferred_command = None;
     }
 
     fn handle_frame(&mut self, mut frame: GenerateFrame) -> GenerateFrame {
-        self.dispatcher.record_output(&frame);
+        self.dispatcher.request.record_output(&frame);
         if let Some(choice) = self.choices.get_mut(frame.choice as usize) {
-            if choice.num_restarts < self.dispatcher.num_restarts {
-                choice.num_restarts = self.dispatcher.num_restarts;
+            if choice.num_restarts < self.dispatcher.request.num_restarts {
+                choice.num_restarts = self.dispatcher.request.num_restarts;
                 frame.discarded_tokens = Some(choice.num_tokens);
             }
             let new_tokens = frame.num_new_tokens();
@@ -382,7 +357,7 @@ impl ResponseReader {
             self.outcome.prompt_tokens = output.prompt_tokens.unwrap_or(self.outcome.prompt_tokens);
             // A gateway that buffers for a slow client sees the call after the outcome is reported.
             if !output.tool_calls.is_empty() {
-                self.dispatcher.ending.record(TurnEnding::ToolCall);
+                self.ending.record(TurnEnding::ToolCall);
             }
         }
 
@@ -398,21 +373,20 @@ impl ResponseReader {
         if self.outcome.output_tokens == 0 {
             self.outcome.ttft_ms = elapsed_ms(self.dispatcher.started_at);
         }
-        if !self.attempt.has_first_token {
-            self.attempt.has_first_token = true;
+        if !self.attempt.state.output.has_begun() {
             if let Some(reservation) = &self.attempt.reservation {
                 reservation.report_progress(RequestProgress::Prefilled);
             }
             // The frontend of a failing engine still renders.
-            if !self.dispatcher.spec.codec.is_rendering() {
+            if !self.dispatcher.request.spec.codec.is_rendering() {
                 let failures = &self.dispatcher.client.failures;
-                failures.record_success(&self.attempt.worker, self.attempt.incarnation);
+                failures.record_success(&self.attempt.state.worker, self.attempt.state.incarnation);
             }
         }
 
         // A frame that discards earlier output has at least one new token.
         let num_tokens = frame.num_new_tokens().max(1).unsigned_abs();
-        if let Some(progress) = self.attempt.output.record(num_tokens, now)
+        if let Some(progress) = self.attempt.state.output.record(num_tokens, now.into_std())
             && let Some(reservation) = &self.attempt.reservation
         {
             reservation.report_progress(progress);
@@ -427,14 +401,13 @@ impl ResponseReader {
     /// Reports the outcome and releases the reservation.
     fn finish(&mut self) {
         self.migration = MigrationState::Idle;
-        self.deferred_command = None;
         if let Some(reservation) = self.attempt.reservation.take() {
             let outcome = RequestOutcome {
                 total_ms: elapsed_ms(self.dispatcher.started_at),
-                resumed: self.dispatcher.num_failovers,
+                resumed: self.recovery.num_failovers(),
                 cached_tokens: self.choices.iter().map(|each| each.cached.count()).sum(),
                 is_stopped_early: self.num_unfinished > 0,
-                ending: self.dispatcher.ending.get(),
+                ending: self.ending.get(),
                 ..self.outcome
             };
             reservation.report_progress(RequestProgress::Completed(outcome));
@@ -445,9 +418,9 @@ impl ResponseReader {
     }
 
     fn worker_lost(&self, reason: &str) -> GenerateError {
-        tracing::warn!(worker = %self.attempt.worker, reason, "request failed on its worker");
+        tracing::warn!(worker = %self.attempt.state.worker, reason, "request failed on its worker");
         GenerateError::WorkerLost {
-            worker: self.attempt.worker.clone(),
+            worker: self.attempt.state.worker.clone(),
             reason: reason.to_owned(),
         }
     }
@@ -470,7 +443,9 @@ mod tests {
     use starling_cluster::transport::stream::Context;
 
     use super::*;
-    use crate::client::routing::request::RouteRequestBuilder;
+    use crate::client::recovery::search::{Purpose, Search};
+    use crate::client::request::ResumableRequest;
+    use crate::client::request::route::RouteRequestBuilder;
     use crate::tests::harness::{HANG_TIMEOUT, TestModel, TestNode, prompt, spec};
 
     const NUM_TOKENS: u32 = 8;
@@ -479,19 +454,15 @@ mod tests {
         let client = node.node.client();
         let card = client.models().remove(0).card;
         let call = node.call(spec(prompt(1, 20), NUM_TOKENS), HANG_TIMEOUT);
-        let builder = RouteRequestBuilder::new(&call.spec, &card);
+        let route = RouteRequestBuilder::new(&call.spec, &card).build(&call);
+        let context = Context::new(call.request, HANG_TIMEOUT);
+        let now = Instant::now().into_std();
+        let request = ResumableRequest::new(call.spec, route, card, context, call.origin, now);
 
-        let mut dispatcher = RequestDispatcher::new(
-            client.inner.clone(),
-            builder.build(&call),
-            builder,
-            card,
-            call.spec,
-            Context::new(call.request, HANG_TIMEOUT),
-            Instant::now() + HANG_TIMEOUT,
-        );
-        let attempt = Box::pin(dispatcher.dispatch()).await.unwrap();
-        Box::new(ResponseReader::new(attempt, dispatcher))
+        let mut dispatcher = RequestDispatcher::new(client.inner.clone(), request, None);
+        let mut search = Search::new(Purpose::Start, None, now);
+        let attempt = Box::pin(dispatcher.find_worker(&mut search)).await.unwrap();
+        Box::new(ResponseReader::new(attempt, dispatcher, call.ending))
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -503,13 +474,17 @@ mod tests {
         let mut num_tokens = reader.next().await.unwrap().unwrap().tokens.len();
         let first_attempt = reader.attempt.id;
 
+        let migrating = Box::pin(reader.handle_command(ShardCommand::Migrate));
+        migrating.await.unwrap();
         reader.migration = MigrationState::Searching(Box::pin(async { None }));
         let preempted = Box::pin(reader.handle_command(ShardCommand::Preempt));
         preempted.await.unwrap();
         assert_eq!(reader.attempt.id, first_attempt);
 
         reader.migration.advance().await;
+        let failed = Box::pin(reader.recover(Event::MigrationFailed));
         model.gate.open();
+        failed.await.unwrap();
         while let Some(frame) = reader.next().await {
             num_tokens += frame.unwrap().tokens.len();
         }

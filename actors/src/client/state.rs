@@ -4,8 +4,10 @@ use std::sync::Arc;
 
 use starling_balance::InFlightCounts;
 use starling_ids::{Incarnation, WorkerId};
+use tokio::time::Instant;
 
 use super::cold_start::ModelActivator;
+use super::recovery::Surroundings;
 use super::recovery::failure_tracker::FailureTracker;
 use crate::catalog::cache::CatalogCache;
 use crate::indexer::handle::IndexHandle;
@@ -30,7 +32,16 @@ impl ClientState {
             catalog_cache,
             index,
             in_flight: InFlightCounts::default(),
-            failures: FailureTracker::new(),
+            failures: FailureTracker::new(Instant::now().into_std()),
+        })
+    }
+
+    /// Lets `decide` see the current time, catalog and retry budgets.
+    pub(super) fn decide<T>(&self, decide: impl FnOnce(Surroundings<'_>) -> T) -> T {
+        decide(Surroundings {
+            now: Instant::now().into_std(),
+            catalog: &self.catalog_cache.catalog(),
+            failures: &self.failures,
         })
     }
 }

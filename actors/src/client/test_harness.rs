@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
-use starling_ids::{Incarnation, NodeId, WorkerId};
+use starling_ids::{Incarnation, NodeId, RequestId, WorkerId};
 use starling_protocol::constraints::WorkerAttributes;
 use starling_protocol::disagg::WorkerRole;
+use starling_protocol::generate::GenerateSpec;
+use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::model::EngineLimits;
 
 use crate::catalog::snapshot::CatalogWorker;
@@ -30,5 +32,27 @@ pub(super) fn catalog_worker(
         role,
         suspect: false,
         attributes: Arc::new(attributes),
+    }
+}
+
+/// Returns a call with default settings.
+pub(super) fn call(spec: GenerateSpec) -> GenerateCall {
+    GenerateCall {
+        request: RequestId(1),
+        spec,
+        time_left: std::time::Duration::from_secs(1),
+        timeouts: Default::default(),
+        part: Default::default(),
+        trace_parent: None,
+        baggage: Default::default(),
+        tenant: String::new(),
+        priority: 0,
+        weight: 1,
+        tokens_per_minute: None,
+        session: None,
+        ending: Default::default(),
+        origin: Default::default(),
+        constraints: Default::default(),
+        trace: None,
     }
 }

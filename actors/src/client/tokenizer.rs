@@ -9,7 +9,8 @@ use starling_protocol::model::ModelCard;
 use starling_protocol::tokenizer::TokenizerBundle;
 use tokio::time::Instant;
 
-use crate::catalog::cache::{CatalogCache, MODEL_WAIT_TIMEOUT};
+use crate::catalog::cache::CatalogCache;
+use crate::catalog::snapshot::MODEL_WAIT_TIMEOUT;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(30);
 

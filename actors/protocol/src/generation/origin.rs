@@ -31,6 +31,19 @@ struct OriginState {
     /// Set if the response may continue on other weights.
     first_card: Option<Box<ModelCard>>,
     was_paused: bool,
+    num_pause_holds: u32,
+}
+
+/// Marks a response as waiting for a paused engine, until dropped.
+#[derive(Debug)]
+pub struct PauseHold<'a>(&'a ResponseOrigin);
+
+impl Drop for PauseHold<'_> {
+    fn drop(&mut self) {
+        let mut state = self.0.lock();
+        state.num_pause_holds -= 1;
+        state.was_paused = true;
+    }
 }
 
 impl ResponseOrigin {
@@ -112,9 +125,16 @@ impl ResponseOrigin {
         self.lock().was_paused = true;
     }
 
-    /// Returns whether a pause was recorded since the last call.
+    /// Records a pause that lasts as long as the returned value.
+    pub fn hold_pause(&self) -> PauseHold<'_> {
+        self.lock().num_pause_holds += 1;
+        PauseHold(self)
+    }
+
+    /// Returns whether a sub-request has waited for a paused engine since the last call.
     pub fn take_pause(&self) -> bool {
-        std::mem::take(&mut self.lock().was_paused)
+        let mut state = self.lock();
+        std::mem::take(&mut state.was_paused) || state.num_pause_holds > 0
     }
 
     fn lock(&self) -> MutexGuard<'_, OriginState> {

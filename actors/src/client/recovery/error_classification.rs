@@ -11,7 +11,7 @@ use starling_protocol::routing::{
 
 const DEFAULT_RETRY_AFTER_MS: u64 = 1_000;
 
-/// The failed attempts of one dispatch.
+/// The failed attempts of one round.
 #[derive(Debug, Default)]
 pub(crate) struct AttemptHistory {
     /// Workers to exclude from further attempts.
@@ -27,14 +27,6 @@ pub(crate) struct AttemptHistory {
 }
 
 impl AttemptHistory {
-    /// Starts with the migration source excluded.
-    pub(crate) fn excluding(worker: Option<&WorkerId>) -> Self {
-        Self {
-            exclude: worker.into_iter().cloned().collect(),
-            ..Self::default()
-        }
-    }
-
     /// Records a failed attempt. Returns an error if retrying on another worker cannot help.
     pub(crate) fn record_worker_error(
         &mut self,
@@ -204,6 +196,22 @@ pub(crate) fn is_worker_failure(error: &StreamError) -> bool {
         }
         StreamError::UnknownNode(_) | StreamError::Down { .. } | StreamError::Stale { .. } => false,
         StreamError::Cancelled | StreamError::TooLarge { .. } => false,
+    }
+}
+
+/// Returns whether `error` means that the worker is lost or unavailable.
+pub(crate) fn can_fail_over(error: &StreamError) -> bool {
+    match error {
+        StreamError::Broken(_) | StreamError::Inactive(_) | StreamError::Connect { .. } => true,
+        StreamError::Failed(rpc_error) => {
+            // A remote engine may report overload only after its worker accepted the request.
+            let is_worker_unavailable = matches!(
+                rpc_error.kind,
+                RpcErrorKind::Unavailable | RpcErrorKind::Draining | RpcErrorKind::StaleIncarnation
+            );
+            is_worker_unavailable || rpc_error.kind == RpcErrorKind::Overloaded
+        }
+        _ => false,
     }
 }
 

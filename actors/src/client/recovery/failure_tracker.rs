@@ -4,13 +4,12 @@
 //! the client selects a worker itself.
 
 use std::collections::HashMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 use starling_ids::{Incarnation, WorkerId};
 use starling_metrics::Metric;
 use starling_protocol::health::Fingerprint;
-use tokio::time::Instant;
 
 use super::retry_budgets::TenantRetryBudgets;
 use crate::router::poison::QUARANTINE_DURATION;
@@ -41,16 +40,16 @@ pub(crate) struct FailureTracker {
 }
 
 impl FailureTracker {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(now: Instant) -> Self {
         Self {
-            created_at: Instant::now(),
+            created_at: now,
             state: Mutex::default(),
         }
     }
 
     /// Returns whether the worker may be tried.
-    pub(crate) fn allows(&self, worker: &WorkerId, incarnation: Incarnation) -> bool {
-        let now = self.now();
+    pub(crate) fn allows(&self, worker: &WorkerId, incarnation: Incarnation, now: Instant) -> bool {
+        let now = now - self.created_at;
         let state = self.state.lock();
         let failures = state.failures.get(&(worker.clone(), incarnation));
         failures.is_none_or(|&(count, last)| {
@@ -60,8 +59,8 @@ impl FailureTracker {
     }
 
     /// Records a failure before the first token.
-    pub(crate) fn record_failure(&self, worker: &WorkerId, incarnation: Incarnation) {
-        let now = self.now();
+    pub(crate) fn record_failure(&self, worker: &WorkerId, incarnation: Incarnation, now: Instant) {
+        let now = now - self.created_at;
         let mut state = self.state.lock();
         if state.failures.len() >= MAX_TRACKED_WORKERS {
             state.failures.clear();
@@ -79,8 +78,8 @@ impl FailureTracker {
     }
 
     /// Records that a request has failed because it lost too many engines.
-    pub(crate) fn record_suspect(&self, fingerprint: Fingerprint) {
-        let now = self.now();
+    pub(crate) fn record_suspect(&self, fingerprint: Fingerprint, now: Instant) {
+        let now = now - self.created_at;
         let suspects = &mut self.state.lock().suspects;
         suspects.retain(|_, at| now < *at + QUARANTINE_DURATION);
         if suspects.len() < MAX_SUSPECTS {
@@ -89,35 +88,31 @@ impl FailureTracker {
     }
 
     /// Returns whether the request may be routed only by a shard, which can isolate it.
-    pub(crate) fn is_suspect(&self, fingerprint: Fingerprint) -> bool {
+    pub(crate) fn is_suspect(&self, fingerprint: Fingerprint, now: Instant) -> bool {
         let recorded_at = self.state.lock().suspects.get(&fingerprint).copied();
-        recorded_at.is_some_and(|at| self.now() < at + QUARANTINE_DURATION)
+        recorded_at.is_some_and(|at| now - self.created_at < at + QUARANTINE_DURATION)
     }
 
     /// Credits the tenant's retry budgets for a new request.
-    pub(crate) fn record_request(&self, tenant: &str) {
-        let now = self.now();
+    pub(crate) fn record_request(&self, tenant: &str, now: Instant) {
+        let now = now - self.created_at;
         let mut state = self.state.lock();
         state.retry_budgets.deposit(tenant, now);
         state.rejection_retry_budgets.deposit(tenant, now);
     }
 
     /// Withdraws one retry from the tenant's budget. Returns `false` if it is exhausted.
-    pub(crate) fn try_acquire_retry(&self, tenant: &str) -> bool {
-        let now = self.now();
+    pub(crate) fn try_acquire_retry(&self, tenant: &str, now: Instant) -> bool {
+        let now = now - self.created_at;
         let budgets = &mut self.state.lock().retry_budgets;
         count_if_denied(budgets.try_withdraw(tenant, now))
     }
 
     /// Like [`Self::try_acquire_retry`], for a request that an engine has called invalid.
-    pub(crate) fn try_acquire_rejection_retry(&self, tenant: &str) -> bool {
-        let now = self.now();
+    pub(crate) fn try_acquire_rejection_retry(&self, tenant: &str, now: Instant) -> bool {
+        let now = now - self.created_at;
         let budgets = &mut self.state.lock().rejection_retry_budgets;
         count_if_denied(budgets.try_withdraw(tenant, now))
-    }
-
-    fn now(&self) -> Duration {
-        self.created_at.elapsed()
     }
 }
 
@@ -136,18 +131,21 @@ mod tests {
 
     #[test]
     fn new_incarnation_starts_without_failures() {
-        let tracker = FailureTracker::new();
+        let now = Instant::now();
+        let tracker = FailureTracker::new(now);
         let worker = WorkerId {
             node: NodeId::new("n").expect("name"),
             index: 0,
         };
-        (0..FAILURE_THRESHOLD).for_each(|_| tracker.record_failure(&worker, Incarnation(1)));
+        (0..FAILURE_THRESHOLD).for_each(|_| tracker.record_failure(&worker, Incarnation(1), now));
         assert!(
-            !tracker.allows(&worker, Incarnation(1)) && tracker.allows(&worker, Incarnation(2))
+            !tracker.allows(&worker, Incarnation(1), now)
+                && tracker.allows(&worker, Incarnation(2), now)
         );
         tracker.record_success(&worker, Incarnation(1));
         assert!(
-            tracker.allows(&worker, Incarnation(1)) && tracker.state.lock().failures.is_empty()
+            tracker.allows(&worker, Incarnation(1), now)
+                && tracker.state.lock().failures.is_empty()
         );
     }
 }

@@ -101,6 +101,7 @@ pub(super) fn constrain(request: &mut AdmittedRequest, attempt: &Attempt) {
 }
 
 /// Hands the prompts to the backend. Resolves once a worker has accepted the first.
+#[expect(clippy::result_large_err, reason = "the error returns the permit")]
 pub(super) fn send<'a>(
     app: &'a AppState,
     meta: RequestMeta<'a>,

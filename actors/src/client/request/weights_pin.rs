@@ -41,6 +41,13 @@ pub(crate) enum PinStatus {
     Missing,
 }
 
+impl PinStatus {
+    /// Returns whether routing for the current weights is futile because of a change.
+    pub(crate) fn is_changing(&self) -> bool {
+        matches!(self, Self::Paused | Self::Moved(..))
+    }
+}
+
 impl WeightsPin<'_> {
     pub(crate) fn status(&self, catalog: &Catalog) -> PinStatus {
         let is_eligible = |model: &&CatalogModel| model.has_eligible_worker(self.constraints);

@@ -9,13 +9,13 @@ use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::routing::PREFILL_WORKER_PARAM;
 
-use super::attempt::Attempt;
+use super::AttemptState;
 use crate::catalog::snapshot::{CatalogModel, CatalogWorker};
 
 /// Returns the error with which to fail over, if `attempt` waits for a stalled engine whose work
 /// another worker of `model` can do.
 pub(super) fn find_avoidable_stall(
-    attempt: &Attempt,
+    attempt: &AttemptState,
     model: &CatalogModel,
     constraints: &RoutingConstraints,
 ) -> Option<StreamError> {
@@ -35,7 +35,7 @@ pub(super) fn find_avoidable_stall(
     }
 
     let source = find_stalled(attempt.source.as_ref()?)?;
-    let awaits_prefill = source.role == WorkerRole::Prefill && !attempt.has_first_token;
+    let awaits_prefill = source.role == WorkerRole::Prefill && !attempt.output.has_begun();
     let can_prefill = |other: &CatalogWorker| {
         other.role == WorkerRole::Prefill || !other.status().is_single_phase
     };

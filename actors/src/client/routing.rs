@@ -1,11 +1,8 @@
-//! Routes a request through the router shard that owns its partition of the model's traffic,
-//! falling back to local routing if no shard responds.
+//! Routes a request through the router shard that owns its partition of the model's traffic, or
+//! locally in its place.
 //!
 //! The shard reserves capacity on the selected worker for as long as the stream to the shard stays
 //! open. Dropping the [`WorkerAssignment`] closes the stream.
-
-pub(crate) mod fingerprint;
-pub(crate) mod request;
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -21,7 +18,6 @@ use starling_cluster::transport::stream::{
     Context, OpenedStream, RpcError, RpcErrorKind, StreamError, StreamRx, StreamTx,
 };
 use starling_ids::{Incarnation, NodeId, WorkerId};
-use starling_metrics::Metric;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
@@ -29,9 +25,10 @@ use starling_protocol::model::VersionedModel;
 use starling_protocol::routing::{
     CONSTRAINTS_PARAM, PrefetchPlan, QUARANTINE_PARAM, RequestProgress, RouteReply, RouteRequest,
 };
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
-use super::routing::request::session_key;
+use super::recovery::search::Outcome;
+use super::request::route::session_key;
 use super::state::ClientState;
 use crate::catalog::snapshot::{Catalog, CatalogModel, CatalogWorker};
 use crate::indexer::handle::IndexedWorker;
@@ -50,11 +47,6 @@ const QUEUE_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Shards to try before routing locally.
 const MAX_SHARDS_TRIED: usize = 2;
-
-/// Maximum resubmissions of a queued request after its shard fails.
-const MAX_RESUBMITS: u32 = 20;
-/// Slightly longer than a shard restart, which takes about 100 ms.
-const RESUBMIT_DELAY: Duration = Duration::from_millis(150);
 
 /// How long a failed attempt waits for the shard to take note before the request is routed again.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(250);
@@ -189,57 +181,6 @@ impl ReservationGuard {
     }
 }
 
-/// Selects a worker for one attempt.
-pub(super) async fn route(
-    client: &ClientState,
-    request: &RouteRequest,
-    spec: &GenerateSpec,
-    context: &Context,
-) -> Result<WorkerAssignment, RpcError> {
-    let started_at = Instant::now();
-    let mut was_held = false;
-    for num_resubmits in 0..=MAX_RESUBMITS {
-        // The wait in a lost queue counts too. Boxing keeps the future small.
-        let resubmitted = (num_resubmits > 0).then(|| {
-            let mut request = Box::new(request.clone());
-            request.timeouts.elapsed += started_at.elapsed();
-            request.was_held = was_held;
-            request
-        });
-        let request = resubmitted.as_deref().unwrap_or(request);
-
-        let outcome = query_shards(client, request, spec, context).await;
-        was_held |= matches!(outcome, ShardOutcome::QueueEntryLost(QueueState::Held));
-        match outcome {
-            ShardOutcome::Routed(routed) => return Ok(*routed),
-            ShardOutcome::Rejected(rejection) => return Err(rejection),
-            ShardOutcome::QueueEntryLost(_) | ShardOutcome::Unavailable
-                if client.catalog_cache.catalog().is_superseded(&request.model) =>
-            {
-                break;
-            }
-            // Wait for the shard to restart. The request was queued because the workers are
-            // saturated, so routing all such requests locally would overload them.
-            ShardOutcome::QueueEntryLost(_) if num_resubmits < MAX_RESUBMITS => {
-                sleep(RESUBMIT_DELAY).await
-            }
-            ShardOutcome::Unavailable if num_resubmits > 0 && num_resubmits < MAX_RESUBMITS => {
-                sleep(RESUBMIT_DELAY).await
-            }
-            ShardOutcome::QueueEntryLost(_) | ShardOutcome::Unavailable => break,
-        }
-    }
-
-    if client.failures.is_suspect(request.fingerprint) {
-        return Err(RpcError::unavailable(
-            "this request was running when several engines failed, and no router responds that could isolate it; retry later",
-        ));
-    }
-
-    metrics::counter!(Metric::RouterFallbacks.name()).increment(1);
-    assign_locally(client, &client.catalog_cache.catalog().models, request)
-}
-
 /// Selects a worker of `models` without a router shard.
 pub(super) fn assign_locally(
     client: &ClientState,
@@ -258,21 +199,13 @@ pub(super) fn assign_locally(
     Err(RpcError::not_found(message))
 }
 
-enum ShardOutcome {
-    Routed(Box<WorkerAssignment>),
-    Rejected(RpcError),
-    /// The shard failed, or gave up the model, while the request was queued.
-    QueueEntryLost(QueueState),
-    /// No shard returned a decision.
-    Unavailable,
-}
-
-async fn query_shards(
+/// Asks the router shards for a worker, and waits in the queue if there is none yet.
+pub(super) async fn query_shards(
     client: &ClientState,
     request: &RouteRequest,
     spec: &GenerateSpec,
     context: &Context,
-) -> ShardOutcome {
+) -> Result<WorkerAssignment, Outcome> {
     let catalog = client.catalog_cache.catalog();
     let model = &request.model.name;
     let partition = select_partition(&catalog, request, &context.tenant);
@@ -296,23 +229,22 @@ async fn query_shards(
     for shard in shards.iter().take(MAX_SHARDS_TRIED) {
         let mut state = QueueState::NotQueued;
         match query_shard(client, shard, request, spec, context, &mut state).await {
-            Ok((reply, stream)) => {
-                return ShardOutcome::Routed(Box::new(new_assignment(client, reply, Some(stream))));
-            }
+            Ok((reply, stream)) => return Ok(new_assignment(client, reply, Some(stream))),
             Err(StreamError::Rejected(rejection) | StreamError::Failed(rejection))
                 if is_terminal(&rejection) =>
             {
-                return ShardOutcome::Rejected(rejection);
+                return Err(Outcome::NotRouted(rejection));
             }
             Err(error) => {
                 tracing::debug!(%shard, %error, request = %request.request, "route request to shard failed");
                 if state != QueueState::NotQueued {
-                    return ShardOutcome::QueueEntryLost(state);
+                    let was_held = state == QueueState::Held;
+                    return Err(Outcome::QueueEntryLost { was_held });
                 }
             }
         }
     }
-    ShardOutcome::Unavailable
+    Err(Outcome::NoShard)
 }
 
 fn select_partition(catalog: &Catalog, request: &RouteRequest, tenant: &str) -> u32 {
@@ -405,8 +337,9 @@ fn route_locally(
         workers = eligible().collect();
     }
 
+    let now = Instant::now().into_std();
     let is_allowed =
-        |worker: &&CatalogWorker| client.failures.allows(&worker.id, worker.incarnation);
+        |worker: &&CatalogWorker| client.failures.allows(&worker.id, worker.incarnation, now);
     if workers.iter().any(is_allowed) {
         workers.retain(is_allowed);
     }

@@ -205,28 +205,11 @@ mod tests {
 
     use super::*;
     use crate::catalog::snapshot::CatalogModel;
-    use crate::client::test_harness::catalog_worker;
+    use crate::client::test_harness::{call, catalog_worker};
     use crate::tests::harness::{TestModel, spec};
 
     fn build_request(spec: &GenerateSpec, builder: RouteRequestBuilder) -> RouteRequest {
-        builder.build(&GenerateCall {
-            request: RequestId(1),
-            spec: spec.clone(),
-            time_left: std::time::Duration::from_secs(1),
-            timeouts: Default::default(),
-            part: Default::default(),
-            trace_parent: None,
-            baggage: Default::default(),
-            tenant: String::new(),
-            priority: 0,
-            weight: 1,
-            tokens_per_minute: None,
-            session: None,
-            ending: Default::default(),
-            origin: Default::default(),
-            constraints: RoutingConstraints::default(),
-            trace: None,
-        })
+        builder.build(&call(spec.clone()))
     }
 
     #[test]
