@@ -39,5 +39,6 @@ pub use error::ApiError;
 pub use http::tls::TlsError;
 pub use limits::{Limits, MAX_PRIORITY, MIN_PRIORITY, RequestLimits};
 pub use metrics::MetricsRenderer;
+pub use metrics::model_table::SERIES_RETENTION;
 pub use server::in_process::{InProcessClient, InProcessRequest, InProcessResponse};
 pub use server::{DrainReport, Gateway, GatewayError};

@@ -18,12 +18,25 @@ pub(crate) const MAX_MODELS: usize = 64;
 pub(crate) const MAX_TENANT_SERIES: usize = 1_024;
 const OVERFLOW_LABEL: &str = "_other";
 
+/// How long unused series stay, so that every scraper reads their final values: twice the default
+/// scrape interval of Prometheus.
+pub const SERIES_RETENTION: Duration = Duration::from_secs(120);
+
 #[derive(Debug, Default)]
 pub(super) struct ModelTable {
     models: HashMap<ModelId, ModelEntry>,
     overflow: Option<ModelEntry>,
     /// The number of tenants in all entries.
     tenant_series: usize,
+    /// Models whose series the recorder still exports, although they hold no label here.
+    departed: Vec<DepartedModel>,
+}
+
+#[derive(Debug)]
+struct DepartedModel {
+    model: ModelId,
+    tenants: Vec<Arc<str>>,
+    left_at: Instant,
 }
 
 #[derive(Debug)]
@@ -89,7 +102,25 @@ impl ModelTable {
         keeps_model: impl Fn(&ModelId) -> bool,
         keeps_tenant: impl Fn(&str, Duration) -> bool,
     ) {
-        self.models.retain(|model, _| keeps_model(model));
+        let leaving = self.models.extract_if(|model, _| !keeps_model(model));
+        self.departed
+            .extend(leaving.map(|(model, entry)| DepartedModel {
+                model,
+                tenants: entry.tenants.into_keys().collect(),
+                left_at: now,
+            }));
+        self.departed
+            .retain(|departed| now < departed.left_at + SERIES_RETENTION);
+
+        // A model whose only worker has restarted must keep its counts, even if no request comes.
+        let returned = self
+            .departed
+            .extract_if(.., |departed| keeps_model(&departed.model));
+        for DepartedModel { model, tenants, .. } in Vec::from_iter(returned) {
+            for tenant in tenants {
+                self.get_or_insert(&model, &tenant, now);
+            }
+        }
 
         self.tenant_series = 0;
         for ModelEntry { tenants, .. } in self.models.values_mut().chain(&mut self.overflow) {
@@ -106,6 +137,25 @@ impl ModelEntry {
             tenants: HashMap::new(),
             overflow: None,
             _handle: histogram!(Metric::GatewayTtftSeconds.name(), "model" => label.to_owned()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn model_that_returns_in_time_holds_its_series_again_without_a_request() {
+        for (absence, num_series) in [(SERIES_RETENTION / 2, 1), (SERIES_RETENTION, 0)] {
+            let now = Instant::now();
+            let mut table = ModelTable::default();
+            table.get_or_insert(&ModelId::new("m").unwrap(), &"tenant".into(), now);
+
+            table.retain(now, |_| false, |_, _| true);
+            assert_eq!(table.tenant_series, 0);
+            table.retain(now + absence, |_| true, |_, _| true);
+            assert_eq!(table.tenant_series, num_series);
         }
     }
 }

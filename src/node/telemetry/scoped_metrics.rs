@@ -8,7 +8,7 @@ use std::collections::{HashMap, HashSet};
 use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use metrics::{GaugeFn, HistogramFn, Key, Label};
 use metrics_exporter_prometheus::LabelSet;
@@ -16,11 +16,8 @@ use metrics_exporter_prometheus::formatting::{
     write_help_line, write_metric_line, write_type_line,
 };
 use parking_lot::RwLock;
+use starling_gateway::SERIES_RETENTION;
 use starling_metrics::{DEPARTED_TENANTS, Metric, MetricKind};
-
-/// How long unused series stay, so that every scraper reads their final values: twice the default
-/// scrape interval of Prometheus.
-const RETENTION: Duration = Duration::from_secs(120);
 
 /// The series of all scoped metrics.
 #[derive(Debug)]
@@ -97,7 +94,7 @@ impl ScopedMetrics {
         Some(self.families.write()[index].get_or_insert(key).register())
     }
 
-    /// Removes the series whose owner has been unused for [`RETENTION`]. Returns whether there were
+    /// Removes the series whose owner has been unused for [`SERIES_RETENTION`]. Returns whether there were
     /// any.
     pub(super) fn remove_unused(&self, now: Instant) -> bool {
         let mut families = self.families.write();
@@ -231,7 +228,7 @@ impl Series {
             self.unused_since = None;
             return false;
         }
-        now.duration_since(*self.unused_since.get_or_insert(now)) >= RETENTION
+        now.duration_since(*self.unused_since.get_or_insert(now)) >= SERIES_RETENTION
     }
 }
 
@@ -280,6 +277,8 @@ fn load_f64(bits: &AtomicU64) -> f64 {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use metrics::{Counter, Histogram};
     use metrics_exporter_prometheus::PrometheusBuilder;
 
@@ -351,17 +350,17 @@ mod tests {
         idle.increment(1);
         fixture.requests("departed").increment(2);
 
-        fixture.advance(RETENTION);
+        fixture.advance(SERIES_RETENTION);
         assert_eq!(
             fixture.samples(),
             [r#"{model="departed"} 2"#, r#"{model="idle"} 1"#]
         );
 
-        fixture.advance(RETENTION);
+        fixture.advance(SERIES_RETENTION);
         assert_eq!(fixture.samples(), [r#"{model="idle"} 1"#]);
 
         drop(idle);
-        fixture.advance(2 * RETENTION);
+        fixture.advance(2 * SERIES_RETENTION);
         assert_eq!(fixture.text(), "");
     }
 
@@ -370,7 +369,7 @@ mod tests {
         let mut fixture = Fixture::new();
         for _ in 0..3 {
             fixture.requests("m").increment(1);
-            fixture.advance(RETENTION);
+            fixture.advance(SERIES_RETENTION);
         }
         assert_eq!(fixture.samples(), [r#"{model="m"} 3"#]);
     }
@@ -384,7 +383,7 @@ mod tests {
             generated.increment(5);
         }
 
-        fixture.advance(2 * RETENTION);
+        fixture.advance(2 * SERIES_RETENTION);
         assert_eq!(
             fixture.samples(),
             [r#"{worker="0"} 0"#, r#"{worker="0"} 5"#]
@@ -398,7 +397,7 @@ mod tests {
         fixture.tokens("a").increment(1);
         fixture.tokens("b").increment(2);
 
-        fixture.advance(3 * RETENTION);
+        fixture.advance(3 * SERIES_RETENTION);
         assert_eq!(
             fixture.samples(),
             [
@@ -408,7 +407,7 @@ mod tests {
         );
 
         drop(model);
-        fixture.advance(2 * RETENTION);
+        fixture.advance(2 * SERIES_RETENTION);
         assert_eq!(fixture.text(), "");
     }
 

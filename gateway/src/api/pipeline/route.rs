@@ -70,7 +70,8 @@ fn next_version(
     candidates.into_iter().next()
 }
 
-/// Also fetches the request's media, unless the version takes only text.
+/// Returns the codec paths to try. First fetches the request's media from its URLs, unless the
+/// version takes only text.
 async fn select_paths(
     app: &AppState,
     permit: &mut AdmissionPermit,

@@ -13,6 +13,7 @@ use crate::chat::request::generation::GenerationRequest;
 use crate::chat::request::revision::Revision;
 use crate::error::RequestError;
 use crate::generate::encoder::ApiAdapter;
+use crate::metrics::fallback::MuteGuard;
 use crate::state::AppState;
 
 /// A client's request in typed form, with all that is specific to its API.
@@ -96,7 +97,13 @@ impl BodyParser {
         app: &AppState,
         permit: &mut AdmissionPermit,
     ) -> Result<GenerationRequest, RequestError> {
-        let request = Box::pin(self.parse(app, permit)).await?.typed;
+        let parse = self.parse.clone();
+        let job = move || {
+            // The first parse has counted the request's fallbacks.
+            let _muted = MuteGuard::new();
+            parse().map(|request| request.typed)
+        };
+        let request = Box::pin(app.pool.run(permit.tenant(), self.cost, job)).await??;
         permit.set_memory(request.heap_bytes())?;
         Ok(request)
     }
@@ -177,7 +184,8 @@ impl RequestSource {
         let request = request.await?;
 
         let remaining = request.revisions();
-        // JSON is smaller than the values that it describes, so this shrinks with a truncation.
+        // The limit on text needs the size as JSON, which a truncation lowers. Values take more room
+        // than their JSON, so their size is an upper bound.
         let json_bytes = permit.body_bytes().min(request.heap_bytes());
         self.keep(permit, request, json_bytes)?;
         Ok(remaining)
@@ -202,10 +210,11 @@ impl RequestSource {
     fn keep(
         &mut self,
         permit: &mut AdmissionPermit,
-        request: GenerationRequest,
+        mut request: GenerationRequest,
         json_bytes: usize,
     ) -> Result<(), RequestError> {
-        permit.replace_body(json_bytes, request.heap_bytes());
+        let params_bytes = request.params_mut().generation_bytes(0);
+        permit.replace_body(json_bytes, request.heap_bytes() + params_bytes);
         *self = Self::Changed(Arc::new(request));
         Ok(permit.set_memory(0)?)
     }

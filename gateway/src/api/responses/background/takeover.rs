@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use axum::body::Body;
 use axum::response::Response;
 use bytes::Bytes;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use hyper::Request;
@@ -36,6 +36,7 @@ const SCAN_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_WRITERS: usize = 8;
 /// How long a response that was already accepted waits for its model, or for capacity.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(300);
+const MIN_MODEL_WAIT: Duration = Duration::from_secs(1);
 
 /// Runs until dropped.
 pub(crate) async fn maintain(app: &Arc<AppState>, storage: &ResponseStorage) {
@@ -123,7 +124,9 @@ async fn resume(app: &AppState, job: &mut Job, history: History) -> Result<(), J
             _ if time_left.is_zero() => return Err(error),
             // A gateway that has restarted knows only the models whose workers are back already.
             JobError::Request(refusal) if refusal.code == "model_not_found" => {
-                let waited = job.keep_alive(timeout(time_left, catalog_changed)).await?;
+                // Most changes concern other models, and each try translates the request again.
+                let changed = join(catalog_changed, sleep(MIN_MODEL_WAIT));
+                let waited = job.keep_alive(timeout(time_left, changed)).await?;
                 waited.map_err(|_| error)?;
             }
             JobError::Request(ApiError {
