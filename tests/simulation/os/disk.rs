@@ -14,6 +14,10 @@ use tokio::time::sleep;
 use super::elapsed;
 use crate::history;
 
+/// The store drops a response that is younger than its last periodic sync, even if a vote on another
+/// response has synced the file since. That sync is due a second after the response's first write.
+const SETTLING_TIME: Duration = Duration::from_secs(1);
+
 /// What a power loss cannot take from a database.
 struct SyncPoint {
     database: PathBuf,
@@ -26,7 +30,7 @@ pub(crate) struct Disk {
     /// Faults may overlap.
     num_fillers: Cell<u32>,
     synced: RefCell<Option<SyncPoint>>,
-    /// For each power loss, the simulated time since the sync before it.
+    /// For each power loss, the simulated time whose writes it may have undone.
     power_losses: RefCell<Vec<Range<Duration>>>,
 }
 
@@ -41,6 +45,7 @@ impl Disk {
     pub(crate) fn lose_power(&self) {
         let synced = self.synced.borrow();
         let since = synced.as_ref().map_or(Duration::ZERO, |synced| synced.time);
+        let since = since.min(elapsed().saturating_sub(SETTLING_TIME));
         self.power_losses.borrow_mut().push(since..elapsed());
 
         let Some(synced) = &*synced else { return };
