@@ -4,7 +4,7 @@
 //! worker accepts or the search gives up. Then call [`Search::succeed`] or [`Search::fail`].
 //!
 //! A search has *rounds*. A round asks the router for a worker and sends the request there, until
-//! three workers have refused it. Up to 16 more may be full or changing, which only shows that the
+//! three workers have refused it. Up to 16 more may be full, changing or restarting, which only shows that the
 //! router's view was stale. After a round without success, the search waits if [something is about
 //! to change](Search::end_round), and otherwise gives up.
 //!
@@ -34,7 +34,7 @@ use crate::client::request::weights_pin::PinStatus;
 pub(crate) const MAX_SENDS: u32 = 128;
 /// Workers tried in one round.
 const MAX_ATTEMPTS: u32 = 3;
-/// Maximum number of full or changing workers in one round that do not count
+/// Maximum number of full, changing or restarting workers in one round that do not count
 /// toward [`MAX_ATTEMPTS`].
 const MAX_REQUEUES: u32 = 16;
 pub(crate) const MAX_SENDS_PER_ROUND: u32 = MAX_ATTEMPTS + MAX_REQUEUES;
@@ -287,7 +287,7 @@ impl Search {
                 // If this node knows an eligible worker, its catalog and the router's differ.
                 self.round.saw_stale_state |= rejection.param.as_deref() == Some(CONSTRAINTS_PARAM)
                     && request.route.exclude.is_empty()
-                    && has_eligible_decoder(request, around.catalog);
+                    && eligible_decoders(request, around.catalog).next().is_some();
                 self.round.history.record_router_rejection(rejection);
                 self.end_round(request, around)
             }
@@ -367,6 +367,14 @@ impl Search {
             // The router avoids a failed worker, but may return to it once it has restarted.
             Purpose::Failover => history.failed.extend(last_worker),
             Purpose::SecondOpinion => history.exclude.extend(last_worker),
+            // A worker that interrupts again has not noticed its engine's state, and the router would
+            // keep choosing it for its cache.
+            Purpose::Interruption if request.setbacks.interruptions > 1 => {
+                let has_other = |last: &WorkerId| {
+                    eligible_decoders(request, around.catalog).any(|other| other != last)
+                };
+                history.exclude.extend(last_worker.filter(has_other));
+            }
             _ => history.exclude.extend(request.route.migrate_from.clone()),
         }
         request.update_route();
@@ -457,9 +465,12 @@ impl Search {
             return self.end_round(request, around);
         }
 
-        // If a router shard picked an overloaded or changed worker, its view was stale. That is no
+        // If a router shard picked a worker that is full, changed or restarting, its view was stale. That is no
         // reason to give the request fewer attempts.
-        if (is_interrupted || (is_full && refusal.is_from_shard)) && may_requeue {
+        let is_down = is_rejected(&error, RpcErrorKind::Unavailable)
+            && !is_interrupted
+            && !round.history.exclude.contains(&worker);
+        if (is_interrupted || ((is_full || is_down) && refusal.is_from_shard)) && may_requeue {
             round.num_requeues += 1;
         } else {
             round.num_attempts += 1;
@@ -471,8 +482,8 @@ impl Search {
         }
 
         let may_retry = match round.num_attempts {
-            0 => true,
-            1..MAX_ATTEMPTS => failures.try_acquire_retry(&request.context.tenant, now),
+            0 if !is_down => true,
+            ..MAX_ATTEMPTS => failures.try_acquire_retry(&request.context.tenant, now),
             _ => false,
         };
         if !may_retry {
@@ -685,11 +696,16 @@ impl QueueWatch {
     }
 }
 
-fn has_eligible_decoder(request: &ResumableRequest, catalog: &Catalog) -> bool {
+fn eligible_decoders<'a>(
+    request: &'a ResumableRequest,
+    catalog: &'a Catalog,
+) -> impl Iterator<Item = &'a WorkerId> {
     let model = catalog.models.get(&request.route.model);
-    let mut workers = model.into_iter().flat_map(|model| &model.workers);
+    let workers = model.into_iter().flat_map(|model| &model.workers);
     let allows = request.route.constraints.matcher();
-    workers.any(|worker| worker.role.can_decode() && allows(&worker.id, &worker.attributes))
+    workers
+        .filter(move |worker| worker.role.can_decode() && allows(&worker.id, &worker.attributes))
+        .map(|worker| &worker.id)
 }
 
 /// Changes when the request's model gains or loses a routable worker. Most changes of a large

@@ -216,6 +216,32 @@ fn overloaded_workers_return_a_request_to_the_queue_without_using_its_attempts()
 }
 
 #[test]
+fn workers_that_crashed_together_do_not_keep_a_request_from_the_last_one() {
+    let mut world = World::new();
+    world.begin();
+
+    for index in 0..3 {
+        let step = world.next(refusal(index, RpcError::unavailable("starting")));
+        assert_eq!(step, Step::AskShard);
+    }
+}
+
+#[test]
+fn worker_that_interrupts_twice_is_avoided_unless_it_is_the_only_one() {
+    for (num_workers, num_excluded) in [(1, 0), (2, 1)] {
+        let mut world = World::running();
+        world.catalog.models = [model(TestModel::new().card, num_workers)].into();
+        world.search_after(interrupted());
+        assert!(world.request.route.exclude.is_empty());
+
+        world.accept();
+        let delay = world.search_after(interrupted()).unwrap();
+        assert_eq!(world.wait_out(&delay), Step::AskShard);
+        assert_eq!(world.request.route.exclude.len(), num_excluded);
+    }
+}
+
+#[test]
 fn request_is_routed_locally_at_once_unless_it_was_queued() {
     let mut world = World::new();
     world.begin();
