@@ -88,9 +88,12 @@ impl MultimodalEngine {
             request.stop.max_tokens = request.stop.max_tokens.min(remaining.max(1));
         }
 
+        let has_ended_sibling = request.sampling.seed == SHORT_CHOICE_SEED - 1
+            && request.resumed_tokens > SHORT_CHOICE_TOKENS;
         let kinds = [
             ("adapter", request.adapter.is_some()),
             ("grammar", request.structured_output.is_some()),
+            ("ended sibling", has_ended_sibling),
             ("image", !request.media.is_empty()),
             ("penalty", request.sampling.presence_penalty > 0.0),
         ];
