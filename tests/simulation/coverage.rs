@@ -51,6 +51,7 @@ const REQUEST_PATHS: &[&str] = &[
     "cache reused",
     "response hidden from a tenant",
     "sequence with adapter resumed",
+    "sequence with ended sibling resumed",
     "sequence with grammar resumed",
     "sequence with image prefilled remotely",
     "sequence with image resumed from blocks",
