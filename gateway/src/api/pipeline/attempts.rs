@@ -96,7 +96,7 @@ pub(super) struct Attempt {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OutputLimit {
     Requested,
-    /// The engine stops at the end of the context.
+    /// No limit of the client's is sent, so the engine generates until the context is full.
     LeftToEngine,
 }
 

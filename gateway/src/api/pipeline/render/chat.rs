@@ -324,7 +324,7 @@ pub(crate) fn is_rendered_by_gateway(chat: &ChatRequest, model: &ServedModel) ->
     model.card.processing.has_tokenizer() && paths.first() == Some(&CodecPath::Gateway)
 }
 
-/// Returns the gateway's prompt of a chat for counting, which must work beyond the context length.
+/// Renders and tokenizes a chat to count its tokens. The prompt may exceed the context length.
 pub(crate) async fn tokenize_chat(
     app: &AppState,
     permit: &mut AdmissionPermit,
