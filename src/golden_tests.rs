@@ -64,16 +64,33 @@ fn control_messages() {
 
 #[test]
 fn messages_to_actors() {
+    let filter = json!({
+        "id": "a", "tenant": "b", "key": "c", "model": "d", "is_failed": true, "min_duration_ms": 1.5,
+        "min_ttft_ms": 2.5, "since": "2027-01-01T00:00:00Z", "until": "2027-01-02T00:00:00Z", "limit": 3,
+    });
+    let usage = json!({
+        "since": "2027-01-01", "until": "2027-01-02", "by": ["day", "tenant", "key", "model"],
+        "tenant": "a", "key": "b", "model": "c",
+    });
+    let records = json!([
+        {"Find": [filter, null]}, {"Usage": [usage, null]}, {"CopyUsage": null},
+        {"UsageChanges": [[{"source": 1, "version": 2}], null]},
+    ]);
+    let usage_change = json!({
+        "at": {"source": 1, "version": 2}, "counts": [3, 4, 5, 6, 7, 8, 9, 10],
+        "key": {"day": "2027-01-01", "tenant": "a", "key": "b", "model": "c"},
+    });
     let admin = json!([
         {"Status": null}, {"Nodes": null}, {"Instances": null}, {"Actors": null},
-        {"LocalActors": null}, {"KeyedActors": ["a", "b", null]}, {"Requests": [1, null]},
+        {"LocalActors": null}, {"KeyedActors": ["a", "b", null]}, {"Explain": ["a", null]},
+        {"Requests": [filter, null]}, {"Usage": [usage, null]},
         {"Plans": null}, {"Caches": null}, {"Workers": null},
         {"SetRole": ["a/0", "prefill", null]}, {"Drain": ["a/0", null]}, {"Undrain": ["a/0", null]},
         {"InjectFault": ["a/0", "Crash", null]}, {"Quarantine": null},
         {"ClearQuarantine": [2, null]}, {"Keys": [{"Use": "a"}, null]}, {"Panic": ["a", null]},
     ]);
     let router = json!([
-        {"Explain": [1, null]}, {"RecentDecisions": [2, null]}, {"Traffic": null},
+        {"Explain": [1, null]}, {"Traffic": null},
         {"WorkerStats": null}, {"Quarantine": null}, {"ClearQuarantine": [3, null]},
     ]);
     let workers = json!([
@@ -88,6 +105,8 @@ fn messages_to_actors() {
         fixtures.named::<Vec<ShardQuery>>("router", router);
         fixtures.named::<Vec<WorkersMessage>>("workers", workers);
         fixtures.named::<Vec<PlannerMessage>>("planner", planner);
+        fixtures.named::<Vec<starling_records::actor::RecordsMessage>>("records", records);
+        fixtures.positional::<starling_records::usage::UsageChange>("usage_change", usage_change);
     });
 }
 

@@ -107,12 +107,17 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "platform",
             "telemetry",
             "protocol",
+            "records",
             "response-store",
         ],
     ),
     (
         "replay",
         &["ids", "platform", "kv", "protocol", "engine", "actors"],
+    ),
+    (
+        "records",
+        &["ids", "codec", "platform", "cluster", "protocol"],
     ),
     (
         "response-store",
@@ -219,6 +224,9 @@ const IO_FREE: &[&str] = &[
     "cluster/src/security/keys/ring.rs",
     "cluster/src/transport/stream/window.rs",
     "cluster/src/transport/wire",
+    "gateway/records/src/block.rs",
+    "gateway/records/src/filter.rs",
+    "gateway/records/src/usage.rs",
     "gateway/src/chat/codec",
     "gateway/src/chat/encode",
     "gateway/src/chat/request",

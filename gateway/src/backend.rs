@@ -5,13 +5,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
-use starling_ids::{ModelId, RequestId};
+use starling_ids::ModelId;
 use starling_protocol::constraints::RoutingConstraints;
 use starling_protocol::generate::{GenerateError, GenerateFrame};
 use starling_protocol::generate_call::GenerateCall;
 use starling_protocol::model::{ModelCard, ServedModel};
 use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
+use starling_records::RequestFilter;
+use starling_records::usage::UsageQuery;
 
 use crate::admit::auth::identity::RequestIdentity;
 use crate::admit::auth::visibility::VisibleTenants;
@@ -37,7 +39,7 @@ pub enum Readiness {
 }
 
 /// A query for cluster state. The result is the JSON output of the matching subcommand.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq)]
 pub enum InspectionQuery {
     /// Models and problems (`starling status`).
     Status,
@@ -53,12 +55,14 @@ pub enum InspectionQuery {
     Caches,
     /// The planner's scaling recommendation (`starling plan`).
     Plan,
-    /// Recently routed requests (`starling requests`).
-    Requests,
+    /// The newest requests that match a filter (`starling requests`).
+    Requests(Box<RequestFilter>),
+    /// Requests and tokens (`starling usage`).
+    Usage(Box<UsageQuery>),
     /// The given number of latest cluster-wide traffic samples (no CLI equivalent).
     Traffic(u32),
-    /// The routing decision for one request (`starling requests ID`).
-    Why(RequestId),
+    /// What happened to the requests with this ID (`starling requests ID`).
+    Why(String),
 }
 
 /// Cluster operations that the gateway depends on. Synchronous methods use only local state.

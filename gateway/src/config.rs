@@ -2,7 +2,10 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
+
+use starling_records::Recorder;
 
 use crate::Limits;
 use crate::admit::auth::allowlist::{AllowedHost, AllowedOrigin};
@@ -28,6 +31,9 @@ pub struct GatewayConfig {
     pub per_request_metrics: bool,
     /// Whether to log one line per API request.
     pub access_log: bool,
+    /// Receives the record of each API request.
+    #[debug(skip)]
+    pub recorder: Option<Arc<Recorder>>,
     /// Bytes of output buffered for slow readers, over all streams.
     pub max_stream_buffer_bytes: usize,
     /// Bytes for the tokens of recent prompts, over all models.
@@ -71,6 +77,7 @@ impl Default for GatewayConfig {
             stream_idle_timeout: Duration::from_secs(600),
             per_request_metrics: false,
             access_log: false,
+            recorder: None,
             max_stream_buffer_bytes: 64 << 20,
             tokenization_cache_bytes: 64 << 20,
             drain_timeout: Duration::from_secs(600),

@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::BytesMut;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
+use starling_protocol::attempt_log::without_details;
 use starling_protocol::generate::GenerateError;
 use thiserror::Error;
 
@@ -129,13 +130,13 @@ pub(crate) enum RequestError {
     )]
     SlowReader,
     /// An error about a field of the typed request, which the client's API calls `param`.
-    #[error("{}", describe_renamed(.error, .param))]
+    #[error("{}", rename_field(&.error.to_string(), .error, .param))]
     Renamed { error: Box<Self>, param: String },
 }
 
-fn describe_renamed(error: &RequestError, param: &str) -> String {
+fn rename_field(message: &str, error: &RequestError, param: &str) -> String {
     let field = format!("`{}`", error.param().unwrap_or(param));
-    error.to_string().replace(&field, &format!("`{param}`"))
+    message.replace(&field, &format!("`{param}`"))
 }
 
 /// An error as reported to the client.
@@ -150,6 +151,8 @@ pub struct ApiError {
     pub param: Option<String>,
     /// Describes the error.
     pub message: String,
+    /// Replaces `message` in the request's record, if that may quote the request.
+    pub recorded_reason: Option<String>,
     /// The suggested retry delay.
     pub retry_after: Option<Duration>,
 }
@@ -190,8 +193,58 @@ impl RequestError {
             code,
             param: self.param().map(str::to_owned),
             message: self.to_string(),
+            recorded_reason: self.describe_without_quotes(),
             retry_after: retryable.then_some(retry_after),
         }
+    }
+
+    /// Returns `None` if the message has no text from the request's path or body, apart from names.
+    fn describe_without_quotes(&self) -> Option<String> {
+        // The gateway's own rules put what they repeat in quotes, or after a colon.
+        let before_quotes = |rule: &str| {
+            let rule = rule.split(['"', '\'', '`', ':']).next().unwrap_or_default();
+            rule.trim_end().trim_end_matches(", not").to_owned()
+        };
+        let reason = match self {
+            Self::Renamed { error, param } => {
+                return Some(rename_field(
+                    &error.describe_without_quotes()?,
+                    error,
+                    param,
+                ));
+            }
+            Self::Validation(ValidationError::Value { param, rule }) => {
+                return Some(format!("`{param:.100}` {}", before_quotes(rule)));
+            }
+            Self::Http(HttpError::InvalidHeader { name, rule }) => {
+                return Some(format!("the header {name} {}", before_quotes(rule)));
+            }
+            Self::Validation(ValidationError::Json { .. }) => "the body is not valid JSON",
+            Self::Http(HttpError::UnknownRoute { .. }) => "no route has this path",
+            Self::Http(HttpError::MethodNotAllowed { .. }) => {
+                "the route does not allow this method"
+            }
+            Self::Prompt(PromptError::Rejected(_)) => "the chat template refused the messages",
+            Self::Prompt(PromptError::Untokenizable(_)) => "the prompt cannot be tokenized",
+            Self::Prompt(PromptError::Model { .. }) => {
+                "the model's chat template or tokenizer failed"
+            }
+            _ if self.is_engine_context_overflow() => "the engine found the prompt too long",
+            Self::Generate(GenerateError::Invalid { param, .. }) => {
+                let field = param.as_ref().map(|param| format!(" ({param:.100})"));
+                let field = field.unwrap_or_default();
+                return Some(format!(
+                    "a router, worker or engine found the request invalid{field}"
+                ));
+            }
+            Self::Generate(GenerateError::Unavailable(reason)) => {
+                let reason = without_details(reason).to_owned();
+                return Some(GenerateError::Unavailable(reason).to_string());
+            }
+            Self::Generate(GenerateError::Internal(reason)) => without_details(reason),
+            _ => return None,
+        };
+        Some(reason.to_owned())
     }
 
     /// Returns the offending request field or header.
@@ -326,6 +379,11 @@ fn map_generate_error(error: &GenerateError) -> (StatusCode, &'static str) {
 }
 
 impl ApiError {
+    /// Describes the error for records and logs, without anything that may quote the prompt.
+    pub(crate) fn reason(&self) -> &str {
+        self.recorded_reason.as_ref().unwrap_or(&self.message)
+    }
+
     /// Returns the envelope's `type` field.
     pub(crate) fn error_type(&self) -> &'static str {
         match self.status {

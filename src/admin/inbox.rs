@@ -19,8 +19,9 @@ use super::key_rotation;
 use super::message::AdminMessage;
 use super::queries::{
     CALL_TIMEOUT, collect_actors, collect_caches, collect_plans, collect_quarantine,
-    collect_status, collect_workers, explain_request, list_nodes, local_actors, recent_requests,
+    collect_status, collect_workers, list_nodes, local_actors,
 };
+use super::records::{explain_request, list_requests, report_usage};
 use super::responses::instance_rows;
 
 /// Starts the node's `admin` actor. Messages that need the model catalog fail until
@@ -71,10 +72,15 @@ impl Inbox for AdminInbox {
                 let mesh = starling_sdk::Mesh::attach(mesh);
                 reply.with(&mesh.list_actors(&kind, key.as_deref()).await?)
             }
-            AdminMessage::Explain(request, reply) => {
-                reply.with(&explain_request(mesh, request).await)
+            AdminMessage::Explain(id, reply) => {
+                reply.with(&Box::pin(explain_request(mesh, id, None)).await)
             }
-            AdminMessage::Requests(count, reply) => reply.with(&recent_requests(mesh, count).await),
+            AdminMessage::Requests(filter, reply) => {
+                reply.with(&list_requests(mesh, &filter).await)
+            }
+            AdminMessage::Usage(query, reply) => {
+                reply.with_compact(&report_usage(mesh, &query).await?)
+            }
             AdminMessage::Plans(reply) => reply.with(&collect_plans(mesh).await),
             AdminMessage::Caches(reply) => reply.with(&collect_caches(mesh).await),
             AdminMessage::Workers(reply) => reply.with(&collect_workers(mesh).await),

@@ -4,15 +4,17 @@ use serde::{Deserialize, Serialize};
 use starling_actors::planner::launcher::command::{LauncherCommand, LauncherReport};
 use starling_cluster::control::{RemoteMessage, Reply};
 use starling_engine::simulated::faults::InjectedFault;
-use starling_ids::RequestId;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::health::Fingerprint;
+use starling_records::RequestFilter;
+use starling_records::usage::UsageQuery;
 use starling_sdk::ActorInfo;
 
 use super::key_rotation::{KeysRequest, KeysResponse};
+use super::records::{ExplainResponse, RequestsResponse, UsageResponse};
 use super::responses::{
-    ActorRow, ActorsResponse, CachesResponse, ExplainResponse, InstanceRow, NodeRow, PlansResponse,
-    QuarantineResponse, RequestsResponse, WorkersResponse,
+    ActorRow, ActorsResponse, CachesResponse, InstanceRow, NodeRow, PlansResponse,
+    QuarantineResponse, WorkersResponse,
 };
 use super::status::ClusterStatus;
 
@@ -31,10 +33,12 @@ pub enum AdminMessage {
     LocalActors(Reply<Vec<ActorRow>>),
     /// Lists the keyed actors of a kind, or the one with a key.
     KeyedActors(String, Option<String>, Reply<Vec<ActorInfo>>),
-    /// Explains how a request was routed.
-    Explain(RequestId, Reply<ExplainResponse>),
-    /// Returns up to this many recent routing decisions.
-    Requests(u32, Reply<RequestsResponse>),
+    /// Explains the requests that had this ID.
+    Explain(String, Reply<ExplainResponse>),
+    /// Lists the newest requests that match the filter.
+    Requests(RequestFilter, Reply<RequestsResponse>),
+    /// Reports requests and tokens.
+    Usage(UsageQuery, Reply<UsageResponse>),
     /// Returns the planner's status of every model.
     Plans(Reply<PlansResponse>),
     /// Returns the KV cache statistics of every worker.

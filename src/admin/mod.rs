@@ -11,6 +11,7 @@ mod inbox;
 mod key_rotation;
 mod message;
 mod queries;
+mod records;
 mod responses;
 mod status;
 mod status_fields;
@@ -23,10 +24,13 @@ pub(crate) use dispatcher::{COMMAND_TIMEOUT, CommandDispatcher};
 pub(crate) use inbox::{serve, serve_catalog_views};
 pub use key_rotation::{KeyRow, KeysRequest, KeysResponse};
 pub use message::AdminMessage;
+pub(crate) use records::SLOW_QUERY_TIMEOUT;
+pub use records::{
+    ExplainResponse, KvTransferRow, OutcomeRow, RequestRow, RequestsResponse, UsageResponse,
+};
 pub use responses::{
-    ActorRow, ActorsResponse, CachesResponse, ExplainResponse, InstanceRow, KvTransferRow,
-    NodeFailure, NodeRow, PlansResponse, QuarantineResponse, RequestRow, RequestsResponse,
-    WorkerRow, WorkersResponse,
+    ActorRow, ActorsResponse, CachesResponse, InstanceRow, NodeFailure, NodeRow, PlansResponse,
+    QuarantineResponse, WorkerRow, WorkersResponse,
 };
 pub(crate) use responses::{AdapterRow, WriterStatus};
 pub use status::capabilities::Capability;

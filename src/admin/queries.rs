@@ -17,14 +17,13 @@ use starling_actors::worker::messages::WorkersMessage;
 use starling_cluster::control::{RemoteMessage, Reply};
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::Mesh;
-use starling_ids::{NodeId, RequestId};
+use starling_ids::NodeId;
 use starling_protocol::health::QuarantineEntry;
 
 use super::message::AdminMessage;
 use super::responses::{
-    ActorRow, ActorsResponse, CachesResponse, ExplainResponse, NodeFailure, NodeRow, PlansResponse,
-    QuarantineResponse, RequestsResponse, WorkersResponse, actor_rows, node_rows, request_row,
-    worker_rows,
+    ActorRow, ActorsResponse, CachesResponse, NodeFailure, NodeRow, PlansResponse,
+    QuarantineResponse, WorkersResponse, actor_rows, node_rows, worker_rows,
 };
 use super::status::{ClusterStatus, StatusInputs};
 use super::traffic::collect_router_queue;
@@ -126,36 +125,6 @@ pub(super) async fn collect_quarantine(
     }
 }
 
-/// Queries every router for the routing decisions that it has recorded for `request`.
-pub(super) async fn explain_request(mesh: &Mesh, request: RequestId) -> ExplainResponse {
-    let nodes = nodes_hosting(mesh, InstanceKind::Router);
-    let query = move |reply| ShardQuery::Explain(request, reply);
-    let (answers, missing) = fan_out(mesh, nodes, query).await;
-
-    let mut decisions = Vec::new();
-    for (router, records) in answers {
-        decisions.extend(records.into_iter().map(|it| (router.to_string(), it)));
-    }
-    ExplainResponse { decisions, missing }
-}
-
-/// Merges the latest `count` decisions across routers, newest first.
-pub(super) async fn recent_requests(mesh: &Mesh, count: u32) -> RequestsResponse {
-    let nodes = nodes_hosting(mesh, InstanceKind::Router);
-    let query = move |reply| ShardQuery::RecentDecisions(count, reply);
-    let (answers, missing) = fan_out(mesh, nodes, query).await;
-
-    let mut requests = Vec::new();
-    for (router, decisions) in answers {
-        for (model, age, record) in decisions {
-            requests.push(request_row(&router, &model, age, &record));
-        }
-    }
-    requests.sort_by(|a, b| a.ago_ms.total_cmp(&b.ago_ms));
-    requests.truncate(usize::try_from(count).unwrap_or(usize::MAX));
-    RequestsResponse { requests, missing }
-}
-
 pub(super) fn nodes_hosting(mesh: &Mesh, kind: InstanceKind) -> BTreeSet<NodeId> {
     mesh.snapshot()
         .instances(kind)
@@ -169,10 +138,20 @@ pub(super) async fn fan_out<M: RemoteMessage, T: DeserializeOwned>(
     nodes: BTreeSet<NodeId>,
     message: impl FnOnce(Reply<T>) -> M + Copy,
 ) -> (Vec<(NodeId, T)>, Vec<NodeFailure>) {
+    fan_out_within(mesh, nodes, message, CALL_TIMEOUT).await
+}
+
+/// Like [`fan_out`], with another `timeout` for each node.
+pub(super) async fn fan_out_within<M: RemoteMessage, T: DeserializeOwned>(
+    mesh: &Mesh,
+    nodes: BTreeSet<NodeId>,
+    message: impl FnOnce(Reply<T>) -> M + Copy,
+    timeout: Duration,
+) -> (Vec<(NodeId, T)>, Vec<NodeFailure>) {
     let mut calls = Vec::new();
     for node in nodes {
         calls.push(async move {
-            let result = mesh.call(&node, message, CALL_TIMEOUT).await;
+            let result = mesh.call(&node, message, timeout).await;
             (node, result)
         });
     }

@@ -4,7 +4,6 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use starling_actors::catalog::builder::worker_id;
@@ -16,14 +15,11 @@ use starling_cluster::discovery::{
 };
 use starling_cluster::supervision;
 use starling_cluster::transport::wire::{PROTOCOL, common_version};
-use starling_ids::{ModelId, NodeId, WorkerId};
+use starling_ids::{NodeId, WorkerId};
 use starling_protocol::adapters::{RegisteredAdapter, versioned_name};
-use starling_protocol::decision::{AttemptStatus, DecisionRecord, RequestOutcome};
-use starling_protocol::disagg::DirectPath;
 use starling_protocol::endpoints;
 use starling_protocol::health::{ConfinedTenant, QuarantinedRequest, WorkerStats};
 use starling_protocol::phase::WorkerPhase;
-use starling_protocol::session::SessionRecord;
 use starling_protocol::status::{NodeStatus, WorkerStatus};
 
 use super::status_fields::{node_fields, worker_fields};
@@ -253,107 +249,6 @@ pub struct QuarantineResponse {
     pub tenants: Vec<ConfinedTenant>,
     /// Routers that failed to respond.
     pub missing: Vec<NodeFailure>,
-}
-
-/// All retained routing decisions for one request.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct ExplainResponse {
-    /// Router names and their decision records, in decision order per router.
-    pub decisions: Vec<(String, DecisionRecord)>,
-    /// Routers that failed to respond.
-    pub missing: Vec<NodeFailure>,
-}
-
-/// Summary of a routing decision. [`ExplainResponse`] has the full record.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct RequestRow {
-    /// Request ID as 32 hex digits.
-    pub request: String,
-    /// Age of the decision in milliseconds.
-    pub ago_ms: f64,
-    /// Requested model.
-    pub model: String,
-    /// The router's node.
-    pub router: String,
-    /// Selected worker as `NODE/INDEX`, or empty if unknown.
-    pub worker: String,
-    /// Prompt length in tokens.
-    pub prompt_tokens: u32,
-    /// Predicted prefix cache hit in blocks.
-    pub hit_blocks: u32,
-    /// Time in the router queue in milliseconds.
-    pub waited_ms: f64,
-    /// Predicted time to first token in milliseconds.
-    pub predicted_ttft_ms: f64,
-    /// Measured outcome. `None` if the request is still running, was rejected or was lost.
-    pub outcome: Option<RequestOutcome>,
-    /// The KV transfer that the router planned for the request, if any.
-    pub kv_transfer: Option<KvTransferRow>,
-    /// The request's tenant; empty if anonymous.
-    pub tenant: String,
-    /// What became of the request on `worker`.
-    pub status: AttemptStatus,
-    /// The request's session; `None` if the prompt is too short to be tracked.
-    pub session: Option<SessionRecord>,
-}
-
-/// A planned transfer of a prompt's KV blocks between two workers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct KvTransferRow {
-    /// The producer, as `NODE/INDEX`.
-    pub from: String,
-    /// The worker that decodes, as `NODE/INDEX`.
-    pub to: String,
-    /// Number of blocks expected from the producer.
-    pub blocks: u32,
-    /// Whether the producer prefills the prompt, rather than sending a cached prefix.
-    pub remote_prefill: bool,
-    /// The path from engine to engine. `None` if the blocks are staged in host memory.
-    pub path: Option<DirectPath>,
-}
-
-/// Recent routing decisions across routers.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct RequestsResponse {
-    /// Decisions, newest first.
-    pub requests: Vec<RequestRow>,
-    /// Routers that failed to respond.
-    pub missing: Vec<NodeFailure>,
-}
-
-pub(super) fn request_row(
-    router: &NodeId,
-    model: &ModelId,
-    age: Duration,
-    record: &DecisionRecord,
-) -> RequestRow {
-    let chosen = record.candidates.get(record.chosen);
-
-    RequestRow {
-        request: record.request.to_string(),
-        ago_ms: age.as_secs_f64() * 1e3,
-        model: model.to_string(),
-        router: router.to_string(),
-        worker: chosen.map_or_else(String::new, |worker| worker.worker.to_string()),
-        prompt_tokens: record.prompt_tokens,
-        hit_blocks: chosen.map_or(0, |worker| worker.hit_blocks),
-        waited_ms: record.waited_ms,
-        session: record.session.clone(),
-        predicted_ttft_ms: chosen.map_or(0.0, |worker| worker.ttft_ms),
-        outcome: record.outcome,
-        tenant: record.tenant.clone(),
-        status: record.status,
-        kv_transfer: record
-            .source
-            .as_ref()
-            .map(|(decode, source)| KvTransferRow {
-                from: source.worker.to_string(),
-                to: decode.to_string(),
-                blocks: source.blocks,
-                remote_prefill: source.compute,
-                path: source.path,
-            }),
-    }
 }
 
 /// KV cache statistics across workers.

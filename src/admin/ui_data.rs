@@ -8,13 +8,11 @@ use starling_cluster::transport::stream::RpcError;
 use starling_gateway::{InspectionQuery, VisibleTenants};
 
 use super::queries::{
-    collect_actors, collect_caches, collect_plans, collect_status, collect_workers,
-    explain_request, list_nodes, recent_requests,
+    collect_actors, collect_caches, collect_plans, collect_status, collect_workers, list_nodes,
 };
+use super::records::{explain_request, list_requests, report_usage};
 use super::responses::instance_rows;
 use super::traffic::collect_traffic;
-
-const MAX_RECENT_REQUESTS: u32 = 200;
 
 /// Returns the data for one dashboard view, without the requests and problems of hidden tenants.
 ///
@@ -39,19 +37,33 @@ pub(crate) async fn dashboard_json(
         InspectionQuery::Actors => to_json(&collect_actors(mesh).await),
         InspectionQuery::Caches => to_json(&collect_caches(mesh).await),
         InspectionQuery::Plan => to_json(&collect_plans(mesh).await),
-        InspectionQuery::Requests => {
-            let mut recent = recent_requests(mesh, MAX_RECENT_REQUESTS).await;
-            recent.requests.retain(|row| visible.contains(&row.tenant));
-            to_json(&recent)
+        InspectionQuery::Requests(mut filter) => {
+            filter.tenant = restrict_tenant(filter.tenant, visible)?;
+            to_json(&list_requests(mesh, &filter).await)
+        }
+        InspectionQuery::Usage(mut query) => {
+            query.tenant = restrict_tenant(query.tenant, visible)?;
+            to_json(&report_usage(mesh, &query).await?)
         }
         InspectionQuery::Traffic(count) => to_json(&collect_traffic(mesh, count).await),
-        InspectionQuery::Why(request) => {
-            let mut found = explain_request(mesh, request).await;
-            found
-                .decisions
-                .retain(|(_, record)| visible.contains(&record.tenant));
-            to_json(&found)
+        InspectionQuery::Why(id) => {
+            let tenant = restrict_tenant(None, visible)?;
+            to_json(&Box::pin(explain_request(mesh, id, tenant)).await)
         }
+    }
+}
+
+/// Returns the tenant to select, or `None` for all.
+fn restrict_tenant(
+    wanted: Option<String>,
+    visible: &VisibleTenants,
+) -> Result<Option<String>, RpcError> {
+    match visible {
+        VisibleTenants::All => Ok(wanted),
+        VisibleTenants::Own(own) if wanted.is_none_or(|it| it == *own) => Ok(Some(own.clone())),
+        _ => Err(RpcError::invalid(
+            "this API key may see only its own tenant",
+        )),
     }
 }
 

@@ -7,7 +7,15 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ("Run a node", &["up", "join", "config", "doctor"]),
     (
         "Inspect a cluster",
-        &["status", "nodes", "instances", "requests", "plan", "actors"],
+        &[
+            "status",
+            "nodes",
+            "instances",
+            "requests",
+            "usage",
+            "plan",
+            "actors",
+        ],
     ),
     (
         "Operate a cluster",

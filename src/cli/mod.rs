@@ -21,7 +21,7 @@ mod table;
 
 use std::process::ExitCode;
 
-use admin::inspect::{actors, instances, nodes, plan, requests, status};
+use admin::inspect::{actors, instances, nodes, plan, requests, status, usage};
 use admin::operate::{adapters, debug, fault, keys, quarantine, weights, workers, writer};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use client::{chat, client_config, fetch};
@@ -85,6 +85,7 @@ enum CliCommand {
     Fault(fault::FaultArgs),
     Quarantine(quarantine::QuarantineArgs),
     Requests(requests::RequestsArgs),
+    Usage(usage::UsageArgs),
     Chat(chat::ChatArgs),
     ClientConfig(client_config::ClientConfigArgs),
     Fetch(fetch::FetchArgs),
@@ -152,6 +153,7 @@ async fn dispatch(subcommand: CliCommand) -> Result<(), CliError> {
         CliCommand::Fault(fault) => fault.run().await,
         CliCommand::Quarantine(quarantine) => quarantine.run().await,
         CliCommand::Requests(requests) => requests.run().await,
+        CliCommand::Usage(usage) => usage.run().await,
         CliCommand::Bench(bench) => bench.run(),
         CliCommand::Fetch(fetch) => fetch.run().await,
         CliCommand::Chat(chat) => Box::pin(chat.run()).await,

@@ -554,6 +554,10 @@ settings! {
             Unset("1/32 of the machine's memory, from 256MiB to 2GiB");
         /// Time for which /v1/responses stores a response
         response_store_ttl: Duration = "response-store-ttl-secs" "SECS", Seconds(1..=2_592_000), Fixed("86400");
+        /// Time for which a gateway keeps the record of a request for `starling requests`; 0 keeps only usage
+        request_records_time: Duration = "request-records-secs" "SECS", Seconds(0..=31_622_400), Fixed("86400");
+        /// Disk space for a gateway's request records in the data directory; the oldest make room
+        request_records_size: u64 = "request-records-size" "BYTES", Bytes(0..=TIB), Fixed("2GiB");
         /// Share of requests, connections, memory and tokenizer threads that one of several tenants
         /// may use
         tenant_share_percent: usize = "tenant-share-percent" "PERCENT", Integer(1..=100), Fixed("50");

@@ -31,7 +31,7 @@ use gateway::backend::ClusterBackend;
 use gateway::http_server::{HttpServer, HttpSettings};
 use gateway::readiness::ReadinessProbe;
 use gateway::response_table::OpenTable;
-use gateway::{api_keys_file, cluster_auth, response_table};
+use gateway::{api_keys_file, cluster_auth, records, response_table};
 use join::Join;
 pub use join::KeyRejected;
 pub use model::engine_discovery::EngineSetupError;
@@ -65,6 +65,7 @@ use starling_gateway::{GatewayConfig, GatewayError, Limits};
 use starling_hub::{Hub, HubError};
 use starling_kv::offload::{DiskOptions, OffloadOptions, create_private_dir};
 use starling_kv_transport::TransportPreference;
+use starling_records::actor::Records;
 use starling_response_store::ResponseStore;
 use starling_sdk::{Mesh, ModelCall, SpawnError, StateStore, StoreError};
 use startup_server::StartupServer;
@@ -198,6 +199,7 @@ pub struct Node {
 struct Services {
     actors: supervision_tree::Node,
     http: Option<HttpServer>,
+    records: Option<Records>,
     responses: Option<ResponseStore>,
     response_table: Option<OpenTable>,
     launcher: Option<Launcher>,
@@ -481,6 +483,7 @@ impl Services {
             readiness: Arc::new(ReadinessProbe::new(config, mesh, &actors)),
             actors,
             http: None,
+            records: None,
             responses: None,
             response_table,
             launcher: None,
@@ -515,7 +518,7 @@ impl Services {
 
         http.server.stop().await;
         if let Some(gateway) = http.gateway {
-            self.start_http(config, gateway, mesh, metrics, commands)
+            self.start_http(config, data_dir, gateway, mesh, metrics, commands)
                 .await?;
         }
 
@@ -537,7 +540,8 @@ impl Services {
     async fn start_http(
         &mut self,
         config: &Config,
-        gateway: GatewayConfig,
+        data_dir: &DataDir,
+        mut gateway: GatewayConfig,
         mesh: &Mesh,
         metrics: &MetricsHandle,
         commands: Arc<admin::CommandDispatcher>,
@@ -578,6 +582,11 @@ impl Services {
         let responses = serve_api.then(|| ResponseStore::start(mesh, &supervisor, table));
         self.responses = OptionFuture::from(responses).await.transpose()?;
 
+        if serve_api {
+            let records = records::start(config, &data_dir.dir, mesh, &supervisor).await?;
+            gateway.recorder = Some(self.records.insert(records).recorder());
+        }
+
         let settings = HttpSettings {
             config: gateway,
             keys_file: config.api_keys_file.clone(),
@@ -599,6 +608,7 @@ impl Services {
         let Self {
             actors,
             http,
+            records,
             responses,
             response_table,
             launcher,
@@ -612,6 +622,9 @@ impl Services {
             // The gateway may use the whole timeout, so only workers without a replacement wait for it.
             actors.drain_replaceable_workers();
             http.drain(drain.delay).await;
+        }
+        if let Some(records) = records {
+            records.hand_over().await;
         }
         if let Some(responses) = responses {
             responses.hand_over(deadline).await;
@@ -928,6 +941,7 @@ fn gateway_config(config: &Config, http: SocketAddr) -> Result<GatewayConfig, St
         stream_idle_timeout: config.stream_idle_timeout,
         per_request_metrics: config.per_request_metrics,
         access_log: config.access_log,
+        recorder: None,
         tokenization_cache_bytes: memory.tokenization_cache_bytes(),
         max_stream_buffer_bytes: config.stream_buffer_size as usize,
     })

@@ -46,6 +46,7 @@ mod node_churn;
 mod observability;
 mod partial_failures;
 mod remote_engine;
+mod request_records;
 mod resource_leaks;
 mod response_store;
 mod rollout;

@@ -51,7 +51,7 @@ async fn up_with_tenants(cluster: &Cluster, args: &[&str]) -> Node {
     let [red, blue] = KEYS;
     std::fs::write(
         &path,
-        format!("{red} tenant=red scopes=view\n{blue} tenant=blue scopes=view\n"),
+        format!("{red} name=ann tenant=red scopes=view\n{blue} tenant=blue scopes=view\n"),
     )
     .unwrap();
     std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
@@ -272,9 +272,9 @@ async fn access_log_has_one_line_per_request_without_prompts_or_keys() {
         lines.iter().map(summary).collect::<Value>(),
         json!([
             [200, "red", null],
-            [401, null, null],
-            [404, "blue", null],
-            [404, null, null],
+            [401, null, "invalid_api_key"],
+            [404, "blue", "model_not_found"],
+            [404, null, "unknown_url"],
             [200, "blue", null],
             [200, "blue", "cancelled"],
         ])
@@ -282,6 +282,10 @@ async fn access_log_has_one_line_per_request_without_prompts_or_keys() {
     for (field, expected) in [
         ("request", json!(request_id)),
         ("route", json!("/v1/chat/completions")),
+        ("client", json!("127.0.0.1")),
+        ("key", json!("ann")),
+        ("worker", json!("a/0")),
+        ("attempts", json!("a/0 completed")),
         ("model", json!(node.model)),
         ("prompt_tokens", response["usage"]["prompt_tokens"].clone()),
         ("cached_tokens", json!(0)),

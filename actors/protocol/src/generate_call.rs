@@ -5,6 +5,7 @@ use std::time::Duration;
 use starling_ids::RequestId;
 use starling_ids::baggage::Baggage;
 
+use crate::attempt_log::AttemptLog;
 use crate::constraints::RoutingConstraints;
 use crate::decision_trace::DecisionTrace;
 use crate::generate::{BatchPart, GenerateSpec};
@@ -49,4 +50,6 @@ pub struct GenerateCall {
     pub constraints: RoutingConstraints,
     /// If set, collects the request's routing decisions.
     pub trace: Option<DecisionTrace>,
+    /// Collects the attempts for the request's record.
+    pub attempts: AttemptLog,
 }

@@ -35,5 +35,5 @@ pub use decoding::{extra_params, routed_experts, sampling};
 pub use generation::{generate, origin, probe, rate_limit, request_kind, session};
 pub use models::{adapters, aliases, desired_state, model, version_selection, weights};
 pub use prompt::{codec, control_tokens, media, multipart, pass_through, tokenizer};
-pub use scheduling::{cache_miss, constraints, decision, decision_trace, routing};
+pub use scheduling::{attempt_log, cache_miss, constraints, decision, decision_trace, routing};
 pub use workers::{disagg, load, phase, status, worker_events};

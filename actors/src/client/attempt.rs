@@ -4,6 +4,7 @@ use bytes::Bytes;
 use starling_cluster::transport::stream::{StreamError, StreamRx};
 use starling_ids::AttemptId;
 
+use super::attempt_recorder::AttemptRecorder;
 use super::recovery::AttemptState;
 use super::routing::ReservationGuard;
 
@@ -13,6 +14,7 @@ pub(super) struct Attempt {
     pub(super) reservation: Option<ReservationGuard>,
     pub(super) id: AttemptId,
     pub(super) state: AttemptState,
+    pub(super) recorder: AttemptRecorder,
     /// Prefix blocks that the router expected in the worker's cache.
     pub(super) hit_blocks: u32,
     /// Prompt tokens that the worker has cached according to its KV events.

@@ -81,6 +81,7 @@ mod tests {
                 prompt_logprobs: Vec::new(),
                 weight_version: None,
                 routed_experts: None,
+                worker_wait_ms: None,
                 discarded_tokens: None,
             };
             cached.apply(&mut frame, 96);

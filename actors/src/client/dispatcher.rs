@@ -10,6 +10,7 @@ use starling_cluster::limits::upload_time;
 use starling_cluster::transport::stream::{OpenedStream, RpcError, StreamError};
 use starling_ids::{AttemptId, Incarnation, WorkerId};
 use starling_metrics::Metric;
+use starling_protocol::attempt_log::AttemptLog;
 use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
@@ -19,6 +20,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 use super::attempt::Attempt;
+use super::attempt_recorder::AttemptRecorder;
 use super::output_progress::OutputProgress;
 use super::recovery::AttemptState;
 use super::recovery::error_classification::is_worker_failure;
@@ -42,6 +44,7 @@ pub(super) struct RequestDispatcher {
     pub(super) client: Arc<ClientState>,
     pub(super) request: ResumableRequest,
     pub(super) trace: Option<DecisionTrace>,
+    pub(super) attempts: AttemptLog,
     pub(super) started_at: Instant,
 }
 
@@ -86,11 +89,13 @@ impl RequestDispatcher {
         client: Arc<ClientState>,
         request: ResumableRequest,
         trace: Option<DecisionTrace>,
+        attempts: AttemptLog,
     ) -> Self {
         Self {
             client,
             request,
             trace,
+            attempts,
             started_at: Instant::now(),
         }
     }
@@ -101,13 +106,24 @@ impl RequestDispatcher {
         search: &mut Search,
     ) -> Result<Attempt, GenerateError> {
         let deadline = self.request.deadline.into();
-        let found = timeout_at(deadline, self.perform_steps(search)).await;
+        let mut recorder = None;
+        let found = timeout_at(deadline, self.perform_steps(search, &mut recorder)).await;
         found
             .unwrap_or(Err(GenerateError::Deadline))
+            .inspect_err(|error| {
+                recorder
+                    .iter_mut()
+                    .for_each(|last| last.record_error(error))
+            })
             .map_err(|error| search.fail(error, &self.request))
     }
 
-    async fn perform_steps(&mut self, search: &mut Search) -> Result<Attempt, GenerateError> {
+    /// `unsent` records the attempt that has no worker yet.
+    async fn perform_steps(
+        &mut self,
+        search: &mut Search,
+        unsent: &mut Option<AttemptRecorder>,
+    ) -> Result<Attempt, GenerateError> {
         let client = self.client.clone();
         // Subscribing before the first decision ensures that no later change is missed.
         let mut changes = CatalogChanges {
@@ -117,21 +133,31 @@ impl RequestDispatcher {
         let mut step = client.decide(|around| search.begin(&mut self.request, around));
 
         loop {
+            let begin = || AttemptRecorder::begin(&self.attempts, search.purpose());
             let assigned = match step {
-                Step::AskShard => self.ask_shard(&mut changes).await,
+                Step::AskShard => {
+                    unsent
+                        .get_or_insert_with(begin)
+                        .wait_for("a router to select a worker");
+                    self.ask_shard(&mut changes).await
+                }
                 Step::SelectLocally(candidates) => self.select_locally(candidates),
                 Step::Sleep(duration) => {
+                    unsent
+                        .get_or_insert_with(begin)
+                        .wait_for("the backoff before a retry");
                     sleep(duration).await;
                     Err(Outcome::Woken)
                 }
                 Step::Wait(until, reason) => {
+                    unsent.get_or_insert_with(begin).wait_for(reason.label());
                     Box::pin(self.wake_and_wait(until.into(), reason, &mut changes)).await;
                     Err(Outcome::Woken)
                 }
                 Step::GiveUp(error) => return Err(error),
             };
             let outcome = match assigned {
-                Ok(assignment) => match self.send(assignment, search).await {
+                Ok(assignment) => match self.send(assignment, search, unsent).await {
                     Ok(attempt) => return Ok(attempt),
                     Err(outcome) => outcome,
                 },
@@ -196,9 +222,15 @@ impl RequestDispatcher {
     /// Sends the request to its assigned worker. A refusal releases the reservation.
     async fn send(
         &mut self,
-        WorkerAssignment { reply, reservation }: WorkerAssignment,
+        assignment: WorkerAssignment,
         search: &Search,
+        unsent: &mut Option<AttemptRecorder>,
     ) -> Result<Attempt, Outcome> {
+        let WorkerAssignment {
+            mut reply,
+            router,
+            reservation,
+        } = assignment;
         // The router returns to an excluded worker if it has no other.
         if self.request.route.migrate_from.as_ref() == Some(&reply.worker) {
             let rejection = RpcError::not_found("only the migration's source is available");
@@ -208,6 +240,10 @@ impl RequestDispatcher {
             metrics::counter!(Metric::GatewayRetries.name()).increment(1);
         }
 
+        let begin = || AttemptRecorder::begin(&self.attempts, search.purpose());
+        let mut recorder = unsent.take().unwrap_or_else(begin);
+        recorder.record_route(router, &mut reply);
+
         // The request may have waited in the router's queue.
         self.update_time_left();
         let opened = self.open(&reply).await;
@@ -215,7 +251,7 @@ impl RequestDispatcher {
         let error = match opened {
             Ok(opened) => {
                 search.succeed(&mut self.request);
-                return Ok(self.start_attempt(id, opened, reply, reservation));
+                return Ok(self.start_attempt(id, opened, reply, reservation, recorder));
             }
             // The stream's own timer can fire before the search's, and the worker is not to blame.
             Err(_) if Instant::now().into_std() >= self.request.deadline => {
@@ -224,6 +260,7 @@ impl RequestDispatcher {
             Err(error) => error,
         };
 
+        recorder.record_failure(&error);
         if is_worker_failure(&error) {
             reservation.report_progress(RequestProgress::Failed(AttemptFailure {
                 kind: FailureKind::Error,
@@ -250,6 +287,7 @@ impl RequestDispatcher {
         opened: OpenedStream,
         routed: RouteReply,
         reservation: ReservationGuard,
+        recorder: AttemptRecorder,
     ) -> Attempt {
         self.pin_revision(&routed.worker);
         let predicted_cached_tokens = self.predict_cached_tokens(&routed).unwrap_or(0);
@@ -276,6 +314,7 @@ impl RequestDispatcher {
                 is_resumed: self.request.num_unfinished_output_tokens() > 0,
                 is_from_shard: reservation.is_from_shard(),
             },
+            recorder,
             reservation: Some(reservation),
             hit_blocks: routed.hit_blocks,
             predicted_cached_tokens,

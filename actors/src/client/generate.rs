@@ -82,7 +82,7 @@ pub(super) async fn generate(
     let awaits_weights =
         !call.part.is_buffered && request.is_update_running(&client.catalog_cache.catalog());
 
-    let mut dispatcher = RequestDispatcher::new(client.clone(), request, call.trace);
+    let mut dispatcher = RequestDispatcher::new(client.clone(), request, call.trace, call.attempts);
     let mut search = Search::new(Purpose::Start, None, dispatcher.started_at.into_std());
     let attempt = dispatcher.find_worker(&mut search).await?;
     // The other choices would prefill the prompt again while its blocks are on their way.

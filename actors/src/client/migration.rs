@@ -42,8 +42,12 @@ impl MigrationState {
         };
         let request = &mut dispatcher.request;
         let request = request.fork_for_migration(source, MAX_SENDS_PER_ROUND);
-        let mut fork =
-            RequestDispatcher::new(dispatcher.client.clone(), request, dispatcher.trace.clone());
+        let mut fork = RequestDispatcher::new(
+            dispatcher.client.clone(),
+            request,
+            dispatcher.trace.clone(),
+            dispatcher.attempts.clone(),
+        );
 
         Self::Searching(Box::pin(async move {
             let mut search = Search::new(Purpose::Migration, None, fork.started_at.into_std());
@@ -83,7 +87,11 @@ impl MigrationState {
                     }
                 }
                 closed => {
-                    record_rejection(&attempt.state.worker, closed.and_then(Result::err).as_ref());
+                    let error = closed.and_then(Result::err);
+                    if let Some(error) = &error {
+                        attempt.recorder.record_failure(error);
+                    }
+                    record_rejection(&attempt.state.worker, error.as_ref());
                     *self = Self::Idle;
                 }
             },

@@ -12,7 +12,7 @@ use futures::{Stream, StreamExt, stream};
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind, StreamError};
 use starling_ids::{Incarnation, WorkerId};
 use starling_metrics::Metric;
-use starling_protocol::decision::RequestOutcome;
+use starling_protocol::decision::{AttemptStatus, RequestOutcome};
 use starling_protocol::generate::{GenerateError, GenerateFrame, MigrationEvent, WorkerMessage};
 use starling_protocol::routing::RequestProgress;
 use starling_protocol::session::{SharedTurnEnding, TurnEnding};
@@ -191,6 +191,7 @@ impl ResponseReader {
 
             if let Err(error) = handled {
                 self.failed = true;
+                self.attempt.recorder.record_error(&error);
                 self.attempt.reservation = None;
                 return Some(Err(error));
             }
@@ -211,6 +212,8 @@ impl ResponseReader {
                 self.migration = MigrationState::start(&mut self.dispatcher, &self.attempt);
             }
             Decision::Search(mut search) => {
+                // A failed attempt has ended already.
+                self.attempt.recorder.end(AttemptStatus::Preempted, None);
                 self.attempt.close().await;
                 let attempt = self.dispatcher.find_worker(&mut search).await?;
                 self.switch_to(attempt);
@@ -284,6 +287,8 @@ impl ResponseReader {
         count_migration("migrated");
         tracing::debug!(from = %self.attempt.state.worker, to = %target.state.worker, num_output_tokens, "request migrated");
         self.recovery.record_end(&self.attempt.state);
+        let reason = Some("the request migrated");
+        self.attempt.recorder.end(AttemptStatus::Stopped, reason);
         self.switch_to(target);
         self.pause.migrated = true;
         Ok(())
@@ -291,6 +296,7 @@ impl ResponseReader {
 
     /// Resumes on another worker, or returns the error to report to the caller.
     async fn fail_over(&mut self, error: StreamError) -> Result<(), GenerateError> {
+        self.attempt.recorder.record_failure(&error);
         let RequestDispatcher {
             client, request, ..
         } = &mut self.dispatcher;
@@ -329,6 +335,10 @@ impl ResponseReader {
     }
 
     fn handle_frame(&mut self, mut frame: GenerateFrame) -> GenerateFrame {
+        let is_first_output = frame.has_output() && !self.attempt.state.output.has_begun();
+        self.attempt
+            .recorder
+            .record_frame(&mut frame, is_first_output);
         self.dispatcher.request.record_output(&frame);
         if let Some(choice) = self.choices.get_mut(frame.choice as usize) {
             if choice.num_restarts < self.dispatcher.request.num_restarts {
@@ -343,6 +353,9 @@ impl ResponseReader {
         self.record_progress(&frame);
         if frame.finish.is_some() {
             self.num_unfinished = self.num_unfinished.saturating_sub(1);
+            if self.num_unfinished == 0 {
+                self.attempt.recorder.end(AttemptStatus::Completed, None);
+            }
         }
         frame
     }
@@ -459,7 +472,8 @@ mod tests {
         let now = Instant::now().into_std();
         let request = ResumableRequest::new(call.spec, route, card, context, call.origin, now);
 
-        let mut dispatcher = RequestDispatcher::new(client.inner.clone(), request, None);
+        let mut dispatcher =
+            RequestDispatcher::new(client.inner.clone(), request, None, call.attempts);
         let mut search = Search::new(Purpose::Start, None, now);
         let attempt = Box::pin(dispatcher.find_worker(&mut search)).await.unwrap();
         Box::new(ResponseReader::new(attempt, dispatcher, call.ending))

@@ -18,6 +18,7 @@ use starling_cluster::transport::stream::{
     Context, OpenedStream, RpcError, RpcErrorKind, StreamError, StreamRx, StreamTx,
 };
 use starling_ids::{Incarnation, NodeId, WorkerId};
+use starling_protocol::attempt_log::RouteSummary;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::GenerateSpec;
@@ -71,6 +72,8 @@ enum QueueState {
 #[derive(Debug)]
 pub(super) struct WorkerAssignment {
     pub(super) reply: RouteReply,
+    /// `None` if this node selected the worker.
+    pub(super) router: Option<NodeId>,
     pub(super) reservation: ReservationGuard,
 }
 
@@ -229,7 +232,9 @@ pub(super) async fn query_shards(
     for shard in shards.iter().take(MAX_SHARDS_TRIED) {
         let mut state = QueueState::NotQueued;
         match query_shard(client, shard, request, spec, context, &mut state).await {
-            Ok((reply, stream)) => return Ok(new_assignment(client, reply, Some(stream))),
+            Ok((reply, stream)) => {
+                return Ok(new_assignment(client, reply, Some((shard.clone(), stream))));
+            }
             Err(StreamError::Rejected(rejection) | StreamError::Failed(rejection))
                 if is_terminal(&rejection) =>
             {
@@ -391,6 +396,7 @@ fn route_locally(
         hit_blocks: 0,
         source,
         record: None,
+        summary: RouteSummary::default(),
     })
 }
 
@@ -414,14 +420,19 @@ fn reported_load(status: Option<IndexedWorker>) -> u32 {
 fn new_assignment(
     client: &ClientState,
     reply: RouteReply,
-    stream: Option<RouteStream>,
+    shard: Option<(NodeId, RouteStream)>,
 ) -> WorkerAssignment {
+    let (router, stream) = shard.unzip();
     let key = (reply.worker.clone(), reply.incarnation);
     let reservation = ReservationGuard {
         stream,
         _in_flight: client.in_flight.track(key),
     };
-    WorkerAssignment { reply, reservation }
+    WorkerAssignment {
+        reply,
+        router,
+        reservation,
+    }
 }
 
 #[cfg(test)]

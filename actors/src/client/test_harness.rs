@@ -54,5 +54,6 @@ pub(super) fn call(spec: GenerateSpec) -> GenerateCall {
         origin: Default::default(),
         constraints: Default::default(),
         trace: None,
+        attempts: Default::default(),
     }
 }

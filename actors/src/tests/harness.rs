@@ -574,6 +574,7 @@ impl TestNode {
             origin: Default::default(),
             constraints: Default::default(),
             trace: None,
+            attempts: Default::default(),
         }
     }
 

@@ -43,5 +43,6 @@ pub(crate) fn build_call(
         origin: Default::default(),
         constraints: routing.constraints.clone(),
         trace: routing.constraints.explain.then(DecisionTrace::default),
+        attempts: context.record.attempts(),
     }
 }

@@ -31,7 +31,7 @@ use crate::chat::parse::{
 use crate::chat::request::structured_output;
 use crate::chat::validate::ValidationError;
 use crate::error::{HttpError, RequestError};
-use crate::http::request_record::RequestRecord;
+use crate::http::request_record::{Interruption, RecordHandle};
 use crate::http::routing_headers::RoutingHeaders;
 use crate::metrics::StatusClass;
 use crate::state::{AppState, RequestContext};
@@ -79,7 +79,7 @@ pub(crate) struct OutputStream {
     revoked: BoxFuture<'static, ()>,
     prompt_field: &'static str,
     /// Declared before `permit`, so that a drain waits until the record is written.
-    record: RequestRecord,
+    record: RecordHandle,
     permit: AdmissionPermit,
     last_token_at: Option<std::time::Instant>,
     timing: Option<RequestTiming>,
@@ -380,9 +380,9 @@ impl OutputStream {
         Ok(output)
     }
 
-    /// Adds the final token counts to the metrics and the request's record. `stream_error` is the
-    /// code of the error that cut a streaming response short.
-    pub(crate) fn record_end(&self, stream_error: Option<&'static str>) {
+    /// Adds the final token counts to the metrics and the request's record. `interruption` is what
+    /// cut a streaming response short.
+    pub(crate) fn record_end(&self, interruption: Option<Interruption>) {
         let usage = self.usage();
         if let Some(metrics) = self
             .permit
@@ -395,7 +395,7 @@ impl OutputStream {
         }
         self.record.update(|summary| {
             summary.usage = Some(usage);
-            summary.stream_error = stream_error;
+            summary.interruption = interruption;
         });
     }
 
@@ -484,7 +484,7 @@ pub(crate) struct FailedRequest {
 fn record_token_latency(
     last_token_at: &mut Option<std::time::Instant>,
     permit: &AdmissionPermit,
-    record: &RequestRecord,
+    record: &RecordHandle,
 ) {
     let now = std::time::Instant::now();
     let previous = last_token_at.replace(now);

@@ -20,7 +20,7 @@ use super::encoder::ResponseEncoder;
 use super::output_stream::OutputStream;
 use crate::chat::parse::{ChoiceDelta, FrameError};
 use crate::error::RequestError;
-use crate::http::request_record::CANCELLED;
+use crate::http::request_record::Interruption;
 use crate::http::routing_headers::DECISION_RECORD_HEADER;
 use crate::metrics::StatusClass;
 use crate::state::response_buffer;
@@ -141,12 +141,16 @@ impl SseBody {
 
     fn fail(&mut self, error: &RequestError) {
         let api_error = error.to_api_error();
-        tracing::warn!(code = api_error.code, message = %api_error.message, "response stream failed");
+        tracing::warn!(
+            code = api_error.code,
+            reason = api_error.reason(),
+            "response stream failed"
+        );
         self.write_decision_records();
         let usage = self.stream.usage();
         self.encoder
             .write_error(&mut self.buffer, &api_error, &usage);
-        self.stream.record_end(Some(api_error.code));
+        self.stream.record_end(Some(Interruption::from(&api_error)));
         self.stream
             .finish(StatusClass::from_status(api_error.status.as_u16()));
     }
@@ -171,7 +175,7 @@ impl SseBody {
 impl Drop for SseBody {
     fn drop(&mut self) {
         if !self.ended {
-            self.stream.record_end(Some(CANCELLED));
+            self.stream.record_end(Some(Interruption::Disconnected));
         }
     }
 }

@@ -26,7 +26,7 @@ use super::sse::event_stream_response;
 use crate::admit::auth::identity::Caller;
 use crate::error::ApiError;
 use crate::http::keep_alive::WaitingEvents;
-use crate::http::request_record::{CANCELLED, RequestRecord};
+use crate::http::request_record::{Interruption, RecordHandle};
 use crate::http::routing_headers::WEIGHTS_VERSION_HEADER;
 use crate::state::RequestContext;
 
@@ -61,7 +61,7 @@ pub(crate) async fn keep_alive(
     }
 
     // This outcome stands if the body is dropped before the handler responds.
-    record.update(|summary| summary.stream_error = Some(CANCELLED));
+    record.update(|summary| summary.interruption = Some(Interruption::Disconnected));
     let mut ticks = tokio::time::interval(interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     event_stream_response(Body::new(WaitingBody {
@@ -78,7 +78,7 @@ pub(crate) async fn keep_alive(
 /// A handler whose client already has the response headers.
 struct PendingResponse {
     /// Declared before `handler`, so that a drain waits until the record is written.
-    record: RequestRecord,
+    record: RecordHandle,
     waiting_events: Arc<OnceLock<Box<dyn WaitingEvents>>>,
     handler: BoxFuture<'static, Response>,
     ticks: Interval,
@@ -90,7 +90,7 @@ impl PendingResponse {
         let (head, body) = ready!(self.handler.as_mut().poll(cx)).into_parts();
         let error = head.extensions.get::<ApiError>();
         self.record
-            .update(|summary| summary.stream_error = error.map(|error| error.code));
+            .update(|summary| summary.interruption = error.map(Interruption::from));
 
         let Some((error, waiting)) = error.zip(self.waiting_events.get()) else {
             return Poll::Ready(name_weights(&head.headers, body));

@@ -52,7 +52,11 @@ pub(crate) fn reject(error: &RequestError, mut permit: AdmissionPermit) -> Respo
     let api_error = error.to_api_error();
     // Overload and shutdown errors would flood the log; metrics count them.
     if api_error.status.is_server_error() && api_error.retry_after.is_none() {
-        tracing::warn!(code = api_error.code, message = %api_error.message, "request failed");
+        tracing::warn!(
+            code = api_error.code,
+            reason = api_error.reason(),
+            "request failed"
+        );
     }
     permit.set_outcome(StatusClass::from_status(api_error.status.as_u16()));
 

@@ -383,10 +383,10 @@ async fn handle_request(
         Ok(()) => next.run(request).await,
     };
 
+    record.record_response(&response);
     if is_anthropic {
         anthropic::error::adapt_response(&mut response, &request_id);
     }
-    record.update(|summary| summary.status = Some(response.status()));
     response.headers_mut().insert(REQUEST_ID_HEADER, request_id);
     response
 }

@@ -33,7 +33,7 @@ use crate::error::{ADAPTER_HEADER, HttpError, RequestError};
 use crate::http::connection::OpenRequest;
 use crate::http::keep_alive::WaitingEvents;
 use crate::http::media_client::MediaClient;
-use crate::http::request_record::RequestRecord;
+use crate::http::request_record::{RecordHandle, Sender};
 use crate::http::routing_headers::{DECISION_RECORD_HEADER, RoutingHeaders};
 use crate::limits::tenant_capacity::{Quota, Tenant};
 use crate::state::tokenizer_registry::TokenizerRegistry;
@@ -70,7 +70,7 @@ pub(crate) struct RequestContext {
     pub(crate) trace_parent: Option<String>,
     /// The client's W3C `baggage` headers, without malformed or excess entries.
     pub(crate) baggage: Baggage,
-    pub(crate) record: RequestRecord,
+    pub(crate) record: RecordHandle,
     /// Set once the response is known to be a stream.
     #[debug(skip)]
     pub(crate) waiting_events: Arc<OnceLock<Box<dyn WaitingEvents>>>,
@@ -100,8 +100,10 @@ impl RequestContext {
         let mut trace_parent = trace
             .filter(|text| is_trace_parent(text))
             .map(str::to_owned);
-        let record =
-            RequestRecord::start(request, request_id, &mut trace_parent, config.access_log);
+        let record = RecordHandle::start(request, request_id, &mut trace_parent, config);
+        if let Some(text) = text.filter(|_| parsed.is_none()) {
+            record.update(|summary| summary.client_request_id = Some(text.to_owned()));
+        }
 
         Self {
             request_id,
@@ -303,13 +305,7 @@ impl AppState {
         caller: &Caller,
         request: &Request<Body>,
     ) -> Result<(), HttpError> {
-        if let Some(context) = request.extensions().get::<RequestContext>()
-            && !caller.tenant.is_empty()
-        {
-            context
-                .record
-                .update(|summary| summary.tenant = Some(caller.tenant.clone()));
-        }
+        record_caller(request, caller);
 
         let share_percent = if self.has_other_tenants(caller) {
             self.config.limits.tenant_share_percent
@@ -392,6 +388,19 @@ impl AppState {
             buffer.extend_from_slice(&data);
         }
     }
+}
+
+/// Attributes a request to the `caller` whose key has been accepted.
+pub(crate) fn record_caller(request: &Request<Body>, caller: &Caller) {
+    let Some(context) = request.extensions().get::<RequestContext>() else {
+        return;
+    };
+    context.record.update(|summary| {
+        summary.sender.get_or_insert_with(|| Sender {
+            tenant: caller.tenant.clone(),
+            key_name: caller.key_name.clone(),
+        });
+    });
 }
 
 fn check_content_headers(headers: &HeaderMap) -> Result<(), HttpError> {

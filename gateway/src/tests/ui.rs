@@ -85,7 +85,6 @@ async fn unknown_data_paths_return_404() {
 
     for path in [
         "/ui/data/secrets",
-        "/ui/data/why/not-an-id",
         "/ui/data/why/",
         "/ui/data/traffic/all",
         "/ui/assets/missing.js",

@@ -5,6 +5,7 @@
 //! scope, and show only the [tenants](crate::VisibleTenants) that the key may see.
 
 mod assets;
+mod query;
 
 use std::sync::Arc;
 
@@ -12,9 +13,8 @@ use axum::Router;
 use axum::extract::{Path, State};
 use axum::response::Response;
 use axum::routing::get;
-use hyper::HeaderMap;
+use hyper::{HeaderMap, Uri};
 
-use crate::backend::InspectionQuery;
 use crate::error::HttpError;
 use crate::http::json_response;
 use crate::metrics::Route;
@@ -30,6 +30,7 @@ pub(crate) fn routes() -> Router<Arc<AppState>> {
 async fn serve_data(
     State(app): State<Arc<AppState>>,
     Path(resource): Path<String>,
+    uri: Uri,
     headers: HeaderMap,
 ) -> Response {
     let permit = app.admission.begin_request(Route::Ui);
@@ -42,7 +43,8 @@ async fn serve_data(
             method: "GET".to_owned(),
             path: format!("/ui/data/{resource:.100}"),
         };
-        let query = parse_query(&resource).ok_or_else(unknown)?;
+        let query = query::parse(&resource, uri.query().unwrap_or_default())?;
+        let query = query.ok_or_else(unknown)?;
 
         app.with_timeout(permit.arrived_at(), async {
             // The semaphore is never closed.
@@ -62,22 +64,4 @@ async fn serve_data(
         Ok(json) => json_response::ok(json, permit),
         Err(error) => json_response::reject(&error, permit),
     }
-}
-
-fn parse_query(resource: &str) -> Option<InspectionQuery> {
-    Some(match resource {
-        "status" => InspectionQuery::Status,
-        "nodes" => InspectionQuery::Nodes,
-        "instances" => InspectionQuery::Instances,
-        "workers" => InspectionQuery::Workers,
-        "actors" => InspectionQuery::Actors,
-        "kv" => InspectionQuery::Caches,
-        "plan" => InspectionQuery::Plan,
-        "requests" => InspectionQuery::Requests,
-        other => match other.split_once('/')? {
-            ("traffic", count) => InspectionQuery::Traffic(count.parse().ok()?),
-            ("why", request) => InspectionQuery::Why(request.parse().ok()?),
-            _ => return None,
-        },
-    })
 }

@@ -122,15 +122,32 @@ pub(super) fn check_stores(snapshot: &Snapshot) -> impl Iterator<Item = StatusPr
     })
 }
 
-/// A busy gateway's store is often full, and keeps the latest responses, so the cluster stays healthy.
+/// A busy gateway's stores are often full, and keep what is latest, so the cluster stays healthy.
 pub(super) fn check_evictions(snapshot: &Snapshot) -> impl Iterator<Item = StatusProblem> {
-    snapshot.nodes.iter().filter_map(|view| {
-        let status = NodeStatus::decode(&view.record.status).ok()?;
-        let name = format!("{}/response-store", view.record.node);
-        let reason = "responses are evicted before they expire; raise --response-store-size";
-        status.is_evicting_responses.then(|| StatusProblem {
+    snapshot.nodes.iter().flat_map(|view| {
+        let status = NodeStatus::decode(&view.record.status).unwrap_or_default();
+        let stores = [
+            (
+                status.is_evicting_responses,
+                "response-store",
+                "responses are evicted before they expire; raise --response-store-size",
+            ),
+            (
+                status.is_evicting_records,
+                "request-records",
+                "request records are removed before they expire; raise --request-records-size",
+            ),
+        ];
+
+        let evicting = stores.into_iter().filter(|(is_evicting, ..)| *is_evicting);
+        evicting.map(|(_, store, reason)| StatusProblem {
             impact: ClusterHealth::Healthy,
-            ..degraded("store", &name, "evicting", reason)
+            ..degraded(
+                "store",
+                &format!("{}/{store}", view.record.node),
+                "evicting",
+                reason,
+            )
         })
     })
 }

@@ -178,7 +178,13 @@ impl Backend for ClusterBackend {
             if !cluster_auth::wait_for_auth_state(mesh.watch(), mesh.node()).await {
                 return Err(still_joining());
             }
-            json.map_err(|error| GenerateError::Unavailable(error.to_string()))
+            json.map_err(|error| match error.kind {
+                RpcErrorKind::Invalid => GenerateError::Invalid {
+                    message: error.message,
+                    param: error.param,
+                },
+                _ => GenerateError::Unavailable(error.to_string()),
+            })
         }
         .boxed()
     }
@@ -233,6 +239,7 @@ fn to_api_error(error: RpcError) -> ApiError {
         code: error.kind.label(),
         param: error.param,
         message: error.message,
+        recorded_reason: None,
         retry_after: None,
     }
 }

@@ -7,4 +7,5 @@ pub(super) mod cluster_auth;
 pub(crate) mod http_server;
 pub(super) mod model_calls;
 pub(super) mod readiness;
+pub(super) mod records;
 pub(super) mod response_table;

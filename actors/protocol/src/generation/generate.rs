@@ -244,6 +244,10 @@ pub struct GenerateFrame {
     /// part, so that a failover cannot lose any.
     #[serde(default)]
     pub routed_experts: Option<Box<RoutedExperts>>,
+    /// How long the worker had the request before its engine began to run it, or before it was sent
+    /// to a server. Set on a worker's first frame, and removed by the client.
+    #[serde(default)]
+    pub worker_wait_ms: Option<f64>,
     /// Set by the client if the choice starts again with this frame, to the number of tokens that it
     /// had. See [`BatchPart::is_buffered`].
     #[serde(skip)]
@@ -406,6 +410,7 @@ mod tests {
                 prompt_logprobs: Vec::new(),
                 weight_version: None,
                 routed_experts: None,
+                worker_wait_ms: None,
                 discarded_tokens: None,
             };
             let bytes = rmp_serde::to_vec(&frame).expect("encodes");

@@ -38,6 +38,18 @@ pub struct CacheMiss {
 }
 
 impl CacheMiss {
+    /// Returns the `predicted` misses without the first `cached_tokens` of the prompt.
+    pub fn beyond(predicted: &[Self], cached_tokens: u32) -> Vec<Self> {
+        let misses = predicted.iter();
+        misses
+            .filter(|miss| miss.end_token > cached_tokens)
+            .map(|miss| Self {
+                start_token: miss.start_token.max(cached_tokens),
+                ..miss.clone()
+            })
+            .collect()
+    }
+
     /// Returns the length of the range.
     pub fn num_tokens(&self) -> u32 {
         self.end_token.saturating_sub(self.start_token)

@@ -165,13 +165,20 @@ pub struct DecisionRecord {
     pub kind: RequestKind,
 }
 
-/// The time that a request spent in the router's queue for one reason.
+/// The time that a request waited for one reason.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Wait {
     /// What the request waited for, such as `a batch slot`.
     pub reason: String,
     /// The duration in milliseconds.
     pub ms: f64,
+}
+
+impl Wait {
+    /// Returns the wait as `(place, reason, milliseconds)`.
+    pub fn at(&self, place: &'static str) -> (&'static str, &str, f64) {
+        (place, &self.reason, self.ms)
+    }
 }
 
 impl DecisionRecord {

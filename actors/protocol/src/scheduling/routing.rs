@@ -9,6 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use starling_ids::{BlockHash, Incarnation, RequestId, WorkerId};
 
+use crate::attempt_log::RouteSummary;
 use crate::constraints::RoutingConstraints;
 use crate::decision::{DecisionRecord, RequestOutcome};
 use crate::disagg::KvSource;
@@ -243,4 +244,7 @@ pub struct RouteReply {
     pub source: Option<KvSource>,
     /// The decision record, if requested.
     pub record: Option<DecisionRecord>,
+    /// What the request's record keeps of the decision.
+    #[serde(default)]
+    pub summary: RouteSummary,
 }

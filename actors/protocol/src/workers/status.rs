@@ -161,6 +161,9 @@ pub struct NodeStatus {
     /// Whether the node's gateway has lately evicted stored responses before they expired.
     #[serde(rename = "evicting-responses")]
     pub is_evicting_responses: bool,
+    /// Whether the node's gateway has lately removed request records before they expired.
+    #[serde(rename = "evicting-records")]
+    pub is_evicting_records: bool,
     /// Whether the node holds its workers back until it learns the desired state from its writer.
     pub awaits_writer: bool,
 }

@@ -2,6 +2,7 @@
 
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind, StreamError};
 use starling_ids::WorkerId;
+use starling_protocol::attempt_log::without_details;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::media::MEDIA_PARAM;
 use starling_protocol::routing::{
@@ -10,6 +11,9 @@ use starling_protocol::routing::{
 };
 
 const DEFAULT_RETRY_AFTER_MS: u64 = 1_000;
+
+/// Stands for an engine's description of an invalid request.
+pub(crate) const INVALID_REQUEST: &str = "the request was refused as invalid";
 
 /// The failed attempts of one round.
 #[derive(Debug, Default)]
@@ -117,6 +121,17 @@ impl AttemptHistory {
         }
 
         Ok(())
+    }
+}
+
+/// Describes a failure for records and logs, without anything that may quote the prompt.
+pub(crate) fn describe(error: &StreamError) -> String {
+    match error {
+        StreamError::Rejected(error) | StreamError::Failed(error) => match error.kind {
+            RpcErrorKind::Invalid => INVALID_REQUEST.to_owned(),
+            _ => without_details(&error.message).to_owned(),
+        },
+        error => error.to_string(),
     }
 }
 

@@ -17,13 +17,14 @@ use std::time::{Duration, Instant};
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind, StreamError};
 use starling_ids::{Incarnation, WorkerId};
 use starling_metrics::Metric;
+pub(crate) use starling_protocol::attempt_log::AttemptPurpose as Purpose;
 use starling_protocol::generate::GenerateError;
 use starling_protocol::routing::{CONSTRAINTS_PARAM, ClientTimeouts};
 use twox_hash::XxHash3_64;
 
 use super::Surroundings;
 use super::error_classification::{
-    AttemptHistory, is_interruption, is_rejected, is_worker_failure, to_generate_error,
+    self, AttemptHistory, is_interruption, is_rejected, is_worker_failure, to_generate_error,
 };
 use crate::catalog::snapshot::{Catalog, MODEL_WAIT_TIMEOUT};
 use crate::client::request::ResumableRequest;
@@ -60,36 +61,6 @@ const RESUME_SPREAD: Duration = Duration::from_secs(2);
 /// The message that wakes a sleeping worker can be lost, so it is repeated.
 const WAKE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Why a request needs a worker.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Purpose {
-    Start,
-    /// Its worker has failed.
-    Failover,
-    /// Its engine has paused or changed weights. The same worker may take it again.
-    Interruption,
-    /// It has discarded output that an engine could not continue.
-    Restart,
-    Preemption,
-    /// An engine has called it invalid. Only another's verdict tells a bad request from a
-    /// misconfigured engine.
-    SecondOpinion,
-    /// It keeps running on its worker during the search.
-    Migration,
-}
-
-impl Purpose {
-    /// A second opinion is only a check, and a migrating request still runs, so neither waits.
-    fn has_one_round(self) -> bool {
-        matches!(self, Self::SecondOpinion | Self::Migration)
-    }
-
-    /// Whether a worker had accepted the request, so that giving up would lose work.
-    fn is_resumption(self) -> bool {
-        self != Self::Start && !self.has_one_round()
-    }
-}
-
 /// The failure that ended the last attempt.
 #[derive(Debug)]
 pub(crate) struct Cause {
@@ -101,7 +72,7 @@ impl Cause {
     pub(super) fn into_error(self, request: &ResumableRequest) -> GenerateError {
         let Self { worker, error } = self;
         if is_worker_failure(&error) {
-            tracing::warn!(request = %request.route.request, %worker, %error, "request failed on its worker");
+            tracing::warn!(request = %request.route.request, %worker, error = error_classification::describe(&error), "request failed on its worker");
         }
         to_generate_error(&worker, error)
     }
@@ -139,6 +110,15 @@ pub(crate) enum WaitReason {
 }
 
 impl WaitReason {
+    /// Describes what the request waits for, as shown in its record.
+    pub(crate) fn label(self) -> &'static str {
+        match self {
+            Self::Pause | Self::OthersResuming => "a paused or sleeping engine",
+            Self::NoWorker => "a worker to become available",
+            Self::Overload => "an overloaded worker",
+        }
+    }
+
     pub(crate) fn is_pause(self) -> bool {
         matches!(self, Self::Pause | Self::OthersResuming)
     }
@@ -340,6 +320,10 @@ impl Search {
             }
             _ => error,
         }
+    }
+
+    pub(crate) fn purpose(&self) -> Purpose {
+        self.purpose
     }
 
     fn count_failover(&self, outcome: &'static str) {

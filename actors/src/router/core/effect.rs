@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use starling_ids::{ModelId, WorkerId};
+use starling_protocol::attempt_log::RouteSummary;
 use starling_protocol::decision::DecisionRecord;
 use starling_protocol::health::{ConfinedTenant, Fingerprint, QuarantineEntry, Symptom};
 use starling_protocol::model::VersionedModel;
@@ -48,6 +49,8 @@ pub struct Assignment {
     pub decision: RoutingDecision,
     /// The decision record, if requested.
     pub record: Option<Box<DecisionRecord>>,
+    /// What the request's record keeps of the decision.
+    pub summary: Box<RouteSummary>,
     /// Time spent in the queue, or `None` if the request bypassed it.
     pub queue_time: Option<Duration>,
     /// The part of `queue_time` spent waiting for the session's KV memory.

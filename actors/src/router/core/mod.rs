@@ -12,7 +12,6 @@ mod model_registry;
 pub mod model_router;
 mod scheduler;
 
-use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -283,24 +282,6 @@ impl RouterCore {
         routers
             .flat_map(|(_, router)| router.explain(request))
             .collect()
-    }
-
-    /// Returns up to `count` decision records with their model and age, newest first. Each lists
-    /// only its selected candidate.
-    pub fn recent_decisions(
-        &self,
-        count: usize,
-        now: Duration,
-    ) -> Vec<(ModelId, Duration, DecisionRecord)> {
-        let mut records = Vec::new();
-        for (model, router) in self.models.routers() {
-            for record in router.recent_decisions().take(count) {
-                records.push((model.name.clone(), now.saturating_sub(record.at), record));
-            }
-        }
-        records.sort_by_key(|(_, _, record)| Reverse(record.at));
-        records.truncate(count);
-        records
     }
 
     /// Returns each model's cumulative traffic counters and current queue depth.

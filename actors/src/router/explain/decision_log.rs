@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_ids::{RequestId, WorkerId};
+use starling_protocol::attempt_log::{RouteSummary, to_ms};
 use starling_protocol::cache_miss::CacheMiss;
 use starling_protocol::decision::{
     AttemptStatus, CandidateScore, DecisionRecord, RequestOutcome, Wait,
@@ -100,11 +101,6 @@ impl LogEntry {
             ..row.score.clone()
         };
 
-        let to_ms = |time: Duration| time.as_secs_f64() * 1e3;
-        let to_wait = |(reason, time): &(QueueReason, Duration)| Wait {
-            reason: reason.label().to_owned(),
-            ms: to_ms(*time),
-        };
         let waits = &self.annotations.waits;
         let longest = waits.iter().max_by_key(|(_, time)| *time);
 
@@ -129,7 +125,7 @@ impl LogEntry {
             cache_misses: self.cache_misses(),
             session: self.annotations.session.clone(),
             gateway_ms: to_ms(self.annotations.gateway_time),
-            waits: waits.iter().map(to_wait).collect(),
+            waits: self.waits(),
             observed: self
                 .annotations
                 .observed
@@ -137,6 +133,14 @@ impl LogEntry {
                 .map(Mechanism::to_string)
                 .collect(),
         }
+    }
+
+    fn waits(&self) -> Vec<Wait> {
+        let to_wait = |(reason, time): &(QueueReason, Duration)| Wait {
+            reason: reason.label().to_owned(),
+            ms: to_ms(*time),
+        };
+        self.annotations.waits.iter().map(to_wait).collect()
     }
 
     /// Returns the predicted misses without the tokens that the worker reported as cached. The two
@@ -150,14 +154,7 @@ impl LogEntry {
         {
             cached_tokens = self.header.prompt_tokens;
         }
-        let predicted = self.annotations.cache_misses.iter();
-        predicted
-            .filter(|miss| miss.end_token > cached_tokens)
-            .map(|miss| CacheMiss {
-                start_token: miss.start_token.max(cached_tokens),
-                ..miss.clone()
-            })
-            .collect()
+        CacheMiss::beyond(&self.annotations.cache_misses, cached_tokens)
     }
 }
 
@@ -221,12 +218,16 @@ impl DecisionLog {
             .collect()
     }
 
-    /// Iterates over records, newest first, each with only its selected candidate.
-    pub fn recent(&self) -> impl Iterator<Item = DecisionRecord> + '_ {
-        self.ring
-            .iter()
-            .rev()
-            .map(|entry| entry.to_record().truncate_candidates(1))
+    /// Returns the summary of a reservation's record, if still retained.
+    pub(crate) fn summary(&self, reservation: ReservationId) -> Option<RouteSummary> {
+        let entry = &self.ring[self.index_of(reservation)?];
+        let selected = entry.rows.get(entry.header.selected_index);
+        Some(RouteSummary {
+            predicted_ttft_ms: selected.map_or(0.0, |row| row.score.ttft_ms),
+            waits: entry.waits(),
+            cache_misses: entry.annotations.cache_misses.clone(),
+            session: entry.annotations.session.clone(),
+        })
     }
 
     fn index_of(&self, reservation: ReservationId) -> Option<usize> {

@@ -30,8 +30,6 @@ use crate::router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouterCore, TICK
 use crate::router::request::SchedulingRequest;
 use crate::router::sharding::partitioning::WINDOW;
 
-const MAX_RECENT_DECISIONS: u32 = 200;
-
 /// Minimum time between scans of worker health.
 const HEALTH_SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -253,10 +251,6 @@ impl ShardState {
         // The lists of a large cluster are long, and a long answer delays its whole session.
         match query {
             ShardQuery::Explain(request, reply) => reply.with_compact(&self.core.explain(request)),
-            ShardQuery::RecentDecisions(count, reply) => {
-                let count = count.min(MAX_RECENT_DECISIONS) as usize;
-                reply.with_compact(&self.core.recent_decisions(count, now))
-            }
             ShardQuery::Traffic(reply) => reply.with(&self.core.traffic()),
             ShardQuery::WorkerStats(reply) => reply.with_compact(&self.core.worker_stats(now)),
             ShardQuery::Quarantine(reply) => {
@@ -289,6 +283,7 @@ impl ShardState {
                     hit_blocks: decision.hit_blocks,
                     source: decision.source,
                     record: assignment.record.map(|record| *record),
+                    summary: *assignment.summary,
                 };
                 if !self.streams.send(id, rmp_serde::to_vec(&reply)?.into()) {
                     self.release(id, now);

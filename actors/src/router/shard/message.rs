@@ -12,7 +12,7 @@ use ractor::RpcReplyPort;
 use serde::{Deserialize, Serialize};
 use starling_cluster::control::{Answer, LARGE_MESSAGE_BYTES, RemoteMessage, Reply};
 use starling_cluster::transport::stream::{Acceptor, RpcError};
-use starling_ids::{ModelId, RequestId};
+use starling_ids::RequestId;
 use starling_kv::index::Overlap;
 use starling_protocol::decision::{DecisionRecord, RequestOutcome};
 use starling_protocol::health::{Fingerprint, QuarantineEntry, WorkerStats};
@@ -69,8 +69,6 @@ impl ractor::Message for ShardMsg {}
 pub enum ShardQuery {
     /// Returns the decision records of a request.
     Explain(RequestId, Reply<Vec<DecisionRecord>>),
-    /// Returns up to this many recent decision records with their model and age.
-    RecentDecisions(u32, Reply<Vec<(ModelId, Duration, DecisionRecord)>>),
     /// Returns the traffic counters used for autoscaling.
     Traffic(Reply<TrafficSnapshot>),
     /// Returns the shard's view of each worker.

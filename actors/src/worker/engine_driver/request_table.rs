@@ -1,9 +1,11 @@
 //! Maps engine sequences to requests and choices, and converts step deltas into response frames.
 
 use std::collections::HashMap;
+use std::time::{Duration, Instant};
 
 use starling_engine::{SequenceDelta, SequenceId};
 use starling_ids::{AttemptId, RequestId};
+use starling_protocol::attempt_log::to_ms;
 use starling_protocol::generate::GenerateFrame;
 use starling_protocol::sampling::FinishReason;
 use tokio::sync::mpsc;
@@ -16,6 +18,32 @@ pub(crate) struct ActiveRequest {
     pub(crate) outbox: mpsc::Sender<RequestOutput>,
     /// How other workers name the request, if it may migrate.
     pub(crate) migratable_as: Option<(RequestId, AttemptId)>,
+    pub(crate) wait: WorkerWait,
+}
+
+/// The time from a request's arrival at the worker until the engine starts its first sequence.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum WorkerWait {
+    Since(Instant),
+    Ended(Duration),
+    Reported,
+}
+
+impl WorkerWait {
+    /// Only the first start counts, because an engine starts a preempted sequence again.
+    pub(crate) fn end(&mut self, now: Instant) {
+        if let Self::Since(since) = *self {
+            *self = Self::Ended(now.saturating_duration_since(since));
+        }
+    }
+
+    /// Returns the wait in milliseconds, once.
+    pub(crate) fn take_ms(&mut self) -> Option<f64> {
+        match std::mem::replace(self, Self::Reported) {
+            Self::Ended(time) => Some(to_ms(time)),
+            Self::Since(_) | Self::Reported => None,
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -125,6 +153,12 @@ impl<R> RequestTable<R> {
         self.requests.get_mut(&key).map(|entry| &mut entry.request)
     }
 
+    /// Returns the request of an unfinished sequence.
+    pub(crate) fn owner_mut(&mut self, id: SequenceId) -> Option<&mut R> {
+        let (key, _) = *self.sequences.get(&id)?;
+        self.get_mut(key)
+    }
+
     /// Returns the newest request that satisfies `predicate`.
     pub(crate) fn find(&self, predicate: impl Fn(&R) -> bool) -> Option<EngineRequestId> {
         let entries = self.requests.iter();
@@ -175,6 +209,7 @@ impl<R> RequestTable<R> {
             prompt_logprobs: delta.prompt_logprobs,
             weight_version: None,
             routed_experts: delta.routed_experts,
+            worker_wait_ms: None,
             discarded_tokens: None,
         };
         DeltaOutcome::Frame { key, frame, last }

@@ -26,7 +26,9 @@ use super::transfer_blocks;
 use crate::worker::context::WorkerContext;
 use crate::worker::engine_driver::kv_event_publisher::KvEventPublisher;
 use crate::worker::engine_driver::outbound_migration::OutboundMigrations;
-use crate::worker::engine_driver::request_table::{ActiveRequest, DeltaOutcome, RequestTable};
+use crate::worker::engine_driver::request_table::{
+    ActiveRequest, DeltaOutcome, RequestTable, WorkerWait,
+};
 use crate::worker::engine_handle::block_guards::{BlockGuard, KvPoolInfo};
 use crate::worker::engine_handle::command::EngineCommand;
 use crate::worker::engine_handle::kv_cache_stats::InventorySummary;
@@ -217,6 +219,11 @@ impl Serving {
         for waiter in self.step_waiters.drain(..) {
             waiter.send(()).ok();
         }
+        for id in &output.started {
+            if let Some(request) = self.requests.owner_mut(*id) {
+                request.wait.end(now);
+            }
+        }
 
         if let Some(info) = output.remote_cache.take() {
             self.load_metrics.remote_cache = Some(info);
@@ -375,6 +382,7 @@ impl Serving {
         let active = ActiveRequest {
             outbox: request.outbox.clone(),
             migratable_as: request.is_migratable.then_some(attempt),
+            wait: WorkerWait::Since(request.received_at),
         };
         let choices = request.choices.iter().map(|input| input.choice);
         self.requests.insert(request.key, choices, active)
@@ -456,10 +464,15 @@ impl Serving {
     ) {
         match self.requests.apply(delta) {
             DeltaOutcome::Unknown => {}
-            DeltaOutcome::Frame { key, frame, last } => {
+            DeltaOutcome::Frame {
+                key,
+                mut frame,
+                last,
+            } => {
                 let Some(request) = self.requests.get_mut(key) else {
                     return;
                 };
+                frame.worker_wait_ms = request.wait.take_ms();
 
                 if request
                     .outbox

@@ -1,6 +1,7 @@
 //! Requests submitted to the worker actor, and their outputs.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use starling_cluster::transport::stream::{Context, RpcError};
 use starling_ids::TokenId;
@@ -45,6 +46,8 @@ pub(crate) struct EngineRequest {
     pub(crate) choices: Vec<ChoiceInput>,
     /// Whether another worker may take over the request by naming its attempt.
     pub(crate) is_migratable: bool,
+    /// When the worker received the request.
+    pub(crate) received_at: Instant,
     /// Output channel, sized for the request's maximum output so that the worker actor never
     /// blocks.
     pub(crate) outbox: mpsc::Sender<RequestOutput>,
@@ -66,6 +69,7 @@ impl EngineRequest {
             hash_seed,
             context,
             is_migratable: false,
+            received_at: Instant::now(),
             outbox,
         };
         (request, outputs)

@@ -74,7 +74,10 @@ impl ApiKeys {
     pub(crate) fn find_tenant(&self, tenant: &str) -> Option<Caller> {
         let keys = self.load();
         if let Some(key) = keys.iter().find(|key| key.caller.tenant == tenant) {
-            return Some(key.caller.clone());
+            return Some(Caller {
+                key_name: String::new(),
+                ..key.caller.clone()
+            });
         }
 
         let caller = Caller {

@@ -53,6 +53,8 @@ pub struct Caller {
     pub scopes: Vec<Scope>,
     /// Keys of the same group share a prefix cache; `None` keeps the cache private to the tenant.
     pub cache_group: Option<String>,
+    /// The key's name in request records, the access log and usage, of at most 64 bytes. May be empty.
+    pub key_name: String,
 }
 
 impl Default for Caller {
@@ -64,6 +66,7 @@ impl Default for Caller {
             tokens_per_minute: None,
             scopes: Vec::new(),
             cache_group: None,
+            key_name: String::new(),
         }
     }
 }
@@ -180,6 +183,9 @@ impl Caller {
     pub(crate) fn violated_constraint(&self) -> Option<&'static str> {
         if !is_visible_ascii(&self.tenant, 0..=64) {
             return Some("a tenant name must have at most 64 visible ASCII characters");
+        }
+        if self.key_name.len() > 64 || self.key_name.contains(char::is_control) {
+            return Some("name must have at most 64 bytes, and no control characters");
         }
         if let Some(group) = &self.cache_group
             && (!is_visible_ascii(group, 1..=64) || self.tenant.is_empty())

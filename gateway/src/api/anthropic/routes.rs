@@ -86,7 +86,14 @@ async fn count(
     mut received: ReceivedRequest,
     mut chat: ChatRequest,
 ) -> Result<usize, RequestError> {
-    let id = resolve_model(app, permit, &chat.params.model, &mut received.routing).await?;
+    let id = resolve_model(
+        app,
+        context,
+        permit,
+        &chat.params.model,
+        &mut received.routing,
+    )
+    .await?;
     let model = app.served_model(id.as_str())?;
 
     if is_rendered_by_gateway(&chat, &model) {

@@ -108,7 +108,7 @@ async fn prepare(
     }
 
     let name = std::mem::take(&mut audio.model);
-    let model = resolve_model(app, permit, &name, &mut routing).await?;
+    let model = resolve_model(app, context, permit, &name, &mut routing).await?;
     let card = unary::select_version(app, &model, &routing, api)?;
     permit.set_model(&model);
     context.record.update(|summary| summary.model = Some(model));

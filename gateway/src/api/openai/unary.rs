@@ -64,7 +64,7 @@ pub(crate) async fn call_engine(
 
     let api = request.api;
     let name = std::mem::take(&mut request.model);
-    let model = resolve_model(app, permit, &name, &mut routing).await?;
+    let model = resolve_model(app, context, permit, &name, &mut routing).await?;
     let card = select_version(app, &model, &routing, api)?;
     permit.set_model(&model);
     context.record.update(|summary| summary.model = Some(model));

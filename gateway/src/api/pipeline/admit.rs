@@ -23,7 +23,7 @@ use crate::generate::encoder::ApiAdapter;
 use crate::http::keep_alive::WaitingChunks;
 use crate::http::routing_headers::RoutingHeaders;
 use crate::state::version_affinity::ConversationKey;
-use crate::state::{AppState, RequestContext};
+use crate::state::{AppState, RequestContext, record_caller};
 
 /// An authenticated request whose body has been read but not parsed.
 pub(crate) struct ReceivedRequest {
@@ -73,6 +73,7 @@ impl ReceivedRequest {
             Some(caller) => caller.clone(),
             None => app.authenticate(request.headers())?,
         };
+        record_caller(&request, &caller);
         let priority = header_priority(request.headers())?;
         let routing = app.parse_routing_headers(request.headers(), &caller)?;
         app.admit(permit, &caller, &request)?;
@@ -141,7 +142,7 @@ pub(super) async fn admit(
         }
     }
 
-    let model = resolve_model(app, permit, &params.model, &mut routing).await?;
+    let model = resolve_model(app, context, permit, &params.model, &mut routing).await?;
 
     let tenant = identity.tenant.as_str();
     let conversation = match (&routing.session, &typed) {
@@ -169,10 +170,12 @@ pub(super) async fn admit(
 /// names a LoRA adapter, selects the adapter in `routing`. Waits for a cold start, up to the queue timeout.
 pub(crate) async fn resolve_model(
     app: &AppState,
+    context: &RequestContext,
     permit: &AdmissionPermit,
     name: &str,
     routing: &mut RoutingHeaders,
 ) -> Result<ModelId, RequestError> {
+    let _wait = context.record.wait_for("the model to have a worker");
     let model = ModelId::new(name).map_err(|_| app.unserved_model_error(name))?;
     cold_start::wait_for_model(app, permit, &model, routing).await?;
 

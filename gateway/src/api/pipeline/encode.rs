@@ -32,6 +32,9 @@ pub(super) fn take_metadata(
 ) -> ResponseMetadata {
     let params = &mut job.params;
     let tokenizer = job.tokenizer.as_ref();
+    if let Some(id) = &params.request_id {
+        (meta.context.record).update(|summary| summary.response_id = Some(id.clone()));
+    }
     ResponseMetadata {
         request_id: meta.context.request_id,
         client_request_id: params.request_id.take(),

@@ -21,12 +21,20 @@ pub(super) struct FinishedRequest {
     pub(super) permit: AdmissionPermit,
 }
 
+/// Counts a stream's tokens also if the client leaves, which drops the future that reads them.
+struct RecordOnDrop<'a>(&'a mut OutputStream);
+
+impl Drop for RecordOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.record_end(None);
+    }
+}
+
 /// Reads the whole output.
 #[expect(clippy::result_large_err, reason = "the error returns the permit")]
 pub(super) async fn collect(mut stream: OutputStream) -> Result<FinishedRequest, FailedRequest> {
-    let output = stream.collect().await;
+    let output = RecordOnDrop(&mut stream).0.collect().await;
 
-    stream.record_end(None);
     let usage = stream.usage();
     let decision_records = stream.decision_records(MAX_HEADER_CANDIDATES);
     let permit = stream.into_permit();

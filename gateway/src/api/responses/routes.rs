@@ -68,6 +68,9 @@ async fn create(
         Err(error) => return json_response::reject(&error, permit),
     };
 
+    let id = new.translated.response.target.id;
+    (context.record).update(|summary| summary.response_id = Some(id.to_string()));
+
     match log {
         Some(log) if new.translated.response.is_background() => {
             Box::pin(start::start(app, &storage, context, permit, new, log)).await

@@ -49,7 +49,7 @@ pub(crate) async fn call_tokenizer(
     permit.set_memory(request.heap_bytes())?;
 
     let name = request.model.take().map_or_else(|| sole_model(app), Ok)?;
-    let id = resolve_model(app, permit, &name, &mut received.routing).await?;
+    let id = resolve_model(app, context, permit, &name, &mut received.routing).await?;
     let model = app.served_model(id.as_str())?;
 
     let mode = model.card.processing;

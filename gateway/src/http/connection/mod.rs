@@ -39,6 +39,7 @@ use tokio_rustls::TlsAcceptor;
 use tower::ServiceExt as _;
 use write_timeout::{MonitoredBody, StreamExecutor, with_write_timeout};
 
+use super::request_record::ClientAddress;
 use crate::Limits;
 
 /// Backoff after an `accept` error that closing an idle connection cannot resolve.
@@ -131,10 +132,14 @@ impl Connections {
                 accepted = listener.accept() => accepted,
             };
             let evicted = match accepted {
-                Ok((stream, _)) => {
+                Ok((stream, peer)) => {
                     self.last_accepted = Some(Instant::now());
-                    self.tasks
-                        .spawn(self.server.clone().run(stream, self.table.register()));
+                    let client = ClientAddress(peer.ip());
+                    self.tasks.spawn(self.server.clone().run(
+                        stream,
+                        client,
+                        self.table.register(),
+                    ));
                     self.table.is_over_capacity() && self.table.evict()
                 }
                 Err(error) => self.recover(&error).await,
@@ -209,7 +214,12 @@ impl Connections {
 }
 
 impl Server {
-    async fn run(self: Arc<Self>, stream: TcpStream, registration: Registration) {
+    async fn run(
+        self: Arc<Self>,
+        stream: TcpStream,
+        client: ClientAddress,
+        registration: Registration,
+    ) {
         if let Err(error) = stream.configure(configure_socket) {
             tracing::debug!(%error, "failed to set socket options");
         }
@@ -217,8 +227,8 @@ impl Server {
         let serve = pin!(async {
             match &self.tls {
                 // Boxing keeps the TLS state out of plain connections' tasks.
-                Some(tls) => Box::pin(self.serve_tls(tls, stream, connection)).await,
-                None => self.serve(stream, connection).await,
+                Some(tls) => Box::pin(self.serve_tls(tls, stream, client, connection)).await,
+                None => self.serve(stream, client, connection).await,
             }
         });
         tokio::select! {
@@ -233,6 +243,7 @@ impl Server {
         self: &Arc<Self>,
         tls: &TlsAcceptor,
         stream: TcpStream,
+        client: ClientAddress,
         connection: &Arc<Connection>,
     ) {
         let handshake = tokio::time::timeout(self.limits.header_timeout, tls.accept(stream));
@@ -241,7 +252,7 @@ impl Server {
             () = self.wait_until_retired(connection) => return,
         };
         match handshake {
-            Ok(stream) => self.serve(stream, connection).await,
+            Ok(stream) => self.serve(stream, client, connection).await,
             Err(error) => tracing::debug!(%error, "TLS handshake failed"),
         }
     }
@@ -249,6 +260,7 @@ impl Server {
     async fn serve(
         self: &Arc<Self>,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+        client: ClientAddress,
         connection: &Arc<Connection>,
     ) {
         // A busy HTTP/2 connection may never be idle, so a drain answers its next request with
@@ -260,7 +272,7 @@ impl Server {
             {
                 go_away.notify_one();
             }
-            self.clone().respond(connection.clone(), request)
+            self.clone().respond(client, connection.clone(), request)
         });
         let mut http = pin!(self.builder.serve_connection(TokioIo::new(stream), service));
 
@@ -312,6 +324,7 @@ impl Server {
     /// Routes one request. An error resets the HTTP/2 stream.
     async fn respond(
         self: Arc<Self>,
+        client: ClientAddress,
         connection: Arc<Connection>,
         request: Request<Incoming>,
     ) -> io::Result<Response<MonitoredBody>> {
@@ -321,6 +334,7 @@ impl Server {
         let version = head.version;
         let body = RequestBody::new(body, &head.headers);
         head.extensions.insert(open_request.clone());
+        head.extensions.insert(client);
         let request = Request::from_parts(head, Body::new(body.clone()));
 
         let Ok(mut response) = self.router.clone().oneshot(request).await;

@@ -1,327 +1,202 @@
-//! `starling requests ID`: explains a request's routing decisions and outcome.
+//! `starling requests ID`: tells what happened to a request.
 
 use itertools::Itertools;
-use starling_ids::RequestId;
-use starling_protocol::cache_miss::{CacheMiss, CacheMissReason};
-use starling_protocol::decision::{DecisionRecord, OffloadEstimate};
-use starling_protocol::disagg::{DirectPath, KvSource};
-use starling_protocol::session::SessionRecord;
+use starling_protocol::attempt_log::{AttemptPurpose, AttemptRecord};
+use starling_protocol::cache_miss::CacheMiss;
+use starling_protocol::decision::AttemptStatus;
+use starling_records::RequestRecord;
 
+use super::decision::{describe_decision, format_cache_miss, format_kv_source, format_session};
 use crate::admin::{AdminMessage, ExplainResponse};
 use crate::cli::admin::args::{AdminArgs, print_failures, print_json};
 use crate::cli::error::CliError;
 use crate::cli::table;
 
-pub(crate) async fn explain_request(admin: &AdminArgs, request: RequestId) -> Result<(), CliError> {
-    let response: ExplainResponse = admin
-        .call(|reply| AdminMessage::Explain(request, reply))
-        .await?;
-    print_failures("router ", &response.missing);
+pub(crate) async fn explain_request(admin: &AdminArgs, id: &str) -> Result<(), CliError> {
+    let message = |reply| AdminMessage::Explain(id.to_owned(), reply);
+    let response: ExplainResponse = admin.call(message).await?;
+    print_failures("", &response.missing);
     if admin.json {
         return print_json(&response);
     }
-    if response.decisions.is_empty() {
-        let message = format!("no routing decision found for request {request}");
-        return Err(CliError::Failed(message));
+    if response.records.is_empty() && response.decisions.is_empty() {
+        return Err(CliError::Failed(describe_absence(id, &response)));
     }
-    for (router, record) in &response.decisions {
-        print_decision(router, record);
-    }
+
+    let records = response.records.iter();
+    let records = records.map(|(gateway, record)| describe_record(gateway, record).join("\n"));
+    let decisions = response.decisions.iter().map(|(router, decision)| {
+        let is_recorded = (response.records.iter()).any(|(_, it)| it.request == decision.request);
+        describe_decision(router, decision, is_recorded).join("\n")
+    });
+    table::print_line(&records.chain(decisions).join("\n\n"));
     Ok(())
 }
 
-fn print_decision(router: &str, record: &DecisionRecord) {
-    println!(
-        "router {router}, policy {}: {} workers, {} prompt tokens, {} near the lowest cost",
-        record.policy, record.workers, record.prompt_tokens, record.num_ties
-    );
-
-    let terms = term_names(record);
-    // Only the latency cost is a time.
-    let unit = if terms.contains(&"batch-slot") {
-        " ms"
-    } else {
-        ""
+fn describe_absence(id: &str, response: &ExplainResponse) -> String {
+    let kept = match response.kept_since {
+        Some(time) => format!("the running gateways have all of their records since {time:.0}"),
+        None => "the running gateways have no records".to_owned(),
     };
-    let mut columns = vec![
-        "",
-        "worker",
-        "hit blocks",
-        "in flight",
-        "queued tokens",
-        "cost",
-    ];
-    columns.extend(&terms);
-    let mut out = table::with_columns(&columns);
-
-    for (index, candidate) in record.candidates.iter().enumerate() {
-        let mut row = vec![
-            if index == record.chosen { "chosen" } else { "" }.to_owned(),
-            candidate.worker.to_string(),
-            candidate.hit_blocks.to_string(),
-            candidate.in_flight.to_string(),
-            candidate.queued_tokens.to_string(),
-            format!("{:.1}{unit}", candidate.cost),
-        ];
-        row.extend(terms.iter().map(|term| {
-            let value = candidate.terms.iter().find(|(name, _)| name == term);
-            table::or_dash(value.map(|(_, value)| format!("{value:.1}{unit}")))
-        }));
-        out.add_row(row);
-    }
-    table::print(out);
-
-    for candidate in &record.candidates {
-        if let Some(offloaded) = &candidate.offloaded {
-            let worker = candidate.worker.to_string();
-            println!("{}", format_offloaded_hits(&worker, offloaded));
-        }
-    }
-
-    if let Some(session) = &record.session {
-        println!("{}", format_session(session));
-    } else {
-        println!("no session scheduling: the prompt is too short to need it, or sessions are off");
-    }
-    for (capability, reason) in record.kind.missing_capabilities() {
-        println!("no {capability}: {reason}");
-    }
-    if record.gateway_ms >= 1.0 {
-        println!(
-            "spent {:.0} ms before the router, on a cold start, tokenization or earlier attempts",
-            record.gateway_ms
-        );
-    }
-    for wait in &record.waits {
-        println!(
-            "queued at the router for {:.0} ms, waiting for {}",
-            wait.ms, wait.reason
-        );
-    }
-    for mechanism in &record.observed {
-        println!("the {mechanism} mechanism would have acted, but only observes");
-    }
-
-    for (worker, ejection) in &record.ejections {
-        println!("{worker} was {ejection}");
-    }
-    if let Some((decode, source)) = &record.source {
-        println!("{}, decode on {decode}", format_kv_source(source));
-    }
-    if let Some((target, source_step_ms, target_step_ms)) = &record.migration {
-        println!(
-            "migration requested: step time {source_step_ms:.0} ms, estimated {target_step_ms:.0} ms on {target}"
-        );
-    }
-    for miss in &record.cache_misses {
-        println!("{}", format_cache_miss(miss));
-    }
-
-    match record.outcome {
-        Some(outcome) => println!(
-            "outcome: {} of {} prompt tokens cached, TTFT {:.0} ms, {} output tokens in {:.0} ms, {} failovers",
-            outcome.cached_tokens,
-            record.prompt_tokens,
-            outcome.ttft_ms,
-            outcome.output_tokens,
-            outcome.total_ms,
-            outcome.resumed
-        ),
-        None => println!("outcome: {}", record.status),
-    }
-}
-
-/// Returns the names of the terms that make up the candidates' routing costs, in order of first
-/// appearance.
-fn term_names(record: &DecisionRecord) -> Vec<&str> {
-    let terms = record.candidates.iter().flat_map(|worker| &worker.terms);
-    terms.map(|(name, _)| name.as_str()).unique().collect()
-}
-
-fn format_session(session: &SessionRecord) -> String {
-    // The name comes from a client, so it must not reach the terminal unescaped.
-    let name = session.name.escape_debug();
-    if session.turn <= 1 {
-        return format!("session {name}: first turn");
-    }
-
-    let hit_rate = session.cached_tokens as f64 / session.prompt_tokens.max(1) as f64;
     format!(
-        "session {name}: turn {} after a pause of {:.1} s; so far {:.0}% cached and {:.1} s waited for KV memory",
-        session.turn,
-        session.pause_ms / 1e3,
-        hit_rate * 100.0,
-        session.total_waited_ms / 1e3
+        "no request with the ID {id:?} was found; {kept}. A record is kept for \
+         --request-records-secs, and only by the gateway that served the request"
     )
 }
 
-fn format_cache_miss(miss: &CacheMiss) -> String {
-    let start = miss.start_token;
-    let worker = table::or_dash(miss.worker.as_ref().map(ToString::to_string));
-    let reason = match miss.reason {
-        CacheMissReason::FirstSeen => "no recent prompt starts with the same block".to_owned(),
-        CacheMissReason::Diverged => {
-            format!("the prompt diverged from earlier prompts at token {start}")
-        }
-        CacheMissReason::Evicted => "computed earlier, but since evicted".to_owned(),
-        CacheMissReason::WorkerBusy => format!("cached on {worker}, which was busy"),
-        CacheMissReason::WorkerIneligible => {
-            format!("cached on {worker}, which could not serve this request")
-        }
-        CacheMissReason::Offloaded => format!("offloaded on {worker}, but recomputed"),
-    };
-    format!("cache miss, tokens {start} to {}: {reason}", miss.end_token)
-}
+fn describe_record(gateway: &str, record: &RequestRecord) -> Vec<String> {
+    let mut lines = vec![format!(
+        "request {}: {}",
+        record.request,
+        describe_status(record)
+    )];
+    lines.extend(
+        record
+            .error
+            .iter()
+            .map(|error| format!("reason: {}", printable(&error.reason))),
+    );
 
-/// Describes a remote prefill or a KV pull from a peer.
-fn format_kv_source(source: &KvSource) -> String {
-    let KvSource { worker, blocks, .. } = source;
-    if source.compute {
-        let path = source.path.map_or("staged", DirectPath::label);
-        return format!("remote prefill on {worker} ({blocks} blocks, {path})");
+    let route = record.route.as_deref().unwrap_or("to an unknown path");
+    let time = record.arrived_at;
+    lines.push(format!(
+        "{} {route} at {time:.3}, gateway {gateway}",
+        record.method
+    ));
+
+    let model = record.model.as_ref().map(ToString::to_string);
+    let groups = [
+        vec![
+            ("x-request-id", record.client_request_id.as_deref()),
+            ("response", record.response_id.as_deref()),
+            ("trace", record.trace_id.as_deref()),
+        ],
+        vec![
+            ("client", record.client.as_deref()),
+            ("forwarded for", record.forwarded_for.as_deref()),
+            ("tenant", Some(&record.tenant)),
+            ("key", Some(&record.key)),
+            ("model", model.as_deref()),
+        ],
+    ];
+    for fields in groups {
+        let format = |(name, value): (_, Option<&str>)| {
+            let value = value.filter(|value| !value.is_empty())?;
+            Some(format!("{name} {}", printable(value)))
+        };
+        let line = fields.into_iter().filter_map(format).join(", ");
+        lines.extend(Some(line).filter(|line| !line.is_empty()));
     }
-    let tiers = [(source.host, "host memory"), (source.disk, "disk")]
-        .into_iter()
-        .filter(|(blocks, _)| *blocks > 0)
-        .map(|(blocks, tier)| format!("{blocks} from {tier}"))
-        .join(" and ");
-    let tier_details = if tiers.is_empty() {
-        String::new()
-    } else {
-        format!(", {tiers}, read in {} ms", source.read_ms)
-    };
-    format!("prefix pulled from {worker} ({blocks} blocks{tier_details})")
-}
 
-/// Describes the prefix blocks that a candidate worker has offloaded to host memory or disk, and
-/// whether loading them is faster than recomputing them.
-fn format_offloaded_hits(worker: &str, offloaded: &OffloadEstimate) -> String {
-    let OffloadEstimate {
-        host_blocks,
-        disk_blocks,
-        loaded,
-        rates,
-    } = offloaded;
-
-    let mut tiers = Vec::new();
-    if *host_blocks > 0 {
-        tiers.push(format!(
-            "{host_blocks} blocks in host memory, {:.2} ms each",
-            rates.host_ms
+    lines.extend(
+        record
+            .waits
+            .iter()
+            .map(|wait| format_wait(wait.at("gateway"))),
+    );
+    for (number, attempt) in (1..).zip(&record.attempts) {
+        lines.push(describe_attempt(number, attempt));
+        let details = describe_details(attempt, record).into_iter();
+        lines.extend(details.map(|line| format!("  {line}")));
+    }
+    if record.omitted_attempts > 0 {
+        lines.push(format!(
+            "{} more attempts were not recorded",
+            record.omitted_attempts
         ));
     }
-    if *disk_blocks > 0 {
-        tiers.push(format!(
-            "{disk_blocks} blocks on disk, {:.2} ms each after {:.1} ms",
-            rates.disk_ms, rates.disk_wait_ms
-        ));
-    }
-
-    let recomputed = (host_blocks + disk_blocks).saturating_sub(*loaded);
-    let choice = match (*loaded, recomputed) {
-        (0, _) => "recomputing is faster".to_owned(),
-        (_, 0) => "loading is faster than recomputing".to_owned(),
-        (loaded, recomputed) => format!("loads {loaded}, recomputes {recomputed}"),
-    };
-    format!("{worker} has {}: {choice}", tiers.join(" and "))
+    lines.extend(describe_outcome(record));
+    lines
 }
 
-#[cfg(test)]
-mod tests {
-    use starling_ids::{Incarnation, NodeId, WorkerId};
-    use starling_protocol::load::TierRates;
-
-    use super::*;
-
-    #[test]
-    fn formats_session_and_escapes_its_name() {
-        let session = SessionRecord {
-            name: "a\x1b[2J".to_owned(),
-            turn: 7,
-            pause_ms: 9_000.0,
-            total_waited_ms: 2_500.0,
-            prompt_tokens: 1_000,
-            cached_tokens: 840,
-            ..SessionRecord::default()
-        };
-        assert_eq!(
-            format_session(&session),
-            r"session a\u{1b}[2J: turn 7 after a pause of 9.0 s; so far 84% cached and 2.5 s waited for KV memory"
-        );
+fn describe_status(record: &RequestRecord) -> String {
+    let ms = record.duration_ms;
+    match (record.status, &record.error, record.http_status) {
+        (AttemptStatus::Running, ..) => format!("running for {ms:.0} ms"),
+        (_, Some(error), Some(status @ 400..)) => {
+            format!("failed after {ms:.0} ms with HTTP {status}, {}", error.code)
+        }
+        (_, Some(error), _) => format!("failed in mid-stream after {ms:.0} ms with {}", error.code),
+        (AttemptStatus::Stopped, ..) => {
+            format!("stopped after {ms:.0} ms, because the client left")
+        }
+        _ => format!("completed in {ms:.0} ms"),
     }
+}
 
-    #[test]
-    fn formats_kv_source_with_tiers() {
-        let worker = WorkerId {
-            node: NodeId::new("a").expect("valid node ID"),
-            index: 0,
-        };
-        let mut source = KvSource {
-            worker,
-            incarnation: Incarnation(1),
-            compute: false,
-            blocks: 93,
-            host: 0,
-            disk: 0,
-            is_move: false,
-            read_ms: 0,
-            path: None,
-        };
-
-        assert_eq!(
-            format_kv_source(&source),
-            "prefix pulled from a/0 (93 blocks)"
-        );
-
-        source.host = 20;
-        source.disk = 40;
-        source.read_ms = 61;
-        assert_eq!(
-            format_kv_source(&source),
-            "prefix pulled from a/0 (93 blocks, 20 from host memory and 40 from disk, read in 61 ms)"
-        );
-
-        source.compute = true;
-        assert_eq!(
-            format_kv_source(&source),
-            "remote prefill on a/0 (93 blocks, staged)"
-        );
+fn describe_attempt(number: u32, attempt: &AttemptRecord) -> String {
+    let mut line = format!("attempt {number}");
+    if attempt.purpose != AttemptPurpose::Start {
+        line += &format!(" ({})", attempt.purpose.to_string().replace('_', " "));
     }
+    line += &match &attempt.worker {
+        Some(worker) => format!(" on {worker}"),
+        None => ", without a worker".to_owned(),
+    };
 
-    #[test]
-    fn formats_offload_cost_estimates() {
-        let rates = TierRates {
-            host_ms: 0.1,
-            disk_ms: 1.5,
-            disk_wait_ms: 0.5,
-            serves_peers: true,
-            exclusive_blocks: 0,
-            max_blocks: 0,
-        };
-        let mut offloaded = OffloadEstimate {
-            host_blocks: 60,
-            disk_blocks: 30,
-            loaded: 90,
-            rates,
-        };
-
-        assert_eq!(
-            format_offloaded_hits("a/0", &offloaded),
-            "a/0 has 60 blocks in host memory, 0.10 ms each and 30 blocks on disk, 1.50 ms each after 0.5 ms: \
-             loading is faster than recomputing"
-        );
-
-        offloaded.loaded = 60;
-        assert!(format_offloaded_hits("a/0", &offloaded).ends_with("loads 60, recomputes 30"));
-
-        offloaded = OffloadEstimate {
-            host_blocks: 0,
-            loaded: 0,
-            ..offloaded
-        };
-        assert!(
-            format_offloaded_hits("a/0", &offloaded)
-                .ends_with("after 0.5 ms: recomputing is faster")
-        );
+    line += &format!(", from {:.0} ms: {}", attempt.started_ms, attempt.status);
+    if let Some(ended_ms) = attempt.ended_ms {
+        line += &format!(" at {ended_ms:.0} ms");
     }
+    if let Some(reason) = &attempt.reason {
+        line += &format!(": {}", printable(reason));
+    }
+    line
+}
+
+fn describe_details(attempt: &AttemptRecord, record: &RequestRecord) -> Vec<String> {
+    let mut lines = Vec::from_iter(attempt.all_waits().map(format_wait));
+    let Some(sent_ms) = attempt.sent_ms else {
+        return lines;
+    };
+
+    if attempt.router.is_none() {
+        lines.push("the gateway selected the worker, because no router could".to_owned());
+    }
+    lines.extend(attempt.route.session.as_ref().map(format_session));
+    lines.extend(attempt.source.as_ref().map(format_kv_source));
+    let cached = record
+        .tokens
+        .cached
+        .unwrap_or(0)
+        .try_into()
+        .unwrap_or(u32::MAX);
+    let misses = CacheMiss::beyond(&attempt.route.cache_misses, cached);
+    lines.extend(misses.iter().map(format_cache_miss));
+
+    let started_ms = sent_ms + attempt.worker_wait_ms.unwrap_or(0.0);
+    lines.push(match attempt.first_output_ms {
+        Some(ms) => format!(
+            "the engine's first output took {:.0} ms",
+            (ms - started_ms).max(0.0)
+        ),
+        None => {
+            let ms = attempt.ended_ms.unwrap_or(record.duration_ms) - sent_ms;
+            format!("the worker had the request for {ms:.0} ms without output")
+        }
+    });
+    lines
+}
+
+fn describe_outcome(record: &RequestRecord) -> Option<String> {
+    let tokens = record.tokens;
+    let count = |count: Option<u64>| count.map_or("unknown".to_owned(), |it| it.to_string());
+    let ttft = record.ttft_ms.map(|ms| format!(", TTFT {ms:.0} ms"));
+    tokens.output.map(|output| {
+        format!(
+            "outcome: {} prompt tokens, {} cached, {output} output tokens{}",
+            count(tokens.prompt),
+            count(tokens.cached),
+            ttft.unwrap_or_default()
+        )
+    })
+}
+
+fn format_wait((place, reason, ms): (&str, &str, f64)) -> String {
+    format!("waited {ms:.0} ms at the {place} for {reason}")
+}
+
+/// Clients and engines wrote parts of a record, which must not control the terminal.
+fn printable(text: &str) -> String {
+    text.replace(char::is_control, " ")
 }

@@ -1,7 +1,7 @@
 //! Parses the text of an API keys file.
 //!
 //! ```text
-//! # KEY [tenant=NAME] [weight=N] [priority=N] [budget=N] [cache-group=NAME] [scopes=pin,select,view,admin]
+//! # KEY [name=NAME] [tenant=NAME] [weight=N] [priority=N] [budget=N] [cache-group=NAME] [scopes=pin,select,view,admin]
 //! 8f3a-very-long-secret
 //! sha256:DIGEST          tenant="docs"  # a comment
 //! c91d-another-one       tenant=search weight=4 priority=-10 budget=60000
@@ -16,6 +16,7 @@ use starling_gateway::{ApiKey, ApiKeys, Caller, Scope};
 use thiserror::Error;
 
 const OPTIONS: &[&str] = &[
+    "name",
     "tenant",
     "weight",
     "priority",
@@ -53,7 +54,7 @@ pub(crate) struct LineProblem {
 #[derive(Debug, Error)]
 enum FieldError {
     #[error(
-        "after the key only tenant=NAME, weight=N, priority=N, budget=N, cache-group=NAME and scopes=NAME,.. are allowed"
+        "after the key only name=NAME, tenant=NAME, weight=N, priority=N, budget=N, cache-group=NAME and scopes=NAME,.. are allowed"
     )]
     Unknown,
     #[error("the key is missing; write it before options such as tenant=NAME")]
@@ -175,6 +176,7 @@ fn parse_entry(
 fn set_option(caller: &mut Caller, name: &str, value: &str) -> Result<(), FieldError> {
     let integer = |name| value.parse::<i32>().or(Err(FieldError::NotAnInteger(name)));
     match name {
+        "name" => caller.key_name = value.to_owned(),
         "tenant" => caller.tenant = value.to_owned(),
         "weight" => caller.weight = u32::try_from(integer("weight")?).unwrap_or(0),
         "priority" => caller.min_priority = integer("priority")?,
@@ -242,8 +244,7 @@ mod tests {
 
     #[test]
     fn every_option_is_parsed() {
-        let line =
-            "secret-one tenant=search  weight=4 priority=-10 budget=60000 scopes=pin,select,admin";
+        let line = "secret-one name=ann tenant=search  weight=4 priority=-10 budget=60000 scopes=pin,select,admin";
         let caller = Caller {
             tenant: "search".into(),
             weight: 4,
@@ -251,6 +252,7 @@ mod tests {
             tokens_per_minute: Some(60_000),
             scopes: vec![Scope::Pin, Scope::Select, Scope::Admin],
             cache_group: None,
+            key_name: "ann".into(),
         };
         assert_eq!(KeysFile::parse(line).keys[0].caller, caller);
     }

@@ -266,6 +266,7 @@ impl ScriptedBackend {
             prompt_logprobs: scored.into_iter().flatten().copied().map(token).collect(),
             weight_version: None,
             routed_experts: None,
+            worker_wait_ms: None,
             discarded_tokens: None,
             parsed: parsed.map(Box::new),
         }

@@ -305,6 +305,7 @@ impl<B: Backend> Engine for CoreEngine<B> {
             }
 
             return Ok(StepOutput {
+                started: scheduled.admitted,
                 events: self.collect_events(),
                 idle: !is_fetching,
                 ..StepOutput::default()
@@ -319,6 +320,7 @@ impl<B: Backend> Engine for CoreEngine<B> {
 
         Ok(StepOutput {
             deltas: self.update_from_output(&scheduled, sampled),
+            started: scheduled.admitted,
             errors,
             events: self.collect_events(),
             simulated_time,

@@ -108,6 +108,8 @@ pub struct SequenceDelta {
 pub struct StepOutput {
     /// Per-sequence outputs in submission order.
     pub deltas: Vec<SequenceDelta>,
+    /// The sequences that left the waiting queue, for the batch or for a remote server.
+    pub started: Vec<SequenceId>,
     /// Why sequences finished with [`FinishReason::Error`], where the engine knows.
     pub errors: BTreeMap<SequenceId, SequenceError>,
     /// Blocks stored and removed by this step, in order.

@@ -32,9 +32,8 @@ impl Scheduler {
             return;
         }
         let queue: Vec<PriorityKey> = self.waiting.iter().copied().collect();
-        let mut admitted = 0;
         for key in queue {
-            if admitted == free_batch_slots || output.token_budget == 0 {
+            if output.admitted.len() == free_batch_slots || output.token_budget == 0 {
                 break;
             }
             match self.try_admit(key, output, offload) {
@@ -43,7 +42,7 @@ impl Scheduler {
                 Admission::PrefixInFlight => continue,
                 Admission::NoCapacity => break,
             }
-            admitted += 1;
+            output.admitted.push(key.id);
         }
     }
 

@@ -25,6 +25,8 @@ pub struct ScheduledChunk {
 pub struct SchedulerOutput {
     /// Chunks in batch order.
     pub items: Vec<ScheduledChunk>,
+    /// Sequences taken from the waiting queue.
+    pub admitted: Vec<SequenceId>,
     /// Sequences returned to the waiting queue.
     pub preempted: Vec<SequenceId>,
     /// Blocks to load from the offload tiers.

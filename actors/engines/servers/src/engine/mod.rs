@@ -896,8 +896,9 @@ impl RemoteEngine {
 
             let entry = next.remove();
             let id = entry.request.id;
-            if let Err(error) = self.dispatch(entry, now) {
-                fail(id, SequenceError::rejected(error), output);
+            match self.dispatch(entry, now) {
+                Ok(()) => output.started.push(id),
+                Err(error) => fail(id, SequenceError::rejected(error), output),
             }
         }
     }

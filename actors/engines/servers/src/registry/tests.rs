@@ -440,7 +440,7 @@ fn vllm_invalid_events_are_reported() {
     assert_eq!(
         end,
         Some(StreamEnd::Error(SequenceError::Unavailable(
-            "out of memory".to_owned()
+            "error event: out of memory".to_owned()
         )))
     );
     assert_eq!(parser.finish().end, None);

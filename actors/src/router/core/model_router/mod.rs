@@ -562,11 +562,6 @@ impl ModelRouter {
         self.decision_log.for_request(request)
     }
 
-    /// Iterates over records, newest first, each with only its selected candidate.
-    pub fn recent_decisions(&self) -> impl Iterator<Item = DecisionRecord> + '_ {
-        self.decision_log.recent()
-    }
-
     /// Logs the cost terms of the selected and cheapest candidates. Must run before the reservation
     /// changes their load. Returns the predicted TTFT on the selected worker, in milliseconds.
     fn log_decision(

@@ -506,8 +506,10 @@ impl Allocator {
 
         let record = (request.constraints.explain)
             .then(|| self.router.decision_record(decision.reservation));
+        let summary = self.router.decision_log.summary(decision.reservation);
         let assignment = Assignment {
             decision,
+            summary: Box::new(summary.unwrap_or_default()),
             record: record.flatten().map(Box::new),
             queue_time,
             session_wait,

@@ -134,6 +134,10 @@ impl PromptResolver<'_> {
         spec: GenerateSpec,
     ) -> Result<Vec<u8>, GenerateError> {
         let meta = &self.meta;
+        let _wait = meta
+            .context
+            .record
+            .wait_for("an engine to render the prompt");
         let call = GenerateCall {
             request: RequestId(rand::random()),
             spec,
@@ -157,6 +161,7 @@ impl PromptResolver<'_> {
                 ..meta.routing.constraints.clone()
             },
             trace: None,
+            attempts: Default::default(),
         };
 
         let frames = self.app.backend.generate(call).await?;

@@ -130,6 +130,7 @@ async fn resume(app: &AppState, job: &mut Job, history: History) -> Result<(), J
                 waited.map_err(|_| error)?;
             }
             JobError::Request(ApiError {
+                recorded_reason: None,
                 retry_after: Some(delay),
                 ..
             }) => {
@@ -189,7 +190,19 @@ impl History {
         id: ResponseId,
     ) -> Result<(Response, Arc<ResponseContext>), JobError> {
         let (saved, recording) = self.decode().ok_or_else(not_resumable)?;
-        let blank = Request::new(Body::empty());
+        let mut blank = Request::new(Body::empty());
+        let request_context = RequestContext {
+            trace_parent: saved.trace_parent,
+            baggage: Baggage::from_header(&saved.baggage).0,
+            ..RequestContext::new(&blank, &app.config)
+        };
+        // The lost gateway has counted nothing of a response that had not ended.
+        request_context.record.update(|summary| {
+            summary.is_inference = true;
+            summary.response_id = Some(id.to_string());
+        });
+        blank.extensions_mut().insert(request_context.clone());
+
         let mut permit = app.admission.begin_request(Route::Responses);
         app.admit(&mut permit, &saved.caller, &blank)
             .map_err(RequestError::from)?;
@@ -216,15 +229,11 @@ impl History {
             response: context,
         } = translated?;
 
-        let request_context = RequestContext {
-            trace_parent: saved.trace_parent,
-            baggage: Baggage::from_header(&saved.baggage).0,
-            ..RequestContext::new(&blank, &app.config)
-        };
         let received =
             ReceivedRequest::new(saved.caller, saved.routing, saved.priority, saved.body);
         let response =
             pipeline::run(app, &request_context, permit, received, request, parser).await;
+        request_context.record.record_response(&response);
         match response.extensions().get::<ApiError>() {
             Some(error) => Err(JobError::Request(error.clone())),
             None => Ok((response, context)),

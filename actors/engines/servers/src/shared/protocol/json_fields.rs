@@ -213,7 +213,14 @@ pub(crate) fn parse_event_or_error(
 
     let reason = error_message(value).unwrap_or_else(|| "unknown server error".to_owned());
     let code = error["code"].as_u64().or_else(|| value["code"].as_u64());
-    Ok(ResponseChunk::error(classify_error(code, reason)))
+    Ok(ResponseChunk::error(match classify_error(code, reason) {
+        // See `attempt_log::without_details`.
+        SequenceError::Busy(reason) => SequenceError::Busy(format!("error event: {reason}")),
+        SequenceError::Unavailable(reason) => {
+            SequenceError::Unavailable(format!("error event: {reason}"))
+        }
+        error => error,
+    }))
 }
 
 pub(crate) fn classify_error(status: Option<u64>, reason: String) -> SequenceError {
