@@ -36,6 +36,7 @@ const ASSETS: &[(&str, &str)] = embed![
     "views/overview.js",
     "views/requests.js",
     "views/timeline.js",
+    "views/usage.js",
     "views/workers.js",
 ];
 
