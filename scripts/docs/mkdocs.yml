@@ -99,6 +99,7 @@ nav:
           - Security: guides/operate/security.md
           - Tenants: guides/operate/tenants.md
           - Dashboard: guides/operate/dashboard.md
+          - Requests and usage: guides/operate/requests.md
           - Observability: guides/operate/observability.md
           - Troubleshooting: guides/operate/troubleshooting.md
           - Probes and draining: guides/operate/draining.md
