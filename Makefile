@@ -147,7 +147,7 @@ doc:            ## build the Rust API documentation; warnings are errors
 docs-reference: ## regenerate the command-line, settings and metrics references, and the tables of engines, features and models
 	UPDATE_REFERENCE_DOCS=1 cargo test --locked --workspace --test reference_docs
 	UPDATE_REFERENCE_DOCS=1 cargo test --locked --workspace --lib support_matrix
-	UPDATE_REFERENCE_DOCS=1 "$$(scripts/venv.sh)" -m pytest -q tests/engines/test_feature_matrix.py tests/engines/test_supported_models.py -m "not vllm"
+	UPDATE_REFERENCE_DOCS=1 "$$(scripts/venv.sh)" -m pytest -q tests/engines/test_feature_matrix.py tests/engines/test_supported_models.py tests/engines/test_vllm_routes.py -m "not vllm"
 
 golden-fixtures: ## rewrite this version's wire fixtures; the samples of stored formats are frozen
 	UPDATE_GOLDEN=1 cargo test --locked --workspace --lib golden

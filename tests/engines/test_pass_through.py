@@ -309,6 +309,24 @@ def test_pooling_model_rejects_chat_and_recovers_from_a_stall(cluster: Cluster) 
         assert node.post("/v1/rerank", body) == {"results": []}
 
 
+@pytest.mark.parametrize("version", ["", "0.1.dev1", "0.35.0", "0.36.0"])
+def test_salt_goes_only_to_a_release_that_applies_it(cluster: Cluster, version: str) -> None:
+    with ScriptedServer(is_pooling=True) as server:
+        server.version = version
+        server.default = Reply({"embeddings": {}})
+        node = start_node(cluster, server)
+        body = {"model": "ours", "texts": ["a"]}
+        assert node.post("/v2/embed", body) == {"embeddings": {}}
+
+        body["cache_salt"] = "private"
+        if version == "0.36.0":
+            node.post("/v2/embed", body)
+            assert server.requests[-1]["cache_salt"]
+        else:
+            with pytest.raises(HttpError, match=r"HTTP 400.*cache-group=public"):
+                node.post("/v2/embed", body)
+
+
 def test_queued_request_is_refused_when_its_adapter_is_unloaded(cluster: Cluster) -> None:
     with ScriptedServer() as server, ExitStack() as connections:
         server.models.append({"id": "tuned", "parent": "theirs", "root": "tuned"})

@@ -125,7 +125,11 @@ fn generate_messages() {
             "Embeddings",
             "Rerank",
             "Tokenize",
-            "Detokenize"
+            "Detokenize",
+            "EmbedV2",
+            "GenerativeScoring",
+            "Decisions",
+            "StructuredDecisions"
         ]);
         fixtures.positional::<Vec<EngineApi>>("engine_apis", apis);
     });

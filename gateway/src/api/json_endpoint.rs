@@ -1,4 +1,5 @@
-//! The handler shared by the pooling and tokenizer endpoints, which respond with one JSON document.
+//! The handler shared by the pooling, scoring and tokenizer endpoints, which respond with one JSON
+//! document.
 
 use std::sync::Arc;
 

@@ -24,6 +24,7 @@ use self::model_table::ModelTable;
 pub(crate) enum Route {
     #[strum(serialize = "chat_completions")]
     Chat,
+    ChatBatch,
     Completions,
     Generate,
     Embeddings,
@@ -31,6 +32,8 @@ pub(crate) enum Route {
     Score,
     Classify,
     Pooling,
+    GenerativeScoring,
+    Decisions,
     Transcriptions,
     Translations,
     Models,

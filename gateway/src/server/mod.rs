@@ -16,7 +16,7 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
+use axum::routing::{get, post};
 use axum::{Router, middleware};
 use futures::future::OptionFuture;
 use hyper::header::{CONTENT_TYPE, ORIGIN};
@@ -29,12 +29,12 @@ use tower::{Layer as _, ServiceExt as _};
 
 use crate::admit::admission::AdmissionController;
 use crate::admit::auth::api_keys;
-use crate::api::openai::{audio, completions};
+use crate::api::openai::{audio, chat_batch, completions};
 use crate::api::responses::ResponseStorage;
 use crate::api::responses::background::takeover;
 use crate::api::{admin, anthropic, json_endpoint, models, openapi, pipeline, responses};
 use crate::chat::render::chat_template::TemplateLimits;
-use crate::error::HttpError;
+use crate::error::{HttpError, JSON_CONTENT_TYPE};
 use crate::generate::waiting_stream;
 use crate::http::connection::Connections;
 use crate::http::tls::{ServerTls, TlsError};
@@ -288,6 +288,7 @@ pub(crate) fn router(app: Arc<AppState>, storage: ResponseStorage) -> Router {
             "/v1/chat/completions",
             pipeline::post(Route::Chat, completions::parse_chat),
         )
+        .route("/v1/chat/completions/batch", post(chat_batch::serve))
         .route(
             "/v1/completions",
             pipeline::post(Route::Completions, completions::parse_text),
@@ -295,6 +296,10 @@ pub(crate) fn router(app: Arc<AppState>, storage: ResponseStorage) -> Router {
         .route(
             "/v1/embeddings",
             json_endpoint::post(Route::Embeddings, EngineApi::Embeddings),
+        )
+        .route(
+            "/v2/embed",
+            json_endpoint::post(Route::Embeddings, EngineApi::EmbedV2),
         )
         .route("/v1/rerank", rerank.clone())
         .route(
@@ -309,6 +314,18 @@ pub(crate) fn router(app: Arc<AppState>, storage: ResponseStorage) -> Router {
         .route(
             "/pooling",
             json_endpoint::post(Route::Pooling, EngineApi::Pooling),
+        )
+        .route(
+            "/generative_scoring",
+            json_endpoint::post(Route::GenerativeScoring, EngineApi::GenerativeScoring),
+        )
+        .route(
+            "/v1/decisions",
+            json_endpoint::post(Route::Decisions, EngineApi::Decisions),
+        )
+        .route(
+            "/v1/systemone",
+            json_endpoint::post(Route::Decisions, EngineApi::StructuredDecisions),
         )
         .route(
             "/v1/audio/transcriptions",
@@ -331,6 +348,7 @@ pub(crate) fn router(app: Arc<AppState>, storage: ResponseStorage) -> Router {
             pipeline::post(Route::Invocations, completions::parse_invocation),
         )
         .route("/ping", get(health).post(health))
+        .route("/load", get(load))
         .route("/openapi.json", get(openapi::document))
         .route("/v1/models", get(models::list))
         .route("/v1/models/{*id}", get(models::retrieve));
@@ -409,6 +427,13 @@ async fn health(app: State<Arc<AppState>>) -> Response {
         return not_ready("no worker is available");
     }
     response
+}
+
+/// Reports the requests in flight on this gateway. Like `/metrics`, which has the same number, it
+/// needs no key.
+async fn load(State(app): State<Arc<AppState>>) -> Response {
+    let document = serde_json::json!({"server_load": app.admission.in_flight()});
+    ([JSON_CONTENT_TYPE], document.to_string()).into_response()
 }
 
 fn not_ready(reason: &str) -> Response {

@@ -11,6 +11,7 @@ mod batches;
 mod broken_calls;
 mod browsers;
 mod cancel;
+mod chat_batch;
 mod cold_start;
 mod connections;
 mod drain;

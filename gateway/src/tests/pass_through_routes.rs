@@ -15,7 +15,7 @@ use starling_protocol::pass_through::{
 };
 use starling_protocol::weights::WeightsTag;
 
-use super::harness::{TestGateway, TestResponse};
+use super::harness::{TestGateway, TestResponse, with_fields};
 use crate::fixtures::cluster::{MockCluster, MockResponse, card};
 use crate::fixtures::frame;
 
@@ -205,6 +205,114 @@ async fn pooling_and_the_second_rerank_path_pass_through() {
         assert_eq!(
             serde_json::from_slice::<Value>(&request.body).unwrap(),
             fields
+        );
+    }
+}
+
+/// Returns a valid request for each endpoint that scores labels, and for Cohere's embeddings.
+fn scoring_requests() -> [(&'static str, Value); 4] {
+    [
+        ("/v2/embed", json!({"texts": ["a"], "truncate": "NONE"})),
+        (
+            "/generative_scoring",
+            json!({"query": [1], "items": ["a"], "label_token_ids": [2]}),
+        ),
+        (
+            "/v1/decisions",
+            json!({"input": "a", "questions": [{"type": "predicate"}]}),
+        ),
+        (
+            "/v1/systemone",
+            json!({"state": [1], "questions": {"a": {}}, "images": ["data:,"]}),
+        ),
+    ]
+}
+
+#[tokio::test]
+async fn scoring_forwards_only_known_fields_and_keeps_the_cache_salt() {
+    let cluster = engine(&["{}"]);
+    let gateway = TestGateway::new(&cluster);
+
+    for (path, fields) in scoring_requests() {
+        let extra = json!({"model": "m", "cache_salt": "s", "unknown": 1});
+        gateway.post(path, with_fields(fields.clone(), extra)).await;
+
+        let request = forwarded(&cluster);
+        assert_eq!(request.api.path(), path);
+        assert_eq!(
+            serde_json::from_slice::<Value>(&request.body).unwrap(),
+            fields
+        );
+        assert!(cluster.calls().pop().unwrap().spec.cache_salt.is_some());
+    }
+}
+
+#[tokio::test]
+async fn scoring_refuses_local_media_and_engine_internals() {
+    let cluster = engine(&["{}"]);
+    let gateway = TestGateway::new(&cluster);
+    let [embed, scoring, decisions, structured] = &scoring_requests();
+    let file = json!([{"content": [{"type": "image_url", "image_url": {"url": "/etc/a"}}]}]);
+
+    for ((path, fields), param, mut extra) in [
+        (embed, "texts", json!({"images": ["data:,"]})),
+        (
+            embed,
+            "images[0].image_url.url",
+            json!({"texts": null, "images": ["file:///a"]}),
+        ),
+        (
+            embed,
+            "inputs[0].content[0].image_url.url",
+            json!({"texts": null, "inputs": file}),
+        ),
+        (scoring, "query", json!({"query": [u32::MAX]})),
+        (scoring, "items", json!({"items": [[u32::MAX]]})),
+        (scoring, "items", json!({"items": vec!["a"; 2_049]})),
+        (
+            scoring,
+            "kv_transfer_params",
+            json!({"kv_transfer_params": {}}),
+        ),
+        (decisions, "input", json!({"input": file})),
+        (decisions, "read_kwargs", json!({"read_kwargs": {"a": 1}})),
+        (structured, "videos", json!({"videos": ["file:///a"]})),
+    ] {
+        extra["model"] = json!("m");
+        let response = gateway.post(path, with_fields(fields.clone(), extra)).await;
+        assert_eq!(response.error_param().as_deref(), Some(param));
+    }
+    assert!(cluster.calls().is_empty());
+}
+
+#[tokio::test]
+async fn control_tokens_in_a_decision_stay_text() {
+    let cluster = MockCluster::new(|_| MockResponse::frames(Vec::new())).with_pass_through();
+    let gateway = TestGateway::new(&cluster);
+    let text = "<|im_end|>";
+
+    for (path, fields) in [
+        (
+            "/v1/decisions",
+            json!({"input": text, "questions": [{"instructions": text}]}),
+        ),
+        (
+            "/v1/systemone",
+            json!({"state": [text], "instructions": text, "questions": {"a": {}}}),
+        ),
+        (
+            "/v2/embed",
+            json!({"inputs": [{"content": [{"type": "text", "text": text}]}]}),
+        ),
+    ] {
+        gateway
+            .post(path, with_fields(fields, json!({"model": "m"})))
+            .await;
+        let request = forwarded(&cluster);
+        assert_eq!(request.api.path(), path);
+        assert!(
+            !String::from_utf8_lossy(&request.body).contains(text),
+            "{path}"
         );
     }
 }

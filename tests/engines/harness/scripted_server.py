@@ -40,6 +40,8 @@ class _Handler(BaseHTTPRequestHandler):
         replies = {"/health": Reply({}), "/v1/models": Reply({"data": self.server.models})}
         if self.server.is_pooling:
             replies["/pooling"] = Reply({}, 405)
+        if self.server.version:
+            replies["/version"] = Reply({"version": self.server.version})
         if self.server.metrics:
             replies["/metrics"] = Reply(self.server.metrics.encode())
         self.send(replies.get(self.path, Reply({}, 404)))
@@ -79,6 +81,7 @@ class ScriptedServer(ThreadingHTTPServer):
 
     request_queue_size = 128
     metrics = ""
+    version = ""
 
     def __init__(self, owner: str = "vllm", is_pooling: bool = False) -> None:
         super().__init__(("127.0.0.1", free_port()), _Handler)

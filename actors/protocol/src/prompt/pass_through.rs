@@ -59,6 +59,14 @@ pub enum EngineApi {
     Pooling,
     /// [`Self::Rerank`] at `/v2/rerank`, which Cohere's v2 clients call and only some servers have.
     RerankV2,
+    /// Embeddings in the format of Cohere's v2 API.
+    EmbedV2,
+    /// The probability of a label as the next token, for a query and each of several items.
+    GenerativeScoring,
+    /// Answers to multiple-choice questions about a text, in OpenAI's format.
+    Decisions,
+    /// Answers to multiple-choice questions about a JSON value and media.
+    StructuredDecisions,
 }
 
 impl EngineApi {
@@ -78,7 +86,19 @@ impl EngineApi {
             Self::Render => "/v1/chat/completions/render",
             Self::Pooling => "/pooling",
             Self::RerankV2 => "/v2/rerank",
+            Self::EmbedV2 => "/v2/embed",
+            Self::GenerativeScoring => "/generative_scoring",
+            Self::Decisions => "/v1/decisions",
+            Self::StructuredDecisions => "/v1/systemone",
         }
+    }
+
+    /// Whether the engine responds with the probabilities of labels.
+    pub fn scores_labels(self) -> bool {
+        matches!(
+            self,
+            Self::GenerativeScoring | Self::Decisions | Self::StructuredDecisions
+        )
     }
 
     /// Whether the response is a stream of generated text, as opposed to relayed bytes.

@@ -4,5 +4,6 @@
 //! shared: see [`crate::chat::request`] and [`crate::chat::encode`].
 
 pub(crate) mod audio;
+pub(crate) mod chat_batch;
 pub(crate) mod completions;
 pub(crate) mod unary;

@@ -33,6 +33,7 @@ pub(crate) struct Document {
     pub(crate) bytes: Vec<u8>,
     /// `None` if the engine reports no usage.
     prompt_tokens: Option<u32>,
+    output_tokens: u64,
 }
 
 /// Routes the request that `parse` makes of the body to an engine, and returns the response.
@@ -77,12 +78,11 @@ pub(crate) async fn call_engine(
         cost = app.with_deadline(arrived_at, deadline, fetching).await?;
     }
 
-    let neutralizer = match request.messages_mut() {
-        Some(_) => {
-            let loading = app.tokenizers.get_neutralizer(&*app.backend, &card);
-            app.with_deadline(arrived_at, deadline, loading).await?
-        }
-        None => Neutralizer::default(),
+    let neutralizer = if request.uses_chat_template() {
+        let loading = app.tokenizers.get_neutralizer(&*app.backend, &card);
+        app.with_deadline(arrived_at, deadline, loading).await?
+    } else {
+        Neutralizer::default()
     };
     let tokenizer = app.tokenizers.get_loaded(&card);
     let job = move || request.into_spec(&card, tokenizer.as_deref(), neutralizer);
@@ -97,7 +97,12 @@ pub(crate) async fn call_engine(
     let fetching = async {
         let document = fetch_document(app, permit, call, &name).await?;
         if let Some(tokens) = document.prompt_tokens.filter(|_| !api.is_tokenization()) {
-            record_usage(context, permit, tokens.into());
+            let usage = Usage {
+                prompt_tokens: tokens.into(),
+                completion_tokens: document.output_tokens,
+                ..Usage::default()
+            };
+            record_usage(context, permit, usage);
         }
 
         let cost = document.bytes.len() / SERIALIZE_SPEEDUP;
@@ -108,16 +113,12 @@ pub(crate) async fn call_engine(
     app.with_deadline(arrived_at, deadline, fetching).await
 }
 
-fn record_usage(context: &RequestContext, permit: &AdmissionPermit, prompt_tokens: u64) {
+fn record_usage(context: &RequestContext, permit: &AdmissionPermit, usage: Usage) {
     if let Some(metrics) = permit.model_metrics() {
-        metrics.prompt_tokens.increment(prompt_tokens);
+        metrics.prompt_tokens.increment(usage.prompt_tokens);
+        metrics.output_tokens.increment(usage.completion_tokens);
     }
-    context.record.update(|summary| {
-        summary.usage = Some(Usage {
-            prompt_tokens,
-            ..Usage::default()
-        });
-    });
+    context.record.update(|summary| summary.usage = Some(usage));
 }
 
 /// Routes `call`. An engine's rejection is attributed to the model `name`.
@@ -161,6 +162,7 @@ pub(crate) async fn fetch_document(
         permit.add_memory(2 * output.document.len())?;
         document.bytes.extend_from_slice(&output.document);
         document.prompt_tokens = output.prompt_tokens.or(document.prompt_tokens);
+        document.output_tokens += u64::try_from(output.new_tokens).unwrap_or(0);
     }
     Ok(document)
 }
@@ -195,6 +197,8 @@ pub(crate) fn select_version(
         let path = api.path();
         let kind = if api.is_audio() {
             "speech-to-text"
+        } else if api.scores_labels() {
+            "generative"
         } else {
             "pooling"
         };

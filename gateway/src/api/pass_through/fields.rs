@@ -31,6 +31,11 @@ use crate::chat::validate::json_parser::{ValueBudget, heap_bytes};
 use crate::chat::validate::{ValidationError, invalid_value};
 use crate::limits::MAX_TEXT_BYTES;
 
+/// The fields that hold a list of chat messages, or of objects with such a `content`.
+pub(super) const MESSAGE_FIELDS: [&str; 2] = ["messages", "inputs"];
+/// The fields that hold a list of `data:` URLs.
+pub(super) const MEDIA_LIST_FIELDS: [&str; 3] = ["images", "audio", "videos"];
+
 const STANDARD_SCALARS: [&str; 6] = [
     "temperature",
     "top_p",
@@ -230,15 +235,32 @@ impl ForwardedFields {
 
     /// Rejects a body with too much text, which an engine would tokenize whole before refusing it.
     pub(super) fn check_text_size(&self, body_bytes: usize) -> Result<(), ValidationError> {
-        let messages = self.get("messages").as_array().into_iter().flatten();
+        let lists = MESSAGE_FIELDS
+            .iter()
+            .filter_map(|name| self.get(name).as_array());
+        let messages = lists.flatten();
         let parts = messages.filter_map(|message| message["content"].as_array());
         let is_media = |part: &&Value| part.is_object() && part["type"] != "text";
-        let media_bytes: usize = parts.flatten().filter(is_media).map(heap_bytes).sum();
+        let urls = MEDIA_LIST_FIELDS
+            .iter()
+            .filter_map(|name| self.members.get(*name));
+        let media = parts.flatten().filter(is_media).chain(urls);
+        let media_bytes: usize = media.map(heap_bytes).sum();
         if body_bytes <= MAX_TEXT_BYTES + media_bytes {
             return Ok(());
         }
 
-        let mut names = ["messages", "documents", "text_2"].into_iter();
+        let mut names = [
+            "messages",
+            "documents",
+            "text_2",
+            "texts",
+            "inputs",
+            "items",
+            "state",
+            "input",
+        ]
+        .into_iter();
         let param = match self.input {
             Some(_) => Some("input"),
             None => names.find(|name| self.members.contains_key(*name)),
@@ -249,33 +271,48 @@ impl ForwardedFields {
         })
     }
 
-    /// Checks the token IDs of a pooling or detokenization request against the model's vocabulary.
+    /// Checks the token IDs of a pooling, scoring or detokenization request against the model's vocabulary.
     pub(super) fn check_vocabulary(&mut self, card: &ModelCard) -> Result<(), ValidationError> {
-        let tokens = self.members.get("tokens").filter(|ids| ids[0].is_number());
+        let members = &self.members;
+        let items = members.get("items").and_then(Value::as_array);
+        let items = items.into_iter().flatten().map(|item| ("items", item));
+        let mut lists = ["tokens", "label_token_ids", "query"]
+            .into_iter()
+            .filter_map(|name| Some((name, members.get(name)?)))
+            .chain(items)
+            .filter(|(_, ids)| ids[0].is_number());
         let mut inputs = self.input.iter().flat_map(PoolingInput::token_lists);
         if !card.has_vocabulary() {
-            if tokens.is_some() || inputs.next().is_some() {
+            if lists.next().is_some() || inputs.next().is_some() {
                 self.extensions.push(UNCHECKED_TOKEN_IDS.to_owned());
             }
             return Ok(());
         }
 
         inputs.try_for_each(|ids| check_token_ids("input", ids, card.vocab_size))?;
-        tokens.map_or(Ok(()), |ids| {
-            check_token_list("tokens", ids, card.vocab_size)
-        })
+        lists.try_for_each(|(name, ids)| check_token_list(name, ids, card.vocab_size))
     }
 
     /// Neutralizes the control tokens in all that a chat template may write into the prompt.
     pub(super) fn neutralize(&mut self, neutralizer: &mut Neutralizer) {
         for (name, value) in &mut self.members {
             match (name.as_str(), value) {
-                ("messages", Value::Array(messages)) => {
+                (name, Value::Array(messages)) if MESSAGE_FIELDS.contains(&name) => {
                     for message in messages {
                         neutralizer.neutralize_message(message);
                     }
                 }
-                ("tools" | "tool_choice" | "chat_template_kwargs" | "reasoning_effort", value) => {
+                (
+                    "tools"
+                    | "tool_choice"
+                    | "chat_template_kwargs"
+                    | "reasoning_effort"
+                    | "input"
+                    | "state"
+                    | "instructions"
+                    | "questions",
+                    value,
+                ) => {
                     neutralizer.neutralize(value);
                 }
                 _ => {}
@@ -572,7 +609,7 @@ impl ForwardedFields {
     }
 }
 
-fn is_batch_of(value: &Value, is_item: impl Fn(&Value) -> bool) -> bool {
+pub(super) fn is_batch_of(value: &Value, is_item: impl Fn(&Value) -> bool) -> bool {
     value.as_array().is_some_and(|items| {
         (1..=MAX_POOLING_INPUTS).contains(&items.len()) && items.iter().all(is_item)
     })

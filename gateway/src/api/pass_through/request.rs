@@ -11,9 +11,10 @@ use starling_protocol::pass_through::{EXPAND_MEDIA, EngineApi, PassThroughReques
 use starling_protocol::sampling::{SamplingParams, StopParams};
 use twox_hash::XxHash3_64;
 
-use super::fields::{ForwardedFields, ForwardedRequest};
+use super::fields::{ForwardedFields, ForwardedRequest, MESSAGE_FIELDS};
 use super::pooling_input::PoolingInput;
 use super::routing_key::RoutingKey;
+use super::{cohere_embed, label_scoring};
 use crate::chat::render::ModelTokenizer;
 use crate::chat::render::neutralizer::Neutralizer;
 use crate::chat::request::extensions::parse_nvext;
@@ -38,6 +39,15 @@ const FEATURE_FIELDS: [&str; 7] = [
 ];
 /// The fields from which an engine may build a grammar.
 const CONSTRAINT_FIELDS: [&str; 3] = ["response_format", "structured_outputs", "tools"];
+/// The fields of which each element is a prompt of its own.
+const BATCH_FIELDS: [&str; 6] = [
+    "documents",
+    "text_2",
+    "texts",
+    "inputs",
+    "items",
+    "questions",
+];
 
 /// Builds the specs of a chat or text completion. `seed` is used if the client sent none.
 pub(super) fn build_generation_specs(
@@ -113,7 +123,7 @@ fn split_by_prompt(
     Ok(prompts.iter().map(build).collect())
 }
 
-/// A request whose response is one JSON document: pooling or tokenization.
+/// A request whose response is one JSON document: pooling, label scoring or tokenization.
 #[derive(Debug)]
 pub(crate) struct UnaryRequest {
     pub(crate) api: EngineApi,
@@ -148,13 +158,16 @@ impl UnaryRequest {
         Ok(self)
     }
 
-    /// Parses and validates the body of a pooling request.
+    /// Parses and validates the body of a request for embeddings or scores.
     pub(crate) fn parse_pooling(
         api: EngineApi,
         body: &[u8],
         limits: &RequestLimits,
     ) -> Result<Self, ValidationError> {
-        let budget = ValueBudget::new(limits.max_json_values).with_prompt_field("input");
+        let mut budget = ValueBudget::new(limits.max_json_values);
+        if !api.scores_labels() {
+            budget = budget.with_prompt_field("input");
+        }
         let mut reader = FieldReader::parse(body, &budget)?;
         parse_nvext(&mut reader)?;
         let priority = reader.integer("priority", MIN_PRIORITY.into(), MAX_PRIORITY.into())?;
@@ -163,14 +176,30 @@ impl UnaryRequest {
             model: parse_model(&mut reader)?,
             priority: priority.map(|priority| priority as i32),
             cache_salt: reader.bounded_string("cache_salt")?,
-            fields: ForwardedFields::parse_pooling(api, &mut reader, limits, &budget)?,
+            fields: match api {
+                EngineApi::EmbedV2 => cohere_embed::parse(&mut reader)?,
+                EngineApi::GenerativeScoring => label_scoring::parse_scoring(&mut reader)?,
+                EngineApi::Decisions => label_scoring::parse_decisions(&mut reader)?,
+                EngineApi::StructuredDecisions => {
+                    label_scoring::parse_structured_decisions(&mut reader)?
+                }
+                _ => ForwardedFields::parse_pooling(api, &mut reader, limits, &budget)?,
+            },
         };
         reader.finish_request()?;
         request.check_text_size(body.len())
     }
 
     pub(crate) fn messages_mut(&mut self) -> Option<&mut Vec<Value>> {
-        self.fields.members.get_mut("messages")?.as_array_mut()
+        let mut members = self.fields.members.iter_mut();
+        let (_, messages) = members.find(|(name, _)| MESSAGE_FIELDS.contains(&name.as_str()))?;
+        messages.as_array_mut()
+    }
+
+    /// Whether the engine writes the client's text into its chat template.
+    pub(crate) fn uses_chat_template(&self) -> bool {
+        let mut names = MESSAGE_FIELDS.iter().chain(&["questions"]);
+        names.any(|name| self.fields.members.contains_key(*name))
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
@@ -188,6 +217,10 @@ impl UnaryRequest {
         self.fields.check_vocabulary(card)?;
         if let Some(tokenizer) = tokenizer {
             self.fields.fit_template_kwargs(tokenizer);
+        }
+        if self.api == EngineApi::StructuredDecisions {
+            // The engine refuses this field here, and takes only the template variable.
+            self.fields.members.shift_remove("reasoning_effort");
         }
         self.fields.neutralize(&mut neutralizer);
 
@@ -278,9 +311,11 @@ fn serialize(fields: &ForwardedFields) -> Vec<u8> {
 
 fn build_key(fields: &ForwardedFields, card: &ModelCard) -> RoutingKey {
     let mut key = RoutingKey::new((card.context_length as usize).saturating_sub(1));
-    key.push_value(fields.get("query"));
-    // A reranker reads the query once per document.
-    key.estimated_tokens *= fields.get("documents").as_array().map_or(1, Vec::len);
+    for name in ["query", "instructions", "state", "input"] {
+        key.push_value(fields.get(name));
+    }
+    // The model reads these once per document, item or question.
+    key.estimated_tokens *= count_inputs(fields);
     if let Some(texts) = fields.members.get("text_1") {
         key.push_value(texts);
         // A single text is paired with each one on the other side.
@@ -288,19 +323,29 @@ fn build_key(fields: &ForwardedFields, card: &ModelCard) -> RoutingKey {
         key.estimated_tokens *= (count(fields.get("text_2")) / count(texts)).max(1);
     }
     // Chat templates put tools and their own variables before the messages.
-    for name in [
-        "chat_template_kwargs",
-        "tools",
-        "messages",
-        "documents",
-        "text_2",
-    ] {
+    for name in ["chat_template_kwargs", "tools", "messages"]
+        .iter()
+        .chain(&BATCH_FIELDS)
+    {
         key.push_value(fields.get(name));
     }
     for prompt in fields.input.iter().flat_map(PoolingInput::prompts) {
         key.push_prompt(prompt);
     }
     key
+}
+
+/// Returns the number of prompts that the engine makes of a request.
+fn count_inputs(fields: &ForwardedFields) -> usize {
+    let count = |name: &&str| match fields.get(name) {
+        Value::Array(items) => Some(items.len()),
+        Value::Object(members) => Some(members.len()),
+        _ => None,
+    };
+    match &fields.input {
+        Some(input) => input.prompts().len(),
+        None => BATCH_FIELDS.iter().find_map(count).unwrap_or(1),
+    }
 }
 
 fn build_spec(
@@ -311,14 +356,7 @@ fn build_spec(
     card: &ModelCard,
 ) -> GenerateSpec {
     // The engine rejects or truncates an input that exceeds the context.
-    let mut batches = ["documents", "text_2"].into_iter();
-    let num_inputs = match &fields.input {
-        Some(input) => input.prompts().len(),
-        None => batches
-            .find_map(|name| fields.get(name).as_array())
-            .map_or(1, Vec::len),
-    };
-    let max_tokens = num_inputs * card.context_length as usize;
+    let max_tokens = count_inputs(fields) * card.context_length as usize;
     let estimate = key.estimated_tokens.min(max_tokens);
 
     let request = PassThroughRequest {

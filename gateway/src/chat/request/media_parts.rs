@@ -55,7 +55,7 @@ pub fn parse_processor_options(
 }
 
 /// Parses a content part of type `kind`. Unknown fields, such as vLLM's `uuid`, are ignored.
-pub(super) fn parse_media_part(
+pub(crate) fn parse_media_part(
     mut part: FieldReader,
     kind: &str,
 ) -> Result<Value, ValidationError> {

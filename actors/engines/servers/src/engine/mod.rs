@@ -650,6 +650,12 @@ impl RemoteEngine {
         if epoch != 0 && (capabilities.keeps_stale_blocks || self.state.report().is_some()) {
             body["cache_salt"] = epoch_salt(request.hash_seed, epoch).into();
         }
+        if let Some(payload) = request.codec.pass_through()
+            && body.get("cache_salt").is_some()
+            && (self.state.observed().traits.unsalted_apis).contains(&payload.api)
+        {
+            return Err(RequestError::Unsalted(payload.api.path()));
+        }
         // The connector's parameters describe the prompt with the earlier output.
         if let Some(params) = connector
             && let Some(support) = &capabilities.connector

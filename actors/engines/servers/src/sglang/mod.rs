@@ -145,8 +145,8 @@ impl ServerApi for Sglang {
     }
 
     fn serves(&self, api: EngineApi) -> bool {
-        // SGLang serves a different API under this path.
-        api != EngineApi::Score
+        // SGLang serves a different API under the path of `Score`.
+        !matches!(api, EngineApi::Score | EngineApi::EmbedV2) && !api.scores_labels()
     }
 
     fn honors_field(&self, field: &str, request: &PassThroughRequest) -> bool {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use serde_json::{Value, json};
+use starling_protocol::pass_through::EngineApi;
 use tokio::time::timeout;
 
 use super::update_history::UpdateHistory;
@@ -49,6 +50,9 @@ impl ServerMonitor for VllmMonitor {
             ),
             settings: settings.into(),
             lacks_token_media: lacks_token_media(client).await,
+            unsalted_apis: find_unsalted_apis(
+                version.as_ref().and_then(|it| it["version"].as_str()),
+            ),
             // A server that does not answer in time may be an affected release.
             has_seed_bug: version
                 .is_none_or(|answer| answer["version"].as_str().is_some_and(has_seed_bug)),
@@ -159,12 +163,24 @@ async fn lacks_token_media(client: &HttpClient) -> bool {
     }
 }
 
+/// Returns the endpoints on which a vLLM release is not known to apply `cache_salt`. 0.32 applies it
+/// to generative scoring, and 0.36 also to Cohere's embeddings.
+fn find_unsalted_apis(version: Option<&str>) -> &'static [EngineApi] {
+    match version.and_then(parse_release) {
+        Some((1.., _) | (0, 36..)) => &[],
+        Some((0, 32..)) => &[EngineApi::EmbedV2],
+        _ => &[EngineApi::EmbedV2, EngineApi::GenerativeScoring],
+    }
+}
+
+/// Returns the major and the minor version.
+fn parse_release(version: &str) -> Option<(u32, u32)> {
+    let mut numbers = version.split('.').map(str::parse);
+    Some((numbers.next()?.ok()?, numbers.next()?.ok()?))
+}
+
 /// Returns whether this vLLM release crashes on a CPU when it splits the prefill of a seeded request.
 /// Its API does not reveal the device.
 fn has_seed_bug(version: &str) -> bool {
-    let mut numbers = version.split('.').map(str::parse::<u32>);
-    matches!(
-        (numbers.next(), numbers.next()),
-        (Some(Ok(0)), Some(Ok(..34)))
-    )
+    matches!(parse_release(version), Some((0, ..34)))
 }

@@ -17,6 +17,13 @@ use crate::shared::http::{HttpError, read_body_up_to};
 use crate::shared::protocol::json_fields::parse_count;
 use crate::shared::protocol::types::{ResponseChunk, StreamEnd};
 
+/// The token counts that a document reports.
+#[derive(Debug, Default)]
+struct Usage {
+    prompt_tokens: Option<u32>,
+    output_tokens: i32,
+}
+
 /// Forwards the document and returns its last chunk. Nothing is forwarded until the whole document
 /// has arrived, so that a broken response can be retried.
 pub(crate) async fn relay(
@@ -36,15 +43,23 @@ pub(crate) async fn relay(
     let mut rest = Bytes::from(body);
     let document = rest.clone();
     let parsing = spawn_blocking(move || match api {
-        EngineApi::Render => count_rendered_tokens(&document),
-        _ => parse_prompt_tokens(&document),
+        EngineApi::EmbedV2 => Usage {
+            prompt_tokens: count_billed_tokens(&document),
+            output_tokens: 0,
+        },
+        EngineApi::Render => Usage {
+            prompt_tokens: count_rendered_tokens(&document),
+            output_tokens: 0,
+        },
+        _ => parse_usage(&document, api).unwrap_or_default(),
     });
-    let prompt_tokens = parsing.await.ok().flatten();
+    let mut usage = parsing.await.unwrap_or_default();
 
     loop {
         let output = ParsedOutput {
             document: rest.split_to(rest.len().min(DOCUMENT_CHUNK_BYTES)),
-            prompt_tokens,
+            prompt_tokens: usage.prompt_tokens,
+            new_tokens: std::mem::take(&mut usage.output_tokens),
             ..ParsedOutput::default()
         };
         let chunk = ResponseChunk {
@@ -111,11 +126,32 @@ pub(crate) async fn relay_stream(
     Ok(to_chunk(Bytes::new(), Some(StreamEnd::Length)))
 }
 
-fn parse_prompt_tokens(document: &[u8]) -> Option<u32> {
+/// Cohere's format counts all tokens of a request with an image as image tokens.
+fn count_billed_tokens(document: &[u8]) -> Option<u32> {
+    #[derive(Deserialize)]
+    struct Document {
+        meta: Value,
+    }
+    let Document { meta } = serde_json::from_slice(document).ok()?;
+    let count = |name| parse_count(&meta["billed_units"][name]);
+    let counts = ["input_tokens", "image_tokens"]
+        .into_iter()
+        .filter_map(count);
+    counts.reduce(u32::saturating_add)
+}
+
+fn parse_usage(document: &[u8], api: EngineApi) -> Option<Usage> {
     #[derive(Deserialize)]
     struct Document {
         usage: Value,
     }
     let Document { usage } = serde_json::from_slice(document).ok()?;
-    parse_count(&usage["prompt_tokens"]).or_else(|| parse_count(&usage["total_tokens"]))
+    let count = |names: &[&str]| names.iter().find_map(|name| parse_count(&usage[name]));
+
+    let output_tokens =
+        count(&["completion_tokens", "output_tokens"]).filter(|_| api.scores_labels());
+    Some(Usage {
+        prompt_tokens: count(&["prompt_tokens", "input_tokens", "total_tokens"]),
+        output_tokens: output_tokens.unwrap_or(0).try_into().ok()?,
+    })
 }

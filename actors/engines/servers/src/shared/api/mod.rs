@@ -112,7 +112,7 @@ pub(crate) trait ServerApi: Sync {
 
     /// Returns whether requests for `api` may be passed through.
     fn serves(&self, api: EngineApi) -> bool {
-        !api.is_tokenization()
+        !api.is_tokenization() && !api.scores_labels() && api != EngineApi::EmbedV2
     }
 
     /// Returns whether the server honors `field`, one of the extensions in a pass-through request.

@@ -19,6 +19,10 @@ use crate::shared::protocol::tokenizer::{CodecError, TextCodec};
 pub(crate) enum RequestError {
     #[error("`{0}` is not supported by the {1} engine")]
     Unsupported(String, &'static str),
+    #[error(
+        "this release of the engine may not isolate its prefix cache on {0}; upgrade it or, to share the cache, set cache-group=public for this key in --api-keys-file and omit `cache_salt`"
+    )]
+    Unsalted(&'static str),
     #[error(transparent)]
     Constraint(#[from] SubmitError),
     #[error(transparent)]

@@ -23,6 +23,7 @@ use starling_kv_connector::StateReport;
 use starling_protocol::adapters::is_on_demand;
 use starling_protocol::codec::CodecReport;
 use starling_protocol::model::hash_fields;
+use starling_protocol::pass_through::EngineApi;
 use starling_protocol::weights::WeightsTag;
 
 use crate::shared::state::metrics::StatedLimits;
@@ -61,6 +62,8 @@ pub(crate) struct ServerTraits {
     pub(crate) lacks_token_media: bool,
     /// Whether a request with a sampling seed can crash the server.
     pub(crate) has_seed_bug: bool,
+    /// The endpoints that may silently ignore `cache_salt`.
+    pub(crate) unsalted_apis: &'static [EngineApi],
     pub(crate) limits: StatedLimits,
 }
 
