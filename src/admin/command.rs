@@ -1,4 +1,5 @@
-//! The commands for adapters and weights. Each is both a CLI subcommand and an HTTP request body.
+//! The commands for adapters, aliases and weights. Each is both a CLI subcommand and an HTTP request
+//! body.
 
 use std::path::PathBuf;
 
@@ -13,6 +14,7 @@ pub(crate) enum AdminCommand {
     Adapters(AdaptersCommand),
     Weights(WeightsCommand),
     Writer(WriterCommand),
+    Aliases(AliasesCommand),
 }
 
 impl AdminCommand {
@@ -46,6 +48,22 @@ pub(crate) enum AdaptersCommand {
         tenants: Vec<String>,
     },
     /// Remove an adapter. Its running requests finish.
+    Remove { name: String },
+}
+
+#[derive(Debug, Subcommand, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub(crate) enum AliasesCommand {
+    /// List the registered aliases, and those of the workers.
+    List {},
+    /// Register an alias, or point it at another model.
+    Set {
+        /// What clients send as `model`; with `*` at its end, every name with that prefix
+        name: String,
+        /// The model that serves them
+        model: ModelId,
+    },
+    /// Remove a registered alias.
     Remove { name: String },
 }
 
@@ -117,7 +135,7 @@ mod tests {
         AdminCommand::from_http(&format!("/admin/{name}"), body.to_string().as_bytes())
     }
 
-    fn minimal_requests() -> [(&'static str, Value); 7] {
+    fn minimal_requests() -> [(&'static str, Value); 10] {
         [
             ("adapters/list", json!({})),
             (
@@ -125,6 +143,9 @@ mod tests {
                 json!({"name": "a", "model": "m", "source": "/a"}),
             ),
             ("adapters/remove", json!({"name": "a"})),
+            ("aliases/list", json!({})),
+            ("aliases/set", json!({"name": "a", "model": "m"})),
+            ("aliases/remove", json!({"name": "a"})),
             ("weights/status", json!({"model": "m"})),
             ("weights/update", json!({"model": "m", "checkpoint": "/c"})),
             ("weights/reset", json!({"model": "m"})),

@@ -15,7 +15,10 @@ use starling_protocol::endpoints;
 use starling_sdk::{Endpoint, RpcError};
 use tokio::sync::Semaphore;
 
-use super::command::{AdaptersCommand, AdminCommand, WeightsCommand, WriterCommand};
+use super::alias_rows;
+use super::command::{
+    AdaptersCommand, AdminCommand, AliasesCommand, WeightsCommand, WriterCommand,
+};
 use super::responses::{AdapterRow, WriterStatus, adapter_rows};
 
 /// Limits an admin command, which may download an adapter or hash a checkpoint.
@@ -55,6 +58,7 @@ impl CommandDispatcher {
         let is_query = matches!(
             command,
             AdminCommand::Adapters(AdaptersCommand::List {})
+                | AdminCommand::Aliases(AliasesCommand::List {})
                 | AdminCommand::Weights(WeightsCommand::Status(_))
                 | AdminCommand::Writer(WriterCommand::Status {})
         );
@@ -68,6 +72,7 @@ impl CommandDispatcher {
 
         let running = match command {
             AdminCommand::Adapters(command) => self.run_adapters(command).boxed(),
+            AdminCommand::Aliases(command) => self.run_aliases(command).boxed(),
             AdminCommand::Weights(command) => self.run_weights(command).boxed(),
             AdminCommand::Writer(command) => self.run_writer(command).boxed(),
         };
@@ -96,6 +101,17 @@ impl CommandDispatcher {
                 Ok(json!({}))
             }
         }
+    }
+
+    async fn run_aliases(&self, command: AliasesCommand) -> Result<Value, RpcError> {
+        match command {
+            AliasesCommand::List {} => return Ok(json!(alias_rows::list(&self.catalog))),
+            AliasesCommand::Set { name, model } => {
+                operator::set_alias(&self.catalog, &name, model).await?
+            }
+            AliasesCommand::Remove { name } => operator::remove_alias(&self.catalog, &name).await?,
+        }
+        Ok(json!({}))
     }
 
     async fn run_writer(&self, command: WriterCommand) -> Result<Value, RpcError> {

@@ -4,6 +4,7 @@
 //!
 //! The flags and the output of each admin command are in `cli::admin`.
 
+mod alias_rows;
 mod client;
 mod command;
 mod dispatcher;
@@ -18,8 +19,11 @@ mod status_fields;
 mod traffic;
 mod ui_data;
 
+pub(crate) use alias_rows::AliasRow;
 pub use client::{AdminError, call, run_command};
-pub(crate) use command::{AdaptersCommand, AdminCommand, UpdateRef, WeightsCommand, WriterCommand};
+pub(crate) use command::{
+    AdaptersCommand, AdminCommand, AliasesCommand, UpdateRef, WeightsCommand, WriterCommand,
+};
 pub(crate) use dispatcher::{COMMAND_TIMEOUT, CommandDispatcher};
 pub(crate) use inbox::{serve, serve_catalog_views};
 pub use key_rotation::{KeyRow, KeysRequest, KeysResponse};

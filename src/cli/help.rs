@@ -22,6 +22,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
         &[
             "workers",
             "adapters",
+            "aliases",
             "weights",
             "writer",
             "quarantine",

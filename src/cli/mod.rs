@@ -22,7 +22,7 @@ mod table;
 use std::process::ExitCode;
 
 use admin::inspect::{actors, instances, nodes, plan, requests, status, usage};
-use admin::operate::{adapters, debug, fault, keys, quarantine, weights, workers, writer};
+use admin::operate::{adapters, aliases, debug, fault, keys, quarantine, weights, workers, writer};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use client::{chat, client_config, fetch};
 use error::CliError;
@@ -79,6 +79,7 @@ enum CliCommand {
     Instances(instances::InstancesArgs),
     Workers(workers::WorkersArgs),
     Adapters(adapters::AdaptersArgs),
+    Aliases(aliases::AliasesArgs),
     Weights(weights::WeightsArgs),
     Writer(writer::WriterArgs),
     Actors(actors::ActorsArgs),
@@ -147,6 +148,7 @@ async fn dispatch(subcommand: CliCommand) -> Result<(), CliError> {
         CliCommand::Instances(instances) => instances.run().await,
         CliCommand::Workers(workers) => workers.run().await,
         CliCommand::Adapters(adapters) => adapters.run().await,
+        CliCommand::Aliases(aliases) => aliases.run().await,
         CliCommand::Weights(weights) => weights.run().await,
         CliCommand::Writer(writer) => writer.run().await,
         CliCommand::Actors(actors) => actors.run().await,

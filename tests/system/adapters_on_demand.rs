@@ -90,7 +90,8 @@ async fn admin_routes_need_the_admin_scope_even_on_an_open_gateway() {
     let adapters = ["add", "remove", "list"].map(|verb| format!("/admin/adapters/{verb}"));
     let weights = ["update", "reset", "abort", "status"];
     let weights = weights.map(|verb| format!("/admin/weights/{verb}"));
-    for path in adapters.iter().chain(&weights) {
+    let aliases = ["set", "remove", "list"].map(|verb| format!("/admin/aliases/{verb}"));
+    for path in adapters.iter().chain(&weights).chain(&aliases) {
         for (gateway, key, expected) in [
             (&fleet.gateway, "unknown-key", 401_u16),
             (&fleet.gateway, USER_KEY, 403),

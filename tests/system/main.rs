@@ -15,6 +15,7 @@
 //! - `STARLING_LONG=1`: use full-length faults and random packet loss.
 
 mod adapters_on_demand;
+mod aliases;
 mod autoscaling;
 mod batch_admission;
 mod chaos;

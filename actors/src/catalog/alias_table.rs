@@ -1,12 +1,14 @@
 //! Resolves model aliases and patterns.
 //!
-//! A name selects, in this order: a model, an exact alias, a LoRA adapter, the longest pattern. Of
-//! the models that claim one alias, the most available one wins, and then the first by name. Gateways
-//! with the same view of the cluster therefore agree.
+//! A name selects, in this order: a model, an exact alias, a LoRA adapter, the longest pattern. An
+//! alias that is registered in the desired state overrides the workers' claims to the same one. Of the
+//! models that claim one alias, the most available one wins, and then the first by name. Gateways with
+//! the same view of the cluster therefore agree.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 
+use itertools::Itertools;
 use starling_ids::ModelId;
 use starling_protocol::aliases::pattern_prefix;
 
@@ -33,7 +35,7 @@ impl Availability {
     }
 }
 
-/// The aliases of all models.
+/// The aliases that workers claim for their models.
 #[derive(Debug, Default)]
 pub(super) struct AliasTable {
     /// The models that claim each alias or pattern.
@@ -81,17 +83,17 @@ impl AliasTable {
 
     /// Returns the model that `name` selects as an alias. `is_recent` tells whether a model of that
     /// name has recently lost its workers.
-    pub(super) fn resolve(
-        &self,
+    pub(super) fn resolve<'a>(
+        &'a self,
         name: &ModelId,
-        catalog: &Catalog,
+        catalog: &'a Catalog,
         is_recent: impl Fn(&ModelId) -> bool,
-    ) -> Option<&ModelId> {
-        if self.claims.is_empty()
-            || catalog.announced.contains(name)
-            || catalog.on_demand.contains(name)
-        {
+    ) -> Option<&'a ModelId> {
+        if catalog.announced.contains(name) || catalog.on_demand.contains(name) {
             return None;
+        }
+        if let Some(model) = catalog.desired.aliases.get(name.as_str()) {
+            return Some(model);
         }
         if let Some(models) = self.claims.get(name.as_str()) {
             let availability = |model: &&ModelId| Availability::of(model, catalog);
@@ -104,12 +106,12 @@ impl AliasTable {
             return None;
         }
 
-        let matching = self.claims.iter().filter_map(|(alias, models)| {
+        let matching = self.effective(catalog).filter_map(|(alias, model)| {
             let prefix =
                 pattern_prefix(alias).filter(|prefix| name.as_str().starts_with(prefix))?;
-            Some(models.iter().map(move |model| (prefix.len(), model)))
+            Some((prefix.len(), model))
         });
-        let best = matching.flatten().min_by_key(|(length, model)| {
+        let best = matching.min_by_key(|(length, model)| {
             let availability = Availability::of(model, catalog);
             // The pattern of a retired model must not hide a shorter one that can be served.
             let has_departed = availability == Availability::Departed;
@@ -120,12 +122,25 @@ impl AliasTable {
 
     /// Returns the exact aliases that select `model`, sorted by name.
     pub(super) fn exact_aliases(&self, model: &ModelId, catalog: &Catalog) -> Vec<ModelId> {
-        self.claims
-            .iter()
-            .filter(|(alias, models)| pattern_prefix(alias).is_none() && models.contains(model))
+        self.effective(catalog)
+            .filter(|(alias, target)| pattern_prefix(alias).is_none() && *target == model)
             .filter_map(|(alias, _)| ModelId::new(alias).ok())
             .filter(|alias| self.resolve(alias, catalog, |_| false) == Some(model))
+            .sorted()
             .collect()
+    }
+
+    /// Iterates over the registered aliases, and the claims that none of them overrides.
+    fn effective<'a>(
+        &'a self,
+        catalog: &'a Catalog,
+    ) -> impl Iterator<Item = (&'a String, &'a ModelId)> {
+        let registered = &catalog.desired.aliases;
+        let claims = self.claims.iter();
+        let claims = claims.filter(|(alias, _)| !registered.contains_key(*alias));
+        let claims =
+            claims.flat_map(|(alias, models)| models.iter().map(move |model| (alias, model)));
+        registered.iter().chain(claims)
     }
 }
 
@@ -148,7 +163,7 @@ mod tests {
         (table, catalog)
     }
 
-    fn resolve<'a>(table: &'a AliasTable, catalog: &Catalog, name: &str) -> Option<&'a str> {
+    fn resolve<'a>(table: &'a AliasTable, catalog: &'a Catalog, name: &str) -> Option<&'a str> {
         let model = table.resolve(&id(name), catalog, |model| model.as_str() == "x-recent");
         model.map(ModelId::as_str)
     }
@@ -177,6 +192,26 @@ mod tests {
             assert_eq!(resolve(&table, &catalog, name), model, "{name}");
         }
         assert_eq!(table.exact_aliases(&id("b"), &catalog), []);
+    }
+
+    #[test]
+    fn registered_alias_overrides_the_same_claim_but_no_model_or_longer_pattern() {
+        let (table, mut catalog) = cluster(&[("x", "a"), ("y*", "a"), ("y-1*", "a"), ("z", "b")]);
+        let registered = ["x", "y*", "a", "*"].map(|alias| (alias.to_owned(), id("b")));
+        std::sync::Arc::make_mut(&mut catalog.desired).aliases = registered.into();
+
+        for (name, model) in [
+            ("x", Some("b")),
+            ("y-2", Some("b")),
+            ("y-1", Some("a")),
+            ("other", Some("b")),
+            ("a", None),
+            ("x-recent", None),
+        ] {
+            assert_eq!(resolve(&table, &catalog, name), model, "{name}");
+        }
+        assert_eq!(table.exact_aliases(&id("a"), &catalog), []);
+        assert_eq!(table.exact_aliases(&id("b"), &catalog), [id("x"), id("z")]);
     }
 
     #[test]

@@ -9,8 +9,8 @@ use starling_protocol::desired_state::DesiredState;
 
 use crate::desired_state::versioned_file;
 
-/// Version 0 lacks only the version field, which the next save adds.
-const VERSION: u32 = 1;
+/// Version 0 lacks the version field, and versions 0 and 1 have no aliases. The next save adds both.
+const VERSION: u32 = 2;
 /// The file's name in `starling status`.
 pub(super) const STORE_NAME: &str = "desired-state";
 
@@ -53,7 +53,7 @@ mod tests {
 
     use super::*;
 
-    /// What the frozen samples hold.
+    /// What the newest frozen sample holds.
     fn sample_state() -> Json {
         json!({
             "revision": {"term": 1, "counter": 2, "writer_id": 12},
@@ -67,7 +67,8 @@ mod tests {
                 "previous": {"tag": {"version": 4, "id": 5}, "source": "startup"},
                 "target": {"tag": {"version": 6, "id": 7}, "source": "startup"},
                 "is_rolling": true, "timeout_secs": 8
-            }}
+            }},
+            "aliases": {"j": "m", "k-*": "l"}
         })
     }
 
@@ -94,14 +95,18 @@ mod tests {
         for version in 0..=VERSION {
             let sample = stored_sample("desired-state", version);
             let path = sample.path().join("desired-state.json");
+            let mut state = sample_state();
+            let mut expected = newest.clone();
+            if version < 2 {
+                expected = expected.replace(&state["aliases"].to_string(), "{}");
+                state["aliases"] = json!({});
+            }
+
             let saved = read(&path).unwrap();
-            assert_eq!(
-                json!(saved),
-                json!({"state": sample_state(), "writer_id": 13})
-            );
+            assert_eq!(json!(saved), json!({"state": state, "writer_id": 13}));
 
             versioned_file::write(&path, VERSION, &saved).unwrap();
-            assert_eq!(fs::read_to_string(&path).unwrap(), newest);
+            assert_eq!(fs::read_to_string(&path).unwrap(), expected);
         }
     }
 
@@ -114,7 +119,7 @@ mod tests {
         for (text, remedy) in [
             ("{", "delete it"),
             (r#"{"adapters": {}, "weights": {}}"#, "delete it"),
-            (r#"{"state": [], "version": 2}"#, "upgrade this node"),
+            (r#"{"state": [], "version": 3}"#, "upgrade this node"),
         ] {
             fs::write(&path, text).unwrap();
             let error = read(&path).unwrap_err().to_string();

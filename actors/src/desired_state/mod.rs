@@ -6,10 +6,11 @@
 //!
 //! The replica:
 //!
-//! - **Owns** the node's copy of the state: the registered adapters, and each model's latest weight
-//!   update. A label makes a node's workers [wait for it](crate::reconciler::writer_wait).
+//! - **Owns** the node's copy of the state: the registered adapters and aliases, and each model's
+//!   latest weight update. A label makes a node's workers
+//!   [wait for it](crate::reconciler::writer_wait).
 //! - **Messages:** only the pushes and pulls of other nodes.
-//! - **Bound:** one pull at a time. The state holds 4,096 adapters.
+//! - **Bound:** one pull at a time. The state holds 4,096 adapters and 1,024 aliases.
 //! - **A restart loses** nothing. The copy on disk is given up only if it is from an earlier
 //!   cluster.
 

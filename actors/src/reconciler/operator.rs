@@ -11,6 +11,7 @@ use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_ids::{ModelId, NodeId};
 use starling_protocol::adapters::{RegisteredAdapter, versioned_name};
+use starling_protocol::aliases;
 use starling_protocol::desired_state::{Change, Conflict};
 use starling_protocol::weights::{UpdateStage, WeightUpdate, Weights, WeightsSource, WeightsTag};
 
@@ -296,6 +297,41 @@ pub async fn register_adapter(
 /// Removes an adapter. Its running requests finish.
 pub async fn remove_adapter(catalog: &Arc<CatalogCache>, name: &str) -> Result<(), RpcError> {
     write_adapter(catalog, name, None).await
+}
+
+/// Points an alias or a pattern at `model`. Running requests stay with the model that they have.
+pub async fn set_alias(
+    catalog: &Arc<CatalogCache>,
+    name: &str,
+    model: ModelId,
+) -> Result<(), RpcError> {
+    aliases::validate(name).map_err(|error| RpcError::invalid(format!("`name`: {error}")))?;
+
+    // A model that has just lost its workers is no obstacle: an alias may take over its clients.
+    let current = catalog.catalog();
+    let mut served = current.announced.iter().chain(&current.on_demand);
+    if served.any(|served| served.as_str() == name) || model.as_str() == name {
+        return Err(RpcError::invalid(format!(
+            "`{name}` is the name of a model; stop serving that first, or choose another name"
+        )));
+    }
+    if current.adapter_parents.contains_key(name) {
+        return Err(RpcError::invalid(
+            Conflict::NameOfAdapter(name.to_owned()).to_string(),
+        ));
+    }
+    if !catalog.is_known_model(&model) {
+        return Err(RpcError::not_found(format!(
+            "`model`: no worker serves `{model}`; name a model, not an alias or an adapter"
+        )));
+    }
+
+    writer::commit(catalog.mesh(), Change::Alias(name.to_owned(), Some(model))).await
+}
+
+/// Removes a registered alias. One of the same name that workers announce applies again.
+pub async fn remove_alias(catalog: &Arc<CatalogCache>, name: &str) -> Result<(), RpcError> {
+    writer::commit(catalog.mesh(), Change::Alias(name.to_owned(), None)).await
 }
 
 async fn try_adapter(

@@ -105,7 +105,7 @@ pub(super) async fn commit(mesh: &Mesh, change: Change) -> Result<(), RpcError> 
         .or_else(|| select_first_writer(&snapshot));
     let writer = writer.ok_or_else(|| {
         RpcError::unavailable(format!(
-            "nothing has changed, because no running node may store adapters and weight updates; {DURABLE_WRITER_REMEDY}"
+            "nothing has changed, because no running node may store adapters, aliases and weight updates; {DURABLE_WRITER_REMEDY}"
         ))
     })?;
     send(mesh, writer, Request::Commit(change)).await
@@ -136,7 +136,7 @@ pub fn find_problem(state: &DesiredState, snapshot: &Snapshot) -> Option<String>
 
 fn describe_lost_writer(writer: &NodeId, problem: &str) -> String {
     format!(
-        "adapters and weights cannot change, because their writer {writer} {problem}; start it with its data directory, or replace it with `starling writer promote NODE`"
+        "adapters, aliases and weights cannot change, because their writer {writer} {problem}; start it with its data directory, or replace it with `starling writer promote NODE`"
     )
 }
 
@@ -313,7 +313,9 @@ impl Writer {
     async fn commit(&self, change: Change) -> Result<(), RpcError> {
         let state = self.store.get();
         state.check(&change).map_err(|conflict| match conflict {
-            Conflict::UnknownAdapter(_) => RpcError::not_found(conflict.to_string()),
+            Conflict::UnknownAdapter(_) | Conflict::UnknownAlias(_) => {
+                RpcError::not_found(conflict.to_string())
+            }
             _ => RpcError::invalid(conflict.to_string()),
         })?;
 
@@ -424,6 +426,7 @@ mod tests {
         let requests = json!([
             {"Commit": {"Writer": {"node": "a", "term": 1, "id": 2}}},
             {"Commit": {"Adapter": ["b", null]}},
+            {"Commit": {"Alias": ["c", "d"]}},
             "Promote"
         ]);
         Fixtures::check("writer", |fixtures| {

@@ -1,4 +1,4 @@
-//! `POST /admin/...`: authorizes commands for adapters and weights, which the backend runs.
+//! `POST /admin/...`: authorizes commands for adapters, aliases and weights, which the backend runs.
 
 use std::sync::Arc;
 
@@ -18,6 +18,9 @@ pub(crate) fn routes() -> Router<Arc<AppState>> {
         .route("/admin/adapters/add", post(serve))
         .route("/admin/adapters/remove", post(serve))
         .route("/admin/adapters/list", post(serve))
+        .route("/admin/aliases/set", post(serve))
+        .route("/admin/aliases/remove", post(serve))
+        .route("/admin/aliases/list", post(serve))
         .route("/admin/weights/update", post(serve))
         .route("/admin/weights/reset", post(serve))
         .route("/admin/weights/abort", post(serve))

@@ -51,7 +51,7 @@ async fn choices_and_usage_are_those_of_separate_chats() {
 #[tokio::test]
 async fn conversations_need_a_key_and_have_its_tenant_and_cache() {
     let key = ApiKey {
-        key: "secret".into(),
+        key: "key-of-tenant-a".into(),
         caller: Caller {
             tenant: "a".into(),
             ..Caller::default()
@@ -69,7 +69,7 @@ async fn conversations_need_a_key_and_have_its_tenant_and_cache() {
         ("/v1/chat/completions", chat_body(json!({}))),
         (PATH, body(json!({}))),
     ] {
-        let request = Request::post(path).header("x-api-key", "secret");
+        let request = Request::post(path).header("x-api-key", "key-of-tenant-a");
         gateway.send(request.body(body.into()).unwrap()).await;
     }
     let [chat, first, second] = cluster.calls().try_into().unwrap();

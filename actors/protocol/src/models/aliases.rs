@@ -1,7 +1,7 @@
 //! Further names under which a model is served.
 //!
-//! Aliases are part of a worker's status and not of the model card, so they change neither the
-//! model's version nor its block hashes.
+//! Aliases are part of a worker's status or of the desired state, and not of the model card, so they
+//! change neither the model's version nor its block hashes.
 
 use serde::{Deserialize, Serialize};
 use starling_ids::ModelId;
@@ -28,10 +28,7 @@ pub struct ModelAliases(Vec<String>);
 impl ModelAliases {
     /// Adds an alias, unless it is already present.
     pub fn insert(&mut self, alias: &str) -> Result<(), AliasError> {
-        let prefix = pattern_prefix(alias).unwrap_or(alias);
-        if ModelId::new(alias).is_err() || prefix.contains([',', '*']) {
-            return Err(AliasError::Invalid);
-        }
+        validate(alias)?;
         if self.iter().any(|existing| existing == alias) {
             return Ok(());
         }
@@ -48,6 +45,15 @@ impl ModelAliases {
     pub fn iter(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(String::as_str)
     }
+}
+
+/// Checks the form of an alias or a pattern.
+pub fn validate(alias: &str) -> Result<(), AliasError> {
+    let prefix = pattern_prefix(alias).unwrap_or(alias);
+    if ModelId::new(alias).is_err() || prefix.contains([',', '*']) {
+        return Err(AliasError::Invalid);
+    }
+    Ok(())
 }
 
 /// Returns the prefix that `alias` matches, if it is a pattern.

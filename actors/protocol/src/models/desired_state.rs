@@ -13,6 +13,8 @@ use crate::weights::WeightUpdate;
 
 /// Limit on the registered adapters.
 pub const MAX_ADAPTERS: usize = 4_096;
+/// Limit on the registered aliases.
+pub const MAX_ALIASES: usize = 1_024;
 
 /// Orders states. The default is that of a cluster that has had no change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -41,6 +43,8 @@ pub enum Change {
     Adapter(String, Option<RegisteredAdapter>),
     /// Begins a model's next update, or ends its running one.
     Weights(ModelId, Box<WeightUpdate>),
+    /// Points the alias or pattern of this name at a model, or with `None` removes it.
+    Alias(String, Option<ModelId>),
 }
 
 /// Why a [`Change`] does not fit the current state.
@@ -55,9 +59,19 @@ pub enum Conflict {
     UpdateRunning,
     #[error("the update of `model` has changed meanwhile; check its status")]
     UpdateChanged,
+    #[error("{MAX_ALIASES} aliases are registered; remove some, or use a pattern")]
+    TooManyAliases,
+    #[error(
+        "no alias is registered as `{0}`; one from --served-model-name ends only with that setting"
+    )]
+    UnknownAlias(String),
+    #[error("`{0}` is the name of an adapter; remove that, or choose another name")]
+    NameOfAdapter(String),
+    #[error("`{0}` is the name of an alias; remove that, or choose another name")]
+    NameOfAlias(String),
 }
 
-/// The registered adapters and the weight updates.
+/// The registered adapters and aliases, and the weight updates.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DesiredState {
     /// Grows with every change.
@@ -68,6 +82,9 @@ pub struct DesiredState {
     pub adapters: BTreeMap<String, RegisteredAdapter>,
     /// The latest weight update of each model.
     pub weights: BTreeMap<ModelId, WeightUpdate>,
+    /// The model that each alias or pattern selects.
+    #[serde(default)]
+    pub aliases: BTreeMap<String, ModelId>,
 }
 
 impl DesiredState {
@@ -80,9 +97,19 @@ impl DesiredState {
             Change::Writer { .. } => Ok(()),
             Change::Adapter(name, _) if self.adapters.contains_key(name) => Ok(()),
             Change::Adapter(name, None) => Err(Conflict::UnknownAdapter(name.clone())),
+            Change::Adapter(name, _) if self.aliases.contains_key(name) => {
+                Err(Conflict::NameOfAlias(name.clone()))
+            }
             Change::Adapter(..) if self.adapters.len() < MAX_ADAPTERS => Ok(()),
             Change::Adapter(..) => Err(Conflict::TooManyAdapters),
             Change::Weights(model, update) => check_update(self.weights.get(model), update),
+            Change::Alias(name, _) if self.aliases.contains_key(name) => Ok(()),
+            Change::Alias(name, None) => Err(Conflict::UnknownAlias(name.clone())),
+            Change::Alias(name, _) if self.adapters.contains_key(name) => {
+                Err(Conflict::NameOfAdapter(name.clone()))
+            }
+            Change::Alias(..) if self.aliases.len() < MAX_ALIASES => Ok(()),
+            Change::Alias(..) => Err(Conflict::TooManyAliases),
         }
     }
 
@@ -116,6 +143,8 @@ impl DesiredState {
             }
             Change::Adapter(name, None) => drop(next.adapters.remove(&name)),
             Change::Weights(model, update) => drop(next.weights.insert(model, *update)),
+            Change::Alias(name, Some(model)) => drop(next.aliases.insert(name, model)),
+            Change::Alias(name, None) => drop(next.aliases.remove(&name)),
         }
         next
     }
@@ -218,6 +247,30 @@ mod tests {
                 .check(&Change::Adapter("new".to_owned(), None))
                 .is_err()
         );
+    }
+
+    #[test]
+    fn aliases_are_bounded_and_share_no_name_with_an_adapter() {
+        let set = |name: &str| Change::Alias(name.to_owned(), ModelId::new("m").ok());
+        let mut state = DesiredState::default()
+            .with_change(register("law"))
+            .with_change(set("0"));
+        assert_eq!(
+            state.check(&set("law")),
+            Err(Conflict::NameOfAdapter("law".to_owned()))
+        );
+        assert_eq!(
+            state.check(&register("0")),
+            Err(Conflict::NameOfAlias("0".to_owned()))
+        );
+
+        let model = state.aliases["0"].clone();
+        let names = (1..MAX_ALIASES).map(|index| index.to_string());
+        state
+            .aliases
+            .extend(names.map(|name| (name, model.clone())));
+        assert_eq!(state.check(&set("0")), Ok(()));
+        assert_eq!(state.check(&set("new")), Err(Conflict::TooManyAliases));
     }
 
     #[test]

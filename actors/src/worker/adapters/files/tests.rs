@@ -150,7 +150,9 @@ async fn frozen_data_directories_give_every_adapter_and_the_weights() {
         let sample = starling_golden::stored_sample("data-dir", version);
         let path = sample.path().join("desired-state.json");
         let (state, is_writer) = DesiredStore::peek(&path).unwrap();
-        let stored: serde_json::Value = serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
+        let mut stored: serde_json::Value =
+            serde_json::from_slice(&fs::read(path).unwrap()).unwrap();
+        stored["state"]["aliases"] = serde_json::json!({});
         assert!(is_writer);
         assert_eq!(serde_json::to_value(&state).unwrap(), stored["state"]);
         assert_eq!(Vec::from_iter(state.adapters.keys()), ["law", "private"]);
