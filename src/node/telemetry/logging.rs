@@ -11,6 +11,7 @@ use tracing_appender::non_blocking::{NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::{EnvFilter, Layer, Registry};
 
+use super::json_format::JsonFormat;
 use super::trace_export;
 use crate::config::{Config, LogFormat, env_var};
 
@@ -68,7 +69,7 @@ pub fn init(config: &Config) -> Result<LogGuard, LoggingError> {
         LogFormat::Human => fmt_layer.with_ansi(use_color).with_filter(filter).boxed(),
         LogFormat::Json => fmt_layer
             .json()
-            .flatten_event(true)
+            .event_format(JsonFormat)
             .with_filter(filter)
             .boxed(),
     };
