@@ -72,6 +72,8 @@ impl PromptState {
 /// Yields the deltas of all prompts and choices of a request.
 pub(crate) struct OutputStream {
     prompts: Vec<PromptState>,
+    /// The output tokens of each prompt that the metrics already include.
+    counted_tokens: Vec<u64>,
     choices_per_prompt: u32,
     batch: BatchDispatcher,
     timeouts: Timeouts,
@@ -159,6 +161,7 @@ impl OutputStream {
             },
         };
         let prompts = specs.iter().map(new_state).collect();
+        let counted_tokens = vec![0; specs.len()];
 
         let ending = meta.routing.initial_ending();
         if params.kind == CompletionKind::Text {
@@ -191,6 +194,7 @@ impl OutputStream {
         let backend = app.backend.clone();
         let mut stream = Self {
             prompts,
+            counted_tokens,
             choices_per_prompt,
             batch: BatchDispatcher::new(backend, calls, deadline, buffer, meta.capacity)
                 .with_recorder(meta.api_adapter.and_then(ApiAdapter::recorder)),
@@ -332,6 +336,13 @@ impl OutputStream {
                 PromptState::Parsed(decoder) => decoder.decode_frame(&mut frame, delta)?,
             }
 
+            let counted = &mut self.counted_tokens[prompt];
+            let num_new = decoder.usage().completion_tokens.saturating_sub(*counted);
+            if let Some(metrics) = self.permit.model_metrics() {
+                metrics.output_tokens.increment(num_new);
+                *counted += num_new;
+            }
+
             if !delta.tool_calls.is_empty() {
                 self.ending.record(TurnEnding::ToolCall);
             }
@@ -380,7 +391,7 @@ impl OutputStream {
         Ok(output)
     }
 
-    /// Adds the final token counts to the metrics and the request's record. `interruption` is what
+    /// Adds the prompt's tokens to the metrics, and all counts to the request's record. `interruption` is what
     /// cut a streaming response short.
     pub(crate) fn record_end(&self, interruption: Option<Interruption>) {
         let usage = self.usage();
@@ -389,7 +400,6 @@ impl OutputStream {
             .model_metrics()
             .filter(|_| self.last_token_at.is_some())
         {
-            metrics.output_tokens.increment(usage.completion_tokens);
             metrics.prompt_tokens.increment(usage.prompt_tokens);
             metrics.cached_tokens.increment(usage.cached_tokens);
         }
