@@ -101,6 +101,7 @@ fn messages_to_actors() {
     let planner = json!([{"Statuses": null}, {"Activate": ["m", null]}]);
 
     Fixtures::check("actor_messages", |fixtures| {
+        fixtures.named::<AdminMessage>("local_queue", json!({"LocalQueue": null}));
         fixtures.named::<Vec<AdminMessage>>("admin", admin);
         fixtures.named::<Vec<ShardQuery>>("router", router);
         fixtures.named::<Vec<WorkersMessage>>("workers", workers);

@@ -138,6 +138,11 @@ pub trait Backend: Send + Sync + 'static {
         Box::pin(std::future::ready(None))
     }
 
+    /// Counts a request as waiting for its model, until the result is dropped.
+    fn count_waiting_request(&self) -> Box<dyn Send> {
+        Box::new(())
+    }
+
     /// Fetches a model's tokenizer and chat template. The gateway caches the result by digest.
     fn bundle(
         &self,

@@ -15,14 +15,15 @@ use starling_cluster::transport::stream::RpcError;
 use starling_ids::{NodeId, WorkerId};
 use starling_managed_engine::group;
 
-use super::key_rotation;
 use super::message::AdminMessage;
 use super::queries::{
     CALL_TIMEOUT, collect_actors, collect_caches, collect_plans, collect_quarantine,
-    collect_status, collect_workers, list_nodes, local_actors,
+    collect_workers, list_nodes, local_actors,
 };
 use super::records::{explain_request, list_requests, report_usage};
 use super::responses::instance_rows;
+use super::status_query::{StartTime, collect_status};
+use super::{key_rotation, losses};
 
 /// Starts the node's `admin` actor. Messages that need the model catalog fail until
 /// [`serve_catalog_views`] is called.
@@ -30,6 +31,9 @@ pub(crate) async fn serve(mesh: &Mesh, allows_debug_commands: bool) -> Result<()
     if allows_debug_commands {
         tracing::warn!("--enable-debug-commands is set: any cluster member can crash this node");
     }
+    mesh.extension::<StartTime>();
+    losses::serve(mesh).await?;
+
     let inbox = AdminInbox {
         mesh: mesh.clone(),
         allows_debug_commands,
@@ -62,6 +66,7 @@ impl Inbox for AdminInbox {
                 let client = self.client()?;
                 reply.with(&Box::pin(collect_status(mesh, &client)).await)
             }
+            AdminMessage::LocalQueue(reply) => reply.with(&self.client()?.waiting().count()),
             AdminMessage::Nodes(reply) => reply.with(&list_nodes(mesh)),
             AdminMessage::Instances(reply) => {
                 reply.with(&instance_rows(&mesh.snapshot(), &self.client()?.catalog()))

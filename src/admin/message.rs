@@ -23,6 +23,8 @@ use super::status::ClusterStatus;
 pub enum AdminMessage {
     /// Summarizes the health of the cluster.
     Status(Reply<ClusterStatus>),
+    /// Counts the requests that wait on the receiving node for a model or for another attempt.
+    LocalQueue(Reply<u64>),
     /// Lists the cluster's members.
     Nodes(Reply<Vec<NodeRow>>),
     /// Lists the endpoint instances that are registered in service discovery.

@@ -10,12 +10,14 @@ mod command;
 mod dispatcher;
 mod inbox;
 mod key_rotation;
+mod losses;
 mod message;
 mod queries;
 mod records;
 mod responses;
 mod status;
 mod status_fields;
+mod status_query;
 mod traffic;
 mod ui_data;
 
@@ -27,6 +29,7 @@ pub(crate) use command::{
 pub(crate) use dispatcher::{COMMAND_TIMEOUT, CommandDispatcher};
 pub(crate) use inbox::{serve, serve_catalog_views};
 pub use key_rotation::{KeyRow, KeysRequest, KeysResponse};
+pub(crate) use losses::announce_failure;
 pub use message::AdminMessage;
 pub(crate) use records::SLOW_QUERY_TIMEOUT;
 pub use records::{

@@ -9,7 +9,6 @@ use std::time::Duration;
 use futures::StreamExt;
 use itertools::{Either, Itertools};
 use serde::de::DeserializeOwned;
-use starling_actors::client::ClusterClient;
 use starling_actors::planner::PlannerMessage;
 use starling_actors::router::shard::ShardQuery;
 use starling_actors::worker::kv_cache_stats::estimate_duplicate_share;
@@ -25,32 +24,9 @@ use super::responses::{
     ActorRow, ActorsResponse, CachesResponse, NodeFailure, NodeRow, PlansResponse,
     QuarantineResponse, WorkersResponse, actor_rows, node_rows, worker_rows,
 };
-use super::status::{ClusterStatus, StatusInputs};
-use super::traffic::collect_router_queue;
 
 const MAX_CONCURRENT_CALLS: usize = 16;
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Queries only the routers, and concurrently, so that a frozen router costs a single timeout.
-pub(super) async fn collect_status(mesh: &Mesh, client: &ClusterClient) -> ClusterStatus {
-    let (workers, quarantine, router_queue) = tokio::join!(
-        collect_workers(mesh),
-        collect_quarantine(mesh, ShardQuery::Quarantine),
-        collect_router_queue(mesh),
-    );
-
-    let inputs = StatusInputs {
-        observer: mesh.node(),
-        snapshot: &mesh.snapshot(),
-        catalog: &client.catalog(),
-        workers: &workers.workers,
-        missing_routers: &workers.missing,
-        quarantine: &quarantine.requests,
-        confined: &quarantine.tenants,
-        router_queue,
-    };
-    inputs.summarize()
-}
 
 pub(super) fn list_nodes(mesh: &Mesh) -> Vec<NodeRow> {
     node_rows(&mesh.snapshot(), mesh.node(), mesh.conflicting_address())

@@ -2,7 +2,7 @@
 //!
 //! Responses are sent as MessagePack and printed as tables or JSON.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -88,6 +88,9 @@ pub struct InstanceRow {
     pub worker: Option<String>,
     /// The fields of a worker's status that are set, or a gateway's address.
     pub status: BTreeMap<String, String>,
+    /// The tokens per step that routers plan with for a routable worker.
+    #[serde(default)]
+    pub max_num_batched_tokens: Option<u32>,
 }
 
 /// A worker's published state, with the routers' view of it.
@@ -361,13 +364,14 @@ pub(super) fn is_waiting_for_engine(record: &NodeRecord) -> bool {
 
 /// Lists instances, sorted by endpoint and node.
 pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<InstanceRow> {
-    let routed: BTreeSet<&WorkerId> = catalog.workers().map(|(_, worker)| &worker.id).collect();
+    let routed = catalog.workers().map(|(_, it)| (&it.id, &it.limits));
+    let routed: BTreeMap<&WorkerId, _> = routed.collect();
 
     let exclusion_reason = |view: &NodeView, instance: &Instance| {
         let id = worker_id(view, instance)?;
         if instance.kind != InstanceKind::Worker
             || view.routable(instance) == Routability::No
-            || routed.contains(&id)
+            || routed.contains_key(&id)
         {
             return None;
         }
@@ -407,7 +411,10 @@ pub(super) fn instance_rows(snapshot: &Snapshot, catalog: &Catalog) -> Vec<Insta
             let index = endpoints::worker_index(&instance.endpoint);
             let index = index.filter(|_| instance.kind == InstanceKind::Worker);
 
+            let limits = worker_id(view, instance).and_then(|id| routed.get(&id).copied());
+
             rows.push(InstanceRow {
+                max_num_batched_tokens: limits.map(|limits| limits.max_num_batched_tokens),
                 worker: index.map(|index| format!("{}/{index}", view.record.node)),
                 endpoint: instance.endpoint.to_string(),
                 node: view.record.node.to_string(),

@@ -8,10 +8,11 @@ use starling_cluster::transport::stream::RpcError;
 use starling_gateway::{InspectionQuery, VisibleTenants};
 
 use super::queries::{
-    collect_actors, collect_caches, collect_plans, collect_status, collect_workers, list_nodes,
+    collect_actors, collect_caches, collect_plans, collect_workers, list_nodes,
 };
 use super::records::{explain_request, list_requests, report_usage};
 use super::responses::instance_rows;
+use super::status_query::collect_status;
 use super::traffic::collect_traffic;
 
 /// Returns the data for one dashboard view, without the requests and problems of hidden tenants.

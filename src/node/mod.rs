@@ -433,6 +433,9 @@ impl Node {
             _ = &mut record_metrics => ExitReason::Fatal,
         };
 
+        if reason == ExitReason::Fatal {
+            admin::announce_failure(&self.mesh).await;
+        }
         // After a stale incarnation the node starts again in the same process.
         if reason != ExitReason::StaleIncarnation {
             systemd::notify_stopping(self.drain_timeout);

@@ -39,6 +39,7 @@ const STACK_BYTES: usize = 64 << 20;
 /// Gauges that are zero on an idle node.
 const RESOURCE_GAUGES: &[Metric] = &[
     Metric::GatewayRequestsInFlight,
+    Metric::GatewayRequestsWaiting,
     Metric::GatewayPermitsInUse,
     Metric::RouterReservations,
     Metric::RouterQueueDepth,

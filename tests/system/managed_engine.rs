@@ -465,6 +465,19 @@ async fn engine_that_refuses_the_connector_serves_without_it_and_the_status_says
 }
 
 #[tokio::test]
+async fn node_lists_the_flags_of_its_engine() {
+    let cluster = Cluster::new().await;
+    let node = launch(&cluster, &[], &["--max-num-batched-tokens", "512"]);
+    let node = node.ready().await;
+
+    wait_until("the node lists the flag", WAIT_TIMEOUT, async || {
+        let nodes = cluster.inspect("nodes", &node).await;
+        nodes[0]["status"]["engine-flag.max-num-batched-tokens"] == "512"
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn only_automatic_mode_repeats_a_start_and_the_last_error_is_reported() {
     for (mode, error) in [
         ("auto", "CUDA out of memory"),

@@ -3,7 +3,9 @@
 use std::process::Output;
 use std::time::{Duration, Instant};
 
+use serde::Deserialize;
 use serde_json::{Value, json};
+use starling::admin::Capability;
 use tokio::task::JoinSet;
 
 use crate::support::harness::{
@@ -48,6 +50,15 @@ fn has_problem(name: &str, state: &str) -> impl Fn(&Value) -> bool {
         let mut problems = status["problems"].as_array().unwrap().iter();
         problems.any(|row| row["name"] == name && row["state"] == state && row["reason"] != "")
     }
+}
+
+fn has_only_problem(name: &str, state: &str) -> impl Fn(&Value) -> bool {
+    move |status| has_problem(name, state)(status) && status["problems"][1].is_null()
+}
+
+fn find_capability(status: &Value, name: &str) -> Capability {
+    let listed = Vec::<Capability>::deserialize(&status["models"][0]["capabilities"]).unwrap();
+    listed.into_iter().find(|it| it.name == name).unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -152,7 +163,108 @@ async fn worker_that_cannot_pull_is_reported_until_its_peer_is_gone() {
     wait_for_status(&cluster, DEGRADED, has_problem("g/0", "no-kv-path")).await;
 
     peer.child.kill().await.unwrap();
-    wait_for_status(&cluster, HEALTHY, |_| true).await;
+    wait_for_status(&cluster, DEGRADED, has_only_problem("p/0", "lost")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn killed_worker_is_reported_until_it_is_replaced_but_a_stopped_one_is_not() {
+    let cluster = Cluster::new().await;
+    let gateway = cluster.up("g", &["--workers=1"]).await;
+    let join = async |name| {
+        let seeds = [gateway.address.as_str()];
+        cluster.join(name, &seeds, &["--workers=1"]).await
+    };
+    let has_workers = |count: usize| move |status: &Value| status["models"][0]["serving"] == count;
+    let stopped = join("stopped").await;
+    let mut killed = join("killed").await;
+    wait_for_status(&cluster, HEALTHY, has_workers(3)).await;
+
+    stopped.signal("TERM").await;
+    wait_for_status(&cluster, HEALTHY, |status| status["nodes"] == 2).await;
+
+    killed.child.kill().await.unwrap();
+    wait_for_status(&cluster, DEGRADED, has_only_problem("killed/0", "lost")).await;
+
+    let _replacement = join("replacement").await;
+    wait_for_status(&cluster, HEALTHY, has_workers(2)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn versions_without_a_peer_are_reported_until_their_weights_are_declared_equal() {
+    let cluster = Cluster::new().await;
+    let gateway = cluster.up("g", &["--role", "gateway,router"]).await;
+    let copy = cluster.path().join("copy/simulated");
+    starling_fake_server::files::write_model(&copy, 1, false);
+    let servers = [
+        Server::start(&cluster),
+        Server::start_at(free_addresses(), copy),
+    ];
+    let join = async |name, server: &Server, label| {
+        let flags = server.node_flags();
+        let mut flags = Vec::from_iter(flags.iter().map(String::as_str));
+        flags.extend(["--label", label]);
+        cluster.join(name, &[&gateway.address], &flags).await
+    };
+
+    let _first = join("a", &servers[0], "weights-id=same").await;
+    let second = join("b", &servers[1], "zone=north").await;
+    let status = wait_for_status(&cluster, DEGRADED, has_problem("a/0", "no-peer")).await;
+    let reason = status["problems"][0]["reason"].as_str().unwrap();
+    assert!(
+        reason.contains("from b/0 in weights (same vs ") && reason.contains("weights-id=NAME"),
+        "{reason}"
+    );
+    assert!(!find_capability(&status, "failover").is_on);
+
+    second.signal("TERM").await;
+    let _third = join("c", &servers[1], "weights-id=same").await;
+    let status = wait_for_status(&cluster, HEALTHY, |status| {
+        status["models"][0]["serving"] == 2 && status["models"][0]["versions"] == 1
+    })
+    .await;
+    assert!(find_capability(&status, "failover").is_on);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn hit_rate_is_unknown_while_the_engine_omits_cached_tokens() {
+    let cluster = Cluster::new().await;
+    let server = Server::start(&cluster);
+    server.set_omits_cached_tokens(true);
+    let flags = server.node_flags();
+    let flags = flags.each_ref().map(String::as_str);
+    let node = cluster.up("g", &flags).await;
+
+    for is_reported in [false, true] {
+        server.set_omits_cached_tokens(!is_reported);
+        node.chat(&fixed_length_request(&node.model, "Hi", 2)).await;
+        wait_for_status(&cluster, HEALTHY, |status| {
+            find_capability(status, "cached-tokens").is_on == is_reported
+        })
+        .await;
+
+        let screen = String::from_utf8(run_on(&cluster, "g", "workers kv").await.stdout).unwrap();
+        assert_eq!(screen.contains("unknown"), !is_reported, "{screen}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_that_waits_for_its_model_is_counted_at_the_gateway() {
+    let cluster = Cluster::new().await;
+    let server = Server::start(&cluster);
+    let flags = server.node_flags();
+    let flags = flags.each_ref().map(String::as_str);
+    let node = cluster.up("g", &flags).await;
+    let pause = format!("{}/pause?mode=keep", server.url());
+    post(&pause, &json!({})).await;
+    wait_for_status(&cluster, DEGRADED, has_problem("g/0", "paused")).await;
+
+    let request = fixed_length_request(&node.model, "Hi", 2);
+    let resume = async {
+        wait_for_status(&cluster, DEGRADED, |status| status["gateway_queue"] == 1).await;
+        post(&format!("{}/resume", server.url()), &json!({})).await;
+    };
+    tokio::join!(node.chat(&request), resume);
+    wait_for_status(&cluster, HEALTHY, |status| status["gateway_queue"] == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

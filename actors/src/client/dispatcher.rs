@@ -146,6 +146,7 @@ impl RequestDispatcher {
                     unsent
                         .get_or_insert_with(begin)
                         .wait_for("the backoff before a retry");
+                    let _waiting = client.waiting.enter();
                     sleep(duration).await;
                     Err(Outcome::Woken)
                 }
@@ -211,6 +212,7 @@ impl RequestDispatcher {
         changes: &mut CatalogChanges,
     ) {
         let ResumableRequest { route, origin, .. } = &self.request;
+        let _waiting = self.client.waiting.enter();
         let _pause = reason.is_pause().then(|| origin.hold_pause());
         if reason.wakes_sleeper() {
             let activator = &self.client.activator;

@@ -20,6 +20,7 @@ mod state;
 #[cfg(test)]
 mod test_harness;
 mod tokenizer;
+mod waiting;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -34,6 +35,7 @@ use starling_protocol::rate_limit::RateLimitStatus;
 use starling_protocol::tokenizer::TokenizerBundle;
 use state::ClientState;
 use tokio::time::Instant;
+pub use waiting::WaitingRequests;
 
 use crate::catalog::cache::CatalogCache;
 use crate::catalog::snapshot::{Catalog, MODEL_WAIT_TIMEOUT};
@@ -129,6 +131,11 @@ impl ClusterClient {
             .catalog_cache
             .wait_for_model(model, Instant::now() + MODEL_WAIT_TIMEOUT)
             .await;
+    }
+
+    /// Returns the requests that wait on this node.
+    pub fn waiting(&self) -> &WaitingRequests {
+        &self.inner.waiting
     }
 
     /// Returns the activator for models that are scaled to zero.

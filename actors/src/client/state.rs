@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use super::cold_start::ModelActivator;
 use super::recovery::Surroundings;
 use super::recovery::failure_tracker::FailureTracker;
+use super::waiting::WaitingRequests;
 use crate::catalog::cache::CatalogCache;
 use crate::indexer::handle::IndexHandle;
 
@@ -20,6 +21,7 @@ pub(super) struct ClientState {
     pub(super) in_flight: InFlightCounts<(WorkerId, Incarnation)>,
     pub(super) failures: FailureTracker,
     pub(super) activator: Arc<ModelActivator>,
+    pub(super) waiting: WaitingRequests,
 }
 
 impl ClientState {
@@ -32,6 +34,7 @@ impl ClientState {
             catalog_cache,
             index,
             in_flight: InFlightCounts::default(),
+            waiting: WaitingRequests::default(),
             failures: FailureTracker::new(Instant::now().into_std()),
         })
     }

@@ -462,6 +462,7 @@ impl WorkerState {
             resumes_output: self.connector.iter().any(|it| it.resumes_output),
             codec: self.identity.codec,
             lacks_token_media: self.identity.lacks_token_media,
+            omits_cached_tokens: self.identity.omits_cached_tokens,
             model_version: self.version(),
             model_config: status_text(self.identity.configuration.clone()),
             weights_epoch: status_text(self.identity.weights_epoch.clone()),

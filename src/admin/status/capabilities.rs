@@ -8,6 +8,7 @@ use starling_protocol::model::{IN_PROCESS_ARCHITECTURES, PYTHON_ARCHITECTURE};
 use starling_protocol::pass_through::ProcessingMode;
 use starling_protocol::status::WorkerStatus;
 
+pub(super) const FAILOVER: &str = "failover";
 const NEEDS_ROUTES: &str = "run vLLM 0.36 or later with --enable-scale-out and its Python frontend";
 
 /// One feature of a model. Field names are part of the public JSON output.
@@ -48,11 +49,12 @@ impl Pool<'_> {
             ("engine-codec", self.check_engine_codec()),
             ("fast-path", self.check_fast_path()),
             ("exact-routing", on_all(check_events)),
-            ("failover", self.check_token_path()),
+            (FAILOVER, self.check_token_path()),
             ("fast-resume", self.check_fast_resume()),
             ("offloading", on_all(check_offloading)),
             ("kv-transfer", on_all(check_connector)),
             ("disaggregation", on_all(check_disaggregation)),
+            ("cached-tokens", self.check_cached_tokens()),
         ];
 
         let describe = |(name, reason): (&str, Obstacle)| Capability {
@@ -122,13 +124,27 @@ impl Pool<'_> {
     fn check_token_path(&self) -> Obstacle {
         let passes_through = !self.codec.can_render()
             && self.codec.difference(true) == Some(CodecDifference::Prompt);
-        passes_through.then(|| {
-            format!("chats pass through, because only the engine can render them; {NEEDS_ROUTES}")
-        })
+        if !passes_through {
+            return None;
+        }
+
+        // The node's own flags come first, because its operator may have no say over the engine.
+        let reason = if self.processing.has_tokenizer() {
+            "the gateway renders them differently from the engine; give the node the engine's template with --chat-template"
+        } else {
+            "the node has no tokenizer; give it --model with the model's Hugging Face ID or directory, and omit --processing engine"
+        };
+        Some(format!("chats pass through, because {reason}"))
+    }
+
+    fn check_cached_tokens(&self) -> Obstacle {
+        let reason = "an engine does not report cached tokens, so its hit rate is unknown; vLLM needs --enable-prompt-tokens-details, and otherwise its own /metrics has the hits";
+        let mut workers = self.workers.iter();
+        (workers.any(|it| it.omits_cached_tokens)).then(|| reason.to_owned())
     }
 }
 
-fn is_remote(worker: &WorkerStatus) -> bool {
+pub(super) fn is_remote(worker: &WorkerStatus) -> bool {
     // The simulated engine runs in the process too, but does not set the flag, which marks engines
     // that can crash their node.
     let engine = worker.engine.as_str();
@@ -215,6 +231,33 @@ mod tests {
 
         assert_eq!(list_off(&pool(&workers, true)), ["fast-path"]);
         assert_eq!(list_off(&pool(&workers, false)).len(), 8);
+    }
+
+    #[test]
+    fn remedy_for_pass_through_is_a_flag_of_the_node() {
+        let workers = [worker(WorkerRole::Both, None, None)];
+        for (processing, flag) in [
+            (ProcessingMode::Engine, "--model"),
+            (ProcessingMode::Auto, "--chat-template"),
+        ] {
+            let pool = Pool {
+                processing,
+                ..pool(&workers, false)
+            };
+            assert!(pool.check_token_path().unwrap().contains(flag));
+        }
+    }
+
+    #[test]
+    fn engine_that_omits_cached_tokens_turns_only_that_off() {
+        let workers = [WorkerStatus {
+            omits_cached_tokens: true,
+            ..worker(WorkerRole::Both, Some("write-back"), None)
+        }];
+        assert_eq!(
+            list_off(&pool(&workers, true)),
+            ["fast-path", "cached-tokens"]
+        );
     }
 
     #[test]

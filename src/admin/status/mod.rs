@@ -4,6 +4,7 @@ pub(super) mod capabilities;
 mod problems;
 #[cfg(test)]
 mod tests;
+mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,8 @@ use starling_protocol::health::{ConfinedTenant, QuarantinedRequest};
 use starling_protocol::status::NodeStatus;
 use starling_protocol::weights::UpdateStage;
 
-use self::capabilities::{Capability, Pool};
+use self::capabilities::{Capability, FAILOVER, Pool};
+use super::losses::{Duty, Loss};
 use super::responses::{AdapterRow, NodeFailure, WorkerRow, node_rows};
 
 /// Why a gateway without API keys does not serve in a cluster that has keys.
@@ -69,6 +71,9 @@ pub struct ClusterStatus {
     pub actor_kinds: BTreeMap<String, usize>,
     /// Problems, most urgent first.
     pub problems: Vec<StatusProblem>,
+    /// Requests that wait at the gateways that responded; `None` if none did.
+    #[serde(default)]
+    pub gateway_queue: Option<u64>,
 }
 
 /// Whether a model takes requests, from worst to best.
@@ -105,7 +110,7 @@ pub struct ModelStatus {
     pub versions: usize,
     /// Sequences in the workers' batches. Like the next fields, `None` if no router reports it.
     pub running: Option<u32>,
-    /// Sequences in the workers' queues.
+    /// Sequences in the queues of the workers and their engines.
     pub waiting: Option<u32>,
     /// Requests sent to workers in the last minute.
     pub requests: Option<u32>,
@@ -128,7 +133,8 @@ pub struct ModelStatus {
 pub struct StatusProblem {
     /// The health of a cluster with only this problem.
     pub impact: ClusterHealth,
-    /// `role`, `model`, `update`, `adapter`, `writer`, `node`, `router`, `worker` or `request`.
+    /// `role`, `model`, `update`, `adapter`, `writer`, `store`, `node`, `gateway`, `router`,
+    /// `worker`, `request` or `tenant`.
     pub kind: String,
     /// The name of the role, model, node or worker, or the request's ID.
     pub name: String,
@@ -141,13 +147,20 @@ pub struct StatusProblem {
 /// What the queried node knows about the cluster.
 pub(super) struct StatusInputs<'a> {
     pub(super) observer: &'a NodeId,
+    /// Whether running peers may have yet to find the observer.
+    pub(super) has_just_restarted: bool,
     pub(super) snapshot: &'a Snapshot,
     pub(super) catalog: &'a Catalog,
     pub(super) workers: &'a [WorkerRow],
+    pub(super) losses: &'a [Loss],
     pub(super) missing_routers: &'a [NodeFailure],
+    pub(super) missing_gateways: &'a [NodeFailure],
     pub(super) quarantine: &'a [QuarantinedRequest],
     pub(super) confined: &'a [ConfinedTenant],
+    pub(super) gateway_queue: Option<u64>,
     pub(super) router_queue: Option<u64>,
+    /// The waiting sequences of the workers that no router lists, by name.
+    pub(super) unrouted_queues: &'a BTreeMap<String, u32>,
 }
 
 impl StatusInputs<'_> {
@@ -160,17 +173,19 @@ impl StatusInputs<'_> {
         let mut problems = Vec::new();
         // A cluster that only hosts actors needs no worker, gateway or router.
         if !models.is_empty() || actor_kinds.is_empty() {
-            problems.extend(problems::check_roles(self.snapshot, &models));
+            problems.extend(problems::check_roles(self, &models));
         }
         problems.extend(models.iter().filter_map(problems::check_model));
+        problems.extend(self.losses.iter().map(problems::lost_instance));
         problems.extend(problems::check_prefill_pools(self));
+        problems.extend(problems::check_versions(self.catalog));
         problems.extend(problems::check_updates(self.catalog));
         problems.extend(problems::check_adapters(self.catalog));
         problems.extend(problems::check_writer(self.catalog, self.snapshot));
         problems.extend(problems::check_stores(self.snapshot));
         problems.extend(problems::check_evictions(self.snapshot));
         problems.extend(problems::check_nodes(self.snapshot, &nodes));
-        problems.extend(self.missing_routers.iter().map(problems::missing_router));
+        problems.extend(problems::check_unresponsive(self));
         problems.extend(problems::check_workers(self));
         problems.extend(self.quarantine.iter().map(problems::quarantined_request));
         problems.extend(self.confined.iter().map(problems::confined_tenant));
@@ -186,6 +201,7 @@ impl StatusInputs<'_> {
             models,
             actor_kinds,
             problems,
+            gateway_queue: self.gateway_queue,
         }
     }
 
@@ -194,7 +210,12 @@ impl StatusInputs<'_> {
         let routable: BTreeSet<_> = routable.map(|(_, worker)| worker.id.to_string()).collect();
 
         let announced = self.workers.iter().map(|row| &row.stats.model);
-        let names: BTreeSet<_> = announced.chain(&self.catalog.on_demand).collect();
+        let lost = self.losses.iter().filter_map(|loss| match &loss.duty {
+            Duty::Worker(model) => Some(model),
+            Duty::Gateway | Duty::Router => None,
+        });
+        let names = announced.chain(lost).chain(&self.catalog.on_demand);
+        let names: BTreeSet<_> = names.collect();
         let summarize = |name| self.summarize_model(name, &routable);
         names.into_iter().map(summarize).collect()
     }
@@ -218,6 +239,10 @@ impl StatusInputs<'_> {
             .filter(|row| routable.contains(&row.stats.worker))
             .filter(|row| row.stats.ejection.is_none());
         let reports = || workers().filter(|row| row.is_routed).map(|row| &row.stats);
+        let queues = workers().filter_map(|row| match row.is_routed {
+            true => Some(row.stats.waiting),
+            false => self.unrouted_queues.get(&row.stats.worker).copied(),
+        });
 
         let update = self.catalog.weight_update(name);
         let adapters = (self.catalog.desired.adapters.iter())
@@ -233,7 +258,7 @@ impl StatusInputs<'_> {
             serving: serving.count(),
             versions: self.catalog.versions(name).count(),
             running: reports().map(|stats| stats.running).sum1(),
-            waiting: reports().map(|stats| stats.waiting).sum1(),
+            waiting: queues.sum1(),
             requests: reports().map(|stats| stats.requests).sum1(),
             errors: reports().map(|stats| stats.errors).sum1(),
             adapters: adapters.len(),
@@ -266,6 +291,14 @@ impl StatusInputs<'_> {
                 Some(_) => {}
                 None => merged.push(capability),
             }
+        }
+
+        let failover = merged.iter_mut().find(|it| it.name == FAILOVER && it.is_on);
+        if let Some(failover) = failover
+            && let Some(lone) = versions::find_lone_workers(self.catalog, name).first()
+        {
+            failover.is_on = false;
+            failover.reason = Some(format!("{}: {}", lone.worker.id, lone.reason));
         }
         merged
     }

@@ -3,17 +3,20 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use itertools::Itertools;
 use starling_actors::catalog::snapshot::Catalog;
 use starling_actors::reconciler::{writer, writer_wait};
 use starling_cluster::discovery::{InstanceKind, Lifecycle, NodeRecord, Snapshot};
+use starling_protocol::constraints::TAINT_LABEL_PREFIX;
 use starling_protocol::health::{ConfinedTenant, QuarantinedRequest};
 use starling_protocol::status::NodeStatus;
 use starling_protocol::weights::is_same_base;
 
 use super::{
     ClusterHealth, MISSING_KEY_FILE, ModelState, ModelStatus, StatusInputs, StatusProblem,
-    UNGUARDED_ENGINE, has_keyed_engine,
+    UNGUARDED_ENGINE, has_keyed_engine, versions,
 };
+use crate::admin::losses::{Duty, Loss, RETENTION};
 use crate::admin::responses::{
     NodeFailure, NodeRow, WorkerRow, instance_rows, is_waiting_for_engine,
 };
@@ -46,12 +49,16 @@ pub(super) fn sort_by_urgency(problems: &mut [StatusProblem]) {
     });
 }
 
-pub(super) fn check_roles(snapshot: &Snapshot, models: &[ModelStatus]) -> Vec<StatusProblem> {
-    let lacks = |kind| snapshot.routable(kind).next().is_none();
+pub(super) fn check_roles(inputs: &StatusInputs<'_>, models: &[ModelStatus]) -> Vec<StatusProblem> {
+    let lacks = |kind| inputs.snapshot.routable(kind).next().is_none();
 
     let mut problems = Vec::new();
     if models.is_empty() {
-        let reason = "no node serves a model; add one with `starling join`";
+        let reason = if inputs.has_just_restarted || inputs.catalog.is_syncing {
+            "this node has just started and knows no worker yet; running ones appear within seconds"
+        } else {
+            "no node serves a model; add one with `starling join`"
+        };
         problems.push(outage("role", "worker", reason));
     }
     if lacks(InstanceKind::Gateway) {
@@ -85,6 +92,45 @@ pub(super) fn check_prefill_pools(inputs: &StatusInputs<'_>) -> Vec<StatusProble
         Some(degraded("model", model.as_str(), "idle-prefill", &reason))
     });
     problems.collect()
+}
+
+/// Reports each worker whose streams no other worker of its model can continue.
+pub(super) fn check_versions(catalog: &Catalog) -> impl Iterator<Item = StatusProblem> {
+    let models = catalog.announced.iter();
+    let lone_workers = models.flat_map(|model| versions::find_lone_workers(catalog, model));
+    lone_workers.map(|lone| {
+        let name = lone.worker.id.to_string();
+        let mut problem = degraded("worker", &name, "no-peer", &lone.reason);
+
+        // A canary is meant to differ, and gets only test requests.
+        let mut labels = lone.worker.attributes.labels.keys();
+        if labels.any(|label| label.starts_with(TAINT_LABEL_PREFIX)) {
+            problem.impact = ClusterHealth::Healthy;
+        }
+        problem
+    })
+}
+
+pub(super) fn lost_instance(loss: &Loss) -> StatusProblem {
+    let (kind, replacement) = match &loss.duty {
+        Duty::Worker(model) => ("worker", format!("worker of {model}")),
+        Duty::Gateway => ("gateway", "gateway".to_owned()),
+        Duty::Router => ("router", "router".to_owned()),
+    };
+    let event = match loss.has_failed {
+        true => "exited with an error",
+        false => "died or lost its network",
+    };
+    let when = match loss.age.as_secs() / 60 {
+        0 => "in the last minute".to_owned(),
+        minutes => format!("{minutes} min ago"),
+    };
+
+    let reason = format!(
+        "its node {event} {when}; see its log, and restart it or add another {replacement}. Listed for up to {} min",
+        RETENTION.as_secs() / 60
+    );
+    degraded(kind, &loss.name, "lost", &reason)
 }
 
 pub(super) fn check_updates(catalog: &Catalog) -> impl Iterator<Item = StatusProblem> {
@@ -280,9 +326,17 @@ fn check_fallback(row: &WorkerRow) -> Option<StatusProblem> {
     })
 }
 
-pub(super) fn missing_router(failure: &NodeFailure) -> StatusProblem {
-    let reason = format!("its load is not counted ({})", failure.reason);
-    degraded("router", &failure.node, "unresponsive", &reason)
+/// Reports a node with both roles once, as a router.
+pub(super) fn check_unresponsive(inputs: &StatusInputs<'_>) -> Vec<StatusProblem> {
+    let routers = inputs.missing_routers.iter().map(|it| ("router", it));
+    let gateways = inputs.missing_gateways.iter().map(|it| ("gateway", it));
+
+    let report = |(kind, failure): (&str, &NodeFailure)| {
+        let reason = format!("its load is not counted ({})", failure.reason);
+        degraded(kind, &failure.node, "unresponsive", &reason)
+    };
+    let failures = routers.chain(gateways).unique_by(|(_, it)| &it.node);
+    failures.map(report).collect()
 }
 
 pub(super) fn quarantined_request(entry: &QuarantinedRequest) -> StatusProblem {

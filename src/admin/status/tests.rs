@@ -1,6 +1,7 @@
 //! Tests the states that are hard to hold a real cluster in.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use starling_cluster::discovery::{Instance, Lifecycle, NodeRecord, NodeState, NodeView};
 use starling_ids::{EndpointName, Incarnation};
@@ -38,17 +39,66 @@ fn summarize(nodes: Vec<NodeView>, on_demand: Option<&str>) -> ClusterStatus {
     let model = on_demand.map(|name| ModelId::new(name).unwrap());
     catalog.on_demand.extend(model);
 
-    let inputs = StatusInputs {
-        observer: &NodeId::new("g").unwrap(),
-        snapshot: &Snapshot { nodes },
-        catalog: &catalog,
+    inputs(&Snapshot { nodes }, &catalog).summarize()
+}
+
+/// The view of the first node of `snapshot`, to which no other node has reported anything.
+fn inputs<'a>(snapshot: &'a Snapshot, catalog: &'a Catalog) -> StatusInputs<'a> {
+    static NO_QUEUES: BTreeMap<String, u32> = BTreeMap::new();
+    StatusInputs {
+        observer: &snapshot.nodes[0].record.node,
+        has_just_restarted: false,
+        snapshot,
+        catalog,
         workers: &[],
+        losses: &[],
         missing_routers: &[],
+        missing_gateways: &[],
         quarantine: &[],
         confined: &[],
+        gateway_queue: None,
         router_queue: None,
+        unrouted_queues: &NO_QUEUES,
+    }
+}
+
+#[test]
+fn model_whose_last_worker_died_is_unavailable_although_another_serves() {
+    let snapshot = Snapshot { nodes: frontend() };
+    let mut catalog = Catalog::default();
+    catalog.on_demand.insert(ModelId::new("other").unwrap());
+    let loss = Loss {
+        name: "w/0".to_owned(),
+        duty: Duty::Worker(ModelId::new("m").unwrap()),
+        has_failed: false,
+        age: Duration::from_secs(130),
     };
-    inputs.summarize()
+
+    let inputs = StatusInputs {
+        losses: &[loss],
+        ..inputs(&snapshot, &catalog)
+    };
+    let status = inputs.summarize();
+    assert_eq!(status.health, ClusterHealth::Unavailable);
+    assert_eq!(status.problems[0].name, "m");
+    assert!(status.problems[1].reason.contains("2 min ago"));
+}
+
+#[test]
+fn queue_of_a_worker_that_no_router_lists_is_counted() {
+    let mut worker = node("w", "starling/worker-0/generate", InstanceKind::Worker);
+    Arc::make_mut(&mut worker.record).instances[0].model = ModelId::new("m").ok();
+    let snapshot = Snapshot {
+        nodes: vec![worker],
+    };
+
+    let catalog = Catalog::default();
+    let inputs = StatusInputs {
+        workers: &worker_rows(&snapshot, Vec::new()),
+        unrouted_queues: &[("w/0".to_owned(), 5)].into(),
+        ..inputs(&snapshot, &catalog)
+    };
+    assert_eq!(inputs.summarize().models[0].waiting, Some(5));
 }
 
 #[test]
@@ -171,14 +221,8 @@ fn worker_problems(status: &WorkerStatus) -> Vec<StatusProblem> {
         nodes: vec![worker],
     };
     problems::check_workers(&StatusInputs {
-        observer: &NodeId::new("w").unwrap(),
-        snapshot: &snapshot,
-        catalog: &Catalog::default(),
         workers: &worker_rows(&snapshot, Vec::new()),
-        missing_routers: &[],
-        quarantine: &[],
-        confined: &[],
-        router_queue: None,
+        ..inputs(&snapshot, &Catalog::default())
     })
 }
 

@@ -33,13 +33,6 @@ pub(super) struct NodeTraffic {
     workers: BTreeMap<String, Series>,
 }
 
-impl NodeTraffic {
-    pub(super) fn latest_value(&self, series: &str) -> f64 {
-        let value = self.samples.last().and_then(|last| last.values.get(series));
-        value.copied().unwrap_or_default()
-    }
-}
-
 #[derive(Debug, Default)]
 pub(super) struct TrafficHistory {
     previous: Option<(Duration, MetricsSnapshot)>,
@@ -130,7 +123,7 @@ pub(super) fn time_to_next_sample(now: Duration) -> Duration {
 #[derive(Debug, Serialize)]
 pub(super) struct ClusterTraffic {
     samples: Vec<Sample>,
-    workers: BTreeMap<String, Series>,
+    pub(super) workers: BTreeMap<String, Series>,
 }
 
 impl ClusterTraffic {
@@ -212,7 +205,7 @@ mod tests {
         let mut history = history([(0, 1_000)]);
         history.rebase(snapshot(10));
         history.record(Duration::from_secs(2), snapshot(30));
-        assert_eq!(history.latest(1).latest_value("output_tokens"), 10.0);
+        assert_eq!(history.latest(1).samples[0].values["output_tokens"], 10.0);
     }
 
     #[test]

@@ -7,22 +7,21 @@
 mod history;
 mod snapshot;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use itertools::Itertools;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use starling_cluster::control::{Answer, Inbox, RemoteMessage, Reply};
-use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::SupervisorError;
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::NodeId;
 
 use self::history::{ClusterTraffic, NodeTraffic, SAMPLE_INTERVAL_SECS, TrafficHistory};
-use self::snapshot::{MetricsSnapshot, ROUTER_QUEUED};
-use super::queries::{fan_out, nodes_hosting};
+use self::snapshot::{MetricsSnapshot, WORKER_WAITING};
+use super::queries::fan_out;
 use super::responses::NodeFailure;
 
 /// Asks a node for this many of its latest samples.
@@ -90,15 +89,17 @@ pub(super) struct TrafficResponse {
     missing: Vec<NodeFailure>,
 }
 
-/// Adds up the routers' queue depths at their latest samples. `None` if no router responds.
-pub(super) async fn collect_router_queue(mesh: &Mesh) -> Option<u64> {
-    let routers = nodes_hosting(mesh, InstanceKind::Router);
-    let (rows, _) = fan_out(mesh, routers, |reply| LatestSamples(1, reply)).await;
+/// Returns the waiting sequences of each worker of `nodes` at its latest sample, by `NODE/INDEX`.
+pub(super) async fn collect_worker_queues(
+    mesh: &Mesh,
+    nodes: BTreeSet<NodeId>,
+) -> BTreeMap<String, u32> {
+    let (rows, _) = fan_out(mesh, nodes, |reply| LatestSamples(0, reply)).await;
 
-    let depths = rows
-        .iter()
-        .map(|(_, row)| row.latest_value(ROUTER_QUEUED) as u64);
-    depths.sum1()
+    let workers = ClusterTraffic::merge(rows, unix_time()).workers.into_iter();
+    workers
+        .filter_map(|(worker, values)| Some((worker, *values.get(WORKER_WAITING)? as u32)))
+        .collect()
 }
 
 /// Adds up the latest `count` samples of every node.

@@ -12,7 +12,7 @@ use starling_metrics::Metric;
 /// Names are strings rather than an enum, so that nodes can add up series that they do not know.
 pub(super) type Series = BTreeMap<String, f64>;
 
-pub(super) const ROUTER_QUEUED: &str = "router_queued";
+pub(super) const WORKER_WAITING: &str = "waiting";
 
 /// Series that are the sum of a metric over all of its labels.
 const COUNTERS: &[(Metric, &str)] = &[
@@ -25,8 +25,9 @@ const COUNTERS: &[(Metric, &str)] = &[
 ];
 const PER_MODEL_ONLY: &[Metric] = &[Metric::GatewayOutputTokens, Metric::GatewayModelRequests];
 const GAUGES: &[(Metric, &str)] = &[
-    (Metric::RouterQueueDepth, ROUTER_QUEUED),
-    (Metric::WorkerSequencesWaiting, "waiting"),
+    (Metric::GatewayRequestsWaiting, "gateway_queued"),
+    (Metric::RouterQueueDepth, "router_queued"),
+    (Metric::WorkerSequencesWaiting, WORKER_WAITING),
     (Metric::WorkerSequencesRunning, "running"),
     (Metric::SdkActivations, "activations"),
 ];

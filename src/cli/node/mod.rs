@@ -6,6 +6,7 @@ pub(super) mod config;
 pub(super) mod disown_replicas;
 pub(super) mod doctor;
 mod dry_run;
+mod engine_flags;
 pub(super) mod join;
 mod node_flags;
 pub(super) mod up;

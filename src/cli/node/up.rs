@@ -1,15 +1,18 @@
 //! `starling up`: runs a gateway, a router and workers in one process.
 
+use std::collections::BTreeMap;
+
 use clap::Args;
 use futures::FutureExt;
 
+use starling_actors::node_status::update_node_status;
 use starling_backend_remote::PlanError;
 use starling_cluster::discovery::InstanceKind;
 use starling_sdk::Mesh;
 use tokio::sync::oneshot;
 
-use super::dry_run;
 use super::node_flags::NodeFlags;
+use super::{dry_run, engine_flags};
 use crate::cli::error::CliError;
 use crate::cli::table;
 use crate::config::{
@@ -108,7 +111,7 @@ pub(crate) async fn run(
         }
 
         let (_log, mut signals) = init_process(&config)?;
-        return exit_result(run_node(&config, None, &mut signals).await?);
+        return exit_result(run_node(&config, None, &BTreeMap::new(), &mut signals).await?);
     }
 
     let (mut launch, config) = prepare_launch(join, &settings, engine_command).await?;
@@ -129,8 +132,9 @@ pub(crate) async fn run(
         stall_timeout: config.engine_stall_timeout,
         shared_devices: config.shared_devices.clone(),
     };
+    let flags = engine_flags::summarize(launch.plan().argv.iter().map(|it| launch.redact(it)));
     let mut engine = launch.start(options).await.map_err(CliError::failed)?;
-    let result = run_node(&config, Some(&mut engine), &mut signals).await;
+    let result = run_node(&config, Some(&mut engine), &flags, &mut signals).await;
 
     if !matches!(result, Ok(ExitReason::Forced)) {
         tokio::select! {
@@ -192,22 +196,24 @@ fn init_process(config: &Config) -> Result<(LogGuard, ShutdownSignals), CliError
 async fn run_node(
     config: &Config,
     mut engine: Option<&mut ManagedEngine>,
+    flags: &BTreeMap<String, String>,
     signals: &mut ShutdownSignals,
 ) -> Result<ExitReason, CliError> {
     for _ in 1..MAX_START_ATTEMPTS {
-        match run_once(config, engine.as_deref_mut(), signals).await? {
+        match run_once(config, engine.as_deref_mut(), flags, signals).await? {
             ExitReason::StaleIncarnation => tracing::warn!(
                 "boot counter was lost; restarting the node with a higher incarnation"
             ),
             reason => return Ok(reason),
         }
     }
-    run_once(config, engine, signals).await
+    run_once(config, engine, flags, signals).await
 }
 
 async fn run_once(
     config: &Config,
     mut engine: Option<&mut ManagedEngine>,
+    flags: &BTreeMap<String, String>,
     signals: &mut ShutdownSignals,
 ) -> Result<ExitReason, CliError> {
     let show_banner = !config.join;
@@ -255,6 +261,8 @@ async fn run_once(
         (Err(StartError::StaleIncarnation(_)), None) => return Ok(ExitReason::StaleIncarnation),
         (node, _) => node.map_err(CliError::failed)?,
     };
+
+    update_node_status(node.mesh(), |status| status.engine_flags.clone_from(flags));
 
     let summary = node.summary();
     // `println!` panics if standard output is closed or full, and that would skip the drain.

@@ -133,6 +133,10 @@ impl Backend for ClusterBackend {
         .boxed()
     }
 
+    fn count_waiting_request(&self) -> Box<dyn Send> {
+        Box::new(self.client.waiting().enter())
+    }
+
     fn bundle(
         &self,
         card: &ModelCard,

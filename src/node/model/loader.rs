@@ -11,7 +11,7 @@ use starling_engine::{IdentityOptions, LoadError, LoadedModel, ModelOptions, Pro
 use starling_gateway::chat::render::chat_template::ChatTemplate;
 use starling_hub::{DownloadScope, Hub};
 use starling_platform::thread::spawn_blocking;
-use starling_protocol::constraints::REVISION_LABEL;
+use starling_protocol::constraints::{REVISION_LABEL, WEIGHTS_ID_LABEL};
 use starling_protocol::pass_through::ProcessingMode;
 
 use super::engine_discovery::{self, EngineSetupError};
@@ -204,6 +204,7 @@ async fn load_files(
         max_num_batched_tokens,
         identity: IdentityOptions {
             revision: config.labels.get(REVISION_LABEL).cloned(),
+            weights_id: config.labels.get(WEIGHTS_ID_LABEL).cloned(),
             digest_cache: Some(data_dir.join("weight-digests")),
         },
     };

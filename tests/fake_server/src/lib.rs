@@ -83,6 +83,11 @@ impl FakeServer {
         self.0.state.lock().is_unhealthy = is_unhealthy;
     }
 
+    /// Sets whether vLLM behaves as without `--enable-prompt-tokens-details`.
+    pub fn set_omits_cached_tokens(&self, omits: bool) {
+        self.0.state.lock().omits_cached_tokens = omits;
+    }
+
     /// Replaces the listed adapters, given as names and paths. They change no output.
     pub fn set_adapters(&self, adapters: &[(&str, &str)]) {
         let adapters = adapters

@@ -38,6 +38,7 @@ pub(crate) struct State {
     pub(crate) is_paused: bool,
     pub(crate) fault: Fault,
     pub(crate) is_unhealthy: bool,
+    pub(crate) omits_cached_tokens: bool,
     pub(crate) num_health_checks: usize,
     pub(crate) requests: Vec<ReceivedRequest>,
 }
@@ -63,6 +64,7 @@ impl Shared {
             is_paused: false,
             fault: Fault::None,
             is_unhealthy: false,
+            omits_cached_tokens: false,
             num_health_checks: 0,
             requests: Vec::new(),
         };

@@ -16,6 +16,8 @@ pub type Labels = BTreeMap<String, String>;
 
 /// Label holding the revision of a worker's model weights.
 pub const REVISION_LABEL: &str = "revision";
+/// Label by which an operator declares that remote engines have started with equal weights.
+pub const WEIGHTS_ID_LABEL: &str = "weights-id";
 /// The label that [`continues_across_weights`] reads.
 pub const WEIGHT_CHANGES_LABEL: &str = "weight-changes";
 /// A label `taint.NAME` excludes requests that do not tolerate `NAME`.

@@ -93,6 +93,9 @@ pub struct WorkerStatus {
     pub probe: ProbeOutput,
     /// Whether the engine has gone silent. It keeps its requests, but other workers are preferred.
     pub is_stalled: bool,
+    /// Whether the engine's responses lack the number of cached tokens.
+    #[serde(default)]
+    pub omits_cached_tokens: bool,
 }
 
 impl WorkerStatus {
@@ -166,6 +169,9 @@ pub struct NodeStatus {
     pub is_evicting_records: bool,
     /// Whether the node holds its workers back until it learns the desired state from its writer.
     pub awaits_writer: bool,
+    /// The flags of the node's managed engine. Values other than numbers are digests.
+    #[serde(default, rename = "engine-flag")]
+    pub engine_flags: BTreeMap<String, String>,
 }
 
 impl NodeStatus {

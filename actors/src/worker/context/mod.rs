@@ -232,7 +232,11 @@ impl WorkerContext {
         };
 
         let tiers = engine.tier_stats.borrow().or_else(describe_engine_tiers);
-        kv_cache_stats::collect_tier_stats(&self.id, &report.load, tiers.as_ref())
+        let mut rows = kv_cache_stats::collect_tier_stats(&self.id, &report.load, tiers.as_ref());
+        if self.state().status().omits_cached_tokens {
+            rows[0].hits = None;
+        }
+        rows
     }
 
     /// Stops admitting requests. Running requests migrate if possible and otherwise finish locally.

@@ -29,8 +29,8 @@ pub struct CacheTierStats {
     /// For the device tier, prompt tokens looked up. For offload tiers, blocks looked up after a
     /// device miss.
     pub lookups: u64,
-    /// Lookups served from this tier.
-    pub hits: u64,
+    /// Lookups served from this tier; `None` if the engine does not report them.
+    pub hits: Option<u64>,
     /// Blocks written.
     pub stored: u64,
     /// Blocks evicted.
@@ -46,9 +46,10 @@ pub struct CacheTierStats {
 }
 
 impl CacheTierStats {
-    /// Returns the hit rate from 0 to 1, or `None` before the first lookup.
+    /// Returns the hit rate from 0 to 1, or `None` if it is unknown or nothing was looked up.
     pub fn hit_rate(&self) -> Option<f64> {
-        (self.lookups > 0).then(|| self.hits as f64 / self.lookups as f64)
+        let hits = self.hits.filter(|_| self.lookups > 0)?;
+        Some(hits as f64 / self.lookups as f64)
     }
 }
 
@@ -117,7 +118,7 @@ pub(crate) fn collect_tier_stats(
             .map(|stats| stats.block_bytes)
             .filter(|bytes| *bytes > 0),
         lookups: load.tokens_cached + load.tokens_prefilled,
-        hits: load.tokens_cached,
+        hits: Some(load.tokens_cached),
         stored: 0,
         evicted: 0,
         rejected: 0,
@@ -131,7 +132,7 @@ pub(crate) fn collect_tier_stats(
         blocks: load.blocks,
         max_blocks: load.max_blocks,
         lookups: stats.lookups,
-        hits: load.fetched,
+        hits: Some(load.fetched),
         stored: load.stored,
         evicted: load.evicted,
         rejected: load.dropped,

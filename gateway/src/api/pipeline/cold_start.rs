@@ -40,6 +40,7 @@ pub(crate) async fn wait_for_model(
     };
 
     let _reservation = permit.reserve_cold_start()?;
+    let _waiting = app.backend.count_waiting_request();
     let timeout = app.config.limits.queue_timeout;
     let total = deadline.into_iter().chain(app.config.request_timeout).min();
     let total = total.unwrap_or(Duration::MAX);

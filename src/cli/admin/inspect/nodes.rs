@@ -1,5 +1,7 @@
 //! `starling nodes`: lists cluster members.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 
 use crate::admin::{AdminMessage, NodeRow};
@@ -23,6 +25,9 @@ States (nodes that are down are not listed):
 A node's lifecycle state is that of its most available instance, or `joining`
 until its discovery record arrives. It is `warming` until its engine has started.
 
+STATUS has the flags in which managed engines differ, and --json has all of them.
+A value other than a number is shown as a digest, because it may be a secret.
+
 Exit codes: 0 success, 2 usage error, 3 no node reachable.";
 
 /// List the cluster members known to a node.
@@ -36,9 +41,27 @@ pub(crate) struct NodesArgs {
 impl NodesArgs {
     pub(crate) async fn run(self) -> Result<(), CliError> {
         let rows: Vec<NodeRow> = self.admin.call(AdminMessage::Nodes).await?;
-        self.admin
-            .print_result(&rows, &table::format(COLUMNS, &rows))
+        let text = table::format(COLUMNS, &omit_common_flags(rows.clone()));
+        self.admin.print_result(&rows, &text)
     }
+}
+
+/// Removes the flags that all managed engines share, which leaves what a rollout has changed.
+fn omit_common_flags(mut rows: Vec<NodeRow>) -> Vec<NodeRow> {
+    let flag_sets = rows.iter().map(|row| {
+        let fields = row.status.clone().into_iter();
+        BTreeSet::from_iter(fields.filter(|(name, _)| name.starts_with("engine-flag.")))
+    });
+    let common = flag_sets
+        .filter(|flags| !flags.is_empty())
+        .reduce(|common, flags| &common & &flags);
+
+    for (name, _) in common.unwrap_or_default() {
+        for row in &mut rows {
+            row.status.remove(&name);
+        }
+    }
+    rows
 }
 
 const COLUMNS: &[Column<NodeRow>] = &[

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use clap::Args;
-use comfy_table::presets;
+use comfy_table::{ColumnConstraint, ContentArrangement, Row, Table, presets};
 use itertools::Itertools;
 
 use crate::admin::{
@@ -21,8 +21,9 @@ Examples:
   until starling status >/dev/null; do sleep 5; done
 
 WORKERS is the number of serving workers, out of all. RUNNING and WAITING are the
-sequences at the workers. REQUESTS and ERRORS cover the last minute. A node that
-has left or is declared down is not a member, and is not shown.
+sequences at the workers and in their engines. REQUESTS and ERRORS cover the last
+minute. A worker, gateway or router that died is `lost` until it returns, another
+takes its place, or 15 minutes pass.
 
 Exit codes:
   0  healthy: every node and worker serves or sleeps
@@ -37,6 +38,8 @@ const MAX_MODELS: usize = 5;
 const MAX_PROBLEM_ROWS: usize = 6;
 const MAX_LINES: usize = 22;
 const MAX_LINE_CHARS: usize = 120;
+
+const PROBLEM_COLUMNS: [&str; 3] = ["problem", "state", "reason"];
 
 /// Show nodes, models and queues, and what is not serving and why.
 #[derive(Debug, Args)]
@@ -86,7 +89,8 @@ impl<'a> ProblemGroup<'a> {
 fn render_all(status: &ClusterStatus) -> String {
     let models = status.models.iter().collect_vec();
     let problems = status.problems.iter().map(ProblemGroup::new).collect_vec();
-    let mut text = render(status, &models, &problems);
+    let problems = problems.iter().map(problem_row);
+    let mut text = render(status, &models, render_table(PROBLEM_COLUMNS, problems));
     text.extend(render_capabilities(status, |_| true));
     text
 }
@@ -123,14 +127,35 @@ fn render_summary(status: &ClusterStatus) -> String {
     }
     groups.truncate(MAX_PROBLEM_ROWS);
 
-    let mut text = render(status, &models, &groups);
+    // A reason ends with its remedy, so it gets as many lines as the other problems leave.
+    let max_height = MAX_PROBLEM_ROWS / groups.len().max(1);
+    let problems = wrap_problems(&groups, max_height);
+    let is_cut = problems != wrap_problems(&groups, usize::MAX);
+
+    let mut text = render(status, &models, problems);
     text.extend(render_capabilities(status, |it| !it.is_on));
     let mut screen = text.lines().take(MAX_LINES).map(shorten).join("\n");
-    if screen != text || models.len() < status.models.len() || groups.len() < status.problems.len()
+    if is_cut
+        || screen != text
+        || models.len() < status.models.len()
+        || groups.len() < status.problems.len()
     {
         screen += "\n\nShortened; `starling status --all` shows everything.";
     }
     screen
+}
+
+fn wrap_problems(groups: &[ProblemGroup<'_>], max_height: usize) -> String {
+    let mut out = plain_table(&PROBLEM_COLUMNS);
+    out.set_content_arrangement(ContentArrangement::Dynamic)
+        .set_width(MAX_LINE_CHARS as u16)
+        .set_constraints([ColumnConstraint::ContentWidth; 2]);
+    for group in groups {
+        let mut row = Row::from(problem_row(group));
+        row.max_height(max_height);
+        out.add_row(row);
+    }
+    table::render(out)
 }
 
 /// Groups the problems of the same kind and state that are also `alike`, keeping their order.
@@ -158,17 +183,16 @@ fn shorten(line: &str) -> String {
     line.chars().take(MAX_LINE_CHARS - 1).chain(['…']).collect()
 }
 
-fn render(status: &ClusterStatus, models: &[&ModelStatus], groups: &[ProblemGroup<'_>]) -> String {
+fn render(status: &ClusterStatus, models: &[&ModelStatus], problems: String) -> String {
     let mut sections = vec![render_totals(status)];
+    if !status.problems.is_empty() {
+        sections.push(problems);
+    }
     if !models.is_empty() {
         let columns = [
             "model", "state", "workers", "versions", "running", "waiting", "requests", "errors",
         ];
         sections.push(render_table(columns, models.iter().copied().map(model_row)));
-    }
-    if !groups.is_empty() {
-        let columns = ["problem", "state", "reason"];
-        sections.push(render_table(columns, groups.iter().map(problem_row)));
     }
     sections.join("\n\n")
 }
@@ -176,7 +200,8 @@ fn render(status: &ClusterStatus, models: &[&ModelStatus], groups: &[ProblemGrou
 fn render_totals(status: &ClusterStatus) -> String {
     let waiting = status.models.iter().filter_map(|model| model.waiting);
     let waiting = table::or_dash(waiting.sum1::<u32>());
-    let queued = table::or_dash(status.router_queue);
+    let at_gateways = table::or_dash(status.gateway_queue);
+    let at_routers = table::or_dash(status.router_queue);
 
     let mut lines = vec![
         format!("Cluster  {}, as seen by {}", status.health, status.observer),
@@ -185,7 +210,9 @@ fn render_totals(status: &ClusterStatus) -> String {
             status.nodes,
             format_counts(&status.roles)
         ),
-        format!("Queued   {queued} at routers, {waiting} at workers"),
+        format!(
+            "Queued   {at_gateways} at gateways, {at_routers} at routers, {waiting} at workers and engines"
+        ),
     ];
     if !status.actor_kinds.is_empty() {
         lines.push(format!(
@@ -226,12 +253,17 @@ fn format_counts(counts: &BTreeMap<String, usize>) -> String {
 }
 
 /// Draws no borders even on a terminal, because they would double the height.
+fn plain_table(columns: &[&str]) -> Table {
+    let mut out = table::with_columns(columns);
+    out.load_style(presets::NOTHING);
+    out
+}
+
 fn render_table<const N: usize>(
     columns: [&str; N],
     rows: impl Iterator<Item = [String; N]>,
 ) -> String {
-    let mut out = table::with_columns(&columns);
-    out.load_style(presets::NOTHING);
+    let mut out = plain_table(&columns);
     out.add_rows(rows);
     table::render(out)
 }
@@ -302,6 +334,7 @@ mod tests {
             observer: "a".to_owned(),
             nodes: 200,
             roles: [("worker".to_owned(), 200)].into(),
+            gateway_queue: Some(3),
             router_queue: Some(7),
             models: (0..40).map(model).collect(),
             actor_kinds: (0..50).map(|index| (format!("kind-{index}"), 1)).collect(),
@@ -319,6 +352,16 @@ mod tests {
         assert!(screen.contains("2 of 12 loaded") && screen.contains("version 3"));
         assert!(screen.contains("model-39") && screen.contains("--all"));
         assert_eq!(render_all(&status).matches("worker w").count(), 200);
+    }
+
+    #[test]
+    fn single_problem_precedes_the_models_and_keeps_its_remedy() {
+        let mut status = large_cluster(|_| "down".to_owned());
+        status.problems.truncate(1);
+        status.problems[0].reason += "; the remedy";
+        let screen = render_summary(&status);
+
+        assert!(screen.find("remedy").unwrap() < screen.find("MODEL").unwrap());
     }
 
     #[test]

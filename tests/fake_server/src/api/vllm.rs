@@ -90,6 +90,7 @@ async fn complete(State(shared): App, headers: HeaderMap, Json(body): Json<Value
         num_prompt_tokens: sequence.prompt.len(),
         num_output_tokens: 0,
         has_logprobs: body["logprobs"].is_u64(),
+        has_cached_tokens: !shared.state.lock().omits_cached_tokens,
     };
     let submission = Submission {
         sequence,
@@ -114,6 +115,7 @@ struct Encoder {
     num_prompt_tokens: usize,
     num_output_tokens: usize,
     has_logprobs: bool,
+    has_cached_tokens: bool,
 }
 
 impl Encoder {
@@ -144,10 +146,11 @@ impl Encoder {
         let mut events = vec![json!({"object": "text_completion", "choices": [choice]})];
 
         if last.finish.is_some() {
+            let details = json!({"cached_tokens": last.num_cached_tokens});
             let usage = json!({
                 "prompt_tokens": self.num_prompt_tokens,
                 "completion_tokens": self.num_output_tokens,
-                "prompt_tokens_details": {"cached_tokens": last.num_cached_tokens},
+                "prompt_tokens_details": self.has_cached_tokens.then_some(details),
             });
             events.push(json!({"object": "text_completion", "choices": [], "usage": usage}));
         }

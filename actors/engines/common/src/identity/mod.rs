@@ -22,6 +22,9 @@ pub struct IdentityOptions {
     /// Free-form revision name. Different revisions are different versions, even if their files are
     /// identical.
     pub revision: Option<String>,
+    /// Identifies the weights with which a remote engine starts, in place of their path, commit or
+    /// digest.
+    pub weights_id: Option<String>,
     /// Directory that caches weight file digests across restarts. With `None`, every start reads
     /// the files.
     pub digest_cache: Option<PathBuf>,

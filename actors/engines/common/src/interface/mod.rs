@@ -150,6 +150,8 @@ pub struct EngineIdentity {
     pub lacks_token_media: bool,
     /// How the server's codec compares with the gateway's.
     pub codec: CodecReport,
+    /// Whether the server's responses lack the number of cached tokens.
+    pub omits_cached_tokens: bool,
 }
 
 /// The ladder that a KV connector steps down, from the top. `ladder.py` has the same names.

@@ -29,9 +29,9 @@ use starling_engine::identity::KvIdentity;
 use starling_engine::interface::native_disagg::NativePhase;
 use starling_engine::interface::stall::{Progress, Stall};
 use starling_engine::{
-    CacheInventory, CacheIsolation, DisaggPhase, Engine, EngineError, KvCache, RemoteCacheInfo,
-    SequenceDelta, SequenceError, SequenceId, SequenceRequest, StepMeasurement, StepOutput,
-    SubmitError, UnavailableError, Waker,
+    CacheInventory, CacheIsolation, DisaggPhase, Engine, EngineError, EngineIdentity, KvCache,
+    RemoteCacheInfo, SequenceDelta, SequenceError, SequenceId, SequenceRequest, StepMeasurement,
+    StepOutput, SubmitError, UnavailableError, Waker,
 };
 use starling_kv::events::KvEvent;
 use starling_kv::groups::CacheGroups;
@@ -113,6 +113,8 @@ pub(crate) struct RemoteEngine {
     inventory: BlockInventory,
     /// `None` once the server has reported a cache hit count.
     sent_prefixes: Option<SentPrefixes>,
+    /// Whether any response of this run of the server had a cache hit count. `None` until one ends.
+    reports_cached_tokens: Option<bool>,
     cache_info: RemoteCacheInfo,
     /// Whether a KV connector that has passed the self-check is connected.
     pub(crate) has_connector: bool,
@@ -170,6 +172,7 @@ impl RemoteEngine {
             capacity,
             inventory: BlockInventory::default(),
             sent_prefixes: Some(SentPrefixes::default()),
+            reports_cached_tokens: None,
             cache_info: RemoteCacheInfo {
                 groups: CacheGroups::dense(card.block_size as usize),
                 has_offload_tiers: false,
@@ -300,6 +303,7 @@ impl RemoteEngine {
                 self.defers_grammar = Arc::default();
                 self.server_load = ServerLoad::default();
                 self.capacity.reset();
+                self.set_reports_cached_tokens(None, output);
                 self.fail_all(&reason, output);
                 self.unavailable_reason = Some(UnavailableError::Unhealthy(reason));
                 self.update_up_gauge();
@@ -345,10 +349,24 @@ impl RemoteEngine {
         self.capacity.advertise(&mut self.capabilities.limits);
     }
 
+    fn identity(&self, state: &ServerState) -> EngineIdentity {
+        EngineIdentity {
+            omits_cached_tokens: self.reports_cached_tokens == Some(false),
+            ..state.identity()
+        }
+    }
+
+    fn set_reports_cached_tokens(&mut self, reports: Option<bool>, output: &mut StepOutput) {
+        let previous = std::mem::replace(&mut self.reports_cached_tokens, reports);
+        if (previous == Some(false)) != (reports == Some(false)) {
+            output.identity = Some(self.identity(self.state.observed()));
+        }
+    }
+
     fn update_state(&mut self, state: ServerState, now: Instant, output: &mut StepOutput) {
         count_changes(self.state.observed(), &state);
-        let identity = state.identity();
-        if identity != self.state.observed().identity() {
+        let identity = self.identity(&state);
+        if identity != self.identity(self.state.observed()) {
             output.identity = Some(identity);
         }
 
@@ -773,6 +791,13 @@ impl RemoteEngine {
                 return fail(id, error, output);
             }
         };
+
+        let sequence = &inflight.sequence;
+        if delta.finish.is_some() && sequence.runs_model() && !is_self_check(id) {
+            // One count settles it, because a response that the worker cuts short has no usage.
+            let reports = sequence.cached_reported || self.reports_cached_tokens == Some(true);
+            self.set_reports_cached_tokens(Some(reports), output);
+        }
 
         let num_tokens = match &delta.parsed {
             Some(output) if delta.tokens.is_empty() => {

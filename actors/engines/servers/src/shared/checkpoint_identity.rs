@@ -60,12 +60,18 @@ impl CheckpointSource {
     /// weights, and the worker's tokenizer and template may be stale.
     pub(crate) fn identify(&self, engine_path: Option<&str>) -> Result<String, LoadError> {
         if self.loaded_id.is_empty() {
+            if let Some(declared) = &self.options.weights_id {
+                return Ok(declared.clone());
+            }
             let path = engine_path.unwrap_or_default();
             let weights = identify_weights(Path::new(path), &self.options);
             return Ok(weights.unwrap_or_else(|| path.to_owned()));
         }
 
         self.ensure_unchanged(engine_path)?;
+        if let Some(declared) = &self.options.weights_id {
+            return Ok(declared.clone());
+        }
 
         let distinct_engine_path = engine_path
             .filter(|path| !self.is_same_model(path))
@@ -88,6 +94,15 @@ impl CheckpointSource {
 
     /// Like [`Self::identify`], for an engine whose weights may have been updated.
     pub(crate) fn identify_loaded(&self, provenance: &Provenance) -> Result<String, LoadError> {
+        let found = self.identify_by_provenance(provenance)?;
+
+        // An update may also load the first weights again.
+        let is_startup = provenance.is_startup() || found == self.loaded_id;
+        let declared = self.options.weights_id.clone().filter(|_| is_startup);
+        Ok(declared.unwrap_or(found))
+    }
+
+    fn identify_by_provenance(&self, provenance: &Provenance) -> Result<String, LoadError> {
         let (source, update) = match provenance {
             Provenance::Startup(path) => return self.identify(path.as_deref()),
             Provenance::Unknown(update) => return Ok(unidentified(*update)),
@@ -243,6 +258,25 @@ mod tests {
             .unwrap()
             .identify(engine_path)
             .unwrap()
+    }
+
+    #[test]
+    fn declared_id_names_the_first_weights_but_not_those_of_an_update() {
+        let options = IdentityOptions {
+            weights_id: Some("same".to_owned()),
+            ..IdentityOptions::default()
+        };
+        let source = CheckpointSource::load(Path::new(SNAPSHOT), &options, &mut |_| {}).unwrap();
+        let identify = |provenance| source.identify_loaded(&provenance).unwrap();
+        let load = |commit: &str, update| Provenance::Checkpoint {
+            source: WeightSource::HubCommit(commit.to_owned()),
+            update,
+        };
+
+        assert_eq!(identify(Provenance::Startup(Some("/other".into()))), "same");
+        assert_eq!(identify(load("org/name@abc", 0)), "same");
+        assert_eq!(identify(load("org/name@def", 1)), "org/name@def");
+        assert_eq!(identify(load("org/name@abc", 2)), "same");
     }
 
     #[test]

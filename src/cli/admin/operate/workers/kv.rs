@@ -18,6 +18,7 @@ Blocks evicted from the device tier are offloaded to the host and disk tiers
 Columns:
   HIT RATE  device: fraction of prompt tokens served from any tier
             host, disk: fraction of device misses served from this tier
+            unknown: the engine reports no cached tokens; see `starling status`
   DROPPED   blocks evicted or rejected
   ERRORS    blocks with read, write or checksum errors
   TIMEOUTS  requests that timed out waiting for a tier and recomputed
@@ -43,8 +44,9 @@ const COLUMNS: &[Column<CacheTierStats>] = &[
             .map(|bytes| row.blocks as f64 * bytes as f64);
         or_dash(size.map(format_bytes))
     }),
-    ("hit rate", |row| {
-        or_dash(row.hit_rate().map(|rate| format!("{:.1} %", rate * 100.0)))
+    ("hit rate", |row| match row.hits {
+        Some(_) => or_dash(row.hit_rate().map(|rate| format!("{:.1} %", rate * 100.0))),
+        None => "unknown".to_owned(),
     }),
     ("stored", |row| if_offloaded(row, row.stored)),
     ("dropped", |row| {

@@ -120,6 +120,7 @@ impl ServerState {
             adapters: adapters
                 .map(|(name, adapter)| (name.clone(), adapter.digest.clone()))
                 .collect(),
+            ..EngineIdentity::default()
         }
     }
 }

@@ -1,0 +1,307 @@
+//! Decides which instances have died, and when that stops being a problem. Performs no I/O.
+//!
+//! An instance is lost if its node fails or goes silent before it drains. The loss ends when the
+//! instance returns, when its duty has as many instances as before, or after [`RETENTION`].
+//! It begins at the first suspicion, because a replacement can start before the node is declared down.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle, NodeState, Snapshot};
+use starling_ids::{Incarnation, ModelId, NodeId};
+use starling_protocol::endpoints;
+
+/// How long a loss is reported if nothing makes up for it.
+pub(crate) const RETENTION: Duration = Duration::from_mins(15);
+
+/// One start of a node.
+type Process = (NodeId, Incarnation);
+
+/// What an instance does. Instances with the same duty can replace each other.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(crate) enum Duty {
+    Worker(ModelId),
+    Gateway,
+    Router,
+}
+
+/// Why a node says that it exits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Exit {
+    Planned,
+    Failed,
+}
+
+/// An instance that has died.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Loss {
+    /// `NODE/INDEX` for a worker, and otherwise the node.
+    pub(crate) name: String,
+    pub(crate) duty: Duty,
+    /// Whether the node reported an error, as opposed to going silent.
+    pub(crate) has_failed: bool,
+    pub(crate) age: Duration,
+}
+
+#[derive(Debug)]
+struct LostInstance {
+    name: String,
+    process: Process,
+    has_failed: bool,
+    at: Duration,
+}
+
+/// The instances of one duty.
+#[derive(Debug, Default)]
+struct Roster {
+    /// The instances on live nodes that do not drain, by name.
+    present: BTreeMap<String, Process>,
+    /// Oldest first, and at most `target`.
+    lost: VecDeque<LostInstance>,
+    /// How many instances there would be without those losses.
+    target: usize,
+}
+
+impl Roster {
+    /// Replaces the present instances. `has_died` tells whether a process's absence is a loss.
+    fn update(
+        &mut self,
+        present: BTreeMap<String, Process>,
+        has_died: impl Fn(&Process) -> bool,
+        now: Duration,
+    ) {
+        let previous = std::mem::replace(&mut self.present, present);
+        let mut num_kept = 0;
+        let num_lost = self.lost.len();
+        for (name, process) in previous {
+            if self.present.contains_key(&name) {
+                num_kept += 1;
+            } else if has_died(&process) {
+                self.lost.push_back(LostInstance {
+                    name,
+                    process,
+                    has_failed: false,
+                    at: now,
+                });
+            }
+        }
+        if self.lost.len() > num_lost {
+            self.target = num_kept + self.lost.len();
+        }
+
+        (self.lost).retain(|lost| !self.present.contains_key(&lost.name));
+        let shortfall = self.target.saturating_sub(self.present.len());
+        self.lost.drain(..self.lost.len().saturating_sub(shortfall));
+    }
+
+    /// Ends the losses that need no replacement.
+    fn excuse(&mut self, is_excused: impl Fn(&LostInstance) -> bool) {
+        let num_lost = self.lost.len();
+        self.lost.retain(|lost| !is_excused(lost));
+        self.target -= num_lost - self.lost.len();
+    }
+}
+
+/// Follows the instances of a cluster. Times are measured from any fixed instant.
+#[derive(Debug, Default)]
+pub(super) struct LossTracker {
+    rosters: BTreeMap<Duty, Roster>,
+    /// The members of the last snapshot, with the exit that each has announced.
+    members: BTreeMap<Process, Option<Exit>>,
+}
+
+impl LossTracker {
+    pub(super) fn observe(&mut self, snapshot: &Snapshot, now: Duration) {
+        let mut members = BTreeMap::new();
+        let mut present = BTreeMap::<Duty, BTreeMap<_, _>>::new();
+        for view in &snapshot.nodes {
+            let process = (view.record.node.clone(), view.record.incarnation);
+            let exit = self.members.get(&process).copied().flatten();
+            members.insert(process.clone(), exit);
+            if exit.is_some() || view.state != NodeState::Alive {
+                continue;
+            }
+
+            let instances = view.record.instances.iter();
+            let active = instances.filter(|instance| instance.lifecycle < Lifecycle::Draining);
+            for (duty, name) in active.filter_map(|instance| describe(&process.0, instance)) {
+                let names = present.entry(duty).or_default();
+                names.insert(name, process.clone());
+            }
+        }
+        self.members = members;
+
+        for duty in present.keys() {
+            self.rosters.entry(duty.clone()).or_default();
+        }
+        let has_died = |(node, incarnation): &Process| {
+            snapshot.node(node).is_none_or(|view| {
+                view.state != NodeState::Alive || view.record.incarnation != *incarnation
+            })
+        };
+        self.rosters.retain(|duty, roster| {
+            roster.excuse(|lost| now - lost.at >= RETENTION);
+            roster.update(present.remove(duty).unwrap_or_default(), has_died, now);
+            !roster.present.is_empty() || !roster.lost.is_empty()
+        });
+    }
+
+    /// Only a process's first notice counts, because a failed node leaves like any other.
+    pub(super) fn record_exit(&mut self, process: &Process, exit: Exit, now: Duration) {
+        let announced = self.members.entry(process.clone()).or_default();
+        if announced.is_some() {
+            return;
+        }
+        *announced = Some(exit);
+
+        for roster in self.rosters.values_mut() {
+            let mut others = roster.present.clone();
+            others.retain(|_, host| host != process);
+            roster.update(others, |_| exit == Exit::Failed, now);
+
+            match exit {
+                Exit::Planned => roster.excuse(|lost| lost.process == *process),
+                Exit::Failed => (roster.lost.iter_mut())
+                    .filter(|lost| lost.process == *process)
+                    .for_each(|lost| lost.has_failed = true),
+            }
+        }
+    }
+
+    /// Lists the losses whose process is no longer a member. Until then, it shows as suspect or draining.
+    pub(super) fn list(&self, now: Duration) -> Vec<Loss> {
+        let mut losses = Vec::new();
+        for (duty, roster) in &self.rosters {
+            let is_due = |lost: &&LostInstance| {
+                now - lost.at < RETENTION && !self.members.contains_key(&lost.process)
+            };
+            losses.extend(roster.lost.iter().filter(is_due).map(|lost| Loss {
+                name: lost.name.clone(),
+                duty: duty.clone(),
+                has_failed: lost.has_failed,
+                age: now - lost.at,
+            }));
+        }
+        losses
+    }
+}
+
+fn describe(node: &NodeId, instance: &Instance) -> Option<(Duty, String)> {
+    match instance.kind {
+        InstanceKind::Worker => {
+            let index = endpoints::worker_index(&instance.endpoint)?;
+            let duty = Duty::Worker(instance.model.clone()?);
+            Some((duty, format!("{node}/{index}")))
+        }
+        InstanceKind::Gateway => Some((Duty::Gateway, node.to_string())),
+        InstanceKind::Router => Some((Duty::Router, node.to_string())),
+        InstanceKind::Service => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use starling_cluster::discovery::{NodeRecord, NodeView};
+
+    use super::*;
+
+    const NOW: Duration = Duration::ZERO;
+
+    fn process(name: &str) -> Process {
+        (NodeId::new(name).unwrap(), Incarnation(1))
+    }
+
+    /// Each word is a node with one worker. A `?` makes the node suspect, a `-` makes the worker
+    /// drain, and a `*` gives it another model.
+    fn snapshot(nodes: &str) -> Snapshot {
+        let view = |word: &str| {
+            let lifecycle = match word.contains('-') {
+                true => Lifecycle::Draining,
+                false => Lifecycle::Serving,
+            };
+            let endpoint = endpoints::worker_generate(0);
+            let worker = Instance {
+                model: ModelId::new(if word.contains('*') { "other" } else { "m" }).ok(),
+                ..Instance::new(endpoint, InstanceKind::Worker, lifecycle)
+            };
+            let (node, incarnation) = process(&word[..1]);
+            NodeView {
+                record: Arc::new(NodeRecord {
+                    instances: vec![worker],
+                    ..NodeRecord::new(node, incarnation, ([10, 0, 0, 1], 7400).into())
+                }),
+                state: match word.contains('?') {
+                    true => NodeState::Suspect,
+                    false => NodeState::Alive,
+                },
+            }
+        };
+        let nodes = nodes.split_whitespace().map(view).collect();
+        Snapshot { nodes }
+    }
+
+    /// Applies the comma-separated snapshots and notices of `history`.
+    fn replay(history: &str) -> LossTracker {
+        let mut tracker = LossTracker::default();
+        for step in history.split(", ") {
+            match step.split_once(' ') {
+                Some((node, "exits")) => tracker.record_exit(&process(node), Exit::Planned, NOW),
+                Some((node, "fails")) => tracker.record_exit(&process(node), Exit::Failed, NOW),
+                _ => tracker.observe(&snapshot(step), NOW),
+            }
+        }
+        tracker
+    }
+
+    fn check(cases: &[(&str, &str)]) {
+        for (history, expected) in cases {
+            let losses = replay(history).list(NOW);
+            let names = Vec::from_iter(losses.into_iter().map(|loss| loss.name));
+            assert_eq!(names.join(" "), *expected, "{history}");
+        }
+    }
+
+    #[test]
+    fn only_an_unplanned_exit_is_a_loss() {
+        check(&[
+            ("a b, a", "b/0"),
+            ("a b, a b?, a", "b/0"),
+            ("a b, a b?", ""),
+            ("a b, a b-, a", ""),
+            ("a b, b exits, a b, a", ""),
+            ("a b, a b?, b exits, a", ""),
+            ("a b, b fails, a b-, b exits, a", "b/0"),
+        ]);
+        assert!(replay("a b, b fails, a").list(NOW)[0].has_failed);
+    }
+
+    #[test]
+    fn loss_ends_when_the_model_has_as_many_workers_as_before() {
+        check(&[
+            ("a b, a, a b", ""),
+            ("a b, a, a c", ""),
+            ("a b, a c", ""),
+            ("a b, a b?, a b? c, a c", ""),
+            ("a b, a, a c*", "b/0"),
+            ("a b c, a c, a, a d", "c/0"),
+            ("a b c, a c, a, a b", "c/0"),
+            ("a b c, a c, a, a c", "b/0"),
+            // Restarting another worker replaces nothing.
+            ("a b c, a c, c exits, a, a c", "b/0"),
+        ]);
+    }
+
+    #[test]
+    fn expired_loss_needs_no_replacement() {
+        let mut tracker = replay("a b c, a c");
+        tracker.observe(&snapshot("a"), RETENTION / 2);
+        assert_eq!(tracker.list(RETENTION / 2).len(), 2);
+        assert_eq!(tracker.list(RETENTION).len(), 1);
+
+        tracker.observe(&snapshot("a d"), RETENTION);
+        assert_eq!(tracker.list(RETENTION), []);
+    }
+}
