@@ -134,7 +134,7 @@ def test_views_follow_load_and_a_worker_failure(
         expect(page.locator("#notices")).to_contain_text("victim")
         check_layout(page, "failing-map")
         expect(page.locator("[data-worker]")).to_have_count(4)
-        expect(page.locator("#notices")).to_contain_text("1 node left the cluster")
+        expect(page.locator("#notices")).to_contain_text("worker victim/0 lost")
         check_every_view(page, "failed")
         expect_status(page, "Live")
 

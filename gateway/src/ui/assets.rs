@@ -24,6 +24,7 @@ const ASSETS: &[(&str, &str)] = embed![
     "cluster.js",
     "dom.js",
     "format.js",
+    "health.js",
     "main.js",
     "style.css",
     "traffic.js",

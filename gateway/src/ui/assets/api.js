@@ -5,9 +5,11 @@ const TIMEOUT_MS = 20_000;
 
 /** A response with an error status. */
 export class ApiError extends Error {
-  constructor(status, message) {
-    super(message);
+  constructor({ status, headers }, error) {
+    super(error?.message ?? `HTTP ${status}`);
     this.status = status;
+    this.code = error?.code;
+    this.requestId = headers.get("x-request-id");
   }
 }
 
@@ -26,7 +28,7 @@ export async function request(path, options) {
   const response = await fetch(path, { ...options, headers, cache: "no-store" });
   if (response.ok) return response;
   const body = await response.json().catch(() => null);
-  throw new ApiError(response.status, body?.error?.message ?? `HTTP ${response.status}`);
+  throw new ApiError(response, body?.error);
 }
 
 export async function fetchJson(path) {

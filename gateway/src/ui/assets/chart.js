@@ -5,6 +5,8 @@ import { formatClock } from "./format.js";
 import uPlot from "./vendor/uplot/uPlot.esm.js";
 
 const HEIGHT = 168;
+/** uPlot's own steps jump from one minute to five, which can leave a single label. */
+const TIME_STEPS_SECS = [5, 10, 15, 30, 60, 120, 180, 300];
 const AXIS_FONT = "11px Inter, system-ui, sans-serif";
 
 export class Chart {
@@ -12,7 +14,7 @@ export class Chart {
   #plot;
   #legend = h("div", { class: "legend" });
   #caption = h("span", { class: "muted" });
-  #placeholder = h("p", { class: "placeholder muted", hidden: true }, "No traffic in this period");
+  #placeholder = h("p", { class: "placeholder muted", hidden: true });
   #colorProbe = h("span", { hidden: true });
 
   /**
@@ -38,10 +40,12 @@ export class Chart {
     }).observe(area);
   }
 
-  update(points) {
+  /** `emptyText` explains a chart without values. */
+  update(points, emptyText = "No traffic in this period") {
     const columns = this.#spec.series.map(({ value }) => points.map((point) => (point.values ? value(point) : null)));
     const isEmpty = columns.flat().every((value) => value === null || (value === 0 && !this.#spec.zeroIsData));
     this.#placeholder.hidden = !isEmpty;
+    patch(this.#placeholder, emptyText);
     this.#plot.setData([points.map(({ time }) => time), ...columns]);
     this.#renderLegend(this.#plot);
   }
@@ -69,6 +73,7 @@ export class Chart {
           size: 26,
           gap: 8,
           space: 60,
+          incrs: TIME_STEPS_SECS,
           grid: { show: false },
           values: (_plot, times, _axis, _space, step) => times.map((time) => formatTime(time, step)),
         },

@@ -1,29 +1,27 @@
-// The cluster state that all views share: nodes, workers and traffic.
+// The cluster state that all views share: health, nodes, workers and traffic.
 
 import { fetchData } from "./api.js";
 import { compareNames } from "./format.js";
 import { TrafficHistory } from "./traffic.js";
-
-/** How long a node is reported after it leaves the member list. */
-const DEPARTURE_NOTICE_MS = 60_000;
 
 export class Cluster {
   nodes = [];
   instances = [];
   workers = [];
   traffic = new TrafficHistory();
-  /** When each recently departed node was first absent, by name. */
-  departures = new Map();
+  /** What `starling status` shows, once it has been fetched. */
+  status = null;
 
   /** Returns the traffic response, whose `missing` field lists the nodes that did not respond. */
   async refresh() {
-    const [nodes, instances, routed, traffic] = await Promise.all([
+    const [status, nodes, instances, routed, traffic] = await Promise.all([
+      fetchData("status"),
       fetchData("nodes"),
       fetchData("instances"),
       fetchData("workers"),
       this.traffic.refresh(),
     ]);
-    this.#recordDepartures(new Set(nodes.map(({ name }) => name)));
+    this.status = status;
     this.nodes = nodes.sort((a, b) => compareNames(a.name, b.name));
     this.instances = instances;
     const stats = new Map(routed.workers.map((row) => [row.worker, row]));
@@ -34,13 +32,10 @@ export class Cluster {
     return traffic;
   }
 
-  #recordDepartures(members) {
-    for (const { name } of this.nodes) {
-      if (!members.has(name)) this.departures.set(name, Date.now());
-    }
-    for (const [name, at] of this.departures) {
-      if (members.has(name) || Date.now() - at > DEPARTURE_NOTICE_MS) this.departures.delete(name);
-    }
+  /** Returns whether an engine of `model` leaves the number of cached tokens out of its responses. */
+  omitsCachedTokens(model) {
+    const capabilities = this.status.models.find(({ name }) => name === model)?.capabilities ?? [];
+    return capabilities.some(({ name, is_on }) => name === "cached-tokens" && !is_on);
   }
 }
 

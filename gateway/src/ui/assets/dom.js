@@ -93,10 +93,10 @@ export const facts = (entries) =>
   );
 
 const TONES = {
-  good: ["alive", "serving", "running", "completed", "complete", "asleep", "scaled_to_zero"],
+  good: ["alive", "serving", "running", "completed", "complete", "asleep", "scaled_to_zero", "on"],
   warning: [
     ...["suspect", "draining", "drained", "warming", "joining", "starting", "restarting", "stopping"],
-    ...["slow", "recovering", "preempted", "paused", "loading", "updating"],
+    ...["slow", "recovering", "preempted", "paused", "loading", "updating", "no-peer", "off"],
   ],
 };
 

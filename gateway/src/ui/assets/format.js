@@ -30,6 +30,13 @@ export const formatClock = orDash((unixSeconds) => new Date(unixSeconds * 1000).
 
 export const plural = (count, noun) => `${formatInteger(count)} ${noun}${count === 1 ? "" : "s"}`;
 
+const MAX_LISTED_NAMES = 5;
+
+export function listNames(names) {
+  const rest = names.length - MAX_LISTED_NAMES;
+  return names.slice(0, MAX_LISTED_NAMES).join(", ") + (rest > 0 ? ` and ${rest} more` : "");
+}
+
 export const formatSymptom = (symptom) => symptom.replace("_", " ");
 
 export const formatLabels = ({ labels, status }) =>

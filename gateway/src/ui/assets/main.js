@@ -7,7 +7,8 @@
 import { ApiError, ConnectionError, apiKey } from "./api.js";
 import { Cluster } from "./cluster.js";
 import { h, patch } from "./dom.js";
-import { formatAge, plural } from "./format.js";
+import { formatAge, listNames } from "./format.js";
+import { healthBadge, healthNotice } from "./health.js";
 import { createActorsView } from "./views/actors.js";
 import { createChatView } from "./views/chat.js";
 import { createMapView } from "./views/map.js";
@@ -19,7 +20,6 @@ import { createWorkersView } from "./views/workers.js";
 const POLL_INTERVAL_MS = 2000;
 /** Data is stale once a refresh has been pending for this long. */
 const STALE_AFTER_MS = 6000;
-const MAX_LISTED_NAMES = 5;
 const THEME_STORAGE = "starling-theme";
 const STATE_LABELS = {
   loading: "Connecting",
@@ -28,6 +28,7 @@ const STATE_LABELS = {
   stale: "Stale",
   disconnected: "Disconnected",
   login: "Signed out",
+  refused: "No access",
 };
 
 const byId = (id) => document.getElementById(id);
@@ -39,11 +40,13 @@ const views = new Map([
   ["requests", createRequestsView()],
   ["why", createTimelineView()],
   ["actors", createActorsView(cluster)],
-  ["chat", createChatView()],
+  ["chat", createChatView(cluster)],
 ]);
 
-/** The current view, its argument and the data that it last rendered. */
+/** The current view, its argument, and the `data` that it shows with the time it was `loadedAt`. */
 let route;
+/** The last route of each view that had data, to show while the node is out of reach. */
+const lastRoutes = new Map();
 /** The running refresh. A newer one supersedes it. */
 let pending = null;
 let pollTimer;
@@ -66,8 +69,15 @@ async function refresh() {
     const [traffic, data = {}] = result.value;
     updatedAt = Date.now();
     missingNodes = [...new Set([...traffic.missing, ...(data.missing ?? [])].map(({ node }) => node))];
-    route.data = data;
+    Object.assign(route, { data, loadedAt: updatedAt });
+    lastRoutes.set(route.view, route);
   }
+  render();
+}
+
+function render() {
+  const last = lastRoutes.get(route.view);
+  if (!route.data && isOutOfDate() && last && last.argument === route.argument) route = last;
   renderStatus();
   renderView();
 }
@@ -77,9 +87,9 @@ function poll() {
 }
 
 function renderView() {
-  if (!route.data) return;
-  route.view.element.hidden = false;
-  route.view.render(route.data, route.argument);
+  // Without data the element may still show another argument, which is tolerable only while loading.
+  if (route.data || failure) route.view.element.hidden = !route.data;
+  if (route.data) route.view.render(route.data, route.argument);
 }
 
 function navigate() {
@@ -98,10 +108,14 @@ function navigate() {
     link.ariaCurrent = isCurrent ? "page" : null;
     if (isCurrent) document.title = `${link.textContent} · Starling`;
   }
+  render();
   refresh();
 }
 
-const needsLogin = () => failure instanceof ApiError && [401, 403].includes(failure.status);
+/** A node without the key file rejects every key. */
+const lacksKeyFile = () => failure?.code === "missing_key_file";
+const needsLogin = () => failure instanceof ApiError && [401, 403].includes(failure.status) && !lacksKeyFile();
+const isOutOfDate = () => ["stale", "disconnected"].includes(connectionState());
 
 /** Reloads the page, so that the next key finds no chat and no data of this one. */
 function signOut() {
@@ -120,6 +134,7 @@ function showLogin() {
 
 function connectionState() {
   if (needsLogin()) return "login";
+  if (lacksKeyFile()) return "refused";
   if (failure instanceof ConnectionError) return "disconnected";
   if (failure || (pending && Date.now() - pending.startedAt > STALE_AFTER_MS)) return "stale";
   if (isPaused) return "paused";
@@ -130,6 +145,7 @@ function renderStatus() {
   const state = connectionState();
   document.body.dataset.state = state;
   patch(byId("status"), STATE_LABELS[state]);
+  patch(byId("health"), ["ready", "paused"].includes(state) && cluster.status && healthBadge(cluster.status));
   byId("login").hidden = state !== "login";
   byId("sign-out").hidden = !apiKey.get();
   patch(byId("notices"), notices(state));
@@ -137,24 +153,21 @@ function renderStatus() {
 
 const notice = (tone, title, detail) => h("p", { class: `notice ${tone}` }, h("strong", {}, title), " ", detail);
 
-function listNames(names) {
-  const rest = names.length - MAX_LISTED_NAMES;
-  return names.slice(0, MAX_LISTED_NAMES).join(", ") + (rest > 0 ? ` and ${rest} more` : "");
-}
-
 function notices(state) {
-  const age = updatedAt === null ? "" : `Showing data from ${formatAge((Date.now() - updatedAt) / 1000)} ago.`;
+  const age = route.data ? `Showing data from ${formatAge((Date.now() - route.loadedAt) / 1000)} ago.` : "";
   if (state === "login") return [];
+  if (state === "refused") {
+    return notice("warning", "Open the dashboard on a gateway.", `No key works here: ${failure.message}.`);
+  }
   if (state === "disconnected") return notice("bad", `Cannot reach ${location.host}.`, `Retrying. ${age}`);
   if (state === "stale") {
     return notice("warning", failure ? `Refresh failed: ${failure.message}.` : "The node is slow to respond.", age);
   }
-  const departed = [...cluster.departures.keys()];
   return [
+    // The overview lists the problems in full.
+    cluster.status && route.view !== views.get("overview") && healthNotice(cluster.status),
     missingNodes.length > 0 &&
       notice("warning", `No response from ${listNames(missingNodes)}.`, "Totals may be too low."),
-    departed.length > 0 &&
-      notice("warning", `${plural(departed.length, "node")} left the cluster in the last minute:`, listNames(departed)),
   ];
 }
 

@@ -47,18 +47,20 @@ async function streamReply(body, signal, reply, onChange) {
   if (!isComplete) throw new Error("the response ended early");
 }
 
-function replyTags({ id, decision, usage, ttftMs }) {
-  const cached = usage?.prompt_tokens_details?.cached_tokens ?? 0;
+const timelineLink = (id) => id && h("a", { href: `#why/${id}` }, "Timeline");
+
+function replyTags({ id, decision, usage, ttftMs, omitsCachedTokens }) {
+  const cached = omitsCachedTokens() ? "unknown share" : formatInteger(usage?.prompt_tokens_details?.cached_tokens ?? 0);
   const tags = [
     decision && `worker ${servingWorker(decision)}`,
     decision && describeSource(decision),
-    usage && `${formatInteger(cached)} of ${plural(usage.prompt_tokens, "prompt token")} cached`,
+    usage && `${cached} of ${plural(usage.prompt_tokens, "prompt token")} cached`,
     usage && plural(usage.completion_tokens, "output token"),
     ttftMs && `TTFT ${formatMs(ttftMs)}`,
   ];
   return [
     tags.filter(Boolean).map((text) => h("span", { class: "tag" }, text)),
-    id && h("a", { href: `#why/${id}` }, "Timeline"),
+    timelineLink(id),
   ];
 }
 
@@ -79,7 +81,7 @@ async function loadModels() {
   }
 }
 
-export function createChatView() {
+export function createChatView(cluster) {
   let messages = [];
   /** Aborts the response in progress, if there is one. */
   let inProgress = null;
@@ -88,6 +90,8 @@ export function createChatView() {
   const systemPrompt = h("textarea", { rows: 6, placeholder: "Optional" });
   const prompt = h("textarea", { rows: 2, placeholder: "Message", "aria-label": "Message", onkeydown: sendOnEnter });
   const sendButton = h("button", { class: "primary" }, "Send");
+  const stopButton = h("button", { type: "button", class: "primary", hidden: true, onclick: stop }, "Stop");
+  const unsent = h("p", { class: "unsent bad", "aria-live": "assertive", hidden: true });
   const log = h("div", { class: "log", role: "log", tabindex: 0, "aria-label": "Conversation" });
   const placeholder = h("div");
 
@@ -97,8 +101,30 @@ export function createChatView() {
     if (!inProgress) sendButton.click();
   }
 
+  /** Stop appears where Send was, so it gets the second half of a double click. */
+  function stop(event) {
+    if (event.detail < 2) inProgress?.abort();
+  }
+
+  function setInProgress(controller) {
+    const hadFocus = [sendButton, stopButton].includes(document.activeElement);
+    inProgress = controller;
+    sendButton.hidden = controller !== null;
+    stopButton.hidden = controller === null;
+    if (hadFocus) (controller ? stopButton : sendButton).focus();
+  }
+
+  /** Returns a message without a reply to the message box, so that the log shows exactly the history. */
+  function takeBack(content, reply) {
+    prompt.value = [content, prompt.value].filter(Boolean).join("\n\n");
+    patch(unsent, `${reply.error} Your message is back in the box. `, timelineLink(reply.id));
+    unsent.hidden = false;
+    if (!log.hasChildNodes()) log.append(placeholder);
+  }
+
   function clear() {
     inProgress?.abort();
+    unsent.hidden = true;
     messages = [];
     log.replaceChildren(placeholder);
   }
@@ -112,7 +138,8 @@ export function createChatView() {
       max_tokens: maxTokens.valueAsNumber,
       messages: [...system, ...conversation, question],
     };
-    const reply = { content: "", reasoning: "" };
+    const reply = { content: "", reasoning: "", omitsCachedTokens: () => cluster.omitsCachedTokens(body.model) };
+    const questionBubble = h("article", { class: "user" }, h("p", {}, content));
     const bubble = h("article", { class: "assistant", "aria-busy": "true" });
     const renderReply = () => {
       const isAtEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 40;
@@ -120,26 +147,32 @@ export function createChatView() {
       if (isAtEnd) log.scrollTop = log.scrollHeight;
     };
     placeholder.remove();
-    log.append(h("article", { class: "user" }, h("p", {}, content)), bubble);
+    unsent.hidden = true;
+    log.append(questionBubble, bubble);
     log.scrollTop = log.scrollHeight;
-    inProgress = new AbortController();
-    sendButton.textContent = "Stop";
+    setInProgress(new AbortController());
     try {
       await streamReply(body, inProgress.signal, reply, renderReply);
     } catch (error) {
-      reply.error = inProgress.signal.aborted ? "Stopped." : `Request failed: ${error.message}`;
+      reply.id ??= error.requestId;
+      reply.error = inProgress.signal.aborted ? "Stopped." : `Request failed: ${error.message.replace(/\.$/, "")}.`;
     }
-    if (reply.content) conversation.push(question, { role: "assistant", content: reply.content });
-    inProgress = null;
-    sendButton.textContent = "Send";
+    setInProgress(null);
+    if (conversation !== messages) return;
+
+    if (reply.error && !reply.content) {
+      questionBubble.remove();
+      bubble.remove();
+      return takeBack(content, reply);
+    }
+    conversation.push(question, { role: "assistant", content: reply.content });
     bubble.ariaBusy = null;
     renderReply();
   }
 
   function onsubmit(event) {
     event.preventDefault();
-    if (inProgress) return inProgress.abort();
-    if (!prompt.value.trim()) return;
+    if (inProgress || !prompt.value.trim()) return;
     send(prompt.value);
     prompt.value = "";
   }
@@ -159,7 +192,7 @@ export function createChatView() {
       h(
         "form",
         { class: "split", onsubmit },
-        h("div", { class: "card chat" }, log, h("div", { class: "composer" }, prompt, sendButton)),
+        h("div", { class: "card chat" }, log, unsent, h("div", { class: "composer" }, prompt, sendButton, stopButton)),
         card("Settings", h("div", { class: "fields" }, fields)),
       ),
     ),
@@ -171,7 +204,7 @@ export function createChatView() {
         models.map((id) => h("option", {}, id)),
       );
       if (models.includes(selected)) model.value = selected;
-      sendButton.disabled = models.length === 0 && !inProgress;
+      sendButton.disabled = models.length === 0;
       if (!hasGateway) patch(placeholder, empty("This node has no gateway", "Open a gateway's dashboard to chat."));
       else if (models.length === 0) patch(placeholder, empty("No model is being served"));
       else patch(placeholder, empty("Send a message", "A follow-up should find the conversation in the prefix cache."));

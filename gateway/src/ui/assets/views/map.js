@@ -185,7 +185,7 @@ export function createMapView(cluster) {
     if (!selected) selectedId = null;
     sidebar.classList.toggle("has-selection", Boolean(selected));
     lanes.className = cluster.workers.length > MAX_LABELED_WORKERS ? "dense" : "";
-    const placeholder = empty("No workers", "Add one with ", h("code", {}, "starling join ADDRESS --role worker"), ".");
+    const placeholder = empty("No workers", cluster.status.problems.find(({ name }) => name === "worker")?.reason);
     patch(lanes, frontendLane(cluster.nodes), cluster.workers.length > 0 ? workerLanes() : placeholder);
     (lanes.querySelector("[aria-pressed=true]") ?? cells()[0])?.setAttribute("tabindex", 0);
     patch(

@@ -1,9 +1,10 @@
-// Cluster totals, traffic charts and the planner's status for each model.
+// The cluster's problems, totals, traffic charts and the planner's status for each model.
 
 import { fetchData } from "../api.js";
 import { Chart } from "../chart.js";
 import { badge, card, empty, h, heading, meter, patch, patchOptions, stat, table } from "../dom.js";
 import { formatAge, formatByteRate, formatInteger, formatMs, formatNumber, formatPercent, plural } from "../format.js";
+import { problemsCard } from "../health.js";
 import { HISTORY_SECS, MIN_RANGE_SECS, SMOOTHING_SECS, hitRate, meanMs, quantileMs } from "../traffic.js";
 
 const RANGES_SECS = [MIN_RANGE_SECS, 300, HISTORY_SECS];
@@ -40,6 +41,7 @@ const CHARTS = [
     format: formatPercent,
     max: 1,
     zeroIsData: true,
+    needsCachedTokens: true,
     series: [{ label: "cached", color: "--accent", value: ({ smoothed }) => hitRate(smoothed) }],
   },
   {
@@ -51,6 +53,7 @@ const CHARTS = [
       { label: "running", color: "--accent", value: gauge("running") },
       { label: "at workers", color: "--teal", value: gauge("waiting") },
       { label: "at routers", color: "--orange", value: gauge("router_queued") },
+      { label: "at gateways", color: "--muted", value: gauge("gateway_queued") },
     ],
   },
   {
@@ -113,11 +116,6 @@ const MODEL_COLUMNS = [
   { title: "Update", cell: ({ update_stage }) => update_stage && badge(update_stage) },
 ];
 
-const PROBLEM_COLUMNS = [
-  { title: "Problem", cell: ({ kind, name, reason }) => [`${kind} ${name}`, h("small", {}, reason)] },
-  { title: "State", cell: ({ state }) => badge(state) },
-];
-
 const CAPABILITY_COLUMNS = [
   { title: "Capability", cell: ({ model, name, reason }) => [`${model} ${name}`, reason && h("small", {}, reason)] },
   { title: "State", cell: ({ is_on }) => badge(is_on ? "on" : "off") },
@@ -155,8 +153,20 @@ function cacheCard({ caches, duplicate_share }, points) {
   return card(["KV cache", h("span", { class: "count" }, duplicates)], table(CACHE_COLUMNS, used));
 }
 
-function totals({ nodes, workers }, latest) {
+/** Takes the prompts of `models` out of the totals, so that their unreported hits do not count as misses. */
+function withoutPromptsOf(models, point) {
+  const rest = (name) => (point.smoothed[name] ?? 0) - sum(models, (model) => point.smoothed[`${model}|${name}`] ?? 0);
+  // Rates are sums of floats, so the difference may miss zero.
+  const prompt_tokens = rest("prompt_tokens") > 1e-6 ? rest("prompt_tokens") : 0;
+  return { ...point, smoothed: { prompt_tokens, cached_tokens: rest("cached_tokens") } };
+}
+
+function totals({ nodes, workers, status }, latest) {
+  const lost = status.problems.filter(({ state }) => state === "lost");
+  const lostWorkers = lost.filter(({ kind }) => kind === "worker").length;
+  const lostNodes = new Set(lost.map(({ name }) => name.split("/")[0])).size;
   const unhealthy = nodes.filter(({ state }) => state !== "alive").length;
+  const nodeFaults = [unhealthy > 0 && `${unhealthy} unhealthy`, lostNodes > 0 && `${lostNodes} lost`].filter(Boolean);
   const asleep = workers.filter(({ state }) => state === "asleep").length;
   const routable = workers.filter((worker) => worker.routable === "yes" && !["ejected", "recovering"].includes(worker.state)).length;
   const models = new Set(workers.map(({ model }) => model).filter(Boolean));
@@ -165,11 +175,11 @@ function totals({ nodes, workers }, latest) {
     .filter(({ count }) => count > 0)
     .map(({ role, count }) => `${count} ${role}`);
   return [
-    unhealthy > 0
-      ? stat("Nodes", formatInteger(nodes.length), `${unhealthy} unhealthy`, "warning")
+    nodeFaults.length > 0
+      ? stat("Nodes", formatInteger(nodes.length), nodeFaults.join(", "), "warning")
       : stat("Nodes", formatInteger(nodes.length), "all alive"),
-    routable + asleep < workers.length || workers.length === 0
-      ? stat("Workers", formatInteger(workers.length), `${routable} routable`, "warning")
+    routable + asleep < workers.length || workers.length === 0 || lostWorkers > 0
+      ? stat("Workers", formatInteger(workers.length), `${routable} routable${lostWorkers > 0 ? `, ${lostWorkers} lost` : ""}`, "warning")
       : stat("Workers", formatInteger(workers.length), roles.join(", ")),
     stat("Models", formatInteger(models.size), [...models].join(", ") || "none served"),
     stat("KV transfer", formatByteRate(latest.smoothed.transfer_bytes ?? 0), "between workers"),
@@ -179,6 +189,7 @@ function totals({ nodes, workers }, latest) {
 export function createOverview(cluster) {
   let rangeSecs = RANGES_SECS[1];
   const charts = CHARTS.map((spec) => new Chart(spec));
+  const problems = h("div");
   const stats = h("div", { class: "card stats" });
   const summary = h("div", { class: "stack" });
   const plans = h("div");
@@ -188,7 +199,14 @@ export function createOverview(cluster) {
     const points = cluster.traffic.points(rangeSecs);
     patchOptions(model, "All models", cluster.workers.map((worker) => worker.model));
     const modelPoints = cluster.traffic.points(rangeSecs, model.value);
-    charts.forEach((chart, index) => chart.update(CHARTS[index].isClusterWide ? points : modelPoints));
+    const shown = model.value ? [model.value] : cluster.status.models.map(({ name }) => name);
+    const unreported = shown.filter((name) => cluster.omitsCachedTokens(name));
+    charts.forEach((chart, index) => {
+      const { isClusterWide, needsCachedTokens } = CHARTS[index];
+      if (!needsCachedTokens || unreported.length === 0) return chart.update(isClusterWide ? points : modelPoints);
+      const known = points.map((point) => (model.value ? { time: point.time } : withoutPromptsOf(unreported, point)));
+      chart.update(known, "Unknown; see Capabilities");
+    });
     patch(stats, totals(cluster, points.at(-1)));
   }
 
@@ -205,6 +223,7 @@ export function createOverview(cluster) {
     element: h(
       "div",
       { class: "stack" },
+      problems,
       heading(
         "Overview",
         `All nodes. Rates and latencies cover the last ${plural(SMOOTHING_SECS, "second")}.`,
@@ -221,16 +240,17 @@ export function createOverview(cluster) {
       card("Autoscaling", plans),
     ),
     async load() {
-      const [plan, status, kv] = await Promise.all([fetchData("plan"), fetchData("status"), fetchData("kv")]);
-      return { ...plan, status, kv };
+      const [plan, kv] = await Promise.all([fetchData("plan"), fetchData("kv")]);
+      return { ...plan, kv };
     },
     render(data) {
       renderTraffic();
-      const { models, problems } = data.status;
+      patch(problems, problemsCard(cluster.status));
+      problems.hidden = !problems.hasChildNodes();
+      const { models } = cluster.status;
       const capabilities = models.flatMap((it) => it.capabilities.map((each) => ({ ...each, model: it.name })));
       patch(
         summary,
-        problems.length > 0 && card("Problems", table(PROBLEM_COLUMNS, problems)),
         models.length > 0 && card("Models", table(MODEL_COLUMNS, models)),
         capabilities.length > 0 && card("Capabilities", table(CAPABILITY_COLUMNS, capabilities)),
         data.kv.caches.length > 0 && cacheCard(data.kv, cluster.traffic.points(rangeSecs)),

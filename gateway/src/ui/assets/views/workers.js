@@ -15,7 +15,8 @@ import {
 
 const usage = ({ stats }) => stats?.kv_usage;
 const errorRate = ({ stats }) => (stats?.requests ? Math.min(stats.errors / stats.requests, 1) : null);
-const hitRate = ({ device }) => (device?.lookups ? device.hits / device.lookups : null);
+const hitRate = ({ device }) => (device?.lookups && device.hits !== null ? device.hits / device.lookups : null);
+const hitRateCell = (worker) => (worker.device?.hits === null ? "unknown" : formatPercent(hitRate(worker)));
 
 const formatTier = ({ tier, blocks, max_blocks, errors }) =>
   `${tier} ${formatPercent(blocks / max_blocks)}${errors ? `, ${plural(errors, "error")}` : ""}`;
@@ -63,7 +64,7 @@ const WORKER_COLUMNS = [
   numberColumn("Running", "", ({ load }) => load?.running, formatInteger),
   numberColumn("Waiting", "medium", ({ load }) => load?.waiting, formatInteger),
   numberColumn("Tokens/s", "wide", ({ load }) => load?.output_tokens, formatNumber),
-  numberColumn("Hit rate", "medium", hitRate, formatPercent),
+  { title: "Hit rate", class: "number medium", value: hitRate, cell: hitRateCell },
   { title: "KV in use", class: "wide", value: usage, cell: cacheCell },
 ];
 
