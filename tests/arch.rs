@@ -246,6 +246,7 @@ const IO_FREE: &[&str] = &[
     "kv/transport/src/range_lock.rs",
     "src/admin/losses/tracker.rs",
     "src/admin/responses.rs",
+    "src/admin/status/listed_servers.rs",
     "src/admin/status/mod.rs",
     "src/admin/status/problems.rs",
     "src/admin/status/versions.rs",
@@ -253,6 +254,8 @@ const IO_FREE: &[&str] = &[
     "src/admin/traffic/snapshot.rs",
     "src/config/layers.rs",
     "src/config/settings.rs",
+    "src/node/servers/listing.rs",
+    "src/node/servers/ownership.rs",
 ];
 
 /// Files under [`IO_FREE`] that are exempt.

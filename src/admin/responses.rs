@@ -112,6 +112,9 @@ pub struct WorkerRow {
     pub kv_connector: Option<String>,
     /// Why the worker cannot reach its desired state.
     pub reconcile_error: Option<String>,
+    /// The server that the worker stands for, if its node lists several.
+    #[serde(default)]
+    pub engine_url: Option<String>,
 }
 
 /// All workers, whether or not they are serving.
@@ -168,6 +171,7 @@ pub(super) fn worker_rows(snapshot: &Snapshot, routed: Vec<WorkerStats>) -> Vec<
             weights_epoch: status.and_then(|status| status.weights_epoch.clone()),
             kv_connector: status.and_then(|status| status.kv_connector.clone()),
             reconcile_error: status.and_then(|status| status.reconcile_error.clone()),
+            engine_url: status.and_then(|status| status.engine_url.clone()),
         })
     };
 
@@ -355,11 +359,13 @@ fn node_lifecycle(record: &NodeRecord) -> Lifecycle {
     record.lifecycle()
 }
 
-/// Whether a node has joined but cannot start its workers yet. Members of an engine group are
-/// excluded, because they publish their own state and most never run a worker.
+/// Whether a node has joined but cannot start its workers yet. Members of an engine group and nodes
+/// that list servers are excluded, because they publish their own state and may never run a worker.
 pub(super) fn is_waiting_for_engine(record: &NodeRecord) -> bool {
     let is_worker = record.roles.iter().any(|role| role == "worker");
-    is_worker && record.instances.is_empty() && !group::is_member(record)
+    let lists_servers =
+        || NodeStatus::decode(&record.status).is_ok_and(|it| !it.servers.is_empty());
+    is_worker && record.instances.is_empty() && !group::is_member(record) && !lists_servers()
 }
 
 /// Lists instances, sorted by endpoint and node.

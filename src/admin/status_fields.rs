@@ -29,6 +29,11 @@ pub(super) fn node_fields(status: &NodeStatus) -> Fields {
     flatten("", &json!(status), &mut fields);
     fields.remove("engine-group.announcement");
     fields.remove("desired-state.writer_id");
+    // A list may have a hundred servers. `starling status` names those that are not served.
+    fields.retain(|name, _| !name.starts_with("servers."));
+    if !status.servers.is_empty() {
+        fields.insert("servers".to_owned(), status.servers.len().to_string());
+    }
     fields
 }
 

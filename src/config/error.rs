@@ -4,6 +4,7 @@ use std::io;
 use std::path::PathBuf;
 
 use starling_actors::router::policy::PolicyError;
+use starling_actors::supervision_tree::MAX_WORKERS;
 use starling_backend_remote::{ServerKind, UnsupportedOption};
 use starling_engine::LoadError;
 use starling_engine::simulated::TimingError;
@@ -59,6 +60,16 @@ pub enum ConfigError {
     /// A remote engine has no address.
     #[error("engine {0} requires --engine-url URL")]
     MissingEngineUrl(ServerKind),
+    /// The setting names a resource of one server, or needs one.
+    #[error(
+        "{0} applies to one server, but --engine-url lists several or starts with dns+; omit it, or run one node per server"
+    )]
+    RequiresSingleServer(Key),
+    /// `--engine-url` has this many items.
+    #[error(
+        "--engine-url lists {0} servers, but a node lists at most {MAX_WORKERS}; divide them among several nodes"
+    )]
+    TooManyServers(usize),
     /// The kind of server rules out a setting.
     #[error(transparent)]
     Server(#[from] UnsupportedOption),

@@ -19,7 +19,8 @@ mod telemetry;
 mod values;
 mod worker_profiles;
 
-use std::net::SocketAddr;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -27,6 +28,7 @@ pub(crate) use engine::command::launch_options;
 pub(crate) use environment::warn_of_unknown_variables;
 use error::require;
 pub use error::{ConfigError, ConfigFileError, TimingFileError};
+use futures::future::BoxFuture;
 pub use layers::{MergedSettings, SettingSource, SettingValue};
 pub(crate) use memory_budget::MemoryBudget;
 pub use settings::{Key, Settings};
@@ -43,12 +45,15 @@ use starling_hub::HubOptions;
 pub use starling_hub::ModelSource;
 use starling_kv_transport::UcxConfig;
 pub use telemetry::TraceEndpoint;
-pub use values::{EngineKind, HttpListener, LogFormat, NodeRoles, ServedNames};
+pub use values::{EngineKind, HttpListener, LogFormat, NodeRoles, ServedNames, ServerSource};
 
 use starling_managed_engine::EngineLaunch;
 
 /// The default model: a small chat model under the Apache-2.0 license.
 pub const DEFAULT_MODEL: &str = "HuggingFaceTB/SmolLM2-135M-Instruct";
+
+/// Looks up the addresses of a host name.
+pub type HostResolver = fn(String) -> BoxFuture<'static, io::Result<Vec<IpAddr>>>;
 
 /// The effective configuration of one node, checked by [`Config::validate`].
 ///
@@ -72,6 +77,10 @@ pub struct Config {
     pub engine: EngineKind,
     /// Connection options. Set only for a remote engine.
     pub remote_engine: Option<ServerOptions>,
+    /// Empty unless the node fronts a list of servers, to each of which `remote_engine` then applies.
+    pub listed_servers: Vec<ServerSource>,
+    /// Resolves the DNS names among `listed_servers`. A test can replace the system's resolver.
+    pub resolve_host: HostResolver,
     /// Whether the user has given the engine an API key. A generated key does not count.
     pub has_engine_key: bool,
     /// KV events, LoRA adapters, stall detection and fault injection.
@@ -132,6 +141,7 @@ impl Config {
             None => EngineKind::Embedded,
         });
         let remote_engine = engine::remote::options(engine, &settings, merged)?;
+        let listed_servers = engine::remote::listed_servers(&settings, merged)?;
         let workers = match remote_engine {
             _ if !roles.worker => 0,
             // Discovery replaces this with the number of data-parallel ranks.
@@ -158,6 +168,8 @@ impl Config {
             hub: hub::resolve_options(hub_endpoint, settings.download_dir.clone(), &env_var),
             engine,
             remote_engine,
+            listed_servers,
+            resolve_host: |host| Box::pin(resolve_with_system(host)),
             has_engine_key: roles.worker
                 && merged
                     .get(&Key::engine_api_key_file)
@@ -183,6 +195,11 @@ impl Config {
         launch: &EngineLaunch,
     ) -> Result<Self, ConfigError> {
         engine::command::add_launch_settings(&mut merged, &launch.plan().settings);
+        require(
+            !engine::remote::is_list(&Settings::parse(&merged)?),
+            "the command after `--` starts one server, but --engine-url lists several or starts with dns+; omit one of them",
+        )?;
+
         let mut config = Self::from_layers(join, &merged)?;
         require(
             config.roles.worker,
@@ -306,6 +323,11 @@ impl Config {
             _ => Ok(()),
         }
     }
+}
+
+async fn resolve_with_system(host: String) -> io::Result<Vec<IpAddr>> {
+    let addresses = tokio::net::lookup_host((host, 0)).await?;
+    Ok(addresses.map(|address| address.ip()).collect())
 }
 
 /// Reads an environment variable. A non-UTF-8 value counts as unset.
@@ -587,6 +609,39 @@ mod tests {
                 .to_string()
                 .contains("--engine simulated")
         );
+    }
+
+    #[test]
+    fn several_engine_urls_or_a_dns_name_make_a_list() {
+        let count = |urls| {
+            let config = parse_config(false, &[("engine-url", urls)]).unwrap();
+            config.listed_servers.len()
+        };
+        assert_eq!(count("http://a:1"), 0);
+        assert_eq!(count("http://a:1,http://a:1/"), 0);
+        assert_eq!(count("http://a:1,http://b:1"), 2);
+        assert_eq!(count("dns+http://a:1"), 1);
+    }
+
+    #[test]
+    fn list_of_servers_rejects_what_it_cannot_serve() {
+        let error =
+            |flags: &[(&'static str, &str)]| parse_config(false, flags).unwrap_err().to_string();
+        let list = ("engine-url", "dns+http://a:1");
+
+        for flag in [
+            ("kv-events-endpoint", "tcp://a:5557"),
+            ("kv-connector-socket", "/a"),
+            ("kv-host-size", "1GiB"),
+            ("kv-disk-dir", "/a"),
+        ] {
+            let expected = format!("{} applies to one server", flag.0);
+            assert!(error(&[list, flag]).contains(&expected), "{flag:?}");
+        }
+        assert!(error(&[list, ("engine-api-key-file", "key")]).contains("--api-keys-file"));
+
+        let urls = Vec::from_iter((1..=129).map(|port| format!("http://a:{port}")));
+        assert!(error(&[("engine-url", &urls.join(","))]).contains("at most 128"));
     }
 
     #[test]

@@ -99,6 +99,7 @@ impl Settings {
             aliases: (self.served_model_name.as_ref())
                 .map(|names| names.aliases.clone())
                 .unwrap_or_default(),
+            engine_url: None,
             stall: StallConfig {
                 timeout: self.engine_stall_timeout,
                 min_prefill_rate: self.engine_min_prefill_rate,

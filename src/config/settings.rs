@@ -24,9 +24,7 @@ use starling_actors::router::scheduling::mechanisms::MechanismModes;
 use starling_actors::router::scheduling::queue::QueueOrder;
 use starling_actors::worker::shared_devices::SharedDevices;
 use starling_backend_cpu::KernelChoice;
-use starling_backend_remote::{
-    BootstrapAddress, MAX_NATIVE_LEASE_SECS, MAX_NUM_SEQS, ServerUrl, ZmqEndpoint,
-};
+use starling_backend_remote::{BootstrapAddress, MAX_NATIVE_LEASE_SECS, MAX_NUM_SEQS, ZmqEndpoint};
 use starling_cluster::membership::Seeds;
 use starling_engine::simulated::faults::InjectedFault;
 use starling_gateway::chat::parse::reasoning_parser::ReasoningFormat;
@@ -285,9 +283,11 @@ settings! {
     }
 
     "Remote engine" {
-        /// Base URL of the vLLM, SGLang, llama.cpp or OpenAI-compatible server
-        engine_url: Option<ServerUrl> = "engine-url" "URL",
-            optional("an HTTP or HTTPS address such as http://127.0.0.1:8001 (no query or credentials), or unix:///PATH", from_str),
+        /// Base URL of a vLLM, SGLang, llama.cpp or OpenAI-compatible server; comma-separated or
+        /// repeated for several, and dns+http://NAME:PORT follows all addresses of a name
+        engine_url: Option<Vec<ServerSource>> = "engine-url" "URL",
+            optional("a list of HTTP or HTTPS addresses such as http://127.0.0.1:8001 (no query or credentials), dns+http://NAME:PORT, dns+https://NAME:PORT or unix:///PATH",
+                |text| ServerSource::parse_list(text).filter(|sources| !sources.is_empty())),
             Unset("none");
         /// Which component renders prompts and parses output for a remote engine; auto uses the
         /// gateway only where it agrees with the engine

@@ -2,7 +2,8 @@
 
 use std::net::SocketAddr;
 
-use starling_backend_remote::{SERVERS, ServerKind};
+use itertools::Itertools;
+use starling_backend_remote::{SERVERS, ServerKind, ServerUrl};
 use starling_ids::ModelId;
 use starling_protocol::aliases::{MAX_ALIASES_BYTES, ModelAliases};
 
@@ -34,6 +35,53 @@ impl EngineKind {
             Self::Remote(kind) => kind.name(),
             Self::Auto => "auto",
         }
+    }
+
+    /// Returns the kind of server, unless it must be detected or the engine runs in this process.
+    pub(crate) fn server_kind(self) -> Option<ServerKind> {
+        match self {
+            Self::Remote(kind) => Some(kind),
+            Self::Embedded | Self::Simulated | Self::Auto => None,
+        }
+    }
+}
+
+/// One item of `--engine-url`.
+#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
+pub enum ServerSource {
+    /// One server.
+    #[display("{_0}")]
+    Url(ServerUrl),
+    /// One server at each address of the URL's host name.
+    #[display("dns+{_0}")]
+    Dns(ServerUrl),
+}
+
+impl ServerSource {
+    /// Returns the URL without `dns+`.
+    pub fn url(&self) -> &ServerUrl {
+        let (Self::Url(url) | Self::Dns(url)) = self;
+        url
+    }
+
+    /// Parses comma-separated items, and drops repeated ones. A single URL's path may have a comma.
+    pub(crate) fn parse_list(text: &str) -> Option<Vec<Self>> {
+        let items = text.split(',').map(str::trim).filter(|it| !it.is_empty());
+        let sources: Option<Vec<_>> = items.map(Self::parse).collect();
+
+        let is_single = text.matches("://").count() == 1
+            && !text.split('/').take(3).any(|part| part.contains(','));
+        let single = || Some(vec![Self::parse(text.trim()).filter(|_| is_single)?]);
+        let sources = sources.or_else(single)?.into_iter();
+        Some(sources.unique_by(Self::to_string).collect())
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        let Some(rest) = text.strip_prefix("dns+") else {
+            return text.parse().ok().map(Self::Url);
+        };
+        let url: ServerUrl = rest.parse().ok()?;
+        url.host_name().map(|_| Self::Dns(url))
     }
 }
 
@@ -116,6 +164,28 @@ pub enum LogFormat {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn engine_urls_are_normalized_and_listed_once() {
+        let parse = |text| ServerSource::parse_list(text).map(|it| it.iter().join(" "));
+        for (text, expected) in [
+            ("http://A:80/, http://a,", "http://a:80"),
+            ("http://a,dns+https://a", "http://a:80 dns+https://a:443"),
+            ("unix:///a,b", "unix:///a,b"),
+            ("http://a:1/b,c", "http://a:1/b,c"),
+        ] {
+            assert_eq!(parse(text).as_deref(), Some(expected));
+        }
+        for text in [
+            "http://a,b",
+            "http://a:1/b,ftp://c",
+            "dns+http://192.0.2.1:1",
+            "dns+unix:///a",
+            "dns+a:1",
+        ] {
+            assert_eq!(parse(text), None, "{text}");
+        }
+    }
 
     #[test]
     fn first_served_name_is_the_model_and_the_others_are_aliases() {

@@ -4,15 +4,20 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
+use futures::future::join_all;
+use itertools::Itertools;
 use rustix::fs::{Access, access};
-use starling_backend_remote::{DiscoveryError, ServerOptions, ZmqEndpoint, query_server};
+use starling_backend_remote::{
+    DiscoveryError, ServerOptions, ServerUrl, ZmqEndpoint, query_server,
+};
 use starling_protocol::disagg::WorkerRole;
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
 use super::finding::Finding;
-use crate::config::{Config, EngineKind, env_var};
+use crate::config::{Config, ServerSource, env_var};
 use crate::node::model::engine_discovery;
+use crate::node::servers::lookup::{LookupError, look_up};
 use starling_managed_engine::EngineLaunch;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -44,15 +49,59 @@ fn is_executable(program: &str) -> bool {
     std::env::split_paths(&dirs).any(|dir| can_run(&dir.join(program)))
 }
 
-/// Queries the engine at `--engine-url`, if any, and completes `config` as startup does.
+/// Queries the servers of `--engine-url`. A single one completes `config`, as at startup.
 pub(super) async fn check_remote(config: &mut Config) -> Vec<Finding> {
+    if config.listed_servers.is_empty() {
+        return check_server(config).await;
+    }
+
+    let mut findings = Vec::new();
+    let mut urls = Vec::new();
+    for source in &config.listed_servers {
+        match expand(config, source).await {
+            Ok(found) => urls.extend(found),
+            Err(error) => findings.push(Finding::error(
+                "engine",
+                format!("{source}: {error}; check the name and that its servers are ready"),
+            )),
+        }
+    }
+
+    let config = &*config;
+    let check = async |url| {
+        let mut config = config.clone();
+        config.remote_engine.as_mut()?.url = url;
+        Some(Box::pin(check_server(&mut config)).await)
+    };
+    let checks = join_all(urls.into_iter().unique_by(ToString::to_string).map(check));
+    for finding in checks.await.into_iter().flatten().flatten() {
+        // Servers with the same flags get the same warnings.
+        if !findings.contains(&finding) {
+            findings.push(finding);
+        }
+    }
+    findings
+}
+
+async fn expand(config: &Config, source: &ServerSource) -> Result<Vec<ServerUrl>, LookupError> {
+    match source {
+        ServerSource::Url(url) => Ok(vec![url.clone()]),
+        ServerSource::Dns(name) => {
+            let addresses = look_up(name, config.resolve_host).await?;
+            Ok(Vec::from_iter(
+                addresses.into_iter().map(|it| name.at_address(it)),
+            ))
+        }
+    }
+}
+
+async fn check_server(config: &mut Config) -> Vec<Finding> {
     let Some(server) = config.remote_engine.clone().filter(|_| config.roles.worker) else {
         return Vec::new();
     };
 
     let url = &server.url;
-    let kind = (config.engine != EngineKind::Auto).then_some(server.kind);
-    let metadata = match query_server(&server, kind).await {
+    let metadata = match query_server(&server, config.engine.server_kind()).await {
         Ok(metadata) => metadata,
         Err(DiscoveryError::NotReady(reason)) => {
             let message = format!("{url}: {reason}; start the engine, or correct --engine-url");
@@ -69,7 +118,10 @@ pub(super) async fn check_remote(config: &mut Config) -> Vec<Finding> {
     let warnings = metadata.warnings.iter();
     findings.extend(warnings.map(|warning| Finding::warning("engine-flags", warning)));
 
-    if metadata.kind.publishes_kv_events() && !metadata.is_pooling {
+    if metadata.kind.publishes_kv_events()
+        && !metadata.is_pooling
+        && config.listed_servers.is_empty()
+    {
         findings.extend(check_kv_events(&server).await);
     }
     findings.extend(check_connector(config));

@@ -14,6 +14,7 @@ pub(crate) mod gateway;
 mod join;
 pub(crate) mod model;
 pub(crate) mod process;
+pub(crate) mod servers;
 mod startup_server;
 pub mod startup_summary;
 pub(crate) mod telemetry;
@@ -39,6 +40,7 @@ pub use model::load_progress;
 pub use process::shutdown_signals;
 use process::shutdown_signals::{ShutdownSignal, ShutdownSignals};
 use process::{open_file_limit, systemd};
+use servers::ServerList;
 use starling_actors::node_status::update_node_status;
 use starling_actors::planner::PlannerOptions;
 pub use starling_actors::planner::kubernetes::KubernetesError;
@@ -198,6 +200,7 @@ pub struct Node {
 #[derive(Debug)]
 struct Services {
     actors: supervision_tree::Node,
+    servers: Option<ServerList>,
     http: Option<HttpServer>,
     records: Option<Records>,
     responses: Option<ResponseStore>,
@@ -282,8 +285,7 @@ impl Node {
             server.replaced = engine_change.clone();
         }
 
-        let mut model_name = None;
-        let mut example = ExampleRequest::default();
+        let mut first_model = None;
         let mut device_lock = None;
         // Outlives `starting`, so that what has started is drained however startup ends.
         let mut services = None;
@@ -306,11 +308,7 @@ impl Node {
                 both = try_join(Box::pin(joining), loading) => both?,
                 fatal_error = mesh.failed() => return Err(aborted(fatal_error)),
             };
-            model_name = model.as_ref().map(|model| model.card().id.to_string());
-            example = model
-                .as_deref()
-                .map(ExampleRequest::for_model)
-                .unwrap_or_default();
+            first_model.clone_from(&model);
 
             let hub = config.hub.clone().map(Hub::new);
             let adapters = AdapterCache::new(&mesh, data_dir.dir.join("adapters"), hub);
@@ -337,12 +335,15 @@ impl Node {
                 if let Some(group) = &group {
                     group.attach_workers(services.actors.workers());
                 }
+                if let Some(servers) = &services.servers {
+                    config.workers = servers.num_workers();
+                    first_model = servers.first_model();
+                }
                 let summary = startup_summary(
                     &config,
                     &data_dir,
                     &mesh,
-                    model_name,
-                    example,
+                    first_model.as_deref(),
                     services.http.as_ref(),
                 );
                 let written = data_dir.write_node_file(&node_file(&summary, &data_dir));
@@ -485,6 +486,7 @@ impl Services {
         Self {
             readiness: Arc::new(ReadinessProbe::new(config, mesh, &actors)),
             actors,
+            servers: None,
             http: None,
             records: None,
             responses: None,
@@ -519,14 +521,26 @@ impl Services {
         .await
         .map_err(StartError::PythonSocket)?;
 
+        if !config.listed_servers.is_empty() {
+            let starting = ServerList::start(config, &data_dir.dir, mesh, actors.dynamic_workers());
+            let servers = self.servers.insert(Box::pin(starting).await?);
+            self.readiness.follow_servers(servers.clone());
+        }
+
         http.server.stop().await;
         if let Some(gateway) = http.gateway {
             self.start_http(config, data_dir, gateway, mesh, metrics, commands)
                 .await?;
         }
 
+        let ready = async {
+            self.actors.ready().await;
+            if let Some(servers) = &self.servers {
+                servers.wait_until_settled().await;
+            }
+        };
         tokio::select! {
-            () = timed_step("workers", self.actors.ready()) => {}
+            () = timed_step("workers", ready) => {}
             fatal_error = mesh.failed() => return Err(aborted(fatal_error)),
         }
         self.launcher = start_launcher(config, data_dir, mesh).await?;
@@ -566,9 +580,11 @@ impl Services {
 
         let metrics = metrics.clone();
         let worker = self.actors.workers().first().cloned();
+        let servers = self.servers.clone();
         let render_metrics = move || {
             let mut text = metrics.render();
             text.extend(worker.as_deref().map(WorkerContext::engine_metrics));
+            text.extend(servers.as_ref().map(ServerList::engine_metrics));
             text
         };
         let supervisor = mesh
@@ -610,6 +626,7 @@ impl Services {
         let deadline = Instant::now() + drain.timeout;
         let Self {
             actors,
+            servers,
             http,
             records,
             responses,
@@ -619,6 +636,9 @@ impl Services {
         } = self;
         readiness.mark_stopping();
         publish_gateway(mesh, http.as_ref(), Lifecycle::Draining);
+        if let Some(servers) = &servers {
+            servers.leave();
+        }
 
         // A node without a gateway serves its probes and metrics until it leaves the cluster.
         if let Some(http) = http.filter(|_| drain.is_gateway) {
@@ -643,12 +663,18 @@ impl Services {
             launcher.shut_down().await;
         }
 
-        let remaining = deadline.saturating_duration_since(Instant::now());
-        if !actors.drain(remaining).await {
+        let remaining = || deadline.saturating_duration_since(Instant::now());
+        if let Some(servers) = &servers {
+            servers.wait_for_handover(remaining()).await;
+        }
+        if !actors.drain(remaining()).await {
             tracing::warn!("drain timed out with sequences still running");
         }
         if let Some(group) = drain.group {
             group.leave(deadline).await;
+        }
+        if let Some(servers) = servers {
+            servers.stop().await;
         }
         actors.stop().await;
     }
@@ -985,10 +1011,12 @@ fn startup_summary(
     config: &Config,
     data_dir: &DataDir,
     mesh: &Mesh,
-    model: Option<String>,
-    example: ExampleRequest,
+    model: Option<&dyn LoadedModel>,
     http: Option<&HttpServer>,
 ) -> StartupSummary {
+    let example = model.map(ExampleRequest::for_model).unwrap_or_default();
+    let model = model.map(|model| model.card().id.to_string());
+
     StartupSummary {
         name: data_dir.name.clone(),
         address: mesh.address(),

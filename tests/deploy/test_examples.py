@@ -1,4 +1,4 @@
-"""The chart's values for docs/guides/serve/recipes.md, rendered without a cluster."""
+"""The chart's values for the recipes and for existing servers, rendered without a cluster."""
 
 import re
 from typing import Any
@@ -6,17 +6,17 @@ from typing import Any
 import pytest
 import yaml
 
-from commands import CHART, TOOLS, run
+from commands import CHART, TOOLS, CommandError, run
 from harness import starling_binary
 from harness.recipes import RECIPES, node_arguments
 
 POD_VARIABLES = {"POD_NAME": "pod", "POD_IP": "::1", "GROUP_INDEX": "0", "GROUP_RANK": "0"}
 
 
-def render(example: str) -> list[Any]:
+def render(example: str, *flags: str) -> list[Any]:
     values = f"--values={CHART}/examples/{example}.yaml"
     run(TOOLS / "helm", "lint", "--strict", CHART, values)
-    manifests = run(TOOLS / "helm", "template", "starling", CHART, values)
+    manifests = run(TOOLS / "helm", "template", "starling", CHART, values, *flags)
     return list(filter(None, yaml.safe_load_all(manifests)))
 
 
@@ -35,6 +35,11 @@ def split_engine(arguments: list[str]) -> tuple[list[str], tuple[str, ...]]:
     return arguments[:index], tuple(arguments[index + 1 :])
 
 
+def check_settings(flags: list[str]) -> str:
+    expanded = [re.sub(r"\$\((\w+)\)", lambda it: POD_VARIABLES[it[1]], flag) for flag in flags]
+    return run(starling_binary(), "config", "--join", *expanded)
+
+
 def test_page_has_five_recipes() -> None:
     assert len(RECIPES) == 5
 
@@ -46,8 +51,31 @@ def test_pods_run_the_recipes_engine_with_valid_settings(example: str) -> None:
     assert {engine for _, engine in pods} == documented
 
     for (_, *flags), _ in pods:
-        expanded = [re.sub(r"\$\((\w+)\)", lambda it: POD_VARIABLES[it[1]], flag) for flag in flags]
-        run(starling_binary(), "config", "--join", *expanded)
+        check_settings(flags)
+
+
+def test_pool_in_front_of_existing_servers_runs_no_engine() -> None:
+    objects = {(it["kind"], it["metadata"]["name"]): it for it in render("existing-servers")}
+    pool = objects["Deployment", "starling-vllm"]["spec"]
+    pod = pool["template"]["spec"]
+    [container] = pod["containers"]
+
+    assert pool["replicas"] == 2
+    assert "initContainers" not in pod
+    assert "dns+http://vllm-pods:8000" in check_settings(container["args"])
+
+
+@pytest.mark.parametrize(
+    ("value", "remedy"),
+    [
+        ("engine.command={vllm}", "remove engine.image and engine.command"),
+        ("autoscale=true,workers.vllm.model=m", "remove autoscale"),
+        ("engine.urls={http://vllm:8000}", "prefix its URL with dns"),
+    ],
+)
+def test_existing_servers_rule_out_other_values(value: str, remedy: str) -> None:
+    with pytest.raises(CommandError, match=remedy):
+        render("existing-servers", f"--set=workers.vllm.{value}")
 
 
 def test_http_route_sends_only_the_api_to_the_gateways_without_a_timeout() -> None:

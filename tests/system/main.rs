@@ -31,6 +31,7 @@ mod kv_offload;
 mod kv_transfer;
 mod kv_transfer_faults;
 mod kv_transfer_sessions;
+mod listed_servers;
 mod managed_engine;
 mod mesh_addressing;
 mod mesh_durable_actors;

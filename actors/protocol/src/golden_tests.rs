@@ -278,7 +278,7 @@ fn published_statuses() {
         "weights-tag": {"version": 4, "id": 5}, "finishing": false,
         "reconcile-error": "j", "startup-weights": "k", "failed-update": [7, "loading"],
         "codec": CodecReport::default(), "prefix-cache-disabled": true, "probe": [[8, -9]],
-        "is-stalled": false,
+        "is-stalled": false, "engine-url": "l",
     });
     let node = json!({
         "desired-state": {"term": 1, "counter": 4, "writer_id": 5},
@@ -287,6 +287,10 @@ fn published_statuses() {
         "profile": {"e": ["f", "prefill"]}, "launched": ["g"], "check-gpus": "done",
         "writer": true, "keyed-engine": false, "allow-unauthenticated": true,
         "evicting-responses": false, "awaits-writer": true,
+        "servers": {
+            "h": "connecting", "i": {"unusable": "j"}, "k": "standby", "l": "starting",
+            "m": "serving", "n": "down", "o": "leaving",
+        },
     });
 
     Fixtures::check("published_status", |fixtures| {

@@ -53,6 +53,11 @@ pub fn build_catalog(
         match status {
             Ok(status) => {
                 add_names(&mut catalog, instance, &status);
+                // A listed server has answered before it gets a worker, which may replace a lost one.
+                let is_new = instance.lifecycle == Lifecycle::Warming && instance.card.is_none();
+                if is_new && status.engine_url.is_some() {
+                    catalog.pending_models.extend(instance.model.clone());
+                }
                 add_worker(&mut catalog, previous, view, instance, status, &cards);
             }
             // The status arrives with the node's full record.

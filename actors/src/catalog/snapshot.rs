@@ -257,7 +257,8 @@ pub struct Catalog {
     /// The registered adapters and the weight updates.
     pub desired: Arc<DesiredState>,
     /// Models with a serving worker that should become routable within seconds, once this node has
-    /// a connection to it, its discovery record and its model card.
+    /// a connection to it, its discovery record and its model card. Also those with a new worker for a
+    /// listed server.
     pub pending_models: BTreeSet<ModelId>,
     /// Serving workers that are unroutable only because the connection to their node is down. Their
     /// state is retained until service discovery reports a change.

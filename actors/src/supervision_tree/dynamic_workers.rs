@@ -5,14 +5,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use starling_cluster::blobs::BlobDigest;
 use starling_cluster::control::{Answer, Inbox};
-use starling_cluster::discovery::Lifecycle;
+use starling_cluster::discovery::{Lifecycle, MAX_RECORD_BYTES};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::SupervisorHandle;
 use starling_cluster::transport::stream::RpcError;
-use starling_ids::{ModelId, NodeId};
+use starling_ids::{ModelId, NodeId, WorkerId};
 use starling_kv::offload::OffloadOptions;
 use starling_kv_transport::TransportPreference;
+use starling_protocol::phase::WorkerPhase;
 
 use crate::catalog::model_cards;
 use crate::transfer::TransferAgentHandle;
@@ -21,11 +23,14 @@ use crate::worker::context::WorkerContext;
 use crate::worker::handlers::admin;
 use crate::worker::messages::WorkersMessage;
 use crate::worker::prefetch::endpoints::serve_prefetch;
-use crate::worker::state::StateEvent;
+use crate::worker::state::{StateEvent, WorkerState};
 use crate::worker::{self, wait_drained};
 
 /// Limit on a node's running workers, including the configured ones.
-const MAX_WORKERS: usize = 128;
+pub const MAX_WORKERS: usize = 128;
+/// No worker is added to a larger discovery record. The rest is for what the running workers may
+/// still publish, such as adapters and the reasons of faults.
+const MAX_RECORD_BYTES_AT_START: usize = MAX_RECORD_BYTES / 4 * 3;
 
 /// Starts workers on a running node. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -41,27 +46,39 @@ struct WorkerSlots {
     /// The model and last epoch of each vacant index. The model's next worker reuses the index, so
     /// routers see a restart, and a crash loop adds no metric series.
     stopped: BTreeMap<u16, (ModelId, u64)>,
+    /// The blob of each tokenizer, by the digest in its model cards. Blobs stay until the node stops.
+    bundles: BTreeMap<String, BlobDigest>,
     draining: bool,
 }
 
 impl WorkerSlots {
-    /// Returns a vacant index and its last epoch.
-    fn allocate(&mut self, model: &ModelId) -> Result<(u16, u64), RpcError> {
+    fn check_room(&self, count: usize) -> Result<(), RpcError> {
         if self.draining {
             return Err(RpcError::draining("the node is shutting down"));
         }
-        let full = || RpcError::overloaded("the node has too many workers; join another node");
-        if self.running.len() >= MAX_WORKERS {
-            return Err(full());
+        if self.running.len() + count > MAX_WORKERS {
+            return Err(too_many_workers());
         }
+        Ok(())
+    }
+
+    /// Returns a vacant index and its last epoch.
+    fn allocate(&mut self, model: &ModelId) -> Result<(u16, u64), RpcError> {
+        self.check_room(1)?;
         let previous = self.stopped.iter().find(|(_, (name, _))| name == model);
         if let Some((&index, &(_, epoch))) = previous {
             self.stopped.remove(&index);
             return Ok((index, epoch));
         }
         let index = u16::try_from(self.running.len() + self.stopped.len());
-        Ok((index.map_err(|_| full())?, 0))
+        Ok((index.map_err(|_| too_many_workers())?, 0))
     }
+}
+
+fn too_many_workers() -> RpcError {
+    RpcError::overloaded(format!(
+        "a node runs at most {MAX_WORKERS} workers; join another node"
+    ))
 }
 
 impl DynamicWorkers {
@@ -82,6 +99,14 @@ impl DynamicWorkers {
         let mut table = self.table.lock();
         table.draining = true;
         table.running.clone()
+    }
+
+    /// Checks that `count` more workers could start now.
+    ///
+    /// # Errors
+    /// Fails if the node is shutting down, or would have too many workers.
+    pub fn check_room(&self, count: usize) -> Result<(), RpcError> {
+        self.table.lock().check_room(count)
     }
 
     /// Starts one worker under `supervisor`.
@@ -117,9 +142,14 @@ impl DynamicWorkers {
         options: &EngineOptions,
     ) -> Result<Arc<WorkerContext>, RpcError> {
         let mesh = &self.mesh;
-        let bundle = model_cards::publish_blob(mesh, config.model.bundle()).ok_or_else(|| {
-            RpcError::internal("failed to publish the tokenizer; see the node's log")
-        })?;
+        let record = rmp_serde::to_vec(&*mesh.local_record()).unwrap_or_default();
+        if record.len() > MAX_RECORD_BYTES_AT_START {
+            return Err(RpcError::overloaded(
+                "the node's workers and their adapters fill its discovery record; join another node",
+            ));
+        }
+
+        let bundle = self.publish_bundle(config)?;
         let mut table = self.table.lock();
         let (index, epoch) = table.allocate(&config.model.card().id)?;
         let context = WorkerContext::new(mesh, index, config, bundle, options);
@@ -127,6 +157,20 @@ impl DynamicWorkers {
         table.running.push(context.clone());
         serve_prefetch(mesh, &table.running);
         Ok(context)
+    }
+
+    fn publish_bundle(&self, config: &WorkerConfig) -> Result<BlobDigest, RpcError> {
+        let digest = &config.model.card().bundle_digest;
+        if let Some(&blob) = self.table.lock().bundles.get(digest) {
+            return Ok(blob);
+        }
+
+        let blob = model_cards::publish_blob(&self.mesh, config.model.bundle());
+        let blob = blob.ok_or_else(|| {
+            RpcError::internal("failed to publish the tokenizer; see the node's log")
+        })?;
+        self.table.lock().bundles.insert(digest.clone(), blob);
+        Ok(blob)
     }
 
     fn remove(&self, context: &WorkerContext) {
@@ -158,6 +202,27 @@ pub struct DynamicWorker {
 }
 
 impl DynamicWorker {
+    /// Returns the worker's cluster-wide ID.
+    pub fn id(&self) -> &WorkerId {
+        self.context.id()
+    }
+
+    /// Waits until the engine serves, or has been paused or put to sleep.
+    pub async fn wait_until_up(&self) {
+        self.wait_for(|phase| phase != WorkerPhase::Down).await;
+    }
+
+    /// Waits until the engine is down.
+    pub async fn wait_until_down(&self) {
+        self.wait_for(|phase| phase == WorkerPhase::Down).await;
+    }
+
+    async fn wait_for(&self, accepts: fn(WorkerPhase) -> bool) {
+        let is_reached = |state: &Arc<WorkerState>| accepts(state.engine_phase());
+        // The sender lives in the context, so waiting cannot fail.
+        self.context.watch_state().wait_for(is_reached).await.ok();
+    }
+
     /// Stops admitting requests and waits, without a timeout, for the running ones.
     pub async fn drain(&self) {
         self.context.drain();

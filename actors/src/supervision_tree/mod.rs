@@ -30,7 +30,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use dynamic_workers::{DynamicWorker, DynamicWorkers};
+pub use dynamic_workers::{DynamicWorker, DynamicWorkers, MAX_WORKERS};
 use starling_cluster::discovery::{Lifecycle, Snapshot};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Restart::Permanent;

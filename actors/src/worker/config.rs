@@ -41,6 +41,8 @@ pub struct EngineOptions {
     pub adapters: Vec<String>,
     /// Further names of the model.
     pub aliases: ModelAliases,
+    /// The server that the workers stand for, if their node lists several.
+    pub engine_url: Option<String>,
     /// Stall detection thresholds.
     pub stall: StallConfig,
     /// Whether the node started the engine, and restarts it on request.

@@ -116,6 +116,9 @@ workerDefaults:
     image: ""
     # The command that the node starts and supervises. If empty, the pool uses the engine in `settings`.
     command: []
+    # Servers that already run, in place of `image` and `command`. dns+http://SERVICE:PORT follows the pods of a headless Service.
+    # The pool's replicas divide the servers among them; see docs/getting-started/existing-servers.md.
+    urls: []
   # Size of /dev/shm, which engines use between their processes. Usage counts toward the memory limit.
   sharedMemory: 8Gi
   # The volume source of the home directory, which holds downloaded models and compiled kernels. Defaults to an emptyDir.

@@ -1,6 +1,7 @@
 //! Summarizes the health of a cluster from service discovery and the routers' reports.
 
 pub(super) mod capabilities;
+mod listed_servers;
 mod problems;
 #[cfg(test)]
 mod tests;
@@ -187,6 +188,7 @@ impl StatusInputs<'_> {
         problems.extend(problems::check_nodes(self.snapshot, &nodes));
         problems.extend(problems::check_unresponsive(self));
         problems.extend(problems::check_workers(self));
+        problems.extend(listed_servers::check(self.snapshot));
         problems.extend(self.quarantine.iter().map(problems::quarantined_request));
         problems.extend(self.confined.iter().map(problems::confined_tenant));
         problems::sort_by_urgency(&mut problems);

@@ -51,7 +51,7 @@ impl<const JOIN: bool> NodeFlags<JOIN> {
 
         let is_repeatable = matches!(
             setting.key,
-            Key::roles | Key::labels | Key::served_model_name
+            Key::roles | Key::labels | Key::served_model_name | Key::engine_url
         );
         let arg = Arg::new(setting.name)
             .long(setting.name)

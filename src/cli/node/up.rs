@@ -43,6 +43,9 @@ Examples:
   starling up --engine-url http://127.0.0.1:8001 \\
       --kv-events-endpoint ipc:///run/vllm/events --kv-events-replay-endpoint ipc:///run/vllm/replay
       route to a running vLLM server
+  starling up --engine-url http://gpu-1:8000,http://gpu-2:8000
+  starling up --engine-url dns+http://vllm.example.com:8000
+      route to several servers, or to all addresses of a name
   starling up --engine simulated --http 127.0.0.1:0
       run without a model, on a free port
 

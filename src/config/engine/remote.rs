@@ -1,10 +1,11 @@
 //! Builds and checks the connection options of a remote engine.
 
+use starling_actors::supervision_tree::MAX_WORKERS;
 use starling_backend_remote::{GENERIC_SERVER, NativeDisaggOptions, ServerOptions};
 use starling_protocol::pass_through::ProcessingMode;
 
 use crate::config::{
-    ConfigError, EngineKind, Key, MergedSettings, SettingSource, Settings, require,
+    ConfigError, EngineKind, Key, MergedSettings, ServerSource, SettingSource, Settings, require,
 };
 
 /// Settings that an in-process engine rejects.
@@ -18,7 +19,47 @@ const REMOTE_ONLY: [Key; 7] = [
     Key::engine_ca_file,
 ];
 
-/// Returns `None` for in-process engines.
+/// Settings that name a socket or an address of one server, or need its KV connector.
+const SINGLE_SERVER_ONLY: [Key; 7] = [
+    Key::kv_events_endpoint,
+    Key::kv_events_replay_endpoint,
+    Key::kv_connector_socket,
+    Key::native_bootstrap_address,
+    Key::shared_devices,
+    Key::kv_host_size,
+    Key::kv_disk_dir,
+];
+
+/// Returns whether `--engine-url` may name several servers.
+pub(crate) fn is_list(settings: &Settings) -> bool {
+    let sources = settings.engine_url.as_deref();
+    !matches!(sources, None | Some([ServerSource::Url(_)]))
+}
+
+/// Returns the items of `--engine-url` if they are a [list](is_list) and the node has workers.
+pub(crate) fn listed_servers(
+    settings: &Settings,
+    merged: &MergedSettings,
+) -> Result<Vec<ServerSource>, ConfigError> {
+    if !is_list(settings) || !settings.roles.worker {
+        return Ok(Vec::new());
+    }
+    let sources = settings.engine_url.as_deref().unwrap_or_default();
+    if sources.len() > MAX_WORKERS {
+        return Err(ConfigError::TooManyServers(sources.len()));
+    }
+
+    let is_set = |key: &Key| match key {
+        Key::kv_host_size => settings.kv_host_size > 0,
+        _ => merged.contains_key(key),
+    };
+    match SINGLE_SERVER_ONLY.into_iter().find(is_set) {
+        Some(key) => Err(ConfigError::RequiresSingleServer(key)),
+        None => Ok(sources.to_vec()),
+    }
+}
+
+/// Returns `None` for in-process engines. With several servers, the URL is that of the first.
 pub(crate) fn options(
     engine: EngineKind,
     settings: &Settings,
@@ -44,7 +85,7 @@ pub(crate) fn options(
         }
     };
 
-    let Some(url) = settings.engine_url.clone() else {
+    let Some(sources @ [first, ..]) = settings.engine_url.as_deref() else {
         return Err(ConfigError::MissingEngineUrl(kind));
     };
     require(
@@ -52,7 +93,7 @@ pub(crate) fn options(
         "kv-events-replay-endpoint requires --kv-events-endpoint",
     )?;
     require(
-        settings.engine_ca_file.is_none() || url.is_https(),
+        settings.engine_ca_file.is_none() || sources.iter().any(|it| it.url().is_https()),
         "engine-ca-file requires an https:// address in --engine-url",
     )?;
     require(
@@ -64,7 +105,7 @@ pub(crate) fn options(
         build_probes: (settings.processing != ProcessingMode::Gateway)
             .then_some(starling_gateway::build_probes),
         kind,
-        url,
+        url: first.url().clone(),
         rank: None,
         native_disagg: native_disagg(settings)?,
         events: settings.kv_events_endpoint.clone(),

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 
 use super::cluster_auth::KeyPolicy;
 use crate::config::Config;
+use crate::node::servers::ServerList;
 use starling_managed_engine::group;
 
 const NO_PEERS: &str = "the node has no peers; check its seeds and cluster key";
@@ -32,6 +33,7 @@ pub(crate) struct ReadinessProbe {
     /// Stays set, so that a node that joins does not make every gateway unready at once.
     has_synced: AtomicBool,
     has_responses: OnceLock<watch::Receiver<bool>>,
+    servers: OnceLock<ServerList>,
 }
 
 impl ReadinessProbe {
@@ -47,12 +49,18 @@ impl ReadinessProbe {
             is_stopping: AtomicBool::new(false),
             has_synced: AtomicBool::new(false),
             has_responses: OnceLock::new(),
+            servers: OnceLock::new(),
         }
     }
 
     /// Keeps a gateway from being ready until it has its share of the stored responses.
     pub(crate) fn wait_for_responses(&self, has_caught_up: watch::Receiver<bool>) {
         self.has_responses.get_or_init(|| has_caught_up);
+    }
+
+    /// Makes a node without a gateway ready while it can use any of `servers`, rather than all.
+    pub(crate) fn follow_servers(&self, servers: ServerList) {
+        self.servers.get_or_init(|| servers);
     }
 
     pub(crate) fn mark_started(&self) {
@@ -110,6 +118,11 @@ impl ReadinessProbe {
         let record = &snapshot.node(self.mesh.node())?.record;
         if snapshot.nodes.len() < 2 && (self.has_seeds || record.roles == ["worker"]) {
             return Some(NO_PEERS.to_owned());
+        }
+
+        if let Some(servers) = self.servers.get() {
+            let reason = "the node can use none of its servers; see `starling status`";
+            return (!servers.has_usable_server()).then(|| reason.to_owned());
         }
 
         let mut workers = self.workers.iter();

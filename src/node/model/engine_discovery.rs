@@ -32,15 +32,13 @@ pub enum EngineSetupError {
     Tokenizer(Box<dyn Error + Send + Sync>),
 }
 
-/// Waits for the remote engine, if there is one, and fills in the engine kind, the worker count and
-/// a missing `--model`. There is no deadline, because an engine may download weights for hours.
-pub(crate) async fn discover(
-    config: &mut Config,
-) -> Result<Option<ServerMetadata>, EngineSetupError> {
+/// Waits for the remote engine, if there is one. There is no deadline, because an engine may download
+/// weights for hours.
+pub(crate) async fn discover(config: &Config) -> Result<Option<ServerMetadata>, EngineSetupError> {
     let Some(server) = &config.remote_engine else {
         return Ok(None);
     };
-    let kind = (config.engine != EngineKind::Auto).then_some(server.kind);
+    let kind = config.engine.server_kind();
     let url = server.url.clone();
 
     let started = Instant::now();
@@ -59,6 +57,11 @@ pub(crate) async fn discover(
     let metadata = discover_server(server, kind, log_progress)
         .await
         .map_err(|error| EngineSetupError::Query(Box::new(url), error))?;
+    Ok(Some(metadata))
+}
+
+/// Logs what an engine has reported.
+pub(crate) fn log_metadata(metadata: &ServerMetadata) {
     tracing::info!(
         engine = %metadata.kind,
         model = metadata.served_name.as_deref(),
@@ -70,12 +73,10 @@ pub(crate) async fn discover(
     for warning in &metadata.warnings {
         tracing::warn!("{warning}");
     }
-
-    apply(config, &metadata)?;
-    Ok(Some(metadata))
 }
 
-/// Completes `config` from what its remote engine reported, and validates the result.
+/// Fills in the engine kind, the worker count and a missing `--model` from what the remote engine
+/// reported, and validates the result.
 pub(crate) fn apply(
     config: &mut Config,
     metadata: &ServerMetadata,

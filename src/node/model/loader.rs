@@ -111,7 +111,7 @@ pub(crate) fn display_name(config: &Config) -> String {
 }
 
 /// Loads the model, after waiting for a remote engine and completing `config` from its metadata.
-/// Returns `None` if this node runs no workers.
+/// Returns `None` if no workers start with this node.
 pub(crate) async fn load(
     config: &mut Config,
     data_dir: &Path,
@@ -128,16 +128,36 @@ pub(crate) async fn load(
         return Ok(None);
     }
 
-    let is_model_detected = config.remote_engine.is_some() && config.model.is_none();
-    let reported = engine_discovery::discover(config).await?;
+    if let Some(server) = &config.remote_engine
+        && !config.listed_servers.is_empty()
+    {
+        server.check_credentials()?;
+        return Ok(None);
+    }
 
-    let mut result = load_files(config, reported.clone(), data_dir).await;
+    Ok(Some(match engine_discovery::discover(config).await? {
+        Some(reported) => Arc::new(load_remote(config, &reported, data_dir).await?),
+        None => load_in_process(config, data_dir).await?,
+    }))
+}
+
+/// Completes `config` from what its remote engine has `reported`, and loads that model's tokenizer.
+pub(crate) async fn load_remote(
+    config: &mut Config,
+    reported: &ServerMetadata,
+    data_dir: &Path,
+) -> Result<RemoteModel, StartError> {
+    let is_model_detected = config.model.is_none();
+    engine_discovery::log_metadata(reported);
+    engine_discovery::apply(config, reported)?;
+
+    let mut result = load_remote_files(config, reported, data_dir).await;
     if let Err(error) = &result
         && may_do_without_files(config, error)
         && engine_discovery::fall_back_to_engine(config, error)
     {
         config.model = None;
-        result = load_files(config, reported, data_dir).await;
+        result = load_remote_files(config, reported, data_dir).await;
     }
 
     let ask_for_model = |error| StartError::Discovery(EngineSetupError::Tokenizer(error));
@@ -148,7 +168,7 @@ pub(crate) async fn load(
         }
         Err(StartError::Model(error)) if is_model_detected => Err(ask_for_model(error.into())),
         Err(StartError::Hub(error)) if is_model_detected => Err(ask_for_model(error.into())),
-        result => result.map(Some),
+        result => result,
     }
 }
 
@@ -184,19 +204,17 @@ fn set_revision_check(server: &mut ServerOptions, config: &Config, snapshot: &Pa
     }));
 }
 
-/// Downloads the model's files if necessary and loads them on a blocking thread.
-async fn load_files(
+/// Downloads the model's files if necessary, and collects the settings for loading them.
+async fn resolve_options(
     config: &Config,
-    reported: Option<ServerMetadata>,
+    reported: Option<&ServerMetadata>,
     data_dir: &Path,
-) -> Result<Arc<dyn LoadedModel>, StartError> {
-    let mut progress = LoadProgress::start(&display_name(config));
-    let path = resolve_path(config, &mut progress).await?;
-
+    progress: &mut LoadProgress,
+) -> Result<ModelOptions, StartError> {
     let (max_num_seqs, max_num_batched_tokens) = config.batch_limits();
-    let options = ModelOptions {
-        path,
-        overrides: resolve_overrides(config, reported.as_ref()).await?,
+    Ok(ModelOptions {
+        path: resolve_path(config, progress).await?,
+        overrides: resolve_overrides(config, reported).await?,
         served_name: (config.served_model_name.as_ref()).map(|names| names.name.clone()),
         kv_bytes: config.kv_cache_bytes(),
         max_num_seqs,
@@ -207,45 +225,66 @@ async fn load_files(
             weights_id: config.labels.get(WEIGHTS_ID_LABEL).cloned(),
             digest_cache: Some(data_dir.join("weight-digests")),
         },
-    };
+    })
+}
+
+async fn load_remote_files(
+    config: &Config,
+    reported: &ServerMetadata,
+    data_dir: &Path,
+) -> Result<RemoteModel, StartError> {
+    let mut progress = LoadProgress::start(&display_name(config));
+    let options = resolve_options(config, Some(reported), data_dir, &mut progress).await?;
+
+    let server = config.remote_engine.clone();
+    let mut server = server.expect("only a remote engine reports metadata");
+    if config.engine_options.no_connector_reason.get().is_some() {
+        server.connector_socket = None;
+    }
+    if let Some(snapshot) = &options.path {
+        set_revision_check(&mut server, config, snapshot);
+    }
+
+    let metadata = reported.clone();
+    let loading = spawn_blocking(move || {
+        let mut on_progress = |update| progress.report(&update);
+        RemoteModel::load(&options, &server, &metadata, &mut on_progress)
+    });
+    let model = loading.await.map_err(StartError::LoaderPanicked)??;
+
+    // Such an engine renders the chats if the gateway cannot.
+    let has_codec = reported.token_routes.is_some() && config.processing != ProcessingMode::Gateway;
+    if !has_codec {
+        ChatTemplate::validate(model.bundle()).map_err(StartError::ChatTemplate)?;
+    }
+    Ok(model)
+}
+
+async fn load_in_process(
+    config: &Config,
+    data_dir: &Path,
+) -> Result<Arc<dyn LoadedModel>, StartError> {
+    let mut progress = LoadProgress::start(&display_name(config));
+    let options = resolve_options(config, None, data_dir, &mut progress).await?;
+
     let cpu = CpuOptions {
         threads: config.threads,
         kernel: config.kernel,
     };
-
-    // Such an engine renders the chats if the gateway cannot.
-    let has_codec = reported.iter().any(|server| server.token_routes.is_some())
-        && config.processing != ProcessingMode::Gateway;
-    let mut server = config.remote_engine.clone().zip(reported);
-    if let Some((server, _)) = &mut server
-        && config.engine_options.no_connector_reason.get().is_some()
-    {
-        server.connector_socket = None;
-    }
-    if let (Some((server, _)), Some(snapshot)) = (&mut server, &options.path) {
-        set_revision_check(server, config, snapshot);
-    }
     let timing = config.engine_options.timing;
     let wrap = config.wrap_simulated_model;
     let is_simulated = config.engine == EngineKind::Simulated;
     let load = move || -> Result<Arc<dyn LoadedModel>, LoadError> {
         let mut on_progress = |update| progress.report(&update);
-        Ok(match &server {
-            Some((server, reported)) => Arc::new(RemoteModel::load(
-                &options,
-                server,
-                reported,
-                &mut on_progress,
-            )?),
-            None if is_simulated => wrap(SimulatedModel::with_timing(&options, timing)?),
-            None => Arc::new(EmbeddedModel::load(&options, cpu, &mut on_progress)?),
+        Ok(if is_simulated {
+            wrap(SimulatedModel::with_timing(&options, timing)?)
+        } else {
+            Arc::new(EmbeddedModel::load(&options, cpu, &mut on_progress)?)
         })
     };
 
     let loaded = spawn_blocking(load).await;
     let model = loaded.map_err(StartError::LoaderPanicked)??;
-    if !has_codec {
-        ChatTemplate::validate(model.bundle()).map_err(StartError::ChatTemplate)?;
-    }
+    ChatTemplate::validate(model.bundle()).map_err(StartError::ChatTemplate)?;
     Ok(model)
 }

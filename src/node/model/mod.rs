@@ -3,3 +3,4 @@
 pub(crate) mod engine_discovery;
 pub mod load_progress;
 pub(crate) mod loader;
+pub(crate) mod shared_models;

@@ -37,12 +37,17 @@ impl Server {
 
     /// Serves `model`, which [`files::write_model`] wrote.
     pub(crate) fn start_at(addresses: Addresses, model: PathBuf) -> Self {
+        Self::start_with_ranks(addresses, model, 1)
+    }
+
+    /// Like [`Self::start_at`], with data parallelism. Only the first rank's KV events are served.
+    pub(crate) fn start_with_ranks(addresses: Addresses, model: PathBuf, num_ranks: usize) -> Self {
         let sockets = tempfile::tempdir().unwrap();
         let options = ServerOptions {
             dialect: Dialect::Vllm,
             model: model.clone(),
             socket_prefix: format!("{}/server", sockets.path().display()),
-            num_ranks: 1,
+            num_ranks,
             max_num_seqs: 64,
             timing: TimingModel {
                 speedup: SPEEDUP,

@@ -54,6 +54,7 @@ pub use shared::launch::settings::{
 pub use shared::options::{NativeDisaggOptions, ServerOptions, UnsupportedOption};
 pub use shared::protocol::tokenizer::{CodecError, TextCodec};
 pub use shared::state::metrics::MetricLine;
+pub use shared::state::relayed_metrics::merge_metrics;
 use starling_engine::identity::KvIdentity;
 use starling_engine::interface::control::EngineControl;
 use starling_engine::interface::native_disagg::NativeDisaggSupport;
@@ -63,6 +64,7 @@ use starling_engine::{
     model_files,
 };
 use starling_ids::{ModelId, NodeId, WorkerId};
+use starling_kv::hash::HashSeed;
 use starling_kv_connector::ConnectorSocket;
 use starling_protocol::generate::GenerateSpec;
 use starling_protocol::model::{Capabilities, EngineLimits, ModelCard};
@@ -72,7 +74,7 @@ use tokio::sync::watch;
 use self::engine::RemoteEngine;
 use self::engine::control::ServerControl;
 use self::engine::kv_connector::ConnectorEngine;
-use self::engine::task_context::TaskContext;
+use self::engine::task_context::{ProbeCache, TaskContext};
 use self::shared::http::HttpClient;
 use self::shared::options::OptionsError;
 
@@ -87,11 +89,11 @@ struct RankConnection {
 }
 
 /// A model served by a remote engine. Run exactly one worker per data-parallel rank.
-#[derive(derive_more::Debug)]
+#[derive(derive_more::Debug, Clone)]
 #[debug("RemoteModel({} at {})", options.kind, options.url)]
 pub struct RemoteModel {
     card: ModelCard,
-    bundle: Arc<TokenizerBundle>,
+    files: ModelFiles,
     limits: EngineLimits,
     /// Caps the context length that the server reports.
     max_model_len: Option<u32>,
@@ -100,6 +102,55 @@ pub struct RemoteModel {
     connectors: Vec<Option<Arc<ConnectorSocket>>>,
     options: ServerOptions,
     control: Option<Arc<ServerControl>>,
+    /// See [`Self::for_rank`].
+    selected_rank: Option<u16>,
+}
+
+/// What the node has loaded of a model. Clones share the tokenizer.
+#[derive(Clone)]
+struct ModelFiles {
+    bundle: Arc<TokenizerBundle>,
+    codec: Arc<TextCodec>,
+    probes: Arc<ProbeCache>,
+    checkpoint: CheckpointSource,
+    hash_seed: HashSeed,
+    /// Whether the model is served under another name than the server's, which may then change.
+    is_renamed: bool,
+}
+
+impl ModelFiles {
+    fn create_contexts(
+        &self,
+        connections: &[RankConnection],
+        reported: &ServerMetadata,
+    ) -> Vec<Arc<TaskContext>> {
+        let mut expected = reported.clone();
+        if self.is_renamed {
+            expected.served_name = None;
+        }
+
+        // The ranks share one API server.
+        let parse_queue = Arc::default();
+        let create_context = |rank: &RankConnection| TaskContext {
+            kind: rank.options.kind,
+            client: rank.client.clone(),
+            codec: self.codec.clone(),
+            bundle: self.bundle.clone(),
+            probes: self.probes.clone(),
+            hash_seed: self.hash_seed,
+            options: rank.options.clone(),
+            expected: expected.clone(),
+            checkpoint: self.checkpoint.clone(),
+            health_check_trigger: watch::Sender::default(),
+            phase_request: watch::Sender::default(),
+            traffic: watch::Sender::default(),
+            weights_check: watch::Sender::default(),
+            adapter_digests: watch::Sender::default(),
+            metrics: watch::Sender::default(),
+            parse_queue: Arc::clone(&parse_queue),
+        };
+        Vec::from_iter(connections.iter().map(create_context).map(Arc::new))
+    }
 }
 
 impl RemoteModel {
@@ -119,8 +170,7 @@ impl RemoteModel {
     ) -> Result<Self, LoadError> {
         let (metadata, codec) = load_tokenizer(options, server, reported)?;
         let id = served_name(options, reported)?;
-        let connections = connect_ranks(server, &reported.ranks)
-            .map_err(|error| LoadError::Connection(error.to_string()))?;
+        let connections = connect_ranks(server, &reported.ranks)?;
         let bundle_digest = metadata.bundle.digest();
 
         let mut on_hashed = |fraction| {
@@ -144,33 +194,15 @@ impl RemoteModel {
         };
         let hash_seed = identity.hash_seed();
 
-        let mut expected = reported.clone();
-        if options.served_name.is_some() {
-            expected.served_name = None;
-        }
-
-        let codec = Arc::new(codec);
-        let bundle = Arc::new(metadata.bundle);
-        // The ranks share one API server.
-        let parse_queue = Arc::default();
-        let create_context = |rank: &RankConnection| TaskContext {
-            kind: server.kind,
-            client: rank.client.clone(),
-            codec: codec.clone(),
-            bundle: bundle.clone(),
+        let files = ModelFiles {
+            bundle: Arc::new(metadata.bundle),
+            codec: Arc::new(codec),
+            probes: Arc::default(),
+            checkpoint: source,
             hash_seed,
-            options: rank.options.clone(),
-            expected: expected.clone(),
-            checkpoint: source.clone(),
-            health_check_trigger: watch::Sender::default(),
-            phase_request: watch::Sender::default(),
-            traffic: watch::Sender::default(),
-            weights_check: watch::Sender::default(),
-            adapter_digests: watch::Sender::default(),
-            metrics: watch::Sender::default(),
-            parse_queue: Arc::clone(&parse_queue),
+            is_renamed: options.served_name.is_some(),
         };
-        let ranks = Vec::from_iter(connections.iter().map(create_context).map(Arc::new));
+        let ranks = files.create_contexts(&connections, reported);
 
         let control = match server.kind.capabilities.control {
             Some(api) => Some(Arc::new(ServerControl {
@@ -204,13 +236,72 @@ impl RemoteModel {
                 weights: Default::default(),
                 retokenizes_media_prompts: media.is_some_and(|media| media.retokenizes_prompt),
             },
-            bundle,
+            files,
             limits: options.limits(blocks),
             max_model_len: options.overrides.max_model_len,
             ranks,
             connectors: connections.into_iter().map(|rank| rank.connector).collect(),
             options: server.clone(),
             control,
+            selected_rank: None,
+        })
+    }
+
+    /// Returns this model on the server at `url`, without loading its files again. That server has
+    /// reported the same model, though maybe other ranks. Its adapters and weights are left alone.
+    ///
+    /// # Errors
+    /// Returns [`LoadError::Connection`] if the API key or the CA certificates are unreadable.
+    pub fn for_server(&self, url: ServerUrl, reported: &ServerMetadata) -> Result<Self, LoadError> {
+        let options = ServerOptions {
+            url,
+            replaced: watch::Sender::default(),
+            ..self.options.clone()
+        };
+        let connections = connect_ranks(&options, &reported.ranks)?;
+
+        Ok(Self {
+            ranks: self.files.create_contexts(&connections, reported),
+            connectors: connections.into_iter().map(|rank| rank.connector).collect(),
+            options,
+            control: None,
+            ..self.clone()
+        })
+    }
+
+    /// Returns a model whose engine is the server's `index`th rank, whatever its worker's index.
+    #[must_use]
+    pub fn for_rank(&self, index: u16) -> Self {
+        Self {
+            selected_rank: Some(index),
+            ..self.clone()
+        }
+    }
+
+    /// Returns the connection settings.
+    pub fn options(&self) -> &ServerOptions {
+        &self.options
+    }
+
+    /// Returns whether the model's files have changed since they were loaded. May block.
+    pub fn has_outdated_files(&self) -> bool {
+        let engine_path = self.ranks[0].expected.model_path.as_deref();
+        self.files.checkpoint.is_outdated(engine_path)
+    }
+
+    /// Returns the server's own metrics, each labeled with the worker that `worker_of` gives for the
+    /// index of its rank. The ranks share one API server, so the first rank's scrape has them all.
+    pub fn relay_metrics(&self, worker_of: impl Fn(u16) -> WorkerId) -> String {
+        let Some(scrape) = self.ranks[0].metrics.borrow().clone() else {
+            return String::new();
+        };
+        let support = self.options.kind.capabilities.data_parallel.as_ref();
+
+        scrape.relay(Instant::now(), |sample| {
+            let id = support.and_then(|support| sample.integer_label(support.rank_label));
+            let mut ranks = self.ranks.iter().filter_map(|context| context.options.rank);
+            let rank = ranks.find(|rank| Some(u64::from(rank.id)) == id);
+            worker_of(rank.map_or(0, |rank| rank.index))
         })
     }
 }
@@ -360,7 +451,7 @@ impl LoadedModel for RemoteModel {
     }
 
     fn bundle(&self) -> &TokenizerBundle {
-        &self.bundle
+        &self.files.bundle
     }
 
     fn native_disagg(&self) -> Option<NativeDisaggSupport> {
@@ -380,21 +471,10 @@ impl LoadedModel for RemoteModel {
         Some(self.control.clone()?)
     }
 
-    /// The ranks share one API server, so the first rank's scrape has the series of all.
     fn engine_metrics(&self, node: &NodeId) -> String {
-        let Some(scrape) = self.ranks[0].metrics.borrow().clone() else {
-            return String::new();
-        };
-        let support = self.options.kind.capabilities.data_parallel.as_ref();
-
-        scrape.relay(Instant::now(), |sample| {
-            let id = support.and_then(|support| sample.integer_label(support.rank_label));
-            let mut ranks = self.ranks.iter().filter_map(|context| context.options.rank);
-            let rank = ranks.find(|rank| Some(u64::from(rank.id)) == id);
-            WorkerId {
-                node: node.clone(),
-                index: rank.map_or(0, |rank| rank.index),
-            }
+        self.relay_metrics(|index| WorkerId {
+            node: node.clone(),
+            index,
         })
     }
 
@@ -403,6 +483,7 @@ impl LoadedModel for RemoteModel {
     }
 
     fn create_worker_engine(&self, index: u16) -> Box<dyn Engine> {
+        let index = self.selected_rank.unwrap_or(index);
         let context = &self.ranks[usize::from(index)];
         // The layout digest is set when a KV connector registers.
         let capabilities = Capabilities {

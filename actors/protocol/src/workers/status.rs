@@ -96,6 +96,9 @@ pub struct WorkerStatus {
     /// Whether the engine's responses lack the number of cached tokens.
     #[serde(default)]
     pub omits_cached_tokens: bool,
+    /// The server that the worker stands for, if its node lists several.
+    #[serde(default)]
+    pub engine_url: Option<String>,
 }
 
 impl WorkerStatus {
@@ -172,6 +175,9 @@ pub struct NodeStatus {
     /// The flags of the node's managed engine. Values other than numbers are digests.
     #[serde(default, rename = "engine-flag")]
     pub engine_flags: BTreeMap<String, String>,
+    /// The servers that the node lists, by URL, and the DNS names that it cannot use in full.
+    #[serde(default)]
+    pub servers: BTreeMap<String, ServerState>,
 }
 
 impl NodeStatus {
@@ -190,6 +196,26 @@ impl NodeStatus {
     pub fn encode(&self) -> Bytes {
         encode(self)
     }
+}
+
+/// What a node does about one server of its list.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum ServerState {
+    /// The node queries the server, or loads its tokenizer.
+    Connecting,
+    /// The node runs no worker for the server, for this reason, and tries again.
+    Unusable(String),
+    /// The node leaves the server to another node, and can take it over.
+    Standby,
+    /// The node's workers for the server are about to serve.
+    Starting,
+    /// The node's workers reach the server.
+    Serving,
+    /// The node has workers for the server, whose statuses tell why they do not reach it.
+    Down,
+    /// The node is shutting down, so another one should take the server over.
+    Leaving,
 }
 
 /// A node's membership in an engine group.

@@ -23,6 +23,7 @@ pub(crate) struct Registration {
     /// Digest of the tokenizer bundle.
     bundle: BlobDigest,
     aliases: ModelAliases,
+    engine_url: Option<String>,
     shares_devices: bool,
 }
 
@@ -34,6 +35,7 @@ impl Registration {
             kv_events_disabled: options.kv_events_disabled,
             bundle,
             aliases: options.aliases.clone(),
+            engine_url: options.engine_url.clone(),
             shares_devices: options.shared_devices.is_some(),
         }
     }
@@ -66,6 +68,7 @@ impl Registration {
             native_group: worker.model.native_disagg().map(|support| support.group),
             is_single_phase: worker.is_single_phase(),
             aliases: self.aliases.clone(),
+            engine_url: self.engine_url.clone(),
             wakes_on_request: self.shares_devices
                 && (state.phase() == WorkerPhase::Asleep || state.is_stopped()),
             ..state.status()

@@ -26,6 +26,10 @@
 {{- if .values.engine.command }}
 {{- $_ := set $flags "engine-start-timeout-secs" .values.startupTimeoutSeconds }}
 {{- end }}
+{{- with .values.engine.urls }}
+{{- include "starling.checkUrls" $ }}
+{{- $_ := set $flags "engine-url" . }}
+{{- end }}
 {{- with .values.model }}
 {{- $_ := set $flags "served-model-name" . }}
 {{- end }}
@@ -57,6 +61,22 @@
 {{- end }}
 {{- end }}
 {{- include "starling.flags" (merge $flags $settings) }}
+{{- end }}
+
+{{/* Rejects the values that a pool in front of running servers cannot honor. */}}
+{{- define "starling.checkUrls" -}}
+{{- $engine := .values.engine }}
+{{- if or $engine.image $engine.command }}
+{{- fail (printf "engine.urls of %s names servers that already run; remove engine.image and engine.command" .name) }}
+{{- end }}
+{{- if .values.autoscale }}
+{{- fail (printf "the replicas of %s add no servers to engine.urls; remove autoscale, and scale the servers" .name) }}
+{{- end }}
+{{- /* Only nodes with a list agree on who serves a server. */}}
+{{- $isList := or (gt (len $engine.urls) 1) (hasPrefix "dns+" (first $engine.urls)) }}
+{{- if and (not $isList) (gt (int .values.replicas) 1) }}
+{{- fail (printf "each replica of %s would count the one server in engine.urls; prefix its URL with dns+, or run one replica" .name) }}
+{{- end }}
 {{- end }}
 
 {{/* A node exits at most 30 s after its drain timeout. */}}

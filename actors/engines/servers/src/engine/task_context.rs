@@ -4,9 +4,10 @@
 use std::sync::Arc;
 
 use starling_kv::hash::HashSeed;
+use starling_protocol::codec::CodecProbe;
 use starling_protocol::model::LoraAdapters;
 use starling_protocol::tokenizer::TokenizerBundle;
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 
 use crate::engine::messages::{PhaseRequest, Traffic, WeightsCheck};
 use crate::engine::parse_queue::ParseQueue;
@@ -18,12 +19,18 @@ use crate::shared::options::ServerOptions;
 use crate::shared::protocol::tokenizer::TextCodec;
 use crate::shared::state::relayed_metrics::Scrape;
 
+/// The codec probes of a tokenizer, and the Unix minute in which they were built. Building them loads
+/// the tokenizer again, so all servers of a model share them. They expire because a chat template
+/// may print the date.
+pub(crate) type ProbeCache = Mutex<Option<(u64, Vec<CodecProbe>)>>;
+
 /// One data-parallel rank of a server. Outlives the restarts of its worker.
 pub(crate) struct TaskContext {
     pub(crate) kind: ServerKind,
     pub(crate) client: Arc<HttpClient>,
     pub(crate) codec: Arc<TextCodec>,
     pub(crate) bundle: Arc<TokenizerBundle>,
+    pub(crate) probes: Arc<ProbeCache>,
     /// Seed of the KV block hashes for requests without a cache salt.
     pub(crate) hash_seed: HashSeed,
     pub(crate) options: ServerOptions,

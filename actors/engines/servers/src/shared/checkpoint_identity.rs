@@ -164,6 +164,11 @@ impl CheckpointSource {
         std::path::absolute(path).unwrap_or_default()
     }
 
+    /// Returns whether the files have changed since [`Self::load`]. May block.
+    pub(crate) fn is_outdated(&self, engine_path: Option<&str>) -> bool {
+        !self.loaded_id.is_empty() && self.ensure_unchanged(engine_path).is_err()
+    }
+
     fn ensure_unchanged(&self, engine_path: Option<&str>) -> Result<(), LoadError> {
         if commit_or_digest(&self.path, &self.options, &mut |_| {})? != self.loaded_id {
             let reason = "the model files changed; restart both the engine and this worker";

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use starling_engine::LoadError;
 use starling_protocol::codec::BuildProbes;
 use starling_protocol::disagg::WorkerRole;
 use starling_protocol::pass_through::ProcessingMode;
@@ -44,6 +45,12 @@ pub(crate) enum OptionsError {
         "cannot listen on --kv-connector-socket {0}: {1}; choose an unused path of at most 100 bytes in an existing directory"
     )]
     ConnectorSocket(PathBuf, std::io::Error),
+}
+
+impl From<OptionsError> for LoadError {
+    fn from(error: OptionsError) -> Self {
+        Self::Connection(error.to_string())
+    }
 }
 
 /// Options that the kind of server, or the worker's role, rules out.
@@ -167,6 +174,15 @@ impl ServerOptions {
     pub fn runs_one_phase(&self) -> bool {
         let protocol = &self.kind.capabilities.native_disagg;
         self.native_disagg.is_some() && matches!(protocol, Some(DisaggProtocol::Push(_)))
+    }
+
+    /// Checks that the API key and the CA certificates can be read.
+    ///
+    /// # Errors
+    /// Returns [`LoadError::Connection`], which names the file.
+    pub fn check_credentials(&self) -> Result<(), LoadError> {
+        self.http_client()?;
+        Ok(())
     }
 
     /// Reads the credentials and creates a client for the server.

@@ -24,7 +24,11 @@ pub(super) async fn list_workers(admin: &AdminArgs) -> Result<(), CliError> {
         return print_json(&response);
     }
 
-    table::print_line(&table::format(COLUMNS, &response.workers));
+    let mut columns = COLUMNS.to_vec();
+    if response.workers.iter().any(|row| row.engine_url.is_some()) {
+        columns.push(("server", |row| or_dash(row.engine_url.as_ref())));
+    }
+    table::print_line(&table::format(&columns, &response.workers));
     for row in &response.workers {
         let worker = &row.stats.worker;
         if let Some(reason) = &row.phase_reason {

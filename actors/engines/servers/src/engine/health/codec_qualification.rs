@@ -99,10 +99,18 @@ async fn build_probes(context: &TaskContext, build: BuildProbes) -> Vec<CodecPro
         return Vec::new();
     }
 
-    let bundle = context.bundle.clone();
+    let mut cache = context.probes.lock().await;
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    let minute = now.as_secs() / 60;
+    if let Some((_, probes)) = cache.as_ref().filter(|(built, _)| *built == minute) {
+        return probes.clone();
+    }
+
+    let bundle = context.bundle.clone();
     let building = spawn_blocking(move || build(&bundle, now.as_secs().cast_signed()));
-    building.await.unwrap_or_default()
+    let probes = building.await.unwrap_or_default();
+    *cache = Some((minute, probes.clone()));
+    probes
 }
 
 /// Compares only the prompts, for a server that parses no tokens.

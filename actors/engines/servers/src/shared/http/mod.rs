@@ -10,8 +10,9 @@ pub mod sse;
 
 use std::borrow::BorrowMut;
 use std::error::Error;
+use std::fmt;
 use std::io::ErrorKind;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::time::Duration;
@@ -47,35 +48,73 @@ pub struct UrlError;
 
 /// A server's base URL: `SCHEME://HOST:PORT` and an optional path prefix, with no trailing slash,
 /// or `unix://` and the absolute path of a socket.
-#[derive(Debug, Clone, PartialEq, Eq, derive_more::Display)]
-pub struct ServerUrl(String);
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServerUrl {
+    base: String,
+    /// Set for one of several servers behind the host name of `base`.
+    address: Option<IpAddr>,
+}
 
 impl ServerUrl {
     /// Returns whether connections use TLS.
     pub fn is_https(&self) -> bool {
-        self.0.starts_with("https:")
+        self.base.starts_with("https:")
     }
 
-    pub(crate) fn is_loopback(&self) -> bool {
-        self.socket_path().is_some()
-            || Url::parse(&self.0).is_ok_and(|url| url.host_str().is_some_and(is_loopback_host))
+    /// Returns whether only this machine can reach the server.
+    pub fn is_loopback(&self) -> bool {
+        match self.address {
+            Some(address) => address.is_loopback(),
+            None => self.host().is_none_or(|host| is_loopback_host(&host)),
+        }
+    }
+
+    /// Returns the host, unless that is an IP address or a Unix socket.
+    pub fn host_name(&self) -> Option<String> {
+        Some(Url::parse(&self.base).ok()?.domain()?.to_owned())
+    }
+
+    /// Selects the server at one `address` of the [host name](Self::host_name). The result displays
+    /// the address, while the `Host` header and the check of the certificate keep the name.
+    #[must_use]
+    pub fn at_address(&self, address: IpAddr) -> Self {
+        Self {
+            base: self.base.clone(),
+            address: Some(address),
+        }
     }
 
     /// Returns the TCP port, or `None` for a Unix socket.
     pub(crate) fn port(&self) -> Option<u16> {
-        Url::parse(&self.0).ok()?.port_or_known_default()
+        Url::parse(&self.base).ok()?.port_or_known_default()
+    }
+
+    fn host(&self) -> Option<String> {
+        Some(Url::parse(&self.base).ok()?.host_str()?.to_owned())
     }
 
     fn socket_path(&self) -> Option<&Path> {
-        self.0.strip_prefix("unix://").map(Path::new)
+        self.base.strip_prefix("unix://").map(Path::new)
     }
 
     /// Returns the URL of a request for `path`.
     fn join(&self, path: &str) -> String {
         match self.socket_path() {
             Some(_) => format!("http://localhost{path}"),
-            None => format!("{self}{path}"),
+            None => format!("{}{path}", self.base),
         }
+    }
+}
+
+impl fmt::Display for ServerUrl {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let address = match self.address {
+            Some(IpAddr::V4(ip)) => ip.to_string(),
+            Some(IpAddr::V6(ip)) => format!("[{ip}]"),
+            None => return f.write_str(&self.base),
+        };
+        let name = format!("//{}", self.host().unwrap_or_default());
+        f.write_str(&self.base.replacen(&name, &format!("//{address}"), 1))
     }
 }
 
@@ -89,8 +128,12 @@ impl FromStr for ServerUrl {
     type Err = UrlError;
 
     fn from_str(text: &str) -> Result<Self, UrlError> {
+        let from_base = |base| Self {
+            base,
+            address: None,
+        };
         if text.trim().starts_with("unix:///") {
-            return Ok(Self(text.trim().to_owned()));
+            return Ok(from_base(text.trim().to_owned()));
         }
 
         let url = Url::parse(text.trim()).map_err(|_| UrlError)?;
@@ -104,7 +147,7 @@ impl FromStr for ServerUrl {
         let host = url.host_str().ok_or(UrlError)?;
         let port = url.port_or_known_default().ok_or(UrlError)?;
         let prefix = url.path().trim_end_matches('/');
-        Ok(Self(format!("{scheme}://{host}:{port}{prefix}")))
+        Ok(from_base(format!("{scheme}://{host}:{port}{prefix}")))
     }
 }
 
@@ -202,6 +245,12 @@ impl ConnectionOptions {
 
         if let Some(path) = self.base_url.socket_path() {
             builder = builder.unix_socket(path);
+        }
+        if let Some(address) = self.base_url.address
+            && let Some(name) = self.base_url.host_name()
+        {
+            // Port 0 stands for the URL's port.
+            builder = builder.resolve(&name, SocketAddr::new(address, 0));
         }
         if let Some(verifier) = self.verifier.clone() {
             builder = builder.connector_layer(layer_fn(move |inner| VerifiedConnector {
@@ -587,7 +636,16 @@ mod tests {
 
     #[tokio::test]
     async fn https_requires_a_trusted_certificate() {
-        let generate = || rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+        check_certificate("127.0.0.1", None).await;
+    }
+
+    #[tokio::test]
+    async fn certificate_of_one_address_of_a_name_is_checked_against_the_name() {
+        check_certificate("pool.invalid", Some([127, 0, 0, 1].into())).await;
+    }
+
+    async fn check_certificate(host: &str, address: Option<IpAddr>) {
+        let generate = || rcgen::generate_simple_self_signed([host.to_owned()]).unwrap();
         let identity = generate();
         let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
         let provider = Arc::new(tokio_rustls::rustls::crypto::aws_lc_rs::default_provider());
@@ -599,14 +657,16 @@ mod tests {
         let acceptor = TlsAcceptor::from(Arc::new(config.unwrap()));
 
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let url = format!("https://{}/prefix", listener.local_addr().unwrap());
+        let port = listener.local_addr().unwrap().port();
+        let url = format!("https://{host}:{port}/prefix");
 
         let get_trusting = async |root: &rcgen::Certificate| {
             let roots = vec![Certificate::from_der(root.der()).unwrap()];
-            let options = ConnectionOptions {
+            let mut options = ConnectionOptions {
                 roots: Some(roots),
                 ..connection_options(&url)
             };
+            options.base_url.address = address;
             let client = HttpClient::new(options).unwrap();
             let serve = async {
                 let (stream, _) = listener.accept().await.unwrap();

@@ -1,6 +1,7 @@
 //! Prepares a server's Prometheus metrics for the node's `/metrics`, so that dashboards and
 //! autoscalers that were written for the server keep working.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -57,6 +58,52 @@ impl Scrape {
         }
         relayed
     }
+}
+
+/// The lines of one metric family.
+#[derive(Default)]
+struct Family<'a> {
+    help: Option<&'a str>,
+    kind: Option<&'a str>,
+    samples: Vec<&'a str>,
+}
+
+/// Joins the relayed metrics of several servers. The text format requires that a family is described
+/// once, and that its lines are adjacent.
+pub fn merge_metrics(pages: &[String]) -> String {
+    let mut families: BTreeMap<&str, Family<'_>> = BTreeMap::new();
+    for page in pages {
+        let mut described = "";
+        for line in page.lines() {
+            if let Some(rest) = line.strip_prefix("# HELP ") {
+                described = leading_name(rest);
+                let family = families.entry(described).or_default();
+                family.help.get_or_insert(line);
+            } else if let Some(rest) = line.strip_prefix("# TYPE ") {
+                described = leading_name(rest);
+                let family = families.entry(described).or_default();
+                family.kind.get_or_insert(line);
+            } else {
+                // The samples of a histogram or summary extend the name of their family.
+                let name = leading_name(line);
+                let family = match name.strip_prefix(described) {
+                    Some("_bucket" | "_sum" | "_count") => described,
+                    _ => name,
+                };
+                families.entry(family).or_default().samples.push(line);
+            }
+        }
+    }
+
+    let lines = families.into_values().flat_map(|family| {
+        let description = family.help.into_iter().chain(family.kind);
+        description.chain(family.samples)
+    });
+    lines.flat_map(|line| [line, "\n"]).collect()
+}
+
+fn leading_name(text: &str) -> &str {
+    text.split([' ', '{']).next().unwrap_or_default()
 }
 
 /// Refuses the node's own names too, because a page may describe each metric only once.
@@ -117,6 +164,20 @@ d{worker="n/0"} 4
 e{a="b",worker="theirs"} 5
 "#;
         assert_eq!(relay_after(Duration::ZERO, text), expected);
+    }
+
+    #[test]
+    fn merged_families_are_adjacent_and_described_once() {
+        let page = |worker| {
+            format!(
+                "# HELP t Time.\n# TYPE t histogram\nt_bucket{{w={worker}}} 1\nt_sum{{w={worker}}} 2\n\
+                 # TYPE t_created gauge\nt_created{{w={worker}}} 3\nu{{w={worker}}} 4\n"
+            )
+        };
+        let expected = "# HELP t Time.\n# TYPE t histogram\n\
+            t_bucket{w=0} 1\nt_sum{w=0} 2\nt_bucket{w=1} 1\nt_sum{w=1} 2\n\
+            # TYPE t_created gauge\nt_created{w=0} 3\nt_created{w=1} 3\nu{w=0} 4\nu{w=1} 4\n";
+        assert_eq!(merge_metrics(&[page(0), String::new(), page(1)]), expected);
     }
 
     #[test]
