@@ -138,7 +138,7 @@ impl Pool<'_> {
     }
 
     fn check_cached_tokens(&self) -> Obstacle {
-        let reason = "an engine does not report cached tokens, so its hit rate is unknown; vLLM needs --enable-prompt-tokens-details, and otherwise its own /metrics has the hits";
+        let reason = "an engine reports none; give vLLM --enable-prompt-tokens-details, or read the hits in the engine's own /metrics";
         let mut workers = self.workers.iter();
         (workers.any(|it| it.omits_cached_tokens)).then(|| reason.to_owned())
     }
