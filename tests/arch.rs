@@ -245,7 +245,7 @@ const IO_FREE: &[&str] = &[
     "kv/transport/src/kind.rs",
     "kv/transport/src/range_lock.rs",
     "src/admin/losses/tracker.rs",
-    "src/admin/responses.rs",
+    "src/admin/responses",
     "src/admin/status/listed_servers.rs",
     "src/admin/status/mod.rs",
     "src/admin/status/problems.rs",

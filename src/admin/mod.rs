@@ -4,7 +4,6 @@
 //!
 //! The flags and the output of each admin command are in `cli::admin`.
 
-mod alias_rows;
 mod client;
 mod command;
 mod dispatcher;
@@ -16,12 +15,11 @@ mod queries;
 mod records;
 mod responses;
 mod status;
-mod status_fields;
 mod status_query;
 mod traffic;
 mod ui_data;
 
-pub(crate) use alias_rows::AliasRow;
+pub(crate) use dispatcher::alias_rows::AliasRow;
 pub use client::{AdminError, call, run_command};
 pub(crate) use command::{
     AdaptersCommand, AdminCommand, AliasesCommand, UpdateRef, WeightsCommand, WriterCommand,

@@ -19,8 +19,7 @@ use starling_protocol::routing::{AttemptFailure, FailureKind, RequestProgress, R
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-use super::attempt::Attempt;
-use super::attempt_recorder::AttemptRecorder;
+use super::attempt::{Attempt, AttemptRecorder};
 use super::output_progress::OutputProgress;
 use super::recovery::AttemptState;
 use super::recovery::error_classification::is_worker_failure;

@@ -5,7 +5,6 @@
 //! reserved for it and its entry in the client's in-flight counts. It releases them on drop.
 
 mod attempt;
-mod attempt_recorder;
 mod cached_tokens;
 mod cold_start;
 mod dispatcher;

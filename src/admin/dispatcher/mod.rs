@@ -1,5 +1,7 @@
 //! Runs the [`AdminCommand`]s of the CLI and the HTTP API.
 
+pub(super) mod alias_rows;
+
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,7 +17,6 @@ use starling_protocol::endpoints;
 use starling_sdk::{Endpoint, RpcError};
 use tokio::sync::Semaphore;
 
-use super::alias_rows;
 use super::command::{
     AdaptersCommand, AdminCommand, AliasesCommand, WeightsCommand, WriterCommand,
 };

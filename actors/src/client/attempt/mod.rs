@@ -1,10 +1,12 @@
 //! One attempt at a request: the worker's response stream and the router reservation held for it.
 
+mod recorder;
+
 use bytes::Bytes;
+pub(super) use recorder::AttemptRecorder;
 use starling_cluster::transport::stream::{StreamError, StreamRx};
 use starling_ids::AttemptId;
 
-use super::attempt_recorder::AttemptRecorder;
 use super::recovery::AttemptState;
 use super::routing::ReservationGuard;
 

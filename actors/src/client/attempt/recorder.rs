@@ -10,21 +10,21 @@ use starling_protocol::generate::{GenerateError, GenerateFrame};
 use starling_protocol::routing::RouteReply;
 use tokio::time::Instant;
 
-use super::recovery::error_classification::{INVALID_REQUEST, describe};
+use crate::client::recovery::error_classification::{INVALID_REQUEST, describe};
 
 /// Bounds a record, because an engine's error may be a whole stack trace.
 const MAX_REASON_CHARS: usize = 300;
 
 /// Dropping it ends the attempt as stopped, unless it has ended.
 #[derive(Debug, Default)]
-pub(super) struct AttemptRecorder {
+pub(crate) struct AttemptRecorder {
     entry: AttemptEntry,
     /// What the attempt is waiting for, and since when.
     wait: Option<(&'static str, Instant)>,
 }
 
 impl AttemptRecorder {
-    pub(super) fn begin(log: &AttemptLog, purpose: AttemptPurpose) -> Self {
+    pub(crate) fn begin(log: &AttemptLog, purpose: AttemptPurpose) -> Self {
         Self {
             entry: log.begin(purpose, Instant::now().into_std()),
             wait: None,
@@ -32,13 +32,13 @@ impl AttemptRecorder {
     }
 
     /// Counts the time until the attempt's next event as a wait for `reason`.
-    pub(super) fn wait_for(&mut self, reason: &'static str) {
+    pub(crate) fn wait_for(&mut self, reason: &'static str) {
         self.end_wait();
         self.wait = Some((reason, Instant::now()));
     }
 
     /// Takes the summary out of `reply`. It has the router's own account of the current wait.
-    pub(super) fn record_route(&mut self, router: Option<NodeId>, reply: &mut RouteReply) {
+    pub(crate) fn record_route(&mut self, router: Option<NodeId>, reply: &mut RouteReply) {
         self.wait.take_if(|_| router.is_some());
         self.end_wait();
         self.update(|attempt, now_ms| {
@@ -52,7 +52,7 @@ impl AttemptRecorder {
     }
 
     /// Takes what only the record needs out of a worker's `frame`.
-    pub(super) fn record_frame(&self, frame: &mut GenerateFrame, is_first_output: bool) {
+    pub(crate) fn record_frame(&self, frame: &mut GenerateFrame, is_first_output: bool) {
         let worker_wait_ms = frame.worker_wait_ms.take();
         let has_cached_tokens = frame.cached_tokens.is_some();
         if !is_first_output && worker_wait_ms.is_none() && !has_cached_tokens {
@@ -69,19 +69,19 @@ impl AttemptRecorder {
     }
 
     /// Ends the attempt, unless it has ended.
-    pub(super) fn end(&mut self, status: AttemptStatus, reason: Option<&str>) {
+    pub(crate) fn end(&mut self, status: AttemptStatus, reason: Option<&str>) {
         self.end_wait();
         let reason = reason.map(|reason| format!("{reason:.MAX_REASON_CHARS$}"));
         self.update(|attempt, now_ms| attempt.end(status, reason, now_ms));
     }
 
     /// Ends an attempt that its worker refused or did not complete.
-    pub(super) fn record_failure(&mut self, error: &StreamError) {
+    pub(crate) fn record_failure(&mut self, error: &StreamError) {
         self.end(AttemptStatus::Failed, Some(&describe(error)));
     }
 
     /// Ends an attempt whose request has been given up.
-    pub(super) fn record_error(&mut self, error: &GenerateError) {
+    pub(crate) fn record_error(&mut self, error: &GenerateError) {
         let reason = match error {
             GenerateError::Invalid { .. } => INVALID_REQUEST.to_owned(),
             GenerateError::WorkerLost { reason, .. }

@@ -2,6 +2,8 @@
 //!
 //! Responses are sent as MessagePack and printed as tables or JSON.
 
+mod status_fields;
+
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -22,7 +24,7 @@ use starling_protocol::health::{ConfinedTenant, QuarantinedRequest, WorkerStats}
 use starling_protocol::phase::WorkerPhase;
 use starling_protocol::status::{NodeStatus, WorkerStatus};
 
-use super::status_fields::{node_fields, worker_fields};
+use self::status_fields::{node_fields, worker_fields};
 use starling_managed_engine::group;
 
 /// A cluster member.
