@@ -19,11 +19,11 @@ mod status_query;
 mod traffic;
 mod ui_data;
 
-pub(crate) use dispatcher::alias_rows::AliasRow;
 pub use client::{AdminError, call, run_command};
 pub(crate) use command::{
     AdaptersCommand, AdminCommand, AliasesCommand, UpdateRef, WeightsCommand, WriterCommand,
 };
+pub(crate) use dispatcher::alias_rows::AliasRow;
 pub(crate) use dispatcher::{COMMAND_TIMEOUT, CommandDispatcher};
 pub(crate) use inbox::{serve, serve_catalog_views};
 pub use key_rotation::{KeyRow, KeysRequest, KeysResponse};

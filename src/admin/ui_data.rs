@@ -7,9 +7,7 @@ use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::RpcError;
 use starling_gateway::{InspectionQuery, VisibleTenants};
 
-use super::queries::{
-    collect_actors, collect_caches, collect_plans, collect_workers, list_nodes,
-};
+use super::queries::{collect_actors, collect_caches, collect_plans, collect_workers, list_nodes};
 use super::records::{explain_request, list_requests, report_usage};
 use super::responses::instance_rows;
 use super::status_query::collect_status;

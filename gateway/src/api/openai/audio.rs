@@ -28,6 +28,7 @@ use crate::error::{HttpError, RequestError};
 use crate::generate::call::build_call;
 use crate::generate::sse;
 use crate::http::keep_alive::WaitingChunks;
+use crate::http::request_record::{Interruption, RecordHandle};
 use crate::http::{json_response, rate_limit_headers};
 use crate::metrics::{Route, StatusClass};
 use crate::state::{AppState, RequestContext};
@@ -65,7 +66,7 @@ async fn serve(
     let identity = audio.identity.clone();
     let origin = audio.call.origin.clone();
     let mut response = if audio.is_streaming {
-        respond_streaming(&app, permit, audio).await
+        respond_streaming(&app, context.record.clone(), permit, audio).await
     } else {
         respond_unary(&app, permit, audio).await
     };
@@ -163,7 +164,12 @@ async fn respond_unary(app: &AppState, mut permit: AdmissionPermit, audio: Audio
     response
 }
 
-async fn respond_streaming(app: &AppState, permit: AdmissionPermit, audio: AudioCall) -> Response {
+async fn respond_streaming(
+    app: &AppState,
+    record: RecordHandle,
+    permit: AdmissionPermit,
+    audio: AudioCall,
+) -> Response {
     let starting = unary::start_call(app, audio.call, &audio.name);
     let arrived_at = permit.arrived_at();
     let frames = match app.with_deadline(arrived_at, audio.limit, starting).await {
@@ -171,6 +177,8 @@ async fn respond_streaming(app: &AppState, permit: AdmissionPermit, audio: Audio
         Err(error) => return json_response::reject(&error, permit),
     };
 
+    // This outcome stands if the body is dropped before its end.
+    record.update(|summary| summary.interruption = Some(Interruption::Disconnected));
     let transcript = TranscriptStream {
         frames,
         pending: BytesMut::new(),
@@ -178,6 +186,7 @@ async fn respond_streaming(app: &AppState, permit: AdmissionPermit, audio: Audio
         idle_timeout: app.config.stream_idle_timeout,
         expiry: (arrived_at + audio.limit.unwrap_or(NO_DEADLINE)).into(),
         has_ended: false,
+        record,
         permit,
     };
     let events = stream::unfold(Box::new(transcript), |mut transcript| async move {
@@ -196,6 +205,7 @@ struct TranscriptStream {
     idle_timeout: Duration,
     expiry: Instant,
     has_ended: bool,
+    record: RecordHandle,
     permit: AdmissionPermit,
 }
 
@@ -216,6 +226,7 @@ impl TranscriptStream {
             Ok(Some(lines)) => Some(rename_in_events(&lines, &self.name)),
             Ok(None) => {
                 self.permit.set_outcome(StatusClass::Ok);
+                self.record.update(|summary| summary.interruption = None);
                 None
             }
             Err(error) => {
@@ -223,6 +234,8 @@ impl TranscriptStream {
                 self.permit
                     .set_outcome(StatusClass::from_status(error.status.as_u16()));
                 self.has_ended = true;
+                self.record
+                    .update(|summary| summary.interruption = Some((&error).into()));
 
                 // The first line break ends an event that the failure may have interrupted.
                 let mut event = BytesMut::from("\n");
@@ -265,7 +278,7 @@ fn rename_in_events(lines: &[u8], name: &str) -> Bytes {
             .strip_prefix(b"data: ")
             .filter(|data| data.starts_with(b"{"));
         match data.and_then(|data| unary::rename_model(data.to_vec(), name).ok()) {
-            Some(event) => out.extend([b"data: ".as_slice(), &event, b"\n"].concat()),
+            Some((event, _)) => out.extend([b"data: ".as_slice(), &event, b"\n"].concat()),
             None => out.extend_from_slice(line),
         }
     }

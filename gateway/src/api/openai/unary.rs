@@ -21,7 +21,7 @@ use crate::api::pipeline::encode::SERIALIZE_SPEEDUP;
 use crate::api::pipeline::media_urls;
 use crate::chat::parse::Usage;
 use crate::chat::render::neutralizer::Neutralizer;
-use crate::chat::validate::{ValidationError, invalid_value};
+use crate::chat::validate::{MAX_NAME_BYTES, ValidationError, invalid_value};
 use crate::error::RequestError;
 use crate::generate::call::build_call;
 use crate::http::routing_headers::RoutingHeaders;
@@ -108,7 +108,9 @@ pub(crate) async fn call_engine(
         let cost = document.bytes.len() / SERIALIZE_SPEEDUP;
         let job = move || rename_model(document.bytes, &name);
         let renamed = app.pool.run(permit.tenant(), cost, job).await?;
-        renamed.map_err(|_| malformed_response())
+        let (document, id) = renamed.map_err(|_| malformed_response())?;
+        context.record.update(|summary| summary.response_id = id);
+        Ok(document)
     };
     app.with_deadline(arrived_at, deadline, fetching).await
 }
@@ -209,13 +211,17 @@ pub(crate) fn select_version(
     })
 }
 
-/// Replaces the engine's name for the model. All other values keep their exact bytes.
-pub(crate) fn rename_model(document: Vec<u8>, name: &str) -> serde_json::Result<Bytes> {
+/// Replaces the engine's name for the model. All other values keep their exact bytes. Also
+/// returns the engine's ID for the document.
+pub(crate) fn rename_model(
+    document: Vec<u8>,
+    name: &str,
+) -> serde_json::Result<(Bytes, Option<String>)> {
     let name = to_raw_value(name)?;
     // SGLang's reranking response is an array.
     if document.starts_with(b"[") {
         serde_json::from_slice::<&RawValue>(&document)?;
-        return Ok(document.into());
+        return Ok((document.into(), None));
     }
     let mut members: BTreeMap<String, &RawValue> = serde_json::from_slice(&document)?;
     if let Some(model) = members.get_mut("model") {
@@ -223,5 +229,10 @@ pub(crate) fn rename_model(document: Vec<u8>, name: &str) -> serde_json::Result<
     }
     let mut renamed = Vec::with_capacity(document.len() + name.get().len());
     serde_json::to_writer(&mut renamed, &members)?;
-    Ok(renamed.into())
+
+    let id = members
+        .get("id")
+        .filter(|id| id.get().len() <= MAX_NAME_BYTES);
+    let id = id.and_then(|id| serde_json::from_str(id.get()).ok());
+    Ok((renamed.into(), id))
 }

@@ -297,7 +297,7 @@ fn count_tokens(usage: Usage, attempts: &Attempts) -> TokenCounts {
 fn is_monitoring_path(path: &str) -> bool {
     matches!(
         path,
-        "/health" | "/ready" | "/live" | "/ping" | "/metrics" | "/ui"
+        "/health" | "/ready" | "/live" | "/ping" | "/metrics" | "/load" | "/ui"
     ) || path.starts_with("/ui/")
 }
 

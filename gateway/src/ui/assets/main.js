@@ -2,7 +2,7 @@
 //
 // A view has an `element`, a `render(data, argument)` method and optionally `load(argument)`, which
 // fetches the data that the view needs beyond the shared `Cluster`. The argument is the part of the
-// URL fragment after the view's name.
+// URL fragment after the view's name. `isHeld()`, also optional, tells that the view ignores new data.
 
 import { ApiError, ConnectionError, apiKey } from "./api.js";
 import { Cluster } from "./cluster.js";
@@ -15,6 +15,7 @@ import { createMapView } from "./views/map.js";
 import { createOverview } from "./views/overview.js";
 import { createRequestsView } from "./views/requests.js";
 import { createTimelineView } from "./views/timeline.js";
+import { createUsageView } from "./views/usage.js";
 import { createWorkersView } from "./views/workers.js";
 
 const POLL_INTERVAL_MS = 2000;
@@ -39,6 +40,7 @@ const views = new Map([
   ["workers", createWorkersView(cluster)],
   ["requests", createRequestsView()],
   ["why", createTimelineView()],
+  ["usage", createUsageView()],
   ["actors", createActorsView(cluster)],
   ["chat", createChatView(cluster)],
 ]);
@@ -137,7 +139,7 @@ function connectionState() {
   if (lacksKeyFile()) return "refused";
   if (failure instanceof ConnectionError) return "disconnected";
   if (failure || (pending && Date.now() - pending.startedAt > STALE_AFTER_MS)) return "stale";
-  if (isPaused) return "paused";
+  if (isPaused || route.view.isHeld?.()) return "paused";
   return updatedAt === null ? "loading" : "ready";
 }
 
