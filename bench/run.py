@@ -48,6 +48,7 @@ GROUPS = {
         "next-turn": serving("CPU time for a turn of one of many long chats", "next_turn"),
         "durable-calls": serving("calls per second to durable actors", "durable_calls"),
         "response-store": serving("latency of storing a response, and the handover of a full store", "response_store"),
+        "request-records": script("queries after a million requests", "gateways.request_records", "starling", "http-load"),
         "noisy-neighbor": serving("tenant isolation under abusive workloads", "noisy_neighbor"),
         "queued-prefetch": serving("agents on a disk tier, with and without prefetching", "queued_prefetch"),
         "network-faults": serving("recovery from partitions, freezes and packet loss (root)", "network_faults"),

@@ -72,6 +72,7 @@ nav:
   - Getting started:
       - Overview: repository/README.md
       - From vllm serve to production: getting-started/production.md
+      - In front of existing servers: getting-started/existing-servers.md
       - Does my model work?: getting-started/supported-models.md
       - Install: getting-started/install.md
       - Tutorial without a GPU: getting-started/tutorial.md
@@ -132,6 +133,7 @@ nav:
       - APIs:
           - HTTP API: reference/api/http.md
           - Request parameters: reference/api/parameters.md
+          - Differences from vLLM: reference/api/vllm-differences.md
           - Responses API: reference/api/responses.md
           - Anthropic Messages API: reference/api/anthropic.md
           - Token routes: reference/api/token-routes.md

@@ -29,6 +29,24 @@ fn at(seconds: i64) -> Timestamp {
 
 /// A request that arrived `number` seconds after [`at`]`(0)`.
 fn record(number: u32) -> RequestRecord {
+    let attempt = json!({
+        "purpose": "failover", "started_ms": 3.0, "waits": [{"reason": "a worker", "ms": 4.0}],
+        "router": "r", "worker": "w/1", "hit_blocks": 4, "sent_ms": 12.0, "worker_wait_ms": 6.0,
+        "route": {
+            "predicted_ttft_ms": 20.0, "waits": [{"reason": "a batch slot", "ms": 5.0}],
+            "cache_misses": [{"reason": "diverged", "start_token": 64, "end_token": 96, "worker": null}],
+            "session": {
+                "name": "s", "turn": 2, "pause_ms": 1.0, "waited_ms": 2.0, "total_waited_ms": 3.0,
+                "prompt_tokens": 150, "cached_tokens": 64,
+            },
+        },
+        "source": {
+            "worker": "p/0", "incarnation": 9, "compute": true, "blocks": 6, "host": 1, "disk": 2,
+            "is_move": false, "read_ms": 3, "path": null,
+        },
+        "first_output_ms": 30.0, "reports_cached_tokens": true, "ended_ms": 90.0,
+        "status": "completed", "reason": "why",
+    });
     serde_json::from_value(json!({
         "request": RequestId(0xabc0_0000 + u128::from(number)),
         "client_request_id": format!("Proxy-{number}"), "response_id": format!("resp_{number}"),
@@ -38,24 +56,7 @@ fn record(number: u32) -> RequestRecord {
         "status": "completed", "http_status": 200, "error": null,
         "tokens": {"prompt": 100, "cached": 64, "output": 7}, "ttft_ms": 30.5, "duration_ms": 90.25,
         "waits": [{"reason": "the model to start", "ms": 2.0}],
-        "attempts": [{
-            "purpose": "failover", "started_ms": 3.0, "waits": [{"reason": "a worker", "ms": 4.0}],
-            "router": "r", "worker": "w/1", "hit_blocks": 4, "sent_ms": 12.0, "worker_wait_ms": 6.0,
-            "route": {
-                "predicted_ttft_ms": 20.0, "waits": [{"reason": "a batch slot", "ms": 5.0}],
-                "cache_misses": [{"reason": "diverged", "start_token": 64, "end_token": 96, "worker": null}],
-                "session": {
-                    "name": "s", "turn": 2, "pause_ms": 1.0, "waited_ms": 2.0, "total_waited_ms": 3.0,
-                    "prompt_tokens": 150, "cached_tokens": 64,
-                },
-            },
-            "source": {
-                "worker": "p/0", "incarnation": 9, "compute": true, "blocks": 6, "host": 1, "disk": 2,
-                "is_move": false, "read_ms": 3, "path": null,
-            },
-            "first_output_ms": 30.0, "reports_cached_tokens": true, "ended_ms": 90.0,
-            "status": "completed", "reason": "why",
-        }],
+        "attempts": [attempt],
         "omitted_attempts": 1,
     }))
     .unwrap()

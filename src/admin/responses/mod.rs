@@ -471,6 +471,9 @@ fn kind_label(kind: InstanceKind) -> &'static str {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
+    use starling_ids::ModelId;
     use std::sync::Arc;
 
     use starling_actors::catalog::builder::{CardState, build_catalog};

@@ -81,9 +81,12 @@ pub(super) fn complete(span: &Span, record: &RequestRecord, error_label: Option<
 /// Returns a route's `gen_ai.operation.name`.
 fn gen_ai_operation(route: &str) -> Option<&'static str> {
     match route {
-        "/v1/chat/completions" | "/v1/responses" | "/v1/messages" => Some("chat"),
+        "/v1/chat/completions"
+        | "/v1/chat/completions/batch"
+        | "/v1/responses"
+        | "/v1/messages" => Some("chat"),
         "/v1/completions" | "/inference/v1/generate" | "/generate" => Some("text_completion"),
-        "/v1/embeddings" => Some("embeddings"),
+        "/v1/embeddings" | "/v2/embed" => Some("embeddings"),
         "/v1/rerank" | "/v2/rerank" | "/rerank" => Some("rerank"),
         "/invocations" => Some("generate_content"),
         _ => None,

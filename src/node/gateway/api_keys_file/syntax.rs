@@ -282,6 +282,7 @@ mod tests {
             tokens_per_minute: Some(60_000),
             scopes: vec![Scope::Pin, Scope::Select, Scope::View, Scope::Admin],
             cache_group: Some("support".into()),
+            key_name: String::new(),
         };
 
         for text in [format!("{HEADER}1\n{text}"), text] {

@@ -288,6 +288,7 @@ async fn every_decision_can_be_explained() {
         origin: Default::default(),
         constraints: Default::default(),
         trace: Some(trace.clone()),
+        attempts: Default::default(),
     };
 
     let stream = harness
