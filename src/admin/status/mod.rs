@@ -2,6 +2,7 @@
 
 pub(super) mod capabilities;
 mod listed_servers;
+pub(super) mod loss_tracker;
 mod problems;
 #[cfg(test)]
 mod tests;
@@ -19,7 +20,7 @@ use starling_protocol::status::NodeStatus;
 use starling_protocol::weights::UpdateStage;
 
 use self::capabilities::{Capability, FAILOVER, Pool};
-use super::losses::{Duty, Loss};
+use self::loss_tracker::{Duty, Loss};
 use super::responses::{AdapterRow, NodeFailure, WorkerRow, node_rows};
 
 /// Why a gateway without API keys does not serve in a cluster that has keys.

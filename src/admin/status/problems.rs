@@ -12,11 +12,11 @@ use starling_protocol::health::{ConfinedTenant, QuarantinedRequest};
 use starling_protocol::status::NodeStatus;
 use starling_protocol::weights::is_same_base;
 
+use super::loss_tracker::{Duty, Loss, RETENTION};
 use super::{
     ClusterHealth, MISSING_KEY_FILE, ModelState, ModelStatus, StatusInputs, StatusProblem,
     UNGUARDED_ENGINE, has_keyed_engine, versions,
 };
-use crate::admin::losses::{Duty, Loss, RETENTION};
 use crate::admin::responses::{
     NodeFailure, NodeRow, WorkerRow, instance_rows, is_waiting_for_engine,
 };

@@ -73,13 +73,12 @@ impl<'a> Member<'a> {
         }
 
         let mut reason = format!(
-            "its streams cannot fail over, because it differs from {} in {differences}; make them equal, or add a worker like it",
+            "no failover, because it differs from {} in {differences}; make them equal, or add a worker like it",
             other.worker.id
         );
         if self.weights() != other.weights() && is_remote(self.worker.status()) {
-            reason += &format!(
-                ". If the weights are the same, start both nodes with --label {WEIGHTS_ID_LABEL}=NAME"
-            );
+            reason +=
+                &format!(". For equal weights, give both nodes --label {WEIGHTS_ID_LABEL}=NAME");
         }
         reason
     }

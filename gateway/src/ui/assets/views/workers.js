@@ -33,7 +33,7 @@ function stateCell({ state, excluded, phaseReason, connector, stats }) {
   return [badge(state), reason && h("small", {}, reason), connector && h("small", {}, `KV connector ${connector}`)];
 }
 
-const modelCell = ({ model, version }) => [model, version && h("small", { class: "id" }, version)];
+const modelCell = ({ model, version }) => [model, version && h("small", { class: "id word" }, version)];
 
 function errorCell(worker) {
   const { errors, requests } = worker.stats ?? {};
@@ -59,7 +59,7 @@ const WORKER_COLUMNS = [
   { title: "Errors", class: "number", value: errorRate, cell: errorCell },
   latencyColumn("TTFT", "medium", "ttft_ms"),
   latencyColumn("ITL", "medium", "itl_ms"),
-  { title: "Role", class: "wide", value: ({ role }) => role, cell: ({ role }) => role },
+  { title: "Role", class: "wide word", value: ({ role }) => role, cell: ({ role }) => role },
   { title: "Model", class: "medium", value: ({ model }) => model ?? "", cell: modelCell },
   numberColumn("Running", "", ({ load }) => load?.running, formatInteger),
   numberColumn("Waiting", "medium", ({ load }) => load?.waiting, formatInteger),

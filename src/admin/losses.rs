@@ -6,8 +6,6 @@
 //!
 //! The tracker outlives a restart of its actors, but not of its node.
 
-mod tracker;
-
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -23,9 +21,8 @@ use starling_cluster::transport::stream::RpcError;
 use starling_ids::{Incarnation, NodeId};
 use tokio::time::{Instant, timeout};
 
-pub(super) use self::tracker::{Duty, Loss, RETENTION};
-use self::tracker::{Exit, LossTracker};
 use super::queries::{fan_out, nodes_hosting};
+use super::status::loss_tracker::{Exit, Loss, LossTracker};
 
 /// The longest that a frozen router delays an exit.
 const NOTICE_TIMEOUT: Duration = Duration::from_secs(1);

@@ -28,7 +28,7 @@ pub(crate) enum Duty {
 
 /// Why a node says that it exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) enum Exit {
+pub(crate) enum Exit {
     Planned,
     Failed,
 }
@@ -105,14 +105,14 @@ impl Roster {
 
 /// Follows the instances of a cluster. Times are measured from any fixed instant.
 #[derive(Debug, Default)]
-pub(super) struct LossTracker {
+pub(crate) struct LossTracker {
     rosters: BTreeMap<Duty, Roster>,
     /// The members of the last snapshot, with the exit that each has announced.
     members: BTreeMap<Process, Option<Exit>>,
 }
 
 impl LossTracker {
-    pub(super) fn observe(&mut self, snapshot: &Snapshot, now: Duration) {
+    pub(crate) fn observe(&mut self, snapshot: &Snapshot, now: Duration) {
         let mut members = BTreeMap::new();
         let mut present = BTreeMap::<Duty, BTreeMap<_, _>>::new();
         for view in &snapshot.nodes {
@@ -148,7 +148,7 @@ impl LossTracker {
     }
 
     /// Only a process's first notice counts, because a failed node leaves like any other.
-    pub(super) fn record_exit(&mut self, process: &Process, exit: Exit, now: Duration) {
+    pub(crate) fn record_exit(&mut self, process: &Process, exit: Exit, now: Duration) {
         let announced = self.members.entry(process.clone()).or_default();
         if announced.is_some() {
             return;
@@ -170,7 +170,7 @@ impl LossTracker {
     }
 
     /// Lists the losses whose process is no longer a member. Until then, it shows as suspect or draining.
-    pub(super) fn list(&self, now: Duration) -> Vec<Loss> {
+    pub(crate) fn list(&self, now: Duration) -> Vec<Loss> {
         let mut losses = Vec::new();
         for (duty, roster) in &self.rosters {
             let is_due = |lost: &&LostInstance| {
