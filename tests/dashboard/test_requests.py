@@ -100,7 +100,7 @@ def test_list_says_that_it_is_paused_under_the_pointer(cluster: Cluster, page: P
 def test_usage_shows_names_as_text_and_only_the_viewers_tenant(
     cluster: Cluster, page: Page, width: int
 ) -> None:
-    keys = cluster.directory / "named-keys"
+    keys = cluster.dir / "named-keys"
     keys.touch(0o600)
     keys.write_text(
         f"{API_KEY} name=<img/src=x> tenant=<i>mine</i> scopes=view\nkey-of-another tenant=theirs\n"

@@ -216,7 +216,8 @@ async fn each_server_starts_fails_and_changes_on_its_own() {
 #[tokio::test(flavor = "multi_thread")]
 async fn two_nodes_count_each_server_once_and_replace_each_other() {
     let cluster = Cluster::new().await;
-    let servers = start_servers(&cluster, 6);
+    // With this many, the node that is killed almost never has them all.
+    let servers = start_servers(&cluster, 20);
     let urls = join_urls(&servers);
     let gateway = cluster.up("g", &["--role", "gateway,router"]).await;
     let join = async |name| {
