@@ -112,8 +112,8 @@ async fn refusals_and_failures_have_reasons_that_quote_no_prompt() {
         &with("model", "absent".into()),
     )
     .await;
-    let role = with("messages", json!([{"role": SECRET, "content": SECRET}]));
-    send(&node, CHAT, "role", "key-of-bob", &role).await;
+    let bias = with("logit_bias", json!({SECRET: 1}));
+    send(&node, CHAT, "bias", "key-of-bob", &bias).await;
     for worker in ["a/0", "a/1"] {
         cluster.inject_fault(&node, worker, "fail").await;
     }
@@ -122,7 +122,7 @@ async fn refusals_and_failures_have_reasons_that_quote_no_prompt() {
     for (id, expected) in [
         ("no-key", "HTTP 401, invalid_api_key"),
         ("model", "the model `absent` does not exist"),
-        ("role", "`messages[0].role`"),
+        ("bias", "`logit_bias` keys must be token ids"),
         ("lost", "attempt 2 (failover)"),
         ("lost", "injected failure"),
     ] {
@@ -136,7 +136,7 @@ async fn refusals_and_failures_have_reasons_that_quote_no_prompt() {
         rows.map(|row| row["client_request_id"].as_str().unwrap())
             .join(" ")
     };
-    assert_eq!(list("--failed").await, "lost role model no-key");
+    assert_eq!(list("--failed").await, "lost bias model no-key");
     assert_eq!(list("--tenant red").await, "lost served");
     assert_eq!(list("--failed --key ann").await, "lost");
     assert_eq!(list("--slow 86400").await, "");
@@ -230,4 +230,54 @@ async fn usage_equals_what_clients_counted_after_its_gateways_are_replaced() {
         "{own}"
     );
     assert_eq!(view("requests?tenant=blue").await.0, 400);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batches_and_background_responses_count_each_token_once() {
+    let cluster = Cluster::new().await;
+    let core = cluster
+        .up("core", &["--role", "router,worker", "--fault=slow=10"])
+        .await;
+    let flags = ["--role", "gateway", "--drain-timeout-secs", "0"];
+    let seeds = [core.address.as_str()];
+    let first = cluster.join("first", &seeds, &flags).await;
+    let second = cluster.join("second", &seeds, &flags).await;
+    let is_known = async || cluster.lists_instances_of("second", &first).await;
+    wait_until("the gateway is known", WAIT_TIMEOUT, is_known).await;
+    first.wait_for_status("/health", 200).await;
+
+    let mut body = fixed_length_request(&core.model, "a", 5);
+    body["messages"] = json!([body["messages"], body["messages"], body["messages"]]);
+    let batch = send(&first, &format!("{CHAT}/batch"), "id", "none", &body).await;
+    assert_eq!(batch["usage"]["completion_tokens"], 15);
+
+    let body =
+        json!({"model": core.model, "input": "a", "background": true, "max_output_tokens": 200});
+    let queued = send(&first, "/v1/responses", "id", "none", &body).await;
+    stop(first).await;
+
+    let url = second.url(&format!("/v1/responses/{}", queued["id"].as_str().unwrap()));
+    let fetch = async || {
+        client()
+            .get(url.clone())
+            .send()
+            .await
+            .unwrap()
+            .json()
+            .await
+            .unwrap()
+    };
+    let has_ended = async || {
+        let response: Value = fetch().await;
+        response["usage"].is_object()
+    };
+    wait_until("the response ends", WAIT_TIMEOUT, has_ended).await;
+
+    let output = 15 + fetch().await["usage"]["output_tokens"].as_u64().unwrap();
+    wait_until("the usage is complete", WAIT_TIMEOUT, async || {
+        let usage = cluster.inspect("usage --by model", &second).await;
+        let row = &usage["rows"][0];
+        row["requests"] == 2 && row["output_tokens"]["count"] == output
+    })
+    .await;
 }

@@ -2,7 +2,7 @@
 //!
 //! **Owns** the gateway's file of request records and usage. `records/writer` writes what has ended
 //! every [`WRITE_DELAY`], and `records/usage-sync` passes changed usage on to the next gateway in the
-//! order of names. That gateway does the same, so all copies converge, and an idle cluster is silent.
+//! order of names that takes it. That gateway does the same, so all copies converge, and an idle cluster is silent.
 //!
 //! **Messages** are [`RecordsMessage`]s, at most 16 at a time. The file is used by one thread at a time.
 //!
@@ -164,18 +164,21 @@ impl Records {
         let mut last_synced = None;
         loop {
             sleep(SYNC_INTERVAL).await;
-            let Some(next) = peers(&self.mesh).into_iter().next() else {
-                continue;
-            };
-
+            let peers = peers(&self.mesh);
             let num_changes = self.with_store(|store, _| store.num_usage_changes).await;
-            let state = (next, num_changes);
-            if last_synced.as_ref() == Some(&state) {
-                continue;
-            }
-            match self.offer_usage(&state.0.0).await {
-                Ok(()) => last_synced = Some(state),
-                Err(error) => tracing::debug!(%error, "failed to pass usage on; will retry"),
+
+            for peer in peers {
+                let state = (peer, num_changes);
+                if last_synced.as_ref() == Some(&state) {
+                    break;
+                }
+                // A gateway whose disk is full takes nothing, and must not break the ring.
+                if let Err(error) = self.offer_usage(&state.0.0).await {
+                    tracing::debug!(%error, "failed to pass usage on");
+                    continue;
+                }
+                last_synced = Some(state);
+                break;
             }
         }
     }

@@ -22,5 +22,5 @@ pub mod usage;
 pub use database::RecordsError;
 pub use filter::{FoundRequests, MAX_FOUND_REQUESTS, RequestFilter};
 pub use record::{Failure, RequestRecord, TokenCounts};
-pub use recorder::{Recorder, RunningKey, RunningRequest};
+pub use recorder::{Attribution, Recorder, RunningKey, RunningRequest};
 pub use store::Retention;

@@ -4,7 +4,6 @@ use std::sync::Weak;
 
 use foldhash::fast::RandomState;
 use parking_lot::Mutex;
-use starling_protocol::decision::AttemptStatus;
 use tokio::sync::Notify;
 
 use crate::block::OpenBlock;
@@ -16,9 +15,20 @@ type HashMap<K, V> = std::collections::HashMap<K, V, RandomState>;
 /// About 32 MiB, or 100,000 requests. Later records are dropped until the disk has taken these.
 const MAX_PENDING_BLOCKS: usize = 128;
 
-/// Anyone can be refused, and must not be able to push the records of real clients off the disk. This
-/// many refusals of unidentified callers are kept per write.
-pub(crate) const MAX_UNIDENTIFIED_REFUSALS: u32 = 25;
+/// Callers without a key must not be able to push the records of real clients off the disk. This many
+/// of their requests are kept per write.
+pub(crate) const MAX_UNIDENTIFIED_REQUESTS: u32 = 25;
+
+/// Whose usage a request adds to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Attribution {
+    /// Nobody's: the caller has shown no valid API key.
+    Unidentified,
+    /// That of the record's tenant and key.
+    Sender,
+    /// Nobody's yet: another gateway continues the response, and counts all of it.
+    Successor,
+}
 
 /// A request that has not ended.
 pub trait RunningRequest: Send + Sync {
@@ -51,7 +61,7 @@ pub(crate) struct Pending {
     pub(crate) usage: HashMap<UsageKey, UsageCounts>,
     /// The records that found no room. Their usage is counted all the same.
     pub(crate) num_dropped: u64,
-    num_unidentified_refusals: u32,
+    num_unidentified: u32,
 }
 
 impl Recorder {
@@ -64,9 +74,8 @@ impl Recorder {
         key
     }
 
-    /// Keeps the record of a request that has ended. `is_identified` tells whether the caller had a
-    /// valid API key, or needed none.
-    pub fn finish(&self, key: RunningKey, record: RequestRecord, is_identified: bool) {
+    /// Keeps the record of a request that has ended.
+    pub fn finish(&self, key: RunningKey, record: RequestRecord, attribution: Attribution) {
         let mut state = self.state.lock();
         state.running.remove(&key);
         let pending = &mut state.pending;
@@ -74,18 +83,19 @@ impl Recorder {
             self.has_pending.notify_one();
         }
 
-        if is_identified || record.status == AttemptStatus::Completed {
-            pending.add_record(&record);
-        } else if pending.num_unidentified_refusals < MAX_UNIDENTIFIED_REFUSALS {
-            pending.num_unidentified_refusals += 1;
-            pending.add_record(&record);
+        if attribution == Attribution::Unidentified {
+            if pending.num_unidentified == MAX_UNIDENTIFIED_REQUESTS {
+                return;
+            }
+            pending.num_unidentified += 1;
         }
-        if is_identified && record.is_inference {
+        pending.add_record(&record);
+        if attribution == Attribution::Sender && record.is_inference {
             pending.add_usage(record);
         }
     }
 
-    /// Resolves once a request has ended since the last [`Self::take_pending`], or a little earlier.
+    /// Resolves once there is something for [`Self::take_pending`]. It may also resolve without.
     pub(crate) async fn wait_for_pending(&self) {
         self.has_pending.notified().await;
     }

@@ -12,7 +12,7 @@ use strum::VariantArray;
 use tempfile::TempDir;
 
 use crate::database::FILE_NAME;
-use crate::recorder::MAX_UNIDENTIFIED_REFUSALS;
+use crate::recorder::{Attribution, MAX_UNIDENTIFIED_REQUESTS};
 use crate::store::Store;
 use crate::usage::{Dimension, TokenTotal, UsageQuery, UsageRow};
 use crate::{Recorder, RecordsError, RequestFilter, RequestRecord, Retention, RunningRequest};
@@ -31,7 +31,7 @@ fn at(seconds: i64) -> Timestamp {
 fn record(number: u32) -> RequestRecord {
     let attempt = json!({
         "purpose": "failover", "started_ms": 3.0, "waits": [{"reason": "a worker", "ms": 4.0}],
-        "router": "r", "worker": "w/1", "hit_blocks": 4, "sent_ms": 12.0, "worker_wait_ms": 6.0,
+        "router": "r", "worker": {"node": "w", "index": 1}, "hit_blocks": 4, "sent_ms": 12.0, "worker_wait_ms": 6.0,
         "route": {
             "predicted_ttft_ms": 20.0, "waits": [{"reason": "a batch slot", "ms": 5.0}],
             "cache_misses": [{"reason": "diverged", "start_token": 64, "end_token": 96, "worker": null}],
@@ -41,7 +41,7 @@ fn record(number: u32) -> RequestRecord {
             },
         },
         "source": {
-            "worker": "p/0", "incarnation": 9, "compute": true, "blocks": 6, "host": 1, "disk": 2,
+            "worker": {"node": "p", "index": 0}, "incarnation": 9, "compute": true, "blocks": 6, "host": 1, "disk": 2,
             "is_move": false, "read_ms": 3, "path": null,
         },
         "first_output_ms": 30.0, "reports_cached_tokens": true, "ended_ms": 90.0,
@@ -90,16 +90,16 @@ impl Gateway {
         Self { recorder, store }
     }
 
-    fn finish(&self, record: RequestRecord, is_identified: bool) {
+    fn finish(&self, record: RequestRecord, attribution: Attribution) {
         let key = self.recorder.begin(Weak::<RequestRecord>::new());
-        self.recorder.finish(key, record, is_identified);
+        self.recorder.finish(key, record, attribution);
     }
 
     /// Writes each record in a block of its own, as it ends.
     fn serve(&mut self, records: impl IntoIterator<Item = RequestRecord>) {
         for record in records {
             let now = record.arrived_at;
-            self.finish(record, true);
+            self.finish(record, Attribution::Sender);
             self.store.flush(now).unwrap();
         }
     }
@@ -158,7 +158,7 @@ fn known(count: u64) -> TokenTotal {
 fn request_is_found_by_each_of_its_ids_after_a_restart() {
     let dir = TempDir::new().unwrap();
     let mut gateway = Gateway::start(dir.path(), DEFAULT);
-    (0..2_000).for_each(|number| gateway.finish(record(number), true));
+    (0..2_000).for_each(|number| gateway.finish(record(number), Attribution::Sender));
     gateway.store.flush(at(2_000)).unwrap();
     drop(gateway);
 
@@ -197,7 +197,9 @@ fn filters_select_the_same_records_from_one_block_and_from_many() {
         .each_ref()
         .map(|dir| Gateway::start(dir.path(), DEFAULT));
     many.serve(records());
-    records().into_iter().for_each(|it| one.finish(it, true));
+    records()
+        .into_iter()
+        .for_each(|it| one.finish(it, Attribution::Sender));
 
     for mut gateway in [many, one] {
         assert_eq!(gateway.find(|_| {}), [4, 3, 2, 1, 0]);
@@ -219,7 +221,7 @@ fn long_request_does_not_displace_those_that_arrived_after_it() {
     let dir = TempDir::new().unwrap();
     let mut gateway = Gateway::start(dir.path(), DEFAULT);
     gateway.serve([1, 2].map(record));
-    gateway.finish(record(0), true);
+    gateway.finish(record(0), Attribution::Sender);
 
     assert_eq!(gateway.find(|filter| filter.limit = 1), [2]);
 }
@@ -244,7 +246,7 @@ fn running_request_is_found_until_its_record_replaces_it() {
         [(*running).clone()]
     );
 
-    gateway.finish(record(1), true);
+    gateway.finish(record(1), Attribution::Sender);
     assert_eq!(
         gateway.store.find(&filter, at(2)).unwrap().records,
         [record(1)]
@@ -285,11 +287,11 @@ fn oldest_records_make_room_also_after_a_restart() {
 fn callers_without_a_key_get_few_records_and_no_usage() {
     let dir = TempDir::new().unwrap();
     let mut gateway = Gateway::start(dir.path(), DEFAULT);
-    (0..500).for_each(|number| gateway.finish(refusal(number), false));
-    gateway.finish(refusal(500), true);
+    (0..500).for_each(|number| gateway.finish(record(number), Attribution::Unidentified));
+    gateway.finish(refusal(500), Attribution::Sender);
 
     let kept = gateway.find(|_| {});
-    assert_eq!(kept.len(), MAX_UNIDENTIFIED_REFUSALS as usize + 1);
+    assert_eq!(kept.len(), MAX_UNIDENTIFIED_REQUESTS as usize + 1);
     assert_eq!(kept[0], 500);
     assert_eq!(gateway.total_requests(), 1);
 }
@@ -301,7 +303,7 @@ fn what_ends_while_the_file_is_unusable_is_written_later() {
     std::fs::write(&dir, "not a directory").unwrap();
     let mut gateway = Gateway::start(&dir, DEFAULT);
     for number in 0..2 {
-        gateway.finish(record(number), true);
+        gateway.finish(record(number), Attribution::Sender);
         assert!(matches!(
             gateway.store.flush(at(5)),
             Err(RecordsError::Io(_))

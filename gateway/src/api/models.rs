@@ -4,9 +4,8 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use axum::extract::rejection::PathRejection;
-use axum::extract::{Path, State};
+use axum::extract::{Path, Request, State};
 use axum::response::Response;
-use hyper::HeaderMap;
 use itertools::Itertools;
 use serde_json::{Value, json};
 use starling_ids::ModelId;
@@ -14,10 +13,10 @@ use starling_protocol::model::ModelCard;
 
 use crate::api::anthropic;
 use crate::chat::validate::ValidationError;
-use crate::error::RequestError;
+use crate::error::{HttpError, RequestError};
 use crate::http::json_response;
 use crate::metrics::Route;
-use crate::state::AppState;
+use crate::state::{AppState, record_caller};
 
 /// A base model, or one of its aliases or LoRA adapters.
 #[derive(Clone)]
@@ -66,12 +65,19 @@ impl ModelEntry {
     }
 }
 
+fn identify_tenant(app: &AppState, request: &Request) -> Result<String, HttpError> {
+    let caller = app.authenticate(request.headers())?;
+    record_caller(request, &caller);
+    Ok(caller.tenant)
+}
+
 /// Lists the routable models and then those scaled to zero, each followed by its adapters, and
 /// then the exact aliases.
-pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -> Response {
+pub(crate) async fn list(State(app): State<Arc<AppState>>, request: Request) -> Response {
+    let headers = request.headers();
     let permit = app.admission.begin_request(Route::Models);
-    let tenant = match app.authenticate(&headers) {
-        Ok(caller) => caller.tenant,
+    let tenant = match identify_tenant(&app, &request) {
+        Ok(tenant) => tenant,
         Err(error) => return json_response::reject(&error.into(), permit),
     };
 
@@ -121,13 +127,14 @@ pub(crate) async fn list(State(app): State<Arc<AppState>>, headers: HeaderMap) -
 pub(crate) async fn retrieve(
     State(app): State<Arc<AppState>>,
     name: Result<Path<String>, PathRejection>,
-    headers: HeaderMap,
+    request: Request,
 ) -> Response {
+    let headers = request.headers();
     let permit = app.admission.begin_request(Route::Models);
     // A name that is not UTF-8 is rejected like an empty one.
     let name = name.map_or_else(|_| String::new(), |Path(name)| name);
-    let tenant = match app.authenticate(&headers) {
-        Ok(caller) => caller.tenant,
+    let tenant = match identify_tenant(&app, &request) {
+        Ok(tenant) => tenant,
         Err(error) => return json_response::reject(&error.into(), permit),
     };
     match find_model(&app, name, &tenant) {

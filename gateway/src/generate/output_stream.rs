@@ -403,10 +403,8 @@ impl OutputStream {
             metrics.prompt_tokens.increment(usage.prompt_tokens);
             metrics.cached_tokens.increment(usage.cached_tokens);
         }
-        self.record.update(|summary| {
-            summary.usage = Some(usage);
-            summary.interruption = interruption;
-        });
+        self.record.set_usage(usage);
+        (self.record).update(|summary| summary.interruption = interruption);
     }
 
     /// Cancels remaining work and returns the admission permit.

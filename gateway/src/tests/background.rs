@@ -285,6 +285,25 @@ async fn takeover_waits_for_a_model_whose_workers_are_not_back_yet() {
 }
 
 #[tokio::test]
+async fn takeover_waits_while_no_worker_is_available() {
+    let num_calls = std::sync::atomic::AtomicUsize::new(0);
+    let cluster = MockCluster::new(move |_| match num_calls.fetch_add(1, Ordering::SeqCst) {
+        0 => MockResponse::hang(vec![frame(0, &[byte_token(b'a')], None)]),
+        1 => MockResponse {
+            accept: AcceptBehavior::Reject(GenerateError::Unavailable("no worker".into())),
+            ..MockResponse::hang(Vec::new())
+        },
+        _ => MockResponse::text("b", FinishReason::Stop),
+    });
+    let gateway = TestGateway::new(&cluster);
+    let response = create(&gateway, json!({})).await;
+
+    let events = take_over(&cluster, gateway, &response).await;
+
+    assert_eq!(events.last().unwrap()["response"]["status"], "completed");
+}
+
+#[tokio::test]
 async fn response_that_no_worker_continues_fails_after_its_earlier_events() {
     let cluster = MockCluster::new(|call| match call.spec.partial_outputs[..] {
         [] => MockResponse::hang(vec![frame(0, &[byte_token(b'a')], None)]),

@@ -184,16 +184,12 @@ async fn run_all(
     let mut answers = BTreeMap::new();
     let mut usage = Usage::default();
     while let Some((index, result)) = running.next().await {
-        if let Ok(answer) = &result {
-            usage.prompt_tokens += answer.usage.prompt_tokens;
-            usage.cached_tokens += answer.usage.cached_tokens;
-            usage.completion_tokens += answer.usage.completion_tokens;
-            usage.reasoning_tokens += answer.usage.reasoning_tokens;
-        }
-        // The conversation has replaced the total with its own usage.
-        context.record.update(|summary| summary.usage = Some(usage));
-
         let answer = result?;
+        usage.prompt_tokens += answer.usage.prompt_tokens;
+        usage.cached_tokens += answer.usage.cached_tokens;
+        usage.completion_tokens += answer.usage.completion_tokens;
+        usage.reasoning_tokens += answer.usage.reasoning_tokens;
+
         // The response is a second copy.
         let bytes = 2 * answer.choice.get().len();
         permit.add_memory(bytes).map_err(RequestError::from)?;
@@ -213,6 +209,7 @@ async fn run_one(
     // Routers and workers tell requests apart by their IDs. The first keeps the batch's.
     let mut context = context.clone();
     context.request_id = RequestId(context.request_id.0.wrapping_add(index.into()));
+    context.record = context.record.part(index as usize);
     let caller = batch.caller.clone();
     let received = ReceivedRequest::new(
         caller,

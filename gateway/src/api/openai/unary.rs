@@ -120,7 +120,7 @@ fn record_usage(context: &RequestContext, permit: &AdmissionPermit, usage: Usage
         metrics.prompt_tokens.increment(usage.prompt_tokens);
         metrics.output_tokens.increment(usage.completion_tokens);
     }
-    context.record.update(|summary| summary.usage = Some(usage));
+    context.record.set_usage(usage);
 }
 
 /// Routes `call`. An engine's rejection is attributed to the model `name`.
@@ -205,7 +205,7 @@ pub(crate) fn select_version(
             "pooling"
         };
         let rule = format!(
-            "is `{model}`, which does not support {path}; serve a {kind} model with --engine-url"
+            "must be one that supports {path}, not `{model}`; serve a {kind} model with --engine-url"
         );
         invalid_value("model", rule).into()
     })

@@ -68,7 +68,7 @@ pub(crate) async fn preprocess(
     let card = &model.card;
     if card.processing == ProcessingMode::Pooling {
         let rule = format!(
-            "is `{}`, which does not generate text; use /v1/embeddings, /v1/rerank, /v1/score or /v1/classify",
+            "must be one that generates text, not `{}`; use /v1/embeddings, /v1/rerank, /v1/score or /v1/classify",
             card.id
         );
         return Err(invalid_value("model", rule).into());

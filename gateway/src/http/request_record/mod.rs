@@ -15,12 +15,15 @@ use axum::body::Body;
 use axum::extract::MatchedPath;
 use axum::response::Response;
 use hyper::{HeaderMap, Method, Request, StatusCode};
+use itertools::Itertools;
 use jiff::Timestamp;
 use parking_lot::Mutex;
 use starling_ids::{ModelId, RequestId};
 use starling_protocol::attempt_log::{AttemptLog, Attempts, add_wait, to_ms};
 use starling_protocol::decision::{AttemptStatus, Wait};
-use starling_records::{Failure, Recorder, RequestRecord, RunningKey, RunningRequest, TokenCounts};
+use starling_records::{
+    Attribution, Failure, Recorder, RequestRecord, RunningKey, RunningRequest, TokenCounts,
+};
 use tracing::Span;
 
 use crate::GatewayConfig;
@@ -71,15 +74,21 @@ pub(crate) struct RequestSummary {
     pub(crate) model: Option<ModelId>,
     pub(crate) status: Option<StatusCode>,
     pub(crate) interruption: Option<Interruption>,
-    pub(crate) usage: Option<Usage>,
     pub(crate) ttft: Option<Duration>,
+    /// Whether another gateway will continue the response if the record ends now.
+    pub(crate) is_left_to_successor: bool,
+    /// By [part](RecordHandle::part).
+    usage: Vec<Usage>,
     waits: Vec<Wait>,
     forwarded_for: Option<String>,
 }
 
 /// A handle to a request's record. Clones share the record.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct RecordHandle(Option<Arc<SharedRecord>>);
+pub(crate) struct RecordHandle {
+    shared: Option<Arc<SharedRecord>>,
+    part: usize,
+}
 
 #[derive(Debug)]
 struct SharedRecord {
@@ -114,12 +123,12 @@ impl RecordHandle {
         config: &GatewayConfig,
     ) -> Self {
         if is_monitoring_path(request.uri().path()) {
-            return Self(None);
+            return Self::default();
         }
         let method = method_name(request.method());
         let span = span::start(method, request_id, trace_parent);
         if span.is_disabled() && !config.access_log && config.recorder.is_none() {
-            return Self(None);
+            return Self::default();
         }
 
         let route = request.extensions().get::<MatchedPath>().cloned();
@@ -131,7 +140,7 @@ impl RecordHandle {
         let arrived_at = Instant::now();
         let now = Timestamp::now();
 
-        Self(Some(Arc::new_cyclic(|record: &Weak<SharedRecord>| {
+        let shared = Arc::new_cyclic(|record: &Weak<SharedRecord>| {
             let begin =
                 |recorder: &Arc<Recorder>| (recorder.clone(), recorder.begin(record.clone()));
             SharedRecord {
@@ -149,12 +158,33 @@ impl RecordHandle {
                 summary: Mutex::new(summary),
                 attempts: AttemptLog::new(arrived_at),
             }
-        })))
+        });
+        Self {
+            shared: Some(shared),
+            part: 0,
+        }
+    }
+
+    /// Returns the handle for one conversation of a batch, whose usage adds to that of the others.
+    pub(crate) fn part(&self, part: usize) -> Self {
+        Self {
+            shared: self.shared.clone(),
+            part,
+        }
+    }
+
+    /// Replaces the usage of this handle's part.
+    pub(crate) fn set_usage(&self, usage: Usage) {
+        self.update(|summary| {
+            let num_parts = summary.usage.len().max(self.part + 1);
+            summary.usage.resize(num_parts, Usage::default());
+            summary.usage[self.part] = usage;
+        });
     }
 
     /// Calls `update` if the request is recorded.
     pub(crate) fn update(&self, update: impl FnOnce(&mut RequestSummary)) {
-        if let Some(record) = &self.0 {
+        if let Some(record) = &self.shared {
             update(&mut record.summary.lock());
         }
     }
@@ -170,7 +200,7 @@ impl RecordHandle {
     }
 
     pub(crate) fn attempts(&self) -> AttemptLog {
-        let record = self.0.as_ref();
+        let record = self.shared.as_ref();
         record
             .map(|record| record.attempts.clone())
             .unwrap_or_default()
@@ -220,7 +250,7 @@ impl SharedRecord {
             .trace_parent
             .as_deref()
             .and_then(starling_telemetry::trace_id);
-        let tokens = summary.usage.map(|usage| count_tokens(usage, &attempts));
+        let tokens = count_tokens(&summary.usage, &attempts);
 
         RequestRecord {
             request: self.request_id,
@@ -241,7 +271,7 @@ impl SharedRecord {
             status,
             http_status: summary.status.map(|status| status.as_u16()),
             error,
-            tokens: tokens.unwrap_or_default(),
+            tokens,
             ttft_ms: summary.ttft.map(to_ms),
             duration_ms: to_ms(self.arrived_at.elapsed()),
             waits: summary.waits,
@@ -264,7 +294,11 @@ impl RunningRequest for SharedRecord {
 impl Drop for SharedRecord {
     fn drop(&mut self) {
         let summary = std::mem::take(self.summary.get_mut());
-        let is_identified = summary.sender.is_some();
+        let attribution = match summary.sender {
+            None => Attribution::Unidentified,
+            Some(_) if summary.is_left_to_successor => Attribution::Successor,
+            Some(_) => Attribution::Sender,
+        };
         let error_label = summary.error_label();
         let mut record = self.to_record(summary, self.attempts.take());
         // The task that reads ahead for a slow client may not have dropped its stream yet.
@@ -279,18 +313,19 @@ impl Drop for SharedRecord {
             span::complete(&self.span, &record, error_label);
         }
         if let Some((recorder, key)) = &self.recorder {
-            recorder.finish(*key, record, is_identified);
+            recorder.finish(*key, record, attribution);
         }
     }
 }
 
 /// A response has to give numbers, so [`Usage`] has 0 where an engine has reported nothing.
-fn count_tokens(usage: Usage, attempts: &Attempts) -> TokenCounts {
+fn count_tokens(parts: &[Usage], attempts: &Attempts) -> TokenCounts {
+    let total = |count: fn(&Usage) -> u64| parts.iter().map(count).sum1::<u64>();
     let is_cache_reported = (attempts.records.iter()).any(|attempt| attempt.reports_cached_tokens);
     TokenCounts {
-        prompt: Some(usage.prompt_tokens).filter(|count| *count > 0),
-        cached: Some(usage.cached_tokens).filter(|count| *count > 0 || is_cache_reported),
-        output: Some(usage.completion_tokens),
+        prompt: total(|usage| usage.prompt_tokens).filter(|count| *count > 0),
+        cached: total(|usage| usage.cached_tokens).filter(|count| *count > 0 || is_cache_reported),
+        output: total(|usage| usage.completion_tokens),
     }
 }
 

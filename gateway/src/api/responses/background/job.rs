@@ -12,12 +12,13 @@ use starling_protocol::generate::GenerateError;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::progress::{ProgressEncoder, push_snapshot};
-use super::terminate::{Ending, terminate};
+use super::terminate::{Ending, is_cancelled, terminate};
 use super::transcript::{Cursor, Transcript};
 use crate::admit::auth::identity::Caller;
 use crate::api::responses::encoder::{NUM_QUEUED_EVENTS, ResponseContext};
 use crate::error::{ApiError, HttpError, RequestError};
 use crate::generate::sse::split_events;
+use crate::http::request_record::{Interruption, RecordHandle};
 use crate::http::routing_headers::RoutingHeaders;
 use starling_response_store::{LogError, LogWriter, Section};
 
@@ -61,16 +62,24 @@ pub(super) struct Job {
     pub(super) writer: LogWriter,
     transcript: Transcript,
     progress: ProgressEncoder,
+    record: RecordHandle,
 }
 
 impl Job {
     /// `transcript` has the events in the log.
-    pub(super) fn new(writer: LogWriter, transcript: Transcript) -> Self {
+    pub(super) fn new(writer: LogWriter, transcript: Transcript, record: RecordHandle) -> Self {
         Self {
             writer,
             transcript,
             progress: ProgressEncoder::default(),
+            record,
         }
+    }
+
+    /// Notes that the log is committed. Unless [`Self::finish`] ends the response, another gateway
+    /// will, and counts its usage from the start.
+    pub(super) fn expect_successor(&self) {
+        (self.record).update(|summary| summary.is_left_to_successor = true);
     }
 
     /// Runs `work` while it keeps the log.
@@ -145,10 +154,18 @@ impl Job {
 
     /// Ends the response if `result` leaves it to this job.
     pub(super) async fn finish(mut self, result: Result<(), JobError>) {
+        let record = std::mem::take(&mut self.record);
+        let count_usage = || record.update(|summary| summary.is_left_to_successor = false);
         let error = match result {
-            // After a conflict, the response was canceled or has another writer. After a long
-            // outage, it will get one.
-            Ok(()) | Err(JobError::Log(LogError::Conflict | LogError::NotFound)) => return,
+            Ok(()) | Err(JobError::Log(LogError::NotFound)) => return count_usage(),
+            // The response was canceled, or has another writer.
+            Err(JobError::Log(LogError::Conflict)) => {
+                if is_cancelled(&self.writer.log).await {
+                    count_usage();
+                }
+                return;
+            }
+            // It will get another writer.
             Err(JobError::Log(error @ LogError::Unreachable)) => {
                 return tracing::warn!(%error, "gave up a background response");
             }
@@ -159,13 +176,16 @@ impl Job {
         };
 
         tracing::warn!(code = error.code, "background response failed");
+        record.update(|summary| summary.interruption = Some(Interruption::from(&error)));
         // A job that was fenced while it waited must not end its successor's response.
         let failed = async {
             self.writer.reclaim().await?;
             terminate(self.writer, Ending::Failed(&error)).await
         };
-        if let Err(error @ (LogError::Full | LogError::Unreachable)) = failed.await {
-            tracing::warn!(%error, "failed to end a background response");
+        match failed.await {
+            Ok(()) | Err(LogError::NotFound) => count_usage(),
+            Err(LogError::Conflict) => {}
+            Err(error) => tracing::warn!(%error, "failed to end a background response"),
         }
     }
 
@@ -203,7 +223,11 @@ mod tests {
     #[tokio::test]
     async fn fenced_job_does_not_fail_the_response_of_its_successor() {
         let log = new_log(&SingleCopy::new(1 << 20), "a");
-        let job = Job::new(start(&log, b"0").await.unwrap(), Transcript::default());
+        let job = Job::new(
+            start(&log, b"0").await.unwrap(),
+            Transcript::default(),
+            RecordHandle::default(),
+        );
         let mut successor = log.claim().await.unwrap();
 
         job.finish(Err(not_resumable())).await;
@@ -220,7 +244,7 @@ mod tests {
         let mut writer = log.writer(Position::default());
         writer.begin();
         writer.commit();
-        let mut job = Job::new(writer, Transcript::default());
+        let mut job = Job::new(writer, Transcript::default(), RecordHandle::default());
         let filler = Bytes::from(vec![0; 256 << 10]);
         let error = loop {
             if let Err(error) = job.flush().await {

@@ -123,7 +123,7 @@ async fn create_log(
 
     let flushed = writer.flush().await;
     flushed.map_err(|error| to_http_error(error, "background"))?;
-    Ok(Job::new(writer, transcript))
+    Ok(Job::new(writer, transcript, context.record.clone()))
 }
 
 async fn run(
@@ -156,6 +156,7 @@ async fn run(
             return;
         }
     };
+    job.expect_successor();
     drop(decision.send(Ok(())));
 
     let writing = async {

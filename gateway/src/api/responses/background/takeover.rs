@@ -97,21 +97,36 @@ async fn take_over(app: Arc<AppState>, writer: LogWriter, orphan: Orphan) {
 
     let transcript = history.transcript();
     let is_resumable = transcript.is_some() && orphan.num_writers < MAX_WRITERS;
-    let mut job = Job::new(writer, transcript.unwrap_or_default());
+    // All tries share one record.
+    let context = RequestContext::new(&Request::default(), &app.config);
+    context.record.update(|summary| {
+        summary.is_inference = true;
+        summary.response_id = Some(writer.log.id.to_string());
+    });
+
+    let record = context.record.clone();
+    let mut job = Job::new(writer, transcript.unwrap_or_default(), record);
+    job.expect_successor();
     let result = if is_resumable {
-        Box::pin(resume(&app, &mut job, history)).await
+        Box::pin(resume(&app, &context, &mut job, history)).await
     } else {
         Err(not_resumable())
     };
     job.finish(result).await;
 }
 
-async fn resume(app: &AppState, job: &mut Job, history: History) -> Result<(), JobError> {
+async fn resume(
+    app: &AppState,
+    context: &RequestContext,
+    job: &mut Job,
+    history: History,
+) -> Result<(), JobError> {
     let deadline = Instant::now() + ADMISSION_TIMEOUT;
     let id = job.writer.log.id;
     loop {
         let catalog_changed = app.backend.catalog_changed();
-        let error = match job.keep_alive(Box::pin(history.generate(app, id))).await? {
+        let generating = Box::pin(history.generate(app, context, id));
+        let error = match job.keep_alive(generating).await? {
             Ok((response, context)) => {
                 drop(history);
                 return job.write_events(response, &context).await;
@@ -130,7 +145,6 @@ async fn resume(app: &AppState, job: &mut Job, history: History) -> Result<(), J
                 waited.map_err(|_| error)?;
             }
             JobError::Request(ApiError {
-                recorded_reason: None,
                 retry_after: Some(delay),
                 ..
             }) => {
@@ -187,6 +201,7 @@ impl History {
     async fn generate(
         &self,
         app: &AppState,
+        context: &RequestContext,
         id: ResponseId,
     ) -> Result<(Response, Arc<ResponseContext>), JobError> {
         let (saved, recording) = self.decode().ok_or_else(not_resumable)?;
@@ -194,13 +209,9 @@ impl History {
         let request_context = RequestContext {
             trace_parent: saved.trace_parent,
             baggage: Baggage::from_header(&saved.baggage).0,
-            ..RequestContext::new(&blank, &app.config)
+            waiting_events: Arc::default(),
+            ..context.clone()
         };
-        // The lost gateway has counted nothing of a response that had not ended.
-        request_context.record.update(|summary| {
-            summary.is_inference = true;
-            summary.response_id = Some(id.to_string());
-        });
         blank.extensions_mut().insert(request_context.clone());
 
         let mut permit = app.admission.begin_request(Route::Responses);
@@ -233,10 +244,12 @@ impl History {
             ReceivedRequest::new(saved.caller, saved.routing, saved.priority, saved.body);
         let response =
             pipeline::run(app, &request_context, permit, received, request, parser).await;
-        request_context.record.record_response(&response);
         match response.extensions().get::<ApiError>() {
             Some(error) => Err(JobError::Request(error.clone())),
-            None => Ok((response, context)),
+            None => {
+                request_context.record.record_response(&response);
+                Ok((response, context))
+            }
         }
     }
 }

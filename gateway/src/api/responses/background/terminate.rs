@@ -40,6 +40,25 @@ pub(crate) async fn cancel(log: LogHandle) -> Result<(), LogError> {
     Err(LogError::Unreachable)
 }
 
+/// Returns whether a job has lost its log to a cancellation or deletion, as opposed to a successor.
+pub(super) async fn is_cancelled(log: &LogHandle) -> bool {
+    // A cancellation fences the job before it writes the document.
+    for _ in 0..MAX_CANCEL_ATTEMPTS {
+        match read_state(log).await {
+            Ok(ResponseState { document, .. }) => {
+                let document: Value = serde_json::from_slice(&document).unwrap_or_default();
+                if document["status"] == "cancelled" {
+                    return true;
+                }
+            }
+            Err(LogError::NotFound) => return true,
+            Err(_) => {}
+        }
+        sleep(CANCEL_RETRY_DELAY).await;
+    }
+    false
+}
+
 /// Writes the final events and document. `writer` must have just claimed the log.
 pub(super) async fn terminate(mut writer: LogWriter, ending: Ending<'_>) -> Result<(), LogError> {
     let ResponseState {
