@@ -48,8 +48,9 @@ impl Inbox for LossInbox {
     type Message = LossMessage;
 
     async fn receive(&self, from: NodeId, message: LossMessage) -> Result<Answer, RpcError> {
-        let now = self.started_at.elapsed();
+        // The clock is read under the lock, because the tracker's times must not decrease.
         let mut tracker = self.tracker.lock();
+        let now = self.started_at.elapsed();
         match message {
             LossMessage::Exiting(incarnation, exit, reply) => {
                 tracker.record_exit(&(from, incarnation), exit, now);
@@ -90,8 +91,8 @@ pub(super) async fn serve(mesh: &Mesh) -> Result<(), SupervisorError> {
         async move {
             while snapshots.changed().await.is_ok() {
                 let snapshot = snapshots.borrow_and_update().clone();
-                let now = inbox.started_at.elapsed();
-                inbox.tracker.lock().observe(&snapshot, now);
+                let mut tracker = inbox.tracker.lock();
+                tracker.observe(&snapshot, inbox.started_at.elapsed());
             }
         }
     };

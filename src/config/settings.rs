@@ -283,8 +283,8 @@ settings! {
     }
 
     "Remote engine" {
-        /// Base URL of a vLLM, SGLang, llama.cpp or OpenAI-compatible server; comma-separated or
-        /// repeated for several, and dns+http://NAME:PORT follows all addresses of a name
+        /// Base URLs of vLLM, SGLang, llama.cpp or OpenAI-compatible servers, or dns+URL for all
+        /// addresses of a name
         engine_url: Option<Vec<ServerSource>> = "engine-url" "URL",
             optional("a list of HTTP or HTTPS addresses such as http://127.0.0.1:8001 (no query or credentials), dns+http://NAME:PORT, dns+https://NAME:PORT or unix:///PATH",
                 |text| ServerSource::parse_list(text).filter(|sources| !sources.is_empty())),

@@ -37,6 +37,7 @@ use join::Join;
 pub use join::KeyRejected;
 pub use model::engine_discovery::EngineSetupError;
 pub use model::load_progress;
+pub use model::loader::ModelError;
 pub use process::shutdown_signals;
 use process::shutdown_signals::{ShutdownSignal, ShutdownSignals};
 use process::{open_file_limit, systemd};
@@ -61,10 +62,10 @@ use starling_cluster::membership::Seeds;
 use starling_cluster::mesh::{ClusterError, FatalError};
 use starling_cluster::security::{KeyFileError, KeyRing};
 use starling_cluster::supervision::{RestartPolicy, SupervisorError, supervised_task};
-use starling_engine::{LoadError, LoadedModel};
+use starling_engine::LoadedModel;
 use starling_gateway::chat::render::chat_template::ChatTemplate;
 use starling_gateway::{GatewayConfig, GatewayError, Limits};
-use starling_hub::{Hub, HubError};
+use starling_hub::Hub;
 use starling_kv::offload::{DiskOptions, OffloadOptions, create_private_dir};
 use starling_kv_transport::TransportPreference;
 use starling_records::actor::Records;
@@ -96,20 +97,9 @@ pub enum StartError {
     /// The cluster key could not be loaded or generated.
     #[error(transparent)]
     Key(#[from] KeyFileError),
-    /// The remote engine does not match the configuration.
-    #[error("engine: {0}")]
-    Discovery(#[from] EngineSetupError),
-    /// The model failed to load.
-    #[error("model: {0}")]
-    Model(#[from] LoadError),
-    /// The chat template does not compile, or cannot render any conversation.
-    #[error(
-        "model: {0}; pass --chat-template FILE with a working template, or --processing engine to let a remote engine render it"
-    )]
-    ChatTemplate(starling_gateway::chat::render::PromptError),
-    /// The model download failed.
-    #[error("model: {0}")]
-    Hub(#[from] HubError),
+    /// The model or its engine is unusable.
+    #[error(transparent)]
+    Model(#[from] ModelError),
     /// The node failed to join the cluster.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
@@ -155,9 +145,6 @@ pub enum StartError {
     /// A signal or a failed engine ended the startup.
     #[error("startup was cancelled")]
     Cancelled,
-    /// The thread that loads the model panicked.
-    #[error("node failed during startup: {0}")]
-    LoaderPanicked(tokio::task::JoinError),
     /// The node lost its persisted boot counter (its incarnation), so peers remember a higher value
     /// and treat this process as outdated. The counter has now been raised, so a restart recovers.
     #[error("{0}; the boot counter has been advanced, restart the node")]
@@ -786,7 +773,7 @@ async fn load_model(
     if let Some(bootstrap) = server.and_then(|it| it.native_disagg.as_mut()?.bootstrap.as_mut()) {
         bootstrap.resolve(mesh.address().ip());
     }
-    Box::pin(model::loader::load(config, &data_dir.dir)).await
+    Ok(Box::pin(model::loader::load(config, &data_dir.dir)).await?)
 }
 
 async fn wait_for_change(engine_change: watch::Sender<Option<String>>) -> String {

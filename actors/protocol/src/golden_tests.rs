@@ -291,6 +291,7 @@ fn published_statuses() {
             "h": "connecting", "i": {"unusable": "j"}, "k": "standby", "l": "starting",
             "m": "serving", "n": "down", "o": "leaving",
         },
+        "evicting-records": true, "engine-flag": {"p": "q"}, "standby-models": ["r"],
     });
 
     Fixtures::check("published_status", |fixtures| {

@@ -90,6 +90,15 @@ pub fn build_catalog(
         .map(|view| (view.record.node.clone(), view.record.incarnation))
         .collect();
 
+    // If the node that serves a listed server is lost, a standby starts workers for it at once.
+    let live = snapshot
+        .nodes
+        .iter()
+        .filter(|view| view.state == NodeState::Alive);
+    for status in live.filter_map(|view| NodeStatus::decode(&view.record.status).ok()) {
+        catalog.pending_models.extend(status.standby_models);
+    }
+
     let has_unsynced_nodes = snapshot.nodes.iter().any(|view| view.record.version == 0);
     catalog.is_syncing = has_unsynced_nodes && catalog.announced.is_empty();
 

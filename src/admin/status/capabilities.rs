@@ -160,7 +160,14 @@ fn check_prefix_cache(worker: &WorkerStatus) -> Obstacle {
 }
 
 fn check_events(worker: &WorkerStatus) -> Obstacle {
-    let reason = "a worker gets no KV events; omit --kv-events off, or pass --kv-events-endpoint for a vLLM or SGLang that you start yourself";
+    let reason = match worker.engine_url {
+        Some(_) => {
+            "a listed server sends no KV events; give it a node of its own, with --kv-events-endpoint"
+        }
+        None => {
+            "a worker gets no KV events; omit --kv-events off, or pass --kv-events-endpoint for a vLLM or SGLang that you start yourself"
+        }
+    };
     check_prefix_cache(worker).or_else(|| worker.kv_events_disabled.then(|| reason.to_owned()))
 }
 

@@ -1,16 +1,18 @@
 //! Decides which instances have died, and when that stops being a problem. Performs no I/O.
 //!
-//! An instance is lost if its node fails or goes silent before it drains. The loss ends when the
-//! instance returns, when its duty has as many instances as before, or after [`RETENTION`].
+//! An instance is lost if its node fails or goes silent before it drains, and a worker also if its
+//! server leaves a node's list while it is down. The loss ends when the instance returns,
+//! when its duty has as many instances as before, or after [`RETENTION`].
 //! It begins at the first suspicion, because a replacement can start before the node is declared down.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle, NodeState, Snapshot};
 use starling_ids::{Incarnation, ModelId, NodeId};
 use starling_protocol::endpoints;
+use starling_protocol::status::{NodeStatus, ServerState, WorkerStatus};
 
 /// How long a loss is reported if nothing makes up for it.
 pub(crate) const RETENTION: Duration = Duration::from_mins(15);
@@ -33,14 +35,24 @@ pub(crate) enum Exit {
     Failed,
 }
 
+/// How an instance has died.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum Cause {
+    /// Its node went silent.
+    Silence,
+    /// Its node reported an error.
+    Error,
+    /// Its server, with this URL, went down and then left the list.
+    Server(String),
+}
+
 /// An instance that has died.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Loss {
     /// `NODE/INDEX` for a worker, and otherwise the node.
     pub(crate) name: String,
     pub(crate) duty: Duty,
-    /// Whether the node reported an error, as opposed to going silent.
-    pub(crate) has_failed: bool,
+    pub(crate) cause: Cause,
     pub(crate) age: Duration,
 }
 
@@ -48,7 +60,7 @@ pub(crate) struct Loss {
 struct LostInstance {
     name: String,
     process: Process,
-    has_failed: bool,
+    cause: Cause,
     at: Duration,
 }
 
@@ -64,11 +76,11 @@ struct Roster {
 }
 
 impl Roster {
-    /// Replaces the present instances. `has_died` tells whether a process's absence is a loss.
+    /// Replaces the present instances. `find_cause` tells whether an instance's absence is a loss.
     fn update(
         &mut self,
         present: BTreeMap<String, Process>,
-        has_died: impl Fn(&Process) -> bool,
+        find_cause: impl Fn(&str, &Process) -> Option<Cause>,
         now: Duration,
     ) {
         let previous = std::mem::replace(&mut self.present, present);
@@ -77,11 +89,11 @@ impl Roster {
         for (name, process) in previous {
             if self.present.contains_key(&name) {
                 num_kept += 1;
-            } else if has_died(&process) {
+            } else if let Some(cause) = find_cause(&name, &process) {
                 self.lost.push_back(LostInstance {
                     name,
                     process,
-                    has_failed: false,
+                    cause,
                     at: now,
                 });
             }
@@ -109,12 +121,16 @@ pub(crate) struct LossTracker {
     rosters: BTreeMap<Duty, Roster>,
     /// The members of the last snapshot, with the exit that each has announced.
     members: BTreeMap<Process, Option<Exit>>,
+    /// The workers whose servers were down when last listed, with the servers' URLs.
+    down_servers: BTreeMap<String, String>,
 }
 
 impl LossTracker {
     pub(crate) fn observe(&mut self, snapshot: &Snapshot, now: Duration) {
         let mut members = BTreeMap::new();
         let mut present = BTreeMap::<Duty, BTreeMap<_, _>>::new();
+        let were_down = std::mem::take(&mut self.down_servers);
+        let mut listed = BTreeSet::new();
         for view in &snapshot.nodes {
             let process = (view.record.node.clone(), view.record.incarnation);
             let exit = self.members.get(&process).copied().flatten();
@@ -123,26 +139,41 @@ impl LossTracker {
                 continue;
             }
 
+            let servers = NodeStatus::decode(&view.record.status)
+                .unwrap_or_default()
+                .servers;
             let instances = view.record.instances.iter();
-            let active = instances.filter(|instance| instance.lifecycle < Lifecycle::Draining);
-            for (duty, name) in active.filter_map(|instance| describe(&process.0, instance)) {
+            for instance in instances.filter(|it| it.lifecycle < Lifecycle::Draining) {
+                let Some((duty, name)) = describe(&process.0, instance) else {
+                    continue;
+                };
+                if let Some(url) = find_down_server(instance, &servers, were_down.get(&name)) {
+                    self.down_servers.insert(name.clone(), url);
+                }
                 let names = present.entry(duty).or_default();
                 names.insert(name, process.clone());
             }
+            listed.extend(servers.into_keys());
         }
         self.members = members;
 
         for duty in present.keys() {
             self.rosters.entry(duty.clone()).or_default();
         }
-        let has_died = |(node, incarnation): &Process| {
-            snapshot.node(node).is_none_or(|view| {
-                view.state != NodeState::Alive || view.record.incarnation != *incarnation
-            })
+        let find_cause = |name: &str, (node, incarnation): &Process| {
+            let is_alive = snapshot.node(node).is_some_and(|view| {
+                view.state == NodeState::Alive && view.record.incarnation == *incarnation
+            });
+            if !is_alive {
+                return Some(Cause::Silence);
+            }
+            // A server that is still listed has moved to another node, or shows as unused.
+            let url = were_down.get(name).filter(|url| !listed.contains(*url))?;
+            Some(Cause::Server(url.clone()))
         };
         self.rosters.retain(|duty, roster| {
             roster.excuse(|lost| now - lost.at >= RETENTION);
-            roster.update(present.remove(duty).unwrap_or_default(), has_died, now);
+            roster.update(present.remove(duty).unwrap_or_default(), find_cause, now);
             !roster.present.is_empty() || !roster.lost.is_empty()
         });
     }
@@ -158,32 +189,52 @@ impl LossTracker {
         for roster in self.rosters.values_mut() {
             let mut others = roster.present.clone();
             others.retain(|_, host| host != process);
-            roster.update(others, |_| exit == Exit::Failed, now);
+            let cause = (exit == Exit::Failed).then_some(Cause::Error);
+            roster.update(others, |_, _| cause.clone(), now);
 
             match exit {
                 Exit::Planned => roster.excuse(|lost| lost.process == *process),
                 Exit::Failed => (roster.lost.iter_mut())
                     .filter(|lost| lost.process == *process)
-                    .for_each(|lost| lost.has_failed = true),
+                    .for_each(|lost| lost.cause = Cause::Error),
             }
         }
     }
 
-    /// Lists the losses whose process is no longer a member. Until then, it shows as suspect or draining.
+    /// Leaves out the losses of a node that is still a member, because it shows as suspect or draining.
     pub(crate) fn list(&self, now: Duration) -> Vec<Loss> {
         let mut losses = Vec::new();
         for (duty, roster) in &self.rosters {
             let is_due = |lost: &&LostInstance| {
-                now - lost.at < RETENTION && !self.members.contains_key(&lost.process)
+                let is_gone = matches!(lost.cause, Cause::Server(_))
+                    || !self.members.contains_key(&lost.process);
+                is_gone && now - lost.at < RETENTION
             };
             losses.extend(roster.lost.iter().filter(is_due).map(|lost| Loss {
                 name: lost.name.clone(),
                 duty: duty.clone(),
-                has_failed: lost.has_failed,
+                cause: lost.cause.clone(),
                 age: now - lost.at,
             }));
         }
         losses
+    }
+}
+
+/// Returns the URL of a worker's server if that is down. A server leaves `servers` before its workers
+/// drain, and keeps its `last_known` result meanwhile.
+fn find_down_server(
+    instance: &Instance,
+    servers: &BTreeMap<String, ServerState>,
+    last_known: Option<&String>,
+) -> Option<String> {
+    if servers.is_empty() {
+        return last_known.cloned();
+    }
+    let url = WorkerStatus::decode(&instance.status).ok()?.engine_url?;
+    match servers.get(&url) {
+        Some(state) => (*state == ServerState::Down).then_some(url),
+        None => last_known.cloned(),
     }
 }
 
@@ -265,6 +316,40 @@ mod tests {
     }
 
     #[test]
+    fn server_that_leaves_the_list_while_down_is_a_loss() {
+        const URL: &str = "http://192.0.2.1:1";
+        let with_server = |nodes: &str, state: Option<ServerState>| {
+            let mut snapshot = snapshot(nodes);
+            let record = Arc::make_mut(&mut snapshot.nodes[0].record);
+            let worker = WorkerStatus {
+                engine_url: Some(URL.to_owned()),
+                ..WorkerStatus::default()
+            };
+            let node = NodeStatus {
+                servers: BTreeMap::from_iter(state.map(|state| (URL.to_owned(), state))),
+                ..NodeStatus::default()
+            };
+            record.instances[0].status = worker.encode();
+            record.status = node.encode();
+            snapshot
+        };
+
+        for (before, after, expected) in [
+            (ServerState::Down, None, vec![Cause::Server(URL.to_owned())]),
+            (ServerState::Serving, None, vec![]),
+            (ServerState::Down, Some(ServerState::Standby), vec![]),
+        ] {
+            let mut tracker = LossTracker::default();
+            tracker.observe(&with_server("a b", Some(before)), NOW);
+            tracker.observe(&with_server("a b", after.clone()), NOW);
+            tracker.observe(&with_server("a- b", after), NOW);
+
+            let causes = Vec::from_iter(tracker.list(NOW).into_iter().map(|loss| loss.cause));
+            assert_eq!(causes, expected);
+        }
+    }
+
+    #[test]
     fn only_an_unplanned_exit_is_a_loss() {
         check(&[
             ("a b, a", "b/0"),
@@ -275,7 +360,7 @@ mod tests {
             ("a b, a b?, b exits, a", ""),
             ("a b, b fails, a b-, b exits, a", "b/0"),
         ]);
-        assert!(replay("a b, b fails, a").list(NOW)[0].has_failed);
+        assert_eq!(replay("a b, b fails, a").list(NOW)[0].cause, Cause::Error);
     }
 
     #[test]

@@ -183,6 +183,7 @@ impl StatusInputs<'_> {
         problems.extend(problems::check_versions(self.catalog));
         problems.extend(problems::check_updates(self.catalog));
         problems.extend(problems::check_adapters(self.catalog));
+        problems.extend(problems::check_aliases(self.catalog));
         problems.extend(problems::check_writer(self.catalog, self.snapshot));
         problems.extend(problems::check_stores(self.snapshot));
         problems.extend(problems::check_evictions(self.snapshot));

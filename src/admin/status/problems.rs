@@ -12,7 +12,7 @@ use starling_protocol::health::{ConfinedTenant, QuarantinedRequest};
 use starling_protocol::status::NodeStatus;
 use starling_protocol::weights::is_same_base;
 
-use super::loss_tracker::{Duty, Loss, RETENTION};
+use super::loss_tracker::{Cause, Duty, Loss, RETENTION};
 use super::{
     ClusterHealth, MISSING_KEY_FILE, ModelState, ModelStatus, StatusInputs, StatusProblem,
     UNGUARDED_ENGINE, has_keyed_engine, versions,
@@ -117,9 +117,10 @@ pub(super) fn lost_instance(loss: &Loss) -> StatusProblem {
         Duty::Gateway => ("gateway", "gateway".to_owned()),
         Duty::Router => ("router", "router".to_owned()),
     };
-    let event = match loss.has_failed {
-        true => "exited with an error",
-        false => "died or lost its network",
+    let event = match &loss.cause {
+        Cause::Error => "node exited with an error".to_owned(),
+        Cause::Silence => "node died or lost its network".to_owned(),
+        Cause::Server(url) => format!("server {url} went down and left the list"),
     };
     let when = match loss.age.as_secs() / 60 {
         0 => "in the last minute".to_owned(),
@@ -127,7 +128,7 @@ pub(super) fn lost_instance(loss: &Loss) -> StatusProblem {
     };
 
     let reason = format!(
-        "its node {event} {when}; see its log, and restart it or add another {replacement}. Listed for up to {} min",
+        "its {event} {when}; see its log, and restart it or add another {replacement}. Listed for up to {} min",
         RETENTION.as_secs() / 60
     );
     degraded(kind, &loss.name, "lost", &reason)
@@ -150,6 +151,21 @@ pub(super) fn check_adapters(catalog: &Catalog) -> impl Iterator<Item = StatusPr
 
         let reason = "its model's engines started with other weights; add it again, or remove it";
         (!fits.max()?).then(|| degraded("adapter", name, "outdated", reason))
+    })
+}
+
+/// A registered alias persists, and takes precedence over a worker's alias of the same name.
+pub(super) fn check_aliases(catalog: &Catalog) -> impl Iterator<Item = StatusProblem> {
+    let is_served = |name: &str| {
+        let mut models = catalog.announced.iter().chain(&catalog.on_demand);
+        models.any(|model| model.as_str() == name)
+    };
+    let aliases = catalog.desired.aliases.iter();
+    let unserved =
+        aliases.filter(move |(name, model)| !is_served(name) && !is_served(model.as_str()));
+    unserved.map(|(name, model)| {
+        let reason = format!("no worker serves {model}; start one, or change or remove the alias with `starling aliases`");
+        degraded("alias", name, "unserved", &reason)
     })
 }
 

@@ -63,6 +63,21 @@ fn inputs<'a>(snapshot: &'a Snapshot, catalog: &'a Catalog) -> StatusInputs<'a> 
 }
 
 #[test]
+fn registered_alias_of_a_model_without_workers_is_a_problem() {
+    let model = |name| ModelId::new(name).unwrap();
+    let mut catalog = Catalog::default();
+    catalog.on_demand.insert(model("new"));
+    // A model takes precedence over an alias with its name.
+    let aliases = [("a", "new"), ("b", "old"), ("new", "old")];
+    let aliases = aliases.map(|(name, target)| (name.to_owned(), model(target)));
+    Arc::make_mut(&mut catalog.desired).aliases = aliases.into();
+
+    let status = inputs(&Snapshot { nodes: frontend() }, &catalog).summarize();
+    let problems = status.problems.iter().filter(|it| it.kind == "alias");
+    assert_eq!(Vec::from_iter(problems.map(|it| &it.name)), ["b"]);
+}
+
+#[test]
 fn model_whose_last_worker_died_is_unavailable_although_another_serves() {
     let snapshot = Snapshot { nodes: frontend() };
     let mut catalog = Catalog::default();
@@ -70,7 +85,7 @@ fn model_whose_last_worker_died_is_unavailable_although_another_serves() {
     let loss = Loss {
         name: "w/0".to_owned(),
         duty: Duty::Worker(ModelId::new("m").unwrap()),
-        has_failed: false,
+        cause: loss_tracker::Cause::Silence,
         age: Duration::from_secs(130),
     };
 

@@ -9,7 +9,7 @@ use starling_engine::model_files::ModelOverrides;
 use starling_engine::simulated::SimulatedModel;
 use starling_engine::{IdentityOptions, LoadError, LoadedModel, ModelOptions, ProgressUpdate};
 use starling_gateway::chat::render::chat_template::ChatTemplate;
-use starling_hub::{DownloadScope, Hub};
+use starling_hub::{DownloadScope, Hub, HubError};
 use starling_platform::thread::spawn_blocking;
 use starling_protocol::constraints::{REVISION_LABEL, WEIGHTS_ID_LABEL};
 use starling_protocol::pass_through::ProcessingMode;
@@ -17,14 +17,35 @@ use starling_protocol::pass_through::ProcessingMode;
 use super::engine_discovery::{self, EngineSetupError};
 use super::load_progress::LoadProgress;
 use crate::config::{Config, EngineKind, ModelSource};
-use crate::node::StartError;
+
+/// Why a node cannot use a model.
+#[derive(Debug, thiserror::Error)]
+pub enum ModelError {
+    /// The remote engine does not match the configuration.
+    #[error("engine: {0}")]
+    Discovery(#[from] EngineSetupError),
+    /// The model failed to load.
+    #[error("model: {0}")]
+    Load(#[from] LoadError),
+    /// The chat template does not compile, or cannot render any conversation.
+    #[error(
+        "model: {0}; pass --chat-template FILE with a working template, or --processing engine to let a remote engine render it"
+    )]
+    ChatTemplate(starling_gateway::chat::render::PromptError),
+    /// The model download failed.
+    #[error("model: {0}")]
+    Hub(#[from] HubError),
+    /// The thread that loads the model panicked.
+    #[error("model: {0}")]
+    LoaderPanicked(tokio::task::JoinError),
+}
 
 /// Returns the model's local path, downloading it if necessary. Only the embedded engine downloads
 /// weights.
 pub(crate) async fn resolve_path(
     config: &Config,
     progress: &mut LoadProgress,
-) -> Result<Option<PathBuf>, StartError> {
+) -> Result<Option<PathBuf>, ModelError> {
     let (model, options) = match (&config.model, &config.hub) {
         (Some(ModelSource::Path(path)), _) => return Ok(Some(path.clone())),
         (Some(ModelSource::Hub(model)), Some(options)) => (model, options),
@@ -58,7 +79,7 @@ pub(crate) async fn resolve_path(
 async fn resolve_overrides(
     config: &Config,
     reported: Option<&ServerMetadata>,
-) -> Result<ModelOverrides, StartError> {
+) -> Result<ModelOverrides, ModelError> {
     let tokenizer = match (&config.tokenizer, &config.hub) {
         (Some(ModelSource::Path(path)), _) => Some(path.clone()),
         (Some(ModelSource::Hub(repo)), Some(options)) => {
@@ -115,7 +136,7 @@ pub(crate) fn display_name(config: &Config) -> String {
 pub(crate) async fn load(
     config: &mut Config,
     data_dir: &Path,
-) -> Result<Option<Arc<dyn LoadedModel>>, StartError> {
+) -> Result<Option<Arc<dyn LoadedModel>>, ModelError> {
     if !config.roles.worker {
         if config.tokenizer.is_some()
             || config.chat_template.is_some()
@@ -146,7 +167,7 @@ pub(crate) async fn load_remote(
     config: &mut Config,
     reported: &ServerMetadata,
     data_dir: &Path,
-) -> Result<RemoteModel, StartError> {
+) -> Result<RemoteModel, ModelError> {
     let is_model_detected = config.model.is_none();
     engine_discovery::log_metadata(reported);
     engine_discovery::apply(config, reported)?;
@@ -160,26 +181,26 @@ pub(crate) async fn load_remote(
         result = load_remote_files(config, reported, data_dir).await;
     }
 
-    let ask_for_model = |error| StartError::Discovery(EngineSetupError::Tokenizer(error));
+    let ask_for_model = |error| ModelError::Discovery(EngineSetupError::Tokenizer(error));
 
     match result {
-        Err(error @ StartError::Model(LoadError::Options(_) | LoadError::Connection(_))) => {
+        Err(error @ ModelError::Load(LoadError::Options(_) | LoadError::Connection(_))) => {
             Err(error)
         }
-        Err(StartError::Model(error)) if is_model_detected => Err(ask_for_model(error.into())),
-        Err(StartError::Hub(error)) if is_model_detected => Err(ask_for_model(error.into())),
+        Err(ModelError::Load(error)) if is_model_detected => Err(ask_for_model(error.into())),
+        Err(ModelError::Hub(error)) if is_model_detected => Err(ask_for_model(error.into())),
         result => result,
     }
 }
 
 /// A failure that may pass must not cost the worker its tokenizer until the next restart.
-fn may_do_without_files(config: &Config, error: &StartError) -> bool {
+fn may_do_without_files(config: &Config, error: &ModelError) -> bool {
     let mut servers = config.remote_engine.iter();
     match error {
-        StartError::Hub(error) => {
+        ModelError::Hub(error) => {
             error.is_permanent() || servers.any(|server| !server.processing.has_tokenizer())
         }
-        StartError::Model(error) => !matches!(error, LoadError::Connection(_)),
+        ModelError::Load(error) => !matches!(error, LoadError::Connection(_)),
         _ => false,
     }
 }
@@ -210,7 +231,7 @@ async fn resolve_options(
     reported: Option<&ServerMetadata>,
     data_dir: &Path,
     progress: &mut LoadProgress,
-) -> Result<ModelOptions, StartError> {
+) -> Result<ModelOptions, ModelError> {
     let (max_num_seqs, max_num_batched_tokens) = config.batch_limits();
     Ok(ModelOptions {
         path: resolve_path(config, progress).await?,
@@ -232,7 +253,7 @@ async fn load_remote_files(
     config: &Config,
     reported: &ServerMetadata,
     data_dir: &Path,
-) -> Result<RemoteModel, StartError> {
+) -> Result<RemoteModel, ModelError> {
     let mut progress = LoadProgress::start(&display_name(config));
     let options = resolve_options(config, Some(reported), data_dir, &mut progress).await?;
 
@@ -250,12 +271,12 @@ async fn load_remote_files(
         let mut on_progress = |update| progress.report(&update);
         RemoteModel::load(&options, &server, &metadata, &mut on_progress)
     });
-    let model = loading.await.map_err(StartError::LoaderPanicked)??;
+    let model = loading.await.map_err(ModelError::LoaderPanicked)??;
 
     // Such an engine renders the chats if the gateway cannot.
     let has_codec = reported.token_routes.is_some() && config.processing != ProcessingMode::Gateway;
     if !has_codec {
-        ChatTemplate::validate(model.bundle()).map_err(StartError::ChatTemplate)?;
+        ChatTemplate::validate(model.bundle()).map_err(ModelError::ChatTemplate)?;
     }
     Ok(model)
 }
@@ -263,7 +284,7 @@ async fn load_remote_files(
 async fn load_in_process(
     config: &Config,
     data_dir: &Path,
-) -> Result<Arc<dyn LoadedModel>, StartError> {
+) -> Result<Arc<dyn LoadedModel>, ModelError> {
     let mut progress = LoadProgress::start(&display_name(config));
     let options = resolve_options(config, None, data_dir, &mut progress).await?;
 
@@ -284,7 +305,7 @@ async fn load_in_process(
     };
 
     let loaded = spawn_blocking(load).await;
-    let model = loaded.map_err(StartError::LoaderPanicked)??;
-    ChatTemplate::validate(model.bundle()).map_err(StartError::ChatTemplate)?;
+    let model = loaded.map_err(ModelError::LoaderPanicked)??;
+    ChatTemplate::validate(model.bundle()).map_err(ModelError::ChatTemplate)?;
     Ok(model)
 }

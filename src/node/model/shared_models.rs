@@ -11,9 +11,8 @@ use starling_backend_remote::{
 use starling_platform::thread::spawn_blocking;
 use tokio::sync::OnceCell;
 
-use super::loader;
+use super::loader::{self, ModelError};
 use crate::config::Config;
-use crate::node::StartError;
 
 /// Why a listed server has no model on this node.
 #[derive(Debug, thiserror::Error)]
@@ -21,7 +20,7 @@ pub(crate) enum ConnectError {
     #[error(transparent)]
     Query(#[from] DiscoveryError),
     #[error(transparent)]
-    Load(#[from] Box<StartError>),
+    Load(#[from] Arc<ModelError>),
 }
 
 /// The models of a node's listed servers. Each stays loaded while a [`ServerModel`] refers to it.
@@ -32,8 +31,8 @@ pub(crate) struct SharedModels {
     slots: Mutex<Vec<(ServerMetadata, Weak<Slot>)>>,
 }
 
-/// Servers that report a model while it loads wait for that load.
-type Slot = OnceCell<SharedModel>;
+/// Servers that report a model while it loads wait for that load, and share its failure.
+type Slot = OnceCell<Result<SharedModel, Arc<ModelError>>>;
 
 struct SharedModel {
     remote: RemoteModel,
@@ -106,21 +105,21 @@ impl SharedModels {
         &self,
         url: &ServerUrl,
         reported: &ServerMetadata,
-    ) -> Result<ServerModel, Box<StartError>> {
+    ) -> Result<ServerModel, Arc<ModelError>> {
         let load = async || {
             let mut config = Config::clone(&self.config);
             let loading = loader::load_remote(&mut config, reported, &self.data_dir);
-            Ok::<_, StartError>(SharedModel {
+            Ok(SharedModel {
                 remote: Box::pin(loading).await?,
                 engine_options: config.engine_options,
             })
         };
         let slot = self.find_slot(reported);
-        let shared = slot.get_or_try_init(load).await?;
+        let shared = slot.get_or_init(load).await.as_ref().map_err(Arc::clone)?;
 
         let remote = shared.remote.for_server(url.clone(), reported);
         Ok(ServerModel {
-            remote: Arc::new(remote.map_err(StartError::Model)?),
+            remote: Arc::new(remote.map_err(ModelError::Load)?),
             engine_options: shared.engine_options.clone(),
             reported: reported.clone(),
             slot,

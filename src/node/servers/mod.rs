@@ -23,7 +23,7 @@ pub(crate) mod lookup;
 mod ownership;
 mod server;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
@@ -347,7 +347,15 @@ impl Follower {
             overview.reports.push(report);
         }
 
-        update_node_status(&self.list.mesh, |status| status.servers.clone_from(&states));
+        let reports = overview
+            .reports
+            .iter()
+            .filter(|_| !*self.list.is_leaving.borrow());
+        let standby_models = BTreeSet::from_iter(reports.flat_map(|it| it.standby_model.clone()));
+        update_node_status(&self.list.mesh, |status| {
+            status.servers.clone_from(&states);
+            status.standby_models.clone_from(&standby_models);
+        });
         self.list.overview.send_replace(overview);
     }
 }

@@ -9,7 +9,8 @@ use starling_actors::worker::config::{EngineOptions, WorkerConfig};
 use starling_backend_remote::{RemoteModel, ServerUrl};
 use starling_cluster::supervision::{SupervisorHandle, TaskSpawner};
 use starling_cluster::transport::stream::RpcError;
-use starling_ids::WorkerId;
+use starling_engine::LoadedModel;
+use starling_ids::{ModelId, WorkerId};
 use starling_protocol::status::ServerState;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -45,6 +46,17 @@ pub(super) struct ServerContext {
 pub(super) struct Report {
     pub(super) state: ServerState,
     pub(super) attached: Option<Attached>,
+    /// The server's model, in [`ServerState::Standby`].
+    pub(super) standby_model: Option<ModelId>,
+}
+
+impl Report {
+    fn standby(model: &ServerModel) -> Self {
+        Self {
+            standby_model: Some(model.remote.card().id.clone()),
+            ..ServerState::Standby.into()
+        }
+    }
 }
 
 /// A server that has workers on this node.
@@ -60,6 +72,7 @@ impl From<ServerState> for Report {
         Self {
             state,
             attached: None,
+            standby_model: None,
         }
     }
 }
@@ -107,7 +120,7 @@ impl ServerTask {
                     tracing::info!(url = %self.url, reason = %ending, "draining the server's workers");
                     self.report(match ending {
                         Ending::Removed => return,
-                        Ending::HandedOver => ServerState::Standby.into(),
+                        Ending::HandedOver => Report::standby(&model),
                         Ending::Changed => ServerState::Connecting.into(),
                     });
                 }
@@ -126,8 +139,8 @@ impl ServerTask {
             match Box::pin(self.context.models.connect(&self.url)).await {
                 Ok(model) if *assignment.borrow() == Assignment::Serve => return model,
                 Ok(model) => {
+                    self.report(Report::standby(&model));
                     _loaded = Some(model);
-                    self.report(ServerState::Standby.into());
                     let is_assigned = |it: &Assignment| *it == Assignment::Serve;
                     assignment.wait_for(is_assigned).await.ok();
                 }
@@ -187,7 +200,10 @@ impl ServerTask {
         };
         let report = |state| {
             let attached = Some(attached.clone());
-            self.report(Report { state, attached });
+            self.report(Report {
+                attached,
+                ..Report::from(state)
+            });
         };
 
         report(ServerState::Starting);

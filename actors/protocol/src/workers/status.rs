@@ -168,7 +168,7 @@ pub struct NodeStatus {
     #[serde(rename = "evicting-responses")]
     pub is_evicting_responses: bool,
     /// Whether the node's gateway has lately removed request records before they expired.
-    #[serde(rename = "evicting-records")]
+    #[serde(default, rename = "evicting-records")]
     pub is_evicting_records: bool,
     /// Whether the node holds its workers back until it learns the desired state from its writer.
     pub awaits_writer: bool,
@@ -178,6 +178,9 @@ pub struct NodeStatus {
     /// The servers that the node lists, by URL, and the DNS names that it cannot use in full.
     #[serde(default)]
     pub servers: BTreeMap<String, ServerState>,
+    /// The models of the servers that the node can take over.
+    #[serde(default)]
+    pub standby_models: BTreeSet<ModelId>,
 }
 
 impl NodeStatus {

@@ -282,6 +282,21 @@ fn worker_with_unfetched_card_is_pending() {
     );
 }
 
+#[test]
+fn model_of_a_server_with_a_live_standby_is_pending() {
+    let model = capabilities("m", 16).card.id;
+    let status = starling_protocol::status::NodeStatus {
+        standby_models: [model.clone()].into(),
+        ..Default::default()
+    };
+    for state in [NodeState::Alive, NodeState::Suspect] {
+        let mut standby = node("a", state, Vec::new());
+        Arc::make_mut(&mut standby.record).status = status.encode();
+        let is_pending = catalog_with_cards(vec![standby], &[]).is_pending(&model);
+        assert_eq!(is_pending, state == NodeState::Alive);
+    }
+}
+
 /// Regression test: requests were rejected immediately while model cards were still being fetched.
 #[test]
 fn temporarily_unreachable_model_is_pending() {

@@ -210,8 +210,9 @@ containers:
       {{- if $isWorker }}
       - {name: kv, containerPort: {{ $chart.ports.kv }}}
       {{- end }}
+    {{- /* A restart does not help a pod whose servers run elsewhere and are not up. */}}
     startupProbe:
-      httpGet: {path: /ready, port: {{ $scheme }}, scheme: {{ upper $scheme }}}
+      httpGet: {path: {{ empty $engine.urls | ternary "/ready" "/live" }}, port: {{ $scheme }}, scheme: {{ upper $scheme }}}
       periodSeconds: 2
       timeoutSeconds: 2
       failureThreshold: {{ div (add1 $values.startupTimeoutSeconds) 2 }}

@@ -337,8 +337,8 @@ mod tests {
     #[test]
     fn errors_name_the_line_and_the_cause_but_not_the_key() {
         for (invalid, cause) in [
-            ("secret-two secret", "only tenant=NAME"),
-            ("secret-two color=secret", "only tenant=NAME"),
+            ("secret-two secret", "only name=NAME, tenant=NAME"),
+            ("secret-two color=secret", "only name=NAME, tenant=NAME"),
             ("secret-two weight=secret", "integer"),
             ("secret-two weight=0", "1 to 1000"),
             ("secret-two tenant=a budget=60,000", "integer"),
