@@ -11,11 +11,24 @@ import records
 from gateways import load
 from gateways.deployment import TIMING
 from gateways.load import CHAT, Gateway, Load
-from harness import Cluster, Node, post, print_header, print_machine, print_row, serving_parser, terminate
+from harness import (
+    Cluster,
+    Node,
+    post,
+    print_header,
+    print_machine,
+    print_row,
+    serving_parser,
+    terminate,
+)
 
 FIRST_ID = "proxy-first"
 OUTPUT_TOKENS = 4
-BODY = {"messages": [{"role": "user", "content": "Hello"}], "max_tokens": OUTPUT_TOKENS, "ignore_eos": True}
+BODY = {
+    "messages": [{"role": "user", "content": "Hello"}],
+    "max_tokens": OUTPUT_TOKENS,
+    "ignore_eos": True,
+}
 
 
 def timed_query(node: Node, *arguments: object) -> tuple[Any, list[float]]:
@@ -41,12 +54,16 @@ def main() -> None:
         timing = cluster.directory / "timing.toml"
         timing.write_text(TIMING.format(step_ms=0))
         node = cluster.add_worker("gateway", "--timing", timing)
-        cluster.wait_ready(1, name="gateway/0|worker")
+        cluster.wait_ready(1)
 
-        with post(node.url + CHAT, {"model": cluster.model, **BODY}, {"x-request-id": FIRST_ID}) as response:
+        with post(
+            node.url + CHAT, {"model": cluster.model, **BODY}, {"x-request-id": FIRST_ID}
+        ) as response:
             prompt_tokens = json.load(response)["usage"]["prompt_tokens"]
         gateway = Gateway("starling", node.process.pid, node.http, cluster.model)
-        report = load.send(args, gateway, Load(CHAT, BODY, max_requests=args.requests - 1), args.seconds)
+        report = load.send(
+            args, gateway, Load(CHAT, BODY, max_requests=args.requests - 1), args.seconds
+        )
         if report["failed"]:
             raise SystemExit(f"requests failed: {report}")
         sent = report["requests"] + 1
@@ -58,14 +75,30 @@ def main() -> None:
         failed, filter_ms = timed_query(node, "requests", "--failed")
         usage, usage_ms = timed_query(node, "usage", "--by", "model")
         [total] = usage["usage"]
-        counted = [total["requests"], total["prompt_tokens"]["count"], total["output_tokens"]["count"]]
+        counted = [
+            total["requests"],
+            total["prompt_tokens"]["count"],
+            total["output_tokens"]["count"],
+        ]
         expected = [sent, sent * prompt_tokens, sent * OUTPUT_TOKENS]
         if len(explained["records"]) != 1 or failed["requests"] or counted != expected:
-            raise SystemExit(f"wrong answers: {explained}, {failed}, {counted} instead of {expected}")
+            raise SystemExit(
+                f"wrong answers: {explained}, {failed}, {counted} instead of {expected}"
+            )
         disk_bytes = sum(file.stat().st_size for file in (node.data_dir / "records").iterdir())
 
-    print_header("Requests", "Disk per request, bytes", "Explain the first, ms", "Search for failures, ms", "Usage, ms")
-    print_row(sent, round(disk_bytes / sent), *(round(median(ms)) for ms in (explain_ms, filter_ms, usage_ms)))
+    print_header(
+        "Requests",
+        "Disk per request, bytes",
+        "Explain the first, ms",
+        "Search for failures, ms",
+        "Usage, ms",
+    )
+    print_row(
+        sent,
+        round(disk_bytes / sent),
+        *(round(median(ms)) for ms in (explain_ms, filter_ms, usage_ms)),
+    )
     recorder.save()
 
 

@@ -76,7 +76,9 @@ def test_wait_at_the_worker_is_not_shown_as_prefill(cluster: Cluster, page: Page
     check_layout(page, "queued-request")
 
     stopped = wait_until(
-        lambda: [it for it in node.get("/ui/data/requests")["requests"] if it["status"] == "stopped"],
+        lambda: [
+            it for it in node.get("/ui/data/requests")["requests"] if it["status"] == "stopped"
+        ],
         "the first request to be stopped",
     )
     open_request(page, stopped[0]["request"].upper())

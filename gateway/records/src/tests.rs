@@ -446,8 +446,3 @@ fn frozen_sample_opens_whole() {
     };
     assert_eq!(gateway.usage(Dimension::VARIANTS), [expected]);
 }
-
-#[test]
-fn write_sample() {
-    Gateway::start(Path::new("/tmp/records-sample"), DEFAULT).serve([record(0), refusal(1)]);
-}
