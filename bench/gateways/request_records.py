@@ -1,4 +1,4 @@
-"""Sends a million requests, restarts the gateway, and times the queries of their records and usage."""
+"""Sends a million requests, restarts the gateway, and times queries of their records and usage."""
 
 from __future__ import annotations
 

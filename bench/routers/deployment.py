@@ -86,7 +86,7 @@ class Deployment:
                 args.sizes.engine_timing(),
                 args.token_ids[spec.OUTPUT_WORD],
                 self.max_num_batched_tokens,
-                publishes_events=router.peer != "sglang",
+                publishes_events=router.reads_events,
             )
             self.cleanup.callback(engine.stop)
             self.engines.append(engine)
@@ -129,6 +129,19 @@ def start_starling(deployment, flags):
         cluster.wait_for_connectors()
     deployment.nodes = cluster.nodes
     deployment.processes += [node.process for node in cluster.nodes.values()]
+
+
+def start_starling_list(deployment: Deployment, flags: list[str]) -> None:
+    """Starts one node in front of engines that have no flag for Starling."""
+    cluster = Cluster(deployment.args.binary)
+    deployment.cleanup.enter_context(cluster)
+
+    urls = ",".join(engine.url for engine in deployment.engines)
+    node = cluster.add_node("gateway", "--engine-url", urls, "--model", deployment.model, *flags)
+    cluster.wait_ready(len(deployment.engines))
+    deployment.urls.append(node.url)
+    deployment.nodes = cluster.nodes
+    deployment.processes.append(node.process)
 
 
 def start_sglang(deployment, flags):
@@ -176,6 +189,7 @@ class Router(NamedTuple):
     # The host tier of timed vLLM servers, and its size as a multiple of the other routers'.
     tier: str = "eager"
     host_factor: float = 1
+    reads_events: bool = True
 
 
 def dynamo_scheduler(label, flags):
@@ -191,10 +205,11 @@ def dynamo_scheduler(label, flags):
 
 ROUTERS = {
     "starling": Router("Starling", start_starling, tier="starling"),
+    "starling-list": Router("Starling, server list", start_starling_list, reads_events=False),
     "dynamo-agents": dynamo_scheduler("Dynamo agent scheduler, tuned", "--acting-token-weight 0.7"),
     "dynamo-agents-capped": dynamo_scheduler("Dynamo agent scheduler, 12 s cap", "--resume-timeout-seconds 12"),
     "dynamo": Router("Dynamo KV router", start_dynamo, "dynamo", session_header="x-dynamo-session-id"),
-    "sglang": Router("sglang-router", start_sglang, "sglang", session_header="x-smg-routing-key"),
+    "sglang": Router("sglang-router", start_sglang, "sglang", session_header="x-smg-routing-key", reads_events=False),
 }
 
 
