@@ -158,8 +158,14 @@ def test_slow_and_failing_workers_stand_out(cluster: Cluster, page: Page) -> Non
 
         show(page, "Requests")
         page.get_by_label("Status").select_option("failed")
-        expect(page.locator("tbody tr").first).to_contain_text("gpu/5")
-        expect(page.locator("tbody tr").filter(has_not_text="gpu/5")).to_have_count(0)
+        expect(page.locator(".empty")).to_contain_text("Nothing matches")
+
+        # The failing worker cost no request, and shows in the attempts of those that it had.
+        rows = front.cli_json("requests", "--last", 1000)["requests"]
+        failed_over = next(row for row in rows if (row["outcome"] or {}).get("resumed"))
+        page.goto(f"{front.url}/ui#why/{failed_over['request']}")
+        attempt = page.locator(".card", has=page.get_by_role("heading", name="Attempt 1 of"))
+        expect(attempt).to_contain_text(re.compile("gpu/5.*failed"))
 
 
 def test_timeline_shows_both_workers_of_a_failover(cluster: Cluster, page: Page) -> None:

@@ -96,7 +96,7 @@ pub fn build_catalog(
         .iter()
         .filter(|view| view.state == NodeState::Alive);
     for status in live.filter_map(|view| NodeStatus::decode(&view.record.status).ok()) {
-        catalog.pending_models.extend(status.standby_models);
+        catalog.standby_models.extend(status.standby_models);
     }
 
     let has_unsynced_nodes = snapshot.nodes.iter().any(|view| view.record.version == 0);

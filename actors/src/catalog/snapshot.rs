@@ -260,6 +260,8 @@ pub struct Catalog {
     /// a connection to it, its discovery record and its model card. Also those with a new worker for a
     /// listed server.
     pub pending_models: BTreeSet<ModelId>,
+    /// Models with a listed server that another node would take over.
+    pub standby_models: BTreeSet<ModelId>,
     /// Serving workers that are unroutable only because the connection to their node is down. Their
     /// state is retained until service discovery reports a change.
     pub disconnected: BTreeSet<(WorkerId, Incarnation)>,
@@ -440,7 +442,9 @@ impl Catalog {
     /// Returns whether an unroutable model may become routable shortly, so requests should wait for
     /// it.
     pub fn is_pending(&self, model: &ModelId) -> bool {
-        !self.serves(model) && (self.is_syncing || self.pending_models.contains(model))
+        let is_expected =
+            self.pending_models.contains(model) || self.standby_models.contains(model);
+        !self.serves(model) && (self.is_syncing || is_expected)
     }
 }
 

@@ -12,6 +12,7 @@ use futures::{Stream, StreamExt, stream};
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind, StreamError};
 use starling_ids::{Incarnation, WorkerId};
 use starling_metrics::Metric;
+use starling_protocol::attempt_log::without_details;
 use starling_protocol::decision::{AttemptStatus, RequestOutcome};
 use starling_protocol::generate::{GenerateError, GenerateFrame, MigrationEvent, WorkerMessage};
 use starling_protocol::routing::RequestProgress;
@@ -431,7 +432,7 @@ impl ResponseReader {
     }
 
     fn worker_lost(&self, reason: &str) -> GenerateError {
-        tracing::warn!(worker = %self.attempt.state.worker, reason, "request failed on its worker");
+        tracing::warn!(worker = %self.attempt.state.worker, reason = without_details(reason), "request failed on its worker");
         GenerateError::WorkerLost {
             worker: self.attempt.state.worker.clone(),
             reason: reason.to_owned(),

@@ -290,7 +290,7 @@ impl Recovery {
             return may_retry.then_some(Purpose::SecondOpinion);
         } else if self.try_count_failover(kind, request, around) {
             let worker = attempt.failed_worker(error);
-            tracing::info!(request = %request.route.request, %worker, %error, "worker lost; failing over request");
+            tracing::info!(request = %request.route.request, %worker, error = error_classification::describe(error), "worker lost; failing over request");
             return Some(Purpose::Failover);
         }
 

@@ -512,14 +512,16 @@ impl Search {
             return self.begin_round(request, around);
         }
 
-        // The catalog may still list the only replica that was awake, although it has failed.
+        // The catalog may still list the only replica that was awake, or the only node that served a
+        // listed server, although it has failed.
         let model = &request.spec.model;
-        let has_sleeper = || catalog.sleepers(model).next().is_some();
+        let has_spare =
+            || catalog.sleepers(model).next().is_some() || catalog.standby_models.contains(model);
         // A best-effort request that waited would keep its batch from sending one that may queue.
         let awaits_drain = status == PinStatus::Draining && !request.route.best_effort;
         let awaits_gossip = self.round.saw_stale_state
             || awaits_drain
-            || (reason == WaitReason::NoWorker && has_sleeper());
+            || (reason == WaitReason::NoWorker && has_spare());
         if awaits_gossip && now < *self.gossip_deadline.get_or_insert(now + MODEL_WAIT_TIMEOUT) {
             return self.back_off(reason, request, around);
         }

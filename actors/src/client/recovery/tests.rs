@@ -206,6 +206,21 @@ fn new_request_tries_three_workers_and_excludes_each() {
 }
 
 #[test]
+fn new_request_whose_only_worker_is_lost_waits_only_for_a_standby() {
+    for has_standby in [false, true] {
+        let mut world = World::new();
+        let model = world.request.spec.model.clone();
+        (world.catalog.standby_models).extend(has_standby.then_some(model));
+        world.begin();
+
+        world.next(refusal(0, RpcError::new(RpcErrorKind::Internal, "broken")));
+        let step = world.next(no_worker());
+
+        assert_eq!(matches!(step, Step::Wait(..)), has_standby, "{step:?}");
+    }
+}
+
+#[test]
 fn overloaded_workers_return_a_request_to_the_queue_without_using_its_attempts() {
     let mut world = World::new();
     world.begin();

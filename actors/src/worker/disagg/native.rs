@@ -15,6 +15,7 @@ use starling_engine::DisaggPhase;
 use starling_engine::interface::native_disagg::{NativeDisaggSupport, NativePhase, PrefillTicket};
 use starling_ids::RequestId;
 use starling_metrics::Metric;
+use starling_protocol::attempt_log::without_details;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::WorkerRequest;
@@ -83,7 +84,7 @@ impl NativeDecode {
     /// Fails unless the local engine can compute the prompt.
     fn handle_failure(&self, request: RequestId, error: RpcError) -> Result<(), RpcError> {
         let source = &self.source.worker;
-        tracing::warn!(%request, %source, %error, "native prefill failed");
+        tracing::warn!(%request, %source, error = without_details(&error.message), "native prefill failed");
         if self.support.requires_remote_prefill {
             return Err(relay_error(error));
         }

@@ -112,7 +112,6 @@ async fn prepare(
     let model = resolve_model(app, context, permit, &name, &mut routing).await?;
     let card = unary::select_version(app, &model, &routing, api)?;
     permit.set_model(&model);
-    context.record.update(|summary| summary.model = Some(model));
 
     let is_streaming = audio.is_streaming;
     let cache_salt = caller.cache_salt(audio.cache_salt.as_deref());

@@ -68,7 +68,6 @@ pub(crate) async fn call_engine(
     let model = resolve_model(app, context, permit, &name, &mut routing).await?;
     let card = select_version(app, &model, &routing, api)?;
     permit.set_model(&model);
-    context.record.update(|summary| summary.model = Some(model));
 
     let deadline = routing.timeouts.deadline;
     if let Some(messages) = request.messages_mut()

@@ -176,6 +176,20 @@ pub(crate) async fn resolve_model(
     routing: &mut RoutingHeaders,
 ) -> Result<ModelId, RequestError> {
     let _wait = context.record.wait_for("the model to have a worker");
+    let model = find_base_model(app, permit, name, routing).await?;
+    // A request that finds no worker still belongs to its model.
+    if app.backend.is_known_model(&model) {
+        (context.record).update(|summary| summary.model = Some(model.clone()));
+    }
+    Ok(model)
+}
+
+async fn find_base_model(
+    app: &AppState,
+    permit: &AdmissionPermit,
+    name: &str,
+    routing: &mut RoutingHeaders,
+) -> Result<ModelId, RequestError> {
     let model = ModelId::new(name).map_err(|_| app.unserved_model_error(name))?;
     cold_start::wait_for_model(app, permit, &model, routing).await?;
 

@@ -35,6 +35,7 @@ pub(crate) async fn explain_request(admin: &AdminArgs, id: &str) -> Result<(), C
 
 fn describe_absence(id: &str, response: &ExplainResponse) -> String {
     let kept = match response.kept_since {
+        _ if !response.missing.is_empty() => "not every node answered".to_owned(),
         Some(time) => format!("the running gateways have all of their records since {time:.0}"),
         None => "the running gateways have no records".to_owned(),
     };
@@ -118,7 +119,7 @@ fn describe_status(record: &RequestRecord) -> String {
         }
         (_, Some(error), _) => format!("failed in mid-stream after {ms:.0} ms with {}", error.code),
         (AttemptStatus::Stopped, ..) => {
-            format!("stopped after {ms:.0} ms, because the client left")
+            format!("stopped after {ms:.0} ms, because the client left or cancelled it")
         }
         _ => format!("completed in {ms:.0} ms"),
     }

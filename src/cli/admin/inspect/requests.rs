@@ -85,6 +85,11 @@ impl RequestsArgs {
         }
 
         let filter = RequestFilter::from(self.filter);
+        if let (Some(since), Some(until)) = (filter.since, filter.until)
+            && since > until
+        {
+            return Err(CliError::usage("--since is later than --until; swap them"));
+        }
         let message = |reply| AdminMessage::Requests(filter, reply);
         let response = self.admin.call(message).await?;
         print_failures("gateway ", &response.missing);
