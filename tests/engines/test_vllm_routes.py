@@ -244,7 +244,7 @@ REFUSALS = [
     ),
     Refusal(
         "More than 128 conversations in a batch",
-        "Raise `--max-prompts`.",
+        "Raise `--max-prompts`, and above 256 also `--max-choices`.",
         "messages",
         f"{CHATS}/batch",
         {"messages": [chat("a")] * 129, "max_tokens": 1},

@@ -41,21 +41,6 @@ async fn start_nodes(cluster: &Cluster, options: &[&str]) -> [Node; 3] {
     [frontend, one, two]
 }
 
-/// Whether the node lists an instance with this field in its status.
-async fn lists_status(cluster: &Cluster, node: &Node, field: &str) -> bool {
-    let key = cluster.key_path();
-    let out = cluster
-        .run(&[
-            "instances",
-            "--node",
-            &node.address,
-            "--key-file",
-            key.to_str().unwrap(),
-        ])
-        .await;
-    String::from_utf8_lossy(&out.stdout).contains(field)
-}
-
 async fn run_cli(cluster: &Cluster, node: &Node, args: &[&str]) {
     let key = cluster.key_path();
     let mut command = args.to_vec();
@@ -156,7 +141,8 @@ async fn drain_migrates_streams_without_recomputing_tokens() {
     )
     .await;
     wait_until("the role change propagates", WAIT_TIMEOUT, async || {
-        lists_status(&cluster, &frontend, "role=prefill").await
+        let rows = cluster.inspect("instances", &frontend).await;
+        (rows.as_array().unwrap().iter()).any(|row| row["status"]["role"] == "prefill")
     })
     .await;
 

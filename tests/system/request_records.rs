@@ -276,7 +276,7 @@ async fn batches_and_background_responses_count_each_token_once() {
     let output = 15 + fetch().await["usage"]["output_tokens"].as_u64().unwrap();
     wait_until("the usage is complete", WAIT_TIMEOUT, async || {
         let usage = cluster.inspect("usage --by model", &second).await;
-        let row = &usage["rows"][0];
+        let row = &usage["usage"][0];
         row["requests"] == 2 && row["output_tokens"]["count"] == output
     })
     .await;
