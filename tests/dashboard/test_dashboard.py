@@ -161,7 +161,7 @@ def test_slow_and_failing_workers_stand_out(cluster: Cluster, page: Page) -> Non
         expect(page.locator(".empty")).to_contain_text("Nothing matches")
 
         # The failing worker cost no request, and shows in the attempts of those that it had.
-        rows = front.cli_json("requests", "--last", 1000)["requests"]
+        rows = front.cli_json("requests", "--last", "1000")["requests"]
         failed_over = next(row for row in rows if (row["outcome"] or {}).get("resumed"))
         page.goto(f"{front.url}/ui#why/{failed_over['request']}")
         attempt = page.locator(".card", has=page.get_by_role("heading", name="Attempt 1 of"))
