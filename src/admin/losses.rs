@@ -1,7 +1,7 @@
 //! Remembers the workers, gateways and routers that died, which service discovery forgets at once.
 //!
 //! Gossip reports a crash and a planned exit alike, and a short drain can end before its record has
-//! spread. A node therefore tells every router why it exits. Each router feeds those notices and its
+//! spread. A node therefore sends every router its exit reason. Each router feeds those notices and its
 //! snapshots to a [`LossTracker`], and a status has the losses of all routers.
 //!
 //! The tracker outlives a restart of its actors, but not of its node.
@@ -100,7 +100,7 @@ pub(super) async fn serve(mesh: &Mesh) -> Result<(), SupervisorError> {
     mesh.supervisor().add(task).await.map(drop)
 }
 
-/// Tells the routers that the drain which follows is due to an error.
+/// Notifies the routers that the coming drain is due to an error.
 pub(crate) async fn announce_failure(mesh: &Mesh) {
     announce(mesh, Exit::Failed).await;
 }

@@ -52,7 +52,7 @@ pub(crate) async fn dashboard_json(
     }
 }
 
-/// Returns the tenant to select, or `None` for all.
+/// Limits a tenant filter to what the API key may view. `None` selects all tenants.
 fn restrict_tenant(
     wanted: Option<String>,
     visible: &VisibleTenants,

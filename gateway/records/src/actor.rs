@@ -44,9 +44,9 @@ const IDLE_WRITE_INTERVAL: Duration = Duration::from_secs(10);
 pub const SYNC_INTERVAL: Duration = Duration::from_secs(5);
 /// Limits one copy of usage. An unfinished one continues where it stopped.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(3);
-/// The rows of usage in one answer.
+/// The maximum rows of usage in one response.
 const SYNC_PAGE_ROWS: usize = 2_000;
-/// How long a removal of records for lack of room stays in the status.
+/// How long the status reports an eviction of records.
 const EVICTION_REPORT_TIME: SignedDuration = SignedDuration::from_mins(10);
 
 /// What the admin API and other gateways ask a gateway.
@@ -67,7 +67,7 @@ impl RemoteMessage for RecordsMessage {
     const MAX_BYTES: usize = LARGE_MESSAGE_BYTES;
 }
 
-/// The answer to a [`UsageQuery`].
+/// The result of a [`UsageQuery`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageReport {
     /// Sorted by day, tenant, key and model.
@@ -86,7 +86,7 @@ pub struct Records {
 
 impl Records {
     /// Starts the actor under `supervisor`, with its file in `dir`. After each write, `on_write` is
-    /// told whether records have lately been removed before their time.
+    /// called with whether records were recently evicted.
     ///
     /// # Errors
     /// Fails if an actor does not start. An unusable file is reported in the status instead.

@@ -8,7 +8,7 @@ use starling_protocol::decision::AttemptStatus;
 use crate::block::{BlockIndex, Term};
 use crate::record::RequestRecord;
 
-/// The most records in one answer.
+/// The maximum records in one response.
 pub const MAX_FOUND_REQUESTS: u32 = 1_000;
 
 /// The conditions that a record must all meet.

@@ -2,7 +2,7 @@
 //!
 //! A gateway gives the [`RequestRecord`] of each request to its [`Recorder`], which packs records
 //! into compressed `block`s and adds up their [`usage`]. The `store` writes both to one SQLite file,
-//! and the [`actor`] answers queries about them.
+//! and the [`actor`] serves queries on them.
 //!
 //! Records stay on the gateway that served the request. Usage is small and must outlast that
 //! gateway, so every gateway has a copy of all of it.

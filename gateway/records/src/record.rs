@@ -46,7 +46,7 @@ pub struct RequestRecord {
     pub http_status: Option<u16>,
     /// Set if the request failed or was refused.
     pub error: Option<Failure>,
-    /// The counts that the client was given, or would have been.
+    /// The token counts of the response's `usage`, even if the client did not request them.
     pub tokens: TokenCounts,
     /// The time to the first token.
     pub ttft_ms: Option<f64>,

@@ -19,14 +19,14 @@ const MAX_PENDING_BLOCKS: usize = 128;
 /// of their requests are kept per write.
 pub(crate) const MAX_UNIDENTIFIED_REQUESTS: u32 = 25;
 
-/// Whose usage a request adds to.
+/// How a request is counted in usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Attribution {
-    /// Nobody's: the caller has shown no valid API key.
+    /// Not counted: the caller presented no valid API key.
     Unidentified,
-    /// That of the record's tenant and key.
+    /// Counted for the record's tenant and key.
     Sender,
-    /// Nobody's yet: another gateway continues the response, and counts all of it.
+    /// Counted by the gateway that takes the background response over.
     Successor,
 }
 
@@ -59,7 +59,7 @@ struct State {
 pub(crate) struct Pending {
     pub(crate) blocks: Vec<OpenBlock>,
     pub(crate) usage: HashMap<UsageKey, UsageCounts>,
-    /// The records that found no room. Their usage is counted all the same.
+    /// Records dropped because the buffer was full. Their usage is still counted.
     pub(crate) num_dropped: u64,
     num_unidentified: u32,
 }

@@ -34,7 +34,7 @@ pub(crate) struct Store {
     unwritten: Option<Batch>,
     /// Counts the changes of usage, whatever their source.
     pub(crate) num_usage_changes: u64,
-    /// When records were last removed for lack of room.
+    /// When records were last evicted to stay within the size limit.
     pub(crate) evicted_at: Option<Timestamp>,
 }
 
@@ -62,7 +62,7 @@ impl Store {
 
     /// Writes the ended requests, and removes the records that are no longer to be kept.
     pub(crate) fn flush(&mut self, now: Timestamp) -> Result<(), RecordsError> {
-        // First, because on a full disk the write may need the room.
+        // Expire first, because on a full disk the write may need the freed pages.
         self.expire(now)?;
         if let Some(batch) = self.unwritten.take() {
             self.write(batch, now)?;

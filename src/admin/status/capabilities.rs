@@ -128,7 +128,7 @@ impl Pool<'_> {
             return None;
         }
 
-        // The node's own flags come first, because its operator may have no say over the engine.
+        // The node's own flags come first, because its operator may not control the engine.
         let reason = if self.processing.has_tokenizer() {
             "the gateway renders them differently from the engine; give the node the engine's template with --chat-template"
         } else {

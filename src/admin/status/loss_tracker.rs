@@ -28,7 +28,7 @@ pub(crate) enum Duty {
     Router,
 }
 
-/// Why a node says that it exits.
+/// The exit reason that a node announces.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Exit {
     Planned,
@@ -76,7 +76,7 @@ struct Roster {
 }
 
 impl Roster {
-    /// Replaces the present instances. `find_cause` tells whether an instance's absence is a loss.
+    /// Replaces the present instances. `find_cause` returns `None` for a planned removal.
     fn update(
         &mut self,
         present: BTreeMap<String, Process>,

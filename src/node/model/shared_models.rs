@@ -72,7 +72,7 @@ impl SharedModels {
         Ok(model)
     }
 
-    /// Returns whether the server answers, and no longer matches `model`.
+    /// Returns whether the server responds, and no longer matches `model`.
     pub(crate) async fn has_changed(&self, model: &ServerModel) -> bool {
         match self.query(&model.remote.options().url).await {
             Ok(reported) => reported != model.reported || self.discard_if_outdated(model).await,

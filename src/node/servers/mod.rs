@@ -291,7 +291,7 @@ impl Follower {
         }
     }
 
-    /// Starts and ends the servers' tasks, and tells each whether to serve.
+    /// Reconciles the server tasks with the list, and updates each task's [`Assignment`].
     fn assign(&mut self, ownership: &Ownership) {
         let now = Instant::now();
         let listed = self.listing.servers();

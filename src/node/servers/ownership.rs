@@ -82,7 +82,7 @@ impl Ownership {
         self.candidates(url).next().is_some()
     }
 
-    /// Returns what the node publishes for a server in `state`.
+    /// Returns the state to gossip: `Leaving` during shutdown, so that a peer takes the server over.
     pub(super) fn announce(&self, state: &ServerState) -> ServerState {
         if self.is_leaving {
             ServerState::Leaving

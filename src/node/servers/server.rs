@@ -41,7 +41,7 @@ pub(super) struct ServerContext {
     pub(super) has_reported: Notify,
 }
 
-/// What a server's task tells the list.
+/// The state that a server's task reports to the list.
 #[derive(Debug, Clone)]
 pub(super) struct Report {
     pub(super) state: ServerState,

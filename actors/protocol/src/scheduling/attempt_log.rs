@@ -95,7 +95,7 @@ pub struct AttemptRecord {
     pub worker_wait_ms: Option<f64>,
     /// When the worker's first output arrived.
     pub first_output_ms: Option<f64>,
-    /// Whether the engine said how much of the prompt it had cached.
+    /// Whether the engine reported its number of cached prompt tokens.
     pub reports_cached_tokens: bool,
     /// `None` while the attempt runs.
     pub ended_ms: Option<f64>,
@@ -206,7 +206,7 @@ impl AttemptLog {
             return AttemptEntry(None);
         }
 
-        // Most requests have one attempt, and a vector would make room for four.
+        // Most requests have one attempt, and a vector would allocate four.
         attempts.records.reserve_exact(1);
         attempts.records.push(AttemptRecord {
             purpose,

@@ -215,7 +215,7 @@ pub enum ServerState {
     Starting,
     /// The node's workers reach the server.
     Serving,
-    /// The node has workers for the server, whose statuses tell why they do not reach it.
+    /// The node's workers cannot reach the server. Their statuses have the reason.
     Down,
     /// The node is shutting down, so another one should take the server over.
     Leaving,

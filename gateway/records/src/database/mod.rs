@@ -52,7 +52,7 @@ pub enum RecordsError {
         "{FILE_NAME} has format {0} and was written by a newer Starling; upgrade this node, or restore a backup"
     )]
     Newer(u32),
-    /// The file does not hold what was written.
+    /// The database file is corrupt.
     #[error(
         "{FILE_NAME} is damaged ({0}); stop the node, and restore a backup or remove `records` from its data directory"
     )]

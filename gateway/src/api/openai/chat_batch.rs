@@ -206,7 +206,7 @@ async fn run_one(
     index: u32,
     conversation: Conversation,
 ) -> Result<Answer, Failure> {
-    // Routers and workers tell requests apart by their IDs. The first keeps the batch's.
+    // Routers and workers identify requests by their IDs. The first keeps the batch's.
     let mut context = context.clone();
     context.request_id = RequestId(context.request_id.0.wrapping_add(index.into()));
     context.record = context.record.part(index as usize);

@@ -1,4 +1,4 @@
-//! `starling requests ID`: tells what happened to a request.
+//! `starling requests ID`: prints a request's record and routing decisions.
 
 use itertools::Itertools;
 use starling_protocol::attempt_log::{AttemptPurpose, AttemptRecord};
