@@ -312,7 +312,7 @@ def test_stream_resumes_twice_inside_any_character_or_stop_string(cluster: Clust
     deployment = Deployment(cluster, family, gateway, add_worker(cluster, gateway, family), cases)
 
     assert fail_over(deployment, positions) == ([first.expected] * len(cases), 0)
-    assert re.search("fast-resume +on", gateway.cli("status", "--all"))
+    assert re.search("fast-resume +on", gateway.degraded_status())
 
     worker, hang = deployment.worker, family.scripts / "1.hang"
     with ThreadPoolExecutor(1) as pool:
@@ -338,7 +338,7 @@ def test_engine_without_the_plugin_parses_resumed_streams_in_rounds() -> None:
         num_calls = fail_over_at_random_tokens(deployment, has_plugin=False)
 
         assert num_calls > NUM_CONVERSATIONS
-        assert re.search("fast-resume +off", deployment.gateway.cli("status", "--all"))
+        assert re.search("fast-resume +off", deployment.gateway.degraded_status())
 
 
 def test_completions_get_the_engines_penalties_and_its_meaning_of_no_seed(cluster: Cluster) -> None:

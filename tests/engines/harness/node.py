@@ -74,6 +74,15 @@ class Node(Process, Client):
             timeout=WAIT_TIMEOUT_S,
         )
 
+    def degraded_status(self) -> str:
+        """Returns `status --all` of a cluster that has lost a worker, for which it exits with 4."""
+        try:
+            output = self.cli("status", "--all")
+        except subprocess.CalledProcessError as error:
+            assert error.returncode == 4, error
+            return str(error.output)
+        raise AssertionError(f"the cluster is not degraded: {output}")
+
     def cli_json(self, *arguments: str) -> Any:
         return json.loads(self.cli(*arguments, "--json"))
 
