@@ -61,7 +61,7 @@ pub use config::JoinConfig;
 pub use discovery::instances::{InstanceEvent, InstanceId, InstanceView};
 pub use discovery::watch::InstanceWatch;
 #[cfg(feature = "durable")]
-pub use durable::{Durable, OlderState, StateStore, StoreError};
+pub use durable::{Durable, OlderState, StateStore, StoreError, StoreFolder};
 pub use endpoint::{Component, Endpoint, Namespace};
 pub use error::{CallError, DirectoryError, RequestError};
 pub use keyed::client::{KeyedActor, KeyedActors};

@@ -56,6 +56,6 @@ impl VersionedStore for ConditionalPut {
     }
 
     fn remove<'a>(&'a self, path: &'a Path) -> StoreFuture<'a, ()> {
-        Box::pin(async move { Ok(self.0.delete(path).await?) })
+        Box::pin(async move { if_found(self.0.delete(path).await).map(drop) })
     }
 }

@@ -17,6 +17,7 @@
 
 use std::fs;
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path as FilePath, PathBuf};
 use std::sync::Arc;
 
@@ -219,12 +220,17 @@ pub(super) struct Directory(pub(super) Arc<FilePath>);
 
 impl Directory {
     pub(super) async fn create(dir: &FilePath) -> Result<Self, StoreError> {
-        // States may hold prompts.
-        let mut builder = tokio::fs::DirBuilder::new();
-        let created = builder.recursive(true).mode(0o700).create(dir).await;
-        created.map_err(|error| io::Error::other(format!("{}: {error}", dir.display())))?;
-
-        Ok(Self(tokio::fs::canonicalize(dir).await?.into()))
+        let dir = dir.to_owned();
+        blocking(move || {
+            // States may hold prompts.
+            let created = fs::DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&dir);
+            created.map_err(|error| io::Error::other(format!("{}: {error}", dir.display())))?;
+            Ok(Self(fs::canonicalize(dir)?.into()))
+        })
+        .await
     }
 
     fn object(&self, path: &Path) -> ObjectDir {

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind, Write};
 use std::path::Path;
 
 use object_store::PutPayload;
+use starling_platform::disk;
 use starling_platform::thread::spawn_blocking;
 
 use super::versioned::{StoreError, StoreFuture};
@@ -36,7 +37,7 @@ pub(super) fn list_names(dir: &Path) -> io::Result<Vec<String>> {
 pub(super) fn write_new(path: &Path, payload: &PutPayload) -> io::Result<()> {
     let mut file = File::create_new(path)?;
     let written = payload.iter().try_for_each(|chunk| file.write_all(chunk));
-    let synced = written.and_then(|()| file.sync_all());
+    let synced = written.and_then(|()| sync(&file));
     if synced.is_err() {
         fs::remove_file(path).ok();
     }
@@ -44,7 +45,15 @@ pub(super) fn write_new(path: &Path, payload: &PutPayload) -> io::Result<()> {
 }
 
 pub(super) fn sync_dir(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
+    sync(&File::open(dir)?)
+}
+
+fn sync(file: &File) -> io::Result<()> {
+    if disk::needs_fsync() {
+        file.sync_all()
+    } else {
+        Ok(())
+    }
 }
 
 /// Creates `dir` and its ancestors below `root`. A `root` that has vanished is not recreated.

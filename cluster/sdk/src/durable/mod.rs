@@ -3,6 +3,7 @@
 mod conditional_put;
 mod directory;
 mod files;
+mod folder;
 mod health;
 mod index;
 mod kind_store;
@@ -15,6 +16,7 @@ mod versioned;
 
 use std::sync::Arc;
 
+pub use folder::StoreFolder;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use health::StoreHealth;

@@ -81,7 +81,11 @@ impl StateStore {
         Self::checked(ConditionalPut(store.clone()), SortedIndex(store), FORMAT).await
     }
 
-    async fn open_directory(dir: &std::path::Path) -> Result<Self, StoreError> {
+    /// Opens a directory, whatever its name looks like.
+    ///
+    /// # Errors
+    /// See [`Self::open`].
+    pub async fn open_directory(dir: &std::path::Path) -> Result<Self, StoreError> {
         let objects = Directory::create(dir).await?;
         let index = BucketIndex(objects.0.clone());
 
@@ -104,7 +108,7 @@ impl StateStore {
         let probe = Path::from(probe_name());
 
         let checked = store.check_conditions(&probe).await;
-        let removed = with_timeout(store.objects.remove(&probe)).await;
+        let removed = store.remove(&probe).await;
         checked.and(removed)?;
 
         store.id = store.read_or_create_id(format).await?;
@@ -154,7 +158,8 @@ impl StateStore {
         }
     }
 
-    pub(super) fn id(&self) -> String {
+    /// Returns 16 hexadecimal digits that are the same for all who open this store.
+    pub fn id(&self) -> String {
         hex::encode(&self.id)
     }
 
@@ -218,17 +223,24 @@ impl StateStore {
 
         let probe = Path::from_iter([kind, &probe_name()]);
         let saved = self.save(&probe, None, vec![0; size].into()).await;
-        let removed = with_timeout(self.objects.remove(&probe)).await;
+        let removed = self.remove(&probe).await;
         saved.and(removed)
     }
 
     /// Lists the states of `kind`.
     pub(super) fn list(&self, kind: &str) -> StoreStream<'static, Path> {
         let is_probe = |name: &str| name.starts_with(PROBE_PREFIX);
-        let paths = with_item_timeout(self.objects.list(&Path::from_iter([kind])));
-        paths
+        self.list_paths(&Path::from_iter([kind]))
             .try_filter(move |path| future::ready(!path.filename().is_some_and(is_probe)))
             .boxed()
+    }
+
+    pub(super) fn list_paths(&self, prefix: &Path) -> StoreStream<'static, Path> {
+        with_item_timeout(self.objects.list(prefix))
+    }
+
+    pub(super) async fn remove(&self, path: &Path) -> Result<(), StoreError> {
+        with_timeout(self.objects.remove(path)).await
     }
 
     pub(super) async fn put_entry(
