@@ -219,7 +219,7 @@ pub struct RemoteCacheInfo {
     pub groups: CacheGroups,
     /// Whether the server offloads blocks to tiers of its own.
     pub has_offload_tiers: bool,
-    /// The capacity of the largest of those tiers in blocks, once evictions have shown it.
+    /// The capacity of the largest of those tiers in blocks, once evictions or metrics have shown it.
     pub offload_capacity: Option<usize>,
 }
 

@@ -285,6 +285,7 @@ impl RemoteEngine {
                 if let Some(blocks) = self.server_kv_blocks() {
                     self.capabilities.limits.kv_blocks = blocks;
                 }
+                self.update_offload_tier(output);
             }
             IoEvent::Available(metadata) => {
                 let card = &mut self.capabilities.card;
@@ -337,6 +338,28 @@ impl RemoteEngine {
         if capacity != self.cache_info.offload_capacity {
             self.cache_info.offload_capacity = capacity;
             output.remote_cache = Some(self.cache_info.clone());
+        }
+    }
+
+    /// Takes the server's own offload tier from its metrics, if no KV events describe that tier. The hits
+    /// of Starling's connector and of a native transfer are not those of such a tier.
+    fn update_offload_tier(&mut self, output: &mut StepOutput) {
+        let options = &self.context.options;
+        if options.has_kv_events() || options.connector_socket.is_some() || self.native.is_some() {
+            return;
+        }
+
+        let tier = self.server_load.offload_tier;
+        let block_size = u64::from(self.capabilities.card.block_size);
+        let tokens = tier.and_then(|tier| tier.capacity_tokens);
+        let cache_info = RemoteCacheInfo {
+            groups: self.cache_info.groups.clone(),
+            has_offload_tiers: tier.is_some(),
+            offload_capacity: tokens.and_then(|tokens| (tokens / block_size).try_into().ok()),
+        };
+        if cache_info != self.cache_info {
+            self.cache_info = cache_info.clone();
+            output.remote_cache = Some(cache_info);
         }
     }
 

@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::phase::SglangPhase;
 use crate::shared::api::monitor::{MonitorContext, Observation, PolledWeights, ServerMonitor};
 use crate::shared::api::query::{DiscoveryError, get_json, poll_json, poll_metrics};
-use crate::shared::state::metrics::{Samples, ServerLoad, StatedLimits};
+use crate::shared::state::metrics::{OffloadTier, Samples, ServerLoad, StatedLimits};
 use crate::shared::state::provenance::WeightLoad;
 use crate::shared::state::{ServerPhase, ServerTraits};
 
@@ -92,6 +92,7 @@ fn stated_limits(info: &Value) -> StatedLimits {
 fn load(metrics: &str, rank: Option<u32>) -> ServerLoad {
     let mut samples = Samples::parse(metrics);
     samples.select_rank(RANK_LABEL, rank);
+    let host_tokens = samples.total(&["sglang:hicache_host_total_tokens"]);
 
     ServerLoad {
         running: samples.count(&["sglang:num_running_reqs"]),
@@ -99,6 +100,11 @@ fn load(metrics: &str, rank: Option<u32>) -> ServerLoad {
         deferred: None,
         kv_usage: samples.fraction(&["sglang:token_usage"]),
         kv_capacity_tokens: samples.total(&["sglang:max_total_num_tokens"]),
+        offload_tier: host_tokens
+            .filter(|tokens| *tokens > 0)
+            .map(|tokens| OffloadTier {
+                capacity_tokens: Some(tokens),
+            }),
         progress: samples.total(&[
             "sglang:prompt_tokens_total",
             "sglang:generation_tokens_total",
@@ -127,13 +133,16 @@ mod tests {
     fn rank_sees_only_its_own_load() {
         let text = "sglang:num_running_reqs{model_name=\"m\"} 4.0\nsglang:token_usage{model_name=\"m\"} 0.5\n\
             sglang:num_queue_reqs{dp_rank=\"0\"} 5\nsglang:num_queue_reqs{dp_rank=\"1\"} 7\n\
-            sglang:max_total_num_tokens{model_name=\"m\"} 4096\n";
+            sglang:max_total_num_tokens{model_name=\"m\"} 4096\nsglang:hicache_host_total_tokens 8192\n";
         let expected = ServerLoad {
             running: Some(4),
             waiting: Some(7),
             deferred: None,
             kv_usage: Some(0.5),
             kv_capacity_tokens: Some(4_096),
+            offload_tier: Some(OffloadTier {
+                capacity_tokens: Some(8_192),
+            }),
             progress: None,
         };
 

@@ -2,7 +2,7 @@
 
 use itertools::Itertools;
 
-use crate::shared::state::metrics::{MetricLine, Samples, ServerLoad};
+use crate::shared::state::metrics::{MetricLine, OffloadTier, Samples, ServerLoad};
 
 const CACHE_CONFIG: &str = "vllm:cache_config_info";
 pub(super) const RANK_LABEL: &str = "engine";
@@ -27,6 +27,7 @@ pub(super) fn load(mut samples: Samples<'_>, rank: Option<u32>) -> ServerLoad {
         deferred: deferred.reduce(u32::saturating_add),
         kv_usage: samples.fraction(&["vllm:kv_cache_usage_perc", "vllm:gpu_cache_usage_perc"]),
         kv_capacity_tokens: (capacity > 0).then_some(capacity),
+        offload_tier: offload_tier(&samples),
         progress: samples.total(&["vllm:prompt_tokens_total", "vllm:generation_tokens_total"]),
     }
 }
@@ -44,6 +45,26 @@ fn kv_capacity(config: &MetricLine<'_>, num_ranks: u64) -> Option<u64> {
     config
         .integer_label("kv_cache_size_tokens")
         .or_else(from_blocks)
+}
+
+/// vLLM's two offloading connectors state their size from the engine's first step. Others, such as
+/// LMCache and those of older releases, show only by their hits.
+fn offload_tier(samples: &Samples<'_>) -> Option<OffloadTier> {
+    let sum = |metric, label| {
+        let sizes = samples
+            .named(metric)
+            .filter_map(|info| info.integer_label(label));
+        sizes.reduce(u64::saturating_add)
+    };
+    let from_blocks = || {
+        let blocks = sum("vllm:simple_kv_offload_info", "capacity_blocks")?;
+        blocks.checked_mul(block_size(samples)?.into())
+    };
+    let capacity_tokens =
+        sum("vllm:kv_offload_config_info", "cpu_kv_cache_size_tokens").or_else(from_blocks);
+
+    let has_hits = samples.total(&["vllm:external_prefix_cache_hits_total"]) > Some(0);
+    (capacity_tokens.is_some() || has_hits).then_some(OffloadTier { capacity_tokens })
 }
 
 /// Returns the block size of the full-attention layers in tokens. `block_size` is the smallest of
@@ -124,6 +145,26 @@ mod tests {
     }
 
     #[test]
+    fn offloading_shows_by_its_stated_size_or_by_its_hits() {
+        let config = "vllm:cache_config_info{block_size=\"16\",num_gpu_blocks=\"20\"} 1\n";
+        for (line, expected) in [
+            (
+                r#"vllm:kv_offload_config_info{cpu_kv_cache_size_tokens="900"} 1"#,
+                Some(Some(900)),
+            ),
+            (
+                r#"vllm:simple_kv_offload_info{capacity_blocks="50"} 1"#,
+                Some(Some(800)),
+            ),
+            ("vllm:external_prefix_cache_hits_total 32", Some(None)),
+            ("vllm:external_prefix_cache_hits_total 0", None),
+        ] {
+            let tier = parse(&format!("{config}{line}")).offload_tier;
+            assert_eq!(tier.map(|tier| tier.capacity_tokens), expected, "{line}");
+        }
+    }
+
+    #[test]
     fn invalid_samples_are_ignored() {
         assert_eq!(
             parse("vllm:num_requests_running NaN\n{} {}\n\nvllm:num_requests_waiting{ -1"),
@@ -143,6 +184,7 @@ mod tests {
             deferred: None,
             kv_usage: Some(0.25),
             kv_capacity_tokens: Some(16_000),
+            offload_tier: None,
             progress: None,
         };
         assert_eq!(parse(text), load);

@@ -34,8 +34,17 @@ pub(crate) struct ServerLoad {
     pub(crate) kv_usage: Option<f64>,
     /// Also `None` for a model without a KV cache.
     pub(crate) kv_capacity_tokens: Option<u64>,
+    /// `None` if the server shows no offloading.
+    pub(crate) offload_tier: Option<OffloadTier>,
     /// Advances only when the server computes. Only changes are meaningful.
     pub(crate) progress: Option<u64>,
+}
+
+/// What a server's metrics show of its own KV offloading.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct OffloadTier {
+    /// `None` if the server does not state it.
+    pub(crate) capacity_tokens: Option<u64>,
 }
 
 /// The samples of one `/metrics` response.
