@@ -42,6 +42,7 @@ fn control_messages() {
     let counters = json!({
         "epoch": 1, "arrivals": 2, "prompt_tokens": 3, "blocks": 4, "hit_blocks": 5, "completed": 6,
         "output_tokens": 7, "ttft": [8], "itl": [9], "queue_time": [10], "queue_depth": 11,
+        "batch_seqs": 12,
     });
     let quota_request = json!({
         "tenant": "a", "per_minute": 1, "requested": 2, "debt": 3,

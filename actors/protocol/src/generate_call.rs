@@ -1,7 +1,9 @@
 //! A generation request as a gateway submits it to the cluster.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use starling_ids::RequestId;
 use starling_ids::baggage::Baggage;
 
@@ -52,4 +54,33 @@ pub struct GenerateCall {
     pub trace: Option<DecisionTrace>,
     /// Collects the attempts for the request's record.
     pub attempts: AttemptLog,
+    /// Released once a worker has accepted the request.
+    pub until_routed: UntilRouted,
+}
+
+/// Holds a value, such as a permit, while a request waits for a worker. Clones share the value, and
+/// the default holds none.
+#[derive(Clone, Default, derive_more::Debug)]
+#[debug("UntilRouted")]
+pub struct UntilRouted(Option<Arc<HeldValue>>);
+
+type HeldValue = Mutex<Option<Box<dyn Send>>>;
+
+impl UntilRouted {
+    /// Holds `value` until [`Self::release`], or until the last clone is dropped.
+    pub fn new(value: impl Send + 'static) -> Self {
+        Self(Some(Arc::new(Mutex::new(Some(Box::new(value))))))
+    }
+
+    /// Drops the value.
+    pub fn release(&self) {
+        if let Some(value) = &self.0 {
+            value.lock().take();
+        }
+    }
+
+    /// Returns whether no value is held.
+    pub fn is_released(&self) -> bool {
+        self.0.as_ref().is_none_or(|value| value.lock().is_none())
+    }
 }

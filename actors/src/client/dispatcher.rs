@@ -15,7 +15,9 @@ use starling_protocol::decision_trace::DecisionTrace;
 use starling_protocol::disagg::KvSource;
 use starling_protocol::endpoints;
 use starling_protocol::generate::{AdmissionAck, GenerateError, GenerateSpec, MigrationSource};
-use starling_protocol::routing::{AttemptFailure, FailureKind, RequestProgress, RouteReply};
+use starling_protocol::routing::{
+    AttemptFailure, FailureKind, RequestProgress, RouteReply, is_batch_priority,
+};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
@@ -201,7 +203,9 @@ impl RequestDispatcher {
             Candidates::Routable => &catalog.models,
             Candidates::Draining => &catalog.draining,
         };
-        assign_locally(&self.client, models, &self.request.route).map_err(Outcome::NotRouted)
+        let is_batch_line = is_batch_priority(self.request.context.priority);
+        assign_locally(&self.client, models, &self.request.route, is_batch_line)
+            .map_err(Outcome::NotRouted)
     }
 
     async fn wake_and_wait(

@@ -85,6 +85,7 @@ pub(super) async fn generate(
     let mut dispatcher = RequestDispatcher::new(client.clone(), request, call.trace, call.attempts);
     let mut search = Search::new(Purpose::Start, None, dispatcher.started_at.into_std());
     let attempt = dispatcher.find_worker(&mut search).await?;
+    call.until_routed.release();
     // The other choices would prefill the prompt again while its blocks are on their way.
     let awaits_blocks = call.part.precedes_choices && attempt.state.source.is_some();
     let stream = GenerateStream::new(attempt, dispatcher, call.ending, charge);

@@ -189,9 +189,12 @@ pub(super) fn assign_locally(
     client: &ClientState,
     models: &BTreeMap<VersionedModel, CatalogModel>,
     request: &RouteRequest,
+    is_batch_line: bool,
 ) -> Result<WorkerAssignment, RpcError> {
     let model = models.get(&request.model);
-    if let Some(reply) = model.and_then(|model| route_locally(client, model, request)) {
+    if let Some(reply) =
+        model.and_then(|model| route_locally(client, model, request, is_batch_line))
+    {
         return Ok(new_assignment(client, reply, None));
     }
 
@@ -329,6 +332,7 @@ fn route_locally(
     client: &ClientState,
     model: &CatalogModel,
     request: &RouteRequest,
+    is_batch_line: bool,
 ) -> Option<RouteReply> {
     let allows = request.constraints.matcher();
     let is_eligible = |worker: &&CatalogWorker| {
@@ -353,7 +357,7 @@ fn route_locally(
         let key = (worker.id.clone(), worker.incarnation);
         client.in_flight.get(&key)
     };
-    if request.best_effort {
+    if request.best_effort || is_batch_line {
         workers.retain(|worker| {
             in_flight(worker) + request.choices <= best_effort_limit(worker.limits.max_num_seqs)
         });

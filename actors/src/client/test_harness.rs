@@ -55,5 +55,6 @@ pub(super) fn call(spec: GenerateSpec) -> GenerateCall {
         constraints: Default::default(),
         trace: None,
         attempts: Default::default(),
+        until_routed: Default::default(),
     }
 }

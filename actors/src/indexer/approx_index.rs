@@ -1,102 +1,113 @@
 //! Estimates the cache contents of a worker that publishes no KV events from the prompts routed to
 //! it. Pass-through prompts, whose tokens only the engine knows, are estimated on every worker.
 //!
-//! The estimate is an LRU set with a TTL, bounded by the worker's block pool. As in an engine's
-//! prefix cache, a prompt's last blocks are evicted first. Only the blocks that the index samples are
+//! Each tier is an LRU set of the tier's size. As in an engine's prefix cache, a prompt's last blocks
+//! are evicted first, and nothing expires with time. Only the blocks that the index samples are
 //! kept, each of which stands for those since the previous one.
 
 use std::collections::{HashMap, VecDeque};
-use std::time::Duration;
 
 use starling_ids::BlockHash;
 use starling_kv::events::KvEvent;
-use starling_kv::index::{CacheSummary, IndexUpdate, Precision};
-
-/// How long a block is assumed to stay cached after its last use.
-pub(super) const APPROX_TTL: Duration = Duration::from_secs(120);
-
-#[derive(Debug, Clone, Copy)]
-struct Sample {
-    expires_at: Duration,
-    num_blocks: usize,
-}
+use starling_kv::index::{CacheSummary, IndexUpdate, Precision, Tier, TierSizes};
 
 #[derive(Debug, Default)]
 pub(super) struct ApproxIndex {
-    samples: HashMap<BlockHash, Sample>,
-    /// Ordered by expiry. Entries superseded by a later use are skipped lazily.
-    expiry_queue: VecDeque<(Duration, BlockHash)>,
-    num_blocks: usize,
+    device: LruSet,
+    offloaded: LruSet,
     summary: CacheSummary,
 }
 
 impl ApproxIndex {
-    /// Inserts or refreshes a prompt's blocks, and evicts others to stay within `max_blocks`.
-    pub(super) fn insert(&mut self, chain: &[BlockHash], max_blocks: usize, now: Duration) {
-        let expires_at = now + APPROX_TTL;
-        let mut blocks = Vec::new();
+    /// Inserts or refreshes a prompt's blocks, and returns the changes to the index.
+    pub(super) fn insert(&mut self, chain: &[BlockHash], sizes: TierSizes) -> Vec<IndexUpdate> {
         let mut previous = 0;
-        for depth in Precision::FULL
-            .depths(chain.len())
-            .map(|depth| depth as usize)
-        {
+        let samples = Precision::FULL.depths(chain.len()).map(|depth| {
+            let depth = depth as usize;
             let num_blocks = depth - std::mem::replace(&mut previous, depth);
-            let sample = Sample {
-                expires_at,
-                num_blocks,
-            };
-            let replaced = self.samples.insert(chain[depth - 1], sample);
-            self.num_blocks += num_blocks;
-            self.num_blocks -= replaced.map_or(0, |sample| sample.num_blocks);
-            blocks.push(chain[depth - 1]);
-        }
-
-        let entries = blocks.iter().rev().map(|hash| (expires_at, *hash));
-        self.expiry_queue.extend(entries);
+            (chain[depth - 1], num_blocks)
+        });
+        let samples = Vec::from_iter(samples);
+        let blocks = Vec::from_iter(samples.iter().map(|(hash, _)| *hash));
         let parent = None;
+
+        if sizes.offloaded > 0 {
+            let tier = Tier::Host;
+            self.offloaded.insert(&samples);
+            self.summary.apply(&KvEvent::OffloadStored {
+                tier,
+                parent,
+                blocks: blocks.clone(),
+            });
+            let blocks = self.offloaded.shrink_to(sizes.offloaded);
+            self.summary
+                .apply(&KvEvent::OffloadRemoved { tier, blocks });
+        }
+
+        self.device.insert(&samples);
         self.summary.apply(&KvEvent::Stored { parent, blocks });
-
-        self.evict_while(|this, _| this.num_blocks > max_blocks.max(1));
-        if self.expiry_queue.len() > 2 * self.samples.len() + 1_024 {
-            let samples = &self.samples;
-            self.expiry_queue
-                .retain(|(expiry, hash)| is_current(samples, *expiry, hash));
-        }
-    }
-
-    /// Removes the expired blocks.
-    pub(super) fn expire(&mut self, now: Duration) {
-        self.evict_while(|_, expiry| expiry <= now);
-    }
-
-    /// Returns a lower bound on the time at which the next block expires.
-    pub(super) fn next_expiry(&self) -> Option<Duration> {
-        self.expiry_queue.front().map(|(expiry, _)| *expiry)
-    }
-
-    /// Returns the changes since the last call.
-    pub(super) fn take_updates(&mut self) -> Vec<IndexUpdate> {
-        self.summary.take_updates()
-    }
-
-    fn evict_while(&mut self, should_evict: impl Fn(&Self, Duration) -> bool) {
-        let mut blocks = Vec::new();
-        while let Some(&(expiry, hash)) = self.expiry_queue.front()
-            && should_evict(self, expiry)
-        {
-            self.expiry_queue.pop_front();
-            if is_current(&self.samples, expiry, &hash) {
-                self.num_blocks -= self.samples.remove(&hash).map_or(0, |it| it.num_blocks);
-                blocks.push(hash);
-            }
-        }
+        let blocks = self.device.shrink_to(sizes.device.max(1));
         self.summary.apply(&KvEvent::Removed { blocks });
+
+        self.summary.take_updates()
     }
 }
 
-/// Returns false if a later use has extended the block's expiry.
-fn is_current(samples: &HashMap<BlockHash, Sample>, expiry: Duration, hash: &BlockHash) -> bool {
-    samples.get(hash).is_some_and(|it| it.expires_at == expiry)
+#[derive(Debug, Clone, Copy)]
+struct Sample {
+    /// The number of the last prompt that had the block.
+    last_use: u64,
+    num_blocks: usize,
+}
+
+#[derive(Debug, Default)]
+struct LruSet {
+    samples: HashMap<BlockHash, Sample>,
+    /// Least recently used first. Entries superseded by a later use are skipped lazily.
+    uses: VecDeque<(u64, BlockHash)>,
+    num_prompts: u64,
+    num_blocks: usize,
+}
+
+impl LruSet {
+    /// Adds a prompt's sampled blocks, each with the number of blocks that it stands for.
+    fn insert(&mut self, prompt: &[(BlockHash, usize)]) {
+        self.num_prompts += 1;
+        let last_use = self.num_prompts;
+        for &(hash, num_blocks) in prompt.iter().rev() {
+            let sample = Sample {
+                last_use,
+                num_blocks,
+            };
+            let replaced = self.samples.insert(hash, sample);
+            self.num_blocks += num_blocks;
+            self.num_blocks -= replaced.map_or(0, |sample| sample.num_blocks);
+            self.uses.push_back((last_use, hash));
+        }
+    }
+
+    /// Evicts down to `max_blocks`, and returns the evicted samples.
+    fn shrink_to(&mut self, max_blocks: u32) -> Vec<BlockHash> {
+        let mut evicted = Vec::new();
+        while self.num_blocks > max_blocks as usize
+            && let Some((used, hash)) = self.uses.pop_front()
+        {
+            if is_last_use(&self.samples, used, &hash) {
+                self.num_blocks -= self.samples.remove(&hash).map_or(0, |it| it.num_blocks);
+                evicted.push(hash);
+            }
+        }
+
+        if self.uses.len() > 2 * self.samples.len() + 1_024 {
+            let samples = &self.samples;
+            (self.uses).retain(|(used, hash)| is_last_use(samples, *used, hash));
+        }
+        evicted
+    }
+}
+
+fn is_last_use(samples: &HashMap<BlockHash, Sample>, used: u64, hash: &BlockHash) -> bool {
+    samples.get(hash).is_some_and(|it| it.last_use == used)
 }
 
 #[cfg(test)]
@@ -110,61 +121,64 @@ mod tests {
         blocks.map(BlockHash).collect()
     }
 
-    fn contents(index: &ApproxIndex) -> Vec<u128> {
-        index.samples.keys().map(|hash| hash.0).sorted().collect()
+    fn contents(set: &LruSet) -> Vec<u128> {
+        set.samples.keys().map(|hash| hash.0).sorted().collect()
+    }
+
+    fn sizes(device: u32, offloaded: u32) -> TierSizes {
+        TierSizes { device, offloaded }
     }
 
     #[test]
-    fn reuse_refreshes_ttl_and_suffix_is_evicted_first() {
+    fn reuse_refreshes_blocks_and_suffix_is_evicted_first() {
         let mut index = ApproxIndex::default();
-        let secs = Duration::from_secs;
-        index.insert(&chain(0..3), 100, secs(0));
-        index.insert(&chain(10..12), 100, secs(1));
-        index.insert(&chain(0..2), 100, secs(60));
+        index.insert(&chain(0..3), sizes(5, 0));
+        index.insert(&chain(10..12), sizes(5, 0));
+        index.insert(&chain(0..2), sizes(5, 0));
 
-        for (now, expected) in [
-            (119, &[0, 1, 2, 10, 11][..]),
-            (120, &[0, 1, 10, 11]),
-            (125, &[0, 1]),
-        ] {
-            index.expire(secs(now));
-            assert_eq!(contents(&index), expected);
+        index.insert(&chain(20..22), sizes(5, 0));
+        assert_eq!(contents(&index.device), [0, 1, 10, 20, 21]);
+        assert!(contents(&index.offloaded).is_empty());
+    }
+
+    #[test]
+    fn offload_tier_keeps_what_the_device_evicts() {
+        let mut index = ApproxIndex::default();
+        for first in [0, 10, 20] {
+            index.insert(&chain(first..first + 2), sizes(2, 4));
         }
 
-        index.insert(&chain(20..22), 3, secs(126));
-        assert_eq!(contents(&index), [0, 20, 21]);
+        assert_eq!(contents(&index.device), [20, 21]);
+        assert_eq!(contents(&index.offloaded), [10, 11, 20, 21]);
     }
 
     #[test]
     fn long_prompts_count_with_their_whole_length() {
         let mut index = ApproxIndex::default();
-        index.insert(&chain(0..4_096), 5_120, Duration::ZERO);
-        index.insert(&chain(10_000..14_096), 5_120, Duration::from_secs(1));
+        index.insert(&chain(0..4_096), sizes(5_120, 0));
+        index.insert(&chain(10_000..14_096), sizes(5_120, 0));
 
-        let first = contents(&index).into_iter().filter(|hash| *hash < 10_000);
-        assert_eq!(first.max(), Some(1_023));
+        let first = contents(&index.device).into_iter();
+        assert_eq!(first.filter(|hash| *hash < 10_000).max(), Some(1_023));
     }
 
     proptest! {
         #[test]
         fn index_stays_bounded_and_publishes_what_it_holds(
-            prompts in prop::collection::vec((0u128..200, 1u128..200, 0u64..20), 1..50),
-            capacity in 1usize..300,
+            prompts in prop::collection::vec((0u128..200, 1u128..200), 1..50),
+            (device, offloaded) in (1u32..300, 0u32..600),
         ) {
             let mut index = ApproxIndex::default();
-            let mut now = Duration::ZERO;
-            for (from, len, pause) in prompts {
-                now += Duration::from_secs(pause);
-                index.expire(now);
-                index.insert(&chain(from..from + len), capacity, now);
+            for (from, len) in prompts {
+                index.insert(&chain(from..from + len), sizes(device, offloaded));
 
-                prop_assert!(index.num_blocks <= capacity);
-                prop_assert_eq!(index.summary.snapshot().len(), index.samples.len());
-                prop_assert!(index.expiry_queue.len() <= 2 * index.samples.len() + 1_024);
+                for (set, size) in [(&index.device, device), (&index.offloaded, offloaded)] {
+                    prop_assert!(set.num_blocks <= size as usize);
+                    prop_assert!(set.uses.len() <= 2 * set.samples.len() + 1_024);
+                }
+                let held = index.device.samples.keys().chain(index.offloaded.samples.keys());
+                prop_assert_eq!(index.summary.snapshot().len(), held.unique().count());
             }
-
-            index.expire(now + APPROX_TTL);
-            prop_assert_eq!((index.num_blocks, index.summary.snapshot().len()), (0, 0));
         }
     }
 }

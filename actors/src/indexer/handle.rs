@@ -1,8 +1,8 @@
 //! Shared handle for reading the indexer's output without going through its mailbox.
 //!
 //! Prefix lookups run concurrently on the caller's thread, and worker status is read from a watch
-//! channel. Only the indexer writes to either. The two updates that originate in the router are
-//! sent to the indexer as messages.
+//! channel. Only the indexer writes to either. The router reports the prompts that it has routed in
+//! messages to the indexer.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use starling_ids::{BlockHash, Incarnation, WorkerId};
-use starling_kv::index::{CacheOwner, Overlap, Precision, PrefixIndex};
+use starling_kv::index::{CacheOwner, Overlap, Precision, PrefixIndex, TierSizes};
 use starling_protocol::load::LoadReport;
 use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::{broadcast, watch};
@@ -52,8 +52,6 @@ pub(super) struct PublishedStatus {
     pub(super) synced: bool,
     /// Whether the worker's cache is estimated from routing decisions instead of KV events.
     pub(super) approximate: bool,
-    /// When the next estimated block may expire. A lower bound.
-    pub(super) next_expiry: Option<Duration>,
 }
 
 impl PublishedStatus {
@@ -174,7 +172,7 @@ impl IndexHandle {
         incarnation: Incarnation,
         hashes: &[BlockHash],
         is_pass_through: bool,
-        max_blocks: u32,
+        sizes: TierSizes,
     ) {
         let is_approximate = |status: &PublishedStatus| status.approximate || is_pass_through;
         if !hashes.is_empty()
@@ -188,17 +186,8 @@ impl IndexHandle {
                 worker: worker.clone(),
                 incarnation,
                 hashes: hashes.to_vec(),
-                capacity_blocks: max_blocks,
+                sizes,
             });
-        }
-    }
-
-    /// Makes the indexer remove expired blocks from its cache estimates.
-    pub(crate) fn expire_approximate(&self) {
-        let now = self.now();
-        let has_expired = |status: &PublishedStatus| status.next_expiry.is_some_and(|at| at <= now);
-        if self.statuses.borrow().values().any(has_expired) {
-            self.send(IndexerMsg::ExpireApproximate);
         }
     }
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use ractor::ActorRef;
 use starling_ids::{BlockHash, Incarnation, WorkerId};
+use starling_kv::index::TierSizes;
 use starling_protocol::worker_events::WorkerEvent;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -39,10 +40,8 @@ pub(crate) enum IndexerMsg {
         worker: WorkerId,
         incarnation: Incarnation,
         hashes: Vec<BlockHash>,
-        capacity_blocks: u32,
+        sizes: TierSizes,
     },
-    /// Remove approximate index entries whose TTL has elapsed.
-    ExpireApproximate,
     /// Spawn a task that panics.
     #[cfg(test)]
     InjectTaskPanic,

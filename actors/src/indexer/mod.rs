@@ -3,8 +3,8 @@
 //!
 //! - **Owns** the subscriptions, and is the only writer of the index. Readers use
 //!   [`handle::IndexHandle`] and never wait for the mailbox.
-//! - **[Messages](message):** `CatalogChanged`, `Connected`, `Event`, `Disconnected`,
-//!   `PromptRouted` and `ExpireApproximate`.
+//! - **[Messages](message):** `CatalogChanged`, `Connected`, `Event`, `Disconnected` and
+//!   `PromptRouted`.
 //! - **Bound:** eight messages per subscription, which then stops reading its stream. The router
 //!   may have 1,024 updates to the approximate index pending; further ones are dropped. Load
 //!   reports share the mailbox with snapshots, so a backlog of more than 2 s makes workers look
@@ -141,17 +141,11 @@ impl Actor for Indexer {
                 worker,
                 incarnation,
                 hashes,
-                capacity_blocks,
+                sizes,
             } => {
                 state
                     .writer
-                    .record_routed_prompt(&worker, incarnation, &hashes, capacity_blocks);
-            }
-            IndexerMsg::ExpireApproximate => {
-                let now = state.args.index.now();
-                for worker in state.subscriptions.keys() {
-                    state.writer.expire_approximate(worker, now);
-                }
+                    .record_routed_prompt(&worker, incarnation, &hashes, sizes);
             }
             #[cfg(test)]
             IndexerMsg::InjectTaskPanic => drop(state.spawn(async { panic!("injected") })),

@@ -10,7 +10,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use starling_ids::{BlockHash, Incarnation, WorkerId};
-use starling_kv::index::{CacheOwner, Precision};
+use starling_kv::index::{CacheOwner, Precision, TierSizes};
 use starling_metrics::Metric;
 use starling_protocol::load::LoadReport;
 use starling_protocol::worker_events::{CacheUpdates, WorkerEvent};
@@ -100,7 +100,6 @@ impl IndexWriter {
             report: None,
             synced: false,
             approximate,
-            next_expiry: None,
         };
         self.handle.statuses.send_modify(|statuses| {
             statuses.insert(worker.clone(), status);
@@ -218,7 +217,6 @@ impl IndexWriter {
             status.last_event_at = Some(self.handle.now());
             if completed.is_some() {
                 status.synced = true;
-                status.next_expiry = None;
             }
         });
         Ok(())
@@ -261,34 +259,21 @@ impl IndexWriter {
         worker: &WorkerId,
         incarnation: Incarnation,
         chain: &[BlockHash],
-        max_blocks: u32,
+        sizes: TierSizes,
     ) {
-        let now = self.handle.now();
         let tracked = self.workers.get_mut(worker);
         let Some(tracked) = tracked.filter(|tracked| tracked.incarnation == incarnation) else {
             return;
         };
 
-        let (_, estimate) = tracked.estimate.get_or_insert_with(|| {
+        let (owner, estimate) = tracked.estimate.get_or_insert_with(|| {
             let owner = self.handle.index.add_cache(worker.clone());
             self.handle.index.activate(owner, None);
             (owner, ApproxIndex::default())
         });
-        estimate.insert(chain, max_blocks as usize, now);
-        self.expire_approximate(worker, now);
-    }
-
-    /// Removes a worker's approximate entries that have expired by `now`.
-    pub(super) fn expire_approximate(&mut self, worker: &WorkerId, now: Duration) {
-        let tracked = self.workers.get_mut(worker);
-        let Some((owner, estimate)) = tracked.and_then(|it| it.estimate.as_mut()) else {
-            return;
-        };
-        estimate.expire(now);
-        self.handle.index.update(*owner, &estimate.take_updates());
-
-        let next_expiry = estimate.next_expiry();
-        self.publish(worker, |status| status.next_expiry = next_expiry);
+        self.handle
+            .index
+            .update(*owner, &estimate.insert(chain, sizes));
         self.maintain_index();
     }
 

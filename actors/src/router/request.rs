@@ -93,6 +93,8 @@ pub enum Placement<'a> {
     WithCapacity,
     /// Those with capacity, narrowed to these sorted slots if any of them has it.
     Preferring(&'a [usize]),
+    /// Those with capacity among these sorted slots.
+    Among(&'a [usize]),
     /// The worker in this slot, on which room is being made.
     On(usize),
     /// All but these, with or without capacity. Isolates a request that may crash its engine.

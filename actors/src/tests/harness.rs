@@ -575,6 +575,7 @@ impl TestNode {
             constraints: Default::default(),
             trace: None,
             attempts: Default::default(),
+            until_routed: Default::default(),
         }
     }
 

@@ -44,5 +44,6 @@ pub(crate) fn build_call(
         constraints: routing.constraints.clone(),
         trace: routing.constraints.explain.then(DecisionTrace::default),
         attempts: context.record.attempts(),
+        until_routed: context.until_routed.clone(),
     }
 }

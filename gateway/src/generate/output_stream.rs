@@ -502,9 +502,12 @@ fn record_token_latency(
     match previous {
         None => {
             let ttft = now - permit.arrived_at();
-            metrics.ttft_s.record(ttft);
+            if !permit.is_batch_line {
+                metrics.ttft_s.record(ttft);
+            }
             record.update(|summary| summary.ttft = Some(ttft));
         }
+        Some(_) if permit.is_batch_line => {}
         Some(previous) => metrics.itl_s.record(now - previous),
     }
 }

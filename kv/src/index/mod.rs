@@ -35,7 +35,7 @@ pub use update::IndexUpdate;
 use update::{DEVICE, DISK, HOST, Media, SPARSE_CLASS, class_precision};
 
 use crate::groups::CacheGroups;
-pub use crate::tier::Tier;
+pub use crate::tier::{Tier, TierSizes};
 
 /// Updates applied per lock acquisition, which bounds the time for which lookups wait.
 const WRITE_BATCH: usize = 512;

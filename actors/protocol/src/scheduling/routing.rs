@@ -17,6 +17,18 @@ use crate::health::{Fingerprint, RequestShape};
 use crate::model::VersionedModel;
 use crate::request_kind::RequestKind;
 
+/// The priority of a batch's lines, which get only the capacity that other requests leave. No client
+/// can choose it.
+pub const BATCH_PRIORITY: i32 = 102;
+/// The priority of the lines of a batch that is behind schedule. They precede other lines, and count
+/// as demand for the planner.
+pub const LATE_BATCH_PRIORITY: i32 = 101;
+
+/// Returns whether requests of this priority are the lines of a batch.
+pub const fn is_batch_priority(priority: i32) -> bool {
+    priority >= LATE_BATCH_PRIORITY
+}
+
 /// A request to select and reserve a worker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteRequest {

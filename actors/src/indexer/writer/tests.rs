@@ -4,7 +4,6 @@ use starling_kv::index::CacheSummary;
 use starling_protocol::load::EngineLoad;
 
 use super::*;
-use crate::indexer::approx_index::APPROX_TTL;
 use crate::indexer::handle::{
     EVENT_TIMEOUT, IndexedWorker, MAX_UNREAD_REPORTS, ReportReader, STALL_THRESHOLD_MS,
 };
@@ -232,21 +231,25 @@ fn approximate_index_tracks_routed_prompts() {
         .apply(&worker(), token, stored(&[], true))
         .expect("current token");
 
+    let sizes = TierSizes {
+        device: 6,
+        offloaded: 0,
+    };
     let chain = |from: u128, len: u128| (from..from + len).map(BlockHash).collect::<Vec<_>>();
-    writer.record_routed_prompt(&worker(), INCARNATION, &chain(1, 4), 6);
+    writer.record_routed_prompt(&worker(), INCARNATION, &chain(1, 4), sizes);
     assert_eq!(
         (hits(&writer, &[1, 2, 3, 4]), hits(&writer, &[1, 9])),
         (Some(4), Some(1))
     );
 
     // The pool holds six blocks, so the first prompt's suffix is evicted.
-    writer.record_routed_prompt(&worker(), INCARNATION, &chain(20, 4), 6);
+    writer.record_routed_prompt(&worker(), INCARNATION, &chain(20, 4), sizes);
     assert_eq!(
         (hits(&writer, &[1, 2, 3, 4]), writer.handle.num_entries()),
         (Some(2), 6)
     );
 
-    writer.record_routed_prompt(&worker(), Incarnation(2), &chain(40, 4), 6);
+    writer.record_routed_prompt(&worker(), Incarnation(2), &chain(40, 4), sizes);
     assert_eq!(
         writer.handle.num_entries(),
         6,
@@ -292,15 +295,19 @@ fn messages_queued_by_a_replaced_subscription_are_ignored() {
 }
 
 #[test]
-fn approximate_entries_expire_at_the_published_time() {
+fn approximate_index_predicts_hits_in_the_offload_tier() {
     let handle = Arc::new(IndexHandle::new(usize::MAX));
     let mut writer = IndexWriter::new(handle.clone());
     writer.add_worker(&worker(), INCARNATION, true);
-    writer.record_routed_prompt(&worker(), INCARNATION, &[BlockHash(1)], 6);
-    let next_expiry = || handle.statuses.borrow()[&worker()].next_expiry;
-    writer.expire_approximate(&worker(), APPROX_TTL / 2);
-    assert_eq!(handle.num_entries(), 1);
-    writer.expire_approximate(&worker(), next_expiry().unwrap());
-    assert_eq!(handle.num_entries(), 0);
-    assert_eq!(next_expiry(), None);
+    let sizes = TierSizes {
+        device: 6,
+        offloaded: 12,
+    };
+    let prompts = [1, 20].map(|from| Vec::from_iter((from..from + 4).map(BlockHash)));
+    for prompt in &prompts {
+        writer.record_routed_prompt(&worker(), INCARNATION, prompt, sizes);
+    }
+
+    let overlap = handle.overlaps(&prompts[0], 1_000)[0];
+    assert_eq!((overlap.device, overlap.host), (2, 2));
 }

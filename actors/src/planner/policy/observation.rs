@@ -92,7 +92,7 @@ pub struct Observation {
     pub traffic: TrafficCounters,
     /// One explanation per router whose metrics are unavailable.
     pub missing: Vec<String>,
-    /// Workers that accept requests.
+    /// Workers that accept requests. Their load omits the batches that are on schedule.
     pub workers: Vec<WorkerObservation>,
     /// Workers that no longer accept requests.
     pub draining: Vec<DrainingWorker>,
@@ -133,7 +133,35 @@ impl Observation {
             && !self.has_held_requests
             && self.traffic.arrivals == 0
             && self.traffic.queue_depth == 0
+            && self.traffic.batch_seqs == 0
             && self.workers.iter().all(is_empty)
+    }
+}
+
+/// A batch fills any number of workers, so its load is no demand. Workers cannot tell it from other
+/// load, so its share is taken to be that of its sequences.
+fn remove_batch_load(workers: &mut [WorkerObservation], batch_seqs: u32) {
+    if batch_seqs == 0 {
+        return;
+    }
+
+    let num_seqs: u32 = workers.iter().map(|it| it.running + it.waiting).sum();
+    let share = f64::from(num_seqs.saturating_sub(batch_seqs)) / f64::from(num_seqs.max(1));
+    for worker in workers {
+        for count in [
+            &mut worker.running,
+            &mut worker.waiting,
+            &mut worker.blocks_pinned,
+        ] {
+            *count = (f64::from(*count) * share) as u32;
+        }
+        for tokens in [
+            &mut worker.queued_tokens,
+            &mut worker.prefilled,
+            &mut worker.generated,
+        ] {
+            *tokens = (*tokens as f64 * share) as u64;
+        }
     }
 }
 
@@ -176,6 +204,8 @@ impl DeltaTracker {
         }
         self.workers
             .retain(|id, _| snapshot.workers.iter().any(|worker| worker.id == *id));
+
+        remove_batch_load(&mut snapshot.workers, traffic.batch_seqs);
 
         let window = previous
             .and_then(|previous| now.checked_sub(previous))

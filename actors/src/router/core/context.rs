@@ -4,7 +4,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
 use starling_ids::{BlockHash, ModelId, WorkerId};
-use starling_kv::index::{CacheOwner, Overlap, Precision};
+use starling_kv::index::{CacheOwner, Overlap, Precision, TierSizes};
 
 use super::decision::RoutingDecision;
 use super::effect::Effect;
@@ -23,13 +23,15 @@ pub trait CacheIndex {
     }
     /// Returns the worker that owns a cache, or `None` if the worker has left.
     fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId>;
-    /// Records that a prompt was routed to a worker that can cache `max_blocks` of its hashes.
+    /// Records that a prompt was routed to a worker whose tiers have `_sizes`, in block hashes. An
+    /// index whose workers all publish KV events has no use for that.
     fn record_dispatch(
         &self,
-        decision: &RoutingDecision,
-        request: &SchedulingRequest<'_>,
-        max_blocks: u32,
-    );
+        _decision: &RoutingDecision,
+        _request: &SchedulingRequest<'_>,
+        _sizes: TierSizes,
+    ) {
+    }
 }
 
 /// The state that outlives a model version.

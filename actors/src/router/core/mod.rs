@@ -292,9 +292,11 @@ impl RouterCore {
                 .schedulers
                 .iter()
                 .filter(|(key, _)| key.name == *model);
-            let depth: usize = versions.map(|(_, scheduler)| scheduler.num_queued()).sum();
+            let versions = versions.map(|(_, scheduler)| scheduler);
+            let depth: usize = versions.clone().map(Scheduler::num_queued).sum();
             let mut counters = counters.clone();
             counters.queue_depth = u32::try_from(depth).unwrap_or(u32::MAX);
+            counters.batch_seqs = versions.map(Scheduler::num_batch_seqs).sum();
             (model.clone(), counters)
         });
         TrafficSnapshot {
@@ -318,7 +320,13 @@ impl RouterCore {
         scheduler.is_some_and(|scheduler| scheduler.is_held(id))
     }
 
-    /// Returns the number of queued requests, including the sessions that wait for KV memory.
+    /// Returns whether any request is queued.
+    pub fn has_queued(&self) -> bool {
+        self.models.schedulers.values().any(Scheduler::has_queued)
+    }
+
+    /// Returns the number of queued requests. That includes the sessions that wait for KV memory,
+    /// but not the lines of batches that are on schedule.
     pub fn num_queued(&self) -> usize {
         self.models
             .schedulers

@@ -22,13 +22,11 @@ use starling_protocol::session::TurnEnding;
 use starling_protocol::status::WorkerStatus;
 
 use crate::catalog::snapshot::{Catalog, CatalogEngine, CatalogModel, CatalogWorker};
-use crate::router::core::decision::RoutingDecision;
 use crate::router::core::{
     CacheIndex, Effect, RouteId, RouteInput, RouteRejection, RouterCore, TICK_INTERVAL,
 };
 use crate::router::integer_hash::mix;
 use crate::router::policy::PolicyConfig;
-use crate::router::request::SchedulingRequest;
 use crate::router::scheduling::queue::QueueConfig;
 use crate::router::workers::outliers::{Probe, ProbeOutcome};
 
@@ -195,8 +193,6 @@ impl CacheIndex for CachedPrompts {
     fn resolve_owner(&self, _: CacheOwner) -> Option<WorkerId> {
         None
     }
-
-    fn record_dispatch(&self, _: &RoutingDecision, _: &SchedulingRequest<'_>, _: u32) {}
 }
 
 pub(super) struct Fleet {

@@ -2,10 +2,11 @@
 //!
 //! Requests wait in the [`queue`], and the [`ledger`] counts what each tenant holds. [`preemption`]
 //! makes room for a more deserving request, and [`sessions`] keeps agents from evicting each other.
-//! An operator can turn off the optional [`mechanisms`].
+//! The lines of batches get the [`spare_capacity`]. An operator can turn off the optional [`mechanisms`].
 
 pub(crate) mod ledger;
 pub mod mechanisms;
 pub(crate) mod preemption;
 pub mod queue;
 pub(crate) mod sessions;
+pub(crate) mod spare_capacity;

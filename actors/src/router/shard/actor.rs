@@ -10,7 +10,7 @@ use starling_cluster::control::Answer;
 use starling_cluster::supervision::{Handle, TaskOwner};
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::{BlockHash, WorkerId};
-use starling_kv::index::{CacheOwner, Overlap, Precision};
+use starling_kv::index::{CacheOwner, Overlap, Precision, TierSizes};
 use starling_metrics::Metric;
 use starling_protocol::health::QuarantineEntry;
 use starling_protocol::routing::{RequestProgress, RouteReply};
@@ -158,7 +158,6 @@ impl ShardState {
         }
         if now >= self.next_health_scan {
             self.next_health_scan = now + HEALTH_SCAN_INTERVAL;
-            index.expire_approximate();
             for (worker, is_healthy) in index.worker_health() {
                 self.core.update_health(&worker, is_healthy);
             }
@@ -205,7 +204,7 @@ impl ShardState {
     }
 
     fn arm_queue_timer(&mut self) {
-        if !self.is_queue_timer_armed && self.core.num_queued() > 0 {
+        if !self.is_queue_timer_armed && self.core.has_queued() {
             self.is_queue_timer_armed = true;
             self.schedule(QUEUE_TICK_INTERVAL, ShardMsg::TickQueues);
         }
@@ -391,14 +390,14 @@ impl CacheIndex for IndexHandle {
         &self,
         decision: &RoutingDecision,
         request: &SchedulingRequest<'_>,
-        max_blocks: u32,
+        sizes: TierSizes,
     ) {
         self.record_routed_prompt(
             &decision.worker,
             decision.incarnation,
             request.hashes,
             request.is_pass_through(),
-            max_blocks,
+            sizes,
         );
     }
 }

@@ -30,7 +30,7 @@ impl TrafficSnapshot {
     }
 }
 
-/// Counters of one model at one router.
+/// Counters of one model at one router. The lines of batches show only in the gauges.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct TrafficCounters {
     /// Changes when the router shard restarts and its counters reset.
@@ -55,6 +55,8 @@ pub struct TrafficCounters {
     pub queue_time: LatencyHistogram,
     /// Currently queued requests (a gauge).
     pub queue_depth: u32,
+    /// The running sequences of batches that are on schedule (a gauge).
+    pub batch_seqs: u32,
 }
 
 impl TrafficCounters {
@@ -102,6 +104,7 @@ impl TrafficCounters {
             itl: self.itl.since(&before.itl),
             queue_time: self.queue_time.since(&before.queue_time),
             queue_depth: self.queue_depth,
+            batch_seqs: self.batch_seqs,
         }
     }
 
@@ -117,5 +120,6 @@ impl TrafficCounters {
         self.itl.merge(&other.itl);
         self.queue_time.merge(&other.queue_time);
         self.queue_depth = self.queue_depth.saturating_add(other.queue_depth);
+        self.batch_seqs = self.batch_seqs.saturating_add(other.batch_seqs);
     }
 }

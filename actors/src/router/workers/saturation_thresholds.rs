@@ -55,6 +55,8 @@ pub enum QueueReason {
     Isolation,
     /// The tenant's untested requests run on half of the workers, and none is decoding yet.
     Untested,
+    /// The request is a line of a batch, and no worker has capacity to spare.
+    NoSpareCapacity,
 }
 
 impl QueueReason {
@@ -70,6 +72,7 @@ impl QueueReason {
             Self::TenantCap => "its tenant's other requests",
             Self::Isolation => "a worker of its own",
             Self::Untested => "its tenant's first requests of this kind",
+            Self::NoSpareCapacity => "spare capacity",
         }
     }
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_ids::{Incarnation, WorkerId};
+use starling_kv::index::TierSizes;
 use starling_protocol::constraints::{Labels, TAINT_LABEL_PREFIX, WorkerAttributes};
 use starling_protocol::disagg::{DirectPath, DirectRate, KvTransferRate, WorkerRole};
 use starling_protocol::load::{ServerCapacity, StepRates, TierRates, WRITE_BACK_RESERVE};
@@ -27,6 +28,11 @@ pub type WorkerSlot = usize;
 
 /// The assumed output length of requests that the router knows nothing about.
 pub(crate) const DEFAULT_OUTPUT_TOKENS: f64 = 128.0;
+
+/// The assumed size of an offload tier whose size is unknown, as a multiple of the device's. It errs on
+/// the large side: a prefix that the router forgets is recomputed, whereas one that it remembers too
+/// long only steers a request.
+const ASSUMED_OFFLOAD_RATIO: u32 = 8;
 
 /// Whether a worker may be chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -377,6 +383,16 @@ impl WorkerTable {
         let combined =
             (device - device / WRITE_BACK_RESERVE).saturating_add(tiers.exclusive_blocks);
         device.max(tiers.max_blocks).max(combined).into()
+    }
+
+    /// Returns the sizes by which to estimate a worker's cache contents without KV events.
+    pub(crate) fn tier_sizes(&self, slot: WorkerSlot) -> TierSizes {
+        let device = self.limits[slot].kv_blocks;
+        let offloaded = self.reports[slot].tiers.map_or(0, |_| {
+            let assumed = device.saturating_mul(ASSUMED_OFFLOAD_RATIO);
+            u32::try_from(self.cache_blocks(slot)).unwrap_or(assumed)
+        });
+        TierSizes { device, offloaded }
     }
 
     /// Returns how long the median worker would prefill to fill the cache of the worker in `slot`.

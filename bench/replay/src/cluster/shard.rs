@@ -4,9 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use starling_actors::router::core::CacheIndex;
-use starling_actors::router::core::decision::RoutingDecision;
 use starling_actors::router::core::{Effect, QUEUE_TICK_INTERVAL, RouteId, RouteInput};
-use starling_actors::router::request::SchedulingRequest;
 use starling_ids::{BlockHash, RequestId, WorkerId};
 use starling_kv::index::{CacheOwner, Overlap, PrefixIndex};
 use starling_protocol::routing::{RequestProgress, RouteRequest};
@@ -28,10 +26,6 @@ impl CacheIndex for IndexLookup<'_> {
     fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId> {
         self.0.resolve_owner(owner)
     }
-
-    /// Does nothing: all simulated workers publish KV events, so cache contents need not be
-    /// inferred from routing decisions.
-    fn record_dispatch(&self, _: &RoutingDecision, _: &SchedulingRequest<'_>, _: u32) {}
 }
 
 impl ReplayCluster<'_> {

@@ -137,7 +137,7 @@ async fn prepare(
     })
 }
 
-fn parse_boundary(content_type: Option<HeaderValue>) -> Result<String, HttpError> {
+pub(crate) fn parse_boundary(content_type: Option<HeaderValue>) -> Result<String, HttpError> {
     let boundary = content_type.and_then(|value| multer::parse_boundary(value.to_str().ok()?).ok());
     boundary.ok_or_else(|| HttpError::InvalidHeader {
         name: CONTENT_TYPE.to_string(),

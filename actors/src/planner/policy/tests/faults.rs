@@ -510,6 +510,41 @@ fn delta_tracker_handles_restarts_and_missing_routers() {
 }
 
 #[test]
+fn batch_on_schedule_is_no_demand_but_keeps_its_model_from_being_idle() {
+    let snapshot = |batch_seqs| {
+        let mut worker = idle_worker(0, WorkerRole::Both);
+        (worker.running, worker.blocks_pinned) = (200, 8_000);
+        let counters = TrafficCounters {
+            batch_seqs,
+            ..TrafficCounters::default()
+        };
+        CounterSnapshot {
+            routers: BTreeMap::from([(NodeId::new("r").unwrap(), Some(counters))]),
+            workers: vec![worker],
+            draining: Vec::new(),
+            paused: Vec::new(),
+            has_held_requests: false,
+            block_size: 16,
+        }
+    };
+
+    let mut tracker = DeltaTracker::default();
+    tracker.update(snapshot(0), Duration::ZERO);
+    for (secs, batch_seqs, load) in [
+        (1, 0, (200, 8_000)),
+        (2, 150, (50, 2_000)),
+        (3, 200, (0, 0)),
+    ] {
+        let observation = tracker
+            .update(snapshot(batch_seqs), Duration::from_secs(secs))
+            .unwrap();
+        let worker = &observation.workers[0];
+        assert_eq!((worker.running, worker.blocks_pinned), load);
+        assert!(!observation.is_idle());
+    }
+}
+
+#[test]
 fn saturated_decode_pool_grows_under_bursty_arrivals() {
     let mut cluster = FluidCluster::new(
         replicas(0, 2, 2),

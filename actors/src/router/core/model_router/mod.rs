@@ -413,6 +413,10 @@ impl ModelRouter {
             Placement::WithCapacity | Placement::Preferring(_) => {
                 self.retain_with_capacity(request, allow_kv_overcommit, now);
             }
+            Placement::Among(slots) => {
+                (self.eligible).retain(|slot| slots.binary_search(slot).is_ok());
+                self.retain_with_capacity(request, allow_kv_overcommit, now);
+            }
             Placement::On(slot) => self.eligible.retain(|other| *other == slot),
             Placement::AwayFrom(occupied) => self.eligible.retain(|slot| {
                 let worker = workers.worker_id(*slot);

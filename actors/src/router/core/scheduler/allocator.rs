@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use starling_ids::{BlockHash, ModelId, RequestId, WorkerId};
-use starling_kv::index::Overlap;
+use starling_kv::index::{Overlap, TierSizes};
 use starling_protocol::decision::{AttemptStatus, RequestOutcome};
 use starling_protocol::pass_through::MAX_CONCURRENT_EXPANSIONS;
 use starling_protocol::routing::RequestProgress;
@@ -25,8 +25,13 @@ use crate::router::scheduling::ledger::{Claim, Ledger, Resources};
 use crate::router::scheduling::mechanisms::{Mechanism, Mode};
 use crate::router::scheduling::preemption::{Occupant, PreemptionPass, WorkerOccupancy};
 use crate::router::scheduling::sessions::{self, Sessions, TurnWorkers};
+use crate::router::scheduling::spare_capacity::SpareCapacity;
 use crate::router::workers::saturation_thresholds::QueueReason;
 use crate::router::workers::table::WorkerSlot;
+
+/// The assumed output of a tenant's first batch lines. Many start before any has ended, so a low
+/// guess would overfill the workers' memory.
+const FIRST_LINE_OUTPUT_TOKENS: f64 = 1_024.0;
 
 /// The prefix index's result for one prompt, looked up when it is first needed.
 #[derive(Debug, Default)]
@@ -50,6 +55,7 @@ pub(super) struct Allocator {
     pub(super) router: ModelRouter,
     pub(super) ledger: Ledger,
     pub(super) sessions: Sessions,
+    pub(super) spare: SpareCapacity,
     pub(super) running: BTreeMap<RouteId, RunningRoute>,
     /// The few running routes that only render a prompt.
     renderings: BTreeSet<RouteId>,
@@ -59,11 +65,12 @@ pub(super) struct Allocator {
 }
 
 impl Allocator {
-    pub(super) fn new(router: ModelRouter, block_size: u32) -> Self {
+    pub(super) fn new(router: ModelRouter, spare: SpareCapacity, block_size: u32) -> Self {
         Self {
             router,
             ledger: Ledger::default(),
             sessions: Sessions::default(),
+            spare,
             running: BTreeMap::new(),
             renderings: BTreeSet::new(),
             first_choices: HashMap::new(),
@@ -81,15 +88,19 @@ impl Allocator {
     ) -> PendingRoute {
         let request = &input.request;
         let choices = request.choices.max(1);
-        let per_choice = self.ledger.output_tokens(&input.tenant).mean();
-        let per_choice = per_choice.unwrap_or(self.router.expected_output_tokens(u32::MAX));
+        let account = input.account();
+        let guess = match input.is_batch_line() {
+            true => FIRST_LINE_OUTPUT_TOKENS,
+            false => self.router.expected_output_tokens(u32::MAX),
+        };
+        let per_choice = self.ledger.output_tokens(&account).mean().unwrap_or(guess);
         let output_tokens = (per_choice * f64::from(choices)).min(request.max_output_tokens.into());
         let tokens = u64::from(request.prompt_tokens) + output_tokens as u64;
 
         let mut route = PendingRoute {
             id,
             claim: Claim {
-                tenant: input.tenant.clone(),
+                tenant: account,
                 weight: request.weight.clamp(1, 1_000),
                 priority: input.priority,
                 resources: Resources {
@@ -113,7 +124,10 @@ impl Allocator {
         };
 
         let request = route.scheduling_request(now);
-        if sessions::is_tracked(&request, self.router.workers()) {
+        if route.input.is_batch_line() {
+            let claim = route.claim.clone();
+            route.turn = Some(self.sessions.describe_line(&request, id, claim, now));
+        } else if sessions::is_tracked(&request, self.router.workers()) {
             let claim = route.claim.clone();
             let mut turn = self.sessions.identify(&request, claim, route.is_new(), now);
             if route.input.request.was_held {
@@ -180,12 +194,38 @@ impl Allocator {
             };
         }
 
+        if route.input.is_batch_line() {
+            route.preferred_workers = self.spare_workers(route, cx.now);
+            // Held agents get the next room.
+            if route.preferred_workers.is_empty() || standing != Standing::First {
+                return Err(Blocked::Hold(QueueReason::NoSpareCapacity));
+            }
+        }
+
         if self.lacks_place(route, standing, lookup, cx)
             && route.propose(Mechanism::Sessions, &mut self.router.interventions)
         {
             return Err(Blocked::Hold(QueueReason::WorkingSetFull));
         }
         Ok(None)
+    }
+
+    /// Returns the workers that can spare what a line of a batch needs, in ascending order. If the line
+    /// follows another, that is only the other's worker.
+    fn spare_workers(&mut self, route: &PendingRoute, now: Duration) -> Vec<WorkerSlot> {
+        let line = route.scheduling_request(now);
+        let mut slots = self.router.eligible_workers(&line);
+        let workers = self.router.workers();
+        let sequences = route.input.request.choices.max(1);
+        slots.retain(|slot| {
+            let has_room = |turn| self.sessions.has_spare_room(turn, workers, *slot);
+            self.spare.admits(workers, *slot, &line, sequences, now)
+                && route.turn.as_ref().is_none_or(has_room)
+        });
+
+        let added = |slot: &WorkerSlot| Some((self.spare.follower_tokens(*slot, &line)?, *slot));
+        let followed = slots.iter().filter_map(added).min();
+        followed.map_or(slots, |(_, slot)| vec![slot])
     }
 
     /// Returns whether a rendering may skip the queue, so that its chat queues only once. The
@@ -326,12 +366,17 @@ impl Allocator {
         lookup: &Lookup<'_>,
         cx: &Context<'_>,
     ) -> Option<RoutingDecision> {
-        self.select(
-            route,
-            Placement::Preferring(&route.preferred_workers),
-            lookup,
-            cx,
-        )
+        let follows = |slot| {
+            let line = route.scheduling_request(cx.now);
+            self.spare.follower_tokens(slot, &line).is_some()
+        };
+        let placement = match &route.preferred_workers[..] {
+            preferred if !route.input.is_batch_line() => Placement::Preferring(preferred),
+            // The backlog that would rule the worker out is the prefix that this line needs.
+            &[slot] if follows(slot) => Placement::On(slot),
+            spare => Placement::Among(spare),
+        };
+        self.select(route, placement, lookup, cx)
     }
 
     /// Reserves a worker on which `pass` can make room for the request.
@@ -345,7 +390,10 @@ impl Allocator {
         // A migrating request is running already.
         let request = route.scheduling_request(cx.now);
         let queue_time = cx.now.saturating_sub(route.arrived_at);
-        if request.migration_source.is_some() || !pass.may_serve(&route.claim, queue_time) {
+        if request.migration_source.is_some()
+            || route.input.is_batch_line()
+            || !pass.may_serve(&route.claim, queue_time)
+        {
             return None;
         }
 
@@ -390,10 +438,13 @@ impl Allocator {
             self.router
                 .select_from_overlaps(&request, overlaps, resolve_owner, cx.now)?;
 
-        let kv_blocks = self.router.workers().limits[decision.selection.slot].kv_blocks;
-        let max_blocks = f64::from(kv_blocks) / self.sessions.size_ratio(&request);
-        cx.caches
-            .record_dispatch(&decision, &request, max_blocks as u32);
+        let sizes = self.router.workers().tier_sizes(decision.selection.slot);
+        let to_hashes = |blocks| (f64::from(blocks) / self.sessions.size_ratio(&request)) as u32;
+        let sizes = TierSizes {
+            device: to_hashes(sizes.device),
+            offloaded: to_hashes(sizes.offloaded),
+        };
+        cx.caches.record_dispatch(&decision, &request, sizes);
         Some(decision)
     }
 
@@ -405,14 +456,29 @@ impl Allocator {
         cx: &mut Context<'_>,
     ) {
         let workers = self.router.workers();
+        let slot = decision.selection.slot;
+        let mut prefill_tokens = decision.prefill_tokens;
+        if route.input.is_batch_line() {
+            let line = route.scheduling_request(cx.now);
+            prefill_tokens = self.spare.record_line(slot, &line, prefill_tokens);
+        } else {
+            self.spare.start_interactive();
+        }
+
+        let prefill = workers.typical_prefill_time(prefill_tokens);
         let is_charged = route.is_queued();
         if is_charged {
-            let prefill = workers.typical_prefill_time(decision.prefill_tokens);
             let decode = workers.min_decode_time(route.expected_output_tokens);
             self.ledger.charge(&route.claim, prefill + decode);
         }
         self.ledger.running.acquire(&route.claim);
-        let slot = decision.selection.slot;
+        let is_local = decision
+            .source
+            .as_ref()
+            .is_none_or(|source| !source.compute);
+        if is_local {
+            self.spare.record_prefill(workers, slot, prefill, cx.now);
+        }
         let constraints = &route.input.request.constraints;
         self.sessions.paths.record(constraints, slot);
 
@@ -443,6 +509,7 @@ impl Allocator {
             claim: route.claim,
             turn: route.turn,
             arrived_at: route.arrived_at,
+            prefilled_at: cx.now + prefill,
             prompt_tokens: request.prompt_tokens,
             num_choices: request.choices.max(1),
             max_output_tokens: request.max_output_tokens,
@@ -473,17 +540,20 @@ impl Allocator {
         let session_wait = route.waits.total_of(QueueReason::WorkingSetFull);
 
         let request = &route.input.request;
-        let traffic = cx.shared.traffic_of(&request.model.name);
-        if route.is_new() && request.best_effort {
-            traffic.record_arrival(request.prompt_tokens);
-        }
-        if let Some(queue_time) = queue_time {
-            traffic.queue_time.record(queue_time.as_secs_f64() * 1e3);
-        }
-        if !request.kind.is_rendering {
-            // The index's rounding can be as long as an agent's new tokens, for which planners provision.
-            let hit_blocks = cx.caches.precision().unround(decision.hit_blocks);
-            traffic.record_dispatch(request.hashes.len(), hit_blocks);
+        let is_batch_line = route.input.is_batch_line();
+        if !is_batch_line {
+            let traffic = cx.shared.traffic_of(&request.model.name);
+            if route.is_new() && request.best_effort {
+                traffic.record_arrival(request.prompt_tokens);
+            }
+            if let Some(queue_time) = queue_time {
+                traffic.queue_time.record(queue_time.as_secs_f64() * 1e3);
+            }
+            if !request.kind.is_rendering {
+                // The index's rounding can be as long as an agent's new tokens, for which planners provision.
+                let hit_blocks = cx.caches.precision().unround(decision.hit_blocks);
+                traffic.record_dispatch(request.hashes.len(), hit_blocks);
+            }
         }
 
         let modes = self.router.interventions.modes;
@@ -495,7 +565,7 @@ impl Allocator {
             .decision_log
             .annotations_mut(decision.reservation)
         {
-            let turn = route.turn.as_mut();
+            let turn = route.turn.as_mut().filter(|_| !is_batch_line);
             annotations.session =
                 turn.map(|turn| turn.record_dispatch(decision.prefill_tokens, session_wait));
             annotations.kind = request.kind;
@@ -587,10 +657,11 @@ impl Allocator {
                 } else {
                     shared.poison.record_completion(&mut route.attempt, now);
                 }
+                if !route.is_batch_line() {
+                    shared.traffic_of(model).record_completion(&outcome);
+                }
                 self.router.record_outcome(route.reservation, outcome, now);
                 self.settle(id, &outcome);
-
-                shared.traffic_of(model).record_completion(&outcome);
             }
         }
     }
@@ -623,6 +694,9 @@ impl Allocator {
         };
 
         self.renderings.remove(&id);
+        if !route.is_batch_line() {
+            self.spare.end_interactive(cx.now);
+        }
         cx.shared.poison.release(&route.attempt, cx.now);
         self.ledger.running.release(&route.claim);
         self.router.release(route.reservation);

@@ -12,6 +12,7 @@ mod running;
 #[cfg(test)]
 mod tests;
 mod waits;
+mod yielding;
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -25,7 +26,7 @@ use route::PendingRoute;
 pub use route::RouteInput;
 use starling_ids::ModelId;
 use starling_kv::index::Overlap;
-use starling_protocol::routing::{ClientTimeouts, RequestProgress};
+use starling_protocol::routing::{BATCH_PRIORITY, ClientTimeouts, RequestProgress};
 
 use super::context::{Context, SharedState};
 use super::decision::RoutingDecision;
@@ -39,6 +40,7 @@ use crate::router::scheduling::queue::{
     Work,
 };
 use crate::router::scheduling::sessions::default_wait_target;
+use crate::router::scheduling::spare_capacity::SpareCapacity;
 use crate::router::workers::saturation_thresholds::QueueReason;
 
 /// The longest `Retry-After`. The OpenAI and Anthropic SDKs ignore longer ones.
@@ -57,9 +59,10 @@ impl Scheduler {
     /// Creates a scheduler for the workers of `router`, whose KV blocks hold `block_size` tokens.
     pub fn new(mut router: ModelRouter, config: QueueConfig, block_size: u32) -> Self {
         router.interventions.modes = config.mechanisms;
+        let spare = SpareCapacity::new(config.itl_target_ms);
         Self {
             queue: FairQueue::new(config),
-            allocator: Allocator::new(router, block_size),
+            allocator: Allocator::new(router, spare, block_size),
             num_dispatched: 0,
         }
     }
@@ -84,8 +87,10 @@ impl Scheduler {
         let mut route = self.allocator.describe(id, input, cx.now);
         route.hold_until = self.hold_until(&route, cx.now);
         let request = &route.input.request;
-        if route.is_new() && !request.best_effort && !request.kind.is_rendering {
-            let traffic = cx.shared.traffic_of(&request.model.name);
+        let is_demand = !request.kind.is_rendering && !route.input.is_batch_line();
+        // A model that has only batches needs its counters too, for their gauges.
+        let traffic = cx.shared.traffic_of(&request.model.name);
+        if route.is_new() && !request.best_effort && is_demand {
             traffic.record_arrival(request.prompt_tokens);
         }
 
@@ -161,6 +166,12 @@ impl Scheduler {
         let standing = standing_of_newcomer(&self.queue, &route.claim.tenant);
         if let Some(decision) = self.allocator.pass_gates(route, standing, &lookup, cx)? {
             return Ok(decision);
+        }
+
+        if route.input.is_batch_line() {
+            let is_next = self.queue.len() == 0 || route.input.request.best_effort;
+            let decision = is_next.then(|| self.allocator.reserve(route, &lookup, cx));
+            return (decision.flatten()).ok_or(Blocked::Hold(QueueReason::NoSpareCapacity));
         }
 
         let is_next = route.is_retry() || self.queue.lane(Lane::Capacity).len() == 0;
@@ -243,17 +254,22 @@ impl Scheduler {
 
         let id = route.id;
         let request = &route.input.request;
-        let work = self.estimate_work(&route, overlaps, cx);
+        let is_batch_line = route.input.is_batch_line();
+        // A line delays no other request, and keeps its place in its batch's order.
+        let work = match is_batch_line {
+            true => Work::default(),
+            false => self.estimate_work(&route, overlaps, cx),
+        };
         let entry = Entry {
             flow: Flow {
                 // A failover precedes all priorities.
-                priority: if request.is_resumed {
+                priority: if request.is_resumed && !is_batch_line {
                     i32::MIN
                 } else {
                     route.claim.priority
                 },
                 tenant: route.claim.tenant.clone(),
-                lane: lane_for(reason, Lane::Capacity),
+                lane: lane_for(&route, reason, Lane::Capacity),
                 group: route.group(),
             },
             weight: route.claim.weight,
@@ -456,6 +472,7 @@ impl Scheduler {
             .prune(|priority| priorities.contains(&priority));
 
         self.preempt(cx);
+        self.preempt_batch_lines(cx);
         self.report_interventions(cx.shared);
     }
 
@@ -479,6 +496,14 @@ impl Scheduler {
         }
         self.dispatch(Some(&mut pass), cx);
         self.allocator.preempt(&pass.victims, cx);
+    }
+
+    fn preempt_batch_lines(&mut self, cx: &mut Context<'_>) {
+        let victims = yielding::select_victims(&self.allocator, cx.now);
+        let interventions = &mut self.allocator.router.interventions;
+        if !victims.is_empty() && interventions.propose(Mechanism::Preemption) {
+            self.allocator.preempt(&victims, cx);
+        }
     }
 
     /// Asks at most one request to migrate off an overloaded worker.
@@ -524,8 +549,22 @@ impl Scheduler {
         self.queue.by_expiry().map(|(_, id)| id)
     }
 
+    pub(super) fn has_queued(&self) -> bool {
+        self.queue.len() > 0
+    }
+
+    /// Counts the queued requests, except the lines of batches that are on schedule. Those always
+    /// wait, and are no reason to add workers.
     pub(super) fn num_queued(&self) -> usize {
-        self.queue.len()
+        let flows = (self.queue.flows()).filter(|flow| flow.priority == BATCH_PRIORITY);
+        self.queue.len() - flows.map(|flow| self.queue.flow(flow).len()).sum::<usize>()
+    }
+
+    /// Counts the running sequences of the batches that are on schedule.
+    pub(super) fn num_batch_seqs(&self) -> u32 {
+        let running = self.allocator.running.values();
+        let lines = running.filter(|route| route.claim.priority == BATCH_PRIORITY);
+        lines.map(|route| route.num_choices).sum()
     }
 
     pub(super) fn is_held(&self, id: RouteId) -> bool {

@@ -29,10 +29,11 @@ const AGING_THRESHOLD: Duration = Duration::from_secs(5);
 pub(super) const RESCORE_WINDOW: usize = 12;
 
 /// Returns the lane of a request that was in `current`, and now waits for `reason`.
-pub(super) fn lane_for(reason: QueueReason, current: Lane) -> Lane {
+pub(super) fn lane_for(route: &PendingRoute, reason: QueueReason, current: Lane) -> Lane {
     match reason {
         QueueReason::WorkingSetFull => Lane::Session,
         QueueReason::Isolation | QueueReason::Untested => Lane::Isolation,
+        _ if route.input.is_batch_line() => Lane::Batch,
         _ if current == Lane::Session => Lane::Session,
         _ => Lane::Capacity,
     }
@@ -233,7 +234,7 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
             return self.cursor.skip_current_flow();
         };
         let flow = entry.flow.clone();
-        let lane = lane_for(reason, flow.lane);
+        let lane = lane_for(&entry.payload, reason, flow.lane);
 
         let blocks_flow = match reason {
             // The request leaves this flow.
@@ -244,7 +245,7 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
                 self.held_groups.insert(flow.group);
                 true
             }
-            _ if self.preemption.is_some() => true,
+            _ if lane == Lane::Batch || self.preemption.is_some() => true,
             // Other tenants of the group may use more workers.
             _ if entry.payload.confinement.is_some() => true,
             _ => {
@@ -268,6 +269,11 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
         if blocks_flow {
             self.blocked_flows.insert(flow);
         }
+        // A line's reason would otherwise change with every pass that preempts.
+        let reason = match lane {
+            Lane::Batch => QueueReason::NoSpareCapacity,
+            _ => reason,
+        };
         if entry.payload.waits.current() != Some(reason) {
             self.queue.update(id, |entry| {
                 entry.flow.lane = lane;

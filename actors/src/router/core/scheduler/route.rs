@@ -7,7 +7,7 @@ use std::time::Duration;
 use foldhash::quality::FixedState;
 use starling_ids::WorkerId;
 use starling_protocol::adapters::is_on_demand;
-use starling_protocol::routing::RouteRequest;
+use starling_protocol::routing::{RouteRequest, is_batch_priority};
 
 use super::waits::Waits;
 use crate::router::poison::{RequestKey, TenantKey};
@@ -34,6 +34,19 @@ pub struct RouteInput {
 }
 
 impl RouteInput {
+    pub(crate) fn is_batch_line(&self) -> bool {
+        is_batch_priority(self.priority)
+    }
+
+    /// Returns the request's name in the ledger. A tenant's batches have an account of their own, so
+    /// that they use up none of its share. No tenant's name has a space.
+    pub(super) fn account(&self) -> Arc<str> {
+        match self.is_batch_line() {
+            true => format!("{} batches", self.tenant).into(),
+            false => self.tenant.clone(),
+        }
+    }
+
     pub(crate) fn key(&self) -> RequestKey {
         RequestKey {
             tenant: TenantKey {
@@ -62,7 +75,8 @@ pub(super) struct PendingRoute {
     /// The deadline of the request's wait for KV memory.
     pub(super) hold_until: Duration,
     /// The workers with room for the session, in ascending order, if it needs a new place. Otherwise
-    /// the worker with its cache, if the block hashes cannot show that.
+    /// the worker with its cache, if the block hashes cannot show that. For a line of a batch, the only
+    /// workers that it may use.
     pub(super) preferred_workers: Vec<WorkerSlot>,
     /// See [`SchedulingRequest::avoided`].
     pub(super) avoided_workers: Vec<WorkerSlot>,

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use starling_protocol::request_kind::RequestKind;
+use starling_protocol::routing::is_batch_priority;
 
 use crate::router::poison::Attempt;
 use crate::router::request::ReservationId;
@@ -23,6 +24,8 @@ pub(super) struct RunningRoute {
     pub(super) claim: Claim,
     pub(super) turn: Option<Turn>,
     pub(super) arrived_at: Duration,
+    /// When the prefill is predicted to end.
+    pub(super) prefilled_at: Duration,
     pub(super) prompt_tokens: u32,
     pub(super) num_choices: u32,
     pub(super) max_output_tokens: u32,
@@ -35,6 +38,10 @@ pub(super) struct RunningRoute {
 }
 
 impl RunningRoute {
+    pub(super) fn is_batch_line(&self) -> bool {
+        is_batch_priority(self.claim.priority)
+    }
+
     /// Estimates what the request holds now. Workers do not report each request's progress, but a long
     /// output must count.
     pub(super) fn resources(&self, step_ms: f64, block_size: u32, now: Duration) -> Resources {

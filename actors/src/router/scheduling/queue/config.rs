@@ -39,6 +39,8 @@ pub struct QueueConfig {
     /// For [`QueueOrder::Cached`]: a request never overtakes one of the same tenant and priority whose
     /// deadline is earlier by more than this.
     pub reorder_window_ms: u64,
+    /// The inter-token latency, in milliseconds, beyond which batches may not slow other requests.
+    pub itl_target_ms: u32,
     /// The load at which a worker is saturated.
     pub thresholds: AdmissionThresholds,
     /// Which mechanisms act.
@@ -60,6 +62,7 @@ impl Default for QueueConfig {
             max_session_wait_ms: None,
             order: QueueOrder::Cached,
             reorder_window_ms: 10_000,
+            itl_target_ms: 50,
             thresholds: AdmissionThresholds::default(),
             mechanisms: MechanismModes::default(),
         }

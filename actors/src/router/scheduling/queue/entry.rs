@@ -20,6 +20,8 @@ pub(crate) enum Lane {
     Session,
     /// A worker with capacity.
     Capacity,
+    /// Capacity that no interactive request needs.
+    Batch,
 }
 
 /// Entries that wait for the same thing on behalf of one tenant. A blocked flow blocks no other.
@@ -61,7 +63,7 @@ impl<T> Entry<T> {
     pub(crate) fn ready_at(&self) -> Duration {
         match self.flow.lane {
             Lane::Session => self.hold_until,
-            Lane::Isolation | Lane::Capacity => self.enqueued_at,
+            Lane::Isolation | Lane::Capacity | Lane::Batch => self.enqueued_at,
         }
     }
 
@@ -70,6 +72,8 @@ impl<T> Entry<T> {
         match self.flow.lane {
             Lane::Session => self.hold_until,
             Lane::Isolation | Lane::Capacity => self.urgency(config),
+            Lane::Batch if self.is_resumed => Duration::ZERO,
+            Lane::Batch => self.enqueued_at,
         }
     }
 

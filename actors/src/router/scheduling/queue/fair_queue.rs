@@ -20,7 +20,7 @@ pub(crate) struct FairQueue<T> {
     /// By sort key. No flow is empty.
     flows: BTreeMap<Flow, Timeline>,
     /// By arrival, indexed by [`Lane`].
-    lanes: [Timeline; 3],
+    lanes: [Timeline; 4],
     by_expiry: Timeline,
     /// The entries that count toward the capacity, per tenant and in all.
     tenant_sizes: HashMap<Arc<str>, usize>,

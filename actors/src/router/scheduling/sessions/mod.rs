@@ -10,6 +10,9 @@
 //! Times are multiples of the *fill time*, in which a worker could prefill its whole cache. That
 //! makes them independent of the sizes of model, hardware and prompts.
 //!
+//! A line of a batch is a session of one turn. Like any other, it counts until the sessions that paused
+//! before it have left, so the room that is left tells whether another line would evict an agent.
+//!
 //! A shard knows only the sessions that it routes, so clients send all long prompts of a model to
 //! one shard. When it takes over from another, it keeps holding that shard's agents until the
 //! residents have had time to return.
@@ -23,12 +26,14 @@ use std::time::Duration;
 
 use history::SessionHistory;
 use path_affinity::PathAffinity;
+use starling_ids::BlockHash;
 use starling_protocol::decision::RequestOutcome;
+use starling_protocol::routing::is_batch_priority;
 use starling_protocol::session::TurnEnding;
 pub(crate) use turn::Turn;
 use working_set::WorkingSets;
 
-use crate::router::request::{SchedulingRequest, is_long_prompt};
+use crate::router::request::{RouteId, SchedulingRequest, is_long_prompt};
 use crate::router::scheduling::ledger::{Claim, Ledger};
 use crate::router::stats::moving_average::MovingAverage;
 use crate::router::workers::table::{WorkerSlot, WorkerTable};
@@ -118,6 +123,32 @@ impl Sessions {
 
         turn.claim.resources.blocks = turn.kv_blocks(0);
         turn
+    }
+
+    /// Like [`Self::identify`], for a line of a batch. Its output counts too, because that may be most
+    /// of what a batch adds to a cache.
+    pub(crate) fn describe_line(
+        &self,
+        request: &SchedulingRequest<'_>,
+        id: RouteId,
+        claim: Claim,
+        now: Duration,
+    ) -> Turn {
+        let mut turn = Turn::first(request, claim, now);
+        turn.size_ratio = self.size_ratio(request);
+        turn.add_output_blocks(BlockHash(id.0.into()));
+        turn
+    }
+
+    /// Returns whether a line of a batch fits on a worker without evicting a resident, and leaves
+    /// room for interactive requests.
+    pub(crate) fn has_spare_room(
+        &self,
+        turn: &Turn,
+        workers: &WorkerTable,
+        slot: WorkerSlot,
+    ) -> bool {
+        self.working_sets.has_spare_room(turn, workers, slot)
     }
 
     /// Makes `turn` that of an agent which a shard has held. If that was another shard, the working
@@ -249,7 +280,8 @@ impl Sessions {
         ledger: &mut Ledger,
         now: Duration,
     ) {
-        let may_return = turn.ending != Some(TurnEnding::SessionEnd);
+        let may_return =
+            turn.ending != Some(TurnEnding::SessionEnd) && !is_batch_priority(turn.claim.priority);
         let mut paused = turn.to_paused(now);
         // A turn without an ending may have computed nothing.
         if let Some(member) = turn.member.filter(|_| turn.ending.is_some())

@@ -148,6 +148,18 @@ impl Turn {
         }
     }
 
+    /// Adds the blocks that the claim has beyond the prompt's hashes, under a hash of their own.
+    pub(super) fn add_output_blocks(&mut self, hash: BlockHash) {
+        let claimed = u32::try_from(self.claim.resources.blocks).unwrap_or(u32::MAX);
+        let whole = Prefix {
+            blocks: claimed.max(self.num_blocks()),
+            hash,
+        };
+        self.prefixes = std::iter::once(whole)
+            .chain(self.prefixes.iter().copied())
+            .collect();
+    }
+
     /// Makes this the next turn of a session or, unless `is_new`, another attempt at its last one.
     pub(super) fn continue_from(
         &mut self,

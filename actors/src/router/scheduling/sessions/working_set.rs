@@ -8,6 +8,7 @@ use starling_ids::{BlockHash, Incarnation, WorkerId};
 
 use super::turn::{LOST_FRACTION, MemberId, Turn};
 use crate::router::scheduling::ledger::{Claim, Ledger};
+use crate::router::scheduling::spare_capacity::HEADROOM_FRACTION;
 use crate::router::workers::table::{WorkerSlot, WorkerTable};
 
 /// Includes the incarnation, because a restarted worker has an empty cache.
@@ -215,6 +216,30 @@ impl WorkingSets {
 
         let capacity = i64::try_from(workers.cache_blocks(slot)).unwrap_or(i64::MAX);
         capacity.saturating_sub_unsigned(occupied)
+    }
+
+    /// Returns whether `turn` leaves headroom both on the device and in the whole cache. An unused
+    /// worker takes any turn, or one that needs nearly all of its memory would never run.
+    pub(super) fn has_spare_room(
+        &self,
+        turn: &Turn,
+        workers: &WorkerTable,
+        slot: WorkerSlot,
+    ) -> bool {
+        let set = self.get(workers, slot);
+        let device = u64::from(workers.limits[slot].kv_blocks);
+        if device == 0 || (set.is_none() && workers.in_flight(slot) == 0) {
+            return true;
+        }
+
+        let (active, shared) = set.map_or((0, 0), |set| {
+            (set.active.num_blocks, set.active.shared_blocks(turn))
+        });
+        let pinned = workers.used_blocks(slot).max(active) + turn.kv_blocks(0) - shared;
+        let headroom = |blocks: u64| blocks / u64::from(HEADROOM_FRACTION);
+        let room = u64::try_from(self.room_after(turn, workers, slot));
+        pinned + headroom(device) <= device
+            && room.is_ok_and(|room| room >= headroom(workers.cache_blocks(slot)))
     }
 
     /// Returns the share of a worker's cache that its sessions occupy, at most 1.

@@ -289,6 +289,7 @@ async fn every_decision_can_be_explained() {
         constraints: Default::default(),
         trace: Some(trace.clone()),
         attempts: Default::default(),
+        until_routed: Default::default(),
     };
 
     let stream = harness

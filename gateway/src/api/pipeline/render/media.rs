@@ -162,6 +162,7 @@ impl PromptResolver<'_> {
             },
             trace: None,
             attempts: Default::default(),
+            until_routed: Default::default(),
         };
 
         let frames = self.app.backend.generate(call).await?;

@@ -209,6 +209,7 @@ impl History {
         let request_context = RequestContext {
             trace_parent: saved.trace_parent,
             baggage: Baggage::from_header(&saved.baggage).0,
+            until_routed: Default::default(),
             waiting_events: Arc::default(),
             ..context.clone()
         };

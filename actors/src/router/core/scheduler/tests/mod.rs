@@ -1,5 +1,6 @@
 //! Tests of one scheduler, whose workers' load is set by hand.
 
+mod batch_lines;
 mod dispatch;
 mod invariants;
 mod order;
@@ -20,7 +21,7 @@ use crate::router::core::decision::RoutingDecision;
 use crate::router::core::effect::{Effect, RouteRejection};
 use crate::router::core::model_router::ModelRouter;
 use crate::router::policy::PolicyConfig;
-use crate::router::request::{RouteId, SchedulingRequest};
+use crate::router::request::RouteId;
 use crate::router::scenarios::fleet::{model, secs, worker};
 use crate::router::scheduling::mechanisms::Mechanism;
 use crate::router::scheduling::queue::{QueueConfig, QueueRejection, ShedReason};
@@ -81,8 +82,6 @@ impl CacheIndex for TestIndex {
     fn resolve_owner(&self, owner: CacheOwner) -> Option<WorkerId> {
         self.index.resolve_owner(owner)
     }
-
-    fn record_dispatch(&self, _: &RoutingDecision, _: &SchedulingRequest<'_>, _: u32) {}
 }
 
 /// Two workers that prefill at 1 ms per token, and start out full. Requests are numbered from 0.
@@ -94,6 +93,7 @@ struct Fixture {
     num_submitted: u64,
     routed: Vec<(u64, RoutingDecision)>,
     rejected: Vec<(u64, QueueRejection)>,
+    preempted: Vec<u64>,
     interventions: Vec<Mechanism>,
 }
 
@@ -132,6 +132,7 @@ impl Fixture {
             num_submitted: 0,
             routed: Vec::new(),
             rejected: Vec::new(),
+            preempted: Vec::new(),
             interventions: Vec::new(),
         };
         fixture.report_backlogs([FULL; 2]);
@@ -178,6 +179,7 @@ impl Fixture {
                 Effect::Routed(id, assignment) => self.routed.push((id.0, assignment.decision)),
                 Effect::Rejected(id, RouteRejection::Queue(why)) => self.rejected.push((id.0, why)),
                 Effect::Rejected(..) => panic!("{effect:?}"),
+                Effect::Preempt(id) => self.preempted.push(id.0),
                 Effect::Intervened(mechanism, _) => self.interventions.push(mechanism),
                 _ => {}
             }
