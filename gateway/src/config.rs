@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use starling_batches::Batches;
 use starling_records::Recorder;
 
 use crate::Limits;
@@ -34,6 +35,8 @@ pub struct GatewayConfig {
     /// Receives the record of each API request.
     #[debug(skip)]
     pub recorder: Option<Arc<Recorder>>,
+    /// The cluster's files and batches. This gateway runs the lines of those that its node hosts.
+    pub batches: Option<Batches>,
     /// Bytes of output buffered for slow readers, over all streams.
     pub max_stream_buffer_bytes: usize,
     /// Bytes for the tokens of recent prompts, over all models.
@@ -78,6 +81,7 @@ impl Default for GatewayConfig {
             per_request_metrics: false,
             access_log: false,
             recorder: None,
+            batches: None,
             max_stream_buffer_bytes: 64 << 20,
             tokenization_cache_bytes: 64 << 20,
             drain_timeout: Duration::from_secs(600),

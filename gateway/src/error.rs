@@ -9,6 +9,7 @@ use axum::response::{IntoResponse, Response};
 use bytes::BytesMut;
 use hyper::StatusCode;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue, RETRY_AFTER};
+use starling_batches::BatchError;
 use starling_protocol::attempt_log::without_details;
 use starling_protocol::generate::GenerateError;
 use thiserror::Error;
@@ -106,6 +107,8 @@ pub(crate) enum HttpError {
         "the response's gateway was lost, and no other could continue the response; send the request again"
     )]
     NotResumable,
+    #[error(transparent)]
+    Batch(#[from] BatchError),
 }
 
 /// Any error that fails a request.
@@ -132,6 +135,12 @@ pub(crate) enum RequestError {
     /// An error about a field of the typed request, which the client's API calls `param`.
     #[error("{}", rename_field(&.error.to_string(), .error, .param))]
     Renamed { error: Box<Self>, param: String },
+}
+
+impl From<BatchError> for RequestError {
+    fn from(error: BatchError) -> Self {
+        Self::Http(error.into())
+    }
 }
 
 fn rename_field(message: &str, error: &RequestError, param: &str) -> String {
@@ -338,6 +347,26 @@ fn map_http_error(error: &HttpError) -> (StatusCode, &'static str) {
         }
         HttpError::NotResumable => (StatusCode::INTERNAL_SERVER_ERROR, "gateway_lost"),
         HttpError::ShuttingDown => (StatusCode::SERVICE_UNAVAILABLE, "shutting_down"),
+        HttpError::Batch(error) => map_batch_error(error),
+    }
+}
+
+fn map_batch_error(error: &BatchError) -> (StatusCode, &'static str) {
+    match error {
+        BatchError::FileNotFound | BatchError::BatchNotFound => {
+            (StatusCode::NOT_FOUND, "not_found")
+        }
+        BatchError::NotAnInput => (StatusCode::BAD_REQUEST, "invalid_value"),
+        BatchError::FileTooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "request_too_large"),
+        // Only the client can make room, so a retry would upload the file again in vain.
+        BatchError::StoreFull(_) | BatchError::TooManyFiles => {
+            (StatusCode::BAD_REQUEST, "storage_limit_exceeded")
+        }
+        BatchError::TooManyBatches => (StatusCode::TOO_MANY_REQUESTS, "rate_limit_exceeded"),
+        // SDKs would retry a 409.
+        BatchError::NotCancellable(_) => (StatusCode::BAD_REQUEST, "batch_not_cancellable"),
+        BatchError::NoStore => (StatusCode::FORBIDDEN, "no_batch_store"),
+        BatchError::Unavailable => (StatusCode::SERVICE_UNAVAILABLE, "store_unreachable"),
     }
 }
 

@@ -29,7 +29,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
             "keys",
         ],
     ),
-    ("Use a model", &["chat", "client-config", "fetch"]),
+    ("Use a model", &["chat", "batch", "client-config", "fetch"]),
     ("Tools", &["bench", "check-gpus", "fault", "completions"]),
 ];
 

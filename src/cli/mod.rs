@@ -24,7 +24,7 @@ use std::process::ExitCode;
 use admin::inspect::{actors, instances, nodes, plan, requests, status, usage};
 use admin::operate::{adapters, aliases, debug, fault, keys, quarantine, weights, workers, writer};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use client::{chat, client_config, fetch};
+use client::{batch, chat, client_config, fetch};
 use error::CliError;
 #[cfg(feature = "kubernetes")]
 use node::disown_replicas;
@@ -88,6 +88,7 @@ enum CliCommand {
     Requests(requests::RequestsArgs),
     Usage(usage::UsageArgs),
     Chat(chat::ChatArgs),
+    Batch(batch::BatchArgs),
     ClientConfig(client_config::ClientConfigArgs),
     Fetch(fetch::FetchArgs),
     Bench(bench::BenchArgs),
@@ -159,6 +160,7 @@ async fn dispatch(subcommand: CliCommand) -> Result<(), CliError> {
         CliCommand::Bench(bench) => bench.run(),
         CliCommand::Fetch(fetch) => fetch.run().await,
         CliCommand::Chat(chat) => Box::pin(chat.run()).await,
+        CliCommand::Batch(batch) => Box::pin(batch.run()).await,
         CliCommand::ClientConfig(config) => config.run().await,
         CliCommand::Completions(completions) => completions.run(Cli::command()),
         CliCommand::Config(config) => config.run(),

@@ -73,6 +73,7 @@ impl Settings {
             mechanisms: self.mechanisms,
             order: self.queue_order,
             reorder_window_ms: self.queue_reorder_window.as_secs() * 1_000,
+            itl_target_ms: self.planner_itl_ms,
             thresholds: AdmissionThresholds {
                 prefill_steps: self.queue_prefill_steps,
                 kv_percent: self.queue_kv_percent,

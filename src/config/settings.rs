@@ -179,7 +179,7 @@ settings! {
         /// Unix socket for Python workers and clients that run as the node's user
         python_socket: Option<PathBuf> = "python-socket" "PATH", optional("a path of at most 107 bytes", path),
             Unset("python.sock in the data directory");
-        /// Where durable Python actors keep their state; all nodes that host a kind must share it
+        /// Where durable Python actors and the Batch API keep their state; all nodes that host a kind must share it
         actor_store: Option<String> = "actor-store" "LOCATION",
             optional("a directory, or s3://BUCKET/PREFIX", from_str), Unset("none");
         /// Workers that the planner, the CLI and programs may start on this machine
@@ -377,7 +377,7 @@ settings! {
         /// KV cache size per worker in MiB
         kv_cache_memory_mib: usize = "kv-cache-memory-mib" "MIB" alias "kv-mib", Integer(8..=1_048_576), Fixed("256");
         /// Publish KV cache events to routers; when off, routers approximate cache contents from
-        /// the last 2 minutes of routing decisions
+        /// their own routing decisions
         kv_events: bool = "kv-events" "on|off", Custom("on or off", on_or_off), Fixed("on");
         /// Host memory per worker for KV cache offloading; 0 disables the host tier, except with
         /// the KV connector, where it selects half of the memory per GPU, up to eight times the
@@ -457,7 +457,7 @@ settings! {
             Fixed("advise");
         /// Target time to first token (TTFT)
         planner_ttft_ms: u32 = "planner-ttft-ms" "MS", Integer(1..=3_600_000), Fixed("500");
-        /// Target inter-token latency (ITL)
+        /// Target inter-token latency (ITL), of the planner and for the streams beside a batch
         planner_itl_ms: u32 = "planner-itl-ms" "MS", Integer(1..=60_000), Fixed("50");
         /// Minimum number of prefill-capable and of decode-capable workers per model; 0 scales idle
         /// models to zero
@@ -554,6 +554,8 @@ settings! {
             Unset("1/32 of the machine's memory, from 256MiB to 2GiB");
         /// Time for which /v1/responses stores a response
         response_store_ttl: Duration = "response-store-ttl-secs" "SECS", Seconds(1..=2_592_000), Fixed("86400");
+        /// Space for one tenant's files of the Batch API, in --actor-store or else the data directory; 0 refuses uploads
+        batch_store_size: u64 = "batch-store-size" "BYTES", Bytes(0..=TIB), Fixed("10GiB");
         /// Time for which a gateway keeps the record of a request for `starling requests`; 0 keeps only usage
         request_records_time: Duration = "request-records-secs" "SECS", Seconds(0..=31_622_400), Fixed("86400");
         /// Disk space for a gateway's request records in the data directory; the oldest make room

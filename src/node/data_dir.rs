@@ -19,6 +19,7 @@ use crate::config::{Config, default_data_dir};
 /// Name of the key file that `starling up` generates in its data directory.
 pub const KEY_FILE: &str = "cluster.key";
 pub(super) const RESPONSES_DIR: &str = "responses";
+pub(super) const BATCHES_DIR: &str = "batches";
 pub(super) const RECORDS_DIR: &str = "records";
 const LOCK_FILE: &str = "lock";
 const NAME_FILE: &str = "name";

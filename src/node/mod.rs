@@ -32,7 +32,7 @@ use gateway::backend::ClusterBackend;
 use gateway::http_server::{HttpServer, HttpSettings};
 use gateway::readiness::ReadinessProbe;
 use gateway::response_table::OpenTable;
-use gateway::{api_keys_file, cluster_auth, records, response_table};
+use gateway::{api_keys_file, batches, cluster_auth, records, response_table};
 use join::Join;
 pub use join::KeyRejected;
 pub use model::engine_discovery::EngineSetupError;
@@ -55,6 +55,7 @@ use starling_actors::worker::config::WorkerConfig;
 use starling_actors::worker::context::WorkerContext;
 use starling_actors::worker::shared_devices::DeviceLock;
 use starling_backend_python::PythonOptions;
+use starling_batches::Batches;
 use starling_cluster::config::{ClusterConfig, LinkTimeouts};
 use starling_cluster::discovery::{Instance, InstanceKind, Lifecycle};
 use starling_cluster::membership;
@@ -189,6 +190,8 @@ struct Services {
     actors: supervision_tree::Node,
     servers: Option<ServerList>,
     http: Option<HttpServer>,
+    actor_store: Option<StateStore>,
+    batches: Option<Batches>,
     records: Option<Records>,
     responses: Option<ResponseStore>,
     response_table: Option<OpenTable>,
@@ -475,6 +478,8 @@ impl Services {
             actors,
             servers: None,
             http: None,
+            actor_store: None,
+            batches: None,
             records: None,
             responses: None,
             response_table,
@@ -497,13 +502,13 @@ impl Services {
         admin::serve_catalog_views(mesh, actors.client().clone());
         let commands = admin::CommandDispatcher::serve(mesh, actors, adapter_cache);
         let actor_store = OptionFuture::from(config.actor_store.as_deref().map(StateStore::open));
-        let actor_store = Box::pin(actor_store).await.transpose()?;
+        self.actor_store = Box::pin(actor_store).await.transpose()?;
         starling_backend_python::start(
             python_options(config),
             &data_dir.dir,
             mesh,
             actors.dynamic_workers(),
-            actor_store,
+            self.actor_store.clone(),
         )
         .await
         .map_err(StartError::PythonSocket)?;
@@ -591,6 +596,18 @@ impl Services {
         if serve_api {
             let records = records::start(config, &data_dir.dir, mesh, &supervisor).await?;
             gateway.recorder = Some(self.records.insert(records).recorder());
+
+            let store = self.actor_store.clone();
+            let starting = batches::start(
+                config,
+                &gateway.limits,
+                &data_dir.dir,
+                store,
+                mesh,
+                &supervisor,
+            );
+            self.batches = Some(Box::pin(starting).await?);
+            gateway.batches.clone_from(&self.batches);
         }
 
         let settings = HttpSettings {
@@ -615,6 +632,8 @@ impl Services {
             actors,
             servers,
             http,
+            actor_store: _,
+            batches,
             records,
             responses,
             response_table,
@@ -627,6 +646,10 @@ impl Services {
             servers.leave();
         }
 
+        // Lines are requests in flight, for which the server's drain would wait.
+        if let Some(batches) = batches {
+            batches.drain().await;
+        }
         // A node without a gateway serves its probes and metrics until it leaves the cluster.
         if let Some(http) = http.filter(|_| drain.is_gateway) {
             // The gateway may use the whole timeout, so only workers without a replacement wait for it.
@@ -958,6 +981,7 @@ fn gateway_config(config: &Config, http: SocketAddr) -> Result<GatewayConfig, St
         per_request_metrics: config.per_request_metrics,
         access_log: config.access_log,
         recorder: None,
+        batches: None,
         tokenization_cache_bytes: memory.tokenization_cache_bytes(),
         max_stream_buffer_bytes: config.stream_buffer_size as usize,
     })

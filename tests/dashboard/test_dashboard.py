@@ -16,7 +16,7 @@ from harness import Cluster, Node, wait_until
 from harness.client import API_KEY
 
 SIMULATED = ("--engine", "simulated")
-VIEWS = ["Overview", "Map", "Workers", "Requests", "Usage", "Actors", "Chat"]
+VIEWS = ["Overview", "Map", "Workers", "Requests", "Batches", "Usage", "Actors", "Chat"]
 NONZERO = re.compile("[1-9]")
 
 # Lists the elements that extend past the viewport or scroll horizontally.

@@ -211,3 +211,11 @@ def test_only_the_state_pod_may_write_and_workers_wait_for_it(has_volume: bool) 
         expected["state"] = "--label=writer=yes"
         expected["worker"] += ",wait-for-writer=yes"
     assert labels == expected
+
+
+@pytest.mark.parametrize("has_store", [False, True])
+def test_gateways_take_batch_files_only_with_a_store_that_outlives_them(has_store: bool) -> None:
+    example = f"--values={CHART / 'examples' / 'simulated.yaml'}"
+    store = ["--set=gateway.settings.actor-store=s3://bucket/starling"] if has_store else []
+    manifests = run(TOOLS / "helm", "template", CHART, example, *store)
+    assert manifests.count("--batch-store-size=0") == (0 if has_store else 1)

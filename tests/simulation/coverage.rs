@@ -47,6 +47,7 @@ const REQUEST_PATHS: &[&str] = &[
     "answered on a new connection",
     "answered with an adapter",
     "answered with several choices",
+    "batch line answered",
     "cache probed",
     "cache reused",
     "response hidden from a tenant",

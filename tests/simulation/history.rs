@@ -32,6 +32,7 @@ pub(crate) enum Invariant {
     OneWorkerFaultFailsNoChat,
     OtherTenantsAreServed,
     StoredResponsesHold,
+    BatchLinesHaveOneResult,
     DeletionsHold,
     FinalStatusesHold,
     SavesHold,

@@ -78,6 +78,10 @@ const BUGS: &[(&str, Invariant)] = &[
     ("REPLICA_IGNORES_REPLACEMENT", Invariant::AnswersMatch),
     ("STORE_DELETES_WITHOUT_QUORUM", Invariant::DeletionsHold),
     ("STORE_LOSES_WRITE", Invariant::StoredResponsesHold),
+    (
+        "BATCH_FORGETS_DONE_LINES",
+        Invariant::BatchLinesHaveOneResult,
+    ),
     ("SDK_IGNORES_FAILED_SAVE", Invariant::SavesHold),
     ("SDK_FORGETS_REMINDERS", Invariant::RemindersFire),
 ];

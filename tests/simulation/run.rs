@@ -24,6 +24,7 @@ use crate::scenario::{Scenario, random_ms};
 use crate::scenarios::{harness, hostile_tenant, writer_faults};
 use crate::server::Server;
 use crate::workload::actors::Counters;
+use crate::workload::batch::Batch;
 use crate::workload::caching;
 use crate::workload::chat::Chats;
 use crate::workload::prompt::Prompt;
@@ -196,6 +197,9 @@ async fn exercise(cluster: &Cluster) {
     join_all((0..INITIAL_RESPONSES).map(|_| create_response())).await;
     caching::probe_isolation(cluster).await;
 
+    let batch = scenario.has_batch.then(|| Batch::submit(cluster, &prompts));
+    let batch = OptionFuture::from(batch).await;
+
     let is_done = Cell::new(false);
     futures::join!(
         send_load(scenario.max_chat_gap_ms, &is_done, || chats.send_some()),
@@ -225,6 +229,7 @@ async fn exercise(cluster: &Cluster) {
     futures::join!(
         chats.check_recovery(),
         responses.check_recovery(cluster),
+        OptionFuture::from(batch.as_ref().map(|batch| batch.check_recovery(cluster))),
         OptionFuture::from(counters.as_ref().map(|all| all.check_recovery(cluster))),
     );
 

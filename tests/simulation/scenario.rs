@@ -145,6 +145,7 @@ pub(crate) struct Scenario {
     pub(crate) encrypts_kv: bool,
     pub(crate) max_chat_gap_ms: u64,
     pub(crate) has_responses: bool,
+    pub(crate) has_batch: bool,
     pub(crate) has_actors: bool,
     /// Whether on-demand adapters are changed and requested during the disturbances.
     pub(crate) has_adapters: bool,
@@ -206,6 +207,12 @@ impl Scenario {
             features.push((Key::max_queued_requests, "1"));
         }
 
+        let has_batch = random_bool(0.3);
+        if has_batch {
+            // Steps are slow here, and would leave a batch only the idle workers.
+            features.push((Key::planner_itl_ms, "300"));
+        }
+
         let modes = random_bool(0.25).then(draw_modes);
         features.extend(modes.as_deref().map(|modes| (Key::mechanisms, modes)));
         let features = features
@@ -246,6 +253,7 @@ impl Scenario {
             encrypts_kv: transfer_fault != Some(TransferFault::FlipBytes) && random_bool(0.7),
             max_chat_gap_ms,
             has_responses,
+            has_batch,
             has_actors,
             is_multimodal: server.is_none(),
             sheds,

@@ -18,6 +18,7 @@ mod adapters_on_demand;
 mod aliases;
 mod autoscaling;
 mod batch_admission;
+mod batch_api;
 mod chaos;
 mod client_isolation;
 mod dashboard;

@@ -61,6 +61,8 @@ pub(crate) struct AdmissionPermit {
     arrived_at: Instant,
     /// Set if the request was refused at admission for its tenant's token rate limit.
     pub(crate) exceeded_rate_limit: Option<RateLimitStatus>,
+    /// A line of a batch waits by design, so its latency tells nothing about the service.
+    pub(crate) is_batch_line: bool,
 }
 
 impl AdmissionController {
@@ -107,6 +109,7 @@ impl AdmissionController {
             outcome: None,
             arrived_at: Instant::now(),
             exceeded_rate_limit: None,
+            is_batch_line: false,
         }
     }
 
@@ -261,10 +264,13 @@ impl AdmissionPermit {
 
     /// Adds to a client's `declared` timeouts what is known from similar clients.
     pub(crate) fn client_timeouts(&mut self, declared: ClientTimeouts) -> ClientTimeouts {
-        self.client = self.tenant().map(|tenant| Client {
-            tenant: tenant.name.clone(),
-            declared_timeout: declared.total.or(declared.first_token),
-        });
+        self.client = self
+            .tenant()
+            .filter(|_| !self.is_batch_line)
+            .map(|tenant| Client {
+                tenant: tenant.name.clone(),
+                declared_timeout: declared.total.or(declared.first_token),
+            });
         let estimate = |client| {
             self.admission
                 .estimator

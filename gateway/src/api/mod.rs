@@ -1,4 +1,4 @@
-//! The HTTP APIs, one folder each: `openai`, `anthropic`, `responses` and `tokens`.
+//! The HTTP APIs, one folder each: `openai`, `anthropic`, `responses`, `tokens` and `batches`.
 //!
 //! Each parses its generation requests into one typed request, and `pipeline` serves that.
 //! `translate` helps the APIs other than OpenAI's completions to do so, and `pass_through` forwards
@@ -6,6 +6,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod anthropic;
+pub(crate) mod batches;
 pub(crate) mod json_endpoint;
 pub(crate) mod models;
 pub(crate) mod openai;

@@ -42,6 +42,8 @@ pub(crate) enum Route {
     Invocations,
     Responses,
     StoredResponses,
+    Files,
+    Batches,
     Messages,
     CountTokens,
     Ui,

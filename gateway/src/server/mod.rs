@@ -32,7 +32,7 @@ use crate::admit::auth::api_keys;
 use crate::api::openai::{audio, chat_batch, completions};
 use crate::api::responses::ResponseStorage;
 use crate::api::responses::background::takeover;
-use crate::api::{admin, anthropic, json_endpoint, models, openapi, pipeline, responses};
+use crate::api::{admin, anthropic, batches, json_endpoint, models, openapi, pipeline, responses};
 use crate::chat::render::chat_template::TemplateLimits;
 use crate::error::{HttpError, JSON_CONTENT_TYPE};
 use crate::generate::waiting_stream;
@@ -172,6 +172,9 @@ impl Gateway {
     ///
     /// `shutdown` yields the drain delay: how long load balancers may still send new connections.
     pub async fn serve(self, shutdown: impl Future<Output = Duration>) -> DrainReport {
+        let batches = self.app.config.batches.as_ref();
+        let _lines =
+            batches.map(|batches| batches.execute_with(Arc::new(self.in_process_client())));
         let Self { listener, app, .. } = self;
         let _jobs = self.storage.abort_jobs_on_drop();
         let acceptor = self.tls.as_ref().map(ServerTls::acceptor);
@@ -282,6 +285,7 @@ pub(crate) fn router(app: Arc<AppState>, storage: ResponseStorage) -> Router {
 
     let api = responses::routes::routes(storage)
         .merge(admin::routes())
+        .merge(batches::routes())
         .merge(crate::api::tokens::routes())
         .merge(anthropic::routes::routes())
         .route(

@@ -19,7 +19,9 @@ use parking_lot::Mutex;
 use starling_ids::baggage::Baggage;
 use starling_ids::{ModelId, RequestId};
 use starling_protocol::generate::GenerateError;
+use starling_protocol::generate_call::UntilRouted;
 use starling_protocol::model::ServedModel;
+use starling_protocol::routing::is_batch_priority;
 use tokenizer_pool::TokenizerPool;
 use tokio::sync::Semaphore;
 use version_affinity::VersionAffinity;
@@ -71,6 +73,8 @@ pub(crate) struct RequestContext {
     /// The client's W3C `baggage` headers, without malformed or excess entries.
     pub(crate) baggage: Baggage,
     pub(crate) record: RecordHandle,
+    /// Holds nothing unless the request is a line of a batch.
+    pub(crate) until_routed: UntilRouted,
     /// Set once the response is known to be a stream.
     #[debug(skip)]
     pub(crate) waiting_events: Arc<OnceLock<Box<dyn WaitingEvents>>>,
@@ -111,6 +115,7 @@ impl RequestContext {
             trace_parent,
             baggage: parse_baggage(headers),
             record,
+            until_routed: request.extensions().get().cloned().unwrap_or_default(),
             waiting_events: Arc::default(),
         }
     }
@@ -317,6 +322,7 @@ impl AppState {
             share_percent,
         };
         permit.admit(&tenant)?;
+        permit.is_batch_line = is_batch_priority(caller.min_priority);
 
         if let Some(open) = request.extensions().get::<Arc<OpenRequest>>() {
             open.admit(&tenant)?;

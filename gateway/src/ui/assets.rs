@@ -32,6 +32,7 @@ const ASSETS: &[(&str, &str)] = embed![
     "vendor/uplot/uPlot.esm.js",
     "vendor/uplot/uPlot.min.css",
     "views/actors.js",
+    "views/batches.js",
     "views/chat.js",
     "views/map.js",
     "views/overview.js",

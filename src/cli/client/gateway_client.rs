@@ -6,7 +6,8 @@ use std::time::Duration;
 use clap::Args;
 use itertools::Itertools;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
-use reqwest::{ClientBuilder, RequestBuilder, Response, StatusCode, Url};
+use reqwest::multipart::Form;
+use reqwest::{ClientBuilder, Method, RequestBuilder, Response, StatusCode, Url};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -14,6 +15,11 @@ use serde_json::Value;
 use super::gateway_tls;
 use crate::cli::admin::args::find_local_node;
 use crate::cli::error::CliError;
+
+/// As long as a gateway allows for an upload.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// Above the time in which a gateway gives up on a store.
+const CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Arguments that select a gateway.
 #[derive(Debug, Args)]
@@ -123,6 +129,22 @@ impl GatewayClient {
     pub(crate) async fn post(&self, path: &str, body: &Value) -> Result<Response, CliError> {
         let request = self.http.post(format!("{}{path}", self.url));
         send_request(request.json(body), &self.url).await
+    }
+
+    pub(crate) async fn upload(&self, path: &str, form: Form) -> Result<Response, CliError> {
+        let request = self.http.post(format!("{}{path}", self.url));
+        send_request(request.multipart(form).timeout(TRANSFER_TIMEOUT), &self.url).await
+    }
+
+    pub(crate) async fn download(&self, path: &str) -> Result<Response, CliError> {
+        let request = self.http.get(format!("{}{path}", self.url));
+        send_request(request.timeout(TRANSFER_TIMEOUT), &self.url).await
+    }
+
+    /// Sends a request without a body.
+    pub(crate) async fn call(&self, method: Method, path: &str) -> Result<Response, CliError> {
+        let request = self.http.request(method, format!("{}{path}", self.url));
+        send_request(request.timeout(CALL_TIMEOUT), &self.url).await
     }
 
     /// Returns the model that `name` selects, or else the first that the gateway lists.

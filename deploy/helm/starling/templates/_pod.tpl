@@ -55,6 +55,10 @@
 {{- /* After all pods are replaced, only the state pod knows which weights to serve. */}}
 {{- $wait := ternary "wait-for-writer=yes" "" (and (eq .role "worker") (not (empty $chart.stateVolume))) }}
 {{- $_ := set $settings "label" (compact (list $labels $writer $wait)) }}
+{{- /* A gateway would lose the batches in its data directory with its pod. */}}
+{{- if and (eq .role "gateway") (not (hasKey $settings "actor-store")) (not (hasKey $settings "batch-store-size")) }}
+{{- $_ := set $settings "batch-store-size" 0 }}
+{{- end }}
 {{- range $name, $_ := $flags }}
 {{- if hasKey $settings $name }}
 {{- fail (printf "the chart sets --%s; remove it from settings and see values.yaml" $name) }}

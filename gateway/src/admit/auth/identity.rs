@@ -5,6 +5,7 @@ use std::ops::RangeInclusive;
 use hyper::HeaderMap;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
+use starling_protocol::routing::is_batch_priority;
 use strum::{EnumString, IntoStaticStr};
 
 use crate::chat::validate::{ValidationError, invalid_value};
@@ -120,7 +121,9 @@ impl Caller {
         body: Option<i32>,
     ) -> Result<RequestIdentity, ValidationError> {
         let min = self.min_priority;
-        let priority = body.or(header).unwrap_or(min.max(0));
+        // The lines of a batch all have its priority, whatever their bodies say.
+        let requested = body.or(header).filter(|_| !is_batch_priority(min));
+        let priority = requested.unwrap_or(min.max(0));
         if priority < min {
             let param = body.map_or(PRIORITY_HEADER, |_| "priority");
             let rule = format!("must be {min} or more with this API key, not {priority}");
@@ -136,7 +139,7 @@ impl Caller {
 
     /// Checks a priority that was converted from Dynamo's hint. The error uses the hint's sign.
     pub(crate) fn check_priority_hint(&self, priority: i32) -> Result<i32, ValidationError> {
-        if priority < self.min_priority {
+        if priority < self.min_priority && !is_batch_priority(self.min_priority) {
             let rule = format!("must be {} or less with this API key", -self.min_priority);
             return Err(invalid_value("nvext.agent_hints.priority", rule));
         }

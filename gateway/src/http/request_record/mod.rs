@@ -34,7 +34,9 @@ const MAX_REASON_CHARS: usize = 400;
 const MAX_FORWARDED_FOR_BYTES: usize = 256;
 
 /// The `POST` routes that run no model.
-const UTILITY_ROUTE_ENDINGS: [&str; 4] = ["tokenize", "_tokens", "/cancel", "/render"];
+const UTILITY_ROUTE_ENDINGS: [&str; 6] = [
+    "tokenize", "_tokens", "/cancel", "/render", "/files", "/batches",
+];
 
 /// The address of a request's connection, as a request extension.
 #[derive(Debug, Clone, Copy)]

@@ -93,10 +93,11 @@ export const facts = (entries) =>
   );
 
 const TONES = {
-  good: ["alive", "serving", "running", "completed", "complete", "asleep", "scaled_to_zero", "on"],
+  good: ["alive", "serving", "running", "completed", "complete", "asleep", "scaled_to_zero", "on", "in_progress"],
   warning: [
     ...["suspect", "draining", "drained", "warming", "joining", "starting", "restarting", "stopping"],
     ...["slow", "recovering", "preempted", "paused", "loading", "updating", "no-peer", "off"],
+    ...["validating", "finalizing", "cancelling", "cancelled"],
   ],
 };
 

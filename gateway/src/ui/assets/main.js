@@ -10,6 +10,7 @@ import { h, patch } from "./dom.js";
 import { formatAge, listNames } from "./format.js";
 import { healthBadge, healthNotice } from "./health.js";
 import { createActorsView } from "./views/actors.js";
+import { createBatchesView } from "./views/batches.js";
 import { createChatView } from "./views/chat.js";
 import { createMapView } from "./views/map.js";
 import { createOverview } from "./views/overview.js";
@@ -40,6 +41,7 @@ const views = new Map([
   ["workers", createWorkersView(cluster)],
   ["requests", createRequestsView()],
   ["why", createTimelineView()],
+  ["batches", createBatchesView()],
   ["usage", createUsageView()],
   ["actors", createActorsView(cluster)],
   ["chat", createChatView(cluster)],

@@ -1,0 +1,261 @@
+//! `starling batch`: runs a file of requests through the Batch API, and saves its results.
+
+use std::io::{IsTerminal, Write};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use futures::StreamExt;
+use indicatif::{ProgressBar, ProgressStyle};
+use reqwest::Method;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use starling_batches::{InputError, MAX_FILE_BYTES};
+use starling_platform::fs::decode_text;
+
+use super::gateway_client::{GatewayArgs, GatewayClient, format_error_chain};
+use crate::cli::error::CliError;
+
+const EXAMPLES: &str = "\
+Examples:
+  starling batch requests.jsonl --output results.jsonl
+  starling batch --follow BATCH_ID --output results.jsonl
+  starling batch --cancel BATCH_ID
+
+Each line of FILE is one request:
+  {\"custom_id\": \"1\", \"method\": \"POST\", \"url\": \"/v1/chat/completions\", \"body\": {...}}
+
+The results have one line for each request, with its custom_id: first those that
+succeeded, then those that failed. Ctrl-C leaves the batch running.
+
+Exit codes: 0 every request succeeded, 1 some did not, 3 no gateway reachable.";
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// A batch outlasts a restart of its gateway, so this command waits for one this many polls.
+const MAX_FAILED_POLLS: u32 = 120;
+
+/// Run a file of requests on spare capacity.
+#[derive(Debug, Args)]
+#[command(after_long_help = EXAMPLES)]
+pub(crate) struct BatchArgs {
+    /// Requests in the JSON Lines format of OpenAI's Batch API
+    #[arg(required_unless_present_any = ["follow", "cancel"], conflicts_with_all = ["follow", "cancel"])]
+    file: Option<PathBuf>,
+    /// Wait for a batch that was submitted earlier, and get its results
+    #[arg(long, value_name = "ID", conflicts_with = "cancel")]
+    follow: Option<String>,
+    /// Cancel a batch, and get its results so far
+    #[arg(long, value_name = "ID")]
+    cancel: Option<String>,
+    /// New file for the results [default: standard output]
+    #[arg(short, long, value_name = "FILE")]
+    output: Option<PathBuf>,
+    #[command(flatten)]
+    gateway: GatewayArgs,
+}
+
+#[derive(Debug, Deserialize)]
+struct Batch {
+    id: String,
+    status: String,
+    request_counts: Counts,
+    errors: Option<Errors>,
+    output_file_id: Option<String>,
+    error_file_id: Option<String>,
+    delayed_by: Option<String>,
+}
+
+#[derive(Debug, Deserialize)]
+struct Counts {
+    total: u64,
+    completed: u64,
+    failed: u64,
+}
+
+#[derive(Debug, Deserialize)]
+struct Errors {
+    data: Vec<InputError>,
+}
+
+impl BatchArgs {
+    pub(crate) async fn run(self) -> Result<(), CliError> {
+        if let Some(path) = self.output.as_ref().filter(|path| path.is_file()) {
+            let path = path.display();
+            return Err(CliError::Usage(format!(
+                "{path} exists; remove it, or choose another --output"
+            )));
+        }
+
+        let gateway = self.gateway.connect()?;
+        let id = match (&self.file, self.follow.or(self.cancel.clone())) {
+            (Some(file), _) => submit(&gateway, file).await?,
+            (None, id) => id.unwrap_or_default(),
+        };
+        if self.cancel.is_some() {
+            gateway
+                .call(Method::POST, &format!("/v1/batches/{id}/cancel"))
+                .await?;
+        }
+
+        let batch = follow(&gateway, &id).await?;
+        if let Some(errors) = &batch.errors {
+            return Err(CliError::Failed(describe_errors(&errors.data)));
+        }
+        download(&gateway, &batch, self.output.as_deref()).await?;
+
+        let Counts {
+            total, completed, ..
+        } = batch.request_counts;
+        let summary = format!(
+            "{}: {completed} of {total} requests succeeded",
+            batch.status
+        );
+        if self.cancel.is_none() && (completed < total || batch.status != "completed") {
+            return Err(CliError::Failed(summary));
+        }
+        eprintln!("{summary}");
+        Ok(())
+    }
+}
+
+/// Uploads the file and creates its batch. Returns the batch's ID.
+async fn submit(gateway: &GatewayClient, path: &Path) -> Result<String, CliError> {
+    let unreadable = |error| CliError::Usage(format!("{}: {error}", path.display()));
+    if tokio::fs::metadata(path).await.map_err(unreadable)?.len() > MAX_FILE_BYTES {
+        return Err(CliError::usage(starling_batches::BatchError::FileTooLarge));
+    }
+    let content = tokio::fs::read(path).await.map_err(unreadable)?;
+    let endpoint = find_endpoint(&decode_text(&content));
+
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    let part = reqwest::multipart::Part::bytes(content).file_name(name.into_owned());
+    let form = reqwest::multipart::Form::new()
+        .text("purpose", "batch")
+        .part("file", part);
+    let file: Value = read_json(gateway.upload("/v1/files", form).await?).await?;
+
+    let request =
+        json!({"input_file_id": file["id"], "endpoint": endpoint, "completion_window": "24h"});
+    let batch = gateway.post("/v1/batches", &request).await;
+    // The batch keeps its input for as long as it needs it. A file that stays behind expires.
+    let file_path = format!("/v1/files/{}", file["id"].as_str().unwrap_or_default());
+    gateway.call(Method::DELETE, &file_path).await.ok();
+
+    let batch: Batch = read_json(batch?).await?;
+    eprintln!("submitted {}", batch.id);
+    Ok(batch.id)
+}
+
+/// Returns the first `url` that a batch may have. Without one, any will do: the gateway then reports
+/// what is wrong with each line.
+fn find_endpoint(text: &str) -> String {
+    let url = |line: &str| {
+        let request: Value = serde_json::from_str(line).ok()?;
+        request["url"].as_str()?.parse().ok()
+    };
+    let endpoint = text.split(['\n', '\r']).find_map(url);
+    endpoint
+        .unwrap_or(starling_batches::Endpoint::Chat)
+        .to_string()
+}
+
+/// Shows the batch's progress until it has ended.
+async fn follow(gateway: &GatewayClient, id: &str) -> Result<Batch, CliError> {
+    let style = ProgressStyle::with_template("{bar:30} {pos}/{len} {elapsed} {wide_msg}");
+    let progress = ProgressBar::no_length().with_style(style.map_err(CliError::failed)?);
+    let mut last_message = None;
+    let mut failed_polls = 0;
+
+    loop {
+        let polled = async {
+            read_json::<Batch>(
+                gateway
+                    .call(Method::GET, &format!("/v1/batches/{id}"))
+                    .await?,
+            )
+            .await
+        };
+        let message = match polled.await {
+            Ok(batch)
+                if ["completed", "failed", "expired", "cancelled"].contains(&&*batch.status) =>
+            {
+                progress.finish_and_clear();
+                return Ok(batch);
+            }
+            Ok(batch) => {
+                let counts = &batch.request_counts;
+                progress.set_length(counts.total);
+                progress.set_position(counts.completed + counts.failed);
+                failed_polls = 0;
+                let delay = batch
+                    .delayed_by
+                    .map(|reason| format!(", retrying: {reason}"));
+                batch.status + &delay.unwrap_or_default()
+            }
+            Err(error) if last_message.is_none() => return Err(error),
+            Err(error) if failed_polls == MAX_FAILED_POLLS => {
+                let hint = format!("{error}; to wait again, run `starling batch --follow {id}`");
+                return Err(CliError::Unreachable(hint));
+            }
+            Err(error) => {
+                failed_polls += 1;
+                error.to_string()
+            }
+        };
+
+        if !std::io::stderr().is_terminal() && last_message.as_ref() != Some(&message) {
+            eprintln!("{message}");
+        }
+        progress.set_message(message.clone());
+        last_message = Some(message);
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn download(
+    gateway: &GatewayClient,
+    batch: &Batch,
+    path: Option<&Path>,
+) -> Result<(), CliError> {
+    let failed = |cause: String| {
+        let id = &batch.id;
+        CliError::Failed(format!(
+            "failed to save the results: {cause}; get them again with `starling batch --follow {id}`"
+        ))
+    };
+    let write_error = |error: std::io::Error| failed(error.to_string());
+
+    let mut output: Box<dyn Write> = match path {
+        Some(path) => Box::new(std::fs::File::create(path).map_err(write_error)?),
+        None => Box::new(std::io::stdout()),
+    };
+    for id in batch.output_file_id.iter().chain(&batch.error_file_id) {
+        let response = gateway.download(&format!("/v1/files/{id}/content")).await;
+        let mut chunks = response
+            .map_err(|error| failed(error.to_string()))?
+            .bytes_stream();
+        while let Some(chunk) = chunks.next().await {
+            let chunk = chunk.map_err(|error| failed(format_error_chain(&error)))?;
+            output.write_all(&chunk).map_err(write_error)?;
+        }
+    }
+    output.flush().map_err(write_error)
+}
+
+fn describe_errors(errors: &[InputError]) -> String {
+    let lines = errors.iter().map(|error| match error.line {
+        Some(line) => format!("\n  line {line}: {}", error.message),
+        None => format!("\n  {}", error.message),
+    });
+    format!(
+        "the file is invalid, so no request has run:{}",
+        String::from_iter(lines)
+    )
+}
+
+async fn read_json<T: serde::de::DeserializeOwned>(
+    response: reqwest::Response,
+) -> Result<T, CliError> {
+    let document = response.json().await;
+    document.map_err(|error| CliError::Failed(format_error_chain(&error)))
+}
