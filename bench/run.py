@@ -65,6 +65,8 @@ GROUPS = {
     },
     "Comparisons": {
         "agents": script_with_packages("coding agents beside Dynamo and sglang-router", "routers.agents", "starling"),
+        "batch": script_with_packages("a batch job beside agents, against sglang-router", "batch.compare", "starling"),
+        "batch-day": script_with_packages("a day of agents, with and without a batch job", "batch.day", "starling"),
         "overhead": script_with_packages("an engine alone and behind Starling", "overhead.compare", "starling"),
         "gateways": script("CPU time beside other gateways", "gateways.compare", "starling", "http-load"),
         "compare-index": script("prefix index against Dynamo", "peers.compare_index", "prefix-index", "dynamo-index"),

@@ -60,6 +60,8 @@ class Turn(NamedTuple):
     prompt_tokens: int
     output_tokens: int
     outcome: client.Outcome
+    # What the prompt adds to the session's previous one.
+    new_tokens: int
 
     def tokens_per_second(self):
         return (self.output_tokens - 1) / max(self.outcome.e2e_seconds - self.outcome.ttft_seconds, 1e-6)
@@ -113,8 +115,9 @@ def draw_sessions(scaled, num_clients, seed):
 class Agents:
     """Closed-loop clients, each of which replays one session after another."""
 
-    def __init__(self, http, router, pending_sessions, args):
+    def __init__(self, http, router, pending_sessions, args, fields=None):
         self.http = http
+        self.fields = fields
         self.router = router
         self.pending_sessions = pending_sessions
         self.vocabulary = sorted(args.token_ids)
@@ -133,13 +136,15 @@ class Agents:
         words_per_id = sessions.TOKENS_PER_ID // self.sizes.prompt_divisor
         text = SessionText(name, session["tool_tokens"], self.vocabulary, words_per_id)
         headers = {self.router.session_header: name}
+        previous_tokens = 0
 
         for turn in session["turns"]:
             await asyncio.sleep(turn["pause_s"])
             words = text.prompt_words(turn)
             self.sent_at[name] = time.perf_counter()
-            outcome = await client.complete(self.http, url, " ".join(["", *words]), turn["output"], headers)
-            self.turns.append(Turn(len(words), turn["output"], outcome))
+            outcome = await client.complete(self.http, url, " ".join(["", *words]), turn["output"], headers, self.fields)
+            self.turns.append(Turn(len(words), turn["output"], outcome, max(len(words) - previous_tokens, 0)))
+            previous_tokens = len(words)
             del self.sent_at[name]
 
         if self.router.session_end_header:

@@ -2,6 +2,7 @@
 
 import asyncio
 import random
+import re
 import time
 from typing import NamedTuple
 
@@ -16,6 +17,8 @@ class Outcome(NamedTuple):
     e2e_seconds: float
     ttft_seconds: float | None = None
     error: str | None = None
+    # Known only if the request asks for its usage.
+    cached_tokens: int = 0
 
 
 def connect(timeout_seconds):
@@ -23,9 +26,9 @@ def connect(timeout_seconds):
     return aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), timeout=timeout)
 
 
-async def complete(http, url, prompt, max_tokens, headers=None):
+async def complete(http, url, prompt, max_tokens, headers=None, fields=None):
     """Sends one request, which succeeds only if every token arrives."""
-    body = spec.completion_body(prompt, max_tokens)
+    body = spec.completion_body(prompt, max_tokens) | (fields or {})
     start = time.perf_counter()
     ttft = None
     received = bytearray()
@@ -41,7 +44,8 @@ async def complete(http, url, prompt, max_tokens, headers=None):
 
     elapsed = time.perf_counter() - start
     if response.ok and received.count(OUTPUT_TOKEN) == max_tokens and b'"length"' in received:
-        return Outcome(elapsed, ttft)
+        cached = re.search(rb'"cached_tokens": ?(\d+)', received[-1_000:])
+        return Outcome(elapsed, ttft, cached_tokens=int(cached[1]) if cached else 0)
     return Outcome(elapsed, error=f"status {response.status}: {bytes(received[-300:])}")
 
 

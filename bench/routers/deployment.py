@@ -80,6 +80,7 @@ class Deployment:
         for index in range(args.engines):
             engine = servers.TimedEngine(self.directory / f"engine{index}", num_blocks, router.tier, num_host_blocks)
             engine.num_disk_blocks = int(num_blocks * args.disk_ratio)
+            engine.flags = router.engine_flags
             engine.start(
                 args.fork_server,
                 self.model,
@@ -190,6 +191,7 @@ class Router(NamedTuple):
     tier: str = "eager"
     host_factor: float = 1
     reads_events: bool = True
+    engine_flags: tuple = ()
 
 
 def dynamo_scheduler(label, flags):

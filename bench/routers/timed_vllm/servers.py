@@ -122,6 +122,7 @@ class TimedEngine:
         self.tier = tier
         self.num_host_blocks = num_host_blocks
         self.num_disk_blocks = 0
+        self.flags = ()
         self.port = free_port()
         self.url = f"http://127.0.0.1:{self.port}"
         self.events_url = f"ipc://{directory}/events"
@@ -144,7 +145,7 @@ class TimedEngine:
     def start(self, fork_server, model, timing, output_token, max_num_batched_tokens, publishes_events):
         flags = timed_flags(model, self.num_blocks)
         flags += ["--host", "127.0.0.1", "--port", self.port, "--enable-prompt-tokens-details"]
-        flags += ["--max-num-batched-tokens", max_num_batched_tokens, "--max-num-seqs", 256]
+        flags += ["--max-num-batched-tokens", max_num_batched_tokens, "--max-num-seqs", 256, *self.flags]
 
         if publishes_events:
             events = {"enable_kv_cache_events": True, "endpoint": self.events_url, "replay_endpoint": self.replay_url}
