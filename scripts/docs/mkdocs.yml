@@ -115,6 +115,7 @@ nav:
           - Clients: guides/build/clients.md
           - Tool calling and reasoning: guides/build/tool-calling.md
           - Structured outputs: guides/build/structured-outputs.md
+          - Batch jobs: guides/build/batches.md
           - Python workers: guides/build/python-workers.md
           - Rust SDK: guides/build/actor-sdk.md
           - Keyed actors: guides/build/keyed-actors.md
