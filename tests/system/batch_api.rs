@@ -6,6 +6,8 @@ use itertools::Itertools;
 use reqwest::Method;
 use reqwest::multipart::{Form, Part};
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
 use crate::support::harness::{
     Cluster, Node, WAIT_TIMEOUT, client, fixed_length_request, wait_until,
@@ -294,6 +296,22 @@ async fn refused_uploads_name_their_cause_and_take_no_space() {
         .wait_for(&batch, |batch| batch["status"] == "failed")
         .await;
     assert_eq!(batch["errors"]["data"][0]["code"], "empty_file");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn upload_without_a_boundary_is_refused_before_it_ends() {
+    let cluster = Cluster::new().await;
+    let node = cluster.up("a", &[]).await;
+    let mut socket = TcpStream::connect(&node.http).await.unwrap();
+    let head = "POST /v1/files HTTP/1.1\r\nhost: localhost\r\ncontent-length: 100000000\r\n\
+        content-type: multipart/form-data; boundary=b\r\n\r\n";
+    let request = [head.as_bytes(), &vec![b'x'; 6 << 20]].concat();
+
+    let (mut reader, mut writer) = socket.split();
+    let mut status = [0; 12];
+    let (_, read) = tokio::join!(writer.write_all(&request), reader.read_exact(&mut status));
+    read.unwrap();
+    assert_eq!(&status, b"HTTP/1.1 400");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -17,13 +17,13 @@ use starling_sdk::{Actor, ActorContext, Durable, KeyedActors, RpcError, StateSto
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::batch::{Batch, BatchSpec, Progress, ResultFiles, StopReason};
+use crate::batch::{Batch, BatchSpec, Progress, ResultFiles};
 use crate::content::Content;
 use crate::error::BatchError;
 use crate::host::{Host, tenant_key};
 use crate::id::Id;
 use crate::inventory::{self, File, Inventory, MAX_LIFETIME_SECS, Purpose};
-use crate::run::{Checkpoint, Run};
+use crate::run::{Checkpoint, Control, Run};
 use crate::unix_secs;
 
 /// Below the 15 s within which a reminder keeps its actor active.
@@ -38,6 +38,8 @@ pub(crate) enum Request {
     Cancel(String),
     /// With the number of the task that sends it.
     Checkpoint(u64, Box<Checkpoint>),
+    /// Deletes a batch that has left its tenant's list.
+    Delete,
     /// Takes the next step, and replaces a task that has failed.
     Resume,
 }
@@ -46,7 +48,7 @@ pub(crate) enum Request {
 #[derive(Debug)]
 struct Task {
     number: u64,
-    stop: watch::Sender<Option<StopReason>>,
+    control: watch::Sender<Control>,
     handle: JoinSet<()>,
 }
 
@@ -83,7 +85,8 @@ impl BatchActor {
 
         (self.task).take_if(|task| task.handle.try_join_next().is_some());
         if let Some(task) = &self.task {
-            task.stop.send_replace(batch.stop);
+            task.control
+                .send_modify(|control| control.stop = batch.stop);
             return;
         }
 
@@ -92,12 +95,15 @@ impl BatchActor {
         let save = move |checkpoint| myself.send(Request::Checkpoint(number, Box::new(checkpoint)));
         let run = Run::new(self.host.clone(), self.store.clone(), batch, Box::new(save));
 
-        let (stop, stopped) = watch::channel(batch.stop);
+        let (control, controlled) = watch::channel(Control {
+            stop: batch.stop,
+            lacks_space: false,
+        });
         let mut handle = JoinSet::new();
-        handle.spawn(run.complete(stopped));
+        handle.spawn(run.complete(controlled));
         self.task = Some(Task {
             number,
-            stop,
+            control,
             handle,
         });
     }
@@ -130,12 +136,18 @@ impl BatchActor {
             let time_left = (ended_at + MAX_LIFETIME_SECS).saturating_sub(now);
             return (time_left > 0).then_some(Duration::from_secs(time_left));
         }
+
+        let inventory = (self.inventories).get(tenant_key(&batch.spec.submitter.tenant));
         let Some(files) = batch.files else {
+            let num_bytes = batch.progress.output.num_bytes + batch.progress.errors.num_bytes;
+            let request = inventory::Request::CountResults(batch.spec.id, num_bytes);
+            if let (Ok(reply), Some(task)) = (inventory.call(&request).await, &self.task) {
+                (task.control).send_modify(|control| control.lacks_space = reply.is_err());
+            }
             return Some(RESUME_INTERVAL);
         };
 
         let results = result_files(&batch.spec, &batch.progress, files);
-        let inventory = (self.inventories).get(tenant_key(&batch.spec.submitter.tenant));
         let request = inventory::Request::EndBatch(batch.spec.id, results);
         if let Err(error) = inventory.call(&request).await {
             tracing::warn!(batch = %batch.spec.id, %error, "failed to publish the results of a batch");
@@ -185,6 +197,7 @@ impl Actor for BatchActor {
                 resume_after(context, Duration::ZERO)?;
             }
             Request::Get => {}
+            Request::Delete => context.delete(),
             Request::Cancel(tenant) => {
                 let is_own = |batch: &&mut Batch| batch.spec.submitter.tenant == tenant;
                 let Some(batch) = self.batch.as_mut().filter(is_own) else {

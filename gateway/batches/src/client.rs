@@ -14,10 +14,10 @@ use crate::batch::{Batch, BatchSpec, Endpoint, Submitter};
 use crate::batch_actor::{self, BatchActor};
 use crate::content::ContentWriter;
 use crate::error::BatchError;
+use crate::executor::LineExecutor;
 use crate::host::{ExecutorGuard, Host, Limits, tenant_key};
 use crate::id::{Id, StoreId};
 use crate::inventory::{File, Inventory, MAX_FILE_BYTES, Purpose, Reply, Request, upload_content};
-use crate::run::line::LineExecutor;
 
 /// The kinds of a store's actors start with these, and end with its ID.
 const INVENTORY_KIND: &str = "starling.files.";
@@ -236,9 +236,16 @@ impl Batches {
             batch: id,
             input: new.input_file,
         };
-        let Reply::File(input) = self.ask(id.store, &new.submitter.tenant, request).await? else {
+        let reply = self.ask(id.store, &new.submitter.tenant, request).await?;
+        let Reply::Begun(input, evicted) = reply else {
             return Err(BatchError::Unavailable);
         };
+        if let Some(evicted) = evicted {
+            // If this fails, the batch expires.
+            self.ask_batch(evicted, batch_actor::Request::Delete)
+                .await
+                .ok();
+        }
 
         let spec = BatchSpec {
             id,

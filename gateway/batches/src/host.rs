@@ -7,10 +7,14 @@ use parking_lot::Mutex;
 use sha2::{Digest, Sha256};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
-use crate::run::line::LineExecutor;
+use crate::executor::LineExecutor;
 
 /// Each running batch holds a part of its input in memory. A tenant's further batches wait.
 const MAX_RUNNING_BATCHES: usize = 4;
+/// The inputs that are checked at once, for all tenants. Each takes a thread.
+const MAX_VALIDATIONS: usize = 2;
+/// One line counts as at most this fraction of the lines in flight, so that others run while it waits.
+const LINE_FRACTION: u32 = 8;
 
 /// Bounds on what files and batches take of one gateway.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,6 +34,7 @@ pub struct Limits {
 pub(crate) struct Host {
     pub(crate) limits: Limits,
     executor: watch::Sender<Option<Arc<dyn LineExecutor>>>,
+    validations: Arc<Semaphore>,
     running_lines: Arc<Semaphore>,
     /// By tenant.
     running_batches: Mutex<HashMap<String, Weak<Semaphore>>>,
@@ -51,6 +56,7 @@ impl Host {
         Arc::new(Self {
             limits,
             executor: watch::Sender::new(None),
+            validations: Arc::new(Semaphore::new(MAX_VALIDATIONS)),
             running_lines: Arc::new(Semaphore::new(limits.max_running_lines as usize)),
             running_batches: Mutex::default(),
         })
@@ -62,7 +68,7 @@ impl Host {
     }
 
     /// Waits while the gateway's server starts or restarts. The batch's expiry bounds this wait and
-    /// the two below.
+    /// those below.
     pub(crate) async fn executor(&self) -> Arc<dyn LineExecutor> {
         let mut executor = self.executor.subscribe();
         let current = executor.wait_for(Option::is_some).await;
@@ -84,10 +90,18 @@ impl Host {
         acquire(&semaphore, 1).await
     }
 
-    pub(crate) async fn admit_line(&self, num_bytes: usize) -> OwnedSemaphorePermit {
+    pub(crate) async fn admit_validation(&self) -> OwnedSemaphorePermit {
+        acquire(&self.validations, 1).await
+    }
+
+    /// Returns how many lines one of this size counts as.
+    pub(crate) fn line_weight(&self, num_bytes: usize) -> u32 {
         let weight = 1 + num_bytes / self.limits.bytes_per_running_line;
-        let weight = weight.min(self.limits.max_running_lines as usize);
-        acquire(&self.running_lines, weight as u32).await
+        weight.min(self.limits.max_running_lines.div_ceil(LINE_FRACTION) as usize) as u32
+    }
+
+    pub(crate) async fn admit_line(&self, weight: u32) -> OwnedSemaphorePermit {
+        acquire(&self.running_lines, weight).await
     }
 }
 

@@ -7,7 +7,7 @@
 //! **Messages** are [`Request`]s. Each may be repeated.
 //!
 //! **Bounds:** [`MAX_ENTRIES`] files, as many batches, and [`Limits::tenant_bytes`](crate::Limits).
-//! The results of a batch are always taken, and can exceed the bounds.
+//! Results are always taken, so they exceed the space by what batches write before they learn of it.
 //!
 //! **A restart loses** nothing.
 
@@ -83,6 +83,8 @@ pub(crate) enum Request {
         batch: Id,
         input: Id,
     },
+    /// Notes the size of a batch's results so far, and fails if no space is left.
+    CountResults(Id, u64),
     /// Adds the files with a batch's results.
     EndBatch(Id, Vec<File>),
     ListBatches,
@@ -93,7 +95,10 @@ pub(crate) enum Request {
 #[derive(derive_more::Debug, Serialize, Deserialize)]
 pub(crate) enum Reply {
     Done,
+    HasSpace,
     File(File),
+    /// A new batch's input, and the ended batch whose place it has taken.
+    Begun(File, Option<Id>),
     Files(Vec<File>),
     Chunk(#[debug(skip)] Bytes),
     Batches(Vec<Id>),
@@ -111,6 +116,8 @@ enum FileState {
 struct BatchEntry {
     /// `None` once the batch has ended.
     input: Option<Id>,
+    /// The results that are not yet a file.
+    result_bytes: u64,
     expires_at: u64,
 }
 
@@ -160,7 +167,8 @@ impl Entries {
             FileState::Uploading(reserved) => *reserved,
             FileState::Stored | FileState::Deleted => file.num_bytes(),
         });
-        match sizes.sum::<u64>() + added <= max_bytes {
+        let results = self.batches.values().map(|entry| entry.result_bytes);
+        match sizes.chain(results).sum::<u64>() + added <= max_bytes {
             true => Ok(()),
             false => Err(BatchError::StoreFull(max_bytes)),
         }
@@ -195,13 +203,13 @@ impl Entries {
         input: Id,
         max_bytes: u64,
         now: u64,
-    ) -> Result<File, BatchError> {
+    ) -> Result<(File, Option<Id>), BatchError> {
         let file = self.file(input, now)?.clone();
         if file.purpose != Purpose::Batch {
             return Err(BatchError::NotAnInput);
         }
         if self.batches.contains_key(&id) {
-            return Ok(file);
+            return Ok((file, None));
         }
 
         // An older entry is that of a batch whose creation was interrupted, or that is about to expire.
@@ -216,22 +224,38 @@ impl Entries {
         }
         self.check_space(0, max_bytes)?;
 
-        // A batch cannot be deleted, so the oldest leaves the list. Its ID still finds it.
+        // The API cannot delete a batch, so the oldest makes room.
         let oldest = self.batches.iter().find(|(_, entry)| entry.input.is_none());
-        if let Some((&oldest, _)) = oldest.filter(|_| self.batches.len() >= MAX_ENTRIES) {
-            self.batches.remove(&oldest);
+        let evicted = oldest
+            .filter(|_| self.batches.len() >= MAX_ENTRIES)
+            .map(|(id, _)| *id);
+        if let Some(evicted) = evicted {
+            self.batches.remove(&evicted);
         }
         let entry = BatchEntry {
             input: Some(input),
+            result_bytes: 0,
             expires_at: now + COMPLETION_WINDOW_SECS + MAX_LIFETIME_SECS,
         };
         self.batches.insert(id, entry);
-        Ok(file)
+        Ok((file, evicted))
+    }
+
+    fn count_results(&mut self, id: Id, num_bytes: u64, max_bytes: u64) -> Result<(), BatchError> {
+        if let Some(entry) = self
+            .batches
+            .get_mut(&id)
+            .filter(|entry| entry.input.is_some())
+        {
+            entry.result_bytes = num_bytes;
+        }
+        self.check_space(0, max_bytes)
     }
 
     fn end_batch(&mut self, id: Id, results: Vec<File>, now: u64) {
         let ended = BatchEntry {
             input: None,
+            result_bytes: 0,
             expires_at: now + MAX_LIFETIME_SECS,
         };
         if (self.batches.insert(id, ended)).is_some_and(|entry| entry.input.is_none()) {
@@ -301,7 +325,13 @@ impl Inventory {
             }
             Request::DeleteFile(id) => entries.delete_file(id, now)?,
             Request::BeginBatch { batch, input } => {
-                return (entries.begin_batch(batch, input, self.max_bytes, now)).map(Reply::File);
+                let (file, evicted) = entries.begin_batch(batch, input, self.max_bytes, now)?;
+                return Ok(Reply::Begun(file, evicted));
+            }
+            Request::CountResults(id, size) => {
+                return entries
+                    .count_results(id, size, self.max_bytes)
+                    .map(|()| Reply::HasSpace);
             }
             Request::EndBatch(id, results) => entries.end_batch(id, results, now),
             Request::ListBatches => {
@@ -344,7 +374,7 @@ impl Actor for Inventory {
         match (&reply, self.entries.next_sweep()) {
             // An error makes the runtime deliver the reminder again, with a backoff.
             (Err(error), _) if is_sweep => return Err(RpcError::internal(error.to_string())),
-            (Ok(Reply::Done | Reply::File(_)), Some(at)) => {
+            (Ok(Reply::Done | Reply::Begun(..)), Some(at)) => {
                 let delay = Duration::from_secs(at.saturating_sub(now));
                 context.set_timer(Timer::named("sweep"), delay, Request::Sweep)?;
             }
@@ -419,13 +449,29 @@ mod tests {
         let now = unix_secs();
         let input = upload(&mut entries, 10, now).unwrap();
         let batch = new_id();
-        let mut result = entries.begin_batch(batch, input, SPACE, now).unwrap();
+        let (mut result, _) = entries.begin_batch(batch, input, SPACE, now).unwrap();
         result.id = new_id();
 
         entries.end_batch(batch, vec![result.clone()], now);
         entries.delete_file(result.id, now).unwrap();
         entries.end_batch(batch, vec![result.clone()], now);
         assert_eq!(entries.file(result.id, now), Err(BatchError::FileNotFound));
+    }
+
+    #[test]
+    fn results_of_running_batches_count_toward_the_space() {
+        let mut entries = Entries::default();
+        let now = unix_secs();
+        let input = upload(&mut entries, 10, now).unwrap();
+        let [first, second] = [new_id(), new_id()];
+        for batch in [first, second] {
+            entries.begin_batch(batch, input, SPACE, now).unwrap();
+        }
+
+        let full = Err(BatchError::StoreFull(SPACE));
+        assert_eq!(entries.count_results(first, 50, SPACE), Ok(()));
+        assert_eq!(entries.count_results(second, 41, SPACE), full);
+        assert_eq!(entries.count_results(first, 50, SPACE), full);
     }
 
     #[test]

@@ -15,6 +15,7 @@ mod batch_actor;
 mod client;
 mod content;
 mod error;
+mod executor;
 mod host;
 mod id;
 mod input;
@@ -29,10 +30,10 @@ pub use batch::{
 };
 pub use client::{Batches, NewBatch, Page, PageQuery, Upload};
 pub use error::BatchError;
+pub use executor::{LineExecutor, LineRequest, LineResponse};
 pub use host::{ExecutorGuard, Limits};
 pub use id::Id;
 pub use inventory::{File, MAX_FILE_BYTES, MAX_LIFETIME_SECS, Purpose};
-pub use run::line::{LineExecutor, LineRequest, LineResponse};
 
 /// Returns the seconds since the Unix epoch.
 fn unix_secs() -> u64 {

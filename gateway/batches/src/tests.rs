@@ -14,10 +14,10 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use super::*;
-use crate::batch::{ResultFiles, StopReason, is_behind_schedule};
+use crate::batch::{ResultFiles, is_behind_schedule};
 use crate::content::{CHUNK_BYTES, Content, ContentWriter};
 use crate::host::Host;
-use crate::run::{Checkpoint, Run};
+use crate::run::{Checkpoint, Control, Run};
 
 pub(crate) fn new_id() -> Id {
     Id::new("1".parse().unwrap())
@@ -127,7 +127,7 @@ impl Fixture {
     /// Runs from the last checkpoint. The new checkpoints count only if `is_current`.
     fn run(
         &self,
-        stop: watch::Receiver<Option<StopReason>>,
+        stop: watch::Receiver<Control>,
         is_current: bool,
     ) -> impl Future<Output = ()> + use<> {
         let batch = self.batch.clone();
@@ -177,8 +177,8 @@ impl Fixture {
     }
 }
 
-fn never_stopped() -> watch::Receiver<Option<StopReason>> {
-    watch::channel(None).1
+fn never_stopped() -> watch::Receiver<Control> {
+    watch::channel(Control::default()).1
 }
 
 async fn read(store: &StateStore, content: &Content) -> Vec<u8> {
@@ -290,7 +290,7 @@ async fn stopped_batch_keeps_its_results_and_gives_the_other_lines_an_error() {
         let delay =
             |_: &str, attempt| Answer::After(ms(if attempt < 30 { 1_200 } else { 1 << 30 }));
         let fixture = Fixture::new("m", 200, delay).await;
-        let (stop, stopped) = watch::channel(None);
+        let (stop, stopped) = watch::channel(Control::default());
         let mut running = JoinSet::new();
         running.spawn(fixture.run(stopped, true));
 
@@ -303,7 +303,7 @@ async fn stopped_batch_keeps_its_results_and_gives_the_other_lines_an_error() {
             assert_eq!(batch.cancel(0), status == Status::Cancelled);
             batch.stop
         };
-        stop.send_replace(reason);
+        stop.send_modify(|control| control.stop = reason);
         running.join_all().await;
 
         let [output, errors] = fixture.results().await;
@@ -314,6 +314,26 @@ async fn stopped_batch_keeps_its_results_and_gives_the_other_lines_an_error() {
         );
         assert!(errors.iter().all(|line| line["error"]["code"] == code));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn batch_pauses_while_its_tenant_lacks_space() {
+    let fixture = Fixture::new("m", 10, |_, _| Answer::After(ms(1))).await;
+    let (control, controlled) = watch::channel(Control {
+        stop: None,
+        lacks_space: true,
+    });
+    let mut running = JoinSet::new();
+    running.spawn(fixture.run(controlled, true));
+
+    sleep(ms(60_000)).await;
+    let progress = fixture.batch.lock().progress.clone();
+    assert_eq!((progress.total, progress.completed), (10, 0));
+    assert!(progress.delay.unwrap().contains("--batch-store-size"));
+
+    control.send_replace(Control::default());
+    running.join_all().await;
+    assert_eq!(fixture.batch.lock().progress.completed, 10);
 }
 
 #[tokio::test(start_paused = true)]

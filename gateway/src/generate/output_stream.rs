@@ -143,7 +143,9 @@ impl OutputStream {
         let idle_timeout = app.config.stream_idle_timeout;
         let to_deadline = |timeout| Instant::from(permit.arrived_at() + timeout);
         // Routers order requests by `time_left`, so a client's own would let it jump the queue.
-        let deadline = app.config.request_timeout.map(to_deadline);
+        // A line of a batch waits by design, and has the batch's deadline instead.
+        let timeout = app.config.request_timeout.filter(|_| !permit.is_batch_line);
+        let deadline = timeout.map(to_deadline);
         let expiry = headers
             .deadline
             .map(to_deadline)

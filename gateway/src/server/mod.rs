@@ -3,6 +3,7 @@
 //! On shutdown the gateway fails its health checks, and keeps serving while it retires its
 //! connections. Requests that outlast the drain timeout end with a retryable error.
 
+mod batch_lines;
 pub(crate) mod in_process;
 pub(crate) mod metric_labels;
 pub(crate) mod startup;

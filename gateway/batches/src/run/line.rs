@@ -5,62 +5,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use starling_protocol::generate_call::UntilRouted;
 use starling_protocol::routing::{BATCH_PRIORITY, LATE_BATCH_PRIORITY};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::sleep;
 
 use super::results::LineResult;
 use crate::batch::{BatchSpec, Endpoint, Submitter};
+use crate::executor::LineRequest;
 use crate::host::{Host, acquire};
 
 /// The lines of one batch that may wait for a worker. They cover the time in which the next ones are
 /// tokenized and reach the router.
-const MAX_WAITING_LINES: usize = 32;
+const MAX_WAITING_LINES: u32 = 32;
 /// How often a line may fail on a worker. An attempt that reaches none costs nothing, and does not count.
 const MAX_FAILURES: u32 = 5;
 const MIN_BACKOFF: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(15);
-
-/// Serves the lines of batches as a gateway serves requests.
-pub trait LineExecutor: Send + Sync + 'static {
-    /// Returns `false` if the cluster has models, and none by this name.
-    fn may_serve(&self, submitter: &Submitter, model: &str) -> bool;
-
-    /// Makes one attempt. Dropping the future cancels it.
-    fn execute(&self, request: LineRequest) -> BoxFuture<'static, LineResponse>;
-}
-
-/// One attempt at a line.
-#[derive(derive_more::Debug)]
-pub struct LineRequest {
-    /// On whose behalf it runs.
-    pub submitter: Submitter,
-    /// Its route.
-    pub endpoint: Endpoint,
-    /// The request, as JSON.
-    #[debug(skip)]
-    pub body: Bytes,
-    /// One of the two priorities of batches.
-    pub priority: i32,
-    /// Holds the line's place among those that wait.
-    pub until_routed: UntilRouted,
-}
-
-/// The outcome of one attempt.
-#[derive(derive_more::Debug)]
-pub struct LineResponse {
-    /// The HTTP status.
-    pub status: u16,
-    /// The ID in the request's record.
-    pub request_id: String,
-    /// The response or the error, as JSON.
-    #[debug(skip)]
-    pub body: Bytes,
-    /// Set if the cluster is at fault, and may recover: the error, without any text of the request.
-    pub transient_error: Option<String>,
-}
 
 #[derive(Clone)]
 pub(super) struct PendingLine {
@@ -84,7 +46,7 @@ pub(super) struct AdmittedLine {
     context: Arc<LineContext>,
     line: PendingLine,
     waiting: OwnedSemaphorePermit,
-    _running: OwnedSemaphorePermit,
+    running: OwnedSemaphorePermit,
 }
 
 impl LineContext {
@@ -93,7 +55,7 @@ impl LineContext {
             host,
             submitter: spec.submitter.clone(),
             endpoint: spec.endpoint,
-            waiting: Arc::new(Semaphore::new(MAX_WAITING_LINES)),
+            waiting: Arc::new(Semaphore::new(MAX_WAITING_LINES as usize)),
             is_late: AtomicBool::new(false),
             delay: Mutex::default(),
         })
@@ -109,9 +71,10 @@ impl LineContext {
     }
 
     pub(super) async fn admit(self: Arc<Self>, line: PendingLine) -> AdmittedLine {
+        let weight = self.host.line_weight(line.body.len());
         AdmittedLine {
-            waiting: acquire(&self.waiting, 1).await,
-            _running: self.host.admit_line(line.body.len()).await,
+            waiting: acquire(&self.waiting, weight.min(MAX_WAITING_LINES)).await,
+            running: self.host.admit_line(weight).await,
             context: self,
             line,
         }
@@ -124,7 +87,7 @@ impl AdmittedLine {
             context,
             line,
             waiting,
-            _running,
+            mut running,
         } = self;
         // A line keeps its place until it is routed, also across retries. While the cluster is down,
         // the batch therefore retries a few lines instead of failing its way through the file.
@@ -156,12 +119,18 @@ impl AdmittedLine {
                 return LineResult::answered(line.index, &line.custom_id, &response);
             }
 
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(MAX_BACKOFF);
             if was_routed {
+                sleep(backoff).await;
                 // Waiting for a place could deadlock with the lines that wait for this one's permit.
                 until_routed = UntilRouted::new(context.waiting.clone().try_acquire_owned().ok());
+            } else {
+                // The lines of a model that is down must not keep those of others from running.
+                let weight = running.num_permits() as u32;
+                drop(running);
+                sleep(backoff).await;
+                running = context.host.admit_line(weight).await;
             }
+            backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 }

@@ -4,7 +4,7 @@
 //! It chooses no concurrency. It keeps a few lines waiting in the router's queue and sends another
 //! whenever one gets a worker, so the router decides how many run.
 
-pub(crate) mod line;
+mod line;
 mod results;
 
 use std::collections::HashMap;
@@ -26,6 +26,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::batch::{
     Batch, BatchSpec, Endpoint, InputError, Progress, StopReason, is_behind_schedule,
 };
+use crate::error::BatchError;
 use crate::host::Host;
 use crate::input::Input;
 use crate::input::lines::Line;
@@ -44,6 +45,14 @@ const MAX_CHECKPOINT_SECS: u64 = 30;
 pub(crate) struct Checkpoint {
     pub(crate) progress: Progress,
     pub(crate) is_last: bool,
+}
+
+/// What the actor tells its task.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Control {
+    pub(crate) stop: Option<StopReason>,
+    /// Set while the tenant's files and results take all of its space. No further line then starts.
+    pub(crate) lacks_space: bool,
 }
 
 type SaveFn = dyn Fn(Checkpoint) -> Result<(), RpcError> + Send + Sync;
@@ -89,18 +98,17 @@ impl Run {
     }
 
     /// Gives every line a result. After a failure, the actor starts another task from the last checkpoint.
-    pub(crate) async fn complete(mut self, mut stop: watch::Receiver<Option<StopReason>>) {
+    pub(crate) async fn complete(mut self, control: watch::Receiver<Control>) {
         let completing = async {
             let stopped = async {
-                stop.wait_for(Option::is_some)
-                    .await
-                    .ok()
-                    .and_then(|reason| *reason)
+                let mut control = control.clone();
+                let stopped = control.wait_for(|control| control.stop.is_some()).await;
+                stopped.ok().and_then(|control| control.stop)
             };
             let reason = tokio::select! {
                 biased;
                 Some(reason) = stopped => Some(reason),
-                executed = self.execute() => executed.map(|()| None)?,
+                executed = self.execute(&control) => executed.map(|()| None)?,
             };
             if let Some(reason) = reason {
                 self.abandon(reason).await?;
@@ -117,9 +125,18 @@ impl Run {
         }
     }
 
-    async fn execute(&mut self) -> Result<(), RunError> {
+    async fn execute(&mut self, control: &watch::Receiver<Control>) -> Result<(), RunError> {
+        if self.results.progress.total == 0 {
+            self.validate().await?;
+            if !self.results.progress.input_errors.is_empty() {
+                return Ok(());
+            }
+            self.checkpoint(false).await?;
+        }
+
+        // The plan is made again, so that a batch holds none while it waits for its turn.
         let _turn = self.host.admit_batch(&self.spec.submitter.tenant).await;
-        let plan = match self.validate().await? {
+        let plan = match self.plan(&self.input.without_limit()).await? {
             Ok(plan) => plan,
             Err(errors) => {
                 self.results.progress.input_errors = errors;
@@ -127,9 +144,6 @@ impl Run {
             }
         };
         let groups = plan.groups(&self.results.progress.done);
-        self.results.progress.total = plan.num_lines();
-        self.results.progress.model = Some(plan.model);
-        self.checkpoint(false).await?;
 
         let context = LineContext::new(self.host.clone(), &self.spec);
         let lines = read_groups(self.input.clone(), self.spec.endpoint, groups);
@@ -139,40 +153,50 @@ impl Run {
         let mut checkpoint_at = Instant::now();
 
         while self.results.num_done() < self.results.progress.total {
+            let lacks_space = control.borrow().lacks_space;
             tokio::select! {
                 biased;
                 () = sleep_until(checkpoint_at) => {
                     let now = unix_secs();
                     context.set_late(is_behind_schedule(&self.spec, &self.results.progress, now));
-                    self.results.progress.delay = context.delay();
+                    let full = lacks_space.then_some(BatchError::StoreFull(self.host.limits.tenant_bytes));
+                    self.results.progress.delay = full.map(|it| it.to_string()).or(context.delay());
                     self.checkpoint(false).await?;
                     checkpoint_at = Instant::now() + checkpoint_interval(&self.spec, now);
                 }
                 Some(result) = running.join_next() => self.results.add(&result?).await?,
-                Some(line) = admitted.next() => drop(running.spawn(line?.run())),
+                Some(line) = admitted.next(), if !lacks_space => drop(running.spawn(line?.run())),
             }
         }
         Ok(())
     }
 
-    async fn validate(&self) -> Result<Result<Plan, Vec<InputError>>, RunError> {
-        let is_resumed = self.results.progress.total > 0;
-        let input = match is_resumed {
-            true => self.input.without_limit(),
-            false => self.input.clone(),
-        };
+    async fn plan(&self, input: &Input) -> Result<Result<Plan, Vec<InputError>>, RunError> {
         let planner = input.fold(Planner::new(self.spec.endpoint), Planner::visit);
-        let plan = planner.await?.finish();
+        Ok(planner.await?.finish())
+    }
 
-        // Later, a model that is unknown is taken to be restarting.
-        if let (Ok(plan), false) = (&plan, is_resumed)
-            && !(self.host.executor().await).may_serve(&self.spec.submitter, &plan.model)
-        {
-            let message = "no worker serves the model; see GET /v1/models";
-            let error = InputError::new("model_not_found", Some("body.model"), message);
-            return Ok(Err(vec![error]));
+    /// Records the input's errors, or else its model and size.
+    async fn validate(&mut self) -> Result<(), RunError> {
+        let executor = self.host.executor().await;
+        let _turn = self.host.admit_validation().await;
+        let plan = self.plan(&self.input).await?;
+
+        let progress = &mut self.results.progress;
+        match plan {
+            Err(errors) => progress.input_errors = errors,
+            // Later, a model that is unknown is taken to be restarting.
+            Ok(plan) if !executor.may_serve(&self.spec.submitter, &plan.model) => {
+                let message = "no worker serves the model; see GET /v1/models";
+                let error = InputError::new("model_not_found", Some("body.model"), message);
+                progress.input_errors = vec![error];
+            }
+            Ok(plan) => {
+                progress.total = plan.num_lines();
+                progress.model = Some(plan.model);
+            }
         }
-        Ok(plan)
+        Ok(())
     }
 
     /// Gives each line without a result the error for `reason`.

@@ -4,9 +4,9 @@ use serde::Deserialize;
 use serde_json::json;
 use starling_sdk::{StateStore, StoreError};
 
-use super::line::LineResponse;
 use crate::batch::{Progress, StopReason, Usage};
 use crate::content::ContentWriter;
+use crate::executor::LineResponse;
 
 /// The result of one line of the input.
 pub(super) struct LineResult {

@@ -1,13 +1,15 @@
 //! The routes under `/v1/files`. Uploads and downloads pass through a chunk at a time.
 
 use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use futures::stream::BoxStream;
-use futures::{StreamExt, stream};
+use futures::{Stream, StreamExt, future, stream};
 use hyper::body::Body as _;
 use hyper::header::{CONTENT_DISPOSITION, CONTENT_LENGTH, CONTENT_TYPE, X_CONTENT_TYPE_OPTIONS};
 use multer::{Field, Multipart};
@@ -44,8 +46,10 @@ pub(super) async fn create(call: Call<'_>) -> Result<Reply, RequestError> {
         upload: call.batches.upload(&call.caller.tenant, max_bytes).await?,
         file_name: None,
         fields: HashMap::new(),
+        unparsed_bytes: Arc::default(),
     };
     let frames = read_frames(body, call.app.config.limits.body_timeout);
+    let frames = limit_unparsed(frames, form.unparsed_bytes.clone());
     let mut parts = Multipart::new(frames, boundary);
     while let Some(field) = parts.next_field().await.map_err(form_error)? {
         form.read(field).await?;
@@ -67,6 +71,8 @@ struct Form {
     upload: Upload,
     file_name: Option<String>,
     fields: HashMap<String, String>,
+    /// What has arrived since the last bytes of the file.
+    unparsed_bytes: Arc<AtomicUsize>,
 }
 
 impl Form {
@@ -79,6 +85,7 @@ impl Form {
                 return Err(invalid_value("file", "must be sent once").into());
             }
             while let Some(bytes) = field.chunk().await.map_err(form_error)? {
+                self.unparsed_bytes.store(0, Ordering::Relaxed);
                 self.upload.write(&bytes).await?;
             }
         } else if ["purpose", "expires_after[anchor]", "expires_after[seconds]"].contains(&&*name) {
@@ -128,6 +135,18 @@ fn read_frames(body: Body, idle_timeout: Duration) -> BoxStream<'static, Result<
         Ok(Some((frame, (frames, num_bytes))))
     };
     stream::try_unfold((body.into_data_stream(), 0), next).boxed()
+}
+
+/// The form's parser keeps all that it reads while it looks for a boundary. This ends a body that has
+/// none, which the parser then reports as incomplete.
+fn limit_unparsed(
+    frames: BoxStream<'static, Result<Bytes, HttpError>>,
+    unparsed_bytes: Arc<AtomicUsize>,
+) -> impl Stream<Item = Result<Bytes, HttpError>> {
+    frames.take_while(move |frame| {
+        let size = frame.as_ref().map_or(0, Bytes::len);
+        future::ready(unparsed_bytes.fetch_add(size, Ordering::Relaxed) <= TRANSFER_MEMORY_BYTES)
+    })
 }
 
 fn form_error(error: multer::Error) -> RequestError {

@@ -1,10 +1,9 @@
 //! OpenAI's Files and Batch APIs.
 //!
 //! `files` and `batches` are the routes, and `documents` their JSON. The crate `starling-batches`
-//! stores and runs the batches, and sends each line back through this gateway by its `executor`.
+//! stores and runs the batches, and sends each line back through this gateway's routes.
 
 pub(crate) mod documents;
-pub(crate) mod executor;
 mod files;
 mod jobs;
 

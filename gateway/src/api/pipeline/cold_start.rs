@@ -39,7 +39,9 @@ pub(crate) async fn wait_for_model(
         }
     };
 
-    let _reservation = permit.reserve_cold_start()?;
+    // Lines of batches have their own bound, and would use up the places of other requests.
+    let reservation = (!permit.is_batch_line).then(|| permit.reserve_cold_start());
+    let _reservation = reservation.transpose()?;
     let _waiting = app.backend.count_waiting_request();
     let timeout = app.config.limits.queue_timeout;
     let total = deadline.into_iter().chain(app.config.request_timeout).min();

@@ -228,6 +228,18 @@ impl Allocator {
         followed.map_or(slots, |(_, slot)| vec![slot])
     }
 
+    /// Returns whether a line may have to wait until a worker is idle, so that others should pass it.
+    pub(super) fn needs_most_of_a_worker(&self, route: &PendingRoute) -> bool {
+        let sizes = self
+            .router
+            .workers()
+            .limits
+            .iter()
+            .map(|limits| limits.kv_blocks);
+        let largest = u64::from(sizes.max().unwrap_or(0));
+        largest > 0 && 2 * route.claim.resources.blocks > largest
+    }
+
     /// Returns whether a rendering may skip the queue, so that its chat queues only once. The
     /// limit covers the media of four chats per tenant and worker.
     fn is_exempt_rendering(&self, route: &PendingRoute) -> bool {

@@ -245,7 +245,8 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
                 self.held_groups.insert(flow.group);
                 true
             }
-            _ if lane == Lane::Batch || self.preemption.is_some() => true,
+            _ if self.preemption.is_some() => true,
+            _ if lane == Lane::Batch => !self.allocator.needs_most_of_a_worker(&entry.payload),
             // Other tenants of the group may use more workers.
             _ if entry.payload.confinement.is_some() => true,
             _ => {

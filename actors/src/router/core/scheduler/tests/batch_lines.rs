@@ -241,3 +241,15 @@ fn lines_with_a_common_prefix_go_to_the_worker_that_is_computing_it() {
     let runs = workers.chunk_by(|first, second| first == second);
     assert_eq!(Vec::from_iter(runs.map(<[_]>::len)), [5, 5]);
 }
+
+#[test]
+fn line_that_needs_an_idle_worker_does_not_hold_up_the_others() {
+    let mut worker = Worker::new(0.0);
+    worker.fixture.submit(interactive(1));
+    worker.fixture.submit(line(9_500 * BLOCK_SIZE));
+    let small = worker.fixture.submit(line(1));
+    worker.run_for(ms(100));
+
+    let routed = worker.fixture.routed.iter().map(|(id, _)| *id);
+    assert_eq!(Vec::from_iter(routed), [0, small]);
+}

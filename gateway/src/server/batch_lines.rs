@@ -8,7 +8,7 @@ use starling_batches::{LineExecutor, LineRequest, LineResponse, Submitter};
 use starling_ids::ModelId;
 use tower::ServiceExt as _;
 
-use crate::InProcessClient;
+use super::in_process::InProcessClient;
 use crate::admit::auth::identity::Caller;
 use crate::error::{ApiError, HttpError, RequestError};
 use crate::state::REQUEST_ID_HEADER;
