@@ -65,6 +65,8 @@ struct SequenceState {
     is_copy_full_save: bool,
     /// Whether the engine may load blocks that only another sequence has, on the device.
     may_need_flush: bool,
+    /// Whether no later request is expected to continue it.
+    is_transient: bool,
 }
 
 impl SequenceState {
@@ -335,6 +337,7 @@ impl BlockManager {
             write_back: connection.map(|connection| WriteBack::new(id, connection)),
             is_copy_full_save: false,
             may_need_flush: device_hit > hit,
+            is_transient: false,
         };
         let mut loadable = LoadablePrefix {
             num_tokens: hit,
@@ -360,6 +363,14 @@ impl BlockManager {
 
         self.sequences.insert(id, sequence);
         loadable
+    }
+
+    /// Makes a sequence's blocks the first to be evicted once it has ended. A stream of such sequences
+    /// then replaces its own blocks, and leaves those of paused sessions.
+    pub fn mark_transient(&mut self, id: SequenceId) {
+        if let Some(sequence) = self.sequences.get_mut(&id) {
+            sequence.is_transient = true;
+        }
     }
 
     /// Caches the blocks that a peer has sent: those of `tokens` from block `first` on, then a checkpoint.
@@ -673,12 +684,15 @@ impl BlockManager {
 
         self.resume_loads(now);
 
-        for (_, sequence) in self
+        for (_, mut sequence) in self
             .sequences
             .extract_if(|_, sequence| sequence.is_done(now))
         {
             if let Some(write_back) = &sequence.write_back {
                 write_back.record_outcome(sequence.table.prefix().len());
+            }
+            if sequence.is_transient {
+                sequence.table.demote(&mut self.cache);
             }
             sequence.table.release(&mut self.cache);
         }

@@ -105,6 +105,22 @@ fn copy_of_a_block_on_the_device_evicts_nothing() {
 }
 
 #[test]
+fn transient_sequences_replace_each_other_and_leave_an_older_session() {
+    let mut fixture = Fixture::writing_back();
+    let paused = session(1, 16);
+    fixture.run_until_evicted(1, &paused);
+
+    for id in 2..6 {
+        let line = session(id as u32, 16);
+        fixture.add_sequence(id, &line);
+        fixture.manager.mark_transient(SequenceId(id));
+        fixture.manager.end_sequence(SequenceId(id), Instant::now());
+        fixture.save(id, &line, SaveKind::WriteBack);
+        assert_eq!([&paused, &line].map(|it| fixture.num_cached(it)), [16, 16]);
+    }
+}
+
+#[test]
 fn write_back_evicts_a_running_session_and_its_replaced_end_before_an_older_one() {
     let mut fixture = Fixture::writing_back();
     let [oldest, running, newest] = [1, 2, 3].map(|number| session(number, 16));

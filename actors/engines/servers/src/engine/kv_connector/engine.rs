@@ -28,6 +28,7 @@ use starling_metrics::Metric;
 use starling_protocol::adapters::is_on_demand;
 use starling_protocol::load::EngineLoad;
 use starling_protocol::model::Capabilities;
+use starling_protocol::routing::is_batch_priority;
 use starling_protocol::sampling::FinishReason;
 
 use super::self_check::SelfCheck;
@@ -448,6 +449,9 @@ impl ConnectorEngine {
         {
             let loadable =
                 blocks.add_sequence(request.id, request.hash_seed, &request.prompt, role);
+            if is_batch_priority(request.priority) {
+                blocks.mark_transient(request.id);
+            }
             self.inner
                 .attach_connector(connection, request.id, loadable, is_prefill);
         }
