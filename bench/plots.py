@@ -49,6 +49,20 @@ def draw_wait_target(figure, rows):
     figure.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=3, frameon=False)
 
 
+def draw_batch_day(figure, rows):
+    days = group_by(rows, "batch")
+    titles = ["Without a batch job", "With a batch job"]
+    for axes, title, series in zip(figure.subplots(1, len(days), sharey=True), titles, days.values()):
+        hours = values(series, "hour")
+        agents = values(series, "agent_tokens_per_second")
+        bars = {"width": hours[1] - hours[0], "align": "edge", "edgecolor": "white"}
+        axes.bar(hours, agents, label="Agents", **bars)
+        axes.bar(hours, values(series, "batch_tokens_per_second"), bottom=agents, label="Batch job", **bars)
+        axes.set(title=title, xlabel="Hour of the day", ylabel="Useful tokens/s", xticks=range(0, 25, 6))
+
+    figure.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=2, frameon=False)
+
+
 def save(path, draw, rows, digest):
     import matplotlib.figure
 

@@ -15,6 +15,7 @@ from harness import ROOT, argument_parser, markdown_row
 
 PAGES = [ROOT / "README.md", ROOT / "bench/RESULTS.md"]
 PLOTS = {
+    "batch-day": (ROOT / "docs/images/batch-day.svg", plots.draw_batch_day),
     "capacity": (ROOT / "docs/images/capacity.svg", plots.draw_capacity),
     "wait-target": (ROOT / "docs/images/wait-target.svg", plots.draw_wait_target),
 }
@@ -65,7 +66,8 @@ def main():
 
     for name, (path, draw) in PLOTS.items():
         # A plot carries a digest of its data and code, so that checking it needs no matplotlib.
-        rows = records.rows(records.load(name)["tables"][0])
+        record = records.load(name)
+        rows = records.rows(record.get("curve") or record["tables"][0])
         digest = hashlib.sha256(repr(rows).encode() + Path(plots.__file__).read_bytes()).hexdigest()
         if not args.check:
             plots.save(path, draw, rows, digest)

@@ -1,7 +1,7 @@
 """Runs an endless batch job beside agents at half of capacity, on timed vLLM servers.
 
 Starling gets the job through its Batch API. Behind sglang-router, clients send the lines with a low
-priority, at each of several concurrencies. A row takes about 100 s. bench/README.md has the method.
+priority, at each of several concurrencies. A row takes about 70 s. bench/README.md has the method.
 """
 
 import asyncio
@@ -98,7 +98,7 @@ async def measure(
 def main() -> None:
     parser = serving_parser(__doc__)
     add = parser.add_argument
-    add("--concurrencies", type=integers, default="0,16,32,64", help="the peer's; 0 sends no line")
+    add("--concurrencies", type=integers, default="0,16,24,32", help="the peer's; 0 sends no line")
     add("--seed", type=int, default=1)
     args = workload.parse_arguments(parser, seconds=40)
 

@@ -1,7 +1,7 @@
 """Replays a compressed day of agents on timed vLLM servers, with and without a batch job.
 
 The number of agents follows a cosine between a fifth of capacity and all of it. The two runs take
-about seven minutes. bench/README.md has the method.
+about six minutes. bench/README.md has the method.
 """
 
 import asyncio
