@@ -365,6 +365,21 @@ async fn command_runs_a_file_of_any_endpoint_and_reports_bad_lines_by_number() {
         stderr.contains("line 4: the line is not a JSON object"),
         "{stderr}"
     );
+
+    std::fs::write(&input, chats(&node, 2, 1)).unwrap();
+    for (name, code) in [("missing/out", 2), ("out", 0), ("out", 2)] {
+        let [input, output] =
+            [&input, &cluster.path().join(name)].map(|it| it.display().to_string());
+        let arguments = ["batch", &input, "--output", &output, "--url", &node.http];
+        assert_eq!(
+            cluster.run(&arguments).await.status.code(),
+            Some(code),
+            "{name}"
+        );
+    }
+    let saved = std::fs::read_to_string(cluster.path().join("out")).unwrap();
+    assert_eq!(saved.lines().count(), 2);
+
     let files = Api(&node, "").get("/v1/files?purpose=batch").await;
     assert_eq!(
         files["data"],

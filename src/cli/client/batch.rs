@@ -12,6 +12,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_batches::{InputError, MAX_FILE_BYTES};
 use starling_platform::fs::decode_text;
+use tempfile::NamedTempFile;
 
 use super::gateway_client::{GatewayArgs, GatewayClient, format_error_chain};
 use crate::cli::error::CliError;
@@ -28,7 +29,8 @@ Each line of FILE is one request:
 The results have one line for each request, with its custom_id: first those that
 succeeded, then those that failed. Ctrl-C leaves the batch running.
 
-Exit codes: 0 every request succeeded, 1 some did not, 3 no gateway reachable.";
+Exit codes: 0 every request succeeded or --cancel did, 1 some request did not,
+2 usage error, 3 no gateway reachable.";
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// A batch outlasts a restart of its gateway, so this command waits for one this many polls.
@@ -79,13 +81,7 @@ struct Errors {
 
 impl BatchArgs {
     pub(crate) async fn run(self) -> Result<(), CliError> {
-        if let Some(path) = self.output.as_ref().filter(|path| path.is_file()) {
-            let path = path.display();
-            return Err(CliError::Usage(format!(
-                "{path} exists; remove it, or choose another --output"
-            )));
-        }
-
+        let output = self.output.as_deref().map(Output::create).transpose()?;
         let gateway = self.gateway.connect()?;
         let id = match (&self.file, self.follow.or(self.cancel.clone())) {
             (Some(file), _) => submit(&gateway, file).await?,
@@ -97,11 +93,23 @@ impl BatchArgs {
                 .await?;
         }
 
-        let batch = follow(&gateway, &id).await?;
+        let batch = tokio::select! {
+            batch = follow(&gateway, &id) => batch?,
+            _ = tokio::signal::ctrl_c() => {
+                let hint = format!("the batch is still running; use `--follow {id}` or `--cancel {id}`");
+                return Err(CliError::Failed(hint));
+            }
+        };
         if let Some(errors) = &batch.errors {
             return Err(CliError::Failed(describe_errors(&errors.data)));
         }
-        download(&gateway, &batch, self.output.as_deref()).await?;
+        let saved = match output {
+            Some(output) => output.save(&gateway, &batch).await,
+            None => download(&gateway, &batch, &mut std::io::stdout()).await,
+        };
+        saved.map_err(|error| {
+            CliError::Failed(format!("failed to save the results of {id}: {error}"))
+        })?;
 
         let Counts {
             total, completed, ..
@@ -111,9 +119,39 @@ impl BatchArgs {
             batch.status
         );
         if self.cancel.is_none() && (completed < total || batch.status != "completed") {
-            return Err(CliError::Failed(summary));
+            return Err(CliError::Failed(format!(
+                "{summary}; the last results have the errors"
+            )));
         }
         eprintln!("{summary}");
+        Ok(())
+    }
+}
+
+/// The file for the results. It is created before a batch runs, to report a bad path at once, and gets
+/// its name only when it is whole.
+struct Output<'a> {
+    path: &'a Path,
+    file: NamedTempFile,
+}
+
+impl<'a> Output<'a> {
+    fn create(path: &'a Path) -> Result<Self, CliError> {
+        let unusable = |cause| CliError::Usage(format!("--output {}: {cause}", path.display()));
+        if path.exists() {
+            return Err(unusable(
+                "it exists; remove it, or choose another name".to_owned(),
+            ));
+        }
+
+        let file = NamedTempFile::new_in(path.with_file_name("."));
+        let file = file.map_err(|error| unusable(error.kind().to_string()))?;
+        Ok(Self { path, file })
+    }
+
+    async fn save(mut self, gateway: &GatewayClient, batch: &Batch) -> Result<(), CliError> {
+        download(gateway, batch, &mut self.file).await?;
+        self.file.persist(self.path).map_err(CliError::failed)?;
         Ok(())
     }
 }
@@ -199,7 +237,7 @@ async fn follow(gateway: &GatewayClient, id: &str) -> Result<Batch, CliError> {
             }
             Err(error) => {
                 failed_polls += 1;
-                error.to_string()
+                format!("retrying: {error}")
             }
         };
 
@@ -215,31 +253,17 @@ async fn follow(gateway: &GatewayClient, id: &str) -> Result<Batch, CliError> {
 async fn download(
     gateway: &GatewayClient,
     batch: &Batch,
-    path: Option<&Path>,
+    output: &mut impl Write,
 ) -> Result<(), CliError> {
-    let failed = |cause: String| {
-        let id = &batch.id;
-        CliError::Failed(format!(
-            "failed to save the results: {cause}; get them again with `starling batch --follow {id}`"
-        ))
-    };
-    let write_error = |error: std::io::Error| failed(error.to_string());
-
-    let mut output: Box<dyn Write> = match path {
-        Some(path) => Box::new(std::fs::File::create(path).map_err(write_error)?),
-        None => Box::new(std::io::stdout()),
-    };
     for id in batch.output_file_id.iter().chain(&batch.error_file_id) {
-        let response = gateway.download(&format!("/v1/files/{id}/content")).await;
-        let mut chunks = response
-            .map_err(|error| failed(error.to_string()))?
-            .bytes_stream();
+        let response = gateway.download(&format!("/v1/files/{id}/content")).await?;
+        let mut chunks = response.bytes_stream();
         while let Some(chunk) = chunks.next().await {
-            let chunk = chunk.map_err(|error| failed(format_error_chain(&error)))?;
-            output.write_all(&chunk).map_err(write_error)?;
+            let chunk = chunk.map_err(|error| CliError::Failed(format_error_chain(&error)))?;
+            output.write_all(&chunk).map_err(CliError::failed)?;
         }
     }
-    output.flush().map_err(write_error)
+    output.flush().map_err(CliError::failed)
 }
 
 fn describe_errors(errors: &[InputError]) -> String {
@@ -248,7 +272,7 @@ fn describe_errors(errors: &[InputError]) -> String {
         None => format!("\n  {}", error.message),
     });
     format!(
-        "the file is invalid, so no request has run:{}",
+        "the batch has failed, and no request has run:{}",
         String::from_iter(lines)
     )
 }

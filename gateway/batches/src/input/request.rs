@@ -74,7 +74,9 @@ impl<'a> Request<'a> {
             return Err(invalid("method", "must be \"POST\""));
         }
         if required_string(envelope.url, "url")?.parse() != Ok(endpoint) {
-            let message = format!("`url` must be the batch's endpoint, \"{endpoint}\"");
+            let message = format!(
+                "`url` must be the batch's endpoint, \"{endpoint}\"; use one batch for each URL"
+            );
             return Err(InputError::new("url_mismatch", Some("url"), message));
         }
 
@@ -152,8 +154,9 @@ fn parse_object<'a, T: Deserialize<'a>>(
     Err(match param {
         Some(param) => invalid(param, &format!("must be a JSON object{reason}")),
         None => {
-            let message =
-                format!("the line is not a JSON object{reason}; write each request on one line");
+            let message = format!(
+                "the line is not a JSON object{reason}; write one request per line, in UTF-8, without an array around them"
+            );
             InputError::new("invalid_json_line", None, message)
         }
     })
@@ -176,7 +179,8 @@ fn invalid(param: &str, rule: &str) -> InputError {
 fn unreadable(fault: Unreadable) -> InputError {
     let message = match fault {
         Unreadable::NotText => {
-            "the line is not valid UTF-8; save the file in that encoding".to_owned()
+            "the line is not valid UTF-8; save the file in that encoding, and without compression"
+                .to_owned()
         }
         Unreadable::TooLong(limit) => {
             format!(

@@ -187,7 +187,10 @@ impl Run {
             Err(errors) => progress.input_errors = errors,
             // Later, a model that is unknown is taken to be restarting.
             Ok(plan) if !executor.may_serve(&self.spec.submitter, &plan.model) => {
-                let message = "no worker serves the model; see GET /v1/models";
+                let message = format!(
+                    "no worker serves the model `{:.256}`; GET /v1/models lists those that are served",
+                    plan.model
+                );
                 let error = InputError::new("model_not_found", Some("body.model"), message);
                 progress.input_errors = vec![error];
             }
