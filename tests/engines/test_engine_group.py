@@ -13,6 +13,7 @@ from urllib.request import ProxyHandler, Request, build_opener
 import pytest
 
 from harness import Cluster, Node, free_port, wait_until
+from harness.paths import NEWEST_VLLM
 from harness.process import START_TIMEOUT_S
 from harness.tiny_models import TinyDeepSeekV3, TinyLlama, TinyVllm
 
@@ -102,8 +103,10 @@ def test_two_ranks_serve_as_one_worker_and_survive_the_death_of_either(
     single = cluster.up(*flags, "--", *command, env=TinyLlama.base_env(), wait=False)
     single.address = seed
     group = f"--seeds={seed} --engine-group=tiny"
-    leader = start_member(cluster, network, 1, f"{group} --kv-host-size=20MiB")
-    follower = start_member(cluster, network, 2, f"{group} --kv-host-size=10MiB")
+    # The connector, which selects the host tier, needs this release.
+    model = TinyLlama.on_release(NEWEST_VLLM)
+    leader = start_member(cluster, network, 1, f"{group} --kv-host-size=20MiB", model=model)
+    follower = start_member(cluster, network, 2, f"{group} --kv-host-size=10MiB", model=model)
     cluster.wait_ready()
 
     def workers() -> dict[str, str]:

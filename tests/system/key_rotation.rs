@@ -321,7 +321,7 @@ async fn key_rotation_leaks_no_names_or_keys_on_the_wire() {
     })
     .await;
     wait_until_ok("the directory converges", WAIT_TIMEOUT, || {
-        net.observer.check_instances(&nodes, 4)
+        net.observer.check_instances(&nodes, 6)
     })
     .await;
 

@@ -269,7 +269,7 @@ async fn node_behind_nat_is_reachable_at_its_advertised_address() {
     })
     .await;
     wait_until_ok("the directory converges", WAIT_TIMEOUT, || {
-        net.observer.check_instances(&all, 5)
+        net.observer.check_instances(&all, 7)
     })
     .await;
 

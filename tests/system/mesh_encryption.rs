@@ -36,7 +36,7 @@ async fn traffic_is_encrypted_and_node_with_wrong_key_is_isolated() {
     })
     .await;
     wait_until_ok("the directory converges", WAIT_TIMEOUT, || {
-        net.observer.check_instances(&all, 5)
+        net.observer.check_instances(&all, 7)
     })
     .await;
 

@@ -28,7 +28,7 @@ async fn both_sides_of_a_partition_serve_and_merge_after_healing() {
     })
     .await;
     wait_until_ok("the directory converges", WAIT_TIMEOUT, || {
-        net.observer.check_instances(&all, 10)
+        net.observer.check_instances(&all, 14)
     })
     .await;
 
@@ -84,11 +84,11 @@ async fn both_sides_of_a_partition_serve_and_merge_after_healing() {
 
         let elapsed = partitioned_at.elapsed();
         wait_until_ok("only reachable instances are listed", WAIT_TIMEOUT, || {
-            net.observer.check_instances(&all[..3], 5)
+            net.observer.check_instances(&all[..3], 7)
         })
         .await;
         wait_until_ok("only reachable instances are listed", WAIT_TIMEOUT, || {
-            net.observer.check_instances(&all[3..], 5)
+            net.observer.check_instances(&all[3..], 7)
         })
         .await;
         is_detected.set(true);
@@ -119,7 +119,7 @@ async fn both_sides_of_a_partition_serve_and_merge_after_healing() {
         "no stale instances remain",
         WAIT_TIMEOUT,
         STABLE_PERIOD,
-        || net.observer.check_instances(&all, 10),
+        || net.observer.check_instances(&all, 14),
     )
     .await;
     eprintln!("directory converged {directory_time:?} later");

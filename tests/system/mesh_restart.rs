@@ -297,7 +297,7 @@ async fn benchmark_simultaneous_restart_of_twenty_nodes() {
     );
 
     wait_until_ok("the directory converges", WAIT_TIMEOUT, || {
-        net.observer.check_instances(&all, COUNT - 3 + 9)
+        net.observer.check_instances(&all, COUNT - 3 + 15)
     })
     .await;
     net.finish();

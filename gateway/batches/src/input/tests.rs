@@ -78,10 +78,7 @@ fn each_bad_line_is_reported_by_its_number_in_the_file() {
     let cases = [
         (b"{\"custom_id\": ".to_vec(), "invalid_json_line"),
         (b"[1, 2, 3, 4]".to_vec(), "invalid_json_line"),
-        (
-            b"{\"custom_id\": \"caf\xe9\"}".to_vec(),
-            "invalid_json_line",
-        ),
+        (b"{\"custom_id\": \"\xe9\"}".to_vec(), "invalid_json_line"),
         (
             line(1, &"a".repeat(MAX_LINE_BYTES)).into_bytes(),
             "invalid_json_line",

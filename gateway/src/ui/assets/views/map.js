@@ -30,7 +30,7 @@ const transferLabel = (transfer) =>
 
 const TRANSFER_COLUMNS = [
   { title: "Workers", cell: ({ from, to }) => [from, h("small", {}, `to ${to}`)] },
-  { title: "Path", cell: ({ path }) => path ?? "staged" },
+  { title: "Path", class: "word", cell: ({ path }) => path ?? "staged" },
   { title: "Blocks", class: "number", cell: (transfer) => [formatInteger(transfer.blocks), transferLabel(transfer)] },
 ];
 
