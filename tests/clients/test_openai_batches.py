@@ -12,6 +12,8 @@ from harness.client import API_KEY
 NUM_LINES = 50_000
 # Makes the file nearly as large as one may be.
 LINE_BYTES = 4_000
+# Each wait has a deadline, so it covers few enough lines for a slow machine.
+LINES_PER_WAIT = 250
 CHAT = "/v1/chat/completions"
 
 
@@ -57,10 +59,12 @@ def test_largest_batch_has_one_result_per_line_after_gateways_and_workers_are_ki
 
         peaks = []
         victims = [gateways[0], workers[0], gateways[1], workers[1]] * 2
-        for number, victim in enumerate(victims, 1):
-            wait_for_lines(number * NUM_LINES // (len(victims) + 1))
-            peaks += map(peak_memory, gateways)
-            victim.restart()
+        kill_interval = NUM_LINES // 10
+        for count in range(LINES_PER_WAIT, NUM_LINES + 1, LINES_PER_WAIT):
+            wait_for_lines(count)
+            if victims and count % kill_interval == 0:
+                peaks += map(peak_memory, gateways)
+                victims.pop(0).restart()
 
         wait_until(lambda: client.batches.retrieve(batch.id).status == "completed", "the batch")
         batch = client.batches.retrieve(batch.id)

@@ -4,7 +4,7 @@
 //! each with all the progress so far. Only those of the latest task count, and the store refuses the
 //! save of an actor that another has replaced.
 //!
-//! **Messages** are [`Request`]s. Each may be repeated. Until the batch has ended, the reminder
+//! **Messages** are [`Request`]s. All are idempotent. Until the batch has ended, the reminder
 //! `Resume` keeps the actor active, and activates it on another host after a crash.
 //!
 //! **A restart loses** the results since the last checkpoint. Those lines run again.

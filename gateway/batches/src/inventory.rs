@@ -4,7 +4,7 @@
 //! their chunks. A file is registered before its first chunk is written, so an interrupted upload
 //! leaves nothing behind. A deleted file's chunks stay until its batches have ended.
 //!
-//! **Messages** are [`Request`]s. Each may be repeated.
+//! **Messages** are [`Request`]s. All are idempotent.
 //!
 //! **Bounds:** [`MAX_ENTRIES`] files, as many batches, and [`Limits::tenant_bytes`](crate::Limits).
 //! Results are always taken, so they exceed the space by what batches write before they learn of it.

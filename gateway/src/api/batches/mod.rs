@@ -1,6 +1,6 @@
 //! OpenAI's Files and Batch APIs.
 //!
-//! `files` and `batches` are the routes, and `documents` their JSON. The crate `starling-batches`
+//! `files` and `jobs` are the routes, and `documents` their JSON. The crate `starling-batches`
 //! stores and runs the batches, and sends each line back through this gateway's routes.
 
 pub(crate) mod documents;
@@ -174,7 +174,7 @@ fn parse_id(text: &str, prefix: &str) -> Option<Id> {
     text.strip_prefix(prefix)?.parse().ok()
 }
 
-/// Checks the two members of the expiry policy `param`, and returns the file's lifetime in seconds.
+/// Validates `param.anchor` and `param.seconds`, and returns the file's lifetime in seconds.
 fn parse_lifetime(
     param: &str,
     anchor: Option<&str>,

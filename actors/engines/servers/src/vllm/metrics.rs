@@ -47,8 +47,8 @@ fn kv_capacity(config: &MetricLine<'_>, num_ranks: u64) -> Option<u64> {
         .or_else(from_blocks)
 }
 
-/// vLLM's two offloading connectors state their size from the engine's first step. Others, such as
-/// LMCache and those of older releases, show only by their hits.
+/// vLLM's two offloading connectors export their capacity after the engine's first step. Others, such
+/// as LMCache and those of older releases, are detected only by their external cache hits.
 fn offload_tier(samples: &Samples<'_>) -> Option<OffloadTier> {
     let sum = |metric, label| {
         let sizes = samples

@@ -34,7 +34,7 @@ pub(crate) struct ServerLoad {
     pub(crate) kv_usage: Option<f64>,
     /// Also `None` for a model without a KV cache.
     pub(crate) kv_capacity_tokens: Option<u64>,
-    /// `None` if the server shows no offloading.
+    /// `None` if the server's metrics report no offload tier.
     pub(crate) offload_tier: Option<OffloadTier>,
     /// Advances only when the server computes. Only changes are meaningful.
     pub(crate) progress: Option<u64>,
