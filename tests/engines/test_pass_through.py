@@ -2,6 +2,7 @@
 
 import json
 import shutil
+import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
@@ -10,7 +11,8 @@ from typing import Any
 
 import pytest
 
-from harness import Cluster, HttpError, Node, free_port, model_dir, wait_until
+from harness import Cluster, HttpError, Node, free_port, model_dir, starling_binary, wait_until
+from harness.client import API_KEY
 from harness.scripted_server import ROLE, Reply, ScriptedServer, chunk, usage
 
 HI = [{"role": "user", "content": "Hi"}]
@@ -285,6 +287,20 @@ def test_tokens_of_embeddings_are_counted(gateway: Node, server: ScriptedServer)
     server.script.append(Reply({"model": "theirs", "data": [], "usage": {"prompt_tokens": 7}}))
     gateway.post("/v1/embeddings", {"model": "ours", "input": "a"})
     assert gateway.metric("starling_gateway_prompt_tokens_total") == before + 7
+
+
+def test_batch_of_embeddings_gets_the_engines_response(
+    cluster: Cluster, gateway: Node, server: ScriptedServer
+) -> None:
+    data = [{"index": 0, "embedding": [0.5]}]
+    server.script.append(Reply({"model": "theirs", "data": data, "usage": {"prompt_tokens": 7}}))
+    line = {"custom_id": "a", "method": "POST", "url": "/v1/embeddings"}
+    path = cluster.dir / "requests.jsonl"
+    path.write_text(json.dumps(line | {"body": {"model": "ours", "input": "a"}}))
+
+    command = [starling_binary(), "batch", path, "--url", gateway.url, "--api-key", API_KEY]
+    body = json.loads(subprocess.check_output(command))["response"]["body"]
+    assert (body["model"], body["data"]) == ("ours", data)
 
 
 def test_embeddings_on_a_chat_model_name_the_model(gateway: Node, server: ScriptedServer) -> None:

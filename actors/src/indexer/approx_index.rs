@@ -2,7 +2,7 @@
 //! it. Pass-through prompts, whose tokens only the engine knows, are estimated on every worker.
 //!
 //! Each tier is an LRU set of the tier's size. As in an engine's prefix cache, a prompt's last blocks
-//! are evicted first, and nothing expires with time. Only the blocks that the index samples are
+//! are evicted first, and no block expires with time. Only the blocks that the index samples are
 //! kept, each of which stands for those since the previous one.
 
 use std::collections::{HashMap, VecDeque};

@@ -22,6 +22,9 @@ use super::message::SubscriptionToken;
 /// Time between the snapshots that raise the index's precision. A worker counts as unhealthy while it
 /// reconnects, so they are spread out.
 const REFINEMENT_INTERVAL: Duration = Duration::from_millis(200);
+/// On a worker with KV events, the estimate has only the pass-through prompts, so it misses the
+/// evictions that other requests cause. It is dropped after this time without such a prompt.
+const PARTIAL_ESTIMATE_TTL: Duration = Duration::from_secs(120);
 
 /// Why an event could not be applied. Every error except `StaleSubscription` requires
 /// resubscribing.
@@ -45,6 +48,8 @@ struct TrackedWorker {
     snapshot: Option<CacheOwner>,
     /// Cache contents estimated from routed prompts. `None` until a prompt is recorded.
     estimate: Option<(CacheOwner, ApproxIndex)>,
+    /// When the last prompt was added to `estimate`.
+    estimated_at: Duration,
 }
 
 /// The only writer of the prefix index, owned by the indexer actor.
@@ -89,6 +94,7 @@ impl IndexWriter {
             cache: None,
             snapshot: None,
             estimate: None,
+            estimated_at: Duration::ZERO,
         };
         self.workers.insert(worker.clone(), tracked);
 
@@ -235,6 +241,7 @@ impl IndexWriter {
         }
 
         let now = self.handle.now();
+        self.expire_estimate(worker, now);
         if let Some(owner) = cache {
             let index = &self.handle.index;
             index.set_groups(owner, report.cache_groups.as_ref());
@@ -266,6 +273,7 @@ impl IndexWriter {
             return;
         };
 
+        tracked.estimated_at = self.handle.now();
         let (owner, estimate) = tracked.estimate.get_or_insert_with(|| {
             let owner = self.handle.index.add_cache(worker.clone());
             self.handle.index.activate(owner, None);
@@ -275,6 +283,17 @@ impl IndexWriter {
             .index
             .update(*owner, &estimate.insert(chain, sizes));
         self.maintain_index();
+    }
+
+    /// Applies [`PARTIAL_ESTIMATE_TTL`]. Load reports are periodic, so it needs no timer.
+    fn expire_estimate(&mut self, worker: &WorkerId, now: Duration) {
+        if let Some(tracked) = self.workers.get_mut(worker)
+            && now >= tracked.estimated_at + PARTIAL_ESTIMATE_TTL
+            && !self.handle.statuses.borrow()[worker].approximate
+            && let Some((owner, _)) = tracked.estimate.take()
+        {
+            self.handle.index.remove_cache(owner);
+        }
     }
 
     fn maintain_index(&mut self) {

@@ -311,3 +311,24 @@ fn approximate_index_predicts_hits_in_the_offload_tier() {
     let overlap = handle.overlaps(&prompts[0], 1_000)[0];
     assert_eq!((overlap.device, overlap.host), (2, 2));
 }
+
+#[test]
+fn estimate_expires_only_on_a_worker_with_kv_events() {
+    for (is_approximate, num_kept) in [(true, 1), (false, 0)] {
+        let mut writer = IndexWriter::new(Arc::new(IndexHandle::new(usize::MAX)));
+        writer.add_worker(&worker(), INCARNATION, is_approximate);
+        writer.record_routed_prompt(
+            &worker(),
+            INCARNATION,
+            &[BlockHash(1)],
+            TierSizes::default(),
+        );
+        let expires_at = writer.workers[&worker()].estimated_at + PARTIAL_ESTIMATE_TTL;
+
+        writer.expire_estimate(&worker(), expires_at - Duration::from_millis(1));
+        assert_eq!(writer.handle.num_entries(), 1);
+        writer.expire_estimate(&worker(), expires_at);
+        writer.maintain_index();
+        assert_eq!(writer.handle.num_entries(), num_kept);
+    }
+}
