@@ -198,6 +198,9 @@ pub struct ParsedOutput {
     /// they do in the first output of a resumed request.
     #[serde(default)]
     pub starts_replay: bool,
+    /// Whether the parser did not look for stop strings, because it ran apart from the generation.
+    #[serde(default)]
+    pub ignores_stop_strings: bool,
 }
 
 impl ParsedOutput {

@@ -122,9 +122,8 @@ impl ParsedDecoder {
                     output.prompt_token_ids.clone_from(prompt);
                 }
                 if output.starts_replay {
-                    choice
-                        .message
-                        .start_replay(&config.stop_strings, config.output.include_stop);
+                    let includes_stop = config.output.include_stop;
+                    (choice.message).start_replay(&output, &config.stop_strings, includes_stop);
                 }
                 choice.message.push(&mut output, is_complete, out)?;
                 apply_options(config.output, frame, &mut output, out);

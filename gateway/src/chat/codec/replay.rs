@@ -56,17 +56,27 @@ pub(super) struct SentMessage {
     calls: Vec<(String, SentText)>,
     /// Number of `calls` that the current engine has started.
     num_started_calls: usize,
-    /// For the reasoning and the content of a replay. The new engine misses a stop string that began
-    /// before the failover, and does not remove one from a stream.
+    /// For the reasoning and the content of a replay whose parser ignores stop strings. That engine
+    /// also misses a stop string that began before the failover.
     stop_matchers: Option<[StopMatcher; 2]>,
     includes_stop: bool,
 }
 
 impl SentMessage {
-    pub(super) fn start_replay(&mut self, stop_strings: &Arc<[String]>, includes_stop: bool) {
+    /// `first` is the replay's first output.
+    pub(super) fn start_replay(
+        &mut self,
+        first: &ParsedOutput,
+        stop_strings: &Arc<[String]>,
+        includes_stop: bool,
+    ) {
         self.fields().for_each(|field| field.position = 0);
         self.num_started_calls = 0;
-        self.stop_matchers = Some([(); 2].map(|()| StopMatcher::new(stop_strings.clone())));
+        // Any other parser ends the message as it would have without the failover. gpt-oss's leaves
+        // the stop string in the text, so cutting there would change the message.
+        self.stop_matchers = first
+            .ignores_stop_strings
+            .then(|| [(); 2].map(|()| StopMatcher::new(stop_strings.clone())));
         self.includes_stop = includes_stop;
     }
 
@@ -186,7 +196,7 @@ mod tests {
     fn resume(mut sent: ParsedOutput, mut replay: ParsedOutput) -> Result<ChoiceDelta, FrameError> {
         let mut message = SentMessage::default();
         message.push(&mut sent, false, &mut ChoiceDelta::default())?;
-        message.start_replay(&["END".to_owned()].into(), false);
+        message.start_replay(&replay, &["END".to_owned()].into(), false);
 
         let mut out = ChoiceDelta::default();
         message.push(&mut replay, true, &mut out)?;
@@ -225,12 +235,12 @@ mod tests {
         let mut message = SentMessage::default();
         let out = &mut ChoiceDelta::default();
         message.push(&mut text("abc"), false, out).unwrap();
-        message.start_replay(&[].into(), false);
 
         let mut replay = ParsedOutput {
             reasoning: "abc".to_owned(),
             ..ParsedOutput::default()
         };
+        message.start_replay(&replay, &[].into(), false);
         let result = message.push(&mut replay, false, out);
         assert_eq!(result, Err(FrameError::ReplayDiffers));
     }
@@ -243,11 +253,24 @@ mod tests {
 
     #[test]
     fn stop_string_that_spans_the_failover_ends_the_message() {
-        let out = resume(text("a"), text("ab END c")).unwrap();
+        let replay = ParsedOutput {
+            ignores_stop_strings: true,
+            ..text("ab END c")
+        };
+        let out = resume(text("a"), replay).unwrap();
         assert_eq!(
             (&*out.text, out.stop_reason.as_deref()),
             ("b ", Some("END"))
         );
+    }
+
+    #[test]
+    fn stop_string_stays_if_the_engines_own_stream_keeps_it() {
+        let replay = ParsedOutput {
+            stop_string: Some("END".to_owned()),
+            ..text("a END")
+        };
+        assert_eq!(resume(text("a EN"), replay).unwrap().text, "D");
     }
 
     proptest! {

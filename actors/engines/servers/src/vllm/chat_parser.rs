@@ -74,9 +74,12 @@ impl ChatParser {
             parsed.text.clear();
         }
 
+        let has_output = parsed != ParsedOutput::default();
+        // Logprobs can precede a deferred parser's first call, and so begin a replay.
+        parsed.ignores_stop_strings = self.deferred.is_some();
         ResponseChunk {
             tokens: without_logprobs(output.token_ids),
-            parsed: (parsed != ParsedOutput::default()).then(|| Box::new(parsed)),
+            parsed: has_output.then(|| Box::new(parsed)),
             ..ResponseChunk::default()
         }
     }
@@ -144,6 +147,41 @@ impl ResponseParser for ChatParser {
                 next_round_at,
             ),
             None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::registry::tests::{VLLM, codec};
+    use crate::tests::request;
+
+    #[test]
+    fn first_output_of_a_replay_says_whether_its_parser_ignores_stop_strings() {
+        let request = SequenceRequest {
+            resumed_tokens: 1,
+            ..request(1, &[1, 2])
+        };
+        let chat = RenderedChat {
+            fields: "{}".to_owned(),
+            grammar_hash: None,
+            is_streamed: true,
+            skips_special_tokens: false,
+        };
+        let support = VLLM.capabilities.codec.as_ref().unwrap();
+        let logprobs = json!({"content": [{"token": "a", "logprob": -1.0, "top_logprobs": []}]});
+        let event = json!({"choices": [{"token_ids": [1], "logprobs": logprobs}]});
+
+        for is_inline in [false, true] {
+            let mut parser = ChatParser::new(support, &request, &chat, &codec());
+            if is_inline {
+                parser.parse_inline();
+            }
+            let output = parser.parse_event(&event).unwrap().parsed.unwrap();
+            assert_eq!(output.ignores_stop_strings, !is_inline);
         }
     }
 }

@@ -138,6 +138,7 @@ impl DeferredParser {
         output.reasoning += &clean(parsed.reasoning);
         output.tool_calls.extend(parsed.tool_calls);
         output.reasoning_tokens = parsed.reasoning_tokens;
+        output.ignores_stop_strings = true;
 
         if self.phase == Phase::InRound && self.unparsed.is_empty() {
             self.phase = Phase::Waiting(next_round_at);
