@@ -209,7 +209,14 @@ impl Observer {
             NextToken::FromKnownWeights
         };
         let checks = &self.context.weights_check;
+        let previous = checks.borrow().next_token;
         checks.send_modify(|check| check.next_token = next_token);
+
+        // The step that was running when the server paused may have delivered its tokens during this
+        // check. Only another check, before the trainer's update, shows that they have the old weights.
+        if (previous, next_token) == (NextToken::FromKnownWeights, NextToken::FromAnyWeights) {
+            self.context.trigger_health_check();
+        }
         Ok(())
     }
 
