@@ -30,8 +30,11 @@ impl SseDecoder {
     }
 
     /// Consumes `bytes` and appends the payload of each completed event to `out`.
-    pub fn push(&mut self, bytes: &[u8], out: &mut Vec<Vec<u8>>) -> Result<(), EventTooLarge> {
-        for part in bytes.split_inclusive(|byte| *byte == b'\n') {
+    pub fn push(&mut self, mut bytes: &[u8], out: &mut Vec<Vec<u8>>) -> Result<(), EventTooLarge> {
+        while !bytes.is_empty() {
+            let part_len = memchr::memchr(b'\n', bytes).map_or(bytes.len(), |end| end + 1);
+            let part;
+            (part, bytes) = bytes.split_at(part_len);
             if self.line.len() + part.len() + self.data.len() > MAX_EVENT_BYTES + self.extra_bytes {
                 return Err(EventTooLarge);
             }

@@ -10,6 +10,9 @@ use serde::de::{DeserializeSeed, Error, IgnoredAny, MapAccess, SeqAccess, Visito
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 
+/// These members are null in nearly every event, and are then left out. Indexing still gives null.
+const USUALLY_NULL: [&str; 3] = ["finish_reason", "logprobs", "usage"];
+
 /// Parses `json` without the members named in `unread`, at any depth.
 pub(crate) fn parse(json: &[u8], unread: &[&str]) -> Option<Value> {
     // One check of the whole text is cheaper than one for each string.
@@ -68,8 +71,16 @@ impl<'de> Visitor<'de> for Sparse<'_> {
         while let Some(Name(name)) = members.next_key()? {
             if self.0.contains(&&*name) {
                 members.next_value::<IgnoredAny>()?;
-            } else {
-                object.insert(name.into_owned(), members.next_value_seed(self)?);
+                continue;
+            }
+
+            let value = match &*name {
+                // Its member names are the text of tokens.
+                "top_logprobs" => members.next_value()?,
+                _ => members.next_value_seed(self)?,
+            };
+            if !(value.is_null() && USUALLY_NULL.contains(&&*name)) {
+                object.insert(name.into_owned(), value);
             }
         }
         Ok(Value::Object(object))
@@ -89,6 +100,14 @@ mod tests {
         let expected = json!({"list": [{"k\n": [-1, 2, 0.5, true, null, "id"]}]});
         assert_eq!(parse(json, &["id"]), Some(expected));
         assert_eq!(parse(json, &[]), serde_json::from_slice(json).ok());
+    }
+
+    #[test]
+    fn only_the_usual_nulls_are_missing() {
+        let json = br#"{"usage":null,"logprobs":{"token":null,"top_logprobs":[{"usage":null}]}}"#;
+
+        let expected = json!({"logprobs": {"token": null, "top_logprobs": [{"usage": null}]}});
+        assert_eq!(parse(json, &[]), Some(expected));
     }
 
     #[test]
