@@ -7,6 +7,7 @@ use futures::StreamExt;
 
 use crate::history::Invariant;
 use crate::runner::run_seeds;
+use crate::scenarios::harness::run_scenario;
 
 const MAX_SEEDS: u64 = 500;
 
@@ -78,13 +79,73 @@ const BUGS: &[(&str, Invariant)] = &[
     ("REPLICA_IGNORES_REPLACEMENT", Invariant::AnswersMatch),
     ("STORE_DELETES_WITHOUT_QUORUM", Invariant::DeletionsHold),
     ("STORE_LOSES_WRITE", Invariant::StoredResponsesHold),
-    (
-        "BATCH_FORGETS_DONE_LINES",
-        Invariant::BatchLinesHaveOneResult,
-    ),
     ("SDK_IGNORES_FAILED_SAVE", Invariant::SavesHold),
     ("SDK_FORGETS_REMINDERS", Invariant::RemindersFire),
 ];
+
+/// The bugs in code that few seeds reach, each with the scenario that must detect it.
+const RARE_BUGS: &[(&str, &str)] = &[
+    (
+        "RECOVERY_SKIPS_BACKOFF",
+        "recovery::stream_waits_for_the_only_worker_to_restart",
+    ),
+    (
+        "RECOVERY_SKIPS_RECONNECTION",
+        "recovery::request_waits_for_the_only_worker_to_reconnect",
+    ),
+    (
+        "RECOVERY_DROPS_QUEUED_REQUEST",
+        "recovery::queued_requests_return_to_a_restarted_shard",
+    ),
+    (
+        "RECOVERY_CONTINUES_ENDED_CHOICE",
+        "recovery::failover_continues_only_the_choices_that_have_not_ended",
+    ),
+    (
+        "RECOVERY_SKIPS_SECOND_OPINION",
+        "recovery::request_that_one_engine_calls_invalid_is_served_by_another",
+    ),
+    (
+        "RECOVERY_IGNORES_STALL",
+        "engine_pauses::requests_leave_a_paused_worker_for_another_until_it_resumes",
+    ),
+    (
+        "RECOVERY_FAILS_IN_PAUSE",
+        "weight_updates::first_worker_to_resume_does_not_get_every_rollout",
+    ),
+    (
+        "RECOVERY_IGNORES_OTHERS_RESUMING",
+        "weight_updates::first_worker_to_resume_does_not_get_every_rollout",
+    ),
+    (
+        "RECOVERY_REFUSES_NEW_WEIGHTS",
+        "weight_updates::update_does_not_wait_for_rollouts_that_may_continue_across_weights",
+    ),
+    (
+        "BATCH_FORGETS_DONE_LINES",
+        "recovery::batch_does_not_repeat_its_results_after_its_gateway_crashes",
+    ),
+];
+
+#[tokio::test]
+#[ignore = "needs the patch; run `make simulate-bugs`"]
+async fn every_rare_bug_is_detected_by_its_scenario() {
+    let mut missed = Vec::new();
+    for (bug, scenario) in RARE_BUGS {
+        let test = format!("scenarios::{scenario}");
+        // A misspelled scenario would also fail with the bug.
+        assert_eq!(run_scenario(&test, None).await.violation, None, "{test}");
+
+        let variable = format!("PLANTED_{bug}");
+        let violation = run_scenario(&test, Some(&variable)).await.violation;
+        // A process that hangs or dies has detected nothing.
+        match violation.filter(|text| !text.starts_with("the process")) {
+            Some(violation) => println!("{bug}: {violation}"),
+            None => missed.push(bug),
+        }
+    }
+    assert!(missed.is_empty(), "no scenario detected {missed:?}");
+}
 
 #[tokio::test]
 #[ignore = "needs the patch; run `make simulate-bugs`"]

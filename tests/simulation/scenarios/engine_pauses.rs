@@ -22,7 +22,7 @@ fn one_worker() -> Scenario {
     gateway_and_worker(Dialect::Vllm)
 }
 
-fn two_workers() -> Scenario {
+pub(super) fn two_workers() -> Scenario {
     let mut scenario = one_worker();
     scenario.nodes.push(scenario.nodes[1].clone());
     // Otherwise the router moves the request before its worker has stalled.
@@ -30,13 +30,13 @@ fn two_workers() -> Scenario {
     scenario
 }
 
-async fn start(cluster: &Cluster) {
+pub(super) async fn start(cluster: &Cluster) {
     join_all(cluster.members.iter().map(Member::start)).await;
     wait_for_workers(cluster).await;
 }
 
 /// Returns how long a request took, which must succeed.
-async fn complete(cluster: &Cluster, prompt: &str, max_tokens: u32) -> Duration {
+pub(super) async fn complete(cluster: &Cluster, prompt: &str, max_tokens: u32) -> Duration {
     let body = json!({"model": MODEL_NAME, "prompt": prompt, "max_tokens": max_tokens, "ignore_eos": true});
     let mut request = http::request("POST", "/v1/completions", Some(body));
     request.headers_mut().remove(TIMEOUT_HEADER);
@@ -71,7 +71,7 @@ async fn phase(cluster: &Cluster) -> (String, bool) {
     (row.phase.unwrap(), row.phase_reason.is_some())
 }
 
-fn count_requests(server: &FakeServer, max_tokens: u32) -> usize {
+pub(super) fn count_requests(server: &FakeServer, max_tokens: u32) -> usize {
     let requests = server.requests().into_iter();
     requests
         .filter(|request| request.body["max_tokens"] == max_tokens)

@@ -27,7 +27,7 @@ use tokio_util::sync::CancellationToken;
 use super::client::{RequestBuilder, SseStream};
 use crate::cluster::{ADMIN_TIMEOUT, cluster_address, common_flags, join_config};
 use crate::disturbance::both_ways;
-use crate::history::{self, Invariant};
+use crate::history::{self, Invariant, Report};
 use crate::os::{self, HTTP_PORT, Machine, Network, Process};
 use crate::run::simulate_with;
 use crate::runner::{env, run_test_in_child};
@@ -81,9 +81,15 @@ pub(crate) fn simulate_seed(seed: u64, scenario: impl AsyncFnOnce(Cluster) + Sen
     });
 }
 
+/// Runs the scenario `test`, with the planted bug that the variable `bug` selects.
+pub(crate) async fn run_scenario(test: &str, bug: Option<&str>) -> Report {
+    let variables = itertools::chain([(SEED_VARIABLE, SEED)], bug.zip(Some("1")));
+    run_test_in_child(test, variables).await
+}
+
 #[tokio::main(flavor = "current_thread")]
 async fn check_in_child(test: &str) {
-    let report = run_test_in_child(test, [(SEED_VARIABLE, SEED)]).await;
+    let report = run_scenario(test, None).await;
     if let Some(violation) = report.violation {
         panic!(
             "{}\n\n{violation}\n\nReplay with all logs: \

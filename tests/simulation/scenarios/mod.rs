@@ -20,6 +20,7 @@ mod migration_triggers;
 mod partial_failures;
 mod prefetch;
 mod rate_limit;
+mod recovery;
 mod response_store;
 mod server_limits;
 mod shared_devices;

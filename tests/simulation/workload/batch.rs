@@ -61,6 +61,19 @@ impl<'a> Batch<'a> {
         }
     }
 
+    /// Waits until a checkpoint has some of the lines' results, but not all.
+    pub(crate) async fn wait_for_first_results(&self, cluster: &Cluster) {
+        eventually(Invariant::BatchLinesHaveOneResult, async || {
+            let request = http::request("GET", &format!("/v1/batches/{}", self.id), None);
+            let batch = parse(&call(cluster, request).await.unwrap());
+            match batch["request_counts"]["completed"].as_u64() {
+                Some(count) if (1..NUM_LINES as u64).contains(&count) => Ok(()),
+                _ => Err(batch.to_string()),
+            }
+        })
+        .await;
+    }
+
     pub(crate) async fn check_recovery(&self, cluster: &Cluster) {
         eventually(Invariant::BatchLinesHaveOneResult, async || {
             let results = self.read_results(cluster).await?;
