@@ -424,7 +424,7 @@ def test_page_is_current() -> None:
     served = [
         [
             code([route for route in notes if notes[route] == note]),
-            note or "Answers as vLLM does, within the limits below.",
+            note or "Responds as vLLM does, within the limits below.",
         ]
         for note in dict.fromkeys(notes.values())
     ]

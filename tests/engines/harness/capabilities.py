@@ -144,7 +144,7 @@ class Chat:
 
 @contextlib.contextmanager
 def interrupt(chat: Chat, headers: Headers = None) -> Iterator[Worker]:
-    """Starts a chat, and yields its worker with the engine frozen in mid-answer.
+    """Starts a chat, and yields its worker with the engine frozen during a response.
 
     Afterwards it verifies the answer.
     """
@@ -208,7 +208,7 @@ def check_sessions(chat: Chat) -> None:
 
 
 def check_failover(chat: Chat) -> None:
-    """The worker's node is killed in mid-answer, and the other worker completes the answer."""
+    """The worker's node is killed during a response, and the other worker completes it."""
     failovers = watch_counter(chat, "starling_gateway_failovers_total")
     restarts = watch_counter(chat, "starling_gateway_restarts_total")
     with contextlib.ExitStack() as cleanup, interrupt(chat) as worker:
@@ -219,7 +219,7 @@ def check_failover(chat: Chat) -> None:
 
 
 def check_migration(chat: Chat) -> None:
-    """The worker is drained in mid-answer, and the other one continues from its KV blocks."""
+    """The worker is drained during a response, and the other one continues from its KV blocks."""
     deployment = chat.deployment
     migrations = watch_counter(chat, "starling_gateway_migrations_total", outcome="migrated")
     with contextlib.ExitStack() as cleanup, interrupt(chat) as source:
@@ -236,7 +236,7 @@ def check_migration(chat: Chat) -> None:
 
 
 def check_preemption(chat: Chat) -> None:
-    """Requests of a higher priority take all of the worker's slots in mid-answer."""
+    """Requests of a higher priority take all of the worker's slots during a response."""
     gateway = chat.deployment.gateway
     preemptions = watch_counter(chat, "starling_router_preemptions_total")
     low_priority = {"x-starling-priority": "10"}
