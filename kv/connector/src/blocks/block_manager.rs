@@ -588,6 +588,18 @@ impl BlockManager {
             .is_some_and(|sequence| sequence.is_copying)
     }
 
+    /// Returns whether the host cache has the checkpoint at `num_tokens`, which is empty unless the
+    /// model is hybrid.
+    pub fn has_checkpoint(&self, id: SequenceId, num_tokens: usize) -> bool {
+        let sequence = self.sequences.get(&id);
+        let sequence = sequence.filter(|it| num_tokens <= it.table.num_tokens());
+        sequence.is_some_and(|SequenceState { table, .. }| {
+            let hashes = table.hashes(num_tokens);
+            let mut parts = self.cache.groups.checkpoint(&hashes, num_tokens);
+            parts.all(|part| self.cache.pool().find_by_hash(part.hash).is_some())
+        })
+    }
+
     /// Returns the blocks of the last checkpoint within `max_tokens` that the host cache has.
     pub fn last_checkpoint(&self, id: SequenceId, max_tokens: usize) -> Vec<BlockId> {
         let Some(SequenceState { table, .. }) = self.sequences.get(&id) else {

@@ -722,9 +722,13 @@ impl KvCache for ConnectorEngine {
             return true;
         };
         let num_tokens = sequence.num_transfer_tokens(block_size);
-        let is_behind = sequence.has_output
-            && blocks.is_saving(id)
-            && blocks.saved_blocks(id, num_tokens).count() < num_tokens.div_ceil(block_size);
+        let lacks_blocks =
+            blocks.saved_blocks(id, num_tokens).count() < num_tokens.div_ceil(block_size);
+        // The engine may have freed the start of a short window before the flush. The target would
+        // then recompute the output, whereas the next block boundary brings a whole checkpoint.
+        let lacks_checkpoint = !sequence.is_prefill_only && !blocks.has_checkpoint(id, num_tokens);
+        let is_behind =
+            sequence.has_output && blocks.is_saving(id) && (lacks_blocks || lacks_checkpoint);
 
         if !is_behind {
             sequence.cutover_waiting_since = None;
