@@ -122,6 +122,10 @@ const RARE_BUGS: &[(&str, &str)] = &[
         "weight_updates::update_does_not_wait_for_rollouts_that_may_continue_across_weights",
     ),
     (
+        "RECOVERY_STAYS_IN_QUEUE",
+        "weight_updates::stream_that_was_preempted_for_another_model_ends_before_an_update",
+    ),
+    (
         "BATCH_FORGETS_DONE_LINES",
         "recovery::batch_does_not_repeat_its_results_after_its_gateway_crashes",
     ),

@@ -78,7 +78,9 @@ pub(crate) fn simulate_with(
 
     // Supervisors catch panics, so a failed assertion in a node would otherwise go unnoticed.
     std::panic::set_hook(Box::new(|panic| {
-        if !panic.to_string().contains("injected") {
+        // A failed assertion of the simulation itself may quote an injected error.
+        let is_in_test = (panic.location()).is_some_and(|at| at.file().starts_with("tests/"));
+        if is_in_test || !panic.to_string().contains("injected") {
             history::violate(Invariant::NothingPanics, panic);
         }
     }));

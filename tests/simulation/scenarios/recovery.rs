@@ -1,21 +1,22 @@
 //! The transitions of a request's recovery that random seeds rarely reach. Each scenario fails with
 //! its [planted bug](crate::planted_bugs).
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures::future::{join, join_all};
-use serde_json::{Value, json};
+use serde_json::Value;
 use starling::admin::AdminMessage;
 use starling::config::Key;
 use starling_fake_server::{Dialect, Fault};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::attached_servers::gateway_and_worker;
-use super::client::{SseStream, fixed_length_request};
+use super::client::fixed_length_request;
 use super::engine_pauses::{self, complete, count_requests, two_workers};
 use super::harness::{Cluster, MODEL, Node, WAIT_TIMEOUT, in_child, simulate, wait_until};
 use super::partial_failures::start_with;
+use crate::http;
+use crate::multimodal::engine::{SHORT_CHOICE_SEED, SHORT_CHOICE_TOKENS};
 use crate::run::simulate_with;
 use crate::scenario::Scenario;
 use crate::workload::batch::Batch;
@@ -95,61 +96,39 @@ fn queued_requests_return_to_a_restarted_shard() {
     });
 }
 
-/// The text and the finish reasons of each choice of a streamed completion.
-#[derive(Debug, Default, PartialEq)]
-struct Choices(BTreeMap<u64, (String, Vec<Value>)>);
-
-impl Choices {
-    /// Reads until a choice ends. Returns false at the end of the stream.
-    async fn read_to_next_finish(&mut self, stream: &mut SseStream) -> bool {
-        while let Some(data) = stream.next().await.filter(|data| data != "[DONE]") {
-            let event: Value = serde_json::from_str(&data).unwrap();
-            let choices = event["choices"].as_array();
-            let mut has_finish = false;
-            for choice in choices.unwrap_or_else(|| panic!("{event}")) {
-                let index = choice["index"].as_u64().unwrap();
-                let (text, reasons) = self.0.entry(index).or_default();
-                *text += choice["text"].as_str().unwrap();
-                if !choice["finish_reason"].is_null() {
-                    reasons.push(choice["finish_reason"].clone());
-                    has_finish = true;
-                }
-            }
-            if has_finish {
-                return true;
-            }
-        }
-        false
-    }
-}
-
 #[test]
 fn failover_continues_only_the_choices_that_have_not_ended() {
-    simulate(async |cluster| {
-        let (gateway, workers) = start(&cluster, 2, &[]).await;
-        let body = json!({
-            "model": MODEL, "prompt": "hello", "stream": true, "n": 8, "seed": 1, "temperature": 1,
-            "max_tokens": 400, "ignore_eos": true, "stop_token_ids": [101, 116],
-        });
-        let open = async || {
-            let response = gateway.post("/v1/completions", &body).send().await;
-            response.into_stream().await
+    // Only the multimodal engine ends a choice early.
+    let scenario = || Scenario {
+        server: None,
+        is_multimodal: true,
+        ..gateway_and_worker(Dialect::Vllm)
+    };
+    let check = async |cluster: &crate::cluster::Cluster| {
+        engine_pauses::start(cluster).await;
+        let mut body = fixed_length_request(MODEL, "tell a story of the sea", 100);
+        body["n"] = 3.into();
+        body["seed"] = (SHORT_CHOICE_SEED - 2).into();
+        let chat = async || {
+            let request = http::request("POST", "/v1/chat/completions", Some(body.clone()));
+            let response = Box::pin(cluster.members[0].http.send(request)).await;
+            let mut response: Value = serde_json::from_str(response.unwrap().body()).unwrap();
+            let num_tokens = response["usage"]["completion_tokens"].take();
+            (response["choices"].take(), num_tokens)
         };
-        let (mut expected, mut stream) = (Choices::default(), open().await);
-        while expected.read_to_next_finish(&mut stream).await {}
-        sleep(Duration::from_secs(3)).await;
 
-        let (mut actual, mut stream) = (Choices::default(), open().await);
-        assert!(actual.read_to_next_finish(&mut stream).await);
-        let is_busy = |node: &&Node| node.metric("starling_worker_sequences_running", "") > 0.0;
-        let is_reported = async || workers.iter().any(|node| is_busy(&node));
-        wait_until("a worker is busy", WAIT_TIMEOUT, is_reported).await;
-        workers.iter().find(is_busy).unwrap().kill().await;
-        while actual.read_to_next_finish(&mut stream).await {}
+        let started_at = Instant::now();
+        let expected = chat().await;
+        assert_eq!(expected.1, 200 + SHORT_CHOICE_TOKENS);
 
-        assert_eq!(actual, expected);
-        assert_eq!(count_failovers(&gateway), 1.0);
-    });
+        let half_time = started_at.elapsed() / 2;
+        let crash = async {
+            sleep(half_time).await;
+            cluster.members[1].crash(Duration::from_secs(1)).await;
+        };
+        assert_eq!(join(chat(), crash).await.0, expected);
+    };
+    in_child(|seed| simulate_with(seed, scenario, check));
 }
 
 #[test]
