@@ -1,5 +1,5 @@
-//! The transitions of a request's recovery that random seeds rarely reach. Each scenario fails with
-//! its [planted bug](crate::planted_bugs).
+//! The ways in which a request or a batch recovers that random seeds rarely reach. Each scenario fails
+//! with its [planted bug](crate::planted_bugs).
 
 use std::time::Duration;
 
