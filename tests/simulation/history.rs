@@ -90,6 +90,11 @@ pub(crate) fn count(kind: &str, times: u64) {
     REPORT.with_borrow_mut(|report| *report.counts.entry(kind.to_owned()).or_default() += times);
 }
 
+/// Returns how often an event has been counted.
+pub(crate) fn total(kind: &str) -> u64 {
+    REPORT.with_borrow(|report| report.counts.get(kind).copied().unwrap_or(0))
+}
+
 /// Logs, counts and traces an event.
 pub(crate) fn record(kind: &str, detail: impl Display) {
     tracing::info!("{kind}: {detail}");

@@ -92,6 +92,7 @@ impl MultimodalEngine {
             && request.resumed_tokens > SHORT_CHOICE_TOKENS;
         let kinds = [
             ("adapter", request.adapter.is_some()),
+            ("early end", request.sampling.seed == SHORT_CHOICE_SEED),
             ("grammar", request.structured_output.is_some()),
             ("ended sibling", has_ended_sibling),
             ("image", !request.media.is_empty()),

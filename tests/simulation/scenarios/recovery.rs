@@ -15,12 +15,12 @@ use super::client::fixed_length_request;
 use super::engine_pauses::{self, complete, count_requests, two_workers};
 use super::harness::{Cluster, MODEL, Node, WAIT_TIMEOUT, in_child, simulate, wait_until};
 use super::partial_failures::start_with;
-use crate::http;
 use crate::multimodal::engine::{SHORT_CHOICE_SEED, SHORT_CHOICE_TOKENS};
 use crate::run::simulate_with;
 use crate::scenario::Scenario;
 use crate::workload::batch::Batch;
 use crate::workload::prompt::Prompt;
+use crate::{history, http};
 
 /// Starts workers that take about 70 ms per token.
 async fn start(cluster: &Cluster, num_workers: usize, flags: &[&str]) -> (Node, Vec<Node>) {
@@ -127,6 +127,10 @@ fn failover_continues_only_the_choices_that_have_not_ended() {
             cluster.members[1].crash(Duration::from_secs(1)).await;
         };
         assert_eq!(join(chat(), crash).await.0, expected);
+
+        // The gateway drops output after a choice's end, so only the engine sees such a choice resume.
+        let resumed = |kind| history::total(&format!("sequence with {kind} resumed from tokens"));
+        assert_eq!([resumed("ended sibling"), resumed("early end")], [1, 0]);
     };
     in_child(|seed| simulate_with(seed, scenario, check));
 }
