@@ -1,9 +1,8 @@
 //! Read, write and keepalive loops of a link (a multiplexed connection to a peer). Each loop
 //! returns its exit reason.
 //!
-//! A writer first lets the tasks that are already runnable queue their frames, which takes no time on
-//! an idle node. A busy writer also polls for I/O (see [`super::write_batching`]). No writer waits on
-//! a timer.
+//! An idle writer writes immediately. A busy writer first yields to runnable tasks so that frames
+//! coalesce (see [`super::write_batching`]), but never waits on a timer.
 
 use std::future::poll_fn;
 use std::io::{ErrorKind, IoSlice};
@@ -97,8 +96,6 @@ async fn write_loop(mux: Arc<Mux>, mut writer: WriteHalf<Connection>) -> LinkExi
         let batch_size = batcher.batch_size(std::time::Instant::now());
         if waited && batch_size > 1 {
             wait_for_batch(&mux, batch_size).await;
-        } else if waited {
-            run_after_runnable_tasks().await;
         }
 
         mux.write_queue.fill_batch(&mut batch);
@@ -127,21 +124,6 @@ async fn wait_for_batch(mux: &Mux, frames: usize) {
     .await;
     // Resumes after all runnable tasks have run, or earlier if the batch fills.
     tokio::task::yield_now().await;
-}
-
-/// tokio runs a woken task right after the task that woke it, so each frame would get a write of its
-/// own. A task that wakes itself goes to the back of the queue instead. Unlike `yield_now`, that
-/// needs no system call.
-async fn run_after_runnable_tasks() {
-    let mut has_yielded = false;
-    poll_fn(|cx| {
-        if std::mem::replace(&mut has_yielded, true) {
-            return Poll::Ready(());
-        }
-        cx.waker().wake_by_ref();
-        Poll::Pending
-    })
-    .await;
 }
 
 async fn write_batch(

@@ -1,6 +1,6 @@
 //! Adaptive write batching for a link (a multiplexed connection to a peer).
 //!
-//! A quiet link does not wait for more frames. On a busy link, per-write overhead dominates, so the
+//! A quiet link writes each frame immediately. On a busy link, per-write overhead dominates, so the
 //! target batch size grows with the cube of the recent frame rate. No timer is involved: the writer
 //! proceeds when the batch is full or no other task is runnable.
 
@@ -49,7 +49,7 @@ impl WriteBatcher {
         }
     }
 
-    /// Returns the target frames per write. 1 means not to wait for I/O.
+    /// Returns the target frames per write. 1 means write immediately.
     pub(super) fn batch_size(&self, now: Instant) -> usize {
         if now.saturating_duration_since(self.last_write) < BUSY_THRESHOLD {
             self.batch_size
