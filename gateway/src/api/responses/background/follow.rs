@@ -56,10 +56,17 @@ impl EventFollower {
     }
 
     /// Reads up to the first events. Returns false if the response has none.
+    ///
+    /// Clients resume when a gateway has just failed, which is when its copies are hardest to reach.
+    /// So these reads are repeated for as long as those of a running stream.
     pub(crate) async fn has_events(&mut self) -> Result<bool, HttpError> {
+        let started = Instant::now();
         while self.state.transcript.num_events() == 0 && self.reader.has_more() {
             match self.read(false).await {
                 Ok(()) => {}
+                Err(ReadError::Unreachable) if started.elapsed() < LEASE => {
+                    sleep(RETRY_INTERVAL).await
+                }
                 Err(ReadError::Unreachable) => return Err(HttpError::StoreUnreachable),
                 Err(ReadError::Final(error)) => return Err(error),
             }
@@ -161,5 +168,39 @@ impl EventFollower {
         self.permit
             .set_outcome(StatusClass::from_status(error.status.as_u16()));
         self.is_done = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::Ordering;
+
+    use starling_response_store::single_copy::{SingleCopy, new_log};
+    use starling_response_store::{Position, Section};
+
+    use super::*;
+    use crate::Limits;
+    use crate::admit::admission::AdmissionController;
+    use crate::metrics::Route;
+
+    #[tokio::test(start_paused = true)]
+    async fn first_read_fails_only_if_the_store_stays_unreachable() {
+        let logs = SingleCopy::new(1 << 20);
+        let log = new_log(&logs, "a");
+        let mut writer = log.writer(Position::default());
+        writer.begin();
+        writer.push(Section::Document, Bytes::from_static(b"{}"));
+        writer.commit();
+        writer.flush().await.unwrap();
+        let admission = AdmissionController::new(&Limits::default());
+
+        for (num_failures, expected) in
+            [(3, Ok(false)), (u64::MAX, Err(HttpError::StoreUnreachable))]
+        {
+            logs.num_failing_reads.store(num_failures, Ordering::SeqCst);
+            let permit = admission.begin_request(Route::StoredResponses);
+            let mut follower = EventFollower::new(&log, 0, permit);
+            assert_eq!(follower.has_events().await, expected);
+        }
     }
 }
