@@ -283,7 +283,7 @@ def pytest_sessions(missing):
 
 def python_test_commands(python, missing):
     commands = {
-        name: [python, "-m", "pytest", "--quiet", "--durations=5", *arguments]
+        name: [python, "-m", "pytest", "--quiet", "--tb=short", "--durations=5", *arguments]
         for name, arguments in pytest_sessions(missing).items()
     }
     if "vLLM's scheduler" not in missing:
