@@ -64,7 +64,6 @@ const BUGS: &[(&str, Invariant)] = &[
     ("HASH_OMITS_MEDIA_DIGEST", Invariant::AnswersMatch),
     ("ROUTER_FORGETS_TENANTS", Invariant::OtherTenantsAreServed),
     ("ROUTER_LEAKS_RESERVATION", Invariant::ResourcesAreReleased),
-    ("WORKER_SKIPS_AUDIT", Invariant::IndexConverges),
     ("WORKER_REPEATS_TOKEN", Invariant::AnswersMatch),
     ("WORKER_LEAKS_BLOCKS", Invariant::ResourcesAreReleased),
     ("WORKER_LEAKS_LEASE", Invariant::ResourcesAreReleased),
@@ -123,7 +122,11 @@ const RARE_BUGS: &[(&str, &str)] = &[
     ),
     (
         "RECOVERY_STAYS_IN_QUEUE",
-        "weight_updates::stream_that_was_preempted_for_another_model_ends_before_an_update",
+        "shared_devices::busy_models_alternate_and_survive_the_death_of_the_awake_one",
+    ),
+    (
+        "WORKER_SKIPS_AUDIT",
+        "partial_failures::index_is_repaired_without_a_snapshot_after_incorrect_kv_events",
     ),
     (
         "BATCH_FORGETS_DONE_LINES",

@@ -22,43 +22,6 @@ async fn run_fault_command(cluster: &Cluster, node: &Node, args: [&str; 2]) -> O
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn index_is_repaired_without_a_snapshot_after_incorrect_kv_events() {
-    let cluster = Cluster::new().await;
-    let node = cluster.up("one", &["--fault", "wrong-events"]).await;
-    wait_until(
-        "both workers' snapshots are indexed",
-        WAIT_TIMEOUT,
-        async || node.metric("starling_index_resyncs_total", "").await >= 2.0,
-    )
-    .await;
-
-    let (status, body) = node
-        .chat(&chat_request(
-            &node.model,
-            "a story about a lighthouse keeper and the sea "
-                .repeat(8)
-                .as_str(),
-            4,
-        ))
-        .await;
-    assert_eq!(status, 200, "{body}");
-
-    let resyncs = node.metric("starling_index_resyncs_total", "").await;
-    let repaired = async || node.metric("starling_index_repairs_total", "").await > 0.0;
-    wait_until("the audit repairs the index", WAIT_TIMEOUT, repaired).await;
-
-    assert_eq!(
-        cluster.inject_fault(&node, "one/0", "none").await,
-        "one/0: changed from wrong-events to none\n"
-    );
-    assert_eq!(
-        node.metric("starling_index_resyncs_total", "").await,
-        resyncs,
-        "the repair should not need a full resync"
-    );
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn engine_crash_and_rejection_fail_no_request() {
     let cluster = Cluster::new().await;
     let node = cluster

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use starling::admin::{AdminMessage, ClusterStatus, QuarantineResponse};
 use tokio::time::{Instant, sleep};
 
-use super::client::RequestBuilder;
+use super::client::{RequestBuilder, chat_request};
 use super::harness::{Cluster, MODEL, Node, WAIT_TIMEOUT, simulate, wait_until};
 
 /// Starts a node with a gateway and a router, and the worker nodes `w0`, `w1` and so on.
@@ -73,6 +73,29 @@ fn engine_that_fails_everything_is_ejected_unnoticed_and_returns_when_healed() {
             list_problems().await.is_empty()
         })
         .await;
+    });
+}
+
+#[test]
+fn index_is_repaired_without_a_snapshot_after_incorrect_kv_events() {
+    simulate(async |cluster| {
+        let (gateway, workers) = start(&cluster, 1, &["--fault", "wrong-events"]).await;
+        let count_resyncs = || gateway.metric("starling_index_resyncs_total", "");
+        wait_until("the snapshot is indexed", WAIT_TIMEOUT, async || {
+            count_resyncs() > 0.0
+        })
+        .await;
+
+        let prompt = "a story about a lighthouse keeper and the sea ".repeat(8);
+        let (status, body) = gateway.chat(&chat_request(MODEL, &prompt, 4)).await;
+        assert_eq!(status, 200, "{body}");
+
+        let num_resyncs = count_resyncs();
+        wait_until("the audit repairs the index", WAIT_TIMEOUT, async || {
+            workers[0].metric("starling_index_repairs_total", "") > 0.0
+        })
+        .await;
+        assert_eq!(count_resyncs(), num_resyncs);
     });
 }
 
