@@ -11,6 +11,7 @@ pub(super) const API: ControlApi = ControlApi {
     pause: "/pause_generation",
     resume: "/continue_generation",
     sleep: "/release_memory_occupation",
+    sleep_busy_message: Some("requests are still running"),
     wake: "/resume_memory_occupation",
     declare_version: "/update_weight_version",
     load_weights: |path| HttpRequest::new("/update_weights_from_disk", json!({"model_path": path})),

@@ -122,6 +122,31 @@ fn requested_sleep_shows_at_once_and_has_no_timeout() {
 }
 
 #[test]
+fn sleep_is_repeated_only_while_the_server_has_requests() {
+    const ROUTE: &str = "/release_memory_occupation";
+    let (server, _model) = start_sglang();
+    let fixture = &mut Fixture::connect(SGLANG, &server);
+    let refuse = |message| server.set_route(ROUTE, 400, &json!({"error": {"message": message}}));
+
+    refuse("out of host memory");
+    assert_rejected(fixture, EngineAction::Sleep, "out of host memory");
+    assert_eq!(server.count_route_calls(ROUTE), 1);
+
+    refuse("Memory was not released because requests are still running or queued.");
+    let control = fixture.model.control().unwrap();
+    let result = fixture.runtime.block_on(async {
+        let become_idle = async {
+            while server.count_route_calls(ROUTE) < 2 {
+                tokio::task::yield_now().await;
+            }
+            server.set_route(ROUTE, 200, &json!(null));
+        };
+        tokio::join!(control.perform(EngineAction::Sleep), become_idle).0
+    });
+    result.unwrap();
+}
+
+#[test]
 fn only_foreign_adapters_reduce_the_slots() {
     let (server, _model) = start_sglang();
     server.set_adapters(&[(ADAPTER, "/a"), ("poems", "/b")]);

@@ -72,6 +72,8 @@ pub(crate) struct FakeEngineState {
     adapters: Mutex<Vec<Value>>,
     /// Further GET routes, by path.
     routes: Mutex<HashMap<String, (StatusCode, String)>>,
+    /// The path of each request to one of `routes`.
+    route_calls: Mutex<Vec<String>>,
     pub(crate) active_requests: AtomicUsize,
     /// Number of requests to `/health`.
     pub(crate) health_checks: AtomicUsize,
@@ -121,6 +123,12 @@ impl FakeEngine {
         lock(&self.shared.routes).insert(path.to_owned(), response);
     }
 
+    /// Returns the number of requests to a route of [`Self::set_route`].
+    pub(crate) fn count_route_calls(&self, path: &str) -> usize {
+        let calls = lock(&self.shared.route_calls);
+        calls.iter().filter(|called| *called == path).count()
+    }
+
     /// Starts a server on a previous instance's ports to simulate a restart.
     pub(crate) fn start_on_ports(ports: [u16; 3]) -> Self {
         Self::from_listeners(ports.map(rebind))
@@ -138,6 +146,7 @@ impl FakeEngine {
             calls: Mutex::default(),
             adapters: Mutex::default(),
             routes: Mutex::default(),
+            route_calls: Mutex::default(),
             active_requests: AtomicUsize::new(0),
             health_checks: AtomicUsize::new(0),
             connections: AtomicUsize::new(0),
@@ -321,6 +330,7 @@ async fn serve_added_route(
     uri: axum::http::Uri,
 ) -> (StatusCode, String) {
     let route = lock(&shared.routes).get(uri.path()).cloned();
+    lock(&shared.route_calls).push(uri.path().to_owned());
     // SGLang always has this route. vLLM's is asked with a query, and is absent by default.
     let default = if uri.path() == "/server_info" && uri.query().is_none() {
         (StatusCode::OK, "{}".to_owned())

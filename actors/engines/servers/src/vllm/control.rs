@@ -13,6 +13,7 @@ pub(super) const API: ControlApi = ControlApi {
     pause: "/pause",
     resume: "/resume",
     sleep: "/sleep?level=1",
+    sleep_busy_message: None,
     wake: "/wake_up",
     declare_version: "/update_weight_version",
     load_weights: |path| {

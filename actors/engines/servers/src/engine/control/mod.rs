@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use starling_engine::interface::control::{ControlError, EngineAction, EngineControl};
 use starling_platform::thread::spawn_blocking;
 use starling_protocol::weights::WeightsTag;
+use tokio::time::{Instant, sleep};
 
 use self::validation::{check_adapter, check_checkpoint, check_finite, rejected};
 use crate::engine::health::confirm_weights;
@@ -24,6 +25,9 @@ use crate::shared::http::{HttpClient, read_body};
 
 /// A server can be slow to answer the first request for its settings.
 const GET_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a server may refuse to sleep because it has requests. Covers a long prefill step.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(30);
+const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 type Outcome = Result<String, ControlError>;
 
@@ -136,8 +140,23 @@ impl ServerControl {
 
     async fn sleep(&self) -> Outcome {
         self.require(&self.api.sleep_precondition).await?;
-        let result = self.call(self.api.sleep).await;
-        result.inspect(|_| self.announce(PhaseRequest::Sleep))
+
+        // A server drops a preempted request only at its next step, after the worker has become idle.
+        let is_busy = |reason: &str| {
+            let message = self.api.sleep_busy_message;
+            message.is_some_and(|message| reason.contains(message))
+        };
+        let deadline = Instant::now() + BUSY_TIMEOUT;
+        loop {
+            match self.call(self.api.sleep).await {
+                Err(ControlError::Rejected(reason))
+                    if is_busy(&reason) && Instant::now() < deadline =>
+                {
+                    sleep(BUSY_RETRY_INTERVAL).await
+                }
+                result => return result.inspect(|_| self.announce(PhaseRequest::Sleep)),
+            }
+        }
     }
 
     /// Tells the health check of each rank which phase to expect.

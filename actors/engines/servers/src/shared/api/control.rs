@@ -11,6 +11,8 @@ pub(crate) struct ControlApi {
     pub(crate) pause: &'static str,
     pub(crate) resume: &'static str,
     pub(crate) sleep: &'static str,
+    /// Part of the error with which the server refuses to sleep while it has requests.
+    pub(crate) sleep_busy_message: Option<&'static str>,
     pub(crate) wake: &'static str,
     /// Takes `new_version`.
     pub(crate) declare_version: &'static str,
