@@ -28,7 +28,8 @@ DYNAMO_TOKENIZERS = {"dynamo": "fastokens", "dynamo-hf": "default"}
 STARLING_USES_HTTP = {"starling": False, "starling-http": True}
 PEER_NAMES = [*DYNAMO_TOKENIZERS, *PROXY_COMMANDS, "floor"]
 NAMES = [*STARLING_USES_HTTP, *PEER_NAMES]
-# The size of each stand-in engine: Starling's simulated one, and Dynamo's mock worker. The cache is the latter's default.
+# The size of Starling's simulated engines and of Dynamo's mock workers. The latter have this
+# cache by default.
 MAX_NUM_SEQS = 512
 MAX_NUM_BATCHED_TOKENS = 65_536
 KV_CACHE_TOKENS = 1 << 20
@@ -99,7 +100,8 @@ class Deployment(contextlib.ExitStack):
                 engine = ["--engine", "simulated", "--timing", str(timing)]
                 engine += ["--max-num-seqs", str(MAX_NUM_SEQS)]
                 engine += ["--max-num-batched-tokens", str(MAX_NUM_BATCHED_TOKENS)]
-                engine += ["--kv-cache-memory-mib", str(KV_CACHE_TOKENS * SIMULATED_KIB_PER_TOKEN >> 10)]
+                cache_mib = KV_CACHE_TOKENS * SIMULATED_KIB_PER_TOKEN // 1024
+                engine += ["--kv-cache-memory-mib", str(cache_mib)]
             with pinned_to(BACKEND_CORE):
                 worker_pids.append(cluster.add_worker(f"worker-{index}", *engine).process.pid)
 
@@ -138,7 +140,11 @@ class Deployment(contextlib.ExitStack):
         options["env"] = environments.dynamo_variables(directory / "discovery")
 
         timing = {"type": "fixed", "prefill_ms": 0.0, "decode_ms": float(self.step_ms)}
-        engine = {"timing_model": timing, "max_num_seqs": MAX_NUM_SEQS, "max_num_batched_tokens": MAX_NUM_BATCHED_TOKENS}
+        engine = {
+            "timing_model": timing,
+            "max_num_seqs": MAX_NUM_SEQS,
+            "max_num_batched_tokens": MAX_NUM_BATCHED_TOKENS,
+        }
         (directory / "engine.json").write_text(json.dumps({"engine": engine}))
         mocker = [python, "-m", "dynamo.mocker", "--num-workers", NUM_WORKERS]
         mocker += ["--model-path", fetch_tokenizer(self.args.binary, self.args.model)]
