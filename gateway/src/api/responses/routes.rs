@@ -252,15 +252,17 @@ async fn stream(
     first: usize,
     permit: AdmissionPermit,
 ) -> Response {
+    let arrived_at = permit.arrived_at();
     let mut follower = EventFollower::new(log, first, permit);
-    let error = match follower.has_events().await {
+    let reading = async { Ok(follower.has_events().await?) };
+    let error = match app.with_timeout(arrived_at, reading).await {
         Ok(true) => return follower.into_response(app.config.limits.sse_keep_alive),
         Ok(false) => invalid_value(
             "stream",
             "requires a response that was created with `background: true`",
         )
         .into(),
-        Err(error) => error.into(),
+        Err(error) => error,
     };
     json_response::reject(&error, follower.into_permit())
 }
