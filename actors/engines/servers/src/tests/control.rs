@@ -140,8 +140,12 @@ fn sleep_is_repeated_only_while_the_server_has_requests() {
                 tokio::task::yield_now().await;
             }
             server.set_route(ROUTE, 200, &json!(null));
+            std::future::pending().await
         };
-        tokio::join!(control.perform(EngineAction::Sleep), become_idle).0
+        tokio::select! {
+            result = control.perform(EngineAction::Sleep) => result,
+            result = become_idle => result,
+        }
     });
     result.unwrap();
 }
