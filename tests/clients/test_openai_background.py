@@ -9,7 +9,7 @@ import pytest
 from openai import AsyncOpenAI
 
 from harness import Cluster, Node, wait_until
-from harness.client import API_KEY
+from harness.client import API_KEY, check_sequence_numbers
 
 NUM_TOKENS = 200
 
@@ -23,7 +23,9 @@ def gateways() -> Iterator[Gateways]:
         flags = ["--engine", "simulated", "--served-model-name", "m", "--max-num-seqs", 128]
         faults = ["--enable-debug-commands", "--fault", "slow=3"]
         worker = cluster.up("--role", "router,worker", "--workers", 1, *flags, *faults)
-        nodes = [cluster.join(worker, "--role", "gateway") for _ in range(3)]
+        # A takeover lasts longer than this, so that streams get keep-alives on every machine.
+        gateway = ["--role", "gateway", "--sse-keep-alive-secs", 1]
+        nodes = [cluster.join(worker, *gateway) for _ in range(3)]
 
         def is_ready(node: Node) -> bool:
             rows = [row for row in node.cli_json("instances") if row["routable"] == "yes"]
@@ -64,7 +66,7 @@ def test_streams_resume_on_another_gateway(
         last = events[-1].sequence_number
         assert events[-1].type != "response.incomplete", "the fault came too late"
         events += [e async for e in await responses.retrieve(id, stream=True, starting_after=last)]
-        assert [event.sequence_number for event in events] == list(range(len(events)))
+        check_sequence_numbers(events)
 
         # The simulated engine's output depends only on the prompt and the seed.
         expected = await responses.create(**request(number), store=False)
@@ -76,7 +78,7 @@ def test_streams_resume_on_another_gateway(
     async def main() -> None:
         streams: list[list[Any]] = [[] for _ in range(num_streams)]
         readers = [asyncio.create_task(read(*stream)) for stream in enumerate(streams)]
-        while min(map(len, streams)) < 8:
+        while not all(events and events[-1].sequence_number >= 7 for events in streams):
             assert not any(reader.done() and reader.exception() for reader in readers)
             await asyncio.sleep(0.01)
 

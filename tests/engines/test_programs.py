@@ -9,7 +9,7 @@ from openai import OpenAI
 
 import starling
 from harness import SERVED_NAME, Cluster, Node, Vllm, wait_until
-from harness.client import API_KEY
+from harness.client import API_KEY, check_sequence_numbers
 
 pytestmark = pytest.mark.vllm
 
@@ -76,8 +76,9 @@ def test_background_responses_continue_after_their_gateway_is_killed(
     lost.kill()
 
     for question, events in zip(QUESTIONS, received, strict=True):
-        events += second.retrieve(events[0].response.id, stream=True, starting_after=9)
-        assert [event.sequence_number for event in events] == list(range(len(events)))
+        last = events[-1].sequence_number
+        events += second.retrieve(events[0].response.id, stream=True, starting_after=last)
+        check_sequence_numbers(events)
 
         deltas = [event.delta for event in events if event.type == "response.output_text.delta"]
         assert "".join(deltas) == engine.chat(question, max_tokens=NUM_TOKENS).text

@@ -57,6 +57,15 @@ class Completion:
         return int((self.usage.get("prompt_tokens_details") or {}).get("cached_tokens", 0))
 
 
+def check_sequence_numbers(events: list[Any]) -> None:
+    """Checks that a background response's stream lost and repeated no event."""
+    last = -1
+    for event in events:
+        # A keep-alive repeats the last number. Whether one is sent depends on the machine's speed.
+        last += event.type != "keepalive"
+        assert event.sequence_number == last, event
+
+
 class Stream(Iterator[Any]):
     """Iterates over the chunks of a streaming response and collects them in `completion`."""
 
