@@ -4,9 +4,11 @@
 //! when the device begins to evict it, and evicts first what the device has loaded. Otherwise the
 //! tier takes every block once it is computed, as vLLM's own offloading does.
 //!
-//! Copies overlap with engine steps. Reads share the host-to-device link, and disk reads share the
-//! disk with writes. A save takes time only if a peer waits for it.
+//! Copies overlap with engine steps, and reads share the host-to-device link. A save takes time only
+//! if a peer waits for it. The disk tier has four reading threads to one that writes, so here it
+//! writes only while it has nothing to read.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +24,9 @@ use starling_protocol::load::{TierRates, WRITE_BACK_RESERVE};
 
 use crate::config::ReplayConfig;
 use crate::link::Link;
+
+/// The length of a disk tier's write queue.
+const MAX_QUEUED_WRITE_TOKENS: usize = 1 << 22;
 
 /// A sequence's tokens, and the hashes of some leading blocks.
 #[derive(Debug, Clone)]
@@ -66,10 +71,13 @@ pub(crate) struct WorkerTiers {
     pub(crate) disk: DiskManager,
     num_host_blocks: u32,
     is_exclusive: bool,
+    has_disk: bool,
     idle: Vec<IdleSequence>,
     load_link: Link,
     save_link: Link,
     disk_link: Link,
+    /// The blocks to write to disk, and when they were queued.
+    disk_writes: VecDeque<(BlockLabel, Duration)>,
 }
 
 impl WorkerTiers {
@@ -102,10 +110,12 @@ impl WorkerTiers {
             disk,
             num_host_blocks: count_blocks(config.host_bytes),
             is_exclusive: config.is_exclusive,
+            has_disk: config.disk_bytes > 0,
             idle: Vec::new(),
             load_link: Link::new(block_bytes, config.host_bandwidth),
             save_link: Link::new(block_bytes, config.host_bandwidth),
             disk_link,
+            disk_writes: VecDeque::new(),
         })
     }
 
@@ -169,13 +179,14 @@ impl WorkerTiers {
         self.idle.retain(|it| !it.is_continued_by(prompt));
     }
 
-    /// Caches as much of `prefix` in host memory as fits, and writes it through to disk.
+    /// Caches as much of `prefix` in host memory as fits, and queues it for the disk.
     pub(crate) fn save(&mut self, prefix: &Prefix, now: Duration) {
         let mut pinned = self.host.pin_prefix(&prefix.hashes, &prefix.tokens);
         let missing = pinned.len()..prefix.hashes.len();
         let mut allocated = self.host.allocate(missing.len()).into_iter();
 
         let block_size = self.host.groups.block_size;
+        let max_queued = MAX_QUEUED_WRITE_TOKENS / block_size;
         for index in missing {
             let label = BlockLabel {
                 hash: prefix.hashes[index],
@@ -185,11 +196,24 @@ impl WorkerTiers {
                 let tokens = &prefix.tokens[index * block_size..][..block_size];
                 pinned.extend(self.host.commit(block_id, label, tokens));
             }
-            if self.disk.simulate_write(label) {
-                self.disk_link.send_block(now);
+            if self.has_disk && self.disk_writes.len() < max_queued {
+                self.disk_writes.push_back((label, now));
             }
         }
         self.host.release(&pinned);
+    }
+
+    /// Performs the writes for which the disk has had time. Blocks that have left host memory are lost.
+    pub(crate) fn write_to_disk(&mut self, now: Duration) {
+        let block_time = self.disk_link.block_time();
+        while let Some((label, queued_at)) = (self.disk_writes)
+            .pop_front_if(|(_, at)| *at + self.disk_link.backlog(*at) + block_time <= now)
+        {
+            let is_in_host = self.host.pool().find_by_hash(label.hash).is_some();
+            if (is_in_host || self.num_host_blocks == 0) && self.disk.simulate_write(label) {
+                self.disk_link.send_block(queued_at);
+            }
+        }
     }
 
     /// Copies a prefix from the device to host memory for a peer, and returns when that ends.
@@ -207,6 +231,7 @@ impl WorkerTiers {
         now: Duration,
         deadline: Duration,
     ) -> Vec<(Tier, Duration)> {
+        self.write_to_disk(now);
         let mut read_at = now;
         let read_block = |hash: &BlockHash| {
             let tier = match self.host.pool().find_by_hash(*hash) {
@@ -269,5 +294,65 @@ impl OffloadLookup for FetchPlanner<'_> {
 
         let WorkerTiers { host, disk, .. } = tiers;
         host.plan_fetch(chain, |rest| disk.plan_fetch(rest, now))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use starling_kv::hash::block_hashes;
+
+    use super::*;
+    use crate::config::KvConfig;
+
+    const NUM_BLOCKS: u32 = 4;
+    const LATER: Duration = Duration::from_secs(10);
+
+    /// Tiers whose host memory holds one prefix, and two prefixes.
+    fn tiers_and_prefixes() -> (WorkerTiers, [Prefix; 2]) {
+        let kv = KvConfig::default();
+        let config = ReplayConfig {
+            kv: KvConfig {
+                host_bytes: u64::from(NUM_BLOCKS) * kv.block_bytes(),
+                disk_bytes: 100 * kv.block_bytes(),
+                is_exclusive: false,
+                ..kv
+            },
+            ..ReplayConfig::default()
+        };
+        let seed = HashSeed::default();
+        let prefix = |token| {
+            let tokens = vec![token; (NUM_BLOCKS * kv.block_size) as usize];
+            Prefix {
+                hashes: block_hashes(seed, &tokens, kv.block_size as usize).into(),
+                tokens: tokens.into(),
+            }
+        };
+        (WorkerTiers::new(&config, seed).unwrap(), [1, 2].map(prefix))
+    }
+
+    #[test]
+    fn disk_read_overtakes_queued_writes() {
+        let (mut tiers, [first, second]) = tiers_and_prefixes();
+        tiers.save(&first, Duration::ZERO);
+        tiers.write_to_disk(LATER);
+        tiers.save(&second, LATER);
+
+        let blocks = tiers.read(&first.hashes, LATER, Duration::MAX);
+
+        let ends_at = LATER + NUM_BLOCKS * tiers.disk_link.block_time();
+        assert_eq!(blocks.last(), Some(&(Tier::Disk, ends_at)));
+    }
+
+    #[test]
+    fn block_that_leaves_host_memory_before_its_write_is_lost() {
+        let (mut tiers, prefixes) = tiers_and_prefixes();
+        for prefix in &prefixes {
+            tiers.save(prefix, Duration::ZERO);
+        }
+
+        tiers.write_to_disk(LATER);
+
+        let is_on_disk = prefixes.map(|prefix| tiers.disk.contains(prefix.hashes[0]));
+        assert_eq!(is_on_disk, [false, true]);
     }
 }

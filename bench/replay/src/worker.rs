@@ -223,6 +223,7 @@ impl ReplayWorker {
             }
         }
         tiers.write_back_evicted(self.scheduler.pool(), now);
+        tiers.write_to_disk(now);
     }
 
     /// Returns the worker's own estimates for a pull whose source reads for `onboard_ms`.
@@ -274,7 +275,8 @@ impl ReplayWorker {
         };
         let sequence = self.queued.iter().copied().find(is_target);
         let tiers = self.tiers.as_mut()?;
-        let blocks = tiers.read(&fetch.chain, now, now + fetch.timeout);
+        // The connector's timeout grows with the length of a read, and only detects a hung disk.
+        let blocks = tiers.read(&fetch.chain, now, Duration::MAX);
         let on_disk = blocks.iter().filter(|(tier, _)| *tier == Tier::Disk);
         let disk_blocks = on_disk.count();
         Some(Fetch {
