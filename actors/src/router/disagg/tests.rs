@@ -242,6 +242,25 @@ fn agent_moves_to_an_idle_worker_unless_it_would_evict_another_session() {
 }
 
 #[test]
+fn agent_moves_from_a_full_cache_to_one_with_room() {
+    for is_next_turn in [false, true] {
+        let mut router = new_router(&[WorkerRole::Both; 2]);
+        let request = SchedulingRequest {
+            is_next_turn,
+            eviction_risks: &[0.5, 0.0],
+            ..request(4_000)
+        };
+
+        let decision = router
+            .select_worker(&request, &[(0, 240)], Duration::ZERO)
+            .unwrap();
+
+        // Any other prompt would be copied, which frees nothing.
+        assert_eq!(decision.worker, worker(is_next_turn.into()));
+    }
+}
+
+#[test]
 fn idle_worker_pulls_prefix_from_backlogged_worker() {
     let mut router = new_router(&[WorkerRole::Both, WorkerRole::Both]);
     // Worker 0's queue costs less than recomputing 1,500 tokens, but more than pulling them.

@@ -13,7 +13,7 @@
 //! kv_wait      = max(0, needed_blocks - free_blocks) / used_blocks * R * s
 //! interference = w_interference * N * min(P, T, 4096) * r
 //! recompute    = w_recompute * N * (P - P_min) * r
-//! eviction     = (1 + w_recompute * N) * E * r
+//! eviction     = (1 + w_recompute * N_mean) * E * r
 //! decode       = (1 - P_min / L) * O * max(0, N - 16) * d
 //! checkpoint   = 0.5 * (1 + w_recompute * N) * (C - C_min) * r
 //!
@@ -26,7 +26,9 @@
 //! G  how long the batch has been full without a request ending
 //! B  if a burst filled the idle worker and none of it has ended, the rest of one generation
 //! C  P_min or, if fewer, the tokens after the worker's branch point
-//! E  tokens that the request adds to the worker's memory, times the worker's eviction risk
+//! E  tokens that the request adds to the worker's memory and, if its session could move, half of
+//!    those that it keeps there, times the worker's eviction risk
+//! N_mean  the mean batch size, because an evicted session may return to any worker
 //! C_min  the smallest C among all workers
 //! ```
 //!
@@ -61,6 +63,10 @@ const MAX_INTERFERENCE_TOKENS: f64 = 4_096.0;
 /// Recomputing a prefix that another worker has cached adds work to the cluster, which delays later
 /// requests too, and evicts other prefixes.
 const RECOMPUTE_WEIGHT: f64 = 1.0;
+
+/// The price of memory that a session keeps, relative to memory that it takes. A move frees the former,
+/// but brings back nothing that was evicted. At 1, two turns in three moved in replays of recorded agents.
+const KEPT_MEMORY_WEIGHT: f64 = 0.5;
 
 /// The assumed probability that a prefix which two prompts share is used again.
 const BRANCH_REUSE_PROBABILITY: f64 = 0.5;
@@ -231,10 +237,15 @@ fn eviction_cost(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
     let host_tokens = host_blocks.saturating_mul(ctx.request.block_size);
     let added_tokens = ctx.uncached_tokens(slot).saturating_sub(host_tokens);
 
-    let worker = ctx.workers.columns.worker(slot);
-    let ms_per_token =
-        worker.prefill_ms_per_token + worker.batch_delay_ms_per_token * RECOMPUTE_WEIGHT;
-    risk * f64::from(added_tokens) * ms_per_token
+    let mut tokens = f64::from(added_tokens);
+    if ctx.request.is_next_turn && !ctx.request.peer_pulls.is_empty() {
+        tokens += KEPT_MEMORY_WEIGHT * (f64::from(ctx.request.max_prefill_tokens()) - tokens);
+    }
+
+    let columns = &ctx.workers.columns;
+    let mean_batch = columns.in_flight_total as f64 / ctx.workers.len().max(1) as f64;
+    let prefill_ms = tokens * columns.worker(slot).prefill_ms_per_token;
+    risk * prefill_ms * (1.0 + mean_batch * RECOMPUTE_WEIGHT)
 }
 
 /// Rounds up a number in `0..=2^51`. [`f64::ceil`] is a library call on baseline x86-64.

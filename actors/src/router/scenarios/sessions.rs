@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use starling_ids::{BlockHash, NodeId, RequestId};
 use starling_protocol::constraints::RoutingConstraints;
-use starling_protocol::load::TierRates;
+use starling_protocol::load::{TierRates, WRITE_BACK_RESERVE};
 use starling_protocol::routing::{ClientTimeouts, TimeoutRange};
 use starling_protocol::session::{SessionRecord, TurnEnding};
 
@@ -360,6 +360,23 @@ fn offload_tiers_count_as_room() {
     assert_eq!(wait_with(2 * KV_BLOCKS), 0.0);
     assert_eq!(wait_with(0), 0.0);
     assert!(WAIT_TARGET_SECS.contains(&wait_with(KV_BLOCKS / 2)));
+}
+
+#[test]
+fn disk_is_no_room_but_shortens_the_wait_if_it_is_faster_than_a_prefill() {
+    let wait_with = |read_time_in_prefills: f64| {
+        let mut agents = Agents::filling_the_worker();
+        agents.fleet.tiers = Some(TierRates {
+            exclusive_blocks: KV_BLOCKS / WRITE_BACK_RESERVE,
+            max_blocks: 8 * KV_BLOCKS,
+            disk_ms: read_time_in_prefills * PREFILL_MS_PER_TOKEN * f64::from(BLOCK_SIZE),
+            ..TierRates::default()
+        });
+        agents.wait_of(turn(9))
+    };
+
+    assert!(WAIT_TARGET_SECS.contains(&wait_with(2.0)));
+    assert!(WAIT_TARGET_SECS.contains(&(2.0 * wait_with(0.5))));
 }
 
 #[test]

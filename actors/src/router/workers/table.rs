@@ -370,7 +370,10 @@ impl WorkerTable {
         self.has_prefill_rate
     }
 
-    /// Returns how many blocks a worker caches in all tiers together; `u64::MAX` if that is unknown.
+    /// Returns how many blocks a worker's sessions can occupy; `u64::MAX` if that is unknown.
+    ///
+    /// A disk counts only if the size of the memory above it is unknown. It has room for far more
+    /// sessions than it has the bandwidth to reload on every turn.
     pub(crate) fn cache_blocks(&self, slot: WorkerSlot) -> u64 {
         let device = self.limits[slot].kv_blocks;
         let offloaded = self.reports[slot].tiers.map(|tiers| tiers.max_blocks);
@@ -380,25 +383,33 @@ impl WorkerTable {
 
         // The connector keeps part of the device saved, so that a request need not wait for a save.
         let tiers = self.reports[slot].tiers.unwrap_or_default();
-        let combined =
-            (device - device / WRITE_BACK_RESERVE).saturating_add(tiers.exclusive_blocks);
-        device.max(tiers.max_blocks).max(combined).into()
+        let blocks = match tiers.exclusive_blocks {
+            0 => tiers.max_blocks,
+            host => (device - device / WRITE_BACK_RESERVE).saturating_add(host),
+        };
+        device.max(blocks).into()
     }
 
     /// Returns the sizes by which to estimate a worker's cache contents without KV events.
     pub(crate) fn tier_sizes(&self, slot: WorkerSlot) -> TierSizes {
         let device = self.limits[slot].kv_blocks;
-        let offloaded = self.reports[slot].tiers.map_or(0, |_| {
+        let offloaded = self.reports[slot].tiers.map_or(0, |tiers| {
             let assumed = device.saturating_mul(ASSUMED_OFFLOAD_RATIO);
-            u32::try_from(self.cache_blocks(slot)).unwrap_or(assumed)
+            u32::try_from(self.cache_blocks(slot)).map_or(assumed, |it| it.max(tiers.max_blocks))
         });
         TierSizes { device, offloaded }
     }
 
-    /// Returns how long the median worker would prefill to fill the cache of the worker in `slot`.
+    /// Returns how long it takes to fill the cache of the worker in `slot`: by the median worker's
+    /// prefill or, if that is faster, from a disk that extends the cache.
     pub(crate) fn cache_fill_time(&self, slot: WorkerSlot, block_size: u32) -> Duration {
-        let tokens = self.cache_blocks(slot).checked_mul(block_size.into());
-        self.typical_prefill_time(tokens.unwrap_or(0))
+        let blocks = self.cache_blocks(slot);
+        let prefill = self.typical_prefill_time(blocks.checked_mul(block_size.into()).unwrap_or(0));
+
+        let disk = (self.reports[slot].tiers).filter(|tiers| u64::from(tiers.max_blocks) > blocks);
+        let read_secs = disk.map(|tiers| blocks as f64 * tiers.disk_ms / 1e3);
+        let read = read_secs.and_then(|secs| Duration::try_from_secs_f64(secs).ok());
+        read.map_or(prefill, |read| read.min(prefill))
     }
 
     /// Returns whether a worker takes over twice as long as the median for the work of its role.

@@ -207,19 +207,14 @@ impl LoadMetrics {
 /// Returns the offload read latencies reported to routers, or `None` without offload tiers.
 fn tier_rates(stats: &OffloadStats, serves_offloaded: bool) -> Option<TierRates> {
     let max_blocks = u32::try_from(stats.combined_blocks).unwrap_or(u32::MAX);
-    // A disk that repeats host memory also repeats most of the device.
-    let exclusive_blocks = if stats.combined_blocks > stats.disk.max_blocks {
-        max_blocks
-    } else {
-        u32::try_from(stats.host.max_blocks).unwrap_or(u32::MAX)
-    };
+    let host_blocks = u32::try_from(stats.host.max_blocks).unwrap_or(u32::MAX);
 
     (max_blocks > 0).then_some(TierRates {
         host_ms: stats.host.block_ms,
         disk_ms: stats.disk.block_ms,
         disk_wait_ms: stats.disk_wait_ms,
         serves_peers: serves_offloaded,
-        exclusive_blocks: exclusive_blocks * u32::from(stats.is_exclusive),
+        exclusive_blocks: host_blocks * u32::from(stats.is_exclusive),
         max_blocks,
     })
 }

@@ -7,8 +7,8 @@
 //! 2. An agent that has lost its cache or its place is held until a working set has room for it.
 //! 3. At the *wait target* the agent is admitted anyway, and paused residents give up their places.
 //!
-//! Times are multiples of the *fill time*, in which a worker could prefill its whole cache. That
-//! makes them independent of the sizes of model, hardware and prompts.
+//! Times are multiples of the *fill time*, in which a worker could prefill its whole cache, or
+//! read it from disk. That makes them independent of the sizes of model, hardware and prompts.
 //!
 //! A line of a batch is a session of one turn. Like any other, it counts until the sessions that paused
 //! before it have left, so the room that is left tells whether another line would evict an agent.
@@ -50,7 +50,7 @@ const RETENTION: f64 = 0.75;
 const MAX_LEARNING_TIME: Duration = Duration::from_secs(60);
 
 /// The eviction risk of a full working set. This value and the exponent of the occupancy were tuned
-/// on recorded agents. The risk is below 1 because a move also frees memory at its source.
+/// on recorded agents. The risk is below 1 because some of the evicted sessions have ended.
 const MAX_EVICTION_RISK: f64 = 0.5;
 
 /// Returns whether a prompt is long enough to matter to a worker's cache.
