@@ -15,13 +15,11 @@ def values(rows, column):
 
 
 def draw_capacity(figure, rows):
-    targets = {"TTFT p95, s": 5, "Tokens/s p25": 20, "Turns/s": None}
-    for axes, (column, target) in zip(figure.subplots(1, len(targets)), targets.items()):
-        for design, series in group_by(rows, "Design").items():
-            axes.plot(values(series, "Agents"), values(series, column), marker="o", label=design)
-        if target:
-            axes.axhline(target, color="gray", linestyle="--")
-        axes.set(title=column, xlabel="Concurrent agents")
+    setups = group_by(rows, "setup")
+    for axes, (setup, designs) in zip(figure.subplots(1, len(setups)), setups.items()):
+        for design, series in group_by(designs, "design").items():
+            axes.plot(values(series, "agents"), values(series, "goodput"), marker="o", label=design)
+        axes.set(title=setup, xlabel="Concurrent agents", ylabel="Turns/s within the target")
 
     figure.legend(*axes.get_legend_handles_labels(), loc="outside lower center", ncols=4, frameon=False)
 

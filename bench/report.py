@@ -41,8 +41,11 @@ def render_record(name):
 
 
 def render_headline():
-    _curves, capacities = records.load("capacity")["tables"]
-    return render_table(**capacities)
+    """Has a row for each design, and a column for each setup."""
+    capacities = records.rows(records.load("capacity")["tables"][0])
+    designs = plots.group_by(capacities, "Design")
+    rows = [[design, *plots.values(series, "Turns/s within the target")] for design, series in designs.items()]
+    return render_table(["Design", *plots.group_by(capacities, "Setup")], rows)
 
 
 def render_part(match):

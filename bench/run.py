@@ -59,7 +59,7 @@ GROUPS = {
     },
     "Simulations": {
         "replay": native("routing policies on a request trace", "starling", "bench", "replay"),
-        "capacity": script_with_packages("the most agents within a latency target", "routers.capacity", "starling"),
+        "capacity": script_with_packages("the most turns within a latency target", "routers.capacity", "starling"),
         "wait-target": script_with_packages("agent throughput against tail latency", "routers.wait_target", "starling"),
         "membership": native("membership and discovery with up to 10,000 nodes", "membership-scale"),
     },
