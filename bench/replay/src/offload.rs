@@ -319,7 +319,7 @@ mod tests {
             },
             ..ReplayConfig::default()
         };
-        let seed = HashSeed::default();
+        let seed = HashSeed(1);
         let prefix = |token| {
             let tokens = vec![token; (NUM_BLOCKS * kv.block_size) as usize];
             Prefix {
