@@ -6,7 +6,8 @@
 //!
 //! Copies overlap with engine steps, and reads share the host-to-device link. A save takes time only
 //! if a peer waits for it. The disk tier has four reading threads to one that writes, so here it
-//! writes only while it has nothing to read.
+//! writes only while it has nothing to read. Unlike the connector, a worker waits for its disk however
+//! long the backlog is.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -181,6 +182,8 @@ impl WorkerTiers {
 
     /// Caches as much of `prefix` in host memory as fits, and queues it for the disk.
     pub(crate) fn save(&mut self, prefix: &Prefix, now: Duration) {
+        // The allocation may evict blocks that the disk has had time to write.
+        self.write_to_disk(now);
         let mut pinned = self.host.pin_prefix(&prefix.hashes, &prefix.tokens);
         let missing = pinned.len()..prefix.hashes.len();
         let mut allocated = self.host.allocate(missing.len()).into_iter();
@@ -334,7 +337,6 @@ mod tests {
     fn disk_read_overtakes_queued_writes() {
         let (mut tiers, [first, second]) = tiers_and_prefixes();
         tiers.save(&first, Duration::ZERO);
-        tiers.write_to_disk(LATER);
         tiers.save(&second, LATER);
 
         let blocks = tiers.read(&first.hashes, LATER, Duration::MAX);

@@ -275,7 +275,7 @@ impl ReplayWorker {
         };
         let sequence = self.queued.iter().copied().find(is_target);
         let tiers = self.tiers.as_mut()?;
-        // The connector's timeout grows with the length of a read, and only detects a hung disk.
+        // `fetch.timeout` is the embedded engine's, and too short to read a long prompt.
         let blocks = tiers.read(&fetch.chain, now, Duration::MAX);
         let on_disk = blocks.iter().filter(|(tier, _)| *tier == Tier::Disk);
         let disk_blocks = on_disk.count();
