@@ -16,7 +16,7 @@ def values(rows, column):
 
 def draw_capacity(figure, rows):
     setups = group_by(rows, "setup")
-    for axes, (setup, designs) in zip(figure.subplots(1, len(setups)), setups.items()):
+    for axes, (setup, designs) in zip(figure.subplots(1, len(setups), squeeze=False)[0], setups.items()):
         for design, series in group_by(designs, "design").items():
             axes.plot(values(series, "agents"), values(series, "goodput"), marker="o", label=design)
         axes.set(title=setup, xlabel="Concurrent agents", ylabel="Turns/s within the target")

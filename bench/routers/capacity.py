@@ -1,7 +1,8 @@
 """Finds the most turns per second that eight workers serve within a latency target, at real sizes and in virtual time.
 
 A turn is within the target if its first token takes at most 5 s, and the others come at 20 tokens/s. The first seed
-finds each design's best number of agents, and the others repeat that load. It all takes about an hour of one core.
+finds each design's best number of agents, and the others repeat that load. `host` takes about 40 minutes of
+one core, and `disk` twice that.
 """
 
 from __future__ import annotations
@@ -57,7 +58,10 @@ context_token_ms = {0.000015 * self.steps_per_token:.9f}
 """
 
 
-SETUPS = [Setup("Host memory", 0, 1.0, (290, 230)), Setup("Disk and speculation", 3_000, 0.44, (410, 360))]
+SETUPS = {
+    "host": Setup("Host memory", 0, 1.0, (290, 230)),
+    "disk": Setup("Disk and speculation", 3_000, 0.44, (410, 360)),
+}
 
 
 class Design(NamedTuple):
@@ -155,6 +159,7 @@ def parse_arguments() -> argparse.Namespace:
     parser = argument_parser(__doc__)
     add = parser.add_argument
     add("--binary", default=RELEASE / "starling")
+    add("--setups", nargs="+", choices=SETUPS, default=list(SETUPS), help="default: all")
     add("--host-gib", type=int, default=HOST_GIB, help="host memory per worker; default: %(default)s")
     add("--network", type=float, default=400, help="Gbit/s per worker; default: %(default)s")
     add("--dynamo-weights", default="prefill=64,overlap=2,host=2,disk=1.5", help="default: %(default)s")
@@ -174,8 +179,9 @@ def main() -> None:
         workload = sessions.write(Path(directory, "sessions.jsonl"), recorded)
         cluster = TARGET | WORKER | {"workers": 8, "transfer-gb-per-sec": args.network / 8, "agent-sessions": workload}
         designs = []
-        for number, setup in enumerate(SETUPS):
-            timing = Path(directory, f"timing-{number}.toml")
+        for key in args.setups:
+            setup = SETUPS[key]
+            timing = Path(directory, f"{key}.toml")
             timing.write_text(setup.timing())
             designs += list_designs(args, setup, cluster | {"timing": timing})
         results = list(zip(designs, pool.map(functools.partial(evaluate, args), designs)))
