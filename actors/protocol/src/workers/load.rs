@@ -60,7 +60,7 @@ pub struct TierRates {
     pub serves_peers: bool,
     /// How many different blocks the tiers hold together; 0 if unknown.
     pub max_blocks: u32,
-    /// How many of those are exclusive of the device.
+    /// The blocks of host memory, if that is exclusive of the device; otherwise 0.
     pub exclusive_blocks: u32,
 }
 

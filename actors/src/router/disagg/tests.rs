@@ -252,7 +252,7 @@ fn agent_moves_from_a_full_cache_to_one_with_room() {
         };
 
         let decision = router
-            .select_worker(&request, &[(0, 240)], Duration::ZERO)
+            .select_worker(&request, &[(0, 249)], Duration::ZERO)
             .unwrap();
 
         // Any other prompt would be copied, which frees nothing.

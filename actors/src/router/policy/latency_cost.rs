@@ -28,7 +28,7 @@
 //! C  P_min or, if fewer, the tokens after the worker's branch point
 //! E  tokens that the request adds to the worker's memory and, if its session could move, half of
 //!    those that it keeps there, times the worker's eviction risk
-//! N_mean  the mean batch size, because an evicted session may return to any worker
+//! N_mean  the mean sequences in flight per worker, because an evicted session may return to any worker
 //! C_min  the smallest C among all workers
 //! ```
 //!
@@ -243,9 +243,9 @@ fn eviction_cost(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
     }
 
     let columns = &ctx.workers.columns;
-    let mean_batch = columns.in_flight_total as f64 / ctx.workers.len().max(1) as f64;
+    let mean_seqs = columns.in_flight_total as f64 / ctx.workers.len().max(1) as f64;
     let prefill_ms = tokens * columns.worker(slot).prefill_ms_per_token;
-    risk * prefill_ms * (1.0 + mean_batch * RECOMPUTE_WEIGHT)
+    risk * prefill_ms * (1.0 + mean_seqs * RECOMPUTE_WEIGHT)
 }
 
 /// Rounds up a number in `0..=2^51`. [`f64::ceil`] is a library call on baseline x86-64.
