@@ -41,11 +41,9 @@ def render_record(name):
 
 
 def render_headline():
-    """Has a row for each design, and a column for each setup."""
     capacities = records.rows(records.load("capacity")["tables"][0])
-    designs = plots.group_by(capacities, "Design")
-    rows = [[design, *plots.values(series, "Turns/s within the target")] for design, series in designs.items()]
-    return render_table(["Design", *plots.group_by(capacities, "Setup")], rows)
+    columns = ["Setup", "Design", "Turns/s within the target"]
+    return render_table(columns, [[row[column] for column in columns] for row in capacities])
 
 
 def render_part(match):
