@@ -13,7 +13,7 @@
 //! kv_wait      = max(0, needed_blocks - free_blocks) / used_blocks * R * s
 //! interference = w_interference * N * min(P, T, 4096) * r
 //! recompute    = w_recompute * N * (P - P_min) * r
-//! eviction     = (1 + w_recompute * N_mean) * E * r
+//! eviction     = (1 + w_recompute * N) * E * r
 //! decode       = (1 - P_min / L) * O * max(0, N - 16) * d
 //! checkpoint   = 0.5 * (1 + w_recompute * N) * (C - C_min) * r
 //!
@@ -26,9 +26,7 @@
 //! G  how long the batch has been full without a request ending
 //! B  if a burst filled the idle worker and none of it has ended, the rest of one generation
 //! C  P_min or, if fewer, the tokens after the worker's branch point
-//! E  tokens that the request adds to the worker's memory and, if its session could move, half of
-//!    those that it keeps there, times the worker's eviction risk
-//! N_mean  the mean sequences in flight per worker, because an evicted session may return to any worker
+//! E  tokens that the request adds to the worker's memory, times the worker's eviction risk
 //! C_min  the smallest C among all workers
 //! ```
 //!
@@ -39,6 +37,9 @@
 //! `interference` is near zero for a cached prompt, so it cannot balance requests that share a
 //! prefix. `decode` balances them: it is the generation time that a large batch adds, scaled by the
 //! cached fraction of the prompt. The constants 4096 and 16 are empirical.
+//!
+//! If a session could move, `eviction` also counts half of the tokens that it keeps on a worker, so that
+//! it leaves a full one. `N` is then the mean of all workers, so that the term compares only their memory.
 //!
 //! `checkpoint` is zero unless a prompt diverges from a hybrid model's cached prompt where no worker
 //! has a checkpoint. The engine that sees both prompts saves one there, so sending the second to it
@@ -237,15 +238,17 @@ fn eviction_cost(ctx: &ScoringContext<'_>, slot: WorkerSlot) -> f64 {
     let host_tokens = host_blocks.saturating_mul(ctx.request.block_size);
     let added_tokens = ctx.uncached_tokens(slot).saturating_sub(host_tokens);
 
+    let columns = &ctx.workers.columns;
+    let worker = columns.worker(slot);
     let mut tokens = f64::from(added_tokens);
+    let mut delay_ms_per_token = worker.batch_delay_ms_per_token;
     if ctx.request.is_next_turn && !ctx.request.peer_pulls.is_empty() {
         tokens += KEPT_MEMORY_WEIGHT * (f64::from(ctx.request.max_prefill_tokens()) - tokens);
+        let mean_seqs = columns.in_flight_total as f64 / ctx.workers.len().max(1) as f64;
+        delay_ms_per_token = mean_seqs * worker.prefill_ms_per_token;
     }
 
-    let columns = &ctx.workers.columns;
-    let mean_seqs = columns.in_flight_total as f64 / ctx.workers.len().max(1) as f64;
-    let prefill_ms = tokens * columns.worker(slot).prefill_ms_per_token;
-    risk * prefill_ms * (1.0 + mean_seqs * RECOMPUTE_WEIGHT)
+    risk * tokens * (worker.prefill_ms_per_token + delay_ms_per_token * RECOMPUTE_WEIGHT)
 }
 
 /// Rounds up a number in `0..=2^51`. [`f64::ceil`] is a library call on baseline x86-64.
