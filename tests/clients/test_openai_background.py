@@ -23,7 +23,7 @@ def gateways() -> Iterator[Gateways]:
         flags = ["--engine", "simulated", "--served-model-name", "m", "--max-num-seqs", 128]
         faults = ["--enable-debug-commands", "--fault", "slow=3"]
         worker = cluster.up("--role", "router,worker", "--workers", 1, *flags, *faults)
-        # A takeover lasts longer than this, so that streams get keep-alives on every machine.
+        # A short interval, so that resumed streams get keep-alives on fast machines too.
         gateway = ["--role", "gateway", "--sse-keep-alive-secs", 1]
         nodes = [cluster.join(worker, *gateway) for _ in range(3)]
 

@@ -5,9 +5,8 @@
 //! tier takes every block once it is computed, as vLLM's own offloading does.
 //!
 //! Copies overlap with engine steps, and reads share the host-to-device link. A save takes time only
-//! if a peer waits for it. The disk tier has four reading threads to one that writes, so here it
-//! writes only while it has nothing to read. Unlike the connector, a worker waits for its disk however
-//! long the backlog is.
+//! if a peer waits for it. Disk reads take priority over writes, which approximates the real tier's
+//! four reader threads and one writer. Unlike the connector's, a disk read here never times out.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -26,7 +25,7 @@ use starling_protocol::load::{TierRates, WRITE_BACK_RESERVE};
 use crate::config::ReplayConfig;
 use crate::link::Link;
 
-/// The length of a disk tier's write queue.
+/// The same bound as on the write queue of the real disk tier.
 const MAX_QUEUED_WRITE_TOKENS: usize = 1 << 22;
 
 /// A sequence's tokens, and the hashes of some leading blocks.
@@ -206,7 +205,7 @@ impl WorkerTiers {
         self.host.release(&pinned);
     }
 
-    /// Performs the writes for which the disk has had time. Blocks that have left host memory are lost.
+    /// Completes the queued writes that finish by `now`. Skips blocks already evicted from host memory.
     pub(crate) fn write_to_disk(&mut self, now: Duration) {
         let block_time = self.disk_link.block_time();
         while let Some((label, queued_at)) = (self.disk_writes)
@@ -310,7 +309,7 @@ mod tests {
     const NUM_BLOCKS: u32 = 4;
     const LATER: Duration = Duration::from_secs(10);
 
-    /// Tiers whose host memory holds one prefix, and two prefixes.
+    /// Returns tiers whose host memory holds only one of the two prefixes.
     fn tiers_and_prefixes() -> (WorkerTiers, [Prefix; 2]) {
         let kv = KvConfig::default();
         let config = ReplayConfig {

@@ -60,7 +60,7 @@ pub struct TierRates {
     pub serves_peers: bool,
     /// How many different blocks the tiers hold together; 0 if unknown.
     pub max_blocks: u32,
-    /// The blocks of host memory, if that is exclusive of the device; otherwise 0.
+    /// Capacity of the host tier in blocks, or 0 if that tier duplicates the device's cache.
     pub exclusive_blocks: u32,
 }
 

@@ -38,8 +38,8 @@
 //! prefix. `decode` balances them: it is the generation time that a large batch adds, scaled by the
 //! cached fraction of the prompt. The constants 4096 and 16 are empirical.
 //!
-//! If a session could move, `eviction` also counts half of the tokens that it keeps on a worker, so that
-//! it leaves a full one. `N` is then the mean of all workers, so that the term compares only their memory.
+//! If a peer can pull a session's cache, `E` also includes half of the tokens already on the worker, so
+//! that sessions leave full workers. `eviction` then uses the mean `N`, so that it compares only memory.
 //!
 //! `checkpoint` is zero unless a prompt diverges from a hybrid model's cached prompt where no worker
 //! has a checkpoint. The engine that sees both prompts saves one there, so sending the second to it
@@ -65,8 +65,8 @@ const MAX_INTERFERENCE_TOKENS: f64 = 4_096.0;
 /// requests too, and evicts other prefixes.
 const RECOMPUTE_WEIGHT: f64 = 1.0;
 
-/// The price of memory that a session keeps, relative to memory that it takes. A move frees the former,
-/// but brings back nothing that was evicted. At 1, two turns in three moved in replays of recorded agents.
+/// Weight in the eviction term of a session's tokens that are already on the worker. At 1, a move
+/// between equally full workers is free, and sessions move on most turns.
 const KEPT_MEMORY_WEIGHT: f64 = 0.5;
 
 /// The assumed probability that a prefix which two prompts share is used again.

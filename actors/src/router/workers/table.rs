@@ -372,7 +372,7 @@ impl WorkerTable {
 
     /// Returns how many blocks a worker's sessions can occupy; `u64::MAX` if that is unknown.
     ///
-    /// A disk counts only if the size of the memory above it is unknown. It has room for far more
+    /// The disk tier is excluded if the worker reports an exclusive host tier. A disk stores far more
     /// sessions than it has the bandwidth to reload on every turn.
     pub(crate) fn cache_blocks(&self, slot: WorkerSlot) -> u64 {
         let device = self.limits[slot].kv_blocks;
