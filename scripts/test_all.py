@@ -26,9 +26,6 @@ from typing import NamedTuple
 # Every Cargo command selects the same packages and features, so that nothing is compiled twice.
 CARGO_ARGUMENTS = ["--locked", "--workspace"]
 
-# This feature recompiles the actors crate and its dependents, so only their unit tests are built with it.
-KUBERNETES_ARGUMENTS = [*CARGO_ARGUMENTS, "--lib", "--features", "starling/kubernetes"]
-
 NEXTEST = ["scripts/tool.sh", "cargo-nextest", "nextest"]
 
 DEFAULT_MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
@@ -214,10 +211,10 @@ def install_tools(missing):
         return python.result()
 
 
-def list_tests(cargo_arguments):
+def list_tests():
     """Builds the tests. Returns whether each has passed in `make test`, and Cargo's output directory."""
     listing = subprocess.run(
-        [*NEXTEST, "list", *cargo_arguments, "--message-format", "json"], stdout=subprocess.PIPE, check=False
+        [*NEXTEST, "list", *CARGO_ARGUMENTS, "--message-format", "json"], stdout=subprocess.PIPE, check=False
     )
     if listing.returncode != 0:
         sys.exit("FAILED: build")
@@ -255,10 +252,10 @@ def find_skips(tests, missing):
     return skips
 
 
-def run_nextest(cargo_arguments, tests):
+def run_nextest(tests):
     filters = [f"--filterset=binary_id(={test.binary_id}) & test(={test.name})" for test in tests]
     options = ["--no-fail-fast", "--run-ignored=all", f"--test-threads={max(count_cores(), 2) * SLOTS_PER_CORE}"]
-    return not tests or subprocess.call([*NEXTEST, "run", *cargo_arguments, *options, *filters]) == 0
+    return subprocess.call([*NEXTEST, "run", *CARGO_ARGUMENTS, *options, *filters]) == 0
 
 
 def pytest_sessions(missing):
@@ -360,15 +357,14 @@ def main(arguments):
                 failed.append("make test")
 
     with stage("build"):
-        tests, output_directory = list_tests(CARGO_ARGUMENTS)
-        kubernetes_tests = [test for test in list_tests(KUBERNETES_ARGUMENTS)[0] if test not in tests]
+        tests, output_directory = list_tests()
         os.environ.setdefault("STARLING_TEST_BINARY", str(output_directory / "starling"))
     if "model" not in missing:
         with stage("model"):
             os.environ["STARLING_TEST_MODEL"] = output(os.environ["STARLING_TEST_BINARY"], "fetch", DEFAULT_MODEL)
 
     skips = find_skips(tests, missing)
-    runnable = {*tests, *kubernetes_tests} - skips.keys()
+    runnable = tests.keys() - skips.keys()
     if runs_everything:
         selected = {test for test in runnable if not tests.get(test)}
     else:
@@ -377,9 +373,7 @@ def main(arguments):
         return f"FAILED: no test that can run here matches {pattern}"
 
     with stage("Rust tests"):
-        if not run_nextest(KUBERNETES_ARGUMENTS, selected.intersection(kubernetes_tests)):
-            failed.append("Kubernetes unit tests")
-        if not run_nextest(CARGO_ARGUMENTS, selected.intersection(tests)):
+        if not run_nextest(selected):
             failed.append("Rust tests")
 
     if runs_everything:

@@ -364,12 +364,19 @@ mod tests {
     use super::*;
 
     fn parse_config(join: bool, flags: &[(&'static str, &str)]) -> Result<Config, ConfigError> {
+        parse_unvalidated(join, flags)?.validate()
+    }
+
+    fn parse_unvalidated(
+        join: bool,
+        flags: &[(&'static str, &str)],
+    ) -> Result<Config, ConfigError> {
         let flags: Vec<_> = flags
             .iter()
             .map(|(name, text)| (settings::setting(name).unwrap().key, (*text).to_owned()))
             .collect();
         let merged = layers::merge(join, None, &|_| None, &flags)?;
-        Config::from_layers(join, &merged)?.validate()
+        Config::from_layers(join, &merged)
     }
 
     #[test]
@@ -554,19 +561,20 @@ mod tests {
     }
 
     #[test]
-    #[cfg(feature = "kubernetes")]
     fn planner_takes_one_deployment_per_model_and_role() {
         let parse = |deployments| {
             let flags = [
                 ("engine", "simulated"),
                 ("planner-deployments", deployments),
             ];
-            parse_config(false, &flags)
+            parse_unvalidated(false, &flags).unwrap()
         };
 
-        assert_eq!(parse("pool=m").unwrap().planner_options().models.len(), 1);
+        let config = parse("pool=m");
+        assert_eq!(config.planner_options().models.len(), 1);
+        assert_eq!(config.validate().is_ok(), cfg!(feature = "kubernetes"));
 
-        let error = parse("a=m,b:both=m").unwrap_err().to_string();
+        let error = parse("a=m,b:both=m").validate().unwrap_err().to_string();
         assert!(error.contains("one Deployment per model and role"));
     }
 

@@ -54,10 +54,6 @@ pub(super) fn validate(settings: &Settings) -> Result<(), ConfigError> {
         deployments.is_empty() || !has_hook,
         "--planner-hook and --planner-deployments are mutually exclusive; omit one",
     )?;
-    require(
-        deployments.is_empty() || cfg!(feature = "kubernetes"),
-        "--planner-deployments needs Kubernetes support, which this build lacks; install a release build, or build with `--features kubernetes`",
-    )?;
 
     let mut names = deployments.iter().map(|target| &target.name);
     let mut pools = deployments
@@ -66,6 +62,10 @@ pub(super) fn validate(settings: &Settings) -> Result<(), ConfigError> {
     require(
         names.all_unique() && pools.all_unique(),
         "--planner-deployments takes one Deployment per model and role, and each Deployment once",
+    )?;
+    require(
+        deployments.is_empty() || cfg!(feature = "kubernetes"),
+        "--planner-deployments needs Kubernetes support, which this build lacks; install a release build, or build with `--features kubernetes`",
     )?;
 
     let can_cold_start = settings.planner == PlannerMode::Act

@@ -287,6 +287,7 @@ mod tests {
         let mut state = deployment(&["a"], &["b"]);
         assert_eq!(state.check_removal(&worker_id("a")), Ok(()));
         let unlisted = worker_id("c");
+        assert!(state.has_pod(&worker_id("b")) && !state.has_pod(&unlisted));
         let error = RemovalError::NoPod(unlisted.node.clone());
         assert_eq!(state.check_removal(&unlisted), Err(error));
         state.pods[1].template_hash = Some("new".to_owned());

@@ -1,7 +1,8 @@
 //! Lets the planner scale Kubernetes Deployments and LeaderWorkerSets. The API client needs the
 //! `kubernetes` feature.
 
-#[cfg(feature = "kubernetes")]
+// Needs no client, so its tests run in every build.
+#[cfg(any(test, feature = "kubernetes"))]
 mod change;
 #[cfg(feature = "kubernetes")]
 mod ownership;
