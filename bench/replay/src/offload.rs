@@ -6,7 +6,8 @@
 //!
 //! Copies overlap with engine steps, and reads share the host-to-device link. A save takes time only
 //! if a peer waits for it. Disk reads take priority over writes, which approximates the real tier's
-//! four reader threads and one writer. Unlike the connector's, a disk read here never times out.
+//! four reader threads and one writer. A disk read here never times out: it is planned only if it beats
+//! recomputing, which ends well within the connector's time limit.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -264,14 +265,21 @@ impl WorkerTiers {
         events
     }
 
+    fn update_disk_backlog(&mut self, now: Duration) {
+        let backlog = self.disk_link.backlog(now);
+        let num_blocks = backlog.div_duration_f64(self.disk_link.block_time());
+        self.disk.simulate_backlog(num_blocks as usize);
+    }
+
     /// Returns the read times to report to routers.
-    pub(crate) fn rates(&self, now: Duration) -> TierRates {
+    pub(crate) fn rates(&mut self, now: Duration) -> TierRates {
+        self.update_disk_backlog(now);
         let stats = self.disk.stats(now);
         let num_disk_blocks = u32::try_from(stats.disk.max_blocks).unwrap_or(u32::MAX);
         TierRates {
             host_ms: self.load_link.block_time().as_secs_f64() * 1e3,
             disk_ms: stats.disk.block_ms,
-            disk_wait_ms: stats.disk_wait_ms + self.disk_link.backlog(now).as_secs_f64() * 1e3,
+            disk_wait_ms: stats.disk_wait_ms,
             serves_peers: self.num_host_blocks > 0,
             exclusive_blocks: u32::from(self.is_exclusive) * self.num_host_blocks,
             max_blocks: self.num_host_blocks.max(num_disk_blocks),
@@ -294,6 +302,7 @@ impl OffloadLookup for FetchPlanner<'_> {
         let first = chain.first()?;
         tiers.write_back(|hashes| hashes.contains(first), now);
 
+        tiers.update_disk_backlog(now);
         let WorkerTiers { host, disk, .. } = tiers;
         host.plan_fetch(chain, |rest| disk.plan_fetch(rest, now))
     }
@@ -342,6 +351,30 @@ mod tests {
 
         let ends_at = LATER + NUM_BLOCKS * tiers.disk_link.block_time();
         assert_eq!(blocks.last(), Some(&(Tier::Disk, ends_at)));
+    }
+
+    #[test]
+    fn prefix_is_recomputed_if_the_disk_is_busy_for_longer_than_that_takes() {
+        let (mut tiers, [first, second]) = tiers_and_prefixes();
+        tiers.save(&first, Duration::ZERO);
+        tiers.save(&second, LATER);
+        let read_time = NUM_BLOCKS * tiers.disk_link.block_time();
+        let cost_model = &mut tiers.disk.cost_model;
+        cost_model.record_prefill(first.tokens.len(), 10 * read_time);
+        let is_fetched = |tiers: &mut WorkerTiers| {
+            let mut planner = FetchPlanner {
+                tiers: Some(tiers),
+                now: LATER,
+            };
+            planner.plan_fetch(&first.hashes).is_some()
+        };
+        assert!(is_fetched(&mut tiers));
+
+        for _ in 0..10 {
+            tiers.read(&first.hashes, LATER, Duration::MAX);
+        }
+
+        assert!(!is_fetched(&mut tiers));
     }
 
     #[test]

@@ -387,7 +387,7 @@ impl ReplayWorker {
             heartbeat_age_ms: 0,
             admitted: self.admitted,
             transfer_rate: self.transfer_rate,
-            tiers: self.tiers.as_ref().map(|tiers| tiers.rates(now)),
+            tiers: self.tiers.as_mut().map(|tiers| tiers.rates(now)),
             cache_groups: None,
             direct_rates: Vec::new(),
             unreachable_sources: Vec::new(),

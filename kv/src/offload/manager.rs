@@ -51,6 +51,9 @@ pub struct DiskManager {
     write_queue: VecDeque<BlockWrite>,
     writes_paused_until: Duration,
     read_queue: VecDeque<ReadJob>,
+    /// The blocks that open streams have yet to queue. A stream queues only a few at a time, so the
+    /// queue alone would hide most of the wait for a busy disk.
+    pub(super) num_upcoming_reads: usize,
     /// The start times of the reads in flight.
     inflight_reads: Vec<Duration>,
     events: EventLog,
@@ -70,6 +73,7 @@ impl DiskManager {
             write_queue: VecDeque::new(),
             writes_paused_until: Duration::ZERO,
             read_queue: VecDeque::new(),
+            num_upcoming_reads: 0,
             inflight_reads: Vec::new(),
             events: EventLog::default(),
         }
@@ -131,7 +135,7 @@ impl DiskManager {
     fn backlog(&self, now: Duration) -> ReadBacklog {
         let oldest = self.inflight_reads.iter().min();
         ReadBacklog {
-            queued_reads: self.read_queue.len(),
+            queued_reads: self.read_queue.len() + self.num_upcoming_reads,
             oldest_read_age: now.saturating_sub(*oldest.unwrap_or(&now)),
         }
     }
@@ -272,6 +276,11 @@ impl DiskManager {
         };
         self.commit_slot(label.hash, entry);
         true
+    }
+
+    /// Sets the number of blocks that a new read has to wait for, for simulations.
+    pub fn simulate_backlog(&mut self, num_blocks: usize) {
+        self.num_upcoming_reads = num_blocks;
     }
 
     // Inventory, events and statistics.

@@ -37,6 +37,7 @@ impl TierReader {
             return None;
         }
         state.manager.record_access(&chain[..blocks]);
+        state.manager.num_upcoming_reads += blocks;
 
         Some(BlockReadStream {
             shared: Arc::clone(&self.shared),
@@ -95,8 +96,10 @@ impl BlockReadStream {
     pub fn read_ahead(&mut self, num_blocks: usize) {
         let wanted = self.chain[self.delivered..].iter().take(num_blocks);
         for hash in wanted.skip(self.results.len()) {
-            let result = self.shared.lock().manager.queue_read(*hash);
-            self.results.push_back(result);
+            let mut state = self.shared.lock();
+            state.manager.num_upcoming_reads -= 1;
+            self.results.push_back(state.manager.queue_read(*hash));
+            drop(state);
             self.shared.read_ready.notify_one();
         }
     }
@@ -104,9 +107,11 @@ impl BlockReadStream {
 
 impl Drop for BlockReadStream {
     fn drop(&mut self) {
+        let num_unqueued = self.chain.len() - self.delivered - self.results.len();
         self.results.clear();
 
         let mut state = self.shared.lock();
+        state.manager.num_upcoming_reads -= num_unqueued;
         state.manager.cancel_abandoned_reads();
         state.manager.stats.disk.fetched += self.delivered as u64;
     }

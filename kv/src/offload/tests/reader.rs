@@ -150,3 +150,30 @@ fn stream_times_out_on_hung_disk() {
     );
     wait_idle(&store);
 }
+
+#[test]
+fn blocks_of_open_streams_count_as_backlog_until_they_are_read_or_dropped() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let store = open(&options(dir.path(), 32));
+    offload_chain(&store, 0, 20);
+    wait_idle(&store);
+    let open_stream = || store.reader().read(&chain(0, 20), TIMEOUT).expect("stream");
+    let fixed_ms = store.stats().disk_wait_ms;
+    let backlog = || {
+        wait_idle(&store);
+        let stats = store.stats();
+        ((stats.disk_wait_ms - fixed_ms) / stats.disk.block_ms).round()
+    };
+
+    let (mut first, second) = (open_stream(), open_stream());
+    assert_eq!(backlog(), 40.0);
+
+    first.read_ahead(10);
+    assert!(first.next_block().is_some());
+    assert_eq!(backlog(), 30.0);
+
+    drop(first);
+    assert_eq!(backlog(), 20.0);
+    drop(second);
+    assert_eq!(backlog(), 0.0);
+}
