@@ -6,8 +6,9 @@
 //!
 //! Copies overlap with engine steps, and reads share the host-to-device link. A save takes time only
 //! if a peer waits for it. Disk reads take priority over writes, which approximates the real tier's
-//! four reader threads and one writer. A disk read here never times out: it is planned only if it beats
-//! recomputing, which ends well within the connector's time limit.
+//! four reader threads and one writer. Unlike the connector's, a disk read here never times out. With
+//! vLLM's blocks of 16 tokens, that limit is over 30 s for 100,000 tokens, and a worker that can
+//! recompute them sooner does not wait for its disk.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

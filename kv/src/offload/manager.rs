@@ -51,8 +51,7 @@ pub struct DiskManager {
     write_queue: VecDeque<BlockWrite>,
     writes_paused_until: Duration,
     read_queue: VecDeque<ReadJob>,
-    /// The blocks that open streams have yet to queue. A stream queues only a few at a time, so the
-    /// queue alone would hide most of the wait for a busy disk.
+    /// The [announced](super::BlockReadStream::announce) reads that are not queued yet.
     pub(super) num_upcoming_reads: usize,
     /// The start times of the reads in flight.
     inflight_reads: Vec<Duration>,

@@ -37,13 +37,13 @@ impl TierReader {
             return None;
         }
         state.manager.record_access(&chain[..blocks]);
-        state.manager.num_upcoming_reads += blocks;
 
         Some(BlockReadStream {
             shared: Arc::clone(&self.shared),
             chain: chain[..blocks].into(),
             results: VecDeque::new(),
             delivered: 0,
+            num_announced: 0,
             deadline: now + timeout,
         })
     }
@@ -57,6 +57,8 @@ pub struct BlockReadStream {
     /// The reads of the blocks that follow the delivered ones.
     results: VecDeque<Arc<ReadResult>>,
     delivered: usize,
+    /// This stream's part of the tier's upcoming reads.
+    num_announced: usize,
     deadline: Duration,
 }
 
@@ -64,6 +66,14 @@ impl BlockReadStream {
     /// Returns the total number of blocks expected.
     pub fn num_blocks(&self) -> usize {
         self.chain.len()
+    }
+
+    /// Counts the next `num_blocks` reads as the disk's backlog before they start. For a caller
+    /// that reads one stream after another: its next stream waits for all of these blocks, not
+    /// just for those that are read ahead.
+    pub fn announce(&mut self, num_blocks: usize) {
+        self.num_announced += num_blocks;
+        self.shared.lock().manager.num_upcoming_reads += num_blocks;
     }
 
     /// Waits for the next block. Returns `None` at the end, on error or on timeout.
@@ -97,7 +107,10 @@ impl BlockReadStream {
         let wanted = self.chain[self.delivered..].iter().take(num_blocks);
         for hash in wanted.skip(self.results.len()) {
             let mut state = self.shared.lock();
-            state.manager.num_upcoming_reads -= 1;
+            if self.num_announced > 0 {
+                self.num_announced -= 1;
+                state.manager.num_upcoming_reads -= 1;
+            }
             self.results.push_back(state.manager.queue_read(*hash));
             drop(state);
             self.shared.read_ready.notify_one();
@@ -107,11 +120,10 @@ impl BlockReadStream {
 
 impl Drop for BlockReadStream {
     fn drop(&mut self) {
-        let num_unqueued = self.chain.len() - self.delivered - self.results.len();
         self.results.clear();
 
         let mut state = self.shared.lock();
-        state.manager.num_upcoming_reads -= num_unqueued;
+        state.manager.num_upcoming_reads -= self.num_announced;
         state.manager.cancel_abandoned_reads();
         state.manager.stats.disk.fetched += self.delivered as u64;
     }

@@ -881,6 +881,7 @@ impl BlockManager {
         };
 
         let block_ids = self.allocate(stream.num_blocks());
+        stream.announce(block_ids.len());
         sequence.is_copying = true;
 
         self.disk_reads.submit(move || {

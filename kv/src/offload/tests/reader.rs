@@ -152,7 +152,7 @@ fn stream_times_out_on_hung_disk() {
 }
 
 #[test]
-fn blocks_of_open_streams_count_as_backlog_until_they_are_read_or_dropped() {
+fn announced_blocks_count_as_backlog_until_they_are_read_or_dropped() {
     let dir = tempfile::tempdir().expect("temp dir");
     let store = open(&options(dir.path(), 32));
     offload_chain(&store, 0, 20);
@@ -165,7 +165,10 @@ fn blocks_of_open_streams_count_as_backlog_until_they_are_read_or_dropped() {
         ((stats.disk_wait_ms - fixed_ms) / stats.disk.block_ms).round()
     };
 
-    let (mut first, second) = (open_stream(), open_stream());
+    let (mut first, mut second) = (open_stream(), open_stream());
+    assert_eq!(backlog(), 0.0);
+    first.announce(20);
+    second.announce(20);
     assert_eq!(backlog(), 40.0);
 
     first.read_ahead(10);
