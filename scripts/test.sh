@@ -126,7 +126,7 @@ cat <<TEXT
 
 Left to \`make test-all\`: the other system and integration tests, the named simulation scenarios, the doc tests,
 the Python tests, the unit tests of the embedded engine and the benchmarks, and those that are slow or need a model,
-UCX, IPv6 or the Kubernetes client.
+UCX, IPv6 or the sources of the Kubernetes client.
 Left to their own targets in \`make help\`: real engines, clients, the dashboard, deployment, GPUs and RDMA.
 
 $verdict in $SECONDS s

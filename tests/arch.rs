@@ -480,7 +480,7 @@ fn kubernetes_feature_rebuilds_only_the_actors_crate_and_its_dependents() {
 
     assert!(
         rebuilt.is_empty(),
-        "`make test-deploy` would compile these again; enable its features in workspace-hack: {rebuilt:#?}"
+        "a build with the kubernetes feature would compile these again; enable its features in workspace-hack: {rebuilt:#?}"
     );
 }
 
