@@ -6,9 +6,10 @@
 //!
 //! Copies overlap with engine steps, and reads share the host-to-device link. A save takes time only
 //! if a peer waits for it. Disk reads take priority over writes, which approximates the real tier's
-//! four reader threads and one writer. Unlike the connector's, a disk read here never times out. With
-//! vLLM's blocks of 16 tokens, that limit is over 30 s for 100,000 tokens, and a worker that can
-//! recompute them sooner does not wait for its disk.
+//! four reader threads and one writer.
+//!
+//! The connector's disk timeout is not modeled. With vLLM's 16-token blocks it is over 30 s for
+//! 100,000 tokens, so a worker with a GPU's prefill speed recomputes them instead of waiting that long.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -57,7 +57,7 @@ pub struct BlockReadStream {
     /// The reads of the blocks that follow the delivered ones.
     results: VecDeque<Arc<ReadResult>>,
     delivered: usize,
-    /// This stream's part of the tier's upcoming reads.
+    /// The number of announced reads that this stream has not queued yet.
     num_announced: usize,
     deadline: Duration,
 }
@@ -68,9 +68,10 @@ impl BlockReadStream {
         self.chain.len()
     }
 
-    /// Counts the next `num_blocks` reads as the disk's backlog before they start. For a caller
-    /// that reads one stream after another: its next stream waits for all of these blocks, not
-    /// just for those that are read ahead.
+    /// Adds the next `num_blocks` reads to the disk's backlog before they are queued.
+    ///
+    /// Call this if streams are read one after another. A new stream then waits for all of these
+    /// blocks, although only a few are queued at a time.
     pub fn announce(&mut self, num_blocks: usize) {
         self.num_announced += num_blocks;
         self.shared.lock().manager.num_upcoming_reads += num_blocks;
