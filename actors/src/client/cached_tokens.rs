@@ -2,7 +2,8 @@
 //!
 //! vLLM reports the count only with its last token, which a caller never reads if it ends the
 //! response at a stop string or tool call. The first frame therefore carries the router's
-//! prediction, and the last frame replaces it.
+//! prediction, and the last frame replaces it. If the choice moves to another worker before that, no
+//! engine will report its count, and the prediction stands.
 
 use starling_protocol::generate::GenerateFrame;
 
@@ -47,8 +48,8 @@ impl CachedTokens {
             self.is_estimate = false;
             reported
         } else if frame.finish.is_some() {
-            // A complete response has only counts that an engine confirmed.
-            self.is_estimate.then_some(0)
+            // The engine could have confirmed the prediction, and did not.
+            (self.is_estimate && !self.ignores_reports).then_some(0)
         } else if predicted > 0 && !self.is_estimate && !self.ignores_reports {
             self.is_estimate = true;
             Some(predicted)
@@ -71,22 +72,34 @@ mod tests {
     }
 
     fn apply_to(mut cached: CachedTokens, reports: [Option<u32>; 3]) -> [Option<u32>; 3] {
-        std::array::from_fn(|index| {
-            let mut frame = GenerateFrame {
-                choice: 0,
-                tokens: Vec::new(),
-                cached_tokens: reports[index],
-                finish: (index == 2).then_some(FinishReason::Length),
-                parsed: None,
-                prompt_logprobs: Vec::new(),
-                weight_version: None,
-                routed_experts: None,
-                worker_wait_ms: None,
-                discarded_tokens: None,
-            };
-            cached.apply(&mut frame, 96);
-            frame.cached_tokens
-        })
+        std::array::from_fn(|index| apply_one(&mut cached, reports[index], index == 2))
+    }
+
+    fn apply_one(cached: &mut CachedTokens, report: Option<u32>, is_last: bool) -> Option<u32> {
+        let mut frame = GenerateFrame {
+            choice: 0,
+            tokens: Vec::new(),
+            cached_tokens: report,
+            finish: is_last.then_some(FinishReason::Length),
+            parsed: None,
+            prompt_logprobs: Vec::new(),
+            weight_version: None,
+            routed_experts: None,
+            worker_wait_ms: None,
+            discarded_tokens: None,
+        };
+        cached.apply(&mut frame, 96);
+        frame.cached_tokens
+    }
+
+    #[test]
+    fn prediction_stands_if_the_choice_moves_before_its_engine_reports() {
+        let mut cached = CachedTokens::default();
+        assert_eq!(apply_one(&mut cached, None, false), Some(96));
+        cached.ignore_reports();
+
+        assert_eq!(apply_one(&mut cached, Some(128), true), None);
+        assert_eq!(cached.count(), 96);
     }
 
     #[test]
