@@ -380,6 +380,12 @@ async fn command_runs_a_file_of_any_endpoint_and_reports_bad_lines_by_number() {
     let saved = std::fs::read_to_string(cluster.path().join("out")).unwrap();
     assert_eq!(saved.lines().count(), 2);
 
+    let newest = &Api(&node, "").get("/v1/batches").await["data"][0];
+    let id = newest["id"].as_str().unwrap();
+    let arguments = ["batch", "--cancel", id, "--url", &node.http];
+    let late = cluster.run(&arguments).await;
+    assert_eq!((late.status.code(), late.stdout), (Some(0), saved.into()));
+
     let files = Api(&node, "").get("/v1/files?purpose=batch").await;
     assert_eq!(
         files["data"],

@@ -67,6 +67,21 @@ struct Batch {
     delayed_by: Option<String>,
 }
 
+impl Batch {
+    async fn fetch(gateway: &GatewayClient, id: &str) -> Result<Self, CliError> {
+        let path = format!("/v1/batches/{id}");
+        read_json(gateway.call(Method::GET, &path).await?).await
+    }
+
+    fn is_cancellable(&self) -> bool {
+        ["validating", "in_progress"].contains(&&*self.status)
+    }
+
+    fn has_ended(&self) -> bool {
+        ["completed", "failed", "expired", "cancelled"].contains(&&*self.status)
+    }
+}
+
 #[derive(Debug, Deserialize)]
 struct Counts {
     total: u64,
@@ -88,9 +103,7 @@ impl BatchArgs {
             (None, id) => id.unwrap_or_default(),
         };
         if self.cancel.is_some() {
-            gateway
-                .call(Method::POST, &format!("/v1/batches/{id}/cancel"))
-                .await?;
+            cancel(&gateway, &id).await?;
         }
 
         let batch = tokio::select! {
@@ -197,6 +210,15 @@ fn find_endpoint(text: &str) -> String {
         .to_string()
 }
 
+/// The gateway refuses to cancel a batch whose lines have all ended. The user still wants its results.
+async fn cancel(gateway: &GatewayClient, id: &str) -> Result<(), CliError> {
+    let path = format!("/v1/batches/{id}/cancel");
+    match gateway.call(Method::POST, &path).await {
+        Err(error) if Batch::fetch(gateway, id).await?.is_cancellable() => Err(error),
+        _ => Ok(()),
+    }
+}
+
 /// Shows the batch's progress until it has ended.
 async fn follow(gateway: &GatewayClient, id: &str) -> Result<Batch, CliError> {
     let style = ProgressStyle::with_template("{bar:30} {pos}/{len} {elapsed} {wide_msg}");
@@ -205,18 +227,8 @@ async fn follow(gateway: &GatewayClient, id: &str) -> Result<Batch, CliError> {
     let mut failed_polls = 0;
 
     loop {
-        let polled = async {
-            read_json::<Batch>(
-                gateway
-                    .call(Method::GET, &format!("/v1/batches/{id}"))
-                    .await?,
-            )
-            .await
-        };
-        let message = match polled.await {
-            Ok(batch)
-                if ["completed", "failed", "expired", "cancelled"].contains(&&*batch.status) =>
-            {
+        let message = match Batch::fetch(gateway, id).await {
+            Ok(batch) if batch.has_ended() => {
                 progress.finish_and_clear();
                 return Ok(batch);
             }
