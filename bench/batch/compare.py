@@ -14,7 +14,7 @@ from typing import Any
 import uvloop
 
 import records
-from batch import workload
+from batch import limits, workload
 from batch.jobs import ApiJob, ClientJob, Job
 from harness import (
     CPU_SHORTAGE_PERCENT,
@@ -26,26 +26,20 @@ from harness import (
 )
 from routers import client, deployment
 from routers.agents import Agents, Turn, draw_sessions, take_snapshot
+from routers.timed_vllm.spec import BLOCK_SIZE
 
 MAX_TTFT_P95_SECONDS = 1
 COLUMNS = [
-    *("Router", "Batch", "Batch tokens/s", "Of the limit, %", "Turns/s", "Hit rate"),
-    *("TTFT p95, s", "Tokens/s p25", "Within target", "Short of CPU"),
+    *("Router", "Batch", "Batch tokens/s", "Of the limit, %", "Of the time limit, %"),
+    *("Turns/s", "Hit rate", "Lost hits", "TTFT p95, s", "Tokens/s p25"),
+    *("Within target", "Short of CPU"),
 ]
 
 
-def max_lines(args: Namespace, job: Job, turns: list[Turn], seconds: float) -> float:
-    """Returns how many lines fit beside `turns` if every step takes the whole ITL target."""
-    timing = args.sizes.engine_timing()
-    step_ms = workload.ITL_TARGET_MS * args.sizes.stride * args.slowdown
-    usable_ms = args.engines * seconds * 1e3 * (1 - timing.step_ms / step_ms)
-
-    def cost_ms(prefilled: int, decoded: int) -> float:
-        return float(prefilled * timing.prefill_token_ms + decoded * timing.decode_sequence_ms)
-
-    for turn in turns:
-        usable_ms -= cost_ms(turn.prompt_tokens - turn.outcome.cached_tokens, turn.output_tokens)
-    return float(usable_ms / cost_ms(job.prompt_tokens, job.output_tokens))
+def count_lost_tokens(turn: Turn) -> int:
+    """Returns the tokens in whole blocks that a turn repeats, and that were not cached."""
+    cacheable = min(turn.repeated_tokens, turn.prompt_tokens - 1) // BLOCK_SIZE * BLOCK_SIZE
+    return int(max(cacheable - turn.outcome.cached_tokens, 0))
 
 
 async def measure(
@@ -79,15 +73,19 @@ async def measure(
     if result.failed or result.wrong_hits:
         raise SystemExit(f"turns have failed, or had wrong cache hits: {result}")
     cached_tokens = sum(turn.outcome.cached_tokens for turn in agents.turns)
+    prompt_tokens = sum(turn.prompt_tokens for turn in agents.turns)
+    max_lines = limits.calculate(args, job, agents.turns, seconds)
     is_within_target = (
         result.ttft_p95_seconds <= MAX_TTFT_P95_SECONDS
         and result.tokens_per_second_p25 >= 1e3 / workload.ITL_TARGET_MS
     )
     return [
         round(num_lines * job.tokens_per_line() / seconds * args.slowdown),
-        round(100 * num_lines / max_lines(args, job, agents.turns, seconds)),
+        round(100 * num_lines / max_lines.by_time_and_memory),
+        round(100 * num_lines / max_lines.by_time),
         round(result.turns_per_second, 1),
-        round(cached_tokens / sum(turn.prompt_tokens for turn in agents.turns), 3),
+        round(cached_tokens / prompt_tokens, 3),
+        round(sum(map(count_lost_tokens, agents.turns)) / prompt_tokens, 3),
         round(result.ttft_p95_seconds, 2),
         round(result.tokens_per_second_p25, 1),
         "yes" if is_within_target else "no",

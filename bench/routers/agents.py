@@ -11,6 +11,7 @@ describes the method.
 
 import asyncio
 import itertools
+import os
 import random
 import statistics
 import sys
@@ -62,6 +63,9 @@ class Turn(NamedTuple):
     outcome: client.Outcome
     # What the prompt adds to the session's previous one.
     new_tokens: int
+    # The prefix that it has in common with that prompt, which an unlimited cache would hit.
+    repeated_tokens: int
+    tool_tokens: int
 
     def tokens_per_second(self):
         return (self.output_tokens - 1) / max(self.outcome.e2e_seconds - self.outcome.ttft_seconds, 1e-6)
@@ -137,14 +141,19 @@ class Agents:
         text = SessionText(name, session["tool_tokens"], self.vocabulary, words_per_id)
         headers = {self.router.session_header: name}
         previous_tokens = 0
+        previous_ids = []
 
         for turn in session["turns"]:
             await asyncio.sleep(turn["pause_s"])
             words = text.prompt_words(turn)
             self.sent_at[name] = time.perf_counter()
             outcome = await client.complete(self.http, url, " ".join(["", *words]), turn["output"], headers, self.fields)
-            self.turns.append(Turn(len(words), turn["output"], outcome, max(len(words) - previous_tokens, 0)))
-            previous_tokens = len(words)
+
+            ids = [each for first, count in turn["blocks"] for each in range(first, first + count)]
+            repeated = len(os.path.commonprefix([previous_ids, ids])) * words_per_id
+            added = max(len(words) - previous_tokens, 0)
+            self.turns.append(Turn(len(words), turn["output"], outcome, added, repeated, session["tool_tokens"]))
+            previous_tokens, previous_ids = len(words), ids
             del self.sent_at[name]
 
         if self.router.session_end_header:
