@@ -249,3 +249,27 @@ impl Drop for LoadGauges {
         self.set(&EngineLoad::default());
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exclusive_blocks_are_those_of_host_memory_and_omit_the_disk() {
+        let reported = |is_exclusive| {
+            let stats = OffloadStats {
+                is_exclusive,
+                combined_blocks: 1_000,
+                host: TierUsage {
+                    max_blocks: 100,
+                    ..TierUsage::default()
+                },
+                ..OffloadStats::default()
+            };
+            tier_rates(&stats, true).map(|rates| (rates.exclusive_blocks, rates.max_blocks))
+        };
+
+        assert_eq!(reported(true), Some((100, 1_000)));
+        assert_eq!(reported(false), Some((0, 1_000)));
+    }
+}

@@ -417,6 +417,17 @@ impl BlockManager {
         self.sequences.len()
     }
 
+    /// Occupies the thread that reads from disk, until the result is dropped.
+    #[cfg(test)]
+    pub(crate) fn stall_disk_reads(&self) -> std::sync::mpsc::SyncSender<()> {
+        let (guard, released) = sync_channel(0);
+        self.disk_reads.submit(move || {
+            released.recv().ok();
+            (SequenceId(u64::MAX), CopyResult::LoadFailed)
+        });
+        guard
+    }
+
     /// Starts to save a prefix that only the device has. Returns the sequence that holds it.
     pub fn flush_prefix(&mut self, prefix: &[BlockHash], now: Instant) -> Option<SequenceId> {
         let Holder { id, num_shared, .. } = self.find_holder(prefix)?;

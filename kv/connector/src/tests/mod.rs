@@ -138,6 +138,10 @@ impl Fixture {
     }
 
     fn start(groups: Value, process: EngineProcess) -> Self {
+        Self::start_with_disk(groups, process, None)
+    }
+
+    fn start_with_disk(groups: Value, process: EngineProcess, dir: Option<&Path>) -> Self {
         let ranks = engine_memory();
         let fds = ranks.iter().map(|file| file.try_clone().unwrap().into());
         let mut cache = description();
@@ -152,8 +156,9 @@ impl Fixture {
         let (wake, wakeups) = channel();
         let waker: Waker = Arc::new(move || wake.send(()).unwrap());
 
+        let disk = dir.map(|dir| disk_tier(dir, &copier.host));
         let mut manager =
-            BlockManager::start(copier.host.clone(), copier.groups.clone(), None, &waker).unwrap();
+            BlockManager::start(copier.host.clone(), copier.groups.clone(), disk, &waker).unwrap();
         let spawn = |rank| HostCopyThread::spawn(copier.cache.clone(), rank, ()).unwrap();
         let threads = (0..2).map(spawn).collect();
 
@@ -489,6 +494,35 @@ fn disk_writer_skips_a_corrupt_host_block() {
     let buckets = 0..starling_kv::bucket_map::NUM_BUCKETS;
     let written = Vec::from_iter(buckets.flat_map(|bucket| store.list_bucket(bucket)));
     assert_eq!(written, [label(1).hash]);
+}
+
+#[test]
+fn load_that_waits_for_an_earlier_disk_read_counts_as_backlog() {
+    let dir = tempfile::tempdir().unwrap();
+    let groups = description()["groups"].take();
+    let mut fixture = Fixture::start_with_disk(groups, EngineProcess::default(), Some(dir.path()));
+    fixture.run(JobKind::Save, 6, &prefix(&[0, 1, 2]));
+
+    let cache = &mut fixture.manager.cache;
+    let deadline = Instant::now() + Duration::from_secs(30);
+    while cache.stats().pending_writes > 0 {
+        assert!(Instant::now() < deadline, "the write did not finish");
+        std::thread::yield_now();
+    }
+    for block_id in cache.allocate(cache.pool().available() as usize) {
+        cache.release(&[block_id]);
+    }
+    let idle_ms = cache.stats().disk_wait_ms;
+
+    let _earlier_read = fixture.manager.stall_disk_reads();
+    assert_eq!(fixture.add_sequence(0, &PROMPT), 6);
+    let load = fixture.job(JobKind::Load, 0, 6, &prefix(&[4, 5, 6]));
+    fixture.manager.add_job(load);
+    fixture.manager.poll(Instant::now()).unwrap();
+
+    let stats = fixture.manager.cache.stats();
+    let backlog = (stats.disk_wait_ms - idle_ms) / stats.disk.block_ms;
+    assert_eq!(backlog.round(), 3.0);
 }
 
 #[test]
