@@ -54,6 +54,8 @@ pub struct SchedulingRequest<'a> {
     pub eviction_risks: &'a [f64],
     /// Whether the request replaces its session's last prompt, so that the cache may move with it.
     pub is_next_turn: bool,
+    /// Whether the request is a line of a batch.
+    pub is_batch_line: bool,
     /// The client's session affinity key.
     pub session: Option<&'a str>,
     /// Workers that rejected or failed this request and must not be selected.
@@ -158,6 +160,7 @@ impl Default for SchedulingRequest<'_> {
             branch_points: &[],
             eviction_risks: &[],
             is_next_turn: false,
+            is_batch_line: false,
             session: None,
             exclude: &[],
             failed: &[],

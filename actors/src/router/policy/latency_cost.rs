@@ -20,8 +20,9 @@
 //! P  tokens to prefill           r  prefill time (ms/token)
 //! Q  queued prefill tokens       s  step time at the current batch size (ms)
 //! O  expected output tokens      T  token budget per step
-//! N  the worker's batch size     P_min  the smallest P among all workers
 //! L  prompt tokens               d  step time per running sequence (ms)
+//! N  the worker's running sequences, except those of batch jobs
+//! P_min  the smallest P among all workers
 //! R  expected output tokens of the running requests
 //! G  how long the batch has been full without a request ending
 //! B  if a burst filled the idle worker and none of it has ended, the rest of one generation
@@ -39,7 +40,7 @@
 //! cached fraction of the prompt. The constants 4096 and 16 are empirical.
 //!
 //! If a peer can pull a session's cache, `E` also includes half of the tokens already on the worker, so
-//! that sessions leave full workers. `eviction` then uses the mean `N`, so that it compares only memory.
+//! that sessions leave full workers. `eviction` then uses the mean batch size, so that it compares only memory.
 //!
 //! `checkpoint` is zero unless a prompt diverges from a hybrid model's cached prompt where no worker
 //! has a checkpoint. The engine that sees both prompts saves one there, so sending the second to it

@@ -77,6 +77,8 @@ const SMALL_BATCH_SEQS: f64 = 16.0;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WorkerLoad {
     pub(crate) in_flight: u32,
+    /// The part of `in_flight` that belongs to the lines of batches.
+    pub(crate) line_sequences: u32,
     pub(crate) queued_tokens: u64,
     pub(crate) used_blocks: u64,
     /// The mean expected output of the worker's requests.
@@ -337,9 +339,12 @@ impl CostColumns {
         } else {
             0.0
         };
-        self.batch_delay_ms_per_token[slot] = decoding * rates.prefill_ms_per_token;
+        // Lines fill whichever worker has room. If they counted, they would keep other requests away
+        // from it, and so crowd the sessions into the caches of the remaining workers.
+        let interactive = decoding.min(in_flight - f64::from(load.line_sequences));
+        self.batch_delay_ms_per_token[slot] = interactive * rates.prefill_ms_per_token;
         self.batch_decode_ms[slot] =
-            (decoding - SMALL_BATCH_SEQS).max(0.0) * rates.decode_ms_per_sequence;
+            (interactive - SMALL_BATCH_SEQS).max(0.0) * rates.decode_ms_per_sequence;
         self.free_blocks[slot] = if total_blocks > 0.0 {
             total_blocks - used_blocks
         } else {

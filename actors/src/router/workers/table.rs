@@ -133,6 +133,8 @@ pub struct WorkerTable {
     pub requests: Vec<u32>,
     /// Sequences of the active reservations.
     pub sequences: Vec<u32>,
+    /// Those of them that belong to the lines of batches.
+    pub(crate) line_sequences: Vec<u32>,
     /// The expected output tokens of the active reservations.
     pub(crate) output_tokens: Vec<u64>,
     /// When a request last got a sequence slot, and how long ago that was at the last update.
@@ -287,6 +289,7 @@ impl WorkerTable {
             .max(self.sequences[slot]);
         let load = WorkerLoad {
             in_flight,
+            line_sequences: self.line_sequences[slot],
             queued_tokens: self.queued_tokens(slot),
             used_blocks: self.used_blocks(slot),
             output_tokens: self.mean_output_tokens(slot),
@@ -647,6 +650,7 @@ impl WorkerTable {
         self.rates.push(StepRates::default());
         self.requests.push(0);
         self.sequences.push(0);
+        self.line_sequences.push(0);
         self.output_tokens.push(0);
         self.turnover.push(Default::default());
         self.burst_started_at.push(None);
@@ -676,6 +680,7 @@ impl WorkerTable {
         self.has_reported[slot] = false;
         self.requests[slot] = 0;
         self.sequences[slot] = 0;
+        self.line_sequences[slot] = 0;
         self.output_tokens[slot] = 0;
         self.burst_started_at[slot] = None;
         self.is_ejected[slot] = false;

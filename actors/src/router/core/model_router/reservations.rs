@@ -35,6 +35,8 @@ pub(super) struct Reservation {
     request_id: RequestId,
     pub(super) slot: WorkerSlot,
     sequences: u32,
+    /// Equals `sequences` for a line of a batch, and is otherwise 0.
+    line_sequences: u32,
     output_tokens: u64,
     on_demand_adapter: Option<String>,
     /// Prompt tokens and KV blocks not yet included in a load report.
@@ -258,6 +260,7 @@ impl ModelRouter {
         self.workers.burst_started_at[slot] = None;
         self.workers.requests[slot] -= 1;
         self.workers.sequences[slot] -= reservation.sequences;
+        self.workers.line_sequences[slot] -= reservation.line_sequences;
         self.workers.output_tokens[slot] -= reservation.output_tokens;
         self.workers.refresh(slot);
         debug_assert!(
@@ -463,9 +466,11 @@ impl ModelRouter {
         if self.workers.requests[slot] == 0 {
             self.workers.burst_started_at[slot] = Some(now);
         }
+        let line_sequences = if request.is_batch_line { sequences } else { 0 };
         self.workers.output_tokens[slot] += output_tokens;
         self.workers.requests[slot] += 1;
         self.workers.sequences[slot] += sequences;
+        self.workers.line_sequences[slot] += line_sequences;
         self.workers.unreported_seqs[slot] += sequences;
         self.workers.unreported_tokens[slot] += tokens;
         self.workers.unreported_blocks[slot] += blocks;
@@ -481,6 +486,7 @@ impl ModelRouter {
             request_id: request.id,
             slot,
             sequences,
+            line_sequences,
             output_tokens,
             on_demand_adapter: request.on_demand_adapter().map(str::to_owned),
             unreported: Some((tokens, blocks)),

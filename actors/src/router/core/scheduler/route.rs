@@ -153,6 +153,7 @@ impl PendingRoute {
             max_output_tokens: request.max_output_tokens,
             session: request.session.as_deref(),
             is_next_turn: self.turn.as_ref().is_some_and(Turn::replaces_previous),
+            is_batch_line: self.input.is_batch_line(),
             exclude: match (self.is_queued(), &self.confinement) {
                 (false, _) => request.exclude.as_slice(),
                 // A worker that was full may have capacity by the time that the request leaves the queue.

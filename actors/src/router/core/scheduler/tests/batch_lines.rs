@@ -98,6 +98,35 @@ fn lines_leave_slots_that_an_interactive_request_takes_at_once() {
 }
 
 #[test]
+fn interactive_request_goes_where_it_delays_lines_rather_than_streams() {
+    let on = |index: Option<usize>, input| {
+        edited(input, |request| {
+            request.constraints.worker = index.map(worker)
+        })
+    };
+    let mut worker = Worker::new(0.1);
+    worker.fixture.submit_many(40, || line(1));
+    worker.run_for(secs(1));
+    worker
+        .fixture
+        .submit_many(4, || on(Some(1), interactive(1)));
+    worker.run_for(secs(5));
+    let place = |worker: &mut Worker| {
+        let id = worker.fixture.submit(on(None, interactive(2_000)));
+        let chosen = worker.fixture.routed.last().unwrap().1.worker.clone();
+        worker.fixture.release(id);
+        chosen
+    };
+    assert_eq!(place(&mut worker), self::worker(0));
+
+    // Lines that have ended no longer offset the streams that follow them.
+    (0..40).for_each(|id| worker.fixture.release(id));
+    worker.fixture.submit_many(8, || interactive(1));
+    worker.run_for(secs(5));
+    assert_eq!(place(&mut worker), self::worker(1));
+}
+
+#[test]
 fn only_lines_that_are_behind_schedule_count_as_demand() {
     let mut worker = Worker::new(0.1);
     worker.fixture.submit_many(100, || line(1));
