@@ -366,6 +366,9 @@ async fn command_runs_a_file_of_any_endpoint_and_reports_bad_lines_by_number() {
         "{stderr}"
     );
 
+    let (_, _, stderr) = run(&lines("/v1/embedding", [json!({"model": node.model})])).await;
+    assert!(stderr.contains("/v1/responses, /v1/embeddings"), "{stderr}");
+
     std::fs::write(&input, chats(&node, 2, 1)).unwrap();
     for (name, code) in [("missing/out", 2), ("out", 0), ("out", 2)] {
         let [input, output] =
@@ -392,4 +395,29 @@ async fn command_runs_a_file_of_any_endpoint_and_reports_bad_lines_by_number() {
         json!([]),
         "the command leaves no input behind"
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn command_saves_the_errors_of_a_batch_whose_output_file_was_deleted() {
+    let cluster = Cluster::new().await;
+    let node = cluster.up("a", &[]).await;
+    let api = Api(&node, "");
+    let bodies =
+        [1, -1].map(|count| json!({"model": node.model, "prompt": "a", "max_tokens": count}));
+    let file = api.upload(lines("/v1/completions", bodies), "batch").await;
+    let batch = api.create(&file, "/v1/completions").await;
+    let batch = api.wait_for(&batch, is_completed).await;
+    let deleted = batch["output_file_id"].as_str().unwrap();
+    api.send(Method::DELETE, &format!("/v1/files/{deleted}"), None)
+        .await;
+
+    let path = cluster.path().join("out");
+    let (id, output) = (batch["id"].as_str().unwrap(), path.to_str().unwrap());
+    let arguments = ["batch", "--follow", id, "-o", output, "--url", &node.http];
+    let ended = cluster.run(&arguments).await;
+
+    assert_eq!(ended.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&ended.stderr).contains(deleted));
+    let saved: Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
+    assert_eq!(saved["response"]["status_code"], 400);
 }

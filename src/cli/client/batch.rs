@@ -1,10 +1,11 @@
 //! `starling batch`: runs a file of requests through the Batch API, and saves its results.
 
-use std::io::{IsTerminal, Write};
+use std::io::{ErrorKind, IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
+use clap::builder::NonEmptyStringValueParser;
 use futures::StreamExt;
 use indicatif::{ProgressBar, ProgressStyle};
 use reqwest::Method;
@@ -40,14 +41,14 @@ const MAX_FAILED_POLLS: u32 = 120;
 #[derive(Debug, Args)]
 #[command(after_long_help = EXAMPLES)]
 pub(crate) struct BatchArgs {
-    /// Requests in the JSON Lines format of OpenAI's Batch API
+    /// Requests in the JSON Lines format of OpenAI's Batch API; - is standard input
     #[arg(required_unless_present_any = ["follow", "cancel"], conflicts_with_all = ["follow", "cancel"])]
     file: Option<PathBuf>,
     /// Wait for a batch that was submitted earlier, and get its results
-    #[arg(long, value_name = "ID", conflicts_with = "cancel")]
+    #[arg(long, value_name = "ID", conflicts_with = "cancel", value_parser = NonEmptyStringValueParser::new())]
     follow: Option<String>,
     /// Cancel a batch, and get its results so far
-    #[arg(long, value_name = "ID")]
+    #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     cancel: Option<String>,
     /// New file for the results [default: standard output]
     #[arg(short, long, value_name = "FILE")]
@@ -96,9 +97,11 @@ struct Errors {
 
 impl BatchArgs {
     pub(crate) async fn run(self) -> Result<(), CliError> {
-        let output = self.output.as_deref().map(Output::create).transpose()?;
+        let output = self.output.as_deref().filter(|path| *path != "-");
+        let output = output.map(Output::create).transpose()?;
         let gateway = self.gateway.connect()?;
         let id = match (&self.file, self.follow.or(self.cancel.clone())) {
+            (Some(file), _) if file == "-" => submit(&gateway, Path::new("/dev/stdin")).await?,
             (Some(file), _) => submit(&gateway, file).await?,
             (None, id) => id.unwrap_or_default(),
         };
@@ -116,13 +119,11 @@ impl BatchArgs {
         if let Some(errors) = &batch.errors {
             return Err(CliError::Failed(describe_errors(&errors.data)));
         }
-        let saved = match output {
-            Some(output) => output.save(&gateway, &batch).await,
-            None => download(&gateway, &batch, &mut std::io::stdout()).await,
-        };
-        saved.map_err(|error| {
-            CliError::Failed(format!("failed to save the results of {id}: {error}"))
-        })?;
+        save_results(&gateway, &batch, output)
+            .await
+            .map_err(|error| {
+                CliError::Failed(format!("failed to save all results of {id}: {error}"))
+            })?;
 
         let Counts {
             total, completed, ..
@@ -142,7 +143,7 @@ impl BatchArgs {
 }
 
 /// The file for the results. It is created before a batch runs, to report a bad path at once, and gets
-/// its name only when it is whole.
+/// its name only when the download has ended.
 struct Output<'a> {
     path: &'a Path,
     file: NamedTempFile,
@@ -153,19 +154,16 @@ impl<'a> Output<'a> {
         let unusable = |cause| CliError::Usage(format!("--output {}: {cause}", path.display()));
         if path.exists() {
             return Err(unusable(
-                "it exists; remove it, or choose another name".to_owned(),
+                "it exists, so nothing was submitted or cancelled; choose another name".to_owned(),
             ));
         }
 
         let file = NamedTempFile::new_in(path.with_file_name("."));
-        let file = file.map_err(|error| unusable(error.kind().to_string()))?;
+        let file = file.map_err(|error| match error.kind() {
+            ErrorKind::NotFound => unusable("its directory does not exist".to_owned()),
+            kind => unusable(kind.to_string()),
+        })?;
         Ok(Self { path, file })
-    }
-
-    async fn save(mut self, gateway: &GatewayClient, batch: &Batch) -> Result<(), CliError> {
-        download(gateway, batch, &mut self.file).await?;
-        self.file.persist(self.path).map_err(CliError::failed)?;
-        Ok(())
     }
 }
 
@@ -262,18 +260,41 @@ async fn follow(gateway: &GatewayClient, id: &str) -> Result<Batch, CliError> {
     }
 }
 
-async fn download(
+/// Saves the results to `output`, or prints them. If the gateway refuses one of the two files, which may
+/// have been deleted, the other is saved before that is reported.
+async fn save_results(
     gateway: &GatewayClient,
     batch: &Batch,
-    output: &mut impl Write,
+    mut output: Option<Output<'_>>,
 ) -> Result<(), CliError> {
-    for id in batch.output_file_id.iter().chain(&batch.error_file_id) {
-        let response = gateway.download(&format!("/v1/files/{id}/content")).await?;
-        let mut chunks = response.bytes_stream();
-        while let Some(chunk) = chunks.next().await {
-            let chunk = chunk.map_err(|error| CliError::Failed(format_error_chain(&error)))?;
-            output.write_all(&chunk).map_err(CliError::failed)?;
+    let ids = Vec::from_iter(batch.output_file_id.iter().chain(&batch.error_file_id));
+    let mut refusals = Vec::new();
+    for id in &ids {
+        let response = gateway.download(&format!("/v1/files/{id}/content")).await;
+        match (response, &mut output) {
+            (Ok(response), Some(output)) => copy_body(response, &mut output.file).await?,
+            (Ok(response), None) => copy_body(response, &mut std::io::stdout()).await?,
+            (Err(CliError::Failed(reason)), _) => refusals.push(format!("{id}: {reason}")),
+            (Err(error), _) => return Err(error),
         }
+    }
+
+    if let Some(Output { path, file }) = output
+        && (refusals.is_empty() || refusals.len() < ids.len())
+    {
+        file.persist(path).map_err(CliError::failed)?;
+    }
+    match refusals.is_empty() {
+        true => Ok(()),
+        false => Err(CliError::Failed(refusals.join("; "))),
+    }
+}
+
+async fn copy_body(response: reqwest::Response, output: &mut impl Write) -> Result<(), CliError> {
+    let mut chunks = response.bytes_stream();
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|error| CliError::Failed(format_error_chain(&error)))?;
+        output.write_all(&chunk).map_err(CliError::failed)?;
     }
     output.flush().map_err(CliError::failed)
 }

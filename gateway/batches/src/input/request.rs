@@ -73,10 +73,17 @@ impl<'a> Request<'a> {
         if !required_string(envelope.method, "method")?.eq_ignore_ascii_case("POST") {
             return Err(invalid("method", "must be \"POST\""));
         }
-        if required_string(envelope.url, "url")?.parse() != Ok(endpoint) {
-            let message = format!(
-                "`url` must be the batch's endpoint, \"{endpoint}\"; use one batch for each URL"
-            );
+        let url = required_string(envelope.url, "url")?.parse::<Endpoint>();
+        if url != Ok(endpoint) {
+            let message = match url {
+                Ok(_) => format!(
+                    "`url` must be the batch's endpoint, \"{endpoint}\"; use one batch for each URL"
+                ),
+                Err(_) => format!(
+                    "`url` must be one of {}",
+                    <Endpoint as strum::VariantNames>::VARIANTS.join(", ")
+                ),
+            };
             return Err(InputError::new("url_mismatch", Some("url"), message));
         }
 
