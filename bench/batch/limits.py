@@ -20,7 +20,9 @@ def calculate(args: Namespace, job: Job, turns: list[Turn], seconds: float) -> L
     timing = args.sizes.engine_timing()
     total_ms = args.engines * seconds * 1e3
 
-    def work_ms(prefilled: int, decoded: int) -> float:
+    def work_ms(prefilled: int, output_tokens: int) -> float:
+        # The prefill yields the first token.
+        decoded = output_tokens - 1
         return float(prefilled * timing.prefill_token_ms + decoded * timing.decode_sequence_ms)
 
     def steps_ms(resident: int, decoded: int) -> float:

@@ -121,7 +121,7 @@ def find_peak(measure_at: Callable[[int], Point], first_load: int, step: int) ->
     """Returns points in ascending order of load, among them both neighbors of the one with the highest goodput."""
     points = {first_load: measure_at(first_load)}
     while True:
-        best = max(points.values(), key=lambda point: point.goodput).agents
+        best = max(sorted(points.values()), key=lambda point: point.goodput).agents
         untried = [agents for agents in (best + step, best - step) if agents > 0 and agents not in points]
         if not untried:
             return sorted(points.values())

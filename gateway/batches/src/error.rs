@@ -24,7 +24,7 @@ pub enum BatchError {
     FileTooLarge,
     /// The tenant's files would exceed this many bytes.
     #[error(
-        "the tenant's files would take more than {0} bytes, with the inputs and results of its unfinished batches; delete files, cancel a batch, or raise --batch-store-size"
+        "the tenant's files would take more than {0} bytes, with the inputs and results of its unfinished batches; delete files, cancel a batch and delete its files, or raise --batch-store-size"
     )]
     StoreFull(u64),
     /// The tenant has too many files.
@@ -45,7 +45,7 @@ pub enum BatchError {
     NoStore,
     /// The operation may or may not have happened.
     #[error(
-        "the gateway that stores the file or batch is down or cannot use its store, or the ID is wrong; check the ID, retry later, and see `starling status`"
+        "the gateway that stores the file or batch is down, or cannot use its store; retry later, and see `starling status`; a mistyped ID can also cause this"
     )]
     Unavailable,
 }

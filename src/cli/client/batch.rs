@@ -50,7 +50,7 @@ pub(crate) struct BatchArgs {
     /// Cancel a batch, and get its results so far
     #[arg(long, value_name = "ID", value_parser = NonEmptyStringValueParser::new())]
     cancel: Option<String>,
-    /// New file for the results [default: standard output]
+    /// New file for the results, or - [default: standard output]
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
     #[command(flatten)]
@@ -260,34 +260,34 @@ async fn follow(gateway: &GatewayClient, id: &str) -> Result<Batch, CliError> {
     }
 }
 
-/// Saves the results to `output`, or prints them. If the gateway refuses one of the two files, which may
-/// have been deleted, the other is saved before that is reported.
+/// Saves the results to `output`, or prints them. If one of the two files is gone, the other is saved
+/// before that is reported.
 async fn save_results(
     gateway: &GatewayClient,
     batch: &Batch,
     mut output: Option<Output<'_>>,
 ) -> Result<(), CliError> {
     let ids = Vec::from_iter(batch.output_file_id.iter().chain(&batch.error_file_id));
-    let mut refusals = Vec::new();
+    let mut missing = Vec::new();
     for id in &ids {
-        let response = gateway.download(&format!("/v1/files/{id}/content")).await;
+        let response = gateway.download(&format!("/v1/files/{id}/content")).await?;
         match (response, &mut output) {
-            (Ok(response), Some(output)) => copy_body(response, &mut output.file).await?,
-            (Ok(response), None) => copy_body(response, &mut std::io::stdout()).await?,
-            (Err(CliError::Failed(reason)), _) => refusals.push(format!("{id}: {reason}")),
-            (Err(error), _) => return Err(error),
+            (Some(response), Some(output)) => copy_body(response, &mut output.file).await?,
+            (Some(response), None) => copy_body(response, &mut std::io::stdout()).await?,
+            (None, _) => missing.push(id),
         }
     }
+    if !ids.is_empty() && missing.len() == ids.len() {
+        return Err(CliError::failed("they have expired or were deleted"));
+    }
 
-    if let Some(Output { path, file }) = output
-        && (refusals.is_empty() || refusals.len() < ids.len())
-    {
+    if let Some(Output { path, file }) = output {
         file.persist(path).map_err(CliError::failed)?;
     }
-    match refusals.is_empty() {
-        true => Ok(()),
-        false => Err(CliError::Failed(refusals.join("; "))),
-    }
+    missing.first().map_or(Ok(()), |id| {
+        let message = format!("{id} has expired or was deleted; only the other file was saved");
+        Err(CliError::Failed(message))
+    })
 }
 
 async fn copy_body(response: reqwest::Response, output: &mut impl Write) -> Result<(), CliError> {

@@ -136,9 +136,14 @@ impl GatewayClient {
         send_request(request.multipart(form).timeout(TRANSFER_TIMEOUT), &self.url).await
     }
 
-    pub(crate) async fn download(&self, path: &str) -> Result<Response, CliError> {
+    /// Returns `None` if the gateway has no such file.
+    pub(crate) async fn download(&self, path: &str) -> Result<Option<Response>, CliError> {
         let request = self.http.get(format!("{}{path}", self.url));
-        send_request(request.timeout(TRANSFER_TIMEOUT), &self.url).await
+        let response = send_unchecked(request.timeout(TRANSFER_TIMEOUT), &self.url).await?;
+        match response.status() {
+            StatusCode::NOT_FOUND => Ok(None),
+            _ => check_status(response).await.map(Some),
+        }
     }
 
     /// Sends a request without a body.
@@ -187,9 +192,16 @@ fn base_url(text: &str) -> String {
 /// Sends a request to the gateway at `url`. Turns a non-2xx response into an error with the message
 /// from its body.
 async fn send_request(request: RequestBuilder, url: &str) -> Result<Response, CliError> {
+    check_status(send_unchecked(request, url).await?).await
+}
+
+async fn send_unchecked(request: RequestBuilder, url: &str) -> Result<Response, CliError> {
     let unreachable_error =
         |error| CliError::Unreachable(format!("{url}: {}", format_error_chain(&error)));
-    let response = request.send().await.map_err(unreachable_error)?;
+    request.send().await.map_err(unreachable_error)
+}
+
+async fn check_status(response: Response) -> Result<Response, CliError> {
     let status = response.status();
     if status.is_success() {
         return Ok(response);
