@@ -48,7 +48,7 @@ impl CachedTokens {
             self.is_estimate = false;
             reported
         } else if frame.finish.is_some() {
-            // The engine could have confirmed the prediction, and did not.
+            // Withdraws a prediction that its engine did not confirm, unless the choice left that engine.
             (self.is_estimate && !self.ignores_reports).then_some(0)
         } else if predicted > 0 && !self.is_estimate && !self.ignores_reports {
             self.is_estimate = true;
