@@ -54,7 +54,7 @@ pub struct SchedulingRequest<'a> {
     pub eviction_risks: &'a [f64],
     /// Whether the request replaces its session's last prompt, so that the cache may move with it.
     pub is_next_turn: bool,
-    /// Whether the request is a line of a batch.
+    /// Whether the request belongs to a batch job.
     pub is_batch_line: bool,
     /// The client's session affinity key.
     pub session: Option<&'a str>,

@@ -20,8 +20,8 @@ use crate::router::workers::table::{WorkerSlot, WorkerTable};
 
 /// Lines leave this fraction of a worker's slots and memory unused.
 pub(crate) const HEADROOM_FRACTION: u32 = 8;
-/// The share of the ITL target at which lines aim, because the ITL of single streams varies. In
-/// `bench/run.py batch`, 0.9 gave the job 7% more tokens, but put the slowest streams over the target.
+/// The share of the ITL target at which lines aim, because the ITL of single streams varies.
+/// A higher share speeds up batch jobs, but the slowest streams then miss the target.
 const TARGET_SHARE: f64 = 0.8;
 /// How long after an interactive request the next one is expected.
 const INTERACTIVE_MEMORY: Duration = Duration::from_secs(60);

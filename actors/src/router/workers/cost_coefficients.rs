@@ -77,7 +77,7 @@ const SMALL_BATCH_SEQS: f64 = 16.0;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WorkerLoad {
     pub(crate) in_flight: u32,
-    /// The part of `in_flight` that belongs to the lines of batches.
+    /// The part of `in_flight` that belongs to batch jobs.
     pub(crate) line_sequences: u32,
     pub(crate) queued_tokens: u64,
     pub(crate) used_blocks: u64,
@@ -339,8 +339,8 @@ impl CostColumns {
         } else {
             0.0
         };
-        // Lines fill whichever worker has room. If they counted, they would keep other requests away
-        // from it, and so crowd the sessions into the caches of the remaining workers.
+        // Batch jobs fill any worker with spare capacity. Counting their sequences would steer
+        // sessions away from that worker, and overflow the KV caches of the others.
         let interactive = decoding.min(in_flight - f64::from(load.line_sequences));
         self.batch_delay_ms_per_token[slot] = interactive * rates.prefill_ms_per_token;
         self.batch_decode_ms[slot] =

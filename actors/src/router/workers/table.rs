@@ -133,7 +133,7 @@ pub struct WorkerTable {
     pub requests: Vec<u32>,
     /// Sequences of the active reservations.
     pub sequences: Vec<u32>,
-    /// Those of them that belong to the lines of batches.
+    /// Sequences of the active reservations that belong to batch jobs.
     pub(crate) line_sequences: Vec<u32>,
     /// The expected output tokens of the active reservations.
     pub(crate) output_tokens: Vec<u64>,
