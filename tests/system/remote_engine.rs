@@ -111,6 +111,9 @@ async fn stream_fails_over_when_remote_engine_dies() {
         )
         .await;
     }
+    // One engine has six blocks of the prompt and its output, and the other two of the prompt.
+    let indexed = async || fixture.nodes[0].metric("starling_index_blocks", "").await >= 8.0;
+    wait_until("the blocks are indexed", WAIT_TIMEOUT, indexed).await;
 
     // The first engine cannot finish the stream before it is killed.
     for server in &fixture.servers {
@@ -158,14 +161,13 @@ async fn stream_fails_over_when_remote_engine_dies() {
         fixture.count_requests_with_prefix(1 - busy, &prompt(1, 40)) > 1,
         "the other engine should continue the stream"
     );
-    // Expect no cached tokens: the first engine died before reporting usage, and cache hits on the
-    // failover target are not reported to the client.
+    // The first engine died before it reported usage, so the router's prediction for it stands.
     assert_eq!(
         (
             &usage["prompt_tokens"],
             &usage["prompt_tokens_details"]["cached_tokens"]
         ),
-        (&json!(40), &json!(0))
+        (&json!(40), &json!(32))
     );
 
     wait_until("the worker stops serving", WAIT_TIMEOUT, async || {
