@@ -162,31 +162,24 @@ def test_ranks_and_layouts_may_differ(
     assert deployment.transferred_bytes("direct-ipc") > 0
 
 
-@pytest.mark.parametrize(
-    ("gb_per_second", "head_bytes", "expected"), [(200, 32, range(11, 13)), (1, 512, [0])]
-)
-def test_router_disaggregates_at_h100_speed_only_over_a_fast_link(
-    cluster: Cluster, emulator: CudaEmulator, gb_per_second: int, head_bytes: int, expected: range
-) -> None:
-    # A fraction of the 70B model's bytes, over a link that is slower by the same factor.
-    fraction = head_bytes / 512 / 80
-    env = emulator.env(gpus=8, d2d_bytes_per_second=int(gb_per_second * 1e9 * fraction / 4))
+def test_measured_slow_link_ends_disaggregation(cluster: Cluster, emulator: CudaEmulator) -> None:
+    """The router's unit tests have the fast link, where the machine's load could tip the choice."""
+    # One of the 70B model's 80 layers, over a link of 1 GB/s that is slower by the same factor.
+    env = emulator.env(gpus=8, d2d_bytes_per_second=int(1e9 / 80 / 4))
     specs = [WorkerSpec(role, 4, node_env=env) for role in ("prefill", "decode")]
     flags = ["--kv-shape", "llama-70b", "--num-layers", 1, "--max-model-len", 8256]
-    flags += ["--head-bytes", head_bytes, "--max-num-batched-tokens", 8192]
+    flags += ["--head-bytes", 512, "--max-num-batched-tokens", 8192]
     flags += ["--prefill-seconds-per-token", H100_PREFILL_SECONDS_PER_TOKEN]
     deployment = GpuDeployment(cluster, emulator, specs, *flags)
     deployment.wait_until_open()
-    if expected == [0]:
-        # Until the path is reported, the router assumes 1 GB/s, which is fast for so small a model.
-        deployment.wait_for_router(None, 8192)
+    # Until the path is reported, the router assumes 1 GB/s, which is fast for so small a model.
+    deployment.wait_for_router(None, 8192)
 
     for seed in range(12):
         deployment.complete(random_prompt(seed, 8192))
 
     deployment.assert_no_wrong_bytes()
-    print(f"{deployment.num_loads():.0f} of 12 prompts were disaggregated")
-    assert deployment.num_loads() in expected
+    assert deployment.num_loads() == 0
 
 
 @pytest.mark.parametrize(

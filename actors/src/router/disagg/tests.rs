@@ -2,7 +2,7 @@ use std::time::Duration;
 
 use starling_ids::{Incarnation, NodeId, RequestId, WorkerId};
 use starling_protocol::constraints::WorkerAttributes;
-use starling_protocol::disagg::KvTransferRate;
+use starling_protocol::disagg::{DirectRate, KvTransferRate};
 use starling_protocol::load::StepRates;
 use starling_protocol::status::WorkerStatus;
 
@@ -90,6 +90,45 @@ fn long_prompt_is_disaggregated() {
     router.release(decision.reservation);
     assert_eq!(router.num_reservations(), 0);
     assert_eq!(router.workers().requests, [0, 0]);
+}
+
+#[test]
+fn h100_prefill_is_disaggregated_only_over_a_fast_direct_path() {
+    // Llama 70B on four H100s computes 8,192 tokens in 0.55 s, and stores 320 KiB for each.
+    let report = ReportedLoad {
+        rates: Some(StepRates {
+            prefill_ms_per_token: 550.0 / 8_192.0,
+            decode_ms_per_sequence: 0.1,
+            step_ms: 1.0,
+        }),
+        transfer_rate: Some(KvTransferRate {
+            block_bytes: 16 * (320 << 10),
+            bytes_per_ms: 2e6,
+        }),
+        ..ReportedLoad::default()
+    };
+    let are_remote = |gb_per_second: f64| {
+        let mut router = new_router(&[WorkerRole::Prefill, WorkerRole::Decode]);
+        for index in [0, 1] {
+            router.update_load(&worker(index), Incarnation(1), report);
+        }
+        let rate = DirectRate {
+            source: worker(0),
+            path: DirectPath::Ipc,
+            bytes_per_ms: gb_per_second * 1e6,
+        };
+        router.set_direct_rates(&worker(1), &[rate]);
+
+        [(); 12].map(|()| {
+            let decision = router.select_worker(&request(8_192), &[], Duration::ZERO);
+            let decision = decision.expect("a worker is available");
+            router.release(decision.reservation);
+            decision.source.is_some()
+        })
+    };
+
+    assert_eq!(are_remote(200.0), [true; 12]);
+    assert_eq!(are_remote(1.0), [false; 12]);
 }
 
 #[test]
