@@ -1,6 +1,9 @@
 //! The Files and Batch APIs and `starling batch`, across gateways, tenants and crashes.
 
+use std::io::Write;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixStream;
 
 use itertools::Itertools;
 use reqwest::Method;
@@ -420,4 +423,27 @@ async fn command_saves_the_errors_of_a_batch_whose_output_file_was_deleted() {
     assert!(String::from_utf8_lossy(&ended.stderr).contains(deleted));
     let saved: Value = serde_json::from_slice(&std::fs::read(path).unwrap()).unwrap();
     assert_eq!(saved["response"]["status_code"], 400);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn command_reads_any_standard_input_up_to_the_limit() {
+    let cluster = Cluster::new().await;
+    let node = cluster.up("a", &[]).await;
+    let run = async |stdin: OwnedFd| {
+        let mut command = cluster.command(&["batch", "-", "--url", &node.http]);
+        command.stdin(stdin).output().await.unwrap()
+    };
+
+    // Node.js gives its children a socket, which `/dev/stdin` cannot open.
+    let (mut writer, reader) = UnixStream::pair().unwrap();
+    writer.write_all(chats(&node, 2, 1).as_bytes()).unwrap();
+    drop(writer);
+    let output = run(reader.into()).await;
+    let num_results = String::from_utf8_lossy(&output.stdout).lines().count();
+    assert_eq!((output.status.code(), num_results), (Some(0), 2));
+
+    let output = run(std::fs::File::open("/dev/zero").unwrap().into()).await;
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{stderr}");
+    assert!(stderr.contains("split it into several batches"), "{stderr}");
 }

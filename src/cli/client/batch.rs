@@ -1,6 +1,7 @@
 //! `starling batch`: runs a file of requests through the Batch API, and saves its results.
 
-use std::io::{ErrorKind, IsTerminal, Write};
+use std::fs::File;
+use std::io::{ErrorKind, IsTerminal, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -101,7 +102,6 @@ impl BatchArgs {
         let output = output.map(Output::create).transpose()?;
         let gateway = self.gateway.connect()?;
         let id = match (&self.file, self.follow.or(self.cancel.clone())) {
-            (Some(file), _) if file == "-" => submit(&gateway, Path::new("/dev/stdin")).await?,
             (Some(file), _) => submit(&gateway, file).await?,
             (None, id) => id.unwrap_or_default(),
         };
@@ -167,13 +167,27 @@ impl<'a> Output<'a> {
     }
 }
 
-/// Uploads the file and creates its batch. Returns the batch's ID.
-async fn submit(gateway: &GatewayClient, path: &Path) -> Result<String, CliError> {
+/// Reads `path`, or standard input for `-`. A pipe has no known length, so the read itself is bounded.
+fn read_input(path: &Path) -> Result<Vec<u8>, CliError> {
     let unreadable = |error| CliError::Usage(format!("{}: {error}", path.display()));
-    if tokio::fs::metadata(path).await.map_err(unreadable)?.len() > MAX_FILE_BYTES {
+    let input: Box<dyn Read> = if path == "-" {
+        Box::new(std::io::stdin())
+    } else {
+        Box::new(File::open(path).map_err(unreadable)?)
+    };
+
+    let mut content = Vec::new();
+    let mut input = input.take(MAX_FILE_BYTES + 1);
+    input.read_to_end(&mut content).map_err(unreadable)?;
+    if input.limit() == 0 {
         return Err(CliError::usage(starling_batches::BatchError::FileTooLarge));
     }
-    let content = tokio::fs::read(path).await.map_err(unreadable)?;
+    Ok(content)
+}
+
+/// Uploads the file and creates its batch. Returns the batch's ID.
+async fn submit(gateway: &GatewayClient, path: &Path) -> Result<String, CliError> {
+    let content = read_input(path)?;
     let endpoint = find_endpoint(&decode_text(&content));
 
     let name = path.file_name().unwrap_or_default().to_string_lossy();
