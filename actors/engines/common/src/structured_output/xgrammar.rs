@@ -15,7 +15,12 @@ const MAX_WHITESPACE: usize = 3;
 /// # Errors
 /// Fails if XGrammar cannot express the format, or would ignore a keyword of a strict schema.
 pub fn lower(format: &Format) -> Result<Value, StructuredOutputError> {
-    Ok(json!({"type": "structural_tag", "format": lower_node(format)?}))
+    Ok(node("structural_tag", [("format", lower_node(format)?)]))
+}
+
+/// Moves `members` into a node. `json!` would copy them, and so each schema once per level.
+fn node<const N: usize>(kind: &str, members: [(&str, Value); N]) -> Value {
+    Value::from_iter([("type", kind.into())].into_iter().chain(members))
 }
 
 fn lower_node(format: &Format) -> Result<Value, StructuredOutputError> {
@@ -30,11 +35,8 @@ fn lower_node(format: &Format) -> Result<Value, StructuredOutputError> {
             if schema.enforcement == Enforcement::Strict {
                 check_strict(&parsed)?;
             }
-            json!({
-                "type": "json_schema",
-                "json_schema": parsed,
-                "max_whitespace_cnt": MAX_WHITESPACE,
-            })
+            let whitespace = ("max_whitespace_cnt", MAX_WHITESPACE.into());
+            node("json_schema", [("json_schema", parsed), whitespace])
         }
         Format::Grammar(gbnf) if gbnf.contains("::=") => {
             json!({"type": "grammar", "grammar": gbnf})
@@ -49,13 +51,18 @@ fn lower_node(format: &Format) -> Result<Value, StructuredOutputError> {
         Format::Triggered { rules, excludes } => {
             let mut lowered = Vec::new();
             for (trigger, format) in rules {
-                lowered.push(json!([trigger, lower_node(format)?]));
+                lowered.push(Value::from([json!(trigger), lower_node(format)?]));
             }
-            json!({"type": "dispatch", "rules": lowered, "loop": true, "excludes": excludes})
+            let members = [
+                ("rules", lowered.into()),
+                ("loop", true.into()),
+                ("excludes", json!(excludes)),
+            ];
+            node("dispatch", members)
         }
-        Format::Sequence(formats) => json!({"type": "sequence", "elements": lower_all(formats)?}),
-        Format::OneOf(formats) => json!({"type": "or", "elements": lower_all(formats)?}),
-        Format::Optional(format) => json!({"type": "optional", "content": lower_node(format)?}),
-        Format::Repeated(format) => json!({"type": "star", "content": lower_node(format)?}),
+        Format::Sequence(formats) => node("sequence", [("elements", lower_all(formats)?)]),
+        Format::OneOf(formats) => node("or", [("elements", lower_all(formats)?)]),
+        Format::Optional(format) => node("optional", [("content", lower_node(format)?)]),
+        Format::Repeated(format) => node("star", [("content", lower_node(format)?)]),
     })
 }
