@@ -1,7 +1,7 @@
-"""Generates the tables of README.md and bench/RESULTS.md, and their plots, from bench/results/*.json.
+"""Generates the tables and plots of bench/RESULTS.md from bench/results/*.json.
 
-A page marks a generated part with `<!-- bench: NAME -->` and `<!-- end -->`. NAME is a file in bench/results, or
-`headline`. `python3 bench/report.py --check` needs only the standard library.
+The page marks a generated part with `<!-- bench: NAME -->` and `<!-- end -->`. NAME is a file in bench/results.
+`python3 bench/report.py --check` needs only the standard library.
 """
 
 import hashlib
@@ -13,7 +13,7 @@ import plots
 import records
 from harness import ROOT, argument_parser, markdown_row
 
-PAGES = [ROOT / "README.md", ROOT / "bench/RESULTS.md"]
+PAGE = ROOT / "bench/RESULTS.md"
 PLOTS = {
     "batch-day": (ROOT / "docs/images/batch-day.svg", plots.draw_batch_day),
     "capacity": (ROOT / "docs/images/capacity.svg", plots.draw_capacity),
@@ -40,15 +40,9 @@ def render_record(name):
     return "\n\n".join([f"```sh\n{record['command']}\n```", *tables, f"{source}\n{record.get('note', '')}".strip()])
 
 
-def render_headline():
-    capacities = records.rows(records.load("capacity")["tables"][0])
-    columns = ["Setup", "Design", "Turns/s within the target"]
-    return render_table(columns, [[row[column] for column in columns] for row in capacities])
-
-
 def render_part(match):
     start, name, end = match.groups()
-    return "\n\n".join([start, render_headline() if name == "headline" else render_record(name), end])
+    return "\n\n".join([start, render_record(name), end])
 
 
 def main():
@@ -57,13 +51,12 @@ def main():
     args = parser.parse_args()
     stale = []
 
-    for path in PAGES:
-        current = path.read_text(encoding="utf-8")
-        expected = GENERATED_PART.sub(render_part, current)
-        if not args.check:
-            path.write_text(expected, encoding="utf-8")
-        elif current != expected:
-            stale.append(path)
+    current = PAGE.read_text(encoding="utf-8")
+    expected = GENERATED_PART.sub(render_part, current)
+    if not args.check:
+        PAGE.write_text(expected, encoding="utf-8")
+    elif current != expected:
+        stale.append(PAGE)
 
     for name, (path, draw) in PLOTS.items():
         # A plot carries a digest of its data and code, so that checking it needs no matplotlib.
