@@ -3,10 +3,6 @@
 set -eu
 cd "$(dirname "$0")/.."
 
-# Every worker pod copies the binary. The limit leaves room for ordinary growth from about 65 MB, but not for symbols or a
-# large new dependency.
-MAX_BINARY_BYTES=75000000
-
 profile=${PROFILE:-release}
 version=1.17.0
 venv=${XDG_CACHE_HOME:-$HOME/.cache}/starling/maturin-$version
@@ -23,9 +19,3 @@ python3 -m zipfile --extract dist/*.whl dist/unpacked
 install -m 755 dist/unpacked/*.data/scripts/starling dist/starling
 rm -r dist/unpacked
 ls -l dist
-
-size=$(stat --format %s dist/starling)
-if [ "$profile" = release ] && [ "$size" -gt $MAX_BINARY_BYTES ]; then
-    echo "dist/starling has $size bytes, over the limit of $MAX_BINARY_BYTES; shrink it, or raise MAX_BINARY_BYTES in $0" >&2
-    exit 1
-fi

@@ -10,6 +10,12 @@ from harness import ROOT, Client, Process, free_port, wait_until
 DIST = ROOT / "dist"
 # The chart runs the binary in the engine's image. RHEL 9 has glibc 2.34, and Ubuntu 22.04 has 2.35.
 OLDEST_GLIBC = (2, 34)
+# Every worker pod copies the binary.
+MAX_BINARY_BYTES = 75_000_000
+
+
+def test_binary_is_within_its_size_limit() -> None:
+    assert (DIST / "starling").stat().st_size <= MAX_BINARY_BYTES
 
 
 def test_binary_needs_no_newer_glibc_than_engine_images_have() -> None:
