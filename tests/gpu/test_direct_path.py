@@ -162,8 +162,8 @@ def test_ranks_and_layouts_may_differ(
     assert deployment.transferred_bytes("direct-ipc") > 0
 
 
-def test_measured_slow_link_ends_disaggregation(cluster: Cluster, emulator: CudaEmulator) -> None:
-    """The router's unit tests have the fast link, where the machine's load could tip the choice."""
+def test_router_prefills_locally_over_a_slow_link(cluster: Cluster, emulator: CudaEmulator) -> None:
+    """With a fast link, the machine's load can tip the choice, so a unit test covers that."""
     # One of the 70B model's 80 layers, over a link of 1 GB/s that is slower by the same factor.
     env = emulator.env(gpus=8, d2d_bytes_per_second=int(1e9 / 80 / 4))
     specs = [WorkerSpec(role, 4, node_env=env) for role in ("prefill", "decode")]
