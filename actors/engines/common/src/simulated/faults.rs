@@ -83,7 +83,8 @@ impl FromStr for InjectedFault {
     fn from_str(text: &str) -> Result<Self, ParseFaultError> {
         let invalid = || ParseFaultError(text.to_owned());
         let fault = match text.split_once('=') {
-            Some(("output", ids)) => {
+            // The documentation of 0.2.0 shows both spellings.
+            Some(("output" | "say", ids)) => {
                 let tokens = ids.split(',').map(|id| id.trim().parse::<TokenId>());
                 Self::FixedOutput(tokens.try_collect().map_err(|_| invalid())?)
             }
@@ -557,6 +558,11 @@ mod tests {
     #[test]
     fn fixed_output_replaces_sampled_tokens() {
         let (mut engine, switch, model) = faulty_engine();
+        assert_eq!(
+            "say=5".parse::<InjectedFault>().ok(),
+            Some(InjectedFault::FixedOutput(vec![5]))
+        );
+
         switch.set("output=201, 5,5".parse().expect("valid fault spec"));
         for id in [1, 2] {
             let stop = StopParams {
