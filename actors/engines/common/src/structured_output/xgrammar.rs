@@ -18,7 +18,8 @@ pub fn lower(format: &Format) -> Result<Value, StructuredOutputError> {
     Ok(node("structural_tag", [("format", lower_node(format)?)]))
 }
 
-/// Moves `members` into a node. `json!` would copy them, and so each schema once per level.
+/// Builds a node by moving `members`. `json!` copies its values, which would copy each schema once
+/// for every level above it.
 fn node<const N: usize>(kind: &str, members: [(&str, Value); N]) -> Value {
     Value::from_iter([("type", kind.into())].into_iter().chain(members))
 }
