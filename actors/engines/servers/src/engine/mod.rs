@@ -84,6 +84,8 @@ struct InflightRequest {
 /// A request in the local queue.
 struct WaitingRequest {
     request: SequenceRequest,
+    /// The server's form of the request's structured output.
+    constraint: Option<constraint::Field>,
     connector: Option<ConnectorParams>,
     phase: Option<NativePhase>,
 }
@@ -478,9 +480,10 @@ impl RemoteEngine {
             });
         }
 
+        let mut constraint = None;
         if let Some(structured_output) = &request.structured_output {
             structured_output.validate()?;
-            constraint::request_field(self.kind, structured_output)?;
+            constraint = Some(constraint::request_field(self.kind, structured_output)?);
         }
 
         self.check_admissible(&request)?;
@@ -500,6 +503,7 @@ impl RemoteEngine {
         };
         let entry = WaitingRequest {
             request,
+            constraint,
             connector: None,
             phase,
         };
@@ -633,7 +637,7 @@ impl RemoteEngine {
                 media: Vec::new(),
                 trace_parent: None,
             };
-            self.send(&probe, None, None).ok()
+            self.send(&probe, None, None, None).ok()
         };
         self.probes = specs.into_iter().filter_map(send).collect();
     }
@@ -642,6 +646,7 @@ impl RemoteEngine {
     fn send(
         &mut self,
         request: &SequenceRequest,
+        constraint: Option<constraint::Field>,
         connector: Option<ConnectorParams>,
         phase: Option<NativePhase>,
     ) -> Result<CancelGuard, RequestError> {
@@ -680,7 +685,7 @@ impl RemoteEngine {
                     queue_delay: estimate_queue_delay(&self.running),
                 })
             });
-            let http_request = requests::build_request(self.kind, request, &context)?;
+            let http_request = requests::build_request(self.kind, request, constraint, &context)?;
             let parser = self.kind.response_parser(request, context.codec);
             IoRequest::new(request, http_request, parser, defers_grammar)
         };
@@ -960,6 +965,7 @@ impl RemoteEngine {
     fn dispatch(&mut self, entry: WaitingRequest, now: Instant) -> Result<(), RequestError> {
         let WaitingRequest {
             mut request,
+            constraint,
             connector,
             phase,
         } = entry;
@@ -986,7 +992,7 @@ impl RemoteEngine {
         let is_prefill_only = matches!(phase, Some(NativePhase::Prefill(_)));
         let loadable = connector.as_ref().map(|params| params.num_loadable_tokens);
         let method = ResumeMethod::select(self.kind, &request, self.has_connector);
-        let _cancel = self.send(&request, connector, phase)?;
+        let _cancel = self.send(&request, constraint, connector, phase)?;
 
         let hit = self.estimate_hit(&request);
         let [cached, offloaded] =

@@ -48,7 +48,9 @@ fn body(kind: ServerKind, request: &SequenceRequest) -> Value {
         seed: SEED,
         has_salted_prompts: false,
     };
-    json!(build_request(kind, request, &context).expect("request is encodable"))
+    let lower = |output| constraint::request_field(kind, output).expect("constraint is supported");
+    let constraint = request.structured_output.as_ref().map(lower);
+    json!(build_request(kind, request, constraint, &context).expect("request is encodable"))
 }
 
 fn ids(chunk: &ResponseChunk) -> Vec<TokenId> {

@@ -10,8 +10,10 @@ use starling_protocol::media::{MEDIA_PARAM, MediaItem};
 use starling_protocol::sampling::SamplingDefaults;
 use strum::VariantArray;
 
+use super::ServerKind;
 use super::capabilities::Param;
-use super::{ServerKind, constraint};
+use super::constraint::Field;
+use crate::shared::protocol::json_fields::field_mut;
 use crate::shared::protocol::media::ExpectedPrompt;
 use crate::shared::protocol::types::{HttpRequest, RequestContext, RequestError};
 
@@ -86,15 +88,17 @@ fn is_set(param: Param, request: &SequenceRequest) -> bool {
     }
 }
 
-/// Builds the completion request for a sequence, without its media.
+/// Builds the completion request for a sequence, without its media. `constraint` is the server's form
+/// of the sequence's structured output.
 pub(crate) fn build_request(
     kind: ServerKind,
     request: &SequenceRequest,
+    constraint: Option<Field>,
     context: &RequestContext<'_>,
 ) -> Result<HttpRequest, RequestError> {
     let mut http_request = (kind.capabilities.build_request)(request, context)?;
-    if let Some(constraint) = &request.structured_output {
-        constraint::insert(kind, constraint, &mut http_request.body)?;
+    if let Some((path, value)) = constraint {
+        *field_mut(&mut http_request.body, path) = value;
     }
     for (name, value) in request
         .sampling

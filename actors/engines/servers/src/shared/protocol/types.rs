@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use serde::ser::{Serialize, SerializeMap, Serializer};
 use serde_json::Value;
-use starling_engine::{SequenceError, SubmitError};
+use starling_engine::SequenceError;
 use starling_ids::TokenId;
 use starling_kv::hash::HashSeed;
 use starling_protocol::pass_through::ParsedOutput;
@@ -23,8 +23,6 @@ pub(crate) enum RequestError {
         "this release of the engine may not isolate its prefix cache on {0}; upgrade it or, to share the cache, set cache-group=public for this key in --api-keys-file and omit `cache_salt`"
     )]
     Unsalted(&'static str),
-    #[error(transparent)]
-    Constraint(#[from] SubmitError),
     #[error(transparent)]
     Codec(#[from] CodecError),
 }
