@@ -157,6 +157,9 @@ APIS = {
     "responses": Api("/v1/responses", responses),
     "responses-stored": Api("/v1/responses", lambda content: responses(content) | {"store": True}),
     "responses-strict": Api("/v1/responses", lambda content: responses(content, strict=True)),
+    "responses-both": Api(
+        "/v1/responses", lambda content: responses(content, strict=True) | {"store": True}
+    ),
     "messages": Api("/v1/messages", messages),
     "embeddings": Api("/v1/embeddings", lambda content: {"input": content.batch(content.text)}),
     "embeddings-ids": Api(

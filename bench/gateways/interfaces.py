@@ -46,9 +46,10 @@ CHAT_TEMPLATE = ROOT / "tests/clients/chat_template.jinja"
 ACTOR_LANGUAGES = {"actor-rust": "Rust", "actor-python": "Python"}
 CHAT_APIS = ["chat", "responses", "messages"]
 NAMES = [*APIS, *ACTOR_LANGUAGES]
+STRICT_TOOL_APIS = ["responses-strict", "responses-both"]
 INTERFACES = {
-    "prompt": [name for name in NAMES if name != "responses-strict"],
-    "agent": [*CHAT_APIS, "responses-strict"],
+    "prompt": [name for name in NAMES if name not in STRICT_TOOL_APIS],
+    "agent": [*CHAT_APIS, *STRICT_TOOL_APIS],
     "output": [*CHAT_APIS, "completions", "vllm-tokens", "sglang-tokens"],
     "batch": ["embeddings", "embeddings-ids"],
 }
