@@ -43,9 +43,6 @@ use crate::worker::prefetch::commands::{LOAD_TIMEOUT, PrefetchReason, PrefetchRe
 /// Routing takes microseconds, so exceeding this timeout indicates a dead or hung node.
 const SHARD_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// Maximum gap between keepalives while a request is queued.
-const QUEUE_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// Shards to try before routing locally.
 const MAX_SHARDS_TRIED: usize = 2;
 
@@ -64,7 +61,7 @@ pub(super) enum ShardCommand {
 enum QueueState {
     NotQueued,
     Queued,
-    /// The request waits for KV memory.
+    /// The request has waited for KV memory.
     Held,
 }
 
@@ -94,7 +91,8 @@ struct RouteStream {
 
 impl RouteStream {
     /// Waits for a queued request's reply, and starts the prefetches that the shard asks for. Fails if
-    /// keepalives stop.
+    /// the link to the shard's node breaks, or if the shard sends no keepalive within the stream's
+    /// inactivity timeout.
     async fn wait_for_reply(
         &mut self,
         mesh: &Mesh,
@@ -108,21 +106,17 @@ impl RouteStream {
                 _ = prefetch.poll_unpin(cx);
                 next_frame.as_mut().poll(cx)
             });
-            let frame = timeout(QUEUE_KEEPALIVE_TIMEOUT, next_frame).await;
-            let timed_out = StreamError::Inactive(QUEUE_KEEPALIVE_TIMEOUT.as_millis() as u64);
             let closed = || {
                 StreamError::Broken("the router shard closed the stream without a reply".to_owned())
             };
-            let frame = frame.map_err(|_| timed_out)?.ok_or_else(closed)??;
+            let frame = next_frame.await.ok_or_else(closed)??;
 
             if let Some(plan) = frame.strip_prefix(PREFETCH_TAG) {
                 let plan = starling_codec::decode(plan).map_err(|error| codec_error(&error))?;
                 prefetch = request_prefetch(mesh, plan, spec).boxed().fuse();
             } else if frame == HELD_FRAME {
                 *state = QueueState::Held;
-            } else if frame.is_empty() {
-                *state = QueueState::Queued;
-            } else {
+            } else if !frame.is_empty() {
                 return Ok(frame);
             }
         }

@@ -138,7 +138,7 @@ pub(crate) enum Outcome {
     NoShard,
     /// The shard failed, or gave up the model, while the request was queued.
     QueueEntryLost {
-        /// Whether the request was waiting for KV memory.
+        /// Whether the request has waited for KV memory.
         was_held: bool,
     },
     /// [`QueueWatch`] told the request to leave.

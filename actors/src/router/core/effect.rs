@@ -24,6 +24,8 @@ pub enum Effect {
     /// The request is in the queue. `Routed` or `Rejected` follows unless the route is
     /// released first.
     Queued(RouteId),
+    /// A request for which `Queued` was reported has begun to wait for KV memory.
+    Held(RouteId),
     /// A queued request is nearly due, and its prompt's blocks should be loaded now.
     Prefetch(RouteId, PrefetchPlan),
     /// The request was rejected and holds no resources.

@@ -313,13 +313,6 @@ impl RouterCore {
             .flat_map(Scheduler::queued_routes)
     }
 
-    /// Returns whether a queued request waits for KV memory.
-    pub fn is_held(&self, id: RouteId) -> bool {
-        let model = self.routes.get(&id);
-        let scheduler = model.and_then(|model| self.models.schedulers.get(model));
-        scheduler.is_some_and(|scheduler| scheduler.is_held(id))
-    }
-
     /// Returns whether any request is queued.
     pub fn has_queued(&self) -> bool {
         self.models.schedulers.values().any(Scheduler::has_queued)

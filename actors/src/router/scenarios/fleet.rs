@@ -215,6 +215,8 @@ pub(super) struct Fleet {
     routes: BTreeMap<RouteId, usize>,
     /// The clients that have no outcome yet.
     active: Vec<usize>,
+    /// The queued routes that the router has reported as waiting for KV memory.
+    held: HashSet<RouteId>,
     next_route: u64,
     random_state: u64,
 }
@@ -281,6 +283,7 @@ impl Fleet {
             caches: CachedPrompts::default(),
             routes: BTreeMap::new(),
             active: Vec::new(),
+            held: HashSet::new(),
             next_route: 0,
             random_state: seed,
         };
@@ -362,7 +365,7 @@ impl Fleet {
     pub(super) fn replace_router(&mut self) {
         for (id, index) in &self.routes {
             let client = &mut self.clients[*index];
-            client.was_held = self.core.is_held(*id);
+            client.was_held = self.held.remove(id);
             client.route.take_if(|_| client.engines.is_empty());
             client.retry_at = self.now + RETRY_DELAY;
         }
@@ -372,6 +375,10 @@ impl Fleet {
 
         self.core = RouterCore::new(PolicyConfig::default(), Some(QueueConfig::default()), 0);
         self.publish_catalog();
+    }
+
+    pub(super) fn is_reported_held(&self, client: usize) -> bool {
+        (self.clients[client].route).is_some_and(|id| self.held.contains(&id))
     }
 
     pub(super) fn num_dead(&self) -> usize {
@@ -668,6 +675,7 @@ impl Fleet {
         while let Some(effect) = self.core.poll_effect() {
             match effect {
                 Effect::Routed(id, assignment) => {
+                    self.held.remove(&id);
                     let Some(&index) = self.routes.get(&id) else {
                         continue;
                     };
@@ -696,6 +704,9 @@ impl Fleet {
                     {
                         self.finish(index, Outcome::Refused(rejection));
                     }
+                }
+                Effect::Held(id) => {
+                    self.held.insert(id);
                 }
                 Effect::Preempt(id) => {
                     let index = self.routes[&id];

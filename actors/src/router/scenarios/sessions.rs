@@ -413,6 +413,27 @@ fn waiting_session_survives_the_restart_of_the_only_worker() {
 }
 
 #[test]
+fn hold_is_reported_after_a_wait_for_another_reason() {
+    let mut agents = Agents::filling_the_worker();
+    agents.fleet.submit(turn(9));
+    agents.run(secs(1));
+
+    // For a second, two requests take all the slots that the tenant's next turn allows it.
+    agents.fleet.submit(Request::new(50));
+    agents.fleet.submit(Request::new(50));
+    let mut capped = turn(9);
+    capped.is_resumable = false;
+    capped.constraints.tenant_slots_percent = Some(3);
+    let client = agents.fleet.submit(capped);
+    agents.run(ROUND);
+    assert_eq!(agents.fleet.core.num_queued(), 1);
+    assert!(!agents.fleet.is_reported_held(client));
+
+    agents.run(secs(2));
+    assert!(agents.fleet.is_reported_held(client));
+}
+
+#[test]
 fn new_router_holds_the_agents_of_the_old_one_until_a_place_is_free() {
     let mut agents = Agents::filling_the_worker();
     let client = agents.return_after_eviction(turn(9));

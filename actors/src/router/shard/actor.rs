@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
 use starling_cluster::control::Answer;
+use starling_cluster::limits::STREAM_INACTIVITY_TIMEOUT;
 use starling_cluster::supervision::{Handle, TaskOwner};
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::{BlockHash, WorkerId};
@@ -33,8 +34,9 @@ use crate::router::sharding::partitioning::WINDOW;
 /// Minimum time between scans of worker health.
 const HEALTH_SCAN_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Time between the empty frames that let queued clients detect an unresponsive shard.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between the empty frames that let queued clients detect a shard that hangs on a live node.
+/// Each wakes a request's task, so they are rare. The link's own pings detect a lost node sooner.
+const KEEPALIVE_INTERVAL: Duration = STREAM_INACTIVITY_TIMEOUT.checked_div(3).unwrap();
 
 pub(crate) struct RouterShard;
 
@@ -191,12 +193,7 @@ impl ShardState {
         if now >= self.next_keepalive {
             self.next_keepalive = now + KEEPALIVE_INTERVAL;
             for id in self.core.queued_routes() {
-                let frame = if self.core.is_held(id) {
-                    HELD_FRAME
-                } else {
-                    &[]
-                };
-                self.streams.send(id, Bytes::from_static(frame));
+                self.streams.send(id, Bytes::new());
             }
         }
         self.is_queue_timer_armed = false;
@@ -291,10 +288,10 @@ impl ShardState {
             }
             Effect::Queued(id) => {
                 self.streams.accept_queued(id);
-                if self.core.is_held(id) {
-                    self.streams.send(id, Bytes::from_static(HELD_FRAME));
-                }
                 self.arm_queue_timer();
+            }
+            Effect::Held(id) => {
+                self.streams.send(id, Bytes::from_static(HELD_FRAME));
             }
             Effect::Prefetch(id, plan) => {
                 let frame = [PREFETCH_TAG, &rmp_serde::to_vec(&plan)?].concat();

@@ -39,7 +39,7 @@ pub use message::ShardQuery;
 pub(crate) const MIGRATE_FRAME: &[u8] = b"migrate";
 /// Frame sent on a route stream to make the client cancel its request and queue it again.
 pub(crate) const PREEMPT_FRAME: &[u8] = b"preempt";
-/// The keepalive of a request that waits for KV memory.
+/// Frame sent to a queued request that begins to wait for KV memory.
 pub(crate) const HELD_FRAME: &[u8] = b"held";
 /// Starts a frame that is sent to a queued request, and precedes a
 /// [`PrefetchPlan`](starling_protocol::routing::PrefetchPlan).

@@ -121,6 +121,7 @@ impl Allocator {
             proposals: Vec::new(),
             next_rescore: now,
             is_prefetch_decided: false,
+            is_reported_queued: false,
         };
 
         let request = route.scheduling_request(now);

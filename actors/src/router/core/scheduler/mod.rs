@@ -292,8 +292,12 @@ impl Scheduler {
             self.shed(victim, reason, self.drain_time(), cx.shared);
         }
 
-        if self.queue.get(id).is_some() {
+        if let Some(route) = self.queue.payload_mut(id) {
+            route.is_reported_queued = true;
             cx.shared.effects.push_back(Effect::Queued(id));
+        }
+        if self.is_held(id) {
+            cx.shared.effects.push_back(Effect::Held(id));
         }
     }
 
@@ -567,7 +571,7 @@ impl Scheduler {
         lines.map(|route| route.num_choices).sum()
     }
 
-    pub(super) fn is_held(&self, id: RouteId) -> bool {
+    fn is_held(&self, id: RouteId) -> bool {
         (self.queue.get(id)).is_some_and(|entry| entry.flow.lane == Lane::Session)
     }
 

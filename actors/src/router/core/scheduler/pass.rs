@@ -10,6 +10,7 @@ use super::gates::{Blocked, Standing};
 use super::route::PendingRoute;
 use crate::router::core::context::Context;
 use crate::router::core::decision::RoutingDecision;
+use crate::router::core::effect::Effect;
 use crate::router::integer_hash::mix;
 use crate::router::request::{RouteId, SchedulingRequest};
 use crate::router::scheduling::preemption::PreemptionPass;
@@ -235,6 +236,9 @@ impl<'a, 'cx> DispatchPass<'a, 'cx> {
         };
         let flow = entry.flow.clone();
         let lane = lane_for(&entry.payload, reason, flow.lane);
+        if lane == Lane::Session && lane != flow.lane && entry.payload.is_reported_queued {
+            self.cx.shared.effects.push_back(Effect::Held(id));
+        }
 
         let blocks_flow = match reason {
             // The request leaves this flow.

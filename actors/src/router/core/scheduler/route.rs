@@ -89,6 +89,8 @@ pub(super) struct PendingRoute {
     pub(super) next_rescore: Duration,
     /// Whether the request has come close enough to its turn to be considered for a prefetch.
     pub(super) is_prefetch_decided: bool,
+    /// Whether `Effect::Queued` was emitted, which must precede `Effect::Held`.
+    pub(super) is_reported_queued: bool,
 }
 
 impl PendingRoute {
