@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Lists vLLM's reads of `kv_transfer_config` that nobody has reviewed, and fails if there are any.
+"""Lists vLLM's reads of `kv_transfer_config` that have not been reviewed, and fails if there are any.
 
 Usage: check_vllm_reads.py FOLDER_OF_THE_VLLM_PACKAGE [REVIEWED_LIST]
 

@@ -1,7 +1,7 @@
 """Measures the CPU time of calls to keyed actors, whose caller and host are separate processes.
 
 A caller reads lines of JSON with a `text`, a number of concurrent `callers` and `seconds`. It
-answers each with the number of calls that it made. Each call sends the text, and returns its size.
+replies to each with the number of calls it made. Each call sends the text, and returns its size.
 """
 
 from __future__ import annotations

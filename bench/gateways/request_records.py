@@ -83,7 +83,7 @@ def main() -> None:
         expected = [sent, sent * prompt_tokens, sent * OUTPUT_TOKENS]
         if len(explained["records"]) != 1 or failed["requests"] or counted != expected:
             raise SystemExit(
-                f"wrong answers: {explained}, {failed}, {counted} instead of {expected}"
+                f"wrong results: {explained}, {failed}, {counted} instead of {expected}"
             )
         disk_bytes = sum(file.stat().st_size for file in (node.data_dir / "records").iterdir())
 

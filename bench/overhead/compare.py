@@ -66,9 +66,9 @@ def run_row(row: Row, args: argparse.Namespace) -> Comparison:
         )
         log = cleanup.enter_context(sides.LOG.open("a"))
         model_dir = models.write(directory, args.model_dir, row.engine.model)
-        answer = (row.resumed or row.traffic).answer
+        scripted = (row.resumed or row.traffic).scripted_output
         model = sides.Model(
-            model_dir, args.token_ids[OUTPUT_WORD], answer and answer.encode(model_dir)
+            model_dir, args.token_ids[OUTPUT_WORD], scripted and scripted.encode(model_dir)
         )
         words = Words(sorted(args.token_ids))
         seconds = args.seconds or row.seconds

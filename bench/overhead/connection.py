@@ -26,7 +26,7 @@ def count_tokens(stream: bytes) -> int:
 class Request(NamedTuple):
     path: str
     body: bytes
-    # Tells whether the body of a response is complete and right.
+    # Returns whether the body of a response is complete and right.
     accepts: Callable[[bytes], bool]
 
 

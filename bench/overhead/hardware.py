@@ -6,7 +6,7 @@ from routers.timed_vllm.spec import Timing
 
 # vLLM's default on GPUs, and the page size that Starling's plugin gives SGLang.
 PAGE_TOKENS = 16
-# Tells the engine's process which entry of `HARDWARE` it runs on.
+# Names the entry of `HARDWARE` that the engine's process runs on.
 VARIABLE = "TIMED_HARDWARE"
 
 

@@ -1,4 +1,4 @@
-"""Writes the directories of the timed models, and the answer that an agent's model gives."""
+"""Writes the directories of the timed models, and the output of an agent's model."""
 
 import json
 import re
@@ -44,7 +44,7 @@ def write(parent: Path, source: Path, settings: dict[str, Any]) -> Path:
     return model
 
 
-class Answer:
+class ScriptedOutput:
     """Reasoning and then a tool call, with `num_words` between them."""
 
     def __init__(self, num_words: int) -> None:
@@ -64,7 +64,7 @@ class Answer:
         return [ids[piece] for piece in re.findall(f"<.*?>|Ġ{OUTPUT_WORD}|.", text)]
 
     def matches(self, stream: bytes) -> bool:
-        """Returns whether a streamed chat completion is this answer."""
+        """Returns whether a streamed chat completion is this output."""
         events = map(json.loads, re.findall(rb"^data: (\{.*)", stream, re.MULTILINE))
         deltas = [choice["delta"] for event in events for choice in event.get("choices", [])]
         reasoning = "".join(delta.get("reasoning") or "" for delta in deltas)

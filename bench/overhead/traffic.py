@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from overhead.connection import Request, count_tokens
-from overhead.models import TOOL, Answer
+from overhead.models import TOOL, ScriptedOutput
 from routers.timed_vllm.spec import EMBEDDING_SIZE, MODEL
 
 FILLER_TOKENS = 8_000
@@ -62,8 +62,8 @@ def fillers(num_tokens: int) -> Iterator[Request]:
 
 
 class Traffic:
-    # What the model answers, unless it repeats one word up to the token limit.
-    answer: Answer | None = None
+    # What the model generates, unless it repeats one word up to the token limit.
+    scripted_output: ScriptedOutput | None = None
 
     def request(self, words: Words, index: int) -> Request:
         raise NotImplementedError
@@ -116,12 +116,12 @@ class AgentTurns(Traffic):
     num_output_tokens: int
 
     def __post_init__(self) -> None:
-        self.answer = Answer(self.num_output_tokens)
+        self.scripted_output = ScriptedOutput(self.num_output_tokens)
 
     def request(self, words: Words, index: int) -> Request:
-        assert self.answer
+        assert self.scripted_output
         body = self.encode_turn(words, index, max_tokens=8 * self.num_output_tokens)
-        return Request("/v1/chat/completions", body, self.answer.matches)
+        return Request("/v1/chat/completions", body, self.scripted_output.matches)
 
     def primers(self, words: Words) -> Iterator[Request]:
         for index in range(-self.num_histories, 0):

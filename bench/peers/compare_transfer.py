@@ -1,7 +1,7 @@
 """Compares the time of KV transfers between two processes with NIXL's, in interleaved rounds.
 
 Only Starling verifies a checksum of each page, and only its `tcp` is encrypted.
-bench/transfer/src/main.rs says which parts of a transfer are timed.
+bench/transfer/src/main.rs describes which parts of a transfer are timed.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ UNLIMITED_HOST_GIB = 3_072
 DURATION_SECONDS = 2_400
 
 OVERLOAD = 1.5
-# Every agent starts with a prompt that nobody has cached. Under overload, that backlog takes twice as long to clear.
+# Every agent starts with a prompt that no engine has cached. Under overload, that backlog takes twice as long to clear.
 OVERLOAD_DURATION_SECONDS = 2 * DURATION_SECONDS
 
 

@@ -1,4 +1,4 @@
-"""Measures the calls per second that durable Python actors answer, each after saving its state to a directory.
+"""Measures the calls per second that durable Python actors serve, each after saving its state to a directory.
 
 Every caller has an actor of its own, or a new one for each call. A rate is the median of several rounds, in which
 the releases alternate. The store is under TMPDIR, so that disk's fsync time bounds the rates.

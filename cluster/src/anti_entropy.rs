@@ -56,7 +56,7 @@ pub struct BucketDigest {
     pub bucket: u8,
     /// Part of its checksum. Buckets that differ look equal with probability 2^-32.
     pub hash: u32,
-    /// Number of its entries, so that the responder can leave room for what the initiator pushes.
+    /// Number of its entries, so that the responder can reserve space for what the initiator pushes.
     pub len: u16,
 }
 
@@ -134,7 +134,7 @@ pub(crate) fn start<R: Replica>(replica: &R) -> RepairRequest<R::Entry> {
     }
 }
 
-/// Answers the `digests` of a request, whose pushed entries the caller has merged.
+/// Responds to the `digests` of a request, whose pushed entries the caller has merged.
 pub(crate) fn respond<R: Replica>(
     replica: &R,
     digests: &[BucketDigest],

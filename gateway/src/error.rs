@@ -358,7 +358,7 @@ fn map_batch_error(error: &BatchError) -> (StatusCode, &'static str) {
         }
         BatchError::NotAnInput => (StatusCode::BAD_REQUEST, "invalid_value"),
         BatchError::FileTooLarge => (StatusCode::PAYLOAD_TOO_LARGE, "request_too_large"),
-        // Only the client can make room, so a retry would upload the file again in vain.
+        // Only the client can free space, so a retry would upload the file again in vain.
         BatchError::StoreFull(_) | BatchError::TooManyFiles => {
             (StatusCode::BAD_REQUEST, "storage_limit_exceeded")
         }

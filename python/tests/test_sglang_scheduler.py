@@ -51,7 +51,7 @@ def add_request(scheduler: Any, rid: str, sequence: int) -> Any:
 
 
 def step(scheduler: Any) -> list[int]:
-    """Returns the sequences whose end the node hears of."""
+    """Returns the sequences whose end is reported to the node."""
     finish = scheduler._jobs.finish = mock.Mock()
     scheduler.step()
     return [call.args[0].params.sequence for call in finish.call_args_list]

@@ -42,17 +42,17 @@ class Voxel(Point):
     z: int = 0
 
 
-class Question(BaseModel):
+class UserTurn(BaseModel):
     role: Literal["user"] = "user"
     text: str
 
 
-class Answer(BaseModel):
+class AssistantTurn(BaseModel):
     role: Literal["assistant"] = "assistant"
     text: str
 
 
-class CitedAnswer(Answer):
+class CitedTurn(AssistantTurn):
     source: str
 
 
@@ -95,7 +95,7 @@ class Positive:
 
 class Pair(NamedTuple):
     point: Point
-    question: Question
+    user_turn: UserTurn
 
 
 @starling.actor("peer")
@@ -110,7 +110,7 @@ class Team(BaseModel):
 
 @dataclass
 class Chat:
-    turns: list[Question | Answer]
+    turns: list[UserTurn | AssistantTurn]
     recent: deque[Point] = field(default_factory=deque)
 
 
@@ -126,23 +126,23 @@ class Finished:
 
 
 PEER = starling.get_actor(Peer, "k")
-TURNS = [Question(text="a"), Answer(text="a")]
+TURNS = [UserTurn(text="a"), AssistantTurn(text="a")]
 
 
 @pytest.mark.parametrize(
     ("annotation", "value"),
     [
         (Point | None, None),
-        (Question | None, None),
-        (Question | None, TURNS[0]),
+        (UserTurn | None, None),
+        (UserTurn | None, TURNS[0]),
         (dict[Color, list[Point | None]], {Color.RED: [Point(1), None]}),
         (tuple[frozenset[Point], Path, date], (frozenset({Point(1)}), Path("a"), NOON.date())),
         (Scalars, Scalars()),
         (Aliased, Aliased(**{"from": "ada"}, count=2)),
         (Page[Point], Page[Point](items=[], next=Page[Point](items=[Point(1)]))),
         (pydantic.RootModel[list[Color]], pydantic.RootModel[list[Color]]([Color.RED])),
-        (list[Annotated[Question | Answer, Field(discriminator="role")]], TURNS),
-        (list[str | Question], ["a", TURNS[0]]),
+        (list[Annotated[UserTurn | AssistantTurn, Field(discriminator="role")]], TURNS),
+        (list[str | UserTurn], ["a", TURNS[0]]),
         (list[Point | Voxel], [Point(1), Voxel(1)]),
         (list[Started | Finished], [Started(1), Finished(1)]),
         (Chat, Chat(TURNS, deque([Point(1)]))),
@@ -181,12 +181,12 @@ def test_handle_stays_a_typed_handle() -> None:
     ("annotation", "value", "message"),
     [
         (list[Point], [{"x": "secret"}], r"Expected `int`, got `str` - at `\$\[0\].x`"),
-        (list[Question], [{"text": ["secret"]}], r"`Question` \(`text`: .* - at `\$\[0\]`"),
+        (list[UserTurn], [{"text": ["secret"]}], r"`UserTurn` \(`text`: .* - at `\$\[0\]`"),
         (Chat, {"turns": ["secret"]}, "turns.0"),
         (Positive, {"number": 0}, "`number`: Input should be greater than 0"),
         (Peer, "secret", "Expected a handle to `Peer`, got `str`"),
         (list[Point], [Voxel(1)], r"`\$.z` belongs to the subclass `Voxel`"),
-        (Answer, CitedAnswer(text="", source="secret"), "subclass `CitedAnswer`"),
+        (AssistantTurn, CitedTurn(text="", source="secret"), "subclass `CitedTurn`"),
     ],
 )
 def test_error_names_the_place_but_not_the_value(
@@ -201,7 +201,7 @@ def test_field_of_newer_code_is_ignored() -> None:
     assert ValueType(Point).convert({"x": 1, "label": "new"}) == Point(1)
 
 
-@pytest.mark.parametrize("annotation", [Finished | Started, Question | dict[str, Any]])
+@pytest.mark.parametrize("annotation", [Finished | Started, UserTurn | dict[str, Any]])
 def test_union_that_would_change_a_class_is_refused(annotation: Any) -> None:
     with pytest.raises(TypeError, match="can be alike; use classes that differ in a `Literal`"):
         ValueType(annotation)

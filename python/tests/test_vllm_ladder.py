@@ -41,7 +41,9 @@ def fail(*_: object) -> Any:
     raise KeyError("the prompt")
 
 
-def test_each_error_costs_one_level_and_the_next_hello_says_why(ladder: Any, hooks: Any) -> None:
+def test_each_error_costs_one_level_and_the_next_hello_has_the_reason(
+    ladder: Any, hooks: Any
+) -> None:
     assert ladder.describe({}) == {"cache": {"writes_back": True, "step_down_reason": None}}
 
     assert ladder.call(fail, "default") == "default"
@@ -56,7 +58,7 @@ def test_each_error_costs_one_level_and_the_next_hello_says_why(ladder: Any, hoo
     hooks.abandon.assert_called_once()
 
 
-def test_vllm_hears_exactly_once_of_each_load_that_an_error_interrupts(
+def test_vllm_is_notified_exactly_once_of_each_load_that_an_error_interrupts(
     ladder: Any, hooks: Any
 ) -> None:
     for name in ("done", "pending"):

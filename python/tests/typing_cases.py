@@ -14,23 +14,23 @@ import starling
 
 
 @dataclass
-class Answer:
+class Reply:
     text: str
 
 
 @starling.actor("agent", durable=True)
 class Agent:
-    async def ask(self, text: str, *, effort: int = 1) -> Answer:
+    async def ask(self, text: str, *, effort: int = 1) -> Reply:
         context = starling.current_actor()
         context.send_after(5, starling.myself(self).ask("again"))
         context.send_after(5, starling.myself(self).ask(5))  # type: ignore[arg-type]
         context.send_after(5, context.myself.anything())
         await context.checkpoint()
-        return Answer(text)
+        return Reply(text)
 
     @starling.read_only
-    async def history(self) -> AsyncIterator[Answer]:
-        yield Answer("")
+    async def history(self) -> AsyncIterator[Reply]:
+        yield Reply("")
 
     @starling.uncancellable
     async def delegate(self, helper: "Agent") -> "Agent":
@@ -45,9 +45,9 @@ class Agent:
 
 async def accepted(agent: Agent) -> None:
     assert_type(starling.get_actor(Agent, "k"), Agent)
-    assert_type(await agent.ask("why", effort=2), Answer)
-    assert_type(await asyncio.create_task(agent.ask("why")), Answer)
-    assert_type([answer async for answer in agent.history()], list[Answer])
+    assert_type(await agent.ask("why", effort=2), Reply)
+    assert_type(await asyncio.create_task(agent.ask("why")), Reply)
+    assert_type([reply async for reply in agent.history()], list[Reply])
     assert_type(await agent.delegate(agent), Agent)
     assert_type(await starling.as_async(agent.count)("a"), int)
     assert_type([word async for word in starling.as_async(agent.words)()], list[str])

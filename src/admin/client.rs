@@ -51,7 +51,7 @@ impl From<RpcError> for AdminError {
     }
 }
 
-/// Sends a message to the node at `address` (`host:port`), which must answer within 30 s. The
+/// Sends a message to the node at `address` (`host:port`), which must reply within 30 s. The
 /// timeout includes connecting.
 pub async fn call<T: DeserializeOwned>(
     address: &str,
@@ -78,7 +78,7 @@ pub async fn run_command<T: DeserializeOwned>(
     let endpoint = endpoints::admin_command();
     let response = call_endpoint(&client, &endpoint, body.into(), time_left).await?;
     starling_codec::decode(&response).map_err(|error| {
-        let message = format!("cannot read the answer; the node may run another release: {error}");
+        let message = format!("cannot read the reply; the node may run another release: {error}");
         RpcError::internal(message).into()
     })
 }

@@ -1,13 +1,13 @@
-//! The `admin` actor, which answers [`AdminMessage`]s by asking the actors that own the state.
+//! The `admin` actor, which handles [`AdminMessage`]s by asking the actors that own the state.
 //!
-//! It owns no state itself, so a restart only fails the messages that it has yet to answer.
+//! It owns no state itself, so a restart only fails the messages that it has yet to handle.
 
 use std::sync::OnceLock;
 
 use starling_actors::client::ClusterClient;
 use starling_actors::router::shard::ShardQuery;
 use starling_actors::worker::messages::WorkersMessage;
-use starling_cluster::control::{Answer, Inbox};
+use starling_cluster::control::{EncodedReply, Inbox};
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::{Extension, Mesh};
 use starling_cluster::supervision::SupervisorError;
@@ -59,7 +59,11 @@ struct AdminInbox {
 impl Inbox for AdminInbox {
     type Message = AdminMessage;
 
-    async fn receive(&self, _from: NodeId, message: AdminMessage) -> Result<Answer, RpcError> {
+    async fn receive(
+        &self,
+        _from: NodeId,
+        message: AdminMessage,
+    ) -> Result<EncodedReply, RpcError> {
         let mesh = &self.mesh;
         match message {
             AdminMessage::Status(reply) => {

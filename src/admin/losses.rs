@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use itertools::Itertools;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use starling_cluster::control::{Answer, Inbox, RemoteMessage, Reply};
+use starling_cluster::control::{EncodedReply, Inbox, RemoteMessage, Reply};
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::{Extension, Mesh};
 use starling_cluster::supervision::{SupervisorError, supervised_task};
@@ -47,7 +47,7 @@ struct LossInbox {
 impl Inbox for LossInbox {
     type Message = LossMessage;
 
-    async fn receive(&self, from: NodeId, message: LossMessage) -> Result<Answer, RpcError> {
+    async fn receive(&self, from: NodeId, message: LossMessage) -> Result<EncodedReply, RpcError> {
         // The clock is read under the lock, because the tracker's times must not decrease.
         let mut tracker = self.tracker.lock();
         let now = self.started_at.elapsed();
@@ -118,9 +118,9 @@ async fn announce(mesh: &Mesh, exit: Exit) {
 /// Returns the losses that any router remembers, sorted by name.
 pub(super) async fn collect_losses(mesh: &Mesh) -> Vec<Loss> {
     let routers = nodes_hosting(mesh, InstanceKind::Router);
-    let (answers, _) = fan_out(mesh, routers, LossMessage::List).await;
+    let (replies, _) = fan_out(mesh, routers, LossMessage::List).await;
 
-    let losses = answers.into_iter().flat_map(|(_, losses)| losses);
+    let losses = replies.into_iter().flat_map(|(_, losses)| losses);
     let key = |loss: &Loss| (loss.name.clone(), loss.duty.clone());
     losses.unique_by(key).sorted_by_key(key).collect()
 }

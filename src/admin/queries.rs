@@ -41,9 +41,9 @@ pub(super) async fn collect_actors(mesh: &Mesh) -> ActorsResponse {
     let snapshot = mesh.snapshot();
     let members = snapshot.nodes.iter().map(|view| view.record.node.clone());
     let peers = members.filter(|node| node != mesh.node()).collect();
-    let (answers, missing) = fan_out(mesh, peers, AdminMessage::LocalActors).await;
+    let (replies, missing) = fan_out(mesh, peers, AdminMessage::LocalActors).await;
     let mut actors = local_actors(mesh);
-    actors.extend(concat(answers));
+    actors.extend(concat(replies));
     actors.sort_by(|a, b| (&a.node, &a.path).cmp(&(&b.node, &b.path)));
     ActorsResponse { actors, missing }
 }
@@ -52,13 +52,13 @@ pub(super) async fn collect_actors(mesh: &Mesh) -> ActorsResponse {
 /// cache tier order.
 pub(super) async fn collect_caches(mesh: &Mesh) -> CachesResponse {
     let nodes = nodes_hosting(mesh, InstanceKind::Worker);
-    let ((answers, missing), (samples, _)) = tokio::join!(
+    let ((replies, missing), (samples, _)) = tokio::join!(
         biased;
         fan_out(mesh, nodes.clone(), WorkersMessage::CacheStats),
         fan_out(mesh, nodes, WorkersMessage::CacheSample),
     );
 
-    let mut caches = concat(answers);
+    let mut caches = concat(replies);
     caches.sort_by(|a, b| a.worker.cmp(&b.worker));
     CachesResponse {
         caches,
@@ -69,27 +69,27 @@ pub(super) async fn collect_caches(mesh: &Mesh) -> CachesResponse {
 
 pub(super) async fn collect_plans(mesh: &Mesh) -> PlansResponse {
     let nodes = nodes_hosting(mesh, InstanceKind::Router);
-    let (answers, missing) = fan_out(mesh, nodes, PlannerMessage::Statuses).await;
-    let mut plans = concat(answers);
+    let (replies, missing) = fan_out(mesh, nodes, PlannerMessage::Statuses).await;
+    let mut plans = concat(replies);
     plans.sort_by(|a, b| (&a.model, &a.leader).cmp(&(&b.model, &b.leader)));
     PlansResponse { plans, missing }
 }
 
 pub(super) async fn collect_workers(mesh: &Mesh) -> WorkersResponse {
     let nodes = nodes_hosting(mesh, InstanceKind::Router);
-    let (answers, missing) = fan_out(mesh, nodes, ShardQuery::WorkerStats).await;
-    let workers = worker_rows(&mesh.snapshot(), concat(answers));
+    let (replies, missing) = fan_out(mesh, nodes, ShardQuery::WorkerStats).await;
+    let workers = worker_rows(&mesh.snapshot(), concat(replies));
     WorkersResponse { workers, missing }
 }
 
-/// Merges the entries with which the routers answer `query`.
+/// Merges the entries that the routers return for `query`.
 pub(super) async fn collect_quarantine(
     mesh: &Mesh,
     query: impl FnOnce(Reply<Vec<QuarantineEntry>>) -> ShardQuery + Copy,
 ) -> QuarantineResponse {
     let nodes = nodes_hosting(mesh, InstanceKind::Router);
-    let (answers, missing) = fan_out(mesh, nodes, query).await;
-    let entries = concat(answers).into_iter();
+    let (replies, missing) = fan_out(mesh, nodes, query).await;
+    let entries = concat(replies).into_iter();
     let (requests, tenants) = entries.partition_map(|entry| match entry {
         QuarantineEntry::Request(request) => Either::Left(request),
         QuarantineEntry::Tenant(tenant) => Either::Right(tenant),
@@ -108,7 +108,7 @@ pub(super) fn nodes_hosting(mesh: &Mesh, kind: InstanceKind) -> BTreeSet<NodeId>
         .collect()
 }
 
-/// Sends a message to all `nodes`. Returns the answers and the failures, each sorted by node.
+/// Sends a message to all `nodes`. Returns the replies and the failures, each sorted by node.
 pub(super) async fn fan_out<M: RemoteMessage, T: DeserializeOwned>(
     mesh: &Mesh,
     nodes: BTreeSet<NodeId>,
@@ -136,20 +136,20 @@ pub(super) async fn fan_out_within<M: RemoteMessage, T: DeserializeOwned>(
         .collect()
         .await;
 
-    let mut answers = Vec::new();
+    let mut replies = Vec::new();
     let mut missing = Vec::new();
     for (node, result) in results {
         match result {
-            Ok(answer) => answers.push((node, answer)),
+            Ok(reply) => replies.push((node, reply)),
             Err(error) => missing.push(NodeFailure {
                 node: node.to_string(),
                 reason: error.to_string(),
             }),
         }
     }
-    (answers, missing)
+    (replies, missing)
 }
 
-fn concat<T>(answers: Vec<(NodeId, Vec<T>)>) -> Vec<T> {
-    answers.into_iter().flat_map(|(_, rows)| rows).collect()
+fn concat<T>(replies: Vec<(NodeId, Vec<T>)>) -> Vec<T> {
+    replies.into_iter().flat_map(|(_, rows)| rows).collect()
 }

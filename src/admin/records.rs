@@ -154,13 +154,13 @@ struct Matches {
 async fn search_gateways(mesh: &Mesh, filter: &RequestFilter) -> Matches {
     let gateways = nodes_hosting(mesh, InstanceKind::Gateway);
     let query = |reply| RecordsMessage::Find(filter.clone(), reply);
-    let (answers, missing) = fan_out_within(mesh, gateways, query, QUERY_TIMEOUT).await;
+    let (replies, missing) = fan_out_within(mesh, gateways, query, QUERY_TIMEOUT).await;
 
     let mut matches = Matches {
         missing,
         ..Matches::default()
     };
-    for (gateway, found) in answers {
+    for (gateway, found) in replies {
         matches.unsearched_until = matches.unsearched_until.max(found.unsearched_until);
         matches.kept_since = matches.kept_since.max(found.kept_since);
         let records = found.records.into_iter();
@@ -212,9 +212,9 @@ pub(super) async fn explain_request(
     };
 
     let mut decisions = Vec::new();
-    for (answers, failures) in futures::future::join_all(requests.into_iter().map(explain)).await {
+    for (replies, failures) in futures::future::join_all(requests.into_iter().map(explain)).await {
         missing.extend(failures);
-        for (router, records) in answers {
+        for (router, records) in replies {
             decisions.extend(records.into_iter().map(|it| (router.to_string(), it)));
         }
     }

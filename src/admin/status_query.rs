@@ -69,9 +69,9 @@ pub(super) async fn collect_status(mesh: &Mesh, client: &ClusterClient) -> Clust
 /// Adds up the routers' current queue depths. `None` if no router responds.
 async fn collect_router_queue(mesh: &Mesh) -> Option<u64> {
     let routers = nodes_hosting(mesh, InstanceKind::Router);
-    let (answers, _) = fan_out(mesh, routers, ShardQuery::Traffic).await;
+    let (replies, _) = fan_out(mesh, routers, ShardQuery::Traffic).await;
 
-    let depths = answers.iter().map(|(_, traffic)| {
+    let depths = replies.iter().map(|(_, traffic)| {
         let models = traffic.models.iter();
         models.map(|(_, it)| u64::from(it.queue_depth)).sum::<u64>()
     });

@@ -558,7 +558,7 @@ settings! {
         batch_store_size: u64 = "batch-store-size" "BYTES", Bytes(0..=TIB), Fixed("10GiB");
         /// Time for which a gateway keeps the record of a request for `starling requests`; 0 keeps only usage
         request_records_time: Duration = "request-records-secs" "SECS", Seconds(0..=31_622_400), Fixed("86400");
-        /// Disk space for a gateway's request records in the data directory; the oldest make room
+        /// Disk space for a gateway's request records in the data directory; the oldest are deleted first
         request_records_size: u64 = "request-records-size" "BYTES", Bytes(0..=TIB), Fixed("2GiB");
         /// Share of requests, connections, memory and tokenizer threads that one of several tenants
         /// may use

@@ -34,9 +34,9 @@ async fn query<T: DeserializeOwned>(
     message: fn(Reply<T>) -> AdminMessage,
 ) -> Result<T, Finding> {
     let address = node.address.to_string();
-    let answer = admin::call(&address, &node.key_file, message, CALL_TIMEOUT).await;
-    answer.map_err(|error| {
-        let message = format!("{} did not answer: {error}; see its log", node.name);
+    let result = admin::call(&address, &node.key_file, message, CALL_TIMEOUT).await;
+    result.map_err(|error| {
+        let message = format!("{} did not respond: {error}; see its log", node.name);
         Finding::error("node", message)
     })
 }

@@ -853,7 +853,7 @@ fn load_keys(data_dir: &DataDir) -> Result<KeyRing, KeyFileError> {
 }
 
 /// Builds the options for offloading KV blocks to host memory and disk. Creates the disk directory
-/// now, so that a bad path fails startup. On a full disk, the tier creates it once there is room.
+/// now, so that a bad path fails startup. On a full disk, the tier creates it once space is freed.
 fn tier_options(config: &Config, mesh: &Mesh) -> Result<OffloadOptions, StartError> {
     let disk = match config.kv_disk_dir.as_ref().filter(|_| config.roles.worker) {
         None => None,

@@ -92,7 +92,7 @@ impl Visit<'_> for Strings {
 }
 
 #[test]
-fn repository_paths_are_told_from_urls_and_routes() {
+fn repository_paths_are_distinguished_from_urls_and_routes() {
     for (text, expected) in [
         ("failed (see docs/gpu.md#rdma)", Some("docs/gpu.md")),
         ("read CHANGELOG.md.", Some("CHANGELOG.md.")),

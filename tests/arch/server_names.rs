@@ -1,6 +1,6 @@
 //! Finds code that singles out a kind of server.
 //!
-//! Other code could tell the servers apart only by the name of a module or of a kind.
+//! Other code could distinguish the servers only by the name of a module or of a kind.
 
 use std::fs;
 use std::path::Path;

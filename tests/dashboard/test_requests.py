@@ -85,7 +85,7 @@ def test_wait_at_the_worker_is_not_shown_as_prefill(cluster: Cluster, page: Page
     expect(card(page, "Summary")).to_contain_text("stopped, because the client left")
 
 
-def test_list_says_that_it_is_paused_under_the_pointer(cluster: Cluster, page: Page) -> None:
+def test_list_shows_that_it_is_paused_under_the_pointer(cluster: Cluster, page: Page) -> None:
     node = start_solo(cluster)
     send(node, "one")
     open_signed_in(page, node, "requests")

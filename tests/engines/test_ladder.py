@@ -15,7 +15,7 @@ from test_vllm_matrix import start_worker
 pytestmark = pytest.mark.vllm
 
 PREFIX_TOKENS = 256
-# What each check of `refusing_model.py` says.
+# The message of each check of `refusing_model.py`.
 REFUSALS = {
     "step5": "Step5 DSA sparse summaries are only transferred by",
     "step5-amd": "Step5 sparse summaries are only transferred by",

@@ -1,4 +1,4 @@
-"""Each route of a real vLLM is served with the same answer, or is listed with a reason.
+"""Each route of a real vLLM is served with the same response, or is listed with a reason.
 
 The tables here generate docs/reference/api/vllm-differences.md.
 """
@@ -95,7 +95,7 @@ def answers(document: Any) -> Any:
 
 @dataclass
 class Probe:
-    """A request, and the part of its answer that must equal the engine's."""
+    """A request, and the part of its response that must equal the engine's."""
 
     body: dict[str, Any] | None = None
     view: Callable[[Any], Any] = whole
@@ -321,7 +321,7 @@ def test_every_route_is_served_or_has_a_reason(engines: dict[str, Engine], node:
 
 @pytest.mark.vllm
 @pytest.mark.parametrize("route", SERVED)
-def test_answer_equals_the_engines(engines: dict[str, Engine], node: Node, route: str) -> None:
+def test_response_equals_the_engines(engines: dict[str, Engine], node: Node, route: str) -> None:
     probe = SERVED[route]
     assert probe.ask(node, route) == approximately(probe.ask(engines[probe.model], route))
 

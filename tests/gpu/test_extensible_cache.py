@@ -81,7 +81,7 @@ def test_node_follows_a_full_gpu_through_a_sleep(cluster: Cluster, emulator: Cud
     check_restored(deployment, 0)
     worker.clear_engine_cache()
 
-    # There is no room for the new memory unless the node has let go of the old.
+    # The new memory fits only if the node has released the old.
     worker.engine.child.send_signal(signal.SIGUSR1)
     wait_until(lambda: "replaced the KV cache" in worker.engine.log(), "the wake-up")
 
@@ -125,7 +125,7 @@ def test_node_holds_nothing_on_the_gpus_once_the_engine_has_exited(
     assert deployment.counters(worker)["rejected_calls"] == 0
 
 
-def test_pinning_stops_when_gpu_memory_is_low_and_the_status_says_so(
+def test_pinning_stops_when_gpu_memory_is_low_and_the_status_reports_it(
     cluster: Cluster, emulator: CudaEmulator
 ) -> None:
     # After the node's context and buffer, between 544 and 640 MiB are free. The first chunk of the

@@ -81,7 +81,7 @@ async fn apply(cluster: &Cluster, change: Change) {
 
     match change {
         Change::Restart => {
-            // The only gateway has nobody to leave its clients to.
+            // The only gateway has no peer to leave its clients to.
             let has_one_gateway = cluster.with_role("gateway").len() == 1;
             let mut members = cluster.wanted();
             members.retain(|member| !(has_one_gateway && member.has_role("gateway")));

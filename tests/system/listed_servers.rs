@@ -151,7 +151,7 @@ async fn one_node_fronts_a_hundred_servers_with_one_tokenizer() {
     let node = cluster.up("a", &flags).await;
     assert_eq!(node.model, MODEL_NAME);
 
-    // The gateway of another node shows that the discovery record has room for all workers.
+    // The gateway of another node shows that the discovery record can hold all workers.
     let gateway = ["--role", "gateway", &keys];
     let gateway = cluster.join("g", &[&node.address], &gateway).await;
     let rows = wait_for_workers(&cluster, &gateway, &urls).await;
@@ -256,13 +256,13 @@ async fn two_nodes_count_each_server_once_and_replace_each_other() {
     drop(third);
 }
 
-/// The answer of [`resolve`]. `None` is a failure of DNS.
-static ANSWER: Mutex<Option<Vec<IpAddr>>> = Mutex::new(None);
+/// The result of [`resolve`]. `None` is a failure of DNS.
+static ADDRESSES: Mutex<Option<Vec<IpAddr>>> = Mutex::new(None);
 
 fn resolve(host: String) -> BoxFuture<'static, io::Result<Vec<IpAddr>>> {
     assert_eq!(host, "pool.invalid");
-    let answer = ANSWER.lock().clone();
-    Box::pin(async { answer.ok_or_else(|| io::Error::other("DNS is down")) })
+    let addresses = ADDRESSES.lock().clone();
+    Box::pin(async { addresses.ok_or_else(|| io::Error::other("DNS is down")) })
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -275,7 +275,7 @@ async fn servers_come_and_go_through_dns_without_a_failed_request() {
         Server::start_at(addresses, shared_model(&cluster))
     });
     let list = |range: std::ops::Range<usize>| {
-        *ANSWER.lock() = Some(hosts[range.clone()].to_vec());
+        *ADDRESSES.lock() = Some(hosts[range.clone()].to_vec());
         join_urls(&servers[range])
     };
 
@@ -301,7 +301,7 @@ async fn servers_come_and_go_through_dns_without_a_failed_request() {
     servers[0].set_fault(Fault::Slow(100.0));
     let mut stream = open_stream(&url, &request).await;
     stream.first_text().await;
-    *ANSWER.lock() = Some(vec![IpAddr::from([127, 0, 0, 4])]);
+    *ADDRESSES.lock() = Some(vec![IpAddr::from([127, 0, 0, 4])]);
     wait_for_problem(&cluster, &gateway, "a/0", "stopping").await;
     servers[0].set_fault(Fault::None);
     let output = stream.read_to_end().await;
@@ -313,8 +313,8 @@ async fn servers_come_and_go_through_dns_without_a_failed_request() {
             wait_for_workers(&cluster, &gateway, &list(range)).await;
         }
 
-        for (answer, reason) in [(None, "DNS is down"), (Some(Vec::new()), "no addresses")] {
-            *ANSWER.lock() = answer;
+        for (addresses, reason) in [(None, "DNS is down"), (Some(Vec::new()), "no addresses")] {
+            *ADDRESSES.lock() = addresses;
             wait_for_problem(&cluster, &gateway, &name, reason).await;
             wait_for_workers(&cluster, &gateway, &join_urls(&servers[..2])).await;
         }

@@ -444,7 +444,7 @@ async fn connector_is_added_if_installed_and_not_disabled() {
 }
 
 #[tokio::test]
-async fn engine_that_refuses_the_connector_serves_without_it_and_the_status_says_why() {
+async fn engine_that_refuses_the_connector_serves_without_it_and_the_status_shows_why() {
     let cluster = Cluster::new().await;
     install_connector(&cluster, "0.36.0");
     let node = launch(&cluster, &[], &["--refuse-connector", "0"]);

@@ -77,8 +77,8 @@ impl Deployment {
         let client = &client();
         let read = async |response: &Value| {
             let get = async || client.get(url(gateway, response)).send().await.unwrap();
-            let answers = async || get().await.status() != 503;
-            wait_until("the response's gateways answer", WAIT_TIMEOUT, answers).await;
+            let responds = async || get().await.status() != 503;
+            wait_until("the response's gateways respond", WAIT_TIMEOUT, responds).await;
             get().await.json::<Value>().await.unwrap()
         };
 

@@ -55,9 +55,9 @@ async fn panicked_actors_restart_and_node_keeps_serving() {
         ];
         let out = cluster.run(&args).await;
         let stderr = String::from_utf8_lossy(&out.stderr);
-        // `handlers` serves the command's own stream, so its panic may overtake the answer.
-        let lost_own_answer = path == "handlers" && stderr.contains("handler dropped the stream");
-        assert!(out.status.success() || lost_own_answer, "{path}: {stderr}");
+        // `handlers` serves the command's own stream, so its panic may overtake the reply.
+        let lost_own_reply = path == "handlers" && stderr.contains("handler dropped the stream");
+        assert!(out.status.success() || lost_own_reply, "{path}: {stderr}");
 
         let restarted = async || {
             let rows = actors(&cluster, &node).await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use starling_cluster::control::{Answer, Inbox, LARGE_MESSAGE_BYTES, RemoteMessage, Reply};
+use starling_cluster::control::{EncodedReply, Inbox, LARGE_MESSAGE_BYTES, RemoteMessage, Reply};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_ids::NodeId;
@@ -35,7 +35,7 @@ impl RemoteMessage for ReplicaMessage {
     const MAX_BYTES: usize = LARGE_MESSAGE_BYTES;
 }
 
-/// The answer to a pull.
+/// The reply to a pull.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Offer {
     pub(super) state: DesiredState,
@@ -62,7 +62,11 @@ pub(super) struct ReplicaInbox(pub(super) Arc<DesiredStore>);
 impl Inbox for ReplicaInbox {
     type Message = ReplicaMessage;
 
-    async fn receive(&self, _from: NodeId, message: ReplicaMessage) -> Result<Answer, RpcError> {
+    async fn receive(
+        &self,
+        _from: NodeId,
+        message: ReplicaMessage,
+    ) -> Result<EncodedReply, RpcError> {
         let store = self.0.clone();
         match message {
             ReplicaMessage::Pull(reply) => reply.with(&Offer {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::StreamExt;
 use serde::{Deserialize, Serialize};
-use starling_cluster::control::{Answer, Inbox, RemoteMessage, Reply};
+use starling_cluster::control::{EncodedReply, Inbox, RemoteMessage, Reply};
 use starling_cluster::discovery::{InstanceKind, Lifecycle, Snapshot};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::RpcError;
@@ -45,13 +45,17 @@ impl RemoteMessage for PlannerMessage {
     const ACTOR: &'static str = "planner";
 }
 
-/// Answers from the shared state, because the actor's mailbox does not move during an evaluation.
+/// Replies from the shared state, because the actor's mailbox does not move during an evaluation.
 pub(crate) struct PlannerInbox(pub(crate) Arc<PlannerShared>);
 
 impl Inbox for PlannerInbox {
     type Message = PlannerMessage;
 
-    async fn receive(&self, _from: NodeId, message: PlannerMessage) -> Result<Answer, RpcError> {
+    async fn receive(
+        &self,
+        _from: NodeId,
+        message: PlannerMessage,
+    ) -> Result<EncodedReply, RpcError> {
         match message {
             PlannerMessage::Statuses(reply) => reply.with(&self.0.model_statuses()),
             PlannerMessage::Activate(model, reply) => {

@@ -2,7 +2,7 @@
 //!
 //! The greatest revision wins, so a joining node's saved state would reach every member, and a
 //! weight update in it would take their workers out of service. But a writer that returns to a
-//! cluster of new nodes must restore its state. [`judge`] tells the two apart.
+//! cluster of new nodes must restore its state. [`judge`] distinguishes the two.
 //!
 //! A node judges its own state before its workers start. One that starts alone cannot, so the
 //! members that it meets later judge the state before they pull it.

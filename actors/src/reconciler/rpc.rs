@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use starling_cluster::control::{Answer, Inbox, LARGE_MESSAGE_BYTES, RemoteMessage, Reply};
+use starling_cluster::control::{EncodedReply, Inbox, LARGE_MESSAGE_BYTES, RemoteMessage, Reply};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::transport::stream::{RpcError, RpcErrorKind};
 use starling_engine::interface::control::{ControlError, EngineAction};
@@ -48,8 +48,8 @@ pub(super) enum EngineCall {
 impl EngineCall {
     pub(super) async fn send(self, mesh: &Mesh, node: &NodeId) -> Result<String, RpcError> {
         let message = |reply| ReconcilerMessage::Call(self, reply);
-        let answer = mesh.call(node, message, WEIGHTS_TIMEOUT).await;
-        answer.map_err(|error| {
+        let result = mesh.call(node, message, WEIGHTS_TIMEOUT).await;
+        result.map_err(|error| {
             // What is missing is a node that has just left, not something that the operator named.
             let kind = match error.kind {
                 RpcErrorKind::NotFound => RpcErrorKind::Unavailable,
@@ -82,7 +82,11 @@ pub(super) struct ReconcilerInbox(pub(super) Arc<ControlledEngine>);
 impl Inbox for ReconcilerInbox {
     type Message = ReconcilerMessage;
 
-    async fn receive(&self, _from: NodeId, message: ReconcilerMessage) -> Result<Answer, RpcError> {
+    async fn receive(
+        &self,
+        _from: NodeId,
+        message: ReconcilerMessage,
+    ) -> Result<EncodedReply, RpcError> {
         let engine = &self.0;
         match message {
             ReconcilerMessage::SetAsleep(is_asleep, reply) => {

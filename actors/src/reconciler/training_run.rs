@@ -43,7 +43,7 @@ pub(crate) struct TrainingRun {
 }
 
 impl TrainingRun {
-    /// Tells `workers` of the run, so it must be called before they start. Returns `None` unless
+    /// Informs `workers` of the run, so it must be called before they start. Returns `None` unless
     /// they take part in one.
     pub(crate) fn new(
         workers: &[Arc<WorkerContext>],
@@ -125,7 +125,7 @@ impl TrainingRun {
         }
     }
 
-    /// Returns what the file says of this run. It may be about an earlier one.
+    /// Returns the file's record of this run. It may be about an earlier one.
     fn read(&self) -> io::Result<Option<SavedRun>> {
         let Some(path) = &self.path else {
             return Ok(None);

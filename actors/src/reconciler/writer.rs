@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use ractor::{Actor, ActorProcessingErr, ActorRef, RpcReplyPort};
 use serde::{Deserialize, Serialize};
-use starling_cluster::control::{Answer, Inbox, LARGE_MESSAGE_BYTES, RemoteMessage, Reply};
+use starling_cluster::control::{EncodedReply, Inbox, LARGE_MESSAGE_BYTES, RemoteMessage, Reply};
 use starling_cluster::discovery::{NodeRecord, NodeState, NodeView, Snapshot};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::Restart::Permanent;
@@ -210,7 +210,11 @@ struct WriterInbox {
 impl Inbox for WriterInbox {
     type Message = WriterMessage;
 
-    async fn receive(&self, _from: NodeId, message: WriterMessage) -> Result<Answer, RpcError> {
+    async fn receive(
+        &self,
+        _from: NodeId,
+        message: WriterMessage,
+    ) -> Result<EncodedReply, RpcError> {
         let WriterMessage(request, reply) = message;
         let permit = self.permits.clone().try_acquire_owned();
         let permit = permit.map_err(|_| RpcError::overloaded("too many changes wait; retry"))?;

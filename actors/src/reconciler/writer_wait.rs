@@ -1,6 +1,6 @@
 //! Keeps a cluster of new nodes from serving start-up weights before its writer has returned.
 //!
-//! Such nodes cannot tell whether there has ever been an update, so a label says that a writer will come.
+//! Such nodes cannot know whether there has ever been an update, so a label declares that a writer will come.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ const ERROR_AFTER: Duration = Duration::from_secs(120);
 pub const REASON: &str = "the workers wait for the node that stores adapters and weight updates; start the one with the label writer=yes, which is the state pod of the Helm chart";
 
 /// On a node with [`WAIT_LABEL`], waits until the replica has a state, or a member labeled
-/// `writer=yes` answers that there is none.
+/// `writer=yes` replies that there is none.
 ///
 /// Workers that gave up waiting could serve outdated weights. So the wait never ends by itself: it
 /// shows in the node's status, and is logged as an error after [`ERROR_AFTER`].

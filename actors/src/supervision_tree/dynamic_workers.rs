@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use starling_cluster::blobs::BlobDigest;
-use starling_cluster::control::{Answer, Inbox};
+use starling_cluster::control::{EncodedReply, Inbox};
 use starling_cluster::discovery::{Lifecycle, MAX_RECORD_BYTES};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::SupervisorHandle;
@@ -52,7 +52,7 @@ struct WorkerSlots {
 }
 
 impl WorkerSlots {
-    fn check_room(&self, count: usize) -> Result<(), RpcError> {
+    fn check_capacity(&self, count: usize) -> Result<(), RpcError> {
         if self.draining {
             return Err(RpcError::draining("the node is shutting down"));
         }
@@ -64,7 +64,7 @@ impl WorkerSlots {
 
     /// Returns a vacant index and its last epoch.
     fn allocate(&mut self, model: &ModelId) -> Result<(u16, u64), RpcError> {
-        self.check_room(1)?;
+        self.check_capacity(1)?;
         let previous = self.stopped.iter().find(|(_, (name, _))| name == model);
         if let Some((&index, &(_, epoch))) = previous {
             self.stopped.remove(&index);
@@ -105,8 +105,8 @@ impl DynamicWorkers {
     ///
     /// # Errors
     /// Fails if the node is shutting down, or would have too many workers.
-    pub fn check_room(&self, count: usize) -> Result<(), RpcError> {
-        self.table.lock().check_room(count)
+    pub fn check_capacity(&self, count: usize) -> Result<(), RpcError> {
+        self.table.lock().check_capacity(count)
     }
 
     /// Starts one worker under `supervisor`.
@@ -187,9 +187,13 @@ impl DynamicWorkers {
 impl Inbox for DynamicWorkers {
     type Message = WorkersMessage;
 
-    async fn receive(&self, _from: NodeId, message: WorkersMessage) -> Result<Answer, RpcError> {
+    async fn receive(
+        &self,
+        _from: NodeId,
+        message: WorkersMessage,
+    ) -> Result<EncodedReply, RpcError> {
         let workers = self.table.lock().running.clone();
-        admin::answer(&workers, message).await
+        admin::handle(&workers, message).await
     }
 }
 

@@ -393,7 +393,7 @@ impl Node {
         shard: &Arc<ShardHandle>,
         options: PlannerOptions,
     ) -> Result<(), NodeError> {
-        // Answers even if planning is disabled, because `starling plan` asks every router.
+        // Replies even if planning is disabled, because `starling plan` asks every router.
         let shared = PlannerShared::new(catalog_cache, shard, options);
         self.mesh.expose(PlannerInbox(shared.clone())).await?;
         if !shared.is_enabled() {

@@ -47,7 +47,7 @@ pub struct EngineOptions {
     pub stall: StallConfig,
     /// Whether the node started the engine, and restarts it on request.
     pub is_managed: bool,
-    /// Why the node started the engine without the KV connector. Set before the engine answers.
+    /// Why the node started the engine without the KV connector. Set before the engine is ready.
     pub no_connector_reason: Arc<OnceLock<String>>,
     /// Whether responses may continue on new weights, so that an update need not wait for them.
     pub continues_across_weights: bool,

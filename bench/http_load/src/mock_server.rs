@@ -127,7 +127,7 @@ impl MockServer {
             "/v1/models" => json_response(json!({"object": "list", "data": [
                 {"id": "mock", "object": "model", "owned_by": "vllm", "max_model_len": 1 << 20},
             ]})),
-            // Workers tell a model's task from these two statuses.
+            // Workers infer a model's task from these two statuses.
             _ if !post_routes.contains(&path) => text_response(StatusCode::NOT_FOUND, ""),
             _ if head.method != Method::POST => text_response(StatusCode::METHOD_NOT_ALLOWED, ""),
             _ if self.is_pooling => embed(&serde_json::from_slice(&body)?),

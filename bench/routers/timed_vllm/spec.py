@@ -43,7 +43,7 @@ class EngineSpec:
     output_token: int
     # The engine keeps its `Counters` in this file, as an array of doubles.
     counters_path: str
-    # The output of each request whose token limit has room for it. Only a resumed prompt may contain its first token.
+    # The output of each request whose token limit allows it. Only a resumed prompt may contain its first token.
     script: list[int] | None = None
     # Steps take no time while this file exists.
     fast_forward_path: str = ""

@@ -41,7 +41,7 @@ impl Offers {
     }
 }
 
-/// Entry point of the peer process. Prints its offers, and then answers [`Peer::publish`].
+/// Entry point of the peer process. Prints its offers, and then serves [`Peer::publish`].
 #[allow(clippy::print_stdout, reason = "replies to the parent process")]
 pub(crate) async fn serve() -> Result<(), BoxError> {
     let served = ServedPool::start().await?;

@@ -7,7 +7,7 @@
 //! | Host actors that are activated by key | [`Actor`], [`Mesh::host`] |
 //! | Call a keyed actor | [`Mesh::actors`], then [`KeyedActor::call`] or [`KeyedActor::stream`] |
 //! | Save an actor's state | `Durable` and `StateStore`, with the feature `durable` or `s3` |
-//! | Run a long method | [`ActorContext::checkpoint`], and `HostBuilder::read_only` to answer meanwhile |
+//! | Run a long method | [`ActorContext::checkpoint`], and `HostBuilder::read_only` to serve reads meanwhile |
 //! | Call a model | [`Mesh::model`], [`ActorContext::model`] |
 //! | Start and stop workers | [`Mesh::launcher`] |
 //! | Serve requests | [`Endpoint::serve`], [`Endpoint::serve_stream`], [`Endpoint::serve_duplex`], [`Endpoint::serve_actor`] |

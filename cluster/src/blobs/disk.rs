@@ -119,7 +119,7 @@ impl DiskBlobs {
     /// Returns the directory of a blob, whose contents have `digest`.
     ///
     /// If the local copy is missing or damaged, `restore` must [fetch](Self::fetch) or
-    /// [put](Self::put) the blob, and say whether it did. Concurrent calls share one lookup, which
+    /// [put](Self::put) the blob, and return whether it did. Concurrent calls share one lookup, which
     /// continues if they are dropped.
     pub fn get<F>(
         &self,

@@ -49,7 +49,7 @@ enum Part {
 }
 
 impl Upload {
-    /// The length of `address` tells the tier, because the disk tier's digests are shorter.
+    /// The length of `address` identifies the tier, because the disk tier's digests are shorter.
     async fn open(cache: &BlobCache, address: &[u8]) -> Result<Self, RpcError> {
         let name = hex::encode(address);
         let not_found = || RpcError::not_found(format!("blob {name} not found on this node"));

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_bytes::ByteBuf;
 use starling_ids::{Incarnation, NodeId};
 
-use super::message::{RemoteMessage, decode_answer};
+use super::message::{RemoteMessage, decode_reply};
 use crate::error::{RpcError, RpcErrorKind};
 
 /// Accompanies a message as the call's metadata.
@@ -30,7 +30,7 @@ pub(super) struct Incarnations {
     pub(super) to: Incarnation,
 }
 
-/// An encoded answer, or why there is none.
+/// An encoded reply, or why there is none.
 pub(super) type Outcome = Result<Vec<u8>, RpcError>;
 
 /// Random, so that senders need not agree on it. It travels as the `variant` of the call, and of
@@ -97,11 +97,11 @@ pub(super) fn encode_outcome(outcome: Outcome) -> Vec<u8> {
 }
 
 pub(super) fn decode_outcome(bytes: &[u8]) -> Outcome {
-    let outcome: Result<ByteBuf, RpcError> = decode_answer(bytes)?;
+    let outcome: Result<ByteBuf, RpcError> = decode_reply(bytes)?;
     outcome.map(ByteBuf::into_vec)
 }
 
-/// Checks a message or an answer that crosses a session.
+/// Checks a message or a reply that crosses a session.
 pub(super) fn check_size<M: RemoteMessage>(
     bytes: &[u8],
     kind: RpcErrorKind,
@@ -199,7 +199,7 @@ mod tests {
         #[test]
         fn decoding_arbitrary_bytes_never_panics(noise in proptest::collection::vec(any::<u8>(), 0..200)) {
             decode_contents::<TestMessage>(&noise, &noise).ok();
-            decode_answer::<TestMessage>(&noise).ok();
+            decode_reply::<TestMessage>(&noise).ok();
             decode_outcome(&noise).ok();
         }
     }

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use super::SessionStream;
 use super::envelope::{Incarnations, Outcome, check_size};
 use super::inbox::inbox_child;
-use super::message::{Inbox, RemoteMessage, Reply, decode_answer, encode_message};
+use super::message::{Inbox, RemoteMessage, Reply, decode_reply, encode_message};
 use super::peer_sessions::SessionsMsg;
 use super::send::{Outgoing, PendingCall, timed_out};
 use super::session_table::PeerId;
@@ -85,7 +85,7 @@ impl ControlPlane {
         self.expose(inbox).await.expect("the inbox should start");
     }
 
-    /// Sends a message to its actor on the current incarnation of `node`, and returns the answer.
+    /// Sends a message to its actor on the current incarnation of `node`, and returns the reply.
     /// Dropping the call cancels the message, which may already have had its effect.
     ///
     /// # Errors
@@ -94,7 +94,7 @@ impl ControlPlane {
     /// - `Invalid`: the node does not know the message, or it exceeds [`RemoteMessage::MAX_BYTES`].
     /// - `Overloaded`: the actor has too many unanswered messages.
     /// - `Unavailable`: the session or the actor failed. The message may have had its effect.
-    /// - `DeadlineExceeded`: no answer arrived within `timeout`.
+    /// - `DeadlineExceeded`: no reply arrived within `timeout`.
     pub async fn call<M: RemoteMessage, T: DeserializeOwned>(
         &self,
         node: &NodeId,
@@ -102,13 +102,13 @@ impl ControlPlane {
         timeout: Duration,
     ) -> Result<T, RpcError> {
         let message = encode_message(message)?;
-        let answer = if *node == self.inner.local_id.0 {
+        let reply = if *node == self.inner.local_id.0 {
             Box::pin(self.send_local(M::ACTOR, node.clone(), message, timeout)).await
         } else {
             check_size::<M>(&message, RpcErrorKind::Invalid)?;
             Box::pin(self.send_to_peer(M::ACTOR, node, message, timeout)).await
         };
-        decode_answer(&answer?)
+        decode_reply(&reply?)
     }
 
     /// Hands an encoded message to one of this node's inboxes.

@@ -98,12 +98,12 @@ impl<I: Inbox> Actor for InboxActor<I> {
                 cancellers.insert(id, canceller);
 
                 let actor = self.clone();
-                // Only this actor adds tasks, so the room that `admit` found is still there.
+                // Only this actor adds tasks, so the slot that `admit` found is still free.
                 tasks.spawner().spawn(async move {
                     tokio::select! {
                         biased;
                         _ = cancelled => {}
-                        outcome = actor.answer(envelope, message) => responder.respond(outcome),
+                        outcome = actor.deliver(envelope, message) => responder.respond(outcome),
                     }
                 });
             }
@@ -136,7 +136,7 @@ impl<I: Inbox> InboxActor<I> {
         Ok(())
     }
 
-    async fn answer(&self, envelope: Envelope, message: I::Message) -> Outcome {
+    async fn deliver(&self, envelope: Envelope, message: I::Message) -> Outcome {
         let receiving = self.inbox.receive(envelope.from.clone(), message).boxed();
         let receiving = timeout(envelope.time_left, receiving);
         let received = match &envelope.incarnations {
@@ -149,15 +149,15 @@ impl<I: Inbox> InboxActor<I> {
         };
 
         let (node, _) = self.control.local_id();
-        let answer = received.map_err(|_| timed_out(I::Message::ACTOR, node))??;
+        let reply = received.map_err(|_| timed_out(I::Message::ACTOR, node))??;
         if envelope.incarnations.is_some() {
-            check_size::<I::Message>(&answer.0, RpcErrorKind::Internal)?;
+            check_size::<I::Message>(&reply.0, RpcErrorKind::Internal)?;
         }
-        Ok(answer.0)
+        Ok(reply.0)
     }
 }
 
-/// Answers a call even if its task panics. `ractor_cluster` does not tell a peer that a port was
+/// Replies to a call even if its task panics. `ractor_cluster` does not notify a peer that a port was
 /// dropped, so the sender would wait for its deadline, which can be half an hour away.
 struct Responder(Option<RpcReplyPort<Vec<u8>>>);
 
@@ -170,7 +170,7 @@ impl Responder {
         if let Some(port) = self.0.take()
             && port.send(encode_outcome(outcome)).is_err()
         {
-            tracing::debug!("answer dropped: the sender has stopped waiting");
+            tracing::debug!("reply dropped: the sender has stopped waiting");
         }
     }
 }

@@ -18,7 +18,7 @@ pub const LARGE_MESSAGE_BYTES: usize = 8 << 20;
 pub trait RemoteMessage: Serialize + DeserializeOwned + Send + 'static {
     /// The receiver's name, which is unique on its node.
     const ACTOR: &'static str;
-    /// Limits a message between nodes, and its answer. A session is a single ordered stream, so a
+    /// Limits a message between nodes, and its reply. A session is a single ordered stream, so a
     /// large message delays all others.
     const MAX_BYTES: usize = MAX_MESSAGE_BYTES;
     /// Whether fields are encoded by position instead of by name. That is smaller, but rules out
@@ -26,7 +26,7 @@ pub trait RemoteMessage: Serialize + DeserializeOwned + Send + 'static {
     const COMPACT: bool = false;
 }
 
-/// Receives an actor's [`RemoteMessage`]s. It answers them itself, or passes them on to the mailbox
+/// Receives an actor's [`RemoteMessage`]s. It replies itself, or passes them to the mailbox
 /// of the actor that has the state.
 pub trait Inbox: Send + Sync + 'static {
     /// The messages that it accepts.
@@ -36,31 +36,31 @@ pub trait Inbox: Send + Sync + 'static {
     /// unbounded, so this is what keeps peers from flooding the owner's.
     const MAX_IN_FLIGHT: usize = 256;
 
-    /// Answers a message from the node `from`. The future is dropped at the sender's deadline, or
+    /// Handles a message from the node `from`. The future is dropped at the sender's deadline, or
     /// once the sender drops its call.
     fn receive(
         &self,
         from: NodeId,
         message: Self::Message,
-    ) -> impl Future<Output = Result<Answer, RpcError>> + Send;
+    ) -> impl Future<Output = Result<EncodedReply, RpcError>> + Send;
 }
 
 /// Declares that a message is answered with a `T`. The sender infers its result type from it, and
-/// the receiver needs it to make an [`Answer`], so the compiler checks that both agree.
+/// the receiver needs it to make an [`EncodedReply`], so the compiler checks that both agree.
 pub struct Reply<T>(PhantomData<fn() -> T>);
 
-/// The encoded answer to a message.
-pub struct Answer(pub(super) Vec<u8>);
+/// The encoded reply to a message.
+pub struct EncodedReply(pub(super) Vec<u8>);
 
 impl<T: Serialize> Reply<T> {
-    /// Answers with `value`.
-    pub fn with(self, value: &T) -> Result<Answer, RpcError> {
-        encode(value, false).map(Answer)
+    /// Replies with `value`.
+    pub fn with(self, value: &T) -> Result<EncodedReply, RpcError> {
+        encode(value, false).map(EncodedReply)
     }
 
     /// Like [`Self::with`], but [compact](RemoteMessage::COMPACT).
-    pub fn with_compact(self, value: &T) -> Result<Answer, RpcError> {
-        encode(value, true).map(Answer)
+    pub fn with_compact(self, value: &T) -> Result<EncodedReply, RpcError> {
+        encode(value, true).map(EncodedReply)
     }
 }
 
@@ -98,9 +98,9 @@ impl<'de, T> Deserialize<'de> for Reply<T> {
 }
 
 /// Omits the contents, which may be cluster keys.
-impl fmt::Debug for Answer {
+impl fmt::Debug for EncodedReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Answer({} bytes)", self.0.len())
+        write!(f, "EncodedReply({} bytes)", self.0.len())
     }
 }
 
@@ -110,10 +110,10 @@ pub(crate) fn encode_message<M: RemoteMessage, T>(
     encode(&message(Reply(PhantomData)), M::COMPACT)
 }
 
-pub(crate) fn decode_answer<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcError> {
+pub(crate) fn decode_reply<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, RpcError> {
     starling_codec::decode(bytes).map_err(|error| {
         RpcError::internal(format!(
-            "cannot read the answer; the node may run another release: {error}"
+            "cannot read the reply; the node may run another release: {error}"
         ))
     })
 }

@@ -31,7 +31,9 @@ mod tests;
 mod tls_tests;
 
 pub use handle::ControlPlane;
-pub use message::{Answer, Inbox, LARGE_MESSAGE_BYTES, MAX_MESSAGE_BYTES, RemoteMessage, Reply};
-pub(crate) use message::{decode_answer, encode_message};
+pub use message::{
+    EncodedReply, Inbox, LARGE_MESSAGE_BYTES, MAX_MESSAGE_BYTES, RemoteMessage, Reply,
+};
+pub(crate) use message::{decode_reply, encode_message};
 pub use peer_sessions::{SessionDialer, sessions_child};
 pub use ractor_adapter::{Duplex, SessionStream};

@@ -1,4 +1,4 @@
-//! Finds an inbox, on this node or behind a session, and has it answer one message.
+//! Finds an inbox, on this node or behind a session, and has it handle one message.
 
 use std::time::Duration;
 
@@ -115,10 +115,10 @@ impl Outgoing {
             inbox,
             id: Some(id),
         };
-        let answer = timeout_at(self.deadline, reply).await;
+        let replied = timeout_at(self.deadline, reply).await;
         unanswered.id = None;
 
-        match answer {
+        match replied {
             Ok(Ok(bytes)) => decode_outcome(&bytes),
             Ok(Err(_)) => Err(RpcError::unavailable(format!(
                 "lost the `{actor}` actor of {node} before it answered"
@@ -128,7 +128,7 @@ impl Outgoing {
     }
 }
 
-/// Tells an inbox that the sender of a call has stopped waiting. Otherwise an abandoned change
+/// Notifies an inbox that the sender of a call has stopped waiting. Otherwise an abandoned change
 /// could take effect minutes later, and overwrite one that its sender has made since.
 struct CancelOnDrop {
     inbox: ActorCell,

@@ -5,16 +5,16 @@ use serde_bytes::ByteBuf;
 use starling_ids::NodeId;
 
 use super::message::encode_message;
-use super::{Answer, Inbox, MAX_MESSAGE_BYTES, RemoteMessage, Reply};
+use super::{EncodedReply, Inbox, MAX_MESSAGE_BYTES, RemoteMessage, Reply};
 use crate::error::RpcError;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum TestMessage {
-    /// Answers `SENDER: TEXT`, and rejects an empty text.
+    /// Replies `SENDER: TEXT`, and rejects an empty text.
     Echo(String, Reply<String>),
-    /// Answers with the number of bytes.
+    /// Replies with the number of bytes.
     Measure(ByteBuf, Reply<usize>),
-    /// Answers with this many bytes.
+    /// Replies with this many bytes.
     Produce(usize, Reply<ByteBuf>),
     Hang(Reply<()>),
 }
@@ -25,10 +25,10 @@ impl RemoteMessage for TestMessage {
 
 /// A message for an actor that no node runs.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct ForNobody(pub(crate) Reply<()>);
+pub(crate) struct ForMissingActor(pub(crate) Reply<()>);
 
-impl RemoteMessage for ForNobody {
-    const ACTOR: &'static str = "nobody";
+impl RemoteMessage for ForMissingActor {
+    const ACTOR: &'static str = "missing";
 }
 
 pub(crate) struct TestInbox;
@@ -38,7 +38,7 @@ impl Inbox for TestInbox {
 
     const MAX_IN_FLIGHT: usize = 32;
 
-    async fn receive(&self, from: NodeId, message: TestMessage) -> Result<Answer, RpcError> {
+    async fn receive(&self, from: NodeId, message: TestMessage) -> Result<EncodedReply, RpcError> {
         match message {
             TestMessage::Echo(text, _) if text.is_empty() => {
                 Err(RpcError::invalid(format!("empty text from {from}")))
@@ -64,10 +64,10 @@ pub(super) fn produce(length: usize) -> impl FnOnce(Reply<ByteBuf>) -> TestMessa
     move |reply| TestMessage::Produce(length, reply)
 }
 
-/// Returns the lengths at which [`measure`]'s message and [`produce`]'s answer reach the limit.
+/// Returns the lengths at which [`measure`]'s message and [`produce`]'s reply reach the limit.
 pub(super) fn largest_lengths() -> (usize, usize) {
     let message = encode_message(measure(MAX_MESSAGE_BYTES)).unwrap();
-    let answer = rmp_serde::to_vec(&ByteBuf::from(vec![0; MAX_MESSAGE_BYTES])).unwrap();
+    let reply = rmp_serde::to_vec(&ByteBuf::from(vec![0; MAX_MESSAGE_BYTES])).unwrap();
     let without_overhead = |encoded: Vec<u8>| 2 * MAX_MESSAGE_BYTES - encoded.len();
-    (without_overhead(message), without_overhead(answer))
+    (without_overhead(message), without_overhead(reply))
 }

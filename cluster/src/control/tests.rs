@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 use super::envelope::Incarnations;
 use super::send::Outgoing;
 use super::test_actor::{
-    ForNobody, TestInbox, TestMessage, echo, largest_lengths, measure, produce,
+    ForMissingActor, TestInbox, TestMessage, echo, largest_lengths, measure, produce,
 };
 use super::*;
 use crate::error::{RetryAdvice, RpcError, RpcErrorKind};
@@ -131,7 +131,7 @@ async fn echo_with_retry(from: &TestNode, to: &TestNode) -> String {
                 .control
                 .call(&to.name, echo("hi"), Duration::from_secs(2));
             match attempt.await {
-                Ok(answer) => return answer,
+                Ok(reply) => return reply,
                 Err(error) => assert!(
                     error.retry_advice() != RetryAdvice::DoNotRetry
                         || error.kind == RpcErrorKind::DeadlineExceeded,
@@ -151,8 +151,8 @@ async fn calls_in_both_directions_share_one_session() {
     let (nodes, _snapshot_tx) = start_nodes(&[("sa", 1), ("sb", 4)]).await;
     let (a, b) = (&nodes[0], &nodes[1]);
 
-    let answers = join_all((0..20).map(|_| call(a, b, echo("hi")))).await;
-    assert_eq!(answers, vec![Ok("sa: hi".to_owned()); 20]);
+    let replies = join_all((0..20).map(|_| call(a, b, echo("hi")))).await;
+    assert_eq!(replies, vec![Ok("sa: hi".to_owned()); 20]);
     assert_eq!(
         *a.dials.lock().unwrap(),
         1,
@@ -174,15 +174,15 @@ async fn failures_map_to_error_kinds() {
     let (nodes, snapshot_tx) = start_nodes(&[("fa", 1), ("fb", 1)]).await;
     let (a, b) = (&nodes[0], &nodes[1]);
 
-    let (message_length, answer_length) = largest_lengths();
-    let oversized = call(a, b, produce(answer_length + 1)).await;
+    let (message_length, reply_length) = largest_lengths();
+    let oversized = call(a, b, produce(reply_length + 1)).await;
     assert_eq!(kind(oversized), RpcErrorKind::Internal);
     let oversized = call(a, b, measure(message_length + 1)).await;
     assert_eq!(kind(oversized), RpcErrorKind::Invalid);
     let largest = call(a, b, measure(message_length)).await;
     assert_eq!(largest, Ok(message_length));
-    let largest = call(a, b, produce(answer_length)).await;
-    assert_eq!(largest.unwrap().len(), answer_length);
+    let largest = call(a, b, produce(reply_length)).await;
+    assert_eq!(largest.unwrap().len(), reply_length);
 
     let short_timeout = Duration::from_millis(50);
     let unanswered = a.control.call(&b.name, TestMessage::Hang, short_timeout);
@@ -219,11 +219,11 @@ async fn unknown_actor_and_unknown_message_are_named() {
 
     let (nodes, _snapshot_tx) = start_nodes(&[("ua", 1), ("ub", 1)]).await;
     for to in &nodes {
-        let error = call(&nodes[0], to, ForNobody).await.unwrap_err();
+        let error = call(&nodes[0], to, ForMissingActor).await.unwrap_err();
         assert_eq!(error.kind, RpcErrorKind::NotFound);
         assert_eq!(
             error.message,
-            format!("node {} runs no `nobody` actor", to.name)
+            format!("node {} runs no `missing` actor", to.name)
         );
 
         let error = call(&nodes[0], to, NextRelease::Added).await.unwrap_err();
@@ -248,7 +248,11 @@ async fn message_reaches_only_its_node_among_those_of_one_process() {
     impl Inbox for Named {
         type Message = Identify;
 
-        async fn receive(&self, _from: NodeId, message: Identify) -> Result<Answer, RpcError> {
+        async fn receive(
+            &self,
+            _from: NodeId,
+            message: Identify,
+        ) -> Result<EncodedReply, RpcError> {
             message.0.with(&self.0.to_owned())
         }
     }
@@ -305,7 +309,7 @@ struct WaitingInbox(mpsc::Sender<oneshot::Sender<()>>);
 impl Inbox for WaitingInbox {
     type Message = Wait;
 
-    async fn receive(&self, _from: NodeId, message: Wait) -> Result<Answer, RpcError> {
+    async fn receive(&self, _from: NodeId, message: Wait) -> Result<EncodedReply, RpcError> {
         let (release, released) = oneshot::channel();
         self.0.send(release).await.unwrap();
         released.await.expect("injected panic");

@@ -215,17 +215,17 @@ async fn call_to_frozen_peer_times_out_and_session_recovers() {
 async fn oversized_body_is_rejected_and_session_survives() {
     let pair = NodePair::start("tc", "td").await;
     let (a, b) = (&pair.a, pair.b.node());
-    let (message_length, answer_length) = largest_lengths();
+    let (message_length, reply_length) = largest_lengths();
     assert_eq!(pair.echo("one", TIMEOUT).await.unwrap(), "tc: one");
 
     let oversized = a.call(b, measure(message_length + 1), TIMEOUT).await;
     assert_eq!(oversized.unwrap_err().kind, RpcErrorKind::Invalid);
-    let oversized = a.call(b, produce(answer_length + 1), TIMEOUT).await;
+    let oversized = a.call(b, produce(reply_length + 1), TIMEOUT).await;
     assert_eq!(oversized.unwrap_err().kind, RpcErrorKind::Internal);
     let largest = a.call(b, measure(message_length), TIMEOUT).await;
     assert_eq!(largest, Ok(message_length));
-    let largest = a.call(b, produce(answer_length), TIMEOUT).await;
-    assert_eq!(largest.unwrap().len(), answer_length);
+    let largest = a.call(b, produce(reply_length), TIMEOUT).await;
+    assert_eq!(largest.unwrap().len(), reply_length);
     assert_eq!(pair.echo("two", TIMEOUT).await.unwrap(), "tc: two");
 
     // An oversized frame from an authenticated peer closes only that peer's connection.

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 use super::actor::{DirectoryHandle, DirectoryMsg};
 use super::protocol::{DirectoryRequest, DirectoryResponse};
-use crate::control::{Answer, ControlPlane, Inbox, RemoteMessage, Reply};
+use crate::control::{ControlPlane, EncodedReply, Inbox, RemoteMessage, Reply};
 use crate::error::RpcError;
 
 const RPC_TIMEOUT: Duration = Duration::from_secs(2);
@@ -67,7 +67,11 @@ impl Inbox for DirectoryHandle {
 
     const MAX_IN_FLIGHT: usize = 16;
 
-    async fn receive(&self, from: NodeId, message: DirectoryMessage) -> Result<Answer, RpcError> {
+    async fn receive(
+        &self,
+        from: NodeId,
+        message: DirectoryMessage,
+    ) -> Result<EncodedReply, RpcError> {
         let DirectoryMessage(request, reply) = message;
         if !request.is_within_limits() {
             return Err(RpcError::invalid(

@@ -11,7 +11,7 @@ use starling_ids::NodeId;
 use starling_platform::thread::spawn_blocking;
 
 use super::status::KeyRingSummary;
-use crate::control::{Answer, ControlPlane, Inbox, RemoteMessage, Reply};
+use crate::control::{ControlPlane, EncodedReply, Inbox, RemoteMessage, Reply};
 use crate::error::RpcError;
 use crate::security::{KeyRing, LiveKeyRing, SecretText, TlsError};
 use crate::transport::link::{ClientError, ControlClient};
@@ -51,13 +51,13 @@ pub(super) struct ExchangeOutcome {
     pub(super) persist_error: Option<String>,
 }
 
-/// Answers key exchanges with the node's ring, and adopts newer ones.
+/// Replies to key exchanges with the node's ring, and adopts newer ones.
 pub(crate) struct KeyInbox(pub(crate) LiveKeyRing);
 
 impl Inbox for KeyInbox {
     type Message = KeyExchange;
 
-    async fn receive(&self, from: NodeId, message: KeyExchange) -> Result<Answer, RpcError> {
+    async fn receive(&self, from: NodeId, message: KeyExchange) -> Result<EncodedReply, RpcError> {
         let KeyExchange(request, reply) = message;
         reply.with(&handle_request(&self.0, &from, request).await?)
     }

@@ -13,7 +13,7 @@ use starling_ids::{EndpointName, NodeId, RequestId};
 use super::protocol::KeyExchange;
 use super::*;
 use crate::config::ClusterConfig;
-use crate::control::{Answer, Inbox};
+use crate::control::{EncodedReply, Inbox};
 use crate::error::{RpcError, StreamError};
 use crate::mesh::Mesh;
 use crate::security::{ClusterKey, KeyId, KeyRing, KeyRingError};
@@ -255,13 +255,17 @@ async fn stale_joiner_or_seed_catches_up() {
     }
 }
 
-/// Never answers a key exchange.
+/// Never replies to a key exchange.
 struct SilentInbox;
 
 impl Inbox for SilentInbox {
     type Message = KeyExchange;
 
-    async fn receive(&self, _from: NodeId, _message: KeyExchange) -> Result<Answer, RpcError> {
+    async fn receive(
+        &self,
+        _from: NodeId,
+        _message: KeyExchange,
+    ) -> Result<EncodedReply, RpcError> {
         std::future::pending().await
     }
 }

@@ -8,7 +8,7 @@ use starling_ids::NodeId;
 use tokio::sync::oneshot;
 
 use super::actor::MembershipMsg;
-use crate::control::{Answer, Inbox, RemoteMessage, Reply};
+use crate::control::{EncodedReply, Inbox, RemoteMessage, Reply};
 use crate::error::RpcError;
 use crate::supervision::Handle;
 
@@ -35,7 +35,11 @@ pub(crate) struct MembershipInbox {
 impl Inbox for MembershipInbox {
     type Message = MembershipMessage;
 
-    async fn receive(&self, _from: NodeId, message: MembershipMessage) -> Result<Answer, RpcError> {
+    async fn receive(
+        &self,
+        _from: NodeId,
+        message: MembershipMessage,
+    ) -> Result<EncodedReply, RpcError> {
         match message {
             MembershipMessage::Ping(to, reply) => {
                 check_destination(self.address, to)?;

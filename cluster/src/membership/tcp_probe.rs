@@ -112,8 +112,8 @@ pub fn session_pinger(control: ControlPlane) -> ConnectionPinger {
                 return None;
             }
             let ping = |reply| MembershipMessage::Ping(peer.address, reply);
-            let answer = control.call(&peer.node, ping, limit).await;
-            match answer.map_err(|error| error.kind) {
+            let pong = control.call(&peer.node, ping, limit).await;
+            match pong.map_err(|error| error.kind) {
                 Ok(()) => Some(true),
                 // A broken session, or an inbox that is restarting or busy, is not evidence that
                 // the peer failed.

@@ -68,7 +68,7 @@ async fn push_pull_rounds(
     ))
 }
 
-/// Answers one round of a peer's sync.
+/// Serves one round of a peer's sync.
 pub(super) async fn serve_push_pull(
     commands: mpsc::Sender<GossipCommand>,
     request: Bytes,

@@ -253,7 +253,7 @@ impl Mesh {
         self.inner.blobs.clone()
     }
 
-    /// Sends a message to its actor on `node`, which may be this node, and returns the answer. See
+    /// Sends a message to its actor on `node`, which may be this node, and returns the reply. See
     /// [`ControlPlane::call`] for the errors.
     pub async fn call<M: RemoteMessage, T: DeserializeOwned>(
         &self,

@@ -224,7 +224,7 @@ impl Entries {
         }
         self.check_space(0, max_bytes)?;
 
-        // The API cannot delete a batch, so the oldest makes room.
+        // The API cannot delete a batch, so the oldest is evicted.
         let oldest = self.batches.iter().find(|(_, entry)| entry.input.is_none());
         let evicted = oldest
             .filter(|_| self.batches.len() >= MAX_ENTRIES)

@@ -23,10 +23,10 @@ pub(crate) fn new_id() -> Id {
     Id::new("1".parse().unwrap())
 }
 
-/// Answers a line's prompt and the number of the attempt, counted over all lines.
-type Script = dyn Fn(&str, usize) -> Answer + Send + Sync;
+/// Decides the outcome from a line's prompt and the number of the attempt, counted over all lines.
+type Script = dyn Fn(&str, usize) -> Scripted + Send + Sync;
 
-enum Answer {
+enum Scripted {
     After(Duration),
     Invalid,
     NoWorker,
@@ -46,20 +46,20 @@ impl LineExecutor for Gateway {
     fn execute(&self, request: LineRequest) -> BoxFuture<'static, LineResponse> {
         let body: Value = serde_json::from_slice(&request.body).unwrap();
         let attempt = self.num_attempts.fetch_add(1, Ordering::SeqCst);
-        let answer = (self.script)(body["prompt"].as_str().unwrap(), attempt);
+        let scripted = (self.script)(body["prompt"].as_str().unwrap(), attempt);
 
         Box::pin(async move {
-            if !matches!(answer, Answer::NoWorker) {
+            if !matches!(scripted, Scripted::NoWorker) {
                 request.until_routed.release();
             }
-            let status = match answer {
-                Answer::After(delay) => {
+            let status = match scripted {
+                Scripted::After(delay) => {
                     sleep(delay).await;
                     200
                 }
-                Answer::Invalid => 400,
-                Answer::NoWorker => 503,
-                Answer::WorkerLost => 502,
+                Scripted::Invalid => 400,
+                Scripted::NoWorker => 503,
+                Scripted::WorkerLost => 502,
             };
             let document = json!({"echo": body["prompt"], "usage": {"prompt_tokens": 2, "completion_tokens": 3}});
             LineResponse {
@@ -85,7 +85,7 @@ impl Fixture {
     async fn new(
         model: &str,
         num_lines: usize,
-        script: impl Fn(&str, usize) -> Answer + Send + Sync + 'static,
+        script: impl Fn(&str, usize) -> Scripted + Send + Sync + 'static,
     ) -> Self {
         let store = StateStore::new(Arc::new(InMemory::new())).await.unwrap();
         let mut input = ContentWriter::new(store.clone(), Content::empty("input".to_owned()));
@@ -206,8 +206,8 @@ const fn ms(value: u64) -> Duration {
 #[tokio::test(start_paused = true)]
 async fn each_line_has_one_result_after_crashes_and_beside_a_replaced_run() {
     let fixture = Fixture::new("m", 1_000, |prompt, attempt| match prompt.ends_with('7') {
-        true => Answer::Invalid,
-        false => Answer::After(ms(100 + attempt as u64 * 37 % 900)),
+        true => Scripted::Invalid,
+        false => Scripted::After(ms(100 + attempt as u64 * 37 % 900)),
     })
     .await;
 
@@ -251,9 +251,9 @@ async fn outage_fails_no_line_and_retries_only_a_few() {
     let fixture = Fixture::new("m", 1_000, |prompt, attempt| match attempt < 3_000 {
         true => {
             assert!(prompt.parse::<usize>().unwrap() < 32);
-            Answer::NoWorker
+            Scripted::NoWorker
         }
-        false => Answer::After(ms(1)),
+        false => Scripted::After(ms(1)),
     })
     .await;
 
@@ -273,7 +273,7 @@ async fn outage_fails_no_line_and_retries_only_a_few() {
 
 #[tokio::test(start_paused = true)]
 async fn line_that_keeps_losing_its_worker_fails_after_five_attempts() {
-    let fixture = Fixture::new("m", 1, |_, _| Answer::WorkerLost).await;
+    let fixture = Fixture::new("m", 1, |_, _| Scripted::WorkerLost).await;
     fixture.run(never_stopped(), true).await;
 
     let [_, errors] = fixture.results().await;
@@ -288,7 +288,7 @@ async fn stopped_batch_keeps_its_results_and_gives_the_other_lines_an_error() {
         (Status::Expired, "batch_expired"),
     ] {
         let delay =
-            |_: &str, attempt| Answer::After(ms(if attempt < 30 { 1_200 } else { 1 << 30 }));
+            |_: &str, attempt| Scripted::After(ms(if attempt < 30 { 1_200 } else { 1 << 30 }));
         let fixture = Fixture::new("m", 200, delay).await;
         let (stop, stopped) = watch::channel(Control::default());
         let mut running = JoinSet::new();
@@ -318,7 +318,7 @@ async fn stopped_batch_keeps_its_results_and_gives_the_other_lines_an_error() {
 
 #[tokio::test(start_paused = true)]
 async fn batch_pauses_while_its_tenant_lacks_space() {
-    let fixture = Fixture::new("m", 10, |_, _| Answer::After(ms(1))).await;
+    let fixture = Fixture::new("m", 10, |_, _| Scripted::After(ms(1))).await;
     let (control, controlled) = watch::channel(Control {
         stop: None,
         lacks_space: true,
@@ -338,7 +338,7 @@ async fn batch_pauses_while_its_tenant_lacks_space() {
 
 #[tokio::test(start_paused = true)]
 async fn batch_for_an_unknown_model_fails_before_any_line_runs() {
-    let fixture = Fixture::new("other", 3, |_, _| Answer::Invalid).await;
+    let fixture = Fixture::new("other", 3, |_, _| Scripted::Invalid).await;
     fixture.run(never_stopped(), true).await;
 
     let batch = fixture.batch.lock();
@@ -351,7 +351,7 @@ async fn batch_for_an_unknown_model_fails_before_any_line_runs() {
 
 #[tokio::test]
 async fn batch_is_behind_schedule_only_in_the_second_half_of_its_window() {
-    let fixture = Fixture::new("m", 0, |_, _| Answer::Invalid).await;
+    let fixture = Fixture::new("m", 0, |_, _| Scripted::Invalid).await;
     let Batch {
         spec, mut progress, ..
     } = fixture.batch.lock().clone();

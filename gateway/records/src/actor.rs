@@ -19,7 +19,7 @@ use futures::future::join_all;
 use jiff::{SignedDuration, Timestamp};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use starling_cluster::control::{Answer, Inbox, LARGE_MESSAGE_BYTES, RemoteMessage, Reply};
+use starling_cluster::control::{EncodedReply, Inbox, LARGE_MESSAGE_BYTES, RemoteMessage, Reply};
 use starling_cluster::discovery::InstanceKind;
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::{
@@ -239,7 +239,11 @@ impl Inbox for Records {
 
     const MAX_IN_FLIGHT: usize = 16;
 
-    async fn receive(&self, from: NodeId, message: RecordsMessage) -> Result<Answer, RpcError> {
+    async fn receive(
+        &self,
+        from: NodeId,
+        message: RecordsMessage,
+    ) -> Result<EncodedReply, RpcError> {
         match message {
             RecordsMessage::Find(filter, reply) => {
                 let found = self.with_store(move |store, now| store.find(&filter, now));

@@ -266,7 +266,7 @@ fn records_expire_and_their_usage_stays() {
 }
 
 #[test]
-fn oldest_records_make_room_also_after_a_restart() {
+fn oldest_records_are_deleted_first_also_after_a_restart() {
     let dir = TempDir::new().unwrap();
     let small = Retention {
         bytes: 10_000,

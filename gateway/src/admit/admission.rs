@@ -61,7 +61,7 @@ pub(crate) struct AdmissionPermit {
     arrived_at: Instant,
     /// Set if the request was refused at admission for its tenant's token rate limit.
     pub(crate) exceeded_rate_limit: Option<RateLimitStatus>,
-    /// A line of a batch waits by design, so its latency tells nothing about the service.
+    /// A line of a batch waits by design, so its latency is no measure of the service.
     pub(crate) is_batch_line: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Admit: decides whether a request may enter.
 //!
 //! `auth` identifies the caller, and `admission` grants the permit that the request holds until its
-//! response ends. `timeout_estimator` tells it how long clients are willing to wait.
+//! response ends. `timeout_estimator` estimates how long clients are willing to wait.
 
 pub(crate) mod admission;
 pub(crate) mod auth;

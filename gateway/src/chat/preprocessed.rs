@@ -28,7 +28,7 @@ pub(crate) struct PreprocessedRequest {
 impl PreprocessedRequest {
     /// Returns whether a prompt leaves less than its output limit, counted up to half of the context,
     /// or than an eighth of the context if there is no limit. A pass-through prompt's length is unknown.
-    pub(crate) fn lacks_output_room(&self, context_length: u32) -> bool {
+    pub(crate) fn lacks_output_space(&self, context_length: u32) -> bool {
         let limit = self.params.max_tokens.unwrap_or(context_length / 8);
         let max_prompt = (context_length - limit.min(context_length / 2)) as usize;
         let specs = self.specs.iter();

@@ -67,8 +67,9 @@ fn an_agent_conversation_becomes_chat_messages() {
 #[test]
 fn context_edit_keeps_the_thinking_of_the_last_turns() {
     let user = json!({"role": "user", "content": "a"});
-    let answer = json!({"role": "assistant", "content": [{"type": "thinking", "thinking": "hm"}]});
-    let messages = json!([user, answer, user, answer, user, answer, user]);
+    let thinking =
+        json!({"role": "assistant", "content": [{"type": "thinking", "thinking": "hm"}]});
+    let messages = json!([user, thinking, user, thinking, user, thinking, user]);
 
     for (keep, expected) in [
         (json!("all"), [true, true, true]),

@@ -1,4 +1,4 @@
-//! Tests that no API reports a malformed or cut tool call as complete, whoever parses it.
+//! Tests that no API reports a malformed or cut tool call as complete, wherever it is parsed.
 
 use serde_json::{Value, json};
 use starling_protocol::codec::{CodecDifference, CodecReport};

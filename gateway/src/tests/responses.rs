@@ -289,7 +289,7 @@ async fn second_attempt_has_the_stored_conversation() {
 }
 
 #[tokio::test]
-async fn automatic_truncation_drops_old_turns_until_the_output_has_room() {
+async fn automatic_truncation_drops_old_turns_until_the_output_fits() {
     let (cluster, gateway) = start("a", FinishReason::Stop);
     let conversation = |num_turns: usize, truncation: &str| {
         let turns = (0..num_turns).flat_map(|turn| {

@@ -1,4 +1,4 @@
-//! Tests that the room that stored responses take follows their content.
+//! Tests that the space that stored responses take follows their content.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -20,7 +20,7 @@ fn random_text(len: usize) -> String {
     Alphanumeric.sample_string(&mut StdRng::seed_from_u64(1), len)
 }
 
-fn cluster_that_says(text: String) -> Arc<MockCluster> {
+fn cluster_that_generates(text: String) -> Arc<MockCluster> {
     let respond = move |_: &_| MockResponse::text(&text, FinishReason::Stop);
     MockCluster::with_models(vec![card("m", 1 << 20)], respond)
 }
@@ -57,17 +57,17 @@ async fn delete(gateway: &TestGateway, response: &Value) {
 #[tokio::test]
 async fn a_late_turn_takes_no_more_than_an_early_one() {
     for resends in [false, true] {
-        let cluster = cluster_that_says("ok".into());
+        let cluster = cluster_that_generates("ok".into());
         let gateway = TestGateway::new(&cluster);
         let mut conversation = Vec::new();
         let mut previous = Value::Null;
         let mut sizes = Vec::new();
         for turn in 10..50 {
-            let question = json!({"role": "user", "content": turn.to_string()});
-            conversation.push(question.clone());
+            let message = json!({"role": "user", "content": turn.to_string()});
+            conversation.push(message.clone());
             let fields = match resends {
                 true => json!({"input": conversation}),
-                false => json!({"input": [question], "previous_response_id": previous["id"]}),
+                false => json!({"input": [message], "previous_response_id": previous["id"]}),
             };
             previous = create(&gateway, fields).await.json();
             conversation.push(previous["output"][0].clone());
@@ -83,7 +83,7 @@ async fn a_late_turn_takes_no_more_than_an_early_one() {
 
 #[tokio::test]
 async fn a_conversation_outlasts_its_earlier_turns_and_goes_with_the_last() {
-    let cluster = cluster_that_says("ok".into());
+    let cluster = cluster_that_generates("ok".into());
     let gateway = TestGateway::new(&cluster);
     let texts = ["a", "b", "c"].map(|letter| letter.repeat(10_000));
     let mut previous = Value::Null;
@@ -110,7 +110,7 @@ async fn a_conversation_outlasts_its_earlier_turns_and_goes_with_the_last() {
 async fn a_finished_background_response_takes_about_what_a_foreground_one_does() {
     let mut sizes = Vec::new();
     for background in [false, true] {
-        let cluster = cluster_that_says(random_text(5_000));
+        let cluster = cluster_that_generates(random_text(5_000));
         let response = stream(&TestGateway::new(&cluster), background).await;
         assert_eq!(response["status"], "completed");
         sizes.push(stored_bytes(&cluster));
@@ -139,7 +139,7 @@ async fn a_running_response_takes_one_short_entry_for_each_batch() {
 #[tokio::test(start_paused = true)]
 async fn a_background_response_fits_in_a_store_that_one_foreground_response_fills() {
     let text = random_text(2_000);
-    let roomy = cluster_that_says(text.clone());
+    let roomy = cluster_that_generates(text.clone());
     stream(&TestGateway::new(&roomy), false).await;
 
     let (cluster, sender) = paced_cluster();

@@ -8,7 +8,7 @@
 //!
 //! A majority always decides. So does one of two voters, if it is still in the session that the
 //! decision names and the other's session has ended. That can hold for only one of them, so a voter
-//! in that session has missed no decision, and can answer a read alone.
+//! in that session has missed no decision, and can serve a read alone.
 
 use std::net::SocketAddr;
 

@@ -111,7 +111,7 @@ impl HostPinner {
         self.wake.send_replace(());
     }
 
-    /// Says how much of the region could not be locked, and why.
+    /// Describes how much of the region could not be locked, and why.
     pub fn shortfall(&self) -> Option<String> {
         self.shortfall.borrow().clone()
     }

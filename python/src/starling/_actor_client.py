@@ -81,7 +81,7 @@ class _TypedCall(ActorCall):
         self._stream = partial(_convert_items, self._stream, replies)
 
     async def _send_one_way(self) -> None:
-        # No reply would tell the sender that the actor has refused the arguments.
+        # No reply would inform the sender that the actor has refused the arguments.
         self._interface.check_request(self.request)
         await super()._send_one_way()
 
@@ -142,7 +142,7 @@ class ActorRef:
 
 
 class _TypedRef(ActorRef):
-    """A handle that stands for an instance of the actor's class, as type checkers are told."""
+    """A handle that stands for an instance of the actor's class, as type checkers see it."""
 
     def __init__(self, channel: Channel, target: dict[str, object], interface: Interface) -> None:
         super().__init__(channel, target)
@@ -259,7 +259,7 @@ async def send(call: UnsentCall) -> None:
 
 
 def unsent(call: UnsentCall) -> ActorCall:
-    """Rejects `self.tick()`, which a type checker cannot tell from a call on a typed handle."""
+    """Rejects `self.tick()`, which to a type checker looks like a call on a typed handle."""
     if isinstance(call, ActorCall):
         return call
     if isinstance(call, Coroutine):
@@ -276,7 +276,7 @@ def as_async(
     method: Callable[_Parameters, _Result],
 ) -> Callable[_Parameters, Coroutine[Any, Any, _Result]]: ...
 def as_async(method: Callable[..., Any]) -> Callable[..., Any]:
-    """Tells type checkers that a plain `def` is asynchronous on a typed handle. Does nothing else.
+    """Declares that a plain `def` is asynchronous on a typed handle. Only affects type checkers.
 
     For example, `await as_async(counter.reset)()`. An `async def` method does not need it.
     """

@@ -16,7 +16,7 @@ class ActorSocket:
         self._connection = connection
         self._descriptor = connection.socket.fileno()
         self._loop = asyncio.get_running_loop()
-        # Held while a frame is written, and until a checkpoint has its answer.
+        # Held while a frame is written, and until a checkpoint has its reply.
         self._lock = asyncio.Lock()
         self._checkpoints: set[asyncio.Task[bytes | CallError]] = set()
         self._cancellable: asyncio.Task[Any] | None = None
@@ -41,18 +41,18 @@ class ActorSocket:
         await asyncio.sleep(0)  # A generator that never awaits must not starve the others.
 
     async def send_checkpoint(self, payload: bytes) -> bytes:
-        """Returns the node's answer. Checkpoints are sent in the order of the calls."""
-        # An exchange outlives a canceled caller, or its answer would be taken for a command.
+        """Returns the node's reply. Checkpoints are sent in the order of the calls."""
+        # An exchange outlives a canceled caller, or its reply would be taken for a command.
         exchange = asyncio.create_task(self._exchange(payload))
         self._checkpoints.add(exchange)
         exchange.add_done_callback(self._checkpoints.discard)
 
-        answer = await asyncio.shield(exchange)
-        if isinstance(answer, Disconnected):
+        reply = await asyncio.shield(exchange)
+        if isinstance(reply, Disconnected):
             raise asyncio.CancelledError
-        if isinstance(answer, CallError):
-            raise answer
-        return answer
+        if isinstance(reply, CallError):
+            raise reply
+        return reply
 
     async def wait_for_checkpoints(self) -> None:
         if self._checkpoints:

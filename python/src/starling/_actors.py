@@ -126,7 +126,7 @@ def myself(instance: _Actor) -> _Actor:
 
 
 def read_only(method: _Function) -> _Function:
-    """Lets a durable actor's method answer while another method runs.
+    """Lets a durable actor's method be called while another method runs.
 
     Each call gets a new instance of the class, with the state of the last finished request or
     checkpoint. `started` does not run for it. A call that changes `self.state` fails.

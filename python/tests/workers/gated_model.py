@@ -1,4 +1,4 @@
-"""Serves a model that records each question, and answers `gated` only once `release` exists."""
+"""Serves a model that records each prompt, and completes `gated` only once `release` exists."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -9,13 +9,13 @@ import starling
 
 @starling.model("gated")
 async def gated(request: starling.GenerateRequest) -> AsyncIterator[str]:
-    question = request.messages[-1]["content"]
-    with Path("questions").open("a") as questions:
-        print(ascii(question), file=questions)
+    prompt = request.messages[-1]["content"]
+    with Path("prompts").open("a") as prompts:
+        print(ascii(prompt), file=prompts)
 
-    while question == "gated" and not Path("release").exists():
+    while prompt == "gated" and not Path("release").exists():
         await asyncio.sleep(0.01)
-    yield question.upper()
+    yield prompt.upper()
 
 
 starling.run(gated)

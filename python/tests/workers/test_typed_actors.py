@@ -213,9 +213,9 @@ def test_research_example_repeats_only_the_step_that_a_crash_cut_short(node: Nod
     wait_until(lambda: "gated" in node.models())
     process = serve(node, ["researcher"], *program, "host", "gated")
 
-    def times_asked(question: str) -> int:
-        file = node.home / "questions"
-        return file.read_text().splitlines().count(ascii(question)) if file.exists() else 0
+    def times_asked(prompt: str) -> int:
+        file = node.home / "prompts"
+        return file.read_text().splitlines().count(ascii(prompt)) if file.exists() else 0
 
     def status() -> list[str]:
         return node.output(*program, "status", "job").splitlines()
@@ -228,7 +228,7 @@ def test_research_example_repeats_only_the_step_that_a_crash_cut_short(node: Nod
     (node.home / "release").touch()
     serve(node, ["researcher"], *program, "host", "gated")
     wait_until(lambda: status()[-1] == "SUMMARIZE: ONE GATED THREE")
-    assert [times_asked(question) for question in ("one", "gated", "three")] == [1, 2, 1]
+    assert [times_asked(prompt) for prompt in ("one", "gated", "three")] == [1, 2, 1]
 
 
 def test_module_and_caller_of_the_guide_run(node: Node) -> None:

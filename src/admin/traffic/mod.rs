@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use starling_cluster::control::{Answer, Inbox, RemoteMessage, Reply};
+use starling_cluster::control::{EncodedReply, Inbox, RemoteMessage, Reply};
 use starling_cluster::mesh::Mesh;
 use starling_cluster::supervision::SupervisorError;
 use starling_cluster::transport::stream::RpcError;
@@ -37,7 +37,11 @@ struct TrafficInbox(Arc<Mutex<TrafficHistory>>);
 impl Inbox for TrafficInbox {
     type Message = LatestSamples;
 
-    async fn receive(&self, _from: NodeId, message: LatestSamples) -> Result<Answer, RpcError> {
+    async fn receive(
+        &self,
+        _from: NodeId,
+        message: LatestSamples,
+    ) -> Result<EncodedReply, RpcError> {
         let LatestSamples(count, reply) = message;
         let traffic = self.0.lock().latest(count as usize);
         reply.with(&traffic)

@@ -72,7 +72,7 @@ impl AdminArgs {
         Ok(())
     }
 
-    /// Sends a message to the node, and returns its answer.
+    /// Sends a message to the node, and returns its reply.
     pub(crate) async fn call<T: DeserializeOwned>(
         &self,
         message: impl FnOnce(Reply<T>) -> AdminMessage,
@@ -86,8 +86,8 @@ impl AdminArgs {
         timeout: Duration,
     ) -> Result<T, CliError> {
         let (address, key) = self.resolve_target()?;
-        let answer = admin::call(&address, &key, message, timeout).await;
-        answer.map_err(|error| to_cli_error(&address, error))
+        let result = admin::call(&address, &key, message, timeout).await;
+        result.map_err(|error| to_cli_error(&address, error))
     }
 
     pub(crate) async fn send<T: DeserializeOwned>(
@@ -96,8 +96,8 @@ impl AdminArgs {
     ) -> Result<T, CliError> {
         let (address, key) = self.resolve_target()?;
         let running = admin::run_command(&address, &key, &command, admin::COMMAND_TIMEOUT);
-        let answer = Box::pin(running).await;
-        answer.map_err(|error| to_cli_error(&address, error))
+        let result = Box::pin(running).await;
+        result.map_err(|error| to_cli_error(&address, error))
     }
 }
 

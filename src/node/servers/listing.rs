@@ -1,4 +1,4 @@
-//! Derives the set of servers from the configured URLs and the DNS answers.
+//! Derives the set of servers from the configured URLs and the DNS responses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -19,7 +19,7 @@ struct DnsName {
     url: ServerUrl,
     /// `None` until the first lookup ends.
     addresses: Option<BTreeSet<IpAddr>>,
-    /// Why `addresses` is not the last answer.
+    /// Why `addresses` is not the last response.
     problem: Option<String>,
 }
 
@@ -63,7 +63,7 @@ impl Listing {
         urls.map(|url| (url.to_string(), url)).collect()
     }
 
-    /// Iterates over the names whose last answer is not followed.
+    /// Iterates over the names whose last response is not followed.
     pub(super) fn problems(&self) -> impl Iterator<Item = (String, ServerState)> {
         self.names.iter().filter_map(|name| {
             let state = ServerState::Unusable(name.problem.clone()?);
@@ -77,20 +77,20 @@ impl Listing {
     pub(super) fn record(
         &mut self,
         url: &ServerUrl,
-        answer: Result<BTreeSet<IpAddr>, String>,
+        response: Result<BTreeSet<IpAddr>, String>,
         is_down: impl Fn(&str) -> bool,
     ) -> Option<String> {
         let index = self.names.iter().position(|name| name.url == *url)?;
         let mut known = self.names[index].addresses.take().unwrap_or_default();
         let max_servers = self.max_servers;
-        let room = max_servers.saturating_sub(self.servers().len());
+        let num_free = max_servers.saturating_sub(self.servers().len());
 
-        let problem = match answer {
+        let problem = match response {
             Ok(listed) => {
                 // The servers that already run keep their places.
                 known.retain(|address| listed.contains(address));
                 let new = Vec::from_iter(listed.difference(&known).copied());
-                known.extend(new.into_iter().take(room.saturating_sub(known.len())));
+                known.extend(new.into_iter().take(num_free.saturating_sub(known.len())));
 
                 let num_unused = listed.len() - known.len();
                 (num_unused > 0).then(|| format!(
@@ -121,11 +121,11 @@ mod tests {
         Listing::new(&ServerSource::parse_list(sources).unwrap(), max_servers)
     }
 
-    fn record(listing: &mut Listing, answer: Result<&[&str], &str>, down: &str) -> Vec<String> {
+    fn record(listing: &mut Listing, response: Result<&[&str], &str>, down: &str) -> Vec<String> {
         let name = listing.names().next().unwrap().clone();
         let parse = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect();
-        let answer = answer.map(parse).map_err(str::to_owned);
-        listing.record(&name, answer, |url| url == down);
+        let response = response.map(parse).map_err(str::to_owned);
+        listing.record(&name, response, |url| url == down);
         listing.servers().into_keys().collect()
     }
 
@@ -134,8 +134,8 @@ mod tests {
         let mut listing = listing("dns+http://pool:1/a,http://192.0.2.1:1/a", 9);
         assert!(!listing.is_complete());
 
-        let answer = ["192.0.2.1", "192.0.2.2"];
-        let servers = record(&mut listing, Ok(&answer), "");
+        let response = ["192.0.2.1", "192.0.2.2"];
+        let servers = record(&mut listing, Ok(&response), "");
         assert_eq!(servers, ["http://192.0.2.1:1/a", "http://192.0.2.2:1/a"]);
         assert!(listing.is_complete());
 

@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) enum LookupError {
     #[error(transparent)]
     Resolver(#[from] std::io::Error),
-    #[error("no DNS answer within {TIMEOUT:?}")]
+    #[error("no DNS response within {TIMEOUT:?}")]
     Timeout,
     #[error("the name has no addresses")]
     Empty,
@@ -36,8 +36,8 @@ pub(crate) async fn look_up(
     name: &ServerUrl,
     resolve: HostResolver,
 ) -> Result<BTreeSet<IpAddr>, LookupError> {
-    let answer = timeout(TIMEOUT, resolve(name.host_name().unwrap_or_default())).await;
-    let addresses = answer.map_err(|_| LookupError::Timeout)??;
+    let response = timeout(TIMEOUT, resolve(name.host_name().unwrap_or_default())).await;
+    let addresses = response.map_err(|_| LookupError::Timeout)??;
     if addresses.is_empty() {
         return Err(LookupError::Empty);
     }

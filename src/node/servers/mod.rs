@@ -9,11 +9,11 @@
 //! - **Owns** the [listing] of servers, and each [server's task](server) with its workers.
 //!   It publishes each server's state in the node's status. Nodes that list the same server
 //!   [decide](ownership) from those states which of them serves it.
-//! - **Messages:** none. It reacts to DNS answers, to service discovery, to its servers' reports and
+//! - **Messages:** none. It reacts to DNS responses, to service discovery, to its servers' reports and
 //!   to the node's shutdown.
 //! - **Bound:** [`MAX_WORKERS`] servers and as many workers, including those that drain. A lookup, a
 //!   query, a handover and a drain each have a deadline.
-//! - **A restart loses** the workers, whose requests fail over, and the last DNS answers.
+//! - **A restart loses** the workers, whose requests fail over, and the last DNS responses.
 //!
 //! These workers have no KV events, no KV connector and no reconciler, each of which needs a node
 //! for one server.
@@ -285,8 +285,8 @@ impl Follower {
                 matches!(state, ServerState::Down | ServerState::Unusable(_))
             })
         };
-        let answer = lookup.addresses.map_err(|error| error.to_string());
-        if let Some(reason) = self.listing.record(&lookup.name, answer, is_down) {
+        let response = lookup.addresses.map_err(|error| error.to_string());
+        if let Some(reason) = self.listing.record(&lookup.name, response, is_down) {
             tracing::warn!(name = %lookup.name, reason, "cannot follow a DNS name");
         }
     }
@@ -322,7 +322,7 @@ impl Follower {
             is_any_starting |= server.is_starting();
         }
 
-        // One DNS answer may replace all servers of a model.
+        // One DNS response may replace all servers of a model.
         self.servers.retain(|key, server| {
             listed.contains_key(key)
                 || (is_any_starting && now < server.last_listed_at + REPLACEMENT_TIMEOUT)

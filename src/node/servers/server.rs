@@ -163,7 +163,7 @@ impl ServerTask {
         workers: &mut Vec<DynamicWorker>,
     ) -> Result<(), RpcError> {
         let context = &self.context;
-        context.workers.check_room(model.num_ranks().into())?;
+        context.workers.check_capacity(model.num_ranks().into())?;
 
         for rank in 0..model.num_ranks() {
             let config = WorkerConfig {
@@ -247,7 +247,7 @@ impl ServerTask {
     fn drain(&self, workers: Vec<DynamicWorker>) {
         let limit = self.context.config.drain_timeout;
         for worker in workers {
-            // The set has room for all workers of a node, and closes only when they all stop.
+            // The set can hold all workers of a node, and closes only when they all stop.
             self.context.drains.spawn(async move {
                 if timeout(limit, worker.drain()).await.is_err() {
                     tracing::warn!(worker = %worker.id(), "drain timed out with sequences still running");

@@ -1,4 +1,4 @@
-//! The limits of an attached server whose node was told none.
+//! The limits of an attached server whose node is configured with none.
 
 use std::time::Duration;
 

@@ -291,7 +291,7 @@ pub enum NetworkError {
     /// The response body is shorter than the file.
     #[error("the connection ended early")]
     Truncated,
-    /// The Hub is failing or overloaded. It may have said how long to wait.
+    /// The Hub is failing or overloaded. It may have specified how long to wait.
     #[error("HTTP {0}")]
     Status(StatusCode, Option<Duration>),
     /// The response does not hold the requested part of the named file.

@@ -279,7 +279,7 @@ impl Hub {
     }
 
     /// Returns whether the Hub resolves the revision of `model` to another commit than that of
-    /// `snapshot`. An engine that gets no answer uses its cache, so an error counts as no change.
+    /// `snapshot`. An engine that gets no response uses its cache, so an error counts as no change.
     pub async fn has_moved(&self, model: &HubModel, snapshot: &Path) -> bool {
         let Ok(client) = HubClient::new(&self.options, model, SnapshotStatus::Complete) else {
             return false;
@@ -431,7 +431,7 @@ impl SnapshotDownload<'_> {
     }
 }
 
-/// Caches an answer of the Hub. A read-only cache is still usable.
+/// Caches a response of the Hub. A read-only cache is still usable.
 fn record(path: &Path, text: &str) {
     if let Err(error) = download::write_atomic(path, text) {
         tracing::debug!(%error, "failed to update the Hub cache");

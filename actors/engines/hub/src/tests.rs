@@ -29,7 +29,7 @@ struct MockRepo {
     disconnect_after: Mutex<Vec<usize>>,
     /// Status and `x-error-code` returned for every request.
     error_response: Option<(StatusCode, &'static str)>,
-    /// Statuses that answer the next requests, last entry first. `None` lets a request through.
+    /// Statuses of the next responses, last entry first. `None` lets a request through.
     failures: Mutex<Vec<Option<StatusCode>>>,
     /// Replaces [`COMMIT`] as the head of every branch.
     pushed: Mutex<Option<&'static str>>,
@@ -684,7 +684,7 @@ async fn failed_download_of_a_new_commit_does_not_return_the_old_one() {
 #[tokio::test]
 async fn every_request_survives_a_passing_error() {
     for status in [408, 429, 500, 503] {
-        // Every fourth request fails, which leaves room for an attempt and its redirect.
+        // Every fourth request fails, so three pass in a row: enough for an attempt and its redirect.
         let pattern = [None, None, None, StatusCode::from_u16(status).ok()];
         let server = MockHub::new(MockRepo {
             failures: Mutex::new(pattern.repeat(100)),

@@ -106,7 +106,7 @@ impl EngineLaunch {
             args: is_optional.then(|| [&bare.argv[1..], &bare.added_args[..]].concat()),
             reason: Arc::default(),
         };
-        // With native disaggregation, the engine has no room for the connector anyway. With a socket
+        // With native disaggregation, the engine cannot take the connector anyway. With a socket
         // of the user's, a script may add the connector itself.
         let is_set = |setting| plan.settings.contains_key(&setting);
         if let Some((_, reason)) = obstacle.and_then(|warning| warning.split_once(": "))
@@ -143,7 +143,7 @@ impl EngineLaunch {
         &self.plan
     }
 
-    /// Returns the cell that says why the engine runs without the KV connector, once that is known.
+    /// Returns the cell with the reason why the engine runs without the KV connector, once that is known.
     pub fn no_connector_reason(&self) -> Arc<OnceLock<String>> {
         self.fallback.reason.clone()
     }

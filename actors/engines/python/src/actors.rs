@@ -216,15 +216,15 @@ impl PythonActor {
                 ActorOutput::Checkpoint(changes) => {
                     // A method that caught this error would go on with only some of its timers.
                     self.apply(changes, context)?;
-                    let answer = self.checkpoint(context).await;
-                    turn.send(answer).await?;
+                    let response = self.checkpoint(context).await;
+                    turn.send(response).await?;
                 }
                 ActorOutput::Return(end) => return Ok(end),
             }
         }
     }
 
-    /// Returns the answer for the process: a checkpoint can extend the deadline of nested calls.
+    /// Returns the response for the process: a checkpoint can extend the deadline of nested calls.
     async fn checkpoint(&mut self, context: &mut ActorContext<Self>) -> Result<Bytes, RpcError> {
         context.checkpoint(self).await?;
         encode(&InboundCall::current().map(|call| call.time_left_ms()))

@@ -5,7 +5,7 @@
 //! | Socket | Opening messages | Then |
 //! |---|---|---|
 //! | Call from Python | [`VERSION`], [`Hello`], request | Responses, then `End` or `Error`. After `End`, another call may follow. |
-//! | Call to an actor | [`ActorMessage`] | [`ActorOutput`]s up to `Return`, or `Error`. The node answers each `Checkpoint`. Another message may follow. Closing the socket cancels the method. |
+//! | Call to an actor | [`ActorMessage`] | [`ActorOutput`]s up to `Return`, or `Error`. The node replies to each `Checkpoint`. Another message may follow. Closing the socket cancels the method. |
 //! | Call to Python | [`InboundCall`] or nil, request | Responses, then `End` or `Error` |
 //! | Registration | [`VERSION`], [`Hello`] | The node replies `End` or `Error`, then sends one byte with a descriptor per call. Python sends empty messages as heartbeats, and `End` to drain. |
 
@@ -210,7 +210,7 @@ impl<'a> ActorMessage<'a> {
 #[derive(Deserialize)]
 pub(super) enum ActorOutput {
     Yield(Value),
-    /// The node answers with `Error`, or with the milliseconds until the call's deadline, if any.
+    /// The node replies with `Error`, or with the milliseconds until the call's deadline, if any.
     Checkpoint(Changes),
     Return(TurnEnd),
 }

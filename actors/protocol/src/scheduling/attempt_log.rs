@@ -35,9 +35,9 @@ pub enum AttemptPurpose {
     Interruption,
     /// It has discarded output that an engine could not continue.
     Restart,
-    /// It has made room for another request.
+    /// It was stopped in favor of another request.
     Preemption,
-    /// An engine has called it invalid. Only another's verdict tells a bad request from a
+    /// An engine has called it invalid. Only another's verdict distinguishes a bad request from a
     /// misconfigured engine.
     SecondOpinion,
     /// It keeps running on its worker during the search.

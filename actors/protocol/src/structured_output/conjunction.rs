@@ -45,7 +45,7 @@ pub fn find_keyword<'a>(root: &Value, schema: &'a Value) -> Option<&'a str> {
     is_narrowed.then_some("type")
 }
 
-/// Requires the tags of each `oneOf` whose members only optional tags tell apart.
+/// Requires the tags of each `oneOf` whose members only optional tags distinguish.
 ///
 /// Pydantic makes a discriminator optional if it has a default. Output without it could match
 /// several members, and Pydantic itself would reject it.
@@ -212,7 +212,7 @@ fn is_required(object: &Value, name: &str) -> bool {
     names.any(|required| required == name)
 }
 
-/// Returns each object's tags, if they tell all objects apart. A tag is an eligible property whose
+/// Returns each object's tags, if they distinguish all objects. A tag is an eligible property whose
 /// constants divide the objects into groups. In a nested union, further tags divide a group.
 fn find_tags<'a>(
     objects: &[&'a Value],

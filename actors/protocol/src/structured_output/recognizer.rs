@@ -117,7 +117,7 @@ impl Recognizer {
         Ok(Self(Mutex::new(parser)))
     }
 
-    /// Returns false also if the answer would exceed the limits, which count work and not time.
+    /// Returns false also if matching would exceed the limits, which count work and not time.
     pub fn matches(&self, text: &str) -> bool {
         let mut parser = self.0.lock().deep_clone();
         let recognize = || {
@@ -170,8 +170,8 @@ line: ("+" | "-" | " ") /(.*)/ LF -> change
         }
 
         let digits = Recognizer::from_regex(r"^\d{2}/\d+$").unwrap();
-        let answers = ["12/3", "12/", "a12/3", "12/3a", ""].map(|text| digits.matches(text));
-        assert_eq!(answers, [true, false, false, false, false]);
+        let matches = ["12/3", "12/", "a12/3", "12/3a", ""].map(|text| digits.matches(text));
+        assert_eq!(matches, [true, false, false, false, false]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Decides every retry, failover, migration and wait of a request. Does no I/O: the
 //! [dispatcher](super::dispatcher) and the [response stream](super::response_stream) report what
-//! happened, and do what they are told.
+//! happened, and carry out the decisions.
 //!
 //! ```text
 //!                         accepted              migration wanted
@@ -133,7 +133,7 @@ enum Phase {
     #[default]
     Running,
     Migrating,
-    /// A migration makes room too, but only if it succeeds. Routers and workers send a preemption
+    /// A migration frees capacity too, but only if it succeeds. Routers and workers send a preemption
     /// only once, so it has to be remembered.
     MigratingBeforePreemption,
 }
@@ -216,7 +216,7 @@ impl Recovery {
         }
     }
 
-    /// Counts a failed attempt, and returns what the router must be told of it.
+    /// Counts a failed attempt, and returns the report for the router.
     pub(super) fn record_failure(
         &mut self,
         attempt: &AttemptState,

@@ -31,7 +31,7 @@ use crate::client::request::ResumableRequest;
 use crate::client::request::weights_pin::PinStatus;
 
 /// Maximum number of sends between two tokens. Sends to full workers do not count, because a request
-/// may wait for room until its deadline.
+/// may wait for capacity until its deadline.
 pub(crate) const MAX_SENDS: u32 = 128;
 /// Workers tried in one round.
 const MAX_ATTEMPTS: u32 = 3;
@@ -47,7 +47,7 @@ const RESUBMIT_DELAY: Duration = Duration::from_millis(150);
 /// Gives a worker time to notice that its engine has paused or changed.
 const INTERRUPTION_DELAY: Duration = Duration::from_millis(100);
 
-/// This node gets no event when a router or a worker has caught up with its catalog, or has room
+/// This node gets no event when a router or a worker has caught up with its catalog, or has capacity
 /// again. So a wait between rounds also ends after a backoff, which doubles up to the maximum.
 const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
@@ -141,7 +141,7 @@ pub(crate) enum Outcome {
         /// Whether the request has waited for KV memory.
         was_held: bool,
     },
-    /// [`QueueWatch`] told the request to leave.
+    /// [`QueueWatch`] took the request out of the queue.
     LeftQueue,
     Refused(Refusal),
     /// A sleep or a wait has ended.
@@ -313,7 +313,7 @@ impl Search {
     ) -> GenerateError {
         self.count_failover("failed");
         let is_quarantined = matches!(error, GenerateError::Quarantined(_));
-        // What ended the last attempt says more than the lack of a next one.
+        // What ended the last attempt is more informative than the lack of a next one.
         match self.cause.take() {
             Some(cause) if !is_quarantined || self.purpose == Purpose::SecondOpinion => {
                 cause.into_error(request)
@@ -526,7 +526,7 @@ impl Search {
             return self.back_off(reason, request, around);
         }
 
-        // A preempted request gave up its place for another, so it waits as long as there is no room.
+        // A preempted request gave up its place for another, so it waits as long as there is no capacity.
         if self.purpose == Purpose::Preemption && reason == WaitReason::Overload {
             self.failover_deadline = now + FAILOVER_TIMEOUT;
         }

@@ -372,7 +372,7 @@ fn failover_backs_off_for_fifteen_seconds_and_reports_its_cause() {
 }
 
 #[test]
-fn preempted_request_waits_as_long_as_there_is_no_room() {
+fn preempted_request_waits_as_long_as_there_is_no_capacity() {
     let mut world = World::running();
     world.search_after(Event::Preempted);
 

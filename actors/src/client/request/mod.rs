@@ -137,7 +137,7 @@ impl ResumableRequest {
         }
     }
 
-    /// Tells the router that `worker` failed, so that it can count that once another has succeeded.
+    /// Reports to the router that `worker` failed, so that it can count that once another has succeeded.
     pub(super) fn blame(&mut self, worker: &WorkerId, had_output: bool) {
         let blamed = &mut self.route.blamed;
         if blamed.iter().all(|blamed| blamed.worker != *worker) {

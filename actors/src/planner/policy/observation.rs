@@ -138,7 +138,7 @@ impl Observation {
     }
 }
 
-/// A batch fills any number of workers, so its load is no demand. Workers cannot tell it from other
+/// A batch fills any number of workers, so its load is no demand. Workers cannot distinguish it from other
 /// load, so its share is taken to be that of its sequences.
 fn remove_batch_load(workers: &mut [WorkerObservation], batch_seqs: u32) {
     if batch_seqs == 0 {

@@ -281,7 +281,7 @@ fn agent_moves_to_an_idle_worker_unless_it_would_evict_another_session() {
 }
 
 #[test]
-fn agent_moves_from_a_full_cache_to_one_with_room() {
+fn agent_moves_from_a_full_cache_to_one_with_free_memory() {
     for is_next_turn in [false, true] {
         let mut router = new_router(&[WorkerRole::Both; 2]);
         let request = SchedulingRequest {

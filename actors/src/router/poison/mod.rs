@@ -13,7 +13,7 @@
 //! 5. Until a schema or feature has worked for a tenant, its *untested* requests start on at most half
 //!    of the workers, so that a burst cannot outrun the strikes.
 //!
-//! One crash never tells a culprit from a bystander, or from an operator's `kill`. Only a repeat in
+//! One crash never distinguishes a culprit from a bystander, or from an operator's `kill`. Only a repeat in
 //! isolation does, which is why nothing is refused or reported before one.
 //!
 //! `requests` applies the rule to requests, and `tenants` to tenants. `deaths` decides what is a crash.

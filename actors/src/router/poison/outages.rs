@@ -35,7 +35,7 @@ pub(super) struct Outages {
 }
 
 impl Outages {
-    /// Keeps the attempt that started last on each worker, which tells whether crashes are a series.
+    /// Keeps the attempt that started last on each worker, which shows whether crashes are a series.
     pub(super) fn record(&mut self, exit: Exit, mut strike: Strike) {
         let key = (strike.worker().clone(), exit);
         if let Some(Outage { strike: kept, .. }) = self.outages.get(&key)

@@ -317,7 +317,7 @@ impl Requests {
         });
         let convicted: Vec<_> = convicted.collect();
 
-        // The crashes that a poison request explains say nothing about the other requests.
+        // The crashes that a poison request explains are no evidence about the other requests.
         let explained = convicted.iter().flat_map(|(_, record)| &record.strikes);
         let explained: Vec<_> = explained.map(|strike| &strike.loss.engine).collect();
         self.records.retain(|_, record| {

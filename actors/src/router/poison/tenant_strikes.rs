@@ -77,8 +77,8 @@ impl TenantStrikes {
 
     /// Records a strike, and returns whether it counts.
     pub(super) fn record_loss(&mut self, fingerprint: Fingerprint, strike: Strike) -> bool {
-        let has_room = self.lost.len() < MAX_LOST_REQUESTS;
-        let key = has_room.then_some(fingerprint);
+        let is_below_limit = self.lost.len() < MAX_LOST_REQUESTS;
+        let key = is_below_limit.then_some(fingerprint);
         let strikes = self.lost.entry(key).or_default();
 
         let counts_alone = strike.counts_alone();
@@ -114,7 +114,7 @@ impl TenantStrikes {
         }
     }
 
-    /// Confirms or drops strikes. `has_outlived` tells whether an engine has survived a cancellation.
+    /// Confirms or drops strikes. `has_outlived` returns whether an engine has survived a cancellation.
     pub(super) fn review(
         &mut self,
         deaths: &EngineDeaths,

@@ -125,10 +125,10 @@ impl Tenants {
             let worker = &loss.engine.worker;
             let was_usable = tenant.usable_workers().any(|it| it == worker);
             // A second strike also makes the request's first one count, on another worker.
-            let is_news = !tenant.struck().contains(worker) || attempt.is_resumed;
+            let is_new_evidence = !tenant.struck().contains(worker) || attempt.is_resumed;
             let strike = Strike::new(attempt, trust, loss.clone());
             let counts = tenant.strikes.record_loss(attempt.key.fingerprint, strike);
-            self.needs_review |= was_usable || (counts && is_news);
+            self.needs_review |= was_usable || (counts && is_new_evidence);
 
             tenant.record_outage(Exit::Lost, Strike::new(attempt, trust, loss.clone()));
         }

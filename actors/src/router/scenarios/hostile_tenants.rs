@@ -96,7 +96,7 @@ fn assert_contained(sizes: &[usize], prepare: fn(&mut Fleet), attack: fn(&mut Fl
         {
             assert!(client.has_completed(), "{case}: {client:?}");
         }
-        // With two engines the bound is one crash, which convicts nobody.
+        // With two engines the bound is one crash, which convicts no tenant.
         let convicted = Vec::from_iter((num_engines > 2).then_some(HOSTILE));
         assert_eq!(confined_tenants(&fleet), convicted, "{case}");
     }
@@ -202,7 +202,7 @@ fn late_crashes_in_a_suspects_quarter_earn_it_no_other_workers() {
 }
 
 #[test]
-fn kills_of_half_of_the_engines_blame_nobody_and_are_forgotten_at_their_restart() {
+fn kills_of_half_of_the_engines_blame_no_tenant_and_are_forgotten_at_their_restart() {
     let mut fleet = Fleet::new(4, 256, 1);
     for _ in 0..4 {
         for _ in 0..2 {
@@ -700,7 +700,7 @@ fn tenant_keeps_its_strikes_if_its_clients_leave_their_retries_before_they_decod
 }
 
 #[test]
-fn kills_under_streams_that_cannot_resume_blame_nobody() {
+fn kills_under_streams_that_cannot_resume_blame_no_tenant() {
     for num_engines in [2, 3, 4] {
         let mut fleet = Fleet::new(num_engines, 256, 1);
         let kill_under_stream = |is_resumable| {
@@ -724,7 +724,7 @@ fn kills_under_streams_that_cannot_resume_blame_nobody() {
 }
 
 #[test]
-fn three_of_four_engines_that_are_killed_at_once_blame_nobody() {
+fn three_of_four_engines_that_are_killed_at_once_blame_no_tenant() {
     let mut fleet = Fleet::new(4, 256, 1);
     earn_trust(&mut fleet, INNOCENT);
     for _ in 0..40 {

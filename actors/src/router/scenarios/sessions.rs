@@ -363,7 +363,7 @@ fn offload_tiers_count_as_room() {
 }
 
 #[test]
-fn disk_is_no_room_but_shortens_the_wait_if_it_is_faster_than_a_prefill() {
+fn disk_adds_no_capacity_but_shortens_the_wait_if_it_is_faster_than_a_prefill() {
     let wait_with = |read_time_in_prefills: f64| {
         let mut agents = Agents::filling_the_worker();
         agents.fleet.tiers = Some(TierRates {

@@ -1,7 +1,7 @@
 //! What the scheduler consults to decide who runs and who waits.
 //!
 //! Requests wait in the [`queue`], and the [`ledger`] counts what each tenant holds. [`preemption`]
-//! makes room for a more deserving request, and [`sessions`] keeps agents from evicting each other.
+//! frees capacity for a more deserving request, and [`sessions`] keeps agents from evicting each other.
 //! The lines of batches get the [`spare_capacity`]. An operator can turn off the optional [`mechanisms`].
 
 pub(crate) mod ledger;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use ractor::{Actor, ActorProcessingErr, ActorRef};
-use starling_cluster::control::Answer;
+use starling_cluster::control::EncodedReply;
 use starling_cluster::limits::STREAM_INACTIVITY_TIMEOUT;
 use starling_cluster::supervision::{Handle, TaskOwner};
 use starling_cluster::transport::stream::RpcError;
@@ -134,7 +134,7 @@ impl Actor for RouterShard {
             ShardMsg::UpdateOwnership => state.update_ownership(now),
             ShardMsg::Query(query, port, _permit) => {
                 // Sending fails only if the caller has stopped waiting.
-                port.send(state.answer(query, now)).ok();
+                port.send(state.handle_query(query, now)).ok();
             }
             #[cfg(test)]
             ShardMsg::MigrateAll => state.streams.broadcast(&Bytes::from_static(MIGRATE_FRAME)),
@@ -243,8 +243,8 @@ impl ShardState {
         self.schedule(WINDOW, ShardMsg::UpdateOwnership);
     }
 
-    fn answer(&mut self, query: ShardQuery, now: Duration) -> Result<Answer, RpcError> {
-        // The lists of a large cluster are long, and a long answer delays its whole session.
+    fn handle_query(&mut self, query: ShardQuery, now: Duration) -> Result<EncodedReply, RpcError> {
+        // The lists of a large cluster are long, and a long reply delays its whole session.
         match query {
             ShardQuery::Explain(request, reply) => reply.with_compact(&self.core.explain(request)),
             ShardQuery::Traffic(reply) => reply.with(&self.core.traffic()),

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use starling_cluster::control::{Answer, Inbox};
+use starling_cluster::control::{EncodedReply, Inbox};
 use starling_cluster::discovery::{Instance, InstanceKind};
 use starling_cluster::supervision::Handle;
 use starling_cluster::transport::stream::{IncomingStream, RpcError, StreamHandler};
@@ -184,7 +184,7 @@ pub(crate) struct ShardInbox(pub(crate) Arc<ShardHandle>);
 impl Inbox for ShardInbox {
     type Message = ShardQuery;
 
-    async fn receive(&self, _from: NodeId, query: ShardQuery) -> Result<Answer, RpcError> {
+    async fn receive(&self, _from: NodeId, query: ShardQuery) -> Result<EncodedReply, RpcError> {
         // A query outlives its sender's deadline in the mailbox, so it carries a permit there.
         let acquire = self.0.query_permits.clone().acquire_owned();
         let Ok(Ok(permit)) = timeout(QUERY_TIMEOUT, acquire).await else {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use ractor::RpcReplyPort;
 use serde::{Deserialize, Serialize};
-use starling_cluster::control::{Answer, LARGE_MESSAGE_BYTES, RemoteMessage, Reply};
+use starling_cluster::control::{EncodedReply, LARGE_MESSAGE_BYTES, RemoteMessage, Reply};
 use starling_cluster::transport::stream::{Acceptor, RpcError};
 use starling_ids::RequestId;
 use starling_kv::index::Overlap;
@@ -54,7 +54,7 @@ pub(crate) enum ShardMsg {
     /// Reads routing state, or clears the quarantine.
     Query(
         ShardQuery,
-        RpcReplyPort<Result<Answer, RpcError>>,
+        RpcReplyPort<Result<EncodedReply, RpcError>>,
         OwnedSemaphorePermit,
     ),
     /// Requests migration of every running request.

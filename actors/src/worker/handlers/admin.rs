@@ -1,8 +1,8 @@
-//! Answers [`WorkersMessage`]s: cache statistics, role changes, draining and fault injection.
+//! Handles [`WorkersMessage`]s: cache statistics, role changes, draining and fault injection.
 
 use std::sync::Arc;
 
-use starling_cluster::control::Answer;
+use starling_cluster::control::EncodedReply;
 use starling_cluster::transport::stream::RpcError;
 use starling_engine::simulated::faults::InjectedFault;
 use starling_protocol::disagg::WorkerRole;
@@ -12,10 +12,10 @@ use crate::worker::messages::WorkersMessage;
 use crate::worker::prefetch::handover;
 use crate::worker::state::{DrainStage, StateEvent};
 
-pub(crate) async fn answer(
+pub(crate) async fn handle(
     workers: &[Arc<WorkerContext>],
     message: WorkersMessage,
-) -> Result<Answer, RpcError> {
+) -> Result<EncodedReply, RpcError> {
     match message {
         WorkersMessage::CacheStats(reply) => {
             let rows = workers.iter().flat_map(|worker| worker.cache_stats());

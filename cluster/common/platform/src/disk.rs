@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::simulator;
 
-/// Identifies this boot of the machine, if the kernel tells. While it stays the same, a file keeps
+/// Identifies this boot of the machine, if the kernel reports it. While it stays the same, a file keeps
 /// the writes that were never synchronized.
 pub fn boot_id() -> Option<String> {
     match simulator::current() {

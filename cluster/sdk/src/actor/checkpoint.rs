@@ -32,7 +32,7 @@ pub(crate) struct Delivery {
 pub(crate) struct Checkpoints<A> {
     pub(crate) persistence: Box<dyn Persistence<A>>,
     pub(crate) phase: Phase,
-    /// The running call if nobody waits for it, so that its deadline can move.
+    /// The running call if no caller waits for it, so that its deadline can move.
     pub(crate) one_way_call: Option<Arc<CallInfo>>,
     /// Restarts the handler timeout.
     progress: Arc<Notify>,

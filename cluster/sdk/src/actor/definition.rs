@@ -118,7 +118,7 @@ pub(crate) fn unix_time() -> Duration {
 /// What an actor may do with saved state.
 pub(crate) enum Durability<A> {
     Volatile,
-    /// A copy that answers one read-only request.
+    /// A copy that serves one read-only request.
     ReadOnly,
     Durable(Checkpoints<A>),
 }
@@ -288,7 +288,7 @@ impl<A: Actor> ActorContext<A> {
         }
     }
 
-    /// Returns whether this is a copy of the actor that answers a read-only request.
+    /// Returns whether this is a copy of the actor that serves a read-only request.
     pub fn is_read_only(&self) -> bool {
         matches!(self.durability, Durability::ReadOnly)
     }

@@ -17,7 +17,7 @@ const EMIT_BUFFER: usize = 16;
 /// The time that a one-way message has for the calls that it makes.
 const ONE_WAY_DEADLINE: Duration = Duration::from_secs(600);
 
-/// Converts an error of the actor's own code. `StaleIncarnation` tells a caller that its request has
+/// Converts an error of the actor's own code. `StaleIncarnation` signals to a caller that its request has
 /// not run, so the caller would send it again.
 pub(crate) fn from_handler(mut error: RpcError) -> RpcError {
     if error.kind == RpcErrorKind::StaleIncarnation {

@@ -1,4 +1,4 @@
-//! Answers a read-only request from the store, on a copy of the actor. It shares nothing with the
+//! Serves a read-only request from the store, on a copy of the actor. It shares nothing with the
 //! key's activation, so it waits neither for a running request nor for a handover.
 
 use starling_cluster::transport::stream::RpcError;
@@ -11,7 +11,7 @@ use super::envelope::{Envelope, from_handler};
 use super::persistence::Persistence;
 use super::spec::ActorSpec;
 
-pub(crate) async fn answer<A: Actor>(
+pub(crate) async fn serve<A: Actor>(
     spec: &ActorSpec<A>,
     mut saved: Box<dyn Persistence<A>>,
     mut context: ActorContext<A>,

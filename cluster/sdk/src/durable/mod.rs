@@ -95,7 +95,7 @@ impl<A: Durable> HostBuilder<A> {
         })
     }
 
-    /// Answers the requests that `is_read_only` selects at once, even while the actor handles
+    /// Serves the requests that `is_read_only` selects at once, even while the actor handles
     /// another. Needs [`Self::durable`].
     ///
     /// Each such request runs on a new value from the constructor, with the last saved state or

@@ -130,7 +130,7 @@ impl<A: Actor> ActivationTable<A> {
         let spec = self.spec.clone();
         let read = async move {
             let _permits = permits;
-            read_only::answer(&spec, saved, context, envelope).await;
+            read_only::serve(&spec, saved, context, envelope).await;
         };
         if !self.tasks.spawn(read) {
             return Err(not_running());

@@ -19,7 +19,7 @@ use super::handshake::{HandshakeError, client_handshake};
 use super::io;
 use super::mux::{Mux, OpenError};
 use super::timeouts::LinkTimeouts;
-use crate::control::{ControlPlane, RemoteMessage, Reply, decode_answer, encode_message};
+use crate::control::{ControlPlane, RemoteMessage, Reply, decode_reply, encode_message};
 use crate::error::{RpcError, StreamError};
 use crate::limits;
 use crate::security::{Alpn, ClusterTls, LiveKeyRing, TlsError};
@@ -117,7 +117,7 @@ impl ControlClient {
         self.mux.incarnation
     }
 
-    /// Sends a message to its actor on the node, and waits up to `timeout` for the answer. Links
+    /// Sends a message to its actor on the node, and waits up to `timeout` for the reply. Links
     /// limit that wait to [`limits::STREAM_INACTIVITY_TIMEOUT`].
     pub async fn call<M: RemoteMessage, T: DeserializeOwned>(
         &self,
@@ -127,7 +127,7 @@ impl ControlClient {
         let context = Context::new(RequestId(rand::random()), timeout);
         let request = encode_request(M::ACTOR, &encode_message(message)?)?;
         match self.open(&self.control, context, request).await {
-            Ok(opened) => decode_answer(&opened.reply),
+            Ok(opened) => decode_reply(&opened.reply),
             Err(StreamError::Rejected(error)) => Err(error),
             Err(StreamError::Deadline) => Err(RpcError::deadline_exceeded(format!(
                 "message to the `{}` actor timed out",
@@ -167,7 +167,7 @@ fn decode_request(encoded: &Bytes) -> Option<(&str, Bytes)> {
     Some((actor, encoded.slice(name_end..)))
 }
 
-/// Passes a client's message to its inbox. The accept frame carries the answer, and the reject
+/// Passes a client's message to its inbox. The accept frame carries the reply, and the reject
 /// frame carries an error.
 #[derive(Debug)]
 pub struct ControlEndpoint(pub ControlPlane);

@@ -47,7 +47,7 @@ pub(crate) struct Checkpoint {
     pub(crate) is_last: bool,
 }
 
-/// What the actor tells its task.
+/// The actor's commands to its task.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Control {
     pub(crate) stop: Option<StopReason>,

@@ -121,7 +121,7 @@ impl Caller {
         body: Option<i32>,
     ) -> Result<RequestIdentity, ValidationError> {
         let min = self.min_priority;
-        // The lines of a batch all have its priority, whatever their bodies say.
+        // The lines of a batch all have its priority, whatever their bodies specify.
         let requested = body.or(header).filter(|_| !is_batch_priority(min));
         let priority = requested.unwrap_or(min.max(0));
         if priority < min {

@@ -130,7 +130,7 @@ fn translate_block(
 
 /// Appends the content parts of a block that holds text or media.
 fn translate_content(kind: &str, block: &mut FieldReader, parts: &mut Vec<Value>) -> Result {
-    // A text block has a list in this field, which records an earlier answer's citations.
+    // A text block has a list in this field, which records an earlier response's citations.
     if kind != "text"
         && let Some(mut citations) = block.object("citations")?
     {

@@ -211,7 +211,7 @@ pub(super) struct Download {
 }
 
 impl Download {
-    /// The length lets a client tell a download that breaks off from a whole file.
+    /// The length lets a client distinguish a download that breaks off from a whole file.
     pub(super) fn into_response(
         self,
         record: RecordHandle,

@@ -48,7 +48,7 @@ struct Conversation {
 }
 
 /// What the batch's response takes from that of one conversation.
-struct Answer {
+struct Part {
     id: Box<RawValue>,
     created: u64,
     model: Box<RawValue>,
@@ -177,25 +177,25 @@ async fn run_all(
     let tenant = permit.tenant().expect("the batch is admitted").clone();
     let mut running = FuturesUnordered::new();
     for (index, conversation) in (0..).zip(conversations) {
-        let answer = run_one(app, context, &tenant, received, index, conversation);
-        running.push(async move { (index, answer.await) });
+        let part = run_one(app, context, &tenant, received, index, conversation);
+        running.push(async move { (index, part.await) });
     }
 
-    let mut answers = BTreeMap::new();
+    let mut parts = BTreeMap::new();
     let mut usage = Usage::default();
     while let Some((index, result)) = running.next().await {
-        let answer = result?;
-        usage.prompt_tokens += answer.usage.prompt_tokens;
-        usage.cached_tokens += answer.usage.cached_tokens;
-        usage.completion_tokens += answer.usage.completion_tokens;
-        usage.reasoning_tokens += answer.usage.reasoning_tokens;
+        let part = result?;
+        usage.prompt_tokens += part.usage.prompt_tokens;
+        usage.cached_tokens += part.usage.cached_tokens;
+        usage.completion_tokens += part.usage.completion_tokens;
+        usage.reasoning_tokens += part.usage.reasoning_tokens;
 
         // The response is a second copy.
-        let bytes = 2 * answer.choice.get().len();
+        let bytes = 2 * part.choice.get().len();
         permit.add_memory(bytes).map_err(RequestError::from)?;
-        answers.insert(index, answer);
+        parts.insert(index, part);
     }
-    Ok(write_response(&answers, &usage))
+    Ok(write_response(&parts, &usage))
 }
 
 async fn run_one(
@@ -205,7 +205,7 @@ async fn run_one(
     batch: &ReceivedRequest,
     index: u32,
     conversation: Conversation,
-) -> Result<Answer, Failure> {
+) -> Result<Part, Failure> {
     // Routers and workers identify requests by their IDs. The first keeps the batch's.
     let mut context = context.clone();
     context.request_id = RequestId(context.request_id.0.wrapping_add(index.into()));
@@ -237,13 +237,13 @@ async fn run_one(
     let document = to_bytes(response.into_body(), usize::MAX).await;
     let document = document.map_err(|_| malformed_response())?;
     let cost = document.len() / SERIALIZE_SPEEDUP;
-    let job = move || parse_answer(&document, index);
-    let answer = app.pool.run(Some(tenant), cost, job).await?;
-    Ok(answer.map_err(|_| malformed_response())?)
+    let job = move || parse_part(&document, index);
+    let part = app.pool.run(Some(tenant), cost, job).await?;
+    Ok(part.map_err(|_| malformed_response())?)
 }
 
 /// Reads a chat completion, and gives its choice the `index`.
-fn parse_answer(document: &[u8], index: u32) -> serde_json::Result<Answer> {
+fn parse_part(document: &[u8], index: u32) -> serde_json::Result<Part> {
     #[derive(Deserialize)]
     struct Completion<'a> {
         id: Box<RawValue>,
@@ -266,7 +266,7 @@ fn parse_answer(document: &[u8], index: u32) -> serde_json::Result<Answer> {
             .and_then(Value::as_u64)
             .unwrap_or(0)
     };
-    Ok(Answer {
+    Ok(Part {
         choice: to_raw_value(&choice)?,
         usage: Usage {
             prompt_tokens: count("/prompt_tokens"),
@@ -281,20 +281,20 @@ fn parse_answer(document: &[u8], index: u32) -> serde_json::Result<Answer> {
     })
 }
 
-fn write_response(answers: &BTreeMap<u32, Answer>, usage: &Usage) -> BytesMut {
-    let Answer {
+fn write_response(parts: &BTreeMap<u32, Part>, usage: &Usage) -> BytesMut {
+    let Part {
         id, created, model, ..
-    } = &answers[&0];
+    } = &parts[&0];
     let head = format!(
         r#"{{"id":{id},"object":"chat.completion","created":{created},"model":{model},"choices":["#
     );
 
     let mut out = BytesMut::from(head.as_str());
-    for (index, answer) in answers {
+    for (index, part) in parts {
         if *index > 0 {
             out.extend_from_slice(b",");
         }
-        out.extend_from_slice(answer.choice.get().as_bytes());
+        out.extend_from_slice(part.choice.get().as_bytes());
     }
     out.extend_from_slice(b"],\"usage\":");
     write_usage(&mut out, usage);

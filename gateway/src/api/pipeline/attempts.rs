@@ -54,8 +54,8 @@ pub(super) enum Event {
     },
     /// No untried version is left. The error applies if there never was one.
     NoVersion(RequestError),
-    /// The attempt was not sent, because a truncation would leave more room for its output.
-    LacksOutputRoom,
+    /// The attempt was not sent, because a truncation would leave more space for its output.
+    LacksOutputSpace,
     Failed(Failure),
     /// Has the revisions that the revised request allows.
     Revised(Result<Vec<Revision>, RequestError>),
@@ -184,7 +184,7 @@ impl Attempts {
             (State::Selecting, Event::NoVersion(error)) => {
                 Action::Fail(self.best_error.take().map_or(error, |(_, best)| best))
             }
-            (State::Attempting(plan), Event::LacksOutputRoom)
+            (State::Attempting(plan), Event::LacksOutputSpace)
                 if self.revisions.contains(&Revision::Truncate) =>
             {
                 self.revise(plan, Revision::Truncate)

@@ -1,4 +1,4 @@
-//! The life of a generation request, which is the same for every API.
+//! The stages of a generation request, which are the same for every API.
 //!
 //! | Stage | Takes | Gives |
 //! |---|---|---|
@@ -176,9 +176,9 @@ async fn run_attempt(
     let result = match job {
         Ok(job)
             if revisions.contains(&Revision::Truncate)
-                && job.lacks_output_room(meta.context_length) =>
+                && job.lacks_output_space(meta.context_length) =>
         {
-            return Err((Event::LacksOutputRoom, permit));
+            return Err((Event::LacksOutputSpace, permit));
         }
         Ok(job) => respond(app, meta, permit, job, revisions).await,
         Err(error) => Err(FailedRequest { error, permit }),

@@ -1,7 +1,7 @@
 //! Render: takes the typed request, and gives the prompts of one attempt as a
 //! [`PreprocessedRequest`].
 //!
-//! The attempt's [`CodecPath`] says whether the gateway or an engine applies the chat template and
+//! The attempt's [`CodecPath`] decides whether the gateway or an engine applies the chat template and
 //! tokenizes. The request is also validated against the attempt's model version here.
 
 pub(crate) mod chat;

@@ -184,7 +184,7 @@ impl RequestSource {
         let request = request.await?;
 
         let remaining = request.revisions();
-        // The limit on text needs the size as JSON, which a truncation lowers. Values take more room
+        // The limit on text needs the size as JSON, which a truncation lowers. Values take more space
         // than their JSON, so their size is an upper bound.
         let json_bytes = permit.body_bytes().min(request.heap_bytes());
         self.keep(permit, request, json_bytes)?;

@@ -223,7 +223,7 @@ impl ToolTable {
     }
 }
 
-/// The `tools` of a response object: those that the model is offered. `strict` says whether a schema is enforced.
+/// The `tools` of a response object: those that the model is offered. `strict` shows whether a schema is enforced.
 pub(super) struct EchoedTools {
     lenient: BytesMut,
     /// Set if any function is strict by default.

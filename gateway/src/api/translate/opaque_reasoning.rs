@@ -6,7 +6,7 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 
-/// Tells these values from those of other providers, which cannot be read.
+/// Distinguishes these values from those of other providers, which cannot be read.
 const PREFIX: &str = "reasoning:";
 
 pub(crate) fn encode(reasoning: &str) -> String {

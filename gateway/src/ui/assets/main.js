@@ -2,7 +2,7 @@
 //
 // A view has an `element`, a `render(data, argument)` method and optionally `load(argument)`, which
 // fetches the data that the view needs beyond the shared `Cluster`. The argument is the part of the
-// URL fragment after the view's name. `isHeld()`, also optional, tells that the view ignores new data.
+// URL fragment after the view's name. `isHeld()`, also optional, returns whether the view ignores new data.
 
 import { ApiError, ConnectionError, apiKey } from "./api.js";
 import { Cluster } from "./cluster.js";

@@ -69,7 +69,7 @@ impl ResponseStore {
             replicas: None,
         };
         let Some(table) = table else {
-            // Without an answer, peers would take this gateway for one that is loading its responses.
+            // Without a reply, peers would take this gateway for one that is loading its responses.
             Peers::serve(mesh, Arc::new(ResponseTable::new(0, Duration::ZERO)));
             return Ok(Self {
                 logs: Arc::new(logs),

@@ -140,7 +140,7 @@ impl Calls<'_> {
         Ok(reply)
     }
 
-    /// Waits for room to copy a log with this much input. Turns of a conversation that travel at the
+    /// Waits for capacity to copy a log with this much input. Turns of a conversation that travel at the
     /// same time each carry the whole of it, whereas later ones find it at the receiver.
     pub(super) async fn reserve_input(&self, num_bytes: usize) -> Option<SemaphorePermit<'_>> {
         let num_permits = num_bytes.min(MAX_INPUT_IN_FLIGHT_BYTES) as u32;

@@ -24,7 +24,7 @@ use super::responder::Purpose;
 
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How often to look for copies that were put here while their proper host did not respond or had
-/// no room, and to retry the responses that are unfinished.
+/// no space, and to retry the responses that are unfinished.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 /// Sweeps of a full store may achieve nothing for hours, so they pause for this multiple of the time
 /// that they work.

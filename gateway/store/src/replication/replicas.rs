@@ -20,7 +20,7 @@ const NUM_COPIES: usize = 2;
 /// A shorter input is sent even if the receiver may have it, since asking takes a round trip.
 const MIN_ADOPTED_BYTES: usize = 8 << 10;
 
-/// What a pushed copy is to the response, which decides how much room the receiver must make.
+/// What a pushed copy is to the response, which decides how much space the receiver must free.
 #[derive(Clone, Copy)]
 enum CopyKind {
     /// Another gateway keeps a copy too.
@@ -81,7 +81,7 @@ impl Replicas {
     /// Gives a new response its voters, given its first write. Returns the end of the log if that
     /// has also performed the write.
     ///
-    /// Creation takes two round trips: one enlists the voters, and one tells them the decision that
+    /// Creation takes two round trips: one enlists the voters, and one sends them the decision that
     /// names them. A whole log has no competing writer and so needs no actor. It travels with the
     /// first round trip, and this node writes it in the same transaction as the decision.
     pub(super) async fn create(

@@ -1,4 +1,4 @@
-//! Answers requests for this node's copies and votes, once the answers are on disk.
+//! Replies to requests for this node's copies and votes, once the results are on disk.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -37,7 +37,7 @@ pub(super) enum Request {
     /// Begins a copy with the longest of these inputs that the node holds for other responses.
     AdoptInput {
         prefixes: Vec<Position>,
-        /// Nothing is adopted with less free room than this.
+        /// Nothing is adopted with less free space than this.
         min_free_bytes: usize,
     },
     /// Fails with `Conflict` while the node's files still hold a deleted response.
@@ -45,7 +45,7 @@ pub(super) enum Request {
     /// Asks for the next batch for a copy at this head.
     Export(Option<Head>),
     Apply(Batch),
-    /// Like `Apply` for a stored response, which another gateway keeps. Takes only free room.
+    /// Like `Apply` for a stored response, which another gateway keeps. Takes only free space.
     AddCopy(Batch),
     /// Like `AddCopy`, for a response that would otherwise be lost.
     MoveLastCopy(Batch),
@@ -57,7 +57,7 @@ pub(super) struct Reply {
     pub(super) acceptor: Option<(Acceptor, Retention)>,
     pub(super) head: Option<Head>,
     pub(super) exported: Option<Batch>,
-    /// After `Unreachable`, which means that the disk fails, the other fields say nothing.
+    /// After `Unreachable`, which means that the disk fails, the other fields are meaningless.
     pub(super) error: Option<LogError>,
 }
 

@@ -26,7 +26,7 @@ const BACKOFF_STEP: Duration = Duration::from_millis(10);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// What became of a request to a voter.
-enum Answer {
+enum VoterReply {
     Voted(Acceptor),
     /// Its node has no such acceptor.
     Gone,
@@ -292,13 +292,13 @@ impl Voting {
 
         let (mut has_gone, mut has_silent) = (false, false);
         while let Some((voter, reply)) = replies.next().await {
-            has_gone |= matches!(reply, Answer::Gone);
-            has_silent |= matches!(reply, Answer::Silent);
+            has_gone |= matches!(reply, VoterReply::Gone);
+            has_silent |= matches!(reply, VoterReply::Silent);
             let step = match reply {
-                Answer::Voted(acceptor) => proposer.on_reply(voter, Some(acceptor)),
-                Answer::Gone => proposer.on_reply(voter, None),
-                Answer::Exited => proposer.on_exit(voter),
-                Answer::Silent => None,
+                VoterReply::Voted(acceptor) => proposer.on_reply(voter, Some(acceptor)),
+                VoterReply::Gone => proposer.on_reply(voter, None),
+                VoterReply::Exited => proposer.on_exit(voter),
+                VoterReply::Silent => None,
             };
             match step {
                 Some(Step::Lost) => {
@@ -380,14 +380,14 @@ impl Voting {
         voter: &Voter,
         request: &VoteRequest,
         calls: &Calls<'_>,
-    ) -> Answer {
+    ) -> VoterReply {
         let ask = |node: NodeId| async move {
             match calls.call(&node, id, Request::Vote(request.clone())).await {
                 Ok(reply) => into_acceptor(reply)
                     .filter(|acceptor| acceptor.token == voter.token)
-                    .map_or(Answer::Gone, Answer::Voted),
-                Err(NoReply::Starting) => Answer::Exited,
-                Err(NoReply::Unreachable) => Answer::Silent,
+                    .map_or(VoterReply::Gone, VoterReply::Voted),
+                Err(NoReply::Starting) => VoterReply::Exited,
+                Err(NoReply::Unreachable) => VoterReply::Silent,
             }
         };
 
@@ -399,8 +399,8 @@ impl Voting {
         let mut at_name = None;
         if voter.node == *self.mesh.node() || self.mesh.snapshot().node(&voter.node).is_some() {
             match ask(voter.node.clone()).await {
-                answer @ (Answer::Voted(_) | Answer::Silent) => return answer,
-                answer => at_name = Some(answer),
+                reply @ (VoterReply::Voted(_) | VoterReply::Silent) => return reply,
+                reply => at_name = Some(reply),
             }
         }
 
@@ -408,9 +408,9 @@ impl Voting {
             return ask(node).await;
         }
         match at_name {
-            Some(answer) => answer,
-            None if calls.has_exited(voter).await => Answer::Exited,
-            None => Answer::Silent,
+            Some(reply) => reply,
+            None if calls.has_exited(voter).await => VoterReply::Exited,
+            None => VoterReply::Silent,
         }
     }
 

@@ -99,7 +99,7 @@ impl ResponseTable {
     /// Loads the table that is kept in `dir`, or creates it. Blocks. No other table may be using `dir`.
     ///
     /// Loading evicts nothing, even beyond `capacity`. If the disk is full, the table serves what it
-    /// has, and [`Self::check_disk`] fails until there is room.
+    /// has, and [`Self::check_disk`] fails until space is freed.
     ///
     /// # Errors
     /// Fails if the file cannot be created or read, is damaged, or has a later format.
@@ -169,7 +169,7 @@ impl ResponseTable {
         }
     }
 
-    /// Tells why the table takes no writes, if it does not.
+    /// Returns why the table takes no writes, if it does not.
     pub fn check_disk(&self) -> Result<(), WriteError> {
         self.writer.as_ref().map_or(Ok(()), WriterHandle::check)
     }
@@ -376,7 +376,7 @@ impl ResponseTable {
     }
 
     /// Begins a copy with the first of `prefixes` that the tenant's other responses hold, which takes
-    /// no room. Has no effect unless this gateway votes on the response and has no copy.
+    /// no space. Has no effect unless this gateway votes on the response and has no copy.
     pub(crate) fn adopt_input(&self, id: ResponseId, prefixes: &[Position]) {
         if self.is_writable() {
             self.records.lock().adopt_input(id, prefixes);
@@ -469,7 +469,7 @@ impl ResponseTable {
         if batch.replaces.is_some() {
             records.replace_log(batch.id, Vec::new());
         }
-        if !self.make_room(&mut records, &batch, 0, limit, now)
+        if !self.free_space(&mut records, &batch, 0, limit, now)
             && !self.may_overdraw(&records, &batch)
         {
             return Err(LogError::Full);
@@ -497,7 +497,7 @@ impl ResponseTable {
 
         // A copy may exceed the capacity for its acceptor, without which it cannot be served.
         let batch = Batch::empty(id, &retention.tenant, retention.expires_in);
-        if !self.make_room(&mut records, &batch, ACCEPTOR_BYTES, limit, now)
+        if !self.free_space(&mut records, &batch, ACCEPTOR_BYTES, limit, now)
             && records.copy(id).is_none()
         {
             return Err(LogError::Full);
@@ -510,7 +510,7 @@ impl ResponseTable {
     /// Evicts responses until `batch` and `extra` bytes fit within `limit`, and returns whether they
     /// do. In an overdrawn table they also fit once twice their size is freed, which spreads the
     /// evictions over many writes.
-    fn make_room(
+    fn free_space(
         &self,
         records: &mut Records,
         batch: &Batch,

@@ -154,7 +154,7 @@ impl ChecksumThread {
         Ok(Self(sender))
     }
 
-    /// Skips the blocks for which the queue has no room. They are hashed if they leave.
+    /// Skips the blocks that do not fit in the queue. They are hashed if they leave.
     pub(crate) fn submit(&self, block_ids: impl Iterator<Item = BlockId>) {
         for block_id in block_ids {
             self.0.try_send(block_id).ok();

@@ -115,7 +115,7 @@ pub struct EngineProcess {
 
 /// The session with an engine whose KV cache is registered.
 pub struct Connection {
-    /// What the engine said about itself.
+    /// What the engine reported about itself.
     pub process: EngineProcess,
     pub(crate) session: String,
     /// Copies blocks from and to that cache.

@@ -50,7 +50,7 @@ pub(crate) struct CacheDescription {
     /// The full-attention group, followed by the sparse groups.
     pub(crate) groups: Vec<GroupDescription>,
     /// Why the connector does only what the self-check proves: it neither writes back nor resumes
-    /// output. A connector that steps down ends its session, and says so in its next hello.
+    /// output. A connector that steps down ends its session, and reports that in its next hello.
     pub(crate) step_down_reason: Option<String>,
     /// Set for a model with sparse attention.
     pub(crate) indexer: Option<Indexer>,

@@ -148,7 +148,7 @@ class ConnectorScheduler(UnifiedCacheLinkerWrapper):
         super().close()
 
     def _end_request(self, request_id: str) -> None:
-        """The node hears of it in the next step, after the request's last save."""
+        """The node is notified in the next step, after the request's last save."""
         if (request := self._active.pop(request_id, None)) is not None:
             self._waiting_loads.pop(request, None)
             self._ended.append(request)

@@ -61,7 +61,7 @@ class StepMetadata(base.KVConnectorMetadata):
 
 @dataclass
 class WorkerFailure(base.KVConnectorWorkerMetadata):
-    """Tells the scheduler that a worker's hook has failed."""
+    """Notifies the scheduler that a worker's hook has failed."""
 
     reason: str
 

@@ -65,7 +65,7 @@ _extensible: _ExtensibleCache | None = None
 def declare_access() -> Any:
     """Asks for an exportable cache only once vLLM has decided on an extensible one.
 
-    vLLM also asks before that decision. It refuses to start if the answer is `EXPORTS_FD` and it
+    vLLM also asks before that decision. It refuses to start if the result is `EXPORTS_FD` and it
     then finds a reason against that cache, such as a CPU or --kv-cache-memory-bytes.
     """
     from vllm.config import get_current_vllm_config_or_none

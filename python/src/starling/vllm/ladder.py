@@ -58,7 +58,7 @@ class Ladder:
         self._position: tuple[Level, str | None] = (Level.WRITE_BACK, None)
         self.client: NodeClient | None = None
         self.scheduler: ConnectorScheduler | None = None
-        # The requests that vLLM holds back until it is told, exactly once, that their load ended.
+        # The requests that vLLM holds back until their load is reported as ended, exactly once.
         # A scheduler that has raised an error may have lost track of them.
         self._loading: set[str] = set()
         self._revoked: set[str] = set()
@@ -80,7 +80,7 @@ class Ladder:
         return {"cache": {**cache, "writes_back": writes_back, "step_down_reason": reason}}
 
     def start_at(self, level: Level, reason: str | None) -> None:
-        """Sets the level before the node has heard of one. Without a reason, it is no step down."""
+        """Sets the first level to report to the node. Without a reason, it is no step down."""
         self._position = (level, reason)
 
     def step_down(self, level: Level, reason: str) -> None:
@@ -128,7 +128,7 @@ class Ladder:
         self.call(ConnectorScheduler.on_blocks_allocated, None, request, num_external_tokens)
 
     def step(self, run: Callable[[ConnectorScheduler], LoadResults]) -> LoadResults:
-        """`run` calls the scheduler's `step`. Returns the loads that vLLM has yet to hear of."""
+        """`run` calls the scheduler's `step`. Returns the loads not yet reported to vLLM."""
         if _reported_errors:
             self.step_down(Level.PLAIN_SAVES, describe_error(_reported_errors.pop()))
 

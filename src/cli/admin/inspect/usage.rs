@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn table_tells_unknown_and_partial_counts_from_zero() {
+    fn table_distinguishes_unknown_and_partial_counts_from_zero() {
         let cells = [(Some(0), 0), (Some(50), 1), (None, 2)];
         assert_eq!(
             cells.map(|(count, unknown)| format_cached(&row("a", count, unknown))),

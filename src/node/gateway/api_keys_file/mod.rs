@@ -283,7 +283,7 @@ mod tests {
             (contents("kept-key\nnew-secret teant=a", false), 1),
             (contents("short\nkept-key", false), 1),
             (contents("kept-key\nplanted-key", true), 1),
-            (contents("# nobody", false), 0),
+            (contents("# no keys", false), 0),
             (failure(ErrorKind::NotFound), 0),
             (failure(ErrorKind::PermissionDenied), 0),
             (Err(KeysFileError::TooLarge(u64::MAX)), 0),

@@ -39,7 +39,7 @@ pub(crate) struct KeysFile {
     pub(crate) keys: Vec<ApiKey>,
     /// The invalid lines, in order.
     pub(super) errors: Vec<LineProblem>,
-    /// The valid lines that probably do not mean what they say.
+    /// The valid lines that probably do not do what their author intends.
     pub(crate) warnings: Vec<LineProblem>,
 }
 
@@ -195,7 +195,7 @@ fn set_option(caller: &mut Caller, name: &str, value: &str) -> Result<(), FieldE
 }
 
 /// Describes a valid line that contradicts itself, or looks like one of another format and has no
-/// quotes to settle the question.
+/// quotes to remove the ambiguity.
 fn find_doubt(key: &str, options: &[&str]) -> Option<&'static str> {
     let is_bare = |text: &str| unquote(text) == text;
     let has_separator = |text: &str| is_bare(text) && text.contains([',', ';']);

@@ -1125,7 +1125,7 @@ impl Engine for RemoteEngine {
         }
 
         if let Some((stall, steps)) = self.last_stall_at.zip(output.measurements.as_mut()) {
-            // A step that spans a stall says nothing about the server's speed.
+            // A step that spans a stall is no measure of the server's speed.
             steps.retain(|step| step.duration < now.saturating_duration_since(stall));
         }
 

@@ -12,24 +12,28 @@ const TIME_SHARE: u32 = 3;
 #[derive(Debug, Default)]
 pub(crate) struct ParseQueue {
     /// The end of the time that the calls so far have used up.
-    booked_until: Mutex<Option<Instant>>,
+    reserved_until: Mutex<Option<Instant>>,
 }
 
 impl ParseQueue {
     /// Returns the result of `call`, and the time before which its stream must not begin another
     /// round. Streams thus take turns, however many there are.
     pub(crate) async fn run<T>(&self, call: impl Future<Output = T>) -> (T, Instant) {
-        let mut booked_until = self.booked_until.lock().await;
+        let mut reserved_until = self.reserved_until.lock().await;
         let started_at = Instant::now();
         let result = call.await;
-        let end = book(&mut booked_until, started_at, started_at.elapsed());
+        let end = reserve(&mut reserved_until, started_at, started_at.elapsed());
         (result, end)
     }
 }
 
-fn book(booked_until: &mut Option<Instant>, started_at: Instant, duration: Duration) -> Instant {
-    let start = booked_until.map_or(started_at, |until| until.max(started_at));
-    *booked_until.insert(start + duration * TIME_SHARE)
+fn reserve(
+    reserved_until: &mut Option<Instant>,
+    started_at: Instant,
+    duration: Duration,
+) -> Instant {
+    let start = reserved_until.map_or(started_at, |until| until.max(started_at));
+    *reserved_until.insert(start + duration * TIME_SHARE)
 }
 
 #[cfg(test)]
@@ -39,10 +43,10 @@ mod tests {
     #[test]
     fn streams_take_turns_and_together_get_a_third_of_the_time() {
         let (origin, second) = (Instant::now(), Duration::from_secs(1));
-        let mut booked_until = None;
+        let mut reserved_until = None;
 
         let ends = [0, 1, 2, 60].map(|start| {
-            let end = book(&mut booked_until, origin + second * start, second);
+            let end = reserve(&mut reserved_until, origin + second * start, second);
             (end - origin).as_secs()
         });
 

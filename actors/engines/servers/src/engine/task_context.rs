@@ -58,7 +58,7 @@ impl TaskContext {
         self.health_check_trigger.send_replace(());
     }
 
-    /// Tells the node that it must start again to serve the server's model.
+    /// Notifies the node that it must start again to serve the server's model.
     pub(crate) fn report_replacement(&self, reason: impl std::fmt::Display) {
         let reason = self.describe_error(reason);
         self.options.replaced.send_replace(Some(reason));

@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn sglang_without_server_info_is_told_to_upgrade() {
+    async fn sglang_without_server_info_is_refused_with_an_upgrade_hint() {
         let error = fetch(models("sglang"), None).await.unwrap_err();
         assert!(matches!(error, DiscoveryError::Misconfigured(_)));
         assert!(error.to_string().contains("upgrade SGLang"), "{error}");

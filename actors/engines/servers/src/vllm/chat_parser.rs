@@ -160,7 +160,7 @@ mod tests {
     use crate::tests::request;
 
     #[test]
-    fn first_output_of_a_replay_says_whether_its_parser_ignores_stop_strings() {
+    fn first_output_of_a_replay_states_whether_its_parser_ignores_stop_strings() {
         let request = SequenceRequest {
             resumed_tokens: 1,
             ..request(1, &[1, 2])

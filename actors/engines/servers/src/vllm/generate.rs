@@ -12,7 +12,7 @@ use crate::shared::protocol::types::HttpRequest;
 
 /// vLLM serves this route only with `--enable-scale-out`.
 pub(super) const PATH: &str = "/inference/v1/generate";
-/// Tells Starling's plugin how many tokens at the end of the prompt are output; see `plugin.py`.
+/// Passes to Starling's plugin how many tokens at the end of the prompt are output; see `plugin.py`.
 const RESUME_ARG: &str = "starling_resumed_tokens";
 
 pub(super) const MEDIA: MediaSupport = MediaSupport {
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_node_says_how_much_of_the_prompt_is_output() {
+    fn only_the_node_sets_how_much_of_the_prompt_is_output() {
         let fields = json!({"sampling_params": {"extra_args": {RESUME_ARG: 9, "other": 1}}});
         let chat = RenderedChat {
             fields: fields.to_string(),

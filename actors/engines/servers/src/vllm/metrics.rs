@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn deferred_requests_are_told_from_those_that_wait_for_room() {
+    fn deferred_requests_are_counted_apart_from_those_that_wait_for_capacity() {
         let text = "vllm:num_requests_waiting_by_reason{reason=\"capacity\"} 3.0\n\
             vllm:num_requests_waiting_by_reason{reason=\"deferred\"} 2.0\n";
         assert_eq!(parse(text).deferred, Some(2));

@@ -197,7 +197,7 @@ impl Allocator {
 
         if route.input.is_batch_line() {
             route.preferred_workers = self.spare_workers(route, cx.now);
-            // Held agents get the next room.
+            // Held agents get the next free memory.
             if route.preferred_workers.is_empty() || standing != Standing::First {
                 return Err(Blocked::Hold(QueueReason::NoSpareCapacity));
             }
@@ -219,9 +219,9 @@ impl Allocator {
         let workers = self.router.workers();
         let sequences = route.input.request.choices.max(1);
         slots.retain(|slot| {
-            let has_room = |turn| self.sessions.has_spare_room(turn, workers, *slot);
+            let fits = |turn| self.sessions.has_headroom(turn, workers, *slot);
             self.spare.admits(workers, *slot, &line, sequences, now)
-                && route.turn.as_ref().is_none_or(has_room)
+                && route.turn.as_ref().is_none_or(fits)
         });
 
         let added = |slot: &WorkerSlot| Some((self.spare.follower_tokens(*slot, &line)?, *slot));

@@ -85,7 +85,7 @@ pub(super) fn quarantine(
 }
 
 /// Iterates over the workers that only compute prompts for others. They are no place of isolation,
-/// because a suspect would generate its whole answer there, or take its crash to a decode worker.
+/// because a suspect would generate its whole output there, or take its crash to a decode worker.
 fn prefill_pool(workers: &WorkerTable) -> impl Iterator<Item = &WorkerId> {
     let can_decode = |slot: WorkerSlot| workers.limits[slot].role.can_decode();
     let has_decode_pool = workers.occupied_slots().any(can_decode);
@@ -125,7 +125,7 @@ pub(super) fn confinement(
     })
 }
 
-/// Returns the workers that the request should avoid while others have room, in ascending order. This
+/// Returns the workers that the request should avoid while others have capacity, in ascending order. This
 /// keeps one tenant's next crash from becoming the next strike of another's request.
 pub(super) fn workers_to_avoid<'a>(
     route: &PendingRoute,

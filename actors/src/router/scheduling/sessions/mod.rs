@@ -11,7 +11,7 @@
 //! read it from disk. That makes them independent of the sizes of model, hardware and prompts.
 //!
 //! A line of a batch is a session of one turn. Like any other, it counts until the sessions that paused
-//! before it have left, so the room that is left tells whether another line would evict an agent.
+//! before it have left, so the remaining memory shows whether another line would evict an agent.
 //!
 //! A shard knows only the sessions that it routes, so clients send all long prompts of a model to
 //! one shard. When it takes over from another, it keeps holding that shard's agents until the
@@ -141,14 +141,14 @@ impl Sessions {
     }
 
     /// Returns whether a line of a batch fits on a worker without evicting a resident, and leaves
-    /// room for interactive requests.
-    pub(crate) fn has_spare_room(
+    /// memory for interactive requests.
+    pub(crate) fn has_headroom(
         &self,
         turn: &Turn,
         workers: &WorkerTable,
         slot: WorkerSlot,
     ) -> bool {
-        self.working_sets.has_spare_room(turn, workers, slot)
+        self.working_sets.has_headroom(turn, workers, slot)
     }
 
     /// Makes `turn` that of an agent which a shard has held. If that was another shard, the working

@@ -220,7 +220,7 @@ impl WorkingSets {
 
     /// Returns whether `turn` leaves headroom both on the device and in the whole cache. An unused
     /// worker takes any turn, or one that needs nearly all of its memory would never run.
-    pub(super) fn has_spare_room(
+    pub(super) fn has_headroom(
         &self,
         turn: &Turn,
         workers: &WorkerTable,
@@ -237,9 +237,9 @@ impl WorkingSets {
         });
         let pinned = workers.used_blocks(slot).max(active) + turn.kv_blocks(0) - shared;
         let headroom = |blocks: u64| blocks / u64::from(HEADROOM_FRACTION);
-        let room = u64::try_from(self.room_after(turn, workers, slot));
+        let free = u64::try_from(self.room_after(turn, workers, slot));
         pinned + headroom(device) <= device
-            && room.is_ok_and(|room| room >= headroom(workers.cache_blocks(slot)))
+            && free.is_ok_and(|free| free >= headroom(workers.cache_blocks(slot)))
     }
 
     /// Returns the share of a worker's cache that its sessions occupy, at most 1.

@@ -39,9 +39,9 @@ pub enum SpawnError {
 /// A message to a node's [spawner](super::spawner).
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum SpawnerMessage {
-    /// Answers with the node's incarnation, in which the actor can be reached.
+    /// Replies with the node's incarnation, in which the actor can be reached.
     Spawn(SpawnRequest, Reply<Incarnation>),
-    /// Stops the actor of this name, and answers whether there was one.
+    /// Stops the actor of this name, and replies whether there was one.
     Stop(String, Reply<bool>),
 }
 

@@ -5,7 +5,7 @@
 //! - **Bound:** 16,384 spawned actors on a node.
 //! - **A restart loses** the messages in flight, which a spawning node sends again.
 
-use starling_cluster::control::{Answer, Inbox};
+use starling_cluster::control::{EncodedReply, Inbox};
 use starling_cluster::mesh::{Mesh, WeakMesh};
 use starling_cluster::transport::stream::RpcError;
 use starling_ids::NodeId;
@@ -39,7 +39,11 @@ struct Spawner(WeakMesh);
 impl Inbox for Spawner {
     type Message = SpawnerMessage;
 
-    async fn receive(&self, from: NodeId, message: SpawnerMessage) -> Result<Answer, RpcError> {
+    async fn receive(
+        &self,
+        from: NodeId,
+        message: SpawnerMessage,
+    ) -> Result<EncodedReply, RpcError> {
         let mesh = self.0.upgrade();
         let mesh = mesh.ok_or_else(|| RpcError::unavailable("the node has shut down"))?;
 

@@ -30,7 +30,7 @@ pub(super) trait ReminderIndex: std::fmt::Debug + Send + Sync {
     /// Succeeds if the entry does not exist.
     fn remove<'a>(&'a self, path: &'a Path, state: &'a Path) -> StoreFuture<'a, ()>;
 
-    /// Lists the entries that were written for `state`, if the index can tell.
+    /// Lists the entries that were written for `state`, if the index knows them.
     fn entries_of<'a>(&'a self, _state: &'a Path) -> StoreFuture<'a, Vec<IndexEntry>> {
         Box::pin(async { Ok(Vec::new()) })
     }

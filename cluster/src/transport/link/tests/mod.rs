@@ -692,7 +692,7 @@ async fn non_member_client_sends_messages_and_opens_streams() {
     );
     assert_eq!(
         client
-            .call(test_actor::ForNobody, timeout)
+            .call(test_actor::ForMissingActor, timeout)
             .await
             .unwrap_err()
             .kind,

@@ -181,7 +181,7 @@ fn revised_request_keeps_its_path_and_is_not_revised_in_that_way_again() {
 fn truncation_repeats_until_nothing_is_left_to_drop() {
     let mut attempts = start(&[Gateway], &[Truncate]);
     for remaining in [vec![Truncate], Vec::new()] {
-        let action = attempts.next(Event::LacksOutputRoom);
+        let action = attempts.next(Event::LacksOutputSpace);
         assert_eq!(expect_revision(action), Truncate);
         expect_attempt(attempts.next(Event::Revised(Ok(remaining.clone()))));
         assert_eq!(attempts.revisions(), remaining);
@@ -191,7 +191,7 @@ fn truncation_repeats_until_nothing_is_left_to_drop() {
 #[test]
 fn failed_revision_fails_the_request() {
     let mut attempts = start(&[Gateway], &[Truncate]);
-    expect_revision(attempts.next(Event::LacksOutputRoom));
+    expect_revision(attempts.next(Event::LacksOutputSpace));
 
     let action = attempts.next(Event::Revised(Err(unavailable())));
     assert_eq!(expect_error(action), unavailable());

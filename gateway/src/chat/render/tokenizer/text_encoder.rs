@@ -24,7 +24,7 @@ const ENCODING_BYTES_PER_BYTE: usize = 50;
 /// The expansion of text that `ENCODING_BYTES_PER_BYTE` includes.
 const USUAL_EXPANSION: usize = 3;
 /// The most that one thread's buffers keep between calls. A temporary tokenizer takes a tenth of a
-/// second or more to load, so this leaves room for 650 KB of text that has no chunk boundary.
+/// second or more to load, so this allows 650 KB of text that has no chunk boundary.
 const MAX_RETAINED_BYTES: usize = 32 << 20;
 /// An estimate of what loading a tokenizer allocates for each byte of its file.
 const LOADING_BYTES_PER_BYTE: usize = 10;

@@ -139,7 +139,7 @@ export function createChatView(cluster) {
       messages: [...system, ...conversation, question],
     };
     const reply = { content: "", reasoning: "", omitsCachedTokens: () => cluster.omitsCachedTokens(body.model) };
-    const questionBubble = h("article", { class: "user" }, h("p", {}, content));
+    const userBubble = h("article", { class: "user" }, h("p", {}, content));
     const bubble = h("article", { class: "assistant", "aria-busy": "true" });
     const renderReply = () => {
       const isAtEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 40;
@@ -148,7 +148,7 @@ export function createChatView(cluster) {
     };
     placeholder.remove();
     unsent.hidden = true;
-    log.append(questionBubble, bubble);
+    log.append(userBubble, bubble);
     log.scrollTop = log.scrollHeight;
     setInProgress(new AbortController());
     try {
@@ -161,7 +161,7 @@ export function createChatView(cluster) {
     if (conversation !== messages) return;
 
     if (reply.error && !reply.content) {
-      questionBubble.remove();
+      userBubble.remove();
       bubble.remove();
       return takeBack(content, reply);
     }

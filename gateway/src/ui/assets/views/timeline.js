@@ -45,7 +45,7 @@ function attemptPhases(attempt, record) {
   return [
     ...waitPhases(waits, attempt.started_ms),
     ...waitPhases(queued >= 1 ? [{ reason, ms: queued, where: `at worker ${worker}` }] : [], attempt.sent_ms),
-    // Without output, nothing tells whether the engine had begun.
+    // Without output, it is unknown whether the engine had begun.
     output === null
       ? { kind: "queue", name: "No output", where: worker, start, end }
       : [

@@ -1,4 +1,4 @@
-// Requests and tokens over a period, grouped as the URL says.
+// Requests and tokens over a period, grouped as the URL specifies.
 
 import { fetchData } from "../api.js";
 import { empty, h, heading, patch, stat, table } from "../dom.js";

@@ -159,7 +159,7 @@ impl ServerControl {
         }
     }
 
-    /// Tells the health check of each rank which phase to expect.
+    /// Sets the phase that the health check of each rank expects.
     fn announce(&self, request: PhaseRequest) {
         for rank in &self.ranks {
             rank.phase_request.send_replace(request);

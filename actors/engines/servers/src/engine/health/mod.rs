@@ -2,8 +2,8 @@
 //!
 //! A connection or authentication failure marks the server unavailable at once. Other errors do so
 //! after [`MAX_CONSECUTIVE_FAILURES`] checks, but never while tokens arrive: a saturated API server
-//! answers probes slowly, on every replica at once. A timeout is only a stall, because a server with
-//! one process answers nothing while it compiles a kernel.
+//! responds to probes slowly, on every replica at once. A timeout is only a stall, because a server with
+//! one process does not respond while it compiles a kernel.
 //!
 //! When the server comes up, its model metadata is fetched, and it is used only if its tokenizer and
 //! configuration still match the worker's.

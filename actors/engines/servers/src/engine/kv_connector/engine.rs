@@ -93,7 +93,7 @@ pub(crate) struct ConnectorEngine {
     blocks: Option<BlockManager>,
     /// Whether routers are kept from counting the blocks of `blocks`, which the engine cannot load.
     are_tiers_withdrawn: bool,
-    /// What the status says about the part of the host cache that is not page-locked.
+    /// The status message about the part of the host cache that is not page-locked.
     pin_shortfall: Option<String>,
     sequences: HashMap<SequenceId, SequenceProgress>,
     up_gauge: metrics::Gauge,

@@ -1,4 +1,4 @@
-//! Parses JSON without building the members that nobody will read.
+//! Parses JSON without building the members that the caller does not read.
 //!
 //! Most of a token's event repeats the request's ID, model and time, and vLLM's first event repeats
 //! the whole prompt. Building a member costs an allocation and a hash, and skipping it costs neither.

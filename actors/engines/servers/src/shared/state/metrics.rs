@@ -28,7 +28,7 @@ impl StatedLimits {
 pub(crate) struct ServerLoad {
     pub(crate) running: Option<u32>,
     pub(crate) waiting: Option<u32>,
-    /// The waiting requests that lack something other than room, such as an adapter or a KV load.
+    /// The waiting requests that lack something other than capacity, such as an adapter or a KV load.
     pub(crate) deferred: Option<u32>,
     /// Fraction of the KV cache in use, from 0 to 1.
     pub(crate) kv_usage: Option<f64>,

@@ -239,7 +239,7 @@ fn lines_stop_before_they_would_evict_a_paused_agent() {
     worker.run_for(ms(10));
     assert!(
         worker.num_running() > 0,
-        "an agent that never returns frees its room"
+        "an agent that never returns frees its memory"
     );
 }
 
@@ -248,9 +248,9 @@ fn lines_with_a_common_prefix_go_to_the_worker_that_is_computing_it() {
     let mut worker = Worker::new(0.0);
     worker.fixture.submit(interactive(1));
     for document in [1, 2] {
-        for question in 10..15 {
+        for suffix in 10..15 {
             let mut hashes = chain(document, 600);
-            hashes.extend(chain(100 * document + question, 4));
+            hashes.extend(chain(100 * document + suffix, 4));
             let input = edited(with_prompt("t", hashes), |request| {
                 request.max_output_tokens = 16
             });

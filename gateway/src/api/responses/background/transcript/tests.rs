@@ -1,4 +1,4 @@
-//! Tests that stored events decode to the same bytes, and take little room.
+//! Tests that stored events decode to the same bytes, and take little space.
 
 use itertools::Itertools;
 use proptest::prelude::*;

@@ -3,7 +3,7 @@
 //! An *attempt* saves a random prompt, restores it and compares the logprobs with the engine's own.
 //! A *control* restores one cache group from another prompt, the *decoy*, to show that wrong blocks
 //! would be noticed. A model with sparse attention then has attempts with a long prompt, whose control
-//! spoils only the indexer's pages. A verdict holds for the life of the engine's process.
+//! spoils only the indexer's pages. A verdict holds for the lifetime of the engine's process.
 //!
 //! The worker serves meanwhile, without the connector.
 
@@ -120,7 +120,7 @@ impl SelfCheck {
         Some(verdict.clone().map(|()| connection))
     }
 
-    /// Says why a connection has no verdict, once after each interruption at the longest backoff.
+    /// Reports why a connection has no verdict, once after each interruption at the longest backoff.
     pub(super) fn take_delay_reason(&mut self) -> Option<String> {
         let reason = self.progress.delay_reason.take();
         reason.filter(|_| self.candidate.is_some())
