@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use futures::FutureExt;
 use parking_lot::Mutex;
 use ractor::ActorCell;
 use tokio::task::JoinSet;
@@ -85,7 +86,8 @@ impl TaskSpawner {
         if reap(set) >= self.max_tasks {
             return false;
         }
-        set.spawn(self.signal.monitor(task));
+        // Tokio compiles its task machinery once per type of future, which boxing erases.
+        set.spawn(self.signal.monitor(task.boxed()));
         true
     }
 

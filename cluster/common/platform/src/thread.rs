@@ -70,6 +70,11 @@ impl Thread {
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
+    // Tokio compiles its task machinery once per type of closure, which boxing erases.
+    spawn_boxed(Box::new(work))
+}
+
+fn spawn_boxed<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>) -> JoinHandle<T> {
     match simulator::current() {
         Some(_) => Handle::current().spawn(async { work() }),
         None => Handle::current().spawn_blocking(work),
