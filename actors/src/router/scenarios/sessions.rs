@@ -418,10 +418,12 @@ fn hold_is_reported_after_a_wait_for_another_reason() {
     agents.fleet.submit(turn(9));
     agents.run(secs(1));
 
-    // For a second, two requests take all the slots that the tenant's next turn allows it.
+    // For a second, two requests keep the tenant at the cap of this turn. Its lower priority lets the
+    // other agents pass it.
     agents.fleet.submit(Request::new(50));
     agents.fleet.submit(Request::new(50));
     let mut capped = turn(9);
+    capped.priority = 1;
     capped.is_resumable = false;
     capped.constraints.tenant_slots_percent = Some(3);
     let client = agents.fleet.submit(capped);
