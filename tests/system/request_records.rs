@@ -62,9 +62,9 @@ async fn request_is_explained_after_a_restart_by_every_id_that_it_had() {
         ("/v1/responses", response),
     ] {
         let proxy_id = format!("Envoy{path}");
-        let sent = send(&node, path, &proxy_id, "key-of-ann", &body).await;
+        let reply = send(&node, path, &proxy_id, "key-of-ann", &body).await;
         ids.push((path, proxy_id.to_uppercase()));
-        ids.push((path, sent["id"].as_str().unwrap().to_owned()));
+        ids.push((path, reply["id"].as_str().unwrap().to_owned()));
     }
     stop(node).await;
 

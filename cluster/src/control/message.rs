@@ -26,7 +26,7 @@ pub trait RemoteMessage: Serialize + DeserializeOwned + Send + 'static {
     const COMPACT: bool = false;
 }
 
-/// Receives an actor's [`RemoteMessage`]s. It replies itself, or passes them to the mailbox
+/// Receives an actor's [`RemoteMessage`]s. It handles them itself, or passes them to the mailbox
 /// of the actor that has the state.
 pub trait Inbox: Send + Sync + 'static {
     /// The messages that it accepts.
@@ -45,7 +45,7 @@ pub trait Inbox: Send + Sync + 'static {
     ) -> impl Future<Output = Result<EncodedReply, RpcError>> + Send;
 }
 
-/// Declares that a message is answered with a `T`. The sender infers its result type from it, and
+/// Declares that a message's reply is a `T`. The sender infers its result type from it, and
 /// the receiver needs it to make an [`EncodedReply`], so the compiler checks that both agree.
 pub struct Reply<T>(PhantomData<fn() -> T>);
 

@@ -115,10 +115,10 @@ impl Outgoing {
             inbox,
             id: Some(id),
         };
-        let replied = timeout_at(self.deadline, reply).await;
+        let result = timeout_at(self.deadline, reply).await;
         unanswered.id = None;
 
-        match replied {
+        match result {
             Ok(Ok(bytes)) => decode_outcome(&bytes),
             Ok(Err(_)) => Err(RpcError::unavailable(format!(
                 "lost the `{actor}` actor of {node} before it answered"

@@ -83,14 +83,14 @@ impl Listing {
         let index = self.names.iter().position(|name| name.url == *url)?;
         let mut known = self.names[index].addresses.take().unwrap_or_default();
         let max_servers = self.max_servers;
-        let num_free = max_servers.saturating_sub(self.servers().len());
+        let max_known = max_servers.saturating_sub(self.servers().len());
 
         let problem = match response {
             Ok(listed) => {
                 // The servers that already run keep their places.
                 known.retain(|address| listed.contains(address));
                 let new = Vec::from_iter(listed.difference(&known).copied());
-                known.extend(new.into_iter().take(num_free.saturating_sub(known.len())));
+                known.extend(new.into_iter().take(max_known.saturating_sub(known.len())));
 
                 let num_unused = listed.len() - known.len();
                 (num_unused > 0).then(|| format!(

@@ -141,7 +141,7 @@ pub(crate) enum Outcome {
         /// Whether the request has waited for KV memory.
         was_held: bool,
     },
-    /// [`QueueWatch`] took the request out of the queue.
+    /// [`QueueWatch`] decided that the request must leave the queue.
     LeftQueue,
     Refused(Refusal),
     /// A sleep or a wait has ended.

@@ -276,7 +276,7 @@ impl<A: Actor> Activation<A> {
     }
 
     /// Turns a durable actor's one-way `messages` into reminders, which the next commit saves.
-    /// Leaves those that exceed the capacity.
+    /// Leaves those that would exceed `MAX_TIMERS`.
     async fn keep_as_reminders(&mut self, messages: &mut Vec<Envelope<A>>) {
         let reminders = self.context.reminders.as_ref();
         let room = reminders.map_or(0, |pending| MAX_TIMERS.saturating_sub(pending.len()));

@@ -4,7 +4,7 @@
 //! bytes, the XXH3 checksum of its content, and the content. The random bytes give each write an
 //! entity tag of its own.
 //!
-//! The object `Store-ID` distinguishes stores, also an empty store from one that is not mounted. Its
+//! The object `Store-ID` identifies the store, and distinguishes an empty one from one that is not mounted. Its
 //! format byte is that of the store as a whole: 2, or 3 for a directory with a [`BucketIndex`].
 
 use std::sync::Arc;

@@ -25,7 +25,7 @@ pub(crate) const MODEL_VERSION_HEADER: &str = "x-starling-model-version";
 /// tokenizer pool, which measures job cost in bytes to tokenize.
 pub(crate) const SERIALIZE_SPEEDUP: usize = 32;
 
-/// Takes what the response repeats of its request out of `job`.
+/// Takes the request's fields that the response needs out of `job`.
 pub(super) fn take_metadata(
     meta: RequestMeta<'_>,
     job: &mut PreprocessedRequest,

@@ -469,7 +469,7 @@ impl ResponseTable {
         if batch.replaces.is_some() {
             records.replace_log(batch.id, Vec::new());
         }
-        if !self.free_space(&mut records, &batch, 0, limit, now)
+        if !self.evict_to_fit(&mut records, &batch, 0, limit, now)
             && !self.may_overdraw(&records, &batch)
         {
             return Err(LogError::Full);
@@ -497,7 +497,7 @@ impl ResponseTable {
 
         // A copy may exceed the capacity for its acceptor, without which it cannot be served.
         let batch = Batch::empty(id, &retention.tenant, retention.expires_in);
-        if !self.free_space(&mut records, &batch, ACCEPTOR_BYTES, limit, now)
+        if !self.evict_to_fit(&mut records, &batch, ACCEPTOR_BYTES, limit, now)
             && records.copy(id).is_none()
         {
             return Err(LogError::Full);
@@ -510,7 +510,7 @@ impl ResponseTable {
     /// Evicts responses until `batch` and `extra` bytes fit within `limit`, and returns whether they
     /// do. In an overdrawn table they also fit once twice their size is freed, which spreads the
     /// evictions over many writes.
-    fn free_space(
+    fn evict_to_fit(
         &self,
         records: &mut Records,
         batch: &Batch,

@@ -1,4 +1,4 @@
-"""Reports to the node's self-check where the indexer of a model with sparse attention is.
+"""Locates the indexer of a model with sparse attention, for the node's self-check.
 
 An indexer selects the tokens to attend to, and selects all of a short prompt. Wrong indexer pages
 therefore show only on a long one.

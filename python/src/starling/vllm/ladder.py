@@ -58,7 +58,7 @@ class Ladder:
         self._position: tuple[Level, str | None] = (Level.WRITE_BACK, None)
         self.client: NodeClient | None = None
         self.scheduler: ConnectorScheduler | None = None
-        # The requests that vLLM holds back until their load is reported as ended, exactly once.
+        # vLLM holds these requests back until their load's end is reported, which must happen once.
         # A scheduler that has raised an error may have lost track of them.
         self._loading: set[str] = set()
         self._revoked: set[str] = set()

@@ -12,7 +12,7 @@ use crate::shared::protocol::types::HttpRequest;
 
 /// vLLM serves this route only with `--enable-scale-out`.
 pub(super) const PATH: &str = "/inference/v1/generate";
-/// Passes to Starling's plugin how many tokens at the end of the prompt are output; see `plugin.py`.
+/// Gives Starling's plugin the number of output tokens at the end of the prompt; see `plugin.py`.
 const RESUME_ARG: &str = "starling_resumed_tokens";
 
 pub(super) const MEDIA: MediaSupport = MediaSupport {

@@ -195,7 +195,8 @@ impl Sessions {
         // An idle worker has nothing better to do than recompute.
         let is_idle = |slot| workers.in_flight(slot) == 0 && workers.limits[slot].role.can_decode();
         let has_room = |slot: &WorkerSlot| {
-            is_idle(*slot) || (may_grow && self.working_sets.room_after(turn, workers, *slot) >= 0)
+            is_idle(*slot)
+                || (may_grow && self.working_sets.free_blocks_after(turn, workers, *slot) >= 0)
         };
         holders.iter().copied().filter(has_room).collect()
     }
@@ -219,7 +220,7 @@ impl Sessions {
         holders: &[WorkerSlot],
     ) -> Option<WorkerSlot> {
         let holders = holders.iter().copied();
-        holders.max_by_key(|slot| self.working_sets.room_after(turn, workers, *slot))
+        holders.max_by_key(|slot| self.working_sets.free_blocks_after(turn, workers, *slot))
     }
 
     /// Gives up the place that a turn holds, if any.

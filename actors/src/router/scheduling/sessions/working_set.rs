@@ -205,7 +205,12 @@ impl WorkingSets {
     }
 
     /// Returns the blocks that a worker would have left if `turn` joined it; negative if too few.
-    pub(super) fn room_after(&self, turn: &Turn, workers: &WorkerTable, slot: WorkerSlot) -> i64 {
+    pub(super) fn free_blocks_after(
+        &self,
+        turn: &Turn,
+        workers: &WorkerTable,
+        slot: WorkerSlot,
+    ) -> i64 {
         let pinned = workers.used_blocks(slot);
         let needed = turn.kv_blocks(0);
         let occupied = self.get(workers, slot).map_or(pinned + needed, |set| {
@@ -237,7 +242,7 @@ impl WorkingSets {
         });
         let pinned = workers.used_blocks(slot).max(active) + turn.kv_blocks(0) - shared;
         let headroom = |blocks: u64| blocks / u64::from(HEADROOM_FRACTION);
-        let free = u64::try_from(self.room_after(turn, workers, slot));
+        let free = u64::try_from(self.free_blocks_after(turn, workers, slot));
         pinned + headroom(device) <= device
             && free.is_ok_and(|free| free >= headroom(workers.cache_blocks(slot)))
     }
