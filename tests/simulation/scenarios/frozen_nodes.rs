@@ -1,12 +1,14 @@
 //! Requests and cluster-wide queries before a frozen node is declared down.
 
+use std::pin::pin;
 use std::time::Duration;
 
+use futures::future::{Either, join_all, select};
 use starling::admin::{ActorsResponse, AdminMessage, ClusterHealth, ClusterStatus};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
-use super::client::chat_request;
-use super::harness::{MODEL, WAIT_TIMEOUT, simulate, wait_until};
+use super::client::{chat_request, fixed_length_request};
+use super::harness::{MODEL, Node, WAIT_TIMEOUT, simulate, wait_until};
 
 const MAX_LATENCY: Duration = Duration::from_secs(5);
 
@@ -39,6 +41,47 @@ fn frozen_router_delays_no_request_by_more_than_five_seconds() {
                 rows.any(|row| row["name"] == router.name && row["state"] == "alive")
             })
             .await;
+        }
+    });
+}
+
+#[test]
+fn queued_requests_stay_with_a_live_router_and_leave_a_frozen_one() {
+    simulate(async |cluster| {
+        let gateway = cluster.up("gw", &["--role", "gateway"]).await;
+        let seeds = [gateway.address.as_str()];
+        let mut routers = [
+            cluster.join("r1", &seeds, &["--role", "router"]).await,
+            cluster.join("r2", &seeds, &["--role", "router"]).await,
+        ];
+        // A request takes over a minute.
+        let timing = cluster.write_file("timing.toml", "speedup = 0.01\n");
+        let flags = ["--timing", &timing, "--max-num-seqs", "1"];
+        let _worker = cluster.join("w", &seeds, &flags).await;
+        gateway.wait_for_workers("w", 1).await;
+
+        let requests = join_all((0..4).map(async |index| {
+            let body = fixed_length_request(MODEL, &format!("story {index}"), 100);
+            gateway.chat(&body).await
+        }));
+        let check = async {
+            let count_submitted = |node: &Node| node.metric("starling_router_decisions_total", "");
+            let count_queued = |node: &Node| node.metric("starling_router_queue_depth", "");
+            // Longer than a stream may stay silent.
+            sleep(Duration::from_secs(40)).await;
+            routers.sort_by_key(|router| count_queued(router) == 0.0);
+            let [owner, other] = &routers;
+            let num_queued = count_queued(owner);
+            assert!(num_queued > 0.0);
+            assert_eq!([owner, other].map(count_submitted), [4.0, 0.0]);
+
+            owner.freeze();
+            sleep(Duration::from_secs(10)).await;
+            assert_eq!(count_submitted(other), num_queued);
+        };
+
+        if let Either::Left((responses, _)) = select(requests, pin!(check)).await {
+            panic!("the requests did not wait: {responses:?}");
         }
     });
 }
