@@ -1,4 +1,4 @@
-//! Finds an inbox, on this node or behind a session, and has it handle one message.
+//! Delivers one message to a local or remote inbox, and waits for the reply.
 
 use std::time::Duration;
 

@@ -86,7 +86,7 @@ impl TaskSpawner {
         if reap(set) >= self.max_tasks {
             return false;
         }
-        // Tokio compiles its task machinery once per type of future, which boxing erases.
+        // Tokio's task code is monomorphized per future type, so boxing keeps the binary small.
         set.spawn(self.signal.monitor(task.boxed()));
         true
     }

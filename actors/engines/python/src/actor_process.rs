@@ -19,7 +19,7 @@ use super::wire::{
 
 /// Limit on a process's running requests, each of which takes a socket.
 const MAX_CONCURRENT_TURNS: usize = 512;
-/// Read-only requests have a limit of their own, so that a process full of long runs serves them.
+/// Read-only requests have a limit of their own, so that long-running calls cannot starve them.
 const MAX_CONCURRENT_READS: usize = 256;
 /// The running requests may be waiting for this one, if actors call each other.
 const TURN_WAIT_TIMEOUT: Duration = Duration::from_secs(10);

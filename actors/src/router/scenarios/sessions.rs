@@ -418,7 +418,7 @@ fn hold_is_reported_after_a_wait_for_another_reason() {
     agents.fleet.submit(turn(9));
     agents.run(secs(1));
 
-    // For a second, two requests keep the tenant at the cap of this turn. Its lower priority lets the
+    // For a second, two requests keep the tenant at its slot cap. The turn's lower priority lets the
     // other agents pass it.
     agents.fleet.submit(Request::new(50));
     agents.fleet.submit(Request::new(50));

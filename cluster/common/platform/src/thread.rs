@@ -70,7 +70,7 @@ impl Thread {
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
-    // Tokio compiles its task machinery once per type of closure, which boxing erases.
+    // Tokio's task code is monomorphized per closure type, so boxing keeps the binary small.
     spawn_boxed(Box::new(work))
 }
 

@@ -8,7 +8,7 @@ use starling_protocol::session::SessionRecord;
 
 use crate::cli::table;
 
-/// Describes what only the router knows. `is_recorded` is true if a gateway has the rest.
+/// Describes what only the router knows. `is_recorded` is true if a gateway has the request's record.
 pub(super) fn describe_decision(
     router: &str,
     record: &DecisionRecord,

@@ -39,7 +39,7 @@ pub enum SpawnError {
 /// A message to a node's [spawner](super::spawner).
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum SpawnerMessage {
-    /// Replies with the node's incarnation, in which the actor can be reached.
+    /// Spawns an actor, and replies with the node's incarnation, which callers need to reach it.
     Spawn(SpawnRequest, Reply<Incarnation>),
     /// Stops the actor of this name, and replies whether there was one.
     Stop(String, Reply<bool>),
